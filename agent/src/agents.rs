@@ -9,7 +9,7 @@ use steading_proto::v1::agents_client::AgentsClient;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
-use crate::backoff::{ANSWERING, Backoff};
+use crate::backoff::{Backoff, CONNECTED_AFTER};
 use crate::cluster::Cluster;
 use crate::connect::is_transient;
 
@@ -19,16 +19,16 @@ const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// How long a call may keep failing before a warning is logged. An election takes less time than
 /// this.
-const UNTOLD_MAX: Duration = Duration::from_secs(3);
+const WARN_AFTER: Duration = Duration::from_secs(3);
 
 /// Client for the `Agents` service of the current leader. Cheap to clone.
 #[derive(Clone, Debug)]
-pub struct Agents {
+pub struct CoordinatorClient {
     cluster: Cluster,
     client: AgentsClient<Cluster>,
 }
 
-impl Agents {
+impl CoordinatorClient {
     pub fn new(cluster: Cluster) -> Self {
         let client = AgentsClient::new(cluster.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -77,7 +77,8 @@ impl Agents {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let retry = Retry::new(&self.cluster);
-        let mut tries = Tries { retry, wait_max, failing_since: Instant::now(), told: false };
+        let mut tries =
+            CallAttempts { retry, wait_max, failing_since: Instant::now(), warned: false };
         loop {
             let began = Instant::now();
             match call(self.client(), request.clone()).await {
@@ -90,17 +91,17 @@ impl Agents {
 
 /// Retry state of one call. This type is not generic, so the retry logic is compiled once instead
 /// of once per gRPC method.
-struct Tries<'a> {
+struct CallAttempts<'a> {
     retry: Retry<'a>,
     wait_max: Duration,
     failing_since: Instant,
-    told: bool,
+    warned: bool,
 }
 
-impl Tries<'_> {
+impl CallAttempts<'_> {
     /// Waits until the next attempt is due, or returns `status` if the call must not be retried.
     async fn failed(&mut self, began: Instant, status: Status) -> Result<(), Status> {
-        if began.elapsed() > ANSWERING {
+        if began.elapsed() > CONNECTED_AFTER {
             self.failing_since = Instant::now();
             self.retry.reset();
         }
@@ -108,7 +109,7 @@ impl Tries<'_> {
         if !is_transient(&status) || failing >= self.wait_max {
             return Err(status);
         }
-        if failing > UNTOLD_MAX && !std::mem::replace(&mut self.told, true) {
+        if failing > WARN_AFTER && !std::mem::replace(&mut self.warned, true) {
             // Log only the root cause, because `Status` displays its causes in Rust's debug format.
             let cause = causes(&status).skip(1).last().map(ToString::to_string);
             tracing::warn!(
@@ -128,17 +129,21 @@ impl Tries<'_> {
 pub(crate) struct Retry<'a> {
     cluster: &'a Cluster,
     backoff: Backoff,
-    seen: u64,
+    seen_retry_signals: u64,
 }
 
 impl<'a> Retry<'a> {
     pub(crate) fn new(cluster: &'a Cluster) -> Self {
-        Self { cluster, backoff: Backoff::default(), seen: cluster.place().tries }
+        Self {
+            cluster,
+            backoff: Backoff::default(),
+            seen_retry_signals: cluster.target().retry_signals,
+        }
     }
 
     pub(crate) async fn wait(&mut self) {
-        self.backoff.wait_or(self.cluster.worth_a_try(self.seen)).await;
-        self.seen = self.cluster.place().tries;
+        self.backoff.wait_or(self.cluster.wait_for_retry_signal(self.seen_retry_signals)).await;
+        self.seen_retry_signals = self.cluster.target().retry_signals;
     }
 
     pub(crate) fn reset(&mut self) {

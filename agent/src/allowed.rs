@@ -8,7 +8,7 @@ use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 
 /// Lines of `/proc/self/status` that describe this process's privileges.
-const RIGHTS: [&str; 5] = ["CapEff:", "CapBnd:", "NoNewPrivs:", "Seccomp:", "Groups:"];
+const PRIVILEGE_FIELDS: [&str; 5] = ["CapEff:", "CapBnd:", "NoNewPrivs:", "Seccomp:", "Groups:"];
 
 /// Kernel settings that restrict the creation of namespaces.
 const LIMITS: [&str; 3] = [
@@ -20,13 +20,13 @@ const LIMITS: [&str; 3] = [
 /// The conditions under which a probe succeeded: the boot ID, the agent's user, and a hash of its
 /// privileges.
 #[derive(Debug, Serialize, Deserialize, PartialEq, Eq)]
-struct Memo {
+struct ProbeConditions {
     boot: String,
     user: u32,
     rights: String,
 }
 
-impl Memo {
+impl ProbeConditions {
     fn now() -> Self {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
         Self { boot, user: geteuid().as_raw(), rights: rights() }
@@ -34,14 +34,17 @@ impl Memo {
 }
 
 /// Returns true if `file` records a successful probe under the current conditions.
-pub(crate) fn is_known(file: &Path) -> bool {
-    let known = fs::read(file).ok().and_then(|bytes| serde_json::from_slice::<Memo>(&bytes).ok());
-    known.is_some_and(|known| known == Memo::now())
+pub(crate) fn is_cached(file: &Path) -> bool {
+    let known = fs::read(file)
+        .ok()
+        .and_then(|bytes| serde_json::from_slice::<ProbeConditions>(&bytes).ok());
+    known.is_some_and(|known| known == ProbeConditions::now())
 }
 
 /// Records a successful probe in `file`.
 pub(crate) fn remember(file: &Path) {
-    let bytes = serde_json::to_vec(&Memo::now()).expect("a struct of plain values is JSON");
+    let bytes =
+        serde_json::to_vec(&ProbeConditions::now()).expect("a struct of plain values is JSON");
     // Ignore errors: without the file, the probe merely runs again.
     let made = file.parent().map_or(Ok(()), fs::create_dir_all);
     let _ = made.and_then(|()| fs::write(file, bytes));
@@ -49,7 +52,8 @@ pub(crate) fn remember(file: &Path) {
 
 fn rights() -> String {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let lines = status.lines().filter(|line| RIGHTS.iter().any(|right| line.starts_with(right)));
+    let lines =
+        status.lines().filter(|line| PRIVILEGE_FIELDS.iter().any(|right| line.starts_with(right)));
     let mut rights: Vec<String> = lines.map(str::to_owned).collect();
     for namespace in ["user", "mnt"] {
         let name = fs::read_link(format!("/proc/self/ns/{namespace}")).unwrap_or_default();

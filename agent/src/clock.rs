@@ -1,7 +1,7 @@
 //! Helpers for clocks and file timestamps.
 
 use nix::time::{ClockId, clock_gettime};
-use steading_base::if_any;
+use steading_base::await_or_pending;
 use tokio::time::Instant;
 
 /// A file modified this recently may change again without getting a new timestamp. In nanoseconds.
@@ -17,7 +17,7 @@ pub fn boottime_ms() -> u64 {
 
 /// Sleeps until `at`, or forever if `at` is `None`.
 pub(crate) async fn sleep_until(at: Option<Instant>) {
-    if_any(at.map(tokio::time::sleep_until)).await;
+    await_or_pending(at.map(tokio::time::sleep_until)).await;
 }
 
 /// Converts a kernel timestamp, given as seconds and nanoseconds, to nanoseconds.

@@ -9,7 +9,7 @@ use steading_model::Resources;
 
 use crate::limits;
 use crate::observed::Health;
-use crate::peers::Sharing;
+use crate::peers::PeerSettings;
 use crate::preemption::Preemption;
 use crate::uids;
 use crate::uses::ActionSettings;
@@ -27,7 +27,7 @@ pub struct Config {
     /// the host.
     pub labels: Vec<String>,
     /// Which jobs this agent accepts.
-    pub takes: steading_model::Takes,
+    pub takes: steading_model::AcceptedJobs,
     /// Maximum number of concurrent jobs.
     pub slots: u32,
     /// Extra leases to accept beyond `slots`, so that the next job is ready when a slot becomes
@@ -39,7 +39,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     pub blobs: BlobsSetting,
     /// Settings for blob transfers between agents. `None` disables such transfers.
-    pub sharing: Option<Sharing>,
+    pub sharing: Option<PeerSettings>,
     pub user: RunAs,
     /// Whether the directories of failed jobs are moved to `kept/` in the data directory instead of
     /// being deleted.
@@ -69,7 +69,7 @@ pub struct Config {
 
 impl Config {
     /// Whether the agent has its own blob store, and must therefore manage free disk space itself.
-    pub(crate) fn keeps_room(&self) -> bool {
+    pub(crate) fn manages_disk_space(&self) -> bool {
         matches!(self.blobs, BlobsSetting::Own { .. })
     }
 }
@@ -87,10 +87,10 @@ pub enum ContainersSetting {
     #[default]
     None,
     /// Jobs have unrestricted access to the machine's engine, which is equivalent to root access.
-    OfMachine,
+    HostEngine,
     /// Each job gets a private engine with the same permissions as its steps. Requires
     /// [`RunAs::PerSlotUid`].
-    OfJob,
+    PrivateEngine,
 }
 
 /// Where the agent stores blobs.
@@ -124,7 +124,7 @@ pub enum RunAs {
 
 impl RunAs {
     /// Returns the UID and GID of steps in `slot`, or `None` if steps run as the agent's user.
-    pub fn of_slot(self, slot: u32) -> Option<(u32, u32)> {
+    pub fn slot_user(self, slot: u32) -> Option<(u32, u32)> {
         match self {
             Self::SelfUser | Self::SelfInNewHome { .. } => None,
             Self::PerSlotUid { base } => Some((base + slot, base + slot)),
@@ -136,7 +136,7 @@ impl RunAs {
     pub(crate) fn indices(self, count: u32) -> u32 {
         match self {
             Self::SelfUser | Self::SelfInNewHome { .. } => u32::MAX,
-            Self::PerSlotUid { base } => uids::held(base, count),
+            Self::PerSlotUid { base } => uids::locked_count(base, count),
         }
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use steading_proto::endpoint::{Endpoint, EndpointError, no_address};
+use steading_proto::endpoint::{Endpoint, EndpointError, placeholder_endpoint};
 use steading_proto::tls::{self, Identity};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -53,7 +53,7 @@ pub fn connect(endpoint: &str, insecure_loopback: bool) -> Result<Channel, Endpo
 /// [`connect`], and also `https://HOST:PORT` over mTLS if `identity` is given.
 pub fn dial(identity: Option<Arc<Identity>>, insecure_loopback: bool) -> Dial {
     // Settings for a long-lived connection, with keepalives to detect its loss.
-    let lasting = no_address()
+    let lasting = placeholder_endpoint()
         .connect_timeout(CONNECT_TIMEOUT)
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_this_machine_is_spoken_to_in_plain_text() {
+    async fn plaintext_is_allowed_only_for_local_endpoints() {
         assert!(connect("unix:/run/steading.sock", false).is_ok());
         assert!(connect("http://127.0.0.1:7000", true).is_ok());
         assert!(connect("http://[::1]:7000", true).is_ok());

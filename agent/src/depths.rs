@@ -8,7 +8,7 @@ use steading_pipeline::Pipeline;
 use steading_pipeline::action::{ActionReference, NativeAction};
 use steading_pipeline::job::{StepKind, Text};
 
-use crate::runner::METADATA;
+use crate::runner::METADATA_FILES;
 
 /// Maximum number of local actions to read. A checkout in any further action fetches the history
 /// that it lacks.
@@ -16,7 +16,7 @@ const ACTIONS_MAX: usize = 256;
 
 /// The depths that a `fetch-depth` expression usually evaluates to, and the maximum number of
 /// further values to take from an expression or an action's metadata file.
-const USUAL: [u32; 3] = [0, 1, 2];
+const COMMON_DEPTHS: [u32; 3] = [0, 1, 2];
 const NUMBERS_MAX: usize = 4;
 
 /// Returns the history depths and submodules needed by the checkouts in `pipeline` and in the
@@ -24,7 +24,7 @@ const NUMBERS_MAX: usize = 4;
 ///
 /// An expression may evaluate to any depth, so it requires the full history. `text_of` reads a file
 /// from the source tree.
-pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> History {
+pub fn required_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> History {
     let (mut depths, mut submodules) = (BTreeSet::new(), false);
     let mut used = Vec::new();
     for step in pipeline.all_jobs().into_iter().flat_map(|job| &job.steps) {
@@ -35,7 +35,7 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
         };
         match action.parse() {
             Ok(ActionReference::Native { action: NativeAction::Checkout, .. }) => {
-                depths.extend(possible(value("fetch-depth"), value("fetch-tags")));
+                depths.extend(possible_depths(value("fetch-depth"), value("fetch-tags")));
             }
             other => {
                 used.extend(other);
@@ -43,7 +43,7 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
                 depths.extend(
                     value("fetch-depth")
                         .iter()
-                        .flat_map(|it| possible(Some(it), value("fetch-tags"))),
+                        .flat_map(|it| possible_depths(Some(it), value("fetch-tags"))),
                 );
             }
         }
@@ -60,7 +60,7 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
             ActionReference::Local { path } | ActionReference::SameRepository { path }
                 if read.len() < ACTIONS_MAX && read.insert(path.clone()) =>
             {
-                for text in texts_of(&path, text_of) {
+                for text in read_action_metadata(&path, text_of) {
                     depths.extend(depths_named_in(&text));
                     submodules |= text.contains("submodules:");
                     used.extend(values(&text, "uses:").filter_map(|it| it.parse().ok()));
@@ -73,12 +73,13 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
 }
 
 /// Reads the metadata files of the local action in `folder`.
-fn texts_of(
+fn read_action_metadata(
     folder: &str,
     text_of: &dyn Fn(&str) -> Option<Vec<u8>>,
 ) -> impl Iterator<Item = String> {
     let folder = if folder.is_empty() { "." } else { folder };
-    let texts = METADATA.into_iter().filter_map(move |name| text_of(&format!("{folder}/{name}")));
+    let texts =
+        METADATA_FILES.into_iter().filter_map(move |name| text_of(&format!("{folder}/{name}")));
     texts.map(|text| String::from_utf8_lossy(&text).into_owned())
 }
 
@@ -99,18 +100,18 @@ fn depths_named_in(text: &str) -> BTreeSet<Depth> {
     let (commits, tags) = (named("fetch-depth:"), named("fetch-tags:"));
     commits
         .iter()
-        .flat_map(|commits| tags.iter().flat_map(|tags| possible(*commits, *tags)))
+        .flat_map(|commits| tags.iter().flat_map(|tags| possible_depths(*commits, *tags)))
         .collect()
 }
 
 /// Returns the depths that a checkout with these `fetch-depth` and `fetch-tags` inputs may need.
-fn possible(commits: Option<&str>, tags: Option<&str>) -> BTreeSet<Depth> {
+fn possible_depths(commits: Option<&str>, tags: Option<&str>) -> BTreeSet<Depth> {
     let commits = match commits {
         None | Some("") => vec![1],
         Some(text) if text.contains("${{") => {
             let numbers =
                 text.split(|c: char| !c.is_alphanumeric()).filter_map(|it| it.parse().ok());
-            numbers.take(NUMBERS_MAX).chain(USUAL).collect()
+            numbers.take(NUMBERS_MAX).chain(COMMON_DEPTHS).collect()
         }
         Some(text) => vec![text.parse().unwrap_or(0)],
     };
@@ -127,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_depth_that_is_not_known_yet_all_history_goes_along_and_what_it_may_come_to() {
+    fn depth_expression_includes_full_history_and_likely_depths() {
         for (commits, tags, want) in [
             (None, None, "1"),
             (Some("0"), None, "0t"),
@@ -137,7 +138,7 @@ mod tests {
             (Some("-1"), None, "0t"),
             (Some("20"), Some("${{ inputs.tags }}"), "20 20t"),
         ] {
-            assert_eq!(short(possible(commits, tags)), want, "{commits:?} {tags:?}");
+            assert_eq!(short(possible_depths(commits, tags)), want, "{commits:?} {tags:?}");
         }
         let action =
             "runs:\n  steps:\n    - uses: actions/checkout@v4\n      with: {fetch-depth: 3}\n";

@@ -14,7 +14,7 @@ const LOW_MAX: Usage = Usage { bytes: 1 << 30, files: 50_000 };
 
 /// A disk is full, so that writes may fail, when its free space is below the nearly-full threshold
 /// divided by this number.
-const FULL_OF_LOW: u64 = 8;
+const FULL_DIVISOR: u64 = 8;
 
 /// Maximum space reserved for logs, so that a job that fails on a full disk can still report the
 /// cause.
@@ -24,14 +24,14 @@ pub(crate) const MIB: u64 = 1 << 20;
 
 /// A measurement of a disk's free space.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Look {
+pub(crate) struct DiskSpace {
     free: Usage,
     /// The threshold below which the disk is nearly full.
     pub(crate) low: Usage,
 }
 
-impl Look {
-    pub(crate) fn at(dir: &Path) -> io::Result<Self> {
+impl DiskSpace {
+    pub(crate) fn measure(dir: &Path) -> io::Result<Self> {
         let stat = statvfs(dir)?;
         let unit = stat.fragment_size();
         let part = |total: u64, max: u64| (total / 100 * LOW_PERCENT).min(max);
@@ -51,20 +51,20 @@ impl Look {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.free.bytes < self.low.bytes / FULL_OF_LOW
-            || self.free.files < self.low.files / FULL_OF_LOW
+        self.free.bytes < self.low.bytes / FULL_DIVISOR
+            || self.free.files < self.low.files / FULL_DIVISOR
     }
 
     /// Returns the number of bytes to reserve for logs. The reserve is small enough that a full
     /// disk still counts as full after its release.
     pub(crate) fn reserve(&self) -> u64 {
-        (self.low.bytes / FULL_OF_LOW / 2).clamp(1, RESERVE_BYTES_MAX)
+        (self.low.bytes / FULL_DIVISOR / 2).clamp(1, RESERVE_BYTES_MAX)
     }
 
     /// Finds the consumer responsible for a full disk: the largest user of the exhausted resource.
     /// Returns `None` if the disk would still be nearly full without that consumer.
-    pub(crate) fn full_by<T>(&self, used: Vec<(T, Usage)>) -> Option<(T, Usage)> {
-        let lacks_bytes = self.free.bytes < self.low.bytes / FULL_OF_LOW;
+    pub(crate) fn find_culprit<T>(&self, used: Vec<(T, Usage)>) -> Option<(T, Usage)> {
+        let lacks_bytes = self.free.bytes < self.low.bytes / FULL_DIVISOR;
         let lacking = |of: Usage| if lacks_bytes { of.bytes } else { of.files };
         let most = used.into_iter().max_by_key(|(_, used)| lacking(*used));
         most.filter(|(_, used)| {
@@ -72,7 +72,7 @@ impl Look {
         })
     }
 
-    pub(crate) fn lack(&self, dir: &Path) -> Option<String> {
+    pub(crate) fn shortage_message(&self, dir: &Path) -> Option<String> {
         let dir = dir.display();
         if self.free.bytes < self.low.bytes {
             let (free, low) = (self.free.bytes / MIB, self.low.bytes.div_ceil(MIB));
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn room_is_of_bytes_and_of_files() {
+    fn thresholds_apply_to_bytes_and_inodes() {
         // Each case: free MiB, free inodes, nearly full, full, expected message.
         for (bytes, files, low, full, said) in [
             (100, 100, false, false, ""),
@@ -102,28 +102,28 @@ mod tests {
             (100, 15, true, false, "15 free, 16 required"),
             (100, 1, true, true, "nearly out of inodes"),
         ] {
-            let look = Look {
+            let look = DiskSpace {
                 free: Usage { bytes: bytes * MIB, files },
                 low: Usage { bytes: 80 * MIB, files: 16 },
             };
             assert_eq!((look.is_low(), look.is_full()), (low, full), "{look:?}");
-            let lack = look.lack(Path::new("/data")).unwrap_or_default();
+            let lack = look.shortage_message(Path::new("/data")).unwrap_or_default();
             assert!(lack.contains(said) && lack.is_empty() == said.is_empty(), "{lack}");
         }
     }
 
     #[test]
-    fn a_full_disk_is_full_also_when_what_was_kept_for_logs_is_given_back() {
+    fn full_disk_stays_full_after_releasing_the_log_reserve() {
         for disk_mib in [64, 256, 2_000, 10_000, 1_000_000] {
             let low = Usage { bytes: disk_mib * MIB / 100 * LOW_PERCENT, files: 0 };
-            let look = Look { free: Usage::default(), low };
+            let look = DiskSpace { free: Usage::default(), low };
             let free = Usage { bytes: look.reserve(), files: 0 };
-            assert!(Look { free, ..look }.is_full(), "a disk of {disk_mib} MiB");
+            assert!(DiskSpace { free, ..look }.is_full(), "a disk of {disk_mib} MiB");
         }
     }
 
     #[test]
-    fn a_disk_is_full_by_who_has_most_of_what_it_lacks() {
+    fn largest_user_of_the_exhausted_resource_is_blamed() {
         let low = Usage { bytes: 80 * MIB, files: 160 };
         let of = |mib: u64, files: u64| Usage { bytes: mib * MIB, files };
         // Each case: free space, the usage of jobs 0 and 1, the job to blame.
@@ -133,9 +133,9 @@ mod tests {
             (of(0, 0), [of(9_000, 5), of(0, 10_000)], Some(0)),
             (of(0, 500), [of(70, 5), of(60, 10_000)], None),
         ] {
-            let look = Look { free, low };
+            let look = DiskSpace { free, low };
             assert!(look.is_full());
-            let found = look.full_by(jobs.into_iter().enumerate().collect());
+            let found = look.find_culprit(jobs.into_iter().enumerate().collect());
             assert_eq!(found.map(|(job, _)| job), by, "{free:?} {jobs:?}");
         }
     }

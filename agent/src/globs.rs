@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_way_up_is_refused_as_on_github() {
+    fn relative_segments_are_rejected_as_on_github() {
         for path in ["../x", "a/./b", "a/b/../c", "a/b/.", "../../x"] {
             assert!(check(path).unwrap_err().contains(path), "{path}");
         }

@@ -18,8 +18,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::containers::short;
-use crate::results::pass_by_proxies;
+use crate::containers::short_socket_path;
+use crate::results::bypass_proxies;
 
 /// The hidden subcommands for the two hooks.
 pub(crate) const STARTED_COMMAND: &str = "__job-started";
@@ -42,7 +42,7 @@ pub(crate) const END: u8 = 3;
 const NODE_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Deserialize, Serialize)]
-pub(crate) enum Question {
+pub(crate) enum HookRequest {
     /// Checks whether this job may run on this agent.
     Started(Started),
     /// Requests the cache settings for an action that received this runtime token and results URL.
@@ -64,7 +64,7 @@ pub(crate) struct Started {
 
 /// Payload of the last frame.
 #[derive(Debug, Default, Deserialize, Serialize)]
-pub(crate) struct End {
+pub(crate) struct HookResult {
     pub(crate) code: u8,
     /// Environment variables for an action, or the response of a container hook.
     pub(crate) answer: Value,
@@ -98,7 +98,7 @@ fn started() -> io::Result<u8> {
         base_ref: said("BASE_REF"),
         default_branch: event["repository"]["default_branch"].as_str().unwrap_or("").to_owned(),
     };
-    Ok(ask(&Question::Started(started), None)?.code)
+    Ok(send_request(&HookRequest::Started(started), None)?.code)
 }
 
 /// Executes the real `node` with the agent's cache settings. A shell script could not do this,
@@ -107,14 +107,14 @@ fn node(arguments: &[OsString]) -> io::Result<u8> {
     let mut node = Command::new(env::current_exe()?.with_file_name(REAL_NODE));
     if let (Ok(token), Ok(results)) =
         (env::var("ACTIONS_RUNTIME_TOKEN"), env::var("ACTIONS_RESULTS_URL"))
-        && let Ok(End { code: 0, answer }) =
-            ask(&Question::Action { token, results }, Some(NODE_WAIT))
+        && let Ok(HookResult { code: 0, answer }) =
+            send_request(&HookRequest::Action { token, results }, Some(NODE_WAIT))
     {
         let texts = env::vars_os()
             .filter_map(|(name, it)| name.into_string().ok().zip(it.into_string().ok()));
         let mut env: Vec<(String, String)> = texts.collect();
         env.extend(serde_json::from_value::<Vec<_>>(answer).unwrap_or_default());
-        pass_by_proxies(&mut env);
+        bypass_proxies(&mut env);
         node.envs(env);
     }
     Err(node.args(arguments).exec())
@@ -133,7 +133,8 @@ fn container() -> io::Result<u8> {
     // The response file is in `ROOT/_work/_temp/DIRECTORY`.
     let root = response.ancestors().nth(4).filter(|_| input["command"] == "prepare_job");
     let services = root.and_then(service_names).unwrap_or_default();
-    let End { code, answer } = ask(&Question::Container { input, services }, None)?;
+    let HookResult { code, answer } =
+        send_request(&HookRequest::Container { input, services }, None)?;
     if !answer.is_null() {
         fs::write(response, answer.to_string())?;
     }
@@ -160,9 +161,9 @@ fn service_names(root: &Path) -> Option<Vec<String>> {
 
 /// Sends a request to the agent, and copies output frames to stdout and stderr until the last frame
 /// arrives.
-fn ask(question: &Question, wait_max: Option<Duration>) -> io::Result<End> {
+fn send_request(question: &HookRequest, wait_max: Option<Duration>) -> io::Result<HookResult> {
     let socket = env::var_os(SOCKET_VARIABLE).ok_or(io::ErrorKind::NotFound)?;
-    let (_folder, socket) = short(Path::new(&socket))?;
+    let (_folder, socket) = short_socket_path(Path::new(&socket))?;
     let mut agent = UnixStream::connect(socket)?;
     agent.set_read_timeout(wait_max)?;
     agent.write_all(format!("{}\n", serde_json::to_string(question)?).as_bytes())?;

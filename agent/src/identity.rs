@@ -33,13 +33,13 @@ pub async fn identity(
         true => Some(Identity::load(dir).context("cannot read the agent's certificate")?),
         false => None,
     };
-    if let Some(over) = known.as_ref().filter(|it| tls::is_over(it)) {
+    if let Some(over) = known.as_ref().filter(|it| tls::has_expired(it)) {
         // Also try the saved endpoints. The configured coordinators may have been replaced while
         // the agent was offline.
         let all =
             Cluster::new(endpoints.to_vec(), crate::connect::dial(Some(Arc::clone(over)), true))?;
-        drop(all.remember(data_dir, over.current().certified.id.cluster()));
-        secure = all.known().into_iter().filter(|one| is_secure(one)).collect();
+        drop(all.persist_endpoints(data_dir, over.current().certified.id.cluster()));
+        secure = all.known_endpoints().into_iter().filter(|one| is_secure(one)).collect();
     }
     let token = token.map(str::parse::<JoinToken>).transpose().context("invalid join token")?;
     let join = async |token: &JoinToken| {
@@ -47,11 +47,11 @@ pub async fn identity(
         Ok::<_, tls::EnrollError>(joined?.identity)
     };
     let (known, over) = match known {
-        Some(known) if tls::is_over(&known) => (None, Some(known)),
+        Some(known) if tls::has_expired(&known) => (None, Some(known)),
         known => (known, None),
     };
     let identity = match (known, token) {
-        (Some(identity), Some(token)) if !IdentityFiles::read(dir)?.knows(token.pin) => {
+        (Some(identity), Some(token)) if !IdentityFiles::read(dir)?.trusts_key(token.pin) => {
             match join(&token).await {
                 Ok(joined) => joined,
                 // This may be the agent's original token, issued by a coordinator that has since
@@ -71,7 +71,7 @@ pub async fn identity(
             (Ok(joined), _) => joined,
             (Err(refused), None) => return Err(refused).context("cannot join the farm"),
             (Err(refused), Some(over)) => {
-                let back = come_back(over, &secure).await;
+                let back = renew_expired(over, &secure).await;
                 // Put the certificate error last, because users read the last line and that error
                 // names the fix.
                 back.map_err(|error| match error.is_expired() {
@@ -84,8 +84,15 @@ pub async fn identity(
             }
         },
         (None, None) => match over {
-            Some(over) => come_back(over, &secure).await.map_err(|error| not_renewed(&error))?,
-            None => return Err(lost(&format!("no certificate found in `{}`", dir.display()))),
+            Some(over) => {
+                renew_expired(over, &secure).await.map_err(|error| not_renewed(&error))?
+            }
+            None => {
+                return Err(needs_token_error(&format!(
+                    "no certificate found in `{}`",
+                    dir.display()
+                )));
+            }
         },
     };
     let id = identity.current().certified.id.clone();
@@ -109,17 +116,19 @@ pub async fn identity(
 /// The farm has denied or removed this agent. Restarting the agent does not help.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct KeptOut(pub(crate) String);
+pub struct AgentRejected(pub(crate) String);
 
 fn not_renewed(error: &tls::EnrollError) -> anyhow::Error {
     match error.is_expired() {
         // The coordinator's message already specifies which kind of token is required.
         true => anyhow::anyhow!("{error} (pass `--join TOKEN`)"),
-        false => lost(&format!("the certificate has expired and could not be renewed: {error}")),
+        false => needs_token_error(&format!(
+            "the certificate has expired and could not be renewed: {error}"
+        )),
     }
 }
 
-fn lost(why: &str) -> anyhow::Error {
+fn needs_token_error(why: &str) -> anyhow::Error {
     anyhow::anyhow!(
         "{why}; ask an admin for a join token (`stead token create --role agent`) and start the \
          agent with `--join TOKEN`"
@@ -128,7 +137,7 @@ fn lost(why: &str) -> anyhow::Error {
 
 /// Renews an expired certificate. If no coordinator is available, returns the expired identity so
 /// that renewal can be retried later.
-async fn come_back(
+async fn renew_expired(
     over: Arc<Identity>,
     endpoints: &[String],
 ) -> Result<Arc<Identity>, tls::EnrollError> {
@@ -146,11 +155,11 @@ async fn come_back(
 }
 
 /// Renews the certificate whenever renewal is due. The future never completes.
-pub async fn keep_identity(identity: Option<Arc<Identity>>, cluster: Cluster) {
+pub async fn renew_identity_forever(identity: Option<Arc<Identity>>, cluster: Cluster) {
     match identity {
         Some(identity) => {
-            tls::keep(identity, || {
-                cluster.known().into_iter().filter(|one| is_secure(one)).collect()
+            tls::keep_renewed(identity, || {
+                cluster.known_endpoints().into_iter().filter(|one| is_secure(one)).collect()
             })
             .await;
         }
@@ -167,8 +176,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_not_renewed_is_told_one_cure() {
-        let expired = tls::expired(steading_model::Role::Agent, "a");
+    fn renewal_error_suggests_the_fix_exactly_once() {
+        let expired = tls::expired_status(steading_model::Role::Agent, "a");
         for why in [expired, tonic::Status::permission_denied("it was denied")] {
             let said = not_renewed(&tls::EnrollError::Refused(why)).to_string();
             for once in ["has expired", "stead token create", "--join TOKEN"] {

@@ -22,8 +22,8 @@ const CALLS: [(u32, u32); 4] = [
 const X32: u32 = 0x4000_0000;
 
 /// Byte offsets of the system call number and the ABI in `seccomp_data`.
-const NUMBER: u32 = 0;
-const WAY: u32 = 4;
+const NUMBER_OFFSET: u32 = 0;
+const ARCH_OFFSET: u32 = 4;
 
 // From linux/bpf_common.h and linux/seccomp.h.
 const LOAD: u16 = 0x20;
@@ -40,17 +40,17 @@ const ERRNO: u32 = 0x0005_0000;
 /// # Errors
 ///
 /// The kernel does not support seccomp filters.
-pub(crate) fn refuse() -> io::Result<()> {
+pub(crate) fn block_keyrings() -> io::Result<()> {
     apply_filter(&program()).map_err(io::Error::other)
 }
 
 fn program() -> Vec<sock_filter> {
     let step = |code, k, jt, jf| sock_filter { code, jt, jf, k };
-    let mut program = vec![step(LOAD, WAY, 0, 0)];
+    let mut program = vec![step(LOAD, ARCH_OFFSET, 0, 0)];
     for (way, add_key) in CALLS {
         program.extend([
             step(IF_EQUAL, way, 0, 6),
-            step(LOAD, NUMBER, 0, 0),
+            step(LOAD, NUMBER_OFFSET, 0, 0),
             step(AND, !X32, 0, 0),
             step(IF_AT_LEAST, add_key, 0, 2),
             step(IF_GREATER, add_key + 2, 1, 0),

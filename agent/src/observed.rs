@@ -30,13 +30,13 @@ pub fn describe() {
 
 /// Tracks whether the agent is ready to accept jobs.
 #[derive(Clone, Debug, Default)]
-pub struct Health(Arc<Mutex<Known>>, CancellationToken);
+pub struct Health(Arc<Mutex<HealthState>>, CancellationToken);
 
 #[derive(Debug, Default)]
-struct Known {
+struct HealthState {
     is_connected: bool,
     /// The reason why the agent is not accepting jobs, if any.
-    lack: Option<String>,
+    unready_reason: Option<String>,
 }
 
 impl Health {
@@ -52,7 +52,7 @@ impl Health {
     /// The reason why it is not.
     pub fn is_ready(&self) -> Result<(), String> {
         let known = self.0.lock();
-        match &known.lack {
+        match &known.unready_reason {
             Some(lack) => Err(format!("not accepting jobs: {lack}")),
             None if !known.is_connected => Err("not connected to a coordinator".to_owned()),
             None => Ok(()),
@@ -69,32 +69,32 @@ impl Health {
         self.1.cancel();
     }
 
-    pub(crate) fn is_connected(&self, is: bool) {
+    pub(crate) fn set_connected(&self, is: bool) {
         self.0.lock().is_connected = is;
     }
 
-    pub(crate) fn lacks(&self, lack: Option<String>) {
-        self.0.lock().lack = lack;
+    pub(crate) fn set_unready_reason(&self, lack: Option<String>) {
+        self.0.lock().unready_reason = lack;
     }
 }
 
 /// Counts a job in the `steading_agent_jobs` gauge until this value is dropped.
-pub(crate) struct Running;
+pub(crate) struct RunningJobGuard;
 
-impl Running {
+impl RunningJobGuard {
     pub(crate) fn begin() -> Self {
         gauge!("steading_agent_jobs").increment(1.0);
         Self
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningJobGuard {
     fn drop(&mut self) {
         gauge!("steading_agent_jobs").decrement(1.0);
     }
 }
 
-pub(crate) fn steps_ended(counts: &StepCounts) {
+pub(crate) fn record_step_counts(counts: &StepCounts) {
     let cached = counts.cached;
     let cacheable = counts.cacheable_executed;
     let others = counts.executed.saturating_sub(cacheable);

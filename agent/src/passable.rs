@@ -5,10 +5,10 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use steading_base::if_there;
+use steading_base::if_exists;
 
 /// The mode bit that grants search permission to other users (`o+x`).
-const OTHERS_PASS: u32 = 0o001;
+const OTHERS_SEARCH: u32 = 0o001;
 
 /// Returns the directories among `dir` and its ancestors that lack `o+x`, outermost first.
 /// Directories that do not exist yet are skipped, because their creator sets the mode.
@@ -21,13 +21,13 @@ pub fn closed_to_others(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut above = dir.ancestors();
     let real = loop {
         let Some(folder) = above.next() else { return Ok(Vec::new()) };
-        if let Some(real) = if_there(folder.canonicalize())? {
+        if let Some(real) = if_exists(folder.canonicalize())? {
             break real;
         }
     };
     let mut closed = Vec::new();
     for folder in real.ancestors() {
-        if std::fs::metadata(folder)?.permissions().mode() & OTHERS_PASS == 0 {
+        if std::fs::metadata(folder)?.permissions().mode() & OTHERS_SEARCH == 0 {
             closed.push(folder.to_owned());
         }
     }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_folder_on_the_way_has_to_let_others_pass() {
+    fn every_ancestor_needs_search_permission() {
         let dir = tempfile::tempdir().unwrap();
         let top = dir.path().canonicalize().unwrap();
         let (outer, inner) = (top.join("outer"), top.join("outer/inner"));

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use steading_cas::peer::{Lines, lend};
-use steading_cas::{Blobs, Fault, Holder, Peers};
+use steading_cas::peer::{PeerClient, serve_peers};
+use steading_cas::{Blobs, PeerFault, Peers, SourcePeer};
 use steading_model::Digest;
 use steading_proto::tls::Identity;
 use steading_proto::v1;
@@ -17,14 +17,14 @@ use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::agents::Agents;
+use crate::agents::CoordinatorClient;
 
 /// Timeout for the leader's list of peers. After the timeout, the agent proceeds without peers.
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long to avoid a peer that was unreachable, and a peer that sent corrupt data.
 const UNREACHABLE_FOR: Duration = Duration::from_secs(600);
-const LIAR_FOR: Duration = Duration::from_secs(24 * 3_600);
+const CORRUPT_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 /// How long to avoid a peer that was slow twice within [`UNREACHABLE_FOR`]. The time is short
 /// because this machine may have been the cause.
@@ -34,11 +34,11 @@ const LATE_FOR: Duration = Duration::from_secs(60);
 const ANNOUNCING_MAX: usize = 64;
 
 /// Maximum number of peers on the avoid list.
-const SHUNNED_MAX: usize = 10_000;
+const AVOIDED_PEERS_MAX: usize = 10_000;
 
 /// Settings for blob transfers between agents.
 #[derive(Clone, Debug)]
-pub struct Sharing {
+pub struct PeerSettings {
     pub identity: Arc<Identity>,
     /// The address on which to serve blobs. With `None`, the agent only fetches.
     pub listen: Option<SocketAddr>,
@@ -48,27 +48,27 @@ pub struct Sharing {
 
 /// The agent's state for blob transfers with other agents.
 #[derive(Debug)]
-pub(crate) struct Neighbours {
-    agents: Agents,
+pub(crate) struct PeerNetwork {
+    agents: CoordinatorClient,
     identity: Arc<Identity>,
     /// The advertised address, or an empty string if the agent does not serve blobs.
     endpoint: String,
     key: [u8; 32],
-    shunned: Mutex<Shunned>,
+    avoided: Mutex<AvoidedPeers>,
     /// Announcements in flight. Each ends within [`LOOKUP_TIMEOUT`].
     announcing: Mutex<JoinSet<()>>,
     _serving: JoinSet<()>,
 }
 
-impl Neighbours {
+impl PeerNetwork {
     /// Sets up peer transfers. If `sharing` has a listening address, the local store is served
     /// until the returned value is dropped.
     pub(crate) async fn start(
-        sharing: Sharing,
-        agents: Agents,
+        sharing: PeerSettings,
+        agents: CoordinatorClient,
         blobs: &Blobs,
     ) -> anyhow::Result<Self> {
-        let Sharing { identity, listen, endpoint } = sharing;
+        let PeerSettings { identity, listen, endpoint } = sharing;
         let (key, mut serving) = (steading_base::random_bytes()?, JoinSet::new());
         let mut told = String::new();
         if let Some((address, store)) = listen.zip(blobs.local()) {
@@ -76,39 +76,47 @@ impl Neighbours {
             let listener =
                 listener.with_context(|| format!("cannot listen for peer agents on {address}"))?;
             told = endpoint.unwrap_or(format!("https://{}", listener.local_addr()?));
-            serving.spawn(lend(listener, Arc::clone(&identity), store.clone(), key));
+            serving.spawn(serve_peers(listener, Arc::clone(&identity), store.clone(), key));
         }
         let (shunned, announcing) = Default::default();
-        Ok(Self { agents, identity, endpoint: told, key, shunned, announcing, _serving: serving })
+        Ok(Self {
+            agents,
+            identity,
+            endpoint: told,
+            key,
+            avoided: shunned,
+            announcing,
+            _serving: serving,
+        })
     }
 
     /// Returns the peer source for the job that holds `lease`.
-    pub(crate) fn of(self: &Arc<Self>, lease: v1::Lease) -> Arc<dyn Peers> {
-        Arc::new(OfJob { all: Arc::clone(self), lease })
+    pub(crate) fn for_job(self: &Arc<Self>, lease: v1::Lease) -> Arc<dyn Peers> {
+        Arc::new(JobPeers { all: Arc::clone(self), lease })
     }
 
-    fn holder(&self, v1::Holder { name, endpoint, ticket }: v1::Holder) -> Option<Holder> {
-        if self.shunned.lock().has(&name) {
+    fn holder(&self, v1::Holder { name, endpoint, ticket }: v1::Holder) -> Option<SourcePeer> {
+        if self.avoided.lock().has(&name) {
             return None;
         }
-        let lines = Lines::to_agent(&endpoint, &name, Arc::clone(&self.identity), ticket);
-        Some(Holder::new(name, lines))
+        let lines = PeerClient::to_agent(&endpoint, &name, Arc::clone(&self.identity), ticket);
+        Some(SourcePeer::new(name, lines))
     }
 }
 
 #[derive(Clone, Debug)]
-struct OfJob {
-    all: Arc<Neighbours>,
+struct JobPeers {
+    all: Arc<PeerNetwork>,
     lease: v1::Lease,
 }
 
-impl OfJob {
+impl JobPeers {
     /// Sends `request` to the leader without retrying. Returns no peers if the leader is
     /// unreachable or too old to support the call.
     async fn ask(&self, request: v1::ShareTreeRequest) -> Vec<v1::Holder> {
         let request = v1::ShareTreeRequest { lease: Some(self.lease), ..request };
         let mut client = self.all.agents.client();
-        match tokio::time::timeout(ANSWER_MAX, client.share_tree(request)).await {
+        match tokio::time::timeout(LOOKUP_TIMEOUT, client.share_tree(request)).await {
             Ok(Ok(answer)) => answer.into_inner().holders,
             failed => {
                 tracing::debug!(?failed, "cannot get the list of peers from the coordinator");
@@ -119,8 +127,8 @@ impl OfJob {
 }
 
 #[tonic::async_trait]
-impl Peers for OfJob {
-    async fn share(&self, root: Digest) -> Vec<Holder> {
+impl Peers for JobPeers {
+    async fn share(&self, root: Digest) -> Vec<SourcePeer> {
         let request = v1::ShareTreeRequest {
             root_digest: root.to_string(),
             endpoint: self.all.endpoint.clone(),
@@ -138,9 +146,9 @@ impl Peers for OfJob {
         }
     }
 
-    async fn blame(&self, holder: &Holder, fault: Fault) {
-        let Some(left_alone) = self.all.shunned.lock().add(&holder.name, fault) else { return };
-        let (holder, endpoint) = (&holder.name, &holder.lines.endpoint);
+    async fn report_fault(&self, holder: &SourcePeer, fault: PeerFault) {
+        let Some(left_alone) = self.all.avoided.lock().add(&holder.name, fault) else { return };
+        let (holder, endpoint) = (&holder.name, &holder.client.endpoint);
         tracing::warn!(
             holder,
             endpoint,
@@ -148,7 +156,7 @@ impl Peers for OfJob {
             ?left_alone,
             "temporarily not fetching blobs from this peer"
         );
-        if fault == Fault::WrongBytes {
+        if fault == PeerFault::WrongBytes {
             self.ask(v1::ShareTreeRequest { liar: holder.to_owned(), ..Default::default() }).await;
         }
     }
@@ -157,25 +165,25 @@ impl Peers for OfJob {
 /// Maps each avoided peer to the end of its penalty. Entries are kept after that time, so that
 /// repeated faults can be recognized.
 #[derive(Debug, Default)]
-struct Shunned(HashMap<String, Instant>);
+struct AvoidedPeers(HashMap<String, Instant>);
 
-impl Shunned {
+impl AvoidedPeers {
     fn has(&self, name: &str) -> bool {
         self.0.get(name).is_some_and(|until| Instant::now() < *until)
     }
 
     /// Records a fault, and returns how long the peer is avoided. Returns `None` the first time
     /// that a peer is slow.
-    fn add(&mut self, name: &str, fault: Fault) -> Option<Duration> {
+    fn add(&mut self, name: &str, fault: PeerFault) -> Option<Duration> {
         let now = Instant::now();
         self.0.retain(|_, until| now < *until + UNREACHABLE_FOR);
         let is_known = self.0.contains_key(name);
         let left_alone = match fault {
-            Fault::Late => is_known.then_some(LATE_FOR),
-            Fault::Unreachable => Some(UNREACHABLE_FOR),
-            Fault::WrongBytes => Some(LIAR_FOR),
+            PeerFault::Late => is_known.then_some(LATE_FOR),
+            PeerFault::Unreachable => Some(UNREACHABLE_FOR),
+            PeerFault::WrongBytes => Some(CORRUPT_FOR),
         };
-        if is_known || self.0.len() < SHUNNED_MAX {
+        if is_known || self.0.len() < AVOIDED_PEERS_MAX {
             let until = self.0.entry(name.to_owned()).or_insert(now);
             *until = (*until).max(now + left_alone.unwrap_or_default());
         }
@@ -190,14 +198,14 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_is_late_again_is_left_alone_and_a_lesser_fault_pardons_no_liar() {
-        let mut shunned = Shunned::default();
-        shunned.add("liar", Fault::WrongBytes);
-        shunned.add("liar", Fault::Unreachable);
+    async fn repeated_slowness_is_penalized_and_penalties_never_shrink() {
+        let mut shunned = AvoidedPeers::default();
+        shunned.add("liar", PeerFault::WrongBytes);
+        shunned.add("liar", PeerFault::Unreachable);
         for _ in 0..2 {
-            assert_eq!((shunned.add("slow", Fault::Late), shunned.has("slow")), (None, false));
+            assert_eq!((shunned.add("slow", PeerFault::Late), shunned.has("slow")), (None, false));
             assert_eq!(
-                (shunned.add("slow", Fault::Late), shunned.has("slow")),
+                (shunned.add("slow", PeerFault::Late), shunned.has("slow")),
                 (Some(LATE_FOR), true)
             );
             advance(LATE_FOR).await;

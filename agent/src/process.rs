@@ -68,7 +68,7 @@ pub(crate) const PATH_WHEN_UNSET: &str = "/bin:/usr/bin";
 
 /// Looks for `bash` or `sh` in the default search path. GitHub's runner finds the shell even if a
 /// step has broken its `PATH`, for example with `PATH: $PATH:/more`.
-pub(crate) fn beyond_path(program: &str) -> Option<PathBuf> {
+pub(crate) fn fallback_shell_path(program: &str) -> Option<PathBuf> {
     let folders = PATH_WHEN_UNSET.split(':').filter(|_| ["bash", "sh"].contains(&program));
     folders.map(|folder| Path::new(folder).join(program)).find(|file| file.is_file())
 }
@@ -87,12 +87,12 @@ pub(crate) fn script_name(extension: &str) -> String {
 /// the script ignores the signal with a `trap`. The trap shares the script's first line to preserve
 /// line numbers.
 pub(crate) fn script_file(shell: &[String], script: &str) -> String {
-    with_traps(shell, script, &format!("trap '' PIPE; {ENDS_AT_INT}"))
+    with_traps(shell, script, &format!("trap '' PIPE; {EXIT_ON_SIGINT}"))
 }
 
 /// Without this trap, a shell continues after a command that caught SIGINT. For example, turbo
 /// 2.11.19 exits with 0 when it is interrupted.
-pub(crate) const ENDS_AT_INT: &str = "trap 'exit 130' INT; ";
+pub(crate) const EXIT_ON_SIGINT: &str = "trap 'exit 130' INT; ";
 
 /// Prepends `traps` to the script if `shell` runs it with `bash` or `sh`.
 pub(crate) fn with_traps(shell: &[String], script: &str, traps: &str) -> String {

@@ -14,7 +14,7 @@ use std::path::{Component, Path};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat, readlinkat};
 use nix::sys::stat::{FileStat, Mode, SFlag, fstat};
-use steading_cas::tree::Eyes;
+use steading_cas::tree::UserView;
 
 use crate::workspace::Workspace;
 
@@ -36,25 +36,26 @@ pub(crate) fn open_for(workspace: &Workspace, path: &Path) -> io::Result<Option<
 
 /// Like `open_for`, but returns `None` unless the target is inside the job's directories. Symlinks
 /// may refer to those directories by the paths that steps see.
-pub(crate) fn open_own(workspace: &Workspace, path: &Path) -> io::Result<Option<File>> {
+pub(crate) fn open_within_job(workspace: &Workspace, path: &Path) -> io::Result<Option<File>> {
     let Some(opened) = open_for(workspace, path)? else { return Ok(None) };
     let place = std::fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd()))?;
     Ok(place.starts_with(workspace.root().canonicalize()?).then(|| opened.into()))
 }
 
 /// Applies the permissions and the mount view of the job's steps.
-impl Eyes for Workspace {
+impl UserView for Workspace {
     fn may_read(&self, about: &FileStat) -> bool {
         let is_folder = about.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFDIR.bits();
-        self.user().is_none_or(|user| has(about, user, if is_folder { 0o5 } else { 0o4 }))
+        self.user()
+            .is_none_or(|user| has_permission(about, user, if is_folder { 0o5 } else { 0o4 }))
     }
 
-    fn see_another_at(&self, place: &Path) -> bool {
-        self.outside(place) != place
+    fn is_redirected(&self, place: &Path) -> bool {
+        self.host_path(place) != place
     }
 
     fn follow(&self, folder: &Path, target: &Path) -> io::Result<Option<OwnedFd>> {
-        open_for(self, &self.outside(&folder.join(target)))
+        open_for(self, &self.host_path(&folder.join(target)))
     }
 }
 
@@ -85,7 +86,7 @@ fn find(workspace: &Workspace, path: &Path) -> Result<OwnedFd, Errno> {
     while let Some(name) = ahead.pop() {
         let about = fstat(&at)?;
         let is_job = Some(about.st_ino) == job;
-        if !is_job && !workspace.user().is_none_or(|user| has(&about, user, 0o1)) {
+        if !is_job && !workspace.user().is_none_or(|user| has_permission(&about, user, 0o1)) {
             return Err(Errno::EACCES);
         }
         let next = openat(&at, name.as_os_str(), step, Mode::empty())?;
@@ -100,7 +101,7 @@ fn find(workspace: &Workspace, path: &Path) -> Result<OwnedFd, Errno> {
         let target = readlinkat(&next, "")?;
         let mut target = Path::new(&target).to_owned();
         if target.is_absolute() {
-            (at, target) = begin(&workspace.outside(&target))?;
+            (at, target) = begin(&workspace.host_path(&target))?;
         }
         let names: Vec<_> = names(&target).map(OsStr::to_owned).collect();
         ahead.extend(names.into_iter().rev());
@@ -110,7 +111,7 @@ fn find(workspace: &Workspace, path: &Path) -> Result<OwnedFd, Errno> {
     }
     let place = format!("/proc/self/fd/{}", at.as_raw_fd());
     let place = std::fs::read_link(place).map_err(|_| Errno::ENOENT)?;
-    if workspace.see_another_at(&place) {
+    if workspace.is_redirected(&place) {
         return Err(Errno::ENOENT);
     }
     Ok(at)
@@ -125,7 +126,7 @@ fn names(path: &Path) -> impl Iterator<Item = &OsStr> {
 }
 
 /// Whether the file's mode grants the bits `right` to the user: 1 for search, 4 for read.
-fn has(about: &FileStat, (user, group): (u32, u32), right: u32) -> bool {
+fn has_permission(about: &FileStat, (user, group): (u32, u32), right: u32) -> bool {
     let whose = match () {
         () if about.st_uid == user => 6,
         () if about.st_gid == group => 3,

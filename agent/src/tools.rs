@@ -20,7 +20,9 @@ use std::time::Duration;
 
 use steading_base::random_bytes;
 use steading_cas::client::Actions;
-use steading_cas::door::{Door, Fared, Opening, TOKEN_VARIABLE, TOOLS, URL_VARIABLE};
+use steading_cas::door::{
+    CacheProxy, ProxyOptions, ProxyStats, TOKEN_VARIABLE, TOOLS, URL_VARIABLE,
+};
 use steading_cas::{Blobs, Dir};
 use steading_pipeline::CacheMode;
 use tokio::net::TcpListener;
@@ -28,7 +30,7 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
 /// A step that contains one of these strings starts the cache proxy.
-const WORDS: [&str; 3] = ["ccache", "STEADING_CACHE_", "stead door"];
+const TRIGGER_WORDS: [&str; 3] = ["ccache", "STEADING_CACHE_", "stead door"];
 
 /// Maximum amount that one job's tools may upload, in bytes. This matches the size limit of
 /// `actions/cache`.
@@ -46,7 +48,7 @@ const DRAIN_MAX: Duration = Duration::from_secs(300);
 
 /// The cache proxy of one job. It starts listening on first use.
 #[derive(Debug)]
-pub struct JobDoor {
+pub struct JobCacheProxy {
     blobs: Blobs,
     actions: Actions,
     scope: String,
@@ -57,18 +59,18 @@ pub struct JobDoor {
     pauses: Arc<()>,
     /// The clone that pauses writes for the rest of the job.
     stopped: OnceLock<Arc<()>>,
-    open: OnceCell<Open>,
+    open: OnceCell<RunningProxy>,
 }
 
 #[derive(Debug)]
-pub(crate) struct Open {
+pub(crate) struct RunningProxy {
     pub(crate) address: SocketAddr,
     pub(crate) token: String,
-    door: Door,
+    proxy: CacheProxy,
     _serving: JoinSet<std::convert::Infallible>,
 }
 
-impl JobDoor {
+impl JobCacheProxy {
     /// Creates a proxy that is not listening yet. `scope` is the prefix of the REAPI instance names
     /// that the job's tools use.
     pub(crate) fn new(
@@ -109,12 +111,12 @@ impl JobDoor {
         workspace: impl FnOnce() -> Option<Dir>,
     ) -> bool {
         let has_sign = |dir: Dir| {
-            let mut signs = TOOLS.iter().flat_map(|tool| tool.signs);
+            let mut signs = TOOLS.iter().flat_map(|tool| tool.marker_files);
             signs.any(|sign| dir.kind(OsStr::new(sign)).is_ok_and(|kind| kind.is_some()))
         };
         !self.open.initialized()
             && (self.mode.reads() || self.mode.writes())
-            && (said.any(|text| WORDS.iter().any(|word| text.contains(word)))
+            && (said.any(|text| TRIGGER_WORDS.iter().any(|word| text.contains(word)))
                 || workspace().is_some_and(has_sign))
     }
 
@@ -123,37 +125,38 @@ impl JobDoor {
     pub(crate) async fn open<F: Future<Output = io::Result<()>>>(
         &self,
         prepare: impl FnOnce(SocketAddr, String) -> F,
-    ) -> io::Result<&Open> {
+    ) -> io::Result<&RunningProxy> {
         let open = async {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             let (address, token) = (listener.local_addr()?, hex::encode(random_bytes::<20>()?));
             let (reads, writes) =
                 (self.mode.reads(), u64::from(self.mode.writes()) * SENT_BYTES_MAX);
-            let opening = Opening {
+            let opening = ProxyOptions {
                 tokens: vec![token.clone()],
-                tokens_in: None,
+                tokens_file: None,
                 scope: self.scope.clone(),
                 reads,
                 writes,
                 pauses: Arc::downgrade(&self.pauses),
             };
-            let door = Door::new(&self.blobs, &self.actions, opening).map_err(io::Error::other)?;
+            let door =
+                CacheProxy::new(&self.blobs, &self.actions, opening).map_err(io::Error::other)?;
             prepare(address, token.clone()).await?;
             let mut serving = JoinSet::new();
             serving.spawn(door.clone().serve(listener));
-            Ok(Open { address, token, door, _serving: serving })
+            Ok(RunningProxy { address, token, proxy: door, _serving: serving })
         };
         self.open.get_or_try_init(|| open).await
     }
 
     /// Adds the proxy's variables to a step's environment. Tools that are already configured for
     /// another cache are left alone. Returns false if the proxy is not running.
-    pub(crate) fn tell(&self, env: &mut BTreeMap<String, String>) -> bool {
+    pub(crate) fn configure_step(&self, env: &mut BTreeMap<String, String>) -> bool {
         let Some(open) = self.open.get() else { return false };
-        for tool in TOOLS.iter().filter(|tool| !tool.told_by.is_empty()) {
+        for tool in TOOLS.iter().filter(|tool| !tool.override_variables.is_empty()) {
             // Treat an empty variable as unset, because a missing secret evaluates to an empty
             // string.
-            if !env.iter().any(|(name, it)| tool.is_told_by(name) && !it.is_empty()) {
+            if !env.iter().any(|(name, it)| tool.is_overridden_by(name) && !it.is_empty()) {
                 env.extend(tool.variables(open.address, &open.token));
             }
         }
@@ -164,9 +167,10 @@ impl JobDoor {
     /// Waits for the tools' uploads to reach the farm. Returns a summary line for the job's log if
     /// the cache was used.
     pub(crate) async fn finish(&self) -> Option<String> {
-        let Open { door, .. } = self.open.get()?;
+        let RunningProxy { proxy: door, .. } = self.open.get()?;
         let is_late = tokio::time::timeout(DRAIN_MAX, door.drained()).await.is_err();
-        let Fared { hits, misses, kept, lost, trouble } = door.fared()?.borrow().clone();
+        let ProxyStats { hits, misses, stored: kept, lost, last_error: trouble } =
+            door.stats()?.borrow().clone();
         let trouble =
             if is_late { Some("the upload to the farm timed out".to_owned()) } else { trouble };
         let counts = format!("build tool cache: {hits} hits, {misses} misses, {kept} stored");
@@ -184,7 +188,7 @@ impl JobDoor {
     }
 }
 
-impl Open {
+impl RunningProxy {
     pub(crate) fn variables(&self) -> [(String, String); 2] {
         let url = format!("http://{}", self.address);
         [(URL_VARIABLE.to_owned(), url), (TOKEN_VARIABLE.to_owned(), self.token.clone())]
@@ -196,7 +200,7 @@ impl Open {
 /// Otherwise all jobs on a machine would connect to the first job's server, which would compile
 /// that job's files instead of theirs. This applies even without a cache proxy, because sccache may
 /// be mentioned only in a Makefile.
-pub(crate) fn own_server(environment: &mut BTreeMap<String, String>, temp: &Path) {
+pub(crate) fn isolate_sccache_server(environment: &mut BTreeMap<String, String>, temp: &Path) {
     // The port is a fallback for overlong socket paths and for sccache versions without socket
     // support.
     let free = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
@@ -211,7 +215,7 @@ pub(crate) fn own_server(environment: &mut BTreeMap<String, String>, temp: &Path
 
 /// Applies the job's sccache server settings to a step. A step in a container needs them too,
 /// because it may share the host's network. A port that the step sets explicitly takes precedence.
-pub(crate) fn own_server_of_step(
+pub(crate) fn isolate_step_sccache_server(
     env: &mut BTreeMap<String, String>,
     of_job: &BTreeMap<String, String>,
 ) {

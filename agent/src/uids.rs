@@ -18,7 +18,7 @@ const FIRST: u32 = 70_000;
 
 /// The first UID in a small user namespace, such as a pod's with 65,536 IDs. Allocation then ends
 /// below the range of [`OUTER_ID`].
-const FIRST_OF_FEW: u32 = 60_000;
+const FIRST_IN_SMALL_NAMESPACE: u32 = 60_000;
 
 /// Number of UIDs per lock. This exceeds the number of slots of any agent.
 const RANGE: u32 = 1_000;
@@ -39,7 +39,7 @@ pub(crate) const SUBORDINATE_SLOTS: u32 = 470;
 
 /// Returns how many UIDs from `base` on belong to an agent that requested `count`. Locks cover
 /// whole ranges, so this can exceed `count`.
-pub(crate) const fn held(base: u32, count: u32) -> u32 {
+pub(crate) const fn locked_count(base: u32, count: u32) -> u32 {
     let last = base.saturating_add(count.saturating_sub(1)).saturating_add(OUTER_ABOVE_JOB);
     (last / RANGE * RANGE).saturating_add(RANGE).saturating_sub(base)
 }
@@ -56,7 +56,7 @@ pub(crate) const fn subordinate(user: u32) -> Option<u32> {
 }
 
 /// Maps a subordinate UID back to its job's UID. Any other UID is returned unchanged.
-pub(crate) const fn of_job(user: u32) -> u32 {
+pub(crate) const fn job_uid(user: u32) -> u32 {
     let Some(above) = user.checked_sub(SUBORDINATES_FIRST) else { return user };
     let place = above / SUBORDINATES;
     let (range, slot) = (place / SUBORDINATE_SLOTS, place % SUBORDINATE_SLOTS);
@@ -129,7 +129,7 @@ fn ranges(uid_map: &str) -> std::ops::Range<u32> {
     };
     match uid_map.is_empty() || uid_map.lines().any(has_many) {
         true => FIRST / RANGE..FIRST / RANGE + RANGES_MAX,
-        false => FIRST_OF_FEW / RANGE..OUTER_ID / RANGE,
+        false => FIRST_IN_SMALL_NAMESPACE / RANGE..OUTER_ID / RANGE,
     }
 }
 
@@ -151,16 +151,16 @@ mod tests {
                 let user = FIRST + range * RANGE + slot;
                 let first = subordinate(user).unwrap();
                 assert_eq!(first, last + SUBORDINATES, "{user}");
-                assert_eq!([of_job(first), of_job(first + SUBORDINATES - 1)], [user; 2]);
+                assert_eq!([job_uid(first), job_uid(first + SUBORDINATES - 1)], [user; 2]);
                 last = first;
             }
         }
         assert!(i32::try_from(last + SUBORDINATES).is_ok());
-        assert_eq!((subordinate(70_999), of_job(1_000)), (None, 1_000));
+        assert_eq!((subordinate(70_999), job_uid(1_000)), (None, 1_000));
     }
 
     #[test]
-    fn jobs_get_users_that_there_are() {
+    fn ranges_fit_the_user_namespace() {
         assert_eq!(ranges("         0          0 4294967295\n"), 70..120);
         assert_eq!(ranges("0 2013003776 65536\n"), 60..64);
     }

@@ -32,7 +32,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{Gid, Group, Uid, User, getegid, geteuid};
 use serde::{Deserialize, Serialize};
-use steading_base::in_one_line;
+use steading_base::format_error_chain;
 
 use crate::sandbox::{SandboxError, USER, map_user, mounts};
 
@@ -40,7 +40,7 @@ use crate::sandbox::{SandboxError, USER, map_user, mounts};
 const DEPTH_MAX: usize = 8;
 
 /// Maximum number of directories in a job's private root file system.
-const OWN_MAX: usize = 256;
+const ROOT_DIRS_MAX: usize = 256;
 
 /// The machine's user and group databases.
 const USERS: &str = "/etc/passwd";
@@ -79,38 +79,38 @@ pub struct Home {
 pub(crate) struct Namespaces {
     wanted: Option<View>,
     /// The supervisor's original namespaces.
-    machine: Option<Doors>,
-    job: Option<Doors>,
+    machine: Option<NamespaceFds>,
+    job: Option<NamespaceFds>,
     /// The state of the job's namespaces when they were created.
-    made: Option<Made>,
+    snapshot: Option<NamespaceSnapshot>,
     /// The previous job's namespaces, kept for reuse because they are unchanged.
-    kept: Option<(Doors, Made)>,
+    kept: Option<(NamespaceFds, NamespaceSnapshot)>,
 }
 
 /// Maximum age of namespaces that are reused.
-const KEPT_MAX: Duration = Duration::from_secs(10);
+const REUSE_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// A record of the state that a job could change, inside the namespaces or on the machine. It
 /// decides whether the namespaces can be reused.
 #[derive(Debug)]
-struct Made {
+struct NamespaceSnapshot {
     at: Instant,
     view: View,
     /// The device and inode numbers of the mount sources.
-    shown: Vec<(u64, u64)>,
+    source_inodes: Vec<(u64, u64)>,
     mounts: mounts::Changes,
     /// Watches the machine's mount table, from before it was copied.
     mounts_outside: mounts::Changes,
     /// See [`View::ancestor_stamps`].
-    above: Vec<Changed>,
+    ancestors: Vec<DirStamp>,
     /// The directories of the private root file system, with their change stamps.
-    own: Option<Vec<Changed>>,
+    root_dirs: Option<Vec<DirStamp>>,
     /// The change time of `/etc/passwd`, which may be the job's own copy.
     users: (i64, i64),
 }
 
 /// A directory and its [`stamp`].
-type Changed = (PathBuf, (i64, i64, u64));
+type DirStamp = (PathBuf, (i64, i64, u64));
 
 /// Returns a directory's change time and size. The size is included because timestamps can be
 /// coarse, and the size of a tmpfs directory reflects its number of entries.
@@ -120,16 +120,16 @@ fn stamp(about: &fs::Metadata) -> (i64, i64, u64) {
 
 /// Open file descriptors for a mount namespace and an IPC namespace.
 #[derive(Debug)]
-struct Doors {
+struct NamespaceFds {
     mounts: File,
-    memory: File,
+    ipc: File,
     /// The inode number that identifies the IPC namespace.
-    memory_number: u64,
+    ipc_inode: u64,
 }
 
 impl Namespaces {
     /// Sets the view for the next job.
-    pub(crate) fn want(&mut self, view: View) {
+    pub(crate) fn set_view(&mut self, view: View) {
         self.wanted = Some(view);
     }
 
@@ -149,46 +149,55 @@ impl Namespaces {
                     // Map the user and group to themselves. Supplementary groups are kept.
                     let (uid, gid) = (geteuid().as_raw(), getegid().as_raw());
                     unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
-                    map_user(uid, uid, gid, gid).map_err(told)?;
+                    map_user(uid, uid, gid, gid).map_err(to_io_error)?;
                 }
-                self.machine.insert(Doors::open()?)
+                self.machine.insert(NamespaceFds::open()?)
             }
         };
-        let (shown, above) = (view.sources()?, view.above());
+        let (shown, above) = (view.sources()?, view.ancestor_stamps());
         if let Some((doors, made)) = self.kept.take()
-            && made.at.elapsed() < KEPT_MAX
+            && made.at.elapsed() < REUSE_AGE_MAX
             && made.view == *view
-            && made.shown == shown
-            && made.above == above
+            && made.source_inodes == shown
+            && made.ancestors == above
             && !made.mounts_outside.were_any()
             // A mount disappears if any process deletes its mount point.
             && !made.mounts.were_any()
         {
-            doors.pass(machine)?;
-            (self.job, self.made) = (Some(doors), Some(made));
+            doors.switch_from(machine)?;
+            (self.job, self.snapshot) = (Some(doors), Some(made));
             return Ok(());
         }
         let mounts_outside = mounts::Changes::hear()?;
         let memory = if view.memory { CloneFlags::CLONE_NEWIPC } else { CloneFlags::empty() };
         unshare(CloneFlags::CLONE_NEWNS | memory)?;
         let has_root = view.make()?;
-        self.job = Some(Doors::open()?);
+        self.job = Some(NamespaceFds::open()?);
         // Never reuse the namespaces of a job with a dedicated user, because such jobs must share
         // nothing writable.
         if !view.memory {
-            let own = has_root.then(changes).transpose()?;
+            let own = has_root.then(root_dir_stamps).transpose()?;
             let (at, view, mounts) = (Instant::now(), view.clone(), mounts::Changes::hear()?);
             let users = users_changed();
-            self.made = Some(Made { at, view, shown, mounts, mounts_outside, above, own, users });
+            self.snapshot = Some(NamespaceSnapshot {
+                at,
+                view,
+                source_inodes: shown,
+                mounts,
+                mounts_outside,
+                ancestors: above,
+                root_dirs: own,
+                users,
+            });
         }
         Ok(())
     }
 
     /// Releases expired namespaces, which would keep unmounted disks busy. Returns the remaining
     /// lifetime of the kept namespaces, if any.
-    pub(crate) fn keep_new(&mut self) -> Option<Duration> {
-        self.kept.take_if(|(_, made)| made.at.elapsed() >= KEPT_MAX);
-        self.kept.as_ref().map(|(_, made)| KEPT_MAX.saturating_sub(made.at.elapsed()))
+    pub(crate) fn drop_expired(&mut self) -> Option<Duration> {
+        self.kept.take_if(|(_, made)| made.at.elapsed() >= REUSE_AGE_MAX);
+        self.kept.as_ref().map(|(_, made)| REUSE_AGE_MAX.saturating_sub(made.at.elapsed()))
     }
 
     /// Runs `act` in the machine's namespaces.
@@ -198,9 +207,9 @@ impl Namespaces {
     /// See [`Self::enter`].
     pub(crate) fn outside<T>(&self, act: impl FnOnce() -> T) -> io::Result<T> {
         let (Some(machine), Some(job)) = (&self.machine, &self.job) else { return Ok(act()) };
-        machine.pass(job)?;
+        machine.switch_from(job)?;
         let done = act();
-        job.pass(machine)?;
+        job.switch_from(machine)?;
         Ok(done)
     }
 
@@ -213,8 +222,8 @@ impl Namespaces {
         self.wanted = None;
         let (Some(machine), Some(job)) = (&self.machine, self.job.take()) else { return Ok(()) };
         // Check for changes while this process is still inside the namespaces.
-        let made = self.made.take().filter(Made::is_as_it_was);
-        machine.pass(&job)?;
+        let made = self.snapshot.take().filter(NamespaceSnapshot::is_unchanged);
+        machine.switch_from(&job)?;
         self.kept = made.map(|made| (job, made));
         Ok(())
     }
@@ -222,12 +231,12 @@ impl Namespaces {
 
 /// Enters and leaves the JSON-encoded `view`, to test whether this machine supports it. The process
 /// must be single-threaded.
-pub(crate) fn attempt(view: &str) -> ExitCode {
+pub(crate) fn probe(view: &str) -> ExitCode {
     let root = || fs::metadata("/").map(|meta| (meta.dev(), meta.ino()));
     let there_and_back = || {
         let before = root()?;
         let mut namespaces = Namespaces::default();
-        namespaces.want(serde_json::from_str(view)?);
+        namespaces.set_view(serde_json::from_str(view)?);
         namespaces.enter()?;
         namespaces.leave()?;
         // Leaving the namespace escapes a chroot, so views cannot be used in one.
@@ -246,12 +255,12 @@ pub(crate) fn attempt(view: &str) -> ExitCode {
     }
 }
 
-impl Made {
+impl NamespaceSnapshot {
     /// Whether the mounts, the user database and the private root directories are unchanged.
-    fn is_as_it_was(&self) -> bool {
+    fn is_unchanged(&self) -> bool {
         !self.mounts.were_any()
             && users_changed() == self.users
-            && self.own.iter().flatten().all(|(folder, was)| {
+            && self.root_dirs.iter().flatten().all(|(folder, was)| {
                 fs::symlink_metadata(folder).is_ok_and(|about| stamp(&about) == *was)
             })
     }
@@ -262,7 +271,7 @@ fn users_changed() -> (i64, i64) {
 }
 
 /// Returns the directories of the private root file system, with their change stamps.
-fn changes() -> io::Result<Vec<Changed>> {
+fn root_dir_stamps() -> io::Result<Vec<DirStamp>> {
     let (mut all, device) = (Vec::new(), fs::metadata("/")?.dev());
     let mut ahead = vec![PathBuf::from("/")];
     while let Some(folder) = ahead.pop() {
@@ -270,7 +279,7 @@ fn changes() -> io::Result<Vec<Changed>> {
         if !about.is_dir() || about.dev() != device {
             continue;
         }
-        if all.len() == OWN_MAX {
+        if all.len() == ROOT_DIRS_MAX {
             return Err(io::Error::other("the job's root file system has too many directories"));
         }
         for entry in fs::read_dir(&folder)? {
@@ -281,19 +290,19 @@ fn changes() -> io::Result<Vec<Changed>> {
     Ok(all)
 }
 
-impl Doors {
+impl NamespaceFds {
     fn open() -> io::Result<Self> {
         let open = |name: &str| File::open(Path::new("/proc/self/ns").join(name));
         let memory = open("ipc")?;
-        Ok(Self { mounts: open("mnt")?, memory_number: memory.metadata()?.ino(), memory })
+        Ok(Self { mounts: open("mnt")?, ipc_inode: memory.metadata()?.ino(), ipc: memory })
     }
 
     /// Switches this process from the namespaces `from` into these namespaces.
-    fn pass(&self, from: &Self) -> io::Result<()> {
+    fn switch_from(&self, from: &Self) -> io::Result<()> {
         setns(&self.mounts, CloneFlags::CLONE_NEWNS)?;
         // Skip a redundant `setns`, which needs privileges that the user may lack.
-        if self.memory_number != from.memory_number {
-            setns(&self.memory, CloneFlags::CLONE_NEWIPC)?;
+        if self.ipc_inode != from.ipc_inode {
+            setns(&self.ipc, CloneFlags::CLONE_NEWIPC)?;
         }
         Ok(())
     }
@@ -308,7 +317,7 @@ impl View {
 
     /// Returns the change stamps of the mount targets' ancestors on the machine. The job's root may
     /// hold a copy of their entries.
-    fn above(&self) -> Vec<Changed> {
+    fn ancestor_stamps(&self) -> Vec<DirStamp> {
         let all = self.folders.iter().flat_map(|(_, at)| at.ancestors().skip(1));
         let changed = |at: &Path| Some((at.to_owned(), stamp(&fs::metadata(at).ok()?)));
         BTreeSet::from_iter(all).into_iter().filter_map(changed).collect()
@@ -317,7 +326,7 @@ impl View {
     /// Creates the mounts in newly unshared mount and IPC namespaces. Returns true if the root file
     /// system was replaced.
     fn make(&self) -> io::Result<bool> {
-        mounts::private().map_err(told)?;
+        mounts::private().map_err(to_io_error)?;
         let missing: Vec<&Path> =
             self.folders.iter().map(|(_, at)| at.as_path()).filter(|at| !at.exists()).collect();
         // Open the sources first, because later mounts may hide their paths.
@@ -333,7 +342,7 @@ impl View {
         } else {
             let root = self.job.join("r");
             DirBuilder::new().recursive(true).mode(0o755).create(&root)?;
-            mounts::tmpfs(&root, "mode=0755").map_err(told)?;
+            mounts::tmpfs(&root, "mode=0755").map_err(to_io_error)?;
             // The new root lies inside directories that are bind-mounted recursively. If it were
             // copied with them, the whole machine would appear under the job's `/tmp` or workspace,
             // within reach of `rm -rf`.
@@ -353,15 +362,15 @@ impl View {
         for (at, folder) in places.iter().zip(&opened) {
             let folder = format!("/proc/self/fd/{}", folder.as_raw_fd());
             let is_folder = Path::new(&folder).is_dir();
-            bind(Path::new(&folder), &place(&root, at, is_folder)?)?;
+            bind(Path::new(&folder), &mount_point(&root, at, is_folder)?)?;
         }
         if places.iter().any(|at| self.job.starts_with(at)) {
-            bind(&job_path, &place(&root, &self.job, true)?)?;
+            bind(&job_path, &mount_point(&root, &self.job, true)?)?;
         }
         if self.memory {
             let shared = below(&root, Path::new("/dev/shm"));
             if shared.is_dir() {
-                mounts::tmpfs(&shared, "mode=1777").map_err(told)?;
+                mounts::tmpfs(&shared, "mode=1777").map_err(to_io_error)?;
             }
             let queues = below(&root, Path::new("/dev/mqueue"));
             if queues.is_dir() {
@@ -376,7 +385,7 @@ impl View {
             }
         }
         if let Some(home) = &self.home
-            && let Err(error) = home.tell(&job_path, &root)
+            && let Err(error) = home.install(&job_path, &root)
         {
             tracing::debug!(
                 %error,
@@ -389,14 +398,14 @@ impl View {
         }
         // Make the root bindable again, because sandboxes mount parts of it.
         mount(NONE, &root, NONE, MsFlags::MS_PRIVATE, NONE)?;
-        mounts::pivot(&root).map_err(told).map(|()| true)
+        mounts::pivot(&root).map_err(to_io_error).map(|()| true)
     }
 }
 
 impl Home {
     /// Sets the home directory by mounting a private copy of `/etc/passwd`. This is skipped for
     /// root, whose steps may want to edit the real file.
-    fn tell(&self, job: &Path, root: &Path) -> io::Result<()> {
+    fn install(&self, job: &Path, root: &Path) -> io::Result<()> {
         let own = (geteuid().as_raw(), getegid().as_raw());
         let (id, group) = self.user.unwrap_or(own);
         if id == 0 {
@@ -432,7 +441,7 @@ impl Home {
 fn rebuild(old: &Path, new: &Path, missing: &[&Path], depth: usize) -> io::Result<()> {
     for entry in fs::read_dir(old)? {
         let entry = entry?;
-        match show_again(&entry, new, missing, depth) {
+        match mirror_entry(&entry, new, missing, depth) {
             // The entry was deleted in the meantime, which is common in `/run`.
             Err(_) if fs::symlink_metadata(entry.path()).is_err() => (),
             shown => shown?,
@@ -441,11 +450,11 @@ fn rebuild(old: &Path, new: &Path, missing: &[&Path], depth: usize) -> io::Resul
     Ok(())
 }
 
-fn show_again(entry: &DirEntry, new: &Path, missing: &[&Path], depth: usize) -> io::Result<()> {
+fn mirror_entry(entry: &DirEntry, new: &Path, missing: &[&Path], depth: usize) -> io::Result<()> {
     let (path, target) = (entry.path(), new.join(entry.file_name()));
     let kind = entry.file_type()?;
     let missing: Vec<&Path> =
-        missing.iter().copied().filter(|place| place.starts_with(&path)).collect();
+        missing.iter().copied().filter(|mount_point| mount_point.starts_with(&path)).collect();
     if !missing.is_empty() && path.is_dir() && depth < DEPTH_MAX {
         let mode = fs::metadata(&path)?.mode() & 0o7777;
         DirBuilder::new().mode(mode).create(&target)?;
@@ -474,7 +483,7 @@ fn bind(from: &Path, to: &Path) -> io::Result<()> {
 /// Creates a mount point, as a directory or a file. New parent directories can be traversed but not
 /// listed. The exception is `/runner`, because GitHub's runner must be able to list all its
 /// ancestors.
-fn place(root: &Path, at: &Path, is_folder: bool) -> io::Result<PathBuf> {
+fn mount_point(root: &Path, at: &Path, is_folder: bool) -> io::Result<PathBuf> {
     let target = below(root, at);
     let folder = if is_folder { Some(target.as_path()) } else { target.parent() };
     let mode = if at.starts_with("/runner") { 0o755 } else { 0o711 };
@@ -486,8 +495,8 @@ fn place(root: &Path, at: &Path, is_folder: bool) -> io::Result<PathBuf> {
 }
 
 /// Converts a sandbox error, including its causes, to an I/O error.
-fn told(error: SandboxError) -> io::Error {
-    io::Error::other(in_one_line(&error))
+fn to_io_error(error: SandboxError) -> io::Error {
+    io::Error::other(format_error_chain(&error))
 }
 
 fn below(root: &Path, path: &Path) -> PathBuf {

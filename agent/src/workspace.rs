@@ -18,14 +18,14 @@ use std::sync::{Arc, LazyLock};
 use nix::unistd::{getegid, geteuid};
 use parking_lot::Mutex;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
-use steading_base::if_there;
+use steading_base::if_exists;
 use steading_cas::{Dir, remove_tree};
 
-use cleared::Cleared;
+use cleared::CleanDirs;
 pub(crate) use folders::leaves_workspace;
 pub(crate) use person::RUSTUP_SETTINGS;
 
-pub(crate) use contained::HOME_OF_IMAGES;
+pub(crate) use contained::DOCKER_ACTION_HOME;
 
 use crate::sandbox;
 use crate::view::{Home, View};
@@ -34,7 +34,7 @@ use crate::view::{Home, View};
 pub(crate) const EVENT_FILE: &str = "event.json";
 
 /// Mode of the directories that steps may write to.
-const FOLDER_MODE: u32 = 0o755;
+const DIR_MODE: u32 = 0o755;
 
 /// The directories of one job.
 ///
@@ -50,9 +50,9 @@ pub struct Workspace {
     has_home: bool,
     /// Whether the steps run in a container.
     is_contained: bool,
-    seen: Seen,
+    step_paths: StepPaths,
     /// The bind mounts, as in [`View::folders`].
-    shown: Vec<(PathBuf, PathBuf)>,
+    mounts: Vec<(PathBuf, PathBuf)>,
     /// Number of steps that have had command files. It makes each step's file names unique.
     steps: Arc<AtomicU32>,
     /// Number of scripts preserved for processes that their steps left running.
@@ -61,14 +61,14 @@ pub struct Workspace {
     /// new names.
     spare: Arc<Mutex<Vec<String>>>,
     /// Tracks which directories are known to be clean. Consecutive jobs in the slot share it.
-    cleared: Arc<Cleared>,
+    clean_dirs: Arc<CleanDirs>,
     /// A file name prefix that keeps the files of concurrent steps apart.
-    mark: String,
+    file_prefix: String,
 }
 
 /// The paths of a job's directories as its steps see them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Seen {
+pub struct StepPaths {
     /// `GITHUB_WORKSPACE`.
     pub workspace: PathBuf,
     /// `RUNNER_TEMP`.
@@ -84,24 +84,24 @@ pub struct Seen {
 
 /// How to handle files that the previous job left behind. Deleting them can be slow.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Left {
-    Goes,
+pub(crate) enum StaleFiles {
+    Delete,
     /// Fail with [`io::ErrorKind::WouldBlock`] if there are any such files.
-    Stays,
+    FailIfPresent,
 }
 
-impl Left {
+impl StaleFiles {
     fn remove(self, remove: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         match self {
-            Self::Goes => remove(),
-            Self::Stays => Err(io::ErrorKind::WouldBlock.into()),
+            Self::Delete => remove(),
+            Self::FailIfPresent => Err(io::ErrorKind::WouldBlock.into()),
         }
     }
 }
 
 /// Subdirectories of the job's directory. The steps also own the workspace's parent, so that they
 /// can delete and recreate the workspace.
-const ABOVE: &str = "w";
+const WORKSPACE_PARENT: &str = "w";
 const NAME: &str = "w";
 const DIR: &str = "w/w";
 const TEMP: &str = "t";
@@ -120,13 +120,13 @@ const PRIVATE: [(&str, &str); 2] = [("tmp", "/tmp"), ("vartmp", "/var/tmp")];
 const PROGRAMS: [&str; 2] = [".local/bin", ".cargo/bin"];
 
 /// The constant paths, which are the same for every job on every machine.
-const SEEN_DIR: &str = sandbox::WORKSPACE;
+const CONSTANT_WORKSPACE: &str = sandbox::WORKSPACE;
 /// The workspace's parent is the mount point, because a mount point cannot be deleted.
-pub(crate) const SEEN_ABOVE: &str = "/runner/work";
-pub(crate) const SEEN_TEMP: &str = "/runner/temp";
-const SEEN_HOME: &str = sandbox::HOME;
-const SEEN_FILES: &str = "/runner/files";
-pub(crate) const SEEN_TOOLS: &str = "/runner/tools";
+pub(crate) const CONSTANT_WORKSPACE_PARENT: &str = "/runner/work";
+pub(crate) const CONSTANT_TEMP: &str = "/runner/temp";
+const CONSTANT_HOME: &str = sandbox::HOME;
+const CONSTANT_FILES: &str = "/runner/files";
+pub(crate) const CONSTANT_TOOLS: &str = "/runner/tools";
 
 /// Name prefix of the shared files that hold a checkout's token.
 pub(crate) const TOKEN_FILES: &str = "git-credentials-";
@@ -147,19 +147,20 @@ impl Workspace {
         // Unmount everything under `root` first, because mounted files do not belong to the job.
         steading_cas::detach_below(&root)?;
         let workspace = Self::of(root, user);
-        workspace.renew(Left::Goes).map(|()| workspace)
+        workspace.renew(StaleFiles::Delete).map(|()| workspace)
     }
 
     /// Like `create`, after a job that ran in its own mount namespace. Such a job leaves no mounts
     /// to detach.
-    pub(crate) fn create_again(&self, left: Left) -> io::Result<Self> {
-        let (spare, cleared) = (Arc::clone(&self.spare), Arc::clone(&self.cleared));
-        let workspace = Self { spare, cleared, ..Self::of(self.root.clone(), self.user) };
+    pub(crate) fn create_again(&self, left: StaleFiles) -> io::Result<Self> {
+        let (spare, cleared) = (Arc::clone(&self.spare), Arc::clone(&self.clean_dirs));
+        let workspace =
+            Self { spare, clean_dirs: cleared, ..Self::of(self.root.clone(), self.user) };
         workspace.renew(left).map(|()| workspace)
     }
 
     fn of(root: PathBuf, user: Option<(u32, u32)>) -> Self {
-        let seen = Seen {
+        let seen = StepPaths {
             workspace: root.join(DIR),
             temp: root.join(TEMP),
             home: root.join(HOME),
@@ -173,13 +174,13 @@ impl Workspace {
             user,
             has_home,
             is_contained,
-            seen,
-            shown,
+            step_paths: seen,
+            mounts: shown,
             steps,
             scripts,
             spare,
-            cleared,
-            mark,
+            clean_dirs: cleared,
+            file_prefix: mark,
         }
     }
 
@@ -190,15 +191,15 @@ impl Workspace {
     /// A file system operation failed.
     pub fn clear(&self) -> io::Result<()> {
         steading_cas::detach_below(&self.root)?;
-        self.renew(Left::Goes)
+        self.renew(StaleFiles::Delete)
     }
 
-    fn renew(&self, left: Left) -> io::Result<()> {
+    fn renew(&self, left: StaleFiles) -> io::Result<()> {
         // The steps' user can traverse the root and the shared directory, but not modify them.
         // Other users cannot enter, whatever modes the job sets inside.
         let (mode, inner) = if self.user.is_some() { (0o710, 0o711) } else { (0o700, 0o700) };
         let files = self.root.join(FILES);
-        let is_changed = |it: fs::Metadata| it.is_dir() && !self.is_ours(&files, &it, inner);
+        let is_changed = |it: fs::Metadata| it.is_dir() && !self.is_reusable(&files, &it, inner);
         if self.user.is_some() || fs::symlink_metadata(&files).is_ok_and(is_changed) {
             left.remove(|| remove_tree(&files))?;
         }
@@ -211,10 +212,10 @@ impl Workspace {
         }
         match self.user {
             Some((_, group)) => chown(&self.root, None, Some(group))?,
-            None => self.forget_shared(left)?,
+            None => self.clear_shared(left)?,
         }
-        self.of_steps()
-            .try_for_each(|(folder, mode, kept)| self.fresh(&folder, mode, kept, left))?;
+        self.writable_dirs()
+            .try_for_each(|(folder, mode, kept)| self.reset_dir(&folder, mode, kept, left))?;
         if self.user.is_none() {
             let tools = &self.root.join(TOOLS);
             match fs::symlink_metadata(tools) {
@@ -229,8 +230,8 @@ impl Workspace {
                 Ok(_) => (),
                 Err(_) => DirBuilder::new().recursive(true).create(tools)?,
             }
-            return if has_many(tools) {
-                left.remove(|| Dir::open_itself(tools)?.clear())
+            return if exceeds_tool_limit(tools) {
+                left.remove(|| Dir::open_nofollow(tools)?.clear())
             } else {
                 Ok(())
             };
@@ -241,16 +242,18 @@ impl Workspace {
     /// Empties the directories without recreating them, which is about 100 times cheaper. This is
     /// safe only if no job process has had access to them.
     pub(crate) fn empty(&self) -> io::Result<()> {
-        self.forget_shared(Left::Goes)?;
-        self.of_steps().try_for_each(|(folder, _, kept)| Dir::open_itself(&folder)?.clear_but(kept))
+        self.clear_shared(StaleFiles::Delete)?;
+        self.writable_dirs()
+            .try_for_each(|(folder, _, kept)| Dir::open_nofollow(&folder)?.clear_except(kept))
     }
 
     /// Lists the directories that steps may write to. Each comes with its mode and the name of the
     /// subdirectory to keep when it is emptied.
-    fn of_steps(&self) -> impl Iterator<Item = (PathBuf, u32, &str)> {
+    fn writable_dirs(&self) -> impl Iterator<Item = (PathBuf, u32, &str)> {
         let tools = self.user.map(|_| (TOOLS, ""));
-        let own = [(ABOVE, NAME), (DIR, ""), (TEMP, ""), (HOME, "")].into_iter().chain(tools);
-        let own = own.map(|(folder, kept)| (self.root.join(folder), FOLDER_MODE, kept));
+        let own =
+            [(WORKSPACE_PARENT, NAME), (DIR, ""), (TEMP, ""), (HOME, "")].into_iter().chain(tools);
+        let own = own.map(|(folder, kept)| (self.root.join(folder), DIR_MODE, kept));
         own.chain(PRIVATE.iter().flat_map(|(folder, at)| self.private(folder, at)))
     }
 
@@ -271,14 +274,14 @@ impl Workspace {
 
     /// Returns the entry in the job's private `/tmp` that leads to the job's directory, provided
     /// that the entry contains nothing else.
-    pub(crate) fn way_in_tmp(&self) -> Option<&str> {
+    pub(crate) fn mount_path_in_tmp(&self) -> Option<&str> {
         let (folder, at) = PRIVATE[0];
         let way = self.root.strip_prefix(at).ok()?;
         let folders = way.ancestors().filter(|folder| *folder != Path::new(""));
         for (above, folder) in folders.map(|it| self.root.join(folder).join(it)).enumerate() {
             // The innermost directory must be empty, and every other one must have exactly one
             // entry.
-            if Dir::open_itself(&folder).ok()?.entries().ok()?.len() != above.min(1) {
+            if Dir::open_nofollow(&folder).ok()?.entries().ok()?.len() != above.min(1) {
                 return None;
             }
         }
@@ -287,15 +290,15 @@ impl Workspace {
 
     /// Ensures that `path` is a directory of the steps' user that is empty except for the entry
     /// `kept`.
-    fn fresh(&self, path: &Path, mode: u32, kept: &str, left: Left) -> io::Result<()> {
-        match if_there(fs::symlink_metadata(path))? {
-            Some(meta) if self.cleared.has(path, &meta) => return Ok(()),
-            Some(meta) if self.is_ours(path, &meta, mode) => {
+    fn reset_dir(&self, path: &Path, mode: u32, kept: &str, left: StaleFiles) -> io::Result<()> {
+        match if_exists(fs::symlink_metadata(path))? {
+            Some(meta) if self.clean_dirs.is_clean(path, &meta) => return Ok(()),
+            Some(meta) if self.is_reusable(path, &meta, mode) => {
                 let folder = Dir::open(path)?;
                 if !folder.has_only(kept) {
-                    return left.remove(|| folder.clear_but(kept));
+                    return left.remove(|| folder.clear_except(kept));
                 }
-                self.cleared.note(&folder, &meta);
+                self.clean_dirs.record(&folder, &meta);
                 return Ok(());
             }
             Some(_) => left.remove(|| remove_tree(path))?,
@@ -304,11 +307,11 @@ impl Workspace {
         DirBuilder::new().mode(mode).create(path)?;
         // Set the mode explicitly, because the agent's umask may have restricted it.
         fs::set_permissions(path, Permissions::from_mode(mode))?;
-        self.own(path)
+        self.chown_to_job_user(path)
     }
 
     /// Whether the directory's owner, mode and attributes are unchanged, so that it can be reused.
-    fn is_ours(&self, path: &Path, meta: &fs::Metadata, mode: u32) -> bool {
+    fn is_reusable(&self, path: &Path, meta: &fs::Metadata, mode: u32) -> bool {
         // Check the owner, because the directory may have been given to a container's user.
         let is_same =
             is_own(meta.uid(), meta.gid()) && meta.is_dir() && meta.mode() & 0o7777 == mode;
@@ -318,7 +321,7 @@ impl Workspace {
     /// Adds the mounts for the steps' view. With `constant`, the directories appear at the constant
     /// paths. A job with its own `HOME` also gets a private `/tmp` and `/var/tmp`.
     #[must_use]
-    pub fn placed(mut self, constant: bool) -> Self {
+    pub fn with_mounts(mut self, constant: bool) -> Self {
         let mut shown = Vec::new();
         if self.has_home {
             // Do not hide a temporary directory that contains tools on the developer's `PATH`.
@@ -333,42 +336,44 @@ impl Workspace {
                 let is_hidden = |at: &Path, by: &[(PathBuf, PathBuf)]| {
                     by.iter().any(|it| at.starts_with(&it.1))
                 };
-                let own = self.instead_of_the_persons().into_iter();
+                let own = self.developer_state_mounts().into_iter();
                 let own = Vec::from_iter(own.filter(|(_, at)| !is_hidden(at, &shown)));
                 shown.extend(own);
             }
         }
         if constant {
-            let seen = &mut self.seen;
-            seen.workspace = PathBuf::from(SEEN_DIR);
-            shown.push((self.root.join(ABOVE), PathBuf::from(SEEN_ABOVE)));
+            let seen = &mut self.step_paths;
+            seen.workspace = PathBuf::from(CONSTANT_WORKSPACE);
+            shown
+                .push((self.root.join(WORKSPACE_PARENT), PathBuf::from(CONSTANT_WORKSPACE_PARENT)));
             let places = [
-                (&mut seen.temp, SEEN_TEMP),
-                (&mut seen.files, SEEN_FILES),
-                (&mut seen.tools, SEEN_TOOLS),
+                (&mut seen.temp, CONSTANT_TEMP),
+                (&mut seen.files, CONSTANT_FILES),
+                (&mut seen.tools, CONSTANT_TOOLS),
             ];
             // Do not mount over an existing home directory at that path, which may contain the
             // user's tools.
-            let hides = self.user.is_none() && Path::new(SEEN_HOME).exists();
-            let home = (self.has_home && !hides).then_some((&mut seen.home, SEEN_HOME));
+            let hides = self.user.is_none() && Path::new(CONSTANT_HOME).exists();
+            let home = (self.has_home && !hides).then_some((&mut seen.home, CONSTANT_HOME));
             shown.extend(places.into_iter().chain(home).map(|(folder, at)| {
                 let at = PathBuf::from(at);
                 (std::mem::replace(folder, at.clone()), at)
             }));
         }
-        self.shown = shown;
+        self.mounts = shown;
         self
     }
 
     /// Returns the steps' mount view, or `None` if they see the machine as it is.
     pub fn view(&self) -> Option<View> {
-        let (job, folders, memory) = (self.root.clone(), self.shown.clone(), self.user.is_some());
-        let home = self.has_home.then(|| Home { path: self.seen.home.clone(), user: self.user });
+        let (job, folders, memory) = (self.root.clone(), self.mounts.clone(), self.user.is_some());
+        let home =
+            self.has_home.then(|| Home { path: self.step_paths.home.clone(), user: self.user });
         (!folders.is_empty()).then_some(View { job, folders, memory, home })
     }
 
     /// Returns the paths of the workspace, temporary, home and tool directories under `root`.
-    pub(crate) fn places(root: &Path) -> [PathBuf; 4] {
+    pub(crate) fn main_dirs(root: &Path) -> [PathBuf; 4] {
         [DIR, TEMP, HOME, TOOLS].map(|name| root.join(name))
     }
 
@@ -385,29 +390,29 @@ impl Workspace {
 
     /// Returns the directories in the job's home where tools install binaries. They are on `PATH`,
     /// as on GitHub's runners.
-    pub fn programs(&self) -> Vec<String> {
-        let home = self.has_home.then_some(&self.seen.home).into_iter();
+    pub fn user_bin_dirs(&self) -> Vec<String> {
+        let home = self.has_home.then_some(&self.step_paths.home).into_iter();
         let programs = home.flat_map(|home| PROGRAMS.map(|folder| home.join(folder)));
         programs.map(|folder| folder.to_string_lossy().into_owned()).collect()
     }
 
     /// Returns the job's private directories other than the workspace, as steps see them.
-    pub fn own_places(&self) -> Vec<PathBuf> {
-        let Seen { temp, home, files, tools, .. } = &self.seen;
+    pub fn private_dirs(&self) -> Vec<PathBuf> {
+        let StepPaths { temp, home, files, tools, .. } = &self.step_paths;
         let home = self.has_home.then_some(home);
         let private = PRIVATE.map(|(_, at)| PathBuf::from(at));
-        let private = private.into_iter().filter(|at| self.outside(at) != *at);
+        let private = private.into_iter().filter(|at| self.host_path(at) != *at);
         [temp, tools, files].into_iter().chain(home).cloned().chain(private).collect()
     }
 
     /// Returns the paths of the job's directories as steps see them.
-    pub fn seen(&self) -> &Seen {
-        &self.seen
+    pub fn step_paths(&self) -> &StepPaths {
+        &self.step_paths
     }
 
     /// Translates a path that steps see to the agent's path. Symlinks are not resolved.
-    pub fn outside(&self, seen: &Path) -> PathBuf {
-        let places = self.shown.iter().filter(|_| !seen.starts_with(&self.root));
+    pub fn host_path(&self, seen: &Path) -> PathBuf {
+        let places = self.mounts.iter().filter(|_| !seen.starts_with(&self.root));
         let found = places.filter_map(|(folder, at)| Some((folder, seen.strip_prefix(at).ok()?)));
         match found.min_by_key(|(_, inside)| inside.as_os_str().len()) {
             Some((folder, inside)) if inside.as_os_str().is_empty() => folder.clone(),
@@ -432,7 +437,7 @@ impl Workspace {
     ///
     /// A file system operation failed.
     pub fn open(&self) -> io::Result<Dir> {
-        let (above, name) = (Dir::open(&self.root.join(ABOVE))?, Path::new(NAME));
+        let (above, name) = (Dir::open(&self.root.join(WORKSPACE_PARENT))?, Path::new(NAME));
         above.beneath(name).or_else(|_| above.make_beneath(name, self.user))
     }
 
@@ -446,7 +451,7 @@ impl Workspace {
     /// # Errors
     ///
     /// The owner cannot be changed.
-    pub fn own(&self, path: &Path) -> io::Result<()> {
+    pub fn chown_to_job_user(&self, path: &Path) -> io::Result<()> {
         match self.user {
             Some((uid, gid)) => lchown(path, Some(uid), Some(gid)),
             None => Ok(()),
@@ -469,7 +474,7 @@ fn is_locked(folder: &Path) -> bool {
 }
 
 /// Whether the tool cache holds more tool versions than the limit.
-fn has_many(tools: &Path) -> bool {
+fn exceeds_tool_limit(tools: &Path) -> bool {
     let of = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     of(tools).flat_map(|tool| of(&tool.path())).count() > TOOLS_MAX
 }

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use steading_cas::server::{Access, Scope, Services, Wish, Writing, services};
-use steading_cas::{ActionCache, ActionEntry, Front, Store};
+use steading_cas::server::{Access, BlobOperation, Scope, Services, WritePermit, services};
+use steading_cas::{ActionCache, ActionEntry, Store, TieredStore};
 use steading_model::{Digest, Space};
 use tonic::{Extensions, Status};
 
 pub(crate) fn cache_services(store: &Store) -> Services {
-    let front = Front::new(store.clone(), ActionCache::open(store).unwrap(), None);
+    let front = TieredStore::new(store.clone(), ActionCache::open(store).unwrap(), None);
     services(front, Arc::new(BlobsOnly))
 }
 
@@ -17,19 +17,29 @@ struct BlobsOnly;
 
 #[tonic::async_trait]
 impl Access for BlobsOnly {
-    async fn spaces(&self, _: &Extensions, instance: &str, _: Wish) -> Result<Vec<Space>, Status> {
+    async fn spaces(
+        &self,
+        _: &Extensions,
+        instance: &str,
+        _: BlobOperation,
+    ) -> Result<Vec<Space>, Status> {
         Ok(Space::parse(instance).into_iter().collect())
     }
 
-    async fn reads(&self, _: &Extensions, _: &str) -> Result<Vec<Scope>, Status> {
+    async fn read_scopes(&self, _: &Extensions, _: &str) -> Result<Vec<Scope>, Status> {
         Err(Status::not_found("no story has results"))
     }
 
-    async fn writes(&self, _: &Extensions, _: &str, _: &Digest) -> Result<Writing, Status> {
+    async fn authorize_write(
+        &self,
+        _: &Extensions,
+        _: &str,
+        _: &Digest,
+    ) -> Result<WritePermit, Status> {
         Err(Status::permission_denied("no story writes results"))
     }
 
-    fn believes(&self, _: &ActionEntry) -> bool {
+    fn trusts(&self, _: &ActionEntry) -> bool {
         true
     }
 }

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use steading_agent::cached::platform::{Platform, memo_dir};
 use steading_agent::logs::JobLogs;
-use steading_agent::runner::{Before, CacheHost, Host, JobEnd, Signals, run};
+use steading_agent::runner::{CacheHost, ContainerSetup, Host, JobEnd, Signals, run};
 use steading_agent::sandbox::{Support, support};
 use steading_agent::supervisor::{Supervisor, boottime_ms};
-use steading_agent::{ActionSettings, Agents, Cluster, JobContainers, Library, Results, Workspace};
+use steading_agent::{
+    ActionLibrary, ActionSettings, Cluster, CoordinatorClient, JobContainers, RuntimeApi, Workspace,
+};
 use steading_capabilities::skip;
 use steading_cas::client::Actions;
 use steading_cas::tree::{Patterns, snapshot_dir};
@@ -124,7 +126,7 @@ async fn shells_differ_as_on_github() {
 }
 
 #[tokio::test]
-async fn timeouts_of_steps_and_of_the_job_are_told_apart_from_failures() {
+async fn timeouts_are_distinguished_from_failures() {
     let mut step = run_step("echo before; sleep 1000");
     step.timeout_minutes = Some(text("0.1"));
     let ended = job(vec![step, when("failure()", "true")]).check("failure success").await;
@@ -155,7 +157,7 @@ async fn a_cancelled_job_still_runs_what_always_runs() {
 }
 
 #[tokio::test]
-async fn the_job_s_clock_stands_still_while_its_processes_are_frozen() {
+async fn timeouts_pause_while_the_job_is_frozen() {
     let step = "{run: touch $RUNNER_TEMP/ready; sleep 2; echo done, shell: sh}";
     let write =
         format!("mkdir a; echo 'runs: {{using: composite, steps: [{step}]}}' >a/action.yml");
@@ -170,7 +172,7 @@ async fn the_job_s_clock_stands_still_while_its_processes_are_frozen() {
 }
 
 #[tokio::test]
-async fn the_time_of_a_step_counts_for_actions_too() {
+async fn step_timeout_applies_to_actions() {
     // No coordinator is listening, so the action retries until its timeout.
     let mut step = uses("actions/download-artifact@v4", &[("name", "x")]);
     step.timeout_minutes = Some(text("0.01"));
@@ -179,7 +181,7 @@ async fn the_time_of_a_step_counts_for_actions_too() {
 }
 
 #[tokio::test]
-async fn a_time_limit_that_makes_no_sense_is_none() {
+async fn invalid_timeout_is_ignored() {
     let mut skipped = when("steps.s0.outputs.minutes", "true");
     skipped.timeout_minutes = Some(text("${{ fromJSON(steps.s0.outputs.minutes) }}"));
     job(vec![run_step("true"), skipped.clone()]).check("success skipped").await;
@@ -189,7 +191,7 @@ async fn a_time_limit_that_makes_no_sense_is_none() {
 }
 
 #[tokio::test]
-async fn what_github_only_complains_of_does_not_fail_the_step() {
+async fn problems_that_github_only_warns_about_do_not_fail_steps() {
     let ended = job(vec![
         run_step("printf 'A=1\\nNODE_OPTIONS=--x\\nB=2\\n' >> $GITHUB_ENV; echo ::add-mask::"),
         run_step("head -c 1200000 /dev/zero | tr '\\0' x >> $GITHUB_STEP_SUMMARY"),
@@ -204,7 +206,7 @@ async fn what_github_only_complains_of_does_not_fail_the_step() {
 }
 
 #[tokio::test]
-async fn nothing_that_is_told_of_a_job_holds_a_secret() {
+async fn results_progress_and_logs_contain_no_secret() {
     let secret = "t0ps3cret-t0ps3cret";
     let token = "${{ secrets.TOKEN }}";
     let mut named =
@@ -248,7 +250,7 @@ async fn nothing_that_is_told_of_a_job_holds_a_secret() {
 }
 
 #[tokio::test]
-async fn a_step_that_the_workflow_ends_is_told_as_its_result_has_it() {
+async fn progress_of_a_cancelled_background_step_matches_its_result() {
     let server = StepSpec { background: true, ..run_step("exec tail -f /dev/null") };
     let cancel = StepSpec { kind: StepKind::Cancel { step: "s0".into() }, ..run_step("") };
     let ended = job(vec![server, cancel]).check("cancelled success").await;
@@ -268,7 +270,7 @@ async fn checkout_puts_writable_copies_of_the_source() {
 }
 
 #[tokio::test]
-async fn git_takes_no_repository_that_the_agent_s_folder_is_in() {
+async fn git_ignores_a_repository_above_the_workspace() {
     let job = job(vec![run_step(
         "git init -q ../.. && ! git rev-parse && git init -q . && git rev-parse --show-toplevel",
     )]);
@@ -277,7 +279,7 @@ async fn git_takes_no_repository_that_the_agent_s_folder_is_in() {
 }
 
 #[tokio::test]
-async fn what_is_not_supported_is_refused_by_name() {
+async fn unsupported_features_fail_with_a_specific_message() {
     for (action, with, want) in [
         (
             "./local",
@@ -296,7 +298,7 @@ async fn what_is_not_supported_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn hash_files_and_the_event_are_there() {
+async fn hash_files_and_event_payload_are_available() {
     let mut job = job(vec![
         run_step("echo x > a.lock"),
         run_step(
@@ -392,14 +394,14 @@ impl Job {
         let blobs = Blobs::Local(store);
         let path = ("PATH".to_owned(), "/usr/bin:/bin".to_owned());
         let platform = Arc::new(Platform::new(memo_dir(&home), BTreeMap::from([path])));
-        let library = Library::new(ActionSettings::default(), dir.path());
-        let agents = Agents::new(Cluster::single(channel));
-        let results = Results::new(agents.clone(), dir.path().to_owned());
+        let library = ActionLibrary::new(ActionSettings::default(), dir.path());
+        let agents = CoordinatorClient::new(Cluster::single(channel));
+        let results = RuntimeApi::new(agents.clone(), dir.path().to_owned());
         let guard = Default::default();
         let host = Host {
             guard: &guard,
-            is_beside: false,
-            before: Before::default(),
+            has_concurrent_steps: false,
+            container_setup: ContainerSetup::default(),
             containers: &mut JobContainers::default(),
             supervisor: &mut supervisor,
             blobs: &blobs,
@@ -411,7 +413,7 @@ impl Job {
             runner: runner_context(&workspace),
             has_bash: true,
             library: &library,
-            results: &results,
+            runtime_api: &results,
             cache: CacheHost {
                 actions: &actions,
                 claims: None,
@@ -420,9 +422,9 @@ impl Job {
                 scratch: dir.path().join("scratch"),
                 agent: "agent",
                 scopes: steading_agent::cached::Scopes::default(),
-                isolation_told: false,
-                behind: None,
-                door: None,
+                isolation_warned: false,
+                write_behind: None,
+                cache_proxy: None,
             },
         };
         let (signals, told) = (Signals::default(), Mutex::new(Vec::new()));
@@ -496,6 +498,6 @@ fn source(store: &Store, dir: PathBuf) -> String {
 }
 
 fn runner_context(workspace: &Workspace) -> BTreeMap<String, String> {
-    let temp = workspace.seen().temp.to_string_lossy().into_owned();
+    let temp = workspace.step_paths().temp.to_string_lossy().into_owned();
     [("os", "Linux".to_owned()), ("temp", temp)].map(|(k, v)| (k.to_owned(), v)).into()
 }

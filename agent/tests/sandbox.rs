@@ -13,14 +13,14 @@ use steading_agent::sandbox::{
 use steading_capabilities::skip;
 
 #[test]
-fn the_command_is_runner_and_nobody_else() {
+fn command_runs_as_the_runner_user() {
     check("id -u; id -g; id -un; echo $HOME; umask; hostname", |ran| {
         assert_eq!(ran.text, "1000\n1000\nrunner\n/home/runner\n0022\nsteading\n");
     });
 }
 
 #[test]
-fn it_has_no_capabilities_and_gets_none() {
+fn command_has_no_capabilities_and_cannot_gain_any() {
     check(
         "grep -E '^(CapEff|CapPrm|CapInh|CapAmb|NoNewPrivs)' /proc/self/status | tr -d '\\t'",
         |ran| {
@@ -36,7 +36,7 @@ fn it_has_no_capabilities_and_gets_none() {
 }
 
 #[test]
-fn it_sees_its_own_processes_only() {
+fn command_sees_only_its_own_processes() {
     check("echo $$; set -- /proc/[0-9]*; echo $*", |ran| {
         assert_eq!(ran.text, "2\n/proc/1 /proc/2\n");
     });
@@ -53,7 +53,7 @@ fn there_is_loopback_and_no_other_network() {
 }
 
 #[test]
-fn the_machine_is_not_to_be_seen() {
+fn host_files_are_hidden() {
     check("ls -A /root /home /run /var /mnt /srv /work 2>/dev/null; ls -d /etc/shadow", |ran| {
         assert_eq!(ran.text, "/home:\nrunner\n\n/run:\n\n/var:\ntmp\n");
         assert_eq!(ran.code, Some(2));
@@ -61,7 +61,7 @@ fn the_machine_is_not_to_be_seen() {
 }
 
 #[test]
-fn the_agents_folders_are_not_to_be_seen() {
+fn agent_directories_are_hidden() {
     let Some(sandbox) = Sandbox::new() else { return };
     let secret = sandbox.dir.path().join("seal.key");
     fs::write(&secret, "key").unwrap();
@@ -72,7 +72,7 @@ fn the_agents_folders_are_not_to_be_seen() {
 }
 
 #[test]
-fn a_folder_that_was_there_can_be_renamed() {
+fn input_directory_can_be_renamed() {
     let Some(sandbox) = Sandbox::new() else { return };
     fs::create_dir(sandbox.workspace().join("src")).unwrap();
     fs::write(sandbox.workspace().join("src/a"), "a").unwrap();
@@ -105,7 +105,7 @@ fn exit_codes_and_signals_pass_through() {
 }
 
 #[test]
-fn what_the_command_leaves_running_ends_with_it() {
+fn background_processes_end_with_the_command() {
     let Some(sandbox) = Sandbox::new() else { return };
     let ran = sandbox.run("(trap '' TERM HUP; while :; do sleep 1; done) & echo done");
     // `run` returns only after every process that holds the pipe has exited.
@@ -113,7 +113,7 @@ fn what_the_command_leaves_running_ends_with_it() {
 }
 
 #[test]
-fn a_program_that_is_not_there_ends_like_in_a_shell() {
+fn missing_program_exits_with_127() {
     let Some(mut sandbox) = Sandbox::new() else { return };
     sandbox.argv = vec!["no-such-program".into()];
     let ran = sandbox.run("");
@@ -133,7 +133,7 @@ fn a_sandbox_that_cannot_be_made_says_why_in_its_error_file() {
 }
 
 #[test]
-fn the_description_is_gone_once_it_is_read() {
+fn spec_file_is_deleted_after_reading() {
     let Some(sandbox) = Sandbox::new() else { return };
     sandbox.run("true");
     assert!(!sandbox.dir.path().join("spec").exists());

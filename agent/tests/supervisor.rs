@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use steading_agent::limits::{Confinement, Groups, Share};
+use steading_agent::limits::{Cgroups, Confinement, JobLimits};
 use steading_agent::process::{Command, Exit, Leftovers, OutputSink, Stream, SupervisorError};
 use steading_agent::supervisor::{Supervisor, boottime_ms};
 use steading_capabilities::skip;
@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 const PROGRAM: &str = env!("CARGO_BIN_EXE_steading-agent");
 
 /// Timeout for an event that must happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn output_and_exit_code_come_back() {
@@ -23,7 +23,7 @@ async fn output_and_exit_code_come_back() {
 }
 
 #[tokio::test]
-async fn a_signal_is_told_as_a_signal() {
+async fn fatal_signal_is_reported() {
     let (exit, _) = run("kill -SEGV $$").await;
     assert_eq!(exit, Exit { signal: Some(11), ..Exit::default() });
 }
@@ -67,7 +67,7 @@ async fn a_missing_program_and_a_missing_folder_are_named() {
 }
 
 #[tokio::test]
-async fn each_stream_comes_by_itself() {
+async fn stdout_and_stderr_arrive_separately() {
     let mut sink = Streams::default();
     let script = "echo out; echo err >&2; printf more >&2; exec 2>&1; echo both >&2";
     let never = CancellationToken::new();
@@ -77,7 +77,7 @@ async fn each_stream_comes_by_itself() {
 }
 
 #[tokio::test]
-async fn what_a_step_left_in_the_background_still_says_its_last_words() {
+async fn background_output_is_read_after_the_step_exits() {
     let folder = tempfile::tempdir().unwrap();
     let script = format!(
         "echo $$ > {0}/p; mv {0}/p {0}/pid
@@ -93,13 +93,13 @@ async fn what_a_step_left_in_the_background_still_says_its_last_words() {
         std::fs::write(folder.path().join("go"), "").unwrap();
     };
     let (exit, ()) =
-        tokio::time::timeout(PATIENCE, async { tokio::join!(run, watch) }).await.unwrap();
+        tokio::time::timeout(TIMEOUT, async { tokio::join!(run, watch) }).await.unwrap();
     assert_eq!(exit.unwrap().code, Some(3));
     assert_eq!(output, b"last words\n");
 }
 
 #[tokio::test]
-async fn nothing_that_ignores_signals_outlives_a_step_whose_time_is_over() {
+async fn timeout_kills_processes_that_ignore_signals() {
     let folder = tempfile::tempdir().unwrap();
     let mut supervisor = start();
     run_in(&mut supervisor, shell(&daemon(folder.path()))).await.unwrap();
@@ -120,18 +120,18 @@ async fn nothing_that_ignores_signals_outlives_a_step_whose_time_is_over() {
 }
 
 #[tokio::test]
-async fn a_cancelled_step_hears_int_and_after_a_grace_term() {
-    assert_eq!(heard_in_the_end(false).await, ["INT", "TERM"]);
+async fn cancelled_step_gets_sigint_and_then_sigterm() {
+    assert_eq!(received_signals(false).await, ["INT", "TERM"]);
 }
 
 #[tokio::test]
-async fn a_step_whose_machine_is_about_to_go_hears_term_at_once() {
-    assert_eq!(heard_in_the_end(true).await, ["TERM"]);
+async fn shutdown_sends_sigterm_immediately() {
+    assert_eq!(received_signals(true).await, ["TERM"]);
 }
 
 /// Stops a step that survives SIGINT and exits on SIGTERM, and returns the signals that the step
 /// received.
-async fn heard_in_the_end(hurry: bool) -> Vec<String> {
+async fn received_signals(hurry: bool) -> Vec<String> {
     // The script starts no program, because bash 5.2 does not always run traps while it has
     // children.
     let script = "trap 'echo INT' INT; trap 'echo TERM; exit 3' TERM; exec 9<> <(:); wait $!
@@ -145,12 +145,12 @@ async fn heard_in_the_end(hurry: bool) -> Vec<String> {
     let watch = async {
         assert_eq!(lines.recv().await.unwrap(), "ready");
         match hurry {
-            true => lease.hurry().await.unwrap(),
+            true => lease.cancel_for_shutdown().await.unwrap(),
             false => cancel.cancel(),
         }
     };
     let (exit, ()) =
-        tokio::time::timeout(PATIENCE, async { tokio::join!(run, watch) }).await.unwrap();
+        tokio::time::timeout(TIMEOUT, async { tokio::join!(run, watch) }).await.unwrap();
     let exit = exit.unwrap();
     assert!(exit.cancelled && exit.code == Some(3), "{exit:?}");
     std::iter::from_fn(|| lines.try_recv().ok()).collect()
@@ -220,7 +220,7 @@ async fn a_lease_that_is_over_freezes_the_tree_and_a_new_deadline_thaws_it() {
         lease.deadline(boottime_ms() + 60_000).await.unwrap();
     };
     let (exit, ()) =
-        tokio::time::timeout(PATIENCE, async { tokio::join!(run, watch) }).await.unwrap();
+        tokio::time::timeout(TIMEOUT, async { tokio::join!(run, watch) }).await.unwrap();
     assert!(exit.unwrap().succeeded());
     assert_eq!(output, b"done\n");
 }
@@ -238,7 +238,7 @@ async fn not_even_the_first_process_of_a_job_is_started_once_its_lease_is_over()
 }
 
 #[tokio::test]
-async fn a_lease_without_end_is_not_the_next_jobs() {
+async fn long_lease_does_not_carry_over_to_the_next_job() {
     let (mut supervisor, never) = (start(), CancellationToken::new());
     let lease = supervisor.lease();
     lease.deadline(boottime_ms() + 86_400_000).await.unwrap();
@@ -249,7 +249,7 @@ async fn a_lease_without_end_is_not_the_next_jobs() {
 }
 
 #[tokio::test]
-async fn a_frozen_tree_stays_frozen_though_somebody_else_lets_it_go_on() {
+async fn frozen_tree_is_stopped_again_after_external_sigcont() {
     let folder = tempfile::tempdir().unwrap();
     let mut supervisor = start();
     let lease = supervisor.lease();
@@ -268,7 +268,7 @@ async fn a_frozen_tree_stays_frozen_though_somebody_else_lets_it_go_on() {
         lease.fence().await.unwrap();
     };
     let (exit, ()) =
-        tokio::time::timeout(PATIENCE, async { tokio::join!(run, watch) }).await.unwrap();
+        tokio::time::timeout(TIMEOUT, async { tokio::join!(run, watch) }).await.unwrap();
     assert!(exit.unwrap().fenced);
 }
 
@@ -280,7 +280,7 @@ async fn signal(pid: u32, signal: &str) {
 }
 
 #[tokio::test]
-async fn a_lease_that_is_refused_kills_at_once() {
+async fn revoked_lease_kills_immediately() {
     let mut supervisor = start();
     let lease = supervisor.lease();
     let (sender, mut lines) = mpsc::channel(16);
@@ -292,14 +292,14 @@ async fn a_lease_that_is_refused_kills_at_once() {
         lease.fence().await.unwrap();
     };
     let (exit, ()) =
-        tokio::time::timeout(PATIENCE, async { tokio::join!(run, watch) }).await.unwrap();
+        tokio::time::timeout(TIMEOUT, async { tokio::join!(run, watch) }).await.unwrap();
     let exit = exit.unwrap();
     assert!(exit.fenced && !exit.succeeded());
     assert!(run_in(&mut supervisor, shell("true")).await.unwrap().0.succeeded());
 }
 
 #[tokio::test]
-async fn what_may_not_be_killed_is_told_and_not_waited_for() {
+async fn unkillable_process_is_reported_without_waiting() {
     if !is_root() {
         return;
     }
@@ -328,7 +328,7 @@ async fn what_may_not_be_killed_is_told_and_not_waited_for() {
 }
 
 #[tokio::test]
-async fn nothing_runs_on_as_a_user_that_the_next_job_gets() {
+async fn all_processes_of_the_job_user_are_killed() {
     if !is_root() {
         return;
     }
@@ -351,7 +351,7 @@ async fn nothing_runs_on_as_a_user_that_the_next_job_gets() {
     assert!(folder.path().join("on").exists());
     let left = supervisor.end_job().await.unwrap();
     assert!(left.stay.is_empty(), "{left:?}");
-    let ended = tokio::time::timeout(PATIENCE, service.wait()).await.expect("it is killed");
+    let ended = tokio::time::timeout(TIMEOUT, service.wait()).await.expect("it is killed");
     assert!(!ended.unwrap().success());
     let (_, left) = run(&format!("ps -o pid=,stat=,comm= -u {user} | grep -v ' Z' || true")).await;
     assert_eq!(left, "");
@@ -359,16 +359,16 @@ async fn nothing_runs_on_as_a_user_that_the_next_job_gets() {
 }
 
 #[tokio::test]
-async fn what_cannot_be_started_for_want_of_processes_is_told() {
+async fn reaching_the_process_limit_is_reported() {
     let program = [PROGRAM.to_owned()];
-    let groups = match Groups::take(&program) {
+    let groups = match Cgroups::create(&program) {
         Ok(groups) => groups,
         Err(why) => {
             return skip("cgroup", why);
         }
     };
     let group = groups.slot(0);
-    let share = Share { processes: 10, ..Share::default() };
+    let share = JobLimits { processes: 10, ..JobLimits::default() };
     group.as_ref().unwrap().set(share).unwrap();
     let confinement = Confinement { group, ..Confinement::default() };
     let mut supervisor = Supervisor::start(&program, &[], &confinement).unwrap();
@@ -408,7 +408,7 @@ pub(crate) async fn run_in(
     let mut output = Vec::new();
     let never = CancellationToken::new();
     let run = supervisor.run(command, &mut output, &never);
-    let exit = tokio::time::timeout(PATIENCE, run).await.expect("the process ends")?;
+    let exit = tokio::time::timeout(TIMEOUT, run).await.expect("the process ends")?;
     Ok((exit, String::from_utf8(output).unwrap()))
 }
 
@@ -448,7 +448,7 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
             ticks.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.unwrap_or_else(|_| panic!("not yet: {what}"));
+    tokio::time::timeout(TIMEOUT, wait).await.unwrap_or_else(|_| panic!("not yet: {what}"));
 }
 
 fn alive(pid: u32) -> bool {

@@ -18,17 +18,17 @@ use crate::runs::bare_loop;
 const SAMPLES: usize = 15;
 
 /// Timeout for the container engine to remove a job's network.
-const SETTLE_MAX: Duration = Duration::from_secs(10);
+const NETWORK_REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The two binaries to compare, and the directory for their test projects.
 #[derive(Clone, Copy)]
-pub(crate) struct Pair<'a> {
+pub(crate) struct ActComparison<'a> {
     pub(crate) stead: &'a Path,
     pub(crate) act: &'a Path,
     pub(crate) scratch: &'a Path,
 }
 
-impl Pair<'_> {
+impl ActComparison<'_> {
     /// Benchmarks two workflows without containers: a single `true` step, and a matrix of 20 jobs
     /// with five steps each.
     pub(crate) fn on_host(self) -> anyhow::Result<()> {
@@ -97,7 +97,7 @@ impl Pair<'_> {
             }
             ours.push(time(&mut stead)?);
             if image.is_some() {
-                settle()?;
+                wait_for_network_removal()?;
             }
             theirs.push(time(&mut act)?);
         }
@@ -115,8 +115,8 @@ impl Pair<'_> {
 
 /// Waits until the engine has removed the networks of finished jobs, so that the removal does not
 /// slow down `act`.
-fn settle() -> anyhow::Result<()> {
-    let until = Instant::now() + SETTLE_MAX;
+fn wait_for_network_removal() -> anyhow::Result<()> {
+    let until = Instant::now() + NETWORK_REMOVAL_TIMEOUT;
     let list = ["network", "ls", "--quiet", "--filter", "label=steading.agent"];
     while !Command::new("docker").args(list).output().context("run docker")?.stdout.is_empty() {
         anyhow::ensure!(Instant::now() < until, "a job's network stays, or another run has one");

@@ -14,7 +14,7 @@ use crate::report;
 /// Runs of each variant. The variants alternate.
 const SAMPLES: usize = 11;
 /// Number of additional steps in the long jobs.
-const MORE: usize = 100;
+const EXTRA_STEPS: usize = 100;
 
 /// Runs the benchmark. `image` must be available locally and contain `sh`.
 ///
@@ -22,9 +22,9 @@ const MORE: usize = 100;
 pub(crate) fn measure(stead: &Path, scratch: &Path, image: &str) -> anyhow::Result<()> {
     let container = format!("    container: {image}\n");
     let job = |name: &str, with: &str, more: usize| project(scratch, name, with, more);
-    let (host, host_long) = (job("host", "", 0)?, job("host-long", "", MORE)?);
+    let (host, host_long) = (job("host", "", 0)?, job("host-long", "", EXTRA_STEPS)?);
     let (inside, inside_long) =
-        (job("inside", &container, 0)?, job("inside-long", &container, MORE)?);
+        (job("inside", &container, 0)?, job("inside-long", &container, EXTRA_STEPS)?);
     let (mut began, mut docker) = (Vec::new(), Vec::new());
     let mut steps = [Vec::new(), Vec::new()];
     for _ in 0..SAMPLES {
@@ -33,7 +33,7 @@ pub(crate) fn measure(stead: &Path, scratch: &Path, image: &str) -> anyhow::Resu
         began.push(with.saturating_sub(without));
         docker.push(docker_run(image)?);
         for (at, dir, short) in [(0, &host_long, whole), (1, &inside_long, whole_inside)] {
-            steps[at].push(run(stead, dir)?.1.saturating_sub(short) / MORE as u32);
+            steps[at].push(run(stead, dir)?.1.saturating_sub(short) / EXTRA_STEPS as u32);
         }
     }
     let (began, docker) =

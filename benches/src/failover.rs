@@ -19,10 +19,10 @@ const RUNNING_JOBS: usize = 50;
 
 const RUNS: usize = 20;
 const STEPS: usize = 50;
-const HALF_MAX: Duration = Duration::from_secs(600);
+const HALFWAY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Timeout for the cluster to reach an expected status.
-const WHOLE_MAX: Duration = Duration::from_secs(30);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Farm<'a> {
     stead: &'a Path,
@@ -45,10 +45,10 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     farm.stead(&["submit", "long.yml", "--source=."])?;
     let (mut well, mut killed) = (Vec::new(), Vec::new());
     for _ in 0..KILLS {
-        well.push(farm.run_quickly()?);
+        well.push(farm.time_quick_run()?);
         let leader = farm.leader()?;
         farm.coordinators[leader] = None;
-        killed.push(farm.run_quickly()?);
+        killed.push(farm.time_quick_run()?);
         farm.start(leader)?;
         // Wait until the restarted coordinator has caught up. It does not vote until it has
         // contacted both peers, so killing a peer earlier would lose the quorum.
@@ -71,7 +71,7 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
 
 /// Counts how often cached steps execute when twenty runs on ten agents need the same fifty steps
 /// at once and the leader is killed halfway through.
-pub(crate) fn once(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+pub(crate) fn step_deduplication(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = tempfile::tempdir_in(scratch)?;
     let mut farm = Farm::of_three(stead, scratch.path())?;
     let step = |number| {
@@ -100,7 +100,7 @@ pub(crate) fn once(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         )
     };
     while made(&farm, 1)?.len() < STEPS / 2 {
-        anyhow::ensure!(began.elapsed() < HALF_MAX, "the first run does not come half way");
+        anyhow::ensure!(began.elapsed() < HALFWAY_TIMEOUT, "the first run does not come half way");
         std::thread::park_timeout(Duration::from_millis(200));
     }
     let (leader, killed_at) = (farm.leader()?, made(&farm, 1)?.len());
@@ -174,7 +174,7 @@ impl<'a> Farm<'a> {
         Ok(stead.current_dir(self.scratch.join("project")).output()?)
     }
 
-    fn run_quickly(&self) -> anyhow::Result<Duration> {
+    fn time_quick_run(&self) -> anyhow::Result<Duration> {
         let begun = Instant::now();
         let output = self.stead(&["submit", "quick.yml", "--source=.", "--wait"])?;
         let took = begun.elapsed();
@@ -188,7 +188,7 @@ impl<'a> Farm<'a> {
     }
 
     fn wait(&self, is_right: impl Fn(&str) -> bool) -> anyhow::Result<()> {
-        let until = Instant::now() + WHOLE_MAX;
+        let until = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             let status = self.status()?;
             if is_right(&status) {

@@ -46,7 +46,7 @@ async fn measure(stead: &Path, scratch: &Path, disk: &Disk) -> anyhow::Result<()
     let mut samples = Vec::new();
     // Discard the first five runs, which start supervisors and open connections.
     for index in 0..SAMPLES + 5 {
-        let sample = one(&mut client, &started_file, index).await?;
+        let sample = time_one_submission(&mut client, &started_file, index).await?;
         if index >= 5 {
             samples.push(sample);
         }
@@ -64,7 +64,7 @@ async fn measure(stead: &Path, scratch: &Path, disk: &Disk) -> anyhow::Result<()
     Ok(())
 }
 
-async fn one(
+async fn time_one_submission(
     client: &mut PipelinesClient<Channel>,
     started_file: &Path,
     index: usize,

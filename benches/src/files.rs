@@ -14,8 +14,8 @@ use steading_model::DigestFunction;
 use crate::report;
 
 /// Number of packages in the generated `node_modules` tree.
-const FOLDERS: usize = 3_000;
-const FILES_PER_FOLDER: usize = 10;
+const PACKAGES: usize = 3_000;
+const FILES_PER_PACKAGE: usize = 10;
 const BYTES: [usize; 5] = [300, 700, 2_000, 6_000, 30_000];
 
 const LARGE_BYTES: usize = 2_000_000_000;
@@ -25,7 +25,7 @@ const ROUNDS: usize = 5;
 const NOW: &str = "      - run: date +%s%N >> $SAID\n";
 
 /// Compares restoring a cache of 30,000 files with extracting them using `tar` and zstd.
-pub(crate) fn restored(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+pub(crate) fn cache_restore(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let dir = scratch.join("restored");
     make_modules(&dir.join("modules"))?;
     let fill = format!(
@@ -55,7 +55,7 @@ pub(crate) fn restored(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
 
 /// Compares a miss and a hit of a `cache: true` step in a workspace of 30,000 files with `cp -a` of
 /// those files.
-pub(crate) fn whole(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+pub(crate) fn whole_workspace_step(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let dir = scratch.join("whole");
     make_modules(&dir.join("source/packages"))?;
     let round = |number: usize| {
@@ -166,10 +166,10 @@ fn times(stead: &Path, dir: &Path, steps: &str) -> anyhow::Result<Vec<u64>> {
 }
 
 fn make_modules(dir: &Path) -> anyhow::Result<()> {
-    for folder in 0..FOLDERS {
+    for folder in 0..PACKAGES {
         let folder_dir = dir.join(format!("package{folder:04}/lib"));
         fs::create_dir_all(&folder_dir)?;
-        for file in 0..FILES_PER_FOLDER {
+        for file in 0..FILES_PER_PACKAGE {
             let line =
                 format!("export const part{folder}_{file} = require('{}');\n", file * folder);
             let bytes = BYTES[(folder + file) % BYTES.len()];

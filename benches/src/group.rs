@@ -14,7 +14,7 @@ use raft::eraftpb::{
 };
 use serde_json::json;
 use steading_coordinator::replica::{
-    Joined, Options, ProposeError, Replica, ReplicaThread, Shipped, Started,
+    Options, ProposeError, Replica, ReplicaIds, ReplicaThread, SnapshotOutcome, StartedReplica,
 };
 use steading_core::{Effect, Proposal, placement};
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
@@ -37,7 +37,7 @@ const JOBS: usize = 50;
 const AGENTS: usize = 1_000;
 const SLOTS: u32 = 128;
 /// Number of leadership transfers, and of leader partitions, to measure.
-const TURNS: usize = 20;
+const LEADER_CHANGES: usize = 20;
 
 /// Prints submissions and assignments per second, and how long the group has no leader after a
 /// leadership transfer and after the leader is partitioned.
@@ -147,7 +147,7 @@ async fn submit(leader: Replica, number: usize) -> anyhow::Result<Vec<Duration>>
 async fn changes_of_leader(group: &Group) -> anyhow::Result<()> {
     let mut handed_over = Vec::new();
     let mut cut_off = Vec::new();
-    for _ in 0..TURNS {
+    for _ in 0..LEADER_CHANGES {
         let leader = group.leader().await?;
         let start = Instant::now();
         leader.transfer(None).await?;
@@ -160,12 +160,12 @@ async fn changes_of_leader(group: &Group) -> anyhow::Result<()> {
         group.propose().await?;
         cut_off.push(start.elapsed());
         group.cut(None);
-        group.settle().await?;
+        group.wait_until_caught_up().await?;
     }
     report::print(
         "change_of_leader",
         &json!({
-            "turns": TURNS,
+            "turns": LEADER_CHANGES,
             "transfer_p50_ms": report::ms(report::percentile(&mut handed_over, 0.5)),
             "transfer_max_ms": report::ms(report::percentile(&mut handed_over, 1.0)),
             "cut_off_p50_ms": report::ms(report::percentile(&mut cut_off, 0.5)),
@@ -196,7 +196,7 @@ impl Group {
         let first = group.start(&dir.join("1"), None)?;
         first.read_barrier().await?;
         for id in [2, 3] {
-            let joined = Joined {
+            let joined = ReplicaIds {
                 cluster_id: first.cluster_id().to_owned(),
                 replica_id: id,
                 storage_id: format!("{id:032x}"),
@@ -205,19 +205,19 @@ impl Group {
             first.change_membership(change(&[id], ConfChangeType::AddLearnerNode)).await?;
         }
         first.change_membership(change(&[2, 3], ConfChangeType::AddNode)).await?;
-        group.settle().await?;
+        group.wait_until_caught_up().await?;
         Ok(group)
     }
 
-    fn start(&mut self, dir: &Path, join: Option<Joined>) -> anyhow::Result<Replica> {
-        let Started { replica, thread, mut notices, outbound } =
+    fn start(&mut self, dir: &Path, join: Option<ReplicaIds>) -> anyhow::Result<Replica> {
+        let StartedReplica { replica, thread, mut notices, outbound } =
             Replica::start(Options { join, ..Options::server(dir.to_owned()) })?;
         lock(&self.wire).members.insert(replica.id(), replica.clone());
         self.threads.push(thread);
         let (from, wire) = (replica.clone(), Arc::clone(&self.wire));
         // This thread exits when the replica stops.
         std::thread::Builder::new().name("wire".into()).spawn(move || {
-            carry(&from, outbound, &wire);
+            deliver_messages(&from, outbound, &wire);
         })?;
         std::thread::Builder::new()
             .name("notices".into())
@@ -240,7 +240,7 @@ impl Group {
             let leading = self
                 .members()
                 .into_iter()
-                .find(|member| Some(member.id()) != cut && member.standing().borrow().leads);
+                .find(|member| Some(member.id()) != cut && member.raft_status().borrow().leads);
             match leading {
                 Some(leader) => return Ok(leader),
                 None => tokio::time::sleep(Duration::from_millis(1)).await,
@@ -261,7 +261,7 @@ impl Group {
     }
 
     /// Waits until all replicas are voters and have every committed entry.
-    async fn settle(&self) -> anyhow::Result<()> {
+    async fn wait_until_caught_up(&self) -> anyhow::Result<()> {
         loop {
             let status = self.leader().await?.status().await?;
             let level = status.progress.values().all(|member| member.matched == status.commit);
@@ -282,7 +282,11 @@ impl Group {
     }
 }
 
-fn carry(from: &Replica, mut outbound: mpsc::Receiver<Vec<Message>>, wire: &Mutex<Wire>) {
+fn deliver_messages(
+    from: &Replica,
+    mut outbound: mpsc::Receiver<Vec<Message>>,
+    wire: &Mutex<Wire>,
+) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let Ok(runtime) = runtime else { return };
     while let Some(messages) = outbound.blocking_recv() {
@@ -296,10 +300,10 @@ fn carry(from: &Replica, mut outbound: mpsc::Receiver<Vec<Message>>, wire: &Mute
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 let index = message.get_snapshot().get_metadata().index;
                 let shipped = match member {
-                    None => Shipped::Lost,
-                    Some(member) => match runtime.block_on(ship(from, &member, message)) {
-                        Ok(()) => Shipped::Taken,
-                        Err(_) => Shipped::Refused,
+                    None => SnapshotOutcome::Lost,
+                    Some(member) => match runtime.block_on(send_snapshot(from, &member, message)) {
+                        Ok(()) => SnapshotOutcome::Accepted,
+                        Err(_) => SnapshotOutcome::Refused,
                     },
                 };
                 runtime.block_on(from.report_snapshot(to, index, shipped));
@@ -310,7 +314,7 @@ fn carry(from: &Replica, mut outbound: mpsc::Receiver<Vec<Message>>, wire: &Mute
     }
 }
 
-async fn ship(from: &Replica, to: &Replica, message: Message) -> anyhow::Result<()> {
+async fn send_snapshot(from: &Replica, to: &Replica, message: Message) -> anyhow::Result<()> {
     let mut file = from.open_snapshot(message.get_snapshot().get_metadata().index)?;
     let mut incoming = to.incoming_snapshot()?;
     std::io::copy(&mut file, &mut incoming)?;

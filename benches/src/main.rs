@@ -112,11 +112,14 @@ fn main() -> anyhow::Result<()> {
         );
     }
     let (stead, scratch) = (std::path::absolute(stead)?, std::path::absolute(scratch.path())?);
-    let pair =
-        arguments.act.as_deref().map(|act| act::Pair { stead: &stead, act, scratch: &scratch });
+    let pair = arguments.act.as_deref().map(|act| act::ActComparison {
+        stead: &stead,
+        act,
+        scratch: &scratch,
+    });
     if wants("trivial") {
         runs::trivial(&stead, &scratch)?;
-        pair.map_or(Ok(()), act::Pair::on_host)?;
+        pair.map_or(Ok(()), act::ActComparison::on_host)?;
     }
     if wants("latency") {
         farm::submit_to_start(&stead, &scratch, &disk)?;
@@ -125,7 +128,7 @@ fn main() -> anyhow::Result<()> {
         failover::measure(&stead, &scratch)?;
     }
     if names("once") {
-        failover::once(&stead, &scratch)?;
+        failover::step_deduplication(&stead, &scratch)?;
     }
     if wants("scrape") {
         scrape::measure(&stead, &scratch)?;
@@ -134,10 +137,10 @@ fn main() -> anyhow::Result<()> {
         turns::measure(&stead, &scratch)?;
     }
     if wants("restored") {
-        files::restored(&stead, &scratch)?;
+        files::cache_restore(&stead, &scratch)?;
     }
     if wants("whole") {
-        files::whole(&stead, &scratch)?;
+        files::whole_workspace_step(&stead, &scratch)?;
     }
     if wants("artifact") {
         files::artifact(&stead, &scratch)?;
@@ -147,10 +150,10 @@ fn main() -> anyhow::Result<()> {
         pair.map_or(Ok(()), |pair| pair.in_containers(&arguments.image))?;
     }
     if wants("thousand") {
-        runs::thousand(&stead, &scratch)?;
+        runs::thousand_jobs(&stead, &scratch)?;
     }
     if wants("busy") {
-        runs::beside_a_build(&stead, &scratch)?;
+        runs::during_disk_writeback(&stead, &scratch)?;
     }
     tokio::runtime::Runtime::new()?.block_on(Box::pin(async {
         if wants("peers") {
@@ -166,7 +169,7 @@ fn main() -> anyhow::Result<()> {
             cache::bucket::measure(&stead, &scratch, &arguments.bucket).await?;
         }
         if names("crowd") {
-            cache::peers::crowd(&stead, &scratch).await?;
+            cache::peers::concurrent_checkouts(&stead, &scratch).await?;
         }
         Ok(())
     }))

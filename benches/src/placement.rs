@@ -55,7 +55,7 @@ pub(crate) fn measure() -> anyhow::Result<()> {
         let start = Instant::now();
         state.apply(Timestamp::default(), Proposal::Assign { assignments })?;
         let apply = start.elapsed();
-        let passed_by = passed_by(&mut state, &agents)?;
+        let full_farm_pass = full_farm_pass(&mut state, &agents)?;
         report::print(
             "placement",
             &json!({
@@ -63,7 +63,7 @@ pub(crate) fn measure() -> anyhow::Result<()> {
                 "queued": queued,
                 "pass_ms": report::ms(pass),
                 "pass_of_one_ms": report::ms(one),
-                "pass_of_full_farm_ms": report::ms(passed_by),
+                "pass_of_full_farm_ms": report::ms(full_farm_pass),
                 "us_per_assignment": report::ms(pass * 1_000) / assigned as f64,
                 "apply_ms": report::ms(apply),
                 "state_mib": report::rounded(after.saturating_sub(before) as f64 / (1 << 20) as f64),
@@ -76,7 +76,7 @@ pub(crate) fn measure() -> anyhow::Result<()> {
 }
 
 /// Times a pass when almost all agents are full and all queued jobs have waited for a long time.
-fn passed_by(
+fn full_farm_pass(
     state: &mut State,
     agents: &BTreeSet<(AgentId, Incarnation)>,
 ) -> anyhow::Result<Duration> {
@@ -194,7 +194,7 @@ pub(crate) fn job(number: usize) -> NewJob {
         user_retries: 0,
         deploy: None,
         outlives_cancel: false,
-        goes_back: false,
+        is_rollback: false,
         credentials: None,
         concurrency: None,
     }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use steading_coordinator::replica::{Options, Replica, Started};
+use steading_coordinator::replica::{Options, Replica, StartedReplica};
 use steading_core::{NewAgent, Proposal};
 use steading_model::{Provisioning, Resources};
 use tokio::sync::oneshot;
@@ -18,7 +18,7 @@ const PERIOD: Duration = Duration::from_secs(3);
 
 /// Consecutive samples of one variant before switching to the next. The variants alternate because
 /// disk speed varies from second to second.
-const TURN: usize = 50;
+const BATCH_SIZE: usize = 50;
 
 /// Prints proposals per second and latency with 1, 16 and 256 clients.
 pub(crate) fn proposals(scratch: &Path) -> anyhow::Result<()> {
@@ -26,12 +26,16 @@ pub(crate) fn proposals(scratch: &Path) -> anyhow::Result<()> {
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     for clients in [1, 16, 256] {
         let dir = scratch.join(format!("replica-{clients}"));
-        let Started { replica, thread, mut notices, .. } = Replica::start(Options::server(dir))?;
+        let StartedReplica { replica, thread, mut notices, .. } =
+            Replica::start(Options::server(dir))?;
         let mut drain = tokio::task::JoinSet::new();
         drain.spawn_on(async move { while notices.recv().await.is_some() {} }, runtime.handle());
         if clients == 1 {
             let mut task = tokio::task::JoinSet::new();
-            task.spawn_on(beside_the_disk(replica.clone(), scratch.to_owned()), runtime.handle());
+            task.spawn_on(
+                compare_with_fdatasync(replica.clone(), scratch.to_owned()),
+                runtime.handle(),
+            );
             runtime.block_on(task.join_all()).into_iter().collect::<anyhow::Result<()>>()?;
         }
         let mut samples = runtime.block_on(async {
@@ -59,14 +63,14 @@ pub(crate) fn proposals(scratch: &Path) -> anyhow::Result<()> {
 
 /// Compares one client's proposal latency with two lower bounds: a direct fdatasync, and an
 /// fdatasync delegated to another thread.
-async fn beside_the_disk(replica: Replica, dir: PathBuf) -> anyhow::Result<()> {
+async fn compare_with_fdatasync(replica: Replica, dir: PathBuf) -> anyhow::Result<()> {
     let (mut here, mut there) = (Probe::overwriting(&dir)?, Probe::overwriting(&dir)?);
     let (ask, asked) = std::sync::mpsc::sync_channel::<oneshot::Sender<_>>(1);
     std::thread::Builder::new().spawn(move || {
         asked.iter().for_each(|answer| drop(answer.send(there.time())));
     })?;
     let mut times = [const { Vec::new() }; 3];
-    for kind in (0..3 * SAMPLES).map(|sample| sample / TURN % 3) {
+    for kind in (0..3 * SAMPLES).map(|sample| sample / BATCH_SIZE % 3) {
         let (proposal, (answer, answered)) = (register(0), oneshot::channel());
         let start = Instant::now();
         match kind {

@@ -63,7 +63,7 @@ pub(crate) fn trivial(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
 }
 
 /// Times a run of 1,000 `true` jobs, executed and cached, against a bare loop of `bash -e`.
-pub(crate) fn thousand(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+pub(crate) fn thousand_jobs(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let jobs = KEYS * LEGS;
     let bare = bare_loop(jobs)?;
     let plain = project(scratch, "thousand", "      - run: 'true'\n", KEYS, LEGS)?;
@@ -92,7 +92,7 @@ pub(crate) fn thousand(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
 
 /// Compares an uncached run of 20 jobs on an idle disk with the same run while the kernel writes a
 /// build's output to that disk.
-pub(crate) fn beside_a_build(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+pub(crate) fn during_disk_writeback(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let mut times = [Vec::new(), Vec::new()];
     for sample in 0..2 * SAMPLES {
         let dir =

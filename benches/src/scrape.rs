@@ -28,7 +28,7 @@ const SCRAPE_PERIOD: Duration = Duration::from_secs(15);
 
 /// Timeout for all jobs to finish.
 const JOBS_MAX: Duration = Duration::from_secs(30 * 60);
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
@@ -41,7 +41,7 @@ async fn run(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let at = format!("unix:{}/s", sockets.path().display());
     let start = |name: &'static str, words: &[&str]| {
         let words = [words, &["--metrics", "127.0.0.1:0"]].concat();
-        anyhow::Ok(Watched { process: process(stead, &words, scratch, name)?, scratch, name })
+        anyhow::Ok(ScrapeTarget { process: process(stead, &words, scratch, name)?, scratch, name })
     };
     let coordinator = start("watched-coordinator", &["coordinator", "--listen", &at])?;
     let mut client = PipelinesClient::new(connect(sockets.path().join("s")).await?);
@@ -70,13 +70,13 @@ async fn run(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     [coordinator, agent].iter().try_for_each(|watched| watched.report("all jobs done"))
 }
 
-struct Watched<'a> {
+struct ScrapeTarget<'a> {
     process: Process,
     scratch: &'a Path,
     name: &'static str,
 }
 
-impl Watched<'_> {
+impl ScrapeTarget<'_> {
     /// Prints the series count and the CPU time per scrape. The time is an upper bound, because it
     /// includes all other work of the process.
     fn report(&self, when: &str) -> anyhow::Result<()> {
@@ -103,7 +103,7 @@ impl Watched<'_> {
         let until = Instant::now() + JOBS_MAX;
         while !self.scrape()?.lines().any(|shown| shown == line) {
             ensure!(Instant::now() < until, "`{line}` is never shown");
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }

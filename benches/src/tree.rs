@@ -12,8 +12,8 @@ use steading_cas::{Store, StoreOptions, source};
 
 use crate::report;
 
-const FOLDERS: usize = 100;
-const FILES_PER_FOLDER: usize = 100;
+const DIRECTORIES: usize = 100;
+const FILES_PER_DIRECTORY: usize = 100;
 const ROUNDS: usize = 5;
 
 /// Prints the snapshot and materialisation timings.
@@ -81,10 +81,10 @@ pub(crate) fn measure(scratch: &Path) -> anyhow::Result<()> {
 }
 
 fn make_tree(dir: &Path) -> anyhow::Result<()> {
-    for folder in 0..FOLDERS {
+    for folder in 0..DIRECTORIES {
         let folder_dir = dir.join(format!("folder{folder:03}"));
         std::fs::create_dir_all(&folder_dir)?;
-        for file in 0..FILES_PER_FOLDER {
+        for file in 0..FILES_PER_DIRECTORY {
             // Like source files, each file is distinct and about 2 KiB.
             let line = format!("file {folder} {file}\n");
             std::fs::write(folder_dir.join(format!("file{file:03}.c")), line.repeat(128))?;

@@ -7,10 +7,10 @@ use tokio_stream::Stream;
 use tonic::{Response, Status};
 
 /// The result of a unary gRPC method.
-pub(crate) type Answer<T> = Result<Response<T>, Status>;
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The response stream of a server-streaming gRPC method.
-pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// `INVALID_ARGUMENT`, with the error's whole chain of causes in the message.
 pub(crate) fn invalid(why: impl Display) -> Status {
@@ -28,6 +28,6 @@ pub(crate) fn internal(error: impl Display) -> Status {
 }
 
 /// `UNAVAILABLE`, for requests that are still pending when the coordinator shuts down.
-pub(crate) fn stops() -> Status {
+pub(crate) fn shutting_down() -> Status {
     Status::unavailable("the coordinator is shutting down")
 }

@@ -17,32 +17,32 @@ use crate::replica::Replica;
 use crate::sessions::Sessions;
 
 /// Upper bound on the timeout for an agent that announced its machine's shutdown.
-const LEAVING: Duration = Duration::from_secs(300);
+const LEAVING_TIMEOUT: Duration = Duration::from_secs(300);
 /// Upper bound on the interval between checks.
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 const PERIOD_MIN: Duration = Duration::from_millis(100);
 /// Maximum number of agents retired per check. The next check handles the rest.
 const AGENTS_MAX: usize = 100;
 
-type Known = (AgentId, Incarnation);
+type AgentKey = (AgentId, Incarnation);
 
 /// Retires agents that have been disconnected for longer than `timeout`, until `stop` is cancelled.
 pub(crate) async fn run(
     replica: Replica,
     sessions: Arc<Sessions>,
-    patience: Duration,
+    timeout: Duration,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut away = Away::default();
-    let mut ticks = tokio::time::interval((patience / 4).clamp(PERIOD_MIN, PERIOD_MAX));
+    let mut disconnected = DisconnectedAgents::default();
+    let mut ticks = tokio::time::interval((timeout / 4).clamp(PERIOD_MIN, PERIOD_MAX));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        if !replica.standing().borrow().leads {
-            away = Away::default();
+        if !replica.raft_status().borrow().leads {
+            disconnected = DisconnectedAgents::default();
             continue;
         }
         let overdue =
-            away.overdue(Instant::now(), &replica.view(), &sessions.connected(), patience);
+            disconnected.overdue(Instant::now(), &replica.view(), &sessions.connected(), timeout);
         for (agent, incarnation) in overdue.into_iter().take(AGENTS_MAX) {
             match replica.propose(Proposal::RetireAgent { agent, incarnation }).await {
                 // Close any session that the agent opened in the meantime. On reconnecting, the
@@ -58,20 +58,20 @@ pub(crate) async fn run(
 
 /// Tracks since when each agent has been disconnected.
 #[derive(Debug, Default)]
-struct Away {
-    since: BTreeMap<Known, Instant>,
+struct DisconnectedAgents {
+    since: BTreeMap<AgentKey, Instant>,
 }
 
-impl Away {
+impl DisconnectedAgents {
     /// Updates the timers and returns the agents that have exceeded `timeout`. An agent's timer
     /// starts only once it holds no leases.
     fn overdue(
         &mut self,
         now: Instant,
         state: &State,
-        connected: &BTreeSet<Known>,
-        patience: Duration,
-    ) -> Vec<Known> {
+        connected: &BTreeSet<AgentKey>,
+        timeout: Duration,
+    ) -> Vec<AgentKey> {
         let is_away = |agent: &&Agent| {
             !agent.retired
                 && !connected.contains(&(agent.id, agent.incarnation))
@@ -83,9 +83,9 @@ impl Away {
             let known = (agent.id, agent.incarnation);
             let since = before.get(&known).copied().unwrap_or(now);
             self.since.insert(known, since);
-            let leaves = agent.leaves > Timestamp::default();
-            let patience = if leaves { patience.min(LEAVING) } else { patience };
-            if now - since >= patience {
+            let leaves = agent.shutdown_at > Timestamp::default();
+            let timeout = if leaves { timeout.min(LEAVING_TIMEOUT) } else { timeout };
+            if now - since >= timeout {
                 overdue.push(known);
             }
         }

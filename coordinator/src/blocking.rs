@@ -6,7 +6,7 @@ use std::thread;
 use tonic::Status;
 
 /// Nice value for long computations. Under contention, other threads get about 90% of the CPU.
-const GIVES_WAY: i32 = 10;
+const LOW_PRIORITY_NICE: i32 = 10;
 
 /// Runs `work` on the blocking thread pool.
 ///
@@ -22,14 +22,14 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 /// Runs `compute` on a low-priority thread, so that an expensive request does not delay others.
 /// Blocks until `compute` returns.
-pub(crate) fn giving_way<T: Send>(compute: impl FnOnce() -> T + Send) -> T {
+pub(crate) fn at_low_priority<T: Send>(compute: impl FnOnce() -> T + Send) -> T {
     let mut compute = Some(compute);
     let computed = thread::scope(|scope| {
         let compute = &mut compute;
         let give_way = move || {
             // The nice value applies only to this thread. If the call is not permitted, continue at
             // normal priority.
-            let _ = rustix::process::nice(GIVES_WAY);
+            let _ = rustix::process::nice(LOW_PRIORITY_NICE);
             compute.take().map(|compute| compute())
         };
         let started =

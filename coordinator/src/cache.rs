@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 
 /// An LRU cache that can be shared between threads. Every call holds the lock only briefly.
 #[derive(Debug)]
-pub(crate) struct Cache<K: Hash + Eq, V> {
+pub(crate) struct WeightedLru<K: Hash + Eq, V> {
     inner: Mutex<Inner<K, V>>,
     weight_max: usize,
 }
@@ -20,7 +20,7 @@ struct Inner<K: Hash + Eq, V> {
     sum: usize,
 }
 
-impl<K: Hash + Eq, V: Clone> Cache<K, V> {
+impl<K: Hash + Eq, V: Clone> WeightedLru<K, V> {
     /// Creates a cache whose entries weigh at most `weight_max` in total.
     pub(crate) fn new(weight_max: usize) -> Self {
         Self { inner: Mutex::new(Inner { entries: LruCache::unbounded(), sum: 0 }), weight_max }
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_goes_first_and_the_weight_stays_bounded() {
-        let cache = Cache::new(10);
+        let cache = WeightedLru::new(10);
         for (key, weight) in [(1, 4), (2, 4), (3, 100)] {
             cache.insert(key, key * 10, weight);
         }

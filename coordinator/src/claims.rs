@@ -35,13 +35,13 @@ type Waiting = BTreeMap<Lease, BTreeMap<(ProjectName, Digest), Vec<oneshot::Send
 
 /// All claim waiters on this coordinator. Bounded by the number of claims in the state.
 #[derive(Debug, Default)]
-pub(crate) struct Claims {
+pub(crate) struct ClaimWaiters {
     /// A repeated request for the same wait, as after a broken connection, is added beside the
     /// first.
     waiting: Mutex<Waiting>,
 }
 
-impl Claims {
+impl ClaimWaiters {
     /// Registers a wait. Dropping the receiver ends it.
     pub(crate) fn wait(&self, (lease, scope, action): Wait) -> oneshot::Receiver<Decision> {
         let (sender, receiver) = oneshot::channel();
@@ -116,15 +116,15 @@ mod tests {
 
     #[tokio::test]
     async fn a_decision_made_before_the_wait_begins_is_not_lost() {
-        let claims = Claims::default();
+        let claims = ClaimWaiters::default();
         let decision = claims.wait(wait(1));
         claims.decide(&wait(1), Decision::Published);
         assert_eq!(decision.await, Ok(Decision::Published));
     }
 
     #[tokio::test]
-    async fn everyone_who_asked_under_one_lease_is_answered() {
-        let claims = Claims::default();
+    async fn ending_a_lease_answers_all_its_waiters() {
+        let claims = ClaimWaiters::default();
         let (first, second) = (claims.wait(wait(1)), claims.wait(wait(1)));
         let other = claims.wait(wait(2));
         claims.lease_ended(wait(1).0);

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use steading_cas::{Amount, Front, Origin, Purpose, Root, Tally};
+use steading_cas::{BlobTotals, DurableStore, GcMode, GcStats, Root, TieredStore};
 use steading_core::{LEVEL_FOURTH, State};
 use steading_model::{Digest, DigestFunction, RunId, Space, Timestamp};
 use steading_proto::v1;
@@ -25,7 +25,7 @@ use steading_proto::v1::survey_request::Purpose as Wanted;
 use tokio::sync::{Mutex, RwLock};
 use tonic::{Request, Response, Status};
 
-use crate::answer::Answer;
+use crate::answer::RpcResult;
 use crate::blocking::blocking;
 use crate::caches::Caches;
 use crate::intake::documents::Documents;
@@ -44,13 +44,13 @@ type Roots = BTreeMap<Space, BTreeSet<Root>>;
 
 /// The garbage collector, which also implements the `Cache` gRPC service. Clones share their state.
 #[derive(Clone, Debug)]
-pub(crate) struct Collector {
+pub(crate) struct GarbageCollector {
     pub(crate) replica: Replica,
     pub(crate) leadership: Leadership,
     pub(crate) documents: Arc<Documents>,
     pub(crate) caches: Caches,
     /// The store for the cluster's named objects, as opposed to blobs.
-    pub(crate) objects: Origin,
+    pub(crate) objects: DurableStore,
     pub(crate) results_kept: Duration,
     /// Locked during any pass that marks reachable blobs.
     pub(crate) busy: Arc<Mutex<()>>,
@@ -62,41 +62,41 @@ pub(crate) struct Collector {
     pub(crate) failed: Arc<parking_lot::Mutex<Option<(u64, String)>>>,
 }
 
-impl v1::cache_server::Cache for Collector {
-    async fn survey(&self, request: Request<v1::SurveyRequest>) -> Answer<v1::SurveyResponse> {
+impl v1::cache_server::Cache for GarbageCollector {
+    async fn survey(&self, request: Request<v1::SurveyRequest>) -> RpcResult<v1::SurveyResponse> {
         let purpose = match request.get_ref().purpose() {
-            Wanted::Unspecified => Purpose::Count,
-            Wanted::Tell => Purpose::Tell,
-            Wanted::Read => Purpose::Read,
-            Wanted::Collect => Purpose::Collect,
+            Wanted::Unspecified => GcMode::Count,
+            Wanted::Tell => GcMode::DryRun,
+            Wanted::Read => GcMode::Verify,
+            Wanted::Collect => GcMode::Collect,
         };
         let (tallies, due_in) = Box::pin(self.pass(purpose, false)).await?;
         let state = self.replica.view();
         let names: BTreeMap<Space, &str> =
             state.projects().map(|it| (it.id.into(), it.name.as_str())).collect();
-        let amount = |Amount { blobs, bytes }| Some(v1::Amount { blobs, bytes });
-        let told = |(space, tally): (Space, Tally)| v1::ProjectSurvey {
+        let amount = |BlobTotals { blobs, bytes }| Some(v1::Amount { blobs, bytes });
+        let told = |(space, tally): (Space, GcStats)| v1::ProjectSurvey {
             project: names.get(&space).map_or_else(|| space.to_string(), |name| (*name).to_owned()),
             stored: amount(tally.stored),
             results: tally.results,
-            results_old: tally.results_old,
-            unreached: amount(tally.unreached),
+            results_old: tally.results_expired,
+            unreached: amount(tally.unreachable),
             due: amount(tally.due),
             missing: tally.missing,
-            missing_digests: tally.missing_named.iter().map(Digest::to_string).collect(),
+            missing_digests: tally.missing_sample.iter().map(Digest::to_string).collect(),
             corrupt: tally.corrupt,
             evicted: tally.evicted,
         };
-        let tallies = tallies.into_iter().filter(|(_, tally)| *tally != Tally::default());
+        let tallies = tallies.into_iter().filter(|(_, tally)| *tally != GcStats::default());
         Ok(Response::new(v1::SurveyResponse {
             projects: tallies.map(told).collect(),
             due_in_ms: due_in.as_millis() as u64,
             results_kept_ms: self.results_kept.as_millis() as u64,
-            has_origin: self.documents.front().origin().is_some(),
+            has_origin: self.documents.front().durable_store().is_some(),
         }))
     }
 
-    async fn forget(&self, request: Request<v1::ForgetRequest>) -> Answer<v1::ForgetResponse> {
+    async fn forget(&self, request: Request<v1::ForgetRequest>) -> RpcResult<v1::ForgetResponse> {
         let by = crate::auth::principal(&request)?;
         self.leadership.term()?;
         let v1::ForgetRequest { project, entries: meant, delete } = request.into_inner();
@@ -115,7 +115,7 @@ impl v1::cache_server::Cache for Collector {
             Some(Entries::Tool(tool)) => {
                 let is_meant =
                     move |scope: &str| scope.split('/').nth(2).unwrap_or_default() == tool;
-                self.documents.front().of(space).forget(Box::new(is_meant), delete).await?
+                self.documents.front().for_space(space).forget(Box::new(is_meant), delete).await?
             }
         };
         if delete {
@@ -125,14 +125,14 @@ impl v1::cache_server::Cache for Collector {
     }
 }
 
-impl Collector {
+impl GarbageCollector {
     /// Enables packing of small blobs once the feature level supports packs. If `collects` is set,
     /// also collects garbage once a day while this replica is the leader.
-    pub(crate) async fn run(self, origin: Origin, collects: bool) -> anyhow::Result<()> {
+    pub(crate) async fn run(self, origin: DurableStore, collects: bool) -> anyhow::Result<()> {
         let is_known = |_: &_| self.replica.view().feature_level() >= LEVEL_FOURTH;
         let mut is_to_pack = self.replica.changes().wait_for(is_known).await.is_ok();
         loop {
-            if is_to_pack && let Ok(heeds) = origin.heeds_conditions().await {
+            if is_to_pack && let Ok(heeds) = origin.supports_conditional_writes().await {
                 is_to_pack = false;
                 match heeds {
                     true => origin.begin_packing(),
@@ -145,7 +145,7 @@ impl Collector {
             tokio::time::sleep(PERIOD).await;
             if collects
                 && self.leadership.term().is_ok()
-                && let Err(status) = Box::pin(self.pass(Purpose::Collect, true)).await
+                && let Err(status) = Box::pin(self.pass(GcMode::Collect, true)).await
             {
                 tracing::warn!(
                     why = status.message(),
@@ -159,9 +159,9 @@ impl Collector {
     /// may delete blobs. With `if_due`, the pass is skipped unless that time has come.
     async fn pass(
         &self,
-        purpose: Purpose,
+        purpose: GcMode,
         if_due: bool,
-    ) -> Result<(BTreeMap<Space, Tally>, Duration), Status> {
+    ) -> Result<(BTreeMap<Space, GcStats>, Duration), Status> {
         let term = self.leadership.term()?;
         let busy = |_| {
             Status::aborted(
@@ -170,28 +170,28 @@ impl Collector {
             )
         };
         let _alone =
-            (purpose != Purpose::Count).then(|| self.busy.try_lock()).transpose().map_err(busy)?;
-        let Some(origin) = self.documents.front().origin() else {
-            return Ok((self.pass_over_own_store(purpose).await?, Duration::ZERO));
+            (purpose != GcMode::Count).then(|| self.busy.try_lock()).transpose().map_err(busy)?;
+        let Some(origin) = self.documents.front().durable_store() else {
+            return Ok((self.survey_local_store(purpose).await?, Duration::ZERO));
         };
-        if purpose == Purpose::Collect {
+        if purpose == GcMode::Collect {
             self.check_ready()?;
         }
         let work = async {
-            if purpose == Purpose::Collect {
-                self.check_alone(origin).await?;
+            if purpose == GcMode::Collect {
+                self.check_sole_owner(origin).await?;
             }
-            let mut pass = origin.begin_pass(purpose, self.results_kept).await?;
+            let mut pass = origin.begin_gc_pass(purpose, self.results_kept).await?;
             let due_in = pass.due_in();
             if if_due && !due_in.is_zero() {
                 return Ok((BTreeMap::new(), due_in));
             }
             let roots =
-                if purpose == Purpose::Count { Roots::new() } else { self.roots(None).await? };
+                if purpose == GcMode::Count { Roots::new() } else { self.roots(None).await? };
             pass.keep_only(projects(&self.replica.view()));
-            pass.mend_from(self.documents.front().store());
+            pass.repair_from(self.documents.front().store());
             let tallies = Box::pin(pass.run(&roots)).await?;
-            if purpose == Purpose::Collect {
+            if purpose == GcMode::Collect {
                 let bytes = tallies.values().map(|tally| tally.due.bytes).sum();
                 metrics::counter!("steading_collected_bytes_total").increment(bytes);
                 tracing::info!(bytes, "origin.collected");
@@ -207,9 +207,9 @@ impl Collector {
         };
         let done: Result<_, Status> = tokio::select! {
             done = work => done,
-            refusal = term.over() => return Err(refusal),
+            refusal = term.ended() => return Err(refusal),
         };
-        if purpose == Purpose::Collect {
+        if purpose == GcMode::Collect {
             *self.failed.lock() =
                 done.as_ref().err().map(|it| (self.term(), it.message().to_owned()));
         }
@@ -224,14 +224,14 @@ impl Collector {
     }
 
     fn term(&self) -> u64 {
-        self.replica.standing().borrow().term
+        self.replica.raft_status().borrow().term
     }
 
     /// Checks that this farm knows every root of the blobs that it stores.
     pub(crate) async fn check_may_erase(&self) -> Result<(), Status> {
-        let Some(origin) = self.documents.front().origin() else { return Ok(()) };
+        let Some(origin) = self.documents.front().durable_store() else { return Ok(()) };
         self.check_ready()?;
-        self.check_alone(origin).await
+        self.check_sole_owner(origin).await
     }
 
     /// Fails if the feature level is too low for garbage collection, or if the farm is paused after
@@ -243,7 +243,7 @@ impl Collector {
                  then run `stead cluster commit-upgrade`",
             ));
         }
-        if self.replica.view().is_held() {
+        if self.replica.view().is_paused() {
             return Err(Status::failed_precondition(
                 "garbage collection is paused after a restore, because a later backup may still \
                  reference the blobs: run `stead cluster resume` first",
@@ -253,7 +253,7 @@ impl Collector {
     }
 
     /// Fails if another farm uses the object store, because that farm's GC roots are unknown here.
-    async fn check_alone(&self, origin: &Origin) -> Result<(), Status> {
+    async fn check_sole_owner(&self, origin: &DurableStore) -> Result<(), Status> {
         let own = self.replica.cluster_id();
         for name in origin.list_objects(&["clusters"]).await?.into_iter().map(|it| it.name) {
             if (name == own) == takeover::successor(origin, &name).await?.is_some() {
@@ -279,8 +279,8 @@ impl Collector {
         let projects = projects(&self.replica.view());
         entries.retain(|(space, _)| projects.contains(space));
         let (own, documents) = (Arc::clone(&state), Arc::clone(&self.documents));
-        let releases = blocking(move || needed::by_releases(&documents, &own)).await??;
-        for (space, root) in needed::by_forges(&state).chain(entries).chain(releases) {
+        let releases = blocking(move || needed::release_roots(&documents, &own)).await??;
+        for (space, root) in needed::forge_roots(&state).chain(entries).chain(releases) {
             add(space, vec![root]);
         }
         for (_, deletion) in state.deletions() {
@@ -291,7 +291,7 @@ impl Collector {
             blocking(move || {
                 let run = state.run(run).expect("it is of this version of the state");
                 let space = run.definition.space();
-                needed::by_run(&documents.of(space), &state, run).map(|roots| (space, roots))
+                needed::run_roots(&documents.of(space), &state, run).map(|roots| (space, roots))
             })
         };
         let runs: Vec<RunId> = (state.runs_newest_first())
@@ -305,7 +305,7 @@ impl Collector {
         }
         for (folder, named) in [(LOGS, kept_logs::roots as fn(&[u8]) -> _), (PINS, pins::roots)] {
             let listed = self.objects.list_objects(&[folder]).await?;
-            let read = |name: String| self.read_of_run(&state, folder, name);
+            let read = |name: String| self.read_run_object(&state, folder, name);
             let names: Vec<String> = listed.into_iter().map(|it| it.name).collect();
             let mut objects = stream::iter(names).map(read).buffer_unordered(READS_AT_ONCE);
             while let Some(found) = objects.try_next().await? {
@@ -317,7 +317,7 @@ impl Collector {
 
     /// Reads the object `CLUSTER.RUN/NAME` if the run is still in the state. The cluster ID is
     /// ignored, so objects from before a restore are included.
-    async fn read_of_run(
+    async fn read_run_object(
         &self,
         state: &State,
         folder: &str,
@@ -329,23 +329,23 @@ impl Collector {
             Some((state.run(id)?.definition.space(), [folder, run, name]))
         };
         let Some((space, name)) = of_run() else { return Ok(None) };
-        Ok(self.objects.object(&name).await?.map(|bytes| (space, bytes)))
+        Ok(self.objects.get_object(&name).await?.map(|bytes| (space, bytes)))
     }
 
-    async fn pass_over_own_store(
+    async fn survey_local_store(
         &self,
-        purpose: Purpose,
-    ) -> Result<BTreeMap<Space, Tally>, Status> {
-        if purpose == Purpose::Collect {
+        purpose: GcMode,
+    ) -> Result<BTreeMap<Space, GcStats>, Status> {
+        if purpose == GcMode::Collect {
             return Err(Status::failed_precondition(
                 "this farm has no object store to collect: the coordinator evicts blobs \
                  automatically when it exceeds `store_bytes_max`",
             ));
         }
-        let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots(None).await? };
+        let roots = if purpose == GcMode::Count { Roots::new() } else { self.roots(None).await? };
         let front = self.documents.front().clone();
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
-        let kept = move || needed::in_own_store(&replica, &documents, 0);
+        let kept = move || needed::protected_local_blobs(&replica, &documents, 0);
         blocking(move || survey_store(&front, purpose, roots, kept)).await?
     }
 }
@@ -366,27 +366,27 @@ fn projects(state: &State) -> BTreeSet<Space> {
 /// `kept` returns the blobs that are protected from eviction. If it returns `None`, every absent
 /// blob counts as missing rather than evicted.
 fn survey_store(
-    front: &Front,
-    purpose: Purpose,
+    front: &TieredStore,
+    purpose: GcMode,
     roots: Roots,
     kept: impl FnOnce() -> Option<Vec<(Space, DigestFunction, Digest)>>,
-) -> Result<BTreeMap<Space, Tally>, Status> {
-    let mut tallies: BTreeMap<Space, Tally> = BTreeMap::new();
+) -> Result<BTreeMap<Space, GcStats>, Status> {
+    let mut tallies: BTreeMap<Space, GcStats> = BTreeMap::new();
     for (space, function, digest) in front.store().list().into_iter().filter(|it| it.2.size > 0) {
         let tally = tallies.entry(space).or_default();
         tally.stored.add(&digest);
-        let is_bad =
-            purpose == Purpose::Read && !front.store().of(space).verify(function, &digest)?;
+        let is_bad = purpose == GcMode::Verify
+            && !front.store().for_space(space).verify(function, &digest)?;
         tally.corrupt += u64::from(is_bad);
     }
     let kept = LazyCell::new(|| kept().map(HashSet::<_>::from_iter));
     for (space, roots) in roots {
-        let front = front.of(space).lent();
-        let blobs = Vec::from_iter(needed::below(&front, roots)?);
+        let front = front.for_space(space).untracked();
+        let blobs = Vec::from_iter(needed::reachable_blobs(&front, roots)?);
         let (tally, function) = (tallies.entry(space).or_default(), DigestFunction::Blake3);
         for digest in front.store().missing(function, &blobs) {
             match kept.as_ref().is_none_or(|kept| kept.contains(&(space, function, digest))) {
-                true => tally.miss(digest),
+                true => tally.record_missing(digest),
                 false => tally.evicted += 1,
             }
         }

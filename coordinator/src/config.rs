@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
-use steading_cas::{Origin, OriginError};
+use steading_cas::{DurableStore, DurableStoreError};
 use steading_core::FEATURE_LEVEL;
 use steading_model::limits::FINISHED_RUNS_MAX;
-use steading_pipeline::Alone;
+use steading_pipeline::LocalMachine;
 use steading_proto::endpoint::Endpoint;
 use steading_proto::forge::Url;
 use steading_proto::tls;
@@ -149,7 +149,7 @@ pub struct Config {
     pub status_in_doubt_ms: u64,
     /// Set by `stead run`, which executes a single run on the user's own machine.
     #[serde(skip)]
-    pub alone: Option<Alone>,
+    pub alone: Option<LocalMachine>,
     /// For `stead run`: the number of its agent's slots that are used only while jobs are short.
     #[serde(skip)]
     pub slots_for_short_jobs: u32,
@@ -259,10 +259,12 @@ impl ObjectStore {
     }
 
     /// Opens the object store. Blocks on I/O.
-    pub(crate) fn open(&self) -> Result<Origin, OriginError> {
+    pub(crate) fn open(&self) -> Result<DurableStore, DurableStoreError> {
         match (&self.directory, &self.bucket) {
-            (Some(dir), _) => Origin::directory(dir),
-            (None, bucket) => Origin::bucket(bucket.as_deref().unwrap_or_default(), &self.prefix),
+            (Some(dir), _) => DurableStore::directory(dir),
+            (None, bucket) => {
+                DurableStore::bucket(bucket.as_deref().unwrap_or_default(), &self.prefix)
+            }
         }
     }
 }
@@ -316,7 +318,7 @@ impl Config {
     }
 
     /// Whether an object store is configured. Without one, no other coordinator can join.
-    pub const fn shares_origin(&self) -> bool {
+    pub const fn has_object_store(&self) -> bool {
         self.object_store.is_some()
     }
 
@@ -448,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configuration_says_what_is_wrong_with_it() {
+    fn invalid_configuration_error_names_the_setting() {
         check(r#"{"data_dir": "/d"}"#, "ok");
         check(r#"{"data_dir": ""}"#, "`data_dir` is missing or empty: expected a directory");
         check(

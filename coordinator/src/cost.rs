@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::access;
-use crate::answer::Answer;
+use crate::answer::RpcResult;
 use crate::auth;
 use crate::config::Config;
 use crate::prices::Prices;
@@ -44,7 +44,7 @@ pub(crate) struct CostsService {
 }
 
 impl Costs for CostsService {
-    async fn get_cost(&self, request: Request<v1::GetCostRequest>) -> Answer<v1::Cost> {
+    async fn get_cost(&self, request: Request<v1::GetCostRequest>) -> RpcResult<v1::Cost> {
         let caller = auth::caller(&request)?;
         let month = match request.into_inner().month.as_str() {
             "" => month_of(Timestamp::from_ms(now_ms())),
@@ -89,7 +89,7 @@ impl CostsService {
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let elapsed = std::mem::replace(&mut sampled, Instant::now()).elapsed();
             let state = self.replica.view();
-            if !self.replica.standing().borrow().leads || state.feature_level() < LEVEL_SECOND {
+            if !self.replica.raft_status().borrow().leads || state.feature_level() < LEVEL_SECOND {
                 self.unrecorded.lock().clear();
                 continue;
             }

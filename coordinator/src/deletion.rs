@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use steading_cas::{Front, Root};
+use steading_cas::{Root, TieredStore};
 use steading_core::{Deletion, LEVEL_FOURTEENTH, Proposal, Run, State};
 use steading_model::{Digest, DigestFunction, Right, RunId, Space, Timestamp};
 use steading_pipeline::job::JobResult;
@@ -29,10 +29,10 @@ use tonic::Status;
 use crate::answer::internal;
 use crate::auth::Caller;
 use crate::blocking::blocking;
-use crate::collector::Collector;
+use crate::collector::GarbageCollector;
 use crate::intake::documents::unless_gone;
 use crate::logs::Logs;
-use crate::run_objects::{self, LOGS, lineage, of_run};
+use crate::run_objects::{self, LOGS, lineage, run_directory};
 use crate::{access, kept_logs, needed};
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
@@ -49,7 +49,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Deletes runs. Clones share their state.
 #[derive(Clone, Debug)]
 pub(crate) struct Deleter {
-    pub(crate) collector: Collector,
+    pub(crate) collector: GarbageCollector,
     pub(crate) logs: Arc<Logs>,
 }
 
@@ -139,7 +139,7 @@ impl Deleter {
         scopes.extend(run.definition.tenancy.as_ref().map(|it| it.trusted_scope()));
         for scope in scopes {
             for action in &actions {
-                if let Some(entry) = front.action(scope.as_str(), FUNCTION, action).await? {
+                if let Some(entry) = front.get_action(scope.as_str(), FUNCTION, action).await? {
                     let log = entry.result.stdout_digest;
                     manifest.blobs.extend(log.map(|it| format!("{}/{}", it.hash, it.size_bytes)));
                     manifest.actions.insert((scope.to_string(), action.to_string()));
@@ -150,9 +150,9 @@ impl Deleter {
         // The logs of lost attempts.
         let objects = &self.collector.objects;
         for cluster in lineage(objects, self.collector.replica.cluster_id()).await? {
-            let folder = of_run(&cluster, run.id);
+            let folder = run_directory(&cluster, run.id);
             for listed in objects.list_objects(&[LOGS, &folder]).await? {
-                let index = objects.object(&[LOGS, &folder, &listed.name]).await?;
+                let index = objects.get_object(&[LOGS, &folder, &listed.name]).await?;
                 for Root::Blob(log) | Root::Tree(log) in
                     kept_logs::roots(&index.unwrap_or_default())
                 {
@@ -168,8 +168,8 @@ impl Deleter {
 
     /// Removes what the manifest lists from the object store and from this coordinator.
     async fn purge(&self, run: RunId, deletion: &Deletion) -> Result<(), Status> {
-        let Collector { replica, documents, objects, busy, erasing, .. } = &self.collector;
-        let front = documents.front().of(deletion.space());
+        let GarbageCollector { replica, documents, objects, busy, erasing, .. } = &self.collector;
+        let front = documents.front().for_space(deletion.space());
         let manifest = Manifest::read(&front, deletion.manifest).await?;
         for (scope, action) in &manifest.actions {
             let action = action.parse::<Digest>().map_err(internal)?;
@@ -206,16 +206,17 @@ impl Deleter {
         let read = move || {
             let changed = |run: &&Run| run.version > version && run.definition.space() == space;
             let runs = state.runs_newest_first().filter(changed);
-            runs.map(|run| needed::by_run(&documents, &state, run)).collect::<Result<Vec<_>, _>>()
+            runs.map(|run| needed::run_roots(&documents, &state, run))
+                .collect::<Result<Vec<_>, _>>()
         };
         Ok(blocking(read).await??.concat())
     }
 
     async fn remove_copies_of(&self, run: RunId, deletion: &Deletion) -> Result<(), Status> {
         self.remove_log_files(run).await?;
-        let front = self.collector.documents.front().of(deletion.space());
+        let front = self.collector.documents.front().for_space(deletion.space());
         // Without an object store, the local store has the only copy of blobs that other runs share.
-        if front.origin().is_some() {
+        if front.durable_store().is_some() {
             let manifest = Manifest::read(&front, deletion.manifest).await?;
             front.erase_local(manifest.blobs()).await;
         }
@@ -230,7 +231,7 @@ impl Deleter {
 
 impl Manifest {
     /// Reads a manifest. A manifest that the store has lost lists nothing.
-    async fn read(front: &Front, digest: Digest) -> Result<Self, Status> {
+    async fn read(front: &TieredStore, digest: Digest) -> Result<Self, Status> {
         let front = front.clone();
         match blocking(move || front.get_blocking(FUNCTION, &digest)).await?? {
             Some(bytes) => serde_json::from_slice(&bytes).map_err(internal),

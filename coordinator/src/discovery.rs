@@ -25,31 +25,31 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
-use steading_cas::Origin;
+use steading_cas::DurableStore;
 use steading_core::State;
 use steading_model::Role;
 use steading_proto::tls::JoinToken;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
-use crate::identity::{Secured, Wanted, token_time};
+use crate::identity::{SharedCredentials, TokenRequest, token_time};
 use crate::join::storage_id;
 use crate::replica::Replica;
 use crate::takeover;
 
 const FOUNDER: [&str; 2] = ["discovery", "founder"];
-const WAY_IN: [&str; 2] = ["discovery", "way-in"];
+const RECORD_OBJECT: [&str; 2] = ["discovery", "way-in"];
 
 /// How long to wait for a new farm's discovery record. On timeout, the coordinator exits with an
 /// explanation and is expected to be restarted.
-const FOUNDED_MAX: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(200);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// How often the leader checks that the discovery record is up to date.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// How long a joining coordinator tries one discovery record before reading the record again.
-const TRIED: Duration = Duration::from_secs(5);
-pub(crate) const WAYS_MAX: usize = 16;
+const REREAD_INTERVAL: Duration = Duration::from_secs(5);
+pub(crate) const RECORDS_TRIED_MAX: usize = 16;
 
 /// Lifetime of the join token in the discovery record.
 const TOKEN_MS: u64 = 24 * 3_600_000;
@@ -57,7 +57,7 @@ const TOKEN_USES: u32 = 64;
 
 /// The content of the `way-in` object: everything that a coordinator needs to join the farm.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WayIn {
+pub(crate) struct DiscoveryRecord {
     pub(crate) endpoints: Vec<String>,
     /// `None` if the farm does not use TLS.
     pub(crate) token: Option<String>,
@@ -69,7 +69,10 @@ pub(crate) struct WayIn {
 /// # Errors
 ///
 /// The object store is unreachable, or no discovery record appears in time.
-pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Option<WayIn>> {
+pub(crate) async fn find_farm(
+    origin: &DurableStore,
+    data_dir: &Path,
+) -> anyhow::Result<Option<DiscoveryRecord>> {
     let name = storage_id(data_dir).context("cannot assign an id to the data directory")?;
     if origin.list_objects(&["clusters"]).await?.is_empty() {
         let create = || origin.create_object(&FOUNDER, name.clone().into());
@@ -79,38 +82,41 @@ pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Opt
                 "`{}` ignores `If-None-Match`, so several coordinators could each create a \
                  separate farm: start the first coordinator without --discover, then start all \
                  of them with it",
-                origin.place()
+                origin.location()
             );
         }
-        if origin.object(&FOUNDER).await?.is_some_and(|founder| founder == name) {
+        if origin.get_object(&FOUNDER).await?.is_some_and(|founder| founder == name) {
             return Ok(None);
         }
     }
-    let until = Instant::now() + FOUNDED_MAX;
+    let until = Instant::now() + DISCOVERY_TIMEOUT;
     while Instant::now() < until {
-        if let Some(way_in) = origin.object(&WAY_IN).await? {
+        if let Some(way_in) = origin.get_object(&RECORD_OBJECT).await? {
             return Ok(Some(
                 serde_json::from_slice(&way_in)
                     .context("cannot parse the farm's discovery record in the object store")?,
             ));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     bail!(
         "`{}` belongs to an existing farm but has no discovery record: start one of that farm's \
          coordinators with --discover. If that farm is permanently gone, use a different object \
          store or prefix",
-        origin.place(),
+        origin.location(),
     )
 }
 
 /// Waits until the discovery record lists an endpoint that is not in `tried`. The caller must apply
 /// a timeout.
-pub(crate) async fn beyond(origin: &Origin, tried: &[String]) -> WayIn {
+pub(crate) async fn wait_for_new_endpoints(
+    origin: &DurableStore,
+    tried: &[String],
+) -> DiscoveryRecord {
     loop {
-        tokio::time::sleep(TRIED).await;
-        if let Ok(Some(there)) = origin.object(&WAY_IN).await
-            && let Ok(there) = serde_json::from_slice::<WayIn>(&there)
+        tokio::time::sleep(REREAD_INTERVAL).await;
+        if let Ok(Some(there)) = origin.get_object(&RECORD_OBJECT).await
+            && let Ok(there) = serde_json::from_slice::<DiscoveryRecord>(&there)
             && there.endpoints.iter().any(|it| !tried.contains(it))
         {
             return there;
@@ -124,11 +130,11 @@ pub(crate) async fn beyond(origin: &Origin, tried: &[String]) -> WayIn {
 /// # Errors
 ///
 /// The object store is unreachable.
-pub(crate) async fn claim(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
+pub(crate) async fn claim(origin: &DurableStore, data_dir: &Path) -> anyhow::Result<()> {
     let name = storage_id(data_dir).context("cannot assign an id to the data directory")?;
     // Read before writing, so that a full object store does not prevent a member from starting. The
     // `object_store_health` module checks whether the store belongs to another farm.
-    if origin.object(&FOUNDER).await?.is_none() {
+    if origin.get_object(&FOUNDER).await?.is_none() {
         origin.create_object(&FOUNDER, name.into()).await?;
     }
     Ok(())
@@ -140,8 +146,8 @@ pub(crate) async fn claim(origin: &Origin, data_dir: &Path) -> anyhow::Result<()
 /// # Errors
 ///
 /// The object store is unreachable.
-pub(crate) async fn close(origin: &Origin) -> anyhow::Result<()> {
-    Ok(origin.remove_object(&WAY_IN).await?)
+pub(crate) async fn remove_record(origin: &DurableStore) -> anyhow::Result<()> {
+    Ok(origin.remove_object(&RECORD_OBJECT).await?)
 }
 
 /// Keeps the discovery record up to date while this replica is the leader. Runs until the future is
@@ -150,14 +156,18 @@ pub(crate) async fn close(origin: &Origin) -> anyhow::Result<()> {
 /// # Errors
 ///
 /// Never fails. A failed update is logged and retried.
-pub(crate) async fn keep(origin: Origin, secured: Secured, replica: Replica) -> anyhow::Result<()> {
+pub(crate) async fn maintain_record(
+    origin: DurableStore,
+    secured: SharedCredentials,
+    replica: Replica,
+) -> anyhow::Result<()> {
     let (mut ticks, mut made) = (interval(PERIOD), None);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         // The replica has no certificate until its address is recorded in the state.
         let is_known = replica.view().replica(replica.id()).is_some();
-        let leads = replica.standing().borrow().leads;
+        let leads = replica.raft_status().borrow().leads;
         if leads
             && is_known
             && let Err(error) = renew(&origin, &secured, &replica, &mut made).await
@@ -174,23 +184,23 @@ pub(crate) async fn keep(origin: Origin, secured: Secured, replica: Replica) -> 
 /// Rewrites the discovery record if it is outdated. `made` caches the last token that this
 /// coordinator created, so that failing writes do not create a new token on every attempt.
 async fn renew(
-    origin: &Origin,
-    secured: &Secured,
+    origin: &DurableStore,
+    secured: &SharedCredentials,
     replica: &Replica,
     made: &mut Option<String>,
 ) -> anyhow::Result<()> {
-    let there = origin.object(&WAY_IN).await?;
-    let there = there.and_then(|there| serde_json::from_slice::<WayIn>(&there).ok());
+    let there = origin.get_object(&RECORD_OBJECT).await?;
+    let there = there.and_then(|there| serde_json::from_slice::<DiscoveryRecord>(&there).ok());
     let state = replica.view();
     let replicas = state.replicas().filter(|row| !row.removed);
     let endpoints: Vec<String> = replicas.map(|row| row.endpoint.clone()).collect();
     let is_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
     let tokens = [there.as_ref().and_then(|there| there.token.clone()), made.clone()];
-    let token = match tokens.into_iter().flatten().find(|token| is_good(&state, token)) {
+    let token = match tokens.into_iter().flatten().find(|token| is_token_fresh(&state, token)) {
         Some(token) => Some(token),
         None if is_tls => {
             let credentials = secured.get().context("the coordinator has no certificate yet")?;
-            let wanted = Wanted {
+            let wanted = TokenRequest {
                 role: Role::Coordinator,
                 pool: String::new(),
                 name: String::new(),
@@ -203,18 +213,18 @@ async fn renew(
         }
         None => None,
     };
-    let new = WayIn { endpoints, token };
+    let new = DiscoveryRecord { endpoints, token };
     if there.as_ref() != Some(&new) {
         // If a restored farm has taken over, this farm is about to stop and must not attract new
         // members.
         takeover::check(origin, replica.cluster_id()).await?;
-        origin.put_object(&WAY_IN, serde_json::to_vec(&new)?.into()).await?;
+        origin.put_object(&RECORD_OBJECT, serde_json::to_vec(&new)?.into()).await?;
     }
     Ok(())
 }
 
 /// Whether the token has more than half of its lifetime and uses left.
-fn is_good(state: &State, token: &str) -> bool {
+fn is_token_fresh(state: &State, token: &str) -> bool {
     let Ok(token) = token.parse::<JoinToken>() else { return false };
     let row = state.token(&token.id);
     row.is_some_and(|row| {
@@ -230,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_ages_on_an_idle_farm_and_by_a_clock_that_was_ahead() {
+    fn token_ages_on_idle_farm_and_after_clock_was_ahead() {
         // Hours relative to now: the creation of the token, and the last applied proposal.
         for (made, last, want) in [(-11, -11, true), (-13, -13, false), (0, 13, false)] {
             let mut state = State::default();
@@ -249,7 +259,7 @@ mod tests {
                 state.apply(Timestamp::from_ms(ms), Proposal::CreateToken { token }).unwrap();
             }
             let token = format!("way.secret.{}", "0".repeat(64));
-            assert_eq!(is_good(&state, &token), want, "{made} {last}");
+            assert_eq!(is_token_fresh(&state, &token), want, "{made} {last}");
         }
     }
 }

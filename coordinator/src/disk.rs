@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::blocking::blocking;
-use crate::replica::{Bar, Replica};
+use crate::replica::{LeadershipBar, Replica};
 
 /// Space is low when less than this percentage of the disk is free.
 const LOW_PERCENT: u64 = 10;
@@ -56,7 +56,7 @@ const BALLAST: &str = "ballast";
 
 /// The condition of the disk, ordered from worst to best.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Room {
+pub(crate) enum DiskState {
     /// Any write may fail.
     Critical,
     /// Files cannot be created, even if space is free.
@@ -67,12 +67,12 @@ pub(crate) enum Room {
 
 /// The free-space thresholds for a disk, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Marks {
+pub(crate) struct Thresholds {
     low: u64,
     critical: u64,
 }
 
-impl Marks {
+impl Thresholds {
     /// Computes the thresholds for a disk of `total` bytes. `low` is the configured low threshold,
     /// if any.
     pub(crate) fn of(total: u64, low: Option<u64>) -> Self {
@@ -92,13 +92,13 @@ impl Marks {
     }
 
     /// Classifies `free` bytes. The previous state, `before`, provides hysteresis.
-    pub(crate) fn room(self, before: Room, free: u64) -> Room {
+    pub(crate) fn classify(self, before: DiskState, free: u64) -> DiskState {
         if free < self.critical {
-            Room::Critical
-        } else if free < self.low || (before != Room::Enough && free < self.recovered()) {
-            Room::Low
+            DiskState::Critical
+        } else if free < self.low || (before != DiskState::Enough && free < self.recovered()) {
+            DiskState::Low
         } else {
-            Room::Enough
+            DiskState::Enough
         }
     }
 }
@@ -129,10 +129,10 @@ impl Disk {
 
     /// Returns the disk state and the free bytes. If the file system cannot be queried, the space
     /// counts as sufficient.
-    fn look(&self, before: Room) -> (Room, u64) {
-        match self.look_without(0, before) {
-            (Room::Enough | Room::Low, free) if self.fault.lock().is_some() => {
-                (Room::Unwritable, free)
+    fn measure(&self, before: DiskState) -> (DiskState, u64) {
+        match self.measure_with_extra_use(0, before) {
+            (DiskState::Enough | DiskState::Low, free) if self.fault.lock().is_some() => {
+                (DiskState::Unwritable, free)
             }
             looked => looked,
         }
@@ -160,43 +160,45 @@ impl Disk {
     }
 
     /// Returns the disk state and the free bytes as if `taken` more bytes were in use.
-    fn look_without(&self, taken: u64, before: Room) -> (Room, u64) {
+    fn measure_with_extra_use(&self, taken: u64, before: DiskState) -> (DiskState, u64) {
         if self.low == Some(0) {
-            return (Room::Enough, u64::MAX);
+            return (DiskState::Enough, u64::MAX);
         }
         match statvfs(&self.dir) {
             Ok(stat) => {
                 let unit = stat.fragment_size();
                 let free = (stat.blocks_available() * unit).saturating_sub(taken);
-                let marks = Marks::of(stat.blocks() * unit, self.low);
-                (marks.room(before, free), free)
+                let marks = Thresholds::of(stat.blocks() * unit, self.low);
+                (marks.classify(before, free), free)
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot determine free disk space");
-                (Room::Enough, u64::MAX)
+                (DiskState::Enough, u64::MAX)
             }
         }
     }
 
     /// Returns the disk's size and thresholds, or `None` if monitoring is disabled or the disk
     /// cannot be queried.
-    fn marks(&self) -> Option<(u64, Marks)> {
+    fn size_and_thresholds(&self) -> Option<(u64, Thresholds)> {
         let stat = statvfs(&self.dir).ok().filter(|it| self.low != Some(0) && it.blocks() > 0)?;
         let total = stat.blocks() * stat.fragment_size();
-        Some((total, Marks::of(total, self.low)))
+        Some((total, Thresholds::of(total, self.low)))
     }
 
     /// The number of bytes that the blob store must leave free, so that an upload cannot stop the
     /// coordinator.
-    pub(crate) fn left_by_blobs(&self) -> u64 {
-        self.marks().map_or(0, |(_, it)| it.critical.saturating_add(it.critical / 2))
+    pub(crate) fn reserved_bytes(&self) -> u64 {
+        self.size_and_thresholds().map_or(0, |(_, it)| it.critical.saturating_add(it.critical / 2))
     }
 
     /// Returns the blob store's size limit in bytes, lowered if the disk is too small. A limit that
     /// exceeds the disk would never trigger eviction.
-    pub(crate) fn bound_of_store(&self, configured: u64) -> u64 {
+    pub(crate) fn store_limit(&self, configured: u64) -> u64 {
         // Allow at least a tenth of the disk, in case the low threshold is unreasonably large.
-        let room = self.marks().map(|(total, it)| total.saturating_sub(it.low).max(total / 10));
+        let room = self
+            .size_and_thresholds()
+            .map(|(total, it)| total.saturating_sub(it.low).max(total / 10));
         let Some(room) = room.filter(|room| configured > *room) else { return configured };
         let bytes = room / 100 * STORE_PERCENT;
         tracing::info!(
@@ -208,36 +210,39 @@ impl Disk {
     }
 
     /// Lowers `bytes_max` to the share of this disk that live logs may take.
-    pub(crate) fn bound_of_logs(&self, bytes_max: u64) -> u64 {
-        let share = |(total, it): (u64, Marks)| total.saturating_sub(it.low) / 100 * LOGS_PERCENT;
-        self.marks().map_or(bytes_max, share).min(bytes_max)
+    pub(crate) fn logs_limit(&self, bytes_max: u64) -> u64 {
+        let share =
+            |(total, it): (u64, Thresholds)| total.saturating_sub(it.low) / 100 * LOGS_PERCENT;
+        self.size_and_thresholds().map_or(bytes_max, share).min(bytes_max)
     }
 
     /// How many bytes can be written now without making the disk low or keeping it low. Blocks.
     pub(crate) fn spare_bytes(&self) -> u64 {
-        let spare =
-            |(_, it): (u64, Marks)| self.look(Room::Enough).1.saturating_sub(it.recovered());
-        self.marks().map_or(u64::MAX, spare)
+        let spare = |(_, it): (u64, Thresholds)| {
+            self.measure(DiskState::Enough).1.saturating_sub(it.recovered())
+        };
+        self.size_and_thresholds().map_or(u64::MAX, spare)
     }
 
     /// Describes the problem, if the disk that holds `dir` is read-only or critically full by the
     /// same thresholds. Blocks.
-    pub(crate) fn trouble_of(&self, dir: &Path) -> Option<String> {
+    pub(crate) fn problem_with(&self, dir: &Path) -> Option<String> {
         if statvfs(dir).is_ok_and(|it| it.flags().contains(FsFlags::ST_RDONLY)) {
             return Some("is mounted read-only".to_owned());
         }
-        let (room, free) = Self::new(dir, self.low, 0).look(Room::Enough);
-        (room == Room::Critical).then(|| format!("has only {} MiB left: free up space", free >> 20))
+        let (room, free) = Self::new(dir, self.low, 0).measure(DiskState::Enough);
+        (room == DiskState::Critical)
+            .then(|| format!("has only {} MiB left: free up space", free >> 20))
     }
 
     /// Returns the disk status for the API, or `None` if monitoring is disabled.
-    pub(crate) fn told(&self) -> Option<v1::Disk> {
-        let (room, free_bytes) = self.look(Room::Enough);
+    pub(crate) fn status(&self) -> Option<v1::Disk> {
+        let (room, free_bytes) = self.measure(DiskState::Enough);
         let room = match room {
-            Room::Enough => v1::disk::Room::Enough,
-            Room::Low => v1::disk::Room::Low,
-            Room::Unwritable => v1::disk::Room::Unwritable,
-            Room::Critical => v1::disk::Room::Critical,
+            DiskState::Enough => v1::disk::Room::Enough,
+            DiskState::Low => v1::disk::Room::Low,
+            DiskState::Unwritable => v1::disk::Room::Unwritable,
+            DiskState::Critical => v1::disk::Room::Critical,
         };
         (self.low != Some(0)).then(|| v1::Disk { free_bytes, room: room.into() })
     }
@@ -248,29 +253,31 @@ impl Disk {
     ///
     /// RESOURCE_EXHAUSTED, with advice, if the disk is low on space or unwritable.
     pub(crate) fn check(&self) -> Result<(), Status> {
-        match self.look(Room::Enough) {
-            (Room::Enough, _) => Ok(()),
-            (Room::Unwritable, _) => {
+        match self.measure(DiskState::Enough) {
+            (DiskState::Enough, _) => Ok(()),
+            (DiskState::Unwritable, _) => {
                 Err(Status::resource_exhausted(self.fault.lock().clone().unwrap_or_default()))
             }
-            (Room::Low | Room::Critical, free) => Err(Status::resource_exhausted(format!(
-                "the coordinator's disk is nearly full ({free} bytes free): free up space in \
+            (DiskState::Low | DiskState::Critical, free) => {
+                Err(Status::resource_exhausted(format!(
+                    "the coordinator's disk is nearly full ({free} bytes free): free up space in \
                  `{}`, or lower `store_bytes_max` and `finished_runs_kept` in the --config file \
                  and restart the coordinator",
-                self.dir.display()
-            ))),
+                    self.dir.display()
+                )))
+            }
         }
     }
 
     /// Deletes the ballast file if the disk is too full to start, or creates the file if space
     /// allows. Call this before opening any storage. Blocks.
-    pub(crate) fn make_room_to_start(&self) {
+    pub(crate) fn prepare_ballast(&self) {
         let path = self.dir.join(BALLAST);
-        let room = self.look(Room::Enough).0;
-        if room == Room::Enough {
-            self.keep_ballast();
+        let room = self.measure(DiskState::Enough).0;
+        if room == DiskState::Enough {
+            self.ensure_ballast();
         }
-        if room == Room::Critical && path.exists() {
+        if room == DiskState::Critical && path.exists() {
             tracing::error!(path = %path.display(), "the disk is full, deleting the ballast \
                  file to free space");
             if let Err(error) = std::fs::remove_file(&path) {
@@ -280,14 +287,14 @@ impl Disk {
     }
 
     /// Creates the ballast file if enough space would remain. Blocks.
-    fn keep_ballast(&self) {
+    fn ensure_ballast(&self) {
         let path = self.dir.join(BALLAST);
         if self.ballast_bytes == 0 || path.exists() {
             return;
         }
         // Require the recovery threshold. Otherwise the ballast would be created and deleted in
         // turn.
-        if self.look_without(self.ballast_bytes, Room::Low).0 != Room::Enough {
+        if self.measure_with_extra_use(self.ballast_bytes, DiskState::Low).0 != DiskState::Enough {
             return;
         }
         let made = File::create(&path).and_then(|file| {
@@ -308,16 +315,16 @@ impl Disk {
         let started = tokio::time::Instant::now();
         let mut ticks = tokio::time::interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut room, first) = (Room::Enough, Arc::new(OnceLock::new()));
+        let (mut room, first) = (DiskState::Enough, Arc::new(OnceLock::new()));
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let (disk, first) = (self.clone(), Arc::clone(&first));
             let looked = blocking(move || {
                 if disk.low != Some(0) {
                     disk.try_writing();
                 }
-                let (now, free) = disk.look(room);
-                if now == Room::Enough {
-                    disk.keep_ballast();
+                let (now, free) = disk.measure(room);
+                if now == DiskState::Enough {
+                    disk.ensure_ballast();
                 }
                 (now, free, is_gone(&disk.dir, &first))
             });
@@ -339,14 +346,16 @@ impl Disk {
             if now != room {
                 let dir = self.dir.display();
                 match now {
-                    Room::Enough => tracing::info!(free, "the disk has enough free space again"),
-                    Room::Unwritable => {
+                    DiskState::Enough => {
+                        tracing::info!(free, "the disk has enough free space again")
+                    }
+                    DiskState::Unwritable => {
                         tracing::error!(why = *self.fault.lock(), "the disk is not writable")
                     }
-                    Room::Low => {
+                    DiskState::Low => {
                         tracing::error!(free, %dir, "the disk is nearly full: free up space")
                     }
-                    Room::Critical => {
+                    DiskState::Critical => {
                         tracing::error!(free, %dir, "the disk is full: free up space")
                     }
                 }
@@ -355,8 +364,8 @@ impl Disk {
             // Set this on every tick, because the message to the replica may be dropped. A single
             // replica has no other member to hand leadership to.
             let alone = replica.membership().is_single(replica.id());
-            replica.bar(Bar::Disk, room != Room::Enough && !alone);
-            if room == Room::Critical && started.elapsed() > GRACE {
+            replica.set_leadership_bar(LeadershipBar::Disk, room != DiskState::Enough && !alone);
+            if room == DiskState::Critical && started.elapsed() > GRACE {
                 anyhow::bail!(
                     "the disk of `{}` has only {free} bytes left, so the coordinator is \
                      stopping before a write fails: free up space and restart it",
@@ -384,8 +393,8 @@ mod tests {
     const GB: u64 = 1 << 30;
 
     #[test]
-    fn room_is_a_part_of_the_disk_or_a_number_of_bytes() {
-        use Room::{Critical, Enough, Low};
+    fn thresholds_are_a_percentage_or_a_configured_size() {
+        use DiskState::{Critical, Enough, Low};
         // (disk size, configured threshold, previous state, free bytes, expected state)
         for (total, low, before, free, want) in [
             (10 * GB, None, Enough, 2 * GB, Enough),
@@ -404,7 +413,7 @@ mod tests {
             (10 * GB, Some(800), Low, 99, Critical),
             (0, None, Enough, 0, Enough),
         ] {
-            let room = Marks::of(total, low).room(before, free);
+            let room = Thresholds::of(total, low).classify(before, free);
             assert_eq!(room, want, "{free} of {total} ({low:?}), was {before:?}");
         }
     }
@@ -414,12 +423,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ballast = dir.path().join(BALLAST);
         let disk = |low| Disk::new(dir.path(), low, 1 << 20);
-        disk(Some(0)).keep_ballast();
+        disk(Some(0)).ensure_ballast();
         assert_eq!(std::fs::metadata(&ballast).unwrap().len(), 1 << 20);
-        disk(Some(0)).make_room_to_start();
+        disk(Some(0)).prepare_ballast();
         assert!(ballast.exists());
         // With this threshold, every disk counts as full.
-        disk(Some(u64::MAX)).make_room_to_start();
+        disk(Some(u64::MAX)).prepare_ballast();
         assert!(!ballast.exists());
         let refused = disk(Some(u64::MAX)).check().unwrap_err();
         assert_eq!(refused.code(), tonic::Code::ResourceExhausted);

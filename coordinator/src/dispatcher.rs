@@ -13,10 +13,10 @@ use crate::replica::{Clock, ProposeError, Replica};
 use crate::sessions::Sessions;
 
 /// Delay before retrying a batch, as when the Raft proposal queue is full.
-const BUSY_PAUSE: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Interval between scans of an unchanged queue, because some placement rules expire with time.
-const LOOKS_AGAIN: Duration = Duration::from_secs(5);
+const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Assigns jobs while this coordinator is the leader.
 #[derive(Debug)]
@@ -59,7 +59,7 @@ impl Dispatcher {
                 () = stop.cancelled() => return Ok(()),
                 () = self.wake.notified() => (),
                 () = self.sessions.changed() => (),
-                () = tokio::time::sleep(LOOKS_AGAIN) => (),
+                () = tokio::time::sleep(RESCAN_INTERVAL) => (),
             }
             while self.place().await {}
         }
@@ -97,7 +97,7 @@ impl Dispatcher {
                     // The assignments were valid only in the older snapshot. Run another pass,
                     // because nothing else would wake the dispatcher for the remaining jobs. The
                     // delay prevents a busy loop if the policy repeats its choice.
-                    tokio::time::sleep(BUSY_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 granted || overtaken
             }
@@ -106,7 +106,7 @@ impl Dispatcher {
                 false
             }
             Err(ProposeError::Busy) => {
-                tokio::time::sleep(BUSY_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 true
             }
             // Leadership is changing. The next leader dispatches the queue from scratch.

@@ -11,7 +11,7 @@ use steading_core::{Effect, Lease, Resolution, State};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
-use crate::claims::{Claims, Decision};
+use crate::claims::{ClaimWaiters, Decision};
 use crate::dispatcher::Dispatcher;
 use crate::intake::planner::Planner;
 use crate::leadership::Leadership;
@@ -19,7 +19,7 @@ use crate::leases::Leases;
 use crate::logs::Logs;
 use crate::observed;
 use crate::progress::Progress;
-use crate::replica::{Notice, Replica, Standing};
+use crate::replica::{Notice, RaftStatus, Replica};
 use crate::run_watch::RunWatch;
 use crate::sessions::{self, Sessions};
 
@@ -30,7 +30,7 @@ pub(crate) struct Effects {
     pub(crate) leadership: Leadership,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) leases: Arc<Leases>,
-    pub(crate) claims: Arc<Claims>,
+    pub(crate) claims: Arc<ClaimWaiters>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) watch: Arc<RunWatch>,
     pub(crate) logs: Arc<Logs>,
@@ -49,9 +49,9 @@ impl Effects {
     ) -> anyhow::Result<()> {
         let mut leadership = self.leadership.clone();
         // The term in which this coordinator is acting as leader, if any.
-        let mut begun = None;
+        let mut active_term = None;
         loop {
-            self.stand(leadership.standing(), &mut begun);
+            self.update_term(leadership.raft_status(), &mut active_term);
             let notice = tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
@@ -66,7 +66,7 @@ impl Effects {
                 }
                 Some(Notice::Resync) => {
                     // A follower does not act on effects, so it has missed nothing.
-                    if begun.is_some() {
+                    if active_term.is_some() {
                         self.resync();
                     }
                 }
@@ -79,12 +79,12 @@ impl Effects {
 
     /// Starts or ends this coordinator's term as leader. Streams that depend on the term detect its
     /// end themselves.
-    fn stand(&self, standing: Standing, begun: &mut Option<u64>) {
+    fn update_term(&self, standing: RaftStatus, active_term: &mut Option<u64>) {
         let leads = standing.leads.then_some(standing.term);
-        if *begun == leads {
+        if *active_term == leads {
             return;
         }
-        if begun.is_some() {
+        if active_term.is_some() {
             self.leases.end_term();
             self.progress.clear();
             self.planner.forget();
@@ -105,7 +105,7 @@ impl Effects {
             tracing::info!(term = standing.term, "this coordinator is no longer the leader");
         }
         self.watch.all_changed();
-        *begun = leads;
+        *active_term = leads;
     }
 
     /// Rebuilds the in-memory state after effects were dropped.
@@ -151,20 +151,20 @@ impl Effects {
             Effect::Dispatch => self.dispatcher.wake(),
             Effect::Offer { agent, incarnation, lease } => {
                 self.leases.granted(lease);
-                self.sessions.tell(agent, incarnation, sessions::Notice::Offer(lease));
+                self.sessions.send_notice(agent, incarnation, sessions::Notice::Offer(lease));
             }
             Effect::NotAssigned { job, agent, why } => {
                 tracing::debug!(%job, %agent, %why, "skipped a stale job assignment");
             }
             Effect::Revoke { agent, incarnation, lease } => {
                 self.lease_ended(lease);
-                self.sessions.tell(agent, incarnation, sessions::Notice::Revoke(lease));
+                self.sessions.send_notice(agent, incarnation, sessions::Notice::Revoke(lease));
             }
             Effect::Cancel { agent, incarnation, lease } => {
-                self.sessions.tell(agent, incarnation, sessions::Notice::Cancel(lease));
+                self.sessions.send_notice(agent, incarnation, sessions::Notice::Cancel(lease));
             }
             Effect::Empty { agent, incarnation } => {
-                self.sessions.tell(agent, incarnation, sessions::Notice::Empty);
+                self.sessions.send_notice(agent, incarnation, sessions::Notice::DrainChanged);
             }
             Effect::PlanRun { run, .. } => self.planner.due(run),
             Effect::RunChanged { run } => self.watch.changed(run),

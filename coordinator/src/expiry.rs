@@ -29,7 +29,7 @@ pub(crate) async fn run(
     loop {
         let (term, overdue) = leases.overdue(ASSIGNMENTS_PER_PROPOSAL_MAX).await;
         let latest = sessions.latest();
-        let standing = leadership.standing();
+        let standing = leadership.raft_status();
         // If the term has changed, another leader may have renewed these leases in the meantime.
         if !standing.leads || standing.term != term {
             leases.not_expired(&overdue);
@@ -37,7 +37,7 @@ pub(crate) async fn run(
         }
         let state = replica.view();
         let (waits, overdue): (Vec<_>, Vec<_>) =
-            overdue.into_iter().partition(|lease| state.lease_waits(*lease));
+            overdue.into_iter().partition(|lease| state.lease_survives_disconnect(*lease));
         leases.not_expired(&waits);
         waiting.lock().extend(waits);
         if overdue.is_empty() {
@@ -51,12 +51,12 @@ pub(crate) async fn run(
                 overdue.iter().for_each(|lease| leases.ended(*lease));
                 // Disconnect the unresponsive agents. A frozen agent would otherwise be offered the
                 // same jobs and lose them again.
-                silent.into_iter().for_each(|agent| sessions.cut_off(agent, latest));
+                silent.into_iter().for_each(|agent| sessions.disconnect(agent, latest));
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot end expired leases");
                 if error == ProposeError::Unknown {
-                    settle(&replica).await;
+                    await_proposal_outcome(&replica).await;
                 }
                 leases.not_expired(&overdue);
             }
@@ -66,7 +66,7 @@ pub(crate) async fn run(
 
 /// Waits until a proposal with an unknown outcome has either been applied or can never be. That is
 /// the case once a later read barrier succeeds or this coordinator stops leading.
-async fn settle(replica: &Replica) {
+async fn await_proposal_outcome(replica: &Replica) {
     loop {
         match replica.read_barrier().await {
             Ok(()) | Err(ProposeError::NotLeader | ProposeError::Stopped) => return,

@@ -14,23 +14,23 @@ use steading_proto::v1::cluster_client::ClusterClient;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tonic::{Code, Status};
 
-use crate::peers::{Me, Peers};
-use crate::replica::policy::{Change, Group, as_seen, due, to_raft};
-use crate::replica::{Bar, ProposeError, Replica};
+use crate::peers::{LocalReplica, Peers};
+use crate::replica::policy::{Change, LeaderView, build_view, next_change, to_raft};
+use crate::replica::{LeadershipBar, ProposeError, Replica};
 
 /// How often the leader checks the membership. Polling avoids waking up for every proposal, since
 /// very few proposals affect membership.
 const PERIOD: Duration = Duration::from_millis(100);
 
 /// Timeout for announcing this replica's address to one coordinator.
-const ANNOUNCE_MAX: Duration = Duration::from_secs(2);
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a leader that is shutting down waits for its successor to take over. An election would
 /// take longer.
-const HAND_OVER_MAX: Duration = Duration::from_millis(1_000);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// How long one candidate has to accept leadership. A candidate with a full disk does not respond.
-const OFFER_MAX: Duration = Duration::from_millis(300);
+const OFFER_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Backoff before leadership is offered again after every candidate has declined.
 const DECLINED_PAUSE: Duration = Duration::from_secs(8);
@@ -44,7 +44,7 @@ const ANNOUNCE_PAUSE: Duration = Duration::from_millis(200);
 /// How long a replica with a copied data directory waits for its log to be confirmed as complete
 /// before it announces its address anyway. A removed replica never gets that confirmation, and
 /// learns of its removal only from the announcement.
-const COPY_HEARD_MAX: Duration = Duration::from_secs(30);
+const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reconciles the membership whenever this replica is the leader.
 ///
@@ -52,20 +52,23 @@ const COPY_HEARD_MAX: Duration = Duration::from_secs(30);
 ///
 /// Never fails. Runs until the future is dropped.
 pub(crate) async fn run(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<()> {
-    let mut standing = replica.standing();
+    let mut standing = replica.raft_status();
     let mut members = replica.membership_changes();
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // Tracks the leadership transfers that were declined while this replica has been the leader.
-    let mut offers = Offers::default();
+    let mut offers = TransferOffers::default();
     loop {
-        replica.bar(Bar::Clock, peers.clocks_off().contains(&peers.me().id));
+        replica.set_leadership_bar(
+            LeadershipBar::Clock,
+            peers.skewed_clocks().contains(&peers.me().id),
+        );
         let leads = standing.borrow_and_update().leads;
         members.borrow_and_update();
         if !leads {
-            offers = Offers::default();
+            offers = TransferOffers::default();
         }
-        if leads && let Err(error) = keep_up(&peers, &replica, &mut offers).await {
+        if leads && let Err(error) = reconcile(&peers, &replica, &mut offers).await {
             tracing::debug!(%error, "cannot update the cluster membership yet");
         }
         tokio::select! {
@@ -78,10 +81,10 @@ pub(crate) async fn run(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<(
 }
 
 /// Proposes the next membership change or leadership transfer, if one is needed.
-async fn keep_up(
+async fn reconcile(
     peers: &Peers,
     replica: &Replica,
-    offers: &mut Offers,
+    offers: &mut TransferOffers,
 ) -> Result<(), ProposeError> {
     let me = peers.me();
     let state = replica.view();
@@ -93,7 +96,7 @@ async fn keep_up(
             Err(error) => return Err(error),
         }
     }
-    let group = seen(peers, replica, &offers.declined).await?;
+    let group = leader_view(peers, replica, &offers.declined).await?;
     if let Some(old) = replaced(&group, &state, |id| peers.quiet_for(id)) {
         tracing::warn!(
             old,
@@ -101,7 +104,7 @@ async fn keep_up(
         );
         replica.propose(Proposal::RemoveReplica { replica: old, force: false }).await?;
     }
-    match due(&group) {
+    match next_change(&group) {
         None => Ok(()),
         // Every candidate has declined recently. Back off, because Raft accepts no proposals during
         // a transfer.
@@ -110,7 +113,7 @@ async fn keep_up(
         }
         Some(Change::Transfer(to)) => {
             tracing::info!(to, "leadership.transfer");
-            let _nobody_begins = replica.until_not_needed().await;
+            let _no_new_work = replica.drain_leader_work().await;
             let moved = replica.transfer(Some(to)).await;
             if moved == Err(ProposeError::Busy) {
                 *offers.declined.entry(to).or_insert(0) += 1;
@@ -128,7 +131,7 @@ async fn keep_up(
 /// Finds a voter that has been unreachable for `REPLACED_AFTER` and whose address is now used by a
 /// caught-up learner. This happens when a coordinator loses its data directory and rejoins with an
 /// empty one.
-fn replaced(group: &Group, state: &State, quiet_for: impl Fn(u64) -> Duration) -> Option<u64> {
+fn replaced(group: &LeaderView, state: &State, quiet_for: impl Fn(u64) -> Duration) -> Option<u64> {
     let place = |id: u64| state.replica(id).filter(|row| !row.removed).map(|row| &row.endpoint);
     let new = || group.membership.learners.iter().filter(|id| group.is_ready(**id));
     group.membership.voters.iter().copied().find(|old| {
@@ -141,22 +144,22 @@ fn replaced(group: &Group, state: &State, quiet_for: impl Fn(u64) -> Duration) -
 /// Transfers leadership to another replica, if this replica is the leader and a successor is
 /// available.
 pub(crate) async fn hand_over(peers: &Peers, replica: &Replica) {
-    if !replica.standing().borrow().leads {
+    if !replica.raft_status().borrow().leads {
         return;
     }
-    let _nobody_begins = replica.until_not_needed().await;
+    let _no_new_work = replica.drain_leader_work().await;
     let hand_over = async {
         let mut declined = Declined::new();
         loop {
-            let to = seen(peers, replica, &declined).await.ok()?.successor()?;
-            match timeout(OFFER_MAX, replica.transfer(Some(to))).await {
+            let to = leader_view(peers, replica, &declined).await.ok()?.successor()?;
+            match timeout(OFFER_TIMEOUT, replica.transfer(Some(to))).await {
                 Ok(moved) => return moved.ok(),
                 Err(_) if declined.insert(to, 1).is_some() => return None,
                 Err(_) => (),
             }
         }
     };
-    match timeout(HAND_OVER_MAX, hand_over).await {
+    match timeout(HAND_OVER_TIMEOUT, hand_over).await {
         Ok(Some(())) => tracing::info!("leadership.handed_over"),
         Ok(None) => tracing::debug!("no other coordinator can become the leader"),
         Err(_) => {
@@ -170,25 +173,25 @@ pub(crate) type Declined = BTreeMap<u64, u32>;
 
 /// The history of this leader's declined leadership transfers.
 #[derive(Debug, Default)]
-struct Offers {
+struct TransferOffers {
     declined: Declined,
     last: Option<Instant>,
 }
 
-impl Offers {
+impl TransferOffers {
     fn is_fresh(&self) -> bool {
         self.last.is_some_and(|last| last.elapsed() < DECLINED_PAUSE)
     }
 }
 
 /// Returns the leader's view of the cluster, as input to the membership policy.
-pub(crate) async fn seen(
+pub(crate) async fn leader_view(
     peers: &Peers,
     replica: &Replica,
     declined: &Declined,
-) -> Result<Group, ProposeError> {
+) -> Result<LeaderView, ProposeError> {
     let status = replica.status().await?;
-    let mut group = as_seen(peers.me().id, status, &replica.view(), &peers.clocks_off());
+    let mut group = build_view(peers.me().id, status, &replica.view(), &peers.skewed_clocks());
     for (id, times) in declined {
         group.members.entry(*id).or_default().declined = *times;
     }
@@ -225,19 +228,19 @@ async fn announce_until_known(peers: &Peers, replica: &Replica) -> Result<(), St
     let me = peers.me();
     // An announcement appends a log entry. A copied directory that is still being checked would
     // lack that entry, and would stop permanently.
-    let mut standing = replica.standing();
+    let mut standing = replica.raft_status();
     let is_whole = standing.wait_for(|it| !it.is_copy);
-    if timeout(COPY_HEARD_MAX, is_whole).await.is_ok_and(|whole| whole.is_err()) {
+    if timeout(COPY_CHECK_TIMEOUT, is_whole).await.is_ok_and(|whole| whole.is_err()) {
         // The replica has stopped, so its address must not be announced.
         return Ok(());
     }
     loop {
         // A leader records its own address in `reconcile`.
-        if replica.standing().borrow().leads {
+        if replica.raft_status().borrow().leads {
             return Ok(());
         }
-        for endpoint in places(me, replica) {
-            match timeout(ANNOUNCE_MAX, admit(me, &endpoint)).await {
+        for endpoint in leader_candidates(me, replica) {
+            match timeout(ANNOUNCE_TIMEOUT, admit(me, &endpoint)).await {
                 Ok(Ok(_)) => return Ok(()),
                 Ok(Err(status)) if status.code() == Code::FailedPrecondition => return Err(status),
                 Ok(Err(status)) => {
@@ -255,16 +258,16 @@ async fn announce_until_known(peers: &Peers, replica: &Replica) -> Result<(), St
 }
 
 /// Returns the endpoints of the other replicas, with the presumed leader first.
-fn places(me: &Me, replica: &Replica) -> Vec<String> {
+fn leader_candidates(me: &LocalReplica, replica: &Replica) -> Vec<String> {
     let state = replica.view();
-    let leader = replica.standing().borrow().leader;
+    let leader = replica.raft_status().borrow().leader;
     let others = state.replicas().filter(|row| row.id != me.id && !row.removed);
     let mut rows: Vec<_> = others.collect();
     rows.sort_by_key(|row| Some(row.id) != leader);
     rows.into_iter().map(|row| row.endpoint.clone()).collect()
 }
 
-async fn admit(me: &Me, endpoint: &str) -> Result<v1::AdmitReplicaResponse, Status> {
+async fn admit(me: &LocalReplica, endpoint: &str) -> Result<v1::AdmitReplicaResponse, Status> {
     let channel = me.dialler.channel(endpoint)?;
     let request = v1::AdmitReplicaRequest {
         storage_id: me.storage_id.clone(),
@@ -278,7 +281,7 @@ async fn admit(me: &Me, endpoint: &str) -> Result<v1::AdmitReplicaResponse, Stat
 }
 
 /// Builds the proposal that records this replica's address and feature level.
-pub(crate) fn update(me: &Me) -> Proposal {
+pub(crate) fn update(me: &LocalReplica) -> Proposal {
     Proposal::UpdateReplica {
         replica: me.id,
         storage_id: me.storage_id.clone(),

@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
-use steading_base::if_there;
-use steading_cas::Origin;
+use steading_base::if_exists;
+use steading_cas::DurableStore;
 use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::{leader, v1};
 use tokio::time::timeout;
@@ -23,14 +23,14 @@ use tonic::{Code, Status};
 use crate::config::Config;
 use crate::intake::secrets::store_key;
 use crate::peers::Dialler;
-use crate::replica::Joined;
+use crate::replica::ReplicaIds;
 
 /// How long to keep requesting admission before startup fails. It allows for an election in
 /// progress.
-const JOIN_MAX: Duration = Duration::from_secs(60);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Timeout for one request to one replica.
-const ATTEMPT_MAX: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Pause between rounds over all endpoints.
 const PAUSE: Duration = Duration::from_millis(200);
@@ -55,8 +55,8 @@ pub(crate) async fn join(
     config: &Config,
     advertise: &str,
     dialler: &Dialler,
-    origin: Option<&Origin>,
-) -> anyhow::Result<Joined> {
+    origin: Option<&DurableStore>,
+) -> anyhow::Result<ReplicaIds> {
     let Config { data_dir, join: endpoints, .. } = config;
     let storage_id = storage_id(data_dir).context("cannot assign an id to the data directory")?;
     let request = v1::AdmitReplicaRequest {
@@ -64,15 +64,15 @@ pub(crate) async fn join(
         endpoint: advertise.to_owned(),
         feature_level: config.feature_level,
         cluster_id: String::new(),
-        own_origin: !config.shares_origin(),
+        own_origin: !config.has_object_store(),
         incarnation: 0,
     };
     if let Some(origin) = origin {
-        origin.leave_sign(&storage_id).await.context("cannot write to the object store")?;
+        origin.write_probe(&storage_id).await.context("cannot write to the object store")?;
     }
-    let answer = ask_until_admitted(endpoints, &request, dialler).await;
+    let answer = request_until_admitted(endpoints, &request, dialler).await;
     if let Some(origin) = origin
-        && let Err(error) = origin.remove_sign(&storage_id).await
+        && let Err(error) = origin.remove_probe(&storage_id).await
     {
         // A leftover marker is harmless, because storage IDs are never reused.
         tracing::warn!(%error, "cannot remove the join marker from the object store");
@@ -81,7 +81,7 @@ pub(crate) async fn join(
     store_key(&data_dir.join("seal.key"), &answer.seal_key)
         .context("cannot store the cluster's secrets encryption key")?;
     tracing::info!(replica = answer.replica_id, cluster_id = answer.cluster_id, "replica.joined");
-    Ok(Joined { cluster_id: answer.cluster_id, replica_id: answer.replica_id, storage_id })
+    Ok(ReplicaIds { cluster_id: answer.cluster_id, replica_id: answer.replica_id, storage_id })
 }
 
 /// Returns the storage ID under which this data directory joins, generating and storing the ID on
@@ -92,7 +92,7 @@ pub(crate) async fn join(
 /// The ID cannot be read or stored.
 pub(crate) fn storage_id(data_dir: &Path) -> io::Result<String> {
     let path = data_dir.join(FILE);
-    if let Some(bytes) = if_there(std::fs::read(&path))? {
+    if let Some(bytes) = if_exists(std::fs::read(&path))? {
         let joining: Joining = serde_json::from_slice(&bytes)?;
         return Ok(joining.storage_id);
     }
@@ -103,7 +103,7 @@ pub(crate) fn storage_id(data_dir: &Path) -> io::Result<String> {
     Ok(storage_id)
 }
 
-async fn ask_until_admitted(
+async fn request_until_admitted(
     endpoints: &[String],
     request: &v1::AdmitReplicaRequest,
     dialler: &Dialler,
@@ -112,7 +112,7 @@ async fn ask_until_admitted(
     loop {
         let mut failed = Status::unavailable("no coordinator address is known");
         for endpoint in endpoints {
-            match ask(endpoint, request, dialler).await {
+            match request_admission(endpoint, request, dialler).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) if is_final(&status) => {
                     bail!("the cluster rejected this coordinator: {}", status.message())
@@ -120,7 +120,7 @@ async fn ask_until_admitted(
                 Err(status) => failed = status,
             }
         }
-        if started.elapsed() >= JOIN_MAX {
+        if started.elapsed() >= JOIN_TIMEOUT {
             bail!(
                 "cannot reach any coordinator of the cluster at {}: {}",
                 endpoints.join(", "),
@@ -133,7 +133,7 @@ async fn ask_until_admitted(
 }
 
 /// Requests admission from one replica, following its leader hints.
-async fn ask(
+async fn request_admission(
     endpoint: &str,
     request: &v1::AdmitReplicaRequest,
     dialler: &Dialler,
@@ -143,7 +143,7 @@ async fn ask(
     loop {
         let channel = dialler.channel(&endpoint)?;
         let mut client = ClusterClient::new(channel);
-        let asked = timeout(ATTEMPT_MAX, client.admit_replica(request.clone()));
+        let asked = timeout(ATTEMPT_TIMEOUT, client.admit_replica(request.clone()));
         let status = match asked.await {
             Ok(Ok(answer)) => return Ok(answer.into_inner()),
             Ok(Err(status)) => status,
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_keeps_its_name() {
+    fn storage_id_is_stable_for_a_directory() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         let first = storage_id(&data).unwrap();

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use steading_cas::{Front, OriginError, Root};
+use steading_cas::{DurableStoreError, Root, TieredStore};
 use steading_core::{LEVEL_SECOND, State};
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
 use tokio::time::MissedTickBehavior;
@@ -38,7 +38,7 @@ use crate::blocking::blocking;
 use crate::intake::documents::Documents;
 use crate::logs::Logs;
 use crate::replica::Replica;
-use crate::run_objects::{LOGS, lineage, of_run};
+use crate::run_objects::{LOGS, lineage, run_directory};
 
 /// Interval between checks for finished attempts.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -50,7 +50,7 @@ const PASS_MAX: usize = 256;
 const FAILURES_MAX: usize = 8;
 
 /// Number of results that `keep_results` reads and indexes concurrently.
-const RESULTS_AT_ONCE: usize = 32;
+const CONCURRENT_RESULT_READS: usize = 32;
 
 /// Maximum number of pending attempts held in memory. Any others are found on disk at the next
 /// startup.
@@ -60,7 +60,7 @@ const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
 /// The index of an attempt's archived log.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Index {
+pub(crate) struct ArchiveIndex {
     /// The blob of each stream, as `HASH/SIZE`.
     streams: BTreeMap<u32, String>,
     /// The streams whose end was dropped for lack of space.
@@ -68,7 +68,7 @@ pub(crate) struct Index {
     truncated: BTreeSet<u32>,
 }
 
-impl Index {
+impl ArchiveIndex {
     pub(crate) fn blobs(&self) -> BTreeMap<u32, Digest> {
         let parse = |(stream, text): (&u32, &String)| Some((*stream, text.parse().ok()?));
         self.streams.iter().filter_map(parse).collect()
@@ -86,7 +86,7 @@ pub(crate) fn is_truncated(
     logs: &Logs,
     (run, work, stream): (RunId, Work, u32),
     blob: Option<&Digest>,
-    index: Option<&Index>,
+    index: Option<&ArchiveIndex>,
 ) -> bool {
     match blob {
         Some(_) => index.is_some_and(|index| index.truncated.contains(&stream)),
@@ -96,46 +96,46 @@ pub(crate) fn is_truncated(
 
 /// The GC roots for the blobs that a serialized index refers to.
 pub(crate) fn roots(index: &[u8]) -> Vec<Root> {
-    let index: Index = serde_json::from_slice(index).unwrap_or_default();
+    let index: ArchiveIndex = serde_json::from_slice(index).unwrap_or_default();
     index.blobs().into_values().map(Root::Blob).collect()
 }
 
 /// What to do with an attempt's log files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Fate {
+enum Disposition {
     /// Keep the files for now: the attempt is running, the state is behind, or the attempt failed
     /// and there is space.
     Wait,
     /// Delete the files, because the job no longer exists.
-    Forget,
+    Delete,
     /// Delete the files that this result's log blobs cover.
-    Named(Digest),
-    Keep,
+    CoveredBy(Digest),
+    Archive,
 }
 
 /// Decides what to do with an attempt's files. With `keeps_failed`, a failed attempt's files stay
 /// even if its result refers to the log.
-fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Fate {
+fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Disposition {
     let Some(job) = state.job(work.job).filter(|job| job.run == run) else {
         // Either the job was removed by a retry or by retention, or this coordinator has not seen
         // its run yet.
         let newest = state.runs_older_than(RunId::from_counter(u64::MAX)).next();
         return match newest.is_some_and(|newest| newest.id >= run) {
-            true => Fate::Forget,
-            false => Fate::Wait,
+            true => Disposition::Delete,
+            false => Disposition::Wait,
         };
     };
     let live = job.lease().is_some_and(|lease| lease.work == work);
     if live || job.attempts < work.attempt {
-        return Fate::Wait;
+        return Disposition::Wait;
     }
     // Any attempt other than the job's latest counts as failed.
     let last = job.outcome().filter(|_| job.attempts == work.attempt);
     let failed = last.is_none_or(|outcome| outcome.conclusion != Conclusion::Success);
     match state.result_of(work) {
-        Some(_) if keeps_failed && failed => Fate::Wait,
-        Some(result) => Fate::Named(result),
-        None => Fate::Keep,
+        Some(_) if keeps_failed && failed => Disposition::Wait,
+        Some(result) => Disposition::CoveredBy(result),
+        None => Disposition::Archive,
     }
 }
 
@@ -210,13 +210,13 @@ async fn pass(
         place.push(*key);
     }
     all.append(&mut before);
-    let keeps_failed = documents.front().origin().is_none() && !logs.is_crowded();
+    let keeps_failed = documents.front().durable_store().is_none() && !logs.is_half_full();
     let fate = |(run, work)| (run, work, fate(&state, run, work, keeps_failed));
     let decided = all.into_iter().map(fate);
     let mut failures = 0;
-    for (run, work, fate) in decided.filter(|due| due.2 != Fate::Wait).take(PASS_MAX) {
+    for (run, work, fate) in decided.filter(|due| due.2 != Disposition::Wait).take(PASS_MAX) {
         *last = Some((run, work));
-        match look_after(replica, documents, logs, (run, work), fate).await {
+        match process_attempt(replica, documents, logs, (run, work), fate).await {
             Ok(true) => {
                 pending.remove(&(run, work));
             }
@@ -235,36 +235,43 @@ async fn pass(
 }
 
 /// Carries out `fate` for one attempt. Returns false if a later pass must check the attempt again.
-async fn look_after(
+async fn process_attempt(
     replica: &Replica,
     documents: &Arc<Documents>,
     logs: &Arc<Logs>,
     (run, work): (RunId, Work),
-    fate: Fate,
+    fate: Disposition,
 ) -> anyhow::Result<bool> {
     // If the run has been deleted, no blobs are read and the namespace does not matter.
     let space = replica.view().run(run).map(|run| run.definition.space());
     let documents = documents.of(space.unwrap_or_default());
     let front = documents.front();
     let named = match fate {
-        Fate::Wait => return Ok(false),
-        Fate::Forget => None,
+        Disposition::Wait => return Ok(false),
+        Disposition::Delete => None,
         _ if space.is_none() => None,
         // Without an object store, the files stay, because readers would not look anywhere else.
-        Fate::Keep if front.origin().is_none() => return Ok(true),
-        Fate::Keep => {
+        Disposition::Archive if front.durable_store().is_none() => return Ok(true),
+        Disposition::Archive => {
             let index = index(front, replica.cluster_id(), run, work).await?.unwrap_or_default();
             let known = stored(front, index.blobs()).await?;
             let listing = Arc::clone(logs);
             let files = blocking(move || listing.streams(run, work)).await??;
             if !files.iter().all(|(stream, len)| has_all(&known, *stream, *len)) {
-                keep(front, logs, replica.cluster_id(), (run, work), known, index.truncated)
-                    .await?;
+                archive_files(
+                    front,
+                    logs,
+                    replica.cluster_id(),
+                    (run, work),
+                    known,
+                    index.truncated,
+                )
+                .await?;
                 return Ok(false);
             }
             Some(known)
         }
-        Fate::Named(result) => {
+        Disposition::CoveredBy(result) => {
             let reading = documents.clone();
             match blocking(move || reading.result(&result)).await? {
                 Ok(facts) => Some(stored(front, facts.logs.clone()).await?),
@@ -288,9 +295,9 @@ fn has_all(blobs: &BTreeMap<u32, Digest>, stream: u32, len: u64) -> bool {
 
 /// Returns only those of `blobs` that are durably stored.
 async fn stored(
-    front: &Front,
+    front: &TieredStore,
     mut blobs: BTreeMap<u32, Digest>,
-) -> Result<BTreeMap<u32, Digest>, OriginError> {
+) -> Result<BTreeMap<u32, Digest>, DurableStoreError> {
     let nowhere = front.publish(FUNCTION, blobs.values().copied().collect()).await?;
     blobs.retain(|_, blob| !nowhere.contains(blob));
     Ok(blobs)
@@ -298,8 +305,8 @@ async fn stored(
 
 /// Stores the files as blobs and writes their index. `known` and `known_truncated` come from the
 /// existing index; the longer copy of each stream is kept.
-async fn keep(
-    front: &Front,
+async fn archive_files(
+    front: &TieredStore,
     logs: &Arc<Logs>,
     cluster: &str,
     (run, work): (RunId, Work),
@@ -328,7 +335,14 @@ async fn keep(
             truncated.extend(known_truncated.get(&stream));
         }
     }
-    Ok(put_index(front, cluster, run, work, &Index { truncated, ..Index::of(&blobs) }).await?)
+    Ok(put_index(
+        front,
+        cluster,
+        run,
+        work,
+        &ArchiveIndex { truncated, ..ArchiveIndex::of(&blobs) },
+    )
+    .await?)
 }
 
 /// Indexes the logs of a run's failed jobs before a retry. Needed only below feature level 2, where
@@ -342,8 +356,8 @@ pub(crate) async fn keep_results(
     cluster: &str,
     state: &State,
     run: RunId,
-) -> Result<(), OriginError> {
-    if documents.front().origin().is_none() || state.feature_level() >= LEVEL_SECOND {
+) -> Result<(), DurableStoreError> {
+    if documents.front().durable_store().is_none() || state.feature_level() >= LEVEL_SECOND {
         return Ok(());
     }
     let failed = state.jobs_of(run).filter_map(|job| {
@@ -355,9 +369,9 @@ pub(crate) async fn keep_results(
         let reading = documents.of(Space::UNDIVIDED);
         // A lost result has no logs to index.
         let Ok(Ok(facts)) = blocking(move || reading.result(&result)).await else { return Ok(()) };
-        put_index(documents.front(), cluster, run, work, &Index::of(&facts.logs)).await
+        put_index(documents.front(), cluster, run, work, &ArchiveIndex::of(&facts.logs)).await
     };
-    stream::iter(failed).map(name).buffer_unordered(RESULTS_AT_ONCE).try_collect().await
+    stream::iter(failed).map(name).buffer_unordered(CONCURRENT_RESULT_READS).try_collect().await
 }
 
 /// Reads the index of an attempt's archived log, or returns `None` if it has none.
@@ -366,14 +380,16 @@ pub(crate) async fn keep_results(
 ///
 /// The object store cannot be read.
 pub(crate) async fn index(
-    front: &Front,
+    front: &TieredStore,
     cluster: &str,
     run: RunId,
     work: Work,
-) -> Result<Option<Index>, OriginError> {
-    let Some(origin) = front.origin() else { return Ok(None) };
+) -> Result<Option<ArchiveIndex>, DurableStoreError> {
+    let Some(origin) = front.durable_store() else { return Ok(None) };
     for cluster in lineage(origin, cluster).await? {
-        if let Some(found) = origin.object(&[LOGS, &of_run(&cluster, run), &of(work)]).await? {
+        if let Some(found) =
+            origin.get_object(&[LOGS, &run_directory(&cluster, run), &of(work)]).await?
+        {
             return Ok(serde_json::from_slice(&found).ok());
         }
     }
@@ -381,15 +397,15 @@ pub(crate) async fn index(
 }
 
 async fn put_index(
-    front: &Front,
+    front: &TieredStore,
     cluster: &str,
     run: RunId,
     work: Work,
-    index: &Index,
-) -> Result<(), OriginError> {
-    let Some(origin) = front.origin() else { return Ok(()) };
+    index: &ArchiveIndex,
+) -> Result<(), DurableStoreError> {
+    let Some(origin) = front.durable_store() else { return Ok(()) };
     let bytes = serde_json::to_vec(index).unwrap_or_default();
-    origin.put_object(&[LOGS, &of_run(cluster, run), &of(work)], bytes.into()).await
+    origin.put_object(&[LOGS, &run_directory(cluster, run), &of(work)], bytes.into()).await
 }
 
 fn of(work: Work) -> String {
@@ -405,12 +421,12 @@ mod tests {
     use super::*;
     use crate::disk::Disk;
     use crate::intake::secrets::Sealer;
-    use crate::replica::{Options, Started};
+    use crate::replica::{Options, StartedReplica};
 
     #[test]
-    fn the_files_of_every_attempt_that_failed_go_when_there_is_no_room() {
+    fn failed_attempts_files_are_deleted_when_space_is_short() {
         let mut stage = Stage::default();
-        stage.tell(
+        stage.execute(
             "0s  agent A1 slots=9
              0s  admit R1 tried(retry=1) failed good
              0s  assign job-1 agent-1 job-2 agent-1 job-3 agent-1
@@ -418,8 +434,8 @@ mod tests {
              1s  complete L2 failure user
              1s  complete L3 success",
         );
-        let named = Fate::Named(digest("result"));
-        for (job, want) in [(1, Fate::Wait), (2, Fate::Wait), (3, named)] {
+        let named = Disposition::CoveredBy(digest("result"));
+        for (job, want) in [(1, Disposition::Wait), (2, Disposition::Wait), (3, named)] {
             let work = Work { job: JobId::from_counter(job), attempt: 1 };
             let fate = |keeps| fate(&stage.state, RunId::from_counter(1), work, keeps);
             assert_eq!([fate(true), fate(false)], [want, named], "job {job}");
@@ -427,9 +443,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_look_takes_all_that_is_due_though_that_is_more_than_one_go() {
+    async fn passes_repeat_until_the_backlog_is_cleared() {
         let dir = tempfile::tempdir().unwrap();
-        let Started { replica, thread, .. } =
+        let StartedReplica { replica, thread, .. } =
             Replica::start(Options::embedded(dir.path().join("replica"))).unwrap();
         replica.read_barrier().await.unwrap();
         replica.propose(Stage::at_level(0).proposal_of("admit R1 a")).await.unwrap();
@@ -438,7 +454,7 @@ mod tests {
             StoreOptions { bytes_max: 1 << 20, durable: false },
         )
         .unwrap();
-        let front = Front::new(store.clone(), ActionCache::open(&store).unwrap(), None);
+        let front = TieredStore::new(store.clone(), ActionCache::open(&store).unwrap(), None);
         let documents =
             Arc::new(Documents::new(front, Sealer::open(&dir.path().join("key")).unwrap(), None));
         let logs = Arc::new(Logs::open(&dir.path().join("logs"), Disk::unwatched()).unwrap());

@@ -12,14 +12,14 @@ use steading_proto::leader::{leaderless, not_leader};
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::replica::{Replica, Standing};
+use crate::replica::{RaftStatus, Replica};
 
 /// How long a request waits for a leader: the time of two elections.
 pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a replica without a leader keeps serving its local state as current. After that, other
 /// replicas may have newer state.
-const ALONE_MAX: Duration = Duration::from_secs(2);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before waiting for leadership again, after a term ended immediately.
 const LOST_PAUSE: Duration = Duration::from_millis(50);
@@ -28,7 +28,7 @@ const LOST_PAUSE: Duration = Duration::from_millis(50);
 #[derive(Clone, Debug)]
 pub(crate) struct Leadership {
     replica: Replica,
-    standing: watch::Receiver<Standing>,
+    raft_status: watch::Receiver<RaftStatus>,
 }
 
 /// The current leader, as seen from a follower.
@@ -47,12 +47,12 @@ pub(crate) struct Term {
 
 impl Leadership {
     pub(crate) fn new(replica: Replica) -> Self {
-        let standing = replica.standing();
-        Self { replica, standing }
+        let standing = replica.raft_status();
+        Self { replica, raft_status: standing }
     }
 
-    pub(crate) fn standing(&self) -> Standing {
-        *self.standing.borrow()
+    pub(crate) fn raft_status(&self) -> RaftStatus {
+        *self.raft_status.borrow()
     }
 
     /// Returns the current term if this replica is the leader.
@@ -61,16 +61,16 @@ impl Leadership {
     ///
     /// A leader hint, if this replica is not the leader.
     pub(crate) fn term(&self) -> Result<Term, Status> {
-        let standing = self.standing();
+        let standing = self.raft_status();
         match standing.leads {
             true => Ok(Term { number: standing.term, leadership: self.clone() }),
-            false => Err(self.refusal()),
+            false => Err(self.not_leader_error()),
         }
     }
 
     /// Returns the leader's endpoint, if the leader is known and has recorded its address.
     pub(crate) fn leader(&self) -> Option<String> {
-        let leader = self.standing().leader?;
+        let leader = self.raft_status().leader?;
         let state = self.replica.view();
         let endpoint = state.replica(leader).map(|row| row.endpoint.clone())?;
         (!endpoint.is_empty()).then_some(endpoint)
@@ -78,8 +78,8 @@ impl Leadership {
 
     /// Builds the error for a leader-only request: a leader hint, or an explanation of why no
     /// leader exists.
-    pub(crate) fn refusal(&self) -> Status {
-        let standing = self.standing();
+    pub(crate) fn not_leader_error(&self) -> Status {
+        let standing = self.raft_status();
         if standing.leader.is_some() {
             return not_leader(self.leader().as_deref());
         }
@@ -99,10 +99,10 @@ impl Leadership {
 
     /// Waits until a leader is known. Returns `None` if this replica is the leader, or else the
     /// leader and its endpoint.
-    pub(crate) async fn settled(mut self) -> Option<Leader> {
+    pub(crate) async fn wait_for_leader(mut self) -> Option<Leader> {
         let mut changes = self.replica.changes();
         loop {
-            let standing = *self.standing.borrow_and_update();
+            let standing = *self.raft_status.borrow_and_update();
             if standing.leads {
                 return None;
             }
@@ -114,7 +114,7 @@ impl Leadership {
             }
             // An error means that the replica has stopped, which another task handles.
             let changed = tokio::select! {
-                changed = self.standing.changed() => changed,
+                changed = self.raft_status.changed() => changed,
                 changed = changes.changed() => changed,
             };
             if changed.is_err() {
@@ -124,9 +124,9 @@ impl Leadership {
     }
 
     /// Waits until `leader` is no longer this replica's leader.
-    pub(crate) async fn left(mut self, leader: u64) {
+    pub(crate) async fn wait_until_deposed(mut self, leader: u64) {
         // An error means that the replica has stopped.
-        let _ = self.standing.wait_for(|standing| standing.leader != Some(leader)).await;
+        let _ = self.raft_status.wait_for(|standing| standing.leader != Some(leader)).await;
     }
 
     /// Returns the endpoints of all replicas.
@@ -135,16 +135,16 @@ impl Leadership {
     }
 
     /// Waits until this replica is the leader.
-    pub(crate) async fn leads(mut self) {
+    pub(crate) async fn wait_until_leading(mut self) {
         // An error means that the replica has stopped, which another task handles.
-        let _ = self.standing.wait_for(|standing| standing.leads).await;
+        let _ = self.raft_status.wait_for(|standing| standing.leads).await;
     }
 
     /// Waits until this replica is the leader, and returns the term. Never resolves after the
     /// replica has stopped.
     pub(crate) async fn next_term(&self) -> Term {
         loop {
-            self.clone().leads().await;
+            self.clone().wait_until_leading().await;
             match self.term() {
                 Ok(term) => return term,
                 // Sleep to avoid a busy loop if the replica has stopped.
@@ -154,22 +154,22 @@ impl Leadership {
     }
 
     /// Waits for the Raft status to change. Never resolves after the replica has stopped.
-    pub(crate) async fn changed(&mut self) -> Standing {
-        if self.standing.changed().await.is_err() {
+    pub(crate) async fn changed(&mut self) -> RaftStatus {
+        if self.raft_status.changed().await.is_err() {
             std::future::pending::<()>().await;
         }
-        *self.standing.borrow_and_update()
+        *self.raft_status.borrow_and_update()
     }
 
     /// Resolves once this replica has had no leader for `LEADERLESS_TIMEOUT`.
-    pub(crate) async fn alone(mut self) {
+    pub(crate) async fn wait_until_leaderless(mut self) {
         loop {
-            let led = |standing: &Standing| standing.leader.is_some();
-            if self.standing.wait_for(|standing| !led(standing)).await.is_err() {
+            let led = |standing: &RaftStatus| standing.leader.is_some();
+            if self.raft_status.wait_for(|standing| !led(standing)).await.is_err() {
                 return;
             }
-            let found = self.standing.wait_for(led);
-            if tokio::time::timeout(ALONE_MAX, found).await.is_err() {
+            let found = self.raft_status.wait_for(led);
+            if tokio::time::timeout(LEADERLESS_TIMEOUT, found).await.is_err() {
                 return;
             }
         }
@@ -178,13 +178,13 @@ impl Leadership {
 
 /// Explains why this replica sees no leader, although other replicas may have one. `known` is the
 /// time of the last entry that this replica knows to be committed.
-fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> String {
+fn why_leaderless(standing: &RaftStatus, voters: usize, known: Timestamp) -> String {
     let last = match known.as_ms() {
         0 => "it has no cluster state yet".to_owned(),
         _ => format!("its last log entry is from {} UTC", known.date()),
     };
     let stopped = standing.stopped_count;
-    let why = match (standing.put_back, standing.stopped) {
+    let why = match (standing.restored_voter, standing.stopped) {
         _ if stopped > 0 && 2 * stopped >= voters => format!(
             ". {stopped} of {voters} coordinators have stopped permanently, so the cluster has \
              lost its quorum: see ops/runbooks/lost-quorum.md"
@@ -198,7 +198,7 @@ fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> Strin
             ". Coordinator {replica} has stopped permanently (see its log): start the other \
              coordinators"
         ),
-        (None, None) if standing.busy => {
+        (None, None) if standing.elections_failing => {
             ". Elections keep failing although other coordinators are reachable, because a \
              machine or disk is too slow to respond: see ops/runbooks/no-leader.md"
                 .to_owned()
@@ -216,12 +216,12 @@ fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> Strin
 impl Term {
     /// Resolves when this replica's leadership in this term ends. The output is the error to send
     /// to clients that depend on the leader.
-    pub(crate) async fn over(mut self) -> Status {
+    pub(crate) async fn ended(mut self) -> Status {
         let number = self.number;
-        let over = |standing: &Standing| !standing.leads || standing.term != number;
+        let over = |standing: &RaftStatus| !standing.leads || standing.term != number;
         // An error means that the replica has stopped.
-        let _ = self.leadership.standing.wait_for(over).await;
-        self.leadership.refusal()
+        let _ = self.leadership.raft_status.wait_for(over).await;
+        self.leadership.not_leader_error()
     }
 }
 
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_hears_of_no_leader_says_what_it_knows_and_what_helps() {
+    fn leaderless_error_explains_cause_and_remedy() {
         check(
             "",
             "cannot find a leader (its last log entry is from 1970-01-01 00:00:07 UTC). Start \
@@ -257,19 +257,19 @@ mod tests {
 
     /// Checks the explanation in a cluster of three voters. A `$` in `want` matches the end of the
     /// message.
-    fn check(story: &str, want: &str) {
-        let stopped_count = story.split("stopped=").nth(1).map_or(0, |rest| {
+    fn check(scenario: &str, want: &str) {
+        let stopped_count = scenario.split("stopped=").nth(1).map_or(0, |rest| {
             rest.split(' ').next().and_then(|number| number.parse().ok()).expect("a number")
         });
-        let standing = Standing {
-            put_back: story.contains("put-back").then_some(2),
+        let standing = RaftStatus {
+            restored_voter: scenario.contains("put-back").then_some(2),
             stopped: (stopped_count > 0).then_some(3),
             stopped_count,
-            busy: story.contains("busy"),
-            ..Standing::default()
+            elections_failing: scenario.contains("busy"),
+            ..RaftStatus::default()
         };
-        let known = Timestamp::from_ms(if story == "new" { 0 } else { 7_000 });
+        let known = Timestamp::from_ms(if scenario == "new" { 0 } else { 7_000 });
         let said = why_leaderless(&standing, 3, known) + "$";
-        assert!(said.contains(want), "{story}: {said}");
+        assert!(said.contains(want), "{scenario}: {said}");
     }
 }

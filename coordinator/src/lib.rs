@@ -71,7 +71,7 @@ pub use auth::methods;
 pub use config::{Config, GivenCa, ObjectStore, PoolsSetting};
 pub use http::{HttpCertificate, json_of};
 pub use identity::join_cluster;
-pub use leases::{LeaseBook, Look};
+pub use leases::{DeadlineCheck, LeaseDeadlines};
 pub use observed::{describe, observe_certificate, observe_start};
 pub use oidc::fetch_jwks;
 pub use pools::Kubernetes;

@@ -17,7 +17,7 @@ use aho_corasick::AhoCorasick;
 use memchr::{memchr_iter, memmem};
 use steading_cas::BlobFile;
 use steading_core::{Job, State};
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Work};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
@@ -26,7 +26,7 @@ use tonic::Status;
 
 use crate::answer::internal;
 use crate::blocking::blocking;
-use crate::cache::Cache;
+use crate::cache::WeightedLru;
 use crate::intake::documents::{Documents, ProjectDocuments, unless_gone};
 use crate::kept_logs;
 use crate::logs::{Logs, PAUSED_NOTICE, TRUNCATED_NOTICE};
@@ -45,7 +45,7 @@ const FIND_BYTES_MAX: usize = 400;
 const BLOCKS_MAX: usize = 1 << 20;
 
 /// Maximum number of logs read concurrently.
-const READS_AT_ONCE: usize = 16;
+const CONCURRENT_READS: usize = 16;
 
 /// Maximum number of lines per response.
 const LINES_MAX: u32 = 1_000;
@@ -62,7 +62,7 @@ const MARK_BYTES_MAX: usize = 11;
 
 /// Typical prefixes of error messages from compilers and test runners. Some include the start of a
 /// colour code.
-static COMPLAINTS: LazyLock<AhoCorasick> = LazyLock::new(|| {
+static ERROR_PATTERNS: LazyLock<AhoCorasick> = LazyLock::new(|| {
     let words = [
         "error: ",
         "error[",
@@ -87,11 +87,11 @@ static COMPLAINTS: LazyLock<AhoCorasick> = LazyLock::new(|| {
 
 /// Reads logs by line number. Clones share the index cache.
 #[derive(Clone, Debug)]
-pub(crate) struct Lines {
+pub(crate) struct LineReader {
     documents: Arc<Documents>,
     logs: Arc<Logs>,
     cluster: String,
-    known: Arc<Cache<(Work, u32), Arc<Index>>>,
+    indexes: Arc<WeightedLru<(Work, u32), Arc<LineIndex>>>,
     reads: Arc<Semaphore>,
 }
 
@@ -108,13 +108,13 @@ pub(crate) struct LogStream {
 
 /// A line index for the blocks at the start of a log.
 #[derive(Clone, Debug, Default)]
-struct Index {
+struct LineIndex {
     /// For each block, the total number of newlines up to its end.
     ends: Vec<u64>,
     /// The number of the first line with an error annotation. `pattern_match` is the first line
     /// that matches `ERROR_PATTERNS`.
     error: Option<u64>,
-    complaint: Option<u64>,
+    pattern_match: Option<u64>,
 }
 
 /// The job whose failure first caused the run to fail.
@@ -132,15 +132,15 @@ pub(crate) fn failed_step(result: &JobResult) -> Option<u32> {
 }
 
 /// The part of an annotation's message that is searched for in the log.
-pub(crate) fn sought(message: &str) -> &str {
-    head(message.lines().next().unwrap_or_default(), FIND_BYTES_MAX)
+pub(crate) fn annotation_search_text(message: &str) -> &str {
+    truncate_utf8(message.lines().next().unwrap_or_default(), FIND_BYTES_MAX)
 }
 
-impl Lines {
+impl LineReader {
     pub(crate) fn new(documents: Arc<Documents>, logs: Arc<Logs>, cluster: &str) -> Self {
         let (known, reads) =
-            (Arc::new(Cache::new(BLOCKS_MAX)), Arc::new(Semaphore::new(READS_AT_ONCE)));
-        Self { documents, logs, cluster: cluster.to_owned(), known, reads }
+            (Arc::new(WeightedLru::new(BLOCKS_MAX)), Arc::new(Semaphore::new(CONCURRENT_READS)));
+        Self { documents, logs, cluster: cluster.to_owned(), indexes: known, reads }
     }
 
     /// The streams to which an attempt has written.
@@ -155,7 +155,7 @@ impl Lines {
         let result = state.result_of(work);
         if result.is_none() && state.lease(work).is_none() {
             index = kept_logs::index(documents.front(), &self.cluster, run, work).await?;
-            blobs = index.as_ref().map(kept_logs::Index::blobs).unwrap_or_default();
+            blobs = index.as_ref().map(kept_logs::ArchiveIndex::blobs).unwrap_or_default();
         }
         blocking(move || {
             // The local files can still be read if the result is lost.
@@ -205,9 +205,9 @@ impl Lines {
         };
         let (documents, this) = (self.documents_of(state, run)?, self.clone());
         let notice = if state.lease(work).is_some() { PAUSED_NOTICE } else { TRUNCATED_NOTICE };
-        let seat = Arc::clone(&self.reads).acquire_owned().await;
+        let permit = Arc::clone(&self.reads).acquire_owned().await;
         blocking(move || {
-            let _seat = seat;
+            let _permit = permit;
             let kept = (stream.blob)
                 .map(|blob| documents.front().open_blocking(DigestFunction::Blake3, &blob))
                 .transpose()?;
@@ -217,7 +217,7 @@ impl Lines {
                 return Ok(v1::Lines::default());
             };
             let key = (work, wanted.stream);
-            let mut index = this.known.get(&key).map(Arc::unwrap_or_clone).unwrap_or_default();
+            let mut index = this.indexes.get(&key).map(Arc::unwrap_or_clone).unwrap_or_default();
             let mut lines = index
                 .read(&file, &wanted)
                 .map_err(|error| Status::internal(format!("cannot read the log: {error}")))?;
@@ -225,14 +225,14 @@ impl Lines {
                 notice.clone_into(&mut lines.notice);
             }
             let weight = index.ends.len() + 16;
-            this.known.insert(key, Arc::new(index), weight);
+            this.indexes.insert(key, Arc::new(index), weight);
             Ok(lines)
         })
         .await?
     }
 
     /// Prefetches and indexes the log of the step that failed the run.
-    pub(crate) async fn warm(&self, state: &State, run: RunId) -> Option<v1::Lines> {
+    pub(crate) async fn prefetch_failure(&self, state: &State, run: RunId) -> Option<v1::Lines> {
         let work =
             first_failed(state, run).map(|job| Work { job: job.id, attempt: job.attempts })?;
         let stream =
@@ -248,7 +248,7 @@ impl Lines {
     }
 }
 
-impl Index {
+impl LineIndex {
     /// Extends the index to cover new data in the file, then reads the requested lines. Blocks on
     /// I/O.
     fn read(&mut self, file: &BlobFile, wanted: &v1::ReadLinesRequest) -> io::Result<v1::Lines> {
@@ -258,17 +258,19 @@ impl Index {
             *self = Self::default();
         }
         while (self.ends.len() as u64 + 1) * BLOCK + OVERLAP <= len {
-            self.learn(file, len)?;
+            self.index_next_block(file, len)?;
         }
         // Index the final blocks in a temporary copy, because they may still grow.
         let mut all = self.clone();
         while (all.ends.len() as u64) * BLOCK < len {
-            all.learn(file, len)?;
+            all.index_next_block(file, len)?;
         }
         let is_open = len > 0 && piece(file, len - 1, 1, len)? != b"\n";
         let total = all.ends.last().copied().unwrap_or(0) + u64::from(is_open);
-        let (count, failing) =
-            (u64::from(wanted.count.min(LINES_MAX)), all.error.or(all.complaint).unwrap_or(total));
+        let (count, failing) = (
+            u64::from(wanted.count.min(LINES_MAX)),
+            all.error.or(all.pattern_match).unwrap_or(total),
+        );
         let last_ones = total.saturating_sub(count) + 1;
         let from = match wanted.from {
             0 if wanted.failure => failing.saturating_sub(count / 3).clamp(1, last_ones),
@@ -282,9 +284,11 @@ impl Index {
             // A chunk without a newline is the log's last line or a truncated long line. The index
             // locates the next line.
             let whole = memchr::memrchr(b'\n', &bytes).map_or(&bytes[..], |end| &bytes[..end]);
-            lines.extend(whole.split(|byte| *byte == b'\n').take(count - lines.len()).map(shown));
+            lines.extend(
+                whole.split(|byte| *byte == b'\n').take(count - lines.len()).map(display_line),
+            );
         }
-        let found = all.find(file, sought(&wanted.find), len)?;
+        let found = all.find(file, annotation_search_text(&wanted.find), len)?;
         Ok(v1::Lines { from, lines, total, failing, found, notice: String::new() })
     }
 
@@ -319,7 +323,7 @@ impl Index {
         Ok(plain)
     }
 
-    fn learn(&mut self, file: &BlobFile, len: u64) -> io::Result<()> {
+    fn index_next_block(&mut self, file: &BlobFile, len: u64) -> io::Result<()> {
         let bytes = piece(file, self.ends.len() as u64 * BLOCK, BLOCK + OVERLAP, len)?;
         let (own, before) =
             (bytes.len().min(BLOCK as usize), self.ends.last().copied().unwrap_or(0));
@@ -329,12 +333,12 @@ impl Index {
             self.error = line(
                 memmem::find_iter(&bytes, ERROR).find(|at| !bytes[*at..].starts_with(LAST_ERROR)),
             );
-            self.complaint = self.complaint.or_else(|| {
+            self.pattern_match = self.pattern_match.or_else(|| {
                 line(
-                    COMPLAINTS
+                    ERROR_PATTERNS
                         .find_iter(&bytes)
                         .map(|found| found.start())
-                        .find(|at| is_complaint(&bytes, *at)),
+                        .find(|at| is_error_message(&bytes, *at)),
                 )
             });
         }
@@ -362,7 +366,7 @@ fn piece(file: &BlobFile, offset: u64, max: u64, len: u64) -> io::Result<Vec<u8>
 
 /// Rejects an error pattern in the name of a passing test, or at the end of a word such as
 /// `thiserror`. A preceding `m` is allowed, because colour codes end with it.
-fn is_complaint(bytes: &[u8], at: usize) -> bool {
+fn is_error_message(bytes: &[u8], at: usize) -> bool {
     let near = &bytes[at.saturating_sub(LINE_BYTES_MAX)..at];
     let before = &near[memchr::memrchr(b'\n', near).map_or(0, |it| it + 1)..];
     let is_within = bytes[at].is_ascii_lowercase()
@@ -372,7 +376,7 @@ fn is_complaint(bytes: &[u8], at: usize) -> bool {
         && ["✓", "✔"].iter().all(|it| memmem::find(before, it.as_bytes()).is_none())
 }
 
-fn shown(line: &[u8]) -> String {
+fn display_line(line: &[u8]) -> String {
     // For an overlong progress bar, keep only the final text that a terminal would show.
     let line = match line.len() > LINE_BYTES_MAX {
         true => line.rsplit(|byte| *byte == b'\r').find(|it| !it.is_empty()).unwrap_or(line),
@@ -402,15 +406,15 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(24))]
 
         #[test]
-        fn any_lines_of_a_log_that_grows_are_those_that_splitting_all_of_it_gives(
+        fn indexed_reads_of_a_growing_log_match_a_plain_split(
             pieces in prop::collection::vec((prop_oneof![0..200_usize, 65_500..65_600_usize], any::<bool>(), 0..12_u64), 1..12),
         ) {
-            let (mut file, mut index, mut log) = (tempfile::tempfile().unwrap(), Index::default(), Vec::new());
+            let (mut file, mut index, mut log) = (tempfile::tempfile().unwrap(), LineIndex::default(), Vec::new());
             for (at, (len, ends, from)) in pieces.into_iter().enumerate() {
                 let piece = [vec![b'a' + at as u8; len], b"\n".repeat(ends.into())].concat();
                 file.write_all(&piece).unwrap();
                 log.extend(piece);
-                let all: Vec<String> = log.split_inclusive(|it| *it == b'\n').map(|it| shown(it.strip_suffix(b"\n").unwrap_or(it))).collect();
+                let all: Vec<String> = log.split_inclusive(|it| *it == b'\n').map(|it| display_line(it.strip_suffix(b"\n").unwrap_or(it))).collect();
                 let got = index.read(&opened(&file), &v1::ReadLinesRequest { from, count: 3, ..Default::default() }).unwrap();
                 let first = if (1..=all.len() as u64).contains(&from) { from as usize - 1 } else { all.len().saturating_sub(3) };
                 prop_assert_eq!((got.total, got.from), (all.len() as u64, first as u64 + 1));
@@ -420,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn the_failing_line_is_an_annotation_else_a_complaint_else_the_last() {
+    fn failing_line_prefers_annotation_then_error_pattern_then_last_line() {
         let across = format!("{}\n", "x".repeat(BLOCK as usize - 4));
         for (log, want) in [
             ("a\nerror: b\n##[error]c\n##[error]d\n", 3),
@@ -436,7 +440,7 @@ mod tests {
             let mut file = tempfile::tempfile().unwrap();
             file.write_all(log.as_bytes()).unwrap();
             assert_eq!(
-                Index::default()
+                LineIndex::default()
                     .read(&opened(&file), &v1::ReadLinesRequest::default())
                     .unwrap()
                     .failing,
@@ -447,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn an_annotation_is_found_by_its_mark_else_by_its_message_wherever_blocks_end() {
+    fn annotation_is_found_across_block_boundaries() {
         let long = "is not used ".repeat(40);
         for before in (BLOCK - 530..BLOCK + 4).chain([0]) {
             let log = format!(
@@ -467,7 +471,7 @@ mod tests {
                 for (find, want) in finds {
                     let wanted = v1::ReadLinesRequest { find: find.into(), ..Default::default() };
                     assert_eq!(
-                        Index::default().read(&opened(&file), &wanted).unwrap().found,
+                        LineIndex::default().read(&opened(&file), &wanted).unwrap().found,
                         want,
                         "{before} {find}"
                     );
@@ -477,22 +481,22 @@ mod tests {
     }
 
     #[test]
-    fn an_annotation_is_not_taken_for_one_that_begins_as_it_does() {
+    fn annotation_does_not_match_a_longer_message() {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(b"##[warning]failed: a_b\n##[error]failed: a\n", 0).unwrap();
         let wanted = v1::ReadLinesRequest { find: "failed: a".into(), ..Default::default() };
-        assert_eq!(Index::default().read(&opened(&file), &wanted).unwrap().found, 2);
+        assert_eq!(LineIndex::default().read(&opened(&file), &wanted).unwrap().found, 2);
     }
 
     #[test]
-    fn the_failing_line_is_no_name_of_what_passed_and_shows_what_follows_a_long_bar() {
+    fn failing_line_skips_passing_tests_and_progress_bars() {
         let file = tempfile::tempfile().unwrap();
         let text = format!(
             "ok 1 - throws TypeError: on null\nthiserror\x1b[0m\n{}error: disk full\nend\n",
             "progress\r".repeat(1_000)
         );
         file.write_all_at(text.as_bytes(), 0).unwrap();
-        let read = Index::default()
+        let read = LineIndex::default()
             .read(&opened(&file), &v1::ReadLinesRequest { count: 9, ..Default::default() })
             .unwrap();
         assert_eq!((read.failing, read.lines[2].as_str()), (3, "error: disk full"));

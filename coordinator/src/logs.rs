@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
-use steading_base::{if_there, read_at};
+use steading_base::{if_exists, read_at};
 use steading_model::limits::{
     JOB_LOG_STREAM, STAGES_PER_JOB_MAX, STEP_LOG_BYTES_MAX, STEPS_PER_JOB_MAX,
 };
@@ -99,7 +99,7 @@ struct Stream {
 impl Logs {
     /// Opens the logs under `dir`, which is on `disk`.
     pub(crate) fn open(dir: &Path, disk: Disk) -> io::Result<Self> {
-        Self::bounded(dir, disk.bound_of_logs(BYTES_MAX), disk)
+        Self::bounded(dir, disk.logs_limit(BYTES_MAX), disk)
     }
 
     fn bounded(dir: &Path, bytes_max: u64, disk: Disk) -> io::Result<Self> {
@@ -146,7 +146,7 @@ impl Logs {
         });
         let end = offset.saturating_add(data.len() as u64);
         entry.offered = entry.offered.max(end);
-        let (room, gap) = (self.room_for(entry.len), offset.saturating_sub(entry.len));
+        let (room, gap) = (self.space_for(entry.len), offset.saturating_sub(entry.len));
         if gap > 0 && room >= if entry.is_truncated { gap } else { 1 } {
             return Ok(entry.len);
         }
@@ -177,7 +177,7 @@ impl Logs {
         max: usize,
     ) -> Result<Vec<u8>, LogError> {
         let path = self.file(run, work, stream);
-        let read = if_there(File::open(&path)).and_then(|file| {
+        let read = if_exists(File::open(&path)).and_then(|file| {
             let Some(file) = file else { return Ok(Vec::new()) };
             let mut bytes = vec![0; max];
             let len = read_at(&file, &mut bytes, offset)?;
@@ -195,7 +195,7 @@ impl Logs {
         let prefix = format!("{}-", work.attempt);
         let mut streams = Vec::new();
         let failed = |source| LogError::Io { path: dir.clone(), source };
-        for entry in if_there(std::fs::read_dir(&dir)).map_err(failed)?.into_iter().flatten() {
+        for entry in if_exists(std::fs::read_dir(&dir)).map_err(failed)?.into_iter().flatten() {
             let entry = entry.map_err(failed)?;
             let name = entry.file_name();
             let number = name.to_str().and_then(|name| name.strip_prefix(&prefix));
@@ -250,7 +250,7 @@ impl Logs {
 
     /// Whether more than half of the space for logs is used, so that files with another copy should
     /// be deleted.
-    pub(crate) fn is_crowded(&self) -> bool {
+    pub(crate) fn is_half_full(&self) -> bool {
         self.bytes.load(Ordering::Relaxed) > self.bytes_max / 2
     }
 
@@ -290,7 +290,7 @@ impl Logs {
             if is_elsewhere(stream, len) {
                 let path = self.file(run, work, stream);
                 std::fs::remove_file(&path)
-                    .and_then(|()| if_there(std::fs::remove_file(path.with_extension(TRUNCATED))))
+                    .and_then(|()| if_exists(std::fs::remove_file(path.with_extension(TRUNCATED))))
                     .map_err(|source| LogError::Io { path, source })?;
                 self.forget_bytes(len);
             }
@@ -327,7 +327,7 @@ impl Logs {
 
     /// How many bytes a stream of `len` bytes may grow now. A stream never grows larger than the
     /// space that it leaves, so a runaway step leaves space for the logs of other jobs.
-    fn room_for(&self, len: u64) -> u64 {
+    fn space_for(&self, len: u64) -> u64 {
         let left = self.bytes_max.saturating_sub(self.bytes.load(Ordering::Relaxed));
         let left = left.min(self.disk.spare_bytes());
         STEP_LOG_BYTES_MAX.saturating_sub(len).min(left.saturating_sub(len) / 2)
@@ -399,7 +399,7 @@ impl Stream {
             open_for_append(&self.path)?;
             File::create(marker)?;
         } else {
-            if_there(std::fs::remove_file(marker))?;
+            if_exists(std::fs::remove_file(marker))?;
         }
         self.is_truncated = is_truncated;
         Ok(true)

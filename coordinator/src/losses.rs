@@ -19,25 +19,25 @@ use tokio::time::Instant;
 const AVOIDED_FOR: Duration = Duration::from_secs(600);
 /// Number of consecutive losses at which operators are warned. The warning lasts for `WARNING_TTL`
 /// after the last loss.
-const TOLD_FROM: u32 = 3;
-const TOLD_FOR: Duration = Duration::from_secs(3_600);
+const WARNING_LOSSES: u32 = 3;
+const WARNING_TTL: Duration = Duration::from_secs(3_600);
 
 /// Number of consecutive restarts at which operators are warned. Each restart must follow the
 /// previous one within `STARTS_WITHIN`, which is also how long the warning lasts.
-const STARTS_TOLD_FROM: u32 = 10;
+const WARNING_RESTARTS: u32 = 10;
 const STARTS_WITHIN: Duration = Duration::from_secs(15);
 
 /// The job losses and restarts of each agent, as seen by this leader.
 #[derive(Debug, Default)]
-pub(crate) struct Losses {
-    in_a_row: Mutex<BTreeMap<AgentId, InARow>>,
+pub(crate) struct AgentLosses {
+    in_a_row: Mutex<BTreeMap<AgentId, LossStreak>>,
     /// For each agent that restarted recently: the number of consecutive restarts and the time of
     /// the last.
     starts: Mutex<BTreeMap<AgentId, (u32, Instant)>>,
 }
 
 #[derive(Debug)]
-struct InARow {
+struct LossStreak {
     /// Consecutive losses. Jobs that the agent held at the same time count as one loss.
     count: u32,
     /// Whether a lost job has since finished on another agent, which shows that the job was not the
@@ -50,7 +50,7 @@ struct InARow {
     log: String,
 }
 
-impl Losses {
+impl AgentLosses {
     /// Records how an attempt ended. A `class` of `None` means success.
     pub(crate) fn note(&self, state: &State, lease: Lease, class: Option<FailureClass>) {
         let Some((job, agent)) = state.leased_job(lease).and_then(|it| Some((it, it.agent?)))
@@ -58,20 +58,26 @@ impl Losses {
             return;
         };
         let mut all = self.in_a_row.lock();
-        if class.is_some_and(FailureClass::is_loss) {
+        if class.is_some_and(FailureClass::may_be_agent_fault) {
             let (count, is_to_blame) = all.get(&agent).map_or((1, false), |it| {
                 (it.count.saturating_add((job.version > it.version).into()), it.is_to_blame)
             });
             let log = format!("stead logs {} {} --attempt {}", job.run, job.id, job.attempts);
             all.insert(
                 agent,
-                InARow { count, is_to_blame, at: Instant::now(), version: state.version(), log },
+                LossStreak {
+                    count,
+                    is_to_blame,
+                    at: Instant::now(),
+                    version: state.version(),
+                    log,
+                },
             );
         } else if matches!(class, None | Some(FailureClass::User)) {
             all.remove(&agent);
             for (_, earlier) in state.earlier_attempts(job.id) {
                 if let Some(it) = earlier.agent.and_then(|agent| all.get_mut(&agent)) {
-                    it.is_to_blame |= earlier.class.is_some_and(FailureClass::is_loss);
+                    it.is_to_blame |= earlier.class.is_some_and(FailureClass::may_be_agent_fault);
                 }
             }
         }
@@ -99,13 +105,13 @@ impl Losses {
     /// The agents that should get a job only if no other agent has capacity.
     pub(crate) fn avoided(&self) -> BTreeSet<AgentId> {
         let mut all = self.in_a_row.lock();
-        all.retain(|_, it| it.at.elapsed() < TOLD_FOR);
+        all.retain(|_, it| it.at.elapsed() < WARNING_TTL);
         all.iter().filter(|(_, it)| it.at.elapsed() < AVOIDED_FOR).map(|(id, _)| *id).collect()
     }
 
     /// The warning to show operators about this agent, if any.
-    pub(crate) fn told(&self, agent: AgentId) -> Option<String> {
-        if let Some((count @ STARTS_TOLD_FROM.., at)) = self.starts.lock().get(&agent).copied()
+    pub(crate) fn warning(&self, agent: AgentId) -> Option<String> {
+        if let Some((count @ WARNING_RESTARTS.., at)) = self.starts.lock().get(&agent).copied()
             && at.elapsed() < STARTS_WITHIN
         {
             return Some(format!(
@@ -114,8 +120,8 @@ impl Losses {
             ));
         }
         let all = self.in_a_row.lock();
-        let InARow { count, is_to_blame, at, log, .. } = all.get(&agent)?;
-        (*is_to_blame && *count >= TOLD_FROM && at.elapsed() < TOLD_FOR).then(|| {
+        let LossStreak { count, is_to_blame, at, log, .. } = all.get(&agent)?;
+        (*is_to_blame && *count >= WARNING_LOSSES && at.elapsed() < WARNING_TTL).then(|| {
             format!(
                 "it lost {count} jobs in a row, although other agents can run them; see `{log}`"
             )
@@ -128,18 +134,18 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_agent_that_starts_again_and_again_is_told_of_while_that_lasts() {
+    async fn restart_loop_is_reported_while_it_lasts() {
         let (state, agent) = (State::default(), AgentId::from_counter(1));
-        for (pause, is_told) in [(STARTS_WITHIN, false), (STARTS_WITHIN / 2, true)] {
-            let losses = Losses::default();
-            for _ in 0..STARTS_TOLD_FROM {
-                assert_eq!(losses.told(agent), None);
+        for (pause, is_reported) in [(STARTS_WITHIN, false), (STARTS_WITHIN / 2, true)] {
+            let losses = AgentLosses::default();
+            for _ in 0..WARNING_RESTARTS {
+                assert_eq!(losses.warning(agent), None);
                 tokio::time::advance(pause).await;
                 losses.note_start(&state, agent);
             }
-            assert_eq!(losses.told(agent).is_some(), is_told);
+            assert_eq!(losses.warning(agent).is_some(), is_reported);
             tokio::time::advance(STARTS_WITHIN).await;
-            assert_eq!(losses.told(agent), None);
+            assert_eq!(losses.warning(agent), None);
         }
     }
 }

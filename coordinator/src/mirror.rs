@@ -28,14 +28,14 @@ use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use crate::forward::{Forward, HOP};
+use crate::forward::{HOP, LeaderForwarder};
 use crate::leadership::{Leader, Leadership};
 use crate::progress::STEPS_MAX;
 use crate::replica::Replica;
 use crate::run_watch::RunWatch;
 
 /// Delay before reconnecting after the stream from the leader fails.
-const PAUSE: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum size of a watch event, in bytes. Large enough for an event with the maximum number of
 /// jobs.
@@ -43,34 +43,34 @@ const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Mirrors the runs that clients watch on this coordinator. Clones share the same state.
 #[derive(Clone, Debug)]
-pub(crate) struct Mirror {
+pub(crate) struct ProgressMirror {
     pub(crate) replica: Replica,
     pub(crate) leadership: Leadership,
-    pub(crate) forward: Forward,
+    pub(crate) forward: LeaderForwarder,
     pub(crate) watch: Arc<RunWatch>,
     pub(crate) tasks: TaskTracker,
     /// An entry is live for as long as any client watches its run.
-    pub(crate) runs: Arc<Mutex<BTreeMap<RunId, Weak<Mirrored>>>>,
+    pub(crate) runs: Arc<Mutex<BTreeMap<RunId, Weak<MirroredRun>>>>,
 }
 
 /// The mirrored data of one run, shared by its watchers.
 #[derive(Debug)]
-pub(crate) struct Mirrored {
-    told: Arc<Mutex<Told>>,
+pub(crate) struct MirroredRun {
+    data: Arc<Mutex<MirrorState>>,
     /// Stops the mirroring task when the last watcher is dropped.
-    _asking: DropGuard,
+    _task_guard: DropGuard,
 }
 
 #[derive(Debug, Default)]
-struct Told {
-    jobs: BTreeMap<JobId, Live>,
+struct MirrorState {
+    jobs: BTreeMap<JobId, MirroredJob>,
     /// Incremented on every change.
     sequence: u64,
 }
 
 /// The leader's latest progress and wait reason for one job.
 #[derive(Clone, Debug, Default, PartialEq)]
-struct Live {
+struct MirroredJob {
     attempt: u32,
     steps: Vec<v1::StepProgress>,
     waiting: String,
@@ -79,48 +79,48 @@ struct Live {
     sequence: u64,
 }
 
-impl Mirror {
+impl ProgressMirror {
     /// Returns the run's mirror, which stays up to date for as long as the handle is held.
-    pub(crate) fn of(&self, run: RunId) -> Arc<Mirrored> {
+    pub(crate) fn of(&self, run: RunId) -> Arc<MirroredRun> {
         let mut runs = self.runs.lock();
         if let Some(known) = runs.get(&run).and_then(Weak::upgrade) {
             return known;
         }
         runs.retain(|_, known| known.strong_count() > 0);
-        let (told, stop) = (Arc::new(Mutex::default()), CancellationToken::new());
-        let (mirror, asked) = (self.clone(), Arc::clone(&told));
+        let (data, stop) = (Arc::new(Mutex::default()), CancellationToken::new());
+        let (mirror, asked) = (self.clone(), Arc::clone(&data));
         let stopped = stop.clone();
         self.tasks.spawn(async move {
-            stopped.run_until_cancelled(mirror.ask(run, &asked)).await;
+            stopped.run_until_cancelled(mirror.mirror_run(run, &asked)).await;
         });
-        let mirrored = Arc::new(Mirrored { told, _asking: stop.drop_guard() });
+        let mirrored = Arc::new(MirroredRun { data, _task_guard: stop.drop_guard() });
         runs.insert(run, Arc::downgrade(&mirrored));
         mirrored
     }
 
-    async fn ask(&self, run: RunId, told: &Mutex<Told>) {
+    async fn mirror_run(&self, run: RunId, data: &Mutex<MirrorState>) {
         loop {
-            let Some(leader) = self.leadership.clone().settled().await else {
+            let Some(leader) = self.leadership.clone().wait_for_leader().await else {
                 // This coordinator is the leader and receives progress directly, so wait for its
                 // term to end.
                 if let Ok(term) = self.leadership.term() {
-                    term.over().await;
+                    term.ended().await;
                 }
                 continue;
             };
-            let left = self.leadership.clone().left(leader.id);
+            let left = self.leadership.clone().wait_until_deposed(leader.id);
             tokio::select! {
                 () = left => (),
-                () = self.keep_asking(&leader, run, told) => return,
+                () = self.follow_leader(&leader, run, data) => return,
             }
-            self.forget(run, told);
+            self.forget(run, data);
         }
     }
 
     /// Keeps a stream to `leader` open until the run ends or is not found.
-    async fn keep_asking(&self, leader: &Leader, run: RunId, told: &Mutex<Told>) {
+    async fn follow_leader(&self, leader: &Leader, run: RunId, data: &Mutex<MirrorState>) {
         loop {
-            match self.ask_once(leader, run, told).await {
+            match self.stream_updates(leader, run, data).await {
                 // The run has ended, which this coordinator will learn through Raft.
                 Ok(()) => return,
                 Err(status) if status.code() == Code::NotFound => return,
@@ -128,15 +128,15 @@ impl Mirror {
                     tracing::debug!(%run, %status, "the leader stopped sending updates for a run")
                 }
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    async fn ask_once(
+    async fn stream_updates(
         &self,
         leader: &Leader,
         run: RunId,
-        told: &Mutex<Told>,
+        data: &Mutex<MirrorState>,
     ) -> Result<(), Status> {
         let channel = self.forward.channel(&leader.endpoint, true)?;
         let mut client = PipelinesClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
@@ -145,25 +145,25 @@ impl Mirror {
         request.metadata_mut().insert(HOP, MetadataValue::from_static("1"));
         let mut events = client.watch_run(request).await?.into_inner();
         while let Some(event) = events.message().await? {
-            if told.lock().take_in(event.jobs) {
+            if data.lock().merge(event.jobs) {
                 self.watch.changed(run);
             }
         }
         Ok(())
     }
 
-    fn forget(&self, run: RunId, told: &Mutex<Told>) {
-        told.lock().jobs.clear();
+    fn forget(&self, run: RunId, data: &Mutex<MirrorState>) {
+        data.lock().jobs.clear();
         self.watch.changed(run);
     }
 }
 
-impl Mirrored {
+impl MirroredRun {
     /// Adds the mirrored progress or wait reason to `wire`, if it belongs to the job's current
     /// attempt.
     pub(crate) fn add_to(&self, wire: &mut v1::Job) {
-        let told = self.told.lock();
-        let live = told.jobs.get(&JobId::from_counter(wire.job_id));
+        let data = self.data.lock();
+        let live = data.jobs.get(&JobId::from_counter(wire.job_id));
         let Some(live) = live.filter(|live| live.attempt == wire.attempt) else {
             return;
         };
@@ -178,15 +178,15 @@ impl Mirrored {
 
     /// Returns the jobs that changed after `sequence`, and the sequence number for the next call.
     pub(crate) fn changed_since(&self, sequence: u64) -> (Vec<JobId>, u64) {
-        let told = self.told.lock();
-        let changed = told.jobs.iter().filter(|(_, live)| live.sequence > sequence);
-        (changed.map(|(job, _)| *job).collect(), told.sequence)
+        let data = self.data.lock();
+        let changed = data.jobs.iter().filter(|(_, live)| live.sequence > sequence);
+        (changed.map(|(job, _)| *job).collect(), data.sequence)
     }
 }
 
-impl Told {
+impl MirrorState {
     /// Merges jobs received from the leader. Returns whether anything changed.
-    fn take_in(&mut self, jobs: Vec<v1::Job>) -> bool {
+    fn merge(&mut self, jobs: Vec<v1::Job>) -> bool {
         let before = self.sequence;
         for wire in jobs {
             let id = JobId::from_counter(wire.job_id);
@@ -201,7 +201,7 @@ impl Told {
             let v1::Job { attempt, mut steps, waiting, wait, .. } = wire;
             steps.truncate(STEPS_MAX);
             let sequence = known.map_or(0, |known| known.sequence);
-            let mut live = Live { attempt, steps, waiting, wait, sequence };
+            let mut live = MirroredJob { attempt, steps, waiting, wait, sequence };
             let silent = known.is_none() && live.steps.is_empty() && live.waiting.is_empty();
             if silent || known == Some(&live) {
                 continue;
@@ -219,10 +219,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_leader_says_is_told_once_and_of_its_attempt_only() {
+    fn mirrored_progress_is_reported_once_and_only_for_its_attempt() {
         let stop = CancellationToken::new();
-        let mirrored = Mirrored { told: Arc::default(), _asking: stop.drop_guard() };
-        let take_in = |job: v1::Job| mirrored.told.lock().take_in(vec![job]);
+        let mirrored = MirroredRun { data: Arc::default(), _task_guard: stop.drop_guard() };
+        let take_in = |job: v1::Job| mirrored.data.lock().merge(vec![job]);
         let running = |attempt, steps: u32| {
             let steps = (0..steps).map(|index| v1::StepProgress { index, ..Default::default() });
             let status = v1::job::Status::Running.into();

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashSet};
 use std::sync::{Arc, Weak};
 
 use steading_cas::tree::TreeError;
-use steading_cas::{Front, Root, Store};
+use steading_cas::{Root, Store, TieredStore};
 use steading_core::{Progress, Run, State};
 use steading_model::{Digest, DigestFunction, Space, plain_label};
 use steading_pipeline::job::PARTS_LABEL;
@@ -34,28 +34,28 @@ const ENDED_RUNS_MAX: usize = 1_000;
 ///
 /// Returns `None` if the state may be incomplete or a read fails temporarily. The caller must then
 /// evict nothing.
-pub(crate) fn in_own_store(
+pub(crate) fn protected_local_blobs(
     replica: &Replica,
     documents: &Weak<Documents>,
     bytes_max: u64,
 ) -> Option<Vec<(Space, DigestFunction, Digest)>> {
     let documents = documents.upgrade()?;
-    if !replica.standing().borrow().leads {
+    if !replica.raft_status().borrow().leads {
         return None;
     }
     let state = replica.view();
     let list = || {
         let mut spaces: BTreeMap<Space, BTreeSet<Root>> = BTreeMap::new();
-        for (space, root) in by_forges(&state).chain(by_releases(&documents, &state)?) {
+        for (space, root) in forge_roots(&state).chain(release_roots(&documents, &state)?) {
             spaces.entry(space).or_default().insert(root);
         }
         for run in state.open_runs() {
             let space = run.definition.space();
-            spaces.entry(space).or_default().extend(by_run(&documents.of(space), &state, run)?);
+            spaces.entry(space).or_default().extend(run_roots(&documents.of(space), &state, run)?);
         }
-        let mut named = by_ended_runs(&documents, &state, bytes_max / 2)?;
+        let mut named = finished_run_blobs(&documents, &state, bytes_max / 2)?;
         for (space, roots) in spaces {
-            let blobs = below(&documents.front().of(space), roots)?;
+            let blobs = reachable_blobs(&documents.front().for_space(space), roots)?;
             named.extend(blobs.into_iter().map(|digest| (space, FUNCTION, digest)));
         }
         anyhow::Ok(named)
@@ -74,10 +74,10 @@ pub(crate) fn in_own_store(
 ///
 /// The next item always goes to the project that has the fewest bytes once it gets its item. A
 /// project therefore loses nothing to another project while it stays within an equal share.
-fn by_ended_runs(
+fn finished_run_blobs(
     documents: &Arc<Documents>,
     state: &State,
-    mut room: u64,
+    mut budget_bytes: u64,
 ) -> anyhow::Result<Vec<(Space, DigestFunction, Digest)>> {
     let projects = ended_runs_by_project(state);
     let mut items = Vec::from_iter(projects.iter().map(|runs| items_of(documents, state, runs)));
@@ -97,9 +97,9 @@ fn by_ended_runs(
         // Legacy projects share one cache namespace, so another project may already have added
         // these blobs.
         blobs.retain(|it| !named.contains(it));
-        if let Some(left) = room.checked_sub(bytes(&blobs)) {
-            used[project] += room - left;
-            room = left;
+        if let Some(left) = budget_bytes.checked_sub(bytes(&blobs)) {
+            used[project] += budget_bytes - left;
+            budget_bytes = left;
             named.extend(blobs);
         }
         due.push(project);
@@ -132,7 +132,7 @@ fn items_of<'a>(
     runs: &'a [&'a Run],
 ) -> impl Iterator<Item = anyhow::Result<Vec<(Space, Digest)>>> + 'a {
     let logs = runs.iter().map(move |run| {
-        let mut roots = by_run(&documents.of(run.definition.space()).lent(), state, run)?;
+        let mut roots = run_roots(&documents.of(run.definition.space()).untracked(), state, run)?;
         roots.retain(|root| matches!(root, Root::Blob(_)));
         anyhow::Ok((run.definition.space(), roots))
     });
@@ -142,8 +142,8 @@ fn items_of<'a>(
     });
     logs.chain(artifacts).map(move |item| {
         let (space, roots) = item?;
-        let front = documents.front().of(space).lent();
-        let blobs = below(&front, BTreeSet::from_iter(roots))?.into_iter();
+        let front = documents.front().for_space(space).untracked();
+        let blobs = reachable_blobs(&front, BTreeSet::from_iter(roots))?.into_iter();
         let stored = blobs.filter(|it| !front.store().is_absent(FUNCTION, it));
         Ok(stored.map(|it| (space, it)).collect())
     })
@@ -151,11 +151,11 @@ fn items_of<'a>(
 
 /// The names of the run's artifacts that have lost a blob to eviction. Only a store without an
 /// object store evicts artifacts, and only after their run has finished. Blocks.
-pub(crate) fn evicted_artifacts(front: &Front, state: &State, run: &Run) -> Vec<String> {
-    if front.origin().is_some() || state.open_runs().any(|open| open.id == run.id) {
+pub(crate) fn evicted_artifacts(front: &TieredStore, state: &State, run: &Run) -> Vec<String> {
+    if front.durable_store().is_some() || state.open_runs().any(|open| open.id == run.id) {
         return Vec::new();
     }
-    let front = front.of(run.definition.space()).lent();
+    let front = front.for_space(run.definition.space()).untracked();
     // If the disk fails, the download reports the error.
     let is_evicted = |root: &Digest| {
         let blobs = front.tree_blobs(FUNCTION, root);
@@ -168,7 +168,7 @@ pub(crate) fn evicted_artifacts(front: &Front, state: &State, run: &Run) -> Vec<
 
 /// Returns the GC roots of releases: their files, their provenance, and the sources needed to
 /// promote them. Blocks.
-pub(crate) fn by_releases(
+pub(crate) fn release_roots(
     documents: &Arc<Documents>,
     state: &State,
 ) -> Result<Vec<(Space, Root)>, DocumentError> {
@@ -178,7 +178,7 @@ pub(crate) fn by_releases(
         let mut trees = Vec::from_iter(it.files.into_iter().chain(it.sboms));
         if seen.insert((space, release.submission))
             && let Some(named) =
-                unless_gone(documents.of(space).named_by_submission(&release.submission))?
+                unless_gone(documents.of(space).submission_blobs(&release.submission))?
         {
             trees.extend([named.source].into_iter().chain(named.git));
         }
@@ -190,7 +190,7 @@ pub(crate) fn by_releases(
 
 /// Returns the GC roots of forges: the bridges' runner binaries, and the payloads of events that
 /// may still start a run.
-pub(crate) fn by_forges(state: &State) -> impl Iterator<Item = (Space, Root)> {
+pub(crate) fn forge_roots(state: &State) -> impl Iterator<Item = (Space, Root)> {
     let runners = state.bridges().filter_map(|(_, bridge)| {
         Some((bridge.definition.project.id.into(), Root::Tree(bridge.runner.as_ref()?.root)))
     });
@@ -211,7 +211,7 @@ pub(crate) fn by_forges(state: &State) -> impl Iterator<Item = (Space, Root)> {
 /// # Errors
 ///
 /// The store failed, so the roots are unknown.
-pub(crate) fn by_run(
+pub(crate) fn run_roots(
     documents: &ProjectDocuments,
     state: &State,
     run: &Run,
@@ -219,7 +219,7 @@ pub(crate) fn by_run(
     let submission = run.definition.submission;
     let mut blobs = vec![submission];
     let mut trees: Vec<Digest> = state.artifacts_of(run.id).map(|(_, it)| it.root).collect();
-    if let Some(named) = unless_gone(documents.named_by_submission(&submission))? {
+    if let Some(named) = unless_gone(documents.submission_blobs(&submission))? {
         trees.extend([named.source].into_iter().chain(named.git));
         blobs.extend(named.secrets);
     }
@@ -244,7 +244,10 @@ pub(crate) fn by_run(
 }
 
 /// Returns all blobs that are reachable from `roots`. Blocks.
-pub(crate) fn below(front: &Front, roots: BTreeSet<Root>) -> Result<HashSet<Digest>, TreeError> {
+pub(crate) fn reachable_blobs(
+    front: &TieredStore,
+    roots: BTreeSet<Root>,
+) -> Result<HashSet<Digest>, TreeError> {
     let mut blobs = HashSet::new();
     for root in roots {
         match root {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::intake::documents::{DocumentError, Documents, SPEC, unreadable};
 use crate::replica::Replica;
-use crate::waited::Waited;
+use crate::waited::WaitReasonSampler;
 
 /// Specifications up to this many bytes are sent in the offer. The agent fetches larger ones from
 /// the store.
@@ -22,19 +22,19 @@ const INLINE_SPEC_BYTES_MAX: usize = 256 << 10;
 
 /// How long loading an offer's data is retried while the object store is unavailable. Shorter than
 /// a lease, because requeuing the job is free and an expired lease uses up an attempt.
-const ORIGIN_WAIT: Duration = Duration::from_secs(5);
+const OBJECT_STORE_WAIT: Duration = Duration::from_secs(5);
 /// Delay between tries to load an offer's data.
 const RETRY: Duration = Duration::from_millis(250);
 
 /// The result of preparing an offer.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "it is nearly always the large one")]
-pub(crate) enum Offered {
+pub(crate) enum OfferOutcome {
     Ready(v1::Offer),
     /// The lease has ended, or the job can never be offered and has been failed.
     Nothing,
     /// The job's data is temporarily unavailable.
-    NotNow,
+    Unavailable,
 }
 
 /// The secrets that a job receives.
@@ -50,34 +50,34 @@ struct Secrets {
 pub(crate) struct Offers {
     pub(crate) replica: Replica,
     pub(crate) documents: Arc<Documents>,
-    pub(crate) waited: Waited,
+    pub(crate) waited: WaitReasonSampler,
 }
 
 impl Offers {
     /// Builds the offer for a lease. Fails the attempt if the job can never be offered. May take as
     /// long as a request to the object store.
-    pub(crate) async fn offer(&self, lease: Lease) -> Offered {
-        let until = Instant::now() + ORIGIN_WAIT;
+    pub(crate) async fn offer(&self, lease: Lease) -> OfferOutcome {
+        let until = Instant::now() + OBJECT_STORE_WAIT;
         loop {
             let state = self.replica.view();
-            let Some(job) = state.leased_job(lease) else { return Offered::Nothing };
+            let Some(job) = state.leased_job(lease) else { return OfferOutcome::Nothing };
             match self.documents_of(&state, job).await {
                 Ok((spec, secrets)) => {
                     let offer = assemble(&state, job, lease, spec, secrets)
                         .map(|it| v1::Offer { waited: self.waited.of(job.id), ..it });
-                    return offer.map_or(Offered::Nothing, Offered::Ready);
+                    return offer.map_or(OfferOutcome::Nothing, OfferOutcome::Ready);
                 }
                 Err(error) if error.is_transient() => {
                     tracing::warn!(job = %job.id, %error, "cannot load a job's spec or secrets \
                          yet");
                     if Instant::now() >= until {
-                        return Offered::NotNow;
+                        return OfferOutcome::Unavailable;
                     }
                 }
                 Err(error) => {
                     tracing::error!(job = %job.id, %error, "cannot offer a job to an agent");
-                    self.give_up(lease, &error).await;
-                    return Offered::Nothing;
+                    self.fail_attempt(lease, &error).await;
+                    return OfferOutcome::Nothing;
                 }
             }
             drop(state);
@@ -101,7 +101,7 @@ impl Offers {
         let has_shared = state.run(job.run).is_some_and(|it| state.secrets_of(it).next().is_some())
             || !state.secrets_of_deploy(job.id).is_empty();
         if let (Some(parsed), Some(bytes)) =
-            (documents.submission_known(&submission), documents.spec_known(&spec))
+            (documents.cached_submission(&submission), documents.cached_spec(&spec))
             && !has_shared
             && parsed.submission.secrets.is_empty()
             && parsed.submission.called.is_empty()
@@ -170,7 +170,7 @@ impl Offers {
         read.await.map_err(unreadable(SPEC, &spec))?
     }
 
-    async fn give_up(&self, lease: Lease, error: &DocumentError) {
+    async fn fail_attempt(&self, lease: Lease, error: &DocumentError) {
         let why = format!("cannot start the job: {error}");
         let outcome = Outcome::failure(FailureClass::Config, &why);
         if let Err(error) = self.replica.propose(Proposal::CompleteAttempt { lease, outcome }).await

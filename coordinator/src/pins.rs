@@ -8,14 +8,14 @@ use std::path::Path;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use steading_cas::{Front, Origin, OriginError, Root};
+use steading_cas::{DurableStore, DurableStoreError, Root, TieredStore};
 use steading_model::RunId;
 use steading_proto::v1;
 use tokio::sync::OnceCell;
 use tonic::Status;
 
 use crate::answer::internal;
-use crate::run_objects::{PINS, lineage, of_run};
+use crate::run_objects::{PINS, lineage, run_directory};
 
 /// The directory, inside the data directory, where a coordinator without an object store keeps
 /// named objects.
@@ -26,8 +26,8 @@ const ACTION_BYTES_MAX: usize = 1_000;
 
 /// The pinned actions of all runs.
 #[derive(Clone, Debug)]
-pub(crate) struct Pins {
-    objects: Origin,
+pub(crate) struct ActionPins {
+    objects: DurableStore,
     lineage: Arc<OnceCell<Vec<String>>>,
 }
 
@@ -47,16 +47,16 @@ pub(crate) fn roots(pin: &[u8]) -> Vec<Root> {
 /// Lists the actions that the run has pinned so far, sorted by name, each with its commit or
 /// digest.
 pub(crate) async fn of(
-    objects: &Origin,
+    objects: &DurableStore,
     cluster: &str,
     run: RunId,
-) -> Result<Vec<(String, String)>, OriginError> {
+) -> Result<Vec<(String, String)>, DurableStoreError> {
     let mut all = BTreeMap::new();
     // The earliest cluster in the lineage is read last, so its pins win.
-    for folder in lineage(objects, cluster).await?.iter().map(|it| of_run(it, run)) {
+    for folder in lineage(objects, cluster).await?.iter().map(|it| run_directory(it, run)) {
         for it in objects.list_objects(&[PINS, &folder]).await? {
             let pin = objects
-                .object(&[PINS, &folder, &it.name])
+                .get_object(&[PINS, &folder, &it.name])
                 .await?
                 .and_then(|it| serde_json::from_slice::<Pin>(&it).ok());
             all.extend(pin.map(|it| (it.action, it.commit)));
@@ -65,22 +65,22 @@ pub(crate) async fn of(
     Ok(Vec::from_iter(all))
 }
 
-impl Pins {
+impl ActionPins {
     /// Keeps pins in the object store, or in the data directory if there is no object store.
     ///
     /// # Errors
     ///
     /// The local directory cannot be opened.
-    pub(crate) fn open(front: &Front, data_dir: &Path) -> Result<Self, OriginError> {
-        let objects = match front.origin() {
+    pub(crate) fn open(front: &TieredStore, data_dir: &Path) -> Result<Self, DurableStoreError> {
+        let objects = match front.durable_store() {
             Some(origin) => origin.clone(),
-            None => Origin::directory(&data_dir.join(OWN_OBJECTS))?,
+            None => DurableStore::directory(&data_dir.join(OWN_OBJECTS))?,
         };
         Ok(Self { objects, lineage: Arc::default() })
     }
 
     /// The store for the cluster's named objects, as opposed to blobs.
-    pub(crate) fn objects(&self) -> Origin {
+    pub(crate) fn objects(&self) -> DurableStore {
         self.objects.clone()
     }
 
@@ -102,11 +102,13 @@ impl Pins {
         let hash = blake3::hash(action.as_bytes()).to_hex();
         let all = self.lineage.get_or_try_init(|| lineage(&self.objects, cluster)).await?;
         for earlier in all[1..].iter().rev() {
-            if let Some(found) = self.objects.object(&[PINS, &of_run(earlier, run), &hash]).await? {
+            if let Some(found) =
+                self.objects.get_object(&[PINS, &run_directory(earlier, run), &hash]).await?
+            {
                 return answer(&found);
             }
         }
-        let run = of_run(cluster, run);
+        let run = run_directory(cluster, run);
         let name: &[&str] = &[PINS, &run, &hash];
         if !commit.is_empty() {
             if !steading_model::is_commit(&commit) {
@@ -118,7 +120,10 @@ impl Pins {
                 return Ok(v1::PinActionResponse { commit, tree });
             }
         }
-        self.objects.object(name).await?.map_or_else(|| Ok(<_>::default()), |found| answer(&found))
+        self.objects
+            .get_object(name)
+            .await?
+            .map_or_else(|| Ok(<_>::default()), |found| answer(&found))
     }
 }
 
@@ -137,36 +142,36 @@ mod tests {
     use crate::run_objects;
 
     #[tokio::test]
-    async fn the_first_answer_stands_until_the_run_is_forgotten() {
+    async fn first_pin_wins_until_the_run_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions { bytes_max: 1 << 20, durable: false };
         let store = Store::open(&dir.path().join("cas"), options).unwrap();
         let actions = ActionCache::open(&store).unwrap();
-        let pins = Pins::open(&Front::new(store, actions, None), dir.path()).unwrap();
+        let pins = ActionPins::open(&TieredStore::new(store, actions, None), dir.path()).unwrap();
         let run = RunId::from_counter(7);
-        let say = |commit: &str| v1::PinActionRequest {
+        let request_for = |commit: &str| v1::PinActionRequest {
             action: "a/b@v1".into(),
             commit: commit.into(),
             tree: format!("tree of {commit}"),
             ..Default::default()
         };
         let (first, moved) = ("1".repeat(40), "2".repeat(40));
-        let stands =
-            async |run, commit: &str| pins.pin("c", run, say(commit)).await.unwrap().commit;
-        assert_eq!(stands(run, "").await, "", "nobody said it yet");
-        assert_eq!(stands(run, &first).await, first);
-        assert_eq!(stands(run, &moved).await, first, "the tag moved meanwhile");
-        assert_eq!(stands(run, "").await, first);
-        assert_eq!(stands(RunId::from_counter(8), &moved).await, moved, "another run");
-        let restored = Pins { lineage: Arc::default(), ..pins.clone() };
-        run_objects::go_on_from(&pins.objects(), "d", "c").await.unwrap();
-        assert_eq!(restored.pin("d", run, say(&moved)).await.unwrap().commit, first);
+        let pinned =
+            async |run, commit: &str| pins.pin("c", run, request_for(commit)).await.unwrap().commit;
+        assert_eq!(pinned(run, "").await, "", "nobody said it yet");
+        assert_eq!(pinned(run, &first).await, first);
+        assert_eq!(pinned(run, &moved).await, first, "the tag moved meanwhile");
+        assert_eq!(pinned(run, "").await, first);
+        assert_eq!(pinned(RunId::from_counter(8), &moved).await, moved, "another run");
+        let restored = ActionPins { lineage: Arc::default(), ..pins.clone() };
+        run_objects::record_predecessor(&pins.objects(), "d", "c").await.unwrap();
+        assert_eq!(restored.pin("d", run, request_for(&moved)).await.unwrap().commit, first);
         assert_eq!(
             of(&pins.objects(), "d", run).await.unwrap(),
             [("a/b@v1".into(), first.clone())]
         );
         run_objects::remove(&pins.objects(), "c", run).await.unwrap();
-        assert_eq!(stands(run, &moved).await, moved);
-        pins.pin("c", run, say("../../x")).await.unwrap_err();
+        assert_eq!(pinned(run, &moved).await, moved);
+        pins.pin("c", run, request_for("../../x")).await.unwrap_err();
     }
 }

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_no_job_held_of_a_pool_is_idle_and_a_pool_without_a_price_costs_nothing_known() {
+    fn unused_slots_are_idle_and_unpriced_pools_have_no_cost() {
         let slot_hour = serde_json::from_str(r#"{"spot": 0.25, "short": 2}"#).unwrap();
         let prices = Prices { slot_hour, monthly_caps: BTreeMap::new() };
         let usage = [

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use steading_core::Lease;
 use steading_model::RunId;
-use steading_model::limits::{STAGES_PER_JOB_MAX, STEPS_PER_JOB_MAX, turn_of};
+use steading_model::limits::{STAGES_PER_JOB_MAX, STEPS_PER_JOB_MAX, execution_order};
 use steading_proto::v1::StepProgress;
 
 /// Maximum number of progress entries per attempt, one for each step and action stage.
@@ -42,10 +42,9 @@ impl Progress {
         let entry = inner.runs.entry(run).or_default().entry(lease).or_default();
         entry.sequence = sequence;
         for step in steps.into_iter().take(STEPS_MAX) {
-            match entry
-                .steps
-                .binary_search_by_key(&turn_of(step.index), |known| turn_of(known.index))
-            {
+            match entry.steps.binary_search_by_key(&execution_order(step.index), |known| {
+                execution_order(known.index)
+            }) {
                 Ok(at) => entry.steps[at] = step,
                 Err(at) if entry.steps.len() < STEPS_MAX => entry.steps.insert(at, step),
                 Err(_) => (),
@@ -98,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn progress_is_merged_by_step_and_told_once_to_each_who_asks() {
+    fn progress_is_merged_by_step_and_reported_once_per_reader() {
         let progress = Progress::default();
         let run = RunId::from_counter(1);
         let work = Work { job: JobId::from_counter(1), attempt: 1 };

@@ -22,9 +22,9 @@ use http_body::{Body as HttpBody, Frame};
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use steading_model::Role;
-use steading_proto::layer::{Answer, Middleware, Next};
-use steading_proto::tls::Room;
-use steading_proto::{Crowd, channel};
+use steading_proto::layer::{Middleware, Next, ResponseFuture};
+use steading_proto::tls::ConnectionLimits;
+use steading_proto::{FairSlots, channel};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -34,25 +34,25 @@ use tonic::codegen::http::Request;
 use tonic::transport::server::Connected;
 
 use crate::auth::Caller;
-use crate::forward::{READING, Until};
+use crate::forward::{InterruptibleBody, STREAMING_METHODS};
 
 /// Maximum number of concurrent readers. Less than half a megabyte is buffered for each.
 const READERS_MAX: usize = 2_048;
 /// Minimum time before a reader can be evicted, even by other readers of the same caller.
-const TURN: Duration = Duration::from_secs(5);
+const EVICTION_GRACE: Duration = Duration::from_secs(5);
 /// How often the connection of a reader that was turned away checks whether it must close. The
 /// first interval lets the status reach the client.
 const CLOSE_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of client connections.
 const CLIENTS_MAX: usize = 8_192;
 /// Maximum number of connections without a certificate, and of handshakes in progress.
-const STRANGERS_MAX: usize = 256;
+const UNAUTHENTICATED_MAX: usize = 256;
 
 /// Divisors of the open file limit for readers, clients and unauthenticated connections. The
 /// remainder is for agents, admins, other coordinators and the stores.
 const READERS_PART: usize = 4;
 const CLIENTS_PART: usize = 4;
-const STRANGERS_PART: usize = 16;
+const UNAUTHENTICATED_PART: usize = 16;
 /// Eighths of the open file limit available to a listener without certificates. This is 1.5 times
 /// the limit on readers.
 const LOCAL_EIGHTHS: usize = 3;
@@ -64,25 +64,27 @@ fn files_max() -> usize {
 }
 
 /// The connection limits of a TLS listener, derived from the open file limit.
-pub(crate) fn room() -> Room {
+pub(crate) fn room() -> ConnectionLimits {
     let files = files_max();
-    let strangers = (files / STRANGERS_PART).min(STRANGERS_MAX);
+    let strangers = (files / UNAUTHENTICATED_PART).min(UNAUTHENTICATED_MAX);
     let clients = (files / CLIENTS_PART).min(CLIENTS_MAX);
-    Room { handshakes: strangers, strangers, clients }
+    ConnectionLimits { handshakes: strangers, anonymous: strangers, clients }
 }
 
 /// Limits the connections of a listener without certificates, such as a Unix socket. Excess
 /// connections wait in the kernel's backlog. None is closed to admit another, because any of them
 /// could be an agent's.
-pub(crate) fn in_turn<'a>(
-    incoming: impl Stream<Item = io::Result<impl channel::Bytes + 'static>> + Send + 'a,
+pub(crate) fn limit_connections<'a>(
+    incoming: impl Stream<Item = io::Result<impl channel::AsyncReadWrite + 'static>> + Send + 'a,
 ) -> BoxStream<'a, io::Result<Counted>> {
     let room = (files_max() / 8 * LOCAL_EIGHTHS).min(Semaphore::MAX_PERMITS);
     let room = Arc::new(Semaphore::new(room));
     incoming
         .then(move |accepted| {
             let connection = Connection { turned_away: CancellationToken::new() };
-            let closed = make_way(connection.turned_away.clone(), Arc::clone(&room)).boxed().fuse();
+            let closed = wait_until_must_close(connection.turned_away.clone(), Arc::clone(&room))
+                .boxed()
+                .fuse();
             // The semaphore is never closed.
             Arc::clone(&room).acquire_owned().map(|place| {
                 accepted.map(|io| Counted {
@@ -98,7 +100,7 @@ pub(crate) fn in_turn<'a>(
 
 /// Completes once a reader on this connection has been evicted or rejected and the listener is at
 /// its connection limit.
-async fn make_way(turned_away: CancellationToken, room: Arc<Semaphore>) {
+async fn wait_until_must_close(turned_away: CancellationToken, room: Arc<Semaphore>) {
     turned_away.cancelled().await;
     loop {
         tokio::time::sleep(CLOSE_DELAY).await;
@@ -177,11 +179,11 @@ impl AsyncWrite for Counted {
 
 /// Middleware that tracks and limits this coordinator's readers, grouped by caller.
 #[derive(Clone, Debug)]
-pub(crate) struct Readers(Arc<Mutex<Crowd<String, Arc<Seat>>>>);
+pub(crate) struct Readers(Arc<Mutex<FairSlots<String, Arc<ReaderSlot>>>>);
 
 /// One reader's response stream.
 #[derive(Debug)]
-struct Seat {
+struct ReaderSlot {
     /// `None` once the reader has been evicted or has disconnected.
     body: Mutex<Option<Body>>,
     given_up: CancellationToken,
@@ -196,14 +198,14 @@ impl Readers {
     }
 
     fn at_most(max: usize) -> Self {
-        Self(Arc::new(Mutex::new(Crowd::new(max, TURN))))
+        Self(Arc::new(Mutex::new(FairSlots::new(max, EVICTION_GRACE))))
     }
 
     /// Registers a reader, and wraps its response so that it ends with `UNAVAILABLE` on eviction.
-    fn seat(&self, caller: String, connection: Option<Connection>, body: Body) -> Body {
+    fn register(&self, caller: String, connection: Option<Connection>, body: Body) -> Body {
         let given_up = CancellationToken::new();
-        let told = given_up.clone().cancelled_owned();
-        let seat = Arc::new(Seat { body: Mutex::new(Some(body)), given_up, connection });
+        let evicted = given_up.clone().cancelled_owned();
+        let seat = Arc::new(ReaderSlot { body: Mutex::new(Some(body)), given_up, connection });
         let mut readers = self.0.lock();
         readers.retain(|seat| !seat.given_up.is_cancelled());
         let oldest = readers.push(caller, Arc::clone(&seat));
@@ -213,16 +215,16 @@ impl Readers {
             oldest.connection.iter().for_each(|it| it.turned_away.cancel());
         }
         let crowded = async move {
-            told.await;
+            evicted.await;
             Status::unavailable(
                 "too many clients are following runs and logs on this coordinator; try again",
             )
         };
-        Body::new(Until::new(Body::new(Seated(seat)), Box::pin(crowded)))
+        Body::new(InterruptibleBody::new(Body::new(EvictableBody(seat)), Box::pin(crowded)))
     }
 }
 
-impl Seat {
+impl ReaderSlot {
     /// Ends the stream and drops its buffered data immediately, because a stalled client would
     /// otherwise hold the memory.
     fn give_up(&self) {
@@ -232,9 +234,9 @@ impl Seat {
 }
 
 /// A response body that can be evicted.
-struct Seated(Arc<Seat>);
+struct EvictableBody(Arc<ReaderSlot>);
 
-impl HttpBody for Seated {
+impl HttpBody for EvictableBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -254,25 +256,25 @@ impl HttpBody for Seated {
     }
 }
 
-impl Drop for Seated {
+impl Drop for EvictableBody {
     fn drop(&mut self) {
         self.0.give_up();
     }
 }
 
 impl Middleware for Readers {
-    fn call(&self, request: Request<Body>, next: &mut impl Next) -> Answer {
+    fn call(&self, request: Request<Body>, next: &mut impl Next) -> ResponseFuture {
         // Exempt coordinators. They read on behalf of their own clients, whom they already limit.
         let caller = request.extensions().get::<Caller>();
         let caller = caller.filter(|caller| caller.role != Role::Coordinator);
-        let caller = caller.filter(|_| READING.contains(&request.uri().path()));
+        let caller = caller.filter(|_| STREAMING_METHODS.contains(&request.uri().path()));
         let caller = caller.map(ToString::to_string);
         let connection = request.extensions().get::<Connection>().cloned();
         let answer = next.call(request);
         let Some(caller) = caller else { return Box::pin(answer) };
         let readers = self.clone();
         Box::pin(
-            async move { Ok(answer.await?.map(|body| readers.seat(caller, connection, body))) },
+            async move { Ok(answer.await?.map(|body| readers.register(caller, connection, body))) },
         )
     }
 }
@@ -287,46 +289,46 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_reads_most_makes_room_though_it_does_not_read() {
+    async fn caller_with_most_readers_is_evicted_even_when_stalled() {
         let readers = Readers::at_most(3);
         let mut open = Vec::new();
         // Each case is the new caller, and the indexes of the readers that have ended afterwards.
         for (caller, want) in
             [("a", ""), ("b", ""), ("a", ""), ("a", "0"), ("c", "02"), ("d", "025")]
         {
-            tokio::time::advance(TURN).await;
+            tokio::time::advance(EVICTION_GRACE).await;
             let (sender, receiver) = mpsc::channel(1);
-            let body = readers.seat(caller.to_owned(), None, Body::new(Endless(receiver)));
+            let body = readers.register(caller.to_owned(), None, Body::new(Endless(receiver)));
             open.push((sender, body));
             let ended = |at: &usize| open[*at].0.is_closed();
             let ended: String = (0..open.len()).filter(ended).map(|at| at.to_string()).collect();
             assert_eq!(ended, want, "{caller}");
         }
         let mut first = open.remove(0).1;
-        let told = poll_fn(|context| Pin::new(&mut first).poll_frame(context)).await;
-        assert_eq!(told.unwrap().unwrap().into_trailers().unwrap()["grpc-status"], "14");
+        let evicted = poll_fn(|context| Pin::new(&mut first).poll_frame(context)).await;
+        assert_eq!(evicted.unwrap().unwrap().into_trailers().unwrap()["grpc-status"], "14");
         // Disconnected readers do not count towards the limit.
         drop(open);
         let (sender, receiver) = mpsc::channel(1);
-        let _body = readers.seat("a".to_owned(), None, Body::new(Endless(receiver)));
+        let _body = readers.register("a".to_owned(), None, Body::new(Endless(receiver)));
         assert!(!sender.is_closed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_a_coordinator_asks_for_those_who_read_there_takes_no_place() {
+    async fn coordinator_streams_do_not_count_towards_the_limit() {
         let readers = Readers::at_most(1);
         let mut open = Vec::new();
         // Each case is the new caller's role, and whether the first reader survives.
         for (role, stays) in
             [(Role::Client, true), (Role::Coordinator, true), (Role::Client, false)]
         {
-            tokio::time::advance(TURN).await;
+            tokio::time::advance(EVICTION_GRACE).await;
             let (sender, receiver) = mpsc::channel(1);
             let answer = Response::new(Body::new(Endless(receiver)));
             let answer = Arc::new(Mutex::new(Some(answer)));
             let mut next = tower::service_fn(move |_| ready(Ok(answer.lock().take().unwrap())));
             let mut request = Request::new(Body::empty());
-            *request.uri_mut() = READING[0].parse().unwrap();
+            *request.uri_mut() = STREAMING_METHODS[0].parse().unwrap();
             request.extensions_mut().insert(Caller { role, ..Caller::local() });
             open.push((sender, readers.call(request, &mut next).await.unwrap()));
             assert_eq!(!open[0].0.is_closed(), stays, "{role:?}");

@@ -12,8 +12,8 @@ use crate::config::ObjectStore;
 use crate::identity::{CA_DIR, IDENTITY_DIR};
 use crate::intake::secrets::{self, Sealer, SecretsError};
 use crate::promotion::signing::sha256;
-pub use crate::replica::Founded;
-use crate::replica::{DirLock, Position, found, free_name, salvage};
+pub use crate::replica::NewCluster;
+use crate::replica::{DirLock, Position, create_from_state, quarantine_path, salvage};
 use crate::{discovery, origin, run_objects, takeover};
 
 /// Segment size of the new cluster's Raft log. The configured size applies once the coordinator
@@ -37,7 +37,7 @@ pub struct Restore {
 
 /// The log position and identity of a stopped replica, used to choose a survivor to recover from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standpoint {
+pub struct SurvivorInfo {
     pub cluster_id: String,
     pub replica_id: u64,
     /// The term of the last log entry. Recover from the survivor with the highest term, and then
@@ -53,7 +53,7 @@ pub struct Standpoint {
 ///
 /// The backup is invalid, the data directory is in use, or the object store belongs to another
 /// farm.
-pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
+pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewCluster)> {
     let origin = match restore.object_store.clone() {
         Some(setting) => Some(blocking(move || setting.open()).await??),
         None => None,
@@ -97,18 +97,25 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
         if let Some(cluster) = &shared {
             origin::expect(data_dir, cluster)?;
         }
-        Ok::<_, anyhow::Error>(found(&data_dir.join("replica"), SEGMENT_BYTES, at, state, true)?)
+        Ok::<_, anyhow::Error>(create_from_state(
+            &data_dir.join("replica"),
+            SEGMENT_BYTES,
+            at,
+            state,
+            true,
+        )?)
     })
     .await??;
     if let Some(origin) = &origin {
         let told = async {
             // Register the new cluster now instead of at its first start, so that a later restore
             // also takes over from it.
-            run_objects::go_on_from(origin, &founded.cluster_id, &manifest.cluster_id).await?;
+            run_objects::record_predecessor(origin, &founded.cluster_id, &manifest.cluster_id)
+                .await?;
             origin.adopt(&founded.cluster_id).await?;
             if takes_over {
                 takeover::take_over(origin, &manifest.cluster_id, &founded.cluster_id).await?;
-                discovery::close(origin).await?;
+                discovery::remove_record(origin).await?;
             }
             anyhow::Ok(())
         };
@@ -117,7 +124,7 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
              empty directory",
         )?;
     }
-    go_on_alone(&dir, &founded.cluster_id, &manifest.cluster_id).await?;
+    link_local_predecessor(&dir, &founded.cluster_id, &manifest.cluster_id).await?;
     Ok((manifest, founded))
 }
 
@@ -127,9 +134,13 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
 /// # Errors
 ///
 /// The link cannot be written.
-pub async fn go_on_alone(data_dir: &Path, cluster: &str, earlier: &str) -> anyhow::Result<()> {
-    if let Some(objects) = origin::own_objects(data_dir)? {
-        run_objects::go_on_from(&objects, cluster, earlier).await?;
+pub async fn link_local_predecessor(
+    data_dir: &Path,
+    cluster: &str,
+    earlier: &str,
+) -> anyhow::Result<()> {
+    if let Some(objects) = origin::local_objects(data_dir)? {
+        run_objects::record_predecessor(&objects, cluster, earlier).await?;
     }
     Ok(())
 }
@@ -139,10 +150,10 @@ pub async fn go_on_alone(data_dir: &Path, cluster: &str, earlier: &str) -> anyho
 /// # Errors
 ///
 /// The directory is in use, or contains no valid state.
-pub fn standpoint(data_dir: &Path) -> anyhow::Result<Standpoint> {
+pub fn inspect_survivor(data_dir: &Path) -> anyhow::Result<SurvivorInfo> {
     let _lock = lock_existing(data_dir)?;
     let salvaged = salvage(&data_dir.join("replica"), SEGMENT_BYTES)?;
-    Ok(Standpoint {
+    Ok(SurvivorInfo {
         cluster_id: salvaged.cluster_id,
         replica_id: salvaged.replica_id,
         term: salvaged.last.term,
@@ -157,7 +168,7 @@ pub fn standpoint(data_dir: &Path) -> anyhow::Result<Standpoint> {
 /// # Errors
 ///
 /// See `inspect_survivor`.
-pub fn recover(data_dir: &Path) -> anyhow::Result<Founded> {
+pub fn recover(data_dir: &Path) -> anyhow::Result<NewCluster> {
     let _lock = lock_existing(data_dir)?;
     let dir = data_dir.join("replica");
     let salvaged = salvage(&dir, SEGMENT_BYTES)?;
@@ -169,7 +180,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<Founded> {
         );
     }
     set_identity_aside(data_dir)?;
-    Ok(found(&dir, SEGMENT_BYTES, salvaged.last, salvaged.state, false)?)
+    Ok(create_from_state(&dir, SEGMENT_BYTES, salvaged.last, salvaged.state, false)?)
 }
 
 fn lock_existing(data_dir: &Path) -> anyhow::Result<DirLock> {
@@ -185,7 +196,7 @@ fn set_identity_aside(data_dir: &Path) -> anyhow::Result<()> {
     for name in [CA_DIR, IDENTITY_DIR] {
         let of_old = data_dir.join(name);
         if of_old.exists() {
-            std::fs::rename(&of_old, free_name(&of_old))
+            std::fs::rename(&of_old, quarantine_path(&of_old))
                 .with_context(|| format!("cannot move `{}` aside", of_old.display()))?;
         }
     }
@@ -196,7 +207,7 @@ fn set_identity_aside(data_dir: &Path) -> anyhow::Result<()> {
 fn store_key(keys: &Path, data_dir: &Path, state: &State) -> anyhow::Result<()> {
     let key = std::fs::read(keys).with_context(|| format!("cannot read `{}`", keys.display()))?;
     if let Ok(key) = key[..].try_into()
-        && !opens_any(&Sealer::of(key)?, state)
+        && !decrypts_any_secret(&Sealer::of(key)?, state)
     {
         bail!(
             "`{}` cannot decrypt any secret in this backup, so it may belong to another farm: \
@@ -216,7 +227,7 @@ fn store_key(keys: &Path, data_dir: &Path, state: &State) -> anyhow::Result<()> 
 
 /// Whether the key decrypts at least one secret in the state, or the state has no secrets. One is
 /// enough, because some secrets may have been encrypted with a key that was lost earlier.
-fn opens_any(sealer: &Sealer, state: &State) -> bool {
+fn decrypts_any_secret(sealer: &Sealer, state: &State) -> bool {
     let secrets = state.projects().flat_map(|project| {
         let all = state.all_values(project.id, ValueKind::Secret);
         all.map(|(name, it)| sealer.open_value(project.id, name, &it.definition.bytes).is_ok())

@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use steading_base::blocking;
-use steading_cas::Origin;
+use steading_cas::DurableStore;
 use steading_core::Proposal;
 use steading_model::limits::RUNS_PER_RETIREMENT_MAX;
 use steading_model::{RunId, Timestamp};
 use tokio::sync::Notify;
 
 use crate::logs::Logs;
-use crate::replica::{ProposeError, Replica, Standing};
+use crate::replica::{ProposeError, RaftStatus, Replica};
 use crate::run_objects;
 
 /// Maximum number of retired runs whose objects are removed concurrently. Sequential removal could
@@ -21,21 +21,21 @@ use crate::run_objects;
 const REMOVALS_AT_ONCE: usize = 32;
 
 /// How often the leader checks for leftover objects of retired runs.
-const LEFT_PERIOD: Duration = Duration::from_secs(3_600);
+const LEFTOVER_CHECK_PERIOD: Duration = Duration::from_secs(3_600);
 
 /// How often an idle leader checks whether a run's grace period has ended.
 const GRACE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 
 /// The retention policy for finished runs. It applies only while the state is below its size limit.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Keep {
+pub(crate) struct RetentionPolicy {
     /// The number of finished runs to retain.
     pub(crate) runs: usize,
     /// How long a finished run is exempt from limits on the number of runs, in milliseconds.
     pub(crate) grace_ms: u64,
 }
 
-impl Keep {
+impl RetentionPolicy {
     /// Returns up to `max` runs that are due to be retired.
     fn due(self, replica: &Replica, max: usize) -> Vec<RunId> {
         let state = replica.view();
@@ -50,12 +50,12 @@ impl Keep {
 pub(crate) async fn run(
     replica: Replica,
     logs: Arc<Logs>,
-    objects: Origin,
+    objects: DurableStore,
     run_finished: Arc<Notify>,
-    keep: Keep,
+    keep: RetentionPolicy,
 ) -> anyhow::Result<()> {
-    let (standing, mut changes) = (replica.standing(), replica.changes());
-    let (mut swept, mut left) = (None, tokio::time::interval(LEFT_PERIOD));
+    let (standing, mut changes) = (replica.raft_status(), replica.changes());
+    let (mut swept, mut left) = (None, tokio::time::interval(LEFTOVER_CHECK_PERIOD));
     let is_due = || standing.borrow().leads && !keep.due(&replica, 1).is_empty();
     let mut grace_checks = tokio::time::interval(GRACE_CHECK_PERIOD);
     grace_checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
@@ -69,7 +69,7 @@ pub(crate) async fn run(
             }
             _ = left.tick() => {
                 if standing.borrow().leads {
-                    remove_left_objects(&replica, &objects).await;
+                    remove_leftover_objects(&replica, &objects).await;
                 }
                 continue;
             }
@@ -85,7 +85,7 @@ pub(crate) async fn run(
         }
         // Once per term, remove the logs of runs that were retired while this process was down or
         // another replica was the leader.
-        let Standing { term, leads, .. } = *standing.borrow();
+        let RaftStatus { term, leads, .. } = *standing.borrow();
         if leads && swept.replace(term) != Some(term) {
             remove_logs(&replica, &logs, None).await;
         }
@@ -93,7 +93,12 @@ pub(crate) async fn run(
     }
 }
 
-async fn retire(replica: &Replica, logs: &Arc<Logs>, objects: &Origin, keep: Keep) {
+async fn retire(
+    replica: &Replica,
+    logs: &Arc<Logs>,
+    objects: &DurableStore,
+    keep: RetentionPolicy,
+) {
     loop {
         let runs = keep.due(replica, RUNS_PER_RETIREMENT_MAX);
         if runs.is_empty() {
@@ -118,7 +123,7 @@ async fn retire(replica: &Replica, logs: &Arc<Logs>, objects: &Origin, keep: Kee
 }
 
 /// Removes the objects of retired runs from the object store.
-async fn remove_objects(replica: &Replica, objects: &Origin, runs: Vec<RunId>) {
+async fn remove_objects(replica: &Replica, objects: &DurableStore, runs: Vec<RunId>) {
     let remove = |run| async move {
         if let Err(error) = run_objects::remove(objects, replica.cluster_id(), run).await {
             tracing::warn!(%error, %run, "cannot remove a deleted run's objects from the object \
@@ -129,7 +134,7 @@ async fn remove_objects(replica: &Replica, objects: &Origin, runs: Vec<RunId>) {
 }
 
 /// Removes the objects of retired runs that an object store outage or a leader change left behind.
-async fn remove_left_objects(replica: &Replica, objects: &Origin) {
+async fn remove_leftover_objects(replica: &Replica, objects: &DurableStore) {
     let runs = match run_objects::runs(objects, replica.cluster_id()).await {
         Ok(runs) => runs,
         Err(error) => {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_core::{Job, LEVEL_FOURTEENTH, Run, State};
 use steading_model::Conclusion;
 use steading_model::limits::NAME_BYTES_MAX;
-use steading_pipeline::{Queued, Replaced};
+use steading_pipeline::{QueuedAttempt, ReplacedJob};
 
 /// Returns the job keys that a retry plans again: all direct and indirect dependents of failed or
 /// cancelled jobs, and jobs that were skipped because the run was cancelled.
@@ -40,13 +40,17 @@ pub fn keys_to_plan_again<'a>(
     // caller.
     let callers = BTreeSet::from_iter(tried_again.iter().map(|key| key.split('/').next()));
     again.extend(long.into_iter().filter(|key| callers.contains(&key.split('/').next())));
-    again.append(&mut behind(pipeline, tried_again.union(&again).copied().collect()));
+    again
+        .append(&mut transitive_dependents(pipeline, tried_again.union(&again).copied().collect()));
     again.extend(keys_of_locks(state, run));
     again.into_iter().map(str::to_owned).collect()
 }
 
 /// The keys that directly or indirectly depend on any key in `open`.
-fn behind<'a>(pipeline: &[(&'a str, Vec<&'a str>)], mut open: Vec<&'a str>) -> BTreeSet<&'a str> {
+fn transitive_dependents<'a>(
+    pipeline: &[(&'a str, Vec<&'a str>)],
+    mut open: Vec<&'a str>,
+) -> BTreeSet<&'a str> {
     let mut needed_by: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (key, needs) in pipeline {
         needs.iter().for_each(|need| needed_by.entry(need).or_default().push(key));
@@ -85,7 +89,8 @@ pub(crate) fn unexpected_deploy<'a>(
             && job.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
     };
     let faults = state.jobs_of(run.id).filter(has_failed).filter(|job| !is_allowed(job));
-    let expected = behind(pipeline, faults.map(|job| &*job.definition.key).collect());
+    let expected =
+        transitive_dependents(pipeline, faults.map(|job| &*job.definition.key).collect());
     let mut others = repeated.iter().filter(|job| !expected.contains(&*job.definition.key));
     others.find_map(|job| Some((*job, &*state.deploy(job.id)?.definition.environment)))
 }
@@ -102,7 +107,7 @@ pub(crate) fn keys_that_failed<'a>(state: &'a State, run: &Run) -> impl Iterator
 
 /// For each job key of a retried run: the run attempt in which it was queued, and whether it has a
 /// job that runs. Empty before the first retry.
-pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<Queued<'a>> {
+pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<QueuedAttempt<'a>> {
     let mut keys = BTreeMap::new();
     for job in state.jobs_of(run.id).take_while(|_| run.retries > 0) {
         // Infer the attempt if it was not recorded. This is correct up to the second attempt; see
@@ -113,7 +118,7 @@ pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<Queued<'a>> {
             1
         });
         let key = job.definition.key.as_str();
-        let all = keys.entry(key).or_insert(Queued { key, attempt, runs: false });
+        let all = keys.entry(key).or_insert(QueuedAttempt { key, attempt, runs: false });
         all.attempt = all.attempt.min(attempt);
         all.runs |= job.definition.spec.size > 0;
     }
@@ -122,11 +127,11 @@ pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<Queued<'a>> {
 
 /// The jobs that a retry removed and that have no successor yet, sorted by key. Empty below feature
 /// level 14, where a job that does not start cannot inherit attempts by name.
-pub(crate) fn replaced<'a>(state: &'a State, run: &Run) -> Vec<Replaced<'a>> {
+pub(crate) fn replaced<'a>(state: &'a State, run: &Run) -> Vec<ReplacedJob<'a>> {
     if state.feature_level() < LEVEL_FOURTEENTH {
         return Vec::new();
     }
-    let jobs = state.jobs_set_aside(run.id).map(|(key, name, last)| Replaced {
+    let jobs = state.jobs_set_aside(run.id).map(|(key, name, last)| ReplacedJob {
         key,
         name: name.filter(|_| last.is_some()),
         has_failed: last.is_none_or(|it| !it.has_succeeded()),
@@ -163,7 +168,8 @@ fn keys_of_locks<'a>(state: &'a State, run: &Run) -> Vec<&'a str> {
     if failed.is_empty() && run.conclusion == Some(Conclusion::Success) {
         return Vec::new();
     }
-    let locks = state.jobs_of(run.id).map(|it| &it.definition).filter(|it| it.locks().is_some());
+    let locks =
+        state.jobs_of(run.id).map(|it| &it.definition).filter(|it| it.lock_prefix().is_some());
     let locks = BTreeSet::from_iter(locks.map(|it| &*it.key));
     let is_locked = |key: &&str| key.match_indices('/').any(|(at, _)| locks.contains(&key[..=at]));
     failed.into_iter().filter(is_locked).chain(locks.iter().copied()).collect()
@@ -182,10 +188,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cancel_has_nothing_planned_again_that_was_skipped_before_its_attempt() {
+    fn retry_after_cancel_keeps_jobs_skipped_in_an_earlier_attempt() {
         for (level, unknown) in [(8, &["c/old"][..]), (9, &[])] {
             let mut stage = Stage::at_level(level);
-            stage.tell(
+            stage.execute(
                 "0s agent A1
                  0s admit R1 c:old(skipped) c:new(on=gpu)
                  1s give-up job-2
@@ -202,9 +208,9 @@ mod tests {
     }
 
     #[test]
-    fn nor_what_came_behind_a_job_that_was_skipped_before_it() {
+    fn retry_after_cancel_keeps_dependents_of_earlier_skipped_jobs() {
         let mut stage = Stage::default();
-        stage.tell(
+        stage.execute(
             "0s agent A1
              0s admit R1 nightly(skipped) deploy smoke
              0s assign job-2 agent-1

@@ -3,7 +3,7 @@
 //! Each run has its own directory under [`LOGS`] and [`PINS`], which is deleted with the run. A
 //! failed deletion is retried later.
 
-use steading_cas::{Origin, OriginError};
+use steading_cas::{DurableStore, DurableStoreError};
 use steading_model::RunId;
 
 /// Prefix for the indexes of archived logs.
@@ -22,11 +22,11 @@ const LINEAGE_MAX: usize = 16;
 /// # Errors
 ///
 /// The object store cannot be written.
-pub(crate) async fn go_on_from(
-    objects: &Origin,
+pub(crate) async fn record_predecessor(
+    objects: &DurableStore,
     cluster: &str,
     earlier: &str,
-) -> Result<(), OriginError> {
+) -> Result<(), DurableStoreError> {
     objects.put_object(&[LOGS, cluster, EARLIER], earlier.to_owned().into()).await
 }
 
@@ -36,10 +36,13 @@ pub(crate) async fn go_on_from(
 /// # Errors
 ///
 /// The object store cannot be read.
-pub(crate) async fn lineage(objects: &Origin, cluster: &str) -> Result<Vec<String>, OriginError> {
+pub(crate) async fn lineage(
+    objects: &DurableStore,
+    cluster: &str,
+) -> Result<Vec<String>, DurableStoreError> {
     let mut all = vec![cluster.to_owned()];
     while let Some(last) = all.last().filter(|_| all.len() < LINEAGE_MAX)
-        && let Some(earlier) = objects.object(&[LOGS, last, EARLIER]).await?
+        && let Some(earlier) = objects.get_object(&[LOGS, last, EARLIER]).await?
     {
         all.push(String::from_utf8_lossy(&earlier).into_owned());
     }
@@ -47,7 +50,7 @@ pub(crate) async fn lineage(objects: &Origin, cluster: &str) -> Result<Vec<Strin
 }
 
 /// The name of the run's directory under each prefix.
-pub(crate) fn of_run(cluster: &str, run: RunId) -> String {
+pub(crate) fn run_directory(cluster: &str, run: RunId) -> String {
     format!("{cluster}.{}", run.counter())
 }
 
@@ -56,9 +59,13 @@ pub(crate) fn of_run(cluster: &str, run: RunId) -> String {
 /// # Errors
 ///
 /// The object store cannot be written.
-pub(crate) async fn remove(objects: &Origin, cluster: &str, run: RunId) -> Result<(), OriginError> {
+pub(crate) async fn remove(
+    objects: &DurableStore,
+    cluster: &str,
+    run: RunId,
+) -> Result<(), DurableStoreError> {
     for folder in [LOGS, PINS] {
-        objects.remove_objects([folder, &of_run(cluster, run)]).await?;
+        objects.remove_objects([folder, &run_directory(cluster, run)]).await?;
     }
     Ok(())
 }
@@ -68,10 +75,13 @@ pub(crate) async fn remove(objects: &Origin, cluster: &str, run: RunId) -> Resul
 /// # Errors
 ///
 /// The object store cannot be read.
-pub(crate) async fn runs(objects: &Origin, cluster: &str) -> Result<Vec<RunId>, OriginError> {
+pub(crate) async fn runs(
+    objects: &DurableStore,
+    cluster: &str,
+) -> Result<Vec<RunId>, DurableStoreError> {
     let mut runs = Vec::new();
     for folder in [LOGS, PINS] {
-        let names = objects.folders(folder).await?;
+        let names = objects.list_directories(folder).await?;
         let numbers = names.iter().filter_map(|name| name.strip_prefix(cluster)?.strip_prefix('.'));
         runs.extend(numbers.filter_map(|number| number.parse().ok()).map(RunId::from_counter));
     }
@@ -85,9 +95,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_runs_of_this_cluster_have_there_is_found_and_goes_with_them() {
+    async fn run_objects_are_listed_and_removed_per_cluster() {
         let dir = tempfile::tempdir().unwrap();
-        let objects = Origin::directory(dir.path()).unwrap();
+        let objects = DurableStore::directory(dir.path()).unwrap();
         assert_eq!(runs(&objects, "c").await.unwrap(), [], "nothing is there yet");
         for name in [[LOGS, "c.1"], [PINS, "c.1"], [PINS, "c.12"], [PINS, "cc.3"], [LOGS, "c"]] {
             objects.put_object(&[name[0], name[1], "x"], "x".into()).await.unwrap();

@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_watchers_of_the_run_wake_and_nobody_is_remembered_for_ever() {
+    fn only_the_runs_watchers_wake_and_unused_channels_are_dropped() {
         let watch = RunWatch::default();
         let (one, two) = (RunId::from_counter(1), RunId::from_counter(2));
         let (first, second) = (watch.subscribe(one), watch.subscribe(two));

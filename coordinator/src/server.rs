@@ -25,7 +25,7 @@ use steading_cas::{ActionCache, Store};
 use steading_core::Proposal;
 use steading_model::RunId;
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
-use steading_proto::channel::Bytes;
+use steading_proto::channel::AsyncReadWrite;
 use steading_proto::tls;
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, oneshot};
@@ -51,22 +51,22 @@ use crate::{
 };
 
 use failure::Failure;
-use parts::{Opened, Parts};
+use parts::{Components, Opened};
 
 /// How long open connections get to finish after their listener stops.
-const DRAIN: Duration = Duration::from_secs(2);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long startup waits for the Raft log to be replayed. Without a quorum the wait would never
 /// end, and serving stale state is better than serving nothing.
-const CURRENT_MAX: Duration = Duration::from_secs(2);
+const LOG_REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for stopping the Raft replica, which may be writing a snapshot.
-const STOP_REPLICA: Duration = Duration::from_secs(30);
+const REPLICA_STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for stopping tasks, each of which waits for at most one proposal.
-const STOP: Duration = Duration::from_secs(10);
+const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running coordinator, with its Raft replica, blob store and background tasks.
 #[derive(Debug)]
 pub struct Coordinator {
-    parts: Parts,
+    parts: Components,
     thread: Option<ReplicaThread>,
     /// Background tasks, which run as long as the coordinator does.
     tasks: TaskTracker,
@@ -125,21 +125,21 @@ impl Coordinator {
             securing: tokio::sync::Mutex::default(),
             _lock: lock,
         };
-        let Parts { documents, replica, .. } = &coordinator.parts;
-        let settled = origin::settle(documents.front(), &config, replica).await;
+        let Components { documents, replica, .. } = &coordinator.parts;
+        let settled = origin::verify_at_startup(documents.front(), &config, replica).await;
         if let Err(error) = settled {
             coordinator.stop().await?;
             return Err(error);
         }
         coordinator.start_tasks(notices, outbound);
-        coordinator.keep_pools();
-        coordinator.start_upkeep();
+        coordinator.start_pool_controller();
+        coordinator.start_maintenance();
         // A single coordinator applies its log before serving, so that a reconnecting agent never
         // finds its lease unknown. A member of a larger cluster must serve first, because it needs
         // its peers to catch up. Until then it reports that it is not the leader.
         let replica = &coordinator.parts.replica;
         let (id, mut members) = (replica.id(), replica.membership_changes());
-        let mut standing = replica.standing();
+        let mut standing = replica.raft_status();
         let known = async {
             tokio::select! {
                 // A failing replica closes its channels before its failure is reported, so wait for
@@ -150,7 +150,7 @@ impl Coordinator {
                 Ok(_) = members.wait_for(|members| !members.is_single(id)) => (),
             }
         };
-        if tokio::time::timeout(CURRENT_MAX, known).await.is_err() {
+        if tokio::time::timeout(LOG_REPLAY_TIMEOUT, known).await.is_err() {
             tracing::warn!("serving requests although the Raft log may not be fully applied yet");
         }
         // Report a startup failure now, such as state written by a newer version. Otherwise
@@ -213,8 +213,11 @@ impl Coordinator {
         let (secured, config) = (self.parts.secured.clone(), self.config.clone());
         let opened = move || secured.open(&config.data_dir, config.ca.as_ref());
         blocking(opened).await.context("cannot load the coordinator's identity")??;
-        let Parts { secured, replica, connections, .. } = self.parts.clone();
-        self.task("identity", Credentials::keep(secured, replica, connections, self.stop.clone()));
+        let Components { secured, replica, connections, .. } = self.parts.clone();
+        self.task(
+            "identity",
+            Credentials::maintain(secured, replica, connections, self.stop.clone()),
+        );
         drop(securing);
         let credentials =
             self.parts.secured.get().context("the coordinator's identity is not loaded")?;
@@ -252,10 +255,14 @@ impl Coordinator {
     /// The listener or a component of the coordinator fails.
     pub fn serve<'a>(
         &'a self,
-        incoming: impl Stream<Item = io::Result<impl Bytes + 'static>> + Send + 'a,
+        incoming: impl Stream<Item = io::Result<impl AsyncReadWrite + 'static>> + Send + 'a,
         shutdown: impl Future<Output = ()> + Send + 'a,
     ) -> BoxFuture<'a, anyhow::Result<()>> {
-        Box::pin(self.serve_as(Trust::Local, readers::in_turn(incoming), Box::pin(shutdown)))
+        Box::pin(self.serve_as(
+            Trust::Local,
+            readers::limit_connections(incoming),
+            Box::pin(shutdown),
+        ))
     }
 
     /// Serves one listener. The arguments are boxed so that the server is compiled only twice, with
@@ -263,7 +270,7 @@ impl Coordinator {
     async fn serve_as<'a>(
         &self,
         trust: Trust,
-        incoming: BoxStream<'a, io::Result<impl Bytes + Connected + 'static>>,
+        incoming: BoxStream<'a, io::Result<impl AsyncReadWrite + Connected + 'static>>,
         shutdown: BoxFuture<'a, ()>,
     ) -> anyhow::Result<()> {
         // Streams must be cancelled at shutdown, because a connection closes only after its streams
@@ -286,7 +293,7 @@ impl Coordinator {
         };
         let overdue = async {
             stop.cancelled().await;
-            tokio::time::sleep(DRAIN).await;
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
         tokio::select! {
             served = router.serve_with_incoming_shutdown(incoming, signal) => {
@@ -315,18 +322,18 @@ impl Coordinator {
         // If the disk hangs, tasks that wait for the replica never finish. Skip the waits so that
         // the process can exit.
         let hangs = self.failure.hangs.load(Ordering::Relaxed);
-        let bound = |patience| if hangs { Duration::ZERO } else { patience };
-        let _nobody_begins = self.parts.replica.until_not_needed().await;
+        let bound = |limit| if hangs { Duration::ZERO } else { limit };
+        let _leadership_guard = self.parts.replica.drain_leader_work().await;
         self.stop_serving.cancel();
         self.streams.close();
-        let streams = tokio::time::timeout(bound(STOP), self.streams.wait()).await;
+        let streams = tokio::time::timeout(bound(TASK_STOP_TIMEOUT), self.streams.wait()).await;
         self.stop.cancel();
         self.tasks.close();
-        let tasks = tokio::time::timeout(bound(STOP), self.tasks.wait()).await;
+        let tasks = tokio::time::timeout(bound(TASK_STOP_TIMEOUT), self.tasks.wait()).await;
         self.parts.replica.stop();
         if let Some(thread) = self.thread.take() {
             let joined = blocking(|| thread.join());
-            tokio::time::timeout(bound(STOP_REPLICA), joined)
+            tokio::time::timeout(bound(REPLICA_STOP_TIMEOUT), joined)
                 .await
                 .map_err(|_| {
                     self.failure
@@ -351,22 +358,31 @@ impl Coordinator {
             let peers = || Arc::clone(peers);
             let dir = self.config.data_dir.clone();
             let linked = peers().run(outbound, stop());
-            self.task("peers", linked.inspect_err(move |error| second::note(&dir, error)));
-            self.task_cut_off("group", group::run(peers(), replica()));
+            self.task(
+                "peers",
+                linked.inspect_err(move |error| second::mark_if_duplicate(&dir, error)),
+            );
+            self.cancellable_task("group", group::run(peers(), replica()));
             self.task("watchdog", watchdog::run(peers(), replica(), stop()));
-            if let Some(origin) = parts.documents.front().origin() {
-                self.task_cut_off("addresses", addresses::keep(peers(), origin.clone()));
+            if let Some(origin) = parts.documents.front().durable_store() {
+                self.cancellable_task(
+                    "addresses",
+                    addresses::exchange_addresses(peers(), origin.clone()),
+                );
                 let connections = Arc::clone(&parts.connections);
-                self.task_cut_off(
+                self.cancellable_task(
                     "origin",
                     origin::watch(origin.clone(), peers(), replica(), connections),
                 );
                 if self.config.discover {
                     let (origin, secured) = (origin.clone(), parts.secured.clone());
-                    self.task_cut_off("discovery", discovery::keep(origin, secured, replica()));
+                    self.cancellable_task(
+                        "discovery",
+                        discovery::maintain_record(origin, secured, replica()),
+                    );
                 }
             }
-            self.task_cut_off("announcement", group::announce(peers(), replica()));
+            self.cancellable_task("announcement", group::announce(peers(), replica()));
         }
         let run_finished = Arc::new(Notify::new());
         let dispatcher = Arc::new(Dispatcher::new(replica(), sessions()));
@@ -388,34 +404,35 @@ impl Coordinator {
         self.task("dispatcher", dispatcher.run(stop()));
         self.task("planner", planner.run(stop()));
         self.task("disk", parts.disk.clone().run(replica(), stop()));
-        self.task_cut_off("bridges", parts.bridges.clone().run());
-        self.task_cut_off("events", parts.events.clone().run());
-        let (leases, silent) = (Arc::clone(&parts.leases), Arc::clone(&parts.bridges.farm.silent));
+        self.cancellable_task("bridges", parts.bridges.clone().run());
+        self.cancellable_task("events", parts.events.clone().run());
+        let (leases, silent) =
+            (Arc::clone(&parts.leases), Arc::clone(&parts.bridges.farm.overdue_leases));
         let expiry = expiry::run(replica(), leadership(), leases, sessions(), silent);
-        self.task_cut_off("expiry", expiry);
+        self.cancellable_task("expiry", expiry);
         let away = Duration::from_millis(self.config.agent_away_ms);
         self.task("absent agents", away::run(replica(), sessions(), away, stop()));
-        let patience = Duration::from_millis(self.config.unplaceable_ms);
-        self.task("unplaceable", unplaceable::run(replica(), patience, stop()));
+        let limit = Duration::from_millis(self.config.unplaceable_ms);
+        self.task("unplaceable", unplaceable::run(replica(), limit, stop()));
         let (watch, documents) = (Arc::clone(&parts.watch), Arc::clone(&parts.documents));
-        self.task_cut_off("watches", run_watch::follow(replica(), leadership(), watch));
-        self.task_cut_off("kept logs", kept_logs::run(replica(), documents, logs()));
-        self.task_cut_off("caches", caches::sweep(replica(), parts.caches.clone()));
+        self.cancellable_task("watches", run_watch::follow(replica(), leadership(), watch));
+        self.cancellable_task("kept logs", kept_logs::run(replica(), documents, logs()));
+        self.cancellable_task("caches", caches::sweep(replica(), parts.caches.clone()));
         let Config { finished_runs_kept: runs, finished_run_grace_ms: grace_ms, .. } = self.config;
-        let (keep, objects) = (retention::Keep { runs, grace_ms }, parts.pins.objects());
+        let (keep, objects) = (retention::RetentionPolicy { runs, grace_ms }, parts.pins.objects());
         let retention = retention::run(replica(), logs(), objects, run_finished, keep);
-        self.task_cut_off("retention", retention);
+        self.cancellable_task("retention", retention);
     }
 
-    fn keep_pools(&self) {
+    fn start_pool_controller(&self) {
         let Some(setting) = self.config.pools.clone() else { return };
-        let Parts { replica, sessions, secured, pools: told, .. } = self.parts.clone();
-        let pools = Pools { setting, replica, sessions, secured, told };
-        self.task_cut_off("pools", pools.run());
+        let Components { replica, sessions, secured, pools: told, .. } = self.parts.clone();
+        let pools = Pools { setting, replica, sessions, secured, status: told };
+        self.cancellable_task("pools", pools.run());
     }
 
     /// Starts the long-term maintenance tasks, such as backups, upgrades and garbage collection.
-    fn start_upkeep(&self) {
+    fn start_maintenance(&self) {
         let (parts, stop) = (&self.parts, || self.stop.clone());
         let replica = || parts.replica.clone();
         if parts.peers.is_some() {
@@ -426,24 +443,24 @@ impl Coordinator {
                 parts.costs.clone().count_slots(Arc::clone(&parts.sessions), stop()),
             );
         }
-        self.task_cut_off("issuer keys", crate::oidc::keep_keys_current(replica()));
-        self.task_cut_off("promotion", parts.promoter.clone().run());
+        self.cancellable_task("issuer keys", crate::oidc::keep_keys_current(replica()));
+        self.cancellable_task("promotion", parts.promoter.clone().run());
         let waited = parts.insights.waited.clone().run(replica(), Arc::clone(&parts.sessions));
-        self.task_cut_off("waits", waited);
-        self.task_cut_off("deleted runs", parts.deleter().remove_local_copies());
+        self.cancellable_task("waits", waited);
+        self.cancellable_task("deleted runs", parts.deleter().remove_local_copies());
         if self.config.http_url.is_some() {
-            self.task_cut_off("indexes", parts.insights.clone().keep_indexes(replica()));
+            self.cancellable_task("indexes", parts.insights.clone().run_indexer(replica()));
         }
         if let Some(backups) = parts.backups.clone() {
-            self.task_cut_off("backups", backups.run(replica()));
+            self.cancellable_task("backups", backups.run(replica()));
         }
-        if let Some(origin) = parts.documents.front().origin() {
-            self.task_cut_off("staged files", staged::sweep(origin.clone(), replica()));
+        if let Some(origin) = parts.documents.front().durable_store() {
+            self.cancellable_task("staged files", staged::sweep(origin.clone(), replica()));
             let collector =
                 parts.collector.clone().run(origin.clone(), !self.config.collect_by_hand);
-            self.task_cut_off("collector", collector);
+            self.cancellable_task("collector", collector);
             let cluster = parts.replica.cluster_id().to_owned();
-            self.task_cut_off("takeover", takeover::watch(origin.clone(), cluster));
+            self.cancellable_task("takeover", takeover::watch(origin.clone(), cluster));
         }
     }
 
@@ -476,7 +493,7 @@ impl Coordinator {
 
     /// Spawns a task that is safe to cancel at any point and is dropped at shutdown. Otherwise an
     /// unresponsive object store could delay it beyond [`TASK_STOP_TIMEOUT`].
-    fn task_cut_off(
+    fn cancellable_task(
         &self,
         name: &'static str,
         run: impl Future<Output = anyhow::Result<()>> + Send + 'static,

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use steading_core::Lease;
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_model::{AgentId, Incarnation};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::losses::Losses;
+use crate::losses::AgentLosses;
 use crate::short_jobs::ShortJobs;
 
 /// Maximum number of notices queued for one session. An agent that falls further behind is
@@ -30,9 +30,9 @@ const OUTBOX_MAX: usize = 4_096;
 ///
 /// It doubles with each further decline until the agent accepts an offer, because each try costs
 /// one or two Raft log entries.
-const REST: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// Maximum backoff after a declined offer.
-const REST_MAX: Duration = Duration::from_secs(64);
+const BACKOFF_MAX: Duration = Duration::from_secs(64);
 /// Maximum stored length of an agent's reason for declining, in bytes.
 const REASON_BYTES_MAX: usize = 200;
 
@@ -43,7 +43,7 @@ pub(crate) enum Notice {
     Revoke(Lease),
     Cancel(Lease),
     /// The agent's drain request has changed.
-    Empty,
+    DrainChanged,
 }
 
 /// The sessions of all connected agents. Each agent has only one, its newest.
@@ -53,7 +53,7 @@ pub(crate) struct Sessions {
     /// Notified when the set of agents that accept work may have changed.
     changed: Notify,
     /// Loss history, which outlives individual sessions.
-    pub(crate) losses: Losses,
+    pub(crate) losses: AgentLosses,
     pub(crate) short_jobs: ShortJobs,
 }
 
@@ -62,7 +62,7 @@ struct Inner {
     sessions: BTreeMap<AgentId, Entry>,
     last: u64,
     /// Cached set of the agents that accept work. Cleared whenever a session changes.
-    takes_work: Option<Arc<BTreeSet<(AgentId, Incarnation)>>>,
+    accepting_work: Option<Arc<BTreeSet<(AgentId, Incarnation)>>>,
 }
 
 #[derive(Debug)]
@@ -72,7 +72,7 @@ struct Entry {
     outbox: mpsc::Sender<Notice>,
     close: CancellationToken,
     draining: bool,
-    rests_until: Option<Instant>,
+    backoff_until: Option<Instant>,
     /// Number of declines since the agent last accepted an offer. `reason` is the latest reason.
     declined: u32,
     reason: String,
@@ -110,7 +110,7 @@ impl Sessions {
             outbox: sender,
             close: close.clone(),
             draining: false,
-            rests_until: None,
+            backoff_until: None,
             declined: 0,
             is_unfit: false,
             reason: String::new(),
@@ -118,7 +118,7 @@ impl Sessions {
         if let Some(before) = inner.sessions.insert(agent, entry) {
             before.close.cancel();
         }
-        inner.takes_work = None;
+        inner.accepting_work = None;
         drop(inner);
         self.changed.notify_one();
         Session { sessions: Arc::clone(self), agent, number, outbox, close }
@@ -126,7 +126,7 @@ impl Sessions {
 
     /// Queues a notice if this incarnation of the agent is connected. Otherwise the agent receives
     /// the information when it next connects.
-    pub(crate) fn tell(&self, agent: AgentId, incarnation: Incarnation, notice: Notice) {
+    pub(crate) fn send_notice(&self, agent: AgentId, incarnation: Incarnation, notice: Notice) {
         let inner = self.inner.lock();
         let Some(entry) = inner.sessions.get(&agent) else {
             return;
@@ -148,11 +148,11 @@ impl Sessions {
 
     /// Pauses offers to an agent briefly, after a job could not be started or offered. Such
     /// failures use up no attempt, so only this backoff limits the retry rate.
-    pub(crate) fn rest(&self, agent: AgentId) {
+    pub(crate) fn back_off(&self, agent: AgentId) {
         let mut inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get_mut(&agent) {
-            entry.rests_until = entry.rests_until.max(Some(Instant::now() + REST));
-            inner.takes_work = None;
+            entry.backoff_until = entry.backoff_until.max(Some(Instant::now() + BACKOFF_MIN));
+            inner.accepting_work = None;
         }
         drop(inner);
         self.changed.notify_one();
@@ -165,14 +165,14 @@ impl Sessions {
 
     /// Disconnects an unresponsive agent, so that it gets no work until it reconnects. A session
     /// opened after session number `latest` is left alone.
-    pub(crate) fn cut_off(&self, agent: AgentId, latest: u64) {
+    pub(crate) fn disconnect(&self, agent: AgentId, latest: u64) {
         let mut inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get(&agent)
             && entry.number <= latest
         {
             entry.close.cancel();
             inner.sessions.remove(&agent);
-            inner.takes_work = None;
+            inner.accepting_work = None;
         }
     }
 
@@ -191,24 +191,24 @@ impl Sessions {
         let now = Instant::now();
         let mut inner = self.inner.lock();
         for entry in inner.sessions.values_mut() {
-            if entry.rests_until.is_some_and(|until| until <= now) {
-                entry.rests_until = None;
+            if entry.backoff_until.is_some_and(|until| until <= now) {
+                entry.backoff_until = None;
             }
         }
-        if let Some(set) = &inner.takes_work {
+        if let Some(set) = &inner.accepting_work {
             return Arc::clone(set);
         }
         let set: BTreeSet<_> = inner
             .sessions
             .iter()
-            .filter(|(_, entry)| !entry.draining && entry.rests_until.is_none())
+            .filter(|(_, entry)| !entry.draining && entry.backoff_until.is_none())
             .map(|(agent, entry)| (*agent, entry.incarnation))
             .collect();
         let set = Arc::new(set);
         // Do not cache the set while a backoff is running, because the set changes when the backoff
         // ends.
-        if inner.sessions.values().all(|entry| entry.rests_until.is_none()) {
-            inner.takes_work = Some(Arc::clone(&set));
+        if inner.sessions.values().all(|entry| entry.backoff_until.is_none()) {
+            inner.accepting_work = Some(Arc::clone(&set));
         }
         set
     }
@@ -232,7 +232,7 @@ impl Sessions {
     /// Waits until [`Sessions::taking_work`] may have changed, including at the end of a backoff.
     pub(crate) async fn changed(&self) {
         let rested =
-            self.inner.lock().sessions.values().filter_map(|entry| entry.rests_until).min();
+            self.inner.lock().sessions.values().filter_map(|entry| entry.backoff_until).min();
         match rested {
             None => self.changed.notified().await,
             Some(until) => tokio::select! {
@@ -254,31 +254,31 @@ impl Session {
     pub(crate) fn declined(&self, reason: &str) {
         self.edit(|entry| {
             let now = Instant::now();
-            if entry.rests_until.is_none_or(|until| until <= now) {
-                let rest = REST.saturating_mul(1 << entry.declined.min(16)).min(REST_MAX);
-                entry.rests_until = Some(now + rest);
+            if entry.backoff_until.is_none_or(|until| until <= now) {
+                let rest = BACKOFF_MIN.saturating_mul(1 << entry.declined.min(16)).min(BACKOFF_MAX);
+                entry.backoff_until = Some(now + rest);
                 entry.declined += 1;
             }
-            entry.reason = head(reason, REASON_BYTES_MAX).to_owned();
+            entry.reason = truncate_utf8(reason, REASON_BYTES_MAX).to_owned();
         });
     }
 
     /// Records the agent's reason for being unhealthy. An empty reason means that it has recovered,
     /// and ends its backoff.
-    pub(crate) fn is_unfit(&self, reason: &str) {
+    pub(crate) fn set_unhealthy(&self, reason: &str) {
         self.edit(|entry| {
             entry.is_unfit = !reason.is_empty();
-            entry.reason = head(reason, REASON_BYTES_MAX).to_owned();
+            entry.reason = truncate_utf8(reason, REASON_BYTES_MAX).to_owned();
             if !entry.is_unfit {
-                (entry.declined, entry.rests_until) = (0, None);
+                (entry.declined, entry.backoff_until) = (0, None);
             }
         });
     }
 
     /// Pauses offers briefly because an offer's data is unavailable. This does not count as a
     /// decline.
-    pub(crate) fn rest(&self) {
-        self.sessions.rest(self.agent);
+    pub(crate) fn back_off(&self) {
+        self.sessions.back_off(self.agent);
     }
 
     /// Resets the backoff after the agent has accepted an offer.
@@ -298,7 +298,7 @@ impl Session {
             && entry.number == self.number
         {
             edit(entry);
-            inner.takes_work = None;
+            inner.accepting_work = None;
         }
         drop(inner);
         self.sessions.changed.notify_one();
@@ -310,7 +310,7 @@ impl Drop for Session {
         let mut inner = self.sessions.inner.lock();
         if inner.sessions.get(&self.agent).is_some_and(|entry| entry.number == self.number) {
             inner.sessions.remove(&self.agent);
-            inner.takes_work = None;
+            inner.accepting_work = None;
         }
     }
 }
@@ -326,14 +326,14 @@ mod tests {
     const SECOND: Incarnation = Incarnation::from_counter(2);
 
     #[tokio::test]
-    async fn an_agent_is_unfit_for_as_long_as_it_says_whether_or_not_it_was_offered_something() {
+    async fn agent_is_unhealthy_until_it_reports_recovery() {
         let sessions = Arc::new(Sessions::default());
         let session = sessions.open(AGENT, FIRST);
-        session.is_unfit("no disk");
+        session.set_unhealthy("no disk");
         assert_eq!(sessions.unfit()[&AGENT], "no disk");
         assert!(sessions.declined().is_empty() && !sessions.taking_work().is_empty());
         session.declined("no disk");
-        session.is_unfit("");
+        session.set_unhealthy("");
         assert!(sessions.unfit().is_empty() && !sessions.taking_work().is_empty());
     }
 
@@ -343,8 +343,8 @@ mod tests {
         let old = sessions.open(AGENT, FIRST);
         let mut new = sessions.open(AGENT, SECOND);
         assert!(old.close.is_cancelled());
-        sessions.tell(AGENT, FIRST, Notice::Offer(lease()));
-        sessions.tell(AGENT, SECOND, Notice::Revoke(lease()));
+        sessions.send_notice(AGENT, FIRST, Notice::Offer(lease()));
+        sessions.send_notice(AGENT, SECOND, Notice::Revoke(lease()));
         assert_eq!(new.outbox.recv().await, Some(Notice::Revoke(lease())));
         // Dropping the old session must not disconnect the agent.
         drop(old);
@@ -354,7 +354,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_agent_that_declined_rests_and_comes_back() {
+    async fn declining_offers_backs_off_exponentially() {
         let sessions = Arc::new(Sessions::default());
         let session = sessions.open(AGENT, FIRST);
         sessions.changed().await;
@@ -362,7 +362,7 @@ mod tests {
         // Two declines of simultaneous offers count as one.
         session.declined("no disk");
         session.declined("no disk");
-        for rest in [REST, REST * 2, REST * 4] {
+        for rest in [BACKOFF_MIN, BACKOFF_MIN * 2, BACKOFF_MIN * 4] {
             sessions.changed().await;
             assert!(sessions.taking_work().is_empty());
             assert_eq!(sessions.declined()[&AGENT], "no disk");
@@ -373,15 +373,15 @@ mod tests {
             session.declined("no disk");
         }
         for _ in 0..20 {
-            tokio::time::advance(REST_MAX).await;
+            tokio::time::advance(BACKOFF_MAX).await;
             assert_eq!(sessions.taking_work().len(), 1);
             session.declined("no disk");
         }
         session.accepted();
         assert!(sessions.declined().is_empty());
-        tokio::time::advance(REST_MAX).await;
+        tokio::time::advance(BACKOFF_MAX).await;
         session.declined("no slot");
-        tokio::time::advance(REST).await;
+        tokio::time::advance(BACKOFF_MIN).await;
         assert_eq!(sessions.taking_work().len(), 1);
         session.drain();
         assert!(sessions.taking_work().is_empty());
@@ -393,22 +393,22 @@ mod tests {
         let session = sessions.open(AGENT, FIRST);
         assert_eq!(sessions.taking_work().len(), 1);
         let latest = sessions.latest();
-        sessions.cut_off(AGENT, latest);
+        sessions.disconnect(AGENT, latest);
         assert!(session.close.is_cancelled() && sessions.taking_work().is_empty());
         let again = sessions.open(AGENT, FIRST);
         drop(session);
-        sessions.cut_off(AGENT, latest);
+        sessions.disconnect(AGENT, latest);
         assert!(!again.close.is_cancelled(), "it was silent before this session");
         assert_eq!(sessions.taking_work().len(), 1);
     }
 
     #[tokio::test]
-    async fn an_agent_that_takes_no_notices_is_cut_off() {
+    async fn agent_with_a_full_outbox_is_disconnected() {
         let sessions = Arc::new(Sessions::default());
         let session = sessions.open(AGENT, FIRST);
         for _ in 0..=OUTBOX_MAX {
             assert!(!session.close.is_cancelled());
-            sessions.tell(AGENT, FIRST, Notice::Offer(lease()));
+            sessions.send_notice(AGENT, FIRST, Notice::Offer(lease()));
         }
         assert!(session.close.is_cancelled());
     }

@@ -27,7 +27,7 @@ use steading_model::{AgentId, Digest, Incarnation, Space};
 use steading_proto::{tls, v1};
 use tonic::Status;
 
-use crate::cache::Cache;
+use crate::cache::WeightedLru;
 
 /// Maximum number of tracked trees. Each tree lists the `HOLDERS_MAX` agents that announced it most
 /// recently.
@@ -35,7 +35,7 @@ const TREES_MAX: usize = 100_000;
 const HOLDERS_MAX: usize = 16;
 
 /// Maximum number of peers in one response.
-const NAMED_MAX: usize = 3;
+const PEERS_RETURNED_MAX: usize = 3;
 
 /// Number of distinct agents that must report corrupt data before a peer is excluded.
 const COMPLAINTS_MIN: usize = 2;
@@ -47,15 +47,15 @@ type Connected = BTreeSet<(AgentId, Incarnation)>;
 
 /// Records which agents can serve each tree.
 #[derive(Debug)]
-pub(crate) struct Shares {
-    trees: Cache<(Space, Digest), Vec<AgentId>>,
+pub(crate) struct TreePeers {
+    trees: WeightedLru<(Space, Digest), Vec<AgentId>>,
     /// This lock is also held while a tree's list of agents is updated.
-    servers: Mutex<BTreeMap<AgentId, Server>>,
+    servers: Mutex<BTreeMap<AgentId, PeerServer>>,
 }
 
 /// An agent that serves blobs to other agents.
 #[derive(Debug)]
-struct Server {
+struct PeerServer {
     incarnation: Incarnation,
     endpoint: String,
     key: [u8; 32],
@@ -64,30 +64,30 @@ struct Server {
 
 /// The agent that requests peers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Asker<'a> {
+pub(crate) struct Requester<'a> {
     pub(crate) agent: &'a Agent,
     /// The source IP address of the request.
     pub(crate) address: Option<IpAddr>,
     pub(crate) space: Space,
 }
 
-impl Default for Shares {
+impl Default for TreePeers {
     fn default() -> Self {
-        Self { trees: Cache::new(TREES_MAX), servers: Mutex::default() }
+        Self { trees: WeightedLru::new(TREES_MAX), servers: Mutex::default() }
     }
 }
 
-impl Shares {
+impl TreePeers {
     /// Records the announcement and any complaint in `request`, and returns connected peers that
     /// have the tree.
     pub(crate) fn share(
         &self,
         (state, connected): (&State, &Connected),
-        asker: Asker<'_>,
+        requester: Requester<'_>,
         request: &v1::ShareTreeRequest,
         now_ms: u64,
     ) -> Result<Vec<v1::Holder>, Status> {
-        let Asker { agent, space, .. } = asker;
+        let Requester { agent, space, .. } = requester;
         let mut servers = self.servers.lock();
         let liar = state.agent_by_name(&request.liar).and_then(|it| servers.get_mut(&it.id));
         if let Some(liar) = liar.filter(|liar| liar.complaints.len() < COMPLAINTS_MIN) {
@@ -114,11 +114,11 @@ impl Shares {
         };
         let (mut by_chance, order) = (holders.clone(), RandomState::new());
         by_chance.sort_by_cached_key(|id| order.hash_one(id.counter()));
-        let named = by_chance.iter().filter_map(holder).take(NAMED_MAX).collect();
+        let named = by_chance.iter().filter_map(holder).take(PEERS_RETURNED_MAX).collect();
         if request.endpoint.is_empty() {
             return Ok(named);
         }
-        let new = Server::of(asker, request)?;
+        let new = PeerServer::of(requester, request)?;
         match servers.get_mut(&agent.id).filter(|known| known.key == new.key) {
             Some(known) => (known.incarnation, known.endpoint) = (new.incarnation, new.endpoint),
             None => {
@@ -135,8 +135,8 @@ impl Shares {
     }
 }
 
-impl Server {
-    fn of(asker: Asker<'_>, request: &v1::ShareTreeRequest) -> Result<Self, Status> {
+impl PeerServer {
+    fn of(requester: Requester<'_>, request: &v1::ShareTreeRequest) -> Result<Self, Status> {
         let key = request.ticket_key[..].try_into();
         let key =
             key.map_err(|_| Status::invalid_argument("invalid `ticket_key`: expected 32 bytes"))?;
@@ -147,11 +147,11 @@ impl Server {
         })?;
         let anywhere = place.parse().ok().filter(|it: &SocketAddr| it.ip().is_unspecified());
         let seen = anywhere
-            .zip(asker.address)
+            .zip(requester.address)
             .map(|(it, ip)| SocketAddr::new(ip.to_canonical(), it.port()));
         let endpoint = format!("https://{}", seen.map_or(place, |seen| seen.to_string()));
         Ok(Self {
-            incarnation: asker.agent.incarnation,
+            incarnation: requester.agent.incarnation,
             endpoint,
             key,
             complaints: BTreeSet::new(),
@@ -166,10 +166,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn those_are_named_who_said_so_before_in_the_project_are_there_and_do_not_lie() {
+    fn lists_only_connected_healthy_peers_of_the_same_project() {
         let mut stage = Stage::default();
-        (1..=6).for_each(|number| stage.tell(&format!("0s agent A{number}")));
-        let (state, shares) = (&stage.state, Shares::default());
+        (1..=6).for_each(|number| stage.execute(&format!("0s agent A{number}")));
+        let (state, shares) = (&stage.state, TreePeers::default());
         let mut connected: Connected = state.agents().map(|it| (it.id, it.incarnation)).collect();
         let ask =
             |connected: &Connected, (name, project): (&str, u64), serves: bool, liar: &str| {
@@ -182,8 +182,8 @@ mod tests {
                 };
                 let (agent, address) =
                     (state.agent_by_name(name).unwrap(), "10.0.0.9".parse().ok());
-                let asker = Asker { agent, address, space: Space::from_number(project) };
-                let named = shares.share((state, connected), asker, &request, 0).unwrap();
+                let requester = Requester { agent, address, space: Space::from_number(project) };
+                let named = shares.share((state, connected), requester, &request, 0).unwrap();
                 assert!(named.iter().all(|it| it.endpoint == "https://10.0.0.9:7"), "{named:?}");
                 Vec::from_iter(BTreeSet::from_iter(named.into_iter().map(|it| it.name))).join(" ")
             };

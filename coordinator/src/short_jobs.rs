@@ -27,7 +27,7 @@ use tokio::time::Instant;
 
 /// How long a finished job counts as recent. Longer than the time for which an agent batches
 /// completions.
-const JUST: Duration = Duration::from_millis(50);
+const RECENT_WINDOW: Duration = Duration::from_millis(50);
 
 /// Controls the extra slots that the agent of `stead run` has for short jobs. On a farm, `slots` is
 /// 0.
@@ -63,7 +63,7 @@ impl ShortJobs {
         let chosen = placement::place(state, now, agents, ASSIGNMENTS_PER_PROPOSAL_MAX, memory);
         let Some(before) = before else { return chosen };
         let takes_one = |(it, ahead): (&Assignment, u32)| {
-            let kept = self.kept_from(&state.job(it.job)?.definition.key);
+            let kept = self.withheld_slots(&state.job(it.job)?.definition.key);
             Some(kept > 0 && state.free_slots(state.agent(it.agent)?) <= kept + ahead)
         };
         let rows = agents.iter().filter_map(|(id, _)| state.agent(*id));
@@ -80,9 +80,10 @@ impl ShortJobs {
     }
 
     /// The number of extra slots that a job with this key may not use now.
-    fn kept_from(&self, key: &str) -> u32 {
+    fn withheld_slots(&self, key: &str) -> u32 {
         let (ends, now) = (self.ends.lock(), Instant::now());
-        self.slots - ends.iter().filter(|(at, of)| now - *at < JUST && of == key).count() as u32
+        self.slots
+            - ends.iter().filter(|(at, of)| now - *at < RECENT_WINDOW && of == key).count() as u32
     }
 }
 
@@ -93,15 +94,15 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn each_end_frees_a_slot_for_a_moment_and_for_its_own_matrix() {
+    async fn finished_job_briefly_frees_a_slot_for_its_own_matrix() {
         let short = ShortJobs::new(3);
         for kept in [3, 2, 1, 0, 0] {
-            assert_eq!((short.kept_from("lint"), short.kept_from("build")), (kept, 3));
+            assert_eq!((short.withheld_slots("lint"), short.withheld_slots("build")), (kept, 3));
             short.note_end("lint");
         }
-        tokio::time::advance(JUST).await;
+        tokio::time::advance(RECENT_WINDOW).await;
         short.note_end("lint");
-        assert_eq!(short.kept_from("lint"), 2);
+        assert_eq!(short.withheld_slots("lint"), 2);
     }
 
     /// An agent with two regular slots and three extra slots for short jobs.
@@ -111,7 +112,7 @@ mod tests {
         /// Admits `jobs` and leases the first two to the agent.
         fn running(jobs: &str) -> Self {
             let mut stage = Stage::default();
-            stage.tell(&format!(
+            stage.execute(&format!(
                 "0s  agent A1 slots=5 cpu=4000
                  0s  admit R1 {jobs}
                  0s  assign job-1 agent-1 job-2 agent-1"
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_job_gets_a_kept_slot_when_one_of_its_key_has_ended() {
+    async fn job_gets_an_extra_slot_after_its_key_finishes() {
         let mut machine = Machine::running("a b c d");
         let now = machine.0.state.now();
         assert_eq!(machine.next(now), [0; 0]);
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_large_job_does_not_pass_those_from_which_slots_were_kept() {
+    async fn large_job_does_not_overtake_jobs_denied_an_extra_slot() {
         for ends_of_another_matrix in [0, 3] {
             let mut machine =
                 Machine::running("a(cpu=1000) b(cpu=1000) c(cpu=1000) d(cpu=1000) large(cpu=4000)");
@@ -151,19 +152,19 @@ mod tests {
             (0..ends_of_another_matrix).for_each(|_| machine.1.note_end("other"));
 
             assert_eq!(machine.next(long_after), [0; 0]);
-            machine.0.tell("131s  complete L1 success");
+            machine.0.execute("131s  complete L1 success");
             assert_eq!(machine.next(long_after), [3], "{ends_of_another_matrix} ends");
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn nor_an_urgent_one_that_fitted_nowhere_while_only_kept_slots_were_free() {
+    async fn large_job_does_not_overtake_a_blocked_urgent_job() {
         let mut machine = Machine::running("a(cpu=2000) b(cpu=2000) large(cpu=4000)");
         let long_after = machine.in_131_s();
-        machine.0.tell("130s  admit R2 urgent(cpu=1000) priority=9");
+        machine.0.execute("130s  admit R2 urgent(cpu=1000) priority=9");
 
         assert_eq!(machine.next(long_after), [0; 0]);
-        machine.0.tell("131s  complete L1 success");
+        machine.0.execute("131s  complete L1 success");
         assert_eq!(machine.next(long_after), [4]);
     }
 }

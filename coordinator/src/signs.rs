@@ -25,25 +25,25 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use steading_cas::{Origin, OriginError};
+use steading_cas::{DurableStore, DurableStoreError};
 use tokio::time::Instant;
 
-use crate::peers::{Apart, Peers};
+use crate::peers::{Peers, StoreMismatch};
 use crate::replica::Membership;
 
 /// Probes are stored as `signs/STORAGE_ID/NUMBER`.
-const FOLDER: &str = "signs";
+const PROBES_DIR: &str = "signs";
 
 /// Interval between probes while no coordinator restarts. It is long because writes cost money.
 const RENEWED_AFTER: Duration = Duration::from_secs(300);
 
 /// Number of checks for which a restarted peer may report no probe before its earlier result is
 /// discarded.
-const UNSIGNED_LOOKS_MAX: u32 = 3;
+const CHECKS_WITHOUT_PROBE_MAX: u32 = 3;
 
 /// This coordinator's own probe, and its results for the peers' probes.
 #[derive(Debug, Default)]
-pub(crate) struct Signs {
+pub(crate) struct StoreProbes {
     /// For each peer, the last probe that was looked up and whether it was found.
     found: BTreeMap<u64, (u64, bool)>,
     /// For each peer, the number of consecutive checks in which it reported no probe.
@@ -56,18 +56,23 @@ pub(crate) struct Signs {
     next: Option<u64>,
 }
 
-impl Signs {
+impl StoreProbes {
     /// Writes a new probe if one is due, looks up the peers' probes, and records any mismatch in
     /// `peers`. A failed operation is reported by the object store client and retried on the next
     /// call.
-    pub(crate) async fn look(&mut self, origin: &Origin, peers: &Peers, membership: &Membership) {
-        let errors = peers.origin_errors();
+    pub(crate) async fn check(
+        &mut self,
+        origin: &DurableStore,
+        peers: &Peers,
+        membership: &Membership,
+    ) {
+        let errors = peers.store_errors();
         let is_well = |id| errors.get(&id).is_some_and(String::is_empty);
         // A mount may have been fixed since the probe was written, which leaves the probe in the
         // previously mounted directory.
-        if peers.apart.lock().is_some() || errors.values().any(|it| !it.is_empty()) {
-            let own = name(peers.own_sign.load(Ordering::Relaxed));
-            if let Ok(None) = origin.object(&[FOLDER, &peers.me().storage_id, &own]).await {
+        if peers.store_mismatch.lock().is_some() || errors.values().any(|it| !it.is_empty()) {
+            let own = name(peers.own_probe.load(Ordering::Relaxed));
+            if let Ok(None) = origin.get_object(&[PROBES_DIR, &peers.me().storage_id, &own]).await {
                 self.put = None;
             }
         }
@@ -75,7 +80,7 @@ impl Signs {
             tracing::debug!(%error, "cannot write this coordinator's marker to the object store");
         }
         let unsigned = std::mem::take(&mut self.unsigned);
-        for (peer, (storage_id, sign)) in peers.signs() {
+        for (peer, (storage_id, sign)) in peers.probes() {
             if sign == 0 {
                 // A peer that cannot write a probe has not necessarily changed its store, so keep
                 // its earlier result.
@@ -85,15 +90,18 @@ impl Signs {
                 self.unsigned
                     .insert(peer, unsigned.get(&peer).map_or(1, |it| it.saturating_add(1)));
             } else if self.found.get(&peer) != Some(&(sign, true))
-                && let Ok(found) = origin.object(&[FOLDER, &storage_id, &name(sign)]).await
+                && let Ok(found) = origin.get_object(&[PROBES_DIR, &storage_id, &name(sign)]).await
             {
                 self.note(peer, sign, found.is_some());
             }
         }
-        let has_none = |peer| self.unsigned.get(&peer).is_some_and(|it| *it > UNSIGNED_LOOKS_MAX);
+        let has_none =
+            |peer| self.unsigned.get(&peer).is_some_and(|it| *it > CHECKS_WITHOUT_PROBE_MAX);
         self.found.retain(|peer, _| membership.contains(*peer) && !has_none(*peer));
-        *peers.elsewhere.lock() = self.found.iter().filter(|it| !it.1.1).map(|it| *it.0).collect();
-        *peers.apart.lock() = self.apart(peers.me().id, &membership.voters, is_well);
+        *peers.on_other_store.lock() =
+            self.found.iter().filter(|it| !it.1.1).map(|it| *it.0).collect();
+        *peers.store_mismatch.lock() =
+            self.find_mismatch(peers.me().id, &membership.voters, is_well);
     }
 
     fn note(&mut self, peer: u64, sign: u64, is_there: bool) {
@@ -106,7 +114,12 @@ impl Signs {
 
     /// Returns the mismatch if this coordinator's store is in the minority or tied. `is_well` is
     /// true for a peer that responds and reports no store error.
-    fn apart(&self, me: u64, voters: &[u64], is_well: impl Fn(u64) -> bool) -> Option<Apart> {
+    fn find_mismatch(
+        &self,
+        me: u64,
+        voters: &[u64],
+        is_well: impl Fn(u64) -> bool,
+    ) -> Option<StoreMismatch> {
         let is_here = |id: &u64| self.found.get(id).map(|it| it.1).or((*id == me).then_some(true));
         let here = voters.iter().filter(|id| is_here(id) == Some(true)).count();
         let others = Vec::from_iter(voters.iter().filter(|id| is_here(id) == Some(false)));
@@ -124,23 +137,27 @@ impl Signs {
                  is missing data written there: {which}; all coordinators need the same \
                  --object-store"
             );
-            Apart { why, is_outvoted }
+            StoreMismatch { why, is_outvoted }
         })
     }
 
-    async fn renew(&mut self, origin: &Origin, peers: &Peers) -> Result<(), OriginError> {
+    async fn renew(
+        &mut self,
+        origin: &DurableStore,
+        peers: &Peers,
+    ) -> Result<(), DurableStoreError> {
         let incarnations = peers.incarnations();
         if self.put.is_some_and(|(of, at)| of == incarnations && at.elapsed() < RENEWED_AFTER) {
             return Ok(());
         }
         let (me, new) =
             (&*peers.me().storage_id, *self.next.get_or_insert_with(steading_base::random));
-        origin.put_object(&[FOLDER, me, &name(new)], <_>::default()).await?;
+        origin.put_object(&[PROBES_DIR, me, &name(new)], <_>::default()).await?;
         (self.put, self.next) = (Some((incarnations, Instant::now())), None);
-        let last = peers.own_sign.swap(new, Ordering::Relaxed);
-        for old in origin.list_objects(&[FOLDER, me]).await? {
+        let last = peers.own_probe.swap(new, Ordering::Relaxed);
+        for old in origin.list_objects(&[PROBES_DIR, me]).await? {
             if old.name != name(new) && old.name != name(last) {
-                origin.remove_object(&[FOLDER, me, &old.name]).await?;
+                origin.remove_object(&[PROBES_DIR, me, &old.name]).await?;
             }
         }
         Ok(())
@@ -156,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_not_with_most_of_the_voters_is_apart() {
+    fn minority_store_is_reported_as_a_mismatch() {
         // The expected value is whether replica 1 is outvoted. Replica 3 is offline or has a store
         // error.
         for (voters, found, want) in [
@@ -172,19 +189,19 @@ mod tests {
             (&[1], &[(2, false)], None),
         ] {
             let found = found.iter().map(|(peer, found)| (*peer, (7, *found))).collect();
-            let signs = Signs { found, ..Signs::default() };
-            let apart = signs.apart(1, voters, |id| id != 3);
+            let signs = StoreProbes { found, ..StoreProbes::default() };
+            let apart = signs.find_mismatch(1, voters, |id| id != 3);
             assert_eq!(apart.map(|it| it.is_outvoted), want, "{voters:?} {signs:?}");
         }
     }
 
     #[test]
-    fn a_store_that_takes_no_sign_is_no_copy_for_lacking_those_of_the_others() {
+    fn unwritable_store_is_not_mistaken_for_a_copy() {
         for (put, is_apart) in [(None, false), (Some((1, Instant::now())), true)] {
-            let mut signs = Signs { put, ..Signs::default() };
+            let mut signs = StoreProbes { put, ..StoreProbes::default() };
             signs.note(2, 7, false);
             signs.note(3, 7, false);
-            assert_eq!(signs.apart(1, &[1, 2, 3], |_| true).is_some(), is_apart);
+            assert_eq!(signs.find_mismatch(1, &[1, 2, 3], |_| true).is_some(), is_apart);
         }
     }
 }

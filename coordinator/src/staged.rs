@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use steading_cas::Origin;
+use steading_cas::DurableStore;
 
 use crate::caches;
 use crate::peers::addresses;
@@ -11,8 +11,17 @@ use crate::replica::Replica;
 use crate::run_objects::{LOGS, PINS};
 
 /// The object store directories that are written regularly.
-const FOLDERS: [&str; 9] =
-    ["cas", "ac", "collector", "known", "discovery", addresses::FOLDER, caches::FOLDER, LOGS, PINS];
+const SWEPT_DIRS: [&str; 9] = [
+    "cas",
+    "ac",
+    "collector",
+    "known",
+    "discovery",
+    addresses::ADDRESSES_DIR,
+    caches::CACHES_DIR,
+    LOGS,
+    PINS,
+];
 
 /// Interval between sweeps. It is long because each sweep lists all of these directories.
 const PERIOD: Duration = Duration::from_secs(24 * 3_600);
@@ -23,10 +32,10 @@ const PERIOD: Duration = Duration::from_secs(24 * 3_600);
 /// # Errors
 ///
 /// Never fails. A failed sweep is retried the next day.
-pub(crate) async fn sweep(origin: Origin, replica: Replica) -> anyhow::Result<()> {
-    let mut standing = replica.standing();
+pub(crate) async fn sweep(origin: DurableStore, replica: Replica) -> anyhow::Result<()> {
+    let mut standing = replica.raft_status();
     while standing.wait_for(|standing| standing.leads).await.is_ok() {
-        match origin.sweep_staged(&FOLDERS).await {
+        match origin.sweep_temp_files(&SWEPT_DIRS).await {
             Ok(removed) => tracing::info!(removed, "origin.swept"),
             Err(error) => {
                 tracing::warn!(%error, "cannot remove partially written files from the object \

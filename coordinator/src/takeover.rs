@@ -20,11 +20,11 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use steading_cas::{Origin, OriginError};
+use steading_cas::{DurableStore, DurableStoreError};
 
 use crate::run_objects::lineage;
 
-const FOLDER: &str = "taken-over";
+const TAKEN_OVER_DIR: &str = "taken-over";
 
 /// Interval between checks for a takeover.
 const PERIOD: Duration = Duration::from_secs(10);
@@ -40,7 +40,11 @@ const EXIT: Duration = Duration::from_secs(2);
 /// # Errors
 ///
 /// [`OriginError`]. The call can be repeated.
-pub(crate) async fn take_over(origin: &Origin, old: &str, new: &str) -> Result<(), OriginError> {
+pub(crate) async fn take_over(
+    origin: &DurableStore,
+    old: &str,
+    new: &str,
+) -> Result<(), DurableStoreError> {
     mark(origin, &continuations(origin, old, new).await?, new).await
 }
 
@@ -50,7 +54,10 @@ pub(crate) async fn take_over(origin: &Origin, old: &str, new: &str) -> Result<(
 /// # Errors
 ///
 /// [`OriginError`].
-pub(crate) async fn rivals(origin: &Origin, own: &str) -> Result<Vec<String>, OriginError> {
+pub(crate) async fn rivals(
+    origin: &DurableStore,
+    own: &str,
+) -> Result<Vec<String>, DurableStoreError> {
     let mut rivals = Vec::new();
     if let Some(old) = lineage(origin, own).await?.get(1) {
         for cluster in continuations(origin, old, own).await? {
@@ -67,7 +74,11 @@ pub(crate) async fn rivals(origin: &Origin, own: &str) -> Result<Vec<String>, Or
 /// # Errors
 ///
 /// [`OriginError`]. The call can be repeated.
-pub(crate) async fn stop(origin: &Origin, rivals: &[String], own: &str) -> Result<(), OriginError> {
+pub(crate) async fn stop(
+    origin: &DurableStore,
+    rivals: &[String],
+    own: &str,
+) -> Result<(), DurableStoreError> {
     mark(origin, rivals, own).await?;
     tokio::time::sleep(PERIOD + EXIT).await;
     Ok(())
@@ -78,13 +89,13 @@ pub(crate) async fn stop(origin: &Origin, rivals: &[String], own: &str) -> Resul
 /// # Errors
 ///
 /// The object store records a takeover of this cluster.
-pub(crate) async fn check(origin: &Origin, cluster: &str) -> anyhow::Result<()> {
+pub(crate) async fn check(origin: &DurableStore, cluster: &str) -> anyhow::Result<()> {
     let Ok(Some(new)) = successor(origin, cluster).await else { return Ok(()) };
     bail!(
         "cluster {new} was restored from a backup and has replaced this cluster: join this \
          coordinator to it with an empty --data-dir. If the restore was a mistake, stop the \
-         restored farm and delete `{FOLDER}/{cluster}` in `{}`",
-        origin.place()
+         restored farm and delete `{TAKEN_OVER_DIR}/{cluster}` in `{}`",
+        origin.location()
     )
 }
 
@@ -93,7 +104,7 @@ pub(crate) async fn check(origin: &Origin, cluster: &str) -> anyhow::Result<()> 
 /// # Errors
 ///
 /// See [`check`].
-pub(crate) async fn watch(origin: Origin, cluster: String) -> anyhow::Result<()> {
+pub(crate) async fn watch(origin: DurableStore, cluster: String) -> anyhow::Result<()> {
     loop {
         tokio::time::sleep(PERIOD).await;
         check(&origin, &cluster).await?;
@@ -101,15 +112,19 @@ pub(crate) async fn watch(origin: Origin, cluster: String) -> anyhow::Result<()>
 }
 
 pub(crate) async fn successor(
-    origin: &Origin,
+    origin: &DurableStore,
     cluster: &str,
-) -> Result<Option<String>, OriginError> {
-    let named = origin.object(&[FOLDER, cluster]).await?;
+) -> Result<Option<String>, DurableStoreError> {
+    let named = origin.get_object(&[TAKEN_OVER_DIR, cluster]).await?;
     Ok(named.map(|name| String::from_utf8_lossy(&name).trim().to_owned()))
 }
 
 /// The cluster `old` and the clusters other than `new` that continued from it, in order.
-async fn continuations(origin: &Origin, old: &str, new: &str) -> Result<Vec<String>, OriginError> {
+async fn continuations(
+    origin: &DurableStore,
+    old: &str,
+    new: &str,
+) -> Result<Vec<String>, DurableStoreError> {
     let mut chain = vec![old.to_owned()];
     while let Some(last) = chain.last().filter(|_| chain.len() < CHAIN_MAX)
         && let Some(next) = successor(origin, last).await?
@@ -127,10 +142,14 @@ async fn continuations(origin: &Origin, old: &str, new: &str) -> Result<Vec<Stri
     Ok(chain)
 }
 
-async fn mark(origin: &Origin, clusters: &[String], new: &str) -> Result<(), OriginError> {
+async fn mark(
+    origin: &DurableStore,
+    clusters: &[String],
+    new: &str,
+) -> Result<(), DurableStoreError> {
     // In reverse order, so that an interrupted call leaves the rest of the chain reachable.
     for cluster in clusters.iter().rev() {
-        origin.put_object(&[FOLDER, cluster], format!("{new}\n").into()).await?;
+        origin.put_object(&[TAKEN_OVER_DIR, cluster], format!("{new}\n").into()).await?;
     }
     Ok(())
 }
@@ -140,13 +159,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn of_all_farms_that_go_on_from_one_only_the_last_is_left() {
+    async fn only_the_latest_restored_farm_keeps_running() {
         let dir = tempfile::tempdir().unwrap();
-        let origin = Origin::directory(dir.path()).unwrap();
+        let origin = DurableStore::directory(dir.path()).unwrap();
         for cluster in ["a-recovered", "stranger"] {
             origin.adopt(cluster).await.unwrap();
         }
-        crate::run_objects::go_on_from(&origin, "a-recovered", "a").await.unwrap();
+        crate::run_objects::record_predecessor(&origin, "a-recovered", "a").await.unwrap();
         for (old, new) in [("a", "b"), ("b", "c"), ("a", "d"), ("b", "e")] {
             take_over(&origin, old, new).await.unwrap();
             for cluster in ["a", "a-recovered", "b", "c", "d", "e", "stranger"] {

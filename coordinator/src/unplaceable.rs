@@ -23,15 +23,15 @@ const JOBS_MAX: usize = 10_000;
 /// Fails jobs that have been unplaceable for longer than `timeout`, until `stop` is cancelled.
 pub(crate) async fn run(
     replica: Replica,
-    patience: Duration,
+    timeout: Duration,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let mut waiting = Waiting::default();
+    let mut waiting = UnplaceableJobs::default();
     let mut ticks = tokio::time::interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        if !replica.standing().borrow().leads {
-            waiting = Waiting::default();
+        if !replica.raft_status().borrow().leads {
+            waiting = UnplaceableJobs::default();
             continue;
         }
         let unplaceable = replica.view().unplaceable(JOBS_MAX);
@@ -41,10 +41,12 @@ pub(crate) async fn run(
             }
         }
         let jobs = unplaceable.into_iter().flat_map(|(_, jobs)| jobs);
-        let overdue = waiting.overdue(Instant::now(), jobs, patience);
+        let overdue = waiting.overdue(Instant::now(), jobs, timeout);
         for jobs in overdue.chunks(JOBS_PER_PROPOSAL_MAX) {
             // The next scan retries if necessary.
-            if let Err(error) = replica.propose(Proposal::GiveUp { jobs: jobs.to_vec() }).await {
+            if let Err(error) =
+                replica.propose(Proposal::FailUnplaceable { jobs: jobs.to_vec() }).await
+            {
                 tracing::warn!(%error, "cannot fail jobs that no agent can run");
                 break;
             }
@@ -55,23 +57,23 @@ pub(crate) async fn run(
 
 /// Tracks since when each job has been unplaceable.
 #[derive(Debug, Default)]
-struct Waiting {
+struct UnplaceableJobs {
     since: BTreeMap<JobId, Instant>,
 }
 
-impl Waiting {
+impl UnplaceableJobs {
     /// Updates the timers for the currently unplaceable `jobs`, and returns those that have
     /// exceeded `timeout`.
     fn overdue(
         &mut self,
         now: Instant,
         jobs: impl Iterator<Item = JobId>,
-        patience: Duration,
+        timeout: Duration,
     ) -> Vec<JobId> {
         let before = std::mem::take(&mut self.since);
         let since = |job: JobId| (job, before.get(&job).copied().unwrap_or(now));
         self.since = jobs.map(since).collect();
-        let overdue = self.since.iter().filter(|(_, since)| now - **since >= patience);
+        let overdue = self.since.iter().filter(|(_, since)| now - **since >= timeout);
         overdue.map(|(job, _)| *job).collect()
     }
 }
@@ -81,14 +83,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_waited_all_the_time_is_given_up() {
-        let patience = Duration::from_secs(10);
+    fn only_continuously_unplaceable_jobs_time_out() {
+        let timeout = Duration::from_secs(10);
         let start = Instant::now();
-        let mut waiting = Waiting::default();
+        let mut waiting = UnplaceableJobs::default();
         let mut overdue = |after_s: u64, jobs: &[u64]| -> Vec<u64> {
             let jobs = jobs.iter().map(|job| JobId::from_counter(*job));
             let now = start + Duration::from_secs(after_s);
-            waiting.overdue(now, jobs, patience).iter().map(|job| job.counter()).collect()
+            waiting.overdue(now, jobs, timeout).iter().map(|job| job.counter()).collect()
         };
         let cases: [(u64, &[u64], &[u64]); 5] = [
             (0, &[1, 2], &[]),

@@ -34,7 +34,7 @@ pub(crate) fn pending(state: &State, grace_ms: u64) -> Option<v1::PendingUpgrade
 /// Never fails. A failed proposal is retried.
 pub(crate) async fn run(
     replica: Replica,
-    knows: u32,
+    supported_level: u32,
     grace_ms: u64,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -42,9 +42,9 @@ pub(crate) async fn run(
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut due_before = None;
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        let leads = replica.standing().borrow().leads;
+        let leads = replica.raft_status().borrow().leads;
         let due = pending(&replica.view(), grace_ms).filter(|upgrade| {
-            leads && upgrade.feature_level <= knows && upgrade.commit_ms <= now_ms()
+            leads && upgrade.feature_level <= supported_level && upgrade.commit_ms <= now_ms()
         });
         // Require two consecutive checks to agree, because a commit cannot be undone.
         if let Some(upgrade) = due.filter(|_| due == due_before) {

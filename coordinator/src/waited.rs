@@ -10,7 +10,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use steading_core::{Explainer, Job, State, Wait};
 use steading_model::JobId;
-use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, head};
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
 
 use crate::replica::Replica;
 use crate::sessions::Sessions;
@@ -22,11 +22,11 @@ const JOBS_MAX: usize = 20_000;
 /// Each job's leading wait reason and its lead in samples, following the Boyer-Moore majority vote.
 /// Clones share the same state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Waited(Arc<Mutex<BTreeMap<JobId, Vote>>>);
+pub(crate) struct WaitReasonSampler(Arc<Mutex<BTreeMap<JobId, Vote>>>);
 
 type Vote = (Arc<str>, u32);
 
-impl Waited {
+impl WaitReasonSampler {
     /// The job's main wait reason, or an empty string if it was never seen waiting.
     pub(crate) fn of(&self, job: JobId) -> String {
         self.0.lock().get(&job).map(|it| it.0.to_string()).unwrap_or_default()
@@ -36,34 +36,35 @@ impl Waited {
     pub(crate) async fn run(self, replica: Replica, sessions: Arc<Sessions>) -> anyhow::Result<()> {
         loop {
             tokio::time::sleep(PERIOD).await;
-            let (state, leads) = (replica.view(), replica.standing().borrow().leads);
+            let (state, leads) = (replica.view(), replica.raft_status().borrow().leads);
             let (this, sessions) = (self.clone(), Arc::clone(&sessions));
             match leads && state.open_runs().next().is_some() {
-                true => drop(steading_base::blocking(move || this.look(&state, &sessions)).await),
+                true => drop(steading_base::blocking(move || this.sample(&state, &sessions)).await),
                 false => self.0.lock().clear(),
             }
         }
     }
 
-    fn look(&self, state: &State, sessions: &Sessions) {
+    fn sample(&self, state: &State, sessions: &Sessions) {
         let (connected, declined) = (sessions.connected(), sessions.declined());
         let mut explainer = Explainer::new(state, &connected)
             .declined(&declined)
-            .kept_back(sessions.short_jobs.slots);
-        let (before, mut all, mut said) =
+            .reserved_slots(sessions.short_jobs.slots);
+        let (before, mut all, mut interned) =
             (self.0.lock().clone(), BTreeMap::new(), HashMap::<String, Arc<str>>::new());
         for job in unfinished_jobs(state, JOBS_MAX) {
             let why = explainer
                 .wait(job)
-                .filter(|it| !matches!(it, Wait::Turn { .. }))
+                .filter(|it| !matches!(it, Wait::InQueue { .. }))
                 .map(|it| it.to_string());
             // Drop the queue position after the `;`, which differs from sample to sample.
             let why = why.map(|why| {
-                head(why.split("; ").next().unwrap_or_default(), OUTCOME_MESSAGE_BYTES_MAX)
+                truncate_utf8(why.split("; ").next().unwrap_or_default(), OUTCOME_MESSAGE_BYTES_MAX)
                     .to_owned()
             });
-            let why = why
-                .map(|why| Arc::clone(said.entry(why).or_insert_with_key(|it| it.as_str().into())));
+            let why = why.map(|why| {
+                Arc::clone(interned.entry(why).or_insert_with_key(|it| it.as_str().into()))
+            });
             let vote = match (before.get(&job.id).cloned(), why) {
                 (Some((first, lead)), Some(why)) if first == why => Some((first, lead + 1)),
                 (Some((first, lead @ 1..)), Some(_)) => Some((first, lead - 1)),
@@ -91,7 +92,7 @@ mod tests {
     #[test]
     fn finished_jobs_of_open_runs_do_not_hide_later_jobs() {
         let mut stage = Stage::default();
-        stage.tell("0s admit R1 a(skipped) b(skipped) c\n0s admit R2 d e");
+        stage.execute("0s admit R1 a(skipped) b(skipped) c\n0s admit R2 d e");
         let jobs = unfinished_jobs(&stage.state, 2).map(|job| job.id.counter());
         assert_eq!(Vec::from_iter(jobs), [3, 4]);
     }

@@ -31,7 +31,7 @@ const SILENT_PERIODS_MAX: u32 = 10;
     "the Raft replica made no progress for {0:?} because the disk is not responding; this \
      coordinator is stopping so that the others can continue: check the disk and restart it"
 )]
-pub(crate) struct Hangs(Duration);
+pub(crate) struct ReplicaStalled(Duration);
 
 /// Monitors the replica until `stop` is cancelled.
 ///
@@ -50,9 +50,9 @@ pub(crate) async fn run(
         let rounds = replica.rounds();
         // Startup has no time limit, because it may replay the whole log. A lone replica is exempt
         // too, because it sleeps while idle.
-        let stands = rounds == seen && rounds > 0;
+        let is_stalled = rounds == seen && rounds > 0;
         let alone = replica.membership().is_alone(replica.id());
-        silent = if stands && !alone { silent + 1 } else { 0 };
+        silent = if is_stalled && !alone { silent + 1 } else { 0 };
         seen = rounds;
         if silent == SLOW_PERIODS {
             tracing::warn!(
@@ -60,8 +60,8 @@ pub(crate) async fn run(
                 "the Raft replica has made no progress for several seconds: the disk is slow"
             );
         }
-        if silent >= SILENT_PERIODS_MAX && peers.others_go_on() {
-            return Err(Hangs(PERIOD * silent).into());
+        if silent >= SILENT_PERIODS_MAX && peers.has_other_leader() {
+            return Err(ReplicaStalled(PERIOD * silent).into());
         }
     }
     Ok(())

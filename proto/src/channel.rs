@@ -17,21 +17,21 @@ use tower::BoxError;
 const DUPLEX_BYTES: usize = 256 << 10;
 
 /// Any bidirectional byte stream.
-pub trait Bytes: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait AsyncReadWrite: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> AsyncReadWrite for T {}
 
 /// An open connection of any kind.
-pub type Stream = Box<dyn Bytes>;
+pub type Stream = Box<dyn AsyncReadWrite>;
 
 /// Hands in-memory connections to a server in the same process.
-pub type Port = mpsc::Sender<io::Result<DuplexStream>>;
+pub type InMemoryPort = mpsc::Sender<io::Result<DuplexStream>>;
 
 /// Creates a channel that calls `connect` on first use, and again whenever the connection breaks.
 pub fn lazy<F, S, E>(settings: &Endpoint, connect: impl Fn() -> F + Send + 'static) -> Channel
 where
     F: Future<Output = Result<S, E>> + Send + 'static,
-    S: Bytes + 'static,
+    S: AsyncReadWrite + 'static,
     E: Into<BoxError> + 'static,
 {
     let erase = |made: Result<S, E>| made.map(|it| Box::new(it) as Stream).map_err(E::into);
@@ -43,7 +43,7 @@ where
 /// # Errors
 ///
 /// Returns `ConnectionRefused` if the server has stopped.
-pub async fn in_memory(port: Port) -> io::Result<DuplexStream> {
+pub async fn in_memory(port: InMemoryPort) -> io::Result<DuplexStream> {
     let (here, there) = tokio::io::duplex(DUPLEX_BYTES);
     port.send(Ok(there)).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
     Ok(here)

@@ -9,50 +9,50 @@ use tokio::time::Instant;
 
 /// A bounded collection of items with owners, which evicts from the owner that has the most items.
 #[derive(Debug)]
-pub struct Crowd<K, T> {
+pub struct FairSlots<K, T> {
     max: usize,
-    turn: Duration,
+    grace: Duration,
     held: VecDeque<(K, Instant, T)>,
 }
 
-impl<K: Ord, T> Crowd<K, T> {
+impl<K: Ord, T> FairSlots<K, T> {
     /// Creates a collection of at most `max` items.
     ///
     /// An item younger than `grace` is never evicted for a new item of the same owner. Otherwise a
     /// steady stream of arrivals would evict each other before any could finish.
-    pub const fn new(max: usize, turn: Duration) -> Self {
-        Self { max, turn, held: VecDeque::new() }
+    pub const fn new(max: usize, grace: Duration) -> Self {
+        Self { max, grace, held: VecDeque::new() }
     }
 
     /// Adds an item. If the collection overflows, returns the evicted item: the oldest item of the
     /// largest owner, or the new item itself.
-    pub fn push(&mut self, whose: K, thing: T) -> Option<T> {
+    pub fn push(&mut self, owner: K, item: T) -> Option<T> {
         let now = Instant::now();
-        self.held.push_back((whose, now, thing));
+        self.held.push_back((owner, now, item));
         if self.held.len() <= self.max {
             return None;
         }
         let mut counts = BTreeMap::new();
-        for (whose, ..) in &self.held {
-            *counts.entry(whose).or_insert(0_usize) += 1;
+        for (owner, ..) in &self.held {
+            *counts.entry(owner).or_insert(0_usize) += 1;
         }
         let (most, _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
-        let at = self.held.iter().position(|(whose, ..)| whose == most)?;
+        let at = self.held.iter().position(|(owner, ..)| owner == most)?;
         let newest = self.held.len() - 1;
-        let goes_on = now.duration_since(self.held[at].1) < self.turn;
-        let at = if goes_on && self.held[newest].0 == *most { newest } else { at };
-        self.held.remove(at).map(|(.., thing)| thing)
+        let is_in_grace = now.duration_since(self.held[at].1) < self.grace;
+        let at = if is_in_grace && self.held[newest].0 == *most { newest } else { at };
+        self.held.remove(at).map(|(.., item)| item)
     }
 
     /// Keeps only the items for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
-        self.held.retain(|(.., thing)| keep(thing));
+        self.held.retain(|(.., item)| keep(item));
     }
 }
 
 /// Returns the owner key for an IP address. IPv6 addresses are grouped by /64 prefix, because one
 /// host can use its whole prefix.
-pub fn block(address: IpAddr) -> IpAddr {
+pub fn address_block(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => {
             let [a, b, c, d, ..] = v6.segments();
@@ -69,9 +69,9 @@ mod tests {
     const TURN: Duration = Duration::from_secs(1);
 
     #[tokio::test(start_paused = true)]
-    async fn who_holds_the_most_makes_room_and_each_has_its_turn() {
-        let mut crowd = Crowd::new(4, TURN);
-        for (address, thing, goes) in [
+    async fn the_largest_owner_is_evicted_after_the_grace_period() {
+        let mut crowd = FairSlots::new(4, TURN);
+        for (address, item, goes) in [
             ("10.0.0.1", 1, None),
             // These two addresses are in the same /64, so they count as one owner.
             ("2001:db8::1", 2, None),
@@ -80,13 +80,13 @@ mod tests {
             ("10.0.0.3", 5, Some(2)),
             ("10.0.0.2", 6, Some(6)),
         ] {
-            let address = block(address.parse().unwrap());
-            assert_eq!(crowd.push(address, thing), goes, "{thing}");
+            let address = address_block(address.parse().unwrap());
+            assert_eq!(crowd.push(address, item), goes, "{item}");
         }
         tokio::time::advance(TURN).await;
-        let address = block("10.0.0.2".parse().unwrap());
+        let address = address_block("10.0.0.2".parse().unwrap());
         assert_eq!(crowd.push(address, 7), Some(4));
-        crowd.retain(|thing| *thing != 1);
+        crowd.retain(|item| *item != 1);
         assert_eq!(crowd.push(address, 8), None);
     }
 }

@@ -79,14 +79,14 @@ impl Endpoint {
     /// # Errors
     ///
     /// Returns [`EndpointError`] if an endpoint is invalid or the list is empty.
-    pub fn read_all(text: &str) -> Result<Vec<Self>, EndpointError> {
+    pub fn parse_list(text: &str) -> Result<Vec<Self>, EndpointError> {
         let texts = text.split(',').map(str::trim).filter(|text| !text.is_empty());
         let endpoints = texts.map(str::parse).collect::<Result<Vec<Self>, _>>()?;
         if endpoints.is_empty() { Err(EndpointError::Form(text.to_owned())) } else { Ok(endpoints) }
     }
 
     /// Whether both endpoints use the same transport, and are therefore equally secure.
-    pub fn is_like(&self, other: &Self) -> bool {
+    pub fn has_same_transport(&self, other: &Self) -> bool {
         std::mem::discriminant(self) == std::mem::discriminant(other)
     }
 
@@ -147,7 +147,7 @@ impl Endpoint {
 }
 
 /// A tonic endpoint with a dummy URI, for connections that a custom connector opens.
-pub fn no_address() -> TonicEndpoint {
+pub fn placeholder_endpoint() -> TonicEndpoint {
     TonicEndpoint::from_static("http://steading.invalid")
 }
 
@@ -175,15 +175,15 @@ mod tests {
 
     #[test]
     fn several_endpoints_are_separated_by_commas() {
-        let all = Endpoint::read_all("unix:/a, unix:/b,").unwrap();
+        let all = Endpoint::parse_list("unix:/a, unix:/b,").unwrap();
         assert_eq!(all, [Endpoint::Unix("/a".into()), Endpoint::Unix("/b".into())]);
         for bad in ["", ",", "unix:/a,b"] {
-            assert!(Endpoint::read_all(bad).is_err(), "{bad}");
+            assert!(Endpoint::parse_list(bad).is_err(), "{bad}");
         }
     }
 
     #[tokio::test]
-    async fn who_hangs_up_without_a_word_has_not_answered() {
+    async fn a_server_that_closes_without_responding_is_an_error() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at: Endpoint = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
         let hang_up = async { drop(listener.accept().await.unwrap()) };

@@ -39,7 +39,7 @@ pub fn is_not_leader(status: &Status) -> bool {
 
 /// Whether tonic generated the status for a failed or broken connection, rather than receiving it
 /// from a server.
-pub fn is_broken(status: &Status) -> bool {
+pub fn is_transport_error(status: &Status) -> bool {
     std::error::Error::source(status).is_some() || status.message().contains("h2 protocol")
 }
 

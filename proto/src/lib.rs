@@ -15,7 +15,7 @@ pub use convert::{
     ConvertError, blob_digest, digest_function, reapi_batch_read, reapi_digest,
     reapi_digest_function,
 };
-pub use crowd::{Crowd, block};
+pub use crowd::{FairSlots, address_block};
 pub use reason::Reason;
 
 /// Generated code for Steading's own gRPC services, in the package `steading.v1`.

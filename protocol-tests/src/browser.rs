@@ -20,13 +20,13 @@ use serde_json::{Value, json};
 
 use steading_capabilities::skip;
 
-use crate::farm::holds_in_time;
+use crate::farm::poll_until;
 
 /// Timeout for a DevTools response.
-const ANSWER_MAX: Duration = Duration::from_secs(90);
-const ANSWERS_MAX: usize = 16;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
+const QUEUED_RESPONSES_MAX: usize = 16;
 
-const LOOPBACK_ALONE: &str =
+const LOOPBACK_ONLY: &str =
     "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost";
 
 /// A Chromium process with a single tab.
@@ -56,14 +56,14 @@ impl Browser {
         command.args("--disable-background-networking --disable-component-update --disable-sync --disable-dev-shm-usage".split(' '));
         // Stop Chromium from opening a start page and from contacting Google for the time, accounts
         // and updates.
-        command.args(["--no-startup-window", "--no-proxy-server", LOOPBACK_ALONE]);
+        command.args(["--no-startup-window", "--no-proxy-server", LOOPBACK_ONLY]);
         command
             .args(geteuid().is_root().then_some("--no-sandbox"))
             .arg(format!("--user-data-dir={}", profile.path().display()));
         command.process_group(0).stdin(Stdio::piped()).stdout(Stdio::piped());
-        let mut process = spawn_deaf_to_addresses(command);
+        let mut process = spawn_without_netlink(command);
         let (calls, said) = process.stdin.take().zip(process.stdout.take()).expect("its pipes");
-        let (tell, answers) = sync_channel(ANSWERS_MAX);
+        let (tell, answers) = sync_channel(QUEUED_RESPONSES_MAX);
         // This thread exits when the pipe closes.
         std::thread::spawn(move || {
             let all = BufReader::new(said)
@@ -105,7 +105,7 @@ impl Browser {
         self.calls.write_all(format!("{call}\0").as_bytes()).expect("chromium listens");
         let mut answer = self
             .answers
-            .recv_timeout(ANSWER_MAX)
+            .recv_timeout(RESPONSE_TIMEOUT)
             .unwrap_or_else(|error| panic!("{method}: {error}"));
         answer["result"].take()
     }
@@ -117,7 +117,7 @@ impl Browser {
     }
 
     pub fn wait_until(&mut self, expression: &str) {
-        let holds = holds_in_time(|| self.value(&format!("!!({expression})")) == true);
+        let holds = poll_until(|| self.value(&format!("!!({expression})")) == true);
         let at = "location.href + ', scrolled by ' + scrollY";
         assert!(holds, "never {expression} at {}:\n{}", self.value(at), self.text());
     }
@@ -204,7 +204,7 @@ impl Browser {
     }
 
     /// Saves a PNG screenshot to `file`.
-    pub fn picture(&mut self, file: &Path) {
+    pub fn screenshot(&mut self, file: &Path) {
         let taken = self.call("Page.captureScreenshot", json!({}));
         let bytes =
             BASE64_STANDARD.decode(taken["data"].as_str().expect("a picture")).expect("base64");
@@ -217,7 +217,7 @@ impl Browser {
 /// When a network interface gains or loses an address, as happens whenever a container starts,
 /// Chromium fails pending requests with `ERR_NETWORK_CHANGED`, even on loopback. No flag disables
 /// this behaviour, but without netlink Chromium cannot detect the change.
-fn spawn_deaf_to_addresses(mut command: Command) -> Child {
+fn spawn_without_netlink(mut command: Command) -> Child {
     let refuse = || -> Result<(), seccompiler::Error> {
         let is = |at, value: i32| {
             let value = value.cast_unsigned().into();

@@ -13,7 +13,7 @@ use nix::unistd::Pid;
 use serde_json::Value;
 
 use crate::farm::{Farm, Process, wait_for};
-use crate::ports::own_address;
+use crate::ports::unique_loopback_address;
 
 /// Number of coordinators in most cluster tests.
 pub const COORDINATORS: usize = 3;
@@ -27,7 +27,7 @@ const JOINS_MAX: &str = "64";
 const REPLICA_THREAD: &str = "replica";
 
 /// Prefix of the log line in which a coordinator prints its address.
-const LISTENS: &str = "listening on https://";
+const LISTENING_PREFIX: &str = "listening on https://";
 
 /// Name of the admin's context file, which lists the coordinators. The admin's certificate is
 /// stored next to it.
@@ -35,16 +35,16 @@ const CONTEXT: &str = "admin.json";
 
 /// Name of the socket in the data directory of a next-version coordinator. Connecting to it
 /// triggers a proposal that only that version supports.
-pub const PROBES: &str = "probes.sock";
+pub const PROBE_SOCKET: &str = "probes.sock";
 
 /// A farm of several coordinators.
 #[derive(Debug)]
 pub struct Cluster {
     /// The object store directory that the coordinators share. A change affects only coordinators
     /// started afterwards.
-    pub origin: PathBuf,
+    pub object_store: PathBuf,
     /// The address of every coordinator added so far, by coordinator number.
-    places: Vec<Place>,
+    addresses: Vec<CoordinatorAddress>,
     coordinators: Vec<Option<Process>>,
     agents: Vec<Process>,
     agent_token: String,
@@ -59,7 +59,7 @@ pub struct Cluster {
 
 /// A coordinator's address, which stays the same after the coordinator is killed or wiped.
 #[derive(Debug)]
-struct Place {
+struct CoordinatorAddress {
     /// `https://HOST:PORT`.
     endpoint: String,
 }
@@ -87,7 +87,7 @@ impl HungThread {
 
     /// Whether the thread has exited with its process. This call also reaps the thread, and the
     /// process cannot finish exiting until then.
-    pub fn is_over(&self) -> bool {
+    pub fn has_exited(&self) -> bool {
         let flags = WaitPidFlag::__WALL | WaitPidFlag::WNOHANG;
         matches!(
             waitpid(self.id, Some(flags)),
@@ -120,11 +120,11 @@ impl Cluster {
 
     /// Starts `coordinators` coordinators and waits until they form a cluster.
     pub fn without_agents(stead: &str, coordinators: usize) -> Self {
-        Self::in_folders(stead, coordinators, |_| ())
+        Self::with_data_dirs(stead, coordinators, |_| ())
     }
 
     /// Like `without_agents`, but calls `make_folder` to create each coordinator's data directory.
-    pub fn in_folders(stead: &str, coordinators: usize, make_folder: fn(&Path)) -> Self {
+    pub fn with_data_dirs(stead: &str, coordinators: usize, make_folder: fn(&Path)) -> Self {
         Self::without_agents_in(Farm::new(stead), coordinators, make_folder, &[])
     }
 
@@ -146,21 +146,21 @@ impl Cluster {
             cluster.add_coordinator();
         }
         cluster.log_in();
-        cluster.wait_until_whole();
+        cluster.wait_until_healthy();
         cluster
     }
 
     /// Starts only the first coordinator and creates join tokens. The coordinator resumes from any
     /// data in the directory `c0`.
-    pub fn found(farm: Farm, origin: PathBuf) -> Self {
+    pub fn bootstrap(farm: Farm, origin: PathBuf) -> Self {
         Self::first_of(farm, origin, |_| (), &[])
     }
 
     fn first_of(farm: Farm, origin: PathBuf, make_folder: fn(&Path), arguments: &[&str]) -> Self {
         let mut cluster = Self {
             farm,
-            origin,
-            places: Vec::new(),
+            object_store: origin,
+            addresses: Vec::new(),
             coordinators: Vec::new(),
             agents: Vec::new(),
             agent_token: String::new(),
@@ -187,42 +187,42 @@ impl Cluster {
 
     /// Returns all coordinator endpoints, comma-separated as `--coordinator` expects.
     pub fn endpoints(&self) -> String {
-        let all = self.places.iter().map(|place| place.endpoint.as_str());
+        let all = self.addresses.iter().map(|place| place.endpoint.as_str());
         all.collect::<Vec<_>>().join(",")
     }
 
     /// Returns a coordinator's endpoint. The port is known only after the coordinator's first
     /// start.
     pub fn endpoint(&self, number: usize) -> String {
-        self.places[number].endpoint.clone()
+        self.addresses[number].endpoint.clone()
     }
 
     /// Starts an additional coordinator that joins the cluster, and returns its number.
     pub fn add_coordinator(&mut self) -> usize {
-        let number = self.add_place();
+        let number = self.reserve_coordinator();
         self.start_coordinator(number);
         number
     }
 
     /// Allocates an address and a data directory for another coordinator without starting it.
     /// Returns its number.
-    pub fn add_place(&mut self) -> usize {
-        let number = self.places.len();
+    pub fn reserve_coordinator(&mut self) -> usize {
+        let number = self.addresses.len();
         // Give each coordinator its own IP address, so that no other process takes its port while
         // it is down.
         let network = self.farm.network();
-        let address =
-            network.map_or_else(own_address, |network| network.address(&format!("c{number}")));
-        self.places.push(Place { endpoint: format!("https://{address}:0") });
+        let address = network
+            .map_or_else(unique_loopback_address, |network| network.address(&format!("c{number}")));
+        self.addresses.push(CoordinatorAddress { endpoint: format!("https://{address}:0") });
         self.coordinators.push(None);
-        (self.make_folder)(&self.folder(number));
+        (self.make_folder)(&self.data_dir(number));
         number
     }
 
     /// Assigns a new address to a stopped coordinator for its next start.
     pub fn change_address(&mut self, number: usize) {
         assert!(self.coordinators[number].is_none(), "it runs");
-        self.places[number].endpoint = format!("https://{}:0", own_address());
+        self.addresses[number].endpoint = format!("https://{}:0", unique_loopback_address());
     }
 
     /// Starts a coordinator. A restarted coordinator keeps its data and address.
@@ -234,15 +234,15 @@ impl Cluster {
     /// Like `start_coordinator`, but runs `program`, such as a binary of another version.
     pub fn start_coordinator_as(&mut self, number: usize, program: &Path) {
         let name = format!("c{number}");
-        let before = self.farm.log(&name).matches(LISTENS).count();
+        let before = self.farm.log(&name).matches(LISTENING_PREFIX).count();
         let process = self.spawn_coordinator(number, program);
         self.coordinators[number] = Some(process);
         wait_for(&format!("coordinator {number} to listen"), || {
-            self.farm.log(&name).matches(LISTENS).count() > before
+            self.farm.log(&name).matches(LISTENING_PREFIX).count() > before
         });
         let log = self.farm.log(&name);
-        let said = log.lines().rev().find_map(|line| line.strip_prefix(LISTENS));
-        self.places[number].endpoint = format!("https://{}", said.expect("it said where"));
+        let said = log.lines().rev().find_map(|line| line.strip_prefix(LISTENING_PREFIX));
+        self.addresses[number].endpoint = format!("https://{}", said.expect("it said where"));
     }
 
     /// Starts a coordinator that is expected to exit with an error, and returns its log output.
@@ -258,12 +258,12 @@ impl Cluster {
 
     fn spawn_coordinator(&self, number: usize, program: &Path) -> Process {
         let name = format!("c{number}");
-        let origin = self.origin.display().to_string();
-        let listen = self.places[number].endpoint.clone();
+        let origin = self.object_store.display().to_string();
+        let listen = self.addresses[number].endpoint.clone();
         let mut args = vec!["coordinator", "--data-dir", &name, "--listen", &listen];
         args.extend(["--object-store", &origin]);
         args.extend(self.arguments.iter().map(String::as_str));
-        let others = self.places.iter().enumerate().filter(|(other, _)| *other != number);
+        let others = self.addresses.iter().enumerate().filter(|(other, _)| *other != number);
         let others: Vec<&str> = others.map(|(_, place)| place.endpoint.as_str()).collect();
         let join = others.join(",");
         if !others.is_empty() {
@@ -276,15 +276,15 @@ impl Cluster {
     /// starts.
     pub fn restart_with(&mut self, arguments: &[&str]) {
         self.arguments = arguments.iter().map(|&it| it.to_owned()).collect();
-        for number in 0..self.places.len() {
+        for number in 0..self.addresses.len() {
             self.terminate(number);
             self.start_coordinator(number);
-            self.wait_until_whole();
+            self.wait_until_healthy();
         }
     }
 
     /// Returns a coordinator's data directory.
-    pub fn folder(&self, number: usize) -> PathBuf {
+    pub fn data_dir(&self, number: usize) -> PathBuf {
         self.farm.dir().join(format!("c{number}"))
     }
 
@@ -310,7 +310,7 @@ impl Cluster {
     }
 
     /// Returns the peak resident memory of a running coordinator, in bytes.
-    pub fn most_memory(&self, number: usize) -> u64 {
+    pub fn peak_memory(&self, number: usize) -> u64 {
         let process = self.coordinators[number].as_ref().expect("it runs").pid();
         let status = std::fs::read_to_string(format!("/proc/{process}/status"));
         let status = status.expect("read what it uses");
@@ -326,7 +326,7 @@ impl Cluster {
     /// Deletes the data directory of a stopped coordinator.
     pub fn wipe(&mut self, number: usize) {
         assert!(self.coordinators[number].is_none(), "it runs");
-        let folder = self.folder(number);
+        let folder = self.data_dir(number);
         std::fs::remove_dir_all(folder).expect("wipe the folder");
     }
 
@@ -344,7 +344,7 @@ impl Cluster {
     }
 
     /// Waits until every running coordinator is a voter and has caught up with the leader.
-    pub fn wait_until_whole(&self) {
+    pub fn wait_until_healthy(&self) {
         let count = self.coordinators.iter().flatten().count();
         let mut last = Value::Null;
         wait_for(&format!("{count} voters"), || {
@@ -364,7 +364,7 @@ impl Cluster {
         let status = self.status();
         let members = status["members"].as_array().into_iter().flatten();
         let mut members = members.filter(|member| member["removed"] != true);
-        let endpoint = self.places[number].endpoint.as_str();
+        let endpoint = self.addresses[number].endpoint.as_str();
         let found = members.find(|member| member["endpoint"] == endpoint);
         found.cloned().unwrap_or(Value::Null)
     }
@@ -449,7 +449,7 @@ impl Cluster {
     /// Makes a next-version coordinator propose a change that the current version does not support,
     /// and returns the result as text.
     pub fn probe(&self, number: usize) -> String {
-        let path = self.folder(number).join(PROBES);
+        let path = self.data_dir(number).join(PROBE_SOCKET);
         let caller = UnixStream::connect(&path);
         let mut caller = caller.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let mut text = String::new();
@@ -459,12 +459,12 @@ impl Cluster {
 
     /// Returns the last lines of the coordinator, agent and watch logs.
     pub fn logs(&self) -> String {
-        let names = (0..self.places.len()).map(|number| format!("c{number}"));
+        let names = (0..self.addresses.len()).map(|number| format!("c{number}"));
         let names = names.chain((0..self.agents.len()).map(|number| format!("a{number}")));
         names.chain(["watch".to_owned()]).map(|name| self.farm.end_of_log(&name)).collect()
     }
 
     fn number(&self, endpoint: &str) -> Option<usize> {
-        self.places.iter().position(|place| place.endpoint == endpoint)
+        self.addresses.iter().position(|place| place.endpoint == endpoint)
     }
 }

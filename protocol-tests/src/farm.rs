@@ -15,8 +15,8 @@ use crate::netns::Network;
 /// Timeout for any condition. Generous, because the machine may be under heavy load.
 const WAIT_MAX: Duration = Duration::from_secs(90);
 /// Minimum interval between polls of a condition.
-const LOOK_PERIOD: Duration = Duration::from_millis(10);
-const LOOK_PERIOD_MAX: Duration = Duration::from_millis(250);
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 
 /// Number of lines printed from the end of each log when a test fails.
 const FAILED_LINES_MAX: usize = 20;
@@ -299,11 +299,11 @@ pub fn within_budget(what: &str, ms: u64, budget_ms: u64) {
 
 /// Polls until `condition` is true. Panics after `WAIT_MAX`.
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
-    assert!(holds_in_time(&mut condition), "waited {WAIT_MAX:?} for {what}");
+    assert!(poll_until(&mut condition), "waited {WAIT_MAX:?} for {what}");
 }
 
 /// Polls until `condition` is true. Returns false after `WAIT_MAX`.
-pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
+pub fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
     let begun = Instant::now();
     loop {
         let look = Instant::now();
@@ -317,7 +317,7 @@ pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
         // under test. Above the minimum interval, the pause is at most an eighth of the time waited
         // so far.
         let pause = (4 * look.elapsed()).min(begun.elapsed() / 8);
-        std::thread::park_timeout(pause.clamp(LOOK_PERIOD, LOOK_PERIOD_MAX));
+        std::thread::park_timeout(pause.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
     }
 }
 

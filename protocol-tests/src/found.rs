@@ -23,24 +23,24 @@ const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
 
 /// Lines of a value with at most this many bytes are not searched for, because they would match by
 /// chance.
-const LINE_BYTES_MAX_FREE: usize = 5;
+const IGNORED_LINE_BYTES_MAX: usize = 5;
 
 /// Lists the places under `data` that contain any line of `value`, as plain text or in a common
 /// encoding. All processes that use the directory must have exited.
-pub fn found(data: &Path, value: &str) -> Vec<String> {
-    let spellings = spellings(value);
-    let search = AhoCorasick::new(spellings.iter().map(|(_, bytes)| bytes)).expect("they are few");
+pub fn find_leaks(data: &Path, value: &str) -> Vec<String> {
+    let encodings = encodings(value);
+    let search = AhoCorasick::new(encodings.iter().map(|(_, bytes)| bytes)).expect("they are few");
     let mut all = Vec::new();
-    for (place, bytes) in everything(data) {
+    for (place, bytes) in searchable_content(data) {
         let met = BTreeSet::from_iter(search.find_overlapping_iter(&bytes).map(|it| it.pattern()));
-        all.extend(met.into_iter().map(|it| format!("{} in {place}", spellings[it].0)));
+        all.extend(met.into_iter().map(|it| format!("{} in {place}", encodings[it].0)));
     }
     all
 }
 
-fn spellings(value: &str) -> Vec<(&'static str, Vec<u8>)> {
+fn encodings(value: &str) -> Vec<(&'static str, Vec<u8>)> {
     let mut all = Vec::new();
-    for line in value.lines().filter(|line| line.len() > LINE_BYTES_MAX_FREE) {
+    for line in value.lines().filter(|line| line.len() > IGNORED_LINE_BYTES_MAX) {
         let json = Value::from(line).to_string();
         let coded = |unit: &dyn Fn(u8) -> String| line.bytes().map(unit).collect::<String>();
         let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.~".contains(&byte);
@@ -72,7 +72,7 @@ fn spellings(value: &str) -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// Returns all searchable content under `data`, each part with a description of its location.
-fn everything(data: &Path) -> Vec<(String, Vec<u8>)> {
+fn searchable_content(data: &Path) -> Vec<(String, Vec<u8>)> {
     let mut all = Vec::new();
     let mut folders = vec![data.to_owned()];
     while let Some(folder) = folders.pop() {
@@ -87,7 +87,10 @@ fn everything(data: &Path) -> Vec<(String, Vec<u8>)> {
                 let _ = writeln!(names, "{}", path.read_link().expect("a link").display());
             } else if about.is_file() {
                 let bytes = std::fs::read(&path).expect("a file");
-                all.push((format!("what {} compresses", path.display()), unpacked(&bytes)));
+                all.push((
+                    format!("what {} compresses", path.display()),
+                    decompress_frames(&bytes),
+                ));
                 all.push((path.display().to_string(), bytes));
             }
         }
@@ -101,7 +104,7 @@ fn everything(data: &Path) -> Vec<(String, Vec<u8>)> {
 }
 
 /// Decompresses and concatenates all zstd frames in `bytes`, because a value may span two frames.
-fn unpacked(bytes: &[u8]) -> Vec<u8> {
+fn decompress_frames(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     for begins in AhoCorasick::new([ZSTD]).expect("it is short").find_iter(bytes) {
         let decoder = zstd::stream::read::Decoder::new(&bytes[begins.start()..]);
@@ -173,13 +176,13 @@ mod tests {
     const VALUE: &str = "Qm7x/Zt9+\"k2w\"";
 
     #[test]
-    fn a_value_is_found_wherever_and_however_it_is_kept() {
+    fn value_is_found_in_every_encoding_and_location() {
         let folder = tempfile::tempdir().expect("make a folder");
         let put = |name: &str, bytes: &[u8]| {
             std::fs::write(folder.path().join(name), bytes).expect("write a file");
         };
         put("plain", b"Qm7x/Zt9, but not all of it");
-        assert_eq!(found(folder.path(), VALUE), Vec::<String>::new());
+        assert_eq!(find_leaks(folder.path(), VALUE), Vec::<String>::new());
 
         put("plain", format!("...{VALUE}...").as_bytes());
         put("json", Value::from(VALUE).to_string().as_bytes());
@@ -195,7 +198,7 @@ mod tests {
         let mut store = SledStore::open(folder.path().join("image")).expect("an image");
         store.write(vec![(b"key".to_vec(), Some(VALUE.into()))]).expect("write a row");
         drop(store);
-        let all = found(folder.path(), VALUE).join("\n");
+        let all = find_leaks(folder.path(), VALUE).join("\n");
         for name in ["plain", "json", "base64 ", "base64 u", "base64 u:", "base64 u:p", "what "] {
             assert!(all.contains(name), "{name} is not among\n{all}");
         }

@@ -8,7 +8,7 @@ use steading_proto::forge::{Method, request, send};
 use tokio::runtime::Runtime;
 
 use crate::farm::wait_for;
-use crate::ports::{kept_port, own_address};
+use crate::ports::{reserve_port, unique_loopback_address};
 
 /// The password of every Gitea test user.
 pub const PASSWORD: &str = "pass12345";
@@ -29,8 +29,8 @@ impl Gitea {
     /// Sets up and starts Gitea in a subdirectory of `dir`.
     pub fn start(program: &Path, dir: &Path) -> Self {
         steading_proto::tls::install_crypto_provider();
-        let (own, address) = (dir.join("gitea"), own_address());
-        let port = kept_port(address).port();
+        let (own, address) = (dir.join("gitea"), unique_loopback_address());
+        let port = reserve_port(address).port();
         let url = format!("http://{address}:{port}");
         std::fs::create_dir_all(own.join("custom/conf")).expect("make its folder");
         // In-memory queues are fast, but under load they can wrongly treat an item as already
@@ -60,7 +60,7 @@ impl Gitea {
         it.token = it.add_user("boss", " --admin");
         std::fs::write(dir.join("token"), &it.token).expect("write its token");
         it.serve();
-        it.ask("user/repos", Some(json!({"name": "web", "auto_init": true, "private": true})))
+        it.api("user/repos", Some(json!({"name": "web", "auto_init": true, "private": true})))
             .expect("a repository");
         it
     }
@@ -75,7 +75,7 @@ impl Gitea {
     /// Starts the server and waits until it responds.
     pub fn serve(&mut self) {
         self.process = Some(self.command("web").spawn().expect("start Gitea"));
-        wait_for("Gitea", || self.ask("version", None).is_some());
+        wait_for("Gitea", || self.api("version", None).is_some());
     }
 
     pub fn kill(&mut self) {
@@ -87,8 +87,8 @@ impl Gitea {
 
     /// Calls the API as `boss`, with POST if there is a body and with GET otherwise. Returns `None`
     /// if the request fails.
-    pub fn ask(&self, path: &str, body: Option<Value>) -> Option<String> {
-        self.ask_as(
+    pub fn api(&self, path: &str, body: Option<Value>) -> Option<String> {
+        self.api_as(
             &self.token,
             if body.is_some() { Method::POST } else { Method::GET },
             path,
@@ -102,7 +102,7 @@ impl Gitea {
     /// # Errors
     ///
     /// Returns the error message if the request fails.
-    pub fn ask_as(
+    pub fn api_as(
         &self,
         token: &str,
         method: Method,
@@ -113,7 +113,9 @@ impl Gitea {
             .expect("a client")
             .bearer_auth(token);
         let sent = async {
-            send(if let Some(body) = body { asked.json(&body) } else { asked }).await?.good()
+            send(if let Some(body) = body { asked.json(&body) } else { asked })
+                .await?
+                .error_for_status()
         };
         let answer = self.runtime.block_on(sent).map_err(|error| error.to_string())?;
         Ok(String::from_utf8_lossy(&answer.body).into_owned())

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use serde_json::Value;
 
 use crate::cluster::Cluster;
-use crate::farm::{Process, holds_in_time, process_state, wait_for, wait_for_lines};
+use crate::farm::{Process, poll_until, process_state, wait_for, wait_for_lines};
 
 /// Workflow with a matrix of long-running jobs.
 ///
@@ -107,7 +107,7 @@ impl LongJobs {
     }
 
     /// Returns the agent with the most jobs, and its jobs.
-    pub fn fullest(&self) -> (String, Vec<LongJob>) {
+    pub fn busiest_agent(&self) -> (String, Vec<LongJob>) {
         let mut agents: BTreeMap<String, Vec<LongJob>> = BTreeMap::new();
         for job in self.started(self.count) {
             agents.entry(job.agent.clone()).or_default().push(job);
@@ -152,15 +152,15 @@ impl LongJobs {
         std::fs::write(self.dir.join("go"), "").expect("let the jobs end");
         let (code, summary) = self.watch.finish();
         assert_eq!(code, Some(0), "{summary}\n{}", farm.logs());
-        let lives = lives(&self.dir);
-        assert_eq!(lives.len(), self.count, "{lives:?}");
-        for (leg, lives) in &lives {
-            let one_by_one = lives.windows(2).all(|pair| pair[0].1 < pair[1].0);
-            assert!(one_by_one, "leg {leg} ran twice at a time: {lives:?}\n{}", farm.logs());
+        let lifetimes = lifetimes(&self.dir);
+        assert_eq!(lifetimes.len(), self.count, "{lifetimes:?}");
+        for (leg, lifetimes) in &lifetimes {
+            let one_by_one = lifetimes.windows(2).all(|pair| pair[0].1 < pair[1].0);
+            assert!(one_by_one, "leg {leg} ran twice at a time: {lifetimes:?}\n{}", farm.logs());
         }
         let all = std::fs::read_to_string(self.dir.join("started")).unwrap_or_default();
         assert_eq!(all.lines().count(), starts, "starts: {all}\n{}", farm.logs());
-        assert_eq!(lives.values().map(Vec::len).sum::<usize>(), starts, "{lives:?}");
+        assert_eq!(lifetimes.values().map(Vec::len).sum::<usize>(), starts, "{lifetimes:?}");
     }
 }
 
@@ -183,20 +183,21 @@ impl LongJob {
 }
 
 /// Returns the first and last heartbeat time of each process, grouped by matrix value.
-fn lives(dir: &Path) -> BTreeMap<String, Vec<(f64, f64)>> {
+fn lifetimes(dir: &Path) -> BTreeMap<String, Vec<(f64, f64)>> {
     let text = std::fs::read_to_string(dir.join("alive")).expect("signs of life");
-    let mut lives: BTreeMap<(&str, &str), (f64, f64)> = BTreeMap::new();
+    let mut lifetimes: BTreeMap<(&str, &str), (f64, f64)> = BTreeMap::new();
     for line in text.lines() {
         let (process, at) = line.rsplit_once(' ').expect("a process and a time");
         let key = process.split_once(' ').expect("a leg and a process");
         let at = at.parse().expect("seconds since the epoch");
-        lives.entry(key).and_modify(|life| life.1 = at).or_insert((at, at));
+        lifetimes.entry(key).and_modify(|life| life.1 = at).or_insert((at, at));
     }
     let mut legs: BTreeMap<String, Vec<(f64, f64)>> = BTreeMap::new();
-    for ((leg, _), life) in lives {
+    for ((leg, _), life) in lifetimes {
         legs.entry(leg.to_owned()).or_default().push(life);
     }
-    legs.values_mut().for_each(|lives| lives.sort_by(|one, other| one.0.total_cmp(&other.0)));
+    legs.values_mut()
+        .for_each(|lifetimes| lifetimes.sort_by(|one, other| one.0.total_cmp(&other.0)));
     legs
 }
 
@@ -244,7 +245,7 @@ struct Submitted {
 
 /// The results of a finished `Load`.
 #[derive(Debug)]
-pub struct Done {
+pub struct LoadReport {
     /// Start times of the jobs of all acknowledged runs, in ascending order.
     pub starts: Vec<SystemTime>,
     /// The error output of each failed submission.
@@ -285,7 +286,7 @@ impl Load {
 
     /// Stops submitting. Asserts that every acknowledged run succeeded and that its job started
     /// exactly once.
-    pub fn finish(self, farm: &Cluster) -> Done {
+    pub fn finish(self, farm: &Cluster) -> LoadReport {
         self.stop.store(true, Ordering::Relaxed);
         let all = self.thread.join().expect("the client");
         let slowest = all.iter().map(|one| one.took).max().unwrap_or_default();
@@ -306,14 +307,14 @@ impl Load {
             runs.len(),
             refused.len()
         );
-        Done { starts: times, refused }
+        LoadReport { starts: times, refused }
     }
 }
 
 /// Waits until all of `runs` have succeeded.
 pub fn wait_for_success(farm: &Cluster, runs: &[String]) {
     let mut states = BTreeMap::new();
-    let all = holds_in_time(|| {
+    let all = poll_until(|| {
         states = run_states(farm);
         runs.iter().all(|run| states.get(run).is_some_and(|state| state == "success"))
     });

@@ -12,7 +12,7 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The mock metadata server of one machine. Dropping it releases all blocked requests.
 #[derive(Debug)]
-pub struct Metadata {
+pub struct MockMetadataServer {
     address: SocketAddr,
     shared: Arc<Shared>,
     serving: Option<JoinHandle<()>>,
@@ -20,19 +20,19 @@ pub struct Metadata {
 
 #[derive(Debug, Default)]
 struct Shared {
-    said: Mutex<Said>,
+    state: Mutex<ServerState>,
     changed: Condvar,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Said {
+struct ServerState {
     preempted: bool,
     /// Whether a client has started waiting for a preemption notice.
-    asked: bool,
+    watched: bool,
     stopped: bool,
 }
 
-impl Metadata {
+impl MockMetadataServer {
     /// Starts a server for a spot machine that has not been preempted yet.
     pub fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("listen on loopback");
@@ -42,7 +42,7 @@ impl Metadata {
         let serving = std::thread::spawn(move || {
             let mut answers = Vec::new();
             for stream in listener.incoming().map_while(Result::ok) {
-                if serving.said().stopped {
+                if serving.state().stopped {
                     break;
                 }
                 let shared = Arc::clone(&serving);
@@ -61,19 +61,19 @@ impl Metadata {
     }
 
     /// Whether a client has started waiting for a preemption notice.
-    pub fn is_asked(&self) -> bool {
-        self.shared.said().asked
+    pub fn is_watched(&self) -> bool {
+        self.shared.state().watched
     }
 
     /// Marks the machine as preempted and wakes the waiting clients.
     pub fn preempt(&self) {
-        self.shared.change(|said| said.preempted = true);
+        self.shared.change(|state| state.preempted = true);
     }
 }
 
-impl Drop for Metadata {
+impl Drop for MockMetadataServer {
     fn drop(&mut self) {
-        self.shared.change(|said| said.stopped = true);
+        self.shared.change(|state| state.stopped = true);
         // Connect once to unblock the accept loop.
         let _ = TcpStream::connect(self.address);
         if let Some(serving) = self.serving.take() {
@@ -83,12 +83,12 @@ impl Drop for Metadata {
 }
 
 impl Shared {
-    fn said(&self) -> Said {
-        *self.said.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> ServerState {
+        *self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Said)) {
-        change(&mut self.said.lock().unwrap_or_else(PoisonError::into_inner));
+    fn change(&self, change: impl FnOnce(&mut ServerState)) {
+        change(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner));
         self.changed.notify_all();
     }
 
@@ -111,7 +111,7 @@ impl Shared {
                 false => "FALSE",
             },
             Some("maintenance-event") => {
-                self.hold_while(query, "last_etag=NONE", |said| said.stopped);
+                self.hold_while(query, "last_etag=NONE", |state| state.stopped);
                 "NONE"
             }
             Some("scheduling/preemptible") => "TRUE",
@@ -130,18 +130,18 @@ impl Shared {
 
     fn preempted(&self, query: &str) -> bool {
         let waits = query.contains("last_etag=FALSE");
-        self.change(|said| said.asked |= waits);
-        self.hold_while(query, "last_etag=FALSE", |said| said.preempted || said.stopped);
-        self.said().preempted
+        self.change(|state| state.watched |= waits);
+        self.hold_while(query, "last_etag=FALSE", |state| state.preempted || state.stopped);
+        self.state().preempted
     }
 
     /// Blocks until `over` returns true, if `query` contains the ETag parameter `known`. Otherwise
     /// returns immediately.
-    fn hold_while(&self, query: &str, known: &str, over: impl Fn(&Said) -> bool) {
+    fn hold_while(&self, query: &str, known: &str, over: impl Fn(&ServerState) -> bool) {
         if !query.contains(known) {
             return;
         }
-        let said = self.said.lock().unwrap_or_else(PoisonError::into_inner);
-        drop(self.changed.wait_while(said, |said| !over(said)));
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        drop(self.changed.wait_while(state, |state| !over(state)));
     }
 }

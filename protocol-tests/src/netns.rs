@@ -24,11 +24,11 @@ const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 77, 255, 254);
 #[derive(Debug)]
 pub struct Network {
     router: Namespace,
-    places: Mutex<Places>,
+    nodes: Mutex<Nodes>,
 }
 
 /// The namespace and address of each node, by name.
-type Places = BTreeMap<String, (Namespace, Ipv4Addr)>;
+type Nodes = BTreeMap<String, (Namespace, Ipv4Addr)>;
 
 /// A network namespace that is kept alive until this value is dropped.
 #[derive(Debug)]
@@ -57,27 +57,27 @@ impl Network {
     fn try_start() -> Result<Self, String> {
         let router = Namespace::make()?;
         router.run("echo 1 > /proc/sys/net/ipv4/ip_forward")?;
-        let network = Self { router, places: Mutex::default() };
+        let network = Self { router, nodes: Mutex::default() };
         // Try each required operation once, so that an unsupported host causes a skip and not a
         // later failure.
         for change in ["add", "del"] {
             network.drop_packets(change, &format!("from {ROUTER}"))?;
         }
-        network.place("client")?;
+        network.ensure_node("client")?;
         Ok(network)
     }
 
     /// Returns the address of node `name`, creating the node if needed.
     pub fn address(&self, name: &str) -> Ipv4Addr {
-        self.place(name).unwrap_or_else(|why| panic!("make the place {name}: {why}"))
+        self.ensure_node(name).unwrap_or_else(|why| panic!("make the place {name}: {why}"))
     }
 
     /// Builds a command that runs `program` on node `name`. The process is killed when the thread
     /// that started it exits.
     pub fn command(&self, name: &str, program: &Path) -> Command {
         self.address(name);
-        let places = self.places();
-        let mut command = places[name].0.enter();
+        let nodes = self.nodes();
+        let mut command = nodes[name].0.enter();
         command.args(["setpriv", "--pdeathsig", "KILL"]).arg(program);
         command
     }
@@ -122,12 +122,12 @@ impl Network {
         self.router.run(&format!("ip rule {change} {which} blackhole"))
     }
 
-    fn place(&self, name: &str) -> Result<Ipv4Addr, String> {
-        let mut places = self.places();
-        if let Some((_, address)) = places.get(name) {
+    fn ensure_node(&self, name: &str) -> Result<Ipv4Addr, String> {
+        let mut nodes = self.nodes();
+        if let Some((_, address)) = nodes.get(name) {
             return Ok(*address);
         }
-        let number = places.len() + 1;
+        let number = nodes.len() + 1;
         let host = u8::try_from(number).map_err(|_| "too many places".to_owned())?;
         let address = Ipv4Addr::new(10, 77, 0, host);
         let namespace = Namespace::make()?;
@@ -144,12 +144,12 @@ impl Network {
              ip route add {ROUTER}/32 dev net0
              ip route add default via {ROUTER}"
         ))?;
-        places.insert(name.to_owned(), (namespace, address));
+        nodes.insert(name.to_owned(), (namespace, address));
         Ok(address)
     }
 
-    fn places(&self) -> MutexGuard<'_, Places> {
-        self.places.lock().unwrap_or_else(PoisonError::into_inner)
+    fn nodes(&self) -> MutexGuard<'_, Nodes> {
+        self.nodes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -204,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_cut_is_lost_without_a_word_and_heals() {
+    fn partitions_drop_packets_silently_until_healed() {
         let Some(network) = Network::start() else { return };
         for name in ["a", "b", "c"] {
             network.address(name);
@@ -227,17 +227,18 @@ mod tests {
         for (from, to) in pairs.filter(|(from, to)| from != to) {
             let wanted = want.split(' ').any(|pair| pair == format!("{from}{to}"));
             // Use a long timeout when a response is expected, because the machine may be busy.
-            let patience = if wanted { "60" } else { "0.3" };
-            assert_eq!(reaches(network, from, to, patience), wanted, "{from} to {to}");
+            let timeout_seconds = if wanted { "60" } else { "0.3" };
+            assert_eq!(reaches(network, from, to, timeout_seconds), wanted, "{from} to {to}");
         }
     }
 
     /// Whether `from` can reach `to`. No server listens on the port, so a reachable node refuses
     /// the connection immediately and an unreachable node causes a timeout.
-    fn reaches(network: &Network, from: &str, to: &str, patience: &str) -> bool {
+    fn reaches(network: &Network, from: &str, to: &str, timeout_seconds: &str) -> bool {
         let script = format!("exec 3<>/dev/tcp/{}/1", network.address(to));
         let mut command = network.command(from, Path::new("timeout"));
-        let ended = command.args([patience, "bash", "-c", &script]).stderr(Stdio::null()).status();
+        let ended =
+            command.args([timeout_seconds, "bash", "-c", &script]).stderr(Stdio::null()).status();
         ended.expect("timeout runs").code() != Some(124)
     }
 }

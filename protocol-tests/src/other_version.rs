@@ -26,7 +26,7 @@ use tower::{Layer, Service, ServiceExt as _};
 const SENT_MAX: usize = 16;
 
 /// Timeout for receiving a message. Generous, because the machine may be under heavy load.
-const SILENCE_MAX: Duration = Duration::from_secs(90);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The first version's definitions of the agent protocol messages that have changed since.
 pub mod first {
@@ -112,7 +112,7 @@ pub mod first {
 
 /// A scripted agent that speaks the first protocol version.
 #[derive(Debug)]
-pub struct FirstAgent {
+pub struct FirstVersionAgent {
     channel: Channel,
     id: u64,
     incarnation: u64,
@@ -120,7 +120,7 @@ pub struct FirstAgent {
     session: Option<(mpsc::Sender<first::AgentMessage>, Streaming<first::CoordinatorMessage>)>,
 }
 
-impl FirstAgent {
+impl FirstVersionAgent {
     /// Registers the agent and opens a session that reports the leases in `running`.
     pub async fn connect(channel: Channel, name: &str, running: Vec<v1::Lease>) -> Self {
         let request = first::RegisterRequest {
@@ -158,7 +158,7 @@ impl FirstAgent {
         let request = tonic::Request::new(ReceiverStream::new(receiver));
         let session = grpc.streaming(request, path, codec).await.expect("a session");
         self.session = Some((sender, session.into_inner()));
-        match self.hear().await {
+        match self.receive().await {
             // The list may also include newly granted leases, which the coordinator offers next.
             first::Hear::Welcome(welcome) => {
                 assert!(running.iter().all(|lease| welcome.leases.contains(lease)));
@@ -169,13 +169,13 @@ impl FirstAgent {
 
     /// Accepts the next offer, waits for the acknowledgement, and returns the lease.
     pub async fn take_offer(&mut self) -> v1::Lease {
-        let lease = match self.hear().await {
+        let lease = match self.receive().await {
             first::Hear::Offer(offer) => offer.lease.expect("a lease"),
             other => panic!("want an offer, got {other:?}"),
         };
         self.sequence += 1;
         let accept = v1::Accept { sequence: self.sequence, lease: Some(lease) };
-        self.say(first::Say::Accept(accept)).await;
+        self.send(first::Say::Accept(accept)).await;
         assert_eq!(self.acknowledged().await, [lease]);
         lease
     }
@@ -184,13 +184,13 @@ impl FirstAgent {
     pub async fn renew(&mut self, lease: v1::Lease) -> bool {
         self.sequence += 1;
         let renew = v1::Renew { sequence: self.sequence, leases: vec![lease] };
-        self.say(first::Say::Renew(renew)).await;
+        self.send(first::Say::Renew(renew)).await;
         self.acknowledged().await == [lease]
     }
 
     async fn acknowledged(&mut self) -> Vec<v1::Lease> {
         loop {
-            match self.hear().await {
+            match self.receive().await {
                 first::Hear::Renewed(renewed) if renewed.sequence == self.sequence => {
                     return renewed.leases;
                 }
@@ -200,15 +200,15 @@ impl FirstAgent {
         }
     }
 
-    async fn say(&self, say: first::Say) {
+    async fn send(&self, say: first::Say) {
         let (sender, _) = self.session.as_ref().expect("a session");
         sender.send(first::AgentMessage { message: Some(say) }).await.expect("the session goes on");
     }
 
-    async fn hear(&mut self) -> first::Hear {
+    async fn receive(&mut self) -> first::Hear {
         let (_, session) = self.session.as_mut().expect("a session");
         loop {
-            let message = tokio::time::timeout(SILENCE_MAX, session.message()).await;
+            let message = tokio::time::timeout(RECEIVE_TIMEOUT, session.message()).await;
             let message = message.expect("a message in time").expect("the session goes on");
             // Skip message types from later versions, which decode as `None`.
             if let Some(message) = message.expect("the session goes on").message {
@@ -221,7 +221,7 @@ impl FirstAgent {
 /// A proxy that imitates a future coordinator. It forwards all requests to a real coordinator, and
 /// adds unknown fields and messages to the responses in agent sessions.
 #[derive(Clone, Debug)]
-pub struct Later {
+pub struct FutureCoordinator {
     coordinator: Channel,
     /// Number of sessions opened.
     pub sessions: Arc<AtomicUsize>,
@@ -229,7 +229,7 @@ pub struct Later {
     pub offers: Arc<AtomicUsize>,
 }
 
-impl Later {
+impl FutureCoordinator {
     /// Creates a proxy that forwards to `coordinator`.
     pub fn new(coordinator: Channel) -> Self {
         Self { coordinator, sessions: Arc::default(), offers: Arc::default() }
@@ -247,7 +247,7 @@ impl Later {
     }
 }
 
-impl<S> Layer<S> for Later {
+impl<S> Layer<S> for FutureCoordinator {
     type Service = Self;
 
     fn layer(&self, _: S) -> Self {
@@ -255,7 +255,7 @@ impl<S> Layer<S> for Later {
     }
 }
 
-impl Service<Request<Body>> for Later {
+impl Service<Request<Body>> for FutureCoordinator {
     type Response = Response<Body>;
     type Error = std::convert::Infallible;
     type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Self::Error>> + Send>>;
@@ -279,23 +279,23 @@ impl Service<Request<Body>> for Later {
             let (mut head, body) = response.into_parts();
             head.headers.remove(header::CONTENT_LENGTH);
             let (raw, offers) = (BytesMut::new(), later.offers);
-            Ok(Response::from_parts(head, Body::new(SaysMore { body, raw, offers })))
+            Ok(Response::from_parts(head, Body::new(UnknownFieldsBody { body, raw, offers })))
         })
     }
 }
 
 /// A session response body that adds unknown fields to each message, and an unknown message after
 /// each one.
-struct SaysMore {
+struct UnknownFieldsBody {
     body: Body,
     /// Buffered bytes of an incomplete message.
     raw: BytesMut,
     offers: Arc<AtomicUsize>,
 }
 
-impl SaysMore {
+impl UnknownFieldsBody {
     /// Removes all complete messages from the buffer, and returns them with the unknown data added.
-    fn more(&mut self) -> Bytes {
+    fn take_extended_messages(&mut self) -> Bytes {
         const HEAD: usize = 5;
         let mut out = Vec::new();
         let frame = |message: &[u8], out: &mut Vec<u8>| {
@@ -328,7 +328,7 @@ impl SaysMore {
     }
 }
 
-impl HttpBody for SaysMore {
+impl HttpBody for UnknownFieldsBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -344,7 +344,7 @@ impl HttpBody for SaysMore {
             match frame.into_data() {
                 Ok(data) => {
                     self.raw.extend_from_slice(&data);
-                    let more = self.more();
+                    let more = self.take_extended_messages();
                     if !more.is_empty() {
                         return Poll::Ready(Some(Ok(Frame::data(more))));
                     }

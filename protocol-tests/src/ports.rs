@@ -11,7 +11,7 @@ use tokio::net::TcpSocket;
 /// The port stays bound until this process exits, so the kernel does not assign it as an ephemeral
 /// port. The socket does not listen, because a child forked by another test would inherit the
 /// listener and then block the program or be mistaken for it.
-pub fn kept_port(address: Ipv4Addr) -> SocketAddr {
+pub fn reserve_port(address: Ipv4Addr) -> SocketAddr {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.set_reuseaddr(true).expect("share it");
     socket.bind((address, 0).into()).expect("a port");
@@ -20,7 +20,7 @@ pub fn kept_port(address: Ipv4Addr) -> SocketAddr {
 
 /// Returns a loopback address for the caller's use. Outgoing connections use 127.0.0.1 as their
 /// source, so they never occupy ports on this address.
-pub fn own_address() -> Ipv4Addr {
+pub fn unique_loopback_address() -> Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed) % 64;
     let [_, high, middle, low] = std::process::id().to_be_bytes();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use steading_coordinator::replica::Cadence;
+use steading_coordinator::replica::CheckpointPolicy;
 use steading_coordinator::replica::sim_fs::SimFs;
 use steading_coordinator::replica::testkit::Layout;
 use steading_core::{Effect, NewAgent, Proposal, State};
@@ -60,6 +60,10 @@ pub fn small_layout(fs: &SimFs) -> Layout {
         dir: PathBuf::from("/replica"),
         segment_bytes: 3 << 10,
         frame_bytes: 300,
-        cadence: Cadence { checkpoint_entries: 7, checkpoint_ms: 10_000, snapshot_bytes: 5 << 10 },
+        cadence: CheckpointPolicy {
+            checkpoint_entries: 7,
+            checkpoint_ms: 10_000,
+            snapshot_bytes: 5 << 10,
+        },
     }
 }

@@ -35,7 +35,7 @@ pub struct SmallDisk {
 /// # Errors
 ///
 /// Returns a message if the namespace cannot be created.
-pub fn own_mounts() -> Result<(), String> {
+pub fn enter_mount_namespace() -> Result<(), String> {
     let failed = |error: nix::Error| format!("no mounts of one's own: {error}");
     unshare(CloneFlags::CLONE_NEWNS).map_err(failed)?;
     let all = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
@@ -84,12 +84,12 @@ impl SmallDisk {
     /// Deallocates the unused preallocated space of the files in `log`, to simulate an
     /// overcommitted disk. Further writes then need free space. The process that writes the log
     /// must be paused.
-    pub fn thin_out(&self, log: &Path) {
+    pub fn release_preallocated(&self, log: &Path) {
         for entry in std::fs::read_dir(self.dir.join(log)).expect("a log") {
             let path = entry.expect("an entry").path();
             let file = File::options().read(true).write(true).open(path).expect("a file");
             let size = i64::try_from(file.metadata().expect("a file").len()).expect("a size");
-            let from = written(&file) + MARGIN;
+            let from = written_length(&file) + MARGIN;
             if from < size {
                 let punch =
                     FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
@@ -107,7 +107,7 @@ impl Drop for SmallDisk {
 }
 
 /// Returns the offset of the first all-zero page in `file`.
-fn written(file: &File) -> i64 {
+fn written_length(file: &File) -> i64 {
     let mut page = [0; PAGE];
     let mut offset = 0;
     while file.read_exact_at(&mut page, offset).is_ok() && page != [0; PAGE] {

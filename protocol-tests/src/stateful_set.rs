@@ -14,17 +14,17 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::farm::{Farm, Process, holds_in_time};
+use crate::farm::{Farm, Process, poll_until};
 use crate::netns::Network;
 
 const MANIFEST: &str = include_str!("../../ops/kubernetes/base/coordinators.yaml");
 
 /// Manifest arguments that are omitted because they require a real Kubernetes API.
-const LEFT_OUT: [&str; 1] = ["--pools="];
+const OMITTED_ARGUMENTS: [&str; 1] = ["--pools="];
 
 /// Shell script that runs its arguments with the file `hosts` mounted on `/etc/hosts`, in place of
 /// cluster DNS.
-const WITH_NAMES: &str = r#"mount --bind hosts /etc/hosts && exec "$@""#;
+const WITH_HOSTS_FILE: &str = r#"mount --bind hosts /etc/hosts && exec "$@""#;
 
 /// Interval between the emulated kubelet's checks.
 const PROBE_PERIOD: Duration = Duration::from_millis(200);
@@ -136,7 +136,7 @@ impl StatefulSet {
     }
 
     /// Waits until all pods are ready and the cluster's voters are exactly these pods.
-    pub fn wait_until_whole(&mut self) {
+    pub fn wait_until_healthy(&mut self) {
         self.wait("all pods to be ready and to vote", |set| {
             let status = set.status();
             let members = status["members"].as_array().into_iter().flatten();
@@ -151,7 +151,7 @@ impl StatefulSet {
 
     /// Waits until `condition` is true, restarting any pod whose process exits in the meantime.
     pub fn wait(&mut self, what: &str, mut condition: impl FnMut(&Self) -> bool) {
-        let holds = holds_in_time(|| {
+        let holds = poll_until(|| {
             for ordinal in self.pods.keys().copied().collect::<Vec<_>>() {
                 let mut pod = self.pods.remove(&ordinal).expect("a pod");
                 if !pod.process.is_running() {
@@ -242,7 +242,7 @@ impl StatefulSet {
     }
 
     fn spawn(&self, place: &str, command: &[String]) -> Process {
-        let mut words = vec!["--mount", "sh", "-c", WITH_NAMES, "sh"];
+        let mut words = vec!["--mount", "sh", "-c", WITH_HOSTS_FILE, "sh"];
         words.extend(command.iter().map(String::as_str));
         self.farm.spawn_as(Path::new("unshare"), place, &words, false)
     }
@@ -264,8 +264,9 @@ fn host(ordinal: usize) -> String {
 /// Returns the manifest's arguments, with variables substituted as the kubelet would.
 fn arguments(ordinal: usize) -> impl Iterator<Item = String> {
     let all = MANIFEST.lines().filter_map(|line| line.trim().strip_prefix("- "));
-    let all =
-        all.filter(|it| it.starts_with("--") && !LEFT_OUT.iter().any(|out| it.starts_with(out)));
+    let all = all.filter(|it| {
+        it.starts_with("--") && !OMITTED_ARGUMENTS.iter().any(|out| it.starts_with(out))
+    });
     all.map(move |argument| {
         let argument = argument
             .replace("$(POD)", &format!("steading-{ordinal}"))

@@ -15,7 +15,7 @@ use steading_proto::tls::{Identity, channel};
 use steading_proto::v1;
 use steading_proto::v1::join_client::JoinClient;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{Farm, Process, holds_in_time, wait_for, wait_for_lines};
+use steading_protocol_tests::farm::{Farm, Process, poll_until, wait_for, wait_for_lines};
 use steading_protocol_tests::jobs::run_states;
 use steading_protocol_tests::machine::Machine;
 use tonic::Code;
@@ -58,7 +58,7 @@ jobs:
 "#;
 
 #[test]
-fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of_the_old_one() {
+fn backup_under_load_restores_every_run_but_no_old_identity() {
     // Use an isolated machine, because software installed on the host during the test would change
     // the cache keys.
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -67,7 +67,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     let long = submit_long(&old);
     let load = Load::default();
     let (before, file) = std::thread::scope(|scope| {
-        let _ends = load.end_with_this();
+        let _ends = load.stop_on_drop();
         for _ in 0..SUBMITTERS {
             scope.spawn(|| load.submit_to(&old));
         }
@@ -75,7 +75,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
         let before = load.acknowledged().clone();
         let file = old.farm().dir().join("farm.backup");
         let began = Instant::now();
-        said(&old, &["backup", path(&file), "--include-keys"], "backed up cluster");
+        assert_prints(&old, &["backup", path(&file), "--include-keys"], "backed up cluster");
         println!("a backup took {:?}", began.elapsed());
         let so_far = load.acknowledged().len();
         wait_for("runs after the backup", || load.acknowledged().len() >= so_far + RUNS_AFTER);
@@ -104,7 +104,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     let text = String::from_utf8_lossy(&restored.stdout).into_owned();
     assert!(restored.status.success(), "{text}{}", String::from_utf8_lossy(&restored.stderr));
     println!("{text}");
-    let mut new = Cluster::found(farm, origin);
+    let mut new = Cluster::bootstrap(farm, origin);
     new.log_in();
     // The restored farm records the old cluster's ID, which locates the old cluster's logs.
     let named = std::fs::read_dir(old.farm().dir().join("origin/logs")).expect("the logs' folder");
@@ -127,9 +127,9 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     let _another = new.start_agent("b0", 3, &[]);
 
     // A restore may be only a drill, so no job starts until an admin resumes the farm.
-    said(&new, &["explain", &long], "until an admin runs `stead cluster resume`");
+    assert_prints(&new, &["explain", &long], "until an admin runs `stead cluster resume`");
     assert!(new.stead(&["status"]).contains("`stead cluster resume --co"));
-    said(&new, &["cluster", "resume", "--keep-old-farm"], "jobs can start now");
+    assert_prints(&new, &["cluster", "resume", "--keep-old-farm"], "jobs can start now");
 
     // The job that was running during the backup restarts, and all runs succeed.
     wait_for_lines(&old.farm().dir().join("started"), 2);
@@ -145,7 +145,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     for _ in 1..COORDINATORS {
         new.add_coordinator();
     }
-    new.wait_until_whole();
+    new.wait_until_healthy();
     let fresh = project(&new, "fresh", "something that nobody saw before\n");
     assert_eq!(submit_and_wait(&new, &fresh), (CACHED, 0));
     let newest = run_states(&new).into_keys().map(|run| number(&run)).max();
@@ -153,7 +153,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
 }
 
 #[test]
-fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
+fn runbook_recovers_a_farm_from_one_surviving_coordinator() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let mut farm = Cluster::start(machine.stead(), COORDINATORS, 1, 3);
     let long = submit_long(&farm);
@@ -218,11 +218,11 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
     for lost in [1, 2] {
         farm.start_coordinator(lost);
     }
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     let started = farm.farm().dir().join("started");
     let again = || std::fs::read_to_string(&started).is_ok_and(|text| text.lines().count() >= 2);
     assert!(
-        holds_in_time(again),
+        poll_until(again),
         "it does not start again\n{}\n{}",
         farm.stead(&["explain", &long]),
         farm.farm().log("a0"),
@@ -242,17 +242,17 @@ struct Load {
 }
 
 /// Stops the load when dropped, including when the test panics.
-struct Ends<'a>(&'a Load);
+struct StopLoadOnDrop<'a>(&'a Load);
 
-impl Drop for Ends<'_> {
+impl Drop for StopLoadOnDrop<'_> {
     fn drop(&mut self) {
         self.0.ended.store(true, Ordering::Relaxed);
     }
 }
 
 impl Load {
-    fn end_with_this(&self) -> Ends<'_> {
-        Ends(self)
+    fn stop_on_drop(&self) -> StopLoadOnDrop<'_> {
+        StopLoadOnDrop(self)
     }
 
     fn acknowledged(&self) -> MutexGuard<'_, BTreeMap<String, PathBuf>> {
@@ -322,7 +322,7 @@ fn wait_until_ended<'a>(farm: &Cluster, runs: impl Iterator<Item = &'a String> +
 }
 
 /// Runs `stead` and asserts that it succeeds and prints `want`.
-fn said(farm: &Cluster, args: &[&str], want: &str) {
+fn assert_prints(farm: &Cluster, args: &[&str], want: &str) {
     let out = farm.output(args);
     let text = String::from_utf8_lossy(&out.stdout).into_owned();
     let error = String::from_utf8_lossy(&out.stderr);

@@ -55,7 +55,7 @@ const FILES: &[(&str, &str)] = &[
 
 #[test]
 fn what_did_not_change_is_not_executed_again() {
-    let Some(place) = Place::new() else { return };
+    let Some(place) = TestProject::new() else { return };
     place.check("the first run", 4, 0);
     place.check("the same again", 0, 4);
 
@@ -78,7 +78,7 @@ fn what_did_not_change_is_not_executed_again() {
 
 #[test]
 fn exactly_what_depends_on_a_change_is_executed() {
-    let Some(place) = Place::new() else { return };
+    let Some(place) = TestProject::new() else { return };
     place.check("the first run", 4, 0);
 
     place.write("main.c", "#include \"greet.h\"\nint main(void) { return 0 * greet(); }\n");
@@ -105,7 +105,7 @@ fn exactly_what_depends_on_a_change_is_executed() {
 
 #[test]
 fn another_compiler_executes_what_it_compiles() {
-    let Some(place) = Place::new() else { return };
+    let Some(place) = TestProject::new() else { return };
     let tools = place.dir.path().join("tools");
     std::fs::create_dir(&tools).expect("make a folder for tools");
     let compiler = tools.join("cc");
@@ -120,7 +120,7 @@ fn another_compiler_executes_what_it_compiles() {
 
 #[test]
 fn a_cached_step_that_lacks_an_input_names_it() {
-    let Some(place) = Place::new() else { return };
+    let Some(place) = TestProject::new() else { return };
     let pipeline = PIPELINE.replace("inputs: [main.c, greet.h]", "inputs: [main.c]");
     place.write(".steading/pipelines/main.yml", &pipeline);
     let out = place.stead(&place.plain());
@@ -132,7 +132,7 @@ fn a_cached_step_that_lacks_an_input_names_it() {
 
 #[test]
 fn a_job_cannot_change_what_the_next_one_restores() {
-    let Some(place) = Place::new() else { return };
+    let Some(place) = TestProject::new() else { return };
     let vandal = format!(
         "{PIPELINE}      - name: spoil what was restored\n        run: |\n          echo spoilt >> main.o\n          chmod 777 greet.o\n          echo spoilt >> main.c\n          rm program said\n"
     );
@@ -143,7 +143,7 @@ fn a_job_cannot_change_what_the_next_one_restores() {
 }
 
 /// A project directory, with one data directory that all of its runs share.
-struct Place {
+struct TestProject {
     dir: tempfile::TempDir,
     project: PathBuf,
 }
@@ -154,7 +154,7 @@ struct Run<'a> {
     path: Option<&'a str>,
 }
 
-impl Place {
+impl TestProject {
     /// Reports a skip and returns `None` if no C compiler is installed.
     fn new() -> Option<Self> {
         let compiler = Command::new("cc").arg("--version").stdout(Stdio::null()).status();

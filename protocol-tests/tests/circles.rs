@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::tidy::{read, root, sources};
 
 /// The crates that must have no import cycles.
-const STRAIGHT: [&str; 9] = [
+const ACYCLIC_CRATES: [&str; 9] = [
     "agent",
     "agent/cas",
     "coordinator",
@@ -28,21 +28,21 @@ const STRAIGHT: [&str; 9] = [
 const REEXPORTS_MAX: usize = 8;
 
 #[test]
-fn modules_do_not_import_each_other_in_a_circle() {
+fn modules_have_no_import_cycles() {
     let (sources, mut found) = (sources(), Vec::new());
-    for folder in STRAIGHT {
+    for folder in ACYCLIC_CRATES {
         let top = root().join(folder).join("src");
         let files = sources.iter().filter_map(|path| Some((path.strip_prefix(&top).ok()?, path)));
         let files = Vec::from_iter(files.map(|(name, path)| (name.to_string_lossy(), read(path))));
         assert!(files.len() > 1, "`{folder}` has no modules");
-        let circles = Crate::of(files.iter().map(|(name, text)| (&**name, &**text))).circles();
+        let circles = Crate::parse(files.iter().map(|(name, text)| (&**name, &**text))).circles();
         found.extend(circles.into_iter().map(|import| format!("{folder}: {import}")));
     }
     assert!(found.is_empty(), "these imports go round: {found:#?}");
 }
 
 #[test]
-fn a_circle_is_found_wherever_and_however_it_is_written() {
+fn cycles_are_detected_in_every_import_form() {
     // In each case `x/a.rs` imports `x/b.rs`. The first column is the content of `x/b.rs`.
     let table = [
         ("use super::a::A;", true),
@@ -72,7 +72,7 @@ fn a_circle_is_found_wherever_and_however_it_is_written() {
             ("x/b.rs", text),
             ("x/b/below.rs", if text.contains("below") { "use crate::x::a::A;" } else { "" }),
         ];
-        let found = Crate::of(files).circles();
+        let found = Crate::parse(files).circles();
         assert_eq!(found.len(), if goes_round { 2 } else { 0 }, "{text}: {found:?}");
     }
     let far = [
@@ -83,7 +83,7 @@ fn a_circle_is_found_wherever_and_however_it_is_written() {
         ("d.rs", "use crate::a::A;"),
         ("e.rs", ""),
     ];
-    assert_eq!(Crate::of(far).circles(), ["a uses b (B)", "b uses c (C)", "c uses a (A)"]);
+    assert_eq!(Crate::parse(far).circles(), ["a uses b (B)", "b uses c (C)", "c uses a (A)"]);
 }
 
 /// The segments of a Rust path.
@@ -95,7 +95,7 @@ struct Crate(BTreeMap<Path, Vec<(Path, Option<String>)>>);
 
 impl Crate {
     /// Parses `files`, given as pairs of a path relative to `src` and the file's content.
-    fn of<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+    fn parse<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
         let (mut modules, mut of_tests) = (BTreeMap::<Path, Vec<_>>::new(), Vec::new());
         for (file, text) in files {
             let mut module = Vec::from_iter(file.split(['/', '.']).map(str::to_owned));
@@ -127,7 +127,7 @@ impl Crate {
         for (module, paths) in &self.0 {
             for (path, _) in paths {
                 let name = path.last().map_or("", String::as_str);
-                for owner in self.way(module, path, REEXPORTS_MAX) {
+                for owner in self.resolve(module, path, REEXPORTS_MAX) {
                     assert!(name != "*", "`{}` hides what it uses behind a `*`", module.join("::"));
                     if let Some(parting) = module.iter().zip(&owner).position(|(a, b)| a != b) {
                         let pair = (module[..=parting].join("::"), owner[..=parting].join("::"));
@@ -154,7 +154,7 @@ impl Crate {
 
     /// Resolves `path` as written in `module`. Returns the modules of this crate that re-export the
     /// item, and the module that defines it.
-    fn way(&self, module: &Path, path: &[String], turns: usize) -> Vec<Path> {
+    fn resolve(&self, module: &Path, path: &[String], turns: usize) -> Vec<Path> {
         let mut at = module.clone();
         for (index, part) in path.iter().enumerate() {
             let child = [&at[..], std::slice::from_ref(part)].concat();
@@ -167,7 +167,7 @@ impl Crate {
                     let mut names = self.0.get(&at).into_iter().flatten();
                     let from = names.find(|(_, name)| name.as_ref() == Some(part) && turns > 0);
                     let whole = from.map(|(from, _)| [from, &path[index + 1..]].concat());
-                    let further = whole.map(|whole| self.way(&at, &whole, turns - 1));
+                    let further = whole.map(|whole| self.resolve(&at, &whole, turns - 1));
                     return (index > 0)
                         .then_some(at)
                         .into_iter()

@@ -17,11 +17,11 @@ use steading_protocol_tests::jobs::{
 #[test]
 fn leaders_die_one_after_another_and_nothing_is_lost() {
     let kills = number("STEADING_KILLS", 5);
-    let (mut farm, jobs) = begin(40);
+    let (mut farm, jobs) = start_busy_farm(40);
     let mut runs = Vec::new();
     let mut waits = Vec::new();
     for _ in 0..kills {
-        farm.wait_until_whole();
+        farm.wait_until_healthy();
         let leader = farm.leader();
         let killed = SystemTime::now();
         farm.kill_9(leader);
@@ -36,8 +36,8 @@ fn leaders_die_one_after_another_and_nothing_is_lost() {
 }
 
 #[test]
-fn a_leader_that_stands_still_is_replaced_and_steps_back() {
-    let (farm, jobs) = begin(4);
+fn paused_leader_is_replaced_and_steps_down() {
+    let (farm, jobs) = start_busy_farm(4);
     let leader = farm.leader();
     farm.signal(leader, Signal::SIGSTOP);
     let (stopped, at) = (Instant::now(), SystemTime::now());
@@ -48,7 +48,7 @@ fn a_leader_that_stands_still_is_replaced_and_steps_back() {
     assert_ne!(farm.leader(), leader);
     std::thread::park_timeout(Duration::from_secs(5).saturating_sub(stopped.elapsed()));
     farm.signal(leader, Signal::SIGCONT);
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     // The resumed leader's stale view of the leases must have no effect.
     let waited = next_short(&farm, SystemTime::now());
     println!("a job started {waited:?} after it was submitted when the old leader was back");
@@ -57,7 +57,7 @@ fn a_leader_that_stands_still_is_replaced_and_steps_back() {
 
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced_and_ends() {
-    let (mut farm, jobs) = begin(4);
+    let (mut farm, jobs) = start_busy_farm(4);
     let leader = farm.leader();
     let hung = farm.hang(leader);
     let at = SystemTime::now();
@@ -66,17 +66,17 @@ fn a_leader_whose_disk_hangs_is_replaced_and_ends() {
     println!("a job was submitted and started {started:?} after the leader's disk hung");
     assert_ne!(farm.leader(), leader);
     // The coordinator must exit, so that its clients do not wait forever.
-    wait_for("it to end", || hung.is_over() && !farm.is_running(leader));
+    wait_for("it to end", || hung.has_exited() && !farm.is_running(leader));
     let said = farm.farm().log(&format!("c{leader}"));
     assert!(said.contains("the disk is not responding"), "{said}");
     farm.start_coordinator(leader);
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     jobs.finish(&farm);
 }
 
 #[test]
 fn without_any_coordinator_jobs_freeze_and_go_on_afterwards() {
-    let (mut farm, jobs) = begin(8);
+    let (mut farm, jobs) = start_busy_farm(8);
     let processes = jobs.started(jobs.count());
     let stopped = Instant::now();
     (0..COORDINATORS).for_each(|coordinator| farm.kill_9(coordinator));
@@ -95,12 +95,12 @@ fn without_any_coordinator_jobs_freeze_and_go_on_afterwards() {
 
 #[test]
 fn coordinators_restart_one_after_another_and_nobody_notices() {
-    let (mut farm, jobs) = begin(4);
+    let (mut farm, jobs) = start_busy_farm(4);
     let load = Load::start(&farm);
     for coordinator in 0..COORDINATORS {
         farm.terminate(coordinator);
         farm.start_coordinator(coordinator);
-        farm.wait_until_whole();
+        farm.wait_until_healthy();
     }
     let done = load.finish(&farm);
     assert!(done.refused.is_empty(), "{:?}", done.refused);
@@ -108,8 +108,8 @@ fn coordinators_restart_one_after_another_and_nobody_notices() {
 }
 
 #[test]
-fn a_coordinator_whose_disk_was_wiped_comes_back_as_another() {
-    let (mut farm, jobs) = begin(4);
+fn wiped_coordinator_rejoins_with_a_new_id() {
+    let (mut farm, jobs) = start_busy_farm(4);
     let leader = farm.leader();
     let lost = (0..COORDINATORS).find(|number| *number != leader).expect("there are three");
     let before = farm.member(lost)["id"].as_u64().expect("an id");
@@ -120,17 +120,17 @@ fn a_coordinator_whose_disk_was_wiped_comes_back_as_another() {
     // The removal is refused until the replacement coordinator is ready.
     let remove = ["cluster", "remove", &before.to_string()];
     wait_for("the lost one to be removed", || farm.output(&remove).status.success());
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     assert_ne!(farm.member(lost)["id"].as_u64(), Some(before), "{}", farm.status());
     jobs.finish(&farm);
 }
 
 #[test]
-fn a_founder_that_is_killed_does_not_wait_to_lead_alone_when_its_log_tells_of_others() {
+fn restarted_founder_with_peers_does_not_wait_to_lead_alone() {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
     let before = farm.farm().log("c0").len();
     for _ in 0..3 {
-        farm.wait_until_whole();
+        farm.wait_until_healthy();
         farm.kill_9(0);
         farm.start_coordinator(0);
     }
@@ -139,7 +139,7 @@ fn a_founder_that_is_killed_does_not_wait_to_lead_alone_when_its_log_tells_of_ot
 }
 
 /// Starts a farm with `jobs` long-running jobs and at least one free slot per agent.
-fn begin(jobs: usize) -> (Cluster, LongJobs) {
+fn start_busy_farm(jobs: usize) -> (Cluster, LongJobs) {
     let jobs = running_jobs(jobs);
     let farm = Cluster::start(STEAD, COORDINATORS, AGENTS, jobs.div_ceil(AGENTS) + 1);
     let jobs = LongJobs::start(&farm, jobs);

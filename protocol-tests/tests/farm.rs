@@ -38,7 +38,7 @@ fn a_run_survives_the_death_of_its_coordinator() {
     let _coordinator = farm.coordinator();
     std::fs::write(farm.dir().join("go"), "").expect("let the job end");
 
-    check_ends_well(&farm, submit);
+    assert_run_succeeds(&farm, submit);
     assert_eq!(wait_for_lines(&farm.dir().join("started"), 1), started, "it started once");
     assert_log_has_no_gap(&farm);
 }
@@ -57,7 +57,7 @@ fn a_job_without_a_coordinator_freezes_and_thaws() {
     wait_for("the job to thaw", || process_state(pid).is_some_and(|state| state != 'T'));
     std::fs::write(farm.dir().join("go"), "").expect("let the job end");
 
-    check_ends_well(&farm, submit);
+    assert_run_succeeds(&farm, submit);
     assert_eq!(wait_for_lines(&farm.dir().join("started"), 1).len(), 1, "it started once");
     assert_log_has_no_gap(&farm);
     let log = farm.stead(&["logs", "run-1", "--coordinator", &farm.endpoint()]).stdout;
@@ -81,7 +81,7 @@ fn a_job_whose_agent_dies_is_gone_before_it_starts_again() {
     let second = wait_for_lines(&farm.dir().join("started"), 2);
     assert_eq!(process_state(first), None, "the first attempt was gone before the second began");
     std::fs::write(farm.dir().join("go"), "").expect("let the job end");
-    check_ends_well(&farm, submit);
+    assert_run_succeeds(&farm, submit);
     assert_eq!(second.len(), 2);
 }
 
@@ -101,7 +101,7 @@ fn a_log_that_ends_without_a_coordinator_has_no_gap() {
     });
     let _coordinator = farm.coordinator();
 
-    check_ends_well(&farm, submit);
+    assert_run_succeeds(&farm, submit);
     assert_log_has_no_gap(&farm);
 }
 
@@ -188,7 +188,7 @@ fn long_project(farm: &Farm) -> std::path::PathBuf {
 }
 
 /// Waits for the run to finish and asserts that it succeeded.
-fn check_ends_well(farm: &Farm, submit: Process) {
+fn assert_run_succeeds(farm: &Farm, submit: Process) {
     let (code, summary) = submit.finish();
     let logs = ["submit", "coordinator", "a1"].map(|name| farm.log(name)).join("\n");
     assert_eq!(code, Some(0), "{summary}\n{logs}");
@@ -209,7 +209,7 @@ fn assert_log_has_no_gap(farm: &Farm) {
 }
 
 #[test]
-fn force_ends_a_step_with_always_though_its_agent_is_away_just_then() {
+fn force_cancel_stops_an_always_step_on_a_briefly_unreachable_agent() {
     let mut farm = Cluster::start(STEAD, 1, 1, 1);
     let step = |word| format!("{{if: always(), run: 'echo {word}ed; sleep 600'}}");
     let steps = format!("[run: 'echo started; sleep 600', {}, {}]", step("clean"), step("follow"));

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use steading_model::limits;
-use steading_proto::tls::{self, JoinToken, Windows};
+use steading_proto::tls::{self, FlowWindows, JoinToken};
 use steading_proto::v1;
 use steading_proto::v1::pipelines_client::PipelinesClient;
 use steading_protocol_tests::cluster::Cluster;
@@ -38,7 +38,7 @@ const JOBS: usize = 4;
 
 /// A workflow whose job prints far more output than is buffered for one reader, and then runs until
 /// the farm stops.
-const TALKS: &str = r#"on: push
+const VERBOSE_JOB: &str = r#"on: push
 jobs:
   talks:
     runs-on: ubuntu-latest
@@ -52,7 +52,7 @@ jobs:
 /// Number of log streams, and of run watches, that the client keeps open without reading them.
 const FOLLOWED: usize = 100;
 /// Interval at which the client replaces its oldest stream, because the leader may change.
-const ANOTHER: Duration = Duration::from_secs(1);
+const STREAM_ROTATION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Memory limit for a coordinator, in bytes: the size of the largest allowed state. `DISK_MAX`
 /// limits the disk usage of all coordinators and the object store together.
@@ -60,7 +60,7 @@ const MEMORY_MAX: u64 = limits::JOBS_MAX as u64 * limits::JOB_ROW_BYTES_MAX as u
 const DISK_MAX: u64 = 8 << 30;
 
 /// Nice value of the hostile client's threads.
-const GIVES_WAY: i32 = 19;
+const CLIENT_NICENESS: i32 = 19;
 
 /// Factor by which another client's job may wait longer than the baseline. `BUSY` is an extra
 /// allowance for a loaded machine.
@@ -75,7 +75,7 @@ fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     let farm = Cluster::start(STEAD, 3, 2, 2);
     let dir = farm.farm().dir();
     farm.farm().shared_file("talked");
-    let talks = TALKS.replace("DIR", &dir.display().to_string());
+    let talks = VERBOSE_JOB.replace("DIR", &dir.display().to_string());
     let talking = farm.submit(&farm.farm().project("talks", &talks, &[]));
     wait_for_lines(&dir.join("talked"), 1);
     let mut before: Vec<_> = (0..BEFORE).map(|_| next_short(&farm, SystemTime::now())).collect();
@@ -85,7 +85,7 @@ fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     // Lower the client's priority. A real client would run on another machine and take no CPU time
     // from the farm.
     runtime.enable_all().on_thread_start(|| {
-        let _ = rustix::process::nice(GIVES_WAY);
+        let _ = rustix::process::nice(CLIENT_NICENESS);
     });
     let runtime: &'static _ = Box::leak(Box::new(runtime.build().unwrap()));
     let token = farm.token(&["--role", "client", "--name", "mallory"]);
@@ -99,13 +99,14 @@ fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     let channel = || tls::channel(&endpoint, Arc::clone(&identity)).unwrap();
     let tally = Arc::new(Tally::default());
     let mut attacks = JoinSet::new();
-    attacks.spawn(fills(channel(), Arc::clone(&tally)));
-    attacks.spawn(asks_for_too_much(channel(), Arc::clone(&tally)));
-    attacks.spawn(repeats(channel(), Arc::clone(&tally)));
+    attacks.spawn(submit_large_runs(channel(), Arc::clone(&tally)));
+    attacks.spawn(submit_oversized_runs(channel(), Arc::clone(&tally)));
+    attacks.spawn(repeat_submissions(channel(), Arc::clone(&tally)));
     // With these flow-control windows, an unread stream does not block the other streams of the
     // connection.
-    let patient = tls::channel_with(&endpoint, Arc::clone(&identity), Windows::PATIENT).unwrap();
-    attacks.spawn(reads_nothing(patient, Arc::clone(&tally)));
+    let patient =
+        tls::channel_with(&endpoint, Arc::clone(&identity), FlowWindows::MANY_STREAMS).unwrap();
+    attacks.spawn(hold_unread_streams(patient, Arc::clone(&tally)));
 
     let seconds = number("STEADING_HOSTILE_SECONDS", SECONDS) as u64;
     let until = Instant::now() + Duration::from_secs(seconds);
@@ -119,7 +120,7 @@ fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     runtime.block_on(attacks.shutdown());
 
     let (before, meanwhile) = (median(&mut before), median(&mut meanwhile));
-    let memory: Vec<u64> = (0..3).map(|number| farm.most_memory(number)).collect();
+    let memory: Vec<u64> = (0..3).map(|number| farm.peak_memory(number)).collect();
     let disk = size(dir);
     println!(
         "a job started {before:?} after its submission, and {meanwhile:?} meanwhile; coordinators \
@@ -160,7 +161,7 @@ impl Tally {
 }
 
 /// Repeatedly submits a large run, then cancels and retries the run several times.
-async fn fills(channel: Channel, tally: Arc<Tally>) {
+async fn submit_large_runs(channel: Channel, tally: Arc<Tally>) {
     let mut client = client(channel);
     let event = format!("{{\"text\": \"{}\"}}", "x".repeat(1_000_000));
     loop {
@@ -188,7 +189,7 @@ async fn fills(channel: Channel, tally: Arc<Tally>) {
 }
 
 /// Submits runs with one job too many.
-async fn asks_for_too_much(channel: Channel, tally: Arc<Tally>) {
+async fn submit_oversized_runs(channel: Channel, tally: Arc<Tally>) {
     let mut client = client(channel);
     loop {
         let taken = client.submit(submission(&tally, "too-large", &matrix(JOBS_MAX + 1))).await;
@@ -204,7 +205,7 @@ async fn asks_for_too_much(channel: Channel, tally: Arc<Tally>) {
 
 /// Repeats one submission with the same request ID, and also sends many submissions that differ
 /// only in their request IDs.
-async fn repeats(channel: Channel, tally: Arc<Tally>) {
+async fn repeat_submissions(channel: Channel, tally: Arc<Tally>) {
     let mut client = client(channel);
     let small = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}\n";
     let same = submission(&tally, "the-same", small);
@@ -221,10 +222,10 @@ async fn repeats(channel: Channel, tally: Arc<Tally>) {
 
 /// Repeatedly opens log and watch streams for the farm's first run, which is still in progress, and
 /// reads only the first message of each stream.
-async fn reads_nothing(channel: Channel, tally: Arc<Tally>) {
+async fn hold_unread_streams(channel: Channel, tally: Arc<Tally>) {
     let mut client = client(channel);
     let mut held = VecDeque::new();
-    let mut turns = tokio::time::interval(ANOTHER);
+    let mut turns = tokio::time::interval(STREAM_ROTATION_INTERVAL);
     loop {
         if held.len() == FOLLOWED {
             turns.tick().await;

@@ -7,15 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
-use steading_coordinator::replica::Cadence;
+use steading_coordinator::replica::CheckpointPolicy;
 use steading_coordinator::replica::StartError;
 use steading_coordinator::replica::testkit::{Layout, SledStore, StepReplica};
 use steading_coordinator::replica::vfs::RealFs;
 use steading_protocol_tests::replica_kit::register;
 
 #[test]
-fn a_whole_image_is_where_a_start_begins() {
-    let farm = Farm::new();
+fn intact_image_is_used_at_startup() {
+    let farm = ReplicaDir::new();
     let replica = farm.open().expect("nothing is broken");
     assert_eq!(replica.state().chain(), farm.chain);
     assert!(!farm.image_was_set_aside());
@@ -24,7 +24,7 @@ fn a_whole_image_is_where_a_start_begins() {
 /// sled's background threads hold the lock briefly after the database handle is dropped.
 #[test]
 fn an_image_that_is_still_locked_is_waited_for() {
-    let farm = Farm::new();
+    let farm = ReplicaDir::new();
     drop(farm.open().expect("nothing is broken"));
     let db = fs::File::open(farm.image().join("db")).expect("sled keeps its data in `db`");
     let lock = Flock::lock(db, FlockArg::LockExclusive).expect("a lock");
@@ -61,7 +61,7 @@ fn a_truncated_image_is_made_again() {
 }
 
 #[test]
-fn a_flipped_image_is_made_again_or_was_flipped_where_nothing_is() {
+fn bit_flip_in_the_image_never_changes_the_state() {
     let size = farm_bytes().len();
     for trial in 0..24 {
         let offset = size * trial / 24 + trial;
@@ -85,7 +85,7 @@ fn a_zeroed_page_of_the_image_is_noticed() {
 
 #[test]
 fn an_image_of_the_past_is_brought_up_to_date_from_the_log() {
-    let mut farm = Farm::new();
+    let mut farm = ReplicaDir::new();
     let copy = tempfile::tempdir().expect("a temporary directory");
     copy_dir(&farm.image(), copy.path());
     farm.chain = grow(&mut farm.open().expect("nothing is broken"), "later", 3);
@@ -96,7 +96,7 @@ fn an_image_of_the_past_is_brought_up_to_date_from_the_log() {
 
 #[test]
 fn an_image_ahead_of_the_log_is_refused_since_the_log_has_lost_something() {
-    let farm = Farm::new();
+    let farm = ReplicaDir::new();
     let copy = tempfile::tempdir().expect("a temporary directory");
     copy_dir(farm.dir.path(), copy.path());
     let mut replica = farm.open().expect("nothing is broken");
@@ -113,7 +113,7 @@ fn an_image_ahead_of_the_log_is_refused_since_the_log_has_lost_something() {
 
 #[test]
 fn a_rotten_snapshot_and_no_image_fall_back_to_the_snapshot_before() {
-    let farm = Farm::new();
+    let farm = ReplicaDir::new();
     fs::remove_dir_all(farm.image()).expect("the image is there");
     let mut snapshots: Vec<PathBuf> = fs::read_dir(farm.dir.path().join("snapshots"))
         .expect("there are snapshots")
@@ -132,7 +132,7 @@ fn a_rotten_snapshot_and_no_image_fall_back_to_the_snapshot_before() {
 /// Damages a replica's image and asserts that the state is recovered. A second restart checks the
 /// image that the recovery wrote.
 fn check(damage: impl FnOnce(&Path)) {
-    let mut farm = Farm::new();
+    let mut farm = ReplicaDir::new();
     damage(&farm.image());
     let mut replica = farm.open().expect("the image is never a reason not to start");
     assert_eq!(replica.state().chain(), farm.chain);
@@ -143,12 +143,12 @@ fn check(damage: impl FnOnce(&Path)) {
 }
 
 /// A replica's data directory with an image, two snapshots and later log entries.
-struct Farm {
+struct ReplicaDir {
     dir: tempfile::TempDir,
     chain: [u8; 32],
 }
 
-impl Farm {
+impl ReplicaDir {
     fn new() -> Self {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut farm = Self { dir, chain: [0; 32] };
@@ -162,7 +162,7 @@ impl Farm {
             dir: self.dir.path().to_owned(),
             segment_bytes: 8 << 10,
             frame_bytes: 1 << 20,
-            cadence: Cadence {
+            cadence: CheckpointPolicy {
                 checkpoint_entries: 5,
                 checkpoint_ms: 1 << 40,
                 snapshot_bytes: 9_000,
@@ -187,13 +187,13 @@ fn grow(replica: &mut StepReplica, prefix: &str, count: usize) -> [u8; 32] {
         let wave = vec![register(&format!("{prefix}-{number}"), 300)];
         let answers = replica.propose(&[wave]).expect("the disk is fine");
         assert!(answers.iter().all(Result::is_ok), "{answers:?}");
-        replica.keep();
+        replica.run_checkpointer();
     }
     replica.state().chain()
 }
 
 fn farm_bytes() -> Vec<u8> {
-    fs::read(Farm::new().image().join("db")).expect("sled keeps its data in `db`")
+    fs::read(ReplicaDir::new().image().join("db")).expect("sled keeps its data in `db`")
 }
 
 fn edit(image: &Path, edit: impl FnOnce(&mut Vec<u8>)) {

@@ -2,7 +2,7 @@
 
 use crate::STEAD;
 use serde_json::Value;
-use steading_agent::limits::Groups;
+use steading_agent::limits::Cgroups;
 use steading_capabilities::skip;
 use steading_protocol_tests::farm::{Farm, Process};
 
@@ -54,9 +54,9 @@ jobs:
 "#;
 
 #[test]
-fn a_job_that_eats_all_its_memory_is_told_so() {
+fn job_that_exceeds_its_memory_limit_fails_with_the_reason() {
     // CI requires this capability, so a bug in `Groups::take` cannot turn the test into a skip.
-    if let Err(why) = Groups::take(&[STEAD.to_owned()]).map(|groups| groups.remove()) {
+    if let Err(why) = Cgroups::create(&[STEAD.to_owned()]).map(|groups| groups.remove()) {
         return skip("cgroup", why);
     }
     let farm = Farm::new(STEAD);

@@ -10,12 +10,12 @@ use std::sync::Arc;
 use proptest::prelude::*;
 use steading_coordinator::replica::sim_fs::SimFs;
 use steading_coordinator::replica::wal::{
-    LogId, Position, Promise, Record, Recovered, Wal, WalError, WalOptions,
+    LogId, Position, Record, Recovered, SavedHardState, Wal, WalError, WalOptions,
 };
 
 #[test]
 fn every_single_bit_flip_of_a_sealed_log_is_noticed_or_harmless() {
-    let written = Written::new(true);
+    let written = SampleLog::new(true);
     for (name, bytes) in &written.segments {
         for bit in 0..bytes.len() * 8 {
             let outcome = written.open_with(name, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
@@ -31,7 +31,7 @@ fn every_single_bit_flip_of_a_sealed_log_is_noticed_or_harmless() {
 
 #[test]
 fn every_single_bit_flip_of_an_unsealed_log_costs_at_most_the_last_write() {
-    let written = Written::new(false);
+    let written = SampleLog::new(false);
     let mut torn = 0;
     for (name, bytes) in &written.segments {
         for bit in 0..bytes.len() * 8 {
@@ -57,7 +57,7 @@ proptest! {
         damages in proptest::collection::vec(damage(), 1..6),
         sealed: bool,
     ) {
-        let written = Written::new(sealed);
+        let written = SampleLog::new(sealed);
         let fs = written.fs.copy();
         for Damage { segment, offset, bytes } in damages {
             let (name, size) = &written.segments[segment % written.segments.len()];
@@ -76,7 +76,7 @@ proptest! {
 
     #[test]
     fn bytes_that_are_no_log_are_refused(bytes in proptest::collection::vec(any::<u8>(), 0..2000)) {
-        let fs = Written::new(true).fs.copy();
+        let fs = SampleLog::new(true).fs.copy();
         fs.damage(&path("0000000000000001.seg"), |content| *content = bytes);
         prop_assert!(Wal::open(Arc::new(fs), options()).is_err());
     }
@@ -85,7 +85,7 @@ proptest! {
     fn moved_and_repeated_parts_of_the_log_itself_are_no_entries(
         from in 0usize..2048, to in 0usize..2048, len in 1usize..600,
     ) {
-        let written = Written::new(true);
+        let written = SampleLog::new(true);
         let name = &written.segments[0].0;
         let outcome = written.open_with(name, |bytes| {
             let (from, to) = (from % bytes.len() / 8 * 8, to % bytes.len() / 8 * 8);
@@ -120,18 +120,22 @@ fn damage() -> impl Strategy<Value = Damage> {
 }
 
 /// A small log with several segments, together with the entries that were written to it.
-struct Written {
+struct SampleLog {
     fs: SimFs,
     entries: Vec<Record>,
     segments: Vec<(String, Vec<u8>)>,
 }
 
-impl Written {
+impl SampleLog {
     fn new(sealed: bool) -> Self {
         let fs = SimFs::new();
-        let mut wal =
-            Wal::create(Arc::new(fs.clone()), options(), Position::default(), Promise::default())
-                .expect("a simulated disk takes a log");
+        let mut wal = Wal::create(
+            Arc::new(fs.clone()),
+            options(),
+            Position::default(),
+            SavedHardState::default(),
+        )
+        .expect("a simulated disk takes a log");
         let mut entries = Vec::new();
         for index in 1..=9 {
             let entry = Record::Entry {
@@ -140,8 +144,9 @@ impl Written {
                 context: bytes::Bytes::new(),
                 data: vec![index as u8; 40 * index as usize % 190].into(),
             };
-            let promise = Promise { term: 1 + index / 4, vote: 1, commit: index - 1 };
-            wal.append(&[entry.clone(), Record::Promise(promise)], true).expect("the disk is fine");
+            let promise = SavedHardState { term: 1 + index / 4, vote: 1, commit: index - 1 };
+            wal.append(&[entry.clone(), Record::SavedHardState(promise)], true)
+                .expect("the disk is fine");
             entries.push(entry);
         }
         if sealed {

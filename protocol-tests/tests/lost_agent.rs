@@ -137,7 +137,7 @@ fn an_agent_that_cannot_write_takes_no_jobs_until_it_can() {
 fn a_leader_that_cannot_write_blobs_hands_over_and_is_named() {
     let farm = Cluster::start(STEAD, 3, 1, 1);
     let first = farm.leader();
-    let tmp = farm.folder(first).join("cas/tmp");
+    let tmp = farm.data_dir(first).join("cas/tmp");
     std::fs::rename(&tmp, tmp.with_file_name("away")).unwrap();
     std::fs::write(&tmp, "no folder").unwrap();
     wait_for("another to lead", || farm.leader() != first);
@@ -158,9 +158,9 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
     std::fs::create_dir_all(origin.join("signs")).unwrap();
     std::os::unix::fs::symlink(origin.join("signs"), own.join("signs")).unwrap();
     farm.terminate(0);
-    farm.origin = own.clone();
+    farm.object_store = own.clone();
     farm.start_coordinator(0);
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     assert_eq!(farm.stead(&["cluster", "transfer", "1", "--json"]).trim(), r#"{"leader":1}"#);
     assert_eq!(farm.leader(), 0);
     std::fs::rename(own.join("clusters"), dir.join("away")).unwrap();
@@ -180,9 +180,9 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
 }
 
 #[test]
-fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_named() {
+fn coordinator_on_a_copied_object_store_steps_down_and_is_reported() {
     let mut farm = Cluster::start(STEAD, 3, 1, 1);
-    let (origin, copy) = (farm.origin.clone(), farm.farm().dir().join("copy"));
+    let (origin, copy) = (farm.object_store.clone(), farm.farm().dir().join("copy"));
     let signed = || std::fs::read_dir(origin.join("signs")).map_or(0, Iterator::count);
     wait_for("all to leave their signs", || signed() == 3);
     farm.terminate(0);
@@ -190,12 +190,12 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     // the copy.
     Command::new("cp").arg("-a").args([&origin, &copy]).status().unwrap();
     let start_on_the_copy = |farm: &mut Cluster| {
-        farm.origin.clone_from(&copy);
+        farm.object_store.clone_from(&copy);
         farm.start_coordinator(0);
-        farm.origin.clone_from(&origin);
+        farm.object_store.clone_from(&origin);
     };
     start_on_the_copy(&mut farm);
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     // The transfer is refused if the coordinator has already detected that its store is a copy.
     farm.output(&["cluster", "transfer", "1"]);
 
@@ -241,7 +241,7 @@ fn an_agent_says_that_it_has_no_node() {
 }
 
 #[test]
-fn an_agent_whose_folder_of_actions_is_not_there_is_the_farms_fault_and_is_named() {
+fn missing_actions_directory_is_reported_as_an_infrastructure_failure() {
     let farm = Cluster::start(STEAD, 1, 0, 1);
     let folder = farm.farm().dir().join("mirror");
     let _agent = farm.start_agent("astray", 1, &["--actions", &format!("*={}", folder.display())]);
@@ -262,7 +262,7 @@ fn an_agent_whose_folder_of_actions_is_not_there_is_the_farms_fault_and_is_named
 }
 
 #[test]
-fn who_follows_a_log_is_told_where_the_job_begins_again() {
+fn followed_log_marks_where_the_job_restarted() {
     let mut farm = Cluster::start(STEAD, 1, 1, 1);
     let go = farm.farm().dir().join("go");
     let step = format!("run: 'echo begun >&2; until [ -e {} ]; do sleep 0.05; done'", go.display());

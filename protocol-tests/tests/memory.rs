@@ -19,14 +19,14 @@ use tower::ServiceExt as _;
 use crate::STEAD;
 
 #[test]
-fn what_is_sent_and_fetched_at_once_beyond_the_budget_all_arrives() {
+fn concurrent_transfers_beyond_the_memory_budget_all_complete() {
     let farm = Farm::new(STEAD);
     let config = farm.dir().join("config.json");
     std::fs::write(&config, format!(r#"{{"transfer_bytes_max": {BYTES_MIN}}}"#)).unwrap();
     let farm = Cluster::with_arguments(farm, 1, &["--config", config.to_str().unwrap()]);
     let token = farm.token(&["--role", "admin", "--name", "ci"]).parse::<JoinToken>().unwrap();
     let (endpoints, home) = ([farm.endpoint(0)], farm.farm().dir().join("ci"));
-    let before = farm.most_memory(0);
+    let before = farm.peak_memory(0);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let joined = tls::join(&endpoints, &token, "ci", &home, Vec::new()).await.unwrap();
         let channel = tls::channel(&endpoints[0], joined.identity).unwrap();
@@ -43,7 +43,7 @@ fn what_is_sent_and_fetched_at_once_beyond_the_budget_all_arrives() {
         };
         JoinSet::from_iter((0..64).map(both_ways)).join_all().await;
     });
-    println!("the coordinator grew by {} MiB", (farm.most_memory(0) - before) >> 20);
+    println!("the coordinator grew by {} MiB", (farm.peak_memory(0) - before) >> 20);
     let logs = farm.logs();
     assert!(
         logs.contains("transfers are waiting for memory") && logs.contains("admin/ci"),
@@ -52,7 +52,7 @@ fn what_is_sent_and_fetched_at_once_beyond_the_budget_all_arrives() {
 }
 
 #[test]
-fn who_has_no_certificate_holds_few_calls_open_and_keeps_nobody_from_joining() {
+fn unauthenticated_calls_are_limited_and_do_not_block_joining() {
     let farm = Cluster::without_agents(STEAD, 1);
     let token = farm.token(&["--role", "client", "--name", "ci"]).parse::<JoinToken>().unwrap();
     let (endpoints, home) = ([farm.endpoint(0)], farm.farm().dir().join("ci"));

@@ -28,7 +28,7 @@ fn a_disk_that_is_put_back_costs_no_acknowledged_run_in_any_order() {
     for order in first..end.min(ORDERS.len() * ORDERS.len()) {
         let (stops, starts) = (ORDERS[order % 6], ORDERS[(order + order / 6) % 6]);
         println!("stopped in the order {stops:?}, started in the order {starts:?}");
-        play(stops, starts);
+        check_restart_order(stops, starts);
     }
 }
 
@@ -42,7 +42,7 @@ fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run()
     let copy = |number: usize| farm.farm().dir().join(format!("copy{number}"));
     let copies = [1, 2].map(|number| {
         farm.signal(number, Signal::SIGSTOP);
-        copy_all(&farm.folder(number), &copy(number));
+        copy_all(&farm.data_dir(number), &copy(number));
         farm.signal(number, Signal::SIGCONT);
         copy(number)
     });
@@ -51,7 +51,7 @@ fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run()
     for (number, copy) in [1, 2].into_iter().zip(&copies) {
         farm.kill_9(number);
         farm.wipe(number);
-        copy_all(copy, &farm.folder(number));
+        copy_all(copy, &farm.data_dir(number));
     }
     for number in [1, 2] {
         farm.start_coordinator(number);
@@ -74,25 +74,25 @@ fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run()
     farm.start_coordinator(0);
     farm.make_tokens();
     farm.log_in();
-    assert!(knows(&farm, &acknowledged));
+    assert!(has_all_runs(&farm, &acknowledged));
 }
 
 #[test]
-fn a_copy_that_is_started_beside_its_original_stops_and_so_does_an_original_beside_its_successor() {
+fn duplicate_of_a_running_coordinator_refuses_to_start() {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
     let project = short_project(&farm, "nobody");
     let mut acknowledged = Vec::new();
     let leader = farm.leader();
     let follower = (leader + 1) % COORDINATORS;
     for original in [follower, leader] {
-        let copy = farm.add_place();
+        let copy = farm.reserve_coordinator();
         farm.signal(original, Signal::SIGSTOP);
-        copy_all(&farm.folder(original), &farm.folder(copy));
+        copy_all(&farm.data_dir(original), &farm.data_dir(copy));
         farm.signal(original, Signal::SIGCONT);
         // The copy lacks this run. Without the duplicate check, the copy would report that the
         // replica has stopped permanently.
         acknowledged.push(farm.submit(&project));
-        wait_until_all_hear(&farm, &[original]);
+        wait_until_all_see_active(&farm, &[original]);
         let said = farm.coordinator_fails(copy, Path::new(STEAD));
         let there = format!("is already running at `{}`", farm.endpoint(original));
         assert!(said.contains(&there), "{said}");
@@ -100,43 +100,43 @@ fn a_copy_that_is_started_beside_its_original_stops_and_so_does_an_original_besi
         // too. The copy must keep refusing to start.
         let said = farm.coordinator_fails(copy, Path::new(STEAD));
         assert!(said.contains("refusing to start") && said.contains("second.txt"), "{said}");
-        farm.wait_until_whole();
+        farm.wait_until_healthy();
         assert!(farm.member(original).is_object(), "{}", farm.status());
     }
 
     // A coordinator's disk moves to another machine, and the old machine then restarts with a copy
     // of that disk.
-    let successor = farm.add_place();
+    let successor = farm.reserve_coordinator();
     farm.terminate(follower);
-    std::fs::rename(farm.folder(follower), farm.folder(successor)).expect("move it");
-    copy_all(&farm.folder(successor), &farm.folder(follower));
+    std::fs::rename(farm.data_dir(follower), farm.data_dir(successor)).expect("move it");
+    copy_all(&farm.data_dir(successor), &farm.data_dir(follower));
     farm.start_coordinator(successor);
     wait_for("its new address to be known", || farm.member(successor).is_object());
     acknowledged.push(farm.submit(&project));
-    wait_until_all_hear(&farm, &[successor]);
+    wait_until_all_see_active(&farm, &[successor]);
     let said = farm.coordinator_fails(follower, Path::new(STEAD));
     assert!(
         said.contains(&format!("is already running at `{}`", farm.endpoint(successor))),
         "{said}"
     );
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     assert!(farm.member(successor).is_object(), "{}", farm.status());
-    assert!(knows(&farm, &acknowledged));
+    assert!(has_all_runs(&farm, &acknowledged));
 
     // If a rejected copy is the only data that remains, `stead recover` can still use it.
     let name = format!("c{follower}");
     let recovered = farm.farm().stead(&["recover", "--data-dir", &name, "--i-accept-data-loss"]);
     assert!(recovered.status.success(), "{}", String::from_utf8_lossy(&recovered.stderr));
-    assert!(!farm.folder(follower).join("replica/second.txt").exists());
+    assert!(!farm.data_dir(follower).join("replica/second.txt").exists());
 }
 
 #[test]
-fn a_copy_does_not_fall_behind_by_saying_where_it_is() {
+fn announcing_a_new_address_does_not_make_a_copy_stale() {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
-    let (original, copy) = ((farm.leader() + 1) % COORDINATORS, farm.add_place());
+    let (original, copy) = ((farm.leader() + 1) % COORDINATORS, farm.reserve_coordinator());
     wait_for("it to have it all", || farm.member(original)["lag"] == 0);
     farm.terminate(original);
-    copy_all(&farm.folder(original), &farm.folder(copy));
+    copy_all(&farm.data_dir(original), &farm.data_dir(copy));
     farm.start_coordinator(copy);
     wait_for("it to go on or to stop", || {
         !farm.is_running(copy) || farm.member(copy)["active"] == true
@@ -147,11 +147,11 @@ fn a_copy_does_not_fall_behind_by_saying_where_it_is() {
 }
 
 #[test]
-fn an_original_that_stood_still_while_its_copy_stopped_for_good_hears_of_that_and_ends() {
+fn paused_original_exits_after_its_copy_stopped_permanently() {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
-    let (original, copy) = (farm.leader(), farm.add_place());
+    let (original, copy) = (farm.leader(), farm.reserve_coordinator());
     farm.signal(original, Signal::SIGSTOP);
-    copy_all(&farm.folder(original), &farm.folder(copy));
+    copy_all(&farm.data_dir(original), &farm.data_dir(copy));
     let run = farm.submit(&short_project(&farm, "nobody"));
     wait_for("it to be missed", || farm.member(original)["silent_ms"].as_i64() > Some(3_000));
     let said = farm.coordinator_fails(copy, Path::new(STEAD));
@@ -163,33 +163,33 @@ fn an_original_that_stood_still_while_its_copy_stopped_for_good_hears_of_that_an
     wait_for("the original to end", || !farm.is_running(original));
     let said = farm.farm().log(&format!("c{original}"));
     assert!(said.contains("or a copy of its data directory, has stopped permanently"), "{said}");
-    assert!(knows(&farm, &[run]));
+    assert!(has_all_runs(&farm, &[run]));
 }
 
 #[test]
 fn copies_of_all_coordinators_do_not_become_a_second_farm_beside_the_first() {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
     let copies = [0, 1, 2].map(|original| {
-        let copy = farm.add_place();
+        let copy = farm.reserve_coordinator();
         farm.signal(original, Signal::SIGSTOP);
-        copy_all(&farm.folder(original), &farm.folder(copy));
+        copy_all(&farm.data_dir(original), &farm.data_dir(copy));
         farm.signal(original, Signal::SIGCONT);
         copy
     });
-    wait_until_all_hear(&farm, &[0, 1, 2]);
+    wait_until_all_see_active(&farm, &[0, 1, 2]);
     copies.into_iter().for_each(|copy| farm.start_coordinator(copy));
     for copy in copies {
         wait_for("a copy to stop", || !farm.is_running(copy));
-        assert!(farm.folder(copy).join("replica/second.txt").exists(), "{}", farm.logs());
+        assert!(farm.data_dir(copy).join("replica/second.txt").exists(), "{}", farm.logs());
     }
-    wait_until_all_hear(&farm, &[0, 1, 2]);
+    wait_until_all_see_active(&farm, &[0, 1, 2]);
 }
 
 /// Waits until every member is in contact with the coordinators in `numbers`.
 ///
 /// Only a leader reports which peers are active, so leadership passes to each member in turn and
 /// ends with the original leader.
-fn wait_until_all_hear(farm: &Cluster, numbers: &[usize]) {
+fn wait_until_all_see_active(farm: &Cluster, numbers: &[usize]) {
     let members = farm.status()["members"].as_array().cloned().expect("members");
     let (leader, others): (Vec<_>, Vec<_>) = members.iter().partition(|it| it["leader"] == true);
     for member in others.into_iter().chain(leader) {
@@ -211,7 +211,7 @@ fn coordinators_that_all_come_back_at_new_addresses_find_each_other() {
     farm.start_coordinator(1);
     farm.log_in();
     wait_for("two addresses to be noted", || (0..2).all(|it| farm.member(it).is_object()));
-    assert!(knows(&farm, &[run]));
+    assert!(has_all_runs(&farm, &[run]));
     // The other coordinators do not know the third coordinator's new address, so it must contact
     // them.
     farm.start_coordinator(2);
@@ -232,13 +232,13 @@ fn a_learner_finds_its_leader_when_both_have_new_addresses() {
     wait_for("the learner to be heard", || farm.member(learner)["active"] == true);
 }
 
-fn play(stops: [usize; COORDINATORS], starts: [usize; COORDINATORS]) {
+fn check_restart_order(stops: [usize; COORDINATORS], starts: [usize; COORDINATORS]) {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
     let project = short_project(&farm, "nobody");
     let mut acknowledged = vec![farm.submit(&project)];
     let copy = farm.farm().dir().join("copy");
     farm.signal(OLD, Signal::SIGSTOP);
-    copy_all(&farm.folder(OLD), &copy);
+    copy_all(&farm.data_dir(OLD), &copy);
     farm.signal(OLD, Signal::SIGCONT);
 
     acknowledged.push(farm.submit(&project));
@@ -247,7 +247,7 @@ fn play(stops: [usize; COORDINATORS], starts: [usize; COORDINATORS]) {
     farm.kill_9(stops[1]);
     farm.terminate(stops[2]);
     farm.wipe(OLD);
-    copy_all(&copy, &farm.folder(OLD));
+    copy_all(&copy, &farm.data_dir(OLD));
 
     farm.start_coordinator(starts[0]);
     farm.start_coordinator(starts[1]);
@@ -261,20 +261,20 @@ fn play(stops: [usize; COORDINATORS], starts: [usize; COORDINATORS]) {
     });
     println!("two of them: {said}");
     if !said.contains("restored from a copy") && !said.contains("stopped permanently") {
-        wait_for("all runs to be known to two", || knows(&farm, &acknowledged));
+        wait_for("all runs to be known to two", || has_all_runs(&farm, &acknowledged));
     }
     farm.start_coordinator(starts[2]);
-    wait_for("all runs to be known", || knows(&farm, &acknowledged));
+    wait_for("all runs to be known", || has_all_runs(&farm, &acknowledged));
     acknowledged.push(farm.submit(&project));
 
     wait_for("the one with the old disk to stop", || !farm.is_running(OLD));
     wait_for("the others to say so", || farm.member(OLD)["role"] == "stopped for good");
     let said = farm.coordinator_fails(OLD, Path::new(STEAD));
     assert!(said.contains("has stopped permanently"), "{said}");
-    assert!(knows(&farm, &acknowledged));
+    assert!(has_all_runs(&farm, &acknowledged));
 }
 
-fn knows(farm: &Cluster, runs: &[String]) -> bool {
+fn has_all_runs(farm: &Cluster, runs: &[String]) -> bool {
     let known = run_states(farm);
     runs.iter().all(|run| known.contains_key(run))
 }

@@ -26,7 +26,7 @@ const ELECTIONS_WHILE: Duration = Duration::from_secs(10);
 
 #[test]
 fn a_leader_that_is_cut_off_steps_down_and_its_agents_move() {
-    let Some(story) = Story::begin() else { return };
+    let Some(story) = Scenario::begin() else { return };
     let leader = story.farm.leader();
     let name = format!("c{leader}");
     let before = story.step_downs(&name);
@@ -40,7 +40,7 @@ fn a_leader_that_is_cut_off_steps_down_and_its_agents_move() {
 
     story.network().rejoin(&name);
     let moment = Moment::now();
-    story.farm.wait_until_whole();
+    story.farm.wait_until_healthy();
     println!("the group was whole {:?} after the network healed", moment.elapsed());
     next_short(&story.farm, moment.time);
     story.finish();
@@ -48,7 +48,7 @@ fn a_leader_that_is_cut_off_steps_down_and_its_agents_move() {
 
 #[test]
 fn a_leader_and_a_follower_that_lost_each_other_do_not_keep_electing() {
-    let Some(story) = Story::begin() else { return };
+    let Some(story) = Scenario::begin() else { return };
     let leader = story.farm.leader();
     let follower = (leader + 1) % COORDINATORS;
     // Start an agent that is configured with only this follower's address.
@@ -81,15 +81,15 @@ fn a_leader_and_a_follower_that_lost_each_other_do_not_keep_electing() {
     };
     check("cut off");
     story.network().heal(&format!("c{leader}"), &format!("c{follower}"));
-    story.farm.wait_until_whole();
+    story.farm.wait_until_healthy();
     check("and healed");
     story.finish();
 }
 
 #[test]
 fn an_agent_that_is_cut_off_freezes_its_jobs_before_they_start_elsewhere() {
-    let Some(story) = Story::begin() else { return };
-    let (agent, lost) = story.jobs.fullest();
+    let Some(story) = Scenario::begin() else { return };
+    let (agent, lost) = story.jobs.busiest_agent();
     let moment = Moment::now();
     story.network().isolate(&agent);
     story.jobs.end_one(&lost[0]);
@@ -101,8 +101,8 @@ fn an_agent_that_is_cut_off_freezes_its_jobs_before_they_start_elsewhere() {
 
 #[test]
 fn an_agent_that_stands_still_has_its_jobs_frozen_before_they_start_elsewhere() {
-    let Some(mut story) = Story::begin() else { return };
-    let (agent, lost) = story.jobs.fullest();
+    let Some(mut story) = Scenario::begin() else { return };
+    let (agent, lost) = story.jobs.busiest_agent();
     let moment = Moment::now();
     story.agent(&agent).signal(Signal::SIGSTOP);
     story.jobs.end_one(&lost[0]);
@@ -116,8 +116,8 @@ fn an_agent_that_stands_still_has_its_jobs_frozen_before_they_start_elsewhere() 
 /// supervisor were stopped, its job would keep running and the job's result would be rejected.
 #[test]
 fn jobs_of_a_machine_that_stood_still_do_not_go_on_when_it_is_back() {
-    let Some(mut story) = Story::begin() else { return };
-    let (agent, lost) = story.jobs.fullest();
+    let Some(mut story) = Scenario::begin() else { return };
+    let (agent, lost) = story.jobs.busiest_agent();
     let own = story.agent(&agent).pid();
     let supervisors = supervisors(own);
     assert!(supervisors.len() >= lost.len());
@@ -134,8 +134,8 @@ fn jobs_of_a_machine_that_stood_still_do_not_go_on_when_it_is_back() {
 
 #[test]
 fn the_jobs_of_a_killed_agent_are_gone_before_they_start_elsewhere() {
-    let Some(mut story) = Story::begin() else { return };
-    let (agent, lost) = story.jobs.fullest();
+    let Some(mut story) = Scenario::begin() else { return };
+    let (agent, lost) = story.jobs.busiest_agent();
     let moment = Moment::now();
     story.agent(&agent).signal(Signal::SIGKILL);
     story.wait_until_elsewhere(&moment, &lost);
@@ -146,10 +146,10 @@ fn the_jobs_of_a_killed_agent_are_gone_before_they_start_elsewhere() {
 /// unanswered while a new leader reassigns the agent's jobs.
 #[test]
 fn a_leader_that_stood_still_prolongs_no_lease_when_it_goes_on() {
-    let Some(story) = Story::begin() else { return };
+    let Some(story) = Scenario::begin() else { return };
     let leader = story.farm.leader();
     let name = format!("c{leader}");
-    let (agent, lost) = story.jobs.fullest();
+    let (agent, lost) = story.jobs.busiest_agent();
     let moment = Moment::now();
     story.farm.signal(leader, Signal::SIGSTOP);
     for other in (0..COORDINATORS).filter(|other| *other != leader) {
@@ -164,7 +164,7 @@ fn a_leader_that_stood_still_prolongs_no_lease_when_it_goes_on() {
     // with any peer.
     story.wait_for_step_down(&name, before);
     println!("the old leader stepped down {:?} after it went on", moment.elapsed());
-    let frozen = lost.iter().all(stands_still);
+    let frozen = lost.iter().all(is_frozen_or_gone);
     assert!(frozen, "the old leader prolonged a lease\n{}", story.farm.logs());
 
     for other in (0..COORDINATORS).filter(|other| *other != leader) {
@@ -172,17 +172,17 @@ fn a_leader_that_stood_still_prolongs_no_lease_when_it_goes_on() {
         story.network().heal(&other, &name);
         story.network().heal(&other, &agent);
     }
-    story.farm.wait_until_whole();
+    story.farm.wait_until_healthy();
     story.finish_without(&lost);
 }
 
 /// A farm and the long-running jobs on it.
-struct Story {
+struct Scenario {
     farm: Cluster,
     jobs: LongJobs,
 }
 
-impl Story {
+impl Scenario {
     /// Starts a farm with long-running jobs and enough free slots to lose one agent. Returns `None`
     /// if network namespaces are unavailable.
     fn begin() -> Option<Self> {
@@ -227,7 +227,7 @@ impl Story {
         let wanted = self.jobs.count() + lost.len();
         let mut still = None;
         wait_for("the jobs to start elsewhere", || {
-            if still.is_none() && lost.iter().all(stands_still) {
+            if still.is_none() && lost.iter().all(is_frozen_or_gone) {
                 still = Some(lost_at.elapsed());
             }
             self.jobs.starts() >= wanted
@@ -235,7 +235,7 @@ impl Story {
         let count = lost.len();
         println!("all {count} jobs were frozen or gone {still:?} after their agent was lost");
         println!("and had started elsewhere {:?} after", lost_at.elapsed());
-        assert!(lost.iter().all(stands_still), "{}", self.farm.logs());
+        assert!(lost.iter().all(is_frozen_or_gone), "{}", self.farm.logs());
         let again = &self.jobs.started(wanted)[self.jobs.count()..];
         for job in again {
             let before = lost.iter().find(|lost| lost.leg == job.leg);
@@ -257,7 +257,7 @@ impl Story {
     }
 }
 
-fn stands_still(job: &LongJob) -> bool {
+fn is_frozen_or_gone(job: &LongJob) -> bool {
     job.is_gone() || job.is_frozen()
 }
 

@@ -20,7 +20,7 @@ fn nothing_acknowledged_is_lost_in_ten_thousand_power_cuts() {
         .map_or(CUTS, |cuts| cuts.parse().expect("STEADING_POWER_CUTS is a number"));
     let mut tally = Tally::default();
     for seed in 0..cuts.div_ceil(CUTS_PER_DISK) {
-        if let Err(broken) = live(seed, Faults::default(), &mut tally) {
+        if let Err(broken) = simulate_disk(seed, Faults::default(), &mut tally) {
             panic!("seed {seed}: {broken}");
         }
     }
@@ -36,7 +36,7 @@ fn nothing_acknowledged_is_lost_in_ten_thousand_power_cuts() {
 fn the_test_finds_the_loss_when_fdatasync_is_taken_out() {
     let faults = Faults { ignore_data_syncs: true, ..Faults::default() };
     let lost = (0..50).filter(|seed| {
-        let outcome = live(*seed, faults, &mut Tally::default());
+        let outcome = simulate_disk(*seed, faults, &mut Tally::default());
         matches!(outcome, Err(Broken::Lost(_)))
     });
     assert!(lost.count() > 0, "without fdatasync acknowledged proposals must get lost");
@@ -47,7 +47,9 @@ fn a_failed_fdatasync_is_never_acknowledged_and_never_tried_again() {
     for seed in 0..200 {
         let mut tally = Tally::default();
         let fail_sync_in = Some(Dice::new(seed).below(40));
-        if let Err(broken) = live(seed, Faults { fail_sync_in, ..Faults::default() }, &mut tally) {
+        if let Err(broken) =
+            simulate_disk(seed, Faults { fail_sync_in, ..Faults::default() }, &mut tally)
+        {
             panic!("seed {seed}: {broken}");
         }
     }
@@ -58,7 +60,9 @@ fn a_full_disk_stops_the_replica_and_loses_nothing() {
     for seed in 0..100 {
         let mut tally = Tally::default();
         let capacity = Some(6_000 + Dice::new(seed).below(20_000));
-        if let Err(broken) = live(seed, Faults { capacity, ..Faults::default() }, &mut tally) {
+        if let Err(broken) =
+            simulate_disk(seed, Faults { capacity, ..Faults::default() }, &mut tally)
+        {
             panic!("seed {seed}: {broken}");
         }
     }
@@ -85,7 +89,7 @@ struct Tally {
 }
 
 /// Runs one simulated disk through `CUTS_PER_DISK` power cuts.
-fn live(seed: u64, faults: Faults, tally: &mut Tally) -> Result<(), Broken> {
+fn simulate_disk(seed: u64, faults: Faults, tally: &mut Tally) -> Result<(), Broken> {
     let mut dice = Dice::new(seed);
     let (fs, store) = (SimFs::new(), MemStore::default());
     let mut acknowledged = Acknowledged::default();
@@ -97,14 +101,14 @@ fn live(seed: u64, faults: Faults, tally: &mut Tally) -> Result<(), Broken> {
         // Half of the cuts come early, to interrupt recovery itself.
         let reach = if dice.chance(1, 2) { 12 } else { 90 };
         fs.cut_power_after(dice.below(reach));
-        life(&fs, &store, &mut dice, &mut acknowledged, &mut last, tally)?;
+        run_until_power_cut(&fs, &store, &mut dice, &mut acknowledged, &mut last, tally)?;
         // Sometimes the process is killed before the power cut, so its unsynced writes are still
         // readable after a restart.
         fs.set_faults(Faults { capacity: None, ..faults });
         if dice.chance(1, 4) && !fs.is_off() {
             fs.kill();
             fs.cut_power_after(dice.below(12));
-            life(&fs, &store, &mut dice, &mut acknowledged, &mut last, tally)?;
+            run_until_power_cut(&fs, &store, &mut dice, &mut acknowledged, &mut last, tally)?;
         }
         fs.power_cycle(&mut dice);
         if dice.chance(1, 10) {
@@ -117,7 +121,7 @@ fn live(seed: u64, faults: Faults, tally: &mut Tally) -> Result<(), Broken> {
 }
 
 /// Starts the replica and makes proposals until the power is cut or the disk fails.
-fn life(
+fn run_until_power_cut(
     fs: &SimFs,
     store: &MemStore,
     dice: &mut Dice,
@@ -160,7 +164,7 @@ fn life(
             return Ok(());
         }
         if dice.chance(1, 2) {
-            replica.keep();
+            replica.run_checkpointer();
             if fs.is_off() {
                 tally.cut_elsewhere += 1;
                 return Ok(());

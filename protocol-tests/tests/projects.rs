@@ -44,19 +44,19 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
     let mut farm = Cluster::start(before.to_str().unwrap(), 3, 1, 2);
     wait_for("the level of that version", || farm.status()["feature_level"] == LEVEL_SECOND);
     let (token, endpoints) = (farm.token(&["--role", "client", "--name", "ada"]), farm.endpoints());
-    says(&farm, &before, &format!("login --token {token} --coordinator {endpoints}"), "");
+    assert_prints(&farm, &before, &format!("login --token {token} --coordinator {endpoints}"), "");
     let gate = farm.farm().dir().join("gate");
     let pipeline = PIPELINE.replace("GATE", gate.to_str().unwrap());
     farm.farm().project("web", &pipeline, &[("source.txt", "hay")]);
     let submit = "submit web --project Acme/Web";
-    says(&farm, &before, &format!("{submit} --secret OWN=1234"), "run-1");
+    assert_prints(&farm, &before, &format!("{submit} --secret OWN=1234"), "run-1");
     wait_for("the first job", || gate.with_extension("reached").exists());
 
     let new = Path::new(STEAD);
     for number in 0..3 {
         farm.terminate(number);
         farm.start_coordinator_as(number, new);
-        farm.wait_until_whole();
+        farm.wait_until_healthy();
         // Check with both an old and a new coordinator as the leader.
         for leader in [0, 2] {
             let id = farm.member(leader)["id"].to_string();
@@ -64,50 +64,55 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
                 farm.output(&["cluster", "transfer", &id]);
                 farm.leader() == leader
             });
-            says(
+            assert_prints(
                 &farm,
                 new,
                 &format!("{submit} --trust foreign"),
                 "upgrade all coordinators first",
             );
-            says(&farm, new, &format!("{submit} --job first"), "would run the whole workflow");
-            says(&farm, new, "project list", "upgrade all coordinators, then run");
-            says(&farm, new, "explain run-1 first", "first");
+            assert_prints(
+                &farm,
+                new,
+                &format!("{submit} --job first"),
+                "would run the whole workflow",
+            );
+            assert_prints(&farm, new, "project list", "upgrade all coordinators, then run");
+            assert_prints(&farm, new, "explain run-1 first", "first");
         }
     }
-    says(&farm, new, submit, "run-2");
+    assert_prints(&farm, new, submit, "run-2");
     wait_for("all to say what they know", || !farm.status()["upgrade"].is_null());
     farm.stead(&["cluster", "commit-upgrade"]);
     assert_eq!(farm.status()["feature_level"], FEATURE_LEVEL);
 
     // Existing permissions and project names survive the upgrade.
-    says(&farm, new, "project list", "Acme/Web  run");
+    assert_prints(&farm, new, "project list", "Acme/Web  run");
     let admin = farm.farm().dir().join("c0/admin.sock");
     let set = "secret set TOKEN --project Acme/Web --from-file web/source.txt";
-    says(
+    assert_prints(
         &farm,
         new,
         &format!("{set} --coordinator unix:{}", admin.display()),
         "set secret `TOKEN`",
     );
-    says(&farm, new, &format!("{submit} --trust foreign"), "run-3");
+    assert_prints(&farm, new, &format!("{submit} --trust foreign"), "run-3");
 
     // The runs from before the upgrade finish on the old agent with their original blobs. They do
     // not get the project's secret, because any client could have submitted them.
     std::fs::write(&gate, "").unwrap();
     for (run, want) in [("run-1", "own=4 project=0"), ("run-2", "own=0 project=0")] {
-        says(&farm, new, &format!("watch {run}"), "success");
-        says(&farm, new, &format!("logs {run} second"), &format!("hay HAY {want}"));
-        says(&farm, new, &format!("artifacts get {run} --dir {run}"), "made");
+        assert_prints(&farm, new, &format!("watch {run}"), "success");
+        assert_prints(&farm, new, &format!("logs {run} second"), &format!("hay HAY {want}"));
+        assert_prints(&farm, new, &format!("artifacts get {run} --dir {run}"), "made");
     }
     // New runs on the old agent get the secret, masked in the log. The old agent gets no untrusted
     // jobs.
-    says(&farm, new, &format!("{submit} --wait"), "HAY own=0 project=3");
-    says(&farm, new, "explain run-3 first", "no agent was started with `--foreign`");
+    assert_prints(&farm, new, &format!("{submit} --wait"), "HAY own=0 project=3");
+    assert_prints(&farm, new, "explain run-3 first", "no agent was started with `--foreign`");
 }
 
 #[test]
-fn a_part_is_not_sent_to_a_farm_that_would_run_all_of_its_pipeline() {
+fn partial_run_is_refused_until_the_farm_supports_it() {
     let links = tempfile::tempdir().unwrap();
     let before = links.path().join("stead-before-parts");
     std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_stead-next-under-test"), &before).unwrap();
@@ -115,18 +120,18 @@ fn a_part_is_not_sent_to_a_farm_that_would_run_all_of_its_pipeline() {
     farm.farm().project("web", PIPELINE, &[]);
     let admin = farm.farm().dir().join("c0/admin.sock");
     let submit = format!("submit web --job first --coordinator unix:{}", admin.display());
-    says(&farm, new, &submit, "would run the whole workflow");
+    assert_prints(&farm, new, &submit, "would run the whole workflow");
     farm.terminate(0);
     farm.start_coordinator_as(0, new);
     wait_for("it to say what it knows", || !farm.status()["upgrade"].is_null());
-    says(&farm, new, &submit, "would run the whole workflow");
+    assert_prints(&farm, new, &submit, "would run the whole workflow");
     farm.stead(&["cluster", "commit-upgrade"]);
-    says(&farm, new, &submit, "run-1");
+    assert_prints(&farm, new, &submit, "run-1");
 }
 
 /// Runs `program` and asserts that its output contains `want`. The command runs as the client `ada`
 /// unless `line` names an admin socket.
-fn says(farm: &Cluster, program: &Path, line: &str, want: &str) {
+fn assert_prints(farm: &Cluster, program: &Path, line: &str, want: &str) {
     let mut words: Vec<&str> = line.split(' ').collect();
     if !line.contains("unix:") {
         words.extend(["--context", "ada.json"]);

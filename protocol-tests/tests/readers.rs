@@ -25,12 +25,12 @@ const FILES: usize = 256;
 /// Number of clients that follow one job's log, each over its own connection.
 const READERS: usize = 300;
 /// How long a client waits for a connection before the test fails.
-const PATIENCE: Duration = Duration::from_secs(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval at which a rejected reader retries.
 const RETRY: Duration = Duration::from_secs(1);
 
 #[test]
-fn who_reads_along_takes_nothing_from_agents_results_and_admins() {
+fn log_readers_do_not_starve_agents_or_admins() {
     let programs = tempfile::tempdir().unwrap();
     let mut farm = Cluster::start(&with_few_files(programs.path()), 1, 1, 2);
     let jobs = LongJobs::start(&farm, 1);
@@ -39,9 +39,9 @@ fn who_reads_along_takes_nothing_from_agents_results_and_admins() {
     let (endpoint, home) = (farm.endpoint(0), farm.farm().dir().join("ci"));
     let endpoints = [endpoint.clone()];
     let joined = runtime.block_on(tls::join(&endpoints, &token, "ci", &home, Vec::new())).unwrap();
-    let socket = farm.folder(0).join("admin.sock");
+    let socket = farm.data_dir(0).join("admin.sock");
 
-    for way in [Way::Member(endpoint, joined.identity), Way::Socket(socket)] {
+    for way in [Transport::Member(endpoint, joined.identity), Transport::Socket(socket)] {
         let mut readers = JoinSet::new();
         let (came, mut coming) = mpsc::channel(READERS);
         for _ in 0..READERS {
@@ -67,7 +67,7 @@ fn who_reads_along_takes_nothing_from_agents_results_and_admins() {
 fn a_crowd_at_the_socket_leaves_files_for_the_store_and_for_members() {
     let programs = tempfile::tempdir().unwrap();
     let farm = Cluster::start(&with_few_files(programs.path()), 1, 1, 2);
-    let socket = farm.folder(0).join("admin.sock");
+    let socket = farm.data_dir(0).join("admin.sock");
     let crowd = Vec::from_iter((0..READERS).map(|_| UnixStream::connect(&socket).unwrap()));
     // Wait for the server's HTTP/2 greeting, which shows that the connection was accepted.
     for mut connection in &crowd[..FILES / 4] {
@@ -86,7 +86,7 @@ fn readers_that_keep_their_connections_do_not_lock_others_out_of_the_socket() {
     let farm = Cluster::start(&with_few_files(programs.path()), 1, 1, 2);
     let jobs = LongJobs::start(&farm, 1);
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let way = Way::Socket(farm.folder(0).join("admin.sock"));
+    let way = Transport::Socket(farm.data_dir(0).join("admin.sock"));
     runtime.block_on(async {
         let request =
             v1::ReadLogRequest { run_id: 1, job_id: 1, follow: true, ..Default::default() };
@@ -94,7 +94,8 @@ fn readers_that_keep_their_connections_do_not_lock_others_out_of_the_socket() {
         let mut readers = Vec::new();
         for number in 0..FILES / 2 {
             let mut client = PipelinesClient::new(way.channel());
-            let answer = tokio::time::timeout(PATIENCE, client.read_log(request.clone())).await;
+            let answer =
+                tokio::time::timeout(CONNECT_TIMEOUT, client.read_log(request.clone())).await;
             readers
                 .push((answer.unwrap_or_else(|_| panic!("client {number} is locked out")), client));
         }
@@ -105,12 +106,12 @@ fn readers_that_keep_their_connections_do_not_lock_others_out_of_the_socket() {
 
 /// How a reader connects: over mTLS or through the admin socket.
 #[derive(Clone)]
-enum Way {
+enum Transport {
     Member(String, Arc<Identity>),
     Socket(PathBuf),
 }
 
-impl Way {
+impl Transport {
     fn channel(&self) -> Channel {
         match self {
             Self::Member(endpoint, identity) => {
@@ -125,7 +126,7 @@ impl Way {
 }
 
 /// Follows the log of the farm's first job, and reconnects whenever the stream ends or is rejected.
-async fn read(way: Way, came: mpsc::Sender<()>) {
+async fn read(way: Transport, came: mpsc::Sender<()>) {
     let request = v1::ReadLogRequest { run_id: 1, job_id: 1, follow: true, ..Default::default() };
     let mut tries = tokio::time::interval(RETRY);
     loop {

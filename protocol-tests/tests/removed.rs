@@ -66,7 +66,7 @@ fn a_coordinator_that_was_off_while_another_joined_makes_a_majority_with_it() {
 }
 
 #[test]
-fn an_agent_finds_its_farm_after_a_restart_though_the_coordinator_that_it_is_told_was_replaced() {
+fn restarted_agent_finds_the_farm_without_its_configured_coordinator() {
     let mut farm = Cluster::without_agents(STEAD, 3);
     let (told, token) = (farm.endpoint(2), farm.token(&["--role", "agent"]));
     let words =

@@ -61,7 +61,8 @@ fn no_seed_breaks_a_promise() {
     println!("{} disks went back", tally.of(Seen::PutBack) + tally.of(Seen::PutBackWhole));
     let missing = tally.missing();
     println!("never happened: {missing:?}");
-    let (seeds, steps) = (asked("STEADING_SIM_SEEDS", SEEDS), asked("STEADING_SIM_STEPS", STEPS));
+    let (seeds, steps) =
+        (env_number("STEADING_SIM_SEEDS", SEEDS), env_number("STEADING_SIM_STEPS", STEPS));
     let rare = if seeds * steps >= STEPS_FOR_EVERYTHING { 0 } else { RARE_MAX };
     let enough = seeds >= SEEDS && steps >= STEPS;
     assert!(!enough || missing.len() <= rare, "never happened: {missing:?}");
@@ -80,13 +81,14 @@ fn focused(seeds: u64, focus: Focus, all: &[Seen]) -> Tally {
 /// Runs `seeds` simulations, or as many as `STEADING_SIM_SEEDS` specifies. Panics with a minimized
 /// example if one fails.
 fn check_seeds(seeds: u64, focus: Option<Focus>) -> Tally {
-    let (seeds, steps) = (asked("STEADING_SIM_SEEDS", seeds), asked("STEADING_SIM_STEPS", STEPS));
+    let (seeds, steps) =
+        (env_number("STEADING_SIM_SEEDS", seeds), env_number("STEADING_SIM_STEPS", STEPS));
     let options = |seed| Options { focus, ..Options::new(seed, steps) };
-    let first = asked("STEADING_SIM_FIRST", 0);
+    let first = env_number("STEADING_SIM_FIRST", 0);
     let begun = std::time::Instant::now();
     let mut tally = Tally::default();
     let (mut played, mut virtual_ms, mut failed) = (0, 0, Vec::new());
-    for (seed, outcome) in play(first..first + seeds, |seed| run(&options(seed))) {
+    for (seed, outcome) in run_seeds(first..first + seeds, |seed| run(&options(seed))) {
         match outcome {
             Ok(report) => {
                 tally.add(&report.tally);
@@ -226,7 +228,7 @@ type Outcome = Result<Report, Box<Violation>>;
 
 /// Runs the seeds in parallel, with one thread per CPU, and returns their outcomes by seed. Stops
 /// early after `FAILURES_MAX` failures.
-fn play(
+fn run_seeds(
     seeds: std::ops::Range<u64>,
     one: impl Fn(u64) -> Outcome + Sync,
 ) -> BTreeMap<u64, Outcome> {
@@ -244,7 +246,7 @@ fn play(
             outcomes.lock().expect("nobody panics with it").insert(seed, outcome);
         }
     };
-    let threads = asked("STEADING_SIM_THREADS", 0) as usize;
+    let threads = env_number("STEADING_SIM_THREADS", 0) as usize;
     let threads = match threads {
         0 => available_parallelism().map_or(1, NonZero::get),
         threads => threads,
@@ -257,6 +259,6 @@ fn play(
     outcomes.into_inner().expect("nobody panics with it")
 }
 
-fn asked(variable: &str, otherwise: u64) -> u64 {
+fn env_number(variable: &str, otherwise: u64) -> u64 {
     std::env::var(variable).map_or(otherwise, |value| value.parse().expect("a number"))
 }

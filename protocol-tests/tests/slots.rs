@@ -6,7 +6,7 @@ use std::path::Path;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use steading_agent::limits::Groups;
+use steading_agent::limits::Cgroups;
 use steading_capabilities::skip;
 use steading_protocol_tests::farm::{Farm, Process, process_state, wait_for};
 
@@ -43,7 +43,7 @@ jobs:
 }
 
 #[test]
-fn a_new_start_ends_what_hid_from_the_one_that_was_killed() {
+fn restarted_agent_kills_processes_that_escaped_the_previous_agent() {
     if !nix::unistd::geteuid().is_root() {
         return skip("root", "jobs have no users of their own, by which they are found");
     }
@@ -78,12 +78,12 @@ jobs:
 }
 
 #[test]
-fn an_agent_leaves_the_groups_of_others_alone_whom_it_cannot_see() {
+fn agent_leaves_cgroups_of_agents_in_other_pid_namespaces_alone() {
     const PIPELINE: &str = "on: push
 jobs:
   first: {runs-on: [self-hosted, first], steps: [{run: 'true'}]}
 ";
-    if let Err(why) = Groups::take(&[STEAD.to_owned()]).map(|groups| groups.remove()) {
+    if let Err(why) = Cgroups::create(&[STEAD.to_owned()]).map(|groups| groups.remove()) {
         return skip("cgroup", why);
     }
     let contained =

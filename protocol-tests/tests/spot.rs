@@ -10,7 +10,7 @@ use serde_json::Value;
 use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{Process, wait_for, wait_for_lines};
-use steading_protocol_tests::metadata::Metadata;
+use steading_protocol_tests::metadata::MockMetadataServer;
 
 /// Number of jobs that the spot agent runs. The agent also holds this many leases on jobs that have
 /// not started.
@@ -43,12 +43,12 @@ jobs:
 #[test]
 fn a_notice_hands_back_what_was_not_started_at_once_and_the_rest_in_time() {
     let mut farm = Cluster::without_agents(STEAD, 1);
-    let metadata = Metadata::start();
-    let story = Story::begin(&mut farm, &metadata);
+    let metadata = MockMetadataServer::start();
+    let story = Scenario::begin(&mut farm, &metadata);
 
     let noticed = now_ns();
     metadata.preempt();
-    story.ends_well(&farm, noticed);
+    story.assert_recovers(&farm, noticed);
 }
 
 #[test]
@@ -69,9 +69,9 @@ fn an_agent_that_starts_while_a_notice_stands_takes_nothing_until_that_is_gone()
 #[test]
 fn a_hand_back_survives_the_leader_that_took_it() {
     let mut farm = Cluster::without_agents(STEAD, 3);
-    let metadata = Metadata::start();
-    let story = Story::begin(&mut farm, &metadata);
-    farm.wait_until_whole();
+    let metadata = MockMetadataServer::start();
+    let story = Scenario::begin(&mut farm, &metadata);
+    farm.wait_until_healthy();
     let leader = farm.leader();
 
     let noticed = now_ns();
@@ -80,15 +80,15 @@ fn a_hand_back_survives_the_leader_that_took_it() {
     // have to repeat them.
     wait_for("the agent to notice", || farm.farm().log("s0").contains(NOTICED));
     farm.kill_9(leader);
-    story.ends_well(&farm, noticed);
+    story.assert_recovers(&farm, noticed);
 }
 
 #[test]
 fn a_hand_back_to_a_leader_that_stands_still_goes_to_the_next_one() {
     let mut farm = Cluster::without_agents(STEAD, 3);
-    let metadata = Metadata::start();
-    let story = Story::begin(&mut farm, &metadata);
-    farm.wait_until_whole();
+    let metadata = MockMetadataServer::start();
+    let story = Scenario::begin(&mut farm, &metadata);
+    farm.wait_until_healthy();
     let leader = farm.leader();
 
     farm.signal(leader, Signal::SIGSTOP);
@@ -98,20 +98,20 @@ fn a_hand_back_to_a_leader_that_stands_still_goes_to_the_next_one() {
     // The resumed leader now reads the requests that were sent while it was paused. They must have
     // no effect.
     farm.signal(leader, Signal::SIGCONT);
-    story.ends_well(&farm, noticed);
+    story.assert_recovers(&farm, noticed);
 }
 
 /// A spot agent with eight running jobs and eight leased jobs that wait for a slot. Agents in two
 /// other pools are idle.
-struct Story {
+struct Scenario {
     run: String,
     watch: Process,
     spot: Process,
     _others: [Process; 2],
 }
 
-impl Story {
-    fn begin(farm: &mut Cluster, metadata: &Metadata) -> Self {
+impl Scenario {
+    fn begin(farm: &mut Cluster, metadata: &MockMetadataServer) -> Self {
         let slots = SLOTS.to_string();
         let host = metadata.host();
         let gce = ["--gce", "--gce-metadata-host", &host];
@@ -121,7 +121,7 @@ impl Story {
         let watch = farm.watch(&run);
         wait_for_lines(&farm.farm().dir().join("started"), SLOTS);
         wait_for("the agent to hold all jobs", || used(farm, "s0") == Some(JOBS as u64));
-        wait_for("the agent to ask for its end", || metadata.is_asked());
+        wait_for("the agent to ask for its end", || metadata.is_watched());
         let other = farm.start_agent("s1", JOBS, &["--pool", "other", "--spot"]);
         let stays = farm.start_agent("d0", JOBS, &["--pool", "stays"]);
         wait_for("the other pools", || used(farm, "s1") == Some(0) && used(farm, "d0") == Some(0));
@@ -129,7 +129,7 @@ impl Story {
     }
 
     /// Waits until all jobs run on other agents, lets them finish, and checks each job's attempts.
-    fn ends_well(mut self, farm: &Cluster, noticed: u64) {
+    fn assert_recovers(mut self, farm: &Cluster, noticed: u64) {
         let lines = wait_for_lines(&farm.farm().dir().join("started"), SLOTS + JOBS);
         let since = |at: u64| at.saturating_sub(noticed) / 1_000_000;
         let mut ways: BTreeMap<usize, Vec<(String, u64)>> = BTreeMap::new();

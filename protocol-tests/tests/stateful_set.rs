@@ -33,7 +33,7 @@ fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
     assert!((0.2..1.0).contains(&life), "the agent's certificate: {life}");
 
     set.create([3, 4]);
-    set.wait_until_whole();
+    set.wait_until_healthy();
     // A cluster of five tolerates the loss of two coordinators, including the leader.
     set.stead(&["cluster", "transfer", &set.member(4)["id"].to_string()]);
     [3, 4].into_iter().for_each(|ordinal| set.lose(ordinal));
@@ -41,14 +41,14 @@ fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
     let run = submit(&set, "true");
     wait_for_success(&mut set, &run);
     set.create([3, 4]);
-    set.wait_until_whole();
+    set.wait_until_healthy();
     assert_eq!(set.restarts, 0);
 
     let [fourth, fifth] = [3, 4].map(|ordinal| set.member(ordinal)["id"].to_string());
     set.stead(&["cluster", "remove", &fifth, "--force"]);
     set.stead(&["cluster", "remove", &fourth]);
     [3, 4].into_iter().for_each(|ordinal| set.lose(ordinal));
-    set.wait_until_whole();
+    set.wait_until_healthy();
     // If the two removed coordinators still counted as voters, this loss would break the majority.
     set.lose(2);
     let run = submit(&set, "true");
@@ -62,16 +62,16 @@ fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
     set.lose(3);
     [3, 4].into_iter().for_each(|ordinal| set.lose_volume(ordinal));
     set.create([3, 4]);
-    set.wait_until_whole();
+    set.wait_until_healthy();
 }
 
 #[test]
 fn the_founder_comes_back_first_and_with_an_empty_volume_and_then_another_is_lost() {
     let Some(mut set) = StatefulSet::new(STEAD) else { return };
     set.create([0]);
-    set.wait_until_whole();
+    set.wait_until_healthy();
     set.create([1, 2]);
-    set.wait_until_whole();
+    set.wait_until_healthy();
     let (cluster, founder) = (set.status()["cluster_id"].clone(), set.member(0)["id"].clone());
     let before = submit(&set, "true");
 
@@ -149,7 +149,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
         ["--backup-store=backups", "--recovery-key-file=recovery.pub", "--config=often.json"];
     set.more_arguments = more.map(Into::into).into();
     set.create(0..3);
-    set.wait_until_whole();
+    set.wait_until_healthy();
 
     // The backup store is not mounted. The farm keeps working and reports the problem.
     let status = |set: &StatefulSet| String::from_utf8(set.exec(&["status"]).stdout).unwrap();
@@ -194,7 +194,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
         let (is_restored, said) = restore(key);
         assert!(!is_restored && said.contains(why), "{said}");
     }
-    a_signal_ends_a_restoration_and_nothing_is_left(set.farm());
+    assert_interrupted_restore_cleans_up(set.farm());
     assert_eq!(restore("recovery.key"), (true, String::new()));
     // The backup's key can also be decrypted with standard RSA-OAEP, for a private key that never
     // leaves a key management service.
@@ -210,7 +210,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     set.lose(2);
     set.lose_volume(2);
     set.create(0..3);
-    set.wait_until_whole();
+    set.wait_until_healthy();
     let _agent = set.agent("agent");
     set.stead(&["cluster", "resume"]);
     // The old farm may have run the step that uses the secret, so the new farm requires a manual
@@ -226,7 +226,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
 fn cold_start() -> Option<StatefulSet> {
     let mut set = StatefulSet::new(STEAD)?;
     set.create(0..3);
-    set.wait_until_whole();
+    set.wait_until_healthy();
     assert_eq!(set.restarts, 0);
     Some(set)
 }
@@ -273,7 +273,7 @@ fn figure(metrics: &str, name: &str) -> f64 {
 
 /// Interrupts a restore that has created its temporary directory and is waiting to read its key.
 /// Asserts that the directory is removed.
-fn a_signal_ends_a_restoration_and_nothing_is_left(farm: &Farm) {
+fn assert_interrupted_restore_cleans_up(farm: &Farm) {
     fs::create_dir(farm.dir().join("cut")).expect("a folder");
     let pipe = farm.dir().join("key.pipe");
     nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).expect("a pipe");

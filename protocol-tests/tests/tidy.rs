@@ -152,7 +152,7 @@ fn unsafe_code_stays_in_its_one_module() {
 /// rustc 1.95 compiles a free `pub async fn` and everything that it calls, even into a binary that
 /// never uses the function.
 #[test]
-fn the_unit_tests_of_the_command_line_do_not_compile_every_verb() {
+fn cli_unit_tests_do_not_compile_every_subcommand() {
     for path in sources().into_iter().filter(|it| it.starts_with(root().join("ops/cli/src"))) {
         assert!(!read(&path).contains("\npub async fn"), "{}: say `pub(crate)`", path.display());
     }

@@ -20,7 +20,7 @@ jobs:
 ";
 
 #[test]
-fn sources_logs_and_artifacts_together_are_less_on_the_line_than_the_least_of_them() {
+fn sources_logs_and_artifacts_are_compressed_on_the_wire() {
     let Some(network) = Network::start() else { return };
     let farm = Cluster::start_in(Farm::in_network(STEAD, network), 1, 1, 1);
     // The small file fits in a batch request, and the large file must be streamed.

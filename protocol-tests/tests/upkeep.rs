@@ -51,7 +51,7 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     // Roll one coordinator back to the old version.
     farm.terminate(0);
     farm.start_coordinator(0);
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     load.wait_for(&farm, 1);
     wait_for("it to say what it knows", || farm.member(0)["feature_level"] == LEVEL);
     upgrade(&mut farm, 2);
@@ -75,8 +75,8 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     let said = farm.coordinator_fails(member, Path::new(STEAD));
     assert!(said.contains(&format!("the cluster is at feature level {NEXT_LEVEL}")), "{said}");
     farm.start_coordinator_as(member, Path::new(NEXT));
-    farm.wait_until_whole();
-    let late = farm.add_place();
+    farm.wait_until_healthy();
+    let late = farm.reserve_coordinator();
     let said = farm.coordinator_fails(late, Path::new(STEAD));
     assert!(said.contains(&format!("the cluster is at feature level {NEXT_LEVEL}")), "{said}");
     assert!(said.contains("upgrade the coordinator"), "{said}");
@@ -127,7 +127,7 @@ fn leadership_is_handed_over_under_load() {
     let (farm, jobs, load) = begin();
     let mut asked = Vec::new();
     for _ in 0..TRANSFERS {
-        farm.wait_until_whole();
+        farm.wait_until_healthy();
         asked.push(SystemTime::now());
         wait_for("leadership to be handed over", || {
             farm.output(&["cluster", "transfer"]).status.success()
@@ -156,7 +156,7 @@ fn members_are_replaced_one_after_another_under_load() {
         });
         println!("{what} was replaced {:?} after that was asked", asked.elapsed());
         farm.kill_9(old);
-        farm.wait_until_whole();
+        farm.wait_until_healthy();
         load.wait_for(&farm, 3);
     }
     // Log in again to get the new addresses. After the kill below, none of the agents' configured
@@ -167,7 +167,7 @@ fn members_are_replaced_one_after_another_under_load() {
     farm.kill_9(0);
     load.wait_for(&farm, 3);
     farm.start_coordinator(0);
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
 
     let done = load.finish(&farm);
     assert!(done.refused.is_empty(), "{:?}", done.refused);
@@ -190,7 +190,7 @@ fn a_leader_whose_disk_runs_full_hands_over_and_comes_back() {
     // Fill the disk without warning, after removing the space that the log has preallocated.
     let full = farm.leader();
     farm.signal(full, Signal::SIGSTOP);
-    disks[full].thin_out(Path::new("replica/wal"));
+    disks[full].release_preallocated(Path::new("replica/wal"));
     disks[full].fill(0);
     farm.signal(full, Signal::SIGCONT);
     let (filled, at) = (Instant::now(), SystemTime::now());
@@ -207,7 +207,7 @@ fn a_leader_whose_disk_runs_full_hands_over_and_comes_back() {
     farm.start_coordinator(full);
     load.wait_for(&farm, 1);
     disks[full].clear();
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     transfer(&farm, full);
     load.wait_for(&farm, 1);
 
@@ -249,7 +249,7 @@ fn a_farm_on_full_disks_takes_nothing_and_finishes_what_it_has() {
 
 #[test]
 fn status_tells_of_an_agents_full_disk_for_as_long_as_it_is_full_though_no_job_comes() {
-    if let Err(why) = small_disk::own_mounts() {
+    if let Err(why) = small_disk::enter_mount_namespace() {
         return skip("root", why);
     }
     let farm = Cluster::without_agents(STEAD, 1);
@@ -275,11 +275,11 @@ fn begin() -> (Cluster, LongJobs, Load) {
 /// Like `begin`, but puts each coordinator on a small disk. Returns `None` if the test cannot mount
 /// file systems.
 fn begin_on_small_disks() -> Option<(Cluster, Vec<SmallDisk>, LongJobs, Load)> {
-    if let Err(why) = small_disk::own_mounts() {
+    if let Err(why) = small_disk::enter_mount_namespace() {
         skip("root", why);
         return None;
     }
-    let mut farm = Cluster::in_folders(STEAD, COORDINATORS, |dir| mount_small(dir, DISK_BYTES));
+    let mut farm = Cluster::with_data_dirs(STEAD, COORDINATORS, |dir| mount_small(dir, DISK_BYTES));
     let disks = disks(&farm);
     let (jobs, load) = set_to_work(&mut farm);
     Some((farm, disks, jobs, load))
@@ -294,7 +294,7 @@ fn set_to_work(farm: &mut Cluster) -> (LongJobs, Load) {
 }
 
 fn disks(farm: &Cluster) -> Vec<SmallDisk> {
-    (0..COORDINATORS).map(|number| SmallDisk::at(&farm.folder(number))).collect()
+    (0..COORDINATORS).map(|number| SmallDisk::at(&farm.data_dir(number))).collect()
 }
 
 /// Transfers leadership to coordinator `number`, retrying until it leads.
@@ -311,7 +311,7 @@ fn transfer(farm: &Cluster, number: usize) {
 fn upgrade(farm: &mut Cluster, number: usize) {
     farm.terminate(number);
     farm.start_coordinator_as(number, Path::new(NEXT));
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
 }
 
 fn next_start(starts: &[SystemTime], at: SystemTime) -> Duration {

@@ -9,7 +9,7 @@ use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
 use steading_protocol_tests::farm::{Farm, wait_for};
-use steading_protocol_tests::other_version::{FirstAgent, Later};
+use steading_protocol_tests::other_version::{FirstVersionAgent, FutureCoordinator};
 use tonic::transport::Channel;
 
 const ONE_JOB: &str = r#"on: push
@@ -25,7 +25,7 @@ async fn an_agent_of_the_first_version_works_on() {
     let farm = Farm::new(STEAD);
     let coordinator = farm.coordinator();
     let channel = channel(&farm.endpoint());
-    let mut agent = FirstAgent::connect(channel.clone(), "old", Vec::new()).await;
+    let mut agent = FirstVersionAgent::connect(channel.clone(), "old", Vec::new()).await;
     for last in [false, true] {
         let run = submit(&farm);
         let lease = agent.take_offer().await;
@@ -53,7 +53,7 @@ async fn an_agent_of_the_first_version_works_on() {
     // After the agent restarts, its earlier lease is void and the job is offered again.
     let run = submit(&farm);
     let lost = agent.take_offer().await;
-    let mut agent = FirstAgent::connect(channel.clone(), "old", Vec::new()).await;
+    let mut agent = FirstVersionAgent::connect(channel.clone(), "old", Vec::new()).await;
     let lease = agent.take_offer().await;
     assert_eq!((lease.job_id, lease.epoch > lost.epoch), (lost.job_id, true));
     complete(&channel, lease).await;
@@ -62,7 +62,7 @@ async fn an_agent_of_the_first_version_works_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_passes_over_what_a_later_coordinator_says() {
+async fn agent_ignores_unknown_messages_from_a_newer_coordinator() {
     let farm = Farm::new(STEAD);
     let front = farm.dir().join("later");
     let endpoint = format!("unix:{}", front.display());
@@ -70,7 +70,7 @@ async fn an_agent_passes_over_what_a_later_coordinator_says() {
     let args = ["coordinator", "--data-dir", "c", "--listen", &listen, "--advertise", &endpoint];
     let coordinator = farm.spawn("coordinator", &args, false);
     wait_for("the coordinator", || farm.log("coordinator").contains("listening on"));
-    let later = Later::new(channel(&listen));
+    let later = FutureCoordinator::new(channel(&listen));
     let (sessions, offers) = (later.sessions.clone(), later.offers.clone());
     let mut serving = tokio::task::JoinSet::new();
     serving.spawn(async move { later.serve(&front).await });

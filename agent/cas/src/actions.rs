@@ -11,18 +11,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use steading_base::{FileError, if_there};
+use steading_base::{FileError, if_exists};
 use steading_model::codec::Encode as _;
 use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::reapi;
 
-use crate::entry::{ActionEntry, Found, decode, decode_any, encode};
-use crate::origin::OriginError;
+use crate::entry::{ActionEntry, KeyedEntry, decode, decode_any, encode};
+use crate::origin::DurableStoreError;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeError};
 
 /// Maximum number of entries in each of the 256 shard directories, or about one million in total.
-const FOLDER_ENTRIES_MAX: usize = 4096;
+const SHARD_ENTRIES_MAX: usize = 4096;
 
 /// Eviction shrinks a full shard directory to this many eighths of its limit.
 const KEEP_EIGHTHS: usize = 7;
@@ -31,14 +31,14 @@ const KEEP_EIGHTHS: usize = 7;
 pub const RESULT_BYTES_MAX: usize = 3 << 20;
 
 /// Maximum number of actions in one batch lookup.
-pub const FOUND_AT_ONCE: usize = 128;
+pub const BATCH_LOOKUP_MAX: usize = 128;
 
 /// Initial buffer size for reading an entry. The read does not query the file's size first.
 const ENTRY_BYTES_USUAL: usize = 2 << 10;
 
 /// A hit updates an entry's modification time only if that time is older than this interval.
 /// Eviction removes the entries with the oldest modification times first.
-const USE_SAVE: Duration = Duration::from_secs(24 * 3600);
+const TOUCH_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// An error from the local action cache.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +46,7 @@ pub enum ActionCacheError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
-    Origin(#[from] OriginError),
+    DurableStore(#[from] DurableStoreError),
     #[error(transparent)]
     Io(#[from] FileError),
     /// The result references blobs that are not in the store. The caller must upload these blobs
@@ -92,8 +92,12 @@ impl ActionCache {
     }
 
     /// Returns a handle for the results and blobs in the cache namespace `space`.
-    pub fn of(&self, space: Space) -> Self {
-        Self { shared: Arc::clone(&self.shared), store: self.store.of(space), syncs: self.syncs }
+    pub fn for_space(&self, space: Space) -> Self {
+        Self {
+            shared: Arc::clone(&self.shared),
+            store: self.store.for_space(space),
+            syncs: self.syncs,
+        }
     }
 
     /// Returns a handle that does not sync entries to disk, for entries that can be recomputed.
@@ -125,7 +129,7 @@ impl ActionCache {
         // `File::read_to_end` queries the file's size and position first. Reading through `take`
         // saves these two system calls on every hit.
         let read = |file: fs::File| (&file).take(u64::MAX).read_to_end(&mut bytes).map(|_| file);
-        let file = if_there(fs::File::open(&path).and_then(read));
+        let file = if_exists(fs::File::open(&path).and_then(read));
         let Some(file) = file.map_err(|source| io_error("read", &path, source))? else {
             return Ok(None);
         };
@@ -146,7 +150,7 @@ impl ActionCache {
             Err(error) => return Err(error),
         }
         // The modification time only affects eviction order, so a failed update is ignored.
-        let _ = note_use(&file);
+        let _ = touch_if_stale(&file);
         Ok(Some(entry))
     }
 
@@ -181,7 +185,7 @@ impl ActionCache {
         let path = self.path(scope, function, action);
         self.write(&path, &encode(entry, (self.store.space(), scope), function, action))
             .map_err(|source| io_error("write", &path, source))?;
-        self.bound(&path);
+        self.enforce_shard_limit(&path);
         Ok(())
     }
 
@@ -202,12 +206,12 @@ impl ActionCache {
     /// Lists the paths of all entry files, in arbitrary order.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
         let folders = list(&self.shared.dir).into_iter();
-        let files = folders.flat_map(|(_, folder)| list(&folder));
+        let files = folders.flat_map(|(_, directory_path)| list(&directory_path));
         files.map(|(_, path)| path).collect()
     }
 
     /// Decodes an entry file. Returns `None` if the file is invalid or has been deleted.
-    pub(crate) fn read_file(&self, path: &Path) -> Option<Found> {
+    pub(crate) fn read_file(&self, path: &Path) -> Option<KeyedEntry> {
         decode_any(&fs::read(path).ok()?).ok()
     }
 
@@ -229,24 +233,24 @@ impl ActionCache {
         result: &reapi::ActionResult,
     ) -> Result<(), ActionCacheError> {
         // An existence check must not count as a use, which would make provisional blobs permanent.
-        let store = self.store.on_trial();
-        let named = named_blobs(&store, function, result)?;
+        let store = self.store.provisional();
+        let named = referenced_blobs(&store, function, result)?;
         let missing = store.missing(function, &named);
         if missing.is_empty() { Ok(()) } else { Err(ActionCacheError::Incomplete(missing)) }
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let folder = path.parent().unwrap_or(&self.shared.dir);
-        let made = !folder.exists();
-        fs::create_dir_all(folder)?;
-        let mut file = tempfile::Builder::new().prefix(".tmp").tempfile_in(folder)?;
+        let directory_path = path.parent().unwrap_or(&self.shared.dir);
+        let made = !directory_path.exists();
+        fs::create_dir_all(directory_path)?;
+        let mut file = tempfile::Builder::new().prefix(".tmp").tempfile_in(directory_path)?;
         file.write_all(bytes)?;
         if self.syncs {
             file.as_file().sync_data()?;
         }
         file.persist(path).map_err(|error| error.error)?;
         if self.syncs {
-            fs::File::open(folder)?.sync_all()?;
+            fs::File::open(directory_path)?.sync_all()?;
             if made {
                 fs::File::open(&self.shared.dir)?.sync_all()?;
             }
@@ -255,27 +259,29 @@ impl ActionCache {
     }
 
     pub(crate) fn remove(&self, path: &Path) -> Result<(), ActionCacheError> {
-        if_there(fs::remove_file(path)).map(drop).map_err(|source| io_error("remove", path, source))
+        if_exists(fs::remove_file(path))
+            .map(drop)
+            .map_err(|source| io_error("remove", path, source))
     }
 
     /// Counts a new entry, and evicts the oldest entries if its shard directory is over the limit.
-    fn bound(&self, path: &Path) {
-        let Some(folder) = path.parent() else { return };
-        let name = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    fn enforce_shard_limit(&self, path: &Path) {
+        let Some(directory_path) = path.parent() else { return };
+        let name = directory_path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Ok(slot) = usize::from_str_radix(name, 16) else { return };
         let mut counts = self.shared.counts.lock();
         // An overwritten entry is counted twice. The only effect is an earlier recount.
         let count = match counts[slot] {
             Some(count) => count + 1,
-            None => list(folder).len(),
+            None => list(directory_path).len(),
         };
         counts[slot] = Some(count);
-        if count <= FOLDER_ENTRIES_MAX {
+        if count <= SHARD_ENTRIES_MAX {
             return;
         }
-        let mut entries = list(folder);
+        let mut entries = list(directory_path);
         entries.sort();
-        let excess = entries.len().saturating_sub(FOLDER_ENTRIES_MAX / 8 * KEEP_EIGHTHS);
+        let excess = entries.len().saturating_sub(SHARD_ENTRIES_MAX / 8 * KEEP_EIGHTHS);
         for (_, path) in &entries[..excess] {
             if let Err(error) = fs::remove_file(path) {
                 tracing::warn!(path = %path.display(), %error, "cannot evict an action cache entry");
@@ -297,22 +303,22 @@ pub(crate) fn check_size(result: &reapi::ActionResult) -> Result<(), ActionCache
 
 /// Lists a directory's files with their modification times. A partial file left by a killed process
 /// is listed too, so it is eventually evicted like an old entry.
-fn list(folder: &Path) -> Vec<(SystemTime, PathBuf)> {
-    let Ok(entries) = fs::read_dir(folder) else { return Vec::new() };
+fn list(directory_path: &Path) -> Vec<(SystemTime, PathBuf)> {
+    let Ok(entries) = fs::read_dir(directory_path) else { return Vec::new() };
     entries
         .flatten()
         .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
         .collect()
 }
 
-fn note_use(file: &fs::File) -> io::Result<()> {
+fn touch_if_stale(file: &fs::File) -> io::Result<()> {
     let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
-    if age > USE_SAVE { file.set_modified(SystemTime::now()) } else { Ok(()) }
+    if age > TOUCH_INTERVAL { file.set_modified(SystemTime::now()) } else { Ok(()) }
 }
 
 /// Lists every blob that a result references, directly or through its output directories. The
 /// directories' `Tree` and `Directory` messages must be in `store`.
-pub(crate) fn named_blobs(
+pub(crate) fn referenced_blobs(
     store: &Store,
     function: DigestFunction,
     result: &reapi::ActionResult,

@@ -11,7 +11,7 @@ use crate::failure::BlobsError;
 use crate::hash::{FUNCTION, hashed};
 use crate::remote::{Peers, RemoteBlobs};
 use crate::store::{Pin, Store, StoreError};
-use crate::tree::{self, DEPTH_MAX, Entry, Folder, TreeError, TreeSummary};
+use crate::tree::{self, DEPTH_MAX, Directory, Entry, TreeError, TreeSummary};
 
 /// Writes up to this total size are hashed on the calling thread and share a disk sync with
 /// concurrent writes. Hashing so few bytes is faster than switching threads.
@@ -49,8 +49,8 @@ impl Blobs {
 
     /// Returns a handle restricted to the cache namespace `space`, both locally and on the server.
     /// This call is cheap.
-    pub fn of(&self, space: Space) -> Self {
-        self.by(|store| store.of(space), |remote| remote.of(space))
+    pub fn for_space(&self, space: Space) -> Self {
+        self.map_tiers(|store| store.for_space(space), |remote| remote.for_space(space))
     }
 
     /// Returns a handle that tries `peers` before the server for large downloads.
@@ -65,10 +65,10 @@ impl Blobs {
 
     /// Returns a handle that keeps retrying through a short outage. Use it when a failed transfer
     /// would force a whole job to run again.
-    pub fn insisting(&self) -> Self {
+    pub fn outlasting_outages(&self) -> Self {
         match self {
             Self::Tiered { local, remote } => {
-                Self::Tiered { local: local.clone(), remote: remote.insisting() }
+                Self::Tiered { local: local.clone(), remote: remote.outlasting_outages() }
             }
             Self::Local(_) | Self::Remote(_) => self.clone(),
         }
@@ -76,36 +76,36 @@ impl Blobs {
 
     /// Returns a handle that pins every local blob it touches until the handle is dropped. See
     /// [`Store::pinning`].
-    pub fn keeping(&self) -> Self {
-        self.by(Store::keeping, RemoteBlobs::clone)
+    pub fn pinning(&self) -> Self {
+        self.map_tiers(Store::pinning, RemoteBlobs::clone)
     }
 
     /// Returns a handle whose writes to the local store can be rolled back. See
     /// [`Store::provisional`].
-    pub fn on_trial(&self) -> Self {
-        self.by(Store::on_trial, RemoteBlobs::clone)
+    pub fn provisional(&self) -> Self {
+        self.map_tiers(Store::provisional, RemoteBlobs::clone)
     }
 
-    fn by(
+    fn map_tiers(
         &self,
-        here: impl Fn(&Store) -> Store,
-        there: impl Fn(&RemoteBlobs) -> RemoteBlobs,
+        map_local: impl Fn(&Store) -> Store,
+        map_remote: impl Fn(&RemoteBlobs) -> RemoteBlobs,
     ) -> Self {
         match self {
-            Self::Local(store) => Self::Local(here(store)),
-            Self::Remote(remote) => Self::Remote(there(remote)),
+            Self::Local(store) => Self::Local(map_local(store)),
+            Self::Remote(remote) => Self::Remote(map_remote(remote)),
             Self::Tiered { local, remote } => {
-                Self::Tiered { local: here(local), remote: there(remote) }
+                Self::Tiered { local: map_local(local), remote: map_remote(remote) }
             }
         }
     }
 
     /// Like [`Blobs::pinning`], but without a server, large files are not synced to disk. See
     /// [`Store::pinning_unsynced`].
-    pub fn keeping_unsynced(&self) -> Self {
+    pub fn pinning_unsynced(&self) -> Self {
         match self {
-            Self::Local(store) => Self::Local(store.keeping_unsynced()),
-            _ => self.keeping(),
+            Self::Local(store) => Self::Local(store.pinning_unsynced()),
+            _ => self.pinning(),
         }
     }
 
@@ -124,14 +124,14 @@ impl Blobs {
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
         let digest = *digest;
         if let Some(store) = self.local()
-            && let Some(held) = store.read(FUNCTION, digest).await?
+            && let Some(held) = store.get_async(FUNCTION, digest).await?
         {
             return Ok(Some(held));
         }
         let Some(remote) = self.remote() else { return Ok(None) };
-        let bytes = remote.lasting(|| remote.get(&digest)).await?;
+        let bytes = remote.with_retries(|| remote.get(&digest)).await?;
         if let (Some(store), Some(bytes)) = (self.local().cloned(), bytes.clone()) {
-            note_lost_copy(
+            log_failed_local_copy(
                 off_thread(move || store.put_hashed(FUNCTION, &[(digest, bytes)])).await,
             );
         }
@@ -163,14 +163,14 @@ impl Blobs {
         let (digests, blobs) = off_thread(move || -> Result<_, BlobsError> {
             let (digests, blobs) = hashed(FUNCTION, blobs);
             match local.map_or(Ok(()), |store| store.put_hashed(FUNCTION, &blobs)) {
-                kept if is_copy => note_lost_copy(kept),
+                kept if is_copy => log_failed_local_copy(kept),
                 kept => kept?,
             }
             Ok((digests, blobs))
         })
         .await?;
         if let Some(remote) = self.remote() {
-            remote.lasting(|| remote.put(blobs.clone())).await?;
+            remote.with_retries(|| remote.put(blobs.clone())).await?;
         }
         Ok(digests)
     }
@@ -202,7 +202,7 @@ impl Blobs {
             }
             Self::Remote(remote) | Self::Tiered { remote, .. } => {
                 let remote = remote.resuming();
-                remote.lasting(|| remote.put_file(path.clone())).await
+                remote.with_retries(|| remote.put_file(path.clone())).await
             }
         }
     }
@@ -214,10 +214,10 @@ impl Blobs {
     /// Same as [`Blobs::get`].
     pub async fn missing(&self, digests: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
         if let Some(remote) = self.remote() {
-            return remote.lasting(|| remote.missing(digests)).await;
+            return remote.with_retries(|| remote.missing(digests)).await;
         }
         let Some(store) = self.local() else { return Ok(digests.to_vec()) };
-        Ok(store.lacks(FUNCTION, digests.to_vec()).await)
+        Ok(store.missing_async(FUNCTION, digests.to_vec()).await)
     }
 
     /// Downloads blobs into the local store, and pins them until the returned guard is dropped.
@@ -228,20 +228,20 @@ impl Blobs {
     pub async fn ensure_local(&self, digests: &[Digest]) -> Result<Pin, BlobsError> {
         let store = self.local().ok_or(BlobsError::NoStore)?;
         let pin = store.pin(FUNCTION, digests);
-        self.bring(store, digests, None).await?;
+        self.fetch_into(store, digests, None).await?;
         Ok(pin)
     }
 
-    async fn bring(
+    async fn fetch_into(
         &self,
         store: &Store,
         digests: &[Digest],
         root: Option<Digest>,
     ) -> Result<(), BlobsError> {
         if let Some(remote) = self.remote().map(RemoteBlobs::resuming) {
-            return remote.lasting(|| remote.fetch(store, digests, root)).await;
+            return remote.with_retries(|| remote.fetch(store, digests, root)).await;
         }
-        let missing = store.lacks(FUNCTION, digests.to_vec()).await;
+        let missing = store.missing_async(FUNCTION, digests.to_vec()).await;
         if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
     }
 
@@ -266,7 +266,7 @@ impl Blobs {
         match self {
             Self::Tiered { local, remote } => {
                 let remote = remote.resuming();
-                remote.lasting(|| remote.upload(local, digests, root)).await
+                remote.with_retries(|| remote.upload(local, digests, root)).await
             }
             Self::Local(_) | Self::Remote(_) => {
                 let missing = self.missing(digests).await?;
@@ -305,7 +305,7 @@ impl Blobs {
             }
             pins.push(self.ensure_local(&level).await?);
             let at = store.clone();
-            let below = off_thread(move || folders_below(&at, &level)).await?;
+            let below = off_thread(move || subdirectories(&at, &level)).await?;
             level = below.into_iter().filter(|digest| seen.insert(*digest)).collect();
         }
         let (at, root) = (store.clone(), *root);
@@ -318,7 +318,7 @@ impl Blobs {
         let mut all: Vec<Digest> = seen.into_iter().collect();
         all.extend(&files);
         let pin = store.pin(FUNCTION, &all);
-        self.bring(store, &files, Some(root)).await?;
+        self.fetch_into(store, &files, Some(root)).await?;
         drop(pins);
         Ok(FetchedTree { summary: summary_of(root, &folder), files, pin })
     }
@@ -326,7 +326,7 @@ impl Blobs {
 
 /// Loads and pins a tree from `store`. Returns `None` if the tree is malformed or any of its blobs
 /// is missing. This function blocks.
-pub fn held_tree(store: &Store, root: &Digest) -> Option<(FetchedTree, Folder)> {
+pub fn pin_local_tree(store: &Store, root: &Digest) -> Option<(FetchedTree, Directory)> {
     let first = store.pin(FUNCTION, &[*root]);
     let (folder, mut all) = tree::load_with_messages(store, root).ok()?;
     let files = files_of(&folder);
@@ -339,19 +339,21 @@ pub fn held_tree(store: &Store, root: &Digest) -> Option<(FetchedTree, Folder)> 
 }
 
 /// Returns the digests of the immediate subdirectories of the directories in `level`.
-fn folders_below(store: &Store, level: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
+fn subdirectories(store: &Store, level: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
     let mut below = Vec::new();
     for digest in level {
         let malformed = |why| TreeError::Malformed { digest: *digest, why };
         tree::named::check_size(digest).map_err(malformed)?;
         let bytes = store.get(FUNCTION, digest)?.ok_or(BlobsError::Missing(vec![*digest]))?;
-        tree::named::in_folder(&bytes, &mut |it, is_folder| below.extend(is_folder.then_some(it)))
-            .map_err(malformed)?;
+        tree::named::in_directory(&bytes, &mut |it, is_folder| {
+            below.extend(is_folder.then_some(it))
+        })
+        .map_err(malformed)?;
     }
     Ok(below)
 }
 
-fn files_of(folder: &Folder) -> Vec<Digest> {
+fn files_of(folder: &Directory) -> Vec<Digest> {
     let mut files = std::collections::BTreeSet::new();
     folder.visit(&mut |_, entry| {
         if let Entry::File(file) = entry {
@@ -361,7 +363,7 @@ fn files_of(folder: &Folder) -> Vec<Digest> {
     files.into_iter().collect()
 }
 
-fn summary_of(root: Digest, folder: &Folder) -> TreeSummary {
+fn summary_of(root: Digest, folder: &Directory) -> TreeSummary {
     let mut summary = TreeSummary { root, files: 0, bytes: 0 };
     folder.visit(&mut |_, entry| summary.count(entry));
     summary
@@ -369,7 +371,7 @@ fn summary_of(root: Digest, folder: &Folder) -> TreeSummary {
 
 /// Logs and ignores a failure to cache a blob locally. The local copy is optional, so a full disk
 /// must not fail a transfer.
-fn note_lost_copy(kept: Result<(), StoreError>) {
+fn log_failed_local_copy(kept: Result<(), StoreError>) {
     if let Err(error) = kept {
         tracing::debug!(%error, "cannot store a local copy of a blob");
     }

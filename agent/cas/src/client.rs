@@ -10,12 +10,12 @@ use tonic::body::Body;
 use tonic::codegen::http;
 use tower::Service;
 
-pub use crate::actions::FOUND_AT_ONCE;
+pub use crate::actions::BATCH_LOOKUP_MAX;
 use crate::actions::{ActionCache, ActionCacheError};
 use crate::entry::ActionEntry;
-use crate::failure::status_passes_soon;
+use crate::failure::status_is_short_lived;
 use crate::hash::FUNCTION;
-use crate::remote::{MESSAGE_BYTES_MAX, Way};
+use crate::remote::{BoxedChannel, MESSAGE_BYTES_MAX};
 
 /// The writer recorded in entries that this process writes to its own action cache.
 const LOCAL: &str = "local";
@@ -40,7 +40,7 @@ impl ActionsError {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Local(_) => false,
-            Self::Remote(status) => status_passes_soon(status),
+            Self::Remote(status) => status_is_short_lived(status),
         }
     }
 }
@@ -49,7 +49,7 @@ impl ActionsError {
 #[derive(Clone, Debug)]
 pub enum Actions {
     Local(ActionCache),
-    Remote(Way),
+    Remote(BoxedChannel),
 }
 
 impl Actions {
@@ -67,14 +67,14 @@ impl Actions {
             + Sync
             + 'static,
     {
-        Self::Remote(Way::new(service))
+        Self::Remote(BoxedChannel::new(service))
     }
 
     /// Returns a handle for the cache namespace `space`. A remote handle is unchanged, because the
     /// server derives the namespace from each request's scope.
-    pub fn of(&self, space: Space) -> Self {
+    pub fn for_space(&self, space: Space) -> Self {
         match self {
-            Self::Local(cache) => Self::Local(cache.of(space)),
+            Self::Local(cache) => Self::Local(cache.for_space(space)),
             Self::Remote(_) => self.clone(),
         }
     }
@@ -141,7 +141,7 @@ impl Actions {
                     ..<_>::default()
                 };
                 match client(way).get_action_result(request).await {
-                    Ok(response) => Ok(Some(ActionEntry::from_answer(response))),
+                    Ok(response) => Ok(Some(ActionEntry::from_response(response))),
                     Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
                     Err(status) => Err(status.into()),
                 }
@@ -192,7 +192,7 @@ impl Actions {
     }
 }
 
-fn client(way: &Way) -> ActionCacheClient<Way> {
+fn client(way: &BoxedChannel) -> ActionCacheClient<BoxedChannel> {
     ActionCacheClient::new(way.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)

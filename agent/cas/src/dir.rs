@@ -27,7 +27,7 @@ const USAGE_DEPTH_MAX: usize = 200;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     File,
-    Folder,
+    Directory,
     Symlink,
     Other,
 }
@@ -56,14 +56,14 @@ impl Dir {
     /// # Errors
     ///
     /// `ELOOP` for a symbolic link, or any other file system error.
-    pub fn open_itself(path: &Path) -> io::Result<Self> {
+    pub fn open_nofollow(path: &Path) -> io::Result<Self> {
         let flags = sys::READ | nix::fcntl::OFlag::O_DIRECTORY;
         let fd = nix::fcntl::open(path, flags, Mode::empty())?;
         Ok(Self { fd, path: path.to_owned() })
     }
 
     /// Wraps an open directory descriptor. `path` is used only in messages.
-    pub fn of(fd: OwnedFd, path: PathBuf) -> Self {
+    pub fn from_fd(fd: OwnedFd, path: PathBuf) -> Self {
         Self { fd, path }
     }
 
@@ -73,7 +73,7 @@ impl Dir {
     ///
     /// `EXDEV` if the path escapes this directory, or any other file system error.
     pub fn beneath(&self, relative: &Path) -> io::Result<Self> {
-        let fd = sys::open_folder_beneath(&self.fd, relative)?;
+        let fd = sys::open_directory_beneath(&self.fd, relative)?;
         Ok(Self { fd, path: self.path.join(relative) })
     }
 
@@ -102,7 +102,7 @@ impl Dir {
             if made {
                 // Change the owner through the descriptor, because the name may already refer to a
                 // different file.
-                sys::own_new_folder(&next.fd, owner)?;
+                sys::init_new_directory(&next.fd, owner)?;
             }
             at = next;
         }
@@ -125,7 +125,7 @@ impl Dir {
             let name = OsString::from_vec(name.into_bytes());
             let kind = match listed {
                 FileType::RegularFile => Some(Kind::File),
-                FileType::Directory => Some(Kind::Folder),
+                FileType::Directory => Some(Kind::Directory),
                 FileType::Symlink => Some(Kind::Symlink),
                 // `None` means that the entry was deleted after the listing.
                 _ => self.kind(&name)?,
@@ -152,7 +152,7 @@ impl Dir {
         match sys::stat_at(&self.fd, name) {
             Ok(stat) => Ok(Some(match sys::kind(&stat) {
                 SFlag::S_IFREG => Kind::File,
-                SFlag::S_IFDIR => Kind::Folder,
+                SFlag::S_IFDIR => Kind::Directory,
                 SFlag::S_IFLNK => Kind::Symlink,
                 _ => Kind::Other,
             })),
@@ -197,7 +197,7 @@ impl Dir {
 
     /// Returns a path that refers to this directory's descriptor, so the path stays valid after a
     /// rename.
-    pub fn place(&self) -> PathBuf {
+    pub fn fd_path(&self) -> PathBuf {
         sys::path_to(&self.fd)
     }
 
@@ -209,7 +209,7 @@ impl Dir {
     /// The error for an entry that could not be removed.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name).map_err(|_| io::Error::from(Errno::EINVAL))?;
-        remove::clear_away(&self.fd, &name)
+        remove::detach_and_remove(&self.fd, &name)
     }
 
     /// Removes every entry as [`Self::remove`] does, and makes the directory writable by its owner.
@@ -224,7 +224,7 @@ impl Dir {
             // this process.
             let _ = nix::sys::stat::fchmod(&self.fd, mode | Mode::S_IRWXU);
         }
-        self.clear_but("")
+        self.clear_except("")
     }
 
     /// Removes every entry except `kept`. The directory's own mode is not changed.
@@ -232,11 +232,11 @@ impl Dir {
     /// # Errors
     ///
     /// Same as [`Self::clear`].
-    pub fn clear_but(&self, kept: &str) -> io::Result<()> {
+    pub fn clear_except(&self, kept: &str) -> io::Result<()> {
         let mut entries = sys::listing(&self.fd)?;
         entries.retain(|(name, _)| name.as_bytes() != kept.as_bytes());
-        remove::thin_out(&self.fd, entries.clone());
-        entries.iter().try_for_each(|(name, _)| remove::clear_away(&self.fd, name))
+        remove::remove_in_parallel(&self.fd, entries.clone());
+        entries.iter().try_for_each(|(name, _)| remove::detach_and_remove(&self.fd, name))
     }
 
     pub(crate) fn fd(&self) -> &OwnedFd {
@@ -313,7 +313,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
     let name = CString::new(name.as_bytes())?;
     match sys::open_root(parent) {
-        Ok(parent) => remove::clear_away(&parent, &name),
+        Ok(parent) => remove::detach_and_remove(&parent, &name),
         Err(Errno::ENOENT) => Ok(()),
         Err(errno) => Err(errno.into()),
     }
@@ -330,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_do_not_lead_out_of_a_folder() {
+    fn paths_cannot_escape_the_directory() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, theirs) = (dir.path().join("ours"), dir.path().join("theirs"));
         fs::create_dir_all(ours.join("a/b")).unwrap();
@@ -373,7 +373,7 @@ mod tests {
         let mut at = sys::open_root(&root).unwrap();
         for depth in 0..3_000 {
             nix::sys::stat::mkdirat(&at, "d", Mode::S_IRWXU).unwrap();
-            let below = sys::open_folder(&at, "d".as_ref()).unwrap();
+            let below = sys::open_directory(&at, "d".as_ref()).unwrap();
             if depth % 70 == 0 {
                 nix::sys::stat::mkdirat(&at, ".steading-1", Mode::empty()).unwrap();
                 nix::sys::stat::fchmod(&at, Mode::from_bits_truncate(0o500)).unwrap();
@@ -386,8 +386,8 @@ mod tests {
     }
 
     #[test]
-    fn folders_that_their_owner_has_closed_go_on_every_level() {
-        let dir = without_roots_rights();
+    fn inaccessible_directories_are_removed_at_every_depth() {
+        let dir = unprivileged_temp_dir();
         for (mode, depth) in [(0o644, 1), (0o644, 40), (0o555, 70), (0o555, 250), (0o400, 250)] {
             let deepest = dir.path().join("d/".repeat(depth));
             fs::create_dir_all(&deepest).unwrap();
@@ -401,8 +401,8 @@ mod tests {
     }
 
     #[test]
-    fn a_large_tree_goes_but_not_what_is_kept_or_what_its_links_lead_to() {
-        let dir = without_roots_rights();
+    fn clearing_a_large_tree_preserves_excluded_entry_and_link_targets() {
+        let dir = unprivileged_temp_dir();
         let kept = dir.path().join("kept");
         fs::create_dir(&kept).unwrap();
         fs::write(kept.join("file"), "").unwrap();
@@ -414,7 +414,7 @@ mod tests {
             let mode = [0o700, 0o500, 0o300, 0][number % 4];
             fs::set_permissions(package, fs::Permissions::from_mode(mode)).unwrap();
         }
-        Dir::open(dir.path()).unwrap().clear_but("kept").unwrap();
+        Dir::open(dir.path()).unwrap().clear_except("kept").unwrap();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         assert!(kept.join("file").exists());
 
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_nobody_may_remove_is_named_as_such() {
+    fn removing_an_immutable_file_reports_eperm() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tree/file");
         fs::create_dir(dir.path().join("tree")).unwrap();
@@ -442,7 +442,7 @@ mod tests {
 
     /// Creates a temporary directory, and makes this thread subject to file permissions until the
     /// guard is dropped.
-    fn without_roots_rights() -> Unprivileged {
+    fn unprivileged_temp_dir() -> Unprivileged {
         let before = setfsuid(Uid::from_raw(65_534));
         Unprivileged(tempfile::tempdir_in("/tmp").unwrap(), before)
     }

@@ -37,7 +37,7 @@ use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use steading_model::{Digest, Space};
-use steading_proto::tls::Windows;
+use steading_proto::tls::FlowWindows;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, JoinSet};
@@ -50,9 +50,9 @@ use crate::actions::{ActionCache, ActionCacheError};
 use crate::blobs::Blobs;
 use crate::client::Actions;
 use crate::entry::ActionEntry;
-pub use crate::front::Fared;
-use crate::front::{Front, Upstream};
-use crate::server::{Access, Scope, Wish, Writing, services};
+pub use crate::front::ProxyStats;
+use crate::front::{TieredStore, Upstream};
+use crate::server::{Access, BlobOperation, Scope, WritePermit, services};
 pub use tools::{TOKEN_VARIABLE, TOOLS, Tool, URL_VARIABLE};
 
 /// Maximum number of open connections. At the limit, a new connection closes the oldest idle
@@ -60,10 +60,10 @@ pub use tools::{TOKEN_VARIABLE, TOOLS, Tool, URL_VARIABLE};
 const CONNECTIONS_MAX: usize = if cfg!(test) { 32 } else { 512 };
 
 /// Timeout for reading a request's headers.
-const HEAD_MAX: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delay after a failed `accept`, for example when the process has run out of file descriptors.
-const ACCEPT_REST: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// The scope suffix shared by all REAPI clients. Their action digests already distinguish the
 /// tools.
@@ -71,12 +71,12 @@ const REAPI: &str = "reapi";
 
 /// The tokens and permissions of a cache proxy.
 #[derive(Clone, Debug)]
-pub struct Opening {
+pub struct ProxyOptions {
     /// The accepted tokens.
     pub tokens: Vec<String>,
     /// A file of additional whitespace-separated tokens. Changes to the file take effect
     /// immediately.
-    pub tokens_in: Option<PathBuf>,
+    pub tokens_file: Option<PathBuf>,
     /// A REAPI instance name. The proxy appends `/TOOL` for each tool.
     pub scope: String,
     pub reads: bool,
@@ -90,16 +90,16 @@ pub struct Opening {
 
 /// A cache proxy for build tools. Clones share the same proxy.
 #[derive(Clone, Debug)]
-pub struct Door {
-    front: Front,
+pub struct CacheProxy {
+    tiered: TieredStore,
     farm: Option<Arc<Upstream>>,
-    lock: Arc<Lock>,
+    access: Arc<ProxyAccess>,
 }
 
 #[derive(Debug)]
-struct Lock {
+struct ProxyAccess {
     tokens: Vec<blake3::Hash>,
-    tokens_in: Option<PathBuf>,
+    tokens_file: Option<PathBuf>,
     space: Space,
     scope: String,
     reads: bool,
@@ -107,7 +107,7 @@ struct Lock {
     pauses: Weak<()>,
 }
 
-impl Door {
+impl CacheProxy {
     /// Creates a cache proxy backed by `blobs` and `actions`. `blobs` must have a local store. This
     /// function blocks briefly.
     ///
@@ -117,7 +117,7 @@ impl Door {
     pub fn new(
         blobs: &Blobs,
         actions: &Actions,
-        opening: Opening,
+        opening: ProxyOptions,
     ) -> Result<Self, ActionCacheError> {
         let no_store = || {
             ActionCacheError::Malformed("the cache proxy requires a local blob store".to_owned())
@@ -128,15 +128,27 @@ impl Door {
             Actions::Local(own) => own.clone().unsynced(),
             Actions::Remote(_) => ActionCache::open(&store)?,
         };
-        let Opening { tokens, tokens_in, scope, reads, writes, pauses } = opening;
+        let ProxyOptions { tokens, tokens_file: tokens_in, scope, reads, writes, pauses } = opening;
         let farm = blobs
             .remote()
             .map(|it| Arc::new(Upstream::new(store.clone(), it.clone(), actions.clone(), writes)));
         let writes = writes > 0;
         let tokens = tokens.iter().map(|token| blake3::hash(token.as_bytes())).collect();
         let space = store.space();
-        let lock = Arc::new(Lock { tokens, tokens_in, space, scope, reads, writes, pauses });
-        Ok(Self { front: Front::new(store, own, None).before(farm.clone()), farm, lock })
+        let lock = Arc::new(ProxyAccess {
+            tokens,
+            tokens_file: tokens_in,
+            space,
+            scope,
+            reads,
+            writes,
+            pauses,
+        });
+        Ok(Self {
+            tiered: TieredStore::new(store, own, None).with_upstream(farm.clone()),
+            farm,
+            access: lock,
+        })
     }
 
     /// Serves requests and uploads new entries to the farm until the future is dropped.
@@ -159,12 +171,12 @@ impl Door {
 
     /// Subscribes to the proxy's statistics. The receiver is notified only when a new error occurs.
     /// Returns `None` if the proxy uses only this machine's store.
-    pub fn fared(&self) -> Option<watch::Receiver<Fared>> {
-        self.farm.as_ref().map(|farm| farm.fared.subscribe())
+    pub fn stats(&self) -> Option<watch::Receiver<ProxyStats>> {
+        self.farm.as_ref().map(|farm| farm.stats.subscribe())
     }
 
     async fn accept(&self, listener: TcpListener) -> Infallible {
-        let all = services(self.front.clone(), Arc::clone(&self.lock) as _);
+        let all = services(self.tiered.clone(), Arc::clone(&self.access) as _);
         let routes = Routes::new(all.cas)
             .add_service(all.streams)
             .add_service(all.actions)
@@ -173,8 +185,8 @@ impl Door {
             .add_service(all.push)
             .prepare();
         let mut server = auto::Builder::new(TokioExecutor::new());
-        server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
-        let Windows { stream, connection } = Windows::FAST;
+        server.http1().timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+        let FlowWindows { stream, connection } = FlowWindows::FAST;
         server
             .http2()
             .initial_stream_window_size(stream)
@@ -183,7 +195,7 @@ impl Door {
             (JoinSet::new(), VecDeque::<(AbortHandle, Weak<()>)>::new());
         loop {
             let Ok((stream, _)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_REST).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
             // Disable Nagle's algorithm, so that small responses do not wait for an ACK. A failure
@@ -201,11 +213,11 @@ impl Door {
             let used = Arc::new(());
             let uses = Arc::downgrade(&used);
             let answer = hyper::service::service_fn(move |request| {
-                Box::pin(door.clone().answer(routes.clone(), request, Arc::clone(&used)))
+                Box::pin(door.clone().handle_request(routes.clone(), request, Arc::clone(&used)))
             });
             let connection = connections.spawn(async move {
                 let serve = |stream| server.serve_connection(TokioIo::new(stream), answer);
-                if let Err(error) = corked::over(stream, serve).await {
+                if let Err(error) = corked::serve_coalesced(stream, serve).await {
                     tracing::debug!(%error, "connection from a build tool failed");
                 }
             });
@@ -213,7 +225,7 @@ impl Door {
         }
     }
 
-    async fn answer(
+    async fn handle_request(
         self,
         routes: Routes,
         request: Request<Incoming>,
@@ -223,7 +235,7 @@ impl Door {
         let answer = match kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
         {
             true => routes.oneshot(request).await?,
-            false => self.answer_keyed(request).await,
+            false => self.handle_http_cache(request).await,
         };
         // Attach the reference with `map_err`, because `map_frame` would discard the body's known
         // length.
@@ -235,14 +247,14 @@ impl Door {
     }
 }
 
-impl Lock {
-    fn fits(&self, token: &[u8]) -> bool {
+impl ProxyAccess {
+    fn accepts_token(&self, token: &[u8]) -> bool {
         let token = blake3::hash(token);
         let is_new = |file: &PathBuf| {
             let all = std::fs::read_to_string(file).unwrap_or_default();
             all.split_whitespace().any(|it| blake3::hash(it.as_bytes()) == token)
         };
-        self.tokens.contains(&token) || self.tokens_in.as_ref().is_some_and(is_new)
+        self.tokens.contains(&token) || self.tokens_file.as_ref().is_some_and(is_new)
     }
 
     fn may_write(&self) -> bool {
@@ -254,7 +266,7 @@ impl Lock {
     }
 
     fn check(&self, instance: &str, writes: bool) -> Result<(), Status> {
-        if !self.fits(instance.as_bytes()) {
+        if !self.accepts_token(instance.as_bytes()) {
             let hint = format!(
                 "invalid token: set the instance name to the cache proxy's token \
                  (`${TOKEN_VARIABLE}` in a job)"
@@ -272,27 +284,32 @@ impl Lock {
 }
 
 #[tonic::async_trait]
-impl Access for Lock {
+impl Access for ProxyAccess {
     async fn spaces(
         &self,
         _: &Extensions,
         instance: &str,
-        wish: Wish,
+        wish: BlobOperation,
     ) -> Result<Vec<Space>, Status> {
-        self.check(instance, wish == Wish::Write).map(|()| vec![self.space])
+        self.check(instance, wish == BlobOperation::Write).map(|()| vec![self.space])
     }
 
-    async fn reads(&self, _: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
+    async fn read_scopes(&self, _: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
         self.check(instance, false)?;
         Ok(self.reads.then(|| self.scope(REAPI)).into_iter().collect())
     }
 
-    async fn writes(&self, _: &Extensions, instance: &str, _: &Digest) -> Result<Writing, Status> {
+    async fn authorize_write(
+        &self,
+        _: &Extensions,
+        instance: &str,
+        _: &Digest,
+    ) -> Result<WritePermit, Status> {
         self.check(instance, true)?;
-        Ok(Writing::of_tool(self.scope(REAPI), String::new(), None))
+        Ok(WritePermit::for_tool(self.scope(REAPI), String::new(), None))
     }
 
-    fn believes(&self, _: &ActionEntry) -> bool {
+    fn trusts(&self, _: &ActionEntry) -> bool {
         true
     }
 }

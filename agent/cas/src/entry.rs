@@ -68,7 +68,7 @@ pub(crate) fn decode(
 
 /// A decoded entry together with its key.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct KeyedEntry {
     pub(crate) space: Space,
     pub(crate) scope: String,
     pub(crate) function: DigestFunction,
@@ -76,7 +76,7 @@ pub(crate) struct Found {
     pub(crate) entry: ActionEntry,
 }
 
-pub(crate) fn decode_any(bytes: &[u8]) -> Result<Found, DecodeError> {
+pub(crate) fn decode_any(bytes: &[u8]) -> Result<KeyedEntry, DecodeError> {
     let wrong = || DecodeError::Invalid("action cache entry");
     let (body, sum) = bytes.split_last_chunk::<32>().ok_or(DecodeError::Truncated)?;
     if blake3::hash(body).as_bytes() != sum || !body.starts_with(MAGIC) {
@@ -96,5 +96,5 @@ pub(crate) fn decode_any(bytes: &[u8]) -> Result<Found, DecodeError> {
         space = Space::from_number(u64::decode(&mut reader)?);
         (entry.run, entry.isolation) = (Option::decode(&mut reader)?, String::decode(&mut reader)?);
     }
-    Ok(Found { space, scope, function, action, entry })
+    Ok(KeyedEntry { space, scope, function, action, entry })
 }

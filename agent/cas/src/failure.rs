@@ -6,7 +6,7 @@ use steading_model::Digest;
 use steading_proto::ConvertError;
 use tonic::Code;
 
-use crate::origin::OriginError;
+use crate::origin::DurableStoreError;
 use crate::store::StoreError;
 use crate::tree::TreeError;
 
@@ -16,7 +16,7 @@ pub enum BlobsError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(transparent)]
-    Origin(#[from] OriginError),
+    DurableStore(#[from] DurableStoreError),
     #[error(transparent)]
     Tree(#[from] TreeError),
     /// The blobs were not found anywhere, so they must be produced again.
@@ -27,10 +27,10 @@ pub enum BlobsError {
     Missing(Vec<Digest>),
     #[error("the downloaded data does not match digest `{0}`")]
     Corrupt(Digest),
-    #[error("{}: {} ({})", who_says(.0), .0.message(), .0.code())]
+    #[error("{}: {} ({})", error_context(.0), .0.message(), .0.code())]
     Remote(Box<tonic::Status>),
     #[error("invalid response from the cache server: {0}")]
-    Answer(&'static str),
+    InvalidResponse(&'static str),
     #[error("invalid response from the cache server")]
     Convert(#[from] ConvertError),
     #[error("cannot read a blob")]
@@ -41,7 +41,7 @@ pub enum BlobsError {
 }
 
 /// Describes the origin of an error status. A status received from the server has no source error.
-fn who_says(status: &tonic::Status) -> &'static str {
+fn error_context(status: &tonic::Status) -> &'static str {
     match std::error::Error::source(status) {
         Some(_) => "the connection to the coordinator failed",
         None => "the cache server returned an error",
@@ -66,36 +66,36 @@ impl BlobsError {
 
     /// Like [`BlobsError::is_transient`], but false if the server's storage is full or failing.
     /// This suits callers that can proceed without the blobs.
-    pub fn passes_soon(&self) -> bool {
+    pub fn is_short_lived(&self) -> bool {
         match self {
-            Self::Remote(status) => status_passes_soon(status),
+            Self::Remote(status) => status_is_short_lived(status),
             _ => self.is_transient(),
         }
     }
 }
 
 /// Status metadata key indicating that the server is reachable but its storage is full or failing.
-pub(crate) const OUT_OF_ORDER: &str = "steading-out-of-order";
+pub(crate) const STORAGE_FAILURE: &str = "steading-out-of-order";
 
 /// Whether the error is likely to clear without an operator's intervention.
-pub(crate) fn status_passes_soon(status: &tonic::Status) -> bool {
-    status_is_transient(status) && !is_out_of_order(status)
+pub(crate) fn status_is_short_lived(status: &tonic::Status) -> bool {
+    status_is_transient(status) && !is_storage_failure(status)
 }
 
 /// Whether the server's storage is full or failing.
-pub(crate) fn is_out_of_order(status: &tonic::Status) -> bool {
-    status.metadata().contains_key(OUT_OF_ORDER)
+pub(crate) fn is_storage_failure(status: &tonic::Status) -> bool {
+    status.metadata().contains_key(STORAGE_FAILURE)
 }
 
 /// Whether the same request may succeed a little later.
 pub(crate) fn status_is_transient(status: &tonic::Status) -> bool {
     // `DataLoss` means that the server found its copy corrupt and deleted it.
     let passes = [Code::Aborted, Code::DeadlineExceeded, Code::ResourceExhausted, Code::DataLoss];
-    is_away(status) || passes.contains(&status.code())
+    is_unreachable(status) || passes.contains(&status.code())
 }
 
 /// Whether the server was unreachable or the connection broke.
-pub(crate) fn is_away(status: &tonic::Status) -> bool {
+pub(crate) fn is_unreachable(status: &tonic::Status) -> bool {
     match status.code() {
         Code::Unavailable | Code::Unknown | Code::Cancelled => true,
         // h2 reports this error when a coordinator stops in the middle of a response.
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_that_breaks_is_no_answer() {
+    fn broken_connection_is_a_transient_error() {
         for (status, transient) in [
             (Status::internal("h2 protocol error: http2 error"), true),
             (Status::internal("a document failed"), false),

@@ -28,64 +28,68 @@ use tokio::runtime::Handle;
 use crate::actions::ActionCache;
 use crate::failure::BlobsError;
 use crate::hash::hashed;
-use crate::origin::{Origin, OriginError};
+use crate::origin::{DurableStore, DurableStoreError};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, TreeError};
-use entries::Entries;
+use entries::RecentResults;
 pub use file::BlobFile;
-pub use upstream::Fared;
+pub use upstream::ProxyStats;
 pub(crate) use upstream::Upstream;
 
 /// A local store, optionally backed by the shared object store or by a farm. Clones share the same
 /// storage.
 #[derive(Clone, Debug)]
-pub struct Front {
+pub struct TieredStore {
     store: Store,
     /// The on-disk action cache. Used only when there is no shared object store.
     actions: ActionCache,
-    shared: Option<Shared>,
+    shared: Option<SharedTier>,
     farm: Option<Arc<Upstream>>,
 }
 
 #[derive(Clone, Debug)]
-struct Shared {
-    origin: Origin,
-    entries: Arc<Entries>,
+struct SharedTier {
+    durable: DurableStore,
+    recent_results: Arc<RecentResults>,
 }
 
-impl Front {
+impl TieredStore {
     /// Creates a tiered store. Without an object store, `store` is the durable storage.
-    pub fn new(store: Store, actions: ActionCache, origin: Option<Origin>) -> Self {
-        origin.iter().for_each(|origin| origin.keep_indexes_in(store.dir()));
-        let shared = origin.map(|origin| Shared { origin, entries: Arc::default() });
+    pub fn new(store: Store, actions: ActionCache, origin: Option<DurableStore>) -> Self {
+        origin.iter().for_each(|origin| origin.set_index_cache_dir(store.dir()));
+        let shared =
+            origin.map(|origin| SharedTier { durable: origin, recent_results: Arc::default() });
         Self { store, actions, shared, farm: None }
     }
 
     /// Backs this store with a farm's blobs and results for the same cache namespace, as the cache
     /// proxy requires.
-    pub(crate) fn before(self, farm: Option<Arc<Upstream>>) -> Self {
+    pub(crate) fn with_upstream(self, farm: Option<Arc<Upstream>>) -> Self {
         Self { farm, ..self }
     }
 
     /// Returns a handle whose reads do not count as uses for eviction.
-    pub fn lent(&self) -> Self {
-        Self { store: self.store.lent(), ..self.clone() }
+    pub fn untracked(&self) -> Self {
+        Self { store: self.store.untracked(), ..self.clone() }
     }
 
     /// Whether there is a tier behind the local store, to which new blobs must be
     /// [published](TieredStore::publish).
-    pub(crate) fn goes_further(&self) -> bool {
+    pub(crate) fn has_backing_tier(&self) -> bool {
         self.shared.is_some() || self.farm.is_some()
     }
 
     /// Returns a handle restricted to the blobs and results of the cache namespace `space`. This
     /// call is cheap.
-    pub fn of(&self, space: Space) -> Self {
-        let of = |it: &Shared| Shared { origin: it.origin.of(space), entries: it.entries.clone() };
+    pub fn for_space(&self, space: Space) -> Self {
+        let of = |it: &SharedTier| SharedTier {
+            durable: it.durable.for_space(space),
+            recent_results: it.recent_results.clone(),
+        };
         let shared = self.shared.as_ref().map(of);
         Self {
-            store: self.store.of(space),
-            actions: self.actions.of(space),
+            store: self.store.for_space(space),
+            actions: self.actions.for_space(space),
             shared,
             farm: self.farm.clone(),
         }
@@ -102,8 +106,8 @@ impl Front {
     }
 
     /// The shared object store, if one is configured.
-    pub fn origin(&self) -> Option<&Origin> {
-        self.shared.as_ref().map(|shared| &shared.origin)
+    pub fn durable_store(&self) -> Option<&DurableStore> {
+        self.shared.as_ref().map(|shared| &shared.durable)
     }
 
     /// Returns the digests that are missing from durable storage.
@@ -115,11 +119,11 @@ impl Front {
         &self,
         function: DigestFunction,
         digests: Vec<Digest>,
-    ) -> Result<Vec<Digest>, OriginError> {
-        match (self.origin(), &self.farm) {
+    ) -> Result<Vec<Digest>, DurableStoreError> {
+        match (self.durable_store(), &self.farm) {
             (Some(origin), _) => origin.missing(function, &digests).await,
             (None, Some(farm)) => Ok(farm.missing(function, digests).await),
-            (None, None) => Ok(self.store.lacks(function, digests).await),
+            (None, None) => Ok(self.store.missing_async(function, digests).await),
         }
     }
 
@@ -129,40 +133,40 @@ impl Front {
     /// # Errors
     ///
     /// [`DurableStoreError`].
-    pub async fn bring(
+    pub async fn fetch(
         &self,
         function: DigestFunction,
         digests: &[Digest],
-    ) -> Result<Option<Pin>, OriginError> {
-        let pin = self.goes_further().then(|| self.store.pin(function, digests));
-        if let Some(origin) = self.origin() {
-            let missing = self.store.lacks(function, digests.to_vec()).await;
+    ) -> Result<Option<Pin>, DurableStoreError> {
+        let pin = self.has_backing_tier().then(|| self.store.pin(function, digests));
+        if let Some(origin) = self.durable_store() {
+            let missing = self.store.missing_async(function, digests.to_vec()).await;
             Box::pin(origin.fetch(&self.store, function, missing)).await?;
         } else if let Some(farm) = &self.farm {
-            farm.bring(function, digests).await?;
+            farm.fetch(function, digests).await?;
         }
         Ok(pin)
     }
 
     /// Reads a blob from the local store with `read`. If the local copy is missing or corrupt,
     /// fetches the blob and calls `read` again.
-    pub(crate) async fn take<T, F: Future<Output = Result<Option<T>, StoreError>>>(
+    pub(crate) async fn read_through<T, F: Future<Output = Result<Option<T>, StoreError>>>(
         &self,
         function: DigestFunction,
         digest: Digest,
         read: impl Fn(Store) -> F,
-    ) -> Result<Option<T>, OriginError> {
+    ) -> Result<Option<T>, DurableStoreError> {
         let held = read(self.store.clone()).await?;
-        if held.is_some() || !self.goes_further() {
+        if held.is_some() || !self.has_backing_tier() {
             return Ok(held);
         }
-        let _pin = self.bring(function, &[digest]).await?;
+        let _pin = self.fetch(function, &[digest]).await?;
         Ok(read(self.store.clone()).await?)
     }
 
     /// The object store, if this blob is too large for the local store and must bypass it.
-    pub(crate) fn bypass_for(&self, digest: &Digest) -> Option<&Origin> {
-        self.origin().filter(|_| Origin::is_oversized(digest, &self.store))
+    pub(crate) fn bypass_for(&self, digest: &Digest) -> Option<&DurableStore> {
+        self.durable_store().filter(|_| DurableStore::is_oversized(digest, &self.store))
     }
 
     /// Opens a blob. If the local store lacks the blob, it is fetched first, or read directly from
@@ -171,16 +175,16 @@ impl Front {
         &self,
         function: DigestFunction,
         digest: Digest,
-    ) -> Result<Option<BlobFile>, OriginError> {
+    ) -> Result<Option<BlobFile>, DurableStoreError> {
         let open = |store: Store| off_thread(move || store.open_blob(function, &digest));
         let Some(origin) = self.bypass_for(&digest) else {
-            return Ok(self.take(function, digest, open).await?.map(BlobFile::from));
+            return Ok(self.read_through(function, digest, open).await?.map(BlobFile::from));
         };
         if let Some(file) = open(self.store.clone()).await? {
             return Ok(Some(file.into()));
         }
         let exists = Box::pin(origin.has_oversized(function, digest)).await?;
-        Ok(exists.then(|| BlobFile::in_origin(origin.clone(), function, digest)))
+        Ok(exists.then(|| BlobFile::in_durable_store(origin.clone(), function, digest)))
     }
 
     /// Fetches and pins a tree's `Directory` messages, but not its files.
@@ -188,18 +192,18 @@ impl Front {
     /// # Errors
     ///
     /// [`DurableStoreError`].
-    pub async fn bring_folders(
+    pub async fn fetch_directories(
         &self,
         function: DigestFunction,
         root: &Digest,
-    ) -> Result<Vec<Pin>, OriginError> {
+    ) -> Result<Vec<Pin>, DurableStoreError> {
         let (mut pins, mut level) = (Vec::new(), vec![*root]);
         let mut seen = HashSet::from([*root]);
         for _ in 0..=DEPTH_MAX {
-            let Some(pin) = self.bring(function, &level).await? else { break };
+            let Some(pin) = self.fetch(function, &level).await? else { break };
             pins.push(pin);
             let store = self.store.clone();
-            let below = off_thread(move || folders_below(&store, function, &level)).await?;
+            let below = off_thread(move || subdirectories(&store, function, &level)).await?;
             level = below.into_iter().filter(|digest| seen.insert(*digest)).collect();
             if level.is_empty() {
                 break;
@@ -218,14 +222,15 @@ impl Front {
         &self,
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let (store, local) = (self.store.clone(), blobs.clone());
         let put = off_thread(move || store.put_hashed(function, &local));
-        match self.origin() {
+        match self.durable_store() {
             None => {
                 put.await?;
                 if let Some(farm) = &self.farm {
-                    farm.send(function, blobs.iter().map(|(digest, _)| *digest).collect()).await;
+                    farm.enqueue_blobs(function, blobs.iter().map(|(digest, _)| *digest).collect())
+                        .await;
                 }
                 Ok(())
             }
@@ -247,10 +252,10 @@ impl Front {
         &self,
         function: DigestFunction,
         digests: Vec<Digest>,
-    ) -> Result<Vec<Digest>, OriginError> {
-        match (self.origin(), &self.farm) {
+    ) -> Result<Vec<Digest>, DurableStoreError> {
+        match (self.durable_store(), &self.farm) {
             (Some(origin), _) => Box::pin(origin.upload(&self.store, function, &digests)).await,
-            (None, Some(farm)) => Ok(farm.send(function, digests).await),
+            (None, Some(farm)) => Ok(farm.enqueue_blobs(function, digests).await),
             (None, None) => self.missing(function, digests).await,
         }
     }
@@ -267,7 +272,7 @@ impl Front {
         function: DigestFunction,
         root: &Digest,
     ) -> Result<Vec<Digest>, BlobsError> {
-        let _pins = self.bring_folders(function, root).await?;
+        let _pins = self.fetch_directories(function, root).await?;
         let (store, root) = (self.store.clone(), *root);
         match off_thread(move || tree::blobs_below(&store, function, &root)).await {
             Ok(blobs) => Ok(self.publish(function, blobs).await?),
@@ -285,12 +290,12 @@ impl Front {
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<Option<Bytes>, OriginError> {
+    ) -> Result<Option<Bytes>, DurableStoreError> {
         let held = self.store.get(function, digest)?;
         if held.is_some() || self.shared.is_none() {
             return Ok(held);
         }
-        let _pin = Handle::current().block_on(self.bring(function, &[*digest]))?;
+        let _pin = Handle::current().block_on(self.fetch(function, &[*digest]))?;
         Ok(self.store.get(function, digest)?)
     }
 
@@ -304,7 +309,7 @@ impl Front {
         &self,
         function: DigestFunction,
         blobs: impl IntoIterator<Item = &'a [u8]>,
-    ) -> Result<Vec<Digest>, OriginError> {
+    ) -> Result<Vec<Digest>, DurableStoreError> {
         if self.shared.is_none() {
             return Ok(self.store.put_many(function, blobs)?);
         }
@@ -322,8 +327,8 @@ impl Front {
         &self,
         function: DigestFunction,
         digests: &[Digest],
-    ) -> Result<Vec<Digest>, OriginError> {
-        match self.origin() {
+    ) -> Result<Vec<Digest>, DurableStoreError> {
+        match self.durable_store() {
             Some(_) => Handle::current().block_on(self.publish(function, digests.to_vec())),
             None => Ok(self.store.missing(function, digests)),
         }
@@ -381,7 +386,7 @@ impl Front {
                 | TreeError::Malformed { .. }
                 | TreeError::TooDeep { .. }
                 | TreeError::TooLarge
-                | TreeError::Heavy { .. },
+                | TreeError::SizeLimit { .. },
             ) => Ok(vec![*root]),
             listed => listed,
         }
@@ -396,7 +401,7 @@ impl Front {
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<Option<BlobFile>, OriginError> {
+    ) -> Result<Option<BlobFile>, DurableStoreError> {
         let held = self.store.open_blob(function, digest)?;
         if held.is_some() || self.shared.is_none() {
             return Ok(held.map(BlobFile::from));
@@ -407,7 +412,7 @@ impl Front {
 
 /// Returns the immediate subdirectories of the directories in `level`, skipping missing or
 /// malformed messages.
-fn folders_below(
+fn subdirectories(
     store: &Store,
     function: DigestFunction,
     level: &[Digest],
@@ -416,7 +421,7 @@ fn folders_below(
     for digest in level.iter().filter(|it| tree::named::check_size(it).is_ok()) {
         let Some(bytes) = store.get(function, digest)? else { continue };
         // A malformed directory is reported later, when the tree is read.
-        let _ = tree::named::in_folder(&bytes, &mut |it, is_folder| {
+        let _ = tree::named::in_directory(&bytes, &mut |it, is_folder| {
             below.extend(is_folder.then_some(it))
         });
     }

@@ -13,7 +13,7 @@ const ZEROS: &[u8] = &[0; 64 << 10];
 
 /// Seeks past the hole at the file's current position and returns the hole's length. Returns zero
 /// if the position is at data or at the end of the file.
-pub(crate) fn pass(file: &mut File) -> io::Result<u64> {
+pub(crate) fn skip_hole(file: &mut File) -> io::Result<u64> {
     let at = file.stream_position()?;
     let data = match lseek(&*file, at as i64, Whence::SeekData) {
         Ok(data) => data as u64,
@@ -32,25 +32,25 @@ pub(crate) fn pass(file: &mut File) -> io::Result<u64> {
 /// A reader that collapses each hole of a sparse file into a single zero byte. Use it to search for
 /// a pattern that contains no zero bytes.
 #[derive(Debug)]
-pub struct Solid {
+pub struct HoleSkippingReader {
     file: File,
     at: u64,
     /// Offset at which the next hole begins.
     data_end: u64,
 }
 
-impl Solid {
+impl HoleSkippingReader {
     /// Wraps `file`, which must be positioned at offset zero.
     pub fn new(file: File) -> Self {
         Self { file, at: 0, data_end: 0 }
     }
 }
 
-impl Read for Solid {
+impl Read for HoleSkippingReader {
     fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let Some(first) = bytes.first_mut() else { return Ok(0) };
         if self.at >= self.data_end {
-            let hole = pass(&mut self.file)?;
+            let hole = skip_hole(&mut self.file)?;
             self.at += hole;
             if hole > 0 {
                 *first = 0;
@@ -68,7 +68,7 @@ impl Read for Solid {
 }
 
 /// Copies a file to a new file in chunks, preserving holes.
-pub(crate) struct Copying<'a> {
+pub(crate) struct SparseCopy<'a> {
     from: &'a mut File,
     to: &'a mut File,
     at: u64,
@@ -77,7 +77,7 @@ pub(crate) struct Copying<'a> {
     data_end: u64,
 }
 
-impl<'a> Copying<'a> {
+impl<'a> SparseCopy<'a> {
     /// Both files must be positioned at offset zero.
     pub(crate) fn new(from: &'a mut File, to: &'a mut File) -> Self {
         Self { from, to, at: 0, data_end: 0 }
@@ -85,9 +85,9 @@ impl<'a> Copying<'a> {
 
     /// Copies up to `bytes_max` bytes of data, or one whole hole. Returns the number of bytes,
     /// which is zero at the end of the file, and whether they were a hole.
-    pub(crate) fn part(&mut self, bytes_max: u64) -> io::Result<(u64, bool)> {
+    pub(crate) fn copy_chunk(&mut self, bytes_max: u64) -> io::Result<(u64, bool)> {
         if self.at >= self.data_end {
-            let hole = pass(self.from)?;
+            let hole = skip_hole(self.from)?;
             if hole > 0 {
                 self.at += hole;
                 self.to.seek(SeekFrom::Start(self.at))?;
@@ -113,8 +113,8 @@ pub(crate) fn copy(from: &mut File, to: &mut File) -> io::Result<()> {
     if about.blocks() * 512 >= about.len() {
         return io::copy(from, to).map(drop);
     }
-    let mut copying = Copying::new(from, to);
-    while copying.part(u64::MAX)?.0 > 0 {}
+    let mut copying = SparseCopy::new(from, to);
+    while copying.copy_chunk(u64::MAX)?.0 > 0 {}
     Ok(())
 }
 
@@ -144,7 +144,7 @@ mod tests {
         file.set_len(128 << 20).unwrap();
         file.rewind().unwrap();
         let mut read = Vec::new();
-        Solid::new(file).read_to_end(&mut read).unwrap();
+        HoleSkippingReader::new(file).read_to_end(&mut read).unwrap();
         // Holes are block-aligned, and a file system without sparse file support returns every
         // byte.
         assert!(read.len() < 256 << 10 || read.len() == 128 << 20, "{}", read.len());

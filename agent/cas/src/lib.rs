@@ -49,18 +49,21 @@ mod witness;
 
 pub use actions::{ActionCache, ActionCacheError, RESULT_BYTES_MAX};
 use batches::in_batches;
-pub use blobs::{Blobs, FetchedTree, held_tree};
+pub use blobs::{Blobs, FetchedTree, pin_local_tree};
 pub use dir::{Dir, Kind, Usage, remove_tree, usage};
 pub use entry::ActionEntry;
 pub use failure::BlobsError;
-pub use front::{BlobFile, Front};
-pub use holes::Solid;
+pub use front::{BlobFile, TieredStore};
+pub use holes::HoleSkippingReader;
 pub use mounts::{detach_below, mounts_below};
-pub use origin::{Amount, Listed, Origin, OriginError, Pass, Purpose, Root, Tally};
-pub use pieces::read_whole;
-pub use remote::outage::Outages;
-pub use remote::{Fault, Holder, MESSAGE_BYTES_MAX, Peers, RemoteBlobs};
-pub use store::{
-    BlobWriter, Named, Pin, Store, StoreError, StoreOptions, closed_folder, hash_reader,
+pub use origin::{
+    BlobTotals, DurableStore, DurableStoreError, GcMode, GcPass, GcStats, ListedObject, Root,
 };
-pub use witness::change_mark;
+pub use pieces::read_small_body;
+pub use remote::outage::OutageCounter;
+pub use remote::{MESSAGE_BYTES_MAX, PeerFault, Peers, RemoteBlobs, SourcePeer};
+pub use store::{
+    BlobWriter, GcRootsFn, Pin, Store, StoreError, StoreOptions, find_unwritable_directory,
+    hash_reader,
+};
+pub use witness::file_system_fingerprint;

@@ -40,7 +40,7 @@ const ACTION_RESULT: Shape = &[
 ];
 
 /// Returns the shape of a cache method's request, or `None` if the request has no repeated fields.
-pub(crate) fn of_request(method: &str) -> Option<Shape> {
+pub(crate) fn request_shape(method: &str) -> Option<Shape> {
     Some(match method {
         "BatchReadBlobs" | "BatchUpdateBlobs" | "FindMissingBlobs" | "FindResults" => {
             &[List(2, &[])]
@@ -59,13 +59,13 @@ pub(crate) fn of_request(method: &str) -> Option<Shape> {
 /// # Errors
 ///
 /// Fails if the total exceeds `bytes_max` or the message is malformed.
-pub(crate) fn weigh(
+pub(crate) fn charged_bytes(
     mut message: impl Buf,
     shape: Shape,
     bytes_max: usize,
 ) -> Result<usize, String> {
     let mut count = Count { seen: 0, max: bytes_max / ENTRY_BYTES };
-    count.until(&mut message, 0, shape)?;
+    count.scan_message(&mut message, 0, shape)?;
     Ok(count.seen * ENTRY_BYTES)
 }
 
@@ -76,7 +76,12 @@ struct Count {
 
 impl Count {
     /// Counts the entries of one message, which ends `rest` bytes before the end of `bytes`.
-    fn until(&mut self, bytes: &mut impl Buf, rest: usize, shape: Shape) -> Result<(), String> {
+    fn scan_message(
+        &mut self,
+        bytes: &mut impl Buf,
+        rest: usize,
+        shape: Shape,
+    ) -> Result<(), String> {
         const CUT: &str = "the message is truncated";
         let bad = |error: prost::DecodeError| error.to_string();
         if shape.is_empty() {
@@ -97,7 +102,11 @@ impl Count {
                         ));
                     }
                     let length = decode_varint(bytes).map_err(bad)? as usize;
-                    self.until(bytes, bytes.remaining().checked_sub(length).ok_or(CUT)?, within)?;
+                    self.scan_message(
+                        bytes,
+                        bytes.remaining().checked_sub(length).ok_or(CUT)?,
+                        within,
+                    )?;
                 }
                 _ => skip_field(kind, number, bytes, DecodeContext::default()).map_err(bad)?,
             }
@@ -116,37 +125,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shapes_have_every_published_list_of_messages_or_texts_and_nothing_else() {
-        let of = |method| of_request(method).unwrap_or_default();
-        agrees::<reapi::Action>(ACTION);
-        agrees::<reapi::Directory>(DIRECTORY);
-        agrees::<reapi::BatchReadBlobsRequest>(of("BatchReadBlobs"));
-        agrees::<reapi::BatchUpdateBlobsRequest>(of("BatchUpdateBlobs"));
-        agrees::<reapi::FindMissingBlobsRequest>(of("FindMissingBlobs"));
-        agrees::<reapi::GetActionResultRequest>(of("GetActionResult"));
-        agrees::<reapi::GetChunkMappingRequest>(of("GetChunkMapping"));
-        agrees::<reapi::GetTreeRequest>(of("GetTree"));
-        agrees::<reapi::SpliceBlobRequest>(of("SpliceBlob"));
-        agrees::<reapi::SplitBlobRequest>(of("SplitBlob"));
-        agrees::<reapi::UpdateActionResultRequest>(of("UpdateActionResult"));
-        agrees::<asset::FetchBlobRequest>(of("FetchBlob"));
-        agrees::<asset::FetchDirectoryRequest>(of("FetchDirectory"));
-        agrees::<asset::PushBlobRequest>(of("PushBlob"));
-        agrees::<asset::PushDirectoryRequest>(of("PushDirectory"));
-        agrees::<v1::FindResultsRequest>(of("FindResults"));
+    fn shapes_match_the_repeated_fields_of_the_protobuf_definitions() {
+        let of = |method| request_shape(method).unwrap_or_default();
+        assert_shape_matches::<reapi::Action>(ACTION);
+        assert_shape_matches::<reapi::Directory>(DIRECTORY);
+        assert_shape_matches::<reapi::BatchReadBlobsRequest>(of("BatchReadBlobs"));
+        assert_shape_matches::<reapi::BatchUpdateBlobsRequest>(of("BatchUpdateBlobs"));
+        assert_shape_matches::<reapi::FindMissingBlobsRequest>(of("FindMissingBlobs"));
+        assert_shape_matches::<reapi::GetActionResultRequest>(of("GetActionResult"));
+        assert_shape_matches::<reapi::GetChunkMappingRequest>(of("GetChunkMapping"));
+        assert_shape_matches::<reapi::GetTreeRequest>(of("GetTree"));
+        assert_shape_matches::<reapi::SpliceBlobRequest>(of("SpliceBlob"));
+        assert_shape_matches::<reapi::SplitBlobRequest>(of("SplitBlob"));
+        assert_shape_matches::<reapi::UpdateActionResultRequest>(of("UpdateActionResult"));
+        assert_shape_matches::<asset::FetchBlobRequest>(of("FetchBlob"));
+        assert_shape_matches::<asset::FetchDirectoryRequest>(of("FetchDirectory"));
+        assert_shape_matches::<asset::PushBlobRequest>(of("PushBlob"));
+        assert_shape_matches::<asset::PushDirectoryRequest>(of("PushDirectory"));
+        assert_shape_matches::<v1::FindResultsRequest>(of("FindResults"));
     }
 
     proptest! {
         #[test]
         fn what_can_be_decoded_can_be_counted(bytes in prop::collection::vec(prop::sample::select(&[0_u8, 1, 2, 4, 10, 26, 34, 42, 255][..]), 0..12)) {
-            let is_counted = weigh(&bytes[..], DIRECTORY, usize::MAX).is_ok();
+            let is_counted = charged_bytes(&bytes[..], DIRECTORY, usize::MAX).is_ok();
             prop_assert!(is_counted || reapi::Directory::decode(&bytes[..]).is_err());
         }
     }
 
     /// Checks `shape` against the generated type `M` by probing every field at every depth. A field
     /// is repeated if encoding it twice changes the decoded message.
-    fn agrees<M: Message + Default + PartialEq>(shape: Shape) {
+    fn assert_shape_matches<M: Message + Default + PartialEq>(shape: Shape) {
         let mut ways = vec![Vec::new()];
         while let Some(way) = ways.pop() {
             let around = |inner: &[u8]| {
@@ -164,7 +173,8 @@ mod tests {
             for number in 1..32 {
                 let mut once = Vec::new();
                 prost::encoding::bytes::encode(number, &Vec::new(), &mut once);
-                let weight = |inner: &[u8]| weigh(&around(inner)[..], shape, usize::MAX).unwrap();
+                let weight =
+                    |inner: &[u8]| charged_bytes(&around(inner)[..], shape, usize::MAX).unwrap();
                 let is_list = decoded(&once) != decoded(&once.repeat(2));
                 let name = std::any::type_name::<M>();
                 assert_eq!(weight(&once) > weight(&[]), is_list, "{name} {way:?} {number}");

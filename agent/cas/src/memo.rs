@@ -12,23 +12,23 @@ use std::time::{Duration, SystemTime};
 use steading_model::Digest;
 use steading_model::codec::{Decode as _, DecodeError, Encode as _, Reader};
 
-use crate::name::os;
+use crate::name::to_os_name;
 use crate::sys::{self, FileStamp};
-use crate::witness::change_mark;
+use crate::witness::file_system_fingerprint;
 
 /// The first bytes of the cache file. The last byte is the format version.
 const MAGIC: &[u8; 8] = b"stmemo\0\x01";
 
 /// A file modified this recently is not cached, because another write within the same tick of the
 /// file system's clock would not change its timestamps.
-const YOUNG: Duration = Duration::from_secs(2);
+const MIN_FILE_AGE: Duration = Duration::from_secs(2);
 
 /// A cache file larger than this is ignored.
-const MEMO_BYTES_MAX: u64 = 1 << 30;
+const CACHE_BYTES_MAX: u64 = 1 << 30;
 
 /// A regular file to be hashed and added to the store.
 #[derive(Clone, Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct FileToHash {
     /// Path relative to the root directory.
     pub(crate) path: String,
     pub(crate) stamp: FileStamp,
@@ -37,40 +37,40 @@ pub(crate) struct Wanted {
 
 /// The cached digests for one directory tree.
 #[derive(Debug)]
-pub(crate) struct Memo {
+pub(crate) struct HashCache {
     rows: HashMap<String, (FileStamp, Digest)>,
     /// Files changed at or after this time are not cached. In nanoseconds since the Unix epoch.
     settled_ns: i64,
     changed: bool,
     /// The result of [`file_system_fingerprint`] for each device number.
-    marks: HashMap<u64, Option<u64>>,
+    fingerprints: HashMap<u64, Option<u64>>,
 }
 
-impl Memo {
+impl HashCache {
     /// Loads the cache, or returns an empty cache if there is none. `now` must be taken before any
     /// file is examined.
     pub(crate) fn load(path: &Path, now: SystemTime) -> Self {
         let settled = now
-            .checked_sub(YOUNG)
+            .checked_sub(MIN_FILE_AGE)
             .and_then(|time| time.duration_since(SystemTime::UNIX_EPOCH).ok())
             .map_or(0, |since| since.as_nanos() as i64);
         let rows = match std::fs::metadata(path) {
-            Ok(metadata) if metadata.len() <= MEMO_BYTES_MAX => {
+            Ok(metadata) if metadata.len() <= CACHE_BYTES_MAX => {
                 std::fs::read(path).ok().and_then(|bytes| parse(&bytes).ok()).unwrap_or_default()
             }
             _ => HashMap::new(),
         };
-        Self { rows, settled_ns: settled, changed: false, marks: HashMap::new() }
+        Self { rows, settled_ns: settled, changed: false, fingerprints: HashMap::new() }
     }
 
     /// Determines which of these files' devices have trustworthy timestamps. Files on other devices
     /// bypass the cache.
-    pub(crate) fn ask_about(&mut self, root: &OwnedFd, files: &[Wanted]) {
+    pub(crate) fn probe_devices(&mut self, root: &OwnedFd, files: &[FileToHash]) {
         for file in files {
-            self.marks.entry(file.stamp.dev).or_insert_with(|| {
-                let opened = sys::open_beneath(root, &os(&file.path), sys::READ).ok()?;
+            self.fingerprints.entry(file.stamp.dev).or_insert_with(|| {
+                let opened = sys::open_beneath(root, &to_os_name(&file.path), sys::READ).ok()?;
                 let dev = nix::sys::stat::fstat(&opened).ok()?.st_dev;
-                if dev == file.stamp.dev { change_mark(opened) } else { None }
+                if dev == file.stamp.dev { file_system_fingerprint(opened) } else { None }
             });
         }
     }
@@ -78,24 +78,24 @@ impl Memo {
     /// Returns the cached digest if the file's metadata is unchanged.
     pub(crate) fn get(&self, path: &str, stamp: &FileStamp) -> Option<Digest> {
         let (known, digest) = self.rows.get(path)?;
-        (*known == self.marked(stamp)?).then_some(*digest)
+        (*known == self.fingerprinted(stamp)?).then_some(*digest)
     }
 
     /// Mixes the device's fingerprint into the stamp, to distinguish file systems that have the
     /// same device number.
-    fn marked(&self, stamp: &FileStamp) -> Option<FileStamp> {
-        let mark = self.marks.get(&stamp.dev).copied().flatten()?;
+    fn fingerprinted(&self, stamp: &FileStamp) -> Option<FileStamp> {
+        let mark = self.fingerprints.get(&stamp.dev).copied().flatten()?;
         Some(FileStamp { dev: stamp.dev ^ mark, ..*stamp })
     }
 
     /// Replaces the cache's content with these files. `read` is the number of files that missed the
     /// cache.
-    pub(crate) fn replace(&mut self, files: &[Wanted], digests: &[Digest], read: usize) {
+    pub(crate) fn replace(&mut self, files: &[FileToHash], digests: &[Digest], read: usize) {
         if read == 0 && files.len() == self.rows.len() {
             return;
         }
         self.changed = true;
-        let settled = |file: &Wanted| {
+        let settled = |file: &FileToHash| {
             file.stamp.mtime_ns.max(file.stamp.ctime_ns) < self.settled_ns
                 || self.get(&file.path, &file.stamp).is_some()
         };
@@ -104,7 +104,7 @@ impl Memo {
             .zip(digests)
             .filter(|(file, _)| settled(file))
             .filter_map(|(file, digest)| {
-                Some((file.path.clone(), (self.marked(&file.stamp)?, *digest)))
+                Some((file.path.clone(), (self.fingerprinted(&file.stamp)?, *digest)))
             })
             .collect();
     }

@@ -28,9 +28,9 @@ struct Mounted {
 /// # Errors
 ///
 /// The error names the mount point that this user may not detach.
-pub fn detach_below(folder: &Path) -> io::Result<()> {
-    match sys::open_root(folder) {
-        Ok(folder) => detach(&folder, OsStr::new("")),
+pub fn detach_below(directory: &Path) -> io::Result<()> {
+    match sys::open_root(directory) {
+        Ok(directory) => detach(&directory, OsStr::new("")),
         Err(Errno::ENOENT) => Ok(()),
         Err(errno) => Err(errno.into()),
     }
@@ -41,14 +41,14 @@ pub fn detach_below(folder: &Path) -> io::Result<()> {
 /// # Errors
 ///
 /// Fails if the kernel's mount table cannot be read.
-pub fn mounts_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
+pub fn mounts_below(directory: &Path) -> io::Result<Vec<PathBuf>> {
     // Read this thread's table, because the thread may have its own mount namespace.
     let mounts = std::fs::read("/proc/thread-self/mountinfo")?;
     let mut below: Vec<PathBuf> = mounts
         .split(|byte| *byte == b'\n')
         .filter_map(|line| line.split(|byte| *byte == b' ').nth(4))
         .map(unescape)
-        .filter(|point| point.starts_with(folder) && point != folder)
+        .filter(|point| point.starts_with(directory) && point != directory)
         .collect();
     below.sort();
     Ok(below)
@@ -56,13 +56,13 @@ pub fn mounts_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Detaches the mounts at and below the entry `name` of `directory`. An empty name selects every
 /// entry.
-pub(crate) fn detach(folder: impl AsFd, name: &OsStr) -> io::Result<()> {
-    let place = PathBuf::from(nix::fcntl::readlink(&sys::path_to(&folder))?);
+pub(crate) fn detach(directory: impl AsFd, name: &OsStr) -> io::Result<()> {
+    let place = PathBuf::from(nix::fcntl::readlink(&sys::path_to(&directory))?);
     let below = mounts_below(&place)?;
     let below = below.iter().filter_map(|point| point.strip_prefix(&place).ok());
     // Parents come first, and detaching a mount also detaches the mounts nested in it.
     for point in below.filter(|point| point.starts_with(name)) {
-        match detach_one(&folder, point) {
+        match detach_one(&directory, point) {
             // Already detached. `umount` returns `EINVAL` for a directory that is not a mount
             // point.
             Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => (),
@@ -75,11 +75,11 @@ pub(crate) fn detach(folder: impl AsFd, name: &OsStr) -> io::Result<()> {
     Ok(())
 }
 
-fn detach_one(folder: impl AsFd, point: &Path) -> Result<(), Errno> {
+fn detach_one(directory: impl AsFd, point: &Path) -> Result<(), Errno> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     // Unmount through a descriptor opened inside the directory, because the path may have been
     // redirected.
-    let mounted = sys::open_beneath(folder, point.as_os_str(), flags)?;
+    let mounted = sys::open_beneath(directory, point.as_os_str(), flags)?;
     let (at, none) = (sys::path_to(&mounted), None::<&str>);
     // Make the mount private first. Copies made by `mount --rbind` would otherwise propagate the
     // unmount to their originals.
@@ -89,7 +89,7 @@ fn detach_one(folder: impl AsFd, point: &Path) -> Result<(), Errno> {
 
 /// Returns the mount ID of an open file. This is the fallback for kernels without `openat2`, whose
 /// `statx` does not report the ID either.
-pub(crate) fn mount_of(file: impl AsFd) -> Result<String, Errno> {
+pub(crate) fn mount_id(file: impl AsFd) -> Result<String, Errno> {
     let about = format!("/proc/self/fdinfo/{}", file.as_fd().as_raw_fd());
     let about = std::fs::read_to_string(about).map_err(|_| Errno::ENOSYS)?;
     let mount = about.lines().find_map(|line| line.strip_prefix("mnt_id:"));
@@ -124,7 +124,7 @@ mod tests {
     use crate::{Dir, remove_tree};
 
     #[test]
-    fn what_is_mounted_in_a_removed_folder_keeps_its_files() {
+    fn removing_a_directory_preserves_files_mounted_inside_it() {
         if !nix::unistd::geteuid().is_root() {
             skip("root", "only root can mount");
             return;
@@ -164,7 +164,7 @@ mod tests {
                 }
                 bind(&theirs, &tree.join("deep/copy"), MsFlags::MS_REC);
                 bind(&theirs.join("precious"), &tree.join("file"), MsFlags::empty());
-                let mount_at = |path: &Path| mount_of(sys::open_root(path).unwrap()).unwrap();
+                let mount_at = |path: &Path| mount_id(sys::open_root(path).unwrap()).unwrap();
                 assert_ne!(mount_at(&tree), mount_at(&tree.join("cache")));
                 assert_eq!(mount_at(&tree), mount_at(&tree.join("deep")));
                 remove().unwrap();

@@ -8,13 +8,13 @@ use std::ffi::{CString, OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 
 /// An escaped byte is represented by this code point plus the byte's value.
-const FIRST: u32 = 0x10_ff00;
+const ESCAPE_BASE: u32 = 0x10_ff00;
 
 /// The first UTF-8 byte of every escape character. Few other characters start with this byte.
-const LEAD: u8 = 0xf4;
+const ESCAPE_LEAD_BYTE: u8 = 0xf4;
 
 /// Converts a file name or path from its on-disk bytes to the string used in a tree.
-pub fn text_of(name: &[u8]) -> Cow<'_, str> {
+pub fn to_tree_name(name: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(name) {
         Ok(text) if !text.chars().any(|c| byte_of(c).is_some()) => Cow::Borrowed(text),
         _ => {
@@ -36,8 +36,8 @@ pub fn text_of(name: &[u8]) -> Cow<'_, str> {
 }
 
 /// Converts a name or path from a tree back to its on-disk bytes.
-pub fn os(text: &str) -> Cow<'_, OsStr> {
-    if !text.as_bytes().contains(&LEAD) {
+pub fn to_os_name(text: &str) -> Cow<'_, OsStr> {
+    if !text.as_bytes().contains(&ESCAPE_LEAD_BYTE) {
         return Cow::Borrowed(OsStr::new(text));
     }
     let mut name = Vec::with_capacity(text.len());
@@ -51,16 +51,16 @@ pub fn os(text: &str) -> Cow<'_, OsStr> {
 }
 
 /// Converts a validated name, which contains no NUL byte, to a C string.
-pub(crate) fn c_name(text: &str) -> CString {
-    CString::new(os(text).as_bytes()).expect("names of a checked folder hold no NUL")
+pub(crate) fn to_c_name(text: &str) -> CString {
+    CString::new(to_os_name(text).as_bytes()).expect("names of a checked folder hold no NUL")
 }
 
 fn push(text: &mut String, byte: u8) {
-    text.extend(char::from_u32(FIRST + u32::from(byte)));
+    text.extend(char::from_u32(ESCAPE_BASE + u32::from(byte)));
 }
 
 fn byte_of(c: char) -> Option<u8> {
-    u8::try_from(u32::from(c).checked_sub(FIRST)?).ok().filter(|byte| *byte >= 0x80)
+    u8::try_from(u32::from(c).checked_sub(ESCAPE_BASE)?).ok().filter(|byte| *byte >= 0x80)
 }
 
 #[cfg(test)]
@@ -70,19 +70,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latin_names_are_text_and_come_back() {
-        assert_eq!(text_of("café".as_bytes()), "café");
-        assert_eq!(text_of(b"caf\xe9"), "caf\u{10ffe9}");
-        assert_eq!(os("caf\u{10ffe9}").as_bytes(), b"caf\xe9");
+    fn latin1_names_round_trip() {
+        assert_eq!(to_tree_name("café".as_bytes()), "café");
+        assert_eq!(to_tree_name(b"caf\xe9"), "caf\u{10ffe9}");
+        assert_eq!(to_os_name("caf\u{10ffe9}").as_bytes(), b"caf\xe9");
         // An escape character in the original name is itself escaped, byte by byte.
-        assert_ne!(text_of("caf\u{10ffe9}".as_bytes()), "caf\u{10ffe9}");
+        assert_ne!(to_tree_name("caf\u{10ffe9}".as_bytes()), "caf\u{10ffe9}");
     }
 
     proptest! {
         #[test]
-        fn every_name_has_one_text(name in prop::collection::vec(any::<u8>(), 0..20)) {
-            let text = text_of(&name).into_owned();
-            let back = os(&text).into_owned();
+        fn arbitrary_names_round_trip(name in prop::collection::vec(any::<u8>(), 0..20)) {
+            let text = to_tree_name(&name).into_owned();
+            let back = to_os_name(&text).into_owned();
             prop_assert_eq!(back.as_bytes(), &name[..]);
         }
     }

@@ -19,12 +19,12 @@ pub(crate) const PREFIX_BYTES: usize = 5;
 
 /// A buffer with an attached guard. h2 drops the buffer, and therefore the guard, once the bytes
 /// have been passed to the kernel.
-pub(crate) struct Holding<T> {
+pub(crate) struct GuardedBytes<T> {
     pub(crate) piece: Bytes,
     pub(crate) _held: T,
 }
 
-impl<T> AsRef<[u8]> for Holding<T> {
+impl<T> AsRef<[u8]> for GuardedBytes<T> {
     fn as_ref(&self) -> &[u8] {
         &self.piece
     }
@@ -35,7 +35,7 @@ impl<T> AsRef<[u8]> for Holding<T> {
 ///
 /// Each frame is copied on arrival. `collect` would retain every frame, and with it the whole read
 /// buffer that the frame points into.
-pub async fn read_whole(mut body: hyper::body::Incoming, bytes_max: usize) -> Option<Vec<u8>> {
+pub async fn read_small_body(mut body: hyper::body::Incoming, bytes_max: usize) -> Option<Vec<u8>> {
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
         whole.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
@@ -49,12 +49,12 @@ pub async fn read_whole(mut body: hyper::body::Incoming, bytes_max: usize) -> Op
 /// A list of non-empty buffers that is read as one [`Buf`]. The similar type in `http_body_util`
 /// recomputes its total length for every decoded field.
 #[derive(Clone, Default)]
-pub(crate) struct Pieces {
+pub(crate) struct BufferList {
     all: VecDeque<Bytes>,
     length: usize,
 }
 
-impl Pieces {
+impl BufferList {
     /// Appends a buffer. Small buffers are merged by copying, because each would otherwise keep its
     /// whole read buffer alive.
     pub(crate) fn push(&mut self, piece: Bytes) {
@@ -88,7 +88,7 @@ impl Pieces {
         Ok((self.remaining() >= length).then(|| self.split_to(length)))
     }
 
-    pub(crate) fn into_each(self) -> impl Iterator<Item = Bytes> {
+    pub(crate) fn into_buffers(self) -> impl Iterator<Item = Bytes> {
         self.all.into_iter()
     }
 
@@ -102,7 +102,7 @@ impl Pieces {
     }
 }
 
-impl<const N: usize> From<[Bytes; N]> for Pieces {
+impl<const N: usize> From<[Bytes; N]> for BufferList {
     fn from(all: [Bytes; N]) -> Self {
         let mut pieces = Self::default();
         all.into_iter().for_each(|it| pieces.push(it));
@@ -110,7 +110,7 @@ impl<const N: usize> From<[Bytes; N]> for Pieces {
     }
 }
 
-impl Buf for Pieces {
+impl Buf for BufferList {
     fn remaining(&self) -> usize {
         self.length
     }

@@ -40,14 +40,14 @@ use tower::Service;
 use tower::util::BoxCloneSyncService;
 
 use crate::batches::PACKED_BLOBS_MIN;
-use crate::budget::{Refused, in_turn};
+use crate::budget::{BusyTracker, retry_while_busy};
 use crate::compression;
-use crate::failure::{BlobsError, is_away, is_out_of_order};
+use crate::failure::{BlobsError, is_storage_failure, is_unreachable};
 use crate::hash::{FUNCTION, digest_of, hashed};
 pub use crate::pieces::MESSAGE_BYTES_MAX;
 use crate::store::{Store, hash_reader};
 pub(crate) use batch::BATCH_READ_PATH;
-pub use fetch::{Fault, Holder, Peers};
+pub use fetch::{PeerFault, Peers, SourcePeer};
 use stream::Source;
 
 /// Maximum number of digests in one `FindMissingBlobs` request. A digest takes about 80 bytes.
@@ -64,14 +64,14 @@ const CONCURRENT_REQUESTS: usize = 8;
 
 /// How long to retry an unreachable server, which is longer than a leader election takes, and the
 /// minimum delay between retries.
-const ELECTION_MAX: Duration = Duration::from_secs(5);
-const AGAIN_AFTER: Duration = Duration::from_millis(100);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// How long to retry after [`RemoteBlobs::outlasting_outages`].
-const OUTAGE_MAX: Duration = Duration::from_secs(60);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A type-erased gRPC transport: a channel, or a service that selects among several channels.
-pub(crate) type Way =
+pub(crate) type BoxedChannel =
     BoxCloneSyncService<http::Request<Body>, http::Response<Body>, tonic::transport::Error>;
 
 /// A client for the blobs in one REAPI instance of a server. Clones share the connection.
@@ -81,17 +81,17 @@ pub struct RemoteBlobs {
     instance: String,
     function: DigestFunction,
     peers: Option<Arc<dyn Peers>>,
-    patience: Duration,
-    unfinished: Option<Arc<Mutex<stream::Unfinished>>>,
+    retry_timeout: Duration,
+    unfinished: Option<Arc<Mutex<stream::PartialTransfers>>>,
 }
 
 #[derive(Debug)]
 struct Inner {
-    cas: ContentAddressableStorageClient<Way>,
-    streams: ByteStreamClient<Way>,
-    way: Way,
-    flights: fetch::Flights,
-    refused: Refused,
+    cas: ContentAddressableStorageClient<BoxedChannel>,
+    streams: ByteStreamClient<BoxedChannel>,
+    channel: BoxedChannel,
+    downloads: fetch::ActiveDownloads,
+    busy_tracker: BusyTracker,
 }
 
 impl RemoteBlobs {
@@ -109,48 +109,50 @@ impl RemoteBlobs {
             + Sync
             + 'static,
     {
-        let (plain, compression) = (Way::new(service), compression::Client::default());
-        let refused = Refused::default();
-        let same = refused.clone();
+        let (plain, compression) = (BoxedChannel::new(service), compression::Client::default());
+        let busy_tracker = BusyTracker::default();
+        let same = busy_tracker.clone();
         let call =
             move |request| compression.call(request, |it| same.clone().call(plain.clone(), it));
-        let way = Way::new(tower::service_fn(call));
-        let cas = ContentAddressableStorageClient::new(way.clone())
+        let channel = BoxedChannel::new(tower::service_fn(call));
+        let cas = ContentAddressableStorageClient::new(channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let streams = ByteStreamClient::new(way.clone())
+        let streams = ByteStreamClient::new(channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let inner = Arc::new(Inner { cas, streams, way, flights: Mutex::default(), refused });
-        let patience = Duration::ZERO;
-        Self { inner, instance, function: FUNCTION, peers: None, patience, unfinished: None }
+        let inner =
+            Arc::new(Inner { cas, streams, channel, downloads: Mutex::default(), busy_tracker });
+        let retry_timeout = Duration::ZERO;
+        Self { inner, instance, function: FUNCTION, peers: None, retry_timeout, unfinished: None }
     }
 
     /// Enables retries, so that [`Blobs`](crate::Blobs) operations survive the failure of one
     /// coordinator.
-    pub fn patient(self) -> Self {
-        Self { patience: ELECTION_MAX, ..self }
+    pub fn outlasting_elections(self) -> Self {
+        Self { retry_timeout: ELECTION_TIMEOUT, ..self }
     }
 
     /// Extends the retry period and also retries when the server's storage is full or failing. This
     /// has no effect unless retries are enabled.
-    pub(crate) fn insisting(&self) -> Self {
-        let patience = if self.patience.is_zero() { Duration::ZERO } else { OUTAGE_MAX };
-        Self { patience, ..self.clone() }
+    pub(crate) fn outlasting_outages(&self) -> Self {
+        let retry_timeout =
+            if self.retry_timeout.is_zero() { Duration::ZERO } else { OUTAGE_TIMEOUT };
+        Self { retry_timeout, ..self.clone() }
     }
 
     /// Calls `attempt`, and retries while the server is unreachable until the retry timeout
     /// expires.
-    pub(crate) async fn lasting<T, F: Future<Output = Result<T, BlobsError>>>(
+    pub(crate) async fn with_retries<T, F: Future<Output = Result<T, BlobsError>>>(
         &self,
-        mut ask: impl FnMut() -> F,
+        mut attempt: impl FnMut() -> F,
     ) -> Result<T, BlobsError> {
-        let (mut since, mut outages) = (None, outage::Outages::default());
+        let (mut since, mut outages) = (None, outage::OutageCounter::default());
         loop {
             let began = tokio::time::Instant::now();
-            let answer = Box::pin(ask()).await;
+            let answer = Box::pin(attempt()).await;
             let Err(BlobsError::Remote(status)) = &answer else { return answer };
-            if !self.patience.is_zero() && outages.is_new(began, status) {
+            if !self.retry_timeout.is_zero() && outages.is_new(began, status) {
                 let (after_s, why) = (began.elapsed().as_secs(), status.message());
                 tracing::warn!(
                     after_s,
@@ -161,25 +163,25 @@ impl RemoteBlobs {
                 since = None;
             }
             let waited = since.get_or_insert_with(tokio::time::Instant::now).elapsed();
-            let waits = match is_out_of_order(status) {
-                true => self.patience == OUTAGE_MAX,
-                false => is_away(status),
+            let waits = match is_storage_failure(status) {
+                true => self.retry_timeout == OUTAGE_TIMEOUT,
+                false => is_unreachable(status),
             };
-            if !waits || waited >= self.patience {
+            if !waits || waited >= self.retry_timeout {
                 return answer;
             }
-            tokio::time::sleep(AGAIN_AFTER.max(waited / 16)).await;
+            tokio::time::sleep(RETRY_DELAY_MIN.max(waited / 16)).await;
         }
     }
 
     /// Whether the server recently rejected a call because its memory budget was exhausted.
     pub(crate) fn is_busy(&self) -> bool {
-        self.inner.refused.of_late()
+        self.inner.busy_tracker.was_recently_busy()
     }
 
     /// Returns a client for the cache namespace `space` on the same farm. A server that predates
     /// projects serves the same blobs for every namespace.
-    pub fn of(&self, space: Space) -> Self {
+    pub fn for_space(&self, space: Space) -> Self {
         Self { instance: space.to_string(), ..self.clone() }
     }
 
@@ -188,7 +190,7 @@ impl RemoteBlobs {
         Self { peers: Some(peers), ..self.clone() }
     }
 
-    pub(crate) fn named_by(&self, function: DigestFunction) -> Self {
+    pub(crate) fn with_digest_function(&self, function: DigestFunction) -> Self {
         Self { function, ..self.clone() }
     }
 
@@ -205,8 +207,8 @@ impl RemoteBlobs {
                 blob_digests: part.iter().map(reapi_digest).collect(),
                 digest_function: reapi_digest_function(self.function),
             };
-            let ask = || async { self.inner.cas.clone().find_missing_blobs(request()).await };
-            let response = in_turn(ask).await?.into_inner();
+            let attempt = || async { self.inner.cas.clone().find_missing_blobs(request()).await };
+            let response = retry_while_busy(attempt).await?.into_inner();
             for digest in &response.missing_blob_digests {
                 missing.push(blob_digest("missing_blob_digests", digest)?);
             }
@@ -261,8 +263,9 @@ impl RemoteBlobs {
     pub(crate) async fn put_loose(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
         let (digests, blobs) = hashed(self.function, blobs);
         let requests = Vec::from_iter(blobs.chunks(PACKED_BLOBS_MIN - 1).map(<[_]>::to_vec));
-        let send =
-            |few: Vec<(Digest, Bytes)>| async move { self.lasting(|| self.put(few.clone())).await };
+        let send = |few: Vec<(Digest, Bytes)>| async move {
+            self.with_retries(|| self.put(few.clone())).await
+        };
         let sent = futures_util::stream::iter(requests).map(send);
         sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
         Ok(digests)
@@ -311,7 +314,7 @@ impl RemoteBlobs {
         missing.sort_by_key(|digest| !is_small(digest));
         let sent = futures_util::stream::iter(batches(missing)).map(send);
         sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
-        self.share(digests, root.or(fetch::alone(digests))).await;
+        self.share(digests, root.or(fetch::sole_digest(digests))).await;
         Ok(())
     }
 
@@ -335,7 +338,7 @@ impl RemoteBlobs {
             async move { self.inner.cas.clone().batch_update_blobs(request).await }
         };
         let mut answers = futures_util::stream::iter(batches)
-            .map(|batch| in_turn(move || send(&batch)))
+            .map(|batch| retry_while_busy(move || send(&batch)))
             .buffer_unordered(CONCURRENT_REQUESTS);
         while let Some(answer) = answers.next().await {
             for blob in answer?.into_inner().responses {

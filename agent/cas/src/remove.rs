@@ -13,7 +13,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::UnlinkatFlags;
 use rustix::fs::FileType;
 
-use crate::sys::{FOLDER, listing, names, open_named};
+use crate::sys::{DIRECTORY, listing, names, open_named};
 use crate::{mounts, threads};
 
 /// Maximum recursion depth. Deeper directories are first moved to the top of the tree. Each level
@@ -22,16 +22,16 @@ const REMOVE_DEPTH_MAX: usize = 100;
 
 /// The number of threads that remove a large tree, and the number of entries that a thread takes at
 /// a time. The threads spend about half their time waiting for the disk.
-const REMOVERS: (usize, usize) = (4, 8);
+const REMOVE_THREADS: (usize, usize) = (4, 8);
 
 /// Limits on the search for parallel work: the number of directories that are listed and kept open,
 /// and the number of entries collected.
-const SHARED_FOLDERS_MAX: usize = 32;
-const SHARED_NAMES_MAX: usize = 10_000;
+const PARALLEL_DIRS_MAX: usize = 32;
+const PARALLEL_ENTRIES_MAX: usize = 10_000;
 
 /// A tree is removed on a single thread if it has fewer than this many entries and fewer than
 /// `PARALLEL_DIRS_MAX` directories.
-const SHARED_NAMES_MIN: usize = 256;
+const PARALLEL_ENTRIES_MIN: usize = 256;
 
 /// Maximum number of renames in one removal. Only a process that keeps creating directories can
 /// cause this limit to be reached.
@@ -39,11 +39,11 @@ const RENAMES_MAX: usize = 1_000_000;
 
 /// Like [`remove_at`], but first detaches any mounts that block the removal. Use it only for trees
 /// that are no longer in use.
-pub(crate) fn clear_away(folder: impl AsFd, name: &CStr) -> io::Result<()> {
-    match remove_at(&folder, name) {
+pub(crate) fn detach_and_remove(directory: impl AsFd, name: &CStr) -> io::Result<()> {
+    match remove_at(&directory, name) {
         Err(Errno::EBUSY) => {
-            mounts::detach(&folder, OsStr::from_bytes(name.to_bytes()))?;
-            Ok(remove_at(&folder, name)?)
+            mounts::detach(&directory, OsStr::from_bytes(name.to_bytes()))?;
+            Ok(remove_at(&directory, name)?)
         }
         removed => Ok(removed?),
     }
@@ -51,23 +51,23 @@ pub(crate) fn clear_away(folder: impl AsFd, name: &CStr) -> io::Result<()> {
 
 /// Recursively removes the entry `name`, if it exists. Fails with `EBUSY` at a mount point, without
 /// deleting any mounted file.
-pub(crate) fn remove_at(folder: impl AsFd, name: &CStr) -> Result<(), Errno> {
-    let Some(top) = open_unless_removed(folder.as_fd(), name)? else { return Ok(()) };
-    thin_out(&top, opened_up(&top, || listing(&top))?);
-    remove_open(folder.as_fd(), name, &top, REMOVE_DEPTH_MAX)
+pub(crate) fn remove_at(directory: impl AsFd, name: &CStr) -> Result<(), Errno> {
+    let Some(top) = open_unless_removed(directory.as_fd(), name)? else { return Ok(()) };
+    remove_in_parallel(&top, retry_with_access(&top, || listing(&top))?);
+    remove_open(directory.as_fd(), name, &top, REMOVE_DEPTH_MAX)
 }
 
 /// Removes most of a large tree below `entries` using several threads. Errors are ignored, and the
 /// caller must remove whatever remains.
-pub(crate) fn thin_out(top: &OwnedFd, entries: Vec<(CString, FileType)>) {
+pub(crate) fn remove_in_parallel(top: &OwnedFd, entries: Vec<(CString, FileType)>) {
     let mut ahead = VecDeque::from_iter(entries.into_iter().map(|entry| (None, entry)));
     // Each work item is an entry of `top` or of a directory in `opened`. No work item contains
     // another.
     let (mut opened, mut shares) = (Vec::<OwnedFd>::new(), Vec::new());
     while let Some((above, (name, kind))) = ahead.pop_front() {
         if kind == FileType::Directory
-            && opened.len() < SHARED_FOLDERS_MAX
-            && ahead.len() + shares.len() < SHARED_NAMES_MAX
+            && opened.len() < PARALLEL_DIRS_MAX
+            && ahead.len() + shares.len() < PARALLEL_ENTRIES_MAX
             && let Ok(inner) =
                 open_unmounted(above.map_or(top, |at: usize| &opened[at]).as_fd(), &name)
             && let Ok(entries) = listing(&inner)
@@ -78,14 +78,20 @@ pub(crate) fn thin_out(top: &OwnedFd, entries: Vec<(CString, FileType)>) {
             shares.push((above, name));
         }
     }
-    if opened.len() == SHARED_FOLDERS_MAX || shares.len() >= SHARED_NAMES_MIN {
-        threads::map(&shares, REMOVERS, |(above, name)| {
-            let folder = above.map_or(top, |at| &opened[at]);
-            let open = || open_unless_removed(folder.as_fd(), name);
+    if opened.len() == PARALLEL_DIRS_MAX || shares.len() >= PARALLEL_ENTRIES_MIN {
+        threads::map(&shares, REMOVE_THREADS, |(above, name)| {
+            let directory = above.map_or(top, |at| &opened[at]);
+            let open = || open_unless_removed(directory.as_fd(), name);
             // Do not change the mode of `top`, which the caller may keep.
-            if let Ok(Some(inner)) = if above.is_some() { opened_up(folder, open) } else { open() }
+            if let Ok(Some(inner)) =
+                if above.is_some() { retry_with_access(directory, open) } else { open() }
             {
-                let _ = remove_open(folder.as_fd(), name, &inner, REMOVE_DEPTH_MAX / REMOVERS.0);
+                let _ = remove_open(
+                    directory.as_fd(),
+                    name,
+                    &inner,
+                    REMOVE_DEPTH_MAX / REMOVE_THREADS.0,
+                );
             }
         });
     }
@@ -93,7 +99,7 @@ pub(crate) fn thin_out(top: &OwnedFd, entries: Vec<(CString, FileType)>) {
 
 /// Removes the open directory `top`, which is the entry `name` of `directory`.
 fn remove_open(
-    folder: BorrowedFd<'_>,
+    directory: BorrowedFd<'_>,
     name: &CStr,
     top: &OwnedFd,
     depth_max: usize,
@@ -107,22 +113,22 @@ fn remove_open(
             break;
         }
     }
-    nix::unistd::unlinkat(folder, name, UnlinkatFlags::RemoveDir)
+    nix::unistd::unlinkat(directory, name, UnlinkatFlags::RemoveDir)
 }
 
 /// Unlinks `name` if it is not a directory. Otherwise opens and returns the directory.
-fn open_unless_removed(folder: BorrowedFd<'_>, name: &CStr) -> Result<Option<OwnedFd>, Errno> {
-    let refused = match nix::unistd::unlinkat(folder, name, UnlinkatFlags::NoRemoveDir) {
+fn open_unless_removed(directory: BorrowedFd<'_>, name: &CStr) -> Result<Option<OwnedFd>, Errno> {
+    let refused = match nix::unistd::unlinkat(directory, name, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => return Ok(None),
         // For a directory, Linux returns `EISDIR` and POSIX specifies `EPERM`.
         Err(error @ (Errno::EISDIR | Errno::EPERM)) => error,
         Err(error) => return Err(error),
     };
-    match open_unmounted(folder, name) {
+    match open_unmounted(directory, name) {
         // The directory's mode denies access to its owner.
         Err(Errno::EACCES) => {
-            open_up(folder, name)?;
-            open_unmounted(folder, name).map(Some)
+            grant_owner_access(directory, name)?;
+            open_unmounted(directory, name).map(Some)
         }
         // The entry is a file that cannot be removed, such as an immutable file.
         Err(Errno::ENOTDIR) => Err(refused),
@@ -131,18 +137,18 @@ fn open_unless_removed(folder: BorrowedFd<'_>, name: &CStr) -> Result<Option<Own
 }
 
 /// Opens the subdirectory `name`. Fails with `EBUSY` if it is a mount point.
-fn open_unmounted(folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
-    let how = OpenHow::new().flags(FOLDER).resolve(ResolveFlag::RESOLVE_NO_XDEV);
-    match openat2(folder, name, how) {
+fn open_unmounted(directory: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
+    let how = OpenHow::new().flags(DIRECTORY).resolve(ResolveFlag::RESOLVE_NO_XDEV);
+    match openat2(directory, name, how) {
         Err(Errno::EXDEV) => Err(Errno::EBUSY),
-        Err(Errno::ENOSYS | Errno::EPERM) => open_compared(folder, name),
+        Err(Errno::ENOSYS | Errno::EPERM) => open_if_same_mount(directory, name),
         opened => opened,
     }
 }
 
-fn open_compared(folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
-    let inner = open_named(folder, name)?;
-    let same = mounts::mount_of(folder)? == mounts::mount_of(&inner)?;
+fn open_if_same_mount(directory: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> {
+    let inner = open_named(directory, name)?;
+    let same = mounts::mount_id(directory)? == mounts::mount_id(&inner)?;
     if same { Ok(inner) } else { Err(Errno::EBUSY) }
 }
 
@@ -156,39 +162,39 @@ struct Removal<'a> {
 }
 
 impl Removal<'_> {
-    fn empty(&mut self, folder: &OwnedFd, depth: usize) -> Result<(), Errno> {
-        let names = opened_up(folder, || names(folder))?;
-        names.iter().try_for_each(|name| self.remove(folder, name, depth))
+    fn empty(&mut self, directory: &OwnedFd, depth: usize) -> Result<(), Errno> {
+        let names = retry_with_access(directory, || names(directory))?;
+        names.iter().try_for_each(|name| self.remove(directory, name, depth))
     }
 
-    fn remove(&mut self, folder: &OwnedFd, name: &CStr, depth: usize) -> Result<(), Errno> {
-        let opened = opened_up(folder, || open_unless_removed(folder.as_fd(), name))?;
+    fn remove(&mut self, directory: &OwnedFd, name: &CStr, depth: usize) -> Result<(), Errno> {
+        let opened = retry_with_access(directory, || open_unless_removed(directory.as_fd(), name))?;
         let Some(inner) = opened else { return Ok(()) };
         if depth < self.depth_max {
             self.empty(&inner, depth + 1)?;
-            return nix::unistd::unlinkat(folder, name, UnlinkatFlags::RemoveDir);
+            return nix::unistd::unlinkat(directory, name, UnlinkatFlags::RemoveDir);
         }
-        for below in opened_up(&inner, || names(&inner))? {
-            if opened_up(&inner, || open_unless_removed(inner.as_fd(), &below))?.is_some() {
-                self.bring_up(&inner, &below)?;
+        for below in retry_with_access(&inner, || names(&inner))? {
+            if retry_with_access(&inner, || open_unless_removed(inner.as_fd(), &below))?.is_some() {
+                self.move_to_top(&inner, &below)?;
             }
         }
-        nix::unistd::unlinkat(folder, name, UnlinkatFlags::RemoveDir)
+        nix::unistd::unlinkat(directory, name, UnlinkatFlags::RemoveDir)
     }
 
     /// Moves a directory to the root of the tree. A tree's depth is unbounded, but file descriptors
     /// and stack space are limited.
-    fn bring_up(&mut self, folder: &OwnedFd, name: &CStr) -> Result<(), Errno> {
+    fn move_to_top(&mut self, directory: &OwnedFd, name: &CStr) -> Result<(), Errno> {
         loop {
             self.moved += 1;
             let up = CString::new(format!(".steading-{}", self.moved))
                 .expect("letters and digits hold no NUL");
-            let rename = || nix::fcntl::renameat(folder, name, self.top, up.as_c_str());
+            let rename = || nix::fcntl::renameat(directory, name, self.top, up.as_c_str());
             let moved = match rename() {
                 // Moving a directory requires write access to it, because its `..` entry changes.
                 Err(Errno::EACCES) => {
-                    open_up(folder.as_fd(), name)?;
-                    nix::sys::stat::fchmod(folder, Mode::S_IRWXU)?;
+                    grant_owner_access(directory.as_fd(), name)?;
+                    nix::sys::stat::fchmod(directory, Mode::S_IRWXU)?;
                     nix::sys::stat::fchmod(self.top, Mode::S_IRWXU)?;
                     rename()
                 }
@@ -206,15 +212,18 @@ impl Removal<'_> {
 
 /// Runs `act`, and retries once after making `directory` accessible if the first attempt fails with
 /// `EACCES`. `act` must not recurse, because a retry at every level would take exponential time.
-fn opened_up<T>(folder: &OwnedFd, act: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
+fn retry_with_access<T>(
+    directory: &OwnedFd,
+    act: impl Fn() -> Result<T, Errno>,
+) -> Result<T, Errno> {
     match act() {
-        Err(Errno::EACCES) => nix::sys::stat::fchmod(folder, Mode::S_IRWXU).and_then(|()| act()),
+        Err(Errno::EACCES) => nix::sys::stat::fchmod(directory, Mode::S_IRWXU).and_then(|()| act()),
         done => done,
     }
 }
 
 /// Sets the mode of the subdirectory `name` to `0700`.
-pub(crate) fn open_up(folder: impl AsFd, name: &CStr) -> Result<(), Errno> {
+pub(crate) fn grant_owner_access(directory: impl AsFd, name: &CStr) -> Result<(), Errno> {
     let flags = nix::sys::stat::FchmodatFlags::NoFollowSymlink;
-    nix::sys::stat::fchmodat(folder.as_fd(), name, Mode::S_IRWXU, flags)
+    nix::sys::stat::fchmodat(directory.as_fd(), name, Mode::S_IRWXU, flags)
 }

@@ -13,7 +13,7 @@ use nix::unistd::{Gid, Uid};
 use rustix::fs::{FileType, RawDir};
 
 /// Flags for opening a directory.
-pub(crate) const FOLDER: OFlag =
+pub(crate) const DIRECTORY: OFlag =
     OFlag::O_RDONLY.union(OFlag::O_DIRECTORY).union(OFlag::O_NOFOLLOW).union(OFlag::O_CLOEXEC);
 
 /// Flags for opening a file for reading. `O_NONBLOCK` keeps the call from hanging on a FIFO.
@@ -55,7 +55,7 @@ impl FileStamp {
 /// Opens a path inside `directory`, and fails if any component is a symbolic link. The empty path
 /// opens the directory itself.
 pub(crate) fn open_beneath(
-    folder: impl AsFd,
+    directory: impl AsFd,
     path: &OsStr,
     flags: OFlag,
 ) -> Result<OwnedFd, Errno> {
@@ -63,15 +63,15 @@ pub(crate) fn open_beneath(
     let how = OpenHow::new()
         .flags(flags)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-    match openat2(folder.as_fd(), path, how) {
+    match openat2(directory.as_fd(), path, how) {
         // `openat2` is unavailable on old kernels and under some seccomp filters.
-        Err(Errno::ENOSYS | Errno::EPERM) => open_stepwise(folder, path, flags),
+        Err(Errno::ENOSYS | Errno::EPERM) => open_stepwise(directory, path, flags),
         result => result,
     }
 }
 
-fn open_stepwise(folder: impl AsFd, path: &OsStr, flags: OFlag) -> Result<OwnedFd, Errno> {
-    let mut parent = openat(folder.as_fd(), ".", FOLDER, Mode::empty())?;
+fn open_stepwise(directory: impl AsFd, path: &OsStr, flags: OFlag) -> Result<OwnedFd, Errno> {
+    let mut parent = openat(directory.as_fd(), ".", DIRECTORY, Mode::empty())?;
     let mut parts = Path::new(path).components().peekable();
     while let Some(part) = parts.next() {
         let name = match part {
@@ -82,19 +82,19 @@ fn open_stepwise(folder: impl AsFd, path: &OsStr, flags: OFlag) -> Result<OwnedF
         if parts.peek().is_none() {
             return openat(&parent, name, flags | OFlag::O_NOFOLLOW, Mode::empty());
         }
-        parent = openat(&parent, name, FOLDER, Mode::empty())?;
+        parent = openat(&parent, name, DIRECTORY, Mode::empty())?;
     }
     Err(Errno::ENOENT)
 }
 
 /// Opens a subdirectory without following symbolic links.
-pub(crate) fn open_folder(folder: impl AsFd, path: &OsStr) -> Result<OwnedFd, Errno> {
-    open_beneath(folder, path, FOLDER)
+pub(crate) fn open_directory(directory: impl AsFd, path: &OsStr) -> Result<OwnedFd, Errno> {
+    open_beneath(directory, path, DIRECTORY)
 }
 
 /// Opens an immediate subdirectory by its raw name, which need not be UTF-8.
-pub(crate) fn open_named(folder: impl AsFd, name: &CStr) -> Result<OwnedFd, Errno> {
-    openat(folder, name, FOLDER, Mode::empty())
+pub(crate) fn open_named(directory: impl AsFd, name: &CStr) -> Result<OwnedFd, Errno> {
+    openat(directory, name, DIRECTORY, Mode::empty())
 }
 
 /// Opens the directory at a trusted path, following symbolic links.
@@ -105,10 +105,10 @@ pub(crate) fn open_root(path: &Path) -> Result<OwnedFd, Errno> {
 
 /// Returns the metadata of `path`, without following a final symbolic link.
 pub(crate) fn stat_at(
-    folder: impl AsFd,
+    directory: impl AsFd,
     path: &(impl nix::NixPath + ?Sized),
 ) -> Result<FileStat, Errno> {
-    nix::sys::stat::fstatat(folder, path, AtFlags::AT_SYMLINK_NOFOLLOW)
+    nix::sys::stat::fstatat(directory, path, AtFlags::AT_SYMLINK_NOFOLLOW)
 }
 
 /// Returns a `/proc/self/fd` path for an open file, which stays valid after a rename.
@@ -122,24 +122,24 @@ pub(crate) fn kind(stat: &FileStat) -> SFlag {
 }
 
 /// Lists a directory's entry names in arbitrary order, excluding `.` and `..`.
-pub(crate) fn names(folder: &OwnedFd) -> Result<Vec<CString>, Errno> {
-    Ok(listing(folder)?.into_iter().map(|(name, _)| name).collect())
+pub(crate) fn names(directory: &OwnedFd) -> Result<Vec<CString>, Errno> {
+    Ok(listing(directory)?.into_iter().map(|(name, _)| name).collect())
 }
 
 /// Lists a directory's entries with their types. Some file systems report [`FileType::Unknown`].
-pub(crate) fn listing(folder: &OwnedFd) -> Result<Vec<(CString, FileType)>, Errno> {
-    first_names(folder, usize::MAX)
+pub(crate) fn listing(directory: &OwnedFd) -> Result<Vec<(CString, FileType)>, Errno> {
+    first_names(directory, usize::MAX)
 }
 
 /// Like [`listing`], but returns at most `most` entries.
 pub(crate) fn first_names(
-    folder: &OwnedFd,
+    directory: &OwnedFd,
     most: usize,
 ) -> Result<Vec<(CString, FileType)>, Errno> {
     // Reopen the directory, because reading entries moves the descriptor's position.
-    let folder = openat(folder, ".", FOLDER, Mode::empty())?;
+    let directory = openat(directory, ".", DIRECTORY, Mode::empty())?;
     let mut buffer = [MaybeUninit::uninit(); LISTING_BYTES];
-    let (mut entries, mut all) = (RawDir::new(folder, &mut buffer), Vec::new());
+    let (mut entries, mut all) = (RawDir::new(directory, &mut buffer), Vec::new());
     while all.len() < most
         && let Some(entry) = entries.next()
     {
@@ -156,21 +156,25 @@ pub(crate) fn first_names(
 
 /// Opens a subdirectory, following symbolic links that stay inside `directory`. Without `openat2`,
 /// no links are followed.
-pub(crate) fn open_folder_beneath(folder: impl AsFd, path: &Path) -> Result<OwnedFd, Errno> {
+pub(crate) fn open_directory_beneath(directory: impl AsFd, path: &Path) -> Result<OwnedFd, Errno> {
     let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
-    open_linked(folder, path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
+    open_linked(directory, path, OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC)
 }
 
 /// Like [`open_directory_beneath`], for any type of file.
-pub(crate) fn open_linked(folder: impl AsFd, path: &Path, flags: OFlag) -> Result<OwnedFd, Errno> {
+pub(crate) fn open_linked(
+    directory: impl AsFd,
+    path: &Path,
+    flags: OFlag,
+) -> Result<OwnedFd, Errno> {
     let how = OpenHow::new().flags(flags).resolve(ResolveFlag::RESOLVE_BENEATH);
     for _ in 0..RACES_MAX {
-        match openat2(folder.as_fd(), path, how) {
+        match openat2(directory.as_fd(), path, how) {
             // A concurrent rename kept the kernel from verifying that the path stays inside the
             // directory.
             Err(Errno::EAGAIN) => (),
             Err(Errno::ENOSYS | Errno::EPERM) => {
-                return open_stepwise(folder, path.as_os_str(), flags);
+                return open_stepwise(directory, path.as_os_str(), flags);
             }
             result => return result,
         }
@@ -179,13 +183,16 @@ pub(crate) fn open_linked(folder: impl AsFd, path: &Path, flags: OFlag) -> Resul
 }
 
 /// Sets a new directory's mode to 0755, regardless of the umask, and sets its owner.
-pub(crate) fn own_new_folder(folder: &OwnedFd, owner: Option<(u32, u32)>) -> Result<(), Errno> {
-    nix::sys::stat::fchmod(folder, Mode::from_bits_truncate(0o755))?;
-    give(folder, owner)
+pub(crate) fn init_new_directory(
+    directory: &OwnedFd,
+    owner: Option<(u32, u32)>,
+) -> Result<(), Errno> {
+    nix::sys::stat::fchmod(directory, Mode::from_bits_truncate(0o755))?;
+    set_owner(directory, owner)
 }
 
 /// Changes a file's user and group to `owner`, if given.
-pub(crate) fn give(file: impl AsFd, owner: Option<(u32, u32)>) -> Result<(), Errno> {
+pub(crate) fn set_owner(file: impl AsFd, owner: Option<(u32, u32)>) -> Result<(), Errno> {
     let Some((uid, gid)) = owner else { return Ok(()) };
     nix::unistd::fchown(file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
 }

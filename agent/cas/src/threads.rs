@@ -9,7 +9,7 @@ use std::thread;
 const THREADS_MAX: usize = 4;
 
 /// Returns the number of threads worth using for files in the page cache.
-pub fn for_files() -> usize {
+pub fn file_thread_count() -> usize {
     // Cache the core count, because querying it reads several files.
     static CORES: LazyLock<usize> =
         LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
@@ -19,7 +19,7 @@ pub fn for_files() -> usize {
 /// Runs `work` on `count` threads, including the current thread, and returns each thread's result.
 ///
 /// Fewer threads run if spawning fails, so `work` must pull its tasks from a shared queue.
-pub fn together<T: Send>(count: usize, work: impl Fn() -> T + Sync) -> Vec<T> {
+pub fn run_on_threads<T: Send>(count: usize, work: impl Fn() -> T + Sync) -> Vec<T> {
     thread::scope(|scope| {
         let start = |_| thread::Builder::new().spawn_scoped(scope, &work).ok();
         let others = Vec::from_iter((1..count).map_while(start));
@@ -32,19 +32,19 @@ pub fn together<T: Send>(count: usize, work: impl Fn() -> T + Sync) -> Vec<T> {
 /// each take `chunk_size` items at a time.
 pub fn map<I: Sync, T: Send>(
     items: &[I],
-    (count, at_once): (usize, usize),
+    (count, chunk_size): (usize, usize),
     work: impl Fn(&I) -> T + Sync,
 ) -> Vec<T> {
-    if items.len() <= at_once {
+    if items.len() <= chunk_size {
         return items.iter().map(work).collect();
     }
     let next = AtomicUsize::new(0);
     let take = || {
         let number = next.fetch_add(1, Ordering::Relaxed);
-        Some((number, Vec::from_iter(items.chunks(at_once).nth(number)?.iter().map(&work))))
+        Some((number, Vec::from_iter(items.chunks(chunk_size).nth(number)?.iter().map(&work))))
     };
-    let count = count.min(items.len().div_ceil(at_once));
-    let parts = together(count, || Vec::from_iter(std::iter::from_fn(take)));
+    let count = count.min(items.len().div_ceil(chunk_size));
+    let parts = run_on_threads(count, || Vec::from_iter(std::iter::from_fn(take)));
     let mut parts = Vec::from_iter(parts.into_iter().flatten());
     parts.sort_unstable_by_key(|(number, _)| *number);
     parts.into_iter().flat_map(|(_, part)| part).collect()
@@ -70,6 +70,6 @@ mod tests {
     #[should_panic(expected = "on purpose")]
     fn a_panic_of_another_thread_is_the_callers() {
         let caller = thread::current().id();
-        together(2, || assert!(thread::current().id() == caller, "on purpose"));
+        run_on_threads(2, || assert!(thread::current().id() == caller, "on purpose"));
     }
 }

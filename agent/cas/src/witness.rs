@@ -10,7 +10,7 @@ use rustix::fs::{AtFlags, StatxFlags};
 /// File systems on which the kernel sets the ctime for every change, and programs cannot override
 /// it. For a memory-mapped page, only the first write updates the time until the page is written
 /// back.
-const KERNEL_DATED: [FsType; 4] = [
+const TRUSTED_FILE_SYSTEMS: [FsType; 4] = [
     // ext2, ext3 and ext4 share one magic number.
     statfs::EXT4_SUPER_MAGIC,
     statfs::XFS_SUPER_MAGIC,
@@ -39,25 +39,25 @@ const MNT_ID_UNIQUE: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 ///   layer belongs to a container engine and is on that engine's disk.
 /// - In-memory file systems miss writes through memory maps, and network file servers set times
 ///   arbitrarily, so neither is trusted.
-pub fn change_mark(file: impl AsFd) -> Option<u64> {
+pub fn file_system_fingerprint(file: impl AsFd) -> Option<u64> {
     let about = statfs::fstatfs(file.as_fd()).ok()?;
     let kind = about.filesystem_type();
-    if KERNEL_DATED.contains(&kind) {
-        return Some(if is_read_only(&about) { mount_mark(file).unwrap_or(0) } else { 0 });
+    if TRUSTED_FILE_SYSTEMS.contains(&kind) {
+        return Some(if is_read_only(&about) { mount_fingerprint(file).unwrap_or(0) } else { 0 });
     }
     if kind == statfs::OVERLAYFS_SUPER_MAGIC {
         let mount = mount_line(&file)?;
         if let Some(upper) = option(&mount, "upperdir")
             && let Ok(upper) = statfs::statfs(Path::new(upper))
-            && !KERNEL_DATED.contains(&upper.filesystem_type())
+            && !TRUSTED_FILE_SYSTEMS.contains(&upper.filesystem_type())
         {
             return None;
         }
         // Older kernels reuse mount IDs, so fall back to the `mountinfo` line, which includes the
         // layers' paths.
-        return mount_mark(file).or_else(|| Some(mark_of(mount.as_bytes())));
+        return mount_fingerprint(file).or_else(|| Some(hash_with_boot_id(mount.as_bytes())));
     }
-    if IMAGES.contains(&kind) { mount_mark(file) } else { None }
+    if IMAGES.contains(&kind) { mount_fingerprint(file) } else { None }
 }
 
 fn is_read_only(about: &Statfs) -> bool {
@@ -66,10 +66,10 @@ fn is_read_only(about: &Statfs) -> bool {
 
 /// Returns a fingerprint that is unique to the file's mount, or `None` if the kernel has no unique
 /// mount IDs.
-fn mount_mark(file: impl AsFd) -> Option<u64> {
+fn mount_fingerprint(file: impl AsFd) -> Option<u64> {
     let about = rustix::fs::statx(file, "", AtFlags::EMPTY_PATH, MNT_ID_UNIQUE).ok()?;
     let known = about.stx_mask & MNT_ID_UNIQUE.bits() != 0;
-    known.then(|| mark_of(&about.stx_mnt_id.to_le_bytes()))
+    known.then(|| hash_with_boot_id(&about.stx_mnt_id.to_le_bytes()))
 }
 
 /// Returns the `mountinfo` line of the file's mount.
@@ -88,7 +88,7 @@ fn option<'a>(mount: &'a str, name: &str) -> Option<&'a str> {
 }
 
 /// Hashes a mount's identity together with the boot ID, because mount IDs restart at every boot.
-fn mark_of(mount: &[u8]) -> u64 {
+fn hash_with_boot_id(mount: &[u8]) -> u64 {
     let boot = std::fs::read("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     let hash = blake3::hash(&[&boot[..], mount].concat());
     let (first, _) = hash.as_bytes().split_first_chunk().expect("a hash has 32 bytes");
@@ -107,9 +107,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overlay_is_believed_while_it_is_mounted_and_by_what_is_below_it() {
+    fn overlay_is_trusted_per_mount_depending_on_its_upper_layer() {
         let dir = tempfile::tempdir().unwrap();
-        if change_mark(File::open(dir.path()).unwrap()) != Some(0) {
+        if file_system_fingerprint(File::open(dir.path()).unwrap()) != Some(0) {
             skip("change-times", "the file system has no reliable change times");
             return;
         }
@@ -138,18 +138,18 @@ mod tests {
                 );
                 let options = Some(options.as_str());
                 mount(Some("overlay"), &at, Some("overlay"), MsFlags::empty(), options)?;
-                let ask = || change_mark(File::open(&at).unwrap());
+                let ask = || file_system_fingerprint(File::open(&at).unwrap());
                 assert_eq!(ask(), ask());
                 marks.push(ask());
                 umount2(&at, MntFlags::MNT_DETACH)?;
             }
-            marks.push(change_mark(File::open(root.join("memory")).unwrap()));
+            marks.push(file_system_fingerprint(File::open(root.join("memory")).unwrap()));
             Ok(marks)
         });
         match marks.join().unwrap() {
             Ok(marks) => {
                 assert!(marks[0].is_some() && marks[0] != Some(0), "{marks:?}");
-                if mount_mark(File::open(dir.path()).unwrap()).is_some() {
+                if mount_fingerprint(File::open(dir.path()).unwrap()).is_some() {
                     assert_ne!(marks[0], marks[1], "another mount may show other files");
                 }
                 assert_eq!(marks[2..], [None, None]);

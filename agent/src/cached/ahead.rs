@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use steading_cas::ActionEntry;
-use steading_cas::client::{Actions, FOUND_AT_ONCE};
+use steading_cas::client::{Actions, BATCH_LOOKUP_MAX};
 use steading_model::Digest;
 use tokio::time::{Instant, timeout};
 
@@ -55,7 +55,7 @@ impl Ahead {
         {
             let asked = &mut self.0.lock().asked;
             if asked.insert(action) {
-                wanted.extend(likely.filter(|it| asked.insert(*it)).take(FOUND_AT_ONCE - 1));
+                wanted.extend(likely.filter(|it| asked.insert(*it)).take(BATCH_LOOKUP_MAX - 1));
             }
         }
         if !wanted.is_empty() {
@@ -118,7 +118,7 @@ mod tests {
     #[tokio::test]
     async fn the_next_steps_find_what_one_asked_for_once_in_their_scopes_and_while_it_is_fresh() {
         let dir = tempfile::tempdir().unwrap();
-        let (cache, all) = cache(&dir, FOUND_AT_ONCE + 2).await;
+        let (cache, all) = cache(&dir, BATCH_LOOKUP_MAX + 2).await;
         let (actions, ahead) = (Actions::Local(cache.clone()), Ahead::default());
         let finds = async |scopes: &[&str], step: usize| {
             let scopes = Vec::from_iter(scopes.iter().map(|&it| it.to_owned()));
@@ -131,8 +131,8 @@ mod tests {
         assert!(!finds(both, 1).await, "a second time");
         assert!(!finds(&["topic"], 2).await, "from a scope that it does not read");
         assert!(!finds(&["own", "main"], 3).await, "it reads another scope first");
-        assert!(finds(both, FOUND_AT_ONCE - 1).await);
-        assert!(!finds(both, FOUND_AT_ONCE).await, "more than are asked for at once");
+        assert!(finds(both, BATCH_LOOKUP_MAX - 1).await);
+        assert!(!finds(both, BATCH_LOOKUP_MAX).await, "more than are asked for at once");
         tokio::time::pause();
         tokio::time::advance(FRESH).await;
         assert!(!ahead.has_just_served());

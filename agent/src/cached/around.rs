@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use steading_cas::name::{os, text_of};
-use steading_cas::tree::{self, CaptureOptions, Folder, Modes, PatternError, Patterns, Times};
+use steading_cas::name::{to_os_name, to_tree_name};
+use steading_cas::tree::{self, CaptureOptions, Directory, Modes, PatternError, Patterns, Times};
 use steading_cas::{Dir, Store};
 use steading_model::Digest;
 
@@ -30,7 +30,7 @@ use super::platform::{OF_JOBS, Platform, asked_beside};
 use super::said::{self, Names, says_whole, whole_word};
 use super::why::{BESIDE_WORKSPACE, SEEN_IN};
 use super::{CachedError, Request, secrets};
-use crate::mask::Search;
+use crate::mask::SecretScanner;
 use crate::sandbox::HOME;
 
 /// Most patterns that choose entries of a folder: where there are more, all are taken.
@@ -115,7 +115,7 @@ pub(super) struct Around {
     /// Its name where an execution is laid out.
     pub place: &'static str,
     pub tree: Digest,
-    pub folder: Folder,
+    pub folder: Directory,
     pub times: Times,
     /// What files in it ask the machine and the run for.
     pub asked: BTreeSet<String>,
@@ -155,7 +155,7 @@ pub(super) fn around(
     (said, words): (&str, &BTreeSet<String>),
     elsewhere: &[PathBuf],
     (store, platform): (&Store, &Platform),
-    (search, open, left): (&Search, &Names, &Left),
+    (search, open, left): (&SecretScanner, &Names, &Left),
 ) -> Result<(Vec<Around>, BTreeSet<String>), CachedError> {
     let (names, mut words) = (open.and(left.said()), words.clone());
     for _ in 0..FOLLOWED_MAX {
@@ -180,7 +180,7 @@ fn take_in(
     (said, words): (&str, &BTreeSet<String>),
     elsewhere: &[PathBuf],
     (store, platform): (&Store, &Platform),
-    (search, open_names): (&Search, &Names),
+    (search, open_names): (&SecretScanner, &Names),
 ) -> Result<Vec<Around>, CachedError> {
     let mut all = Vec::new();
     for (seen, place) in places(&request.workspace) {
@@ -189,7 +189,7 @@ fn take_in(
             continue;
         }
         // Removed by the job: then it is as good as empty.
-        let Ok(dir) = request.workspace.folder(&seen) else { continue };
+        let Ok(dir) = request.workspace.open_dir(&seen) else { continue };
         let names = names(&dir, &seen, place, request, said, words);
         if names.is_empty() {
             continue;
@@ -197,7 +197,7 @@ fn take_in(
         let reads = |(path, program): &&(&str, &str)| {
             place == "home"
                 && words.contains(*program)
-                && fs::symlink_metadata(dir.place().join(path)).is_ok()
+                && fs::symlink_metadata(dir.fd_path().join(path)).is_ok()
         };
         if let Some((path, program)) = READ_BY.iter().find(reads) {
             return Err(CachedError::Unfit(format!(
@@ -209,7 +209,7 @@ fn take_in(
         let packages: Vec<&str> = match place {
             "home" => {
                 let wanted = PACKAGES.iter().filter(|(program, _)| words.contains(*program));
-                let there = wanted.filter(|(_, path)| dir.place().join(path).is_dir());
+                let there = wanted.filter(|(_, path)| dir.fd_path().join(path).is_dir());
                 there.map(|(_, path)| *path).collect()
             }
             _ => Vec::new(),
@@ -250,7 +250,7 @@ fn take_in(
             return Err(CachedError::Unfit(format!(
                 "the step may need `{}`, which is too large to copy into the sandbox or contains a \
                  secret",
-                seen.join(&*os(path)).display()
+                seen.join(&*to_os_name(path)).display()
             )));
         }
         let is_within = |path: &str| {
@@ -264,7 +264,7 @@ fn take_in(
             return Err(CachedError::Unfit(format!("a file name in `{seen}` contains a secret")));
         }
         let is_there =
-            |path: &&str| is_home && fs::symlink_metadata(dir.place().join(path)).is_ok();
+            |path: &&str| is_home && fs::symlink_metadata(dir.fd_path().join(path)).is_ok();
         let credentials: Vec<&str> = CREDENTIALS.into_iter().filter(is_there).collect();
         if let Some(path) = credentials.iter().find(|it| has_network && OF_FETCHES.contains(it)) {
             return Err(CachedError::Unfit(format!(
@@ -278,22 +278,22 @@ fn take_in(
         rows.extend(left.chain(&look.odd).map(|path| format!("!{}", literal(path))));
         let patterns = Patterns::parse(&rows).map_err(unfit)?;
         let listen = said::listen(search, open_names, &request.history.heard);
-        let refuse = listen.as_ref().map(|listen| listen as tree::Refuse<'_>);
+        let refuse = listen.as_ref().map(|listen| listen as tree::RejectFilter<'_>);
         let memo = blake3::hash(dir.path().as_os_str().as_encoded_bytes()).to_hex();
         let memo = platform.dir().join(OF_JOBS).join(&memo[..32]);
         let options = CaptureOptions {
             patterns: &patterns,
             modes: Modes::All,
-            memo: Some(&memo),
+            hash_cache: Some(&memo),
             refuse,
             bytes_max: None,
         };
         let captured = tree::capture_in(store, &dir, &options)
             .map_err(|error| secrets::of_inputs(error, true))?;
         request.history.given.note(&captured, search);
-        let repositories = repositories(dir.path(), &captured.folder);
-        let asked = asked_beside(&captured.folder, words, (store, &request.history.heard));
-        let (tree, folder, times) = (captured.summary.root, captured.folder, captured.times);
+        let repositories = repositories(dir.path(), &captured.directory);
+        let asked = asked_beside(&captured.directory, words, (store, &request.history.heard));
+        let (tree, folder, times) = (captured.summary.root, captured.directory, captured.times);
         if !folder.entries.is_empty() || !hidden.is_empty() {
             all.push(Around { seen, place, tree, folder, times, asked, repositories, hidden });
         }
@@ -331,7 +331,7 @@ fn rows(names: &[String], place: &str) -> Vec<String> {
 }
 
 fn own_name(request: &Request) -> String {
-    let name = request.workspace.seen().workspace.file_name();
+    let name = request.workspace.step_paths().workspace.file_name();
     name.map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
@@ -346,7 +346,7 @@ fn names(
 ) -> Vec<String> {
     let entries = dir.entries().unwrap_or_default().into_iter();
     let mut names: Vec<String> =
-        entries.map(|(name, _)| text_of(name.as_encoded_bytes()).into_owned()).collect();
+        entries.map(|(name, _)| to_tree_name(name.as_encoded_bytes()).into_owned()).collect();
     match place {
         "above" => {
             let own = own_name(request);
@@ -371,7 +371,7 @@ fn names(
             };
             let is_said = |name: &String| words.contains(name.trim_matches('.')) || begins(name);
             // It has the number of the slot, and no step left it.
-            let way = (place == "tmp").then(|| request.workspace.way_in_tmp()).flatten();
+            let way = (place == "tmp").then(|| request.workspace.mount_path_in_tmp()).flatten();
             names.retain(|name| (whole || is_said(name)) && Some(name.as_str()) != way);
         }
     }

@@ -7,14 +7,14 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use steading_cas::name::os;
-use steading_cas::tree::{Entry, Folder, Patterns};
+use steading_cas::name::to_os_name;
+use steading_cas::tree::{Directory, Entry, Patterns};
 
 use super::home::OWN;
 use super::key::{Key, shown};
 use super::platform::IN_TMP;
 use crate::sandbox::HOME;
-use crate::workspace::Seen;
+use crate::workspace::StepPaths;
 
 /// Of these, what only saves time, also where a step names it.
 const SPARE: [&str; 5] =
@@ -33,7 +33,12 @@ const UNLESS_SAID: [(&str, &str); 6] = [
 
 /// The first thing that later steps would miss, as people call it. `desk`: where the step's `home`
 /// and `temp` are. It began at `began_ns`, after all that it was given was written.
-pub(super) fn left_beside(desk: &Path, key: &Key, seen: &Seen, began_ns: i64) -> Option<String> {
+pub(super) fn left_beside(
+    desk: &Path,
+    key: &Key,
+    seen: &StepPaths,
+    began_ns: i64,
+) -> Option<String> {
     let mut shown = shown(&key.tools, &key.tools_of_job);
     shown.extend([seen.workspace.as_path(), &seen.temp]);
     let own = own(&key.words);
@@ -41,7 +46,7 @@ pub(super) fn left_beside(desk: &Path, key: &Key, seen: &Seen, began_ns: i64) ->
         // Packages that it was given, where their program notes that they were used.
         let is_own = |path: &str| it.place == "home" && own.matches(path);
         let path = changed(&desk.join(it.place), &it.folder, &is_own, began_ns)?;
-        Some(it.seen.join(os(&path)).display().to_string())
+        Some(it.seen.join(to_os_name(&path)).display().to_string())
     });
     given.or_else(|| missed(desk, seen, (&shown, &own), &key.words, began_ns))
 }
@@ -56,15 +61,15 @@ fn own(words: &BTreeSet<String>) -> Patterns {
 /// The first path of what the step was given that it removed or wrote to.
 fn changed(
     dir: &Path,
-    given: &Folder,
+    given: &Directory,
     is_own: &dyn Fn(&str) -> bool,
     began_ns: i64,
 ) -> Option<String> {
     let mut found = None;
     given.visit(&mut |path, entry| {
         if found.is_none() && !is_own(path) {
-            let is_folder = matches!(entry, Entry::Folder(_));
-            let is_same = fs::symlink_metadata(dir.join(os(path))).is_ok_and(|about| {
+            let is_folder = matches!(entry, Entry::Directory(_));
+            let is_same = fs::symlink_metadata(dir.join(to_os_name(path))).is_ok_and(|about| {
                 about.is_dir() == is_folder && (is_folder || !is_written(&about, began_ns))
             });
             found = (!is_same).then(|| path.to_owned());
@@ -81,7 +86,7 @@ fn is_written(about: &Metadata, began_ns: i64) -> bool {
 /// `shown`: what the sandbox showed, for which it made places. `words`: what the step says.
 fn missed(
     desk: &Path,
-    seen: &Seen,
+    seen: &StepPaths,
     (shown, own): (&[&Path], &Patterns),
     words: &BTreeSet<String>,
     began_ns: i64,
@@ -188,7 +193,7 @@ mod tests {
     #[test]
     fn what_was_installed_is_missed_and_what_programs_keep_for_themselves_is_not() {
         let shown = ["/home/runner/.cargo/bin", "/runner/temp/sdk/bin"].map(Path::new);
-        let seen = Seen {
+        let seen = StepPaths {
             workspace: "/runner/work/w".into(),
             temp: "/runner/temp".into(),
             home: HOME.into(),

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::AWAY_WAIT;
-use crate::agents::Agents;
+use crate::agents::CoordinatorClient;
 
 /// How long a step asks for a claim of a coordinator that is away. Its lease ends before.
 const CLAIM_WAIT: Duration = Duration::from_millis(FROZEN_MS_MAX);
@@ -23,7 +23,7 @@ const DECIDED_WITHIN: Duration = Duration::from_millis(500);
 /// How claims are made: on whose behalf, and with whom.
 #[derive(Debug, Clone)]
 pub struct Claims {
-    pub agents: Agents,
+    pub agents: CoordinatorClient,
     pub lease: Lease,
     /// What the step waits for now, if anything.
     pub waits: watch::Sender<Option<Status>>,

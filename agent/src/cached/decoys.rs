@@ -17,8 +17,8 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
 use steading_cas::Dir;
-use steading_cas::name::os;
-use steading_cas::tree::Folder;
+use steading_cas::name::to_os_name;
+use steading_cas::tree::Directory;
 
 use super::listed;
 use super::platform::insist;
@@ -87,7 +87,7 @@ impl Decoys {
             event.map(|event| insist(&events, event, AddWatchFlags::IN_OPEN)).transpose()?;
         let (copy, mut above) = (Dir::open(copy)?, Vec::new());
         for path in repositories {
-            let folder = copy.beneath(&Path::new(".").join(os(path)))?;
+            let folder = copy.beneath(&Path::new(".").join(to_os_name(path)))?;
             undated(&folder, || {
                 let decoy = folder.make_beneath(Path::new(NAME), owner)?;
                 let mut folders = Vec::new();
@@ -95,7 +95,7 @@ impl Decoys {
                     if let Some((folder, _)) = name.rsplit_once('/') {
                         folders.push(decoy.make_beneath(Path::new(folder), owner)?);
                     }
-                    let path = decoy.place().join(name);
+                    let path = decoy.fd_path().join(name);
                     let mut file = File::options().write(true).create_new(true).open(path)?;
                     file.write_all(text.as_bytes())?;
                     if let Some((user, group)) = owner {
@@ -105,7 +105,7 @@ impl Decoys {
                 // Or it would build again what depends on them.
                 let names = FILES.iter().flat_map(|it| Path::new(it.0).ancestors());
                 for name in names.filter(|_| is_beside_cargo) {
-                    if let Ok(it) = File::open(decoy.place().join(name)) {
+                    if let Ok(it) = File::open(decoy.fd_path().join(name)) {
                         it.set_modified(std::time::UNIX_EPOCH)?;
                     }
                 }
@@ -115,7 +115,7 @@ impl Decoys {
                     | AddWatchFlags::IN_MOVE
                     | AddWatchFlags::IN_MOVE_SELF;
                 for folder in folders.iter().chain([&decoy]) {
-                    insist(&events, &folder.place(), flags)?;
+                    insist(&events, &folder.fd_path(), flags)?;
                 }
                 Ok(())
             })?;
@@ -156,10 +156,10 @@ impl Decoys {
 }
 
 /// Which of the inputs' folders are repositories; the empty path is the folder itself.
-pub(super) fn repositories(folder: &Path, inputs: &Folder) -> Vec<String> {
+pub(super) fn repositories(folder: &Path, inputs: &Directory) -> Vec<String> {
     let mut folders = listed::folders(inputs);
     // A link counts itself: where it leads is not this agent's to ask.
-    folders.retain(|path| fs::symlink_metadata(folder.join(os(path)).join(".git")).is_ok());
+    folders.retain(|path| fs::symlink_metadata(folder.join(to_os_name(path)).join(".git")).is_ok());
     folders
 }
 
@@ -171,7 +171,7 @@ fn is_question(event: &InotifyEvent) -> bool {
 
 /// Does something to what is in a folder, which keeps its date.
 pub(super) fn undated(folder: &Dir, change: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-    let open = File::open(folder.place())?;
+    let open = File::open(folder.fd_path())?;
     let dated = FileTimes::new().set_modified(open.metadata()?.modified()?);
     change()?;
     open.set_times(dated)
@@ -251,9 +251,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let latin = std::ffi::OsStr::from_bytes(b"caf\xe9");
         fs::create_dir_all(dir.path().join(latin).join(".git")).unwrap();
-        let mut inputs = Folder::default();
+        let mut inputs = Directory::default();
         for path in ["caf\u{10ffe9}", "other"] {
-            inputs.insert(path, Entry::Folder(Folder::default())).unwrap();
+            inputs.insert(path, Entry::Directory(Directory::default())).unwrap();
         }
         assert_eq!(repositories(dir.path(), &inputs), ["caf\u{10ffe9}"]);
     }

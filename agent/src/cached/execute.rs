@@ -10,7 +10,7 @@ use std::sync::Arc;
 use nix::time::ClockId;
 use nix::unistd::geteuid;
 use steading_base::off_thread;
-use steading_base::{in_one_line, io_error};
+use steading_base::{format_error_chain, io_error};
 use steading_cas::tree::{self, Materialize, Modes, Mtime};
 use steading_cas::{Dir, Store, remove_tree};
 use tokio_util::sync::CancellationToken;
@@ -32,7 +32,7 @@ use super::{
 };
 use crate::process::{Command, Exit, OutputSink};
 use crate::sandbox::{Bind, HOME, OUTER_ABOVE_JOB, OUTER_ID, Running, SUB_COMMAND, Spec, Support};
-use crate::workspace::{EVENT_FILE, Seen};
+use crate::workspace::{EVENT_FILE, StepPaths};
 
 /// Files of the host's `/etc` that a step with network needs. They say how to reach
 /// the network, not what is there, and are no part of the key.
@@ -123,7 +123,7 @@ pub(super) async fn execute(
     let (at, what, support) = (desk.clone(), key.clone(), support.clone());
     let (supervisor, whole) = (context.supervisor.id(), request.spec.whole);
     let network = request.spec.network_max_age_s.is_some();
-    let seen = request.workspace.seen().clone();
+    let seen = request.workspace.step_paths().clone();
     let (results, given) = (own.clone(), request.history.given.clone());
     let left = off_thread(move || -> Result<_, CachedError> {
         given.take_back(&store, &search, exit.cancelled.then_some(LAST_LOOK));
@@ -178,10 +178,14 @@ pub(super) async fn execute(
 fn after(error: CachedError, whole: bool, network: bool) -> CachedError {
     let error = match error {
         CachedError::Tree(error) => secrets::of_inputs(error, whole),
-        error @ CachedError::Io(_) if whole => CachedError::Unfit(in_one_line(&error)),
+        error @ CachedError::Io(_) if whole => CachedError::Unfit(format_error_chain(&error)),
         error => error,
     };
-    if network && error.is_harmless() { CachedError::Spent(in_one_line(&error)) } else { error }
+    if network && error.is_harmless() {
+        CachedError::Spent(format_error_chain(&error))
+    } else {
+        error
+    }
 }
 
 /// The folder in which one execution is laid out.
@@ -267,7 +271,7 @@ impl Desk {
         let shown: Vec<&Path> =
             binds.chain(key.tools_of_job.iter().map(|tool| tool.seen.as_path())).collect();
         for target in &shown {
-            self.refuse_behind_link(target, request.workspace.seen())?;
+            self.refuse_behind_link(target, request.workspace.step_paths())?;
             let inside = target.strip_prefix(HOME).ok().and_then(Path::parent);
             let Some(inside) = inside else { continue };
             Dir::open(&home)
@@ -342,7 +346,7 @@ impl Desk {
         agent_env: &BTreeMap<String, String>,
     ) -> Result<Command, CachedError> {
         let network = request.spec.network_max_age_s.is_some();
-        let seen = request.workspace.seen();
+        let seen = request.workspace.step_paths();
         let mut env = key.env.all.clone();
         let mut binds = vec![
             Bind::writable(self.path("home"), HOME),
@@ -398,7 +402,7 @@ impl Desk {
 
     /// Where a place for this would have to be made behind a link that the job put into a folder
     /// around its workspace.
-    fn refuse_behind_link(&self, target: &Path, seen: &Seen) -> Result<(), CachedError> {
+    fn refuse_behind_link(&self, target: &Path, seen: &StepPaths) -> Result<(), CachedError> {
         let above = seen.workspace.parent().unwrap_or(&seen.workspace);
         let places = [
             (Path::new(HOME), "home"),
@@ -426,7 +430,7 @@ impl Desk {
     /// the machine besides.
     fn bare(&self, request: &Request, key: &Key, agent_env: &BTreeMap<String, String>) -> Command {
         let outside = |text: &str| {
-            let seen = request.workspace.seen().workspace.to_string_lossy();
+            let seen = request.workspace.step_paths().workspace.to_string_lossy();
             let places = [
                 (&*seen, self.path("workspace")),
                 ("/steading/commands", self.path("commands")),

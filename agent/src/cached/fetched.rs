@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use steading_cas::Store;
-use steading_cas::tree::{self, CaptureOptions, Modes, Patterns, Refuse};
+use steading_cas::tree::{self, CaptureOptions, Modes, Patterns, RejectFilter};
 use steading_model::Digest;
 
 use super::CachedError;
 use super::path::JobPath;
 use super::platform::{OF_JOBS, Platform};
 use super::secrets::{self, Given};
-use crate::mask::Search;
+use crate::mask::SecretScanner;
 use crate::sandbox::Bind;
 use crate::workspace::Workspace;
 
@@ -40,19 +40,20 @@ pub(super) fn fetched(
     platform: &Platform,
     store: &Store,
     path: &JobPath,
-    refuse: Option<Refuse<'_>>,
-    (given, search): (&Given, &Search),
+    refuse: Option<RejectFilter<'_>>,
+    (given, search): (&Given, &SecretScanner),
 ) -> Result<Vec<Fetched>, CachedError> {
     let mut all = Vec::new();
     for seen in &path.elsewhere {
-        let outside = workspace.outside(seen);
+        let outside = workspace.host_path(seen);
         let is_file = outside.is_file();
         let file = seen.parent().zip(seen.file_name()).filter(|_| is_file);
         let folder = file.map_or(seen.as_path(), |(folder, _)| folder);
         // Through no link that leads out of the job's folders. What is not there is not shown.
-        let Ok(dir) = workspace.folder(folder) else {
-            let mut above = folder.ancestors().take_while(|above| workspace.folder(above).is_err());
-            if above.any(|above| workspace.outside(above).is_symlink()) {
+        let Ok(dir) = workspace.open_dir(folder) else {
+            let mut above =
+                folder.ancestors().take_while(|above| workspace.open_dir(above).is_err());
+            if above.any(|above| workspace.host_path(above).is_symlink()) {
                 let seen = seen.display();
                 return Err(CachedError::Unfit(format!(
                     "PATH entry `{seen}` goes through a symlink whose target is hidden from cached \
@@ -70,7 +71,7 @@ pub(super) fn fetched(
         let options = CaptureOptions {
             patterns: &patterns,
             modes: Modes::All,
-            memo: Some(&memo),
+            hash_cache: Some(&memo),
             refuse,
             bytes_max: None,
         };

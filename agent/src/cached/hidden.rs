@@ -19,7 +19,7 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent, WatchDe
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use steading_cas::Dir;
-use steading_cas::name::os;
+use steading_cas::name::to_os_name;
 
 use super::around::Around;
 use super::decoys::undated;
@@ -77,9 +77,9 @@ impl Hidden {
         }
         let mut hidden = Self::new()?;
         for Around { seen, place, hidden: paths, .. } in all {
-            let (real, copy) = (workspace.folder(seen)?, Dir::open(&dir.join(place))?);
+            let (real, copy) = (workspace.open_dir(seen)?, Dir::open(&dir.join(place))?);
             let of = Beside { real: &real, copy: &copy, seen, owner, shown };
-            paths.iter().try_for_each(|path| hidden.hide(&of, Path::new(&*os(path))))?;
+            paths.iter().try_for_each(|path| hidden.hide(&of, Path::new(&*to_os_name(path))))?;
         }
         hidden.watch()?;
         Ok(Some(hidden))
@@ -108,7 +108,7 @@ impl Hidden {
             }
             return Ok(());
         }
-        let place = above.place().join(name);
+        let place = above.fd_path().join(name);
         undated(&above, || symlink(NOWHERE, &place))?;
         if let Some((user, group)) = of.owner {
             lchown(&place, Some(user), Some(group))?;

@@ -64,7 +64,7 @@ impl History {
     /// The job masks nothing more: what its steps were given and is secret by now goes. `at_once`:
     /// somebody waits for the end of the job, so little may be read to find out.
     pub async fn forget_secrets(&self, blobs: &Blobs, secrets: &Secrets, at_once: bool) {
-        let Some(store) = blobs.local().map(Store::on_trial) else { return };
+        let Some(store) = blobs.local().map(Store::provisional) else { return };
         // Of copies nothing is lost.
         let patience = if matches!(blobs, Blobs::Local(_)) { LAST_LOOK } else { Duration::ZERO };
         if self.given.is_empty() {

@@ -45,7 +45,7 @@ fn file(dir: &Path) -> PathBuf {
 
 fn found_out(program: &[String], dir: &Path, scratch: &Path) -> Support {
     let file = file(dir);
-    if allowed::is_known(&file) {
+    if allowed::is_cached(&file) {
         return Support::Enforced;
     }
     // Without it the probe says what is missing.

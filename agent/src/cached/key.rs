@@ -67,7 +67,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use steading_base::io_error;
 use steading_cas::Store;
-use steading_cas::tree::{self, CaptureOptions, Entry, Folder, Modes, Patterns, Refuse, Times};
+use steading_cas::tree::{
+    self, CaptureOptions, Directory, Entry, Modes, Patterns, RejectFilter, Times,
+};
 use steading_model::Digest;
 use steading_proto::{reapi, reapi_digest};
 use tokio_util::sync::CancellationToken;
@@ -103,7 +105,7 @@ pub(super) struct Key {
     pub messages: Vec<Bytes>,
     /// The declared inputs.
     pub inputs: Digest,
-    pub input_folder: Folder,
+    pub input_folder: Directory,
     pub input_times: Times,
     /// When the job's first step began, nanoseconds since the epoch.
     pub job_since_ns: i64,
@@ -159,7 +161,7 @@ pub(super) fn key(
     let workspace = request.workspace.open();
     let workspace = workspace.map_err(io_error("open", request.workspace.dir()))?;
     let path = job_path(request, platform);
-    let home = &request.workspace.seen().home;
+    let home = &request.workspace.step_paths().home;
     if let Some(folder) = path.elsewhere.iter().find(|it| *it == home || climbs(it)) {
         let folder = folder.display();
         return Err(CachedError::Unfit(format!(
@@ -171,12 +173,17 @@ pub(super) fn key(
     names.look_in(&request.script);
     let heard = &request.history.heard;
     let listen = said::listen(&search, &names, heard);
-    let refuse = listen.as_ref().map(|listen| listen as Refuse<'_>);
+    let refuse = listen.as_ref().map(|listen| listen as RejectFilter<'_>);
     let patterns = input_patterns(request, &path.in_workspace)?;
     check_declared(request, &workspace)?;
     let bytes_max = request.spec.whole.then(|| large(store));
-    let options =
-        CaptureOptions { patterns: &patterns, modes: Modes::All, memo: None, refuse, bytes_max };
+    let options = CaptureOptions {
+        patterns: &patterns,
+        modes: Modes::All,
+        hash_cache: None,
+        refuse,
+        bytes_max,
+    };
     let captured = tree::capture_in(store, &workspace, &options);
     let mut captured = captured.map_err(|error| secrets::of_inputs(error, request.spec.whole))?;
     request.history.given.note(&captured, &search);
@@ -196,14 +203,14 @@ pub(super) fn key(
         ));
     }
     if !request.spec.whole {
-        check_links(request, &workspace, &captured.folder)?;
-        date_folders(&captured.folder, &patterns, &mut captured.times);
+        check_links(request, &workspace, &captured.directory)?;
+        date_folders(&captured.directory, &patterns, &mut captured.times);
     }
     let said = said_by(request);
     let mut words =
-        words(&said, &workspace, &request.working_directory, &captured.folder, (store, heard));
+        words(&said, &workspace, &request.working_directory, &captured.directory, (store, heard));
     let repositories = match request.spec.whole {
-        true => repositories(&request.workspace.dir(), &captured.folder),
+        true => repositories(&request.workspace.dir(), &captured.directory),
         false => Vec::new(),
     };
     if !repositories.is_empty() && asks_git(&request.script, &words) {
@@ -225,11 +232,12 @@ pub(super) fn key(
     }
     words.extend(all_around.iter().flat_map(|it| it.asked.iter().cloned()));
     words.extend(request.spec.env.iter().filter(|it| *it == "JAVA_HOME").cloned());
-    let tools = platform.tools(&tool_query(request, (&words, &captured.folder), &path, cancel))?;
+    let tools =
+        platform.tools(&tool_query(request, (&words, &captured.directory), &path, cancel))?;
     let env = variables.settle(request, &tools, &all_said, &words);
     check_shared(request, &env)?;
     let (shown, home) = (shown(&tools, &tools_of_job), platform.env().get("HOME"));
-    let (inside, outside) = ((&workspace, &captured.folder), (&shown[..], &all_around[..]));
+    let (inside, outside) = ((&workspace, &captured.directory), (&shown[..], &all_around[..]));
     if let Some(why) = leads_out(request, (&env, home), &words, inside, outside) {
         return Err(CachedError::Unfit(why));
     }
@@ -271,7 +279,7 @@ pub(super) fn key(
         action: digest(&message),
         messages: vec![script, root, command, message],
         inputs: captured.summary.root,
-        input_folder: captured.folder,
+        input_folder: captured.directory,
         input_times: captured.times,
         job_since_ns: request.history.begun_ns(),
         since_ns: request.history.since_ns(),
@@ -355,7 +363,7 @@ pub(super) fn shown<'a>(tools: &'a Toolset, of_job: &'a [Fetched]) -> Vec<&'a Pa
 
 fn tool_query<'a>(
     request: &'a Request,
-    (words, inputs): (&'a BTreeSet<String>, &'a Folder),
+    (words, inputs): (&'a BTreeSet<String>, &'a Directory),
     path: &'a JobPath,
     cancel: &'a CancellationToken,
 ) -> ToolQuery<'a> {
@@ -382,14 +390,14 @@ fn climbs(path: &Path) -> bool {
 /// PATH as the job's other steps have it.
 fn job_path(request: &Request, platform: &Platform) -> JobPath {
     let path = request.env.get("PATH").or_else(|| platform.env().get("PATH"));
-    let mut own = request.workspace.own_places();
+    let mut own = request.workspace.private_dirs();
     // Who puts tools beside the workspace.
-    own.extend(request.workspace.seen().workspace.parent().map(Path::to_owned));
+    own.extend(request.workspace.step_paths().workspace.parent().map(Path::to_owned));
     let mut path = JobPath::new(
         &request.path_prefix,
         path.map_or("", String::as_str),
         &request.working_directory,
-        request.workspace.seen(),
+        request.workspace.step_paths(),
         own,
     );
     path.add_companions(&request.workspace);
@@ -399,7 +407,7 @@ fn job_path(request: &Request, platform: &Platform) -> JobPath {
 
 /// The script and its shell, and what its variables say: `CFLAGS=-march=native`, for one.
 fn said_by(request: &Request) -> String {
-    let seen = request.workspace.seen();
+    let seen = request.workspace.step_paths();
     let told = request.env.iter().filter(|(name, value)| {
         let is_whole = || {
             ["/tmp", "/var/tmp"].map(Path::new).contains(&Path::new(value.as_str()))
@@ -416,8 +424,8 @@ fn said_by(request: &Request) -> String {
 
 /// Folders are as old as the newest thing that was declared in them: their own times tell of
 /// what was not. Those that were declared themselves keep theirs.
-fn date_folders(folder: &Folder, declared: &Patterns, times: &mut Times) {
-    fn date(folder: &Folder, declared: &Patterns, path: &mut String, times: &mut Times) -> i64 {
+fn date_folders(folder: &Directory, declared: &Patterns, times: &mut Times) {
+    fn date(folder: &Directory, declared: &Patterns, path: &mut String, times: &mut Times) -> i64 {
         let length = path.len();
         let mut newest = i64::MIN;
         for (name, entry) in &folder.entries {
@@ -425,7 +433,7 @@ fn date_folders(folder: &Folder, declared: &Patterns, times: &mut Times) {
                 path.push('/');
             }
             path.push_str(name);
-            if let Entry::Folder(below) = entry
+            if let Entry::Directory(below) = entry
                 && !declared.matches(path)
             {
                 let time_ns = date(below, declared, path, times);
@@ -506,7 +514,7 @@ fn check_working_directory(request: &Request) -> Result<(), CachedError> {
 /// What is declared, and what is called without a word.
 fn input_patterns(request: &Request, on_path: &[String]) -> Result<Patterns, CachedError> {
     if request.spec.whole {
-        let notes = tree::NOTES_OF_BUILDS;
+        let notes = tree::VOLATILE_BUILD_FILES;
         let names = notes.iter().filter_map(|pattern| pattern.rsplit('/').next());
         return Ok(match names.into_iter().any(|name| request.script.contains(name)) {
             true => Patterns::whole_workspace(),

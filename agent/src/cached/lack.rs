@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::scan;
-use crate::disk::Look;
+use crate::disk::DiskSpace;
 use crate::process::Exit;
 
 /// How programs tell of a disk without room, which may have some again by now.
@@ -15,7 +15,9 @@ pub(super) fn lack(exit: &Exit, log: &Path) -> Option<&'static str> {
         None
     } else if exit.out_of_processes.is_some() {
         Some("the step failed after reaching the limit on processes")
-    } else if Look::at(log).is_ok_and(|look| look.is_full()) || scan::says(log, &DISK_FULL) {
+    } else if DiskSpace::measure(log).is_ok_and(|look| look.is_full())
+        || scan::says(log, &DISK_FULL)
+    {
         Some("the step failed while the disk was full")
     } else {
         None

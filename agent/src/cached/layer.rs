@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 
 use nix::time::ClockId;
 use steading_base::io_error;
-use steading_cas::name::{os, text_of};
-use steading_cas::tree::{self, CaptureOptions, DEPTH_MAX, Entry, Folder, Modes, TreeError};
+use steading_cas::name::{to_os_name, to_tree_name};
+use steading_cas::tree::{self, CaptureOptions, DEPTH_MAX, Directory, Entry, Modes, TreeError};
 use steading_cas::{Store, threads};
 use steading_model::Digest;
 
@@ -31,7 +31,7 @@ const REMOVED_AT_ONCE: usize = 512;
 /// The outputs, and what else changed.
 #[derive(Debug, Default)]
 pub(super) struct Made {
-    pub outputs: Folder,
+    pub outputs: Directory,
     /// What the store lacked of them.
     pub added: Vec<Digest>,
     /// Patterns that chose nothing, as written.
@@ -62,12 +62,12 @@ pub(super) struct Copied {
 
 impl Copied {
     /// `closed`: only the command gets into the copy.
-    pub(super) fn look_at(dir: &Path, inputs: &Folder, closed: bool) -> io::Result<Self> {
+    pub(super) fn look_at(dir: &Path, inputs: &Directory, closed: bool) -> io::Result<Self> {
         let folders = listed::folders(inputs).into_iter().map(|path| {
-            let number = fs::symlink_metadata(dir.join(os(&path)))?.ino();
+            let number = fs::symlink_metadata(dir.join(to_os_name(&path)))?.ino();
             Ok((path, number))
         });
-        let may_part = closed && steading_cas::change_mark(File::open(dir)?).is_some();
+        let may_part = closed && steading_cas::file_system_fingerprint(File::open(dir)?).is_some();
         Ok(Self { folders: folders.collect::<io::Result<_>>()?, may_part })
     }
 }
@@ -79,7 +79,7 @@ pub(super) struct Rest<'a> {
     key: &'a Key,
     began_ns: i64,
     ended_ns: i64,
-    untouched: Folder,
+    untouched: Directory,
     changed: BTreeSet<String>,
     moved: Vec<String>,
     /// Of folders, before anything was taken out of them.
@@ -111,13 +111,13 @@ impl<'a> Rest<'a> {
         untouched.mode = None;
         let Walk { found, mut changed, times, in_place, spent, .. } = walk;
         // Where the command forbade to remove one, it is read like the rest.
-        threads::map(&spent, (threads::for_files(), REMOVED_AT_ONCE), |it| {
+        threads::map(&spent, (threads::file_thread_count(), REMOVED_AT_ONCE), |it| {
             fs::remove_file(it).ok()
         });
         let moved = key.repositories.iter().filter(|path| !in_place.contains(*path));
         let moved = moved.cloned().collect();
         key.input_folder.visit(&mut |path, entry| {
-            if !matches!(entry, Entry::Folder(_)) && !found.contains(path) {
+            if !matches!(entry, Entry::Directory(_)) && !found.contains(path) {
                 changed.insert(path.to_owned());
             }
         });
@@ -131,11 +131,16 @@ impl<'a> Rest<'a> {
         bytes_max: Option<u64>,
     ) -> Result<Made, CachedError> {
         let patterns = &self.key.outputs;
-        let options =
-            CaptureOptions { patterns, modes: Modes::All, memo: None, refuse: None, bytes_max };
+        let options = CaptureOptions {
+            patterns,
+            modes: Modes::All,
+            hash_cache: None,
+            refuse: None,
+            bytes_max,
+        };
         let mut written =
             tree::capture(store, self.dir, &options).map_err(|error| match error {
-                TreeError::Heavy { .. } => CachedError::Unfit(format!("{MAKES_MUCH}: {error}")),
+                TreeError::SizeLimit { .. } => CachedError::Unfit(format!("{MAKES_MUCH}: {error}")),
                 error => error.into(),
             })?;
         for (path, time_ns) in &mut written.times {
@@ -151,10 +156,10 @@ impl<'a> Rest<'a> {
             began_ns: self.began_ns,
             ended_ns: self.ended_ns,
         };
-        let order = Order::new(&written.times, &written.folder, &given);
+        let order = Order::new(&written.times, &written.directory, &given);
         let kept = tree::select(&self.untouched, patterns);
-        let (mut outputs, added) = (kept.folder, written.added);
-        outputs.merge(written.folder);
+        let (mut outputs, added) = (kept.directory, written.added);
+        outputs.merge(written.directory);
         let mut unmatched = kept.unmatched;
         unmatched.retain(|pattern| written.unmatched.contains(pattern));
         let (changed, moved) = (self.changed, self.moved);
@@ -185,7 +190,7 @@ impl Walk<'_> {
         path: &mut String,
         depth: usize,
         in_place: bool,
-    ) -> io::Result<Folder> {
+    ) -> io::Result<Directory> {
         let about = fs::symlink_metadata(dir)?;
         self.times.insert(path.clone(), modified_ns(&about));
         let in_place = in_place && self.copied.folders.get(path) == Some(&about.ino());
@@ -193,7 +198,8 @@ impl Walk<'_> {
             self.in_place.insert(path.clone());
         }
         let mode = about.mode() & 0o7777;
-        let mut untouched = Folder { mode: (mode != 0o755).then_some(mode), ..Folder::default() };
+        let mut untouched =
+            Directory { mode: (mode != 0o755).then_some(mode), ..Directory::default() };
         let listing = match fs::read_dir(dir) {
             // Who reads what is chosen of it says that there is too much, or that it is closed.
             _ if depth > DEPTH_MAX => return Ok(untouched),
@@ -203,7 +209,7 @@ impl Walk<'_> {
         for entry in listing {
             let entry = entry?;
             let about = entry.metadata()?;
-            let name = text_of(entry.file_name().as_bytes()).into_owned();
+            let name = to_tree_name(entry.file_name().as_bytes()).into_owned();
             let length = path.len();
             if length > 0 {
                 path.push('/');
@@ -212,7 +218,7 @@ impl Walk<'_> {
             if about.is_dir() {
                 let below = self.folder(&entry.path(), path, depth + 1, in_place)?;
                 if !below.entries.is_empty() {
-                    untouched.entries.insert(name, Entry::Folder(below));
+                    untouched.entries.insert(name, Entry::Directory(below));
                 }
             } else if let Some(given) = self.file(&entry.path(), &about, path, in_place)? {
                 untouched.entries.insert(name, given);
@@ -238,9 +244,9 @@ impl Walk<'_> {
         let is_same = match given {
             Some(Entry::File(_)) => about.is_file() && is_dated_so,
             Some(Entry::Symlink { target }) => {
-                about.is_symlink() && fs::read_link(file)?.as_os_str() == os(target)
+                about.is_symlink() && fs::read_link(file)?.as_os_str() == to_os_name(target)
             }
-            Some(Entry::Folder(_)) | None => false,
+            Some(Entry::Directory(_)) | None => false,
         };
         if !is_same {
             self.changed.insert(path.to_owned());

@@ -6,7 +6,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use steading_cas::Kind;
-use steading_cas::name::text_of;
+use steading_cas::name::to_tree_name;
 
 use super::path::JobPath;
 use super::platform::normal;
@@ -23,11 +23,11 @@ const NAME_BYTES_MIN: usize = 4;
 /// The folders, each with its name where an execution is laid out. Those of the machine, which
 /// others use too, are none of them.
 pub(super) fn places(workspace: &Workspace) -> Vec<(PathBuf, &'static str)> {
-    let seen = workspace.seen();
+    let seen = workspace.step_paths();
     let above = seen.workspace.parent().map(|above| (above.to_owned(), "above"));
     let home = workspace.has_home().then(|| (seen.home.clone(), "home"));
     let tmp = PathBuf::from("/tmp");
-    let tmp = (workspace.outside(&tmp) != tmp).then_some((tmp, "tmp"));
+    let tmp = (workspace.host_path(&tmp) != tmp).then_some((tmp, "tmp"));
     let temp = Some((seen.temp.clone(), "temp"));
     [above, home, temp, tmp].into_iter().flatten().collect()
 }
@@ -53,9 +53,9 @@ impl Left {
             let variable = if place == "temp" { "RUNNER_TEMP" } else { "TMPDIR" };
             let (braced, quoted) = (format!("{variable}}}"), format!("{variable}\""));
             let folders = [&*seen.to_string_lossy(), variable, &braced, &quoted].map(str::to_owned);
-            let entries = workspace.folder(&seen).and_then(|dir| dir.entries());
+            let entries = workspace.open_dir(&seen).and_then(|dir| dir.entries());
             for (name, _) in entries.into_iter().flatten() {
-                let name = text_of(name.as_encoded_bytes()).into_owned();
+                let name = to_tree_name(name.as_encoded_bytes()).into_owned();
                 let placed =
                     folders.iter().map(|folder| (format!("{folder}/{name}"), name.clone()));
                 left.placed.extend(placed);
@@ -83,11 +83,11 @@ impl Left {
     pub(super) fn wrapped(&self, workspace: &Workspace, path: &JobPath) -> BTreeSet<String> {
         let names = Names::new(self.placed.keys().cloned());
         for folder in path.folders.iter().filter(|_| !self.placed.is_empty()) {
-            let Ok(dir) = workspace.folder(folder) else { continue };
+            let Ok(dir) = workspace.open_dir(folder) else { continue };
             for (name, kind) in dir.entries().into_iter().flatten().take(WRAPPERS_MAX) {
                 // As `npm` puts them there.
                 let file = match kind {
-                    Kind::Symlink => linked(workspace, folder, &dir.place().join(&name)),
+                    Kind::Symlink => linked(workspace, folder, &dir.fd_path().join(&name)),
                     _ => dir.file(Path::new(&name)).ok(),
                 };
                 let file = file.filter(|it| it.metadata().is_ok_and(|it| it.len() <= WRAPPER_MAX));
@@ -104,5 +104,5 @@ impl Left {
 /// The job's file that a link of this folder leads to.
 fn linked(workspace: &Workspace, folder: &Path, link: &Path) -> Option<File> {
     let at = normal(&folder.join(fs::read_link(link).ok()?));
-    workspace.folder(at.parent()?).ok()?.file(Path::new(at.file_name()?)).ok()
+    workspace.open_dir(at.parent()?).ok()?.file(Path::new(at.file_name()?)).ok()
 }

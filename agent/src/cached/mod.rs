@@ -53,7 +53,7 @@ use steading_cas::client::{Actions, ActionsError};
 use steading_cas::tree::{PatternError, TreeError};
 use steading_cas::{Blobs, BlobsError};
 use steading_model::Digest;
-use steading_pipeline::job::{CacheSpec, Hit};
+use steading_pipeline::job::{CacheHitInfo, CacheSpec};
 
 pub use behind::Behind;
 pub use claim::Claims;
@@ -154,7 +154,7 @@ pub struct Ran {
     /// The result was found, not made here.
     pub cached: bool,
     /// Who wrote it then, where that is known.
-    pub hit: Option<Hit>,
+    pub hit: Option<CacheHitInfo>,
     pub exit: Exit,
     /// Why the step failed though its command did not: a missing output, a write outside
     /// of the outputs under `strict`, a secret in an output.
@@ -249,7 +249,7 @@ impl CachedError {
     /// Whether trying again may help: the coordinator is away.
     fn is_transient(&self) -> bool {
         match self {
-            Self::Blobs(error) => error.passes_soon(),
+            Self::Blobs(error) => error.is_short_lived(),
             Self::Actions(error) => error.is_transient(),
             _ => false,
         }

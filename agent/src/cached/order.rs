@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::{Deserialize, Serialize};
-use steading_cas::tree::{Change, Entry, Folder, Times};
+use steading_cas::tree::{Change, Directory, Entry, Times};
 use steading_model::Digest;
 
 use super::history::{SECOND_NS, without_second};
@@ -42,7 +42,7 @@ pub(super) struct Order {
 /// What a step was given, and when it was at work, nanoseconds since the epoch.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Given<'a> {
-    pub folder: &'a Folder,
+    pub folder: &'a Directory,
     pub times: &'a Times,
     /// The job's first step.
     pub job_ns: i64,
@@ -54,7 +54,7 @@ pub(super) struct Given<'a> {
 
 impl Order {
     /// Of all that has other times than the inputs. `made`: what has these times.
-    pub(super) fn new(times: &Times, made: &Folder, given: &Given<'_>) -> Self {
+    pub(super) fn new(times: &Times, made: &Directory, given: &Given<'_>) -> Self {
         let mut by_time: BTreeMap<i64, Vec<String>> = BTreeMap::new();
         let took_ns = given.ended_ns - given.began_ns;
         let mut order = Self { ended_ns: given.ended_ns, took_ns, ..Self::default() };
@@ -297,7 +297,7 @@ mod tests {
     #[test]
     fn each_copy_of_a_large_checkout_finds_its_original() {
         let below = |top: &str| {
-            let (mut folder, mut times) = (Folder::default(), Times::new());
+            let (mut folder, mut times) = (Directory::default(), Times::new());
             for size in 0..50_000 {
                 let file = FileEntry::with_mode(Digest { hash: [0; 32], size }, 0o644);
                 folder.insert(&format!("{top}/{size}"), Entry::File(file)).unwrap();
@@ -331,8 +331,8 @@ mod tests {
         assert_eq!(Order::default().times(&change, &given, 1_000, 1_030), given);
     }
 
-    fn folder(files: &[(&str, u8)]) -> Folder {
-        let mut folder = Folder::default();
+    fn folder(files: &[(&str, u8)]) -> Directory {
+        let mut folder = Directory::default();
         for (path, content) in files {
             let digest = Digest { hash: [*content; 32], size: 1 };
             folder.insert(path, Entry::File(FileEntry::with_mode(digest, 0o644))).unwrap();

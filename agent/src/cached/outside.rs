@@ -8,9 +8,9 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use steading_cas::name::os;
+use steading_cas::name::to_os_name;
 use steading_cas::tree::braces::expand;
-use steading_cas::tree::{Entry, Folder, Patterns};
+use steading_cas::tree::{Directory, Entry, Patterns};
 use steading_cas::{Dir, Kind};
 
 use super::around::Around;
@@ -84,7 +84,7 @@ pub(super) fn leads_out(
     request: &Request,
     (env, home): (&Environment, Option<&String>),
     words: &BTreeSet<String>,
-    (workspace, inputs): (&Dir, &Folder),
+    (workspace, inputs): (&Dir, &Directory),
     (shown, around): (&[&Path], &[Around]),
 ) -> Option<String> {
     let job = Job::new(request, shown, around);
@@ -101,7 +101,7 @@ pub(super) fn leads_out(
             false => {
                 value.split_whitespace().filter(|it| !reads_nothing(it)).find_map(|option| {
                     // A macro may name a header.
-                    let is_file = |it: &&str| request.workspace.outside(Path::new(it)).is_file();
+                    let is_file = |it: &&str| request.workspace.host_path(Path::new(it)).is_file();
                     unseen(option).filter(|it| !option.starts_with("-D") || is_file(it))
                 })?
             }
@@ -113,7 +113,7 @@ pub(super) fn leads_out(
         return of_variable.or_else(of_link).or_else(|| needs_network(request));
     }
     let home = home.filter(|_| !request.workspace.has_home());
-    let home = home.map_or(&*request.workspace.seen().home, Path::new);
+    let home = home.map_or(&*request.workspace.step_paths().home, Path::new);
     let of_script = || {
         let script = job.with_places(&request.script, home);
         let path = job.unseen_in(&script).or_else(|| job.unseen_of_machine(&script, false));
@@ -163,8 +163,8 @@ struct Job<'a> {
 
 impl<'a> Job<'a> {
     fn new(request: &'a Request, shown: &'a [&'a Path], around: &'a [Around]) -> Self {
-        let seen = request.workspace.seen();
-        let own = request.workspace.own_places().into_iter();
+        let seen = request.workspace.step_paths();
+        let own = request.workspace.private_dirs().into_iter();
         let above = seen.workspace.parent().map(Path::to_owned);
         let places = own.chain(above).chain(SHARED.map(PathBuf::from)).collect();
         Self { request, places, shown, around }
@@ -190,7 +190,7 @@ impl<'a> Job<'a> {
         let in_part = !whole || path.components().count() < 3;
         let is_seen = path.parent().is_none()
             || MADE.iter().any(|made| path.starts_with(made))
-            || path.starts_with(&self.request.workspace.seen().workspace)
+            || path.starts_with(&self.request.workspace.step_paths().workspace)
             || self.places.iter().any(|place| path.starts_with(place))
             || self.shown.iter().any(|it| path.starts_with(it) || in_part && it.starts_with(path));
         let may_know = || self.request.workspace.user().is_none() || is_way_open(path);
@@ -199,7 +199,7 @@ impl<'a> Job<'a> {
 
     /// A script with the names of the job's folders in place of the variables.
     fn with_places(&self, script: &str, home: &Path) -> String {
-        let seen = self.request.workspace.seen();
+        let seen = self.request.workspace.step_paths();
         let mut script = script.replace("~/", "$HOME/");
         for (name, folder) in [("HOME", home), ("RUNNER_TEMP", &seen.temp)] {
             for end in ["/", "\"/"] {
@@ -213,12 +213,12 @@ impl<'a> Job<'a> {
 
     fn unseen_link(
         &self,
-        inputs: &Folder,
+        inputs: &Directory,
         words: &BTreeSet<String>,
         env: &Environment,
     ) -> Option<String> {
         let mut found = None;
-        let workspace = &self.request.workspace.seen().workspace;
+        let workspace = &self.request.workspace.step_paths().workspace;
         let here = workspace.join(&self.request.working_directory);
         let searched = ["PATH", "JAVA_HOME"].into_iter().filter_map(|it| env.all.get(it));
         let searched = searched.flat_map(|it| it.split(':')).map(|it| normal(&here.join(it)));
@@ -228,8 +228,10 @@ impl<'a> Job<'a> {
             if found.is_some() || !target.starts_with('/') && !target.contains("..") {
                 return;
             }
-            let link = workspace.join(os(path));
-            let Some(target) = link.parent().map(|it| normal(&it.join(os(target)))) else { return };
+            let link = workspace.join(to_os_name(path));
+            let Some(target) = link.parent().map(|it| normal(&it.join(to_os_name(target)))) else {
+                return;
+            };
             // Without it the system's program runs: a virtual environment's Python, the `result` of Nix.
             let is_run = || {
                 let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
@@ -238,7 +240,7 @@ impl<'a> Job<'a> {
                         && (name == "activate" || matches!(entry, Entry::Symlink { .. }))
                 };
                 let is_said = match inputs.get(folder) {
-                    Some(Entry::Folder(it)) if folder.ends_with("bin") => {
+                    Some(Entry::Directory(it)) if folder.ends_with("bin") => {
                         it.entries.iter().any(leads_here)
                     }
                     _ => folder.is_empty() && words.contains(name),
@@ -258,7 +260,7 @@ impl<'a> Job<'a> {
     }
 
     fn unseen_rust(&self, words: &BTreeSet<String>) -> Option<String> {
-        let toolchains = self.request.workspace.seen().home.join(".rustup/toolchains");
+        let toolchains = self.request.workspace.step_paths().home.join(".rustup/toolchains");
         let is_used = RUST.iter().any(|program| words.contains(*program));
         (is_used && self.is_unseen(&toolchains)).then(|| {
             "the step uses a Rust toolchain that this job installed in `~/.rustup`, which is \
@@ -270,7 +272,7 @@ impl<'a> Job<'a> {
     /// A file of the source that says the name may never run, so that counts only where something is to be missed.
     fn unseen_tools(&self, words: &BTreeSet<String>) -> Option<String> {
         let name = TOOL_CACHE.iter().find(|name| words.contains(**name))?;
-        self.is_unseen(&self.request.workspace.seen().tools).then(|| {
+        self.is_unseen(&self.request.workspace.step_paths().tools).then(|| {
             format!(
                 "an input file refers to `{name}`, and that directory is hidden from cached steps"
             )
@@ -281,7 +283,7 @@ impl<'a> Job<'a> {
     fn begins_unseen(&self, path: &str) -> bool {
         let (folder, begin) = path.rsplit_once('/').unwrap_or(("", path));
         let folder = Path::new("/").join(folder);
-        let entries = fs::read_dir(self.request.workspace.outside(&folder));
+        let entries = fs::read_dir(self.request.workspace.host_path(&folder));
         let names = entries.into_iter().flatten().flatten().map(|entry| entry.file_name());
         let mut found = names.filter(|name| name.as_bytes().starts_with(begin.as_bytes()));
         found.any(|name| self.is_unseen(&folder.join(name)))
@@ -291,13 +293,13 @@ impl<'a> Job<'a> {
     fn is_unseen(&self, path: &Path) -> bool {
         let is_shared = SHARED.iter().any(|place| path == Path::new(place));
         let is_own = !is_shared && self.places.iter().any(|place| path.starts_with(place));
-        let seen = &self.request.workspace.seen().workspace;
+        let seen = &self.request.workspace.step_paths().workspace;
         let is_shown = self.shown.iter().any(|it| path.starts_with(it))
             || self.around.iter().any(|it| it.has(path));
         if !is_own || path.starts_with(seen) || is_shown {
             return false;
         }
-        let at = self.request.workspace.outside(path);
+        let at = self.request.workspace.host_path(path);
         match fs::read_dir(&at) {
             Ok(mut entries) => entries.next().is_some(),
             Err(_) => fs::symlink_metadata(&at).is_ok(),
@@ -415,9 +417,9 @@ pub(super) fn check_declared(request: &Request, workspace: &Dir) -> Result<(), C
 pub(super) fn check_links(
     request: &Request,
     workspace: &Dir,
-    inputs: &Folder,
+    inputs: &Directory,
 ) -> Result<(), CachedError> {
-    let root = &request.workspace.seen().workspace;
+    let root = &request.workspace.step_paths().workspace;
     let left_out = request.spec.inputs.iter().map(String::as_str).filter(|it| it.starts_with('!'));
     let others = Vec::from_iter(["**", "**/.git"].into_iter().chain(left_out));
     // Most steps have no links.
@@ -442,12 +444,12 @@ pub(super) fn check_links(
 
 /// Whether something stands at a path of the workspace of which nothing is an input, though no pattern
 /// leaves it out: `others` choose it.
-fn is_unseen(workspace: &Dir, at: &Path, inputs: &Folder, others: &Patterns) -> bool {
+fn is_unseen(workspace: &Dir, at: &Path, inputs: &Directory, others: &Patterns) -> bool {
     let (path, name) = (at.to_string_lossy(), at.file_name().unwrap_or_default());
     let above = at.parent().filter(|above| *above != Path::new("")).unwrap_or(Path::new("."));
     let above = workspace.beneath(above).ok();
     let Some(kind) = above.and_then(|above| above.kind(name).ok()?) else { return false };
-    inputs.get(&path).is_none() && others.matches_as(&path, kind != Kind::Folder)
+    inputs.get(&path).is_none() && others.matches_as(&path, kind != Kind::Directory)
 }
 
 /// Where in the workspace a link leads; none where that is outside, or the workspace itself.

@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use steading_cas::Kind;
 
-use crate::workspace::{Seen, Workspace};
+use crate::workspace::{StepPaths, Workspace};
 
 /// Most links that lead to one file: what Linux follows.
 const LINKS_MAX: usize = 40;
@@ -51,7 +51,7 @@ impl JobPath {
         prefix: &[String],
         path: &str,
         working_directory: &str,
-        seen: &Seen,
+        seen: &StepPaths,
         own: Vec<PathBuf>,
     ) -> Self {
         let entries = || prefix.iter().map(String::as_str).chain(path.split(':'));
@@ -107,13 +107,13 @@ impl JobPath {
         for folder in self.folders.clone() {
             let Some(above) = folder.parent() else { continue };
             let names = |folder: &Path| {
-                let entries = workspace.folder(folder).and_then(|folder| folder.entries());
+                let entries = workspace.open_dir(folder).and_then(|folder| folder.entries());
                 let entries = entries.unwrap_or_default().into_iter();
                 entries.map(|(name, _)| name.to_string_lossy().into_owned()).collect::<Vec<_>>()
             };
             if folder.ends_with("go/bin") && names(above).iter().any(|name| name == "VERSION") {
                 // No GOPATH, but Go itself.
-                match above.strip_prefix(&workspace.seen().workspace) {
+                match above.strip_prefix(&workspace.step_paths().workspace) {
                     Ok(inside) => self.workspace_folder(inside),
                     Err(_) => self.add(above.to_owned()),
                 }
@@ -142,16 +142,17 @@ impl JobPath {
     pub(super) fn follow_links(&mut self, workspace: &Workspace) {
         let links = self.folders.iter().flat_map(|folder| {
             // Gone, or not the job's: then it is not shown either.
-            let entries = workspace.folder(folder).and_then(|folder| folder.entries());
+            let entries = workspace.open_dir(folder).and_then(|folder| folder.entries());
             let links = entries.unwrap_or_default().into_iter();
             links.filter(|(_, kind)| *kind == Kind::Symlink).map(|(name, _)| folder.join(name))
         });
-        let roots: Vec<&PathBuf> = self.own.iter().chain([&workspace.seen().workspace]).collect();
+        let roots: Vec<&PathBuf> =
+            self.own.iter().chain([&workspace.step_paths().workspace]).collect();
         let targets = links.filter_map(|link| target(workspace, &roots, &link));
         let targets: Vec<PathBuf> = targets.collect();
         for target in targets {
             let Some(folder) = target.parent() else { continue };
-            if let Ok(inside) = folder.strip_prefix(&workspace.seen().workspace) {
+            if let Ok(inside) = folder.strip_prefix(&workspace.step_paths().workspace) {
                 // At the top it is what `inputs` choose.
                 self.workspace_folder(inside);
             } else if let Some(root) = self.own.iter().find(|root| target.starts_with(root)) {
@@ -225,7 +226,7 @@ fn target(workspace: &Workspace, roots: &[&PathBuf], path: &Path) -> Option<Path
             continue;
         }
         let next = real.join(&part);
-        match fs::read_link(workspace.outside(&next)) {
+        match fs::read_link(workspace.host_path(&next)) {
             Ok(_) if links == LINKS_MAX => return None,
             Ok(target) => {
                 links += 1;
@@ -238,7 +239,7 @@ fn target(workspace: &Workspace, roots: &[&PathBuf], path: &Path) -> Option<Path
             Err(_) => real = next,
         }
     }
-    let about = fs::symlink_metadata(workspace.outside(&real)).ok()?;
+    let about = fs::symlink_metadata(workspace.host_path(&real)).ok()?;
     about.is_file().then_some(real)
 }
 
@@ -282,7 +283,7 @@ mod tests {
     }
 
     fn check(path: &str, places: &str, folders: &str) {
-        let seen = Seen {
+        let seen = StepPaths {
             workspace: "/workspace".into(),
             temp: "/runner/temp".into(),
             home: "/home/runner".into(),

@@ -59,7 +59,7 @@ pub async fn run(
 ) -> Result<Ran, CachedError> {
     // Inputs and outputs are needed until the result is left for others, however long that takes.
     // What the step is given, makes or finds made may turn out to be secret.
-    let blobs = context.blobs.keeping().on_trial();
+    let blobs = context.blobs.pinning().provisional();
     let mut context = Context { blobs: &blobs, ..context };
     let request = Arc::new(request);
     let scratch = context.scratch.to_owned();

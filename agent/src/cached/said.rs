@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use steading_model::Digest;
 
 use super::home::PACKAGES;
-use crate::mask::{SEARCHED_BYTES_MAX, Search, Window, in_windows};
+use crate::mask::{SEARCHED_BYTES_MAX, SecretScanner, Window, any_window};
 
 /// Where pipelines are.
 const PIPELINES: [&str; 4] =
@@ -129,7 +129,7 @@ impl Heard {
         let overlap =
             automata.map(|it| it.max_pattern_len() + 2).fold(SEARCHED_BYTES_MAX, usize::max);
         let mut found = vec![Found::new(); all.len()];
-        let is_refused = in_windows(content, overlap, |window| {
+        let is_refused = any_window(content, overlap, |window| {
             all.iter().zip(&mut found).for_each(|(names, found)| names.list.look(window, found));
             refuses(window.bytes)
         })?;
@@ -163,18 +163,19 @@ fn is_package(path: &str) -> bool {
 /// For [`steading_cas::tree::CaptureOptions::refuse`]: refuses what is masked, and hears which
 /// variables are named. None where there is nothing to look for.
 pub(super) fn listen(
-    search: &Search,
+    search: &SecretScanner,
     names: &Names,
     heard: &Heard,
 ) -> Option<impl Fn(&str, Option<&Digest>, &mut dyn Read) -> io::Result<bool> + Sync> {
-    let is_idle = search.is_idle() && names.is_idle();
+    let is_idle = search.has_no_secrets() && names.is_idle();
     (!is_idle).then_some(move |path: &str, digest: Option<&Digest>, content: &mut dyn Read| {
         if search.finds_in(path.as_bytes()) {
             return Ok(true);
         }
         let says_nothing = names.is_idle() || is_pipeline(path) || is_package(path);
         let is_idle = says_nothing || digest.is_some_and(|digest| heard.recalls(names, digest));
-        let is_clean = search.is_idle() || digest.is_some_and(|digest| search.knows_clean(digest));
+        let is_clean =
+            search.has_no_secrets() || digest.is_some_and(|digest| search.is_known_clean(digest));
         if is_clean && is_idle {
             return Ok(false);
         }

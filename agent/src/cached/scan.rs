@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read as _};
 use std::path::Path;
 
-use steading_cas::tree::Folder;
+use steading_cas::tree::Directory;
 
 use crate::workspace::Workspace;
 
@@ -24,9 +24,9 @@ pub(super) fn undeclared(
     log: &Path,
     workspace: &Workspace,
     working_directory: &str,
-    inputs: &Folder,
+    inputs: &Directory,
 ) -> io::Result<Vec<String>> {
-    let (dir, place) = (workspace.dir(), &workspace.seen().workspace);
+    let (dir, place) = (workspace.dir(), &workspace.step_paths().workspace);
     let tail = tail(log)?;
     let text = String::from_utf8_lossy(&tail);
     let mut found = BTreeSet::new();
@@ -109,7 +109,7 @@ pub(super) fn masks_values(log: &Path) -> io::Result<bool> {
 pub(super) fn adds_lost_matcher(log: &Path, workspace: &Workspace) -> io::Result<bool> {
     has_command(log, "add-matcher", &|path| {
         let path = Path::new(path.trim());
-        let folder = workspace.folder(path.parent().unwrap_or(Path::new(".")));
+        let folder = workspace.open_dir(path.parent().unwrap_or(Path::new(".")));
         let name = Path::new(path.file_name().unwrap_or_default());
         folder.and_then(|folder| folder.file(name)).is_err()
     })
@@ -155,13 +155,13 @@ mod tests {
     #[test]
     fn files_that_the_log_names_and_the_inputs_lack_are_told() {
         let dir = tempfile::tempdir().unwrap();
-        let workspace = Workspace::create(dir.path().join("0"), None).unwrap().placed(true);
+        let workspace = Workspace::create(dir.path().join("0"), None).unwrap().with_mounts(true);
         for path in ["src/a.c", "src/a.h", "include/b.h", "README"] {
             let path = workspace.dir().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, "").unwrap();
         }
-        let mut inputs = Folder::default();
+        let mut inputs = Directory::default();
         let digest = Digest { hash: [0; 32], size: 0 };
         let file = Entry::File(FileEntry::with_mode(digest, 0o644));
         inputs.insert("src/a.c", file).unwrap();

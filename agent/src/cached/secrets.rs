@@ -20,22 +20,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use steading_base::{in_one_line, io_error};
-use steading_cas::name::{os, text_of};
-use steading_cas::tree::{Capture, DEPTH_MAX, Folder, Patterns, TreeError};
-use steading_cas::{BlobsError, Dir, Kind, Solid, Store, StoreError, StoreOptions};
+use steading_base::{format_error_chain, io_error};
+use steading_cas::name::{to_os_name, to_tree_name};
+use steading_cas::tree::{Capture, DEPTH_MAX, Directory, Patterns, TreeError};
+use steading_cas::{BlobsError, Dir, HoleSkippingReader, Kind, Store, StoreError, StoreOptions};
 use steading_model::{Digest, DigestFunction};
 
 use super::result::Outcome;
 use super::{COMMAND_FILE_BYTES_MAX, CachedError, Request, listed};
-use crate::mask::Search;
+use crate::mask::SecretScanner;
 
 /// Makes sure that nothing masked is in what every key holds, and nobody can leave out.
 ///
 /// # Errors
 ///
 /// [`CachedError::Masked`] where something is.
-pub(super) fn check(request: &Request, search: &Search) -> Result<(), CachedError> {
+pub(super) fn check(request: &Request, search: &SecretScanner) -> Result<(), CachedError> {
     let path = request.path_prefix.iter().chain(request.env.get("PATH"));
     for (place, mut texts) in [
         ("script", vec![request.script.as_str()]),
@@ -59,7 +59,7 @@ pub(super) fn of_inputs(error: TreeError, whole: bool) -> CachedError {
         TreeError::Refused { path } => CachedError::Masked(format!("input `{path}`")),
         TreeError::Store(StoreError::Changing { .. }) => CachedError::Unfit(error.to_string()),
         TreeError::Store(_) | TreeError::Missing(_) => error.into(),
-        _ if whole => CachedError::Unfit(in_one_line(&error)),
+        _ if whole => CachedError::Unfit(format_error_chain(&error)),
         _ => error.into(),
     }
 }
@@ -75,7 +75,7 @@ struct Blobs {
     added: HashSet<Digest>,
     results: Vec<Found>,
     /// What was secret when the first of them came.
-    search: Option<Search>,
+    search: Option<SecretScanner>,
 }
 
 /// A result that was made, or found made.
@@ -88,8 +88,8 @@ struct Found {
 }
 
 impl Given {
-    pub(super) fn note(&self, captured: &Capture, search: &Search) {
-        self.note_files(&captured.folder, search);
+    pub(super) fn note(&self, captured: &Capture, search: &SecretScanner) {
+        self.note_files(&captured.directory, search);
         self.note_added(&captured.added);
     }
 
@@ -105,11 +105,11 @@ impl Given {
         &self,
         store: &Store,
         outcome: &Outcome,
-        (inputs, made): (&Folder, &[Digest]),
-        search: &Search,
+        (inputs, made): (&Directory, &[Digest]),
+        search: &SecretScanner,
     ) {
         let Some(order) = outcome.order() else { return };
-        if store.on_trial_among(DigestFunction::Blake3, &[order]).is_empty() {
+        if store.provisional_among(DigestFunction::Blake3, &[order]).is_empty() {
             return;
         }
         let given: HashSet<Digest> = listed::files(inputs).into_iter().collect();
@@ -125,7 +125,7 @@ impl Given {
         self.0.lock().digests.extend(digests);
     }
 
-    pub(super) fn note_files(&self, folder: &Folder, search: &Search) {
+    pub(super) fn note_files(&self, folder: &Directory, search: &SecretScanner) {
         let mut blobs = self.0.lock();
         blobs.search.get_or_insert_with(|| search.clone());
         blobs.digests.extend(listed::files(folder));
@@ -138,13 +138,18 @@ impl Given {
     /// Takes back what was put into the store before it was known to be secret, and forgets the
     /// results with it. `patience`: for so long it is looked for; what could not be read until then
     /// goes, too, where this job put it there.
-    pub(super) fn take_back(&self, store: &Store, search: &Search, patience: Option<Duration>) {
+    pub(super) fn take_back(
+        &self,
+        store: &Store,
+        search: &SecretScanner,
+        patience: Option<Duration>,
+    ) {
         let mut blobs = self.0.lock();
-        if blobs.search.as_ref().is_none_or(|known| known.is(search)) {
+        if blobs.search.as_ref().is_none_or(|known| known.shares_results_with(search)) {
             return;
         }
         let given: Vec<Digest> = blobs.digests.iter().copied().collect();
-        let on_trial = store.on_trial_among(DigestFunction::Blake3, &given);
+        let on_trial = store.provisional_among(DigestFunction::Blake3, &given);
         // Somebody may want a part of a result by now; the result goes all the same.
         let of_results = blobs.results.iter().flat_map(|found| &found.blobs).copied();
         let to_read: BTreeSet<(u64, Digest)> =
@@ -152,13 +157,15 @@ impl Given {
         let until = patience.map(|patience| Instant::now() + patience);
         let read = Cell::new(0);
         let holds = |digest: &Digest| {
-            if search.knows_clean(digest) {
+            if search.is_known_clean(digest) {
                 return false;
             }
             let found = match store.open_blob(DigestFunction::Blake3, digest) {
-                Ok(Some(blob)) => {
-                    search.finds_in_file(InTime { blob: Solid::new(blob), until, read: &read })
-                }
+                Ok(Some(blob)) => search.finds_in_file(InTime {
+                    blob: HoleSkippingReader::new(blob),
+                    until,
+                    read: &read,
+                }),
                 Ok(None) => return false,
                 Err(_) => return true,
             };
@@ -176,7 +183,7 @@ impl Given {
         let is_lost = |result: &&Found| result.blobs.iter().any(|blob| found.contains(blob));
         let orders = blobs.results.iter().filter(is_lost).map(|result| result.order);
         let found: Vec<Digest> = found.iter().copied().chain(orders).collect();
-        store.take_back(DigestFunction::Blake3, &found);
+        store.roll_back(DigestFunction::Blake3, &found);
         blobs.search = Some(search.clone());
     }
 }
@@ -218,13 +225,13 @@ impl Place {
     pub(super) fn choose(
         own: &Store,
         spare: &Path,
-        search: &Search,
+        search: &SecretScanner,
         (dir, patterns): (&Path, &Patterns),
         (log, said): (&Path, &[PathBuf]),
     ) -> Result<Self, CachedError> {
         let says = |path: &Path, bytes_max| match open_left(path) {
             Some(file) => search
-                .finds_in_file(Solid::new(file).take(bytes_max))
+                .finds_in_file(HoleSkippingReader::new(file).take(bytes_max))
                 .map_err(io_error("read", path)),
             None => Ok(false),
         };
@@ -257,29 +264,29 @@ pub(super) fn open_left(path: &Path) -> Option<File> {
 /// Whether something masked is in a chosen file, in its name or in where it points to. `above`: the
 /// pattern that decides about the folder.
 fn holds(
-    search: &Search,
+    search: &SecretScanner,
     (dir, depth): (&Dir, usize),
     path: &str,
     (patterns, above): (&Patterns, Option<usize>),
 ) -> io::Result<bool> {
     for (name, kind) in dir.entries()? {
-        let text = text_of(name.as_bytes());
+        let text = to_tree_name(name.as_bytes());
         let inner = if path.is_empty() { text.into_owned() } else { format!("{path}/{text}") };
-        let deciding = patterns.deciding_in(above, (&inner, kind != Kind::Folder), &mut []);
-        let is_chosen = patterns.choose(deciding);
+        let deciding = patterns.deciding_in(above, (&inner, kind != Kind::Directory), &mut []);
+        let is_chosen = patterns.is_selected(deciding);
         let named = |error: io::Error| io::Error::new(error.kind(), format!("`{inner}`: {error}"));
         let found = match kind {
-            _ if is_chosen && search.finds_in(os(&inner).as_bytes()) => true,
+            _ if is_chosen && search.finds_in(to_os_name(&inner).as_bytes()) => true,
             // What is deeper goes into no tree, and that is told there.
-            Kind::Folder if depth < DEPTH_MAX && patterns.lead_below(&inner, deciding) => {
+            Kind::Directory if depth < DEPTH_MAX && patterns.may_select_below(&inner, deciding) => {
                 let folder = dir.beneath(Path::new(&name)).map_err(named)?;
                 holds(search, (&folder, depth + 1), &inner, (patterns, deciding))?
             }
-            Kind::Folder => false,
+            Kind::Directory => false,
             _ if !is_chosen => false,
-            Kind::File => {
-                search.finds_in_file(Solid::new(dir.file(Path::new(&name)).map_err(named)?))?
-            }
+            Kind::File => search.finds_in_file(HoleSkippingReader::new(
+                dir.file(Path::new(&name)).map_err(named)?,
+            ))?,
             Kind::Symlink => {
                 let target = std::fs::read_link(dir.path().join(&name))?;
                 search.finds_in(target.as_os_str().as_bytes())

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::platform::Toolset;
 use super::{COMMAND_FILES, CachedError, Request, STEADING_DIR, event_inside};
-use crate::mask::Search;
+use crate::mask::SecretScanner;
 use crate::sandbox::{HOME, USER};
-use crate::workspace::Seen;
+use crate::workspace::StepPaths;
 
 /// How variables begin by which the run and the machine speak of themselves.
 const PREFIXES: [&str; 2] = ["GITHUB_", "RUNNER_"];
@@ -65,7 +65,7 @@ pub(super) struct Environment {
 /// [`CachedError::NoSuchSecret`] for a secret that the job does not have.
 pub(super) fn variables<'a>(
     request: &'a Request,
-    search: &Search,
+    search: &SecretScanner,
 ) -> Result<Variables<'a>, CachedError> {
     let spec = &request.spec;
     let named = spec.secrets.iter().map(|name| {
@@ -77,7 +77,7 @@ pub(super) fn variables<'a>(
     let runners = request.of_the_runner.iter().map(|(name, value)| ((name, value), true));
     for ((name, value), is_runners) in request.env.iter().map(|it| (it, false)).chain(runners) {
         // What is too short to be looked for is known where it stands alone.
-        let is_masked = search.finds_in(value.as_bytes()) || request.secrets.cover(value);
+        let is_masked = search.finds_in(value.as_bytes()) || request.secrets.masks_entirely(value);
         if is_masked {
             masked.insert(name.clone());
         } else if is_runners && !spec.env.contains(name) {
@@ -116,7 +116,7 @@ impl Variables<'_> {
             words.contains(*name) || begun.iter().any(|begun| name.starts_with(begun))
         });
         self.given.append(&mut self.of_the_runner);
-        let mut all = constant(request.workspace.seen());
+        let mut all = constant(request.workspace.step_paths());
         for (name, value) in self.given {
             if !(is_of_the_runner(name) && all.contains_key(name)) {
                 all.insert(name.clone(), value.clone());
@@ -172,7 +172,7 @@ pub(super) fn is_of_the_runner(name: &str) -> bool {
 
 /// What every cached step finds in its environment. Its folders are where the job's other steps
 /// see theirs: the same places for all jobs, but for those that have to see the machine's own paths.
-fn constant(seen: &Seen) -> BTreeMap<String, String> {
+fn constant(seen: &StepPaths) -> BTreeMap<String, String> {
     let event = event_inside();
     let (workspace, temp) = (seen.workspace.to_string_lossy(), seen.temp.to_string_lossy());
     let fixed = [

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 use steading_cas::Store;
-use steading_cas::tree::{self, Entry, Folder};
+use steading_cas::tree::{self, Directory, Entry};
 use steading_model::Digest;
 
 use super::platform::OF_STEPS;
@@ -119,7 +119,7 @@ impl Parts {
     }
 
     /// Those of its inputs that are not as among these, if the store still has their folders.
-    pub(super) fn differs_from(&self, store: &Store, inputs: &Folder) -> Option<Vec<String>> {
+    pub(super) fn differs_from(&self, store: &Store, inputs: &Directory) -> Option<Vec<String>> {
         let before = tree::load(store, &self.inputs.parse::<Digest>().ok()?).ok()?;
         Some(differences(&list(&before), &list(inputs)))
     }
@@ -166,20 +166,20 @@ fn some_of(paths: &[String]) -> String {
 }
 
 /// None where that would be long.
-pub(super) fn short_list(folder: &Folder) -> Option<BTreeMap<String, u16>> {
+pub(super) fn short_list(folder: &Directory) -> Option<BTreeMap<String, u16>> {
     let mut count = 0;
     folder.visit(&mut |_, _| count += 1);
     (count <= LISTED_MAX).then(|| list(folder))
 }
 
 /// Each path with 16 bits of what it is.
-pub(super) fn list(inputs: &Folder) -> BTreeMap<String, u16> {
+pub(super) fn list(inputs: &Directory) -> BTreeMap<String, u16> {
     let mut list = BTreeMap::new();
     inputs.visit(&mut |path, entry| {
         let told = match entry {
             Entry::File(file) => format!("{} {}", file.digest, file.permissions()),
             Entry::Symlink { target } => format!("link {target}"),
-            Entry::Folder(folder) => format!("folder {:?}", folder.mode),
+            Entry::Directory(folder) => format!("folder {:?}", folder.mode),
         };
         let [one, other, ..] = *blake3::hash(told.as_bytes()).as_bytes();
         list.insert(path.to_owned(), u16::from_le_bytes([one, other]));
@@ -251,14 +251,14 @@ mod tests {
         let options = StoreOptions { bytes_max: 1 << 20, durable: false };
         let store = Store::open(&dir.path().join("cas"), options).unwrap();
         let make = |action: &str, file: u8, tool: &str| {
-            let mut inputs = Folder::default();
+            let mut inputs = Directory::default();
             let entry = FileEntry::with_mode(Digest { hash: [file; 32], size: 1 }, 0o644);
             inputs.insert("src/main.c", Entry::File(entry)).unwrap();
             let root = tree::save(&store, &inputs).unwrap().root.to_string();
             let named = BTreeMap::from([("`/usr`".to_owned(), tool.to_owned())]);
             (Parts { action: action.to_owned(), inputs: root, named, ..Parts::default() }, inputs)
         };
-        let told = |(parts, inputs): &(Parts, Folder)| {
+        let told = |(parts, inputs): &(Parts, Directory)| {
             let last = Parts::of_last(dir.path(), "build")?;
             parts.changed_since(&last, || last.differs_from(&store, inputs))
         };
@@ -279,7 +279,7 @@ mod tests {
             more.1.insert(path, Entry::Symlink { target: "x".to_owned() }).unwrap();
             assert_eq!(told(&more).unwrap(), want);
         }
-        let listing = |(mut parts, inputs): (Parts, Folder), list: &str| {
+        let listing = |(mut parts, inputs): (Parts, Directory), list: &str| {
             parts.named.insert(LIST_OF_INPUTS.to_owned(), list.to_owned());
             (parts, inputs)
         };

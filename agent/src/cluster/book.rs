@@ -20,13 +20,13 @@ use std::time::{Duration, Instant};
 pub(super) const ENDPOINTS_MAX: usize = 16;
 
 /// How long blob requests avoid a coordinator after its blob connection failed.
-const SHUNNED_FOR: Duration = Duration::from_secs(10);
+const AVOID_FOR: Duration = Duration::from_secs(10);
 
 /// The agent's current knowledge of the coordinators and their leader.
 #[derive(Debug)]
-pub(super) struct Book {
+pub(super) struct LeaderTracker {
     /// Endpoints from the agent's configuration. These are never dropped.
-    given: Vec<String>,
+    configured: Vec<String>,
     /// Endpoints that coordinators have reported.
     learned: Vec<String>,
     /// The endpoint that calls currently go to.
@@ -39,12 +39,12 @@ pub(super) struct Book {
     alive: BTreeSet<String>,
     /// The connected endpoint that announced itself as the leader of this term. Other coordinators
     /// may refer to the leader by an address that this agent cannot reach.
-    here: Option<String>,
+    confirmed_leader: Option<String>,
     /// Endpoints that blob requests avoid, each with the time at which that ends.
-    shunned: BTreeMap<String, Instant>,
+    avoided_until: BTreeMap<String, Instant>,
 }
 
-impl Book {
+impl LeaderTracker {
     /// Creates a tracker that starts with the first endpoint.
     pub(super) fn new(endpoints: Vec<String>) -> Self {
         let mut given: Vec<String> = Vec::new();
@@ -55,14 +55,14 @@ impl Book {
         }
         let current = given.first().cloned().unwrap_or_default();
         Self {
-            given,
+            configured: given,
             learned: Vec::new(),
             current,
             term: 0,
             moves: 0,
             alive: BTreeSet::new(),
-            here: None,
-            shunned: BTreeMap::new(),
+            confirmed_leader: None,
+            avoided_until: BTreeMap::new(),
         }
     }
 
@@ -72,21 +72,21 @@ impl Book {
 
     /// Returns the configured and the discovered endpoints.
     pub(super) fn endpoints(&self) -> impl Iterator<Item = &String> {
-        self.given.iter().chain(&self.learned)
+        self.configured.iter().chain(&self.learned)
     }
 
     pub(super) fn knows(&self, endpoint: &str) -> bool {
         self.endpoints().any(|known| known == endpoint)
     }
 
-    pub(super) fn hears_any(&self) -> bool {
+    pub(super) fn any_connected(&self) -> bool {
         self.endpoints().any(|it| self.alive.contains(it))
     }
 
     /// Selects a connected endpoint for blob requests, deterministically from `number`. Falls back
     /// to the current endpoint.
     pub(super) fn any(&self, number: u64, now: Instant) -> &str {
-        let serves = |it: &&String| self.shunned.get(*it).is_none_or(|until| *until <= now);
+        let serves = |it: &&String| self.avoided_until.get(*it).is_none_or(|until| *until <= now);
         let alive: Vec<&String> = self
             .endpoints()
             .filter(|endpoint| self.alive.contains(*endpoint))
@@ -99,9 +99,9 @@ impl Book {
     }
 
     /// Avoids `endpoint` for blob requests for a while. Its session connection may still work.
-    pub(super) fn shun(&mut self, endpoint: &str, now: Instant) {
-        self.shunned.retain(|_, until| *until > now);
-        self.shunned.insert(endpoint.to_owned(), now + SHUNNED_FOR);
+    pub(super) fn avoid_for_blobs(&mut self, endpoint: &str, now: Instant) {
+        self.avoided_until.retain(|_, until| *until > now);
+        self.avoided_until.insert(endpoint.to_owned(), now + AVOID_FOR);
     }
 
     /// Replaces the discovered endpoints with `endpoints`. An empty list is ignored, because it
@@ -110,9 +110,9 @@ impl Book {
         if endpoints.iter().all(String::is_empty) {
             return;
         }
-        let room = ENDPOINTS_MAX - self.given.len();
+        let room = ENDPOINTS_MAX - self.configured.len();
         let new = endpoints.iter().filter(|endpoint| !endpoint.is_empty());
-        let new = new.filter(|endpoint| !self.given.contains(endpoint)).take(room);
+        let new = new.filter(|endpoint| !self.configured.contains(endpoint)).take(room);
         let mut learned: Vec<String> = new.cloned().collect();
         // Keep the current endpoint until it redirects the agent.
         let stays = self.learned.contains(&self.current) && !learned.contains(&self.current);
@@ -128,7 +128,7 @@ impl Book {
     pub(super) fn connected(&mut self, endpoint: &str, connected: bool) {
         if !connected {
             self.alive.remove(endpoint);
-            self.here.take_if(|here| here == endpoint);
+            self.confirmed_leader.take_if(|here| here == endpoint);
         } else if self.knows(endpoint) {
             self.alive.insert(endpoint.to_owned());
         }
@@ -140,10 +140,10 @@ impl Book {
             return false;
         }
         self.term = term;
-        self.here = None;
+        self.confirmed_leader = None;
         // Reset the count: each of these switches needs a higher term, so they cannot loop.
         self.moves = 0;
-        self.ask(leader)
+        self.switch_to(leader)
     }
 
     /// Records that `leader` announced its own leadership of `term`, and is therefore ready for
@@ -154,23 +154,23 @@ impl Book {
     pub(super) fn leads(&mut self, term: u64, leader: &str) -> bool {
         let is_news = term >= self.term;
         if !self.led_by(term, leader) && is_news {
-            self.ask(leader);
+            self.switch_to(leader);
         }
         if is_news {
-            self.here = Some(leader.to_owned());
+            self.confirmed_leader = Some(leader.to_owned());
         }
         is_news
     }
 
     /// Records that `endpoint` rejected a call because it is not the leader. `leader` is its hint,
     /// if it sent one. Returns true if callers should retry immediately.
-    pub(super) fn sent_on(&mut self, endpoint: &str, leader: Option<&str>) -> bool {
+    pub(super) fn redirected(&mut self, endpoint: &str, leader: Option<&str>) -> bool {
         if endpoint != self.current {
             return false;
         }
         match leader {
             Some(leader) if leader != endpoint => {
-                let moved = self.ask(leader);
+                let moved = self.switch_to(leader);
                 moved && self.count_move()
             }
             // The coordinator is about to become leader. Counting this as a switch limits how long
@@ -188,7 +188,7 @@ impl Book {
             return false;
         }
         let before = self.current.clone();
-        match self.here.clone().filter(|here| here != endpoint && self.knows(here)) {
+        match self.confirmed_leader.clone().filter(|here| here != endpoint && self.knows(here)) {
             Some(here) => self.current = here,
             None => self.next(),
         }
@@ -209,9 +209,9 @@ impl Book {
         self.moves < 2 * self.endpoints().count()
     }
 
-    fn ask(&mut self, endpoint: &str) -> bool {
+    fn switch_to(&mut self, endpoint: &str) -> bool {
         if !self.knows(endpoint) {
-            if self.given.len() + self.learned.len() >= ENDPOINTS_MAX {
+            if self.configured.len() + self.learned.len() >= ENDPOINTS_MAX {
                 return false;
             }
             self.learned.push(endpoint.to_owned());
@@ -240,12 +240,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_failed_with_a_blob_is_asked_for_blobs_again_after_a_while() {
-        let (mut book, now) = (Book::new(vec!["a".into(), "b".into()]), Instant::now());
+    fn avoided_coordinator_serves_blobs_again_after_a_delay() {
+        let (mut book, now) = (LeaderTracker::new(vec!["a".into(), "b".into()]), Instant::now());
         book.connected("a", true);
         book.connected("b", true);
-        book.shun("b", now);
-        assert_eq!([now, now + SHUNNED_FOR].map(|at| book.any(1, at)), ["a", "b"]);
+        book.avoid_for_blobs("b", now);
+        assert_eq!([now, now + AVOID_FOR].map(|at| book.any(1, at)), ["a", "b"]);
     }
 
     #[test]
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_says_so_itself_is_asked_again_whatever_was_heard_meanwhile() {
+    fn leaders_own_announcement_overrides_redirects() {
         check(
             "a,b,c",
             &[
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hint_is_followed_and_a_break_goes_to_the_next() {
+    fn follows_redirects_and_skips_failed_coordinators() {
         check(
             "a,b,c",
             &[
@@ -338,12 +338,12 @@ mod tests {
     }
 
     #[test]
-    fn those_that_are_connected_are_asked_first() {
+    fn connected_coordinators_are_tried_first() {
         check("a,b,c", &[("up c", "a"), ("failed a", "c at once"), ("failed c", "a at once")]);
     }
 
     #[test]
-    fn what_is_learned_joins_what_was_given_and_may_be_forgotten() {
+    fn discovered_endpoints_extend_configured_ones_and_can_be_dropped() {
         check(
             "a",
             &[
@@ -360,7 +360,7 @@ mod tests {
                 ("failed new", "a at once"),
             ],
         );
-        let mut book = Book::new(vec!["a".to_owned()]);
+        let mut book = LeaderTracker::new(vec!["a".to_owned()]);
         let many: Vec<String> = (0..100).map(|number| format!("e{number}")).collect();
         book.learn(&many);
         assert_eq!(book.endpoints().count(), ENDPOINTS_MAX);
@@ -370,7 +370,7 @@ mod tests {
     /// Replays events. After each event, checks the current endpoint and whether an immediate retry
     /// is signalled.
     fn check(given: &str, story: &[(&str, &str)]) {
-        let mut book = Book::new(given.split(',').map(str::to_owned).collect());
+        let mut book = LeaderTracker::new(given.split(',').map(str::to_owned).collect());
         for (heard, want) in story {
             let words: Vec<&str> = heard.split(' ').collect();
             let at_once = match words[..] {
@@ -378,7 +378,7 @@ mod tests {
                     book.led_by(term.parse().unwrap(), leader.trim_matches('?'))
                 }
                 ["leads", term, leader] => book.leads(term.parse().unwrap(), leader),
-                ["sent", from, leader] => book.sent_on(from, (leader != "?").then_some(leader)),
+                ["sent", from, leader] => book.redirected(from, (leader != "?").then_some(leader)),
                 ["failed", endpoint] => book.failed(endpoint),
                 ["up", endpoint] => {
                     book.connected(endpoint, true);

@@ -48,13 +48,13 @@ use tonic::{Code, Status};
 use tower::Service;
 
 use crate::connect::{Dial, is_transient};
-use book::Book;
+use book::LeaderTracker;
 
 /// Placeholder endpoint name for a cluster that was created from a single channel.
-const ONLY: &str = "the coordinator";
+const SINGLE_ENDPOINT: &str = "the coordinator";
 
 /// Maximum number of endpoints that are logged as belonging to another farm.
-const STRANGERS_MAX: usize = 64;
+const OTHER_FARM_ENDPOINTS_MAX: usize = 64;
 
 /// The farm's coordinators, as a gRPC service that sends each call to the leader. Clones share
 /// their state.
@@ -68,11 +68,11 @@ struct Shared {
     dial: Option<Dial>,
     inner: Mutex<Inner>,
     /// Publishes the coordinator that calls currently go to.
-    place: watch::Sender<Place>,
+    target: watch::Sender<Target>,
     /// Incremented whenever the set of known endpoints changes.
     endpoints: watch::Sender<u64>,
     /// Endpoints that have already been logged as belonging to another farm.
-    strangers: Mutex<BTreeSet<String>>,
+    other_farm_endpoints: Mutex<BTreeSet<String>>,
     /// Cancelled when a coordinator first accepts a session from this agent.
     welcome: CancellationToken,
     /// Compresses log uploads.
@@ -80,7 +80,7 @@ struct Shared {
 }
 
 struct Inner {
-    book: Book,
+    tracker: LeaderTracker,
     channels: BTreeMap<(Lane, String), Channel>,
     /// For each endpoint, a token that closes its log and blob connections.
     bulk: BTreeMap<String, CancellationToken>,
@@ -98,15 +98,15 @@ enum Lane {
 
 /// The coordinator that calls currently go to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Target {
     pub(crate) endpoint: String,
     /// Incremented whenever new information makes an immediate retry worthwhile.
-    pub(crate) tries: u64,
+    pub(crate) retry_signals: u64,
 }
 
 impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Cluster").field("book", &self.lock().book).finish_non_exhaustive()
+        f.debug_struct("Cluster").field("book", &self.lock().tracker).finish_non_exhaustive()
     }
 }
 
@@ -118,7 +118,7 @@ impl Cluster {
     ///
     /// [`EndpointError`] if the list is empty, or an endpoint is invalid or not allowed.
     pub fn new(endpoints: Vec<String>, dial: Dial) -> Result<Self, EndpointError> {
-        let book = Book::new(endpoints);
+        let book = LeaderTracker::new(endpoints);
         let mut channels = BTreeMap::new();
         for endpoint in book.endpoints() {
             channels.insert((Lane::Session, endpoint.clone()), dial(endpoint, None)?);
@@ -126,24 +126,32 @@ impl Cluster {
         if channels.is_empty() {
             return Err(EndpointError::Form(String::new()));
         }
-        Ok(Self::of(book, channels, Some(dial)))
+        Ok(Self::from_parts(book, channels, Some(dial)))
     }
 
     /// Creates a cluster with a single coordinator, which is the leader and is reachable only
     /// through `channel`.
     pub fn single(channel: Channel) -> Self {
-        let book = Book::new(vec![ONLY.to_owned()]);
-        Self::of(book, BTreeMap::from([((Lane::Session, ONLY.to_owned()), channel)]), None)
+        let book = LeaderTracker::new(vec![SINGLE_ENDPOINT.to_owned()]);
+        Self::from_parts(
+            book,
+            BTreeMap::from([((Lane::Session, SINGLE_ENDPOINT.to_owned()), channel)]),
+            None,
+        )
     }
 
-    fn of(book: Book, channels: BTreeMap<(Lane, String), Channel>, dial: Option<Dial>) -> Self {
-        let place = Place { endpoint: book.current().to_owned(), tries: 0 };
+    fn from_parts(
+        book: LeaderTracker,
+        channels: BTreeMap<(Lane, String), Channel>,
+        dial: Option<Dial>,
+    ) -> Self {
+        let place = Target { endpoint: book.current().to_owned(), retry_signals: 0 };
         let shared = Shared {
             dial,
-            inner: Mutex::new(Inner { book, channels, bulk: BTreeMap::new() }),
-            place: watch::Sender::new(place),
+            inner: Mutex::new(Inner { tracker: book, channels, bulk: BTreeMap::new() }),
+            target: watch::Sender::new(place),
             endpoints: watch::Sender::new(0),
-            strangers: Mutex::default(),
+            other_farm_endpoints: Mutex::default(),
             welcome: CancellationToken::new(),
             compression: compression::Client::default(),
         };
@@ -151,27 +159,27 @@ impl Cluster {
     }
 
     /// Returns the configured and the discovered endpoints.
-    pub(crate) fn known(&self) -> Vec<String> {
-        self.lock().book.endpoints().cloned().collect()
+    pub(crate) fn known_endpoints(&self) -> Vec<String> {
+        self.lock().tracker.endpoints().cloned().collect()
     }
 
     /// Returns the coordinator that calls currently go to.
-    pub(crate) fn place(&self) -> Place {
-        self.shared.place.borrow().clone()
+    pub(crate) fn target(&self) -> Target {
+        self.shared.target.borrow().clone()
     }
 
     /// Waits until calls go to a coordinator other than `endpoint`.
-    pub(crate) async fn left(&self, endpoint: &str) {
-        let mut place = self.shared.place.subscribe();
+    pub(crate) async fn wait_for_switch_from(&self, endpoint: &str) {
+        let mut place = self.shared.target.subscribe();
         // The sender is in `self`, so waiting cannot fail.
         let _ = place.wait_for(|place| place.endpoint != endpoint).await;
     }
 
     /// Waits until `Target::retry_signals` exceeds `seen`, which means that an immediate retry is
     /// worthwhile.
-    pub(crate) async fn worth_a_try(&self, seen: u64) {
-        let mut place = self.shared.place.subscribe();
-        let _ = place.wait_for(|place| place.tries > seen).await;
+    pub(crate) async fn wait_for_retry_signal(&self, seen: u64) {
+        let mut place = self.shared.target.subscribe();
+        let _ = place.wait_for(|place| place.retry_signals > seen).await;
     }
 
     /// Records that the session with `endpoint` ended with `status`, and chooses the next
@@ -180,7 +188,7 @@ impl Cluster {
         // Switching would not help after a permanent error, because every coordinator returns the
         // same error.
         if is_transient(status) {
-            self.update(|book| book.sent_on(endpoint, leader_of(status)));
+            self.update(|book| book.redirected(endpoint, leader_of(status)));
         }
     }
 
@@ -202,8 +210,8 @@ impl Cluster {
 
     /// Returns a service for blob requests, which every coordinator can serve. `number` selects
     /// among the connected coordinators, so that agents do not all use the leader.
-    pub fn any(&self, number: u64) -> Any {
-        Any { cluster: self.clone(), number }
+    pub fn any(&self, number: u64) -> AnyCoordinator {
+        AnyCoordinator { cluster: self.clone(), number }
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -212,18 +220,18 @@ impl Cluster {
 
     /// Applies `change` to the leader tracker and notifies waiting calls. `change` returns true if
     /// they should retry immediately.
-    fn update(&self, change: impl FnOnce(&mut Book) -> bool) {
+    fn update(&self, change: impl FnOnce(&mut LeaderTracker) -> bool) {
         let mut inner = self.lock();
-        let at_once = change(&mut inner.book);
-        let current = inner.book.current().to_owned();
+        let at_once = change(&mut inner.tracker);
+        let current = inner.tracker.current().to_owned();
         // Publish while holding the lock, so that updates are seen in order.
-        self.shared.place.send_if_modified(|place| {
+        self.shared.target.send_if_modified(|place| {
             let moved = place.endpoint != current;
             if moved {
                 tracing::info!(endpoint = current, "switching to another coordinator");
                 place.endpoint = current;
             }
-            place.tries += u64::from(at_once);
+            place.retry_signals += u64::from(at_once);
             moved || at_once
         });
     }
@@ -241,7 +249,7 @@ impl Cluster {
         });
         if changed {
             let mut inner = self.lock();
-            let Inner { book, channels, bulk } = &mut *inner;
+            let Inner { tracker: book, channels, bulk } = &mut *inner;
             bulk.retain(|endpoint, _| book.knows(endpoint));
             channels.retain(|(_, endpoint), _| book.knows(endpoint));
             drop(inner);
@@ -276,9 +284,9 @@ impl Cluster {
     /// agent's own network was at fault, the only cost is a reconnect. `is_gone` means that
     /// reconnecting also failed, in which case TCP could take a long time to retransmit on the old
     /// connections.
-    fn cut_bulk(&self, endpoint: &str, is_gone: bool) {
+    fn close_bulk_connections(&self, endpoint: &str, is_gone: bool) {
         let mut inner = self.lock();
-        if (is_gone || inner.book.hears_any())
+        if (is_gone || inner.tracker.any_connected())
             && let Some(cut) = inner.bulk.remove(endpoint)
         {
             inner.channels.retain(|(lane, to), _| *lane == Lane::Session || to != endpoint);
@@ -287,7 +295,7 @@ impl Cluster {
     }
 
     /// Handles a leadership announcement received from `endpoint`.
-    fn told(&self, endpoint: &str, said: &v1::Leadership) {
+    fn on_leadership(&self, endpoint: &str, said: &v1::Leadership) {
         self.learn(&said.endpoints);
         self.update(|book| {
             book.connected(endpoint, true);
@@ -302,12 +310,12 @@ impl Cluster {
     }
 
     /// Logs an error, once per endpoint, if `error` shows that the server belongs to another farm.
-    fn tell_of_stranger(&self, endpoint: &str, error: &Error) {
-        if !tls::is_stranger(error) {
+    fn log_other_farm(&self, endpoint: &str, error: &Error) {
+        if !tls::is_unknown_issuer(error) {
             return;
         }
-        let mut strangers = self.shared.strangers.lock();
-        if strangers.len() < STRANGERS_MAX && strangers.insert(endpoint.to_owned()) {
+        let mut strangers = self.shared.other_farm_endpoints.lock();
+        if strangers.len() < OTHER_FARM_ENDPOINTS_MAX && strangers.insert(endpoint.to_owned()) {
             tracing::error!(
                 endpoint,
                 "the server at this endpoint is not a coordinator of this agent's farm; if the \
@@ -338,21 +346,21 @@ impl Cluster {
         };
         let answer = tokio::select! {
             answer = call => answer,
-            () = self.left(&endpoint), if lane != Lane::Blobs => {
+            () = self.wait_for_switch_from(&endpoint), if lane != Lane::Blobs => {
                 return Ok(unavailable("the leader changed"));
             }
         };
         match &answer {
             Ok(response) => match Status::from_header_map(response.headers()) {
                 Some(status) if is_not_leader(&status) => {
-                    self.update(|book| book.sent_on(&endpoint, leader_of(&status)));
+                    self.update(|book| book.redirected(&endpoint, leader_of(&status)));
                 }
                 // Keep using a busy coordinator. Otherwise all agents would end up at the leader.
                 Some(status) if budget::is_busy(&status) => (),
                 // A coordinator that was removed or is partitioned from its peers returns this
                 // status indefinitely.
                 Some(status) if lane == Lane::Blobs && status.code() == Code::Unavailable => {
-                    self.lock().book.shun(&endpoint, Instant::now());
+                    self.lock().tracker.avoid_for_blobs(&endpoint, Instant::now());
                 }
                 Some(status) if status.code() != Code::Ok => (),
                 _ => self.update(|book| {
@@ -360,11 +368,13 @@ impl Cluster {
                     false
                 }),
             },
-            Err(_) if lane == Lane::Blobs => self.lock().book.shun(&endpoint, Instant::now()),
+            Err(_) if lane == Lane::Blobs => {
+                self.lock().tracker.avoid_for_blobs(&endpoint, Instant::now())
+            }
             // The session detects a failed coordinator on its own connection.
             Err(_) if lane == Lane::Logs => (),
             Err(error) => {
-                self.tell_of_stranger(&endpoint, error);
+                self.log_other_farm(&endpoint, error);
                 self.update(|book| book.failed(&endpoint));
             }
         }
@@ -376,19 +386,19 @@ fn unavailable(message: impl Into<String>) -> http::Response<Body> {
     Status::unavailable(message).into_http()
 }
 
-type Answer = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Error>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<http::Response<Body>, Error>> + Send>>;
 
 impl Service<http::Request<Body>> for Cluster {
     type Response = http::Response<Body>;
     type Error = Error;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Answer {
-        let endpoint = self.place().endpoint;
+    fn call(&mut self, request: http::Request<Body>) -> ResponseFuture {
+        let endpoint = self.target().endpoint;
         let is_log = request.uri().path().ends_with("/AppendLog");
         let lane = if is_log { Lane::Logs } else { Lane::Session };
         self.shared.compression.call(request, |it| self.clone().call_at(endpoint, lane, it))
@@ -398,22 +408,22 @@ impl Service<http::Request<Body>> for Cluster {
 /// A gRPC service that sends each call to one of the connected coordinators, which need not be the
 /// leader.
 #[derive(Clone, Debug)]
-pub struct Any {
+pub struct AnyCoordinator {
     cluster: Cluster,
     number: u64,
 }
 
-impl Service<http::Request<Body>> for Any {
+impl Service<http::Request<Body>> for AnyCoordinator {
     type Response = http::Response<Body>;
     type Error = Error;
-    type Future = Answer;
+    type Future = ResponseFuture;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Error>> {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: http::Request<Body>) -> Answer {
-        let endpoint = self.cluster.lock().book.any(self.number, Instant::now()).to_owned();
+    fn call(&mut self, request: http::Request<Body>) -> ResponseFuture {
+        let endpoint = self.cluster.lock().tracker.any(self.number, Instant::now()).to_owned();
         Box::pin(self.cluster.clone().call_at(endpoint, Lane::Blobs, request))
     }
 }
@@ -428,7 +438,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_heartbeat_waits_behind_blobs_or_logs_or_is_sent_elsewhere_when_they_fail() {
+    async fn blob_and_log_connections_are_independent_of_the_session() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoints = [format!("http://{}", listener.local_addr().unwrap()), "unix:/b".into()];
         let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, true)).unwrap();
@@ -444,7 +454,7 @@ mod tests {
         let mut client = v1::agents_client::AgentsClient::new(cluster.clone());
         let breaks = async { drop(next().await.expect("so have logs")) };
         assert!(tokio::join!(client.append_log(tokio_stream::empty()), breaks).0.is_err());
-        assert_eq!(cluster.place().endpoint, endpoints[0]);
+        assert_eq!(cluster.target().endpoint, endpoints[0]);
     }
 
     #[tokio::test]
@@ -456,19 +466,19 @@ mod tests {
             cluster.lock().bulk[&endpoints[0]].clone()
         };
         let first = cut();
-        cluster.cut_bulk(&endpoints[0], false);
+        cluster.close_bulk_connections(&endpoints[0], false);
         assert!(!first.is_cancelled(), "it may be the agent's own line");
         let listens = first.run_until_cancelled(cluster.clone().listen(endpoints[0].clone()));
         assert_eq!(tokio::time::timeout(Duration::from_secs(60), listens).await, Ok(None));
         let second = cut();
         assert!(!second.is_cancelled(), "it may come back");
-        cluster.lock().book.connected(&endpoints[1], true);
-        cluster.cut_bulk(&endpoints[0], false);
+        cluster.lock().tracker.connected(&endpoints[1], true);
+        cluster.close_bulk_connections(&endpoints[0], false);
         assert!(second.is_cancelled());
     }
 
     #[tokio::test]
-    async fn blobs_are_asked_for_elsewhere_where_a_coordinator_is_there_and_cannot_serve() {
+    async fn blob_requests_avoid_an_unavailable_coordinator() {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("a")).unwrap();
         let refuses = tower::service_fn(async |request: http::Request<Body>| {
@@ -482,11 +492,11 @@ mod tests {
         server.spawn(tonic::transport::Server::builder().serve_with_incoming(refuses, incoming));
         let endpoints = ["a", "b"].map(|it| format!("unix:{}", dir.path().join(it).display()));
         let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, false)).unwrap();
-        endpoints.iter().for_each(|it| cluster.lock().book.connected(it, true));
+        endpoints.iter().for_each(|it| cluster.lock().tracker.connected(it, true));
         for (path, then) in [("/much", 0), ("/", 1)] {
             let request = http::Request::post(path).body(Body::empty()).unwrap();
             cluster.any(0).oneshot(request).await.expect("`a` answers");
-            assert_eq!(cluster.lock().book.any(0, Instant::now()), endpoints[then]);
+            assert_eq!(cluster.lock().tracker.any(0, Instant::now()), endpoints[then]);
         }
     }
 }

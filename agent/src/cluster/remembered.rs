@@ -16,8 +16,13 @@ const FILE: &str = "coordinators";
 impl Cluster {
     /// Loads the saved endpoints, unless the farm or the configured endpoints have changed. Returns
     /// a future that saves every later change and never completes.
-    pub fn remember(&self, data_dir: &Path, farm: &str) -> impl Future<Output = ()> + use<> {
-        let (path, head) = (data_dir.join(FILE), format!("{farm} {}\n", self.known().join(",")));
+    pub fn persist_endpoints(
+        &self,
+        data_dir: &Path,
+        farm: &str,
+    ) -> impl Future<Output = ()> + use<> {
+        let (path, head) =
+            (data_dir.join(FILE), format!("{farm} {}\n", self.known_endpoints().join(",")));
         // Treat an unreadable file as empty.
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         self.learn(&Vec::from_iter(
@@ -27,7 +32,7 @@ impl Cluster {
         async move {
             while changes.changed().await.is_ok() {
                 let (path, text) =
-                    (path.clone(), format!("{head}{}\n", cluster.known().join("\n")));
+                    (path.clone(), format!("{head}{}\n", cluster.known_endpoints().join("\n")));
                 if let Ok(Err(error)) = blocking(move || replace(&path, text.as_bytes())).await {
                     tracing::warn!(
                         %error,
@@ -44,14 +49,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_is_of_another_farm_or_is_told_others_forgets_those_of_before() {
+    async fn saved_endpoints_are_ignored_after_farm_or_configuration_changes() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join(FILE), "old unix:/a\nunix:/a\nunix:/b\n").unwrap();
         let known = |farm, told: &str| {
             let cluster =
                 Cluster::new(vec![told.to_owned()], crate::connect::dial(None, false)).unwrap();
-            drop(cluster.remember(dir.path(), farm));
-            cluster.known().join(" ")
+            drop(cluster.persist_endpoints(dir.path(), farm));
+            cluster.known_endpoints().join(" ")
         };
         assert_eq!(known("old", "unix:/a"), "unix:/a unix:/b");
         assert_eq!(known("new", "unix:/a"), "unix:/a");

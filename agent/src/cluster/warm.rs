@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use steading_base::causes;
-use steading_proto::leader::is_broken;
+use steading_proto::leader::is_transport_error;
 use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
 use tokio::task::JoinSet;
@@ -20,12 +20,12 @@ const OLD_VERSION_PAUSE: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// Watches all known coordinators for leadership announcements until `stop` is cancelled.
-    pub(crate) async fn keep_warm(&self, stop: CancellationToken) {
+    pub(crate) async fn watch_leadership(&self, stop: CancellationToken) {
         let mut endpoints = self.shared.endpoints.subscribe();
         let mut listeners: JoinSet<String> = JoinSet::new();
         let mut heard: BTreeSet<String> = BTreeSet::new();
         loop {
-            for endpoint in self.known() {
+            for endpoint in self.known_endpoints() {
                 if heard.insert(endpoint.clone()) {
                     listeners.spawn(self.clone().listen(endpoint));
                 }
@@ -47,7 +47,7 @@ impl Cluster {
     /// Watches one coordinator for as long as its endpoint is known, then returns the endpoint.
     pub(super) async fn listen(self, endpoint: String) -> String {
         let mut backoff = Backoff::default();
-        while self.lock().book.knows(&endpoint) {
+        while self.lock().tracker.knows(&endpoint) {
             let Ok(channel) = self.channel(&endpoint, Lane::Session) else {
                 return endpoint;
             };
@@ -56,8 +56,8 @@ impl Cluster {
                 let mut said = client.watch_leader(v1::WatchLeaderRequest {}).await?.into_inner();
                 while let Some(leadership) = said.message().await? {
                     backoff.reset();
-                    self.told(&endpoint, &leadership);
-                    if !self.lock().book.knows(&endpoint) {
+                    self.on_leadership(&endpoint, &leadership);
+                    if !self.lock().tracker.knows(&endpoint) {
                         return Ok(false);
                     }
                 }
@@ -75,8 +75,8 @@ impl Cluster {
                 tracing::debug!(endpoint, %status, "standby connection to the coordinator failed");
                 if status.code() == Code::Unimplemented {
                     tokio::time::sleep(OLD_VERSION_PAUSE).await;
-                } else if is_broken(&status) {
-                    self.cut_bulk(
+                } else if is_transport_error(&status) {
+                    self.close_bulk_connections(
                         &endpoint,
                         causes(&status).any(|it| it.is::<tonic::ConnectError>()),
                     );

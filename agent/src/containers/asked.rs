@@ -6,36 +6,36 @@ use steading_pipeline::expression::{Object, Value};
 use super::JobContainers;
 use super::container::Container;
 use super::services::Service;
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 
 impl JobContainers {
     /// Returns the engine's address in the format of `DOCKER_HOST`.
-    pub(crate) async fn address(&mut self) -> Result<String, NotHad> {
+    pub(crate) async fn address(&mut self) -> Result<String, PrepareError> {
         self.engine().await?;
         Ok(format!("unix://{}", self.socket.display()))
     }
 
     /// Whether the job has a private engine.
-    pub(crate) fn has_own(&self) -> bool {
-        self.own.is_some()
+    pub(crate) fn has_private_engine(&self) -> bool {
+        self.private_engine.is_some()
     }
 
     /// Makes the machine's `node` binary available in containers, and returns its path there.
-    pub(crate) async fn node(&self, node: &Path) -> Result<String, NotHad> {
-        self.containers()?.carry(node, "node").await
+    pub(crate) async fn node(&self, node: &Path) -> Result<String, PrepareError> {
+        self.containers()?.copy_binary(node, "node").await
     }
 
     /// Makes the binary `name` from the machine's `path` available in containers, and returns its
     /// path there. Returns `None` if that is not possible.
     pub(crate) async fn tool(&self, name: &'static str, path: &str) -> Option<String> {
         let program = std::env::split_paths(path).map(|dir| dir.join(name)).find(|it| it.is_file());
-        self.containers().ok()?.carry(&program?, name).await.ok()
+        self.containers().ok()?.copy_binary(&program?, name).await.ok()
     }
 
     /// Returns the host UID and GID that must own the steps' files, or `None` for the agent's user.
     pub(crate) fn user(&self) -> Option<(u32, u32)> {
-        if let (Some(own), Some(steps)) = (&self.own, &self.steps) {
-            return Some(own.outside(steps.user));
+        if let (Some(own), Some(steps)) = (&self.private_engine, &self.steps) {
+            return Some(own.host_user(steps.user));
         }
         self.steps.as_ref().and_then(Container::runs_as)
     }
@@ -63,7 +63,7 @@ impl JobContainers {
     }
 
     /// Returns the end of each service's log, formatted for the job's log.
-    pub(crate) async fn told(&self) -> Vec<String> {
-        join_all(self.services.iter().map(Service::told)).await
+    pub(crate) async fn service_logs(&self) -> Vec<String> {
+        join_all(self.services.iter().map(Service::log_group)).await
     }
 }

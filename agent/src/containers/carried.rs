@@ -10,7 +10,7 @@ use std::sync::Arc;
 use steading_base::blocking;
 
 use super::{Containers, portable};
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 
 /// Subdirectory of the binaries directory that holds the `sudo` wrapper.
 const TOOLS: &str = "tools";
@@ -21,8 +21,12 @@ const SUDO: &str = include_str!("sudo.sh");
 impl Containers {
     /// Copies a binary into the directory that containers mount, and returns its path inside
     /// containers.
-    pub(super) async fn carry(&self, program: &Path, name: &'static str) -> Result<String, NotHad> {
-        let carrying = Arc::clone(&self.0.carrying).lock_owned().await;
+    pub(super) async fn copy_binary(
+        &self,
+        program: &Path,
+        name: &'static str,
+    ) -> Result<String, PrepareError> {
+        let carrying = Arc::clone(&self.0.copy_lock).lock_owned().await;
         let (dir, from) = (self.programs(), program.to_owned());
         // The closure holds the lock, because the copy continues even if this future is dropped.
         let carry = move || {
@@ -33,20 +37,20 @@ impl Containers {
         let carried = carried.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
         carried.map_err(|error| {
             let program = program.display();
-            NotHad::config(format!("cannot copy `{program}` for use in containers: {error}"))
+            PrepareError::config(format!("cannot copy `{program}` for use in containers: {error}"))
         })
     }
 
-    pub(super) async fn program(&self) -> Result<&str, NotHad> {
+    pub(super) async fn program(&self) -> Result<&str, PrepareError> {
         // `/proc/self/exe` works even if the binary on disk was replaced after the agent started.
-        let own = || self.carry(Path::new("/proc/self/exe"), "steading");
+        let own = || self.copy_binary(Path::new("/proc/self/exe"), "steading");
         self.0.program.get_or_try_init(own).await.map(String::as_str)
     }
 
     /// Installs the `sudo` wrapper, and returns the path of its directory inside containers.
-    pub(super) async fn tools(self) -> Result<String, NotHad> {
+    pub(super) async fn tools(self) -> Result<String, PrepareError> {
         let dir = self.programs().join(TOOLS);
-        let carrying = Arc::clone(&self.0.carrying).lock_owned().await;
+        let carrying = Arc::clone(&self.0.copy_lock).lock_owned().await;
         let made = blocking(move || {
             let (_carrying, sudo, new) = (carrying, dir.join("sudo"), dir.join("sudo.new"));
             // Do not rewrite an up-to-date wrapper, which another job may be executing.
@@ -60,9 +64,9 @@ impl Containers {
         });
         let made = made.await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
         made.map_err(|error| {
-            NotHad::config(format!("cannot write the `sudo` wrapper for containers: {error}"))
+            PrepareError::config(format!("cannot write the `sudo` wrapper for containers: {error}"))
         })?;
-        Ok(format!("{}/{TOOLS}", portable::SEEN))
+        Ok(format!("{}/{TOOLS}", portable::MOUNT_POINT))
     }
 
     /// Returns the host directory with the binaries for containers. It is created on first use.

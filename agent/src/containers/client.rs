@@ -28,53 +28,53 @@ use tokio::net::unix::OwnedReadHalf;
 use tokio::task::JoinSet;
 use tokio::time::Sleep;
 
-use super::socket::short;
+use super::socket::short_socket_path;
 
 /// Limits in bytes for streamed data that has not been consumed yet, and for a response that is
 /// read whole. A parsed response can take 200 times its size in memory.
-pub(super) const HEARD_BYTES_MAX: usize = 64 << 20;
-pub(super) const ANSWER_BYTES_MAX: usize = 1 << 20;
+pub(super) const STREAM_BYTES_MAX: usize = 64 << 20;
+pub(super) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// Size of the header that the engine puts before each chunk of container output.
-const AROUND_BYTES: usize = 8;
+const CHUNK_HEADER_BYTES: usize = 8;
 
 /// The API version that bollard is configured with. With a later version, bollard would trust the
 /// content type sent by old engines, which label multiplexed output as raw.
-pub(super) const OLDEST: ClientVersion = ClientVersion { major_version: 1, minor_version: 41 };
+pub(super) const API_VERSION: ClientVersion = ClientVersion { major_version: 1, minor_version: 41 };
 
 /// Timeout for an ordinary response.
-const ANSWER_MAX: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Path suffixes of streaming requests, which have no timeout. The caller cancels them when they
 /// are no longer needed.
-const LASTING: [&str; 3] = ["/attach", "/images/create", "/logs"];
+const STREAMING_PATHS: [&str; 3] = ["/attach", "/images/create", "/logs"];
 
 /// The number of bytes that may still be read from the engine. Consumers of container output
 /// replenish the budget.
 #[derive(Clone, Debug)]
-pub(super) struct Heard(Arc<AtomicUsize>);
+pub(super) struct ReadBudget(Arc<AtomicUsize>);
 
-impl Default for Heard {
+impl Default for ReadBudget {
     fn default() -> Self {
-        Self(Arc::new(AtomicUsize::new(HEARD_BYTES_MAX)))
+        Self(Arc::new(AtomicUsize::new(STREAM_BYTES_MAX)))
     }
 }
 
-impl Heard {
+impl ReadBudget {
     /// Replenishes the budget after a chunk of `bytes` and its header have been consumed.
-    pub(super) fn used(&self, bytes: usize) {
-        let more = |left: usize| Some((left + bytes + AROUND_BYTES).min(HEARD_BYTES_MAX));
+    pub(super) fn replenish(&self, bytes: usize) {
+        let more = |left: usize| Some((left + bytes + CHUNK_HEADER_BYTES).min(STREAM_BYTES_MAX));
         let _ = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more);
     }
 }
 
 /// Creates a client for the engine at `socket`. `heard` limits the output of attached containers.
-pub(super) fn client(socket: PathBuf, heard: Heard) -> Result<Docker, Error> {
+pub(super) fn client(socket: PathBuf, heard: ReadBudget) -> Result<Docker, Error> {
     // The connection tasks are aborted when the client is dropped.
     let connections = Arc::new(Mutex::new(JoinSet::new()));
     let ask = move |request| ask(socket.clone(), heard.clone(), Arc::clone(&connections), request);
-    let (address, timeout_s) = (Some("http://engine"), ANSWER_MAX.as_secs());
-    let client = Docker::connect_with_custom_transport(ask, address, timeout_s, &OLDEST)?;
+    let (address, timeout_s) = (Some("http://engine"), RESPONSE_TIMEOUT.as_secs());
+    let client = Docker::connect_with_custom_transport(ask, address, timeout_s, &API_VERSION)?;
     Ok(unversioned(client))
 }
 
@@ -85,7 +85,7 @@ pub(super) fn client(socket: PathBuf, heard: Heard) -> Result<Docker, Error> {
 /// requires a later one. A negotiated version would become wrong if another engine took over the
 /// socket.
 pub(super) fn unversioned(engine: Docker) -> Docker {
-    let version = format!("/v{OLDEST}/");
+    let version = format!("/v{API_VERSION}/");
     engine.with_request_modifier(move |mut request| {
         if let Ok(uri) = request.uri().to_string().replacen(&version, "/", 1).parse() {
             *request.uri_mut() = uri;
@@ -96,27 +96,27 @@ pub(super) fn unversioned(engine: Docker) -> Docker {
 
 async fn ask(
     socket: PathBuf,
-    heard: Heard,
+    heard: ReadBudget,
     connections: Arc<Mutex<JoinSet<()>>>,
     request: BollardRequest,
 ) -> Result<Response<Incoming>, Error> {
     let path = request.uri().path();
     let runs = path.contains("/exec/") && path.ends_with("/start");
-    let lasts = runs || LASTING.iter().any(|end| path.ends_with(end));
-    let left = match path.ends_with(LASTING[0]) {
+    let lasts = runs || STREAMING_PATHS.iter().any(|end| path.ends_with(end));
+    let left = match path.ends_with(STREAMING_PATHS[0]) {
         true => heard,
-        false if lasts => Heard::default(),
-        false => Heard(Arc::new(AtomicUsize::new(ANSWER_BYTES_MAX))),
+        false if lasts => ReadBudget::default(),
+        false => ReadBudget(Arc::new(AtomicUsize::new(RESPONSE_BYTES_MAX))),
     };
-    let until = (!lasts).then(|| Box::pin(tokio::time::sleep(ANSWER_MAX)));
+    let until = (!lasts).then(|| Box::pin(tokio::time::sleep(RESPONSE_TIMEOUT)));
     send(&socket, (left, until), &connections, request).await
 }
 
 /// Sends a GET request and returns the body. Used for endpoints that bollard does not support or
 /// whose responses it cannot parse.
 pub(super) async fn get(socket: &Path, path: &str, bytes_max: usize) -> Result<Bytes, Error> {
-    let left = Heard(Arc::new(AtomicUsize::new(bytes_max)));
-    let until = Some(Box::pin(tokio::time::sleep(ANSWER_MAX)));
+    let left = ReadBudget(Arc::new(AtomicUsize::new(bytes_max)));
+    let until = Some(Box::pin(tokio::time::sleep(RESPONSE_TIMEOUT)));
     let (connections, request) =
         (Mutex::default(), Request::get(path).body(body_full(Bytes::new()))?);
     let answer = send(socket, (left, until), &connections, request).await?;
@@ -131,16 +131,16 @@ pub(super) async fn get(socket: &Path, path: &str, bytes_max: usize) -> Result<B
 
 async fn send(
     socket: &Path,
-    (left, until): (Heard, Option<Pin<Box<Sleep>>>),
+    (left, until): (ReadBudget, Option<Pin<Box<Sleep>>>),
     connections: &Mutex<JoinSet<()>>,
     mut request: BollardRequest,
 ) -> Result<Response<Incoming>, Error> {
-    let (_folder, place) = short(socket)?;
+    let (_folder, place) = short_socket_path(socket)?;
     let (stream, writing) = UnixStream::connect(place).await?.into_split();
     let origin = request.uri().path_and_query().cloned();
     *request.uri_mut() = origin.map(Uri::from).unwrap_or_default();
     request.headers_mut().insert(HOST, HeaderValue::from_static("engine"));
-    let stream = TokioIo::new(tokio::io::join(Bounded { stream, left, until }, writing));
+    let stream = TokioIo::new(tokio::io::join(BoundedReader { stream, left, until }, writing));
     let (mut sender, connection) = http1::handshake(stream).await?;
     {
         let mut all = connections.lock();
@@ -155,23 +155,24 @@ async fn send(
 /// The response exceeded its size limit. Retrying on another engine would give the same result.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 #[error("the container engine's response is too large")]
-struct TooMuch;
+struct ResponseTooLarge;
 
 /// Whether `error` was caused by a response that exceeded its size limit.
-pub(super) fn is_too_much(error: &(dyn std::error::Error + 'static)) -> bool {
+pub(super) fn is_response_too_large(error: &(dyn std::error::Error + 'static)) -> bool {
     let inner = error.downcast_ref::<io::Error>().and_then(io::Error::get_ref);
-    inner.is_some_and(|inner| inner.is::<TooMuch>()) || error.source().is_some_and(is_too_much)
+    inner.is_some_and(|inner| inner.is::<ResponseTooLarge>())
+        || error.source().is_some_and(is_response_too_large)
 }
 
 /// The read half of a connection. Reads fail once the byte budget or the deadline is exceeded.
 #[derive(Debug)]
-struct Bounded {
+struct BoundedReader {
     stream: OwnedReadHalf,
-    left: Heard,
+    left: ReadBudget,
     until: Option<Pin<Box<Sleep>>>,
 }
 
-impl AsyncRead for Bounded {
+impl AsyncRead for BoundedReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -188,7 +189,7 @@ impl AsyncRead for Bounded {
         let take = |left: usize| left.checked_sub(new);
         match self.left.0.try_update(Ordering::Relaxed, Ordering::Relaxed, take) {
             Ok(_) => read,
-            Err(_) => Poll::Ready(Err(io::Error::other(TooMuch))),
+            Err(_) => Poll::Ready(Err(io::Error::other(ResponseTooLarge))),
         }
     }
 }
@@ -215,22 +216,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_engine_that_never_stops_talking_is_not_heard_to_its_end() {
+    async fn endless_response_is_cut_off() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("engine");
         let listener = UnixListener::bind(&socket).unwrap();
-        let client = client(socket, Heard::default()).unwrap();
+        let client = client(socket, ReadBudget::default()).unwrap();
         let info = async { client.info().await.unwrap_err().to_string() };
         let (error, said) = tokio::join!(info, engine(listener, &[b'x'; 64 << 10]));
-        assert!(said < 16 * ANSWER_BYTES_MAX, "{said} bytes, {error}");
+        assert!(said < 16 * RESPONSE_BYTES_MAX, "{said} bytes, {error}");
     }
 
     #[tokio::test]
-    async fn an_engine_is_asked_for_no_version() {
+    async fn request_paths_have_no_api_version() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("engine");
         let listener = UnixListener::bind(&socket).unwrap();
-        let client = client(socket, Heard::default()).unwrap();
+        let client = client(socket, ReadBudget::default()).unwrap();
         let asked = async {
             let mut line = [0; 12];
             listener.accept().await.unwrap().0.read_exact(&mut line).await.unwrap();
@@ -240,12 +241,12 @@ mod tests {
     }
 
     #[test]
-    fn what_was_used_may_be_heard_again_but_no_more_than_at_first() {
-        let heard = Heard::default();
+    fn budget_is_replenished_up_to_its_initial_size() {
+        let heard = ReadBudget::default();
         heard.0.fetch_sub(1_000, Ordering::Relaxed);
-        heard.used(500);
-        assert_eq!(heard.0.load(Ordering::Relaxed), HEARD_BYTES_MAX - 500 + AROUND_BYTES);
-        heard.used(HEARD_BYTES_MAX);
-        assert_eq!(heard.0.load(Ordering::Relaxed), HEARD_BYTES_MAX);
+        heard.replenish(500);
+        assert_eq!(heard.0.load(Ordering::Relaxed), STREAM_BYTES_MAX - 500 + CHUNK_HEADER_BYTES);
+        heard.replenish(STREAM_BYTES_MAX);
+        assert_eq!(heard.0.load(Ordering::Relaxed), STREAM_BYTES_MAX);
     }
 }

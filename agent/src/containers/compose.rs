@@ -10,11 +10,11 @@ use bollard::query_parameters::{
     ListImagesOptionsBuilder, ListVolumesOptionsBuilder, RemoveImageOptions, RemoveVolumeOptions,
 };
 
-use super::images::Images;
-use super::listed::{Listed, labelled, networks};
-use super::made::Made;
+use super::images::TrackedImages;
+use super::listed::{ListedContainer, labelled, networks};
+use super::made::ContainerHandle;
 use super::network;
-use super::project::{Projects, beginning};
+use super::project::{ComposeProjects, name_prefix};
 
 /// The label in which Compose records a resource's project.
 const LABEL: &str = "com.docker.compose.project";
@@ -23,10 +23,15 @@ const LABEL: &str = "com.docker.compose.project";
 const UNTAGGED: &str = "<none>:<none>";
 
 /// Timeout for listing a project's resources. It is short because most jobs never use the engine.
-const ANSWER_MAX: Duration = Duration::from_secs(5);
+const LIST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Removes a project's containers, networks, volumes and images. Returns false if some may remain.
-pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, project: &str) -> bool {
+pub(super) async fn remove(
+    engine: &Docker,
+    socket: &Path,
+    images: &TrackedImages,
+    project: &str,
+) -> bool {
     let label = format!("{LABEL}={project}");
     let filters = HashMap::from([("label", vec![label.as_str()])]);
     let volumes = ListVolumesOptionsBuilder::default().filters(&filters).build();
@@ -40,14 +45,14 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
         )
     };
     let Ok(Ok((containers, networks, volumes, built))) =
-        tokio::time::timeout(ANSWER_MAX, listed).await
+        tokio::time::timeout(LIST_TIMEOUT, listed).await
     else {
         tracing::warn!("cannot list the resources left by the job's `docker compose`");
         return false;
     };
     let mut is_gone = true;
-    for Listed { id, .. } in containers {
-        is_gone &= Made { engine: engine.clone(), id }.remove().await;
+    for ListedContainer { id, .. } in containers {
+        is_gone &= ContainerHandle { engine: engine.clone(), id }.remove().await;
     }
     for id in networks.into_iter().filter_map(|it| it.id) {
         is_gone &= network::remove(engine, &id).await;
@@ -64,7 +69,7 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
         let (own, others): (Vec<_>, Vec<_>) = tags.partition(|tag| tag.contains(project));
         // Tags outside the project were added explicitly and may be used again. Keep those tags,
         // subject to eviction.
-        others.iter().for_each(|name| images.want(name, true));
+        others.iter().for_each(|name| images.record_use(name, true));
         let names = if others.is_empty() { vec![image.id] } else { own };
         for name in names {
             if let Err(error) = engine.remove_image(&name, None::<RemoveImageOptions>, None).await {
@@ -80,16 +85,16 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
 pub(super) async fn sweep(
     engine: &Docker,
     socket: &Path,
-    images: &Images,
+    images: &TrackedImages,
     folder: &str,
-    projects: &Projects,
+    projects: &ComposeProjects,
 ) -> bool {
     let listed = tokio::try_join!(labelled(socket, LABEL), networks(engine, LABEL));
     let Ok((containers, networks)) = listed else { return false };
     let labels = containers.into_iter().map(|it| it.labels);
     let labels = labels.chain(networks.into_iter().map(|it| it.labels)).flatten();
     let names = labels.filter_map(|mut labels| labels.remove(LABEL));
-    let is_left = |name: &String| name.starts_with(&beginning(folder)) && !projects.is_live(name);
+    let is_left = |name: &String| name.starts_with(&name_prefix(folder)) && !projects.is_live(name);
     let mut is_gone = true;
     for name in names.filter(is_left).collect::<BTreeSet<String>>() {
         is_gone &= remove(engine, socket, images, &name).await;

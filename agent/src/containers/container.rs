@@ -15,18 +15,18 @@ use steading_model::FailureClass;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::engine::About;
+use super::engine::LocalImage;
 use super::errors::why;
-use super::made::{ANSWER_MAX, Made};
+use super::made::{ContainerHandle, OPERATION_TIMEOUT};
 use super::network::{PROXIES, proxies};
 use super::options::Options;
-use super::own::Own;
+use super::own::PrivateEngine;
 use super::owner::{SUB_COMMAND as OWNER_COMMAND, USER_COMMAND};
 use super::{Containers, JobContainers, engine, mount, portable, text};
-use crate::limits::Share;
+use crate::limits::JobLimits;
 use crate::process::{Command, SupervisorError};
 use crate::supervisor::{self, Supervisor};
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 use crate::workspace::Workspace;
 
 /// An image sets this variable for its own programs. It is cleared for the supervisor.
@@ -34,21 +34,21 @@ const PRELOAD: &str = "LD_PRELOAD";
 
 /// Capabilities that the supervisor needs to start and kill processes as another user. Those
 /// processes do not inherit the capabilities.
-const TO_BE_ANOTHER: [&str; 4] = ["CHOWN", "KILL", "SETGID", "SETUID"];
+const SWITCH_USER_CAPABILITIES: [&str; 4] = ["CHOWN", "KILL", "SETGID", "SETUID"];
 
 /// Additional capabilities that steps need if the agent is not root. Steps then run as root in the
 /// container, but the job's directories belong to the agent's user.
-const TO_USE_THE_AGENTS: [&str; 2] = ["DAC_OVERRIDE", "FOWNER"];
+const FILE_ACCESS_CAPABILITIES: [&str; 2] = ["DAC_OVERRIDE", "FOWNER"];
 
 /// Timeout for changing the owner of all of a job's files from inside the container.
-const OWN_MAX: Duration = Duration::from_secs(600);
+const CHOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Number of leading characters of a container ID that form the default host name.
 const SHORT_ID: usize = 12;
 
 /// The parameters for creating a container.
 #[derive(Clone, Debug)]
-pub(super) struct Blueprint {
+pub(super) struct ContainerSpec {
     pub(super) body: ContainerCreateBody,
     pub(super) mounts: Vec<Mount>,
     platform: String,
@@ -56,16 +56,16 @@ pub(super) struct Blueprint {
     /// The user that the image or the workflow specifies. The supervisor itself runs as root.
     user: Option<String>,
     /// The job's resource limits, if the agent enforces any.
-    pub(super) share: Option<Share>,
+    pub(super) share: Option<JobLimits>,
     /// The container's name. It is omitted if another container already has the name.
     name: Option<String>,
 }
 
-impl Blueprint {
+impl ContainerSpec {
     /// Combines an image with the workflow's options. The last argument holds the job's network and
     /// the proxy variables.
     pub(super) fn new(
-        about: &About,
+        about: &LocalImage,
         options: Options,
         (network, proxies): (Option<&str>, impl Iterator<Item = (String, String)>),
     ) -> Self {
@@ -90,7 +90,7 @@ impl Blueprint {
 
     /// Adapts the spec for a container without a supervisor, in which the image's entrypoint is
     /// process 1 and runs as the configured user.
-    pub(super) fn plain(mut self) -> Self {
+    pub(super) fn without_supervisor(mut self) -> Self {
         self.body.user = self.user.take();
         let given = self.body.env.take().unwrap_or_default();
         let proxies = PROXIES
@@ -117,29 +117,29 @@ pub(crate) struct Container {
     /// Path of the `stead` binary inside the container.
     program: String,
     /// The ports forwarded to the host's loopback interface, each with the task that serves it.
-    pub(super) doors: Vec<(u16, JoinSet<()>)>,
-    pub(super) made: Made,
+    pub(super) forwarded_ports: Vec<(u16, JoinSet<()>)>,
+    pub(super) handle: ContainerHandle,
 }
 
 impl Containers {
     /// Creates and starts a supervised container. The supervisor exits when its standard input
     /// closes, and the engine then removes the container.
-    pub(super) async fn make(
+    pub(super) async fn start_supervised(
         &self,
         engine: &Docker,
-        mut blueprint: Blueprint,
-    ) -> Result<Container, NotHad> {
+        mut blueprint: ContainerSpec,
+    ) -> Result<Container, PrepareError> {
         let program = self.program().await?.to_owned();
         let (mut environment, user) = (blueprint.environment.clone(), blueprint.user.clone());
         let groups = blueprint.body.host_config.iter().flat_map(|host| host.group_add.clone());
         let groups: Vec<String> = groups.flatten().collect();
-        let Blueprint { body, mounts, .. } = &mut blueprint;
+        let ContainerSpec { body, mounts, .. } = &mut blueprint;
         let image = body.image.clone().unwrap_or_default();
         let failed = |what: &str, (class, why): (FailureClass, String)| {
             let message = format!("cannot {what} a container from image `{image}`: {why}");
-            NotHad::new(class, message)
+            PrepareError::new(class, message)
         };
-        let own = mount(&self.programs(), portable::SEEN);
+        let own = mount(&self.programs(), portable::MOUNT_POINT);
         mounts.push(Mount { read_only: Some(true), ..own });
         body.entrypoint = Some(vec![program.clone()]);
         body.cmd = Some(vec![supervisor::SUB_COMMAND.to_owned()]);
@@ -159,9 +159,12 @@ impl Containers {
         host.log_config = Some(log);
         let name = user.as_deref().and_then(|user| user.split(':').next());
         if !geteuid().is_root() {
-            keep_capabilities(host, &[&TO_BE_ANOTHER[..], &TO_USE_THE_AGENTS].concat());
+            keep_capabilities(
+                host,
+                &[&SWITCH_USER_CAPABILITIES[..], &FILE_ACCESS_CAPABILITIES].concat(),
+            );
         } else if name.is_some_and(|name| !matches!(name, "0" | "root")) {
-            keep_capabilities(host, &TO_BE_ANOTHER);
+            keep_capabilities(host, &SWITCH_USER_CAPABILITIES);
         }
         let is_machine = [&host.network_mode, &host.uts_mode].contains(&&Some("host".to_owned()));
         let of_machine =
@@ -172,8 +175,8 @@ impl Containers {
         let hostname = hostname.unwrap_or_else(|| made.id.chars().take(SHORT_ID).collect());
         environment.entry("HOSTNAME".to_owned()).or_insert(hostname);
         let begun = async {
-            let heard = self.1.as_ref().map(|job| job.heard.clone()).unwrap_or_default();
-            let supervisor = made.begin(heard).await?;
+            let heard = self.1.as_ref().map(|job| job.read_budget.clone()).unwrap_or_default();
+            let supervisor = made.attach_and_start(heard).await?;
             let made = made.clone();
             let mut container = Container {
                 supervisor,
@@ -182,11 +185,11 @@ impl Containers {
                 groups: Vec::new(),
                 has_bash: false,
                 program,
-                doors: Vec::new(),
-                made,
+                forwarded_ports: Vec::new(),
+                handle: made,
             };
             if let Some(user) = user {
-                let numbers = container.numbers_of(&user, &groups).await;
+                let numbers = container.resolve_user(&user, &groups).await;
                 (container.user, container.groups) =
                     numbers.map_err(|why| (FailureClass::Config, why))?;
             }
@@ -205,9 +208,9 @@ impl Containers {
     pub(super) async fn create(
         &self,
         engine: &Docker,
-        blueprint: Blueprint,
-    ) -> Result<Made, (FailureClass, String)> {
-        let Blueprint { mut body, mounts, platform, share, mut name, .. } = blueprint;
+        blueprint: ContainerSpec,
+    ) -> Result<ContainerHandle, (FailureClass, String)> {
+        let ContainerSpec { mut body, mounts, platform, share, mut name, .. } = blueprint;
         body.labels.get_or_insert_default().extend(self.labels());
         let host = body.host_config.get_or_insert_default();
         if let Some(share) = share {
@@ -248,7 +251,7 @@ impl Containers {
                         ),
                     ));
                 }
-                Ok(made) => return Ok(Made { engine: engine.clone(), id: made.id }),
+                Ok(made) => return Ok(ContainerHandle { engine: engine.clone(), id: made.id }),
                 // The name is taken. Retry without it; the name still works as an alias in the
                 // job's network.
                 Err(DockerResponseServerError { status_code: 409, .. }) if name.is_some() => {
@@ -261,17 +264,20 @@ impl Containers {
 
     /// Returns the proxy variables to set in containers.
     pub(super) fn proxies(&self) -> impl Iterator<Item = (String, String)> + use<> {
-        proxies(self.0.machine.is_some())
+        proxies(self.0.host_engine.is_some())
     }
 
     /// Returns the labels that identify a resource's owner: the agent's data directory, its host,
     /// its ID and the job.
     pub(super) fn labels(&self) -> [(String, String); 4] {
         [
-            (engine::LABEL.to_owned(), text(&self.0.data_dir)),
-            (engine::PLACE.to_owned(), engine::place()),
-            (engine::FOLDER.to_owned(), self.0.folder.clone()),
-            (engine::JOB.to_owned(), self.1.as_ref().map_or(String::new(), |job| job.name.clone())),
+            (engine::DATA_DIR_LABEL.to_owned(), text(&self.0.data_dir)),
+            (engine::HOST_LABEL.to_owned(), engine::host_id()),
+            (engine::DATA_DIR_ID_LABEL.to_owned(), self.0.data_dir_id.clone()),
+            (
+                engine::JOB_LABEL.to_owned(),
+                self.1.as_ref().map_or(String::new(), |job| job.name.clone()),
+            ),
         ]
     }
 }
@@ -285,16 +291,16 @@ fn keep_capabilities(host: &mut HostConfig, kept: &[&str]) {
 
 impl Container {
     /// Returns a second handle that can run commands in this container concurrently.
-    pub(super) async fn beside(&mut self) -> Result<Self, SupervisorError> {
+    pub(super) async fn concurrent_handle(&mut self) -> Result<Self, SupervisorError> {
         Ok(Self {
-            supervisor: self.supervisor.beside().await?,
+            supervisor: self.supervisor.concurrent_handle().await?,
             environment: self.environment.clone(),
             has_bash: self.has_bash,
             user: self.user,
             groups: self.groups.clone(),
             program: self.program.clone(),
-            doors: Vec::new(),
-            made: self.made.clone(),
+            forwarded_ports: Vec::new(),
+            handle: self.handle.clone(),
         })
     }
 
@@ -308,20 +314,20 @@ impl Container {
     /// Adapts the container to the job's private engine, if there is one. The container is
     /// accounted to the engine's cgroup. A non-root user is added to group 0, which grants access
     /// to the job's directories in that engine.
-    pub(super) fn join(&mut self, own: Option<&Own>) {
+    pub(super) fn join_private_engine(&mut self, own: Option<&PrivateEngine>) {
         let Some(own) = own else { return };
-        self.supervisor.held_by(own.group());
+        self.supervisor.set_cgroup(own.group());
         if self.user.is_some() {
             self.groups.push(0);
         }
     }
 
     pub(super) fn id(&self) -> &str {
-        &self.made.id
+        &self.handle.id
     }
 
     /// Runs `stead` with `arguments` in the container, and returns its output.
-    pub(super) async fn run_own(
+    pub(super) async fn run_stead(
         &mut self,
         arguments: &[&str],
         timeout: Duration,
@@ -341,11 +347,11 @@ impl Container {
     }
 
     /// Whether `name` is on the container's `PATH`.
-    pub(super) async fn has(&mut self, name: &str) -> bool {
+    pub(super) async fn has_command(&mut self, name: &str) -> bool {
         let argv = ["/bin/sh", "-c", "command -v \"$0\"", name].map(str::to_owned).into();
         let path = self.environment.get_key_value("PATH").map(|(n, v)| (n.clone(), v.clone()));
         let env = path.into_iter().collect();
-        let timeout = Some(ANSWER_MAX);
+        let timeout = Some(OPERATION_TIMEOUT);
         let command = Command { argv, env, cwd: "/".into(), timeout, ..Command::default() };
         let exit = self.supervisor.run(command, &mut Vec::new(), &CancellationToken::new()).await;
         exit.is_ok_and(|exit| exit.succeeded())
@@ -353,13 +359,13 @@ impl Container {
 
     /// Resolves `user`, in the format of `docker create --user`, to a UID and GID (`None` for root)
     /// and supplementary group IDs. The latter include `groups`.
-    async fn numbers_of(
+    async fn resolve_user(
         &mut self,
         user: &str,
         groups: &[String],
     ) -> Result<(Option<(u32, u32)>, Vec<u32>), String> {
         let words = [USER_COMMAND, user].into_iter().chain(groups.iter().map(String::as_str));
-        let said = self.run_own(&words.collect::<Vec<_>>(), ANSWER_MAX).await?;
+        let said = self.run_stead(&words.collect::<Vec<_>>(), OPERATION_TIMEOUT).await?;
         let numbers: Option<Vec<u32>> = said.split(' ').map(|it| it.parse().ok()).collect();
         match numbers.as_deref() {
             // The engine has already set the groups of root.
@@ -371,18 +377,18 @@ impl Container {
 
     /// Returns ownership of the files in the job's directories to the agent's user. An agent that
     /// is not root could not otherwise delete them.
-    pub(crate) async fn give_back(&mut self, workspace: &Workspace) {
+    pub(crate) async fn restore_ownership(&mut self, workspace: &Workspace) {
         if !geteuid().is_root() {
-            self.give_folders(&workspace.for_containers()).await;
+            self.chown_directories(&workspace.container_mount_dirs()).await;
         }
     }
 
     /// Recursively changes the owner of `folders` to the owner of the first directory.
-    pub(super) async fn give_folders(&mut self, folders: &[PathBuf]) {
+    pub(super) async fn chown_directories(&mut self, folders: &[PathBuf]) {
         let folders = Vec::from_iter(folders.iter().map(|folder| text(folder)));
         let words: Vec<&str> =
             [OWNER_COMMAND].into_iter().chain(folders.iter().map(String::as_str)).collect();
-        if let Err(why) = self.run_own(&words, OWN_MAX).await {
+        if let Err(why) = self.run_stead(&words, CHOWN_TIMEOUT).await {
             tracing::warn!(
                 why,
                 "cannot restore ownership of the files that the job created in its container"
@@ -396,7 +402,7 @@ impl Container {
         // End the job first, so that no process creates more files and the lease does not apply to
         // the cleanup.
         match self.supervisor.end_job().await {
-            Ok(_) => self.give_back(workspace).await,
+            Ok(_) => self.restore_ownership(workspace).await,
             Err(error) => {
                 tracing::warn!(%error, "lost the connection to the container's supervisor")
             }
@@ -410,31 +416,31 @@ impl Container {
         if let Err(error) = self.supervisor.stop().await {
             tracing::warn!(%error, "cannot wait for the container's supervisor to exit");
         }
-        self.made.remove().await
+        self.handle.remove().await
     }
 }
 
 impl JobContainers {
     /// Records an image that was built for an action, so that it can be evicted when the disk fills
     /// up.
-    pub(crate) fn made_image(&self, id: &str) {
-        match (&self.own, &self.of) {
-            (Some(own), _) => own.images.want(id, true),
-            (None, Some((containers, ..))) => containers.0.images.want(id, true),
+    pub(crate) fn record_built_image(&self, id: &str) {
+        match (&self.private_engine, &self.job_scope) {
+            (Some(own), _) => own.images.record_use(id, true),
+            (None, Some((containers, ..))) => containers.0.images.record_use(id, true),
             (None, None) => (),
         }
     }
 
     /// Returns a handle to the same containers for a step that runs concurrently with other steps.
     /// The job remains responsible for stopping the containers.
-    pub(crate) async fn beside(&mut self) -> Result<Self, SupervisorError> {
+    pub(crate) async fn concurrent_handle(&mut self) -> Result<Self, SupervisorError> {
         let steps = match &mut self.steps {
-            Some(steps) => Some(steps.beside().await?),
+            Some(steps) => Some(steps.concurrent_handle().await?),
             None => None,
         };
         Ok(Self {
-            of: self.of.clone(),
-            own: self.own.clone(),
+            job_scope: self.job_scope.clone(),
+            private_engine: self.private_engine.clone(),
             engine: self.engine.clone(),
             socket: self.socket.clone(),
             steps,

@@ -17,8 +17,8 @@ use std::thread;
 use tokio::task::JoinSet;
 
 use super::container::Container;
-use super::made::ANSWER_MAX;
-use super::socket::{listen_in, serve, short};
+use super::made::OPERATION_TIMEOUT;
+use super::socket::{listen_in, serve, short_socket_path};
 use super::text;
 use crate::workspace::Workspace;
 
@@ -33,7 +33,7 @@ const CONNECTIONS_MAX: usize = 512;
 
 pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
     let done = match arguments {
-        [place] => keep(place),
+        [place] => forward_connections(place),
         [place, port] => open(&port.to_string_lossy(), place),
         _ => return ExitCode::FAILURE,
     };
@@ -58,9 +58,10 @@ fn open(port: &str, place: &OsString) -> io::Result<()> {
     keeper.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(drop)
 }
 
-fn keep(place: &OsStr) -> io::Result<()> {
+fn forward_connections(place: &OsStr) -> io::Result<()> {
     let listener = TcpListener::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let socket = Path::new(place).is_absolute().then(|| short(Path::new(place))).transpose()?;
+    let socket =
+        Path::new(place).is_absolute().then(|| short_socket_path(Path::new(place))).transpose()?;
     loop {
         let (inside, _) = listener.accept()?;
         let outside = match &socket {
@@ -92,14 +93,18 @@ fn join(inside: &TcpStream, outside: &UnixStream) {
 impl Container {
     /// Forwards `port` on the container's loopback interface to `place`, which is `HOST:PORT` or a
     /// socket path.
-    pub(super) async fn pass_on(&mut self, port: u16, place: &str) -> Result<(), String> {
-        self.run_own(&[SUB_COMMAND, place, &port.to_string()], ANSWER_MAX).await.map(drop)
+    pub(super) async fn forward_port(&mut self, port: u16, place: &str) -> Result<(), String> {
+        self.run_stead(&[SUB_COMMAND, place, &port.to_string()], OPERATION_TIMEOUT).await.map(drop)
     }
 
     /// Forwards `port` on the container's loopback interface to the same port on the host's
     /// loopback interface.
-    pub(crate) async fn open_door(&mut self, port: u16, workspace: &Workspace) -> io::Result<()> {
-        if self.doors.iter().any(|(open, _)| *open == port) {
+    pub(crate) async fn forward_to_host(
+        &mut self,
+        port: u16,
+        workspace: &Workspace,
+    ) -> io::Result<()> {
+        if self.forwarded_ports.iter().any(|(open, _)| *open == port) {
             return Ok(());
         }
         // Each combination of container and port has its own socket.
@@ -107,8 +112,8 @@ impl Container {
         let mut serving = JoinSet::new();
         let connect = move || tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port));
         serving.spawn(serve(listener, CONNECTIONS_MAX, connect));
-        self.pass_on(port, &text(&socket)).await.map_err(io::Error::other)?;
-        self.doors.push((port, serving));
+        self.forward_port(port, &text(&socket)).await.map_err(io::Error::other)?;
+        self.forwarded_ports.push((port, serving));
         Ok(())
     }
 }

@@ -12,30 +12,30 @@ use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::TryStreamExt as _;
 use steading_model::FailureClass;
 
-use super::errors::{FULL, answers, is_missing, said};
-use super::images::Images;
+use super::errors::{DISK_FULL, error_message, is_engine_response, is_missing};
+use super::images::TrackedImages;
 use super::wanted::Login;
 
 use super::login;
-use crate::uses::{NotHad, Pins};
+use crate::uses::{PrepareError, RunPins};
 
 /// No options for `inspect_image`. The constant supplies the type annotation that bollard needs.
-const PLAINLY: Option<bollard::query_parameters::InspectImageOptions> = None;
+const NO_INSPECT_OPTIONS: Option<bollard::query_parameters::InspectImageOptions> = None;
 
 /// Label with the path of the data directory of the agent that owns a container or network.
-pub(super) const LABEL: &str = "steading.agent";
+pub(super) const DATA_DIR_LABEL: &str = "steading.agent";
 
 /// Label that identifies the machine and mount namespace in which that path is valid.
-pub(super) const PLACE: &str = "steading.place";
+pub(super) const HOST_LABEL: &str = "steading.place";
 
 /// Label with the data directory's random ID, which is independent of the directory's path.
-pub(super) const FOLDER: &str = "steading.folder";
+pub(super) const DATA_DIR_ID_LABEL: &str = "steading.folder";
 
 /// Label that identifies the job.
-pub(super) const JOB: &str = "steading.job";
+pub(super) const JOB_LABEL: &str = "steading.job";
 
 /// A pull fails if the engine reports no progress for this long.
-const STALLS_MAX: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// How long to wait for the registry's first response if a local image can be used instead.
 const REFRESH_MAX: Duration = Duration::from_secs(20);
@@ -47,7 +47,7 @@ const PULLS_MAX: u32 = 3;
 const DENIED: [&str; 3] = ["denied", "no basic auth", "unauthorized"];
 
 /// Delay between attempts to pull an image.
-const PULL_REST: Duration = Duration::from_secs(2);
+const PULL_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The component by which Podman identifies itself.
 const PODMAN: &str = "Podman Engine";
@@ -62,14 +62,14 @@ const DIGEST_BYTES: usize = DIGEST.len() + 64;
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// A callback that writes a line to the job's log.
-pub(super) type Say<'a> = &'a (dyn Fn(&str) + Sync);
+pub(super) type LogCallback<'a> = &'a (dyn Fn(&str) + Sync);
 
 /// The engine and the settings with which a job pulls images.
 #[derive(Clone, Copy)]
-pub(super) struct Shelf<'a> {
+pub(super) struct PullContext<'a> {
     pub(super) engine: &'a Docker,
-    pub(super) images: &'a Images,
-    pub(super) say: Say<'a>,
+    pub(super) images: &'a TrackedImages,
+    pub(super) log: LogCallback<'a>,
     /// Whether pulls may use the `docker login` credentials of the agent's user.
     pub(super) has_logins: bool,
     /// A failed pull is an error even if an earlier pull left a copy. This is off in `stead run`,
@@ -79,12 +79,12 @@ pub(super) struct Shelf<'a> {
 
 /// A locally available image and its configuration.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct About {
+pub(crate) struct LocalImage {
     pub(super) image: String,
     pub(crate) config: ImageConfig,
 }
 
-impl About {
+impl LocalImage {
     /// Returns the environment that the image defines, with a default `PATH`.
     pub(super) fn environment(&self) -> BTreeMap<String, String> {
         let given = self.config.env.iter().flatten().filter_map(|one| one.split_once('='));
@@ -112,7 +112,7 @@ impl About {
 }
 
 /// Identifies this machine and this process's mount namespace.
-pub(super) fn place() -> String {
+pub(super) fn host_id() -> String {
     let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let view = std::fs::read_link("/proc/self/ns/mnt").unwrap_or_default();
     format!("{} {}", machine.trim(), view.display())
@@ -125,13 +125,13 @@ pub(super) fn place() -> String {
 ///
 /// The image does not exist, or the pull failed.
 pub(super) async fn pull(
-    engine: Shelf<'_>,
+    engine: PullContext<'_>,
     image: &str,
     platform: &str,
     (login, token): (Option<&Login>, Option<&Login>),
-    pins: &Pins,
-) -> Result<About, NotHad> {
-    let about = |image: String, about: ImageInspect| About {
+    pins: &RunPins,
+) -> Result<LocalImage, PrepareError> {
+    let about = |image: String, about: ImageInspect| LocalImage {
         image,
         config: about.config.unwrap_or_default(),
     };
@@ -140,16 +140,16 @@ pub(super) async fn pull(
         given => given.cloned(),
     };
     let login = known.or(token.cloned());
-    let (login, (name, tag)) = (login.as_ref(), tagged(image));
+    let (login, (name, tag)) = (login.as_ref(), split_tag(image));
     if tag.starts_with(DIGEST) || image.starts_with(DIGEST) {
-        return Ok(about(image.to_owned(), bring(engine, image, platform, login).await?));
+        return Ok(about(image.to_owned(), inspect_or_pull(engine, image, platform, login).await?));
     }
     let image = format!("{name}:{tag}");
     let stands = match pins.image(&image, None).await? {
         Some(stands) => stands,
         None => {
             refresh(engine, &image, platform, login).await?;
-            let brought = bring(engine, &image, platform, login).await?;
+            let brought = inspect_or_pull(engine, &image, platform, login).await?;
             // A locally built image may have no digest to pin, although some engines assign one.
             let Some(digest) = digest_of(&brought, name) else { return Ok(about(image, brought)) };
             match pins.image(&image, Some(&digest)).await? {
@@ -161,13 +161,13 @@ pub(super) async fn pull(
         }
     };
     let pinned = format!("{name}@{stands}");
-    match bring(engine, &pinned, platform, login).await {
+    match inspect_or_pull(engine, &pinned, platform, login).await {
         Ok(brought) => Ok(about(pinned, brought)),
         Err(error) if error.class == FailureClass::AgentLost => Err(error),
         // If each job builds the image itself, no registry has the first job's digest.
-        Err(error) => match engine.engine.inspect_image(&image, PLAINLY).await {
+        Err(error) => match engine.engine.inspect_image(&image, NO_INSPECT_OPTIONS).await {
             Ok(local) if may_fall_back(engine, &image, &local).await => {
-                (engine.say)(&format!(
+                (engine.log)(&format!(
                     "Using the local copy of {image}, which may differ from the image of the \
                      run's first job: {error}"
                 ));
@@ -180,8 +180,8 @@ pub(super) async fn pull(
 
 /// Whether a job may use this local image when the registry does not provide the image. On a farm,
 /// it may only if the image can have been built on this machine.
-async fn may_fall_back(shelf: Shelf<'_>, image: &str, local: &ImageInspect) -> bool {
-    if !shelf.refuses_stale || digest_of(local, tagged(image).0).is_none() {
+async fn may_fall_back(shelf: PullContext<'_>, image: &str, local: &ImageInspect) -> bool {
+    if !shelf.refuses_stale || digest_of(local, split_tag(image).0).is_none() {
         return true;
     }
     if let Some(identity) = &local.identity {
@@ -217,21 +217,23 @@ fn digest_of(about: &ImageInspect, name: &str) -> Option<String> {
 ///
 /// The pull failed, and the local copy may be stale.
 async fn refresh(
-    shelf @ Shelf { engine, images, say, .. }: Shelf<'_>,
+    shelf @ PullContext { engine, images, log: say, .. }: PullContext<'_>,
     image: &str,
     platform: &str,
     login: Option<&Login>,
-) -> Result<(), NotHad> {
-    let (name, _) = tagged(image);
-    let known = match engine.inspect_image(image, PLAINLY).await {
+) -> Result<(), PrepareError> {
+    let (name, _) = split_tag(image);
+    let known = match engine.inspect_image(image, NO_INSPECT_OPTIONS).await {
         Ok(known) if digest_of(&known, name).is_some() => known,
         Err(error) if !is_missing(&error) => return Err(failed(image, &error)),
         _ => return Ok(()),
     };
     let has_fallback = may_fall_back(shelf, image, &known).await;
-    let silence_max = if has_fallback { REFRESH_MAX } else { STALLS_MAX };
+    let silence_max = if has_fallback { REFRESH_MAX } else { STALL_TIMEOUT };
     for tried in 1.. {
-        let Err(error) = create(engine, image, platform, login, silence_max).await else { break };
+        let Err(error) = pull_once(engine, image, platform, login, silence_max).await else {
+            break;
+        };
         if !has_fallback {
             prepare_retry(shelf, image, &error, tried).await?;
             continue;
@@ -240,26 +242,26 @@ async fn refresh(
         let kind = if login.is_some() { "##[warning]" } else { "" };
         say(&format!(
             "{kind}Using the local copy of {image} because the pull failed: {}",
-            said(&error)
+            error_message(&error)
         ));
         return Ok(());
     }
-    let new = engine.inspect_image(image, PLAINLY).await.ok().and_then(|new| new.id);
+    let new = engine.inspect_image(image, NO_INSPECT_OPTIONS).await.ok().and_then(|new| new.id);
     if let Some(old) = known.id.filter(|old| new.as_ref() != Some(old)) {
-        images.want(&old, true);
-        images.want(image, true);
+        images.record_use(&old, true);
+        images.record_use(image, true);
     }
     Ok(())
 }
 
-async fn create(
+async fn pull_once(
     engine: &Docker,
     image: &str,
     platform: &str,
     login: Option<&Login>,
     mut silence_max: Duration,
 ) -> Result<(), Error> {
-    let (name, tag) = tagged(image);
+    let (name, tag) = split_tag(image);
     let options = CreateImageOptionsBuilder::default().from_image(name).tag(tag);
     let login = login.map(|(name, password)| DockerCredentials {
         username: Some(name.clone()),
@@ -270,7 +272,7 @@ async fn create(
     let mut pulled = engine.create_image(Some(options), None, login);
     // Time out on a lack of progress instead of total time, because images can be large.
     while let Ok(news) = tokio::time::timeout(silence_max, pulled.try_next()).await {
-        silence_max = STALLS_MAX;
+        silence_max = STALL_TIMEOUT;
         if news?.is_none() {
             return Ok(());
         }
@@ -279,27 +281,27 @@ async fn create(
 }
 
 /// Inspects an image, and pulls it first if it is missing.
-async fn bring(
-    shelf @ Shelf { engine, images, say, .. }: Shelf<'_>,
+async fn inspect_or_pull(
+    shelf @ PullContext { engine, images, log: say, .. }: PullContext<'_>,
     image: &str,
     platform: &str,
     login: Option<&Login>,
-) -> Result<ImageInspect, NotHad> {
+) -> Result<ImageInspect, PrepareError> {
     for tried in 1.. {
-        match engine.inspect_image(image, PLAINLY).await {
+        match engine.inspect_image(image, NO_INSPECT_OPTIONS).await {
             Ok(about) => {
-                images.want(image, tried > 1);
+                images.record_use(image, tried > 1);
                 return Ok(about);
             }
             Err(error) if !is_missing(&error) => return Err(failed(image, &error)),
             Err(_) if tried > PULLS_MAX => {
-                return Err(NotHad::config(format!(
+                return Err(PrepareError::config(format!(
                     "image `{image}` is still missing after it was pulled"
                 )));
             }
             Err(_) => say(&format!("Pulling {image}")),
         }
-        if let Err(error) = create(engine, image, platform, login, STALLS_MAX).await {
+        if let Err(error) = pull_once(engine, image, platform, login, STALL_TIMEOUT).await {
             prepare_retry(shelf, image, &error, tried).await?;
         }
     }
@@ -312,14 +314,14 @@ async fn bring(
 ///
 /// Another pull would not help, or this was the last one.
 async fn prepare_retry(
-    shelf: Shelf<'_>,
+    shelf: PullContext<'_>,
     image: &str,
     error: &Error,
     tried: u32,
-) -> Result<(), NotHad> {
+) -> Result<(), PrepareError> {
     let is_last = tried >= PULLS_MAX;
     if !is_last
-        && error.to_string().contains(FULL)
+        && error.to_string().contains(DISK_FULL)
         && shelf.images.remove_oldest(shelf.engine).await
     {
         return Ok(());
@@ -327,17 +329,17 @@ async fn prepare_retry(
     if is_last || is_final(error) {
         return Err(failed(image, error));
     }
-    tokio::time::sleep(PULL_REST).await;
+    tokio::time::sleep(PULL_RETRY_DELAY).await;
     Ok(())
 }
 
-fn failed(image: &str, error: &Error) -> NotHad {
+fn failed(image: &str, error: &Error) -> PrepareError {
     let class = match error {
         error if is_final(error) => FailureClass::Config,
-        error if answers(error) => FailureClass::ImagePull,
+        error if is_engine_response(error) => FailureClass::ImagePull,
         _ => FailureClass::AgentLost,
     };
-    NotHad::new(class, format!("cannot pull image `{image}`: {}", said(error)))
+    PrepareError::new(class, format!("cannot pull image `{image}`: {}", error_message(error)))
 }
 
 /// Whether the error would recur on any agent: the image does not exist, its name is invalid, or
@@ -352,7 +354,7 @@ fn is_final(error: &Error) -> bool {
 
 /// Splits an image reference into its name and its tag or digest. The tag defaults to `latest`,
 /// because the engine would otherwise pull all tags.
-fn tagged(image: &str) -> (&str, &str) {
+fn split_tag(image: &str) -> (&str, &str) {
     if let Some((name, digest)) = image.split_once('@') {
         return (name, digest);
     }
@@ -389,14 +391,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_path_in_the_place_of_an_image_is_the_workflows_fault() {
+    async fn path_as_image_name_is_a_configuration_error() {
         let engine = crate::containers::client::client("/none".into(), <_>::default()).unwrap();
-        let error = engine.inspect_image("./Dockerfile", PLAINLY).await.unwrap_err();
+        let error = engine.inspect_image("./Dockerfile", NO_INSPECT_OPTIONS).await.unwrap_err();
         assert_eq!(failed("./Dockerfile", &error).class, FailureClass::Config);
     }
 
     #[test]
-    fn images_are_asked_for_by_tag_or_digest() {
+    fn image_reference_splits_into_name_and_tag_or_digest() {
         for (image, want) in [
             ("alpine", ("alpine", "latest")),
             ("alpine:3.22", ("alpine", "3.22")),
@@ -404,7 +406,7 @@ mod tests {
             ("localhost:5000/a/b:1", ("localhost:5000/a/b", "1")),
             ("a/b:1@sha256:ab", ("a/b:1", "sha256:ab")),
         ] {
-            assert_eq!(tagged(image), want);
+            assert_eq!(split_tag(image), want);
         }
     }
 }

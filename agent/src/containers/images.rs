@@ -14,33 +14,33 @@ use super::Containers;
 use super::errors::is_missing;
 
 /// An image that was requested this recently is not evicted, because a job may be about to use it.
-const REST: Duration = Duration::from_secs(600);
+const EVICTION_GRACE: Duration = Duration::from_secs(600);
 
 /// A directory with one marker file per image. The file's modification time is the image's last
 /// use.
 #[derive(Debug)]
-pub(super) struct Images {
+pub(super) struct TrackedImages {
     dir: PathBuf,
 }
 
-impl Images {
+impl TrackedImages {
     pub(super) fn new(data_dir: &Path) -> Self {
         Self { dir: data_dir.join("images") }
     }
 
     /// Whether this agent has pulled an image of this name.
     pub(super) fn has_pulled(&self, image: &str) -> bool {
-        self.note_of(image).exists()
+        self.marker_path(image).exists()
     }
 
-    fn note_of(&self, image: &str) -> PathBuf {
+    fn marker_path(&self, image: &str) -> PathBuf {
         self.dir.join(blake3::hash(image.as_bytes()).to_hex().as_str())
     }
 
     /// Records that a job uses `image`. An untracked image becomes tracked only if `is_pulled` is
     /// set. Write errors do not fail the job; at worst, the image is never evicted.
-    pub(super) fn want(&self, image: &str, is_pulled: bool) {
-        let path = self.note_of(image);
+    pub(super) fn record_use(&self, image: &str, is_pulled: bool) {
+        let path = self.marker_path(image);
         if !is_pulled && !path.exists() {
             return;
         }
@@ -56,7 +56,7 @@ impl Images {
 
     /// Removes the least recently used image. Returns false if no image can be removed.
     pub(super) async fn remove_oldest(&self, engine: &Docker) -> bool {
-        let until = SystemTime::now() - REST;
+        let until = SystemTime::now() - EVICTION_GRACE;
         for (_, path) in self.older(until).unwrap_or_default() {
             let Ok(image) = fs::read_to_string(&path) else { continue };
             match engine.remove_image(&image, None::<RemoveImageOptions>, None).await {
@@ -97,7 +97,7 @@ impl Images {
 impl Containers {
     /// Removes the least recently used image, if that frees space on the agent's disk. Returns
     /// false if nothing was removed.
-    pub(crate) async fn make_room(&self) -> bool {
+    pub(crate) async fn evict_image(&self) -> bool {
         let Ok((engine, _)) = self.connect().await else { return false };
         let images = &self.0.images;
         images.share_disk(&engine).await && images.remove_oldest(&engine).await
@@ -109,26 +109,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_image_that_was_wanted_last_goes_last_and_those_of_others_never() {
+    fn evicts_least_recently_used_first_and_never_untracked_images() {
         let dir = tempfile::tempdir().unwrap();
-        let images = Images::new(dir.path());
+        let images = TrackedImages::new(dir.path());
         let hour = |hours: u64| SystemTime::now() - Duration::from_secs(3600 * hours);
         let date = |image: &str, at: SystemTime| {
             let name = blake3::hash(image.as_bytes()).to_hex();
             let file = File::options().write(true).open(images.dir.join(name.as_str())).unwrap();
             file.set_modified(at).unwrap();
         };
-        images.want("made here", false);
+        images.record_use("made here", false);
         for (image, hours) in [("a", 2), ("b", 3), ("c", 1), ("new", 0)] {
-            images.want(image, true);
+            images.record_use(image, true);
             date(image, hour(hours));
         }
         let left = || {
-            let older = images.older(SystemTime::now() - REST).unwrap();
+            let older = images.older(SystemTime::now() - EVICTION_GRACE).unwrap();
             older.into_iter().map(|(_, path)| fs::read_to_string(path).unwrap()).collect::<Vec<_>>()
         };
         assert_eq!(left(), ["b", "a", "c"]);
-        images.want("b", false);
+        images.record_use("b", false);
         assert_eq!(left(), ["a", "c"]);
     }
 }

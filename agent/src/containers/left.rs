@@ -4,8 +4,8 @@
 use bollard::Docker;
 use nix::unistd::geteuid;
 
-use super::container::Blueprint;
-use super::engine::About;
+use super::container::ContainerSpec;
+use super::engine::LocalImage;
 use super::options::Options;
 use super::{Containers, mount, text};
 use crate::workspace::Workspace;
@@ -23,19 +23,19 @@ pub(super) fn may_leave_files(options: &Options, workspace: &Workspace) -> bool 
 
 /// Changes the owner of the job's files to the agent's user, from a temporary container of the
 /// local `image`. Returns false if that container may still exist.
-pub(super) async fn give_back(
+pub(super) async fn restore_ownership(
     containers: &Containers,
     engine: &Docker,
-    image: &About,
+    image: &LocalImage,
     workspace: &Workspace,
 ) -> bool {
     let mut blueprint =
-        Blueprint::new(image, Options::default(), (Some("none"), std::iter::empty()));
+        ContainerSpec::new(image, Options::default(), (Some("none"), std::iter::empty()));
     blueprint.body.networking_config = None;
     blueprint.mounts = vec![mount(workspace.root(), &text(workspace.root()))];
-    match containers.make(engine, blueprint).await {
+    match containers.start_supervised(engine, blueprint).await {
         Ok(mut container) => {
-            container.give_folders(&[workspace.root().to_owned()]).await;
+            container.chown_directories(&[workspace.root().to_owned()]).await;
             container.remove().await
         }
         Err(error) => {

@@ -14,12 +14,12 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::client::{HEARD_BYTES_MAX, get};
+use super::client::{STREAM_BYTES_MAX, get};
 
 /// An entry in the engine's list of containers.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub(super) struct Listed {
+pub(super) struct ListedContainer {
     pub(super) id: String,
     pub(super) labels: Option<HashMap<String, String>>,
 }
@@ -29,7 +29,7 @@ pub(super) async fn list(
     socket: &Path,
     filters: &Value,
     bytes_max: usize,
-) -> Result<Vec<Listed>, Error> {
+) -> Result<Vec<ListedContainer>, Error> {
     let filters = filters.to_string();
     let filters = utf8_percent_encode(&filters, NON_ALPHANUMERIC);
     let path = format!("/containers/json?all=true&filters={filters}");
@@ -37,8 +37,8 @@ pub(super) async fn list(
 }
 
 /// Lists the containers in the machine's engine that have `label`.
-pub(super) async fn labelled(socket: &Path, label: &str) -> Result<Vec<Listed>, Error> {
-    list(socket, &json!({ "label": [label] }), HEARD_BYTES_MAX).await
+pub(super) async fn labelled(socket: &Path, label: &str) -> Result<Vec<ListedContainer>, Error> {
+    list(socket, &json!({ "label": [label] }), STREAM_BYTES_MAX).await
 }
 
 /// Lists the networks that have `label`.

@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_tells_its_registry() {
+    fn registry_is_derived_from_the_image_name() {
         for (image, want) in [
             ("alpine:3", HUB),
             ("me/it", HUB),

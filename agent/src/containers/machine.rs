@@ -7,33 +7,33 @@ use bollard::Docker;
 use steading_model::FailureClass;
 use tokio::sync::watch;
 
-use super::client::{OLDEST, unversioned};
+use super::client::{API_VERSION, unversioned};
 use super::text;
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 
 /// Timeout for the start of a response, in seconds.
-const ANSWER_S_MAX: u64 = 120;
+const RESPONSE_TIMEOUT_S: u64 = 120;
 
 /// Timeout for a ping. A hung engine accepts connections but never responds.
-const ALIVE_MAX: Duration = Duration::from_secs(10);
+const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The error message for a machine without a reachable engine.
-const AWAY: &str = "no container engine is reachable; start Docker or the Podman socket, add this \
+const NO_ENGINE_MESSAGE: &str = "no container engine is reachable; start Docker or the Podman socket, add this \
                     user to the socket's group, or set `DOCKER_HOST`";
 
 /// The machine's container engine, on an agent whose jobs may use it.
 #[derive(Debug)]
-pub(crate) struct Machine {
+pub(crate) struct HostEngine {
     /// Whether the agent stops accepting jobs while the engine is down, so that other agents run
     /// them.
-    pub(super) is_watched: bool,
+    pub(super) is_monitored: bool,
     /// The error of the last connection attempt, if that attempt failed.
-    away: watch::Sender<Option<String>>,
+    last_error: watch::Sender<Option<String>>,
 }
 
-impl Machine {
+impl HostEngine {
     pub(crate) fn new(is_watched: bool) -> Self {
-        Self { is_watched, away: watch::Sender::default() }
+        Self { is_monitored: is_watched, last_error: watch::Sender::default() }
     }
 
     /// Connects to the engine, and returns a client and the socket path.
@@ -41,19 +41,19 @@ impl Machine {
     /// # Errors
     ///
     /// No engine is reachable. The message suggests a fix.
-    pub(super) async fn connect(&self) -> Result<(Docker, PathBuf), NotHad> {
-        let connected = connect(ALIVE_MAX).await;
-        self.away.send_replace(connected.as_ref().err().cloned());
+    pub(super) async fn connect(&self) -> Result<(Docker, PathBuf), PrepareError> {
+        let connected = connect(PING_TIMEOUT).await;
+        self.last_error.send_replace(connected.as_ref().err().cloned());
         connected.map_err(|why| {
             let class =
-                if self.is_watched { FailureClass::AgentLost } else { FailureClass::Config };
-            NotHad::new(class, format!("cannot start the job's containers: {why}"))
+                if self.is_monitored { FailureClass::AgentLost } else { FailureClass::Config };
+            PrepareError::new(class, format!("cannot start the job's containers: {why}"))
         })
     }
 
     /// Waits until a connection attempt has failed, and returns its error.
-    pub(super) async fn missed(&self) -> String {
-        let mut away = self.away.subscribe();
+    pub(super) async fn wait_for_outage(&self) -> String {
+        let mut away = self.last_error.subscribe();
         // The sender is in `self`, so waiting cannot fail.
         let why = away.wait_for(Option::is_some).await;
         why.ok().and_then(|why| why.clone()).unwrap_or_default()
@@ -68,9 +68,9 @@ impl Machine {
 /// No engine is reachable. The message suggests a fix.
 pub(super) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), String> {
     let mut hangs = None;
-    for socket in known()? {
+    for socket in candidate_sockets()? {
         let path = text(&socket);
-        let Ok(engine) = Docker::connect_with_unix(&path, ANSWER_S_MAX, &OLDEST) else {
+        let Ok(engine) = Docker::connect_with_unix(&path, RESPONSE_TIMEOUT_S, &API_VERSION) else {
             continue;
         };
         let engine = unversioned(engine);
@@ -85,11 +85,11 @@ pub(super) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), St
             }
         }
     }
-    Err(hangs.unwrap_or_else(|| AWAY.to_owned()))
+    Err(hangs.unwrap_or_else(|| NO_ENGINE_MESSAGE.to_owned()))
 }
 
 /// Returns the socket paths to try.
-fn known() -> Result<Vec<PathBuf>, String> {
+fn candidate_sockets() -> Result<Vec<PathBuf>, String> {
     let Some(host) = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty()) else {
         return Ok(sockets().collect());
     };

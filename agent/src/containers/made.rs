@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use steading_model::FailureClass;
 use tokio_util::io::StreamReader;
 
-use super::client::Heard;
+use super::client::ReadBudget;
 use super::errors::{is_missing, why};
 use crate::supervisor::Supervisor;
 
@@ -24,22 +24,25 @@ const GONE_POLLS_MAX: u32 = 1_000;
 const POLLS_PER_REMOVAL: u32 = 100;
 
 /// Maximum amount of a supervisor's stderr that is kept to explain a failed start, in bytes.
-const SAID_BYTES_MAX: usize = 4 << 10;
+const STDERR_BYTES_MAX: usize = 4 << 10;
 
 /// Timeout for short engine operations, such as removing a container.
-pub(super) const ANSWER_MAX: Duration = Duration::from_secs(40);
+pub(super) const OPERATION_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A container's ID, with the engine that holds the container.
 #[derive(Clone, Debug)]
-pub(super) struct Made {
+pub(super) struct ContainerHandle {
     pub(super) engine: Docker,
     pub(super) id: String,
 }
 
-impl Made {
+impl ContainerHandle {
     /// Attaches to the container, starts it, and waits until its supervisor responds. Attaching
     /// first ensures that no output is lost.
-    pub(super) async fn begin(&self, used: Heard) -> Result<Supervisor, (FailureClass, String)> {
+    pub(super) async fn attach_and_start(
+        &self,
+        used: ReadBudget,
+    ) -> Result<Supervisor, (FailureClass, String)> {
         let streams = AttachContainerOptionsBuilder::default();
         let streams = streams.stream(true).stdin(true).stdout(true).stderr(true).build();
         let attached = self.engine.attach_container(&self.id, Some(streams)).await;
@@ -47,13 +50,13 @@ impl Made {
         let errors: Arc<Mutex<String>> = Arc::default();
         let heard = Arc::clone(&errors);
         let output = attached.output.inspect(move |piece| {
-            used.used(piece.as_ref().map_or(0, |piece| piece.as_ref().len()));
+            used.replenish(piece.as_ref().map_or(0, |piece| piece.as_ref().len()));
         });
         let said = output.map(move |piece| match piece {
             Ok(LogOutput::StdErr { message }) => {
                 // Steps can also write to this stream, so limit how much is kept.
                 let mut heard = heard.lock();
-                if heard.len() < SAID_BYTES_MAX {
+                if heard.len() < STDERR_BYTES_MAX {
                     let said = String::from_utf8_lossy(&message);
                     tracing::warn!(
                         said = said.trim(),
@@ -69,8 +72,8 @@ impl Made {
         let started = self.engine.start_container(&self.id, None).await;
         started.map_err(|error| why(&error))?;
         let mut supervisor =
-            Supervisor::over(Box::new(attached.input), Box::new(StreamReader::new(said)));
-        match supervisor.answers().await {
+            Supervisor::from_streams(Box::new(attached.input), Box::new(StreamReader::new(said)));
+        match supervisor.sync().await {
             Ok(()) => Ok(supervisor),
             Err(error) => {
                 let said = errors.lock();
@@ -82,7 +85,7 @@ impl Made {
     /// Removes the container and waits until it is gone. Returns false if that could not be
     /// confirmed in time.
     pub(super) async fn remove(&self) -> bool {
-        let gone = tokio::time::timeout(ANSWER_MAX, self.remove_now()).await;
+        let gone = tokio::time::timeout(OPERATION_TIMEOUT, self.remove_now()).await;
         gone.unwrap_or_else(|_| {
             tracing::error!(
                 id = self.id,

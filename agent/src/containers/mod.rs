@@ -50,33 +50,35 @@ use bollard::Docker;
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::OnceCell;
 
-use container::Blueprint;
 pub(crate) use container::Container;
+use container::ContainerSpec;
 pub(crate) use door::{SUB_COMMAND as DOOR_COMMAND, main as door_main};
-use engine::{About, Say, Shelf};
-use images::Images;
+use engine::{LocalImage, LogCallback, PullContext};
+use images::TrackedImages;
 pub(crate) use login::known as login_for;
-pub(crate) use machine::Machine;
-use network::Removals;
+pub(crate) use machine::HostEngine;
+use network::NetworkRemovals;
 pub(crate) use network::proxies;
 use options::Options;
 pub(crate) use options::split;
-use own::Own;
-pub(crate) use own::{ENGINE_PLACE, OwnSpec, try_own};
+use own::PrivateEngine;
+pub(crate) use own::{ENGINE_MOUNT_POINT, PrivateEngineSpec, probe_private_engine};
 pub(crate) use owner::{SUB_COMMAND as OWNER_COMMAND, USER_COMMAND, main as owner_main, user_main};
-pub(crate) use places::{ActionPlace, FILES_OF_IMAGES, WORKSPACE_OF_IMAGES, as_steps_call};
+pub(crate) use places::{
+    ActionMount, DOCKER_ACTION_FILE_COMMANDS, DOCKER_ACTION_WORKSPACE, to_step_path,
+};
 use places::{mount, mounts};
-pub(crate) use ports::{Turn, Turns};
-use project::{Project, Projects};
+pub(crate) use ports::{PortReservation, PortReservations};
+use project::{ComposeProject, ComposeProjects};
 pub(crate) use rootless::{SUB_COMMAND as ENGINE_COMMAND, main as engine_main};
 use services::Service;
-pub(crate) use socket::{listen_in, short};
-pub(crate) use wanted::{Wanted, WantedByJob};
+pub(crate) use socket::{listen_in, short_socket_path};
+pub(crate) use wanted::{ContainerRequest, JobContainerRequests};
 
-use crate::limits::Share;
+use crate::limits::JobLimits;
 use crate::mask::Secrets;
 use crate::supervisor::LeaseHandle;
-use crate::uses::{NotHad, Pins};
+use crate::uses::{PrepareError, RunPins};
 use crate::workspace::Workspace;
 
 /// The default path at which Docker clients look for the engine's socket.
@@ -87,7 +89,7 @@ pub(crate) const ENGINE_VARIABLES: [&str; 2] = ["DOCKER_HOST", "CONTAINER_HOST"]
 
 /// The variable that sets the project name of `docker compose`. Without it, all jobs would share
 /// one project name.
-pub(crate) const COMPOSE: &str = "COMPOSE_PROJECT_NAME";
+pub(crate) const COMPOSE_PROJECT_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
 
 /// Disables BuildKit. Otherwise the Docker CLI assumes that Podman cannot build images, and leaves
 /// the built image inside a builder container.
@@ -95,28 +97,28 @@ pub(crate) const LEGACY_BUILDER: [&str; 2] = ["DOCKER_BUILDKIT", "0"];
 
 /// Timeout for checking whether an engine is running. It is short because most jobs never use an
 /// engine.
-const ASKED_MAX: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Container state shared by all jobs of an agent, optionally bound to one job's Compose project.
 /// Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Containers(Arc<Shared>, Option<Arc<Project>>);
+pub(crate) struct Containers(Arc<Shared>, Option<Arc<ComposeProject>>);
 
 #[derive(Debug)]
 struct Shared {
     data_dir: PathBuf,
     /// The random ID stored in the data directory, or an empty string if it could not be written.
-    folder: String,
+    data_dir_id: String,
     /// The machine's engine, if jobs may use it.
-    machine: Option<Machine>,
-    projects: Arc<Projects>,
-    images: Images,
-    turns: Turns,
-    removals: Removals,
+    host_engine: Option<HostEngine>,
+    projects: Arc<ComposeProjects>,
+    images: TrackedImages,
+    port_reservations: PortReservations,
+    removals: NetworkRemovals,
     /// Path of the `stead` binary inside containers.
     program: OnceCell<String>,
     /// Prevents two jobs from copying a binary at the same time.
-    carrying: Arc<tokio::sync::Mutex<()>>,
+    copy_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The containers of one job.
@@ -124,9 +126,9 @@ struct Shared {
 pub struct JobContainers {
     /// The shared container state, the job's lease and its run's image pins. `None` if containers
     /// are disabled on this agent.
-    of: Option<(Containers, LeaseHandle, Pins)>,
+    job_scope: Option<(Containers, LeaseHandle, RunPins)>,
     /// The job's private engine. `None` if the job uses the machine's engine.
-    own: Option<Arc<Own>>,
+    private_engine: Option<Arc<PrivateEngine>>,
     engine: Option<Docker>,
     /// Path of the engine's socket.
     socket: PathBuf,
@@ -134,15 +136,15 @@ pub struct JobContainers {
     pub(crate) steps: Option<Container>,
     services: Vec<Service>,
     /// Detects a restart of the machine's engine while it runs the job's services.
-    lifeline: Option<outage::Lifeline>,
+    lifeline: Option<outage::RestartDetector>,
     /// The image of a service that may write files into the job's directories that the agent's user
     /// cannot delete.
-    writer: Option<About>,
+    writer_image: Option<LocalImage>,
     network: Option<String>,
     /// The host ports reserved for the job's containers.
-    turn: Option<Turn>,
+    port_reservation: Option<PortReservation>,
     /// The job's resource limits, if the agent enforces any.
-    share: Option<Share>,
+    share: Option<JobLimits>,
     /// The secrets masked in the job's logs. Steps can add more.
     pub(crate) secrets: Secrets,
     /// The job's `docker compose` project name.
@@ -153,31 +155,31 @@ pub struct JobContainers {
 
 impl Containers {
     /// Creates the shared state. `machine` is the machine's engine, if jobs may use it.
-    pub(crate) fn new(data_dir: &Path, machine: Option<Machine>) -> Self {
+    pub(crate) fn new(data_dir: &Path, machine: Option<HostEngine>) -> Self {
         let shared = Arc::new(Shared {
             data_dir: data_dir.to_owned(),
-            folder: sweep::number_of(data_dir).unwrap_or_default(),
-            machine,
+            data_dir_id: sweep::data_dir_id(data_dir).unwrap_or_default(),
+            host_engine: machine,
             projects: Arc::default(),
-            images: Images::new(data_dir),
-            turns: Turns::default(),
-            removals: Removals::default(),
+            images: TrackedImages::new(data_dir),
+            port_reservations: PortReservations::default(),
+            removals: NetworkRemovals::default(),
             program: OnceCell::new(),
-            carrying: Arc::default(),
+            copy_lock: Arc::default(),
         });
         Self(shared, None)
     }
 
-    pub(crate) fn turns(&self) -> &Turns {
-        &self.0.turns
+    pub(crate) fn port_reservations(&self) -> &PortReservations {
+        &self.0.port_reservations
     }
 
     /// Removes the containers and networks left by killed agents, if an engine is reachable.
-    pub(crate) async fn begin(&self) {
-        let engine = match &self.0.machine {
-            Some(machine) if machine.is_watched => machine.connect().await.ok(),
+    pub(crate) async fn sweep_if_reachable(&self) {
+        let engine = match &self.0.host_engine {
+            Some(machine) if machine.is_monitored => machine.connect().await.ok(),
             // Check even without a monitored engine, because earlier jobs may have used one.
-            Some(_) | None => machine::connect(ASKED_MAX).await.ok(),
+            Some(_) | None => machine::connect(PROBE_TIMEOUT).await.ok(),
         };
         if let Some((engine, socket)) = engine {
             self.sweep(&engine, &socket).await;
@@ -185,18 +187,20 @@ impl Containers {
     }
 
     /// Connects to the machine's engine, and returns a client and the socket path.
-    async fn connect(&self) -> Result<(Docker, PathBuf), NotHad> {
-        let machine = self.0.machine.as_ref();
+    async fn connect(&self) -> Result<(Docker, PathBuf), PrepareError> {
+        let machine = self.0.host_engine.as_ref();
         machine
             .ok_or_else(|| {
-                NotHad::config("jobs on this agent may not use the machine's container engine")
+                PrepareError::config(
+                    "jobs on this agent may not use the machine's container engine",
+                )
             })?
             .connect()
             .await
     }
 
     /// Whether the machine's engine currently responds.
-    pub(crate) async fn answers(&self) -> bool {
+    pub(crate) async fn engine_responds(&self) -> bool {
         self.connect().await.is_ok()
     }
 }
@@ -207,12 +211,12 @@ impl JobContainers {
     pub(crate) fn new(
         containers: Containers,
         lease: LeaseHandle,
-        pins: Pins,
-        share: Option<Share>,
+        pins: RunPins,
+        share: Option<JobLimits>,
     ) -> Self {
-        let own = containers.0.projects.begin(&containers.0.folder);
+        let own = containers.0.projects.begin(&containers.0.data_dir_id);
         let (project, containers) = (own.name.clone(), Containers(containers.0, Some(own.into())));
-        Self { of: Some((containers, lease, pins)), share, project, ..Self::default() }
+        Self { job_scope: Some((containers, lease, pins)), share, project, ..Self::default() }
     }
 
     /// Gives the job a private engine.
@@ -220,16 +224,17 @@ impl JobContainers {
     /// # Errors
     ///
     /// The engine's directory or socket cannot be created.
-    pub(crate) async fn with_own(mut self, spec: OwnSpec) -> io::Result<Self> {
-        if let Some((Containers(_, Some(project)), ..)) = &self.of {
-            self.own = Some(Arc::new(Own::listen(spec, project.heard.clone()).await?));
+    pub(crate) async fn with_private_engine(mut self, spec: PrivateEngineSpec) -> io::Result<Self> {
+        if let Some((Containers(_, Some(project)), ..)) = &self.job_scope {
+            self.private_engine =
+                Some(Arc::new(PrivateEngine::listen(spec, project.read_budget.clone()).await?));
         }
         Ok(self)
     }
 
-    fn containers(&self) -> Result<&Containers, NotHad> {
-        let (containers, ..) = self.of.as_ref().ok_or_else(|| {
-            NotHad::config(
+    fn containers(&self) -> Result<&Containers, PrepareError> {
+        let (containers, ..) = self.job_scope.as_ref().ok_or_else(|| {
+            PrepareError::config(
                 "containers are disabled on this agent; start it with `stead agent --containers \
                  shared`, or with `--containers trusted` if jobs may have full control of the \
                  machine",
@@ -238,15 +243,15 @@ impl JobContainers {
         Ok(containers)
     }
 
-    async fn engine(&mut self) -> Result<Docker, NotHad> {
+    async fn engine(&mut self) -> Result<Docker, PrepareError> {
         let containers = self.containers()?.clone();
         if self.engine.is_none() {
-            let (engine, socket) = match &self.own {
+            let (engine, socket) = match &self.private_engine {
                 Some(own) => (own.client().await?, own.socket()),
                 None => containers.connect().await?,
             };
-            if let (None, Some(project)) = (&self.own, &containers.1) {
-                project.has_asked.store(true, Ordering::Relaxed);
+            if let (None, Some(project)) = (&self.private_engine, &containers.1) {
+                project.used_engine.store(true, Ordering::Relaxed);
                 containers.sweep(&engine, &socket).await;
             }
             (self.engine, self.socket) = (Some(engine), socket);
@@ -265,18 +270,18 @@ impl JobContainers {
     /// No engine is available, an image does not exist, or a container fails to start.
     pub(crate) async fn start(
         &mut self,
-        wanted: &WantedByJob,
+        wanted: &JobContainerRequests,
         workspace: &Workspace,
-        say: Say<'_>,
+        say: LogCallback<'_>,
         unwanted: impl Future<Output = ()>,
-    ) -> Result<bool, NotHad> {
+    ) -> Result<bool, PrepareError> {
         tokio::pin!(unwanted);
         let engine = tokio::select! {
             engine = self.engine() => engine?,
             () = &mut unwanted => return Ok(false),
         };
         let all = wanted.steps.iter().chain(wanted.services.iter().map(|(_, service)| service));
-        let all: Result<Vec<(&Wanted, Options)>, NotHad> =
+        let all: Result<Vec<(&ContainerRequest, Options)>, PrepareError> =
             all.map(|one| Ok((one, one.options(workspace, &self.socket)?))).collect();
         // Steps in a job container reach services by host name. Service ports are published only if
         // the steps can access the host's network.
@@ -290,9 +295,9 @@ impl JobContainers {
             Err(_) if publish => wanted.ports_named(),
             Err(_) => Vec::new(),
         };
-        let turns = self.containers()?.0.turns.clone();
-        let (_, _, pins) = self.of.as_ref().expect("it was asked for the engine");
-        let shelf = self.shelf(&engine, say)?;
+        let turns = self.containers()?.0.port_reservations.clone();
+        let (_, _, pins) = self.job_scope.as_ref().expect("it was asked for the engine");
+        let shelf = self.pull_context(&engine, say)?;
         let mut turn = None;
         let ready = async {
             let images = all.iter().flatten().map(|(wanted, options)| {
@@ -301,7 +306,11 @@ impl JobContainers {
             });
             let wait = |port: u16, who: &str| {
                 // On a shared agent, the other job may belong to another tenant, so hide its name.
-                let who = if self.own.is_some() { "another job" } else { &format!("job `{who}`") };
+                let who = if self.private_engine.is_some() {
+                    "another job"
+                } else {
+                    &format!("job `{who}`")
+                };
                 say(&format!("Waiting for port {port}, which is in use by {who} on this machine"));
             };
             let turn = async { turn = Some(turns.take(ports, &wanted.name, wait).await) };
@@ -313,38 +322,41 @@ impl JobContainers {
         };
         // Keep the reservation even on failure, so that cleanup steps do not reach another job's
         // services on these ports.
-        self.turn = turn;
+        self.port_reservation = turn;
         // The creation of containers below is not cancellable, so that everything created is
         // recorded and can be removed.
         let Some(images) = images.transpose()? else { return Ok(false) };
         let (all, labels) = (all?, self.containers()?.labels().into());
         let network = network::create(&engine, labels).await?;
         self.network = Some(network);
-        if self.own.is_none() && !wanted.services.is_empty() {
-            self.lifeline = outage::Lifeline::to(&self.socket).await;
+        if self.private_engine.is_none() && !wanted.services.is_empty() {
+            self.lifeline = outage::RestartDetector::connect(&self.socket).await;
         }
 
-        let (containers, ..) = self.of.as_ref().expect("it was asked above");
+        let (containers, ..) = self.job_scope.as_ref().expect("it was asked above");
         let mut plans = Vec::new();
         for ((wanted, options), about) in all.into_iter().zip(images) {
             plans.push((wanted, options, about));
         }
         let steps = wanted.steps.as_ref().map(|_| plans.remove(0));
         let writer = plans.iter().find(|(_, options, _)| left::may_leave_files(options, workspace));
-        self.writer = writer.map(|(.., about)| about.clone());
+        self.writer_image = writer.map(|(.., about)| about.clone());
         let (network, socket, share) = (self.network.as_deref(), &self.socket, self.share);
-        let (project, own) = (&self.project, self.own.as_deref());
+        let (project, own) = (&self.project, self.private_engine.as_deref());
         let steps = async {
             let (asked, options, about) = steps?;
-            let mut blueprint = Blueprint::new(&about, options, (network, containers.proxies()));
+            let mut blueprint =
+                ContainerSpec::new(&about, options, (network, containers.proxies()));
             blueprint.mounts = mounts(workspace, socket, &wanted.repository);
             blueprint.share = share;
-            let made = containers.make(&engine, blueprint).await;
+            let made = containers.start_supervised(&engine, blueprint).await;
             Some(made.map(|mut made| {
-                made.join(own);
+                made.join_private_engine(own);
                 made.environment.extend(asked.env.clone());
-                made.environment.insert("HOME".to_owned(), text(&workspace.seen().home));
-                made.environment.entry(COMPOSE.to_owned()).or_insert_with(|| project.clone());
+                made.environment.insert("HOME".to_owned(), text(&workspace.step_paths().home));
+                made.environment
+                    .entry(COMPOSE_PROJECT_VARIABLE.to_owned())
+                    .or_insert_with(|| project.clone());
                 made.environment.extend(own.map(|_| LEGACY_BUILDER.map(str::to_owned).into()));
                 made
             }))
@@ -369,12 +381,12 @@ impl JobContainers {
             Some(Err(error)) => failed = Some(error),
             None => (),
         }
-        let (_, lease, _) = self.of.as_ref().expect("it was asked above");
+        let (_, lease, _) = self.job_scope.as_ref().expect("it was asked above");
         if let Some(steps) = &self.steps {
-            lease.takes_along(steps.supervisor.lease()).await;
+            lease.attach_container(steps.supervisor.lease()).await;
         }
         if wanted.is_machine {
-            self.make_machine().await?;
+            self.emulate_machine().await?;
         }
         if let Some(error) = failed {
             return Err(error);
@@ -389,18 +401,18 @@ impl JobContainers {
     /// Whether steps may run after [`Self::start`] was abandoned. The engine must be responding,
     /// and the job must hold its ports.
     pub(crate) const fn may_be_used(&self) -> bool {
-        self.turn.is_some() && !self.is_stuck
+        self.port_reservation.is_some() && !self.is_stuck
     }
 
     /// Makes the job container behave like a runner machine, with `sudo` and with services on
     /// `localhost`.
-    async fn make_machine(&mut self) -> Result<(), NotHad> {
+    async fn emulate_machine(&mut self) -> Result<(), PrepareError> {
         let failed = |why: String| {
-            NotHad::config(format!("cannot use the job's image as a runner machine: {why}"))
+            PrepareError::config(format!("cannot use the job's image as a runner machine: {why}"))
         };
         let tools = self.containers()?.clone().tools().await?;
         let Some(steps) = &mut self.steps else { return Ok(()) };
-        steps.has_bash = steps.has("bash").await;
+        steps.has_bash = steps.has_command("bash").await;
         let path = steps.environment.entry("PATH".to_owned()).or_default();
         path.push_str(&format!(":{tools}"));
         let mut taken = BTreeSet::new();
@@ -412,7 +424,7 @@ impl JobContainers {
                 let port = (wanted..=u16::MAX).find(|port| taken.insert(*port)).unwrap_or(wanted);
                 *at = port.to_string();
                 let service = format!("{}:{own}", service.name);
-                steps.pass_on(port, &service).await.map_err(failed)?;
+                steps.forward_port(port, &service).await.map_err(failed)?;
             }
         }
         Ok(())
@@ -420,24 +432,25 @@ impl JobContainers {
 
     /// Starts the container of a Docker action in the job's network. Returns `None` if `unwanted`
     /// completes first.
-    pub(crate) async fn of_action(
+    pub(crate) async fn start_action_container(
         &mut self,
         image: &str,
-        (workspace, places): (&Workspace, &[ActionPlace]),
-        say: Say<'_>,
+        (workspace, places): (&Workspace, &[ActionMount]),
+        say: LogCallback<'_>,
         unwanted: impl Future<Output = ()>,
-    ) -> Result<Option<(Container, About)>, NotHad> {
+    ) -> Result<Option<(Container, LocalImage)>, PrepareError> {
         tokio::pin!(unwanted);
         let engine = tokio::select! {
             engine = self.engine() => engine?,
             () = &mut unwanted => return Ok(None),
         };
-        let (containers, lease, pins) = self.of.as_ref().expect("it was asked for the engine");
+        let (containers, lease, pins) =
+            self.job_scope.as_ref().expect("it was asked for the engine");
         let about = tokio::select! {
-            about = engine::pull(self.shelf(&engine, say)?, image, "", (None, None), pins) => about?,
+            about = engine::pull(self.pull_context(&engine, say)?, image, "", (None, None), pins) => about?,
             () = &mut unwanted => return Ok(None),
         };
-        let mut blueprint = Blueprint::new(
+        let mut blueprint = ContainerSpec::new(
             &about,
             Options::default(),
             (self.network.as_deref(), containers.proxies()),
@@ -445,32 +458,51 @@ impl JobContainers {
         blueprint.mounts = mounts(workspace, &self.socket, "");
         blueprint.share = self.share;
         blueprint.mounts.extend(places.iter().map(|place| mount(&place.outside, &place.inside)));
-        let mut made = containers.make(&engine, blueprint).await?;
-        made.join(self.own.as_deref());
-        made.environment.entry(COMPOSE.to_owned()).or_insert_with(|| self.project.clone());
-        lease.takes_along(made.supervisor.lease()).await;
+        let mut made = containers.start_supervised(&engine, blueprint).await?;
+        made.join_private_engine(self.private_engine.as_deref());
+        made.environment
+            .entry(COMPOSE_PROJECT_VARIABLE.to_owned())
+            .or_insert_with(|| self.project.clone());
+        lease.attach_container(made.supervisor.lease()).await;
         Ok(Some((made, about)))
     }
 
     /// Returns the context for pulling this job's images.
-    fn shelf<'a>(&'a self, engine: &'a Docker, say: Say<'a>) -> Result<Shelf<'a>, NotHad> {
-        let images = match &self.own {
+    fn pull_context<'a>(
+        &'a self,
+        engine: &'a Docker,
+        say: LogCallback<'a>,
+    ) -> Result<PullContext<'a>, PrepareError> {
+        let images = match &self.private_engine {
             Some(own) => &own.images,
             None => &self.containers()?.0.images,
         };
         // A private engine starts empty, so its images cannot be stale.
-        let refuses_stale = self.own.is_none()
-            && self.containers()?.0.machine.as_ref().is_some_and(|machine| machine.is_watched);
-        Ok(Shelf { engine, images, say, has_logins: self.own.is_none(), refuses_stale })
+        let refuses_stale = self.private_engine.is_none()
+            && self
+                .containers()?
+                .0
+                .host_engine
+                .as_ref()
+                .is_some_and(|machine| machine.is_monitored);
+        Ok(PullContext {
+            engine,
+            images,
+            log: say,
+            has_logins: self.private_engine.is_none(),
+            refuses_stale,
+        })
     }
 
     /// Removes all of the job's containers, and returns ownership of the job's files to the agent's
     /// user.
     pub(crate) async fn stop(self, workspace: &Workspace) {
-        if let Some((_, lease, _)) = &self.of {
-            lease.leaves_behind().await;
+        if let Some((_, lease, _)) = &self.job_scope {
+            lease.detach_containers().await;
         }
-        if let (Some(own), Some((Containers(_, Some(project)), ..))) = (&self.own, &self.of) {
+        if let (Some(own), Some((Containers(_, Some(project)), ..))) =
+            (&self.private_engine, &self.job_scope)
+        {
             own.stop().await;
             return project.is_gone.store(true, Ordering::Relaxed);
         }
@@ -485,15 +517,18 @@ impl JobContainers {
         };
         let services = join_all(self.services.into_iter().map(Service::stop));
         let (steps, services) = tokio::join!(steps, services);
-        let Some((containers @ Containers(shared, Some(own)), ..)) = &self.of else { return };
+        let Some((containers @ Containers(shared, Some(own)), ..)) = &self.job_scope else {
+            return;
+        };
         let mut is_gone = steps && services.into_iter().all(|is_gone| is_gone);
-        if let Some((image, engine)) = self.writer.as_ref().zip(self.engine.as_ref()) {
-            is_gone &= Box::pin(left::give_back(containers, engine, image, workspace)).await;
+        if let Some((image, engine)) = self.writer_image.as_ref().zip(self.engine.as_ref()) {
+            is_gone &=
+                Box::pin(left::restore_ownership(containers, engine, image, workspace)).await;
         }
         let engine = match self.engine.clone() {
             Some(engine) => Some((engine, self.socket)),
             // Steps may have used the engine directly even though the job requested no containers.
-            None => machine::connect(ASKED_MAX).await.ok(),
+            None => machine::connect(PROBE_TIMEOUT).await.ok(),
         };
         is_gone &= match &engine {
             Some((engine, socket)) => {

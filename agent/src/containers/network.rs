@@ -15,10 +15,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 
-use super::errors::{answers, is_missing, said};
-use super::made::{ANSWER_MAX, Made};
-use super::socket::short;
-use crate::uses::NotHad;
+use super::errors::{error_message, is_engine_response, is_missing};
+use super::made::{ContainerHandle, OPERATION_TIMEOUT};
+use super::socket::short_socket_path;
+use crate::uses::PrepareError;
 
 /// Maximum number of random subnets to try.
 const NETWORKS_TRIED_MAX: u32 = 20;
@@ -45,7 +45,7 @@ pub(crate) fn proxies(are_trusted: bool) -> impl Iterator<Item = (String, String
 /// so neither the job nor the agent waits. The engine finishes the removal even if the agent exits.
 /// A later sweep removes any network that remains.
 #[derive(Debug, Default)]
-pub(super) struct Removals(Mutex<JoinSet<()>>);
+pub(super) struct NetworkRemovals(Mutex<JoinSet<()>>);
 
 /// Creates a network for one job, and returns its name.
 ///
@@ -55,7 +55,7 @@ pub(super) struct Removals(Mutex<JoinSet<()>>);
 pub(super) async fn create(
     engine: &Docker,
     labels: HashMap<String, String>,
-) -> Result<String, NotHad> {
+) -> Result<String, PrepareError> {
     let mut tried = 0;
     loop {
         let number = steading_base::random().to_le_bytes();
@@ -78,10 +78,10 @@ pub(super) async fn create(
             // Return the name, which is how the engine refers to the network when it describes
             // containers.
             Ok(_) => return Ok(name),
-            Err(error) if tried == NETWORKS_TRIED_MAX || !answers(&error) => {
+            Err(error) if tried == NETWORKS_TRIED_MAX || !is_engine_response(&error) => {
                 let message =
-                    format!("cannot create the job's container network: {}", said(&error));
-                return Err(NotHad::new(FailureClass::AgentLost, message));
+                    format!("cannot create the job's container network: {}", error_message(&error));
+                return Err(PrepareError::new(FailureClass::AgentLost, message));
             }
             Err(_) => tried += 1,
         }
@@ -92,13 +92,13 @@ pub(super) async fn create(
 /// still exist.
 pub(super) async fn remove(engine: &Docker, id: &str) -> bool {
     is_gone(id, async {
-        empty(engine, id).await?;
+        remove_members(engine, id).await?;
         engine.remove_network(id).await
     })
     .await
 }
 
-impl Removals {
+impl NetworkRemovals {
     /// Like [`remove`], but returns once the request has been sent. `ended` is later called with
     /// true if the network is gone.
     pub(super) async fn begin(
@@ -109,18 +109,19 @@ impl Removals {
         ended: impl FnOnce(bool) + Send + 'static,
     ) {
         let asked = async {
-            empty(engine, &id).await?;
+            remove_members(engine, &id).await?;
             // Write the request directly, because bollard does not report when a request has been
             // sent.
-            let (_folder, place) = short(socket)?;
+            let (_folder, place) = short_socket_path(socket)?;
             let mut stream = UnixStream::connect(place).await?;
             let request = format!("DELETE /networks/{id} HTTP/1.1\r\nHost: engine\r\n\r\n");
             stream.write_all(request.as_bytes()).await?;
             Ok(stream)
         };
-        let asked = tokio::time::timeout(2 * ANSWER_MAX, asked).await;
+        let asked = tokio::time::timeout(2 * OPERATION_TIMEOUT, asked).await;
         let asked = asked.unwrap_or(Err(Error::RequestTimeoutError));
-        let answered = async move { ended(is_gone(&id, async { answer(asked?).await }).await) };
+        let answered =
+            async move { ended(is_gone(&id, async { read_status(asked?).await }).await) };
         {
             let mut all = self.0.lock();
             while all.try_join_next().is_some() {}
@@ -135,7 +136,7 @@ impl Removals {
 
 /// Reads the start of a response, such as `HTTP/1.1 204`, and fails unless the status indicates
 /// success.
-async fn answer(mut stream: UnixStream) -> Result<(), Error> {
+async fn read_status(mut stream: UnixStream) -> Result<(), Error> {
     let mut line = [0; 12];
     stream.read_exact(&mut line).await?;
     match String::from_utf8_lossy(&line[9..]).parse().unwrap_or(0) {
@@ -147,13 +148,13 @@ async fn answer(mut stream: UnixStream) -> Result<(), Error> {
 }
 
 /// Removes the containers that steps started in the network.
-async fn empty(engine: &Docker, id: &str) -> Result<(), Error> {
+async fn remove_members(engine: &Docker, id: &str) -> Result<(), Error> {
     let about = engine.inspect_network(id, None).await?;
     for container in about.containers.into_iter().flatten().map(|(id, _)| id) {
         let inspected = engine.inspect_container(&container, None).await;
         let networks = inspected.ok().and_then(|about| about.network_settings?.networks);
         if networks.is_none_or(|networks| networks.len() < 2) {
-            Made { engine: engine.clone(), id: container }.remove().await;
+            ContainerHandle { engine: engine.clone(), id: container }.remove().await;
             continue;
         }
         // The container is also in another network, so it does not belong to the job. Only
@@ -165,7 +166,7 @@ async fn empty(engine: &Docker, id: &str) -> Result<(), Error> {
 }
 
 async fn is_gone(id: &str, removed: impl Future<Output = Result<(), Error>>) -> bool {
-    match tokio::time::timeout(2 * ANSWER_MAX, removed).await {
+    match tokio::time::timeout(2 * OPERATION_TIMEOUT, removed).await {
         Ok(Err(error)) if !is_missing(&error) => {
             tracing::warn!(%error, id, "cannot remove the job's container network");
             false

@@ -60,11 +60,11 @@ impl Options {
     /// # Errors
     ///
     /// A message that names the invalid or unsupported option.
-    pub(super) fn read(line: &str) -> Result<Self, String> {
+    pub(super) fn parse(line: &str) -> Result<Self, String> {
         let mut options = Self::default();
         let mut words = split(line, false).into_iter();
         while let Some(word) = words.next() {
-            let (name, given) = named(&word).ok_or_else(|| {
+            let (name, given) = name_and_value(&word).ok_or_else(|| {
                 let why = format!("`{word}` in `options` is not a `docker create` option");
                 match line.contains('\'') {
                     true => {
@@ -213,15 +213,15 @@ impl Options {
     /// Whether processes in the container can reach ports on the host.
     pub(super) fn reaches_machine(&self) -> bool {
         let Some(host) = &self.body.host_config else { return false };
-        let mut named = host.extra_hosts.iter().flatten();
-        named.any(|name| name.ends_with(":host-gateway"))
+        let mut name_and_value = host.extra_hosts.iter().flatten();
+        name_and_value.any(|name| name.ends_with(":host-gateway"))
             || host.network_mode.as_deref() == Some("host")
     }
 
     /// Returns the fixed host ports that the container publishes.
     pub(super) fn ports(&self) -> Vec<u16> {
         let host = self.body.host_config.as_ref();
-        ports::of_machine(host.and_then(|host| host.port_bindings.as_ref()))
+        ports::fixed_host_ports(host.and_then(|host| host.port_bindings.as_ref()))
     }
 
     /// Adds a volume in the format `[HOST:]CONTAINER[:OPTIONS]`.
@@ -234,7 +234,7 @@ impl Options {
 }
 
 /// Parses a flag into its long name and its inline value, if it has one.
-fn named(word: &str) -> Option<(&str, Option<String>)> {
+fn name_and_value(word: &str) -> Option<(&str, Option<String>)> {
     if let Some(long) = word.strip_prefix("--") {
         let (name, value) = long.split_once('=').map_or((long, None), |(n, v)| (n, Some(v)));
         return (!name.is_empty()).then(|| (name, value.map(str::to_owned)));
@@ -416,7 +416,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_may_be_a_bare_zero_and_not_without_end() {
+    fn duration_accepts_bare_zero_and_rejects_overflow() {
         assert_eq!(duration("0"), Ok(0));
         duration(&format!("{}s", u64::MAX / 2).repeat(3)).unwrap_err();
     }
@@ -434,12 +434,12 @@ mod tests {
     }
 
     #[test]
-    fn options_become_what_the_engine_calls_them() {
+    fn options_map_to_engine_api_fields() {
         let line = "--health-cmd=x --health-interval 1m30s --health-retries=5 -e A=1 -eB --user 1:2 \
                     --cpus 1.5 --memory 512m --shm-size=1gb -it --init --cap-add SYS_PTRACE \
                     -v /a:/b:ro --volume /c --name db -p 80:81 --ulimit nofile=1:2 --tmpfs /t:size=1m \
                     --mount type=bind,src=/a,dst=/b,readonly --add-host a:1 --privileged=false";
-        let options = Options::read(line).unwrap();
+        let options = Options::parse(line).unwrap();
         let Options { body, health, aliases, .. } = options;
         assert_eq!(health.test.unwrap(), ["CMD-SHELL", "x"]);
         assert_eq!((health.interval, health.retries), (Some(90_000_000_000), Some(5)));
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_named() {
+    fn errors_name_the_offending_option() {
         for (line, want) in [
             (
                 "--requirepass x",
@@ -481,7 +481,7 @@ mod tests {
                 "`--health-interval` in `options`: expected a duration such as `1m30s`, found `5`",
             ),
         ] {
-            assert_eq!(Options::read(line).unwrap_err(), want);
+            assert_eq!(Options::parse(line).unwrap_err(), want);
         }
     }
 }

@@ -21,16 +21,16 @@ const READS_MAX: usize = 64;
 /// A connection that closes when the engine's process exits. A ping cannot detect a restart,
 /// because a new engine may already be listening on the socket.
 #[derive(Debug)]
-pub(super) struct Lifeline(UnixStream);
+pub(super) struct RestartDetector(UnixStream);
 
-impl Lifeline {
-    pub(super) async fn to(socket: &Path) -> Option<Self> {
+impl RestartDetector {
+    pub(super) async fn connect(socket: &Path) -> Option<Self> {
         let mut stream = UnixStream::connect(socket).await.ok()?;
         stream.write_all(EVENTS).await.ok()?;
         Some(Self(stream))
     }
 
-    fn is_cut(&self) -> bool {
+    fn is_closed(&self) -> bool {
         let reads = (0..READS_MAX).map(|_| self.0.try_read(&mut [0; 4096]));
         let last = reads.into_iter().find(|read| !matches!(read, Ok(1..)));
         last.is_some_and(|it| !it.is_err_and(|error| error.kind() == ErrorKind::WouldBlock))
@@ -42,9 +42,9 @@ impl JobContainers {
     /// a message and whether the job should be retried on another agent. An unresponsive engine is
     /// not contacted again for this job.
     pub(crate) async fn outage(&mut self) -> Option<(&'static str, bool)> {
-        let (lifeline, (containers, ..)) = self.lifeline.as_ref().zip(self.of.as_ref())?;
-        let is_watched = containers.0.machine.as_ref().is_some_and(|it| it.is_watched);
-        if self.is_stuck || !containers.answers().await {
+        let (lifeline, (containers, ..)) = self.lifeline.as_ref().zip(self.job_scope.as_ref())?;
+        let is_watched = containers.0.host_engine.as_ref().is_some_and(|it| it.is_monitored);
+        if self.is_stuck || !containers.engine_responds().await {
             // A job container must still be stopped, however long the engine takes.
             self.is_stuck |= self.steps.is_none();
             return Some((
@@ -54,8 +54,9 @@ impl JobContainers {
         }
         // Require both signs. Services can survive an engine restart, a service can exit by itself,
         // and a proxy can close an idle connection.
-        let has_ended = async || join_all(self.services.iter().map(Service::end)).await;
-        (lifeline.is_cut()
+        let has_ended =
+            async || join_all(self.services.iter().map(Service::exit_description)).await;
+        (lifeline.is_closed()
             && !self.services.is_empty()
             && has_ended().await.iter().all(Option::is_some))
         .then_some(("the container engine that runs the job's services was restarted", is_watched))

@@ -34,26 +34,26 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::client::{Heard, client};
-use super::images::Images;
+use super::client::{ReadBudget, client};
+use super::images::TrackedImages;
 use super::network::proxies;
-use super::podman_checks::keep_checked;
+use super::podman_checks::run_health_checks;
 use super::rootless::{self, SOCKET};
-use super::socket::{serve, short};
-use crate::limits::{Confinement, SlotGroup};
+use super::socket::{serve, short_socket_path};
+use crate::limits::{Confinement, SlotCgroup};
 use crate::process::{Command, OutputSink, Stream};
 use crate::supervisor::{LeaseHandle, Supervisor};
 use crate::uids;
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 use crate::view::View;
 
 /// Where the engine's directory is mounted in the engine's view. The path must be short: if
 /// Podman's runtime directory exceeds 50 characters, waiting for a container takes an extra 20
 /// seconds.
-pub(crate) const ENGINE_PLACE: &str = "/runner/engine";
+pub(crate) const ENGINE_MOUNT_POINT: &str = "/runner/engine";
 
 /// Variables that the engine inherits from the agent, in addition to the proxy variables.
-const PASSED: [&str; 3] = ["PATH", "SSL_CERT_DIR", "SSL_CERT_FILE"];
+const INHERITED_VARIABLES: [&str; 3] = ["PATH", "SSL_CERT_DIR", "SSL_CERT_FILE"];
 
 /// The variable that names the registry configuration file. The engine gets a copy of the file,
 /// because the original path may be hidden in the job's mount view.
@@ -64,17 +64,17 @@ const OWN_REGISTRIES: &str = "registries.conf";
 const CONNECTIONS_MAX: usize = 512;
 
 /// Timeout for the engine's startup, and the interval at which it is polled.
-const BEGIN_MAX: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(5);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// How much of the end of the engine's output is reported if it fails to start, in bytes.
-const SAID_BYTES_MAX: usize = 2 << 10;
+const OUTPUT_TAIL_BYTES: usize = 2 << 10;
 
 /// The parameters for starting a private engine.
 #[derive(Debug)]
-pub(crate) struct OwnSpec {
+pub(crate) struct PrivateEngineSpec {
     /// The directory for this engine's data.
-    pub(crate) folder: PathBuf,
+    pub(crate) dir: PathBuf,
     /// The socket that the job connects to. Jobs cannot replace this path.
     pub(crate) socket: PathBuf,
     pub(crate) user: u32,
@@ -91,45 +91,52 @@ pub(crate) struct OwnSpec {
 }
 
 #[derive(Debug)]
-pub(crate) struct Own {
+pub(crate) struct PrivateEngine {
     engine: Arc<Engine>,
     /// The task that forwards the job's connections to the engine.
     serving: Mutex<JoinSet<()>>,
     /// The task that runs the engine.
     running: Mutex<JoinSet<()>>,
-    pub(super) images: Images,
+    pub(super) images: TrackedImages,
 }
 
 #[derive(Debug)]
 struct Engine {
-    spec: OwnSpec,
-    heard: Heard,
+    spec: PrivateEngineSpec,
+    read_budget: ReadBudget,
     /// Cancelled on the first request, which starts the engine.
-    wanted: CancellationToken,
+    start_requested: CancellationToken,
     /// The outcome of startup, and a token that is cancelled once the outcome is known.
-    begun: OnceLock<Result<Docker, String>>,
+    start_result: OnceLock<Result<Docker, String>>,
     settled: CancellationToken,
     /// Cancelled to stop the engine.
-    over: CancellationToken,
+    stop_requested: CancellationToken,
 }
 
-impl Own {
+impl PrivateEngine {
     /// Listens on the job's socket. The engine starts on the first connection.
-    pub(crate) async fn listen(spec: OwnSpec, heard: Heard) -> io::Result<Self> {
-        let (folder, socket, user) = (spec.folder.clone(), spec.socket.clone(), spec.user);
+    pub(crate) async fn listen(spec: PrivateEngineSpec, heard: ReadBudget) -> io::Result<Self> {
+        let (folder, socket, user) = (spec.dir.clone(), spec.socket.clone(), spec.user);
         let made = blocking(move || make(&folder, &socket, user)).await;
         let made = made.map_err(io::Error::other)??;
         made.set_nonblocking(true)?;
         let listener = UnixListener::from_std(made)?;
         let [wanted, settled, over] = Default::default();
         let begun = OnceLock::new();
-        let engine = Arc::new(Engine { spec, heard, wanted, begun, settled, over });
+        let engine = Arc::new(Engine {
+            spec,
+            read_budget: heard,
+            start_requested: wanted,
+            start_result: begun,
+            settled,
+            stop_requested: over,
+        });
         let asked = Arc::clone(&engine);
         let connect = move || {
             let engine = Arc::clone(&asked);
             async move {
-                engine.begin().await.map_err(io::Error::other)?;
-                let (_folder, socket) = short(&engine.spec.folder.join(SOCKET))?;
+                engine.ensure_started().await.map_err(io::Error::other)?;
+                let (_folder, socket) = short_socket_path(&engine.spec.dir.join(SOCKET))?;
                 UnixStream::connect(socket).await
             }
         };
@@ -140,16 +147,16 @@ impl Own {
             let why = runs.run().await;
             runs.settle(Err(why));
         });
-        let images = Images::new(&engine.spec.folder);
+        let images = TrackedImages::new(&engine.spec.dir);
         Ok(Self { engine, serving: Mutex::new(serving), running: Mutex::new(running), images })
     }
 
     /// Starts the engine if necessary, and returns a client for it.
-    pub(super) async fn client(&self) -> Result<Docker, NotHad> {
-        let begun = self.engine.begin().await;
+    pub(super) async fn client(&self) -> Result<Docker, PrepareError> {
+        let begun = self.engine.ensure_started().await;
         // Classify this as an infrastructure failure, because another agent may be able to start an
         // engine.
-        begun.map_err(|message| NotHad::new(FailureClass::AgentLost, message))
+        begun.map_err(|message| PrepareError::new(FailureClass::AgentLost, message))
     }
 
     /// Returns the socket that the job's clients connect to.
@@ -158,13 +165,13 @@ impl Own {
     }
 
     /// Returns the cgroup of the engine and its containers.
-    pub(super) fn group(&self) -> Option<SlotGroup> {
+    pub(super) fn group(&self) -> Option<SlotCgroup> {
         self.engine.spec.confinement.group.clone()
     }
 
     /// Maps a container user to its UID and GID on the host. Every container user is in root's
     /// group there, which grants access to the job's directory.
-    pub(super) fn outside(&self, user: Option<(u32, u32)>) -> (u32, u32) {
+    pub(super) fn host_user(&self, user: Option<(u32, u32)>) -> (u32, u32) {
         let own = self.engine.spec.user;
         let others = uids::subordinate(own).zip(user.map(|(user, _)| user));
         let other = others.filter(|(_, user)| (1..uids::SUBORDINATES).contains(user));
@@ -174,9 +181,9 @@ impl Own {
     /// Kills the engine and its containers, and deletes its data.
     pub(crate) async fn stop(&self) {
         self.serving.lock().await.shutdown().await;
-        self.engine.over.cancel();
+        self.engine.stop_requested.cancel();
         while self.running.lock().await.join_next().await.is_some() {}
-        let folder = self.engine.spec.folder.clone();
+        let folder = self.engine.spec.dir.clone();
         let removed = blocking(move || remove_tree(&folder)).await.map_err(io::Error::other);
         if let Err(error) = removed.and_then(|removed| removed) {
             tracing::warn!(
@@ -189,9 +196,9 @@ impl Own {
 }
 
 /// Tests whether a private engine works on this machine, by starting and stopping one.
-pub(crate) async fn try_own(spec: OwnSpec) -> io::Result<()> {
-    let own = Own::listen(spec, Heard::default()).await?;
-    let begun = own.engine.begin().await.map(drop);
+pub(crate) async fn probe_private_engine(spec: PrivateEngineSpec) -> io::Result<()> {
+    let own = PrivateEngine::listen(spec, ReadBudget::default()).await?;
+    let begun = own.engine.ensure_started().await.map(drop);
     own.stop().await;
     begun.map_err(io::Error::other)
 }
@@ -206,7 +213,7 @@ fn make(folder: &Path, socket: &Path, user: u32) -> io::Result<std::os::unix::ne
         fs::set_permissions(folder, Permissions::from_mode(0o711))?;
     }
     let _ = fs::remove_file(socket);
-    let (_folder, place) = short(socket)?;
+    let (_folder, place) = short_socket_path(socket)?;
     let listener = std::os::unix::net::UnixListener::bind(place)?;
     // Allow group access for non-root users in containers.
     fs::set_permissions(socket, Permissions::from_mode(0o660))?;
@@ -217,10 +224,10 @@ fn make(folder: &Path, socket: &Path, user: u32) -> io::Result<std::os::unix::ne
 impl Engine {
     /// Starts the engine if necessary, and waits for the outcome. A failed start is not retried
     /// during the job.
-    async fn begin(&self) -> Result<Docker, String> {
-        self.wanted.cancel();
+    async fn ensure_started(&self) -> Result<Docker, String> {
+        self.start_requested.cancel();
         self.settled.cancelled().await;
-        self.begun
+        self.start_result
             .get()
             .cloned()
             .unwrap_or_else(|| Err("the job's container engine has stopped".to_owned()))
@@ -228,8 +235,8 @@ impl Engine {
 
     /// Records the outcome of startup. Only the first call has an effect.
     fn settle(&self, begun: Result<Docker, String>) {
-        let is_new = self.begun.set(begun).is_ok();
-        if is_new && let Some(Err(why)) = self.begun.get() {
+        let is_new = self.start_result.set(begun).is_ok();
+        if is_new && let Some(Err(why)) = self.start_result.get() {
             tracing::debug!(why, "the job's container engine is unavailable");
         }
         self.settled.cancel();
@@ -239,18 +246,18 @@ impl Engine {
     /// reason why it ended.
     async fn run(&self) -> String {
         tokio::select! {
-            () = self.wanted.cancelled() => (),
-            () = self.over.cancelled() => return "the engine was never used".to_owned(),
+            () = self.start_requested.cancelled() => (),
+            () = self.stop_requested.cancelled() => return "the engine was never used".to_owned(),
         }
         let failed = |why: &str| format!("cannot start the job's container engine: {}", why.trim());
-        let OwnSpec { program, marks, confinement, view, lease, .. } = &self.spec;
+        let PrivateEngineSpec { program, marks, confinement, view, lease, .. } = &self.spec;
         let mut supervisor = match Supervisor::start(program, marks, confinement) {
             Ok(supervisor) => supervisor,
             Err(error) => return failed(&error.to_string()),
         };
-        supervisor.show(Some(view.clone()));
+        supervisor.set_view(Some(view.clone()));
         if let Some(lease) = lease {
-            lease.takes_along(supervisor.lease().of_server()).await;
+            lease.attach_container(supervisor.lease().for_service()).await;
         }
         let command = match self.command() {
             Ok(command) => command,
@@ -258,18 +265,20 @@ impl Engine {
         };
         let (mut said, never) = (Tail::default(), CancellationToken::new());
         let answers = async {
-            match tokio::time::timeout(BEGIN_MAX, self.answers()).await {
+            match tokio::time::timeout(START_TIMEOUT, self.wait_until_ready()).await {
                 Ok(engine) => {
                     self.settle(Ok(engine.clone()));
-                    keep_checked(&engine, &self.spec.folder.join(SOCKET)).await
+                    run_health_checks(&engine, &self.spec.dir.join(SOCKET)).await
                 }
-                Err(_) => self.settle(Err(failed(&format!("no response within {BEGIN_MAX:?}")))),
+                Err(_) => {
+                    self.settle(Err(failed(&format!("no response within {START_TIMEOUT:?}"))))
+                }
             }
             std::future::pending::<!>().await
         };
         tokio::select! {
             _ = supervisor.run(command, &mut said, &never) => (),
-            () = self.over.cancelled() => (),
+            () = self.stop_requested.cancelled() => (),
             never = answers => match never {},
         }
         if let Err(error) = supervisor.stop().await {
@@ -282,26 +291,27 @@ impl Engine {
     }
 
     fn command(&self) -> Result<Command, String> {
-        let OwnSpec { folder, user, marks, processes, .. } = &self.spec;
+        let PrivateEngineSpec { dir: folder, user, marks, processes, .. } = &self.spec;
         let mut env = environment(folder)?;
         env.extend(marks.clone());
         let processes = processes.map_or(String::new(), |processes| processes.to_string());
         let user = user.to_string();
-        let words = ["/proc/self/exe", rootless::SUB_COMMAND, ENGINE_PLACE, &user, &processes];
+        let words =
+            ["/proc/self/exe", rootless::SUB_COMMAND, ENGINE_MOUNT_POINT, &user, &processes];
         let argv = words.map(str::to_owned).into();
         Ok(Command { argv, env, cwd: "/".into(), ..Command::default() })
     }
 
     /// Pings the engine until it responds.
-    async fn answers(&self) -> Docker {
+    async fn wait_until_ready(&self) -> Docker {
         loop {
-            let engine = client(self.spec.folder.join(SOCKET), self.heard.clone());
+            let engine = client(self.spec.dir.join(SOCKET), self.read_budget.clone());
             if let Ok(engine) = engine
                 && engine.ping().await.is_ok()
             {
                 return engine;
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -309,7 +319,7 @@ impl Engine {
 /// Returns the engine's environment variables.
 fn environment(folder: &Path) -> Result<Vec<(String, String)>, String> {
     let known = |name: &&str| Some(((*name).to_owned(), std::env::var(name).ok()?));
-    let mut passed: Vec<(String, String)> = PASSED.iter().filter_map(known).collect();
+    let mut passed: Vec<(String, String)> = INHERITED_VARIABLES.iter().filter_map(known).collect();
     // Omit proxy credentials, because the job can read the engine's environment.
     passed.extend(proxies(false));
     if let Some(file) = std::env::var_os(REGISTRIES) {
@@ -317,7 +327,7 @@ fn environment(folder: &Path) -> Result<Vec<(String, String)>, String> {
         // The copy is created with default permissions, regardless of who may read the original.
         let copied = fs::read(&file).and_then(|text| fs::write(&own, text));
         copied.map_err(|error| format!("`{}`: {error}", Path::new(&file).display()))?;
-        passed.push((REGISTRIES.to_owned(), format!("{ENGINE_PLACE}/{OWN_REGISTRIES}")));
+        passed.push((REGISTRIES.to_owned(), format!("{ENGINE_MOUNT_POINT}/{OWN_REGISTRIES}")));
     }
     Ok(passed)
 }
@@ -329,7 +339,7 @@ struct Tail(VecDeque<u8>);
 impl OutputSink for Tail {
     fn write(&mut self, _: Stream, bytes: &[u8]) {
         self.0.extend(bytes);
-        let over = self.0.len().saturating_sub(SAID_BYTES_MAX);
+        let over = self.0.len().saturating_sub(OUTPUT_TAIL_BYTES);
         self.0.drain(..over);
     }
 }

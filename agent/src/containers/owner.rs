@@ -8,7 +8,7 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::process::ExitCode;
 
-use steading_base::if_there;
+use steading_base::if_exists;
 
 /// The hidden subcommand that recursively changes the owner of directories to the owner of the
 /// first directory. An agent that is not root needs it to delete files that root created in a
@@ -25,14 +25,14 @@ pub(crate) fn user_main(arguments: &[OsString]) -> ExitCode {
     let Some((wanted, more)) = arguments.split_first() else { return ExitCode::FAILURE };
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let (users, groups) = (read("/etc/passwd"), read("/etc/group"));
-    let Some((user, group)) = numbers_of(wanted, &users, &groups) else {
+    let Some((user, group)) = resolve_ids(wanted, &users, &groups) else {
         eprintln!("user `{wanted}` not found in the container");
         return ExitCode::FAILURE;
     };
     let mut all = vec![user, group];
     all.extend(groups_of(wanted, &users, &groups));
     for more in more {
-        match numbers_of(&format!("0:{more}"), &users, &groups) {
+        match resolve_ids(&format!("0:{more}"), &users, &groups) {
             Some((_, group)) => all.push(group),
             None => {
                 eprintln!("group `{more}` not found in the container");
@@ -58,7 +58,7 @@ fn groups_of(wanted: &str, users: &str, groups: &str) -> Vec<u32> {
 
 /// Resolves `USER[:GROUP]` to a UID and GID. `users` and `groups` are the contents of `/etc/passwd`
 /// and `/etc/group`.
-fn numbers_of(wanted: &str, users: &str, groups: &str) -> Option<(u32, u32)> {
+fn resolve_ids(wanted: &str, users: &str, groups: &str) -> Option<(u32, u32)> {
     let (user, group) = wanted.split_once(':').map_or((wanted, None), |(u, g)| (u, Some(g)));
     let find = |name: &str, lines: &str| {
         let mut lines = lines.lines().map(|line| line.split(':').collect::<Vec<_>>());
@@ -83,7 +83,7 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
         let owner = (about.uid(), about.gid());
         arguments.iter().map(Path::new).try_for_each(|folder| {
             lchown(folder, Some(owner.0), Some(owner.1))?;
-            give_below(folder, owner)
+            chown_recursively(folder, owner)
         })
     });
     match given {
@@ -95,14 +95,18 @@ pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
     }
 }
 
-fn give_below(folder: &Path, owner: (u32, u32)) -> io::Result<()> {
+fn chown_recursively(folder: &Path, owner: (u32, u32)) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;
         let given = lchown(entry.path(), Some(owner.0), Some(owner.1)).and_then(|()| {
-            if entry.file_type()?.is_dir() { give_below(&entry.path(), owner) } else { Ok(()) }
+            if entry.file_type()?.is_dir() {
+                chown_recursively(&entry.path(), owner)
+            } else {
+                Ok(())
+            }
         });
         // The file may have been deleted in the meantime.
-        if_there(given)?;
+        if_exists(given)?;
     }
     Ok(())
 }
@@ -127,7 +131,7 @@ mod tests {
             ("nobody", None),
             ("app:none", None),
         ] {
-            assert_eq!(numbers_of(wanted, users, groups), want, "{wanted}");
+            assert_eq!(resolve_ids(wanted, users, groups), want, "{wanted}");
         }
     }
 
@@ -140,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_below_a_folder_gets_its_owner() {
+    fn directory_contents_get_the_directorys_owner() {
         if !geteuid().is_root() {
             return skip("root", "only root can change the owner of a file");
         }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use bollard::models::{HostConfig, Mount, MountType};
 
 use super::{SOCKET, text};
-use crate::workspace::{HOME_OF_IMAGES, Workspace};
+use crate::workspace::{DOCKER_ACTION_HOME, Workspace};
 
 /// Paths at which workflows expect the machine's Docker socket.
 const ENGINES: [&str; 2] = [SOCKET, "/run/docker.sock"];
@@ -13,19 +13,19 @@ const ENGINES: [&str; 2] = [SOCKET, "/run/docker.sock"];
 /// `RUNNER_TEMP` inside a Docker action.
 const TEMP: &str = "/github/runner_temp";
 /// Paths inside a Docker action of the workspace and of the file commands, such as `GITHUB_OUTPUT`.
-pub(crate) const WORKSPACE_OF_IMAGES: &str = "/github/workspace";
-pub(crate) const FILES_OF_IMAGES: &str = "/github/file_commands";
+pub(crate) const DOCKER_ACTION_WORKSPACE: &str = "/github/workspace";
+pub(crate) const DOCKER_ACTION_FILE_COMMANDS: &str = "/github/file_commands";
 
 /// One of the job's directories, with its mount point inside a Docker action.
 #[derive(Clone, Debug)]
-pub(crate) struct ActionPlace {
+pub(crate) struct ActionMount {
     pub(super) outside: PathBuf,
     /// The directory's path as the job's steps see it.
     pub(crate) seen: PathBuf,
     pub(crate) inside: String,
 }
 
-impl ActionPlace {
+impl ActionMount {
     /// Creates a mount for a directory that has the same path for the engine and for the job's
     /// steps.
     pub(crate) fn new(folder: &str, inside: &str) -> Self {
@@ -34,17 +34,17 @@ impl ActionPlace {
 
     /// Returns the mounts that GitHub's runner gives to a Docker action.
     pub(crate) fn all(workspace: &Workspace) -> Vec<Self> {
-        let seen = workspace.seen();
+        let seen = workspace.step_paths();
         // Nested directories come before their parents.
         let places = [
-            (&seen.workspace, WORKSPACE_OF_IMAGES),
-            (&workspace.home_of_images(), "/github/home"),
-            (&workspace.workflow_of_images(), "/github/workflow"),
+            (&seen.workspace, DOCKER_ACTION_WORKSPACE),
+            (&workspace.docker_action_home(), "/github/home"),
+            (&workspace.docker_action_workflow_dir(), "/github/workflow"),
             (&seen.temp, TEMP),
-            (&seen.files, FILES_OF_IMAGES),
+            (&seen.files, DOCKER_ACTION_FILE_COMMANDS),
         ];
         let place = |(seen, inside): (&PathBuf, &str)| {
-            let outside = workspace.outside(seen);
+            let outside = workspace.host_path(seen);
             Self { outside, seen: seen.clone(), inside: inside.to_owned() }
         };
         places.map(place).into()
@@ -53,11 +53,11 @@ impl ActionPlace {
 
 /// Translates a path printed inside one of the job's containers to the path that the job's steps
 /// see.
-pub(crate) fn as_steps_call(workspace: &Workspace, path: &Path) -> PathBuf {
-    let temps = [&workspace.seen().temp, Path::new(TEMP)];
-    let in_home = |temp: &Path| path.strip_prefix(temp.join(HOME_OF_IMAGES)).ok();
+pub(crate) fn to_step_path(workspace: &Workspace, path: &Path) -> PathBuf {
+    let temps = [&workspace.step_paths().temp, Path::new(TEMP)];
+    let in_home = |temp: &Path| path.strip_prefix(temp.join(DOCKER_ACTION_HOME)).ok();
     if let Some(inside) = temps.into_iter().find_map(in_home) {
-        return workspace.home_of_images().join(inside);
+        return workspace.docker_action_home().join(inside);
     }
     // The agent may itself run in such a container, so leave the job's real paths unchanged.
     if path.starts_with(workspace.root()) {
@@ -66,11 +66,11 @@ pub(crate) fn as_steps_call(workspace: &Workspace, path: &Path) -> PathBuf {
     if let Ok(below) = path.strip_prefix("/__w") {
         let mut parts = below.iter();
         if parts.next().is_some_and(|name| parts.next() == Some(name)) {
-            return workspace.seen().workspace.join(parts.as_path());
+            return workspace.step_paths().workspace.join(parts.as_path());
         }
     }
-    let known = |place: ActionPlace| Some(place.seen.join(path.strip_prefix(place.inside).ok()?));
-    ActionPlace::all(workspace).into_iter().find_map(known).unwrap_or_else(|| path.to_owned())
+    let known = |place: ActionMount| Some(place.seen.join(path.strip_prefix(place.inside).ok()?));
+    ActionMount::all(workspace).into_iter().find_map(known).unwrap_or_else(|| path.to_owned())
 }
 
 /// Returns the default mounts: the job's directories at their host paths and at GitHub's paths, and
@@ -78,25 +78,28 @@ pub(crate) fn as_steps_call(workspace: &Workspace, path: &Path) -> PathBuf {
 pub(super) fn mounts(workspace: &Workspace, socket: &Path, repository: &str) -> Vec<Mount> {
     // Mount each directory separately. Their parent is private on the host, but must be readable by
     // all users in the container.
-    let mut mounts: Vec<Mount> =
-        workspace.for_containers().iter().map(|folder| mount(folder, &text(folder))).collect();
+    let mut mounts: Vec<Mount> = workspace
+        .container_mount_dirs()
+        .iter()
+        .map(|folder| mount(folder, &text(folder)))
+        .collect();
     mounts.push(mount(socket, SOCKET));
     if let Some((_, name)) = repository.split_once('/') {
         mounts.push(mount(&workspace.dir(), &format!("/__w/{name}/{name}")));
-        mounts.push(mount(&workspace.outside(&workspace.seen().home), "/github/home"));
+        mounts.push(mount(&workspace.host_path(&workspace.step_paths().home), "/github/home"));
     }
     mounts
 }
 
 /// Translates the sources of a workflow's mounts from the paths that steps see to host paths. The
 /// standard Docker socket maps to the job's engine, which matches the behaviour on GitHub.
-pub(super) fn find_sources(host: &mut HostConfig, workspace: &Workspace, socket: &Path) {
+pub(super) fn resolve_mount_sources(host: &mut HostConfig, workspace: &Workspace, socket: &Path) {
     let found = |from: &str| match ENGINES.contains(&from) {
         true => text(socket),
         // GitHub's runner resolves relative paths against the workspace.
         false => match Path::new(from).strip_prefix(".") {
-            Ok(below) => text(&workspace.outside(&workspace.seen().workspace.join(below))),
-            Err(_) => text(&workspace.outside(Path::new(from))),
+            Ok(below) => text(&workspace.host_path(&workspace.step_paths().workspace.join(below))),
+            Err(_) => text(&workspace.host_path(Path::new(from))),
         },
     };
     for bind in host.binds.iter_mut().flatten() {

@@ -11,25 +11,25 @@ use bollard::Docker;
 use serde_json::json;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::client::{ANSWER_BYTES_MAX, get};
-use super::listed::{Listed, list};
+use super::client::{RESPONSE_BYTES_MAX, get};
+use super::listed::{ListedContainer, list};
 
 /// Interval between scans for containers that have a health check.
-const LOOK: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The default and maximum interval between health checks, and the timeout of one check.
 const INTERVAL: Duration = Duration::from_secs(30);
 const CHECK_MAX: Duration = Duration::from_secs(30);
 
 /// Runs each container's health check whenever it is due.
-pub(super) async fn keep_checked(engine: &Docker, socket: &Path) -> ! {
+pub(super) async fn run_health_checks(engine: &Docker, socket: &Path) -> ! {
     let mut due = HashMap::new();
     let checked = json!({ "health": ["starting", "healthy", "unhealthy"], "status": ["running"] });
     loop {
-        sleep(LOOK).await;
-        let found = list(socket, &checked, ANSWER_BYTES_MAX).await.unwrap_or_default();
+        sleep(SCAN_INTERVAL).await;
+        let found = list(socket, &checked, RESPONSE_BYTES_MAX).await.unwrap_or_default();
         let mut next = HashMap::new();
-        for Listed { id, .. } in found {
+        for ListedContainer { id, .. } in found {
             let (interval, mut at) = match due.remove(&id) {
                 Some(known) => known,
                 None => {
@@ -40,7 +40,7 @@ pub(super) async fn keep_checked(engine: &Docker, socket: &Path) -> ! {
             if Instant::now() >= at {
                 // The Docker API has no endpoint for this, so use Podman's own API.
                 let path = format!("/v4.0.0/libpod/containers/{id}/healthcheck");
-                let _ = timeout(CHECK_MAX, get(socket, &path, ANSWER_BYTES_MAX)).await;
+                let _ = timeout(CHECK_MAX, get(socket, &path, RESPONSE_BYTES_MAX)).await;
                 at = Instant::now() + interval;
             }
             next.insert(id, (interval, at));

@@ -17,17 +17,17 @@ use nix::unistd::{SysconfVar, sysconf};
 use steading_cas::remove_tree;
 
 /// Where the directory with these binaries is mounted in containers.
-pub(super) const SEEN: &str = "/.steading";
+pub(super) const MOUNT_POINT: &str = "/.steading";
 
 /// Libraries that glibc may load at run time to resolve user and host names.
-const ASKED_LATER: [&str; 3] = ["libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2"];
+const NSS_LIBRARIES: [&str; 3] = ["libnss_files.so.2", "libnss_dns.so.2", "libresolv.so.2"];
 
 /// Copies `program` into `dir` unless a current copy exists, and returns its path inside
 /// containers. `name` must be unique within `dir`. This function blocks.
 pub(super) fn carry(program: &Path, name: &str, dir: &Path) -> io::Result<String> {
     let about = fs::metadata(program)?;
     let key = format!("{name}-{:x}-{:x}", about.mtime(), about.size());
-    let (folder, inside) = (dir.join(&key), format!("{SEEN}/{key}"));
+    let (folder, inside) = (dir.join(&key), format!("{MOUNT_POINT}/{key}"));
     if !folder.exists() {
         fs::create_dir_all(dir)?;
         // Make the directory readable by non-root container users, regardless of the agent's umask.
@@ -41,7 +41,7 @@ pub(super) fn carry(program: &Path, name: &str, dir: &Path) -> io::Result<String
         }
         let new = dir.join(format!("{name}-new"));
         fs::create_dir(&new)?;
-        put(program, (&new, name), &inside)?;
+        copy_and_patch(program, (&new, name), &inside)?;
         fs::set_permissions(&new, Permissions::from_mode(0o755))?;
         fs::rename(&new, &folder)?;
     }
@@ -50,7 +50,7 @@ pub(super) fn carry(program: &Path, name: &str, dir: &Path) -> io::Result<String
 
 /// Copies the program and its libraries into `folder`, and patches the program to load them from
 /// `inside`.
-fn put(program: &Path, (folder, name): (&Path, &str), inside: &str) -> io::Result<()> {
+fn copy_and_patch(program: &Path, (folder, name): (&Path, &str), inside: &str) -> io::Result<()> {
     let to = folder.join(name);
     // Patch in memory, because patching makes many small reads and writes.
     let mut file = Cursor::new(fs::read(program)?);
@@ -64,7 +64,7 @@ fn put(program: &Path, (folder, name): (&Path, &str), inside: &str) -> io::Resul
     for (name, path) in libraries(program)? {
         copy(&path, &folder.join(&name))?;
         if name.starts_with("libc.") {
-            let beside = ASKED_LATER.map(|name| (path.with_file_name(name), name));
+            let beside = NSS_LIBRARIES.map(|name| (path.with_file_name(name), name));
             for (path, name) in beside.iter().filter(|(path, _)| path.exists()) {
                 copy(path, &folder.join(name))?;
             }
@@ -127,13 +127,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let carry = || carry(Path::new("/bin/true"), "own", dir.path()).unwrap();
         let seen = carry();
-        let copy = dir.path().join(Path::new(&seen).strip_prefix(SEEN).unwrap());
+        let copy = dir.path().join(Path::new(&seen).strip_prefix(MOUNT_POINT).unwrap());
         let made = fs::metadata(&copy).unwrap().ino();
         assert!(copy.with_file_name("libc.so.6").exists(), "{seen}");
         let mut file = File::open(&copy).unwrap();
         let elf = Elf::read(&mut file, page_bytes()).unwrap();
         let loader = elf.read_interpreter(&mut file).unwrap().unwrap();
-        assert!(loader.to_str().unwrap().starts_with(SEEN), "{loader:?}");
+        assert!(loader.to_str().unwrap().starts_with(MOUNT_POINT), "{loader:?}");
         assert_eq!(carry(), seen);
         assert_eq!(fs::metadata(&copy).unwrap().ino(), made);
     }

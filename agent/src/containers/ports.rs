@@ -79,38 +79,38 @@ impl Port {
 }
 
 /// Returns the fixed host ports in `bindings`.
-pub(super) fn of_machine(bindings: Option<&PortMap>) -> Vec<u16> {
+pub(super) fn fixed_host_ports(bindings: Option<&PortMap>) -> Vec<u16> {
     let all = bindings.into_iter().flat_map(|bindings| bindings.values().flatten().flatten());
     all.filter_map(|binding| binding.host_port.as_ref()?.parse().ok()).collect()
 }
 
 /// Tracks which job holds each host port. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Turns(Arc<Shared>);
+pub(crate) struct PortReservations(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     /// Maps each reserved port to the name of the job that holds it.
     taken: Mutex<BTreeMap<u16, String>>,
-    given: Notify,
+    released: Notify,
 }
 
 /// The host ports that one job holds. Dropping this value releases them.
 #[derive(Debug)]
-pub(crate) struct Turn {
-    turns: Turns,
+pub(crate) struct PortReservation {
+    reservations: PortReservations,
     ports: Vec<u16>,
     /// Lock files that reserve the ports against other agents of the same user.
     _locks: Vec<File>,
 }
 
 /// Interval between attempts to reserve a port that another agent holds.
-const LOOK: Duration = Duration::from_millis(250);
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Turns {
+impl PortReservations {
     /// Whether a job of this or another agent holds `port`.
     pub(crate) fn is_taken(&self, port: u16) -> bool {
-        let lock = folder_of_locks().and_then(|it| File::open(it.join(port.to_string())).ok());
+        let lock = lock_dir().and_then(|it| File::open(it.join(port.to_string())).ok());
         self.0.taken.lock().contains_key(&port)
             || lock.is_some_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
@@ -123,14 +123,14 @@ impl Turns {
         mut ports: Vec<u16>,
         who: &str,
         mut wait: impl FnMut(u16, &str),
-    ) -> Turn {
+    ) -> PortReservation {
         // A port can appear twice, for TCP and UDP or for two addresses. The second lock would then
         // wait for the first.
         ports.sort_unstable();
         ports.dedup();
         let mut told = false;
         loop {
-            let given = self.0.given.notified();
+            let given = self.0.released.notified();
             tokio::pin!(given);
             // Register before checking, so that a concurrent release is not missed.
             given.as_mut().enable();
@@ -148,7 +148,8 @@ impl Turns {
                 given.await;
                 continue;
             }
-            let mut turn = Turn { turns: self.clone(), ports, _locks: Vec::new() };
+            let mut turn =
+                PortReservation { reservations: self.clone(), ports, _locks: Vec::new() };
             match lock_all(&turn.ports, who) {
                 Ok(locks) => {
                     turn._locks = locks;
@@ -160,8 +161,8 @@ impl Turns {
                     }
                     ports = std::mem::take(&mut turn.ports);
                     self.0.taken.lock().retain(|port, _| !ports.contains(port));
-                    self.0.given.notify_waiters();
-                    tokio::time::sleep(LOOK).await;
+                    self.0.released.notify_waiters();
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         }
@@ -171,7 +172,7 @@ impl Turns {
 /// Locks `ports` against other agents of the same user, or returns a contested port and its holder.
 /// If lock files cannot be created, the engine reports any conflict later.
 fn lock_all(ports: &[u16], who: &str) -> Result<Vec<File>, (u16, String)> {
-    let Some(folder) = ports.first().and_then(|_| folder_of_locks()) else { return Ok(Vec::new()) };
+    let Some(folder) = ports.first().and_then(|_| lock_dir()) else { return Ok(Vec::new()) };
     let mut locks = Vec::new();
     for port in ports {
         let path = folder.join(port.to_string());
@@ -186,7 +187,7 @@ fn lock_all(ports: &[u16], who: &str) -> Result<Vec<File>, (u16, String)> {
     Ok(locks)
 }
 
-fn folder_of_locks() -> Option<PathBuf> {
+fn lock_dir() -> Option<PathBuf> {
     let user = geteuid().as_raw();
     let folder = std::env::temp_dir().join(format!("steading-ports-{user}"));
     let _ = DirBuilder::new().mode(0o700).create(&folder);
@@ -194,10 +195,10 @@ fn folder_of_locks() -> Option<PathBuf> {
     fs::symlink_metadata(&folder).is_ok_and(is_own).then_some(folder)
 }
 
-impl Drop for Turn {
+impl Drop for PortReservation {
     fn drop(&mut self) {
-        self.turns.0.taken.lock().retain(|port, _| !self.ports.contains(port));
-        self.turns.0.given.notify_waiters();
+        self.reservations.0.taken.lock().retain(|port, _| !self.ports.contains(port));
+        self.reservations.0.released.notify_waiters();
     }
 }
 
@@ -232,8 +233,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn jobs_take_turns_at_a_port_and_hear_who_has_it() {
-        let turns = Turns::default();
+    async fn job_waits_for_a_reserved_port_and_learns_its_holder() {
+        let turns = PortReservations::default();
         let first = turns.take(vec![1, 2], "first", |_, _| panic!("nobody has it")).await;
         drop(turns.take(vec![3, 6, 3], "other", |_, _| panic!("nobody has it")).await);
         let mut first = Some(first);
@@ -244,7 +245,8 @@ mod tests {
         drop(second.await);
         assert!(turns.0.taken.lock().is_empty() && first.is_none());
         // Another agent of the same user.
-        let mut first = Some(Turns::default().take(vec![5], "elsewhere", |_, _| ()).await);
+        let mut first =
+            Some(PortReservations::default().take(vec![5], "elsewhere", |_, _| ()).await);
         let second = turns.take(vec![5], "second", |port, who| {
             assert_eq!((port, who), (5, "elsewhere"));
             first.take();

@@ -13,14 +13,14 @@ use parking_lot::Mutex;
 use steading_base::random;
 use tokio::time::Instant;
 
-use super::client::Heard;
+use super::client::ReadBudget;
 
 /// Delay before retrying to remove resources that the engine could not remove.
-const REST: Duration = Duration::from_secs(600);
+const SWEEP_RETRY_DELAY: Duration = Duration::from_secs(600);
 
 /// The projects of the running jobs, and the state of the sweep for leftovers.
 #[derive(Debug, Default)]
-pub(super) struct Projects {
+pub(super) struct ComposeProjects {
     live: Mutex<BTreeSet<String>>,
     /// Number of finished jobs that may have left resources behind.
     pub(super) left: AtomicU64,
@@ -28,39 +28,39 @@ pub(super) struct Projects {
     /// The value of `left` at the last sweep, plus one. Zero means that a sweep is still needed.
     pub(super) swept: tokio::sync::Mutex<u64>,
     /// When to sweep again, if the last sweep could not remove everything.
-    pub(super) again: Mutex<Option<Instant>>,
+    pub(super) retry_at: Mutex<Option<Instant>>,
 }
 
 /// The project of one job. The job counts as running until this value is dropped.
 #[derive(Debug)]
-pub(super) struct Project {
+pub(super) struct ComposeProject {
     pub(super) name: String,
     /// Limits the unconsumed output of the job's containers.
-    pub(super) heard: Heard,
-    all: Arc<Projects>,
+    pub(super) read_budget: ReadBudget,
+    all: Arc<ComposeProjects>,
     /// Set once all of the job's resources have been removed from the engine.
     pub(super) is_gone: AtomicBool,
     /// Set once the job has used the machine's engine.
-    pub(super) has_asked: AtomicBool,
+    pub(super) used_engine: AtomicBool,
 }
 
-impl Projects {
-    pub(super) fn begin(self: &Arc<Self>, folder: &str) -> Project {
-        let name = format!("{}{:08x}", beginning(folder), random() as u32);
+impl ComposeProjects {
+    pub(super) fn begin(self: &Arc<Self>, folder: &str) -> ComposeProject {
+        let name = format!("{}{:08x}", name_prefix(folder), random() as u32);
         self.live.lock().insert(name.clone());
-        Project {
+        ComposeProject {
             name,
-            heard: Heard::default(),
+            read_budget: ReadBudget::default(),
             all: Arc::clone(self),
             is_gone: AtomicBool::new(false),
-            has_asked: AtomicBool::new(false),
+            used_engine: AtomicBool::new(false),
         }
     }
 
     /// Records the outcome of a sweep or of a part of it, and schedules a retry after a failure.
     pub(super) fn swept(&self, is_gone: bool) {
         if !is_gone {
-            *self.again.lock() = Some(Instant::now() + REST);
+            *self.retry_at.lock() = Some(Instant::now() + SWEEP_RETRY_DELAY);
         }
     }
 
@@ -69,12 +69,12 @@ impl Projects {
     }
 }
 
-impl Drop for Project {
+impl Drop for ComposeProject {
     fn drop(&mut self) {
         self.all.live.lock().remove(&self.name);
         if !self.is_gone.load(Ordering::Relaxed) {
             self.all.left.fetch_add(1, Ordering::Relaxed);
-            if self.has_asked.load(Ordering::Relaxed) {
+            if self.used_engine.load(Ordering::Relaxed) {
                 self.all.more_left.notify_one();
             }
         }
@@ -82,6 +82,6 @@ impl Drop for Project {
 }
 
 /// Returns the common prefix of the project names of the data directory with ID `folder`.
-pub(super) fn beginning(folder: &str) -> String {
+pub(super) fn name_prefix(folder: &str) -> String {
     format!("job-{folder}-")
 }

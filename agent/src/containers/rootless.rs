@@ -30,7 +30,7 @@ const NEW: &str = "new";
 const OWN: &str = "own";
 
 /// The file descriptor on which systemd's socket activation passes the first socket.
-const FIRST_PASSED: i32 = 3;
+const LISTEN_FDS_START: i32 = 3;
 
 /// This file exists only on machines that use cgroup v2 exclusively.
 const UNIFIED: &str = "/sys/fs/cgroup/cgroup.controllers";
@@ -122,10 +122,10 @@ fn become_engine(user: u32) -> io::Result<ExitCode> {
     dup2_stdout(io::stderr())?;
     become_user(0)?;
     // The duplicate has no close-on-exec flag, so Podman inherits it.
-    let passed = fcntl(io::stdin(), FcntlArg::F_DUPFD(FIRST_PASSED))?;
-    if passed != FIRST_PASSED {
+    let passed = fcntl(io::stdin(), FcntlArg::F_DUPFD(LISTEN_FDS_START))?;
+    if passed != LISTEN_FDS_START {
         return Err(io::Error::other(format!(
-            "the socket has file descriptor {passed}, expected {FIRST_PASSED}"
+            "the socket has file descriptor {passed}, expected {LISTEN_FDS_START}"
         )));
     }
     dup2_stdin(fs::File::open("/dev/null")?)?;
@@ -140,8 +140,8 @@ fn become_engine(user: u32) -> io::Result<ExitCode> {
         .env("LISTEN_PID", id().to_string())
         // Podman sets these variables for itself after it has created a user namespace.
         .env("_CONTAINERS_USERNS_CONFIGURED", "done")
-        .env("_CONTAINERS_ROOTLESS_UID", id_outside()?)
-        .env("_CONTAINERS_ROOTLESS_GID", id_outside()?)
+        .env("_CONTAINERS_ROOTLESS_UID", host_uid()?)
+        .env("_CONTAINERS_ROOTLESS_GID", host_uid()?)
         .exec();
     Err(io::Error::new(error.kind(), format!("`podman`: {error}")))
 }
@@ -154,7 +154,7 @@ fn become_user(user: u32) -> io::Result<()> {
 }
 
 /// Returns the host UID to which root in this namespace maps.
-fn id_outside() -> io::Result<String> {
+fn host_uid() -> io::Result<String> {
     let map = fs::read_to_string("/proc/self/uid_map")?;
     let id = map.split_ascii_whitespace().nth(1);
     id.map(str::to_owned)

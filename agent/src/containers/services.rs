@@ -14,15 +14,15 @@ use futures_util::StreamExt as _;
 use steading_model::FailureClass;
 use tokio::time::Instant;
 
-use super::container::Blueprint;
-use super::engine::{About, Say};
+use super::container::ContainerSpec;
+use super::engine::{LocalImage, LogCallback};
 use super::errors::why;
-use super::made::{ANSWER_MAX, Made};
+use super::made::{ContainerHandle, OPERATION_TIMEOUT};
 use super::options::{Options, split};
-use super::{Containers, Wanted};
-use crate::limits::Share;
+use super::{ContainerRequest, Containers};
+use crate::limits::JobLimits;
 use crate::sandbox::listening::listening_of;
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 
 /// How much of a service's log the engine keeps, and how much of its end appears in the job's log.
 const LOG_KEPT: &str = "10m";
@@ -32,7 +32,7 @@ const LOG_BYTES_MAX: usize = 1 << 20;
 /// Initial and maximum delay between readiness checks. The engine would wait for the whole health
 /// interval, typically ten seconds.
 const FIRST_CHECK: Duration = Duration::from_millis(200);
-const CHECK_REST_MAX: Duration = Duration::from_millis(800);
+const CHECK_DELAY_MAX: Duration = Duration::from_millis(800);
 
 /// The engine's defaults for health checks.
 const INTERVAL: Duration = Duration::from_secs(30);
@@ -40,16 +40,16 @@ const RETRIES: u32 = 3;
 
 /// The times at which GitHub's runner polls a service's health, in seconds after its start. An
 /// unhealthy state between two polls goes unnoticed on GitHub.
-const LOOKS_S: [u64; 6] = [2, 6, 14, 30, 62, 126];
+const GITHUB_POLL_TIMES_S: [u64; 6] = [2, 6, 14, 30, 62, 126];
 
 /// Upper bound on the wait for a service to become ready. This equals the default job timeout.
 const READY_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// How long to wait for a service without a health check to listen on its ports.
-const LISTENS_MAX: Duration = Duration::from_secs(5);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long to wait for the engine to report the exit of a service that is not listening.
-const ENDS_MAX: Duration = Duration::from_millis(600);
+const EXIT_DETECTION_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Maximum amount of a health check's output that is reported, in bytes.
 const CHECK_BYTES_MAX: usize = 4 << 10;
@@ -63,7 +63,7 @@ pub(super) struct Service {
     /// Groups of ports. The service is listening once at least one port of each group is open.
     listens: Vec<Vec<u16>>,
     health: HealthConfig,
-    made: Made,
+    handle: ContainerHandle,
 }
 
 impl Service {
@@ -72,9 +72,9 @@ impl Service {
         containers: &Containers,
         engine: &Docker,
         name: &str,
-        (wanted, mut options, about): (&Wanted, Options, About),
-        (network, publish, share): (Option<&str>, bool, Option<Share>),
-    ) -> Result<Self, NotHad> {
+        (wanted, mut options, about): (&ContainerRequest, Options, LocalImage),
+        (network, publish, share): (Option<&str>, bool, Option<JobLimits>),
+    ) -> Result<Self, PrepareError> {
         options.aliases.push(name.to_owned());
         let asked = options.host().port_bindings.clone();
         if !publish {
@@ -106,14 +106,14 @@ impl Service {
         // A container name must start with a letter or a digit.
         let first = name.trim_start_matches(|it: char| !it.is_ascii_alphanumeric());
         options.name.get_or_insert_with(|| format!("{first}_{image}_{number:08x}"));
-        let mut blueprint =
-            Blueprint::new(&about, options, (network, containers.proxies())).plain();
+        let mut blueprint = ContainerSpec::new(&about, options, (network, containers.proxies()))
+            .without_supervisor();
         blueprint.share = share;
         let failed = |what: &str, (class, why): (FailureClass, String)| {
             let image = &about.image;
             let message =
                 format!("service `{name}`: cannot {what} a container from image `{image}`: {why}");
-            NotHad::new(class, message)
+            PrepareError::new(class, message)
         };
         let made =
             containers.create(engine, blueprint).await.map_err(|why| failed("create", why))?;
@@ -126,16 +126,16 @@ impl Service {
             ports: BTreeMap::new(),
             listens: Vec::new(),
             health,
-            made,
+            handle: made,
         };
-        let inspected = engine.inspect_container(&service.made.id, None).await;
+        let inspected = engine.inspect_container(&service.handle.id, None).await;
         let bound = inspected.ok().and_then(|about| about.network_settings?.ports);
         for (port, bindings) in bound.filter(|_| publish).or(asked).into_iter().flatten() {
             // Skip ports that the image exposes but the workflow did not publish.
             if publish && bindings.is_none() {
                 continue;
             }
-            service.listens.extend(connected_at(&port).map(|port| vec![port]));
+            service.listens.extend(tcp_port(&port).map(|port| vec![port]));
             let number = port.split('/').next().unwrap_or(&port).to_owned();
             let host = bindings.into_iter().flatten().find_map(|binding| binding.host_port);
             let host = host.filter(|port| !port.is_empty()).unwrap_or_else(|| number.clone());
@@ -144,7 +144,7 @@ impl Service {
         if service.listens.is_empty() {
             // Images often expose more ports than they use, so any one of them is enough.
             let known = about.config.exposed_ports.iter().flatten();
-            let known: Vec<u16> = known.filter_map(|port| connected_at(port)).collect();
+            let known: Vec<u16> = known.filter_map(|port| tcp_port(port)).collect();
             service.listens.extend((!known.is_empty()).then_some(known));
         }
         Ok(service)
@@ -154,7 +154,7 @@ impl Service {
     /// runners are slow to reach the first step, so workflows rely on services without a health
     /// check being up by then.
     async fn listens(&self) -> bool {
-        let (pid, until) = (self.pid().await, Instant::now() + LISTENS_MAX);
+        let (pid, until) = (self.pid().await, Instant::now() + LISTEN_TIMEOUT);
         while let Some(is_open) = self.is_open(pid)
             && Instant::now() < until
         {
@@ -167,7 +167,7 @@ impl Service {
     }
 
     async fn pid(&self) -> Option<i64> {
-        let inspected = self.made.engine.inspect_container(&self.made.id, None).await;
+        let inspected = self.handle.engine.inspect_container(&self.handle.id, None).await;
         inspected.ok().and_then(|about| about.state?.pid).filter(|pid| *pid > 0)
     }
 
@@ -180,19 +180,20 @@ impl Service {
 
     /// Waits until the health check passes or, if there is no check, until the service listens.
     /// `say` writes to the job's log.
-    pub(super) async fn ready(&self, say: Say<'_>) -> Result<(), NotHad> {
-        let Some(test) = test_of(&self.health) else {
+    pub(super) async fn ready(&self, say: LogCallback<'_>) -> Result<(), PrepareError> {
+        let Some(test) = health_command(&self.health) else {
             let listens = self.listens().await;
-            let (mut how, until) = (self.end().await, Instant::now() + ENDS_MAX);
+            let (mut how, until) =
+                (self.exit_description().await, Instant::now() + EXIT_DETECTION_TIMEOUT);
             while !listens && how.is_none() && Instant::now() < until {
                 tokio::time::sleep(FIRST_CHECK).await;
-                how = self.end().await;
+                how = self.exit_description().await;
             }
             if let Some(how) = how {
                 // As on GitHub, this is not an error. Some services only perform a setup task and
                 // exit.
                 say(&format!("##[warning]service `{}` is not running: {how}", self.name));
-                say(&self.told().await);
+                say(&self.log_group().await);
             }
             return Ok(());
         };
@@ -208,7 +209,8 @@ impl Service {
         // unhealthy.
         let until = time(self.health.start_period, Duration::ZERO);
         let until = until.saturating_add(interval.saturating_mul(retries)).min(READY_MAX);
-        let look = LOOKS_S.into_iter().map(Duration::from_secs).find(|look| *look >= until);
+        let look =
+            GITHUB_POLL_TIMES_S.into_iter().map(Duration::from_secs).find(|look| *look >= until);
         let until = Instant::now() + look.unwrap_or(until);
         let (mut rest, mut failures) = (FIRST_CHECK, 0);
         let (pid, engines_first) = (self.pid().await, Instant::now() + interval.min(READY_MAX));
@@ -218,40 +220,41 @@ impl Service {
             // the usual health checks. The engine's first check comes a full interval later and
             // misses that server. An earlier success therefore counts only if the ports are open.
             let counts = Instant::now() >= engines_first || self.is_open(pid) != Some(false);
-            let failure = match tokio::time::timeout(timeout, check(&self.made, &test)).await {
+            let failure = match tokio::time::timeout(timeout, check(&self.handle, &test)).await {
                 Ok(Ok(())) if counts => return Ok(()),
                 Ok(Ok(())) => None,
                 Ok(Err(why)) => Some(why),
                 Err(_) => Some(format!("timed out after {timeout:?}")),
             };
-            if let Some(how) = self.end().await {
-                return Err(self.unfit(&how));
+            if let Some(how) = self.exit_description().await {
+                return Err(self.not_ready_error(&how));
             }
             failures += u32::from(failure.is_some());
             if let Some(failure) =
                 failure.filter(|_| failures >= retries && Instant::now() >= until)
             {
-                return Err(
-                    self.unfit(&format!("health check `{}` failed: {failure}", test.join(" ")))
-                );
+                return Err(self.not_ready_error(&format!(
+                    "health check `{}` failed: {failure}",
+                    test.join(" ")
+                )));
             }
-            rest = (rest * 2).min(CHECK_REST_MAX).min(interval);
+            rest = (rest * 2).min(CHECK_DELAY_MAX).min(interval);
         }
     }
 
-    fn unfit(&self, why: &str) -> NotHad {
+    fn not_ready_error(&self, why: &str) -> PrepareError {
         let name = &self.name;
-        NotHad::config(format!("service `{name}` is not ready: {why}"))
+        PrepareError::config(format!("service `{name}` is not ready: {why}"))
     }
 
     /// Returns the container's ID.
     pub(super) fn id(&self) -> &str {
-        &self.made.id
+        &self.handle.id
     }
 
     /// Describes how the service exited, or returns `None` if it has not exited.
-    pub(super) async fn end(&self) -> Option<String> {
-        let Made { engine, id } = &self.made;
+    pub(super) async fn exit_description(&self) -> Option<String> {
+        let ContainerHandle { engine, id } = &self.handle;
         let state = engine.inspect_container(id, None).await.ok()?.state?;
         let is_over = !state.running.unwrap_or(true) && !state.restarting.unwrap_or(false);
         is_over.then(|| {
@@ -260,7 +263,7 @@ impl Service {
     }
 
     /// Returns the end of the service's log as a collapsible group for the job's log.
-    pub(super) async fn told(&self) -> String {
+    pub(super) async fn log_group(&self) -> String {
         let (name, said) = (&self.name, self.log().await);
         let said = said.trim_end();
         format!("##[group]Logs of service `{name}`\n{said}\n##[endgroup]\n")
@@ -270,8 +273,8 @@ impl Service {
     async fn log(&self) -> String {
         let tail = LOG_LINES_MAX.to_string();
         let options = LogsOptionsBuilder::default().stdout(true).stderr(true).tail(&tail);
-        let mut pieces = self.made.engine.logs(&self.made.id, Some(options.build()));
-        let (mut said, until) = (Vec::new(), Instant::now() + ANSWER_MAX);
+        let mut pieces = self.handle.engine.logs(&self.handle.id, Some(options.build()));
+        let (mut said, until) = (Vec::new(), Instant::now() + OPERATION_TIMEOUT);
         // The engine counts a long line as several lines.
         let (mut lines, mut is_cut) = (0, false);
         while let Ok(Some(Ok(piece))) = tokio::time::timeout_at(until, pieces.next()).await {
@@ -289,7 +292,7 @@ impl Service {
             let whole = said.split_once('\n').map_or("", |(_, whole)| whole);
             said = format!("(earlier lines omitted)\n{whole}");
         }
-        if let Some(how) = self.end().await {
+        if let Some(how) = self.exit_description().await {
             if !said.is_empty() && !said.ends_with('\n') {
                 said.push('\n');
             }
@@ -300,12 +303,12 @@ impl Service {
 
     /// Removes the container and its data. Returns false if the container may still exist.
     pub(super) async fn stop(self) -> bool {
-        self.made.remove().await
+        self.handle.remove().await
     }
 }
 
 /// Returns the number in a value such as `5432/tcp`, or `None` for protocols other than TCP.
-fn connected_at(port: &str) -> Option<u16> {
+fn tcp_port(port: &str) -> Option<u16> {
     let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
     number.parse().ok().filter(|_| protocol == "tcp")
 }
@@ -324,7 +327,7 @@ fn merged(own: HealthConfig, of_image: Option<HealthConfig>) -> HealthConfig {
 }
 
 /// Returns the health check's command, if there is one.
-fn test_of(health: &HealthConfig) -> Option<Vec<String>> {
+fn health_command(health: &HealthConfig) -> Option<Vec<String>> {
     let (kind, words) = health.test.as_deref()?.split_first()?;
     match kind.as_str() {
         "CMD" => Some(words.to_vec()),
@@ -336,7 +339,7 @@ fn test_of(health: &HealthConfig) -> Option<Vec<String>> {
 }
 
 /// Runs a health check in the container. Returns its output as the error if it fails.
-async fn check(made: &Made, test: &[String]) -> Result<(), String> {
+async fn check(made: &ContainerHandle, test: &[String]) -> Result<(), String> {
     let config = ExecConfig {
         cmd: Some(test.to_vec()),
         attach_stdout: Some(true),
@@ -344,7 +347,7 @@ async fn check(made: &Made, test: &[String]) -> Result<(), String> {
         ..ExecConfig::default()
     };
     let asked = async {
-        let Made { engine, id } = made;
+        let ContainerHandle { engine, id } = made;
         let exec = engine.create_exec(id, config).await?.id;
         let mut said = Vec::new();
         if let StartExecResults::Attached { mut output, .. } =

@@ -16,11 +16,11 @@ use tokio::task::JoinSet;
 use crate::workspace::Workspace;
 
 /// Delay before accepting connections again after an error.
-const ACCEPT_REST: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Returns a short alias for `socket` under `/proc/self/fd`. The alias is valid while the returned
 /// directory handle stays open.
-pub(crate) fn short(socket: &Path) -> io::Result<(File, PathBuf)> {
+pub(crate) fn short_socket_path(socket: &Path) -> io::Result<(File, PathBuf)> {
     // `O_PATH` works on a directory that the user may traverse but not list.
     let path = OFlag::O_PATH.bits();
     let folder =
@@ -32,8 +32,8 @@ pub(crate) fn short(socket: &Path) -> io::Result<(File, PathBuf)> {
 /// Binds a socket in the job's shared directory and makes it accessible to the job's user. Returns
 /// the socket's host path and the listener.
 pub(crate) fn listen_in(workspace: &Workspace, name: &str) -> io::Result<(PathBuf, UnixListener)> {
-    let socket = workspace.outside(&workspace.shared_file(name));
-    let (_folder, place) = short(&socket)?;
+    let socket = workspace.host_path(&workspace.shared_file(name));
+    let (_folder, place) = short_socket_path(&socket)?;
     let listener = UnixListener::bind(place)?;
     if let Some((_, group)) = workspace.user() {
         // Grant access through the group, because root in a container may be a different user on
@@ -61,7 +61,7 @@ pub(super) async fn serve<S, F>(
         }
         let Ok((mut inside, _)) = listener.accept().await else {
             // The process has probably run out of file descriptors.
-            tokio::time::sleep(ACCEPT_REST).await;
+            tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let outside = connect();

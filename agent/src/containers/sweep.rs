@@ -17,21 +17,21 @@ use steading_base::random;
 use tokio::time::Instant;
 
 use super::compose;
-use super::engine::{FOLDER, JOB, LABEL, PLACE, place};
-use super::listed::{Listed, labelled, networks};
-use super::made::Made;
+use super::engine::{DATA_DIR_ID_LABEL, DATA_DIR_LABEL, HOST_LABEL, JOB_LABEL, host_id};
+use super::listed::{ListedContainer, labelled, networks};
+use super::made::ContainerHandle;
 use super::{Containers, Shared};
 use crate::config::LOCK;
 
 /// The file that stores the random ID of an agent's data directory.
-const NUMBER: &str = "containers.id";
+const ID_FILE: &str = "containers.id";
 
 /// How long a job waits for the removal of leftovers from earlier jobs.
 const SWEEP_MAX: Duration = Duration::from_secs(60);
 
 /// Returns the ID of the data directory, generating one on first use.
-pub(super) fn number_of(data_dir: &Path) -> io::Result<String> {
-    let path = data_dir.join(NUMBER);
+pub(super) fn data_dir_id(data_dir: &Path) -> io::Result<String> {
+    let path = data_dir.join(ID_FILE);
     if let Ok(number) = fs::read_to_string(&path)
         && !number.is_empty()
     {
@@ -47,12 +47,12 @@ impl Containers {
     ///
     /// While waiting, this function also removes leftovers. A leftover service would otherwise keep
     /// its port from jobs that use no containers.
-    pub(crate) async fn missed(&self) -> String {
-        let Some(machine) = &self.0.machine else { return std::future::pending().await };
+    pub(crate) async fn wait_for_outage(&self) -> String {
+        let Some(machine) = &self.0.host_engine else { return std::future::pending().await };
         loop {
             tokio::select! {
-                why = machine.missed() => return why,
-                () = self.0.projects.more_left.notified() => self.begin().await,
+                why = machine.wait_for_outage() => return why,
+                () = self.0.projects.more_left.notified() => self.sweep_if_reachable().await,
             }
         }
     }
@@ -62,7 +62,7 @@ impl Containers {
         let projects = &self.0.projects;
         let mut swept = projects.swept.lock().await;
         let wanted = projects.left.load(Ordering::Relaxed) + 1;
-        let is_due = projects.again.lock().take_if(|again| Instant::now() >= *again).is_some();
+        let is_due = projects.retry_at.lock().take_if(|again| Instant::now() >= *again).is_some();
         if *swept < wanted || is_due {
             let swept_up = tokio::time::timeout(SWEEP_MAX, sweep(engine, socket, self)).await;
             let is_gone = swept_up.unwrap_or_else(|_| {
@@ -80,16 +80,19 @@ impl Containers {
 /// running. Returns `Some(false)` if some resources may remain, and `None` if they could not be
 /// listed.
 async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Option<bool> {
-    let (own, Shared { folder, projects, images, removals, .. }) = (place(), &*containers.0);
+    let (own, Shared { data_dir_id: folder, projects, images, removals, .. }) =
+        (host_id(), &*containers.0);
     let is_left = |labels: &Option<HashMap<String, String>>| {
         let label = |name: &str| labels.as_ref().and_then(|labels| labels.get(name));
-        if !folder.is_empty() && label(FOLDER) == Some(folder) {
-            return !label(JOB).is_some_and(|job| projects.is_live(job));
+        if !folder.is_empty() && label(DATA_DIR_ID_LABEL) == Some(folder) {
+            return !label(JOB_LABEL).is_some_and(|job| projects.is_live(job));
         }
         // The lock can be checked only on the same machine and in the same mount namespace.
-        label(PLACE) == Some(&own) && label(LABEL).is_some_and(|folder| !is_held(Path::new(folder)))
+        label(HOST_LABEL) == Some(&own)
+            && label(DATA_DIR_LABEL).is_some_and(|folder| !is_held(Path::new(folder)))
     };
-    let listed = tokio::try_join!(labelled(socket, LABEL), networks(engine, LABEL));
+    let listed =
+        tokio::try_join!(labelled(socket, DATA_DIR_LABEL), networks(engine, DATA_DIR_LABEL));
     let (containers, networks) = match listed {
         Ok(listed) => listed,
         Err(error) => {
@@ -98,9 +101,9 @@ async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Optio
         }
     };
     let mut is_gone = true;
-    for Listed { id, .. } in containers.into_iter().filter(|one| is_left(&one.labels)) {
+    for ListedContainer { id, .. } in containers.into_iter().filter(|one| is_left(&one.labels)) {
         tracing::info!(id, "removing a container left by an earlier agent process");
-        is_gone &= Made { engine: engine.clone(), id }.remove().await;
+        is_gone &= ContainerHandle { engine: engine.clone(), id }.remove().await;
     }
     if !folder.is_empty() {
         is_gone &= compose::sweep(engine, socket, images, folder, projects).await;

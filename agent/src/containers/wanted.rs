@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use super::options::Options;
-use super::places::find_sources;
+use super::places::resolve_mount_sources;
 use super::ports;
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 use crate::workspace::Workspace;
 
 /// A registry user name and password.
@@ -14,7 +14,7 @@ pub(crate) type Login = (String, String);
 
 /// A `container` or `services` entry of a workflow, with its expressions evaluated.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Wanted {
+pub(crate) struct ContainerRequest {
     pub(crate) image: String,
     pub(crate) env: BTreeMap<String, String>,
     /// Credentials for the image's registry.
@@ -30,20 +30,20 @@ pub(crate) struct Wanted {
 
 /// The containers that must be running before a job's first step.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct WantedByJob {
+pub(crate) struct JobContainerRequests {
     /// The job's name.
     pub(crate) name: String,
     /// `OWNER/REPO`, or an empty string.
     pub(crate) repository: String,
     /// The job container, in which the steps run.
-    pub(crate) steps: Option<Wanted>,
+    pub(crate) steps: Option<ContainerRequest>,
     /// Whether the job container emulates a runner machine. It then provides `sudo`, uses `bash` if
     /// present, and reaches services on `localhost`.
     pub(crate) is_machine: bool,
-    pub(crate) services: Vec<(String, Wanted)>,
+    pub(crate) services: Vec<(String, ContainerRequest)>,
 }
 
-impl WantedByJob {
+impl JobContainerRequests {
     /// Returns the fixed host ports in the services' `ports` keys, skipping invalid entries.
     pub(super) fn ports_named(&self) -> Vec<u16> {
         let all = self.services.iter().flat_map(|(_, service)| &service.ports);
@@ -51,16 +51,20 @@ impl WantedByJob {
     }
 }
 
-impl Wanted {
+impl ContainerRequest {
     /// Converts the request to engine options. `socket` is the socket of the job's engine.
-    pub(super) fn options(&self, workspace: &Workspace, socket: &Path) -> Result<Options, NotHad> {
-        let mut options = Options::read(&self.options).map_err(NotHad::config)?;
+    pub(super) fn options(
+        &self,
+        workspace: &Workspace,
+        socket: &Path,
+    ) -> Result<Options, PrepareError> {
+        let mut options = Options::parse(&self.options).map_err(PrepareError::config)?;
         for port in &self.ports {
-            let ports = ports::read(port).map_err(NotHad::config)?;
+            let ports = ports::read(port).map_err(PrepareError::config)?;
             ports.into_iter().for_each(|port| port.add_to(&mut options.body, true));
         }
         self.volumes.iter().for_each(|volume| options.volume(volume));
-        find_sources(options.host(), workspace, socket);
+        resolve_mount_sources(options.host(), workspace, socket);
         Ok(options)
     }
 }

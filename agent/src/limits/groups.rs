@@ -16,7 +16,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use steading_base::random;
 
-use super::Share;
+use super::JobLimits;
 use crate::clock::boottime_ms;
 
 /// The hidden subcommand of a slot's supervisor, which joins the slot's cgroup.
@@ -48,9 +48,9 @@ const CPU_PERIOD_US: u64 = 100_000;
 
 /// The cgroups of one agent.
 #[derive(Debug)]
-pub struct Groups {
+pub struct Cgroups {
     /// The agent's top-level cgroup directories.
-    own: Kind,
+    own: Hierarchy,
     /// Locks on those directories, which keep other agents from removing them while this process
     /// runs.
     _locks: Vec<File>,
@@ -58,28 +58,28 @@ pub struct Groups {
 
 /// The cgroup of one slot.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SlotGroup {
-    kind: Kind,
+pub struct SlotCgroup {
+    kind: Hierarchy,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Kind {
+enum Hierarchy {
     /// cgroup v1, with one directory per available controller.
     Separate(BTreeMap<&'static str, PathBuf>),
     Unified(PathBuf),
 }
 
-impl Groups {
+impl Cgroups {
     /// Creates the agent's cgroups and checks that a process can join them. Also kills the
     /// processes of dead agents and removes their cgroups.
     ///
     /// # Errors
     ///
     /// A message for the user that explains why cgroups are unavailable.
-    pub fn take(program: &[String]) -> Result<Self, String> {
+    pub fn create(program: &[String]) -> Result<Self, String> {
         let text =
             |path: &str| fs::read_to_string(path).map_err(|error| format!("{path}: {error}"));
-        let places = Places::read(&text("/proc/self/mountinfo")?, &text("/proc/self/cgroup")?);
+        let places = CgroupDirs::read(&text("/proc/self/mountinfo")?, &text("/proc/self/cgroup")?);
         let groups = Self::make(&places)
             .map_err(|(path, error)| format!("`{}`: {error}", path.display()))?;
         match groups.try_to_join(program) {
@@ -91,18 +91,18 @@ impl Groups {
         }
     }
 
-    fn make(places: &Places) -> Result<Self, (PathBuf, io::Error)> {
-        let unified = places.unified.as_deref().filter(|place| gives_all(place));
+    fn make(places: &CgroupDirs) -> Result<Self, (PathBuf, io::Error)> {
+        let unified = places.unified.as_deref().filter(|place| has_all_controllers(place));
         if let Some(place) = unified {
-            remove_old(place);
-            give_controllers(place)?;
+            remove_abandoned(place);
+            enable_controllers(place)?;
             let (folder, lock) = make_locked(place)?;
-            give_controllers(&folder)?;
-            return Ok(Self { own: Kind::Unified(folder), _locks: vec![lock] });
+            enable_controllers(&folder)?;
+            return Ok(Self { own: Hierarchy::Unified(folder), _locks: vec![lock] });
         }
         let (mut folders, mut locks) = (BTreeMap::new(), Vec::new());
         for (&controller, place) in &places.separate {
-            remove_old(place);
+            remove_abandoned(place);
             let (folder, lock) = make_locked(place)?;
             folders.insert(controller, folder);
             locks.push(lock);
@@ -111,31 +111,31 @@ impl Groups {
             let none = io::Error::new(io::ErrorKind::NotFound, "no cgroup controllers are mounted");
             return Err((PathBuf::from("/sys/fs/cgroup"), none));
         }
-        Ok(Self { own: Kind::Separate(folders), _locks: locks })
+        Ok(Self { own: Hierarchy::Separate(folders), _locks: locks })
     }
 
     /// Returns the slot's cgroup, creating it if necessary.
-    pub fn slot(&self, index: u32) -> Option<SlotGroup> {
+    pub fn slot(&self, index: u32) -> Option<SlotCgroup> {
         let name = index.to_string();
         let kind = match &self.own {
-            Kind::Unified(folder) => Kind::Unified(folder.join(name)),
-            Kind::Separate(folders) => {
+            Hierarchy::Unified(folder) => Hierarchy::Unified(folder.join(name)),
+            Hierarchy::Separate(folders) => {
                 let below = folders.iter().map(|(of, folder)| (*of, folder.join(&name)));
-                Kind::Separate(below.collect())
+                Hierarchy::Separate(below.collect())
             }
         };
-        for folder in kind.folders() {
-            if let Err((path, error)) = make_folder(folder) {
+        for folder in kind.directories() {
+            if let Err((path, error)) = create_cgroup(folder) {
                 tracing::error!(%error, path = %path.display(), "cannot create the slot's cgroup");
                 return None;
             }
         }
-        Some(SlotGroup { kind })
+        Some(SlotCgroup { kind })
     }
 
     /// Returns the names of the missing controllers, if any.
     pub fn missing(&self) -> Option<String> {
-        let Kind::Separate(folders) = &self.own else {
+        let Hierarchy::Separate(folders) = &self.own else {
             return None;
         };
         let missing = CONTROLLERS.into_iter().filter(|name| !folders.contains_key(name));
@@ -145,7 +145,7 @@ impl Groups {
 
     /// Removes the cgroups, except those that still contain processes.
     pub fn remove(&self) {
-        self.own.folders().for_each(remove);
+        self.own.directories().for_each(remove);
     }
 
     /// Tests the cgroups by starting a supervisor, which joins one and exits because its input is
@@ -169,8 +169,8 @@ impl Groups {
     }
 }
 
-impl Kind {
-    fn folders(&self) -> impl Iterator<Item = &Path> {
+impl Hierarchy {
+    fn directories(&self) -> impl Iterator<Item = &Path> {
         let (separate, unified) = match self {
             Self::Separate(folders) => (Some(folders.values()), None),
             Self::Unified(folder) => (None, Some(folder)),
@@ -179,15 +179,15 @@ impl Kind {
     }
 }
 
-impl SlotGroup {
+impl SlotCgroup {
     /// Returns the member processes that are visible in this PID namespace.
     pub(crate) fn members(&self) -> Vec<Pid> {
-        self.kind.folders().next().map(members).unwrap_or_default()
+        self.kind.directories().next().map(members).unwrap_or_default()
     }
 
     /// Returns the arguments that make a supervisor join this cgroup.
     pub(crate) fn arguments(&self) -> Vec<String> {
-        let members = self.kind.folders().map(|folder| folder.join("cgroup.procs"));
+        let members = self.kind.directories().map(|folder| folder.join("cgroup.procs"));
         let flags = members.map(|path| format!("{}{}", GROUP_FLAG, path.display()));
         flags.collect()
     }
@@ -197,11 +197,11 @@ impl SlotGroup {
     /// # Errors
     ///
     /// The kernel rejects a limit, for example a memory limit below the current usage.
-    pub fn set(&self, share: Share) -> io::Result<()> {
+    pub fn set(&self, share: JobLimits) -> io::Result<()> {
         let bytes = u64::from(share.memory_mib) << 20;
         let quota_us = u64::from(share.cpu_milli) * CPU_PERIOD_US / 1_000;
         match &self.kind {
-            Kind::Unified(folder) => {
+            Hierarchy::Unified(folder) => {
                 // Ignore errors: this file does not exist on every kernel, and it does not matter
                 // without swap.
                 let _ = fs::write(folder.join("memory.swap.max"), "0");
@@ -210,7 +210,7 @@ impl SlotGroup {
                 fs::write(folder.join("cpu.max"), cpu)?;
                 fs::write(folder.join("pids.max"), or_max(share.processes.into()))
             }
-            Kind::Separate(folders) => {
+            Hierarchy::Separate(folders) => {
                 if let Some(folder) = folders.get("memory") {
                     let bytes = if bytes == 0 { "-1".to_owned() } else { bytes.to_string() };
                     // The memory-plus-swap limit must never be below the memory limit. Writing it
@@ -265,8 +265,10 @@ impl SlotGroup {
     /// empty string if the file is missing.
     fn read(&self, controller: &str, unified: &str, separate: &str) -> String {
         let path = match &self.kind {
-            Kind::Unified(folder) => Some(folder.join(unified)),
-            Kind::Separate(folders) => folders.get(controller).map(|folder| folder.join(separate)),
+            Hierarchy::Unified(folder) => Some(folder.join(unified)),
+            Hierarchy::Separate(folders) => {
+                folders.get(controller).map(|folder| folder.join(separate))
+            }
         };
         path.and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default()
     }
@@ -283,14 +285,14 @@ fn or_max(number: u64) -> String {
 }
 
 /// Whether all required controllers are available in this v2 cgroup.
-fn gives_all(place: &Path) -> bool {
+fn has_all_controllers(place: &Path) -> bool {
     let text = fs::read_to_string(place.join("cgroup.controllers")).unwrap_or_default();
     let has = |name: &&str| text.split_ascii_whitespace().any(|word| word == *name);
     CONTROLLERS.iter().all(has)
 }
 
 /// Enables the controllers for the children of `folder`.
-fn give_controllers(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
+fn enable_controllers(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
     let path = folder.join("cgroup.subtree_control");
     let text = CONTROLLERS.map(|name| format!("+{name}")).join(" ");
     let Err(error) = fs::write(&path, &text) else { return Ok(()) };
@@ -300,7 +302,7 @@ fn give_controllers(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
     // The cgroup contains processes. Moving the agent into a child helps if the agent is the only
     // member.
     let own = folder.join(OWN);
-    make_folder(&own)?;
+    create_cgroup(&own)?;
     let join = |folder: &Path| {
         let path = folder.join("cgroup.procs");
         fs::write(&path, "0").map_err(|error| (path, error))
@@ -313,7 +315,7 @@ fn give_controllers(folder: &Path) -> Result<(), (PathBuf, io::Error)> {
     })
 }
 
-fn make_folder(path: &Path) -> Result<(), (PathBuf, io::Error)> {
+fn create_cgroup(path: &Path) -> Result<(), (PathBuf, io::Error)> {
     match fs::create_dir(path) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err((path.into(), error)),
         Ok(()) | Err(_) => Ok(()),
@@ -338,7 +340,7 @@ fn make_locked(place: &Path) -> Result<(PathBuf, File), (PathBuf, io::Error)> {
 
 /// Kills the processes of dead agents and removes their cgroups. An agent counts as alive while its
 /// lock is held, even if its process is in another PID namespace.
-fn remove_old(place: &Path) {
+fn remove_abandoned(place: &Path) {
     let entries = fs::read_dir(place).into_iter().flatten().flatten();
     for entry in entries {
         let name = entry.file_name();
@@ -350,14 +352,14 @@ fn remove_old(place: &Path) {
             && let Ok(lock) = File::open(entry.path())
             && lock.try_lock().is_ok()
         {
-            end_orphans(&entry.path());
+            kill_orphans(&entry.path());
             remove(&entry.path());
         }
     }
 }
 
 /// Kills all processes in the child cgroups of `folder`, and waits for them to exit.
-fn end_orphans(folder: &Path) {
+fn kill_orphans(folder: &Path) {
     let groups: Vec<PathBuf> =
         fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     let give_up_at_ms = boottime_ms() + ORPHANS_MS_MAX;
@@ -397,12 +399,12 @@ fn remove(folder: &Path) {
 
 /// The directories of the cgroups that this process belongs to.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Places {
+struct CgroupDirs {
     separate: BTreeMap<&'static str, PathBuf>,
     unified: Option<PathBuf>,
 }
 
-impl Places {
+impl CgroupDirs {
     /// Parses the contents of `/proc/self/mountinfo` and `/proc/self/cgroup`.
     fn read(mounts: &str, own: &str) -> Self {
         // Each line is `ID:CONTROLLER,CONTROLLER:PATH`. The v2 hierarchy has ID 0 and no
@@ -422,7 +424,7 @@ impl Places {
             let (Some(root), Some(point)) = (mount.next(), mount.next()) else { continue };
             let mut system = system.split(' ');
             let (kind, options) = (system.next(), system.nth(1).unwrap_or_default());
-            let seen = |path: &str| seen_at(root, point, path);
+            let seen = |path: &str| cgroup_dir(root, point, path);
             match kind {
                 Some("cgroup2") => places.unified = own_of("").and_then(seen),
                 Some("cgroup") => {
@@ -442,7 +444,7 @@ impl Places {
 
 /// Returns the directory of cgroup `group`, given that the hierarchy's subtree `root` is mounted at
 /// `point`.
-fn seen_at(root: &str, point: &str, group: &str) -> Option<PathBuf> {
+fn cgroup_dir(root: &str, point: &str, group: &str) -> Option<PathBuf> {
     let below = Path::new(group).strip_prefix(root).ok()?;
     Some(Path::new(point).join(below))
 }
@@ -458,13 +460,13 @@ mod tests {
 32 29 0:28 / /sys/fs/cgroup/unified rw - cgroup2 cgroup2 rw
 33 29 0:29 / /sys rw - sysfs sysfs rw";
         let own = "3:cpu,cpuacct:/\n2:memory:/box/in\n0::/user";
-        let places = Places::read(separate, own);
+        let places = CgroupDirs::read(separate, own);
         let at = |name: &str| places.separate.get(name).map(PathBuf::as_path);
         assert_eq!(at("cpu"), Some(Path::new("/sys/fs/cgroup/cpu,cpuacct")));
         assert_eq!(at("memory"), Some(Path::new("/sys/fs/cgroup/memory/in")));
         assert_eq!(at("pids"), None);
         assert_eq!(places.unified, Some(PathBuf::from("/sys/fs/cgroup/unified/user")));
         // A cgroup outside the mounted subtree.
-        assert_eq!(seen_at("/box", "/sys/fs/cgroup/memory", "/other"), None);
+        assert_eq!(cgroup_dir("/box", "/sys/fs/cgroup/memory", "/other"), None);
     }
 }

@@ -21,7 +21,7 @@ mod groups;
 use steading_model::Resources;
 
 pub(crate) use groups::GROUP_FLAG;
-pub use groups::{Groups, SUB_COMMAND, SlotGroup};
+pub use groups::{Cgroups, SUB_COMMAND, SlotCgroup};
 
 /// Default limit on the processes and threads of one job.
 pub const PROCESSES_DEFAULT: u32 = 4_096;
@@ -41,7 +41,7 @@ impl Default for Setting {
 
 /// The resource limits of one job.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Share {
+pub struct JobLimits {
     /// 0 means unlimited.
     pub memory_mib: u32,
     /// 0 means unlimited.
@@ -49,7 +49,7 @@ pub struct Share {
     pub processes: u32,
 }
 
-impl Share {
+impl JobLimits {
     /// Computes the limits of a job that requests `asked`, on a machine whose resources are divided
     /// among `slots` slots.
     pub fn new(setting: Setting, asked: Resources, machine: Resources, slots: u32) -> Self {
@@ -68,7 +68,7 @@ pub struct Confinement {
     /// Whether the processes are prevented from gaining privileges.
     pub restrict: bool,
     /// The cgroup that the supervisor joins.
-    pub group: Option<SlotGroup>,
+    pub group: Option<SlotCgroup>,
     /// The `RLIMIT_NPROC` of the job's user. Setting it also disables core dumps. With `None`, the
     /// agent's limits are inherited.
     pub processes: Option<u32>,
@@ -81,14 +81,14 @@ pub struct Confinement {
 #[derive(Debug)]
 pub(crate) struct Limits {
     setting: Option<Setting>,
-    groups: Option<Groups>,
+    groups: Option<Cgroups>,
 }
 
 impl Limits {
     /// Creates cgroups if possible, and warns about limits that cannot be enforced. `own_user`
     /// means that jobs run as the agent's user. This function blocks.
-    pub(crate) fn take(setting: Option<Setting>, own_user: bool, program: &[String]) -> Self {
-        let groups = setting.and_then(|_| match Groups::take(program) {
+    pub(crate) fn init(setting: Option<Setting>, own_user: bool, program: &[String]) -> Self {
+        let groups = setting.and_then(|_| match Cgroups::create(program) {
             Ok(groups) => Some(groups),
             Err(why) => {
                 let processes = if own_user { "not limited" } else { "limited per user" };
@@ -101,7 +101,7 @@ impl Limits {
                 None
             }
         });
-        if let Some(missing) = groups.as_ref().and_then(Groups::missing) {
+        if let Some(missing) = groups.as_ref().and_then(Cgroups::missing) {
             tracing::warn!(
                 missing,
                 "some job limits are not enforced: this machine is missing cgroup controllers"
@@ -111,7 +111,7 @@ impl Limits {
     }
 
     /// Returns the slot's cgroup, if cgroups are available.
-    pub(crate) fn group(&self, slot: u32) -> Option<SlotGroup> {
+    pub(crate) fn group(&self, slot: u32) -> Option<SlotCgroup> {
         self.groups.as_ref().and_then(|groups| groups.slot(slot))
     }
 
@@ -135,8 +135,8 @@ impl Limits {
         asked: Resources,
         machine: Resources,
         slots: u32,
-    ) -> Option<Share> {
-        let share = Share::new(self.setting?, asked, machine, slots);
+    ) -> Option<JobLimits> {
+        let share = JobLimits::new(self.setting?, asked, machine, slots);
         if let Some(group) = self.group(slot)
             && let Err(error) = group.set(share)
         {
@@ -146,7 +146,7 @@ impl Limits {
     }
 
     /// Removes the cgroups. Call this after all their processes have exited.
-    pub(crate) fn leave(&self) {
+    pub(crate) fn remove_cgroups(&self) {
         if let Some(groups) = &self.groups {
             groups.remove();
         }
@@ -158,11 +158,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_gets_what_it_asks_for_and_else_its_slots_part() {
+    fn job_gets_its_request_or_an_equal_share_of_memory() {
         let setting = Setting { processes: 7 };
         let machine = Resources { cpu_milli: 4_000, memory_mib: 8_000 };
         let share = |cpu_milli, memory_mib| {
-            let share = Share::new(setting, Resources { cpu_milli, memory_mib }, machine, 4);
+            let share = JobLimits::new(setting, Resources { cpu_milli, memory_mib }, machine, 4);
             (share.cpu_milli, share.memory_mib, share.processes)
         };
         assert_eq!(share(0, 0), (0, 2_000, 7));

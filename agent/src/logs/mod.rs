@@ -18,7 +18,7 @@ use tokio::sync::watch;
 pub use ship::ship;
 
 /// Appended to a log that reaches the size limit.
-const CUT_NOTICE: &[u8] = b"\n[steading] log truncated: it exceeds the limit of 256 MiB\n";
+const TRUNCATION_NOTICE: &[u8] = b"\n[steading] log truncated: it exceeds the limit of 256 MiB\n";
 
 /// The logs of one job attempt, with one stream per step. Clones share the same logs.
 #[derive(Clone, Debug)]
@@ -104,7 +104,7 @@ impl JobLogs {
 
     /// Returns a warning if any output was dropped. The warning is needed because a gap at the very
     /// end of a log gets no marker.
-    pub fn loss(&self) -> Option<Annotation> {
+    pub fn loss_warning(&self) -> Option<Annotation> {
         let streams = self.shared.streams.lock();
         let step = *streams.iter().find(|(_, it)| it.lost > 0)?.0;
         let bytes: u64 = streams.values().map(|it| it.lost).sum();
@@ -122,7 +122,7 @@ impl JobLogs {
 
     /// Truncates all log files. The next job that uses this directory reuses the files, which
     /// avoids allocating new inodes.
-    pub fn remove(&self) {
+    pub fn truncate_all(&self) {
         for stream in self.lengths().into_keys() {
             let emptied = OpenOptions::new().write(true).truncate(true).open(self.path(stream));
             if let Err(error) = emptied {
@@ -148,7 +148,7 @@ impl JobLogs {
         if state.file.is_none() {
             state.file = Some(create(&self.shared.dir, &self.path(stream))?);
         }
-        let behind_gap = (state.gap > 0).then(|| {
+        let with_gap_notice = (state.gap > 0).then(|| {
             let notice = format!(
                 "\n[steading] {} bytes of output are missing here: the agent could not write \
                  them\n",
@@ -156,13 +156,13 @@ impl JobLogs {
             );
             [notice.as_bytes(), bytes].concat()
         });
-        let bytes = behind_gap.as_deref().unwrap_or(bytes);
-        let room = STEP_LOG_BYTES_MAX.saturating_sub(state.len) as usize;
-        if bytes.len() <= room {
+        let bytes = with_gap_notice.as_deref().unwrap_or(bytes);
+        let remaining = STEP_LOG_BYTES_MAX.saturating_sub(state.len) as usize;
+        if bytes.len() <= remaining {
             state.write(bytes)?;
         } else {
             // The notice takes the length past the limit, so later appends are ignored.
-            state.write(&[&bytes[..room], CUT_NOTICE].concat())?;
+            state.write(&[&bytes[..remaining], TRUNCATION_NOTICE].concat())?;
         }
         state.gap = 0;
         Ok(())
@@ -197,7 +197,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_are_files_that_begin_with_their_first_byte() {
+    fn stream_file_is_created_on_first_write() {
         let dir = tempfile::tempdir().unwrap();
         let logs = JobLogs::new(dir.path().join("logs"));
         logs.append(0, b"");
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_says_where_something_is_lost() {
+    fn log_marks_the_gap_left_by_failed_writes() {
         let dir = tempfile::tempdir().unwrap();
         let folder = dir.path().join("logs");
         fs::write(&folder, "in the way").unwrap();
@@ -222,6 +222,8 @@ mod tests {
         let want = "\n[steading] 8 bytes of output are missing here: the agent could not \
                     write them\nthree\nfour\n";
         assert_eq!(fs::read_to_string(logs.path(2)).unwrap(), want);
-        assert!(logs.loss().unwrap().message.starts_with("8 bytes of log output were lost"));
+        assert!(
+            logs.loss_warning().unwrap().message.starts_with("8 bytes of log output were lost")
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use steading_model::limits::{LOG_CHUNK_BYTES_MAX, turn_of};
+use steading_model::limits::{LOG_CHUNK_BYTES_MAX, execution_order};
 use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -13,14 +13,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::JobLogs;
-use crate::agents::{Agents, Retry};
+use crate::agents::{CoordinatorClient, Retry};
 
 /// Maximum number of chunks that are sent but not yet acknowledged.
 const IN_FLIGHT_MAX: usize = 16;
 
 /// Upload progress of each log stream.
 #[derive(Debug, Default)]
-struct Position {
+struct UploadProgress {
     /// Bytes that the coordinator has acknowledged, by stream.
     durable: BTreeMap<u32, u64>,
     /// Offset of the next byte to send, by stream.
@@ -29,18 +29,18 @@ struct Position {
     in_flight: VecDeque<(u32, u64)>,
     /// Streams whose offset must be queried after a reconnect, because the new connection may reach
     /// a coordinator that has none of their data.
-    unsure: BTreeSet<u32>,
+    unconfirmed: BTreeSet<u32>,
 }
 
 /// Uploads the logs until they are closed and fully acknowledged, `stop` is cancelled, or the lease
 /// is lost. Returns true if the coordinator has all of the logs.
 pub async fn ship(
-    agents: Agents,
+    agents: CoordinatorClient,
     lease: v1::Lease,
     logs: JobLogs,
     stop: CancellationToken,
 ) -> bool {
-    let mut position = Position::default();
+    let mut position = UploadProgress::default();
     let mut retry = Retry::new(agents.cluster());
     let mut changes = logs.changes();
     loop {
@@ -62,7 +62,7 @@ pub async fn ship(
         if position.durable != before {
             retry.reset();
         }
-        position.broke();
+        position.reset_after_disconnect();
         match shipped {
             Ok(()) => return true,
             Err(status) if status.code() == Code::FailedPrecondition => {
@@ -79,17 +79,17 @@ pub async fn ship(
 
 /// Uploads over a single connection until everything is acknowledged or the connection fails.
 async fn ship_once(
-    agents: &Agents,
+    agents: &CoordinatorClient,
     lease: &v1::Lease,
     logs: &JobLogs,
-    position: &mut Position,
+    position: &mut UploadProgress,
 ) -> Result<(), Status> {
     let (appends, receiver) = mpsc::channel(IN_FLIGHT_MAX);
     let mut changes = logs.changes();
     // Queue the first chunks before the call, because the server may not respond until it has
     // received a message.
     position.send(lease, logs, &appends)?;
-    let place = agents.cluster().place();
+    let place = agents.cluster().target();
     let mut acks = agents.client().append_log(ReceiverStream::new(receiver)).await?.into_inner();
     loop {
         position.send(lease, logs, &appends)?;
@@ -101,18 +101,18 @@ async fn ship_once(
                 Some(ack) if ack.refused => {
                     return Err(Status::failed_precondition("the lease is no longer held"));
                 }
-                Some(ack) => position.acknowledged(&ack),
+                Some(ack) => position.record_ack(&ack),
                 None => return Err(Status::unavailable("the coordinator closed the log stream")),
             },
             _ = changes.changed() => (),
-            () = agents.cluster().left(&place.endpoint) => {
+            () = agents.cluster().wait_for_switch_from(&place.endpoint) => {
                 return Err(Status::unavailable("the leader changed"));
             }
         }
     }
 }
 
-impl Position {
+impl UploadProgress {
     /// Sends chunks until the in-flight limit is reached or nothing is left to send.
     fn send(
         &mut self,
@@ -140,7 +140,7 @@ impl Position {
             if appends.try_send(append).is_err() {
                 return Ok(());
             }
-            self.unsure.remove(&stream);
+            self.unconfirmed.remove(&stream);
             self.sent.insert(stream, offset + len as u64);
             self.in_flight.push_back((stream, offset));
         }
@@ -152,15 +152,15 @@ impl Position {
     /// The next connection first sends an empty chunk on each stream to query its offset, even if
     /// the job produces no more output. A newly elected leader therefore receives the whole log and
     /// can serve it to readers.
-    fn broke(&mut self) {
+    fn reset_after_disconnect(&mut self) {
         self.sent = self.durable.clone();
         self.in_flight.clear();
-        self.unsure = self.durable.keys().copied().collect();
+        self.unconfirmed = self.durable.keys().copied().collect();
     }
 
     /// Returns the stream, offset and length of the next chunk to send.
     fn next_chunk(&self, logs: &JobLogs) -> Option<(u32, u64, usize)> {
-        if let Some(stream) = self.unsure.first() {
+        if let Some(stream) = self.unconfirmed.first() {
             return Some((*stream, self.sent.get(stream).copied().unwrap_or(0), 0));
         }
         let unsent = logs.lengths().into_iter().filter_map(|(stream, len)| {
@@ -168,10 +168,10 @@ impl Position {
             let left = len.saturating_sub(sent).min(LOG_CHUNK_BYTES_MAX as u64);
             (left > 0).then_some((stream, sent, left as usize))
         });
-        unsent.min_by_key(|(stream, ..)| turn_of(*stream))
+        unsent.min_by_key(|(stream, ..)| execution_order(*stream))
     }
 
-    fn acknowledged(&mut self, ack: &v1::LogAck) {
+    fn record_ack(&mut self, ack: &v1::LogAck) {
         // The acknowledged offset can move backwards if the coordinator crashed.
         self.durable.insert(ack.stream, ack.durable);
         let Some(place) = self.in_flight.iter().position(|(stream, _)| *stream == ack.stream)
@@ -189,7 +189,7 @@ impl Position {
 
 #[cfg(test)]
 mod tests {
-    use steading_model::limits::{FIRST_STAGES_FROM, JOB_LOG_STREAM, STAGES_FROM};
+    use steading_model::limits::{JOB_LOG_STREAM, PRE_STAGES_FROM, STAGES_FROM};
 
     use super::*;
 
@@ -199,38 +199,38 @@ mod tests {
         let logs = JobLogs::new(dir.path().join("logs"));
         logs.append(0, b"hello");
         logs.append(7, b"job");
-        let mut position = Position::default();
+        let mut position = UploadProgress::default();
         assert_eq!(sent(&mut position, &logs), [(0, 0, "hello"), (7, 0, "job")]);
         acknowledge(&mut position, &[(0, 5), (7, 3)]);
         assert_eq!(sent(&mut position, &logs), []);
 
-        position.broke();
+        position.reset_after_disconnect();
         assert_eq!(sent(&mut position, &logs), [(0, 5, ""), (7, 3, "")]);
         acknowledge(&mut position, &[(0, 0), (7, 1)]);
         assert_eq!(sent(&mut position, &logs), [(0, 0, "hello"), (7, 1, "ob")]);
         acknowledge(&mut position, &[(0, 5), (7, 3)]);
         // Reconnect to the same coordinator, which already has the whole log.
-        position.broke();
+        position.reset_after_disconnect();
         assert_eq!(sent(&mut position, &logs), [(0, 5, ""), (7, 3, "")]);
         acknowledge(&mut position, &[(0, 5), (7, 3)]);
         assert_eq!(sent(&mut position, &logs), []);
     }
 
     #[test]
-    fn what_was_said_before_the_first_step_is_sent_first() {
+    fn streams_are_sent_in_execution_order() {
         let dir = tempfile::tempdir().unwrap();
         let logs = JobLogs::new(dir.path().join("logs"));
         let all = [
-            (FIRST_STAGES_FROM, 0, "pre"),
+            (PRE_STAGES_FROM, 0, "pre"),
             (0, 0, "main"),
             (STAGES_FROM, 0, "post"),
             (JOB_LOG_STREAM, 0, "job"),
         ];
         all.iter().for_each(|(stream, _, text)| logs.append(*stream, text.as_bytes()));
-        assert_eq!(sent(&mut Position::default(), &logs), all);
+        assert_eq!(sent(&mut UploadProgress::default(), &logs), all);
     }
 
-    fn sent(position: &mut Position, logs: &JobLogs) -> Vec<(u32, u64, &'static str)> {
+    fn sent(position: &mut UploadProgress, logs: &JobLogs) -> Vec<(u32, u64, &'static str)> {
         let (appends, mut receiver) = mpsc::channel(IN_FLIGHT_MAX);
         position.send(&v1::Lease::default(), logs, &appends).unwrap();
         let text = |data: &[u8]| String::from_utf8(data.to_vec()).unwrap().leak() as &str;
@@ -239,9 +239,9 @@ mod tests {
             .collect()
     }
 
-    fn acknowledge(position: &mut Position, acks: &[(u32, u64)]) {
+    fn acknowledge(position: &mut UploadProgress, acks: &[(u32, u64)]) {
         for &(stream, durable) in acks {
-            position.acknowledged(&v1::LogAck { lease: None, stream, durable, refused: false });
+            position.record_ack(&v1::LogAck { lease: None, stream, durable, refused: false });
         }
     }
 }

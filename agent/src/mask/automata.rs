@@ -14,7 +14,7 @@ use super::automaton::{Automaton, ROOT};
 
 /// Each automaton holds at least this many times the pattern bytes of the next one. Every automaton
 /// except the last also holds at least `PART_BYTES_MIN` bytes.
-const GROWTH: usize = 4;
+const GROWTH_FACTOR: usize = 4;
 const PART_BYTES_MIN: usize = if cfg!(test) { 1 } else { 8 << 10 };
 
 /// Searching this many bytes takes about as long as adding one pattern byte to an automaton.
@@ -22,8 +22,8 @@ const SEARCHED_PER_BUILT: usize = 4;
 
 /// A growing list of patterns, with the automata built from them so far.
 #[derive(Default)]
-pub(super) struct Growing {
-    texts: Vec<Vec<u8>>,
+pub(super) struct IncrementalAutomata {
+    patterns: Vec<Vec<u8>>,
     built: Arc<Automata>,
     /// Bytes searched since the patterns were last in a single automaton.
     searched: usize,
@@ -37,16 +37,16 @@ pub(super) struct Automata {
 
 #[derive(Clone, Debug)]
 struct Part {
-    texts: Range<usize>,
+    patterns: Range<usize>,
     bytes: usize,
     automaton: Arc<Automaton>,
 }
 
-impl Growing {
+impl IncrementalAutomata {
     /// Adds a non-empty pattern. The automaton is built lazily, because a step may mask many values
     /// in a row.
     pub(super) fn add(&mut self, text: Vec<u8>) {
-        self.texts.push(text);
+        self.patterns.push(text);
     }
 
     /// Returns a matcher for all patterns. `length` is the number of bytes about to be searched,
@@ -55,17 +55,17 @@ impl Growing {
         let parts = &self.built.parts;
         self.searched = if parts.len() > 1 { self.searched.saturating_add(length) } else { 0 };
         let is_due = self.searched / SEARCHED_PER_BUILT > parts.iter().map(|it| it.bytes).sum();
-        let mut texts = parts.last().map_or(0, |it| it.texts.end)..self.texts.len();
-        if is_due || !texts.is_empty() {
+        let mut patterns = parts.last().map_or(0, |it| it.patterns.end)..self.patterns.len();
+        if is_due || !patterns.is_empty() {
             let mut parts = parts.clone();
-            let mut bytes: usize = self.texts[texts.clone()].iter().map(Vec::len).sum();
+            let mut bytes: usize = self.patterns[patterns.clone()].iter().map(Vec::len).sum();
             while let Some(last) =
-                parts.pop_if(|it| is_due || it.bytes < (GROWTH * bytes).max(PART_BYTES_MIN))
+                parts.pop_if(|it| is_due || it.bytes < (GROWTH_FACTOR * bytes).max(PART_BYTES_MIN))
             {
-                (texts.start, bytes) = (last.texts.start, bytes + last.bytes);
+                (patterns.start, bytes) = (last.patterns.start, bytes + last.bytes);
             }
-            let automaton = Arc::new(Automaton::new(&self.texts[texts.clone()]));
-            parts.push(Part { texts, bytes, automaton });
+            let automaton = Arc::new(Automaton::new(&self.patterns[patterns.clone()]));
+            parts.push(Part { patterns, bytes, automaton });
             self.built = Arc::new(Automata { parts });
         }
         Arc::clone(&self.built)
@@ -109,13 +109,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_is_built_in_a_few_times_and_a_long_search_has_one_automaton() {
-        let (mut growing, mut built) = (Growing::default(), 0);
+    fn rebuilds_are_amortized_and_long_searches_merge_the_automata() {
+        let (mut growing, mut built) = (IncrementalAutomata::default(), 0);
         for number in 0..1_000 {
             growing.add(format!("{number:08}").into());
             let now = growing.for_search_of(0);
             assert!(now.parts.len() <= 6);
-            built += now.parts.last().unwrap().texts.len();
+            built += now.parts.last().unwrap().patterns.len();
         }
         assert!(built < 20_000, "{built}");
         assert!(growing.for_search_of(100).parts.len() > 1);
@@ -124,11 +124,11 @@ mod tests {
 
     proptest! {
         #[test]
-        fn all_is_found_and_held_back_in_whichever_part_it_is(
+        fn matches_and_prefixes_are_found_across_all_automata(
             values in proptest::collection::vec("[abc]{2,7}", 1..40),
             text in "[abcd]{0,40}",
         ) {
-            let mut growing = Growing::default();
+            let mut growing = IncrementalAutomata::default();
             for value in &values {
                 growing.add(value.clone().into());
                 growing.for_search_of(0);

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 pub(super) const ROOT: u32 = 0;
 
 /// Number of patterns at which a lookup table for the first two bytes is worth its 256 KiB.
-const MANY: usize = if cfg!(test) { 20 } else { 500 };
+const TWO_BYTE_TABLE_PATTERNS_MIN: usize = if cfg!(test) { 20 } else { 500 };
 
 #[derive(Debug)]
 pub(super) struct Automaton {
@@ -37,10 +37,11 @@ struct Node {
 
 impl Automaton {
     /// Builds the automaton. The patterns must not be empty strings.
-    pub(super) fn new(texts: &[Vec<u8>]) -> Self {
-        let second = vec![[ROOT; 256]; if texts.len() < MANY { 0 } else { 256 }];
+    pub(super) fn new(patterns: &[Vec<u8>]) -> Self {
+        let second =
+            vec![[ROOT; 256]; if patterns.len() < TWO_BYTE_TABLE_PATTERNS_MIN { 0 } else { 256 }];
         let mut automaton = Self { nodes: vec![Node::default()], first: [ROOT; 256], second };
-        texts.iter().for_each(|text| automaton.insert(text));
+        patterns.iter().for_each(|text| automaton.insert(text));
         automaton.link();
         automaton
     }

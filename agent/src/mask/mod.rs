@@ -22,11 +22,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use automata::{Automata, Growing};
+use automata::{Automata, IncrementalAutomata};
 use fingerprints::Fingerprints;
-pub(crate) use search::{Search, Window, in_windows};
+pub(crate) use search::{SecretScanner, Window, any_window};
 pub(crate) use spellings::SEARCHED_BYTES_MAX;
-use spellings::{public_spellings, spellings};
+use spellings::{collect_spellings, public_spellings};
 pub(crate) use stream::MaskStream;
 
 /// Total size in bytes of the job's secrets that are matched with automata, smallest first. The
@@ -34,19 +34,19 @@ pub(crate) use stream::MaskStream;
 const SMALL_SECRETS_BYTES_MAX: usize = 2 << 10;
 
 /// Maximum number of values that a job may mask at run time, in addition to its secrets.
-const ADDED_MAX: usize = 1_000;
+const ADDED_VALUES_MAX: usize = 1_000;
 
 /// Maximum total size in bytes of all encoded forms of the values that a job masks at run time. The
 /// encoded forms of a key are about 50 times its size, and the automata need another 30 times as
 /// much memory.
-const ADDED_TO_BYTES_MAX: usize = 2 << 20;
+const ADDED_BYTES_MAX: usize = 2 << 20;
 
 /// The job has exceeded its limit on masked values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "too many masked values, so the rest of the log is withheld (limit per job: {ADDED_MAX} \
+    "too many masked values, so the rest of the log is withheld (limit per job: {ADDED_VALUES_MAX} \
      values, or {} KiB across all encodings, which is about 35 KiB of keys)",
-    ADDED_TO_BYTES_MAX >> 10
+    ADDED_BYTES_MAX >> 10
 )]
 pub(crate) struct TooManyMasks;
 
@@ -67,8 +67,8 @@ struct Shared {
     /// masked in logs, but a file that contains one is not treated as containing a secret.
     public: BTreeSet<Vec<u8>>,
     /// Matcher for `spellings`.
-    automata: Growing,
-    search: Option<Search>,
+    automata: IncrementalAutomata,
+    search: Option<SecretScanner>,
     /// The number of values that the job has masked at run time, and the total size in bytes of
     /// their encoded forms.
     added: (usize, usize),
@@ -79,7 +79,7 @@ struct Shared {
 impl Shared {
     /// Marks `all`, the encoded forms of `value`, as confidential, except for PEM header and footer
     /// lines. This also applies to forms that were previously masked for display only.
-    fn keep_secret(&mut self, value: &str, all: &BTreeSet<Vec<u8>>) {
+    fn mark_confidential(&mut self, value: &str, all: &BTreeSet<Vec<u8>>) {
         let shown: Vec<_> = all.iter().filter(|it| self.public.remove(*it)).collect();
         public_spellings(value, &mut self.public);
         if shown.into_iter().any(|spelling| !self.public.contains(spelling)) {
@@ -97,7 +97,7 @@ impl Shared {
             return Ok(());
         }
         let bytes = self.added.1 + new.iter().map(Vec::len).sum::<usize>();
-        if self.added.0 >= ADDED_MAX || bytes > ADDED_TO_BYTES_MAX {
+        if self.added.0 >= ADDED_VALUES_MAX || bytes > ADDED_BYTES_MAX {
             self.withheld = true;
             self.search = None;
             return Err(TooManyMasks);
@@ -148,13 +148,13 @@ impl Secrets {
     pub(crate) fn add(&self, value: &str) -> Result<(), TooManyMasks> {
         let mut shared = self.shared.lock();
         let all = self.spellings_to_add(value);
-        shared.keep_secret(value, &all);
+        shared.mark_confidential(value, &all);
         shared.add(all)
     }
 
     /// Masks a value in displayed output without treating it as a secret, so files that contain the
     /// value can still be stored.
-    pub(crate) fn add_shown(&self, value: &str) -> Result<(), TooManyMasks> {
+    pub(crate) fn add_display_only(&self, value: &str) -> Result<(), TooManyMasks> {
         let is_known = self.occur_in(value);
         let mut shared = self.shared.lock();
         let all = self.spellings_to_add(value);
@@ -169,10 +169,10 @@ impl Secrets {
 
     /// Like [`Self::add`], for a newly generated value. Existing files cannot contain the value, so
     /// files that were already scanned are not scanned again.
-    pub(crate) fn add_new(&self, value: &str) -> Result<(), TooManyMasks> {
+    pub(crate) fn add_generated(&self, value: &str) -> Result<(), TooManyMasks> {
         let before = self.search();
         self.add(value)?;
-        let after = self.search().with_clean_of(&before);
+        let after = self.search().with_results_from(&before);
         self.shared.lock().search = Some(after);
         Ok(())
     }
@@ -182,27 +182,27 @@ impl Secrets {
         let mut shared = self.shared.lock();
         for value in values {
             let mut all = BTreeSet::new();
-            spellings(value, &mut all);
-            shared.keep_secret(value, &all);
+            collect_spellings(value, &mut all);
+            shared.mark_confidential(value, &all);
             shared.extend(all);
         }
     }
 
     /// Whether masking would replace all of `text`, however short the text is.
-    pub(crate) fn cover(&self, text: &str) -> bool {
+    pub(crate) fn masks_entirely(&self, text: &str) -> bool {
         let is_mask = |text: &str| text.as_bytes() == stream::MASK;
         is_mask(text) || self.occur_in(text) && is_mask(&self.mask(text))
     }
 
     /// Whether all further output must be withheld because the job masked too many values.
-    pub(crate) fn withhold(&self) -> bool {
+    pub(crate) fn is_withholding_output(&self) -> bool {
         self.shared.lock().withheld
     }
 
     /// Returns `text` with all secrets masked. If the job has masked too many values, returns a
     /// message that explains why the text is withheld.
     pub fn mask(&self, text: &str) -> String {
-        if self.withhold() {
+        if self.is_withholding_output() {
             return TooManyMasks.to_string();
         }
         let mut out = Vec::with_capacity(text.len());
@@ -215,18 +215,18 @@ impl Secrets {
     /// Whether `text` may contain a secret.
     pub fn occur_in(&self, text: &str) -> bool {
         let automata = self.automata(text.len());
-        self.withhold()
+        self.is_withholding_output()
             || automata.find(&mut automata.start(), text.as_bytes()).is_some()
             || self.large.as_ref().is_some_and(|large| large.masks_any(text.as_bytes()))
     }
 
     /// Returns a scanner for the current set of secrets, suitable for large files.
-    pub(crate) fn search(&self) -> Search {
+    pub(crate) fn search(&self) -> SecretScanner {
         let mut shared = self.shared.lock();
         let Shared { spellings, public, search, withheld, .. } = &mut *shared;
         search
             .get_or_insert_with(|| {
-                Search::new(spellings.difference(public), self.large.clone(), *withheld)
+                SecretScanner::new(spellings.difference(public), self.large.clone(), *withheld)
             })
             .clone()
     }
@@ -253,7 +253,7 @@ impl Secrets {
     /// job's limit.
     fn spellings_to_add(&self, value: &str) -> BTreeSet<Vec<u8>> {
         let mut all = BTreeSet::new();
-        spellings(value, &mut all);
+        collect_spellings(value, &mut all);
         if let Some(large) = &self.large {
             all.retain(|spelling| !large.has_secret(spelling));
         }
@@ -351,20 +351,23 @@ mod tests {
     }
 
     #[test]
-    fn what_was_searched_need_not_be_for_a_value_that_is_new() {
+    fn generated_secret_does_not_invalidate_earlier_scans() {
         let secrets = secrets(&["hunter22"]);
         let before = secrets.search();
-        secrets.add_new("made-up-now").unwrap();
-        assert!(secrets.search().is(&before) && secrets.search().finds_in(b"made-up-now"));
+        secrets.add_generated("made-up-now").unwrap();
+        assert!(
+            secrets.search().shares_results_with(&before)
+                && secrets.search().finds_in(b"made-up-now")
+        );
         secrets.add("masked-later").unwrap();
-        assert!(!secrets.search().is(&before));
+        assert!(!secrets.search().shares_results_with(&before));
     }
 
     #[test]
-    fn what_was_only_hidden_from_view_is_a_secret_once_it_is_masked() {
+    fn display_only_mask_can_be_upgraded_to_a_secret() {
         let secrets = secrets(&["hunter22"]);
-        secrets.add_shown("until-then").unwrap();
-        secrets.add_shown("until-then").unwrap();
+        secrets.add_display_only("until-then").unwrap();
+        secrets.add_display_only("until-then").unwrap();
         assert_eq!(secrets.mask("until-then"), "***");
         assert!(!secrets.search().finds_in(b"until-then"));
         secrets.add("until-then").unwrap();
@@ -372,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_searched_for_what_is_secret_by_now() {
+    fn file_scan_uses_the_secrets_known_at_its_creation() {
         let secrets = secrets(&["hunter22"]);
         let old = secrets.search();
         let mut text = vec![b'x'; (64 << 10) - 3];
@@ -401,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn masks_follow_a_table() {
+    fn overlapping_short_and_multiline_secrets_are_masked_correctly() {
         for (values, text, want) in [
             (&["abc", "abcdef"][..], "abcdef", "***"),
             (&["abc", "abcdef"], "abcde", "***de"),
@@ -422,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn a_secret_added_on_the_way_is_masked_from_there_on() {
+    fn secret_added_mid_stream_is_masked_in_later_output() {
         let secrets = secrets(&["first"]);
         let mut stream = MaskStream::new(secrets.clone());
         let mut out = Vec::new();
@@ -439,7 +442,7 @@ mod tests {
         let key = format!("-----BEGIN KEY-----\n{}-----END KEY-----\n", String::from_iter(lines));
         let (large, small) = (Secrets::split_at(0, [&*key]), secrets(&[&key]));
         let mut all = BTreeSet::new();
-        spellings(&key, &mut all);
+        collect_spellings(&key, &mut all);
         let searches = [large.search(), small.search()];
         for spelling in all {
             let text = format!("a {} z", str::from_utf8(&spelling).unwrap());

@@ -13,7 +13,7 @@ use super::spellings::{SEARCHED_BYTES_MAX, SEARCHED_BYTES_MIN};
 
 /// A DFA is used if the patterns total at most this many bytes. It is the fastest matcher, but
 /// needs about 500 times the size of the patterns in memory.
-const FAST_BYTES_MAX: usize = 64 << 10;
+const DFA_PATTERN_BYTES_MAX: usize = 64 << 10;
 
 /// Read buffer size, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -23,7 +23,7 @@ const CLEAN_MAX: usize = 1 << 20;
 
 /// Scans data for the secrets that were known when the scanner was created. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Search {
+pub(crate) struct SecretScanner {
     shared: Arc<Shared>,
     /// Digests of files that were scanned and contain no secret.
     clean: Arc<Mutex<HashSet<Digest>>>,
@@ -38,7 +38,7 @@ struct Shared {
     unknown: bool,
 }
 
-impl Search {
+impl SecretScanner {
     pub(super) fn new<'a>(
         spellings: impl Iterator<Item = &'a Vec<u8>>,
         large: Option<Arc<Fingerprints>>,
@@ -49,7 +49,7 @@ impl Search {
             .map(|spelling| &spelling[..spelling.len().min(SEARCHED_BYTES_MAX)])
             .collect();
         let bytes: usize = searched.iter().map(|spelling| spelling.len()).sum();
-        let kind = (bytes <= FAST_BYTES_MAX).then_some(AhoCorasickKind::DFA);
+        let kind = (bytes <= DFA_PATTERN_BYTES_MAX).then_some(AhoCorasickKind::DFA);
         // With this many patterns, the prefilter slows the search down.
         let build = || AhoCorasick::builder().prefilter(false).kind(kind).build(&searched);
         let built = (!searched.is_empty()).then(build).transpose();
@@ -62,18 +62,18 @@ impl Search {
 
     /// Reuses the list of secret-free files from `before`. Valid only if those files cannot contain
     /// any secret that was added since.
-    pub(super) fn with_clean_of(self, before: &Self) -> Self {
+    pub(super) fn with_results_from(self, before: &Self) -> Self {
         Self { clean: Arc::clone(&before.clean), ..self }
     }
 
     /// Whether there are no secrets to scan for.
-    pub(crate) fn is_idle(&self) -> bool {
+    pub(crate) fn has_no_secrets(&self) -> bool {
         !self.shared.unknown && self.shared.spellings.is_none() && self.shared.large.is_none()
     }
 
     /// Whether the scan results of `self` and `other` are interchangeable. They are unless a secret
     /// was added in between that existing files could contain.
-    pub(crate) fn is(&self, other: &Self) -> bool {
+    pub(crate) fn shares_results_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.clean, &other.clean)
     }
 
@@ -85,7 +85,7 @@ impl Search {
     }
 
     /// Whether a file with this digest was already scanned and contains no secret.
-    pub(crate) fn knows_clean(&self, digest: &Digest) -> bool {
+    pub(crate) fn is_known_clean(&self, digest: &Digest) -> bool {
         self.clean.lock().contains(digest)
     }
 
@@ -98,11 +98,11 @@ impl Search {
 
     /// Whether `file` contains a secret. Stops reading at the first match.
     pub(crate) fn finds_in_file(&self, file: impl Read) -> io::Result<bool> {
-        if self.is_idle() || self.shared.unknown {
+        if self.has_no_secrets() || self.shared.unknown {
             return Ok(self.shared.unknown);
         }
         // Overlap the windows to find secrets that span two reads.
-        in_windows(file, SEARCHED_BYTES_MAX - 1, |window| self.finds_in(window.bytes))
+        any_window(file, SEARCHED_BYTES_MAX - 1, |window| self.finds_in(window.bytes))
     }
 }
 
@@ -118,21 +118,21 @@ pub(crate) struct Window<'a> {
 
 /// Calls `predicate` on successive windows of `file` that overlap by `overlap` bytes. Stops and
 /// returns true as soon as `predicate` does.
-pub(crate) fn in_windows(
+pub(crate) fn any_window(
     mut file: impl Read,
     overlap: usize,
-    mut look: impl FnMut(Window<'_>) -> bool,
+    mut predicate: impl FnMut(Window<'_>) -> bool,
 ) -> io::Result<bool> {
     let mut window = vec![0; overlap + CHUNK_BYTES];
     let (mut kept, mut first) = (0, true);
     loop {
         let length = match file.read(&mut window[kept..]) {
-            Ok(0) => return Ok(look(Window { bytes: &window[..kept], first, last: true })),
+            Ok(0) => return Ok(predicate(Window { bytes: &window[..kept], first, last: true })),
             Ok(length) => kept + length,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
-        if look(Window { bytes: &window[..length], first, last: false }) {
+        if predicate(Window { bytes: &window[..length], first, last: false }) {
             return Ok(true);
         }
         kept = length.min(overlap);

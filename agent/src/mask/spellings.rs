@@ -28,13 +28,13 @@ const NAME_BYTES_MAX: usize = 24;
 const PART_OF_NAME_BYTES_MIN: usize = 7;
 
 /// Line widths of `base64` and PEM output, in characters.
-const BASE64_LINES: [usize; 2] = [76, 64];
+const BASE64_LINE_WIDTHS: [usize; 2] = [76, 64];
 
 /// Secrets in this size range are also masked in base64 fragments of `WRAPPED_FRAGMENT_CHARS`
 /// characters, because the preceding data determines where their base64 lines wrap. Shorter secrets
 /// fit almost entirely on one line, and longer secrets have lines of their own.
-const BROKEN_SECRET_BYTES: std::ops::RangeInclusive<usize> = 32..=512;
-const BROKEN_PIECE: usize = 16;
+const WRAPPED_SECRET_BYTES: std::ops::RangeInclusive<usize> = 32..=512;
+const WRAPPED_FRAGMENT_CHARS: usize = 16;
 
 /// Minimum length in bytes of a pattern that files are scanned for. Shorter patterns occur by
 /// chance.
@@ -47,7 +47,7 @@ pub(crate) const SEARCHED_BYTES_MAX: usize = 128;
 type Sink<'a> = &'a mut dyn FnMut(&[u8]);
 
 /// Adds all plain and encoded forms of a secret to `out`.
-pub(super) fn spellings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
+pub(super) fn collect_spellings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
     for_each_spelling(value, &mut |spelling| out.extend([spelling.to_vec()]));
 }
 
@@ -93,7 +93,7 @@ pub(super) fn for_each_spelling(value: &str, out: Sink<'_>) {
 pub(super) fn public_spellings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
     for line in value.lines().flat_map(|line| line.split("\\n")).map(str::trim) {
         if line.starts_with("-----") && line.ends_with("-----") {
-            spellings(line, out);
+            collect_spellings(line, out);
         }
     }
 }
@@ -220,7 +220,7 @@ fn base64(value: &str, out: Sink<'_>) {
     for text in [value.to_owned(), format!("{value}\n")] {
         for engine in [&STANDARD, &STANDARD_NO_PAD, &URL_SAFE, &URL_SAFE_NO_PAD] {
             let encoded = engine.encode(&text);
-            for width in BASE64_LINES.into_iter().filter(|width| encoded.len() > *width) {
+            for width in BASE64_LINE_WIDTHS.into_iter().filter(|width| encoded.len() > *width) {
                 // Skip the last line if it is short enough to occur by chance.
                 let lines = encoded.as_bytes().chunks(width).filter(|line| line.len() > width / 4);
                 lines.for_each(&mut *out);
@@ -234,8 +234,8 @@ fn base64(value: &str, out: Sink<'_>) {
         // A single group encodes to four characters, which can occur by chance.
         if whole.len() > 3 {
             let encoded = STANDARD.encode(whole).into_bytes();
-            if BROKEN_SECRET_BYTES.contains(&value.len()) {
-                encoded.windows(BROKEN_PIECE).step_by(4).for_each(&mut *out);
+            if WRAPPED_SECRET_BYTES.contains(&value.len()) {
+                encoded.windows(WRAPPED_FRAGMENT_CHARS).step_by(4).for_each(&mut *out);
             }
             out(&encoded);
             out(URL_SAFE.encode(whole).as_bytes());

@@ -18,7 +18,7 @@ pub(crate) struct MaskStream {
     /// Progress of the search for large secrets in `buffered`.
     cursor: Cursor,
     /// Trailing bytes that have not been emitted because they may be the start of a secret.
-    held: Vec<u8>,
+    buffered: Vec<u8>,
     /// The ranges of `buffered` that contain secrets. They may overlap.
     covered: Vec<Range<usize>>,
     /// True if the last emitted byte was masked, so that adjacent matches produce a single `***`.
@@ -28,8 +28,16 @@ pub(crate) struct MaskStream {
 impl MaskStream {
     pub(crate) fn new(secrets: Secrets) -> Self {
         let automata = secrets.automata(0);
-        let (states, held, covered) = (automata.start(), Vec::new(), Vec::new());
-        Self { secrets, automata, states, cursor: Cursor::default(), held, covered, masking: false }
+        let (states, buffered, covered) = (automata.start(), Vec::new(), Vec::new());
+        Self {
+            secrets,
+            automata,
+            states,
+            cursor: Cursor::default(),
+            buffered,
+            covered,
+            masking: false,
+        }
     }
 
     /// Consumes `bytes`, and appends to `out` the masked output that later input can no longer
@@ -41,8 +49,8 @@ impl MaskStream {
             (self.states, self.automata) = (automata.start(), automata);
             self.search(0);
         }
-        let from = self.held.len();
-        self.held.extend_from_slice(bytes);
+        let from = self.buffered.len();
+        self.buffered.extend_from_slice(bytes);
         self.search(from);
         self.release(false, out);
     }
@@ -56,7 +64,9 @@ impl MaskStream {
 
     fn search(&mut self, from: usize) {
         let mut at = from;
-        while let Some((taken, longest)) = self.automata.find(&mut self.states, &self.held[at..]) {
+        while let Some((taken, longest)) =
+            self.automata.find(&mut self.states, &self.buffered[at..])
+        {
             at += taken;
             self.cover(at.saturating_sub(longest)..at);
         }
@@ -73,9 +83,9 @@ impl MaskStream {
 
     /// Emits the buffered bytes that can no longer become part of a match.
     fn release(&mut self, is_complete: bool, out: &mut Vec<u8>) {
-        let mut end = self.held.len().saturating_sub(self.automata.depth(&self.states));
+        let mut end = self.buffered.len().saturating_sub(self.automata.depth(&self.states));
         if let Some(large) = &self.secrets.large {
-            large.scan(&self.held, is_complete, &mut self.cursor, &mut self.covered);
+            large.scan(&self.buffered, is_complete, &mut self.cursor, &mut self.covered);
             end = end.min(self.cursor.at);
             self.cursor.at -= end;
         }
@@ -91,15 +101,15 @@ impl MaskStream {
         for covered in &self.covered {
             let (start, stop) = (covered.start.min(end), covered.end.min(end));
             self.masking &= start == at;
-            out.extend_from_slice(&self.held[at..start]);
+            out.extend_from_slice(&self.buffered[at..start]);
             if start < stop && !std::mem::replace(&mut self.masking, true) {
                 out.extend_from_slice(MASK);
             }
             at = stop;
         }
         self.masking &= at == end;
-        out.extend_from_slice(&self.held[at..end]);
-        self.held.drain(..end);
+        out.extend_from_slice(&self.buffered[at..end]);
+        self.buffered.drain(..end);
         self.covered.retain_mut(|covered| {
             *covered = covered.start.saturating_sub(end)..covered.end.saturating_sub(end);
             covered.start < covered.end

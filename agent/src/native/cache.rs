@@ -11,9 +11,12 @@ use std::{env, io};
 use sha2::{Digest as _, Sha256};
 use steading_pipeline::CacheMode;
 
-use super::places::Places;
-use super::service::Service;
-use super::{input, is_on, line, lines, pack, paths, required, say, tell, unpack, venv};
+use super::places::PathMapping;
+use super::service::CacheClient;
+use super::{
+    bool_input, input, line, lines, pack, paths, print_annotation, required, unpack, venv,
+    write_file_command,
+};
 
 /// Maximum number of keys in one lookup. `KEY_CHARS_MAX` is the maximum length of a key, in
 /// characters.
@@ -31,8 +34,8 @@ const MATCHED: &str = "CACHE_RESULT";
 /// Restores a cache entry. `saves` is true if the action has a post step that saves the cache.
 pub(super) fn restore(saves: bool) -> Result<(), String> {
     let keep = |state: &str, output: &str, value: &str| match saves {
-        true => tell("GITHUB_STATE", state, value),
-        false => tell("GITHUB_OUTPUT", output, value),
+        true => write_file_command("GITHUB_STATE", state, value),
+        false => write_file_command("GITHUB_OUTPUT", output, value),
     };
     let key = required("key")?;
     keep(KEY, "cache-primary-key", &key)?;
@@ -44,34 +47,34 @@ pub(super) fn restore(saves: bool) -> Result<(), String> {
             keys.len()
         ));
     }
-    keys.iter().try_for_each(|key| check(key))?;
+    keys.iter().try_for_each(|key| validate_key(key))?;
 
-    let only_look = is_on("lookup-only");
-    let places = Places::of_job()?;
-    let found = find(&keys, &paths, &places, only_look).unwrap_or_else(|why| {
-        say("warning", &format!("Failed to restore cache: {why}"));
+    let lookup_only = bool_input("lookup-only");
+    let places = PathMapping::of_job()?;
+    let found = find_and_extract(&keys, &paths, &places, lookup_only).unwrap_or_else(|why| {
+        print_annotation("warning", &format!("Failed to restore cache: {why}"));
         None
     });
     let Some(found) = found else {
-        if is_on("fail-on-cache-miss") {
+        if bool_input("fail-on-cache-miss") {
             return Err(format!(
                 "Failed to restore cache entry. Exiting as fail-on-cache-miss is set. Input key: \
                  {key}"
             ));
         }
         line(&format!("Cache not found for input keys: {}", keys.join(", ")));
-        line(&format!("[steading] {}", where_it_looked(|name| env::var(name).unwrap_or_default())));
+        line(&format!("[steading] {}", cache_miss_hint(|name| env::var(name).unwrap_or_default())));
         return Ok(());
     };
     keep(MATCHED, "cache-matched-key", &found)?;
-    tell("GITHUB_OUTPUT", "cache-hit", &is_same(&found, &key).to_string())?;
-    let done = if only_look { "found and can be restored" } else { "restored" };
+    write_file_command("GITHUB_OUTPUT", "cache-hit", &keys_match(&found, &key).to_string())?;
+    let done = if lookup_only { "found and can be restored" } else { "restored" };
     line(&format!("Cache {done} from key: {found}"));
     Ok(())
 }
 
 /// Builds the hint printed on a cache miss, which explains why a saved key might not match.
-fn where_it_looked(variable: impl Fn(&str) -> String) -> String {
+fn cache_miss_hint(variable: impl Fn(&str) -> String) -> String {
     let mode = variable("ACTIONS_CACHE_MODE");
     if CacheMode::ALL.iter().any(|it| it.as_str() == mode && !it.reads()) {
         return format!("cache lookup skipped: the workflow's `cache-mode` is `{mode}`");
@@ -86,16 +89,16 @@ fn where_it_looked(variable: impl Fn(&str) -> String) -> String {
 }
 
 /// Looks up a cache entry and extracts it, unless `lookup_only` is set. Returns the matched key.
-fn find(
+fn find_and_extract(
     keys: &[String],
     paths: &[String],
-    places: &Places,
-    only_look: bool,
+    places: &PathMapping,
+    lookup_only: bool,
 ) -> Result<Option<String>, String> {
-    let service = Service::new()?;
+    let service = CacheClient::new()?;
     let Some((key, url)) = service.find(keys, &version(paths, places))? else { return Ok(None) };
-    if !only_look {
-        let unpacked = put(service.read(&url)?, places);
+    if !lookup_only {
+        let unpacked = extract(service.read(&url)?, places);
         let files = unpacked
             .map_err(|error| format!("cannot extract the archive for key `{key}`: {error}"))?;
         line(&format!("Files and directories extracted: {files}"));
@@ -105,11 +108,12 @@ fn find(
 
 /// Extracts a cache archive and relocates any Python virtual environments in it. Returns the number
 /// of archive entries.
-fn put(archive: impl io::Read, places: &Places) -> io::Result<u64> {
-    let ((saver, archive), venvs) = (venv::saver(archive)?, RefCell::new(BTreeSet::new()));
+fn extract(archive: impl io::Read, places: &PathMapping) -> io::Result<u64> {
+    let ((saver, archive), venvs) =
+        (venv::read_saved_paths(archive)?, RefCell::new(BTreeSet::new()));
     let entries = unpack::unpack(archive, &|path| {
-        let path = places.own(path);
-        if path.ends_with(venv::MARK) {
+        let path = places.extraction_path(path);
+        if path.ends_with(venv::CONFIG_FILE) {
             venvs.borrow_mut().extend(path.parent().map(Path::to_owned));
         }
         path
@@ -117,7 +121,7 @@ fn put(archive: impl io::Read, places: &Places) -> io::Result<u64> {
     // Relocate even if extraction failed partway, because later steps use the files that were
     // extracted.
     let moved =
-        venvs.take().iter().try_for_each(|it| venv::relocate(it, &places.moved(&saver, it)));
+        venvs.take().iter().try_for_each(|it| venv::relocate(it, &places.relocations(&saver, it)));
     entries.and_then(|entries| moved.map(|()| entries))
 }
 
@@ -126,7 +130,7 @@ fn put(archive: impl io::Read, places: &Places) -> io::Result<u64> {
 pub(super) fn save(restored: bool) -> Result<(), String> {
     let state = |name: &str| env::var(format!("STATE_{name}")).ok().filter(|_| restored);
     let key = state(KEY).unwrap_or_else(|| input("key"));
-    if state(MATCHED).is_some_and(|matched| is_same(&matched, &key)) {
+    if state(MATCHED).is_some_and(|matched| keys_match(&matched, &key)) {
         line(&format!("Cache hit occurred on the primary key {key}, not saving cache."));
         return Ok(());
     }
@@ -135,7 +139,7 @@ pub(super) fn save(restored: bool) -> Result<(), String> {
         // Parallel jobs often race to save the same key, so only the standalone save action reports
         // a failure as an annotation.
         Err(why) if restored => line(&format!("[warning]Failed to save cache: {why}")),
-        Err(why) => say("warning", &format!("Failed to save cache: {why}")),
+        Err(why) => print_annotation("warning", &format!("Failed to save cache: {why}")),
     }
     Ok(())
 }
@@ -144,33 +148,33 @@ fn try_save(key: &str) -> Result<(), String> {
     if key.is_empty() {
         return Err("Input required and not supplied: key".to_owned());
     }
-    check(key)?;
-    let (paths, places) = (lines(&required("path")?), Places::of_job()?);
+    validate_key(key)?;
+    let (paths, places) = (lines(&required("path")?), PathMapping::of_job()?);
     let home = env::var_os("HOME").map(PathBuf::from);
-    let chosen = paths::chosen(&paths, &places.workspace, home.as_deref())?;
+    let chosen = paths::selected_paths(&paths, &places.workspace, home.as_deref())?;
     if chosen.is_empty() {
         return Err(format!("none of the paths to cache exist: `{}`", paths.join("`, `")));
     }
-    let (service, version) = (Service::new()?, version(&paths, &places));
+    let (service, version) = (CacheClient::new()?, version(&paths, &places));
     let mut upload = service.create(key, &version)?;
     pack::pack(&chosen, &places, &mut upload)?;
     service.finish(key, &version, upload.bytes)
 }
 
 /// Computes the cache version, a hash that separates entries with the same key but different paths.
-fn version(paths: &[String], places: &Places) -> String {
-    let told = paths.iter().map(|path| places.told(path));
+fn version(paths: &[String], places: &PathMapping) -> String {
+    let told = paths.iter().map(|path| places.to_standard(path));
     let parts: Vec<String> = told.chain(FORMAT.map(str::to_owned)).collect();
     let hash = Sha256::digest(parts.join("|"));
     hex::encode(hash)
 }
 
 /// Compares keys case-insensitively, like `actions/cache`.
-fn is_same(one: &str, other: &str) -> bool {
+fn keys_match(one: &str, other: &str) -> bool {
     one.to_lowercase() == other.to_lowercase()
 }
 
-fn check(key: &str) -> Result<(), String> {
+fn validate_key(key: &str) -> Result<(), String> {
     let chars = key.chars().count();
     if chars > KEY_CHARS_MAX {
         return Err(format!(
@@ -190,21 +194,21 @@ mod tests {
     use crate::sandbox::WORKSPACE;
 
     #[test]
-    fn a_version_is_that_of_githubs_client() {
+    fn cache_version_matches_githubs_client() {
         // The expected hash is the version that @actions/cache 6.3.0 computes for `["d"]`.
-        let places = Places::new(WORKSPACE.into(), [None, None, None]);
+        let places = PathMapping::new(WORKSPACE.into(), [None, None, None]);
         let version = version(&["d".to_owned()], &places);
         assert!(version.starts_with("27f8be18") && version.ends_with("f5ca"), "{version}");
     }
 
     #[test]
-    fn a_miss_says_where_it_looked() {
+    fn cache_miss_hint_names_the_searched_refs() {
         for (mode, base, want) in [
             ("write", "", "a run on `refs/pull/7/merge` or the default branch saved"),
             ("read", "next", "a run on `refs/pull/7/merge` or `next` or the default branch saved"),
             ("write-only", "", "cache lookup skipped: the workflow's `cache-mode` is `write-only`"),
         ] {
-            let said = where_it_looked(|name| match name {
+            let said = cache_miss_hint(|name| match name {
                 "ACTIONS_CACHE_MODE" => mode.to_owned(),
                 "GITHUB_BASE_REF" => base.to_owned(),
                 _ => "refs/pull/7/merge".to_owned(),
@@ -214,11 +218,11 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_those_that_github_takes() {
+    fn key_validation_matches_github() {
         for (key, is_one) in
             [("a b/c", true), ("a,b", false), (&"é".repeat(512), true), (&"é".repeat(513), false)]
         {
-            assert_eq!(check(key).is_ok(), is_one, "{key}");
+            assert_eq!(validate_key(key).is_ok(), is_one, "{key}");
         }
     }
 }

@@ -23,7 +23,7 @@ use std::process::ExitCode;
 use steading_pipeline::action::NativeAction;
 
 /// Path of the running binary. It stays valid if the file is renamed or replaced.
-pub(crate) const PROGRAM: &str = "/proc/self/exe";
+pub(crate) const SELF_EXE: &str = "/proc/self/exe";
 
 /// Environment variable that selects the `tar` binary for creating archives, in case the `tar` on
 /// `PATH` is unsuitable.
@@ -66,7 +66,7 @@ pub(crate) fn main(name: &OsStr) -> Option<ExitCode> {
     Some(match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
-            say("error", &why);
+            print_annotation("error", &why);
             ExitCode::FAILURE
         }
     })
@@ -87,7 +87,7 @@ fn required(name: &str) -> Result<String, String> {
     optional(name).ok_or_else(|| format!("Input required and not supplied: {name}"))
 }
 
-fn is_on(name: &str) -> bool {
+fn bool_input(name: &str) -> bool {
     input(name).eq_ignore_ascii_case("true")
 }
 
@@ -104,7 +104,7 @@ fn lines(text: &str) -> Vec<String> {
 
 /// Appends a name-value pair to the command file named by the environment variable `file`, such as
 /// `GITHUB_OUTPUT`.
-fn tell(file: &str, name: &str, value: &str) -> Result<(), String> {
+fn write_file_command(file: &str, name: &str, value: &str) -> Result<(), String> {
     let mut end = "end".to_owned();
     while value.lines().any(|line| line == end) {
         end.push('_');
@@ -116,7 +116,7 @@ fn tell(file: &str, name: &str, value: &str) -> Result<(), String> {
 }
 
 /// Prints a workflow command that creates an annotation.
-fn say(level: &str, text: &str) {
+fn print_annotation(level: &str, text: &str) {
     let text = text.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A");
     line(&format!("::{level}::{text}"));
 }

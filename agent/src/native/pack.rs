@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
-use super::places::Places;
+use super::places::PathMapping;
 use super::{TAR, venv};
 
 /// zstd's default compression level, which is about as fast as a disk.
@@ -14,7 +14,11 @@ const LEVEL: i32 = 3;
 
 /// Writes a compressed archive of the given files and directories. Entry names are relative to the
 /// workspace.
-pub(super) fn pack(chosen: &[PathBuf], places: &Places, to: &mut dyn Write) -> Result<(), String> {
+pub(super) fn pack(
+    chosen: &[PathBuf],
+    places: &PathMapping,
+    to: &mut dyn Write,
+) -> Result<(), String> {
     let failed = |error: io::Error| format!("cannot create the cache archive: {error}");
     let mut tar = Command::new(env::var_os(TAR).unwrap_or_else(|| "tar".into()))
         .args(["--posix", "-cf", "-", "-P"])
@@ -28,7 +32,7 @@ pub(super) fn pack(chosen: &[PathBuf], places: &Places, to: &mut dyn Write) -> R
         .map_err(|error| format!("cannot run `tar` to create the cache archive: {error}"))?;
     let mut names = Vec::new();
     for path in chosen {
-        names.extend_from_slice(places.name(path).as_os_str().as_bytes());
+        names.extend_from_slice(places.tar_name(path).as_os_str().as_bytes());
         names.push(0);
     }
     let (list, archive) = (tar.stdin.take(), tar.stdout.take());

@@ -19,7 +19,7 @@ const LINKED_MAX: usize = if cfg!(test) { 5_000 } else { ENTRIES_MAX };
 /// Returns the existing paths that the patterns select, omitting any path inside another selected
 /// path. In contrast, `@actions/cache` 6.3.0 expands `dir/**` to both the directories and their
 /// contents, so tar archives each file again for every directory above it.
-pub(super) fn chosen(
+pub(super) fn selected_paths(
     lines: &[String],
     workspace: &Path,
     home: Option<&Path>,
@@ -57,9 +57,17 @@ pub(super) fn chosen(
     begins.sort();
     begins.dedup_by(|later, earlier| later.starts_with(earlier));
     let (above, barren, found) = Default::default();
-    let mut search =
-        Search { patterns, for_files, deep, above, barren, circles: 0, linked: 0, found };
-    begins.iter().try_for_each(|begin| search.look_at(begin, Reached::Directly))?;
+    let mut search = Search {
+        patterns,
+        for_files,
+        deep,
+        ancestors: above,
+        dead_ends: barren,
+        cycles: 0,
+        linked: 0,
+        found,
+    };
+    begins.iter().try_for_each(|begin| search.visit(begin, Reached::Directly))?;
     let mut found = std::mem::take(&mut search.found);
     // `link/**` also selects the contents of the link's target. Each entry there is matched or
     // excluded individually.
@@ -70,7 +78,7 @@ pub(super) fn chosen(
             found.push(target.clone());
         }
         for path in fs::read_dir(&link).into_iter().flatten().flatten().map(|it| it.path()) {
-            search.look_at(path.strip_prefix("/").unwrap_or(&path), Reached::BehindLink)?;
+            search.visit(path.strip_prefix("/").unwrap_or(&path), Reached::BehindLink)?;
         }
         let behind = search.found.drain(..);
         found.extend(behind.flat_map(|it| it.strip_prefix(&link).map(|it| target.join(it))));
@@ -87,13 +95,13 @@ struct Search {
     /// Indexes of the patterns that also exclude everything below a match.
     deep: Vec<usize>,
     /// Device and inode of each ancestor directory, used to detect symlink cycles.
-    above: Vec<(u64, u64)>,
+    ancestors: Vec<(u64, u64)>,
     /// Symlink targets under which nothing matched, with the pattern state at that point. This
     /// avoids repeated searches when all packages of a monorepo link to the same few directories.
-    barren: HashSet<((u64, u64), Progress)>,
+    dead_ends: HashSet<((u64, u64), Progress)>,
     /// Number of symlink cycles encountered. A search that a cycle cut short is not cached, because
     /// the skipped paths may match when reached another way.
-    circles: usize,
+    cycles: usize,
     /// Number of path visits through symlinks, counting repeat visits.
     linked: usize,
     found: Vec<PathBuf>,
@@ -109,7 +117,7 @@ enum Reached {
 impl Search {
     /// Matches `path` and its descendants against the patterns. `path` is absolute but has no
     /// leading `/`.
-    fn look_at(&mut self, path: &Path, reached: Reached) -> Result<(), String> {
+    fn visit(&mut self, path: &Path, reached: Reached) -> Result<(), String> {
         let (name, place) = (path.to_string_lossy(), Path::new("/").join(path));
         self.linked += usize::from(reached != Reached::Directly);
         if self.linked > LINKED_MAX {
@@ -120,25 +128,25 @@ impl Search {
             ));
         }
         // Follow symlinks, and skip dangling ones.
-        let Ok(about) = fs::metadata(&place) else { return Ok(()) };
-        let patterns = if about.is_dir() { &self.patterns } else { &self.for_files };
+        let Ok(metadata) = fs::metadata(&place) else { return Ok(()) };
+        let patterns = if metadata.is_dir() { &self.patterns } else { &self.for_files };
         let row = patterns.deciding_below(None, &name);
-        if patterns.choose(row) {
+        if patterns.is_selected(row) {
             self.found.push(place);
             return Ok(());
         }
         let closed_by = row.filter(|row| self.deep.contains(row));
-        if !about.is_dir() || !self.patterns.lead_below(&name, closed_by) {
+        if !metadata.is_dir() || !self.patterns.may_select_below(&name, closed_by) {
             return Ok(());
         }
-        let itself = (about.dev(), about.ino());
-        if self.above.contains(&itself) {
-            self.circles += 1;
+        let itself = (metadata.dev(), metadata.ino());
+        if self.ancestors.contains(&itself) {
+            self.cycles += 1;
             return Ok(());
         }
         let progress = (reached == Reached::AsLink).then(|| self.patterns.progress(&name));
         let search = progress.flatten().map(|progress| (itself, progress));
-        if search.as_ref().is_some_and(|search| self.barren.contains(search)) {
+        if search.as_ref().is_some_and(|search| self.dead_ends.contains(search)) {
             return Ok(());
         }
         let named = |entry: fs::DirEntry| match entry.file_type() {
@@ -148,12 +156,12 @@ impl Search {
         let mut names =
             Vec::from_iter(fs::read_dir(&place).into_iter().flatten().flatten().map(named));
         names.sort();
-        let before = (self.found.len(), self.circles);
-        self.above.push(itself);
-        names.iter().try_for_each(|(name, reached)| self.look_at(&path.join(name), *reached))?;
-        self.above.pop();
-        if before == (self.found.len(), self.circles) {
-            self.barren.extend(search);
+        let before = (self.found.len(), self.cycles);
+        self.ancestors.push(itself);
+        names.iter().try_for_each(|(name, reached)| self.visit(&path.join(name), *reached))?;
+        self.ancestors.pop();
+        if before == (self.found.len(), self.cycles) {
+            self.dead_ends.extend(search);
         }
         Ok(())
     }
@@ -168,7 +176,7 @@ mod tests {
     /// Uses pnpm's layout, in which millions of symlink paths lead from the last package to the
     /// first.
     #[test]
-    fn the_search_of_a_workspace_whose_packages_link_to_one_another_has_an_end() {
+    fn search_terminates_in_a_workspace_of_cross_linked_packages() {
         let dir = tempfile::tempdir().unwrap();
         let at = |path: &str| dir.path().join(path);
         for package in 0..30_usize {
@@ -179,7 +187,7 @@ mod tests {
             }
         }
         let found = |lines: &str| {
-            chosen(&Vec::from_iter(lines.lines().map(str::to_owned)), dir.path(), None)
+            selected_paths(&Vec::from_iter(lines.lines().map(str::to_owned)), dir.path(), None)
         };
         fs::create_dir(at("28/dist")).unwrap();
         assert_eq!(found("**/dist").unwrap(), ["28/dist", "29/node_modules/28/dist"].map(at));
@@ -192,7 +200,7 @@ mod tests {
 
     /// The expected paths are the ones that `@actions/cache` 6.3.0 archives.
     #[test]
-    fn paths_choose_what_they_choose_on_github() {
+    fn patterns_select_the_same_paths_as_on_github() {
         let dir = tempfile::tempdir().unwrap();
         let (workspace, home) = (dir.path().join("w"), dir.path().join("h"));
         for file in ["w/a/b/c.o", "w/a/b/c.c", "w/a/.x/y", "w/p/one/m/1", "w/p/two/m/2", "h/.npm/1"]
@@ -233,8 +241,8 @@ mod tests {
             ("~/out/**\n!~/out/1", "h/out"),
         ] {
             let lines: Vec<String> = lines.lines().map(str::to_owned).collect();
-            let chosen = chosen(&lines, &workspace, Some(&home)).unwrap();
-            let names = chosen.iter().map(|path| path.strip_prefix(dir.path()).unwrap());
+            let selected_paths = selected_paths(&lines, &workspace, Some(&home)).unwrap();
+            let names = selected_paths.iter().map(|path| path.strip_prefix(dir.path()).unwrap());
             let names: Vec<_> = names.map(|name| name.to_string_lossy()).collect();
             assert_eq!(names.join(" "), wanted, "{lines:?}");
         }

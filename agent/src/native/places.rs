@@ -10,19 +10,20 @@ use std::path::{Component, Path, PathBuf};
 
 use crate::cached::platform::normal;
 use crate::sandbox::{HOME, WORKSPACE};
-use crate::workspace::{SEEN_ABOVE, SEEN_TEMP, SEEN_TOOLS};
+use crate::workspace::{CONSTANT_TEMP, CONSTANT_TOOLS, CONSTANT_WORKSPACE_PARENT};
 
-const CONSTANT: [&str; 5] = [WORKSPACE, SEEN_ABOVE, SEEN_TEMP, HOME, SEEN_TOOLS];
+const STANDARD_PATHS: [&str; 5] =
+    [WORKSPACE, CONSTANT_WORKSPACE_PARENT, CONSTANT_TEMP, HOME, CONSTANT_TOOLS];
 
 #[derive(Debug)]
-pub(super) struct Places {
+pub(super) struct PathMapping {
     pub workspace: PathBuf,
     /// Pairs of a job directory and its standard path. Empty if the job already sees the standard
     /// paths.
-    pub others: Vec<(PathBuf, PathBuf)>,
+    pub mappings: Vec<(PathBuf, PathBuf)>,
 }
 
-impl Places {
+impl PathMapping {
     pub(super) fn of_job() -> Result<Self, String> {
         let folder = |name: &str| env::var_os(name).map(PathBuf::from);
         let workspace = folder("GITHUB_WORKSPACE").ok_or("GITHUB_WORKSPACE is not set")?;
@@ -34,31 +35,31 @@ impl Places {
     pub(super) fn new(workspace: PathBuf, others: [Option<PathBuf>; 3]) -> Self {
         let above = workspace.parent().map(Path::to_owned);
         let folders = [Some(workspace.clone()), above].into_iter().chain(others);
-        let pairs = folders.zip(CONSTANT.map(PathBuf::from));
+        let pairs = folders.zip(STANDARD_PATHS.map(PathBuf::from));
         let mut others: Vec<_> = pairs.filter_map(|(own, known)| Some((own?, known))).collect();
         if others.iter().all(|(own, known)| own == known) {
             others.clear();
         }
-        Self { workspace, others }
+        Self { workspace, mappings: others }
     }
 
     /// Returns the name to pass to `tar` for `path`. The name is relative to the workspace, or
     /// absolute if `transforms` rewrites it.
-    pub(super) fn name(&self, path: &Path) -> PathBuf {
-        if self.others.is_empty() { relative(path, &self.workspace) } else { path.to_owned() }
+    pub(super) fn tar_name(&self, path: &Path) -> PathBuf {
+        if self.mappings.is_empty() { relative(path, &self.workspace) } else { path.to_owned() }
     }
 
     /// Returns the `tar --transform` arguments that rewrite the job's directories to the standard
     /// paths.
     pub(super) fn transforms(&self) -> Vec<String> {
-        if self.others.is_empty() {
+        if self.mappings.is_empty() {
             return Vec::new();
         }
         let escape = |text: &str, special: &str| {
             let escape = |c: char| if special.contains(c) { format!(r"\{c}") } else { c.into() };
             text.chars().map(escape).collect::<String>()
         };
-        let mut others: Vec<_> = self.others.iter().collect();
+        let mut others: Vec<_> = self.mappings.iter().collect();
         // Rewrite nested directories before their parents.
         others.sort_by_key(|(own, _)| std::cmp::Reverse(own.components().count()));
         let root = (PathBuf::from("/"), PathBuf::from("/"));
@@ -80,9 +81,9 @@ impl Places {
     }
 
     /// Rewrites a path pattern from the workflow to use the standard paths.
-    pub(super) fn told(&self, path: &str) -> String {
+    pub(super) fn to_standard(&self, path: &str) -> String {
         let (not, path) = path.strip_prefix('!').map_or(("", path), |path| ("!", path));
-        let found = self.others.iter().find_map(|(own, known)| {
+        let found = self.mappings.iter().find_map(|(own, known)| {
             let rest = path.strip_prefix(&*own.to_string_lossy())?;
             let is_inside = rest.is_empty() || rest.starts_with('/');
             is_inside.then(|| format!("{not}{}{rest}", known.display()))
@@ -95,14 +96,14 @@ impl Places {
     ///
     /// Within the home directory, only `folder` is mapped. The saving job may have used a real
     /// user's home, and tools installed there keep their paths.
-    pub(super) fn moved(
+    pub(super) fn relocations(
         &self,
         others: &[(PathBuf, PathBuf)],
         folder: &Path,
     ) -> Vec<(String, String)> {
         let folder = normal(folder);
-        let pairs = CONSTANT.into_iter().filter_map(|known| {
-            let [mut from, mut to] = [others, &self.others].map(|all| {
+        let pairs = STANDARD_PATHS.into_iter().filter_map(|known| {
+            let [mut from, mut to] = [others, &self.mappings].map(|all| {
                 let found = all.iter().find(|it| it.1 == Path::new(known));
                 found.map_or(known.into(), |it| it.0.clone())
             });
@@ -116,16 +117,16 @@ impl Places {
     }
 
     /// Returns the path to which this job extracts the archive entry `inside`.
-    pub(super) fn own(&self, inside: &Path) -> PathBuf {
+    pub(super) fn extraction_path(&self, inside: &Path) -> PathBuf {
         // Drop any trailing slash, which would cause a symlink to be followed.
         let here: PathBuf = self.workspace.join(inside).components().collect();
-        if self.others.is_empty() {
+        if self.mappings.is_empty() {
             return here;
         }
         let there = normal(&Path::new(WORKSPACE).join(inside));
         // The list has nested directories before their parents, so the first match is the most
         // specific.
-        let found = self.others.iter().find_map(|(own, known)| {
+        let found = self.mappings.iter().find_map(|(own, known)| {
             let rest = there.strip_prefix(known).ok()?;
             Some(if rest.as_os_str().is_empty() { own.clone() } else { own.join(rest) })
         });
@@ -146,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_begin_at_the_workspace() {
+    fn paths_are_relative_to_the_workspace() {
         for (path, wanted) in
             [("/w/w/a/b", "a/b"), ("/w/w", "."), ("/w/x", "../x"), ("/home/me", "../../home/me")]
         {
@@ -155,28 +156,30 @@ mod tests {
     }
 
     #[test]
-    fn jobs_that_see_other_paths_find_their_own() {
+    fn archive_paths_map_to_nonstandard_job_directories() {
         let path = |text: &str| PathBuf::from(text);
-        let same =
-            Places::new(path(WORKSPACE), [SEEN_TEMP, HOME, SEEN_TOOLS].map(|at| Some(path(at))));
+        let same = PathMapping::new(
+            path(WORKSPACE),
+            [CONSTANT_TEMP, HOME, CONSTANT_TOOLS].map(|at| Some(path(at))),
+        );
         assert!(same.transforms().is_empty());
-        let other = Places::new(
+        let other = PathMapping::new(
             path("/s/0/w/w"),
             ["/s/0/t", "/s/0/h", "/s/0/tools"].map(|at| Some(path(at))),
         );
         for (inside, own) in [("a/b", "/s/0/w/w/a/b"), (".", "/s/0/w/w"), ("/opt/x", "/opt/x")] {
-            assert_eq!(other.own(Path::new(inside)), path(own), "{inside}");
+            assert_eq!(other.extraction_path(Path::new(inside)), path(own), "{inside}");
         }
         for (file, own) in [
             (format!("{HOME}/.npm/x"), "/s/0/h/.npm/x"),
-            (format!("{SEEN_ABOVE}/dep"), "/s/0/w/dep"),
-            (format!("{SEEN_TOOLS}/go"), "/s/0/tools/go"),
+            (format!("{CONSTANT_WORKSPACE_PARENT}/dep"), "/s/0/w/dep"),
+            (format!("{CONSTANT_TOOLS}/go"), "/s/0/tools/go"),
             ("/opt/x".to_owned(), "/opt/x"),
         ] {
             let inside = relative(Path::new(&file), Path::new(WORKSPACE));
-            assert_eq!(other.own(&inside), path(own), "{file}");
-            assert_eq!(other.told(own), file);
-            assert_eq!(same.own(&inside), Path::new(WORKSPACE).join(&inside), "{file}");
+            assert_eq!(other.extraction_path(&inside), path(own), "{file}");
+            assert_eq!(other.to_standard(own), file);
+            assert_eq!(same.extraction_path(&inside), Path::new(WORKSPACE).join(&inside), "{file}");
         }
     }
 }

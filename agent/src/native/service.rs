@@ -13,34 +13,34 @@ const BLOCK_BYTES: usize = 32 << 20;
 
 /// Response timeout. It is long because the agent may have to fetch the archive from remote storage
 /// first.
-const ANSWER_MAX: Duration = Duration::from_secs(3_600);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 const CACHES: &str = "twirp/github.actions.results.api.v1.CacheService";
 
 /// Generic error message for an HTTP 409 response.
-const THERE_ALREADY: &str = "the cache entry already exists";
+const ALREADY_EXISTS: &str = "the cache entry already exists";
 
 /// A cache API client that authenticates with the job's runtime token.
 #[derive(Debug)]
-pub(super) struct Service {
+pub(super) struct CacheClient {
     agent: Agent,
     /// Base URL of the API, with a trailing `/`.
-    origin: String,
+    base_url: String,
     token: String,
 }
 
-impl Service {
+impl CacheClient {
     pub(super) fn new() -> Result<Self, String> {
         let variable = |name: &str| env::var(name).map_err(|_| format!("{name} is not set"));
         let agent = Agent::config_builder()
             .http_status_as_error(false)
             // The API server is on this host, so bypass any proxy.
             .proxy(None)
-            .timeout_recv_response(Some(ANSWER_MAX))
+            .timeout_recv_response(Some(RESPONSE_TIMEOUT))
             .build();
         let (origin, token) =
             (variable("ACTIONS_RESULTS_URL")?, variable("ACTIONS_RUNTIME_TOKEN")?);
-        Ok(Self { agent: agent.into(), origin, token })
+        Ok(Self { agent: agent.into(), base_url: origin, token })
     }
 
     /// Looks up a cache entry. Returns the matched key and the download URL of its archive.
@@ -50,8 +50,9 @@ impl Service {
         version: &str,
     ) -> Result<Option<(String, String)>, String> {
         let (key, others) = keys.split_first().ok_or("no cache key was given")?;
-        let asked = json!({"key": key, "restore_keys": others, "version": version});
-        let found = self.ask("GetCacheEntryDownloadURL", &asked)?.ok_or(THERE_ALREADY)?;
+        let payload = json!({"key": key, "restore_keys": others, "version": version});
+        let found =
+            self.call_method("GetCacheEntryDownloadURL", &payload)?.ok_or(ALREADY_EXISTS)?;
         let text = |name: &str| found[name].as_str().map(str::to_owned);
         Ok(text("matched_key").zip(text("signed_download_url")))
     }
@@ -60,13 +61,14 @@ impl Service {
         let response = self.agent.get(url).call().map_err(|error| error.to_string())?;
         match response.status().is_success() {
             true => Ok(response.into_body().into_reader()),
-            false => Err(why(response)),
+            false => Err(error_message(response)),
         }
     }
 
     /// Reserves a cache entry and returns a writer for its archive.
     pub(super) fn create(&self, key: &str, version: &str) -> Result<Upload<'_>, String> {
-        let made = self.ask("CreateCacheEntry", &json!({"key": key, "version": version}))?;
+        let made =
+            self.call_method("CreateCacheEntry", &json!({"key": key, "version": version}))?;
         let made = made.ok_or_else(|| {
             format!(
                 "Unable to reserve cache with key {key}, another job has saved or is creating \
@@ -85,40 +87,40 @@ impl Service {
     }
 
     pub(super) fn finish(&self, key: &str, version: &str, bytes: u64) -> Result<(), String> {
-        let asked = json!({"key": key, "version": version, "size_bytes": bytes.to_string()});
-        self.ask("FinalizeCacheEntryUpload", &asked)?.ok_or(THERE_ALREADY)?;
+        let payload = json!({"key": key, "version": version, "size_bytes": bytes.to_string()});
+        self.call_method("FinalizeCacheEntryUpload", &payload)?.ok_or(ALREADY_EXISTS)?;
         Ok(())
     }
 
     /// Calls a Twirp method. Returns `None` on a conflict, which means that another job owns the
     /// entry.
-    fn ask(&self, method: &str, asked: &Value) -> Result<Option<Value>, String> {
-        let request = self.agent.post(format!("{}{CACHES}/{method}", self.origin));
+    fn call_method(&self, method: &str, payload: &Value) -> Result<Option<Value>, String> {
+        let request = self.agent.post(format!("{}{CACHES}/{method}", self.base_url));
         let request = request
             .header("authorization", format!("Bearer {}", self.token))
             .header("content-type", "application/json");
-        let mut response = request.send(asked.to_string()).map_err(|error| error.to_string())?;
+        let mut response = request.send(payload.to_string()).map_err(|error| error.to_string())?;
         if response.status() == 409 {
             return Ok(None);
         }
         if !response.status().is_success() {
-            return Err(why(response));
+            return Err(error_message(response));
         }
         let text = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
         serde_json::from_str(&text).map(Some).map_err(|error| error.to_string())
     }
 }
 
-fn why(mut response: Response<ureq::Body>) -> String {
+fn error_message(mut response: Response<ureq::Body>) -> String {
     let text = response.body_mut().read_to_string().unwrap_or_default();
-    let said: Value = serde_json::from_str(&text).unwrap_or_default();
-    said["msg"].as_str().map_or_else(|| response.status().to_string(), str::to_owned)
+    let body: Value = serde_json::from_str(&text).unwrap_or_default();
+    body["msg"].as_str().map_or_else(|| response.status().to_string(), str::to_owned)
 }
 
 /// Uploads written data in blocks. `flush` commits the block list.
 #[derive(Debug)]
 pub(super) struct Upload<'a> {
-    service: &'a Service,
+    service: &'a CacheClient,
     url: String,
     block: Vec<u8>,
     sent: Vec<String>,
@@ -130,7 +132,11 @@ impl Upload<'_> {
     fn put(&self, query: &str, body: &[u8]) -> io::Result<()> {
         let url = format!("{}&comp={query}", self.url);
         let response = self.service.agent.put(url).send(body).map_err(io::Error::other)?;
-        if response.status().is_success() { Ok(()) } else { Err(io::Error::other(why(response))) }
+        if response.status().is_success() {
+            Ok(())
+        } else {
+            Err(io::Error::other(error_message(response)))
+        }
     }
 
     fn send(&mut self) -> io::Result<()> {

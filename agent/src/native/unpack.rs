@@ -21,7 +21,7 @@ use tar::{Archive, Entry, EntryType};
 
 /// Files up to this size in bytes are buffered for the writer threads. Larger files are streamed to
 /// disk by the reading thread.
-const HELD_BYTES_MAX: u64 = 1 << 20;
+const BUFFERED_FILE_BYTES_MAX: u64 = 1 << 20;
 
 /// Size of the decompression buffer, in bytes.
 const READ_BYTES: usize = 128 << 10;
@@ -36,7 +36,7 @@ const BATCHES_MAX: usize = 16;
 const HEADER_PATH_BYTES: usize = 99;
 
 /// Default directory permissions.
-const FOLDER_MODE: u32 = 0o755;
+const DIRECTORY_MODE: u32 = 0o755;
 
 /// Maximum number of writer threads. Additional threads only add contention.
 const THREADS_MAX: usize = 8;
@@ -46,7 +46,7 @@ const THREADS_MAX: usize = 8;
 const WINDOW_LOG_MAX: u32 = 30;
 
 #[derive(Clone, Copy, Debug)]
-struct About {
+struct EntryMetadata {
     mode: u32,
     /// User and group to assign. Set only when extracting as root and the entry has a different
     /// owner.
@@ -55,20 +55,20 @@ struct About {
 }
 
 /// A file or directory that is queued for a writer thread.
-struct Held {
+struct PendingEntry {
     path: PathBuf,
-    about: About,
+    entry_metadata: EntryMetadata,
     /// Contents of a small file, or `None` for a directory.
     bytes: Option<Vec<u8>>,
 }
 
 /// Work that is deferred until all files have been written.
-struct Rest {
+struct DeferredWork {
     entries: u64,
     /// The first error that affected only a single path.
     failed: io::Result<()>,
     /// Extracted directories. The flag is true if the directory already has its final permissions.
-    folders: Vec<(PathBuf, About, bool)>,
+    directories: Vec<(PathBuf, EntryMetadata, bool)>,
     /// Hard links to create, as pairs of path and target.
     links: Vec<(PathBuf, PathBuf)>,
     symlinks: HashSet<PathBuf>,
@@ -82,55 +82,58 @@ pub(super) fn unpack(archive: impl Read, at: &dyn Fn(&Path) -> PathBuf) -> io::R
     // Like `tar`, restore exact permissions and owners only when running as root. Clearing the
     // process-wide umask is safe because this process does nothing else.
     let (mask, is_root) = (umask(Mode::empty()), geteuid().is_root());
-    let rights = if is_root { 0o7777 } else { 0o777 & !mask.bits() };
+    let mode_mask = if is_root { 0o7777 } else { 0o777 & !mask.bits() };
     let (sender, receiver) = sync_channel(BATCHES_MAX);
     let receiver = Mutex::new(receiver);
     let threads = available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     let rest = scope(|scope| {
         let writers: Vec<_> = (0..threads).map(|_| scope.spawn(|| write_all(&receiver))).collect();
         let decoder = BufReader::with_capacity(READ_BYTES, decoder);
-        let rest = read_all(decoder, at, (rights, is_root), &sender);
+        let rest = read_all(decoder, at, (mode_mask, is_root), &sender);
         drop(sender);
         let written = writers.into_iter().map(|writer| {
             writer.join().unwrap_or_else(|_| Err(io::Error::other("an extraction thread panicked")))
         });
         let written: Vec<io::Result<()>> = written.collect();
         let failed = written.into_iter().collect::<io::Result<()>>();
-        rest.map(|rest| Rest { failed: failed.and(rest.failed), ..rest })
+        rest.map(|rest| DeferredWork { failed: failed.and(rest.failed), ..rest })
     });
     umask(mask);
     let mut rest = rest?;
     for (path, target) in std::mem::take(&mut rest.links) {
         // A file that was archived twice appears the second time as a hard link to itself, possibly
         // under a different path.
-        let inode =
-            |path: &Path| fs::symlink_metadata(path).map(|about| (about.dev(), about.ino())).ok();
+        let inode = |path: &Path| {
+            fs::symlink_metadata(path)
+                .map(|entry_metadata| (entry_metadata.dev(), entry_metadata.ino()))
+                .ok()
+        };
         if inode(&path).is_none_or(|known| Some(known) != inode(&target)) {
-            rest.note(replacing(&path, || fs::hard_link(&target, &path)));
+            rest.record_error(replacing(&path, || fs::hard_link(&target, &path)));
         }
     }
     // Set directory metadata last. Creating files changes a directory's modification time, and its
     // final permissions may not allow writing.
-    for (path, about, is_done) in std::mem::take(&mut rest.folders).into_iter().rev() {
-        let own = || match about.owner {
+    for (path, entry_metadata, is_done) in std::mem::take(&mut rest.directories).into_iter().rev() {
+        let own = || match entry_metadata.owner {
             Some((user, group)) => lchown(&path, Some(user), Some(group)),
             None => Ok(()),
         };
         let set = || match is_done {
             true => Ok(()),
-            false => {
-                own().and_then(|()| fs::set_permissions(&path, Permissions::from_mode(about.mode)))
-            }
+            false => own().and_then(|()| {
+                fs::set_permissions(&path, Permissions::from_mode(entry_metadata.mode))
+            }),
         };
-        let done = set().and_then(|()| date(&path, about));
-        rest.note(done);
+        let done = set().and_then(|()| set_mtime(&path, entry_metadata));
+        rest.record_error(done);
     }
     rest.failed.map(|()| rest.entries)
 }
 
-impl Rest {
+impl DeferredWork {
     /// Records the first error, so that extraction can continue with the remaining paths.
-    fn note(&mut self, done: io::Result<()>) {
+    fn record_error(&mut self, done: io::Result<()>) {
         if self.failed.is_ok() {
             self.failed = done;
         }
@@ -138,12 +141,12 @@ impl Rest {
 }
 
 /// Adds forward-only seeking to a sequential reader.
-struct Forward<R> {
+struct ForwardSeeker<R> {
     archive: R,
     at: u64,
 }
 
-impl<R: BufRead> Read for Forward<R> {
+impl<R: BufRead> Read for ForwardSeeker<R> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.archive.read(into)?;
         self.at += read as u64;
@@ -151,7 +154,7 @@ impl<R: BufRead> Read for Forward<R> {
     }
 }
 
-impl<R: BufRead> Seek for Forward<R> {
+impl<R: BufRead> Seek for ForwardSeeker<R> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let SeekFrom::Current(ahead @ 0..) = to else {
             return Err(io::ErrorKind::Unsupported.into());
@@ -173,13 +176,13 @@ impl<R: BufRead> Seek for Forward<R> {
 fn read_all(
     archive: impl BufRead,
     at: &dyn Fn(&Path) -> PathBuf,
-    (rights, is_root): (u32, bool),
-    sender: &SyncSender<Vec<Held>>,
-) -> io::Result<Rest> {
-    let mut rest = Rest {
+    (mode_mask, is_root): (u32, bool),
+    sender: &SyncSender<Vec<PendingEntry>>,
+) -> io::Result<DeferredWork> {
+    let mut rest = DeferredWork {
         entries: 0,
         failed: Ok(()),
-        folders: Vec::new(),
+        directories: Vec::new(),
         links: Vec::new(),
         symlinks: HashSet::new(),
     };
@@ -192,9 +195,9 @@ fn read_all(
         sender.send(batch).map_err(|_| io::Error::other("all extraction threads have stopped"))
     };
     // Without `Seek`, the `tar` crate zeroes a 32 KiB buffer before each entry.
-    for entry in Archive::new(Forward { archive, at: 0 }).entries_with_seek()? {
+    for entry in Archive::new(ForwardSeeker { archive, at: 0 }).entries_with_seek()? {
         let mut entry = entry?;
-        let (about, is_renamed) = about(&mut entry, rights, is_root)?;
+        let (entry_metadata, is_renamed) = entry_metadata(&mut entry, mode_mask, is_root)?;
         let path = if is_renamed { entry.path()? } else { entry.header().path()? };
         let path = at(&path);
         let kind = entry.header().entry_type();
@@ -207,39 +210,43 @@ fn read_all(
             (EntryType::Directory, _) => {
                 // A directory with the default mode and owner is created with its final
                 // permissions, whichever thread creates it.
-                let is_usual = about.mode == FOLDER_MODE && about.owner.is_none();
+                let is_usual =
+                    entry_metadata.mode == DIRECTORY_MODE && entry_metadata.owner.is_none();
                 let is_below = new.as_ref().is_some_and(|new| path.starts_with(new));
                 let made = if is_below && !rest.symlinks.contains(&path) {
-                    batch.push(Held { path: path.clone(), about, bytes: None });
+                    batch.push(PendingEntry { path: path.clone(), entry_metadata, bytes: None });
                     Ok(true)
                 } else {
-                    make_folder(&path, about.mode)
+                    make_directory(&path, entry_metadata.mode)
                 };
                 match made {
                     Ok(is_new) => {
                         if is_new && !is_below {
                             new = Some(path.clone());
                         }
-                        rest.folders.push((path, about, is_new && is_usual));
+                        rest.directories.push((path, entry_metadata, is_new && is_usual));
                     }
-                    Err(error) => rest.note(Err(error)),
+                    Err(error) => rest.record_error(Err(error)),
                 }
             }
             (EntryType::Symlink, Some(target)) => {
                 let made = replacing(&path, || symlink(&target, &path));
-                rest.note(made.and_then(|()| date(&path, about)));
+                rest.record_error(made.and_then(|()| set_mtime(&path, entry_metadata)));
                 rest.symlinks.insert(path);
             }
             (EntryType::Link, Some(target)) => rest.links.push((path, at(&target))),
-            (EntryType::Regular | EntryType::Continuous, _) if entry.size() <= HELD_BYTES_MAX => {
+            (EntryType::Regular | EntryType::Continuous, _)
+                if entry.size() <= BUFFERED_FILE_BYTES_MAX =>
+            {
                 let mut bytes = vec![0; entry.size() as usize];
                 entry.read_exact(&mut bytes)?;
                 held += bytes.len();
-                batch.push(Held { path, about, bytes: Some(bytes) });
+                batch.push(PendingEntry { path, entry_metadata, bytes: Some(bytes) });
             }
             (EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse, _) => {
-                let written = write(&path, about, |file| io::copy(&mut entry, file).map(drop));
-                rest.note(written);
+                let written =
+                    write(&path, entry_metadata, |file| io::copy(&mut entry, file).map(drop));
+                rest.record_error(written);
             }
             // Skip FIFOs and device nodes, which builds do not cache.
             _ => (),
@@ -253,15 +260,15 @@ fn read_all(
     Ok(rest)
 }
 
-fn write_all(receiver: &Mutex<Receiver<Vec<Held>>>) -> io::Result<()> {
+fn write_all(receiver: &Mutex<Receiver<Vec<PendingEntry>>>) -> io::Result<()> {
     let mut all = Ok(());
     loop {
         let next = receiver.lock().recv();
         let Ok(batch) = next else { return all };
-        for Held { path, about, bytes } in batch {
+        for PendingEntry { path, entry_metadata, bytes } in batch {
             let made = match bytes {
-                Some(bytes) => write(&path, about, |file| file.write_all(&bytes)),
-                None => make_folder(&path, about.mode).map(drop),
+                Some(bytes) => write(&path, entry_metadata, |file| file.write_all(&bytes)),
+                None => make_directory(&path, entry_metadata.mode).map(drop),
             };
             all = all.and(made);
         }
@@ -270,20 +277,21 @@ fn write_all(receiver: &Mutex<Receiver<Vec<Held>>>) -> io::Result<()> {
 
 fn write(
     path: &Path,
-    about: About,
+    entry_metadata: EntryMetadata,
     fill: impl FnOnce(&mut File) -> io::Result<()>,
 ) -> io::Result<()> {
-    let create = || File::options().write(true).create_new(true).mode(about.mode).open(path);
+    let create =
+        || File::options().write(true).create_new(true).mode(entry_metadata.mode).open(path);
     let mut file = replacing(path, create)?;
     fill(&mut file)?;
-    if let Some((user, group)) = about.owner {
+    if let Some((user, group)) = entry_metadata.owner {
         fchown(&file, Some(user), Some(group))?;
     }
     // Writing and changing the owner clear the setuid and setgid bits, so set the mode again.
-    if about.mode & 0o7000 != 0 {
-        file.set_permissions(Permissions::from_mode(about.mode))?;
+    if entry_metadata.mode & 0o7000 != 0 {
+        file.set_permissions(Permissions::from_mode(entry_metadata.mode))?;
     }
-    Ok(futimens(file.as_fd(), &TimeSpec::UTIME_OMIT, &about.modified)?)
+    Ok(futimens(file.as_fd(), &TimeSpec::UTIME_OMIT, &entry_metadata.modified)?)
 }
 
 /// Calls `make` to create `path`. If necessary, removes an existing entry or creates missing parent
@@ -295,7 +303,8 @@ fn replacing<T>(path: &Path, make: impl Fn() -> io::Result<T>) -> io::Result<T> 
             removed.and_then(|()| make())
         }
         io::ErrorKind::NotFound => {
-            let above = |parent| DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(parent);
+            let above =
+                |parent| DirBuilder::new().recursive(true).mode(DIRECTORY_MODE).create(parent);
             path.parent().map_or(Ok(()), above).and_then(|()| make())
         }
         _ => Err(error),
@@ -305,47 +314,48 @@ fn replacing<T>(path: &Path, make: impl Fn() -> io::Result<T>) -> io::Result<T> 
 
 /// Creates a directory that its owner can write to, regardless of its final mode. Returns true if
 /// the first attempt succeeded, which proves that the directory is new.
-fn make_folder(path: &Path, mode: u32) -> io::Result<bool> {
-    let mode = if mode == FOLDER_MODE { mode } else { 0o700 };
+fn make_directory(path: &Path, mode: u32) -> io::Result<bool> {
+    let mode = if mode == DIRECTORY_MODE { mode } else { 0o700 };
     let make = || DirBuilder::new().mode(mode).create(path);
     if make().is_ok() {
         return Ok(true);
     }
     // Another thread may be creating the same directory as the parent of a file.
-    let is_there = || fs::symlink_metadata(path).is_ok_and(|about| about.is_dir());
+    let is_there =
+        || fs::symlink_metadata(path).is_ok_and(|entry_metadata| entry_metadata.is_dir());
     replacing(path, || make().or_else(|error| if is_there() { Ok(()) } else { Err(error) }))?;
     Ok(false)
 }
 
-fn date(path: &Path, about: About) -> io::Result<()> {
+fn set_mtime(path: &Path, entry_metadata: EntryMetadata) -> io::Result<()> {
     let flags = UtimensatFlags::NoFollowSymlink;
-    Ok(utimensat(AT_FDCWD, path, &TimeSpec::UTIME_OMIT, &about.modified, flags)?)
+    Ok(utimensat(AT_FDCWD, path, &TimeSpec::UTIME_OMIT, &entry_metadata.modified, flags)?)
 }
 
 /// Returns an entry's metadata, and whether its full path may be stored outside the header.
-fn about<R: Read>(
+fn entry_metadata<R: Read>(
     entry: &mut Entry<'_, R>,
-    rights: u32,
+    mode_mask: u32,
     is_root: bool,
-) -> io::Result<(About, bool)> {
+) -> io::Result<(EntryMetadata, bool)> {
     let header = entry.header();
-    let (mode, seconds) = (header.mode()? & rights, header.mtime()? as i64);
+    let (mode, seconds) = (header.mode()? & mode_mask, header.mtime()? as i64);
     let owner = (header.uid()? as u32, header.gid()? as u32);
     let owner = Some(owner).filter(|owner| is_root && *owner != (0, 0));
     let mut is_renamed = header.path_bytes().len() >= HEADER_PATH_BYTES;
     let mut modified = TimeSpec::new(seconds, 0);
     for more in entry.pax_extensions()?.into_iter().flatten().flatten() {
         match (more.key(), more.value()) {
-            (Ok("mtime"), Ok(text)) => modified = time_of(text).unwrap_or(modified),
+            (Ok("mtime"), Ok(text)) => modified = parse_pax_time(text).unwrap_or(modified),
             (Ok("path"), _) => is_renamed = true,
             _ => (),
         }
     }
-    Ok((About { mode, owner, modified }, is_renamed))
+    Ok((EntryMetadata { mode, owner, modified }, is_renamed))
 }
 
 /// Parses a PAX timestamp: seconds since the epoch, with up to nine fractional digits.
-fn time_of(text: &str) -> Option<TimeSpec> {
+fn parse_pax_time(text: &str) -> Option<TimeSpec> {
     let (seconds, part) = text.split_once('.').unwrap_or((text, ""));
     let nanoseconds = format!("{part:0<9.9}").parse::<i64>().ok()?;
     let seconds = seconds.parse::<i64>().ok()?;
@@ -360,16 +370,16 @@ fn time_of(text: &str) -> Option<TimeSpec> {
 mod tests {
     use super::*;
     use crate::native::pack::pack;
-    use crate::native::places::Places;
+    use crate::native::places::PathMapping;
 
     #[test]
-    fn what_was_packed_is_there_again_as_it_was() {
+    fn round_trip_preserves_contents_links_and_metadata() {
         let dir = tempfile::tempdir().unwrap();
         let (from, into) = (dir.path().join("from"), dir.path().join("into"));
         fs::create_dir_all(from.join("a/closed")).unwrap();
         fs::create_dir_all(into.join("a")).unwrap();
         fs::write(from.join("a/file"), "new").unwrap();
-        fs::write(from.join("a/large"), vec![7; HELD_BYTES_MAX as usize + 1]).unwrap();
+        fs::write(from.join("a/large"), vec![7; BUFFERED_FILE_BYTES_MAX as usize + 1]).unwrap();
         fs::write(from.join("a/closed/in"), "").unwrap();
         fs::hard_link(from.join("a/file"), from.join("a/other")).unwrap();
         symlink("nowhere", from.join("a/link")).unwrap();
@@ -377,7 +387,7 @@ mod tests {
         fs::set_permissions(from.join("a/closed"), Permissions::from_mode(0o555)).unwrap();
         let modified = TimeSpec::new(1_000_000_000, 123_456_789);
         for name in ["a/file", "a/closed", "a"] {
-            date(&from.join(name), About { mode: 0, owner: None, modified }).unwrap();
+            set_mtime(&from.join(name), EntryMetadata { mode: 0, owner: None, modified }).unwrap();
         }
         // Existing entries, including symlinks, must be replaced and not followed.
         fs::write(dir.path().join("kept"), "old").unwrap();
@@ -388,7 +398,7 @@ mod tests {
         symlink(dir.path().join("elsewhere"), into.join("a/closed")).unwrap();
 
         let mut archive = Vec::new();
-        pack(&[from.join("a")], &Places::new(from.clone(), [None, None, None]), &mut archive)
+        pack(&[from.join("a")], &PathMapping::new(from.clone(), [None, None, None]), &mut archive)
             .unwrap();
         assert_eq!(unpack(&*archive, &|path| into.join(path).components().collect()).unwrap(), 7);
         let file = fs::metadata(into.join("a/file")).unwrap();
@@ -399,13 +409,16 @@ mod tests {
         assert_eq!(fs::metadata(into.join("a")).unwrap().mtime(), 1_000_000_000);
         assert_eq!(fs::read_link(into.join("a/link")).unwrap(), Path::new("nowhere"));
         assert_eq!(fs::read_to_string(dir.path().join("kept")).unwrap(), "old");
-        assert_eq!(fs::read(into.join("a/large")).unwrap().len() as u64, HELD_BYTES_MAX + 1);
+        assert_eq!(
+            fs::read(into.join("a/large")).unwrap().len() as u64,
+            BUFFERED_FILE_BYTES_MAX + 1
+        );
         assert!(into.join("a/stays").exists());
         assert_eq!(fs::read_dir(dir.path().join("elsewhere")).unwrap().count(), 0);
     }
 
     #[test]
-    fn what_is_in_the_way_keeps_nothing_else_away() {
+    fn blocked_path_does_not_prevent_extracting_other_files() {
         let dir = tempfile::tempdir().unwrap();
         let (from, into) = (dir.path().join("from"), dir.path().join("into"));
         fs::create_dir_all(&from).unwrap();
@@ -414,7 +427,7 @@ mod tests {
         let mut archive = Vec::new();
         pack(
             &["a", "b", "c"].map(|name| from.join(name)),
-            &Places::new(from.clone(), [None, None, None]),
+            &PathMapping::new(from.clone(), [None, None, None]),
             &mut archive,
         )
         .unwrap();
@@ -425,12 +438,12 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_may_be_made_by_who_fills_it() {
+    fn concurrent_creation_of_a_parent_directory_succeeds() {
         let dir = tempfile::tempdir().unwrap();
         for round in 0..500 {
             let folder = dir.path().join(format!("{round}/in/it"));
             scope(|scope| {
-                let made = scope.spawn(|| make_folder(&folder, FOLDER_MODE));
+                let made = scope.spawn(|| make_directory(&folder, DIRECTORY_MODE));
                 let file = replacing(&folder.join("file"), || File::create(folder.join("file")));
                 assert!(made.join().unwrap().is_ok() && file.is_ok(), "round {round}");
             });
@@ -438,12 +451,12 @@ mod tests {
     }
 
     #[test]
-    fn dates_have_parts_of_seconds() {
+    fn pax_timestamps_have_fractional_seconds() {
         for (text, seconds, nanoseconds) in
             [("12", 12, 0), ("12.5", 12, 500_000_000), ("-1.25", -2, 750_000_000)]
         {
-            assert_eq!(time_of(text), Some(TimeSpec::new(seconds, nanoseconds)), "{text}");
+            assert_eq!(parse_pax_time(text), Some(TimeSpec::new(seconds, nanoseconds)), "{text}");
         }
-        assert_eq!(time_of("soon"), None);
+        assert_eq!(parse_pax_time("soon"), None);
     }
 }

@@ -17,10 +17,10 @@ use std::path::{Path, PathBuf};
 
 use aho_corasick::{AhoCorasick, MatchKind};
 
-use super::places::Places;
+use super::places::PathMapping;
 
 /// File that marks the root directory of a virtual environment.
-pub(super) const MARK: &str = "pyvenv.cfg";
+pub(super) const CONFIG_FILE: &str = "pyvenv.cfg";
 
 const MAGIC: [u8; 4] = 0x184D_2A57_u32.to_le_bytes();
 
@@ -29,17 +29,19 @@ const BYTES_MAX: u64 = 256 << 10;
 
 /// Returns the skippable zstd frame that records the job's directory paths, or nothing if the job
 /// uses the standard paths.
-pub(super) fn frame(places: &Places) -> io::Result<Vec<u8>> {
-    if places.others.is_empty() {
+pub(super) fn frame(places: &PathMapping) -> io::Result<Vec<u8>> {
+    if places.mappings.is_empty() {
         return Ok(Vec::new());
     }
-    let json = serde_json::to_vec(&places.others)?;
+    let json = serde_json::to_vec(&places.mappings)?;
     Ok([&MAGIC[..], &(json.len() as u32).to_le_bytes(), &json].concat())
 }
 
 /// Reads the directory paths of the job that saved `archive`. Also returns a reader for the whole
 /// archive.
-pub(super) fn saver(mut archive: impl Read) -> io::Result<(Vec<(PathBuf, PathBuf)>, impl Read)> {
+pub(super) fn read_saved_paths(
+    mut archive: impl Read,
+) -> io::Result<(Vec<(PathBuf, PathBuf)>, impl Read)> {
     let mut head = vec![0; 8];
     archive.read_exact(&mut head)?;
     if head.starts_with(&MAGIC) {
@@ -80,20 +82,22 @@ pub(super) fn relocate(venv: &Path, moved: &[(String, String)]) -> io::Result<()
     let packages = within(venv.join("lib")).flat_map(|it| within(it.join("site-packages")));
     let packages =
         packages.map(|it| if it.is_dir() && is_own(&it) { it.join("direct_url.json") } else { it });
-    for path in Vec::from_iter(within(venv.join("bin")).chain(packages).chain([venv.join(MARK)])) {
-        let Ok(about) = path.symlink_metadata() else { continue };
-        if about.is_symlink() {
+    for path in
+        Vec::from_iter(within(venv.join("bin")).chain(packages).chain([venv.join(CONFIG_FILE)]))
+    {
+        let Ok(metadata) = path.symlink_metadata() else { continue };
+        if metadata.is_symlink() {
             if let Some(new) = fs::read_link(&path)?.to_str().and_then(changed) {
                 fs::remove_file(&path).and_then(|()| symlink(new, &path))?;
             }
-        } else if about.is_file()
-            && about.len() <= BYTES_MAX
+        } else if metadata.is_file()
+            && metadata.len() <= BYTES_MAX
             && let Some(new) = fs::read_to_string(&path).ok().as_deref().and_then(changed)
         {
             // Recreate the file, because it may be a hard link into uv's cache. The new
             // modification time makes Python recompile it.
             fs::remove_file(&path).and_then(|()| fs::write(&path, new))?;
-            fs::set_permissions(&path, about.permissions())?;
+            fs::set_permissions(&path, metadata.permissions())?;
         }
     }
     Ok(())

@@ -21,23 +21,23 @@ pub const HOST_DEFAULT: &str = "metadata.google.internal";
 const WAIT_S: u64 = 60;
 
 /// Timeout for a request, in addition to the long-poll time.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Delay before retrying a failed request.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Delay before retrying an entry that does not exist, for example because a proxy hides it or the
 /// server's version differs.
-const PAUSE_WITHOUT: Duration = Duration::from_secs(60);
+const MISSING_ENTRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum size of a response, in bytes. A typical response has about 100 bytes.
-const ANSWER_BYTES_MAX: u64 = 64 << 10;
+const RESPONSE_BYTES_MAX: u64 = 64 << 10;
 
 /// The header that both requests and genuine responses carry.
 const FLAVOR: &str = "Metadata-Flavor";
 
 /// How long the agent keeps trying at startup to find out whether this is a spot machine.
-const KIND_MAX: Duration = Duration::from_secs(30);
+const SPOT_QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Each kind of notice: the metadata entry, the value that signals the notice, and its name in
 /// logs.
@@ -49,7 +49,7 @@ const NOTICES: [(&str, &str, &str); 2] = [
 /// Waits for a notice, and returns its name.
 pub async fn noticed(host: &str) -> &'static str {
     let [one, other] = NOTICES.map(|(entry, value, notice)| async move {
-        becomes(host, entry, value).await;
+        wait_for_value(host, entry, value).await;
         notice
     });
     tokio::select! {
@@ -59,7 +59,7 @@ pub async fn noticed(host: &str) -> &'static str {
 }
 
 /// Returns the name of the currently active notice, if there is one.
-pub async fn standing(host: &str) -> Option<&'static str> {
+pub async fn active_notice(host: &str) -> Option<&'static str> {
     for (entry, value, notice) in NOTICES {
         if ask(host, entry, None).await.ok().flatten().is_some_and(|it| it.value == value) {
             return Some(notice);
@@ -84,12 +84,12 @@ pub struct Machine {
 /// The server does not report whether this is a spot machine. Assuming an on-demand machine would
 /// be unsafe, because deployments would then be scheduled here.
 pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
-    let until = tokio::time::Instant::now() + KIND_MAX;
+    let until = tokio::time::Instant::now() + SPOT_QUERY_TIMEOUT;
     let kind = loop {
         match ask(host, "instance/scheduling/preemptible", None).await {
             Ok(answer) => break answer,
             Err(_) if is_spot => break None,
-            Err(_) if tokio::time::Instant::now() < until => tokio::time::sleep(PAUSE).await,
+            Err(_) if tokio::time::Instant::now() < until => tokio::time::sleep(RETRY_DELAY).await,
             Err(error) => anyhow::bail!(
                 "cannot ask the metadata server at `{host}` whether this is a spot machine: \
                  {error}\n  hint: `--gce` works only on Google Compute Engine; on other spot \
@@ -97,7 +97,7 @@ pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
             ),
         }
     };
-    let last = |answer: Option<Answer>| {
+    let last = |answer: Option<MetadataValue>| {
         let value = answer?.value;
         Some(value.rsplit('/').next().unwrap_or_default().to_owned())
     };
@@ -115,57 +115,61 @@ pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
 }
 
 /// Waits until `entry` has `value`.
-async fn becomes(host: &str, entry: &str, value: &str) {
+async fn wait_for_value(host: &str, entry: &str, value: &str) {
     let mut tag: Option<String> = None;
     loop {
         match ask(host, entry, tag.as_deref()).await {
             Ok(Some(answer)) if answer.value == value => return,
             // Long polling needs an ETag, so sleep to avoid a busy loop.
-            Ok(Some(answer)) if answer.tag.is_none() => tokio::time::sleep(PAUSE).await,
+            Ok(Some(answer)) if answer.tag.is_none() => tokio::time::sleep(RETRY_DELAY).await,
             Ok(Some(answer)) => tag = answer.tag,
             Ok(None) => {
                 tracing::debug!(entry, "the metadata server has no such entry");
-                tokio::time::sleep(PAUSE_WITHOUT).await;
+                tokio::time::sleep(MISSING_ENTRY_DELAY).await;
             }
             Err(error) => {
                 tracing::debug!(entry, %error, "request to the metadata server failed");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Answer {
+struct MetadataValue {
     value: String,
     tag: Option<String>,
 }
 
 /// Why a metadata request failed.
 #[derive(Debug, thiserror::Error)]
-enum AskError {
+enum MetadataError {
     #[error("the request timed out")]
-    Slow,
+    TimedOut,
     #[error("the connection failed")]
     Io(#[from] std::io::Error),
     #[error("status {0}")]
     Status(u16),
     #[error("the response is not from a GCE metadata server")]
-    Stranger,
+    NotMetadataServer,
     #[error("malformed response")]
-    Form,
+    Malformed,
 }
 
 /// Reads `entry`. With an ETag in `tag`, waits for the value to change. Returns `None` if the entry
 /// does not exist.
-async fn ask(host: &str, entry: &str, tag: Option<&str>) -> Result<Option<Answer>, AskError> {
+async fn ask(
+    host: &str,
+    entry: &str,
+    tag: Option<&str>,
+) -> Result<Option<MetadataValue>, MetadataError> {
     let wait = tag.map_or(Duration::ZERO, |_| Duration::from_secs(WAIT_S));
-    let text = tokio::time::timeout(wait + ANSWER_MAX, exchange(host, entry, tag));
-    let text = text.await.map_err(|_| AskError::Slow)??;
+    let text = tokio::time::timeout(wait + RESPONSE_TIMEOUT, exchange(host, entry, tag));
+    let text = text.await.map_err(|_| MetadataError::TimedOut)??;
     read(&text)
 }
 
-async fn exchange(host: &str, entry: &str, tag: Option<&str>) -> Result<Vec<u8>, AskError> {
+async fn exchange(host: &str, entry: &str, tag: Option<&str>) -> Result<Vec<u8>, MetadataError> {
     let address = if host.contains(':') { host.to_owned() } else { format!("{host}:80") };
     let mut stream = TcpStream::connect(address).await?;
     let query = match tag {
@@ -178,35 +182,36 @@ async fn exchange(host: &str, entry: &str, tag: Option<&str>) -> Result<Vec<u8>,
     );
     stream.write_all(request.as_bytes()).await?;
     let mut text = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut text).await?;
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut text).await?;
     Ok(text)
 }
 
-fn read(text: &[u8]) -> Result<Option<Answer>, AskError> {
-    let text = std::str::from_utf8(text).map_err(|_| AskError::Form)?;
-    let (head, body) = text.split_once("\r\n\r\n").ok_or(AskError::Form)?;
+fn read(text: &[u8]) -> Result<Option<MetadataValue>, MetadataError> {
+    let text = std::str::from_utf8(text).map_err(|_| MetadataError::Malformed)?;
+    let (head, body) = text.split_once("\r\n\r\n").ok_or(MetadataError::Malformed)?;
     let mut lines = head.split("\r\n");
     let status = lines.next().and_then(|line| line.split(' ').nth(1));
-    let status: u16 = status.and_then(|status| status.parse().ok()).ok_or(AskError::Form)?;
+    let status: u16 =
+        status.and_then(|status| status.parse().ok()).ok_or(MetadataError::Malformed)?;
     let headers: Vec<(&str, &str)> = lines.filter_map(|line| line.split_once(':')).collect();
     let header = |name: &str| {
         let mut named = headers.iter().filter(|(known, _)| known.eq_ignore_ascii_case(name));
         named.next().map(|(_, value)| value.trim())
     };
     match status {
-        _ if header(FLAVOR) != Some("Google") => return Err(AskError::Stranger),
+        _ if header(FLAVOR) != Some("Google") => return Err(MetadataError::NotMetadataServer),
         200 => (),
         404 => return Ok(None),
-        status => return Err(AskError::Status(status)),
+        status => return Err(MetadataError::Status(status)),
     }
     // Reject a truncated body, which could be mistaken for a different value.
     let length = header("Content-Length").and_then(|length| length.parse::<usize>().ok());
     if length.is_some_and(|length| length != body.len()) {
-        return Err(AskError::Form);
+        return Err(MetadataError::Malformed);
     }
     let plain = |tag: &&str| tag.bytes().all(|byte| byte.is_ascii_alphanumeric());
     let tag = header("ETag").filter(plain).map(str::to_owned);
-    Ok(Some(Answer { value: body.trim().to_owned(), tag }))
+    Ok(Some(MetadataValue { value: body.trim().to_owned(), tag }))
 }
 
 #[cfg(test)]
@@ -288,7 +293,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_machine_that_is_taken_away_is_noticed() {
+    async fn preemption_is_detected() {
         let mut tasks = JoinSet::new();
         let server = Server::start(&mut tasks, &[]).await;
         let noticed = noticed(&server.host);
@@ -308,7 +313,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_stumbles_is_asked_again_and_a_stranger_is_not_believed() {
+    async fn failed_and_forged_responses_are_retried() {
         let mut tasks = JoinSet::new();
         let faults = [
             "HTTP/1.1 503 Unavailable\r\nMetadata-Flavor: Google\r\n\r\nTRUE",
@@ -325,7 +330,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_machine_is_what_its_server_says_though_that_stumbles() {
+    async fn machine_properties_are_read_despite_transient_errors() {
         let mut tasks = JoinSet::new();
         let fault = "HTTP/1.1 503 Unavailable\r\nMetadata-Flavor: Google\r\n\r\n";
         let server = Server::start(&mut tasks, &[fault]).await;
@@ -342,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_follow_a_table() {
+    fn responses_are_parsed_or_rejected() {
         let google = "\r\nMetadata-Flavor: Google";
         let table = [
             (format!("HTTP/1.1 200 OK{google}\r\nETag: a1\r\n\r\nFALSE\n"), "FALSE a1"),

@@ -11,13 +11,13 @@ pub mod gce;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use steading_base::if_any;
+use steading_base::await_or_pending;
 
 /// Poll interval for the notice file. It is a small fraction of the shortest notice period.
 const FILE_POLL: Duration = Duration::from_millis(100);
 
 /// Poll interval for a notice that was already active at startup.
-const STANDING_POLL: Duration = Duration::from_secs(1);
+const ACTIVE_NOTICE_POLL: Duration = Duration::from_secs(1);
 
 /// The sources of preemption notices.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -31,33 +31,34 @@ pub struct Preemption {
 impl Preemption {
     /// Waits until no notice is active. A service manager immediately restarts an agent that exited
     /// because of a notice, and the restarted agent must not accept jobs.
-    pub(crate) async fn none_stands(&self, health: &crate::observed::Health) {
+    pub(crate) async fn wait_until_clear(&self, health: &crate::observed::Health) {
         let mut is_told = false;
-        while let Some(notice) = self.standing().await {
-            health.lacks(Some(format!("the machine has a preemption notice: {notice}")));
+        while let Some(notice) = self.active_notice().await {
+            health
+                .set_unready_reason(Some(format!("the machine has a preemption notice: {notice}")));
             if !std::mem::replace(&mut is_told, true) {
                 tracing::warn!(notice, "not accepting jobs while the preemption notice is active");
             }
-            tokio::time::sleep(STANDING_POLL).await;
+            tokio::time::sleep(ACTIVE_NOTICE_POLL).await;
         }
-        health.lacks(None);
+        health.set_unready_reason(None);
     }
 
-    async fn standing(&self) -> Option<String> {
+    async fn active_notice(&self) -> Option<String> {
         if let Some(path) = &self.file
             && tokio::fs::try_exists(path).await.unwrap_or(false)
         {
             return Some(format!("the file `{}`", path.display()));
         }
-        gce::standing(self.gce.as_ref()?).await.map(str::to_owned)
+        gce::active_notice(self.gce.as_ref()?).await.map(str::to_owned)
     }
 
     /// Waits for the first notice, and returns the name of its source. Never completes if no source
     /// is configured.
-    pub async fn noticed(&self) -> &'static str {
+    pub async fn wait_for_notice(&self) -> &'static str {
         tokio::select! {
-            () = if_any(self.file.as_deref().map(appears)) => "file",
-            notice = if_any(self.gce.as_deref().map(gce::noticed)) => notice,
+            () = await_or_pending(self.file.as_deref().map(appears)) => "file",
+            notice = await_or_pending(self.gce.as_deref().map(gce::noticed)) => notice,
         }
     }
 }
@@ -83,9 +84,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notice");
         let preemption = Preemption { file: Some(path.clone()), gce: None };
-        let none = tokio::time::timeout(FILE_POLL * 2, preemption.noticed()).await;
+        let none = tokio::time::timeout(FILE_POLL * 2, preemption.wait_for_notice()).await;
         assert!(none.is_err());
         std::fs::write(&path, "").unwrap();
-        assert_eq!(preemption.noticed().await, "file");
+        assert_eq!(preemption.wait_for_notice().await, "file");
     }
 }

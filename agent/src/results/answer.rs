@@ -15,7 +15,7 @@ use percent_encoding::percent_decode_str;
 use serde::Serialize;
 use steading_base::blocking;
 
-use super::Job;
+use super::RegisteredJob;
 use super::upload::Upload;
 
 /// Maximum size in bytes of a request body other than an upload.
@@ -28,20 +28,20 @@ pub(super) const PIECE_BYTES: usize = 1 << 20;
 const BLOCK_ID_BYTES_MAX: usize = 100;
 
 /// Timeout for a client that stalls while sending a request body.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// An error response in Twirp's format. The body is always JSON, because clients treat anything
 /// else as a proxy failure and keep retrying.
 #[derive(Clone, Debug)]
-pub(super) struct Refusal {
+pub(super) struct ApiError {
     pub(super) status: StatusCode,
     pub(super) code: &'static str,
     pub(super) message: String,
 }
 
-impl Refusal {
+impl ApiError {
     pub(super) fn new(status: StatusCode, code: &'static str, message: &str) -> Self {
         Self { status, code, message: message.to_owned() }
     }
@@ -70,7 +70,7 @@ impl Refusal {
 
     /// A conflict with an existing entry. Any other status would make some clients stop for the
     /// rest of the build.
-    pub(super) fn taken(message: &str) -> Self {
+    pub(super) fn already_exists(message: &str) -> Self {
         Self::new(StatusCode::CONFLICT, "already_exists", message)
     }
 
@@ -82,14 +82,15 @@ impl Refusal {
 /// Runs blocking disk I/O on a worker thread. Every failure is reported as retryable.
 pub(super) async fn on_disk<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
-) -> Result<T, Refusal> {
-    blocking(work).await.map_err(Refusal::unavailable)?.map_err(Refusal::unavailable)
+) -> Result<T, ApiError> {
+    blocking(work).await.map_err(ApiError::unavailable)?.map_err(ApiError::unavailable)
 }
 
-pub(super) fn open_upload(job: &Job, number: u64) -> Result<Arc<Upload>, Refusal> {
+pub(super) fn open_upload(job: &RegisteredJob, number: u64) -> Result<Arc<Upload>, ApiError> {
     let found = job.uploads.lock().get(&number).cloned();
-    found
-        .ok_or_else(|| Refusal::not_found("upload not found: it has finished or was never started"))
+    found.ok_or_else(|| {
+        ApiError::not_found("upload not found: it has finished or was never started")
+    })
 }
 
 /// Returns the server's origin as the client sees it, taken from the `Host` header.
@@ -100,29 +101,29 @@ pub(super) fn origin(request: &Request<Incoming>) -> String {
 
 /// Returns the decoded value of a query parameter.
 pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
-    within(uri.query().unwrap_or_default(), name)
+    query_value(uri.query().unwrap_or_default(), name)
 }
 
 /// Returns the `audience` query parameter. Some clients encode a space in it as `+`.
 pub(super) fn audience(uri: &Uri) -> Option<String> {
-    within(&uri.query().unwrap_or_default().replace('+', "%20"), "audience")
+    query_value(&uri.query().unwrap_or_default().replace('+', "%20"), "audience")
 }
 
 /// Finds and percent-decodes a query parameter. A `+` is preserved, because block IDs are base64.
-fn within(query: &str, name: &str) -> Option<String> {
+fn query_value(query: &str, name: &str) -> Option<String> {
     let parts = query.split('&');
     let value = parts.filter_map(|part| part.split_once('=')).find(|(key, _)| *key == name)?.1;
     Some(percent_decode_str(value).decode_utf8_lossy().into_owned())
 }
 
 /// Reads the whole body of a request that is not an upload.
-pub(super) async fn whole(request: Request<Incoming>) -> Result<Bytes, Refusal> {
-    let body = steading_cas::read_whole(request.into_body(), REQUEST_BYTES_MAX);
-    let body = tokio::time::timeout(IDLE_MAX, body).await;
+pub(super) async fn read_body(request: Request<Incoming>) -> Result<Bytes, ApiError> {
+    let body = steading_cas::read_small_body(request.into_body(), REQUEST_BYTES_MAX);
+    let body = tokio::time::timeout(IDLE_TIMEOUT, body).await;
     let body =
-        body.map_err(|_| Refusal::invalid("timed out after 60s while reading the request body"))?;
+        body.map_err(|_| ApiError::invalid("timed out after 60s while reading the request body"))?;
     body.map(Bytes::from).ok_or_else(|| {
-        Refusal::invalid(&format!(
+        ApiError::invalid(&format!(
             "the request body is incomplete or exceeds {REQUEST_BYTES_MAX} bytes"
         ))
     })
@@ -136,14 +137,18 @@ pub(super) fn json(status: StatusCode, message: &impl Serialize) -> Response<Bod
 pub(super) fn reply(status: StatusCode, kind: &str, bytes: Bytes) -> Response<Body> {
     let length = bytes.len();
     let body = Full::new(bytes).map_err(|never| match never {}).boxed_unsync();
-    answer(
+    build_response(
         status,
         &[(CONTENT_TYPE.as_str(), kind), (CONTENT_LENGTH.as_str(), &length.to_string())],
         body,
     )
 }
 
-pub(super) fn answer(status: StatusCode, headers: &[(&str, &str)], body: Body) -> Response<Body> {
+pub(super) fn build_response(
+    status: StatusCode,
+    headers: &[(&str, &str)],
+    body: Body,
+) -> Response<Body> {
     let mut response = Response::builder()
         .status(status)
         // Some clients abort if this header is missing.
@@ -156,27 +161,27 @@ pub(super) fn answer(status: StatusCode, headers: &[(&str, &str)], body: Body) -
 
 /// Writes the request body into `upload` as the block `id`. `length` is used if the request does
 /// not declare the length of its body.
-pub(super) async fn take(
+pub(super) async fn receive_block(
     upload: &Arc<Upload>,
     id: &str,
     length: Option<u64>,
     request: Request<Incoming>,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     if id.len() > BLOCK_ID_BYTES_MAX {
         let message =
             format!("the block ID is {} bytes long; the limit is {BLOCK_ID_BYTES_MAX}", id.len());
-        return Err(Refusal::invalid(&message));
+        return Err(ApiError::invalid(&message));
     }
     let length = request.body().size_hint().exact().or(length);
-    let length = length.ok_or_else(|| Refusal::invalid("missing `Content-Length` header"))?;
-    let mut block = upload.begin(length).map_err(|error| Refusal::invalid(&error.to_string()))?;
+    let length = length.ok_or_else(|| ApiError::invalid("missing `Content-Length` header"))?;
+    let mut block = upload.begin(length).map_err(|error| ApiError::invalid(&error.to_string()))?;
     let mut body = request.into_body().into_data_stream();
     let mut piece = Vec::with_capacity(PIECE_BYTES.min(length as usize));
     loop {
-        let next = tokio::time::timeout(IDLE_MAX, body.next()).await;
+        let next = tokio::time::timeout(IDLE_TIMEOUT, body.next()).await;
         let next =
-            next.map_err(|_| Refusal::unavailable("upload timed out: no data received for 60s"))?;
-        let next = next.transpose().map_err(Refusal::unavailable)?;
+            next.map_err(|_| ApiError::unavailable("upload timed out: no data received for 60s"))?;
+        let next = next.transpose().map_err(ApiError::unavailable)?;
         let is_last = next.is_none();
         piece.extend_from_slice(&next.unwrap_or_default());
         if piece.len() >= PIECE_BYTES || is_last {
@@ -197,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plus_is_a_space_in_an_audience_and_itself_in_the_id_of_a_block() {
+    fn plus_decodes_to_a_space_in_audiences_but_not_block_ids() {
         let uri = Uri::from_static("/token?audience=a+b%2Bc&blockid=a+b");
         assert_eq!(audience(&uri).as_deref(), Some("a b+c"));
         assert_eq!(parameter(&uri, "blockid").as_deref(), Some("a+b"));

@@ -12,21 +12,21 @@ use hyper::{Request, Response, StatusCode};
 use serde_json::{Value, json};
 use steading_base::blocking;
 use steading_cas::Blobs;
-use steading_cas::tree::{self, Folder, TreeSummary};
+use steading_cas::tree::{self, Directory, TreeSummary};
 use steading_model::{Digest, DigestFunction};
 use steading_proto::v1;
 use tonic::Code;
 
-use super::answer::{Body, Refusal, json as answer, on_disk, open_upload, whole};
-use super::caches::{AWAY_MAX, Found, local};
-use super::{Job, Results, zipped};
+use super::answer::{ApiError, Body, json as answer, on_disk, open_upload, read_body};
+use super::caches::{COORDINATOR_RETRY_PERIOD, FoundEntry, local};
+use super::{RegisteredJob, RuntimeApi, zipped};
 
 /// Prefix of the version string of an artifact upload. It distinguishes artifact uploads from cache
 /// uploads, whose versions never have this prefix.
-const KIND: &str = "artifact ";
+const VERSION_PREFIX: &str = "artifact ";
 
 /// MIME type of a zipped artifact. An upload of any other type is stored as a single file.
-const ARCHIVE: &str = "application/zip";
+const ZIP_MIME_TYPE: &str = "application/zip";
 
 /// Derives an artifact's numeric ID from its name and content, so a replaced artifact gets a new
 /// ID.
@@ -38,42 +38,43 @@ pub(crate) fn id_of(artifact: &v1::Artifact) -> u32 {
 }
 
 /// Builds the artifact record for a directory tree.
-pub(crate) fn artifact_of(name: &str, taken: &TreeSummary) -> v1::Artifact {
-    let TreeSummary { root, files, bytes, .. } = *taken;
+pub(crate) fn artifact_of(name: &str, summary: &TreeSummary) -> v1::Artifact {
+    let TreeSummary { root, files, bytes, .. } = *summary;
     v1::Artifact { name: name.to_owned(), root_digest: root.to_string(), files, bytes }
 }
 
 /// Handles a call to `ArtifactService`. `url` turns a path on this server into a URL signed with
 /// the job's secret.
-pub(super) async fn to(
-    results: &Results,
-    job: &Arc<Job>,
+pub(super) async fn handle(
+    results: &RuntimeApi,
+    job: &Arc<RegisteredJob>,
     method: &str,
     request: Request<Incoming>,
     url: impl Fn(&str) -> String,
-) -> Result<Response<Body>, Refusal> {
-    let asked: Value =
-        serde_json::from_slice(&whole(request).await?).map_err(Refusal::unreadable)?;
-    let text = |name: &str| asked[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
-    let named = || text("name").ok_or_else(|| Refusal::invalid("missing field `name`"));
-    let told = match method {
+) -> Result<Response<Body>, ApiError> {
+    let body: Value =
+        serde_json::from_slice(&read_body(request).await?).map_err(ApiError::unreadable)?;
+    let text = |name: &str| body[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
+    let named = || text("name").ok_or_else(|| ApiError::invalid("missing field `name`"));
+    let response = match method {
         "CreateArtifact" => {
-            let kind = text("mime_type").unwrap_or_else(|| ARCHIVE.to_owned());
+            let kind = text("mime_type").unwrap_or_else(|| ZIP_MIME_TYPE.to_owned());
             let name = named()?;
-            let is_it = |known: &(String, String)| known.0 == name && known.1.starts_with(KIND);
-            if job.uploads.lock().values().any(|upload| is_it(&upload.name)) {
-                return Err(Refusal::taken(&format!(
+            let is_this_artifact =
+                |known: &(String, String)| known.0 == name && known.1.starts_with(VERSION_PREFIX);
+            if job.uploads.lock().values().any(|upload| is_this_artifact(&upload.name)) {
+                return Err(ApiError::already_exists(&format!(
                     "this job is already uploading artifact `{name}`"
                 )));
             }
-            let number = results.open(job, (name, format!("{KIND}{kind}"))).await?;
+            let number = results.open(job, (name, format!("{VERSION_PREFIX}{kind}"))).await?;
             json!({"ok": true, "signed_upload_url": url(&format!("blobs/{number}"))})
         }
         "FinalizeArtifact" => {
             let (results, of, name) = (results.clone(), Arc::clone(job), named()?);
             let what = format!("keep the artifact {name}");
-            let work = async move { results.keep(&of, &name).await.map(Some) };
-            let kept = job.once(what, work).await?;
+            let work = async move { results.finalize_artifact(&of, &name).await.map(Some) };
+            let kept = job.run_deduplicated(what, work).await?;
             json!({"ok": true, "artifact_id": kept.map(|kept| kept.key)})
         }
         "ListArtifacts" => {
@@ -85,8 +86,8 @@ pub(super) async fn to(
             let found = results.artifacts(job).await?.into_iter().filter(wanted);
             let found = found.map(|one| {
                 json!({
-                    "workflow_run_backend_id": asked["workflow_run_backend_id"],
-                    "workflow_job_run_backend_id": asked["workflow_job_run_backend_id"],
+                    "workflow_run_backend_id": body["workflow_run_backend_id"],
+                    "workflow_job_run_backend_id": body["workflow_job_run_backend_id"],
                     "database_id": id_of(&one).to_string(),
                     "name": one.name,
                     "size": one.bytes.to_string(),
@@ -97,59 +98,71 @@ pub(super) async fn to(
         "GetSignedArtifactURL" => {
             let (results, of, name) = (results.clone(), Arc::clone(job), named()?);
             let what = format!("pack the artifact {name}");
-            let work = async move { results.fetch(&of, &name).await.map(Some) };
-            let found = job.once(what, work).await?;
+            let work = async move { results.prepare_artifact_download(&of, &name).await.map(Some) };
+            let found = job.run_deduplicated(what, work).await?;
             json!({"signed_url": found.map(|found| url(&found.path))})
         }
         "DeleteArtifact" => {
             let artifact = results.artifact(job, &named()?).await?;
-            let nothing = TreeSummary { files: 0, bytes: 0, ..Results::nothing(job).await? };
-            results.record(job, &artifact.name, &nothing, true).await?;
+            let nothing = TreeSummary { files: 0, bytes: 0, ..RuntimeApi::empty_tree(job).await? };
+            results.record_artifact(job, &artifact.name, &nothing, true).await?;
             json!({"ok": true, "artifact_id": id_of(&artifact).to_string()})
         }
-        _ => return Err(Refusal::not_found(&format!("method `{method}` is not supported"))),
+        _ => return Err(ApiError::not_found(&format!("method `{method}` is not supported"))),
     };
-    Ok(answer(StatusCode::OK, &told))
+    Ok(answer(StatusCode::OK, &response))
 }
 
-impl Results {
-    async fn artifacts(&self, job: &Job) -> Result<Vec<v1::Artifact>, Refusal> {
+impl RuntimeApi {
+    async fn artifacts(&self, job: &RegisteredJob) -> Result<Vec<v1::Artifact>, ApiError> {
         let request = v1::ListRunArtifactsRequest { lease: Some(job.lease) };
-        let list = self.0.agents.call_for(AWAY_MAX, &request, async |mut client, request| {
-            client.list_run_artifacts(request).await
-        });
+        let list = self.0.agents.call_for(
+            COORDINATOR_RETRY_PERIOD,
+            &request,
+            async |mut client, request| client.list_run_artifacts(request).await,
+        );
         let listed = list.await;
-        Ok(listed.map_err(|status| Refusal::unavailable(status.message()))?.artifacts)
+        Ok(listed.map_err(|status| ApiError::unavailable(status.message()))?.artifacts)
     }
 
-    async fn artifact(&self, job: &Job, name: &str) -> Result<v1::Artifact, Refusal> {
+    async fn artifact(&self, job: &RegisteredJob, name: &str) -> Result<v1::Artifact, ApiError> {
         let found = self.artifacts(job).await?.into_iter().find(|one| one.name == name);
-        found.ok_or_else(|| Refusal::not_found(&format!("artifact `{name}` not found in this run")))
+        found
+            .ok_or_else(|| ApiError::not_found(&format!("artifact `{name}` not found in this run")))
     }
 
     /// Stores the newest completed upload with this name as an artifact. The `key` of the result is
     /// the artifact ID.
-    async fn keep(&self, job: &Arc<Job>, name: &str) -> Result<Found, Refusal> {
+    async fn finalize_artifact(
+        &self,
+        job: &Arc<RegisteredJob>,
+        name: &str,
+    ) -> Result<FoundEntry, ApiError> {
         let number = job.last_upload(|upload| {
-            upload.name.0 == name && upload.name.1.starts_with(KIND) && upload.size().is_some()
+            upload.name.0 == name
+                && upload.name.1.starts_with(VERSION_PREFIX)
+                && upload.size().is_some()
         });
         let Some(number) = number else {
             // No upload is open, so this may be a retry of a request that has already succeeded.
-            let is_it = |_, saved: &(String, String)| saved.0 == name && saved.1.starts_with(KIND);
-            if job.saved(is_it).is_none() {
-                return Err(Refusal::invalid(&format!(
+            let is_this_artifact = |_, saved: &(String, String)| {
+                saved.0 == name && saved.1.starts_with(VERSION_PREFIX)
+            };
+            if job.saved(is_this_artifact).is_none() {
+                return Err(ApiError::invalid(&format!(
                     "no completed upload found for artifact `{name}`"
                 )));
             }
             let id = id_of(&self.artifact(job, name).await?);
-            return Ok(Found { key: id.to_string(), path: String::new() });
+            return Ok(FoundEntry { key: id.to_string(), path: String::new() });
         };
         let upload = open_upload(job, number)?;
         // Pin the new blobs. Nothing refers to them yet, so the store could evict them.
-        let blobs = job.blobs.keeping();
+        let blobs = job.blobs.pinning();
         let store = local(&blobs)?.clone();
-        let content = upload.join(&store).await.map_err(Refusal::unavailable)?;
-        let (called, is_archive) = (name.to_owned(), upload.name.1 == format!("{KIND}{ARCHIVE}"));
+        let content = upload.write_to_store(&store).await.map_err(ApiError::unavailable)?;
+        let (called, is_archive) =
+            (name.to_owned(), upload.name.1 == format!("{VERSION_PREFIX}{ZIP_MIME_TYPE}"));
         let take = move || match is_archive {
             true => {
                 let archive = store.open_blob(DigestFunction::Blake3, &content)?;
@@ -162,69 +175,79 @@ impl Results {
                     })?,
                 )
             }
-            false => zipped::one_file(&store, &called, content),
+            false => zipped::single_file_tree(&store, &called, content),
         };
-        let taken = blocking(take).await.map_err(Refusal::unavailable)?;
-        let taken = taken.map_err(|error| {
-            Refusal::invalid(&format!("cannot store artifact `{name}`: {error:#}"))
+        let summary = blocking(take).await.map_err(ApiError::unavailable)?;
+        let summary = summary.map_err(|error| {
+            ApiError::invalid(&format!("cannot store artifact `{name}`: {error:#}"))
         })?;
-        blobs.insisting().upload_tree(&taken.root).await.map_err(Refusal::unavailable)?;
-        let kept = self.record(job, name, &taken, false).await?;
-        job.note_saved(number, &upload);
-        Ok(Found { key: id_of(&kept).to_string(), path: String::new() })
+        blobs
+            .outlasting_outages()
+            .upload_tree(&summary.root)
+            .await
+            .map_err(ApiError::unavailable)?;
+        let kept = self.record_artifact(job, name, &summary, false).await?;
+        job.mark_saved(number, &upload);
+        Ok(FoundEntry { key: id_of(&kept).to_string(), path: String::new() })
     }
 
-    async fn record(
+    async fn record_artifact(
         &self,
-        job: &Job,
+        job: &RegisteredJob,
         name: &str,
-        taken: &TreeSummary,
+        summary: &TreeSummary,
         overwrite: bool,
-    ) -> Result<v1::Artifact, Refusal> {
-        let artifact = artifact_of(name, taken);
+    ) -> Result<v1::Artifact, ApiError> {
+        let artifact = artifact_of(name, summary);
         let request = v1::RecordArtifactRequest {
             lease: Some(job.lease),
             artifact: Some(artifact.clone()),
             overwrite: Some(overwrite),
         };
-        let record = self.0.agents.call_for(AWAY_MAX, &request, async |mut client, request| {
-            client.record_artifact(request).await
-        });
+        let record = self.0.agents.call_for(
+            COORDINATOR_RETRY_PERIOD,
+            &request,
+            async |mut client, request| client.record_artifact(request).await,
+        );
         match record.await {
             Ok(_) => Ok(artifact),
-            Err(status) if status.code() == Code::AlreadyExists => Err(Refusal::taken(&format!(
-                "an artifact with the name `{name}` already exists in this run"
-            ))),
+            Err(status) if status.code() == Code::AlreadyExists => Err(ApiError::already_exists(
+                &format!("an artifact with the name `{name}` already exists in this run"),
+            )),
             Err(status) if status.code() == Code::InvalidArgument => {
-                Err(Refusal::invalid(status.message()))
+                Err(ApiError::invalid(status.message()))
             }
-            Err(status) => Err(Refusal::unavailable(status.message())),
+            Err(status) => Err(ApiError::unavailable(status.message())),
         }
     }
 
     /// Stores an empty tree, which represents a deleted artifact.
-    async fn nothing(job: &Job) -> Result<TreeSummary, Refusal> {
+    async fn empty_tree(job: &RegisteredJob) -> Result<TreeSummary, ApiError> {
         let store = local(&job.blobs)?.clone();
-        let saved = on_disk(move || tree::save(&store, &Folder::default())).await?;
-        job.blobs.upload_tree(&saved.root).await.map_err(Refusal::unavailable)?;
+        let saved = on_disk(move || tree::save(&store, &Directory::default())).await?;
+        job.blobs.upload_tree(&saved.root).await.map_err(ApiError::unavailable)?;
         Ok(saved)
     }
 
     /// Zips an artifact and registers the archive for download.
-    async fn fetch(&self, job: &Job, name: &str) -> Result<Found, Refusal> {
+    async fn prepare_artifact_download(
+        &self,
+        job: &RegisteredJob,
+        name: &str,
+    ) -> Result<FoundEntry, ApiError> {
         let artifact = self.artifact(job, name).await?;
-        let root: Digest = artifact.root_digest.parse().map_err(Refusal::unavailable)?;
-        let blobs = job.blobs.keeping();
-        let content = self.pack(&blobs, &root).await.map_err(Refusal::unavailable)?;
-        let pin = blobs.ensure_local(&[content]).await.map_err(Refusal::unavailable)?;
+        let root: Digest = artifact.root_digest.parse().map_err(ApiError::unavailable)?;
+        let blobs = job.blobs.pinning();
+        let content = self.zip_tree(&blobs, &root).await.map_err(ApiError::unavailable)?;
+        let pin = blobs.ensure_local(&[content]).await.map_err(ApiError::unavailable)?;
         // Clients recognize an archive by its `.zip` suffix.
-        let path = format!("blobs/{}.zip", job.note_download(content, pin));
-        Ok(Found { key: artifact.name, path })
+        let path = format!("blobs/{}.zip", job.register_download(content, pin));
+        Ok(FoundEntry { key: artifact.name, path })
     }
 
     /// Zips the tree `root` into the local store, where `blobs` pins the archive. Returns the
     /// archive's digest.
-    pub(crate) async fn pack(&self, blobs: &Blobs, root: &Digest) -> anyhow::Result<Digest> {
+    pub(crate) async fn zip_tree(&self, blobs: &Blobs, root: &Digest) -> anyhow::Result<Digest> {
         let _tree = blobs.fetch_tree(root).await?;
         let store = blobs
             .local()

@@ -9,8 +9,8 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
 use hyper::{Request, Response, StatusCode};
 use steading_proto::forge::{Method, Url, request, send};
 
-use super::Admission;
-use super::answer::{self, Body, Refusal};
+use super::RuntimeApiAccess;
+use super::answer::{self, ApiError, Body};
 
 /// Name of the job secret that holds the token for the forge's artifact API. A workflow cannot
 /// define a secret with this name.
@@ -19,7 +19,7 @@ pub(crate) const FORGE_TOKEN: &str = "steading.artifacts";
 /// Maximum number of concurrently forwarded calls per job. This and the response size are limited
 /// because the job chooses the upstream server.
 pub(super) const CALLS_MAX: usize = 4;
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// The forge that stores a job's artifacts.
 #[derive(Clone, Debug)]
@@ -29,13 +29,13 @@ pub(super) struct Forge {
     server: String,
 }
 
-impl Admission {
+impl RuntimeApiAccess {
     /// Makes this server a proxy for the results service at `results`, for actions that received
     /// `token` from GitHub's runner. Returns the environment variables to override for those
     /// actions.
     ///
     /// Both arguments come from the job and are untrusted, so only the origin of the URL is used.
-    pub(crate) fn stand_in(&self, token: &str, results: &str) -> Vec<(String, String)> {
+    pub(crate) fn proxy_for_github(&self, token: &str, results: &str) -> Vec<(String, String)> {
         let url =
             results.parse::<Url>().ok().filter(|url| ["https", "http"].contains(&url.scheme()));
         let Some(origin) =
@@ -46,7 +46,7 @@ impl Admission {
         // A process started by an action may repeat this call with this server's own URL. Do not
         // proxy to that.
         if origin != format!("http://{}", self.address) {
-            self.pass_on(token, origin);
+            self.set_upstream(token, origin);
         }
         let is_of_caches = |name: &str| {
             name.contains("RESULTS") || name.ends_with("CACHE_URL") || name.ends_with("V2")
@@ -56,8 +56,8 @@ impl Admission {
 
     /// Makes this server a proxy for the artifact API of Forgejo or Gitea at `server`. Returns all
     /// the environment variables that actions need.
-    pub(crate) fn variables_at(&self, token: &str, server: &str) -> Vec<(String, String)> {
-        self.pass_on(token, server.to_owned());
+    pub(crate) fn proxy_for_forge(&self, token: &str, server: &str) -> Vec<(String, String)> {
+        self.set_upstream(token, server.to_owned());
         let variable = |(name, value): (String, String)| match name.as_str() {
             "ACTIONS_RUNTIME_URL" => (name, format!("{server}/api/actions_pipeline/")),
             "ACTIONS_RUNTIME_TOKEN" => (name, token.to_owned()),
@@ -66,7 +66,7 @@ impl Admission {
         self.variables().map(variable).into()
     }
 
-    fn pass_on(&self, token: &str, server: String) {
+    fn set_upstream(&self, token: &str, server: String) {
         *self.job.forge.lock() = Some(Forge { token: blake3::hash(token.as_bytes()), server });
     }
 }
@@ -74,27 +74,28 @@ impl Admission {
 impl Forge {
     /// Forwards an `ArtifactService` call to the forge. The client transfers the artifact data
     /// directly, using the URLs in the response.
-    pub(super) async fn ask(
+    pub(super) async fn forward(
         &self,
         method: &str,
-        asked: Request<Incoming>,
-    ) -> Result<Response<Body>, Refusal> {
+        incoming: Request<Incoming>,
+    ) -> Result<Response<Body>, ApiError> {
         if !method.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
-            return Err(Refusal::not_found(method));
+            return Err(ApiError::not_found(method));
         }
-        let mut call = request(Method::POST, &format!("{}{}", self.server, asked.uri().path()))
-            .map_err(Refusal::unavailable)?;
-        let kind = asked.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+        let mut call = request(Method::POST, &format!("{}{}", self.server, incoming.uri().path()))
+            .map_err(ApiError::unavailable)?;
+        let kind = incoming.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         let kind = kind.unwrap_or("application/json").to_owned();
-        if let Some(token) = asked.headers().get(AUTHORIZATION) {
+        if let Some(token) = incoming.headers().get(AUTHORIZATION) {
             call = call.header(AUTHORIZATION, token);
         }
-        let answer = send(call.header(CONTENT_TYPE, &kind).body(answer::whole(asked).await?))
-            .await
-            .map_err(Refusal::unavailable)?;
-        if answer.body.len() > ANSWER_BYTES_MAX {
-            return Err(Refusal::invalid(&format!(
-                "the forge's response exceeds {ANSWER_BYTES_MAX} bytes"
+        let answer =
+            send(call.header(CONTENT_TYPE, &kind).body(answer::read_body(incoming).await?))
+                .await
+                .map_err(ApiError::unavailable)?;
+        if answer.body.len() > RESPONSE_BYTES_MAX {
+            return Err(ApiError::invalid(&format!(
+                "the forge's response exceeds {RESPONSE_BYTES_MAX} bytes"
             )));
         }
         let status = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::BAD_GATEWAY);

@@ -8,9 +8,9 @@ use serde_json::json;
 use steading_proto::v1;
 use steading_proto::v1::oidc_client::OidcClient;
 
-use super::answer::{self, Body, Refusal};
-use super::caches::AWAY_MAX;
-use super::{Admission, Job, Results, secret};
+use super::answer::{self, ApiError, Body};
+use super::caches::COORDINATOR_RETRY_PERIOD;
+use super::{RegisteredJob, RuntimeApi, RuntimeApiAccess, secret};
 use crate::connect::is_transient;
 use crate::mask::Secrets;
 
@@ -26,15 +26,15 @@ const MASKED_BYTES: usize = 31;
 
 /// A job's permission to request OIDC tokens.
 #[derive(Debug)]
-pub(super) struct Asker {
+pub(super) struct OidcAccess {
     /// Hash of the bearer token for OIDC requests. It differs from the cache token, which build
     /// tools pass on to the code that they build.
     token: blake3::Hash,
     masks: Secrets,
-    given: AtomicU64,
+    issued_count: AtomicU64,
 }
 
-impl Admission {
+impl RuntimeApiAccess {
     /// Enables OIDC token requests for the job, and returns the environment variables that steps
     /// need for them.
     ///
@@ -42,16 +42,14 @@ impl Admission {
     ///
     /// Fails if requests are already enabled, or if the request token cannot be generated or
     /// masked.
-    pub(crate) fn let_ask_for_identity(
-        &self,
-        masks: &Secrets,
-    ) -> anyhow::Result<Vec<(String, String)>> {
+    pub(crate) fn enable_oidc(&self, masks: &Secrets) -> anyhow::Result<Vec<(String, String)>> {
         let token = secret()?;
-        masks.add_new(&token)?;
+        masks.add_generated(&token)?;
         let hash = blake3::hash(token.as_bytes());
-        let asker = Asker { token: hash, masks: masks.clone(), given: AtomicU64::new(0) };
+        let oidc =
+            OidcAccess { token: hash, masks: masks.clone(), issued_count: AtomicU64::new(0) };
         anyhow::ensure!(
-            self.job.asker.set(asker).is_ok(),
+            self.job.oidc.set(oidc).is_ok(),
             "OIDC token requests are already enabled for this job"
         );
         // The URL needs a query string, because clients append `&audience=`.
@@ -63,38 +61,38 @@ impl Admission {
     }
 }
 
-impl Job {
-    pub(super) fn asks_with(&self, token: &str) -> bool {
-        self.asker.get().is_some_and(|asker| asker.token == blake3::hash(token.as_bytes()))
+impl RegisteredJob {
+    pub(super) fn has_oidc_request_token(&self, token: &str) -> bool {
+        self.oidc.get().is_some_and(|oidc| oidc.token == blake3::hash(token.as_bytes()))
     }
 }
 
 pub(super) async fn answer(
-    results: &Results,
-    job: &Job,
+    results: &RuntimeApi,
+    job: &RegisteredJob,
     audience: Option<String>,
-) -> Result<Response<Body>, Refusal> {
-    let asker = job.asker.get().filter(|asker| asker.given.load(Ordering::Relaxed) < TOKENS_MAX);
+) -> Result<Response<Body>, ApiError> {
+    let oidc = job.oidc.get().filter(|oidc| oidc.issued_count.load(Ordering::Relaxed) < TOKENS_MAX);
     let too_many =
-        || Refusal::forbidden(&format!("a job can request at most {TOKENS_MAX} OIDC tokens"));
-    let asker = asker.ok_or_else(too_many)?;
+        || ApiError::forbidden(&format!("a job can request at most {TOKENS_MAX} OIDC tokens"));
+    let oidc = oidc.ok_or_else(too_many)?;
     let request =
         v1::IssueIdTokenRequest { lease: Some(job.lease), audience: audience.unwrap_or_default() };
     let agents = &results.0.agents;
-    let issued = agents.call_for(AWAY_MAX, &request, async |_, request| {
+    let issued = agents.call_for(COORDINATOR_RETRY_PERIOD, &request, async |_, request| {
         OidcClient::new(agents.cluster().clone()).issue_id_token(request).await
     });
     let token = match issued.await {
         Ok(issued) => issued.token,
         Err(status) if is_transient(&status) => {
-            return Err(Refusal::unavailable(status.message()));
+            return Err(ApiError::unavailable(status.message()));
         }
-        Err(status) => return Err(Refusal::forbidden(status.message())),
+        Err(status) => return Err(ApiError::forbidden(status.message())),
     };
-    if asker.given.fetch_add(1, Ordering::Relaxed) >= TOKENS_MAX {
+    if oidc.issued_count.fetch_add(1, Ordering::Relaxed) >= TOKENS_MAX {
         return Err(too_many());
     }
     let end = token.get(token.len().saturating_sub(MASKED_BYTES)..).unwrap_or(&token);
-    asker.masks.add_new(end).map_err(|error| Refusal::forbidden(&error.to_string()))?;
+    oidc.masks.add_generated(end).map_err(|error| ApiError::forbidden(&error.to_string()))?;
     Ok(answer::json(StatusCode::OK, &json!({"value": token})))
 }

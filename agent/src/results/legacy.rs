@@ -10,8 +10,8 @@ use hyper::{Method, Request, Response, StatusCode};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::answer::{Body, Refusal};
-use super::{Job, Results, answer, caches};
+use super::answer::{ApiError, Body};
+use super::{RegisteredJob, RuntimeApi, answer, caches};
 
 #[derive(Deserialize)]
 struct Begin {
@@ -26,11 +26,11 @@ struct Finish {
 
 /// Handles a legacy cache request. `path` is relative to `_apis/artifactcache/`.
 pub(super) async fn answer(
-    results: &Results,
-    job: &Arc<Job>,
+    results: &RuntimeApi,
+    job: &Arc<RegisteredJob>,
     path: &str,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let number = path.strip_prefix("caches/").and_then(|number| number.parse().ok());
     match (request.method(), path, number) {
         (&Method::GET, "cache", _) => find(results, job, &request).await,
@@ -43,12 +43,12 @@ pub(super) async fn answer(
             let upload = answer::open_upload(job, number)?;
             let range = request.headers().get(CONTENT_RANGE).and_then(|range| range.to_str().ok());
             let range = range.and_then(place).ok_or_else(|| {
-                Refusal::invalid(
+                ApiError::invalid(
                     "missing or invalid `Content-Range` header: expected a value like \
                      `bytes 0-99/*`",
                 )
             })?;
-            answer::take(&upload, &range.0.to_string(), Some(range.1), request).await?;
+            answer::receive_block(&upload, &range.0.to_string(), Some(range.1), request).await?;
             Ok(answer::reply(StatusCode::NO_CONTENT, "text/plain", Bytes::new()))
         }
         (&Method::POST, _, Some(number)) => {
@@ -57,13 +57,13 @@ pub(super) async fn answer(
                 let upload = answer::open_upload(job, number)?;
                 let is_whole = upload.in_order().is_some_and(|parts| upload.compose(&parts));
                 if !is_whole || upload.size() != Some(size) {
-                    return Err(Refusal::invalid("the upload is incomplete: a chunk is missing"));
+                    return Err(ApiError::invalid("the upload is incomplete: a chunk is missing"));
                 }
                 caches::finish(results, job, number).await?;
             }
             Ok(answer::reply(StatusCode::NO_CONTENT, "text/plain", Bytes::new()))
         }
-        _ => Err(Refusal::invalid(&format!("unsupported endpoint `{path}`"))),
+        _ => Err(ApiError::invalid(&format!("unsupported endpoint `{path}`"))),
     }
 }
 
@@ -75,10 +75,10 @@ fn place(range: &str) -> Option<(u64, u64)> {
 }
 
 async fn find(
-    results: &Results,
-    job: &Arc<Job>,
+    results: &RuntimeApi,
+    job: &Arc<RegisteredJob>,
     request: &Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let of = |name| answer::parameter(request.uri(), name).unwrap_or_default();
     let mut keys = of("keys").split(',').map(str::to_owned).collect::<Vec<_>>().into_iter();
     let key = keys.next().unwrap_or_default();
@@ -93,7 +93,7 @@ async fn find(
     }
 }
 
-async fn body<T: for<'a> Deserialize<'a>>(request: Request<Incoming>) -> Result<T, Refusal> {
-    let bytes = answer::whole(request).await?;
-    serde_json::from_slice(&bytes).map_err(|error| Refusal::invalid(&error.to_string()))
+async fn body<T: for<'a> Deserialize<'a>>(request: Request<Incoming>) -> Result<T, ApiError> {
+    let bytes = answer::read_body(request).await?;
+    serde_json::from_slice(&bytes).map_err(|error| ApiError::invalid(&error.to_string()))
 }

@@ -45,19 +45,19 @@ use tokio::net::TcpListener;
 use tokio::sync::{OnceCell, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 
-use crate::agents::Agents;
-use answer::Refusal;
+use crate::agents::CoordinatorClient;
+use answer::ApiError;
 pub(crate) use artifacts::{artifact_of, id_of};
-use caches::Found;
+use caches::FoundEntry;
 pub(crate) use forge::FORGE_TOKEN;
-use upload::{Room, Upload};
-pub(crate) use zipped::one_file;
+use upload::{Upload, UploadQuota};
+pub(crate) use zipped::single_file_tree;
 
 /// Maximum number of open connections. Each client uses eight.
 const CONNECTIONS_MAX: usize = 512;
 
 /// Timeout for reading the headers of a request.
-const HEAD_MAX: Duration = Duration::from_secs(30);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of open uploads per job, each of which holds a file descriptor. The oldest is
 /// dropped when this limit or `DOWNLOADS_MAX` is exceeded.
@@ -68,26 +68,26 @@ const DOWNLOADS_MAX: usize = 1_000;
 const SAVED_MAX: usize = 1_000;
 
 /// Maximum number of operations in progress per job.
-const WORKS_MAX: usize = 1_000;
+const OPERATIONS_MAX: usize = 1_000;
 
 /// Lifetime in the runtime token's `exp` claim, in seconds. The token actually expires when its job
 /// ends.
-const TOKEN_S: u64 = 30 * 24 * 3_600;
+const TOKEN_LIFETIME_S: u64 = 30 * 24 * 3_600;
 
 /// Environment variables that hold the service URL. Their values can differ from job to job.
-pub(crate) const ADDRESSES: [&str; 3] =
+pub(crate) const URL_VARIABLES: [&str; 3] =
     ["ACTIONS_RESULTS_URL", "ACTIONS_CACHE_URL", "ACTIONS_RUNTIME_URL"];
 
 /// The agent's Actions runtime API server. Clones share the same server.
 #[derive(Clone, Debug)]
-pub struct Results(Arc<Inner>);
+pub struct RuntimeApi(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    agents: Agents,
+    agents: CoordinatorClient,
     /// Directory for partial uploads and temporary archives.
     scratch: PathBuf,
-    jobs: Mutex<Vec<Arc<Job>>>,
+    jobs: Mutex<Vec<Arc<RegisteredJob>>>,
     /// Ensures that only one artifact is zipped at a time.
     packing: tokio::sync::Mutex<()>,
     /// The listening address and the server task, once started.
@@ -96,7 +96,7 @@ struct Inner {
 
 /// Server state for a job that may call the API.
 #[derive(Debug)]
-struct Job {
+struct RegisteredJob {
     lease: v1::Lease,
     /// Blob storage of the job's project.
     blobs: Blobs,
@@ -106,27 +106,27 @@ struct Job {
     token: blake3::Hash,
     secret: String,
     /// Set if the job may request OIDC tokens.
-    asker: OnceLock<id_token::Asker>,
+    oidc: OnceLock<id_token::OidcAccess>,
     /// Set if the job belongs to a forge's own CI system, which stores the job's artifacts.
     forge: Mutex<Option<forge::Forge>>,
-    passed_on: tokio::sync::Semaphore,
-    count: AtomicU64,
+    forward_permits: tokio::sync::Semaphore,
+    next_id: AtomicU64,
     uploads: Mutex<BTreeMap<u64, Arc<Upload>>>,
     /// Disk space used by the job's open uploads.
-    room: Room,
+    upload_quota: UploadQuota,
     downloads: Mutex<BTreeMap<u64, (Digest, Arc<Pin>)>>,
     saved: Mutex<BTreeMap<u64, (String, String)>>,
-    works: Mutex<Works>,
+    operations: Mutex<PendingOperations>,
 }
 
-type Answer = Result<Option<Found>, Refusal>;
+type OperationResult = Result<Option<FoundEntry>, ApiError>;
 
 /// A job's operations in progress, keyed by request so that a retry can join the original
 /// operation.
 #[derive(Debug, Default)]
-struct Works {
+struct PendingOperations {
     tasks: JoinSet<()>,
-    answers: HashMap<String, Shared<oneshot::Receiver<Answer>>>,
+    answers: HashMap<String, Shared<oneshot::Receiver<OperationResult>>>,
 }
 
 /// An open connection. `token` identifies its job once a request has been authenticated.
@@ -138,17 +138,17 @@ struct Connection {
 
 /// A job's access to the runtime API. Dropping this value revokes the access.
 #[derive(Debug)]
-pub(crate) struct Admission {
-    results: Results,
-    job: Arc<Job>,
+pub(crate) struct RuntimeApiAccess {
+    api: RuntimeApi,
+    job: Arc<RegisteredJob>,
     pub(crate) token: String,
     address: SocketAddr,
 }
 
-impl Results {
+impl RuntimeApi {
     /// Creates the server without starting it. `scratch` must be private to the agent and on the
     /// same file system as the blob store.
-    pub fn new(agents: Agents, scratch: PathBuf) -> Self {
+    pub fn new(agents: CoordinatorClient, scratch: PathBuf) -> Self {
         let (jobs, listener) = (Mutex::default(), OnceCell::new());
         let packing = tokio::sync::Mutex::default();
         Self(Arc::new(Inner { agents, scratch, jobs, packing, listener }))
@@ -160,13 +160,13 @@ impl Results {
     /// # Errors
     ///
     /// Fails if the server cannot bind a port.
-    pub(crate) async fn admit(
+    pub(crate) async fn register_job(
         &self,
         lease: v1::Lease,
         blobs: Blobs,
         mode: CacheMode,
         github: impl Fn(&str) -> Option<String>,
-    ) -> std::io::Result<Admission> {
+    ) -> std::io::Result<RuntimeApiAccess> {
         let (address, _) = self.0.listener.get_or_try_init(|| self.listen()).await?;
         let now = since_epoch().as_secs();
         let run = github("run_id").unwrap_or_else(|| "0".to_owned());
@@ -175,29 +175,29 @@ impl Results {
             "scp": format!("Actions.Results:{run}:{}-{}", lease.job_id, lease.attempt),
             "ac": scope.to_string(),
             "nbf": now.saturating_sub(60),
-            "exp": now + TOKEN_S,
+            "exp": now + TOKEN_LIFETIME_S,
         });
         let text = |value: &serde_json::Value| BASE64_URL_SAFE_NO_PAD.encode(value.to_string());
         let header = text(&json!({"alg": "HS256", "typ": "JWT"}));
         let token = format!("{header}.{}.{}", text(&claims), secret()?);
-        let job = Arc::new(Job {
+        let job = Arc::new(RegisteredJob {
             lease,
             blobs,
             mode,
             token: blake3::hash(token.as_bytes()),
             secret: secret()?,
-            asker: OnceLock::new(),
+            oidc: OnceLock::new(),
             forge: Mutex::default(),
-            passed_on: tokio::sync::Semaphore::new(forge::CALLS_MAX),
-            count: AtomicU64::new(1),
+            forward_permits: tokio::sync::Semaphore::new(forge::CALLS_MAX),
+            next_id: AtomicU64::new(1),
             uploads: Mutex::default(),
-            room: Room::default(),
+            upload_quota: UploadQuota::default(),
             downloads: Mutex::default(),
             saved: Mutex::default(),
-            works: Mutex::default(),
+            operations: Mutex::default(),
         });
         self.0.jobs.lock().push(Arc::clone(&job));
-        Ok(Admission { results: self.clone(), job, token, address: *address })
+        Ok(RuntimeApiAccess { api: self.clone(), job, token, address: *address })
     }
 
     async fn listen(&self) -> std::io::Result<(SocketAddr, JoinSet<()>)> {
@@ -217,17 +217,19 @@ impl Results {
                         continue;
                     }
                 };
-                make_room(&mut open);
+                enforce_connection_limit(&mut open);
                 let (shared, token) = (shared.clone(), Arc::new(OnceLock::new()));
                 let of = Arc::clone(&token);
                 let answer = service_fn(move |request| {
-                    let (results, of) = (shared.upgrade().map(Results), Arc::clone(&of));
+                    let (results, of) = (shared.upgrade().map(RuntimeApi), Arc::clone(&of));
                     async move {
-                        Ok::<_, std::convert::Infallible>(route::to(results, &of, request).await)
+                        Ok::<_, std::convert::Infallible>(
+                            route::handle(results, &of, request).await,
+                        )
                     }
                 });
                 let mut server = http1::Builder::new();
-                server.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
+                server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
                 let connection = server.serve_connection(TokioIo::new(stream), answer);
                 let task = connections.spawn(async move {
                     if let Err(error) = connection.await {
@@ -243,25 +245,26 @@ impl Results {
         Ok((address, serving))
     }
 
-    fn job(&self, is_it: impl Fn(&Job) -> bool) -> Option<Arc<Job>> {
-        self.0.jobs.lock().iter().find(|job| is_it(job)).cloned()
+    fn job(&self, predicate: impl Fn(&RegisteredJob) -> bool) -> Option<Arc<RegisteredJob>> {
+        self.0.jobs.lock().iter().find(|job| predicate(job)).cloned()
     }
 
     /// Finds the job that owns this runtime token or forge token.
-    fn by_token(&self, token: &str) -> Option<Arc<Job>> {
+    fn by_token(&self, token: &str) -> Option<Arc<RegisteredJob>> {
         let hash = blake3::hash(token.as_bytes());
-        let by_forge = |job: &Job| job.forge.lock().as_ref().is_some_and(|it| it.token == hash);
+        let by_forge =
+            |job: &RegisteredJob| job.forge.lock().as_ref().is_some_and(|it| it.token == hash);
         self.job(|job| job.token == hash).or_else(|| self.job(by_forge))
     }
 
     /// Finds the job whose signed URLs contain this secret.
-    fn by_secret(&self, secret: &str) -> Option<Arc<Job>> {
+    fn by_secret(&self, secret: &str) -> Option<Arc<RegisteredJob>> {
         let hash = blake3::hash(secret.as_bytes());
         self.job(|job| blake3::hash(job.secret.as_bytes()) == hash)
     }
 }
 
-impl Admission {
+impl RuntimeApiAccess {
     /// The server's port on the host's loopback interface.
     pub(crate) fn port(&self) -> u16 {
         self.address.port()
@@ -272,7 +275,7 @@ impl Admission {
     pub(crate) fn variables(&self) -> [(String, String); 6] {
         // Keep the trailing slash, because some clients append paths without a separator.
         let origin = format!("http://{}/", self.address);
-        let [results, caches, runtime] = ADDRESSES.map(|name| (name, origin.clone()));
+        let [results, caches, runtime] = URL_VARIABLES.map(|name| (name, origin.clone()));
         [
             results,
             caches,
@@ -289,7 +292,7 @@ impl Admission {
 
 /// Adds the loopback address to `NO_PROXY` if a proxy is configured. Otherwise some clients would
 /// send their uploads to the proxy.
-pub(crate) fn pass_by_proxies(env: &mut Vec<(String, String)>) {
+pub(crate) fn bypass_proxies(env: &mut Vec<(String, String)>) {
     if !env.iter().any(|(name, _)| name.to_ascii_lowercase().ends_with("_proxy")) {
         return;
     }
@@ -312,85 +315,85 @@ pub(crate) fn pass_by_proxies(env: &mut Vec<(String, String)>) {
     }
 }
 
-impl Drop for Admission {
+impl Drop for RuntimeApiAccess {
     fn drop(&mut self) {
-        self.results.0.jobs.lock().retain(|job| !Arc::ptr_eq(job, &self.job));
-        self.job.works.lock().tasks.abort_all();
+        self.api.0.jobs.lock().retain(|job| !Arc::ptr_eq(job, &self.job));
+        self.job.operations.lock().tasks.abort_all();
     }
 }
 
-impl Job {
+impl RegisteredJob {
     /// Inserts `what` under a new ID and returns the ID. Evicts the oldest entry if the map already
     /// has `max` entries.
-    fn note<T>(&self, open: &Mutex<BTreeMap<u64, T>>, max: usize, what: T) -> u64 {
-        let number = self.count.fetch_add(1, Ordering::Relaxed);
+    fn insert_with_new_id<T>(&self, open: &Mutex<BTreeMap<u64, T>>, max: usize, what: T) -> u64 {
+        let number = self.next_id.fetch_add(1, Ordering::Relaxed);
         note(open, max, number, what);
         number
     }
 
-    fn note_upload(&self, upload: Upload) -> u64 {
-        self.note(&self.uploads, UPLOADS_MAX, Arc::new(upload))
+    fn register_upload(&self, upload: Upload) -> u64 {
+        self.insert_with_new_id(&self.uploads, UPLOADS_MAX, Arc::new(upload))
     }
 
     /// Returns the ID of the newest open upload that matches the predicate.
-    fn last_upload(&self, is_it: impl Fn(&Upload) -> bool) -> Option<u64> {
-        self.uploads.lock().iter().rfind(|(_, upload)| is_it(upload)).map(|(number, _)| *number)
+    fn last_upload(&self, predicate: impl Fn(&Upload) -> bool) -> Option<u64> {
+        self.uploads.lock().iter().rfind(|(_, upload)| predicate(upload)).map(|(number, _)| *number)
     }
 
     /// Closes an upload and remembers its name as saved.
-    fn note_saved(&self, number: u64, upload: &Upload) {
+    fn mark_saved(&self, number: u64, upload: &Upload) {
         note(&self.saved, SAVED_MAX, number, upload.name.clone());
         self.uploads.lock().remove(&number);
     }
 
     /// Returns the ID of a saved upload whose ID and name match the predicate.
-    fn saved(&self, is_it: impl Fn(u64, &(String, String)) -> bool) -> Option<u64> {
+    fn saved(&self, predicate: impl Fn(u64, &(String, String)) -> bool) -> Option<u64> {
         let saved = self.saved.lock();
-        saved.iter().find(|(number, name)| is_it(**number, name)).map(|(number, _)| *number)
+        saved.iter().find(|(number, name)| predicate(**number, name)).map(|(number, _)| *number)
     }
 
     /// Runs `work`, or joins the operation already running under the key `what`.
     ///
     /// The operation continues if the client disconnects. GitHub's client times out after three
     /// minutes and then retries.
-    async fn once(
+    async fn run_deduplicated(
         self: &Arc<Self>,
         what: String,
-        work: impl Future<Output = Answer> + Send + 'static,
-    ) -> Answer {
+        work: impl Future<Output = OperationResult> + Send + 'static,
+    ) -> OperationResult {
         let answer = {
-            let Works { tasks, answers } = &mut *self.works.lock();
+            let PendingOperations { tasks, answers } = &mut *self.operations.lock();
             while tasks.try_join_next().is_some() {}
             match answers.get(&what) {
                 Some(answer) => answer.clone(),
-                None if tasks.len() >= WORKS_MAX => {
-                    return Err(Refusal::unavailable(
+                None if tasks.len() >= OPERATIONS_MAX => {
+                    return Err(ApiError::unavailable(
                         "this job has too many pending cache and artifact requests",
                     ));
                 }
                 None => {
-                    let (tell, answer) = oneshot::channel();
+                    let (sender, answer) = oneshot::channel();
                     let (job, asked) = (Arc::clone(self), what.clone());
                     tasks.spawn(async move {
                         let answer = work.await;
-                        job.works.lock().answers.remove(&asked);
-                        let _ = tell.send(answer);
+                        job.operations.lock().answers.remove(&asked);
+                        let _ = sender.send(answer);
                     });
                     answers.entry(what).or_insert(answer.shared()).clone()
                 }
             }
         };
-        answer.await.unwrap_or_else(|_| Err(Refusal::unavailable("the job has finished")))
+        answer.await.unwrap_or_else(|_| Err(ApiError::unavailable("the job has finished")))
     }
 
-    fn note_download(&self, blob: Digest, pin: Pin) -> u64 {
-        self.note(&self.downloads, DOWNLOADS_MAX, (blob, Arc::new(pin)))
+    fn register_download(&self, blob: Digest, pin: Pin) -> u64 {
+        self.insert_with_new_id(&self.downloads, DOWNLOADS_MAX, (blob, Arc::new(pin)))
     }
 }
 
 /// At the connection limit, closes the oldest connection of the job that has the most.
 /// Unauthenticated connections count as one job. No job can therefore lock out the others.
-fn make_room(open: &mut Vec<Connection>) {
+fn enforce_connection_limit(open: &mut Vec<Connection>) {
     open.retain(|connection| !connection.task.is_finished());
     if open.len() < CONNECTIONS_MAX {
         return;

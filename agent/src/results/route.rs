@@ -18,29 +18,29 @@ use steading_base::blocking;
 use steading_model::DigestFunction;
 
 use super::answer::{
-    Body, PIECE_BYTES, Refusal, answer, audience, json, on_disk, open_upload, origin, parameter,
-    reply, take, whole,
+    ApiError, Body, PIECE_BYTES, audience, build_response, json, on_disk, open_upload, origin,
+    parameter, read_body, receive_block, reply,
 };
 use super::caches::{find, finish, local};
 use super::messages::{
     CreateRequest, CreateResponse, FindRequest, FindResponse, FinishRequest, FinishResponse,
 };
 use super::upload::Upload;
-use super::{Job, Results, artifacts, id_token, legacy};
+use super::{RegisteredJob, RuntimeApi, artifacts, id_token, legacy};
 
 const SERVICE: &str = "/twirp/github.actions.results.api.v1.";
 
 /// Handles one request. The first authenticated request stores its job's token hash in `caller`,
 /// which attributes the connection to that job.
-pub(super) async fn to(
-    results: Option<Results>,
+pub(super) async fn handle(
+    results: Option<RuntimeApi>,
     caller: &OnceLock<blake3::Hash>,
     request: Request<Incoming>,
 ) -> Response<Body> {
     let path = request.uri().path().to_owned();
     let answer = match results {
         Some(results) => route(&results, caller, request).await,
-        None => Err(Refusal::unavailable("the agent is shutting down")),
+        None => Err(ApiError::unavailable("the agent is shutting down")),
     };
     answer.unwrap_or_else(|refusal| {
         tracing::debug!(path, ?refusal, "rejected a request from an action");
@@ -50,27 +50,28 @@ pub(super) async fn to(
 }
 
 async fn route(
-    results: &Results,
+    results: &RuntimeApi,
     caller: &OnceLock<blake3::Hash>,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let path = request.uri().path().to_owned();
     if let Some(number) = path.strip_prefix("/blobs/") {
         let number =
-            number.trim_end_matches(".zip").parse().map_err(|_| Refusal::not_found(&path))?;
+            number.trim_end_matches(".zip").parse().map_err(|_| ApiError::not_found(&path))?;
         let secret = parameter(request.uri(), "sig").unwrap_or_default();
         let job = results.by_secret(&secret).ok_or_else(unauthenticated)?;
         let _ = caller.set(job.token);
         return match *request.method() {
             Method::PUT => put(&job, number, request).await,
             Method::GET | Method::HEAD => get(&job, number, &request).await,
-            _ => Err(Refusal::not_found(&path)),
+            _ => Err(ApiError::not_found(&path)),
         };
     }
     let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.split_once(' ')).map_or("", |(_, token)| token.trim());
     if path == id_token::PATH {
-        let job = results.job(|job| job.asks_with(token)).ok_or_else(unauthenticated)?;
+        let job =
+            results.job(|job| job.has_oidc_request_token(token)).ok_or_else(unauthenticated)?;
         let _ = caller.set(job.token);
         return id_token::answer(results, &job, audience(request.uri())).await;
     }
@@ -83,8 +84,8 @@ async fn route(
     let url = |path: &str| format!("{origin}/{path}?sig={}", job.secret);
     match path.strip_prefix(SERVICE) {
         Some("CacheService/GetCacheEntryDownloadURL") => {
-            let (asked, kind) = read::<FindRequest>(request).await?;
-            let keys = (asked.key, asked.restore_keys, asked.version);
+            let (payload, kind) = read::<FindRequest>(request).await?;
+            let keys = (payload.key, payload.restore_keys, payload.version);
             let found = find(results, &job, keys).await?;
             let answer = found.map(|found| FindResponse {
                 ok: true,
@@ -94,27 +95,27 @@ async fn route(
             Ok(kind.write(&answer.unwrap_or_default()))
         }
         Some("CacheService/CreateCacheEntry") => {
-            let (asked, kind) = read::<CreateRequest>(request).await?;
-            let number = results.begin(&job, asked.key, asked.version).await?;
+            let (payload, kind) = read::<CreateRequest>(request).await?;
+            let number = results.begin(&job, payload.key, payload.version).await?;
             let signed_upload_url = url(&format!("blobs/{number}"));
             Ok(kind.write(&CreateResponse { ok: true, signed_upload_url }))
         }
         Some("CacheService/FinalizeCacheEntryUpload") => {
-            let (asked, kind) = read::<FinishRequest>(request).await?;
-            let name = (asked.key, asked.version);
-            let size = Some(asked.size_bytes as u64);
+            let (payload, kind) = read::<FinishRequest>(request).await?;
+            let name = (payload.key, payload.version);
+            let size = Some(payload.size_bytes as u64);
             // Match on the size too, because the job may have several uploads for the same key.
-            let is_it = |upload: &Upload| upload.name == name && upload.size() == size;
-            let number = match job.last_upload(is_it) {
+            let is_this_upload = |upload: &Upload| upload.name == name && upload.size() == size;
+            let number = match job.last_upload(is_this_upload) {
                 Some(number) => finish(results, &job, number).await.map(|()| number)?,
                 // No upload is open, so this may be a retry of a request that has already
                 // succeeded.
                 None => job.saved(|_, saved| *saved == name).ok_or_else(|| {
                     let message = format!(
                         "no upload for this cache key has the expected size of {} bytes",
-                        asked.size_bytes
+                        payload.size_bytes
                     );
-                    Refusal::invalid(&message)
+                    ApiError::invalid(&message)
                 })?,
             };
             Ok(kind.write(&FinishResponse { ok: true, entry_id: number as i64 }))
@@ -124,13 +125,13 @@ async fn route(
             let forge = job.forge.lock().clone();
             match forge {
                 Some(forge) => {
-                    let _turn = job.passed_on.acquire().await;
-                    forge.ask(method, request).await
+                    let _turn = job.forward_permits.acquire().await;
+                    forge.forward(method, request).await
                 }
-                None => artifacts::to(results, &job, method, request, url).await,
+                None => artifacts::handle(results, &job, method, request, url).await,
             }
         }
-        _ => Err(Refusal::new(
+        _ => Err(ApiError::new(
             StatusCode::NOT_FOUND,
             "bad_route",
             &format!("unsupported endpoint `{path}`"),
@@ -138,19 +139,19 @@ async fn route(
     }
 }
 
-fn unauthenticated() -> Refusal {
+fn unauthenticated() -> ApiError {
     let message = "the token does not belong to a job that is running on this agent";
-    Refusal::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
+    ApiError::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
 }
 
 /// The encoding of a Twirp request and its response.
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum Encoding {
     Json,
     Protobuf,
 }
 
-impl Kind {
+impl Encoding {
     fn write<M: Message + Serialize>(self, message: &M) -> Response<Body> {
         match self {
             Self::Json => json(StatusCode::OK, message),
@@ -163,38 +164,38 @@ impl Kind {
 
 async fn read<M: Message + DeserializeOwned + Default>(
     request: Request<Incoming>,
-) -> Result<(M, Kind), Refusal> {
+) -> Result<(M, Encoding), ApiError> {
     let kind = request.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
     let is_protobuf = kind.is_some_and(|kind| kind.starts_with("application/protobuf"));
-    let bytes = whole(request).await?;
+    let bytes = read_body(request).await?;
     Ok(match is_protobuf {
-        true => (M::decode(bytes).map_err(Refusal::unreadable)?, Kind::Protobuf),
-        false => (serde_json::from_slice(&bytes).map_err(Refusal::unreadable)?, Kind::Json),
+        true => (M::decode(bytes).map_err(ApiError::unreadable)?, Encoding::Protobuf),
+        false => (serde_json::from_slice(&bytes).map_err(ApiError::unreadable)?, Encoding::Json),
     })
 }
 
 /// Receives a blob, a block or a block list. Implements the subset of the Azure Blob Storage API
 /// that clients use.
 async fn put(
-    job: &Job,
+    job: &RegisteredJob,
     number: u64,
     request: Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let upload = open_upload(job, number)?;
     let ids = match parameter(request.uri(), "comp").as_deref() {
         Some("block") => {
             let id = parameter(request.uri(), "blockid").unwrap_or_default();
-            take(&upload, &id, None, request).await?;
+            receive_block(&upload, &id, None, request).await?;
             return Ok(reply(StatusCode::CREATED, "text/plain", Bytes::new()));
         }
-        Some("blocklist") => block_ids(&String::from_utf8_lossy(&whole(request).await?)),
+        Some("blocklist") => block_ids(&String::from_utf8_lossy(&read_body(request).await?)),
         _ => {
-            take(&upload, "", None, request).await?;
+            receive_block(&upload, "", None, request).await?;
             vec![String::new()]
         }
     };
     if !upload.compose(&ids) {
-        return Err(Refusal::invalid(
+        return Err(ApiError::invalid(
             "the block list contains a duplicate block or a block that was not uploaded",
         ));
     }
@@ -209,18 +210,19 @@ fn block_ids(xml: &str) -> Vec<String> {
 }
 
 async fn get(
-    job: &Job,
+    job: &RegisteredJob,
     number: u64,
     request: &Request<Incoming>,
-) -> Result<Response<Body>, Refusal> {
+) -> Result<Response<Body>, ApiError> {
     let found = job.downloads.lock().get(&number).cloned();
-    let (digest, pin) = found.ok_or_else(|| Refusal::not_found("this download URL has expired"))?;
+    let (digest, pin) =
+        found.ok_or_else(|| ApiError::not_found("this download URL has expired"))?;
     let store = local(&job.blobs)?.clone();
     let open = move || store.open_blob(DigestFunction::Blake3, &digest);
     let file = on_disk(open).await?;
     let file =
         Arc::new(file.ok_or_else(|| {
-            Refusal::not_found("the blob is missing from the agent's blob store")
+            ApiError::not_found("the blob is missing from the agent's blob store")
         })?);
     let range = ["x-ms-range", RANGE.as_str()]
         .into_iter()
@@ -228,7 +230,7 @@ async fn get(
     if range.is_some_and(|(start, _)| start >= digest.size) {
         let message =
             format!("the requested range starts past the end of the blob ({} bytes)", digest.size);
-        return Err(Refusal::new(StatusCode::RANGE_NOT_SATISFIABLE, "out_of_range", &message));
+        return Err(ApiError::new(StatusCode::RANGE_NOT_SATISFIABLE, "out_of_range", &message));
     }
     let (start, end) = range.unwrap_or((0, digest.size));
     let length = (end - start).to_string();
@@ -246,7 +248,7 @@ async fn get(
         None => StatusCode::OK,
     };
     if request.method() == Method::HEAD {
-        return Ok(answer(status, &headers, Body::default()));
+        return Ok(build_response(status, &headers, Body::default()));
     }
     let pieces = futures_util::stream::try_unfold((start, pin), move |(at, pin)| {
         let file = Arc::clone(&file);
@@ -264,7 +266,7 @@ async fn get(
         }
     });
     let body = BodyExt::boxed_unsync(StreamBody::new(pieces.map_ok(Frame::data)));
-    Ok(answer(status, &headers, body))
+    Ok(build_response(status, &headers, body))
 }
 
 /// Parses `bytes=A-B` or `bytes=A-` into a half-open range. The end is clamped to `size`, but the

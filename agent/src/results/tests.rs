@@ -16,10 +16,10 @@ fn store(dir: &tempfile::TempDir) -> Store {
 }
 
 #[tokio::test]
-async fn blocks_are_put_together_as_the_client_says_in_the_end() {
+async fn blocks_are_assembled_in_block_list_order() {
     let dir = tempfile::tempdir().unwrap();
     let store = store(&dir);
-    let upload = Arc::new(upload(&dir, &Room::default()));
+    let upload = Arc::new(upload(&dir, &UploadQuota::default()));
     let (mut first, mut second) = (upload.begin(3).unwrap(), upload.begin(4).unwrap());
     upload.write(&mut second, b"and").unwrap();
     upload.write(&mut first, b"one").unwrap();
@@ -34,15 +34,15 @@ async fn blocks_are_put_together_as_the_client_says_in_the_end() {
     assert_eq!(upload.size(), None);
     assert!(compose(&["b", "a"]));
     assert_eq!(upload.size(), Some(7));
-    let joined = upload.join(&store).await.unwrap();
+    let joined = upload.write_to_store(&store).await.unwrap();
     let bytes = store.get(DigestFunction::Blake3, &joined).unwrap().unwrap();
     assert_eq!(&bytes[..], b"and!one");
 }
 
 #[test]
-fn blocks_of_nothing_take_room_too_until_their_upload_goes() {
+fn empty_blocks_count_against_the_quota_until_the_upload_is_dropped() {
     let dir = tempfile::tempdir().unwrap();
-    let room = Room::default();
+    let room = UploadQuota::default();
     let (first, second) = (upload(&dir, &room), upload(&dir, &room));
     let blocks = std::iter::from_fn(|| first.begin(0).ok()).take(1_000_000).count();
     assert!((100_000..200_000).contains(&blocks), "{blocks}");
@@ -51,21 +51,21 @@ fn blocks_of_nothing_take_room_too_until_their_upload_goes() {
     second.begin(0).unwrap();
 }
 
-fn upload(dir: &tempfile::TempDir, room: &Room) -> Upload {
+fn upload(dir: &tempfile::TempDir, room: &UploadQuota) -> Upload {
     Upload::new(dir.path(), room.clone(), ("k".to_owned(), "v".to_owned())).unwrap()
 }
 
 #[tokio::test]
-async fn what_a_client_gave_up_waiting_for_goes_on_until_the_job_ends() {
+async fn abandoned_request_keeps_running_until_the_job_ends() {
     let dir = tempfile::tempdir().unwrap();
-    let admission = admitted(&dir).await;
+    let admission = registered_job(&dir).await;
     let (job, begun) = (Arc::clone(&admission.job), Arc::new(AtomicU64::new(0)));
     let ask = |until: oneshot::Receiver<()>| {
         let begun = Arc::clone(&begun);
-        job.once("the same".to_owned(), async move {
+        job.run_deduplicated("the same".to_owned(), async move {
             begun.fetch_add(1, Ordering::Relaxed);
             let _ = until.await;
-            Err(Refusal::invalid("done"))
+            Err(ApiError::invalid("done"))
         })
     };
     let (end, until) = oneshot::channel();
@@ -85,11 +85,11 @@ async fn what_a_client_gave_up_waiting_for_goes_on_until_the_job_ends() {
 }
 
 #[tokio::test]
-async fn who_has_most_connections_loses_the_oldest() {
+async fn job_with_the_most_connections_loses_its_oldest() {
     let mut tasks = JoinSet::new();
     let mut open = Vec::new();
     let mut connect = |job: Option<&str>| {
-        make_room(&mut open);
+        enforce_connection_limit(&mut open);
         let token = job.map_or_else(OnceLock::new, |job| blake3::hash(job.as_bytes()).into());
         let task = tasks.spawn(std::future::pending::<()>());
         open.push(Connection { task, token: Arc::new(token) });
@@ -110,7 +110,7 @@ async fn who_has_most_connections_loses_the_oldest() {
 }
 
 #[test]
-fn a_proxy_is_passed_by_on_the_way_to_the_service() {
+fn loopback_is_added_to_no_proxy() {
     for (env, want) in [
         (&[("A", "b")][..], &[("A", "b")][..]),
         (&[("https_proxy", "p")], &[("NO_PROXY", "127.0.0.1"), ("no_proxy", "127.0.0.1")]),
@@ -122,17 +122,17 @@ fn a_proxy_is_passed_by_on_the_way_to_the_service() {
     ] {
         let owned = |(name, value): &(&str, &str)| ((*name).to_owned(), (*value).to_owned());
         let mut env: Vec<_> = env.iter().map(owned).collect();
-        pass_by_proxies(&mut env);
+        bypass_proxies(&mut env);
         assert!(env.ends_with(&want.iter().map(owned).collect::<Vec<_>>()), "{env:?}");
     }
 }
 
 #[tokio::test]
-async fn who_has_no_token_is_told_so_in_json_and_a_token_ends_with_its_job() {
+async fn unknown_and_expired_tokens_get_a_json_401() {
     let dir = tempfile::tempdir().unwrap();
-    let admission = admitted(&dir).await;
+    let admission = registered_job(&dir).await;
     let (address, token, _results) =
-        (admission.address, admission.token.clone(), admission.results.clone());
+        (admission.address, admission.token.clone(), admission.api.clone());
     let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1).unwrap()).unwrap();
     let claims: serde_json::Value = serde_json::from_slice(&claims).unwrap();
     assert_eq!(claims["scp"], "Actions.Results:7:0-0");
@@ -158,7 +158,7 @@ async fn who_has_no_token_is_told_so_in_json_and_a_token_ends_with_its_job() {
 }
 
 #[test]
-fn a_range_behind_the_end_is_not_taken_for_the_whole() {
+fn range_past_the_end_is_not_treated_as_the_whole_blob() {
     for (range, size, want) in [
         ("bytes=2-4", 10, Some((2, 5))),
         ("bytes=2-", 10, Some((2, 10))),
@@ -173,13 +173,13 @@ fn a_range_behind_the_end_is_not_taken_for_the_whole() {
 }
 
 /// Registers a job with a server whose coordinator is unreachable.
-async fn admitted(dir: &tempfile::TempDir) -> Admission {
+async fn registered_job(dir: &tempfile::TempDir) -> RuntimeApiAccess {
     let nobody = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
-    let agents = Agents::new(Cluster::single(nobody));
-    let results = Results::new(agents, dir.path().to_owned());
+    let agents = CoordinatorClient::new(Cluster::single(nobody));
+    let results = RuntimeApi::new(agents, dir.path().to_owned());
     let github = |name: &str| (name == "run_id").then(|| "7".to_owned());
     results
-        .admit(v1::Lease::default(), Blobs::Local(store(dir)), CacheMode::Write, github)
+        .register_job(v1::Lease::default(), Blobs::Local(store(dir)), CacheMode::Write, github)
         .await
         .unwrap()
 }

@@ -27,9 +27,9 @@ const READ_BYTES: u64 = 4 << 20;
 
 /// Tracks the disk space in bytes that a job's open uploads use.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Room(Arc<AtomicU64>);
+pub(super) struct UploadQuota(Arc<AtomicU64>);
 
-impl Room {
+impl UploadQuota {
     fn take(&self, bytes: u64) -> io::Result<()> {
         let add = |taken: u64| taken.checked_add(bytes).filter(|taken| *taken <= BYTES_MAX);
         let taken = self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, add);
@@ -49,7 +49,7 @@ pub(super) struct Upload {
     pub(super) name: (String, String),
     /// An anonymous temporary file that holds the blocks in arrival order.
     file: File,
-    room: Room,
+    quota: UploadQuota,
     blocks: Mutex<Blocks>,
 }
 
@@ -59,13 +59,13 @@ struct Blocks {
     known: HashMap<String, (u64, u64)>,
     /// Offset and length of the blocks that form the content, in order. Set when the client commits
     /// its block list.
-    whole: Option<Vec<(u64, u64)>>,
+    committed: Option<Vec<(u64, u64)>>,
     bytes: u64,
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        self.room.0.fetch_sub(self.blocks.lock().bytes, Ordering::Relaxed);
+        self.quota.0.fetch_sub(self.blocks.lock().bytes, Ordering::Relaxed);
     }
 }
 
@@ -73,29 +73,33 @@ impl Drop for Upload {
 #[derive(Debug)]
 pub(super) struct Block {
     at: u64,
-    room: u64,
+    capacity: u64,
     written: u64,
 }
 
 impl Upload {
-    pub(super) fn new(scratch: &Path, room: Room, name: (String, String)) -> io::Result<Self> {
+    pub(super) fn new(
+        scratch: &Path,
+        room: UploadQuota,
+        name: (String, String),
+    ) -> io::Result<Self> {
         let file = tempfile::tempfile_in(scratch)?;
-        Ok(Self { name, file, room, blocks: Mutex::default() })
+        Ok(Self { name, file, quota: room, blocks: Mutex::default() })
     }
 
     /// Reserves space for a block of `bytes` bytes.
     pub(super) fn begin(&self, bytes: u64) -> io::Result<Block> {
         let mut blocks = self.blocks.lock();
         let taken = bytes.max(BLOCK_BYTES_MIN);
-        self.room.take(taken)?;
+        self.quota.take(taken)?;
         let at = blocks.bytes;
         blocks.bytes += taken;
-        Ok(Block { at, room: bytes, written: 0 })
+        Ok(Block { at, capacity: bytes, written: 0 })
     }
 
     /// Appends `bytes` to the block. Performs blocking I/O.
     pub(super) fn write(&self, block: &mut Block, bytes: &[u8]) -> io::Result<()> {
-        if block.written + bytes.len() as u64 > block.room {
+        if block.written + bytes.len() as u64 > block.capacity {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "the block is longer than its declared length",
@@ -118,19 +122,19 @@ impl Upload {
         let found: Option<Vec<_>> = ids.iter().map(|id| blocks.known.get(id).copied()).collect();
         let is_whole = found.is_some() && ids.iter().collect::<HashSet<_>>().len() == ids.len();
         if is_whole {
-            blocks.whole = found;
+            blocks.committed = found;
         }
         is_whole
     }
 
     /// Returns the size of the content in bytes, or `None` before the block list is committed.
     pub(super) fn size(&self) -> Option<u64> {
-        Some(self.blocks.lock().whole.as_ref()?.iter().map(|(_, length)| length).sum())
+        Some(self.blocks.lock().committed.as_ref()?.iter().map(|(_, length)| length).sum())
     }
 
     /// Concatenates the committed blocks into a blob in `store`.
-    pub(super) async fn join(self: &Arc<Self>, store: &Store) -> io::Result<Digest> {
-        let whole = self.blocks.lock().whole.clone().unwrap_or_default();
+    pub(super) async fn write_to_store(self: &Arc<Self>, store: &Store) -> io::Result<Digest> {
+        let whole = self.blocks.lock().committed.clone().unwrap_or_default();
         let mut writer = store.writer(DigestFunction::Blake3, None).map_err(io::Error::other)?;
         for (start, length) in whole {
             for at in (start..start + length).step_by(READ_BYTES as usize) {

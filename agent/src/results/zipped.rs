@@ -6,7 +6,7 @@ use std::io::{self, Read, Write as _};
 use std::path::Path;
 
 use steading_cas::Store;
-use steading_cas::tree::{self, Entry, FileEntry, Folder, TreeSummary};
+use steading_cas::tree::{self, Directory, Entry, FileEntry, TreeSummary};
 use steading_model::{Digest, DigestFunction};
 use zip::write::SimpleFileOptions;
 use zip::{CompressionMethod, ZipArchive, ZipWriter};
@@ -20,7 +20,7 @@ const FILES_MAX: usize = 1_000_000;
 const BYTES_MAX: u64 = 10 << 30;
 
 /// Files of at least this many bytes need the ZIP64 format.
-const LARGE_BYTES: u64 = u32::MAX as u64;
+const ZIP64_BYTES_MIN: u64 = u32::MAX as u64;
 
 /// Mode of every artifact file. Zipped artifacts do not preserve permissions.
 const MODE: u32 = 0o644;
@@ -29,7 +29,7 @@ const MODE: u32 = 0o644;
 pub(crate) fn unpack(store: &Store, archive: File) -> anyhow::Result<TreeSummary> {
     let mut archive = ZipArchive::new(io::BufReader::new(archive))?;
     anyhow::ensure!(archive.len() <= FILES_MAX, "the archive contains more than {FILES_MAX} files");
-    let (mut all, mut left) = (Folder::default(), BYTES_MAX);
+    let (mut all, mut left) = (Directory::default(), BYTES_MAX);
     for at in 0..archive.len() {
         let mut file = archive.by_index(at)?;
         if file.is_dir() {
@@ -51,8 +51,12 @@ pub(crate) fn unpack(store: &Store, archive: File) -> anyhow::Result<TreeSummary
 }
 
 /// Stores a directory tree that contains only the file `name`.
-pub(crate) fn one_file(store: &Store, name: &str, content: Digest) -> anyhow::Result<TreeSummary> {
-    let mut all = Folder::default();
+pub(crate) fn single_file_tree(
+    store: &Store,
+    name: &str,
+    content: Digest,
+) -> anyhow::Result<TreeSummary> {
+    let mut all = Directory::default();
     all.insert(name, Entry::File(FileEntry::with_mode(content, MODE)))?;
     Ok(tree::save(store, &all)?)
 }
@@ -74,7 +78,7 @@ pub(crate) fn pack(store: &Store, root: &Digest, scratch: &Path) -> anyhow::Resu
         let options = SimpleFileOptions::default()
             .compression_method(CompressionMethod::Stored)
             .unix_permissions(MODE)
-            .large_file(digest.size >= LARGE_BYTES);
+            .large_file(digest.size >= ZIP64_BYTES_MIN);
         archive.start_file(path, options)?;
         let content = store.open_blob(DigestFunction::Blake3, &digest)?;
         let mut content = content.ok_or_else(|| {

@@ -11,22 +11,22 @@ use steading_pipeline::job::{StepKind, StepSpec, Text};
 use tokio_util::sync::CancellationToken;
 
 use super::end::StepEnd;
-use super::given::{Call, Given, Image, Program, Source};
+use super::given::{ActionCall, Image, ImageSource, Program, ResolvedStep};
 use super::image;
 use super::output::OUTPUTS_BYTES_MAX;
-use super::prepared::{Prepared, Repository};
-use super::scope::{DEPTH_MAX, Scope, Within};
+use super::prepared::{PreparedAction, Repository};
+use super::scope::{CompositeAction, DEPTH_MAX, Scope};
 use super::state::{Condition, JobState, TextError, path_text};
-use super::step::as_written;
-use super::turn::{Place, Turn};
+use super::step::evaluate_with_in_order;
+use super::turn::{CompletedStep, StepPosition};
 use super::{Host, Job};
 use crate::native;
-use crate::results::{Admission, FORGE_TOKEN};
-use crate::uses::NotHad;
+use crate::results::{FORGE_TOKEN, RuntimeApiAccess};
+use crate::uses::PrepareError;
 
 /// Maximum number of composite action steps per job. A step counts each time that it is considered,
 /// even if it is skipped.
-const TURNS_MAX: u32 = 20_000;
+const NESTED_STEPS_MAX: u32 = 20_000;
 
 /// The evaluated inputs of an action.
 #[derive(Debug)]
@@ -40,12 +40,12 @@ pub(super) struct Inputs {
 
 impl Job<'_> {
     /// Counts one composite action step against the job's limit, and yields to other tasks.
-    pub(super) async fn count_turn(&mut self) -> Result<(), String> {
-        self.turns += 1;
+    pub(super) async fn count_nested_step(&mut self) -> Result<(), String> {
+        self.nested_step_count += 1;
         tokio::task::yield_now().await;
-        match self.turns > TURNS_MAX {
+        match self.nested_step_count > NESTED_STEPS_MAX {
             true => Err(format!(
-                "the job exceeds the limit of {TURNS_MAX} steps, including the steps of \
+                "the job exceeds the limit of {NESTED_STEPS_MAX} steps, including the steps of \
                  composite actions"
             )),
             false => Ok(()),
@@ -53,24 +53,24 @@ impl Job<'_> {
     }
 
     /// Runs the main stage of the action that a step uses.
-    pub(super) async fn act(
+    pub(super) async fn run_action(
         &mut self,
-        place: &Place,
-        given: &Given<'_>,
+        place: &StepPosition,
+        resolved: &ResolvedStep<'_>,
         reference: &ActionReference,
         host: &mut Host<'_>,
-    ) -> Result<StepEnd, NotHad> {
-        let action = self.find(reference, host).await?;
-        let inputs = self.inputs(given, &action).await?;
+    ) -> Result<StepEnd, PrepareError> {
+        let action = self.find_action(reference, host).await?;
+        let inputs = self.inputs(resolved, &action).await?;
         for warning in &inputs.warnings {
             self.warn(place, warning);
         }
         match &action.metadata.runs {
             Runs::Composite { steps } => {
-                self.run_composite(place, given, (&action, steps, &inputs), host).await
+                self.run_composite(place, resolved, (&action, steps, &inputs), host).await
             }
             Runs::Node(stages) | Runs::Docker(_, stages) => {
-                if stages.pre.is_some() && !self.with_pre.contains(&action.name) {
+                if stages.pre.is_some() && !self.actions_with_pre.contains(&action.name) {
                     let name = &action.name;
                     self.warn(
                         place,
@@ -80,9 +80,9 @@ impl Job<'_> {
                         ),
                     );
                 }
-                self.stages.note(place, given.step, &action, &self.state.scope);
-                let condition = Condition::Step(given.step.condition.as_ref());
-                self.run_stage(place, given, (&action, &stages.main, &inputs), condition, host)
+                self.stages.register_post(place, resolved.step, &action, &self.state.scope);
+                let condition = Condition::Step(resolved.step.condition.as_ref());
+                self.run_stage(place, resolved, (&action, &stages.main, &inputs), condition, host)
                     .await
             }
         }
@@ -90,25 +90,30 @@ impl Job<'_> {
 
     pub(super) async fn inputs(
         &self,
-        given: &Given<'_>,
-        action: &Prepared,
-    ) -> Result<Inputs, NotHad> {
-        self.state.evaluate(|state| inputs(state, given, action)).await.map_err(NotHad::config)
+        resolved: &ResolvedStep<'_>,
+        action: &PreparedAction,
+    ) -> Result<Inputs, PrepareError> {
+        self.state
+            .evaluate(|state| inputs(state, resolved, action))
+            .await
+            .map_err(PrepareError::config)
     }
 
     /// Runs one stage (pre, main or post) of a JavaScript or Docker action.
     pub(super) async fn run_stage(
         &mut self,
-        place: &Place,
-        given: &Given<'_>,
-        (action, main, inputs): (&Prepared, &str, &Inputs),
+        place: &StepPosition,
+        resolved: &ResolvedStep<'_>,
+        (action, main, inputs): (&PreparedAction, &str, &Inputs),
         condition: Condition<'_>,
         host: &mut Host<'_>,
-    ) -> Result<StepEnd, NotHad> {
-        let services = self.services(host).await.map_err(NotHad::config)?;
+    ) -> Result<StepEnd, PrepareError> {
+        let services = self.runtime_api_variables(host).await.map_err(PrepareError::config)?;
         let program = match &action.metadata.runs {
-            Runs::Docker(image, _) => self.image(given, (action, image, main), inputs).await?,
-            _ => self.script(action, main, host).await?,
+            Runs::Docker(image, _) => {
+                self.image_program(resolved, (action, image, main), inputs).await?
+            }
+            _ => self.script_program(action, main, host).await?,
         };
         let variable = |name: &str| format!("INPUT_{}", name.replace(' ', "_").to_uppercase());
         let values = inputs.values.iter().map(|(name, value)| (variable(name), value.clone()));
@@ -125,13 +130,15 @@ impl Job<'_> {
             env.push(("GITHUB_ACTION_REPOSITORY".to_owned(), format!("{owner}/{repo}")));
             env.push(("GITHUB_ACTION_REF".to_owned(), reference.clone()));
         }
-        let call = Call { program, env, services };
-        let mut end = Box::pin(self.leaf(place, given, Some(&call), condition, host)).await;
-        self.stages.keep(place, &end.state);
+        let call = ActionCall { program, env, services };
+        let mut end =
+            Box::pin(self.execute_leaf(place, resolved, Some(&call), condition, host)).await;
+        self.stages.save_state(place, &end.state);
         if let Runs::Node(stages) = &action.metadata.runs
             && end.outcome == Conclusion::Failure
             && !action.is_native()
-            && let Some(has) = host.library.node_release().await.filter(|it| *it < stages.node)
+            && let Some(has) =
+                host.library.node_major_version().await.filter(|it| *it < stages.node)
         {
             let (was, wants) = (&end.message, stages.node);
             end.message = format!(
@@ -144,19 +151,19 @@ impl Job<'_> {
 
     /// Returns the action's script and the interpreter that runs it, as paths valid where the steps
     /// run.
-    async fn script(
+    async fn script_program(
         &self,
-        action: &Prepared,
+        action: &PreparedAction,
         file: &str,
         host: &mut Host<'_>,
-    ) -> Result<Program, NotHad> {
-        let file = path_text(&action.folder.join(file));
+    ) -> Result<Program, PrepareError> {
+        let file = path_text(&action.directory.join(file));
         if action.is_native() {
-            return Ok(Program::Node { node: native::PROGRAM.to_owned(), file });
+            return Ok(Program::Node { node: native::SELF_EXE.to_owned(), file });
         }
         let path = host.environment.get("PATH").map_or("", String::as_str);
         let others = self.state.workspace.user().is_some() && host.containers.steps.is_none();
-        let node = host.library.node(path, others).await.map_err(NotHad::config)?;
+        let node = host.library.node(path, others).await.map_err(PrepareError::config)?;
         let node = match host.containers.steps {
             Some(_) => host.containers.node(node).await?,
             None => path_text(node),
@@ -166,14 +173,14 @@ impl Job<'_> {
 
     /// Determines the image, entrypoint and arguments of a Docker action. The action's metadata
     /// takes precedence over the step's inputs.
-    async fn image(
+    async fn image_program(
         &self,
-        given: &Given<'_>,
-        (action, image, entrypoint): (&Prepared, &ActionImage, &str),
+        resolved: &ResolvedStep<'_>,
+        (action, image, entrypoint): (&PreparedAction, &ActionImage, &str),
         inputs: &Inputs,
-    ) -> Result<Program, NotHad> {
+    ) -> Result<Program, PrepareError> {
         let evaluate = |state: &JobState<'_>| {
-            let mut contexts = given.contexts.clone();
+            let mut contexts = resolved.contexts.clone();
             contexts.set("inputs", inputs.context.clone());
             let text = |text: &Text| state.text(text, &contexts);
             let arguments = image.args.as_ref().map(|all| all.iter().map(text).collect());
@@ -185,19 +192,19 @@ impl Job<'_> {
         };
         let evaluated = self.state.evaluate(evaluate).await;
         let (arguments, env): (Option<Vec<String>>, _) =
-            evaluated.map_err(|error: TextError| NotHad::config(error.to_string()))?;
+            evaluated.map_err(|error: TextError| PrepareError::config(error.to_string()))?;
         let of_step = |name: &str| inputs.values.get(name);
         let source = match image.image.strip_prefix("docker://") {
-            Some(name) => Source::Name(name.to_owned()),
+            Some(name) => ImageSource::Name(name.to_owned()),
             // Treat the value as an image name, such as one built by an earlier step. GitHub's
             // runner builds only files that are named like a Dockerfile.
             None if action.repository.is_none()
                 && !image.image.to_lowercase().contains("dockerfile")
                 && !image.image.contains("Containerfile") =>
             {
-                Source::Name(image.image.clone())
+                ImageSource::Name(image.image.clone())
             }
-            None => Source::File(action.folder.join(&image.image)),
+            None => ImageSource::File(action.directory.join(&image.image)),
         };
         Ok(Program::Image(Image {
             source,
@@ -209,25 +216,29 @@ impl Job<'_> {
                 image::arguments(of_step("args"), self.state.spec.hired.is_some())
             }),
             env,
-            port: self.admission.as_deref().map(Admission::port),
+            port: self.api_access.as_deref().map(RuntimeApiAccess::port),
         }))
     }
 
     /// Returns the environment variables through which actions reach the Actions runtime API. The
     /// first call registers the job with the API and masks its token.
-    pub(super) async fn services(
+    pub(super) async fn runtime_api_variables(
         &mut self,
         host: &mut Host<'_>,
     ) -> Result<Vec<(String, String)>, String> {
-        if self.admission.is_none() {
+        if self.api_access.is_none() {
             let github = |name: &str| self.state.github_member(name);
             let mode = self.state.spec.cache_mode.unwrap_or(CacheMode::Write);
-            let admission = host.results.admit(host.lease, host.blobs.clone(), mode, github).await;
+            let admission =
+                host.runtime_api.register_job(host.lease, host.blobs.clone(), mode, github).await;
             let admission = admission
                 .map_err(|error| format!("cannot start the cache and artifact service: {error}"))?;
-            self.state.secrets.add_new(&admission.token).map_err(|error| error.to_string())?;
+            self.state
+                .secrets
+                .add_generated(&admission.token)
+                .map_err(|error| error.to_string())?;
             if let Some(steps) = &mut host.containers.steps {
-                let opened = steps.open_door(admission.port(), self.state.workspace).await;
+                let opened = steps.forward_to_host(admission.port(), self.state.workspace).await;
                 opened.map_err(|error| {
                     format!(
                         "cannot forward the cache and artifact service's port into the job \
@@ -235,24 +246,24 @@ impl Job<'_> {
                     )
                 })?;
             }
-            self.admission = Some(Arc::new(admission));
+            self.api_access = Some(Arc::new(admission));
         }
         let forge = self.state.spec.hired.as_ref().zip(self.state.secrets.named(FORGE_TOKEN));
-        let variables = |admission: &Admission| match forge {
-            Some((hired, token)) => admission.variables_at(&token, &hired.server),
+        let variables = |admission: &RuntimeApiAccess| match forge {
+            Some((hired, token)) => admission.proxy_for_forge(&token, &hired.server),
             None => admission.variables().into(),
         };
-        Ok(self.admission.as_deref().map(variables).unwrap_or_default())
+        Ok(self.api_access.as_deref().map(variables).unwrap_or_default())
     }
 
     /// Enables OIDC token requests if the job may make them. This starts the runtime API before the
     /// first step, because `run` steps can request tokens too.
-    pub(super) async fn offer_identity(&mut self, host: &mut Host<'_>) -> Result<(), String> {
+    pub(super) async fn enable_oidc(&mut self, host: &mut Host<'_>) -> Result<(), String> {
         if self.state.spec.has_identity() {
-            self.services(host).await?;
-            let admission = self.admission.as_ref();
-            let variables = admission.map(|it| it.let_ask_for_identity(&self.state.secrets));
-            self.state.identity =
+            self.runtime_api_variables(host).await?;
+            let admission = self.api_access.as_ref();
+            let variables = admission.map(|it| it.enable_oidc(&self.state.secrets));
+            self.state.oidc_variables =
                 variables.transpose().map_err(|it| it.to_string())?.unwrap_or_default();
         }
         Ok(())
@@ -260,79 +271,80 @@ impl Job<'_> {
 
     async fn run_composite(
         &mut self,
-        place: &Place,
-        given: &Given<'_>,
-        (action, steps, inputs): (&Prepared, &[StepSpec], &Inputs),
+        place: &StepPosition,
+        resolved: &ResolvedStep<'_>,
+        (action, steps, inputs): (&PreparedAction, &[StepSpec], &Inputs),
         host: &mut Host<'_>,
-    ) -> Result<StepEnd, NotHad> {
-        let scope = self.scope_of(given, action, inputs).map_err(NotHad::config)?;
+    ) -> Result<StepEnd, PrepareError> {
+        let scope = self.composite_scope(resolved, action, inputs).map_err(PrepareError::config)?;
         let outer = std::mem::replace(&mut self.state.scope, scope);
-        let mut whole = StepEnd::success();
+        let mut combined = StepEnd::success();
         let mut refused = None;
         for (position, step) in steps.iter().enumerate() {
-            if self.is_over() || whole.lost || self.state.scope.is_over() {
+            if self.is_over() || combined.lost || self.state.scope.has_timed_out() {
                 break;
             }
-            if let Err(why) = self.count_turn().await {
+            if let Err(why) = self.count_nested_step().await {
                 refused = Some(why);
                 break;
             }
-            let turn = Box::pin(self.turn(&place.inner(position), step, host)).await;
-            let undecided = turn.undecided;
-            if turn.breaks {
+            let turn = Box::pin(self.run_step(&place.nested(position), step, host)).await;
+            let undecided = turn.has_invalid_condition;
+            if turn.fails_scope {
                 let now = || self.logs.lengths().get(&place.index).copied();
-                whole.failed_at = turn.end.failed_at.or_else(now);
+                combined.failed_at = turn.end.failed_at.or_else(now);
             }
-            whole.take_over(turn);
+            combined.merge_nested_step(turn);
             if undecided {
                 // As on GitHub, an invalid `if` skips the remaining steps, even those with
                 // `always()`.
                 break;
             }
         }
-        if self.ends.as_ref().is_some_and(CancellationToken::is_cancelled) {
-            self.notice_cancel();
+        if self.background_cancel.as_ref().is_some_and(CancellationToken::is_cancelled) {
+            self.check_cancellation();
         }
-        let outputs = self.state.evaluate(|state| outputs(state, given, &action.metadata)).await;
+        let outputs = self.state.evaluate(|state| outputs(state, resolved, &action.metadata)).await;
         let (over, scope) =
-            (self.state.scope.is_over(), std::mem::replace(&mut self.state.scope, outer));
-        self.stages.settle(place, &scope.steps);
-        whole.outcome = match scope.status {
+            (self.state.scope.has_timed_out(), std::mem::replace(&mut self.state.scope, outer));
+        self.stages.set_steps_context(place, &scope.steps);
+        combined.outcome = match scope.status {
             _ if over => Conclusion::Failure,
             Status::Success => Conclusion::Success,
             Status::Failure => Conclusion::Failure,
             Status::Cancelled => Conclusion::Cancelled,
         };
-        if self.signals.stop.is_cancelled() && !whole.stands
-            || whole.outcome == Conclusion::Cancelled
+        if self.signals.stop.is_cancelled() && !combined.is_own_failure
+            || combined.outcome == Conclusion::Cancelled
         {
-            (whole.outcome, whole.class, whole.stands) = (Conclusion::Cancelled, None, false);
-            whole.message = "cancelled".to_owned();
+            (combined.outcome, combined.class, combined.is_own_failure) =
+                (Conclusion::Cancelled, None, false);
+            combined.message = "cancelled".to_owned();
         } else if over {
-            let minutes = super::end::minutes(given.timeout);
-            (whole.class, whole.failed_at) = (Some(FailureClass::Timeout), None);
-            whole.message = format!("timed out after {minutes} minutes");
+            let minutes = super::end::minutes(resolved.timeout);
+            (combined.class, combined.failed_at) = (Some(FailureClass::Timeout), None);
+            combined.message = format!("timed out after {minutes} minutes");
         }
         match outputs {
-            Ok(outputs) => whole.outputs = outputs,
+            Ok(outputs) => combined.outputs = outputs,
             Err(message) => refused = refused.or(Some(message)),
         }
         if let Some(message) = refused {
             self.warn(place, &message);
-            whole.fail(message);
+            combined.fail(message);
         }
-        Ok(whole)
+        Ok(combined)
     }
 
     /// Creates the scope in which a composite action's steps run.
-    pub(super) fn scope_of(
+    pub(super) fn composite_scope(
         &self,
-        given: &Given<'_>,
-        action: &Prepared,
+        resolved: &ResolvedStep<'_>,
+        action: &PreparedAction,
         inputs: &Inputs,
     ) -> Result<Scope, String> {
         let outer = &self.state.scope;
-        let depth = outer.within.as_ref().map_or(0, |within| within.depth) + 1;
+        let depth = outer.composite.as_ref().map_or(0, |within| within.depth) + 1;
         if depth >= DEPTH_MAX {
             return Err(format!(
                 "`{}`: composite action nesting reached the depth limit of {DEPTH_MAX}",
@@ -340,48 +352,53 @@ impl Job<'_> {
             ));
         }
         let mut env = outer.env.clone();
-        for (name, text) in &given.step.env {
+        for (name, text) in &resolved.step.env {
             // Variable names can be expressions too.
-            let names = self.state.entries(name, text, &given.contexts).unwrap_or_default();
-            let own = names.into_iter().filter_map(|(name, _)| given.env.get_key_value(&name));
+            let names = self.state.entries(name, text, &resolved.contexts).unwrap_or_default();
+            let own = names.into_iter().filter_map(|(name, _)| resolved.env.get_key_value(&name));
             env.extend(own.map(|(name, value)| (name.clone(), value.clone())));
         }
-        let within = Within {
+        let within = CompositeAction {
             file: action.file.clone(),
-            step: self.state.step_id(&given.step.id).to_owned(),
+            step: self.state.step_id(&resolved.step.id).to_owned(),
             inputs: inputs.context.clone(),
-            folder: path_text(&action.folder),
+            directory: path_text(&action.directory),
             repository: action.repository.as_ref().map(|known| known.action.clone()),
-            job: outer.job(),
-            clock: given.timeout.map(|timeout| self.clock.another(timeout)),
+            job_status: outer.job_status(),
+            clock: resolved.timeout.map(|timeout| self.clock.child(timeout)),
             depth,
         };
-        Ok(Scope { env, within: Some(within), ..Scope::new() })
+        Ok(Scope { env, composite: Some(within), ..Scope::new() })
     }
 }
 
 impl StepEnd {
     /// Merges the result of one step into the result of its composite action.
-    pub(super) fn take_over(&mut self, turn: Turn) {
-        let Turn { name, end, breaks, .. } = turn;
+    pub(super) fn merge_nested_step(&mut self, turn: CompletedStep) {
+        let CompletedStep { name, end, fails_scope: breaks, .. } = turn;
         if breaks {
             self.message = format!("`{name}`: {}", end.message);
-            (self.class, self.exit, self.stands) = (end.class, end.exit, end.stands);
+            (self.class, self.exit, self.is_own_failure) =
+                (end.class, end.exit, end.is_own_failure);
         }
         self.lost |= end.lost;
-        self.tell(&end.summary, end.said.annotations);
+        self.append_summary_and_annotations(&end.summary, end.command_results.annotations);
     }
 }
 
-fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<Inputs, String> {
-    let StepKind::Uses { with, .. } = &given.step.kind else {
+fn inputs(
+    state: &JobState<'_>,
+    resolved: &ResolvedStep<'_>,
+    action: &PreparedAction,
+) -> Result<Inputs, String> {
+    let StepKind::Uses { with, .. } = &resolved.step.kind else {
         return Err("the step does not use an action".to_owned());
     };
     // In input expressions, `action_repository` and `action_ref` refer to the called action, not to
     // the caller.
-    let mut contexts = given.contexts.clone();
+    let mut contexts = resolved.contexts.clone();
     if let (Some(Value::Object(known)), Some(own)) =
-        (given.contexts.get("github"), &action.repository)
+        (resolved.contexts.get("github"), &action.repository)
     {
         let (mut github, RemoteAction { owner, repo, reference, .. }) =
             (Object::clone(known), &own.action);
@@ -389,7 +406,7 @@ fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<
         github.insert("action_ref", Value::string(reference.as_str()));
         contexts.set("github", Value::object(github));
     }
-    let mut written = as_written(state, &contexts, with)?;
+    let mut written = evaluate_with_in_order(state, &contexts, with)?;
     let small = written.iter().map(|(name, value)| (name.to_ascii_lowercase(), value.clone()));
     let mut values = BTreeMap::from_iter(small);
     let declared = &action.metadata.inputs;
@@ -434,10 +451,10 @@ fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<
 
 fn outputs(
     state: &JobState<'_>,
-    given: &Given<'_>,
+    resolved: &ResolvedStep<'_>,
     action: &Action,
 ) -> Result<Vec<(String, String)>, String> {
-    let contexts = state.contexts(&given.env, "");
+    let contexts = state.contexts(&resolved.env, "");
     let mut bytes = 0;
     let output = |(name, text): &(String, Text)| {
         let value = state.text(text, &contexts).map_err(|error| error.to_string())?;

@@ -30,8 +30,8 @@ use super::effects::Effects;
 use super::end::StepEnd;
 use super::stages::Stages;
 use super::state::JobState;
-use super::turn::{Place, Turn, name_of};
-use super::{Before, Host, Job, JobEnd};
+use super::turn::{CompletedStep, StepPosition, display_name};
+use super::{ContainerSetup, Host, Job, JobEnd};
 use crate::cached::History;
 
 /// Runs the job's top-level steps. All background steps have ended when this returns.
@@ -41,43 +41,43 @@ pub(super) async fn run_steps<'a>(job: &mut Job<'a>, host: &mut Host<'a>) {
         if job.is_over() {
             break;
         }
-        host.is_beside = !background.open.is_empty();
+        host.has_concurrent_steps = !background.pending.is_empty();
         if step.background {
             background.start(job, (index, step), host).await;
         } else if step.is_concurrent() {
-            background.control(job, index, step).await;
+            background.run_wait_or_cancel(job, index, step).await;
         } else {
-            background.beside(job.step(index, step, host)).await;
+            background.poll_alongside(job.run_top_level_step(index, step, host)).await;
         }
     }
     background.finish(job).await;
-    host.is_beside = false;
+    host.has_concurrent_steps = false;
 }
 
 /// The background steps of one job.
 struct Background<'a> {
-    running: FuturesUnordered<Pin<Box<dyn Future<Output = Ended> + Send + 'a>>>,
+    running: FuturesUnordered<Pin<Box<dyn Future<Output = FinishedStep> + Send + 'a>>>,
     /// Cancellation tokens of the steps that the job has not yet waited for, by step index.
-    open: BTreeMap<u32, CancellationToken>,
+    pending: BTreeMap<u32, CancellationToken>,
     /// Results of the steps in `pending` that have finished.
-    ended: BTreeMap<u32, Ended>,
-    turns: Arc<Semaphore>,
+    ended: BTreeMap<u32, FinishedStep>,
+    permits: Arc<Semaphore>,
     /// True if a step had already failed when it was cancelled. The job is marked as failed after
     /// its last step.
-    is_broken: bool,
+    has_deferred_failure: bool,
 }
 
 /// The result of a background step, with the state changes to apply when the job waits for it.
-struct Ended {
+struct FinishedStep {
     index: u32,
-    turn: Turn,
+    turn: CompletedStep,
     times_ms: (u64, u64),
-    told: Vec<Effects>,
+    effects: Vec<Effects>,
     annotations: Vec<Annotation>,
     stages: Stages,
     history: History,
     downloaded: Vec<steading_model::Digest>,
-    turns: u32,
+    nested_step_count: u32,
 }
 
 impl Default for Background<'_> {
@@ -85,17 +85,17 @@ impl Default for Background<'_> {
         let turns = Arc::new(Semaphore::new(BACKGROUND_STEPS_MAX));
         Self {
             running: FuturesUnordered::new(),
-            open: BTreeMap::new(),
+            pending: BTreeMap::new(),
             ended: BTreeMap::new(),
-            turns,
-            is_broken: false,
+            permits: turns,
+            has_deferred_failure: false,
         }
     }
 }
 
 impl<'a> Background<'a> {
     /// Awaits `work` while continuing to poll the background steps.
-    async fn beside<T>(&mut self, work: impl Future<Output = T>) -> T {
+    async fn poll_alongside<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::pin!(work);
         loop {
             tokio::select! {
@@ -112,19 +112,20 @@ impl<'a> Background<'a> {
         (index, step): (u32, &'a StepSpec),
         host: &mut Host<'a>,
     ) {
-        let place = Place { index, path: vec![index as usize] };
+        let place = StepPosition { index, path: vec![index as usize] };
         // If the step is skipped or cannot start, record that now so that the next step sees the
         // outcome.
-        let (started_ms, decided) = (job.now_ms(), self.beside(job.decide(step, false)).await);
+        let (started_ms, decided) =
+            (job.now_ms(), self.poll_alongside(job.decide(step, false)).await);
         if !decided.runs() {
-            let turn = Box::pin(job.follow(&place, step, decided, host)).await;
-            job.count(step, &turn.end);
-            return job.record(index, &step.id, turn, started_ms);
+            let turn = Box::pin(job.apply_decision(&place, step, decided, host)).await;
+            job.count_step(step, &turn.end);
+            return job.record_step(index, &step.id, turn, started_ms);
         }
         // Evaluate the step again in the forked state, because it has its own command files there.
         drop(decided);
         if matches!(step.kind, StepKind::Uses { .. })
-            && let Err(why) = self.beside(job.services(host)).await
+            && let Err(why) = self.poll_alongside(job.runtime_api_variables(host)).await
         {
             // Ignore the error here. An action that needs the service retries and reports the
             // failure.
@@ -134,27 +135,31 @@ impl<'a> Background<'a> {
             );
         }
         let beside = async {
-            let supervisor = host.supervisor.beside().await?;
-            Ok::<_, crate::process::SupervisorError>((supervisor, host.containers.beside().await?))
+            let supervisor = host.supervisor.concurrent_handle().await?;
+            Ok::<_, crate::process::SupervisorError>((
+                supervisor,
+                host.containers.concurrent_handle().await?,
+            ))
         };
-        let (mut supervisor, mut containers) = match self.beside(beside).await {
+        let (mut supervisor, mut containers) = match self.poll_alongside(beside).await {
             Ok(beside) => beside,
             Err(error) => {
-                let turn = Turn::of(step.id.clone(), StepEnd::lost(error), true);
-                return job.record(index, &step.id, turn, job.now_ms());
+                let turn = CompletedStep::of(step.id.clone(), StepEnd::lost(error), true);
+                return job.record_step(index, &step.id, turn, job.now_ms());
             }
         };
-        let Host { blobs, library, results, lease, has_bash, guard, .. } = *host;
+        let Host { blobs, library, runtime_api: results, lease, has_bash, guard, .. } = *host;
         let (agents, cache) = (host.agents.clone(), host.cache.clone());
         let (environment, runner) = (host.environment.clone(), host.runner.clone());
         let ends = CancellationToken::new();
-        let workspace = job.state.workspace.beside(index);
-        let (turns, signals) = (Arc::clone(&self.turns), job.signals.clone());
-        let (state, clock, stages) = (job.state.fork(), job.clock.clone(), job.stages.take(index));
-        self.open.insert(index, ends.clone());
-        let Job { since, turns: counted, debug, logs, progress, .. } = *job;
-        let (actions, with_pre) = (job.actions.clone(), job.with_pre.clone());
-        let (admission, matchers) = (job.admission.clone(), job.matchers.clone());
+        let workspace = job.state.workspace.for_concurrent_step(index);
+        let (turns, signals) = (Arc::clone(&self.permits), job.signals.clone());
+        let (state, clock, stages) =
+            (job.state.fork(), job.clock.clone(), job.stages.split_off(index));
+        self.pending.insert(index, ends.clone());
+        let Job { started_at: since, nested_step_count: counted, debug, logs, progress, .. } = *job;
+        let (actions, with_pre) = (job.actions.clone(), job.actions_with_pre.clone());
+        let (admission, matchers) = (job.api_access.clone(), job.matchers.clone());
         let run = async move {
             let mut host = Host {
                 supervisor: &mut supervisor,
@@ -166,30 +171,30 @@ impl<'a> Background<'a> {
                 runner,
                 has_bash,
                 library,
-                results,
+                runtime_api: results,
                 cache,
-                is_beside: true,
-                before: Before::default(),
+                has_concurrent_steps: true,
+                container_setup: ContainerSetup::default(),
                 guard,
             };
             let mut job = Job {
-                since,
+                started_at: since,
                 state: JobState { workspace: &workspace, ..state },
                 clock,
                 end: JobEnd::empty(),
                 failed_class: None,
                 has_failed: false,
                 actions,
-                with_pre,
-                turns: counted,
+                actions_with_pre: with_pre,
+                nested_step_count: counted,
                 stages,
-                admission,
+                api_access: admission,
                 matchers,
                 debug,
                 logs,
                 signals: &signals,
                 progress,
-                ends: Some(ends.clone()),
+                background_cancel: Some(ends.clone()),
             };
             let _turn = tokio::select! {
                 turn = turns.acquire() => turn.ok(),
@@ -199,42 +204,42 @@ impl<'a> Background<'a> {
             };
             let started_ms = job.now_ms();
             let turn = match ends.is_cancelled() {
-                true => job.unbegun(step),
+                true => job.cancelled_before_start(step),
                 false => {
                     let decided = job.decide(step, true).await;
-                    Box::pin(job.follow(&place, step, decided, &mut host)).await
+                    Box::pin(job.apply_decision(&place, step, decided, &mut host)).await
                 }
             };
             let done = v1::step_progress::Status::Done;
-            let conclusion = as_kept(turn.conclusion, ends.is_cancelled());
-            job.tell(index, &turn.name, done, Some((conclusion, &turn.end)), started_ms);
+            let conclusion = reported_conclusion(turn.conclusion, ends.is_cancelled());
+            job.report_progress(index, &turn.name, done, Some((conclusion, &turn.end)), started_ms);
             let times_ms = (started_ms, job.now_ms());
-            let Job { state, stages, turns, end, .. } = job;
+            let Job { state, stages, nested_step_count: turns, end, .. } = job;
             let annotations = end.result.annotations;
-            let told = state.told.unwrap_or_default();
-            Ended {
+            let told = state.deferred_effects.unwrap_or_default();
+            FinishedStep {
                 index,
                 turn,
                 times_ms,
-                told,
+                effects: told,
                 annotations,
                 stages,
                 history: state.history,
                 downloaded: state.downloaded,
-                turns,
+                nested_step_count: turns,
             }
         };
         self.running.push(Box::pin(run));
     }
 
     /// Runs a `wait` or `cancel` step.
-    async fn control(&mut self, job: &mut Job<'a>, index: u32, step: &StepSpec) {
+    async fn run_wait_or_cancel(&mut self, job: &mut Job<'a>, index: u32, step: &StepSpec) {
         let started_ms = job.now_ms();
         let name = step.name.as_ref().map_or(&step.id, |name| &name.value).clone();
-        job.tell(index, &name, v1::step_progress::Status::Running, None, started_ms);
+        job.report_progress(index, &name, v1::step_progress::Status::Running, None, started_ms);
         let steps = &job.state.spec.steps;
         let is_one = |at: &u32, id: &String| steps[*at as usize].id.eq_ignore_ascii_case(id);
-        let position = |id: &String| self.open.keys().copied().find(|at| is_one(at, id));
+        let position = |id: &String| self.pending.keys().copied().find(|at| is_one(at, id));
         let (wanted, verb): (Vec<u32>, _) = match &step.kind {
             StepKind::Wait { steps: Some(ids) } => {
                 (ids.iter().filter_map(position).collect(), "Waiting for background steps:")
@@ -242,18 +247,18 @@ impl<'a> Background<'a> {
             StepKind::Cancel { step } => {
                 (position(step).into_iter().collect(), "Cancelling background step:")
             }
-            _ => (self.open.keys().copied().collect(), "Waiting for background steps:"),
+            _ => (self.pending.keys().copied().collect(), "Waiting for background steps:"),
         };
-        let place = Place { index, path: vec![index as usize] };
-        let name_of = |at: &u32| name_of(&job.state, &steps[*at as usize], None);
+        let place = StepPosition { index, path: vec![index as usize] };
+        let name_of = |at: &u32| display_name(&job.state, &steps[*at as usize], None);
         let names: Vec<String> = wanted.iter().map(name_of).collect();
         let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        job.say(&place, &format!("{verb} {names}"));
+        job.log_to_step(&place, &format!("{verb} {names}"));
         if matches!(step.kind, StepKind::Cancel { .. }) {
-            wanted.iter().filter_map(|at| self.open.get(at)).for_each(CancellationToken::cancel);
+            wanted.iter().filter_map(|at| self.pending.get(at)).for_each(CancellationToken::cancel);
         }
         let ended = matches!(step.kind, StepKind::Cancel { .. });
-        let failed = self.settle(job, &wanted, ended).await;
+        let failed = self.wait_and_apply(job, &wanted, ended).await;
         let outcome = match &step.kind {
             StepKind::Wait { .. } if !failed.is_empty() => Conclusion::Failure,
             _ => Conclusion::Success,
@@ -264,24 +269,24 @@ impl<'a> Background<'a> {
             format!("background steps failed: {}", failed.join(", "))
         };
         let end = StepEnd::new(outcome, message);
-        job.count(step, &end);
-        job.state.ended(&step.id, &end.outputs, outcome, outcome);
-        job.record(index, &step.id, Turn::of(name, end, false), started_ms);
+        job.count_step(step, &end);
+        job.state.record_step_result(&step.id, &end.outputs, outcome, outcome);
+        job.record_step(index, &step.id, CompletedStep::of(name, end, false), started_ms);
     }
 
     /// Waits for all remaining background steps, so that none runs during the post steps.
     async fn finish(&mut self, job: &mut Job<'a>) {
-        let all: Vec<u32> = self.open.keys().copied().collect();
+        let all: Vec<u32> = self.pending.keys().copied().collect();
         if job.end.lost {
             // The steps that would have cancelled these will never run.
-            self.open.values().for_each(CancellationToken::cancel);
+            self.pending.values().for_each(CancellationToken::cancel);
         }
         if self.ended.len() < all.len() {
             job.log_line("Waiting for the remaining background steps to finish");
         }
-        self.settle(job, &all, false).await;
-        if self.is_broken {
-            job.state.concluded(Conclusion::Failure);
+        self.wait_and_apply(job, &all, false).await;
+        if self.has_deferred_failure {
+            job.state.update_status(Conclusion::Failure);
         }
     }
 
@@ -290,42 +295,67 @@ impl<'a> Background<'a> {
     ///
     /// `ended` is true for a `cancel` step. A failure then does not cause later steps to be
     /// skipped.
-    async fn settle(&mut self, job: &mut Job<'a>, wanted: &[u32], ended: bool) -> Vec<String> {
+    async fn wait_and_apply(
+        &mut self,
+        job: &mut Job<'a>,
+        wanted: &[u32],
+        ended: bool,
+    ) -> Vec<String> {
         while wanted.iter().any(|at| !self.ended.contains_key(at)) {
             let Some(ended) = self.running.next().await else { break };
             self.ended.insert(ended.index, ended);
         }
         let mut failed = Vec::new();
         for at in wanted {
-            self.open.remove(at);
+            self.pending.remove(at);
             let Some(it) = self.ended.remove(at) else { continue };
-            let Ended { index, turn, times_ms, told, annotations, stages, history, turns, .. } = it;
+            let FinishedStep {
+                index,
+                turn,
+                times_ms,
+                effects: told,
+                annotations,
+                stages,
+                history,
+                nested_step_count: turns,
+                ..
+            } = it;
             job.state.downloaded.extend(it.downloaded);
             let step = &job.state.spec.steps[index as usize];
-            job.tell_job(index, "", annotations);
+            job.add_summary_and_annotations(index, "", annotations);
             told.iter().for_each(|effects| job.state.apply(effects));
-            job.stages.give_back(stages);
+            job.stages.merge(stages);
             job.state.history.join(history);
-            job.turns = job.turns.max(turns);
+            job.nested_step_count = job.nested_step_count.max(turns);
             let before = job.state.scope.status;
-            job.state.ended(&step.id, &turn.end.outputs, turn.end.outcome, turn.conclusion);
+            job.state.record_step_result(
+                &step.id,
+                &turn.end.outputs,
+                turn.end.outcome,
+                turn.conclusion,
+            );
             let breaks = before != job.state.scope.status;
             if breaks && ended {
-                (job.state.scope.status, self.is_broken) = (before, true);
+                (job.state.scope.status, self.has_deferred_failure) = (before, true);
             }
             if turn.conclusion == Conclusion::Failure {
                 failed.push(turn.name.clone());
             }
-            job.count(step, &turn.end);
-            let conclusion = as_kept(turn.conclusion, ended);
-            job.keep(index, &step.id, Turn { breaks, conclusion, ..turn }, times_ms);
+            job.count_step(step, &turn.end);
+            let conclusion = reported_conclusion(turn.conclusion, ended);
+            job.store_step_result(
+                index,
+                &step.id,
+                CompletedStep { fails_scope: breaks, conclusion, ..turn },
+                times_ms,
+            );
         }
         failed
     }
 }
 
 /// Reports a cancelled step as successful if the workflow itself cancelled the step.
-fn as_kept(conclusion: Conclusion, was_wanted: bool) -> Conclusion {
+fn reported_conclusion(conclusion: Conclusion, was_wanted: bool) -> Conclusion {
     if was_wanted && conclusion == Conclusion::Cancelled { Conclusion::Success } else { conclusion }
 }
 
@@ -339,26 +369,26 @@ impl JobState<'_> {
             secrets: self.secrets.clone(),
             scope: self.scope.clone(),
             env: self.env.clone(),
-            identity: self.identity.clone(),
+            oidc_variables: self.oidc_variables.clone(),
             path: self.path.clone(),
             history: self.history.fork(),
-            source_at: self.source_at.clone(),
+            source_dir: self.source_dir.clone(),
             downloaded: Vec::new(),
             contexts: self.contexts.clone(),
             github: self.github.clone(),
-            around: self.around.clone(),
+            job_context: self.job_context.clone(),
             hashes: Mutex::default(),
             threads: TaskTracker::new(),
             stop: self.stop.clone(),
-            told: Some(Vec::new()),
+            deferred_effects: Some(Vec::new()),
         }
     }
 }
 
 impl Job<'_> {
     /// The result of a background step that was cancelled before it started.
-    fn unbegun(&self, step: &StepSpec) -> Turn {
+    fn cancelled_before_start(&self, step: &StepSpec) -> CompletedStep {
         let end = StepEnd::new(Conclusion::Cancelled, "cancelled");
-        Turn::of(name_of(&self.state, step, None), end, false)
+        CompletedStep::of(display_name(&self.state, step, None), end, false)
     }
 }

@@ -10,10 +10,10 @@ use steading_model::FailureClass;
 use steading_pipeline::job::CacheSpec;
 
 use super::Host;
-use super::door::offer_door;
-use super::end::{Executed, StepEnd, end_of};
-use super::given::{Given, Script, Work};
-use super::of_the_run::{has_options, variables_of_the_run};
+use super::door::start_cache_proxy_if_needed;
+use super::end::{Executed, StepEnd, result_of_exit};
+use super::given::{ResolvedStep, Script, StepContext};
+use super::of_the_run::{has_options, run_specific_variables};
 use super::output::StepOutput;
 use super::state::JobState;
 use crate::cached::platform::{Platform, jdk};
@@ -22,7 +22,7 @@ use crate::cached::{
     name_of_job, name_of_step, run, steers_builds,
 };
 use crate::sandbox::Support;
-use crate::tools::JobDoor;
+use crate::tools::JobCacheProxy;
 use crate::workspace::EVENT_FILE;
 
 /// The agent's services and settings that cached steps use.
@@ -42,15 +42,15 @@ pub struct CacheHost<'a> {
     /// The cache scopes that the job reads from and writes to.
     pub scopes: Scopes,
     /// True once the job has been warned that this agent cannot isolate steps.
-    pub isolation_told: bool,
+    pub isolation_warned: bool,
     /// Uploads results in the background. If `None`, a step ends only after its result is stored.
-    pub behind: Option<Arc<Behind>>,
+    pub write_behind: Option<Arc<Behind>>,
     /// The job's cache proxy for build tools.
-    pub door: Option<Arc<JobDoor>>,
+    pub cache_proxy: Option<Arc<JobCacheProxy>>,
 }
 
 /// Whether the sandbox either sets this variable itself or does not need it.
-fn is_of_any_step(name: &str) -> bool {
+fn is_standard_variable(name: &str) -> bool {
     const OWN: [&str; 15] = [
         "CI", "HOME", "HOSTNAME", "LANG", "LOGNAME", "OLDPWD", "PATH", "PWD", "SHELL", "SHLVL",
         "TERM", "TMPDIR", "TZ", "USER", "_",
@@ -72,24 +72,24 @@ fn expands(script: &str, name: &str) -> bool {
 /// An error means that the caller must run the script uncached. It contains the reason if the step
 /// declared a cache.
 pub(super) async fn through_cache(
-    mut work: Work<'_, '_, '_>,
+    mut work: StepContext<'_, '_, '_>,
     script: &Script,
     mark: Option<[u8; 32]>,
 ) -> Result<Executed, Option<String>> {
-    let spec = work.given.step.cache.as_ref().ok_or(None)?;
-    let why = if work.host.is_beside {
+    let spec = work.resolved.step.cache.as_ref().ok_or(None)?;
+    let why = if work.host.has_concurrent_steps {
         "the step runs concurrently with another step".to_owned()
     } else if work.host.containers.steps.is_some() {
         "the step runs in a container".to_owned()
     } else {
         begin_dated(work.state, mark).await;
-        match run_cached(work.lend(), spec, script).await {
+        match run_cached(work.reborrow(), spec, script).await {
             Ok(done) => return Ok(done),
             Err(why) => why.to_string(),
         }
     };
     work.output.line(&format!("[steading] not cached: {why}"));
-    offer_door(work).await;
+    start_cache_proxy_if_needed(work).await;
     Err(Some(format!("not cached: {why}")))
 }
 
@@ -100,7 +100,7 @@ pub(super) async fn begin_dated(state: &mut JobState<'_>, mark: Option<[u8; 32]>
 }
 
 async fn run_cached(
-    Work { state, host, given, output, cancel }: Work<'_, '_, '_>,
+    StepContext { state, host, resolved, output, cancel }: StepContext<'_, '_, '_>,
     spec: &CacheSpec,
     script: &Script,
 ) -> Result<Executed, CachedError> {
@@ -123,10 +123,10 @@ async fn run_cached(
     // The sandbox does not set `TERM`, so pass on the host's value if the step lists it.
     let terminal = host.environment.iter().filter(|it| it.0 == "TERM" && spec.env.contains(it.0));
     env.extend(terminal.map(|(name, value)| (name.clone(), value.clone())));
-    env.extend(given.env.clone());
+    env.extend(resolved.env.clone());
     let is_dropped = |(name, value): &(&String, &String)| {
         let is_java = *name == "JAVA_HOME" && jdk(Path::new(value)).is_some();
-        !env.contains_key(*name) && !is_of_any_step(name) && !is_java
+        !env.contains_key(*name) && !is_standard_variable(name) && !is_java
     };
     let mut dropped = host.environment.iter().filter(is_dropped).map(|(name, _)| name);
     if let Some(name) = dropped.find(|it| spec.env.contains(it) || expands(&script.text, it)) {
@@ -135,22 +135,23 @@ async fn run_cached(
              cached steps; set the variable in `env`"
         )));
     }
-    let own = state.github_variables(&given.step.id).into_iter().chain(host.runner_variables());
+    let own = state.github_variables(&resolved.step.id).into_iter().chain(host.runner_variables());
     let of_the_runner: Vec<(String, String)> = own.collect();
     env.retain(|name, _| of_the_runner.iter().all(|(own, _)| own != name));
-    let working_directory = relative(&script.working_directory, &state.workspace.seen().workspace);
+    let working_directory =
+        relative(&script.working_directory, &state.workspace.step_paths().workspace);
     let inputs = (!spec.whole).then(|| format!("[{}]", spec.inputs.join(", ")));
     let mut spec = spec.clone();
     // Always include the variables in the step's own `env`, even if the script does not mention
     // them.
-    spec.env.extend(given.step.env.iter().map(|(name, _)| name.clone()));
-    let mut of_the_run = variables_of_the_run(state, given.step);
+    spec.env.extend(resolved.step.env.iter().map(|(name, _)| name.clone()));
+    let mut of_the_run = run_specific_variables(state, resolved.step);
     of_the_run.retain(|name| !env.get(name).is_some_and(|it| has_options(it)));
     let request = Request {
         name: format!(
             "{}\n{}",
             name_of_job(state.spec),
-            name_of_step(&state.spec.steps, given.step)
+            name_of_step(&state.spec.steps, resolved.step)
         ),
         spec,
         script: script.shell.script(&script.text),
@@ -158,13 +159,13 @@ async fn run_cached(
         env,
         of_the_runner,
         of_the_run,
-        path_prefix: super::effects::path_before(&state.path, state.workspace, &given.env),
+        path_prefix: super::effects::path_before(&state.path, state.workspace, &resolved.env),
         working_directory: working_directory.to_owned(),
         workspace: state.workspace.clone(),
         history: state.history.clone(),
         secrets: state.secrets.clone(),
         scopes: Scopes { mode: state.spec.cache_mode, ..host.cache.scopes.clone() },
-        timeout: given.timeout,
+        timeout: resolved.timeout,
     };
     let context = Context {
         blobs: host.blobs,
@@ -175,28 +176,28 @@ async fn run_cached(
         program: host.cache.program,
         scratch: &host.cache.scratch,
         agent: host.cache.agent,
-        behind: host.cache.behind.as_deref(),
+        behind: host.cache.write_behind.as_deref(),
     };
-    let heard = output.heard();
-    output.works_in(Some(host.cache.scratch.join("workspace")));
+    let checkpoint = output.checkpoint();
+    output.set_workspace_override(Some(host.cache.scratch.join("workspace")));
     let ran = Box::pin(run(context, request, output, cancel)).await;
-    output.works_in(None);
+    output.set_workspace_override(None);
     Ok(match ran {
         Err(error) if error.is_harmless() => {
-            output.take_back(heard);
+            output.restore(checkpoint);
             return Err(error);
         }
         Ok(ran) => {
-            tell(host, &ran, output);
+            log_notes(host, &ran, output);
             if let Some(inputs) = inputs.filter(|_| is_unexplained(&ran)) {
                 output.line(&format!(
                     "[steading] a cached step can read only its `inputs`: {inputs}"
                 ));
             }
-            let home = given.env.get("HOME").or_else(|| host.environment.get("HOME"));
+            let home = resolved.env.get("HOME").or_else(|| host.environment.get("HOME"));
             let event = state.workspace.shared_file(EVENT_FILE);
             let effects = ran.effects.in_job(home, &event.to_string_lossy());
-            Ok(ended(Ran { effects, ..ran }, given))
+            Ok(to_step_result(Ran { effects, ..ran }, resolved))
         }
         Err(error @ CachedError::Supervisor(_)) => Err(StepEnd::lost(error)),
         Err(error) => {
@@ -211,9 +212,9 @@ async fn run_cached(
 }
 
 /// Writes the step cache's notes and warnings to the step's log.
-fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
+fn log_notes(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
     if let Support::Missing(why) = &ran.isolation
-        && !std::mem::replace(&mut host.cache.isolation_told, true)
+        && !std::mem::replace(&mut host.cache.isolation_warned, true)
     {
         output.line(&format!(
             "##[warning]step results are not stored in the cache because this agent cannot \
@@ -248,8 +249,8 @@ fn is_unexplained(ran: &Ran) -> bool {
     ran.exit.code.is_some_and(|code| code != 0) && ran.undeclared.is_empty()
 }
 
-fn ended(ran: Ran, given: &Given<'_>) -> (StepEnd, SideEffects) {
-    let mut end = end_of(ran.exit, given.timeout);
+fn to_step_result(ran: Ran, resolved: &ResolvedStep<'_>) -> (StepEnd, SideEffects) {
+    let mut end = result_of_exit(ran.exit, resolved.timeout);
     if ran.succeeded() {
         end.message = ran.again.clone().unwrap_or_default();
     }

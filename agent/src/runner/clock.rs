@@ -46,11 +46,11 @@ impl Clock {
     }
 
     /// Starts a new clock that pauses together with this one.
-    pub(super) fn another(&self, timeout: Duration) -> Self {
+    pub(super) fn child(&self, timeout: Duration) -> Self {
         Self::new(timeout, self.lease.clone())
     }
 
-    pub(super) fn left(&self) -> Duration {
+    pub(super) fn remaining(&self) -> Duration {
         self.end().saturating_duration_since(Instant::now())
     }
 
@@ -63,9 +63,9 @@ impl Clock {
     }
 
     /// Waits until [`Self::is_over`].
-    pub(super) async fn over(&self) {
+    pub(super) async fn expired(&self) {
         while !self.is_over() {
-            tokio::time::sleep(self.left().max(Duration::from_millis(FROZEN_POLL_MS))).await;
+            tokio::time::sleep(self.remaining().max(Duration::from_millis(FROZEN_POLL_MS))).await;
         }
     }
 

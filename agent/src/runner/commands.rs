@@ -65,9 +65,9 @@ pub(super) enum Piece<'a> {
 /// Plain text is passed on immediately, and only a possible command is buffered until its line
 /// ends. Invalid UTF-8 is replaced, so that it cannot hide an adjacent command or secret.
 #[derive(Debug, Default)]
-pub(super) struct Lines {
+pub(super) struct LineSplitter {
     /// The bytes of an incomplete UTF-8 character.
-    cut: Vec<u8>,
+    partial_char: Vec<u8>,
     /// The buffered start of a possible command. Empty while plain text is being passed on.
     line: String,
     /// True if the current line is known to be plain text.
@@ -77,16 +77,16 @@ pub(super) struct Lines {
     after_command: bool,
 }
 
-impl Lines {
+impl LineSplitter {
     /// Consumes `bytes` and calls `is_command` for each complete piece. The callback returns true
     /// if the piece was a command.
     pub(super) fn push(&mut self, bytes: &[u8], mut is_command: impl FnMut(Piece<'_>) -> bool) {
-        if self.cut.is_empty()
+        if self.partial_char.is_empty()
             && let Ok(text) = std::str::from_utf8(bytes)
         {
             return self.take(text, &mut is_command);
         }
-        let mut all = std::mem::take(&mut self.cut);
+        let mut all = std::mem::take(&mut self.partial_char);
         all.extend_from_slice(bytes);
         let mut text = String::with_capacity(all.len());
         let mut chunks = all.utf8_chunks().peekable();
@@ -95,7 +95,7 @@ impl Lines {
             match std::str::from_utf8(chunk.invalid()) {
                 // The character is incomplete rather than invalid, so wait for more bytes.
                 Err(error) if error.error_len().is_none() && chunks.peek().is_none() => {
-                    self.cut = chunk.invalid().to_vec();
+                    self.partial_char = chunk.invalid().to_vec();
                 }
                 Err(_) => text.push(char::REPLACEMENT_CHARACTER),
                 Ok(_) => (),
@@ -106,7 +106,7 @@ impl Lines {
 
     /// Flushes buffered data at the end of the stream.
     pub(super) fn finish(&mut self, mut is_command: impl FnMut(Piece<'_>) -> bool) {
-        if !std::mem::take(&mut self.cut).is_empty() {
+        if !std::mem::take(&mut self.partial_char).is_empty() {
             self.take(char::REPLACEMENT_CHARACTER.encode_utf8(&mut [0; 4]), &mut is_command);
         }
         let line = std::mem::take(&mut self.line);
@@ -169,12 +169,12 @@ impl Lines {
 
 /// Recognizes commands in both output streams of a step, honouring `stop-commands`.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Commands {
+pub(super) struct CommandReader {
     /// The token that resumes command processing after `::stop-commands::`.
     stop_token: Option<String>,
 }
 
-impl Commands {
+impl CommandReader {
     /// Treats all lines as text until `::TOKEN::` appears.
     pub(super) fn stop(&mut self, token: String) {
         self.stop_token = Some(token);
@@ -269,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_follow_a_table() {
+    fn commands_are_separated_from_text() {
         check("plain\n", "text plain\n");
         check("::debug::hello\n", "debug [] hello");
         check("  ::debug::hello\r\n", "debug [] hello");
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_carriage_return_ends_a_line_and_bytes_that_are_no_text_hide_no_command() {
+    fn commands_are_found_after_carriage_returns_and_invalid_utf8() {
         check("50%\r::notice::seen\r\n", "notice [] seen; text 50%\r");
         check("50%\r::notice::seen\rrest\n", "notice [] seen; text 50%\rrest\n");
         check("::unknown::x\r\n", "text ::unknown::x\r\n");
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn nothing_is_a_command_between_a_stop_and_its_token() {
         let mut seen = Vec::new();
-        let mut commands = Commands::default();
+        let mut commands = CommandReader::default();
         for line in
             ["::stop-commands::T0\n", "::error::no\n", "::T1::\n", "::T0::\n", "::error::yes\n"]
         {
@@ -319,7 +319,7 @@ mod tests {
     #[test]
     fn text_does_not_wait_for_its_newline() {
         let mut passed = String::new();
-        Lines::default().push(b"progress 10%", |piece| match piece {
+        LineSplitter::default().push(b"progress 10%", |piece| match piece {
             Piece::Text(text) => {
                 passed.push_str(text);
                 false
@@ -334,7 +334,7 @@ mod tests {
         let input = input.as_ref();
         for size in 1..=input.len() {
             let (mut text, mut found) = (String::new(), Vec::new());
-            let (mut lines, mut commands) = (Lines::default(), Commands::default());
+            let (mut lines, mut commands) = (LineSplitter::default(), CommandReader::default());
             let mut each = |piece: Piece<'_>| {
                 let line = match piece {
                     Piece::Line(line) => line,

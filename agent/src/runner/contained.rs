@@ -6,9 +6,9 @@ use steading_pipeline::expression::{Contexts, Value};
 use steading_pipeline::job::{ContainerSpec, JobSpec, Text};
 
 use super::state::{JobState, TextError, is_expression};
-use crate::containers::{Wanted, WantedByJob};
+use crate::containers::{ContainerRequest, JobContainerRequests};
 use crate::mask::Secrets;
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 use crate::workspace::Workspace;
 
 /// Evaluates the job's container and service settings, before its first step.
@@ -16,13 +16,13 @@ use crate::workspace::Workspace;
 /// # Errors
 ///
 /// Fails if an expression cannot be evaluated.
-pub(crate) async fn wanted_containers(
+pub(crate) async fn evaluate_containers(
     spec: &JobSpec,
     secrets: &BTreeMap<String, String>,
     workspace: &Workspace,
     runner: &BTreeMap<String, String>,
-) -> Result<WantedByJob, NotHad> {
-    let failed = |error: TextError| NotHad::config(error.to_string());
+) -> Result<JobContainerRequests, PrepareError> {
+    let failed = |error: TextError| PrepareError::config(error.to_string());
     let mut state = JobState::new(spec, workspace, Secrets::of(secrets), secrets, runner);
     state.env = state.evaluate(JobState::job_env).await.map_err(failed)?;
     let wanted = |state: &JobState<'_>| {
@@ -32,7 +32,7 @@ pub(crate) async fn wanted_containers(
             .services
             .iter()
             .map(|(name, service)| Ok((name.clone(), evaluated(state, service, &contexts)?)));
-        Ok(WantedByJob {
+        Ok(JobContainerRequests {
             name: spec.name.clone(),
             repository: state.github_member("repository").unwrap_or_default(),
             steps: steps.transpose()?,
@@ -47,7 +47,7 @@ fn evaluated(
     state: &JobState<'_>,
     spec: &ContainerSpec,
     contexts: &Contexts,
-) -> Result<Wanted, TextError> {
+) -> Result<ContainerRequest, TextError> {
     let text = |text: &Text| state.text(text, contexts);
     // An expression may evaluate to a list of any length.
     let all = |given: &[Text]| -> Result<Vec<String>, TextError> {
@@ -72,7 +72,7 @@ fn evaluated(
     };
     // Like GitHub's runner, use the job's token to log in to ghcr.io.
     let token = state.github_member("actor").zip(state.github_member("token"));
-    Ok(Wanted {
+    Ok(ContainerRequest {
         image: spec.image.clone(),
         env,
         credentials,

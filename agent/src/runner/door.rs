@@ -4,41 +4,43 @@ use std::io;
 
 use steading_pipeline::job::StepKind;
 
-use super::given::{Work, environment};
-use crate::tools::own_server;
+use super::given::{StepContext, environment};
+use crate::tools::isolate_sccache_server;
 
 /// Starts the cache proxy if the step appears to use a build tool that supports it. If the proxy
 /// fails to start, tools run without a remote cache. Steps that run through the step cache never
 /// use the proxy.
-pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_, '_, '_>) {
+pub(super) async fn start_cache_proxy_if_needed(
+    StepContext { state, host, resolved, output, .. }: StepContext<'_, '_, '_>,
+) {
     // In a job container, port forwarding set up by a concurrent step would end with that step.
-    let is_passing = host.is_beside && host.containers.steps.is_some();
-    let Some(door) = host.cache.door.clone().filter(|_| !is_passing) else { return };
-    let own = match &given.step.kind {
+    let is_temporary = host.has_concurrent_steps && host.containers.steps.is_some();
+    let Some(door) = host.cache.cache_proxy.clone().filter(|_| !is_temporary) else { return };
+    let own = match &resolved.step.kind {
         StepKind::Run { script, .. } => script.value.as_str(),
         StepKind::Uses { action, .. } => action,
         StepKind::Wait { .. } | StepKind::Cancel { .. } => return,
     };
-    let (said, workspace) = (given.env.values().map(String::as_str), state.workspace);
+    let (env_values, workspace) = (resolved.env.values().map(String::as_str), state.workspace);
     // These sccache commands only talk to a running server, so they do not need the proxy.
     let own = ["--show-", "-s", "--stop-"]
         .iter()
         .fold(own.to_owned(), |own, it| own.replace(&format!("sccache {it}"), ""));
-    if !door.is_wanted(said.chain([&*own]), || workspace.open().ok()) {
+    if !door.is_wanted(env_values.chain([&*own]), || workspace.open().ok()) {
         return;
     }
     let (secrets, container) = (&state.secrets, &mut host.containers.steps);
     let prepare = |address: std::net::SocketAddr, token: String| async move {
-        secrets.add_new(&token).map_err(io::Error::other)?;
+        secrets.add_generated(&token).map_err(io::Error::other)?;
         match container {
-            Some(container) => container.open_door(address.port(), workspace).await,
+            Some(container) => container.forward_to_host(address.port(), workspace).await,
             None => Ok(()),
         }
     };
     match Box::pin(door.open(prepare)).await {
         // Use a new sccache server, because one started by an earlier step is not configured for
         // the proxy.
-        Ok(_) => own_server(&mut host.environment, &workspace.seen().temp),
+        Ok(_) => isolate_sccache_server(&mut host.environment, &workspace.step_paths().temp),
         Err(error) => output.line(&format!(
             "[steading] cannot start the cache proxy, so build tools run without a remote cache: \
              {error}"
@@ -47,8 +49,8 @@ pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_,
 }
 
 /// Makes the cache proxy read-only if the step's environment or `script` contains the forge token.
-pub(super) fn stop_writes_for_token(work: &Work<'_, '_, '_>, script: &str) {
-    let Some(door) = &work.host.cache.door else { return };
+pub(super) fn stop_writes_for_token(work: &StepContext<'_, '_, '_>, script: &str) {
+    let Some(door) = &work.host.cache.cache_proxy else { return };
     // Build the environment lazily, because it is needed only if the job has a token.
     let values = std::iter::once_with(|| environment(work)).flatten().map(|(_, value)| value);
     door.stop_writes_for(values.chain([script.to_owned()]));

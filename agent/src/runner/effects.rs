@@ -12,7 +12,7 @@ use crate::workspace::Workspace;
 
 /// For each command file: its environment variable, its member of the `github` context, and its
 /// file name.
-pub(super) const FILES: [(&str, &str, &str); 5] = [
+pub(super) const COMMAND_FILES: [(&str, &str, &str); 5] = [
     ("GITHUB_ENV", "env", "set_env"),
     ("GITHUB_OUTPUT", "output", "set_output"),
     ("GITHUB_PATH", "path", "add_path"),
@@ -22,7 +22,7 @@ pub(super) const FILES: [(&str, &str, &str); 5] = [
 
 /// Creates the empty command files for a step.
 pub(super) fn prepare_files(workspace: &Workspace) -> io::Result<()> {
-    workspace.begin_step(FILES.iter().map(|(_, _, file)| *file))
+    workspace.begin_step(COMMAND_FILES.iter().map(|(_, _, file)| *file))
 }
 
 /// Reads and removes a step's command files.
@@ -35,7 +35,7 @@ pub(super) fn collect_files(
     is_last: bool,
     mask: impl Fn(&str) -> String,
 ) -> io::Result<SideEffects> {
-    let files = || FILES.iter().map(|(_, _, file)| *file);
+    let files = || COMMAND_FILES.iter().map(|(_, _, file)| *file);
     // Remove the files on error too, so that the next step gets fresh ones.
     let take = |name: &str| {
         workspace
@@ -92,7 +92,7 @@ pub(super) fn path_before(
     env: &BTreeMap<String, String>,
 ) -> Vec<String> {
     let is_wanted = |folder: &String| !path.contains(folder) && !env.contains_key("PATH");
-    let programs = workspace.programs().into_iter().filter(is_wanted);
+    let programs = workspace.user_bin_dirs().into_iter().filter(is_wanted);
     path.iter().cloned().chain(programs).collect()
 }
 
@@ -102,12 +102,12 @@ impl Effects {
         effects.env = effects.entries("GITHUB_ENV", &written.env);
         effects.output = effects.entries("GITHUB_OUTPUT", &written.output);
         effects.state = effects.entries("GITHUB_STATE", &written.state);
-        if effects.env.iter().any(is_barred) {
+        if effects.env.iter().any(is_blocked_variable) {
             effects
                 .ignored
                 .push("`NODE_OPTIONS` cannot be set through GITHUB_ENV and was ignored".into());
         }
-        effects.env.retain(|variable| !is_barred(variable));
+        effects.env.retain(|variable| !is_blocked_variable(variable));
         // Truncate at the first NUL byte, which an environment variable cannot contain.
         effects.env.iter_mut().for_each(|(_, it)| it.truncate(it.find('\0').unwrap_or(it.len())));
         if written.summary.len() > SUMMARY_BYTES_MAX {
@@ -125,7 +125,7 @@ impl Effects {
     /// Adds the values from the deprecated `set-env` and `add-path` commands. They apply before the
     /// values from the command files.
     pub(super) fn add_unsecure(&mut self, env: Vec<(String, String)>, path: Vec<String>) {
-        self.env.splice(..0, env.into_iter().filter(|variable| !is_barred(variable)));
+        self.env.splice(..0, env.into_iter().filter(|variable| !is_blocked_variable(variable)));
         if !path.is_empty() {
             self.path = [path.join("\n"), std::mem::take(&mut self.path)].join("\n");
         }
@@ -145,7 +145,7 @@ impl Effects {
 
 /// Whether a step may not export this variable. `NODE_OPTIONS` would let the step inject code into
 /// every later Node.js process.
-fn is_barred((name, _): &(String, String)) -> bool {
+fn is_blocked_variable((name, _): &(String, String)) -> bool {
     name.eq_ignore_ascii_case("NODE_OPTIONS")
 }
 
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_count_as_documents_have_them() {
+    fn size_matches_the_json_encoding() {
         for text in ["", "plain é", "\"a\\b\"\n\t\r", "\u{0}\u{1b}[0m\u{7f}"] {
             assert_eq!(written(text) + 2, serde_json::to_string(text).unwrap().len());
         }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use steading_base::now_ms;
 use steading_model::limits::STAGES_FROM;
-use steading_model::{Conclusion, FailureClass, StepCounts, duration_text};
+use steading_model::{Conclusion, FailureClass, StepCounts, format_duration_ms};
 use steading_pipeline::expression::Status;
 use steading_pipeline::job::{JobResult, StepResult};
 use steading_proto::v1;
 
-use super::output::Said;
+use super::output::CommandResults;
 use crate::cached::SideEffects;
 use crate::process::Exit;
 
@@ -25,17 +25,17 @@ pub(super) struct StepEnd {
     /// See [`StepResult::failed_at`].
     pub(super) failed_at: Option<u64>,
     /// True if the step failed through its own fault, before any stop signal or shutdown notice.
-    pub(super) stands: bool,
+    pub(super) is_own_failure: bool,
     /// One-line explanation for users. May be empty.
     pub(super) message: String,
     /// The step's own process failed with an exit code, and `message` reports only that code.
     pub(super) is_plain_exit: bool,
     pub(super) class: Option<FailureClass>,
     pub(super) cached: bool,
-    pub(super) hit: Option<steading_pipeline::job::Hit>,
+    pub(super) hit: Option<steading_pipeline::job::CacheHitInfo>,
     pub(super) action: String,
     pub(super) undeclared: Vec<String>,
-    pub(super) said: Said,
+    pub(super) command_results: CommandResults,
     pub(super) summary: String,
     /// State that the action saved for its later stages.
     pub(super) state: Vec<(String, String)>,
@@ -49,7 +49,7 @@ pub(super) type Executed = Result<(StepEnd, SideEffects), StepEnd>;
 
 impl StepEnd {
     /// Sets the message to `words` if the step succeeded.
-    pub(super) fn or_saying(mut self, words: Option<String>) -> Self {
+    pub(super) fn with_success_message(mut self, words: Option<String>) -> Self {
         if let Some(words) = words.filter(|_| self.outcome == Conclusion::Success) {
             self.message = words;
         }
@@ -63,7 +63,7 @@ impl StepEnd {
             outputs: Vec::new(),
             exit: None,
             failed_at: None,
-            stands: false,
+            is_own_failure: false,
             message: message.into(),
             is_plain_exit: false,
             class: (outcome == Conclusion::Failure).then_some(FailureClass::User),
@@ -71,7 +71,7 @@ impl StepEnd {
             hit: None,
             action: String::new(),
             undeclared: Vec::new(),
-            said: Said::default(),
+            command_results: CommandResults::default(),
             summary: String::new(),
             state: Vec::new(),
             lost: false,
@@ -158,7 +158,7 @@ impl JobEnd {
 
     /// Builds the result entry for a step that was still running when the job ended with this
     /// result.
-    pub(crate) fn of_step(&self, running: &v1::StepProgress) -> StepResult {
+    pub(crate) fn interrupted_step_result(&self, running: &v1::StepProgress) -> StepResult {
         StepResult {
             name: running.name.clone(),
             outcome: self.conclusion.as_str().to_owned(),
@@ -173,7 +173,7 @@ impl JobEnd {
 
     /// Whether all `steps` top-level steps finished without being interrupted. An interrupted job
     /// has no valid result.
-    pub(crate) fn is_whole(&self, steps: usize) -> bool {
+    pub(crate) fn ran_to_completion(&self, steps: usize) -> bool {
         let own = || self.result.steps.iter().filter(|step| step.index < STAGES_FROM);
         // A background step that a later step cancelled has a successful conclusion, and does not
         // count as interrupted.
@@ -201,13 +201,13 @@ pub(super) fn minutes(timeout: Option<Duration>) -> f64 {
 
 /// The outcome message of a job that exceeded its `timeout-minutes`.
 pub(super) fn job_timed_out(timeout_ms: u64) -> String {
-    let duration = duration_text(timeout_ms);
+    let duration = format_duration_ms(timeout_ms);
     let minutes = timeout_ms as f64 / 60_000.0;
     format!("job timed out after {duration} (`timeout-minutes: {minutes}`)")
 }
 
 /// Converts a process exit into a step result.
-pub(super) fn end_of(exit: Exit, timeout: Option<Duration>) -> StepEnd {
+pub(super) fn result_of_exit(exit: Exit, timeout: Option<Duration>) -> StepEnd {
     let mut end = if exit.succeeded() {
         StepEnd::success()
     } else if exit.timed_out {
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn exit_code_of_a_helper_process_is_not_a_plain_exit() {
-        let end = end_of(Exit { code: Some(2), ..Exit::default() }, None);
+        let end = result_of_exit(Exit { code: Some(2), ..Exit::default() }, None);
         assert_eq!((&*end.message, end.is_plain_exit), ("exit code 2", true));
         let end = end.context("git fetch");
         assert_eq!((&*end.message, end.is_plain_exit), ("git fetch: exit code 2", false));
@@ -283,7 +283,7 @@ mod tests {
                 });
                 end.result.steps.push(serde_json::from_value(step).unwrap());
             }
-            assert_eq!(end.is_whole(3), whole, "{outcomes:?}");
+            assert_eq!(end.ran_to_completion(3), whole, "{outcomes:?}");
         }
     }
 }

@@ -66,7 +66,7 @@ pub(super) fn prepend_path(path: &mut Vec<String>, text: &str) {
 struct Line<'a> {
     text: &'a str,
     /// True if the line ends with a newline.
-    whole: bool,
+    has_newline: bool,
 }
 
 struct Lines<'a> {
@@ -84,11 +84,11 @@ impl<'a> Lines<'a> {
         match rest.split_once('\n') {
             Some((line, _)) => {
                 self.at += line.len() + 1;
-                Some(Line { text: line, whole: true })
+                Some(Line { text: line, has_newline: true })
             }
             None => {
                 self.at = self.text.len();
-                Some(Line { text: rest, whole: false })
+                Some(Line { text: rest, has_newline: false })
             }
         }
     }
@@ -104,7 +104,7 @@ impl<'a> Lines<'a> {
             if line.text == delimiter {
                 return Ok(self.text[start..end].to_owned());
             }
-            if !line.whole {
+            if !line.has_newline {
                 return Err(missing());
             }
             end = self.at - 1;
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entries_follow_a_table() {
+    fn assignments_and_heredocs_are_parsed() {
         check("", &[]);
         check("\n\n", &[]);
         check("a=b", &[("a", "b")]);

@@ -17,17 +17,17 @@ use super::state::{JobState, path_text};
 use crate::results;
 
 /// Everything that is needed while one step executes.
-pub(super) struct Work<'w, 's, 'h> {
+pub(super) struct StepContext<'w, 's, 'h> {
     pub(super) state: &'w mut JobState<'s>,
     pub(super) host: &'w mut Host<'h>,
-    pub(super) given: &'w Given<'w>,
+    pub(super) resolved: &'w ResolvedStep<'w>,
     pub(super) output: &'w mut StepOutput,
     pub(super) cancel: &'w CancellationToken,
 }
 
 /// A step with its environment, contexts and timeout evaluated.
 #[derive(Debug)]
-pub(super) struct Given<'a> {
+pub(super) struct ResolvedStep<'a> {
     pub(super) step: &'a StepSpec,
     /// The job's environment, overridden by the step's own `env`.
     pub(super) env: BTreeMap<String, String>,
@@ -46,7 +46,7 @@ pub(super) struct Script {
 
 /// The invocation of one stage of a JavaScript or Docker action.
 #[derive(Debug)]
-pub(super) struct Call {
+pub(super) struct ActionCall {
     pub(super) program: Program,
     /// Variables for the action's inputs, saved state, repository and ref.
     pub(super) env: Vec<(String, String)>,
@@ -69,7 +69,7 @@ pub(super) enum Program {
 /// The container settings of a Docker action.
 #[derive(Debug)]
 pub(super) struct Image {
-    pub(super) source: Source,
+    pub(super) source: ImageSource,
     /// Empty to use the image's own entrypoint.
     pub(super) entrypoint: String,
     pub(super) arguments: Vec<String>,
@@ -81,21 +81,21 @@ pub(super) struct Image {
 
 /// The source of a Docker action's image.
 #[derive(Debug)]
-pub(super) enum Source {
+pub(super) enum ImageSource {
     Name(String),
     /// The Dockerfile to build, as seen by steps.
     File(PathBuf),
 }
 
-impl<'s, 'h> Work<'_, 's, 'h> {
+impl<'s, 'h> StepContext<'_, 's, 'h> {
     /// Reborrows the context so that it can be passed to a helper and used again afterwards.
-    pub(super) fn lend(&mut self) -> Work<'_, 's, 'h> {
-        let Self { state, host, given, output, cancel } = self;
-        Work { state, host, given, output, cancel }
+    pub(super) fn reborrow(&mut self) -> StepContext<'_, 's, 'h> {
+        let Self { state, host, resolved, output, cancel } = self;
+        StepContext { state, host, resolved, output, cancel }
     }
 }
 
-impl Call {
+impl ActionCall {
     /// The strings that distinguish this invocation from others in the workspace's write history.
     pub(super) fn parts(&self) -> impl Iterator<Item = &String> {
         let program: Vec<&String> = match &self.program {
@@ -118,7 +118,7 @@ impl Call {
     pub(super) fn environment(&self, mut env: Vec<(String, String)>) -> Vec<(String, String)> {
         env.retain(|(name, _)| !self.env.iter().any(|(own, _)| own == name));
         env.extend(self.env.iter().chain(&self.services).cloned());
-        results::pass_by_proxies(&mut env);
+        results::bypass_proxies(&mut env);
         env
     }
 }
@@ -130,19 +130,20 @@ impl Image {
 }
 
 /// Builds the complete environment of a step's process.
-pub(super) fn environment(work: &Work<'_, '_, '_>) -> Vec<(String, String)> {
-    let Work { state, host, given, .. } = work;
+pub(super) fn environment(work: &StepContext<'_, '_, '_>) -> Vec<(String, String)> {
+    let StepContext { state, host, resolved, .. } = work;
     let place = match &host.containers.steps {
         Some(container) => container.environment.clone(),
         None => host.environment.clone(),
     };
-    let mut env = environment_over(place, state, host, given);
+    let mut env = environment_over(place, state, host, resolved);
     add_to_path(&mut env, work);
-    crate::tools::own_server_of_step(&mut env, &host.environment);
-    let has_door = host.cache.door.as_ref().is_some_and(|door| door.tell(&mut env));
+    crate::tools::isolate_step_sccache_server(&mut env, &host.environment);
+    let has_cache_proxy =
+        host.cache.cache_proxy.as_ref().is_some_and(|door| door.configure_step(&mut env));
     let mut env = env.into_iter().collect();
-    if has_door || !state.identity.is_empty() {
-        results::pass_by_proxies(&mut env);
+    if has_cache_proxy || !state.oidc_variables.is_empty() {
+        results::bypass_proxies(&mut env);
     }
     env
 }
@@ -152,24 +153,24 @@ pub(super) fn environment_over(
     mut env: BTreeMap<String, String>,
     state: &JobState<'_>,
     host: &Host<'_>,
-    given: &Given<'_>,
+    resolved: &ResolvedStep<'_>,
 ) -> BTreeMap<String, String> {
     env.entry("CI".to_owned()).or_insert_with(|| "true".to_owned());
     // Stop Git from finding a repository that happens to contain the agent's data directory.
-    if let Some(above) = state.workspace.seen().workspace.parent() {
+    if let Some(above) = state.workspace.step_paths().workspace.parent() {
         env.entry("GIT_CEILING_DIRECTORIES".to_owned()).or_insert_with(|| path_text(above));
     }
-    env.extend(given.env.clone());
+    env.extend(resolved.env.clone());
     // The `GITHUB_*`, `RUNNER_*` and OIDC variables override any values that the workflow set.
-    env.extend(state.github_variables(&given.step.id));
+    env.extend(state.github_variables(&resolved.step.id));
     env.extend(host.runner_variables());
-    env.extend(state.identity.clone());
+    env.extend(state.oidc_variables.clone());
     env
 }
 
 /// Prepends the job's extra directories to PATH.
-pub(super) fn add_to_path(env: &mut BTreeMap<String, String>, work: &Work<'_, '_, '_>) {
-    let before = path_before(&work.state.path, work.state.workspace, &work.given.env);
+pub(super) fn add_to_path(env: &mut BTreeMap<String, String>, work: &StepContext<'_, '_, '_>) {
+    let before = path_before(&work.state.path, work.state.workspace, &work.resolved.env);
     if !before.is_empty() {
         let path = env.remove("PATH").unwrap_or_default();
         env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));

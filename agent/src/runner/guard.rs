@@ -13,15 +13,15 @@ use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 
 use super::Signals;
-use super::end::{StepEnd, end_of};
-use super::given::Work;
-use crate::agents::Agents;
+use super::end::{StepEnd, result_of_exit};
+use super::given::StepContext;
+use crate::agents::CoordinatorClient;
 use crate::process::Exit;
 
 /// Determines which steps of a job have side effects, and records the first one before it starts.
 /// The default value guards no step.
 #[derive(Debug, Default)]
-pub struct Guard {
+pub struct SideEffectGuard {
     /// IDs of the top-level steps that receive a secret or an OIDC token.
     steps: BTreeSet<String>,
     /// The forge token, if it has write permission. Steps are matched by this value, because an
@@ -33,7 +33,7 @@ pub struct Guard {
     recorded: OnceCell<()>,
 }
 
-impl Guard {
+impl SideEffectGuard {
     /// Creates the guard for a job. `repeatable` names the secrets that do not count as side
     /// effects.
     pub(crate) fn new(
@@ -46,9 +46,10 @@ impl Guard {
         if spec.repeatable == Some(true) {
             return Self::default();
         }
-        let given = || secrets.iter().filter(|(_, value)| !value.is_empty());
-        let token = given().find(|(name, _)| name.eq_ignore_ascii_case(TOKEN));
-        let guarded = given().filter(|(name, _)| !is_implicit(name) && !repeatable.contains(name));
+        let resolved = || secrets.iter().filter(|(_, value)| !value.is_empty());
+        let token = resolved().find(|(name, _)| name.eq_ignore_ascii_case(TOKEN));
+        let guarded =
+            resolved().filter(|(name, _)| !is_implicit(name) && !repeatable.contains(name));
         let guarded = Vec::from_iter(guarded.map(|(name, _)| name));
         let has_guarded = |read: &dyn Fn() -> SecretNames| {
             let read = (!guarded.is_empty()).then(read);
@@ -69,8 +70,8 @@ impl Guard {
         }
     }
 
-    async fn record(&self, agents: &Agents, lease: v1::Lease) -> Result<(), StepEnd> {
-        if self.signals.notice.is_cancelled() {
+    async fn record(&self, agents: &CoordinatorClient, lease: v1::Lease) -> Result<(), StepEnd> {
+        if self.signals.shutdown_notice.is_cancelled() {
             // The agent is shutting down and might interrupt the step. Return the job while another
             // agent can still repeat it safely.
             self.hand_back.cancel();
@@ -89,21 +90,21 @@ impl Guard {
 /// If the step has side effects, waits until the coordinator has recorded that. `texts` holds the
 /// step's evaluated script or inputs.
 pub(super) async fn wait_for_record<'a>(
-    work: &mut Work<'_, '_, '_>,
+    work: &mut StepContext<'_, '_, '_>,
     mut texts: impl Iterator<Item = &'a String>,
 ) -> Result<(), StepEnd> {
-    let Work { state, host, given, cancel, .. } = work;
+    let StepContext { state, host, resolved, cancel, .. } = work;
     let guard = host.guard;
-    let token = guard.write_token.as_deref().filter(|_| !given.step.is_setup_action());
+    let token = guard.write_token.as_deref().filter(|_| !resolved.step.is_setup_action());
     let has_token = token.is_some_and(|token| {
-        given.env.values().any(|it| it.contains(token)) || texts.any(|it| it.contains(token))
+        resolved.env.values().any(|it| it.contains(token)) || texts.any(|it| it.contains(token))
     });
-    let has_credential = has_token || guard.steps.contains(state.step_id(&given.step.id));
-    if !has_credential || !given.step.can_have_side_effects() {
+    let has_credential = has_token || guard.steps.contains(state.step_id(&resolved.step.id));
+    if !has_credential || !resolved.step.can_have_side_effects() {
         return Ok(());
     }
     let (agents, lease) = (&host.agents, host.lease);
     let recorded = guard.recorded.get_or_try_init(|| guard.record(agents, lease));
-    let cancelled = || Err(end_of(Exit { cancelled: true, ..Exit::default() }, None));
+    let cancelled = || Err(result_of_exit(Exit { cancelled: true, ..Exit::default() }, None));
     cancel.run_until_cancelled(recorded).await.unwrap_or_else(cancelled).copied()
 }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
-use steading_cas::name::{os, text_of};
+use steading_cas::name::{to_os_name, to_tree_name};
 use steading_cas::tree::Patterns;
 use steading_cas::{Dir, Kind};
 use steading_model::DigestFunction;
@@ -22,7 +22,7 @@ const FILES_MAX: usize = 100_000;
 const DEPTH_MAX: usize = 128;
 
 /// The only supported option. It must be the first argument.
-const FOLLOWS: &str = "--follow-symbolic-links";
+const FOLLOW_SYMLINKS_OPTION: &str = "--follow-symbolic-links";
 
 /// Returns the SHA-256 of the hashes of all matching files in the workspace, or an empty string if
 /// nothing matches. `seen` is the workspace path as seen by steps.
@@ -41,10 +41,10 @@ pub(super) fn hash_files(
     patterns: &[String],
 ) -> Result<String, String> {
     let (follows, patterns) = match patterns.split_first() {
-        Some((option, rest)) if option.eq_ignore_ascii_case(FOLLOWS) => (true, rest),
+        Some((option, rest)) if option.eq_ignore_ascii_case(FOLLOW_SYMLINKS_OPTION) => (true, rest),
         Some((option, _)) if option.starts_with("--") => {
             return Err(format!(
-                "hashFiles: unknown option `{option}`; the only supported option is `{FOLLOWS}`"
+                "hashFiles: unknown option `{option}`; the only supported option is `{FOLLOW_SYMLINKS_OPTION}`"
             ));
         }
         _ => (false, patterns),
@@ -84,7 +84,7 @@ pub(super) fn hash_files(
         patterns: &patterns,
         top: workspace,
         follows,
-        above: Vec::new(),
+        ancestors: Vec::new(),
         total: Sha256::new(),
         files: 0,
     };
@@ -110,7 +110,7 @@ struct Search<'a> {
     top: &'a Dir,
     follows: bool,
     /// Device and inode of each ancestor directory, used to detect symlink cycles.
-    above: Vec<(u64, u64)>,
+    ancestors: Vec<(u64, u64)>,
     total: Sha256,
     files: usize,
 }
@@ -123,7 +123,7 @@ impl Search<'_> {
         let Ok(above) = self.top.beneath(above.unwrap_or(Path::new("."))) else { return Ok(()) };
         match above.kind(name)? {
             Some(kind) => {
-                self.entry(&above, (name, kind), &text_of(place.as_os_str().as_bytes()), 0)
+                self.entry(&above, (name, kind), &to_tree_name(place.as_os_str().as_bytes()), 0)
             }
             None => Ok(()),
         }
@@ -134,20 +134,20 @@ impl Search<'_> {
             return Err(io::Error::other(format!("directory `{relative}` is nested too deeply")));
         }
         if self.follows {
-            let about = std::fs::metadata(folder.place())?;
-            let number = (about.dev(), about.ino());
-            if self.above.contains(&number) {
+            let metadata = std::fs::metadata(folder.fd_path())?;
+            let number = (metadata.dev(), metadata.ino());
+            if self.ancestors.contains(&number) {
                 return Ok(());
             }
-            self.above.push(number);
+            self.ancestors.push(number);
         }
         for (name, kind) in folder.entries()? {
-            let text = text_of(name.as_bytes());
+            let text = to_tree_name(name.as_bytes());
             let inner =
                 if relative.is_empty() { text.into_owned() } else { format!("{relative}/{text}") };
             self.entry(folder, (&name, kind), &inner, depth + 1)?;
         }
-        self.above.pop();
+        self.ancestors.pop();
         Ok(())
     }
 
@@ -160,14 +160,14 @@ impl Search<'_> {
     ) -> io::Result<()> {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("`{path}`: {error}"));
         match kind {
-            Kind::Folder if self.patterns.may_descend(path) => {
+            Kind::Directory if self.patterns.may_descend(path) => {
                 self.folder(&folder.beneath(Path::new(name)).map_err(named)?, path, depth)
             }
             Kind::File if self.patterns.matches(path) => {
                 self.file(folder.file(Path::new(name)).map_err(named)?)
             }
             Kind::Symlink => {
-                let inside = os(path);
+                let inside = to_os_name(path);
                 let behind = self.top.beneath(Path::new(&inside)).ok().filter(|_| self.follows);
                 if let Some(behind) = behind {
                     return self.folder(&behind, path, depth);
@@ -178,7 +178,7 @@ impl Search<'_> {
                     None => Ok(()),
                 }
             }
-            Kind::Folder | Kind::File | Kind::Other => Ok(()),
+            Kind::Directory | Kind::File | Kind::Other => Ok(()),
         }
     }
 
@@ -232,7 +232,7 @@ mod tests {
         assert_eq!(hash(&["a/out", "a/folder", "a/folder/*.txt", "/etc/hostname"]), "");
         // The expected results come from `hashFiles` of GitHub's runner 2.336 on the same tree.
         assert_eq!(hash(&["a/folder/b.txt"]), hash(&["b.txt"]));
-        assert_eq!(hash(&[FOLLOWS, "a/folder/*.txt"]), hash(&["b.txt"]));
+        assert_eq!(hash(&[FOLLOW_SYMLINKS_OPTION, "a/folder/*.txt"]), hash(&["b.txt"]));
         assert_ne!(hash(&["b.txt", "a/z.txt"]), hash(&["a/z.txt", "b.txt"]), "in their order");
         assert_eq!(hash(&["{b,c}.txt"]), "");
         let latin = OsStr::from_bytes(b"caf\xe9");

@@ -13,25 +13,25 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use steading_cas::hash::digest_of;
 use steading_cas::tree;
 use steading_cas::{Blobs, Dir, Kind, Store};
-use steading_model::limits::{JOB_LOG_STREAM, head};
+use steading_model::limits::{JOB_LOG_STREAM, truncate_utf8};
 use steading_model::{Conclusion, Digest, DigestFunction};
-use steading_pipeline::job::{StepResult, TestCase, Tested};
+use steading_pipeline::job::{StepResult, TestCase, TestSummary};
 
 use super::effects::written;
 use super::state::JobState;
 use crate::cached::listed;
 use crate::logs::JobLogs;
 use crate::mask::Secrets;
-use report::{Around, NAME_BYTES_MAX, read};
+use report::{NAME_BYTES_MAX, SuiteInfo, read};
 
 /// Maximum number of directory entries searched, breadth first. After `NON_REPORTS_MAX` XML files
 /// in one directory turn out not to be reports, only files whose names contain one of
 /// `REPORT_NAME_HINTS` are opened.
 const ENTRIES_MAX: usize = 50_000;
-const OTHERS_MAX: usize = 20;
-const TELLING: [&str; 4] = ["unit", "test", "result", "report"];
+const NON_REPORTS_MAX: usize = 20;
+const REPORT_NAME_HINTS: [&str; 4] = ["unit", "test", "result", "report"];
 /// Directories that are not searched, because they hold third-party code or tool state.
-const PASSED_OVER: [&str; 9] = [
+const SKIPPED_DIRECTORIES: [&str; 9] = [
     ".git",
     "node_modules",
     ".venv",
@@ -44,14 +44,14 @@ const PASSED_OVER: [&str; 9] = [
 ];
 /// A file counts as a report only if `<testsuite` appears within this many leading bytes.
 /// `BYTES_MAX` limits the total size of a job's reports.
-const BEGINNING_BYTES: u64 = 8 << 10;
+const SNIFF_BYTES: u64 = 8 << 10;
 const BYTES_MAX: u64 = 256 << 20;
 /// Maximum number of unreadable reports mentioned in the job's log.
 const NOTES_MAX: usize = 10;
 /// How far a file's modification time may lag behind the clock because of the kernel's tick. The
 /// coarse value applies to timestamps in whole seconds, such as those that `tar` restores.
-const DATES_OFF: Duration = Duration::from_millis(20);
-const COARSE_DATES_OFF: Duration = Duration::from_secs(2);
+const MTIME_TOLERANCE: Duration = Duration::from_millis(20);
+const COARSE_MTIME_TOLERANCE: Duration = Duration::from_secs(2);
 /// Maximum number of test cases per job. At most `MESSAGES_MAX` of them keep their failure message.
 const CASES_MAX: usize = 100_000;
 const MESSAGES_MAX: usize = 200;
@@ -62,7 +62,7 @@ const LATE_FAILURES_MAX: usize = 1_000;
 const LIST_BYTES_MAX: usize = 12 << 20;
 const MESSAGE_BYTES_MAX: usize = 2 << 10;
 /// Replaces the middle of a message that is too long.
-const CUT: &str = "\n…\n";
+const ELISION: &str = "\n…\n";
 
 /// Finds, parses and stores the job's test results. Returns `None` if there are none or if they
 /// cannot be stored, which does not fail the job.
@@ -71,7 +71,7 @@ pub(super) async fn collect(
     (began_ms, steps): (u64, &[StepResult]),
     blobs: &Blobs,
     logs: &JobLogs,
-) -> Option<Tested> {
+) -> Option<TestSummary> {
     // Avoid waking a blocking thread if the workspace is empty.
     let root = state.workspace.open().ok().filter(|it| !it.has_only(""))?;
     let (workspace, secrets) = (state.workspace, state.secrets.clone());
@@ -79,7 +79,7 @@ pub(super) async fn collect(
         state.spec.source.parse().into_iter().chain(state.downloaded.iter().copied()),
     );
     let source = (blobs.local().cloned(), trees, UNIX_EPOCH + Duration::from_millis(began_ms));
-    let seen = format!("{}/", workspace.seen().workspace.display());
+    let seen = format!("{}/", workspace.step_paths().workspace.display());
     let good = [Conclusion::Success, Conclusion::Skipped].map(Conclusion::as_str);
     let is_green = steps.iter().all(|it| good.contains(&it.outcome.as_str()));
     let cases = Cases { root: seen, is_green, ..Cases::default() };
@@ -99,7 +99,7 @@ pub(super) async fn collect(
     let digest = put
         .inspect_err(|error| tracing::warn!(%error, "cannot store a job's test results"))
         .ok()?;
-    Some(Tested { cases: digest.to_string(), passed: cases.len() as u32 - failed, failed })
+    Some(TestSummary { cases: digest.to_string(), passed: cases.len() as u32 - failed, failed })
 }
 
 /// Reads all reports. Returns their test cases and notes for the job's log. Performs blocking I/O.
@@ -108,12 +108,12 @@ fn find(
     (mut cases, (store, trees, since)): (Cases, (Option<Store>, Vec<Digest>, SystemTime)),
     secrets: &Secrets,
 ) -> (Vec<TestCase>, Vec<String>) {
-    let (mut notes, mut brought, mut left) = (Vec::new(), None, BYTES_MAX);
+    let (mut notes, mut known_digests, mut left) = (Vec::new(), None, BYTES_MAX);
     // Ignore files older than the job. Files restored from a cache keep their original modification
     // time.
     let is_new = |path: &PathBuf| {
         root.file(path).and_then(|it| it.metadata()).is_ok_and(|meta| {
-            let off = if meta.mtime_nsec() == 0 { COARSE_DATES_OFF } else { DATES_OFF };
+            let off = if meta.mtime_nsec() == 0 { COARSE_MTIME_TOLERANCE } else { MTIME_TOLERANCE };
             meta.modified().is_ok_and(|at| at >= since.checked_sub(off).unwrap_or(since))
         })
     };
@@ -138,7 +138,7 @@ fn find(
         }
         // Skip reports that came with the source (samples) or from an artifact (another job's
         // results), and count identical copies once.
-        if !brought
+        if !known_digests
             .get_or_insert_with(|| files_of(store.as_ref(), &trees))
             .insert(digest_of(DigestFunction::Blake3, &bytes))
         {
@@ -190,13 +190,18 @@ fn reports(root: &Dir) -> Vec<PathBuf> {
         seen += entries.len();
         for (name, kind) in entries {
             let path = folder.join(&name);
-            let tells =
-                || TELLING.iter().any(|it| name.to_string_lossy().to_lowercase().contains(it));
+            let has_report_name = || {
+                REPORT_NAME_HINTS
+                    .iter()
+                    .any(|it| name.to_string_lossy().to_lowercase().contains(it))
+            };
             match kind {
-                Kind::Folder if PASSED_OVER.iter().all(|it| name != *it) => folders.push_back(path),
+                Kind::Directory if SKIPPED_DIRECTORIES.iter().all(|it| name != *it) => {
+                    folders.push_back(path)
+                }
                 Kind::File
                     if path.extension().is_some_and(|it| it == "xml")
-                        && (others < OTHERS_MAX || tells()) =>
+                        && (others < NON_REPORTS_MAX || has_report_name()) =>
                 {
                     match is_report(root, &path) {
                         true => reports.push(path),
@@ -212,8 +217,7 @@ fn reports(root: &Dir) -> Vec<PathBuf> {
 
 fn is_report(root: &Dir, path: &Path) -> bool {
     let mut beginning = Vec::new();
-    let read =
-        root.file(path).and_then(|file| file.take(BEGINNING_BYTES).read_to_end(&mut beginning));
+    let read = root.file(path).and_then(|file| file.take(SNIFF_BYTES).read_to_end(&mut beginning));
     read.is_ok() && decode(&beginning).contains("<testsuite")
 }
 
@@ -249,7 +253,7 @@ impl Cases {
     /// Different tests can share a name, so a pass overrides an earlier failure only if no step
     /// failed and both are in one suite whose names are unique. The pass is then a retry, such as
     /// `gotestsum` performs.
-    fn add(&mut self, mut case: TestCase, around: Around, secrets: &Secrets) {
+    fn add(&mut self, mut case: TestCase, around: SuiteInfo, secrets: &Secrets) {
         if around.is_first_of_suite {
             self.failed_here = HashSet::new();
         }
@@ -260,7 +264,7 @@ impl Cases {
         }
         for text in [suite, name, file] {
             let all = secrets.mask(text);
-            *text = head(all.trim(), NAME_BYTES_MAX).to_owned();
+            *text = truncate_utf8(all.trim(), NAME_BYTES_MAX).to_owned();
             if all.trim().len() > NAME_BYTES_MAX {
                 // Append a hash, because the names of parameterized tests often differ only at the
                 // end.
@@ -268,7 +272,7 @@ impl Cases {
             }
             text.retain(|c| !c.is_control());
         }
-        *message = both_ends(&secrets.mask(message));
+        *message = truncate_middle(&secrets.mask(message));
         let key = [&case.suite, &case.name, &case.file].map(String::clone);
         let has_room = self.all.len() < CASES_MAX + if case.failed { LATE_FAILURES_MAX } else { 0 };
         if case.failed && around.is_unique && self.all.get(&key).map_or(has_room, |it| !it.failed) {
@@ -280,7 +284,8 @@ impl Cases {
                 if case.failed && !known.failed {
                     *known = case;
                 } else if case.failed && !known.message.ends_with(&case.message) {
-                    known.message = both_ends(&format!("{}\n{}", known.message, case.message));
+                    known.message =
+                        truncate_middle(&format!("{}\n{}", known.message, case.message));
                 } else if !case.failed && self.is_green && self.failed_here.remove(&key) {
                     (known.failed, known.rerun) = (false, true);
                 }
@@ -294,13 +299,13 @@ impl Cases {
 
 /// Truncates a long message by removing its middle. The end is kept because it often has the cause
 /// of the failure.
-fn both_ends(message: &str) -> String {
-    let (all, half) = (message.trim(), MESSAGE_BYTES_MAX / 2 - CUT.len());
+fn truncate_middle(message: &str) -> String {
+    let (all, half) = (message.trim(), MESSAGE_BYTES_MAX / 2 - ELISION.len());
     if all.len() <= MESSAGE_BYTES_MAX {
         return all.to_owned();
     }
     let end = (all.len() - half..all.len()).find_map(|from| all.get(from..));
-    [head(all, half), CUT, end.unwrap_or_default()].concat()
+    [truncate_utf8(all, half), ELISION, end.unwrap_or_default()].concat()
 }
 
 #[cfg(test)]
@@ -311,7 +316,7 @@ mod tests {
     /// CTest 4.4, googletest 1.18, nextest 0.9, Gradle 9.3, doctest 2.5, TAP::Formatter::JUnit
     /// 0.11, unittest-xml-reporting 4.0, ruff 0.17, vitest 5.1 and mocha-junit-reporter 2.2.
     #[test]
-    fn reports_are_read_as_their_runners_mean_them_and_half_a_file_counts() {
+    fn reports_of_common_test_runners_are_parsed_even_if_truncated() {
         let (fails, passes) = (
             r#"<testcase classname="A" name="x" time="1,200.5"><failure message="no"/></testcase>"#,
             r#"<testcase classname="A" name="x" time="1,000"/>"#,
@@ -456,7 +461,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_counts_behind_more_tests_than_are_kept() {
+    fn failure_is_kept_after_the_test_limit_is_reached() {
         let dir = tempfile::tempdir().unwrap();
         let report = r#"<testsuite><testcase name="z"><failure/></testcase></testsuite>"#;
         std::fs::write(dir.path().join("junit.xml"), report).unwrap();

@@ -16,7 +16,7 @@ use serde_json::Value;
 use steading_pipeline::expression::read_json;
 use steading_pipeline::job::Annotation;
 
-pub(super) use problems::Problems;
+pub(super) use problems::ProblemScanner;
 
 /// Maximum number of active matchers per job.
 const MATCHERS_MAX: usize = 100;
@@ -32,8 +32,8 @@ const STRIKES_MAX: u32 = 3;
 /// Number of leading characters of a line that are matched. Long lines such as compiler commands
 /// are common, so `TRUNCATED_LINES_PER_STRIKE` truncated lines that exceed the backtracking limit
 /// count as only one strike.
-const LOOKED_AT_MAX: usize = 2 << 10;
-const CUT_PER_STRIKE: u32 = 1_000;
+const LINE_CHARS_MAX: usize = 2 << 10;
+const TRUNCATED_LINES_PER_STRIKE: u32 = 1_000;
 
 /// The problem matchers of a job. A matcher that one step adds also applies to later steps.
 #[derive(Clone, Debug, Default)]
@@ -59,20 +59,20 @@ struct Pattern {
 #[derive(Debug, Deserialize)]
 struct Document {
     #[serde(rename = "problemmatcher")]
-    matchers: Vec<Written>,
+    matchers: Vec<MatcherDefinition>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Written {
+struct MatcherDefinition {
     owner: String,
     severity: Option<String>,
     #[serde(rename = "frompath")]
     from_path: Option<String>,
-    pattern: Vec<WrittenPattern>,
+    pattern: Vec<PatternDefinition>,
 }
 
 #[derive(Debug, Deserialize)]
-struct WrittenPattern {
+struct PatternDefinition {
     regexp: String,
     #[serde(flatten)]
     groups: Groups,
@@ -95,7 +95,7 @@ struct Groups {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Found {
+struct CapturedFields {
     file: Option<String>,
     line: Option<String>,
     column: Option<String>,
@@ -107,7 +107,7 @@ struct Found {
 
 /// Progress of multi-line matchers, by owner: the fields that each pattern except the last captured
 /// from earlier lines.
-type Halves = BTreeMap<String, Vec<Option<Found>>>;
+type PartialMatches = BTreeMap<String, Vec<Option<CapturedFields>>>;
 
 impl Matchers {
     /// Whether the job has no matchers.
@@ -145,8 +145,8 @@ impl Matchers {
     }
 
     /// Returns the problem that `line` completes, from the first matcher that reports one.
-    fn read(&self, line: &str, found: &mut Halves) -> Option<Annotation> {
-        let cut = line.char_indices().nth(LOOKED_AT_MAX).map(|(at, _)| &line[..at]);
+    fn read(&self, line: &str, found: &mut PartialMatches) -> Option<Annotation> {
+        let cut = line.char_indices().nth(LINE_CHARS_MAX).map(|(at, _)| &line[..at]);
         let line = plain(cut.unwrap_or(line));
         let mut all = self.0.lock();
         let mut problem = None;
@@ -161,8 +161,8 @@ impl Matchers {
                 Ok(completed) => (problem = completed, true).1,
                 Err(()) => {
                     found.fill(None);
-                    matcher.strikes += if cut.is_some() { 1 } else { CUT_PER_STRIKE };
-                    matcher.strikes < STRIKES_MAX * CUT_PER_STRIKE
+                    matcher.strikes += if cut.is_some() { 1 } else { TRUNCATED_LINES_PER_STRIKE };
+                    matcher.strikes < STRIKES_MAX * TRUNCATED_LINES_PER_STRIKE
                 }
             }
         });
@@ -188,15 +188,15 @@ impl Document {
 }
 
 impl Matcher {
-    fn new(written: Written) -> Result<Self, String> {
-        let Written { owner, severity, from_path, pattern } = written;
+    fn new(written: MatcherDefinition) -> Result<Self, String> {
+        let MatcherDefinition { owner, severity, from_path, pattern } = written;
         if pattern.is_empty() || pattern.len() > PATTERNS_MAX {
             return Err(format!(
                 "problem matcher `{owner}` has {} patterns; expected 1 to {PATTERNS_MAX}",
                 pattern.len()
             ));
         }
-        let compile = |written: WrittenPattern| {
+        let compile = |written: PatternDefinition| {
             let mut builder = RegexBuilder::new(&from_dotnet(&written.regexp));
             let regex = builder.backtrack_limit(BACKTRACKS_MAX).build();
             let regex = regex.map_err(|error| {
@@ -211,7 +211,11 @@ impl Matcher {
 
     /// Feeds one line to this matcher. Returns an error if a pattern exceeds the backtracking
     /// limit.
-    fn read(&self, line: &str, all: &mut [Option<Found>]) -> Result<Option<Annotation>, ()> {
+    fn read(
+        &self,
+        line: &str,
+        all: &mut [Option<CapturedFields>],
+    ) -> Result<Option<Annotation>, ()> {
         let last = self.patterns.len() - 1;
         // Go through the patterns in reverse, so that one line advances a multi-line match by only
         // one pattern.
@@ -219,7 +223,7 @@ impl Matcher {
             let before = match at.checked_sub(1).map(|before| all[before].clone()) {
                 Some(None) => continue,
                 Some(Some(before)) => before,
-                None => Found::default(),
+                None => CapturedFields::default(),
             };
             let Pattern { regex, groups } = &self.patterns[at];
             let captures = regex.captures(line).map_err(|_| ())?;
@@ -245,7 +249,7 @@ impl Matcher {
     }
 }
 
-impl Found {
+impl CapturedFields {
     fn with(mut self, regex: &Regex, captures: &Captures<'_, str>, groups: Groups) -> Self {
         // .NET numbers named groups after all unnamed groups.
         let mut order = Vec::from_iter(regex.capture_names().enumerate());
@@ -346,7 +350,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_become_problems_as_a_table_says() {
+    fn single_and_multi_line_matchers_produce_annotations() {
         let one = r#"{"problemMatcher": [{"owner": "gcc", "pattern": [{
             "regexp": "^(.*?):(\\d+):(\\d+): (?!note)(\\w+): (.*)$",
             "file": 1, "line": 2, "column": 3, "severity": 4, "message": 5}]}]}"#;
@@ -380,7 +384,7 @@ mod tests {
 
     /// This pattern appears in many published matchers for Rust.
     #[test]
-    fn a_hyphen_behind_a_class_stands_for_itself() {
+    fn hyphen_after_a_character_class_is_a_literal() {
         let rustc = r#"{"problemMatcher": [{"owner": "rustc", "pattern": [
             {"regexp": "^(warning|error)(\\[(.*)\\])?: (.*)$", "severity": 1, "code": 3, "message": 4},
             {"regexp": "^([\\s->=]*(.*):(\\d*):(\\d*)|.*)$", "file": 2, "line": 3, "column": 4}]}]}"#;
@@ -393,7 +397,7 @@ mod tests {
 
     /// The expected behaviour is that of GitHub's runner 2.324.0.
     #[test]
-    fn a_file_is_read_leniently_in_its_order_and_with_the_regular_expressions_of_dotnet() {
+    fn matcher_file_allows_comments_and_dotnet_syntax() {
         let file = r#"{"problemMatcher": [ // two
             {"owner": "a", "severity": "warning", "pattern": [{"regexp": "^\\033?\\<W\\> (.*)", "message": 1}]},
             {"owner": "b", "severity": "", "pattern": [{"regexp": "^(?<kind>...) (.*)", "message": 1}]},
@@ -402,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn a_matcher_may_say_beside_which_file_its_files_are() {
+    fn from_path_sets_the_base_directory() {
         let file = r#"{"problemMatcher": [{"owner": "o", "fromPath": "web/package.json",
             "pattern": [{"regexp": "^(\\S+) (\\S+) ?(.*)", "File": 1, "message": 2, "fromPath": 3}]}]}"#;
         check(
@@ -413,11 +417,11 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_that_takes_too_long_is_not_asked_again() {
+    fn slow_matcher_is_removed() {
         let matchers = Matchers::default();
         let slow = r#"{"problemMatcher": [{"owner": "slow", "pattern": [{"regexp": "^(a|b|ab)*(?=c)$", "message": 1}]}]}"#;
         matchers.add(slow).unwrap();
-        assert!(matchers.read(&"ab".repeat(LOOKED_AT_MAX), &mut BTreeMap::new()).is_none());
+        assert!(matchers.read(&"ab".repeat(LINE_CHARS_MAX), &mut BTreeMap::new()).is_none());
         for _ in 0..STRIKES_MAX {
             assert!(!matchers.is_empty());
             assert!(matchers.read(&"ab".repeat(200), &mut BTreeMap::new()).is_none());
@@ -426,7 +430,7 @@ mod tests {
     }
 
     #[test]
-    fn one_of_the_same_owner_takes_the_place() {
+    fn matcher_replaces_one_with_the_same_owner() {
         let matchers = Matchers::default();
         let says = |text: &str| {
             format!(
@@ -435,8 +439,8 @@ mod tests {
         };
         matchers.add(&says("one")).unwrap();
         matchers.add(&says("two")).unwrap();
-        assert!(matchers.read("one", &mut Halves::new()).is_none());
-        assert!(matchers.read("two", &mut Halves::new()).is_some());
+        assert!(matchers.read("one", &mut PartialMatches::new()).is_none());
+        assert!(matchers.read("two", &mut PartialMatches::new()).is_some());
         matchers.remove("O");
         assert!(matchers.is_empty());
         assert!(matchers.add("{}").is_err() && matchers.add(&says("(")).is_err());

@@ -18,26 +18,26 @@ const WAITING_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of bytes buffered between flushes: a full pipe for each read in one polling
 /// round, plus one earlier line.
-const SAID_BYTES_MAX: usize = (OUTPUT_READS_MAX + 1) * WAITING_BYTES_MAX;
+const UNMASKED_BYTES_MAX: usize = (OUTPUT_READS_MAX + 1) * WAITING_BYTES_MAX;
 
 #[derive(Debug)]
 pub(super) struct MergedLog {
     secrets: Secrets,
-    halves: [Half; 2],
+    buffers: [StreamBuffer; 2],
     /// The stream that wrote the log's last line, if that line is incomplete.
     open: Option<Stream>,
-    whole: MaskStream,
+    merged_mask: MaskStream,
     logs: JobLogs,
     stream: u32,
 }
 
 #[derive(Debug)]
-struct Half {
+struct StreamBuffer {
     /// Output that has not been masked yet. Masking waits until both streams have been read,
     /// because the other stream may register a secret that appears here.
-    said: String,
+    unmasked: String,
     /// True if the stream's last output ended with a newline. A carriage return does not count.
-    fresh: bool,
+    at_line_start: bool,
     mask: MaskStream,
     /// Masked output whose last line is incomplete.
     waiting: Vec<u8>,
@@ -46,17 +46,22 @@ struct Half {
 impl MergedLog {
     pub(super) fn new(logs: JobLogs, stream: u32, secrets: Secrets) -> Self {
         let mask = || MaskStream::new(secrets.clone());
-        let half = || Half { said: String::new(), fresh: true, mask: mask(), waiting: Vec::new() };
-        let (halves, whole) = ([half(), half()], mask());
-        Self { secrets, halves, open: None, whole, logs, stream }
+        let half = || StreamBuffer {
+            unmasked: String::new(),
+            at_line_start: true,
+            mask: mask(),
+            waiting: Vec::new(),
+        };
+        let (buffers, merged_mask) = ([half(), half()], mask());
+        Self { secrets, buffers, open: None, merged_mask, logs, stream }
     }
 
     /// Buffers text from one stream until the next flush.
     pub(super) fn text(&mut self, stream: Stream, text: &str) {
-        let half = &mut self.halves[stream as usize];
-        half.said.push_str(text);
-        half.fresh = text.ends_with('\n');
-        if half.said.len() > SAID_BYTES_MAX {
+        let half = &mut self.buffers[stream as usize];
+        half.unmasked.push_str(text);
+        half.at_line_start = text.ends_with('\n');
+        if half.unmasked.len() > UNMASKED_BYTES_MAX {
             self.flush();
         }
     }
@@ -64,7 +69,7 @@ impl MergedLog {
     /// Ensures that the stream's next output starts a new line. A command that was removed may have
     /// followed a carriage return.
     pub(super) fn begin_line(&mut self, stream: Stream) {
-        if !self.halves[stream as usize].fresh {
+        if !self.buffers[stream as usize].at_line_start {
             self.text(stream, "\n");
         }
     }
@@ -75,7 +80,7 @@ impl MergedLog {
     }
 
     /// Writes a runner message on its own line, after all buffered output.
-    pub(super) fn own_line(&mut self, line: &str) {
+    pub(super) fn runner_line(&mut self, line: &str) {
         self.write(true);
         let mut out = Vec::new();
         self.end_line(&mut out);
@@ -92,21 +97,21 @@ impl MergedLog {
     /// Flushes everything at the end of the step.
     pub(super) fn finish(mut self) {
         self.write(true);
-        for half in &mut self.halves {
+        for half in &mut self.buffers {
             half.mask.finish(&mut half.waiting);
         }
         self.write(true);
         let mut out = Vec::new();
-        self.whole.finish(&mut out);
+        self.merged_mask.finish(&mut out);
         self.logs.append(self.stream, &out);
     }
 
     fn write(&mut self, open_lines: bool) {
         let mut out = Vec::new();
         for stream in [Stream::Out, Stream::Err] {
-            let half = &mut self.halves[stream as usize];
-            half.mask.push(half.said.as_bytes(), &mut half.waiting);
-            half.said.clear();
+            let half = &mut self.buffers[stream as usize];
+            half.mask.push(half.unmasked.as_bytes(), &mut half.waiting);
+            half.unmasked.clear();
             let is_end = |byte: &u8| LINE_ENDS.contains(&char::from(*byte));
             let end = if open_lines
                 || self.open == Some(stream)
@@ -136,11 +141,11 @@ impl MergedLog {
     }
 
     fn append(&mut self, text: &[u8]) {
-        if self.secrets.withhold() {
+        if self.secrets.is_withholding_output() {
             return;
         }
         let mut out = Vec::with_capacity(text.len());
-        self.whole.push(text, &mut out);
+        self.merged_mask.push(text, &mut out);
         self.logs.append(self.stream, &out);
     }
 }

@@ -45,7 +45,7 @@ use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::expression::Status;
 use steading_pipeline::job::{
-    Annotation, JobResult, JobSpec, StepResult, StepSpec, add_annotation, failed_by,
+    Annotation, JobResult, JobSpec, StepResult, StepSpec, add_annotation, step_failure_message,
 };
 use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
@@ -53,26 +53,26 @@ use tokio_util::sync::CancellationToken;
 pub use crate::mask::Secrets;
 pub use cached::CacheHost;
 use clock::Clock;
-pub(crate) use contained::wanted_containers;
+pub(crate) use contained::evaluate_containers;
 use effects::written;
 pub use end::JobEnd;
 use end::{StepEnd, conclusion_of, job_timed_out};
-pub use guard::Guard;
-use matchers::{Matchers, Problems};
+pub use guard::SideEffectGuard;
+use matchers::{Matchers, ProblemScanner};
 use output::{StepOutput, mask_annotation};
-pub(crate) use prepared::METADATA;
-use prepared::Prepared;
+pub(crate) use prepared::METADATA_FILES;
+use prepared::PreparedAction;
 use stages::Stages;
 use state::JobState;
-use turn::{Place, Turn};
+use turn::{CompletedStep, StepPosition};
 
-use crate::agents::Agents;
+use crate::agents::CoordinatorClient;
 use crate::containers::JobContainers;
 use crate::logs::JobLogs;
 use crate::process::Command;
-use crate::results::{Admission, Results};
+use crate::results::{RuntimeApi, RuntimeApiAccess};
 use crate::supervisor::Supervisor;
-use crate::uses::{Library, NotHad};
+use crate::uses::{ActionLibrary, PrepareError};
 use crate::workspace::{EVENT_FILE, Workspace};
 
 /// Maximum total size in bytes of a job's step summaries. The summaries and annotations are limited
@@ -89,30 +89,30 @@ pub struct Host<'a> {
     /// containers.
     pub containers: &'a mut JobContainers,
     pub blobs: &'a Blobs,
-    pub agents: Agents,
+    pub agents: CoordinatorClient,
     pub lease: v1::Lease,
     /// Base environment of every step.
     pub environment: BTreeMap<String, String>,
     /// The `runner` context. Each entry is also exported as a `RUNNER_*` variable.
     pub runner: BTreeMap<String, String>,
     pub has_bash: bool,
-    pub library: &'a Library,
-    pub results: &'a Results,
+    pub library: &'a ActionLibrary,
+    pub runtime_api: &'a RuntimeApi,
     pub cache: CacheHost<'a>,
     /// True while other steps of the job may be running concurrently.
-    pub is_beside: bool,
-    pub before: Before,
-    pub guard: &'a Guard,
+    pub has_concurrent_steps: bool,
+    pub container_setup: ContainerSetup,
+    pub guard: &'a SideEffectGuard,
 }
 
 /// The result of starting a job's containers, which happens before the first step.
 #[derive(Clone, Debug, Default)]
-pub struct Before {
+pub struct ContainerSetup {
     /// Time that the setup took. It counts against the job's timeout.
     pub spent: Duration,
     /// Set if the containers failed to start. The job then runs only the steps whose conditions
     /// allow a failure.
-    pub(crate) failed: Option<NotHad>,
+    pub(crate) failed: Option<PrepareError>,
     /// The setup's entry in the job's list of steps.
     pub(crate) stage: Option<StepResult>,
 }
@@ -125,7 +125,7 @@ impl Host<'_> {
 
     /// Returns the supervisor that runs the job's steps, and a `Command` with only the steps' user
     /// and groups set.
-    fn place_of_steps(&mut self, workspace: &Workspace) -> (&mut Supervisor, Command) {
+    fn step_supervisor(&mut self, workspace: &Workspace) -> (&mut Supervisor, Command) {
         let (user, groups, supervisor) = match &mut self.containers.steps {
             Some(it) => (it.runs_as(), it.groups.clone(), &mut it.supervisor),
             None => (workspace.user(), Vec::new(), &mut *self.supervisor),
@@ -148,7 +148,7 @@ pub struct Signals {
     pub stop: CancellationToken,
     /// The machine is about to shut down. A later failure may be caused by the shutdown and not by
     /// the step.
-    pub notice: CancellationToken,
+    pub shutdown_notice: CancellationToken,
     /// Set once the coordinator would no longer retry the job, so that stopping it would fail it.
     pub unrepeatable: CancellationToken,
 }
@@ -164,50 +164,51 @@ pub async fn run(
     progress: &(dyn Fn(v1::StepProgress) + Send + Sync),
 ) -> JobEnd {
     let secrets = Secrets::of(secret_values);
-    let debug = wants_debug(spec, secret_values);
+    let debug = is_debug_enabled(spec, secret_values);
     host.runner.extend(debug.then(|| ("debug".to_owned(), "1".to_owned())));
     let mut state = JobState::new(spec, workspace, secrets, secret_values, &host.runner);
-    state.around = workflow::named(host.containers.context(), state.spec, host.lease);
+    state.job_context =
+        workflow::with_workflow_identity(host.containers.context(), state.spec, host.lease);
     state.stop = signals.stop.clone();
     // Share the secrets so that service container logs, which are shown after the job ends, are
     // masked.
     host.containers.secrets = state.secrets.clone();
-    let limit = Duration::from_millis(spec.timeout_ms).saturating_sub(host.before.spent);
+    let limit = Duration::from_millis(spec.timeout_ms).saturating_sub(host.container_setup.spent);
     let mut job = Job {
-        since: (Instant::now(), now_ms()),
+        started_at: (Instant::now(), now_ms()),
         state,
         clock: Clock::new(limit, host.supervisor.lease()).with_window(spec.cancel_timeout_ms),
         end: JobEnd::empty(),
         failed_class: None,
         has_failed: false,
         actions: BTreeMap::new(),
-        with_pre: BTreeSet::new(),
-        turns: 0,
-        stages: Stages::behind(host.before.stage.is_some()),
-        admission: None,
+        actions_with_pre: BTreeSet::new(),
+        nested_step_count: 0,
+        stages: Stages::new(host.container_setup.stage.is_some()),
+        api_access: None,
         matchers: Matchers::default(),
         debug,
         logs,
         signals,
         progress,
-        ends: None,
+        background_cancel: None,
     };
     // A job that is cancelled while its containers start counts as started, so its cleanup steps
     // may run.
-    if host.before.stage.is_some() {
-        job.notice_cancel();
+    if host.container_setup.stage.is_some() {
+        job.check_cancellation();
     }
     let clock = job.clock.clone();
     let begun = tokio::select! {
         begun = job.begin(&mut host) => Some(begun),
-        () = clock.over() => None,
+        () = clock.expired() => None,
         () = signals.stop.cancelled() => None,
         () = signals.cancel.cancelled(), if !clock.cancelled => None,
     };
-    job.end.result.steps.extend(host.before.stage.take());
+    job.end.result.steps.extend(host.container_setup.stage.take());
     // No step has started, so there is nothing to clean up.
     let Some(begun) = begun else { return job.finish().await };
-    if let Err(NotHad { message, class, hint }) = begun {
+    if let Err(PrepareError { message, class, hint }) = begun {
         job.log("error", &message);
         job.end.result.hint = hint.unwrap_or_default().to_owned();
         job.end.message = message;
@@ -215,7 +216,7 @@ pub async fn run(
         job.state.scope.status = Status::Failure;
         return job.finish().await;
     }
-    if let Some(NotHad { message, class, .. }) = host.before.failed.take() {
+    if let Some(PrepareError { message, class, .. }) = host.container_setup.failed.take() {
         job.end.message = message;
         job.failed_class = Some(class);
         job.state.scope.status = Status::Failure;
@@ -228,7 +229,7 @@ pub async fn run(
     if !at_once {
         job.end.result.tests = Box::pin(junit::collect(
             &job.state,
-            (job.since.1, &job.end.result.steps),
+            (job.started_at.1, &job.end.result.steps),
             host.blobs,
             logs,
         ))
@@ -241,7 +242,7 @@ pub async fn run(
 struct Job<'a> {
     /// Start time of the job, as a monotonic instant and in Unix milliseconds. Step timestamps are
     /// derived from both, so changes to the system clock do not affect durations.
-    since: (Instant, u64),
+    started_at: (Instant, u64),
     state: JobState<'a>,
     clock: Clock,
     end: JobEnd,
@@ -251,14 +252,14 @@ struct Job<'a> {
     /// notice.
     has_failed: bool,
     /// The remote actions that have been fetched, by their `uses:` reference.
-    actions: BTreeMap<String, Arc<Prepared>>,
+    actions: BTreeMap<String, Arc<PreparedAction>>,
     /// Names of the actions that have a `pre` step, directly or through a nested action.
-    with_pre: BTreeSet<String>,
+    actions_with_pre: BTreeSet<String>,
     /// Number of composite action steps processed so far.
-    turns: u32,
+    nested_step_count: u32,
     stages: Stages,
     /// The job's access to the Actions runtime API. Created on first use.
-    admission: Option<Arc<Admission>>,
+    api_access: Option<Arc<RuntimeApiAccess>>,
     matchers: Matchers,
     debug: bool,
     logs: &'a JobLogs,
@@ -266,48 +267,60 @@ struct Job<'a> {
     progress: &'a (dyn Fn(v1::StepProgress) + Send + Sync),
     /// Set if this `Job` is the copy that runs one background step. Cancelling the token cancels
     /// that step.
-    ends: Option<CancellationToken>,
+    background_cancel: Option<CancellationToken>,
 }
 
 impl Job<'_> {
-    async fn begin(&mut self, host: &mut Host<'_>) -> Result<(), NotHad> {
+    async fn begin(&mut self, host: &mut Host<'_>) -> Result<(), PrepareError> {
         let event = self.state.spec.contexts.pointer("/github/event");
         let event = event.map_or_else(|| "{}".to_owned(), serde_json::Value::to_string);
         self.state.workspace.put_shared(EVENT_FILE, event.as_bytes(), false).map_err(|error| {
-            NotHad::passing(format!("cannot write the event payload file: {error}"))
+            PrepareError::transient(format!("cannot write the event payload file: {error}"))
         })?;
-        self.state.begin().await.map_err(|error| NotHad::config(error.to_string()))?;
-        Box::pin(self.offer_identity(host)).await.map_err(NotHad::config)?;
+        self.state.begin().await.map_err(|error| PrepareError::config(error.to_string()))?;
+        Box::pin(self.enable_oidc(host)).await.map_err(PrepareError::config)?;
         Box::pin(self.fetch_actions(host)).await
     }
 
     /// Runs or skips one of the job's top-level steps, and records the result.
-    async fn step(&mut self, index: u32, step: &StepSpec, host: &mut Host<'_>) {
+    async fn run_top_level_step(&mut self, index: u32, step: &StepSpec, host: &mut Host<'_>) {
         let started_ms = self.now_ms();
-        let place = Place { index, path: vec![index as usize] };
-        let turn = self.turn(&place, step, host).await;
-        self.count(step, &turn.end);
-        self.record(index, &step.id, turn, started_ms);
+        let place = StepPosition { index, path: vec![index as usize] };
+        let turn = self.run_step(&place, step, host).await;
+        self.count_step(step, &turn.end);
+        self.record_step(index, &step.id, turn, started_ms);
     }
 
     /// Reports a step or a pre or post step as done, and stores its result.
-    fn record(&mut self, index: u32, id: &str, turn: Turn, started_ms: u64) {
+    fn record_step(&mut self, index: u32, id: &str, turn: CompletedStep, started_ms: u64) {
         let status = v1::step_progress::Status::Done;
-        self.tell(index, &turn.name, status, Some((turn.conclusion, &turn.end)), started_ms);
-        self.keep(index, id, turn, (started_ms, self.now_ms()));
+        self.report_progress(
+            index,
+            &turn.name,
+            status,
+            Some((turn.conclusion, &turn.end)),
+            started_ms,
+        );
+        self.store_step_result(index, id, turn, (started_ms, self.now_ms()));
     }
 
     /// Adds a finished step to the job's result.
-    fn keep(&mut self, index: u32, id: &str, turn: Turn, times_ms: (u64, u64)) {
-        let Turn { name, end, conclusion, breaks, .. } = turn;
+    fn store_step_result(
+        &mut self,
+        index: u32,
+        id: &str,
+        turn: CompletedStep,
+        times_ms: (u64, u64),
+    ) {
+        let CompletedStep { name, end, conclusion, fails_scope: breaks, .. } = turn;
         let (started_ms, finished_ms) = times_ms;
         if breaks {
             self.failed_class = end.class;
-            self.end.message = failed_by(&name, &end.message);
-            self.has_failed |= self.stands(&end);
+            self.end.message = step_failure_message(&name, &end.message);
+            self.has_failed |= self.is_own_failure(&end);
         }
         self.end.lost |= end.lost;
-        self.tell_job(index, &end.summary, end.said.annotations);
+        self.add_summary_and_annotations(index, &end.summary, end.command_results.annotations);
         let step = self.state.spec.steps.get(index as usize);
         // Keep the results in step order, even if a background step finishes late.
         let all = &mut self.end.result.steps;
@@ -331,21 +344,27 @@ impl Job<'_> {
             finished_ms,
             action: end.action,
             hit: end.hit,
-            moves: step.and_then(builtin::moves),
+            moves: step.and_then(builtin::transfer_kind),
         };
         all.insert(at, result);
     }
 
     /// Whether a step that has just ended failed through its own fault. See
     /// [`StepEnd::is_own_failure`].
-    fn stands(&self, end: &StepEnd) -> bool {
-        let is_disturbed = self.signals.stop.is_cancelled() || self.signals.notice.is_cancelled();
+    fn is_own_failure(&self, end: &StepEnd) -> bool {
+        let is_disturbed =
+            self.signals.stop.is_cancelled() || self.signals.shutdown_notice.is_cancelled();
         let is_own = end.class.is_some_and(|class| !class.is_infrastructure());
-        end.stands || end.outcome == Conclusion::Failure && is_own && !is_disturbed
+        end.is_own_failure || end.outcome == Conclusion::Failure && is_own && !is_disturbed
     }
 
     /// Adds a step's summary and annotations to the job's result, within the per-job limits.
-    fn tell_job(&mut self, index: u32, summary: &str, annotations: Vec<Annotation>) {
+    fn add_summary_and_annotations(
+        &mut self,
+        index: u32,
+        summary: &str,
+        annotations: Vec<Annotation>,
+    ) {
         let JobResult { summary: all, annotations: known, .. } = &mut self.end.result;
         if summary.is_empty()
             || written(all) + written("\n") + written(summary) <= JOB_SUMMARY_BYTES_MAX
@@ -359,12 +378,12 @@ impl Job<'_> {
             self.logs.append(index, format!("{line}\n").as_bytes());
         }
         for mut it in annotations {
-            self.state.name_from_source(&mut it);
+            self.state.relativize_annotation(&mut it);
             add_annotation(known, it, JOB_ANNOTATIONS_MAX, |it| &it.level);
         }
     }
 
-    fn count(&mut self, step: &StepSpec, end: &StepEnd) {
+    fn count_step(&mut self, step: &StepSpec, end: &StepEnd) {
         let counts = &mut self.end.counts;
         if end.outcome == Conclusion::Skipped {
             counts.skipped += 1;
@@ -378,7 +397,7 @@ impl Job<'_> {
 
     /// Current time in milliseconds since the Unix epoch, advanced by the monotonic clock.
     fn now_ms(&self) -> u64 {
-        let (began, began_ms) = self.since;
+        let (began, began_ms) = self.started_at;
         began_ms + began.elapsed().as_millis() as u64
     }
 
@@ -388,14 +407,14 @@ impl Job<'_> {
     }
 
     fn output(&self, index: u32) -> StepOutput {
-        let JobState { workspace, source_at, .. } = &self.state;
+        let JobState { workspace, source_dir: source_at, .. } = &self.state;
         let problems =
-            Problems::new(self.matchers.clone(), (*workspace).clone(), source_at.clone());
+            ProblemScanner::new(self.matchers.clone(), (*workspace).clone(), source_at.clone());
         StepOutput::new(self.logs.clone(), index, self.state.secrets.clone(), self.debug)
-            .finding(problems)
+            .with_problem_scanner(problems)
     }
 
-    fn tell(
+    fn report_progress(
         &self,
         index: u32,
         name: &str,
@@ -438,8 +457,8 @@ impl Job<'_> {
                 );
             }
         }
-        self.notice_cancel();
-        self.give_outputs().await;
+        self.check_cancellation();
+        self.collect_outputs().await;
         let (conclusion, class) = conclusion_of(self.state.scope.status);
         (self.end.conclusion, self.end.class) = (conclusion, class);
         if conclusion == Conclusion::Failure {
@@ -456,8 +475,8 @@ impl Job<'_> {
             self.end.class = Some(FailureClass::Timeout);
             self.end.message = job_timed_out(self.state.spec.timeout_ms);
         }
-        self.give_url().await;
-        self.mask();
+        self.collect_environment_url().await;
+        self.mask_result();
         self.end
     }
 
@@ -473,7 +492,7 @@ impl Job<'_> {
 
     /// Masks all text in the job's result. Text that was already masked is masked again, because a
     /// later step may have registered a new secret.
-    fn mask(&mut self) {
+    fn mask_result(&mut self) {
         let secrets = &self.state.secrets;
         let JobResult { steps, annotations, summary, .. } = &mut self.end.result;
         let of_steps = steps.iter_mut().flat_map(|step| {
@@ -498,7 +517,7 @@ impl Job<'_> {
 
 /// Whether `ACTIONS_STEP_DEBUG` is `true`, which shows `::debug::` messages and sets
 /// `runner.debug`. A secret takes precedence over a variable.
-fn wants_debug(spec: &JobSpec, secrets: &BTreeMap<String, String>) -> bool {
+fn is_debug_enabled(spec: &JobSpec, secrets: &BTreeMap<String, String>) -> bool {
     let vars = spec.contexts["vars"].as_object().into_iter().flatten();
     let vars = vars.filter_map(|(name, value)| Some((name, value.as_str()?)));
     let mut all = secrets.iter().map(|(name, value)| (name, value.as_str())).chain(vars);

@@ -6,38 +6,42 @@ use std::collections::BTreeSet;
 use steading_pipeline::job::{StepSpec, Text};
 
 use super::state::{JobState, is_expression};
-use crate::results::ADDRESSES;
+use crate::results::URL_VARIABLES;
 
 /// Members of the `github` context that differ between runs of the same source.
-pub(super) const OF_THE_RUN: [&str; 3] = ["run_id", "run_number", "run_attempt"];
+pub(super) const RUN_SPECIFIC_MEMBERS: [&str; 3] = ["run_id", "run_number", "run_attempt"];
 
 /// Minimum length of an abbreviated commit hash.
-const SHORT_LETTERS: usize = 7;
+const SHORT_COMMIT_CHARS: usize = 7;
 
 /// Returns the names of the step's environment variables that are specific to this run. These are
 /// variables whose expression refers to the run, and variables whose value is the commit hash,
 /// since many commits share the same inputs.
-pub(super) fn variables_of_the_run(state: &JobState<'_>, step: &StepSpec) -> BTreeSet<String> {
+pub(super) fn run_specific_variables(state: &JobState<'_>, step: &StepSpec) -> BTreeSet<String> {
     let layers = state.spec.env.iter().chain([&step.env]);
-    let tells = |text: &Text| {
+    let refers_to_run = |text: &Text| {
         let text = text.value.to_ascii_lowercase().replace(' ', "");
         let names = |name: &&str| {
             [format!("github.{name}"), format!("github['{name}']")]
                 .iter()
                 .any(|it| text.contains(it))
         };
-        is_expression(&text) && (OF_THE_RUN.iter().any(names) || text.contains("tojson(github)"))
+        is_expression(&text)
+            && (RUN_SPECIFIC_MEMBERS.iter().any(names) || text.contains("tojson(github)"))
     };
-    let found = layers.flatten().filter(|(_, text)| tells(text));
+    let found = layers.flatten().filter(|(_, text)| refers_to_run(text));
     let found = found.map(|(name, _)| name.clone());
     // The value must be only the hash. A variable such as `CFLAGS` that merely contains the hash
     // also affects the build in other ways.
-    let is_it = |value: &str| {
-        value.len() >= SHORT_LETTERS && commit(state).is_some_and(|it| it.starts_with(value))
+    let is_commit_hash = |value: &str| {
+        value.len() >= SHORT_COMMIT_CHARS && commit(state).is_some_and(|it| it.starts_with(value))
     };
-    let named = state.env.iter().filter(|(_, value)| is_it(value));
+    let named = state.env.iter().filter(|(_, value)| is_commit_hash(value));
     // An action may have exported the runtime API's URLs to all later steps.
-    found.chain(named.map(|(name, _)| name.clone())).chain(ADDRESSES.map(str::to_owned)).collect()
+    found
+        .chain(named.map(|(name, _)| name.clone()))
+        .chain(URL_VARIABLES.map(str::to_owned))
+        .collect()
 }
 
 /// Whether a value looks like command-line options, as in `CFLAGS`. Tools read such variables even
@@ -51,8 +55,8 @@ pub(super) fn has_options(value: &str) -> bool {
 }
 
 /// Whether `value` contains the abbreviated commit hash.
-pub(super) fn names_commit(state: &JobState<'_>, value: &str) -> bool {
-    let short = commit(state).and_then(|commit| commit.get(..SHORT_LETTERS));
+pub(super) fn contains_commit(state: &JobState<'_>, value: &str) -> bool {
+    let short = commit(state).and_then(|commit| commit.get(..SHORT_COMMIT_CHARS));
     short.is_some_and(|short| value.contains(short))
 }
 

@@ -3,11 +3,11 @@
 
 use std::path::PathBuf;
 
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_pipeline::job::{Annotation, add_annotation};
 
-use super::commands::{Command, Commands, Lines, Piece, is_command_name};
-use super::matchers::{Matcher, Problems};
+use super::commands::{Command, CommandReader, LineSplitter, Piece, is_command_name};
+use super::matchers::{Matcher, ProblemScanner};
 use super::merge::MergedLog;
 use crate::logs::JobLogs;
 use crate::mask::Secrets;
@@ -29,7 +29,7 @@ const STOP_TOKEN_MASKED_ABOVE: usize = 6;
 
 /// The annotations, values and errors produced by a step's workflow commands.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Said {
+pub(super) struct CommandResults {
     pub(super) annotations: Vec<Annotation>,
     /// Values from the deprecated `::set-output` command.
     pub(super) outputs: Vec<(String, String)>,
@@ -45,10 +45,10 @@ pub(super) struct Said {
 /// A snapshot of command processing state, used to discard the effects of an abandoned execution of
 /// the step.
 #[derive(Debug)]
-pub(super) struct Heard {
-    said: Said,
+pub(super) struct OutputCheckpoint {
+    command_results: CommandResults,
     output_bytes: usize,
-    commands: Commands,
+    commands: CommandReader,
     echo: bool,
     matchers: Vec<Matcher>,
 }
@@ -57,11 +57,11 @@ pub(super) struct Heard {
 #[derive(Debug)]
 pub(super) struct StepOutput {
     /// One line splitter per stream, because a command must start a line within its own stream.
-    lines: [Lines; 2],
-    commands: Commands,
+    lines: [LineSplitter; 2],
+    commands: CommandReader,
     log: MergedLog,
     secrets: Secrets,
-    said: Said,
+    command_results: CommandResults,
     step: u32,
     /// True if `ACTIONS_STEP_DEBUG` is enabled.
     debug: bool,
@@ -69,43 +69,43 @@ pub(super) struct StepOutput {
     echo: bool,
     /// True if `ACTIONS_ALLOW_UNSECURE_COMMANDS` is enabled.
     unsecure: bool,
-    unsecure_told: bool,
+    unsecure_warned: bool,
     /// Total size in bytes of the names and values that commands have set.
     output_bytes: usize,
     /// True once the step has been warned about masking an empty string. The warning is shown only
     /// once.
     warned: bool,
-    problems: Problems,
+    problems: ProblemScanner,
 }
 
 impl StepOutput {
     pub(super) fn new(logs: JobLogs, stream: u32, secrets: Secrets, debug: bool) -> Self {
         Self {
             lines: Default::default(),
-            commands: Commands::default(),
+            commands: CommandReader::default(),
             log: MergedLog::new(logs, stream, secrets.clone()),
             secrets,
-            said: Said::default(),
+            command_results: CommandResults::default(),
             step: stream,
             debug,
             echo: false,
             unsecure: false,
-            unsecure_told: false,
+            unsecure_warned: false,
             output_bytes: 0,
             warned: false,
-            problems: Problems::default(),
+            problems: ProblemScanner::default(),
         }
     }
 
     /// Sets or clears a directory that temporarily stands in for the workspace when file paths are
     /// resolved.
-    pub(super) fn works_in(&mut self, folder: Option<PathBuf>) {
-        self.problems.works_in(folder);
+    pub(super) fn set_workspace_override(&mut self, folder: Option<PathBuf>) {
+        self.problems.set_workspace_override(folder);
     }
 
     /// Enables problem matching with the given scanner.
     #[must_use]
-    pub(super) fn finding(self, problems: Problems) -> Self {
+    pub(super) fn with_problem_scanner(self, problems: ProblemScanner) -> Self {
         Self { problems, ..self }
     }
 
@@ -116,53 +116,59 @@ impl StepOutput {
 
     /// Writes a runner message to the log.
     pub(super) fn line(&mut self, text: &str) {
-        self.log.own_line(text);
+        self.log.runner_line(text);
     }
 
     /// Writes an error from the runner to the log, and adds it as an annotation.
     pub(super) fn error(&mut self, text: &str) {
-        self.tell("error", text);
+        self.log_and_annotate("error", text);
     }
 
     /// Writes a warning from the runner to the log, and adds it as an annotation.
     pub(super) fn warning(&mut self, text: &str) {
-        self.tell("warning", text);
+        self.log_and_annotate("warning", text);
     }
 
-    fn tell(&mut self, level: &str, text: &str) {
+    fn log_and_annotate(&mut self, level: &str, text: &str) {
         self.line(&format!("##[{level}]{text}"));
         let (level, message) = (level.to_owned(), text.to_owned());
         self.annotate(Annotation { level, message, step: self.step, ..Annotation::default() });
     }
 
     /// Captures the current command processing state, for [`Self::restore`].
-    pub(super) fn heard(&self) -> Heard {
-        let Self { said, output_bytes, commands, echo, .. } = self;
-        let (said, commands) = (said.clone(), commands.clone());
-        let matchers = self.problems.heard();
-        Heard { said, output_bytes: *output_bytes, commands, echo: *echo, matchers }
+    pub(super) fn checkpoint(&self) -> OutputCheckpoint {
+        let Self { command_results, output_bytes, commands, echo, .. } = self;
+        let (command_results, commands) = (command_results.clone(), commands.clone());
+        let matchers = self.problems.checkpoint();
+        OutputCheckpoint {
+            command_results,
+            output_bytes: *output_bytes,
+            commands,
+            echo: *echo,
+            matchers,
+        }
     }
 
     /// Discards the effects of commands since the checkpoint. Masks added in the meantime stay in
     /// effect.
-    pub(super) fn take_back(&mut self, heard: Heard) {
+    pub(super) fn restore(&mut self, checkpoint: OutputCheckpoint) {
         self.end_lines();
         let matchers;
-        Heard {
-            said: self.said,
+        OutputCheckpoint {
+            command_results: self.command_results,
             output_bytes: self.output_bytes,
             commands: self.commands,
             echo: self.echo,
             matchers,
-        } = heard;
-        self.problems.take_back(matchers);
+        } = checkpoint;
+        self.problems.restore(matchers);
     }
 
     /// Processes the incomplete last line of each stream.
     fn end_lines(&mut self) {
         for stream in [Stream::Out, Stream::Err] {
             let mut lines = std::mem::take(&mut self.lines[stream as usize]);
-            lines.finish(|piece| self.take(stream, piece));
+            lines.finish(|piece| self.process_piece(stream, piece));
             for problem in self.problems.end(stream, &self.secrets) {
                 self.annotate(Annotation { step: self.step, ..problem });
             }
@@ -170,19 +176,19 @@ impl StepOutput {
     }
 
     /// Flushes all buffered output and returns the results of the step's commands.
-    pub(super) fn finish(mut self) -> Said {
+    pub(super) fn finish(mut self) -> CommandResults {
         self.end_lines();
         self.log.finish();
         // Mask at the end, because the step may have registered a secret after using it in an
         // annotation.
-        for annotation in &mut self.said.annotations {
+        for annotation in &mut self.command_results.annotations {
             mask_annotation(annotation, &self.secrets);
         }
-        self.said
+        self.command_results
     }
 
     /// Logs a piece of output or executes it as a command. Returns true if the piece was a command.
-    fn take(&mut self, stream: Stream, piece: Piece<'_>) -> bool {
+    fn process_piece(&mut self, stream: Stream, piece: Piece<'_>) -> bool {
         let (text, line) = match piece {
             Piece::Text(text) => (text, None),
             Piece::Line(line) => (line, self.commands.read(line)),
@@ -207,7 +213,7 @@ impl StepOutput {
         if self.echo && command.name != "add-mask" {
             self.log.text(stream, text);
         }
-        self.obey(stream, command, text);
+        self.run_command(stream, command, text);
         true
     }
 
@@ -222,7 +228,7 @@ impl StepOutput {
         masked.unwrap_or(Command { name, data, properties: Vec::new() })
     }
 
-    fn obey(&mut self, stream: Stream, command: Command, line: &str) {
+    fn run_command(&mut self, stream: Stream, command: Command, line: &str) {
         match command.name.as_str() {
             "error" | "warning" | "notice" => {
                 self.line_of(stream, &command.name, &command.data);
@@ -279,7 +285,7 @@ impl StepOutput {
     }
 
     fn set_unsecurely(&mut self, command: Command) {
-        if !std::mem::replace(&mut self.unsecure_told, true) {
+        if !std::mem::replace(&mut self.unsecure_warned, true) {
             self.warning(&format!(
                 "the `{}` command is enabled by ACTIONS_ALLOW_UNSECURE_COMMANDS, but untrusted \
                  output could inject it; write to GITHUB_ENV or GITHUB_PATH instead",
@@ -306,10 +312,10 @@ impl StepOutput {
             return;
         }
         match command {
-            "save-state" => self.said.state.push((name, value)),
-            "set-env" => self.said.env.push((name, value)),
-            "add-path" => self.said.path.push(value),
-            _ => self.said.outputs.push((name, value)),
+            "save-state" => self.command_results.state.push((name, value)),
+            "set-env" => self.command_results.env.push((name, value)),
+            "add-path" => self.command_results.path.push(value),
+            _ => self.command_results.outputs.push((name, value)),
         }
     }
 
@@ -323,7 +329,7 @@ impl StepOutput {
             return;
         }
         if token.len() > STOP_TOKEN_MASKED_ABOVE
-            && let Err(error) = self.secrets.add_shown(token)
+            && let Err(error) = self.secrets.add_display_only(token)
         {
             self.fail(format!("stop-commands: {error}"));
         }
@@ -337,19 +343,21 @@ impl StepOutput {
     fn fail(&mut self, error: String) {
         // Report only the first error. One is enough to fail the step, which may repeat the same
         // mistake many times.
-        if self.said.errors.is_empty() {
+        if self.command_results.errors.is_empty() {
             self.error(&error);
-            self.said.errors.push(error);
+            self.command_results.errors.push(error);
         }
     }
 
     /// Adds an annotation produced by a built-in action.
-    pub(super) fn annotate_own(&mut self, annotation: Annotation) {
+    pub(super) fn add_builtin_annotation(&mut self, annotation: Annotation) {
         self.annotate(Annotation { step: self.step, ..annotation });
     }
 
     fn annotate(&mut self, annotation: Annotation) {
-        add_annotation(&mut self.said.annotations, annotation, ANNOTATIONS_MAX, |it| &it.level);
+        add_annotation(&mut self.command_results.annotations, annotation, ANNOTATIONS_MAX, |it| {
+            &it.level
+        });
     }
 
     fn annotation(&self, command: &Command) -> Annotation {
@@ -367,7 +375,7 @@ impl StepOutput {
         // Mask before truncating, because a partial secret would not be recognized.
         mask_annotation(&mut annotation, &self.secrets);
         annotation.file = annotation.file.map(|file| self.problems.in_source(&file));
-        annotation.message = head(&annotation.message, ANNOTATION_BYTES_MAX).to_owned();
+        annotation.message = truncate_utf8(&annotation.message, ANNOTATION_BYTES_MAX).to_owned();
         annotation
     }
 }
@@ -375,7 +383,7 @@ impl StepOutput {
 impl OutputSink for StepOutput {
     fn write(&mut self, stream: Stream, bytes: &[u8]) {
         let mut lines = std::mem::take(&mut self.lines[stream as usize]);
-        lines.push(bytes, |piece| self.take(stream, piece));
+        lines.push(bytes, |piece| self.process_piece(stream, piece));
         self.lines[stream as usize] = lines;
     }
 

@@ -20,7 +20,7 @@ const URL_BYTES_MAX: usize = 4 << 10;
 impl Job<'_> {
     /// Evaluates the job's outputs. As on GitHub, an evaluation error fails the job and discards
     /// all outputs, and an output that may contain a secret is skipped.
-    pub(super) async fn give_outputs(&mut self) {
+    pub(super) async fn collect_outputs(&mut self) {
         let values = match self.state.evaluate(values).await {
             Ok(values) => values,
             Err(error) => {
@@ -54,8 +54,10 @@ impl Job<'_> {
 
     /// Evaluates `environment.url`. Unlike on GitHub, an evaluation error does not fail the job,
     /// because the farm would then lose track of what is deployed.
-    pub(super) async fn give_url(&mut self) {
-        if self.end.conclusion != Conclusion::Success || url_of(&self.state).is_none() {
+    pub(super) async fn collect_environment_url(&mut self) {
+        if self.end.conclusion != Conclusion::Success
+            || environment_url_expression(&self.state).is_none()
+        {
             return;
         }
         let why = match self.state.evaluate(url).await {
@@ -83,12 +85,13 @@ fn values(state: &JobState<'_>) -> Result<BTreeMap<String, String>, String> {
     state.spec.outputs.iter().map(|(name, text)| Ok((name.clone(), value(text)?))).collect()
 }
 
-fn url_of<'a>(state: &'a JobState<'_>) -> Option<&'a Text> {
+fn environment_url_expression<'a>(state: &'a JobState<'_>) -> Option<&'a Text> {
     state.spec.environment.as_ref()?.url.as_ref()
 }
 
 fn url(state: &JobState<'_>) -> Result<String, String> {
     let contexts = LazyCell::new(|| state.contexts(&state.env, ""));
-    let value = url_of(state).map(|text| state.text(text, &contexts)).transpose();
+    let value =
+        environment_url_expression(state).map(|text| state.text(text, &contexts)).transpose();
     value.map(Option::unwrap_or_default).map_err(|error| error.to_string())
 }

@@ -4,28 +4,28 @@ use steading_model::FailureClass;
 use tokio_util::sync::CancellationToken;
 
 use super::effects::{collect_files, prepare_files};
-use super::end::{Executed, StepEnd, end_of};
-use super::given::Work;
+use super::end::{Executed, StepEnd, result_of_exit};
+use super::given::StepContext;
 use super::output::StepOutput;
 use super::state::JobState;
 use crate::process::{Command, SupervisorError};
 use crate::supervisor::Supervisor;
 
 pub(super) async fn run_process(
-    Work { state, host, given, output, cancel }: Work<'_, '_, '_>,
+    StepContext { state, host, resolved, output, cancel }: StepContext<'_, '_, '_>,
     (argv, env, working_directory): (Vec<String>, Vec<(String, String)>, &str),
 ) -> Executed {
-    let (supervisor, command) = host.place_of_steps(state.workspace);
-    let cwd = state.workspace.seen().workspace.join(working_directory);
-    let command = Command { argv, env, cwd, timeout: given.timeout, ..command };
-    let done = run_under(state, supervisor, command, output, cancel).await;
+    let (supervisor, command) = host.step_supervisor(state.workspace);
+    let cwd = state.workspace.step_paths().workspace.join(working_directory);
+    let command = Command { argv, env, cwd, timeout: resolved.timeout, ..command };
+    let done = run_with_command_files(state, supervisor, command, output, cancel).await;
     // The step may have installed software, so the platform fingerprint must be checked again.
     host.cache.platform.distrust();
     done
 }
 
 /// Creates the command files, runs `command` under `supervisor`, and reads the files back.
-pub(super) async fn run_under(
+pub(super) async fn run_with_command_files(
     state: &JobState<'_>,
     supervisor: &mut Supervisor,
     command: Command,
@@ -33,10 +33,10 @@ pub(super) async fn run_under(
     cancel: &CancellationToken,
 ) -> Executed {
     prepare_files(state.workspace)
-        .map_err(|error| not_done("cannot create the step's environment files", error))?;
+        .map_err(|error| io_failure("cannot create the step's environment files", error))?;
     let timeout = command.timeout;
     let end = match supervisor.run(command, output, cancel).await {
-        Ok(exit) => end_of(exit, timeout),
+        Ok(exit) => result_of_exit(exit, timeout),
         Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
         Err(error) => return Err(StepEnd::lost(error)),
     };
@@ -45,10 +45,10 @@ pub(super) async fn run_under(
         state.workspace.keep_script();
     }
     let written = collect_files(state.workspace, is_last, |text| state.secrets.mask(text))
-        .map_err(|error| not_done("cannot read the step's environment files", error))?;
+        .map_err(|error| io_failure("cannot read the step's environment files", error))?;
     Ok((end, written))
 }
 
-pub(super) fn not_done(what: &str, error: std::io::Error) -> StepEnd {
+pub(super) fn io_failure(what: &str, error: std::io::Error) -> StepEnd {
     StepEnd::failed(FailureClass::Config, format!("{what}: {error}"))
 }

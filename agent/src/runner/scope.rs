@@ -27,24 +27,24 @@ pub(super) struct Scope {
     /// The default shell and working directory of `run` steps. Empty in a composite action.
     pub(super) defaults: (String, String),
     /// The enclosing composite action, or `None` for the job's top-level steps.
-    pub(super) within: Option<Within>,
+    pub(super) composite: Option<CompositeAction>,
 }
 
 /// The composite action that a scope belongs to.
 #[derive(Clone, Debug)]
-pub(super) struct Within {
+pub(super) struct CompositeAction {
     /// The action's metadata file, for source locations in messages.
     pub(super) file: String,
     /// ID of the enclosing top-level step.
     pub(super) step: String,
     pub(super) inputs: Value,
     /// The action's directory, as seen by steps.
-    pub(super) folder: String,
+    pub(super) directory: String,
     /// The repository that `$/` refers to. `None` for a local action, where `$/` means the same as
     /// in top-level steps.
     pub(super) repository: Option<RemoteAction>,
     /// The job's status when the action started.
-    pub(super) job: Status,
+    pub(super) job_status: Status,
     /// The timeout of the enclosing step, if it has one.
     pub(super) clock: Option<Clock>,
     /// Number of enclosing composite actions, including this one.
@@ -55,12 +55,12 @@ impl Scope {
     /// Creates the top-level scope of a job.
     pub(super) fn new() -> Self {
         let (status, steps) = (Status::Success, Object::new());
-        Self { status, steps, env: BTreeMap::new(), defaults: Default::default(), within: None }
+        Self { status, steps, env: BTreeMap::new(), defaults: Default::default(), composite: None }
     }
 
     /// Adds a step to the `steps` context, with its outcome and conclusion if they are known. As on
     /// GitHub, steps with a generated ID are omitted.
-    pub(super) fn note(
+    pub(super) fn record_step(
         &mut self,
         id: &str,
         outputs: &[(String, String)],
@@ -80,33 +80,34 @@ impl Scope {
 
     /// Whether this scope is a composite action that started after the job was cancelled.
     pub(super) fn began_after_cancel(&self) -> bool {
-        self.within.as_ref().is_some_and(|within| within.job == Status::Cancelled)
+        self.composite.as_ref().is_some_and(|within| within.job_status == Status::Cancelled)
     }
 
     /// The value of `job.status` for steps in this scope.
-    pub(super) fn job(&self) -> Status {
-        let within = self.within.as_ref().filter(|_| self.status != Status::Cancelled);
-        within.map_or(self.status, |within| within.job)
+    pub(super) fn job_status(&self) -> Status {
+        let within = self.composite.as_ref().filter(|_| self.status != Status::Cancelled);
+        within.map_or(self.status, |within| within.job_status)
     }
 
     /// Returns the smaller of a step's own timeout and the time that remains for the enclosing
     /// step.
     pub(super) fn time_left(&self, limit: Option<Duration>) -> Option<Duration> {
-        let left = self.within.as_ref().and_then(|within| within.clock.as_ref()).map(Clock::left);
+        let left =
+            self.composite.as_ref().and_then(|within| within.clock.as_ref()).map(Clock::remaining);
         [limit, left].into_iter().flatten().min()
     }
 
     /// Whether the enclosing step's timeout has expired.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn has_timed_out(&self) -> bool {
         self.time_left(None).is_some_and(|left| left.is_zero())
     }
 
     /// Returns the contexts for evaluating a `run` script. In a composite action, GitHub's runner
     /// omits `github.action_repository` and `github.action_ref` here, although the same step's
     /// `env` and `if` can read them.
-    pub(super) fn of_a_script(&self, given: &Contexts) -> Contexts {
+    pub(super) fn script_contexts(&self, given: &Contexts) -> Contexts {
         let mut contexts = given.clone();
-        if self.within.is_some()
+        if self.composite.is_some()
             && let Some(Value::Object(known)) = given.get("github")
         {
             let mut github = Object::new();

@@ -31,7 +31,7 @@ pub(super) enum ShellError {
 
 impl Shell {
     /// The default shell: bash if it is available, otherwise sh.
-    pub(super) fn unnamed(has_bash: bool) -> Self {
+    pub(super) fn default_shell(has_bash: bool) -> Self {
         let words: &[&str] = if has_bash { &["bash", "-e", SCRIPT] } else { &["sh", "-e", SCRIPT] };
         Self::plain(words, ".sh")
     }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shells_follow_a_table() {
+    fn shell_settings_produce_the_expected_command_lines() {
         for (name, want) in [
             ("bash", "bash|--noprofile|--norc|-e|-o|pipefail|F"),
             ("sh", "sh|-e|F"),
@@ -147,12 +147,12 @@ mod tests {
                 "{name}"
             );
         }
-        assert_eq!(Shell::unnamed(true).argv("F").join("|"), "bash|-e|F");
-        assert_eq!(Shell::unnamed(false).argv("F").join("|"), "sh|-e|F");
+        assert_eq!(Shell::default_shell(true).argv("F").join("|"), "bash|-e|F");
+        assert_eq!(Shell::default_shell(false).argv("F").join("|"), "sh|-e|F");
     }
 
     #[test]
-    fn only_a_shell_that_reads_the_script_is_told_to_ignore_sigpipe() {
+    fn sigpipe_trap_is_added_only_if_a_shell_reads_the_script() {
         for (name, is_told) in [
             ("bash", true),
             ("sh", true),
@@ -165,12 +165,13 @@ mod tests {
             let file = crate::process::script_file(&Shell::named(name).unwrap().template, "x");
             assert_eq!(file != "x", is_told, "{name}");
         }
-        let file = crate::process::script_file(&Shell::unnamed(true).template, "#!/bin/sh\nx");
+        let file =
+            crate::process::script_file(&Shell::default_shell(true).template, "#!/bin/sh\nx");
         assert_eq!(file, "#!/bin/sh\ntrap '' PIPE; trap 'exit 130' INT; x");
     }
 
     #[test]
-    fn a_shell_that_cannot_be_used_says_why() {
+    fn invalid_shells_are_rejected() {
         assert!(matches!(Shell::named("perl"), Err(ShellError::NoScript(_))));
         assert!(matches!(Shell::named("cmd"), Err(ShellError::NotHere(_))));
         assert_eq!(Shell::named(" "), Err(ShellError::Empty));

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use steading_model::limits::{FIRST_STAGES_FROM, STAGES_FROM};
+use steading_model::limits::{PRE_STAGES_FROM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::Runs;
 use steading_pipeline::expression::{Object, Status};
@@ -12,13 +12,13 @@ use steading_pipeline::job::{Annotation, StepSpec, Text, add_annotation};
 use steading_proto::v1;
 
 use super::end::StepEnd;
-use super::given::Given;
-use super::prepared::Prepared;
+use super::given::ResolvedStep;
+use super::prepared::PreparedAction;
 use super::scope::Scope;
 use super::state::{Condition, JobState};
-use super::turn::{Place, Turn, given, name_of, timeout_of};
+use super::turn::{CompletedStep, StepPosition, display_name, resolved, timeout_of};
 use super::{Host, JOB_ANNOTATIONS_MAX, JOB_SUMMARY_BYTES_MAX, Job};
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 
 /// Bookkeeping for a job's pre and post steps.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ pub(super) struct Stages {
     /// Pending post steps in registration order. They run in reverse order.
     posts: Vec<Post>,
     /// Paths of the steps whose post step is registered. Each is registered only once.
-    noted: BTreeSet<Vec<usize>>,
+    registered: BTreeSet<Vec<usize>>,
     /// Log stream index of the next pre or post step.
     next: u32,
     /// Logical clock that orders the registrations.
@@ -44,7 +44,7 @@ struct Post {
     at: u64,
     path: Vec<usize>,
     step: StepSpec,
-    action: Arc<Prepared>,
+    action: Arc<PreparedAction>,
     /// The scope to restore, if the step belongs to a composite action.
     scope: Option<Scope>,
 }
@@ -52,45 +52,45 @@ struct Post {
 impl Stages {
     /// Creates an empty list. `has_container_setup` is true if container setup has used the first
     /// pre-step index.
-    pub(super) fn behind(is_one: bool) -> Self {
-        Self { next: FIRST_STAGES_FROM + u32::from(is_one), ..Self::default() }
+    pub(super) fn new(has_container_setup: bool) -> Self {
+        Self { next: PRE_STAGES_FROM + u32::from(has_container_setup), ..Self::default() }
     }
 
     /// Moves the entries of step `index` into a new value, for running that step in the background.
-    pub(super) fn take(&mut self, index: u32) -> Self {
+    pub(super) fn split_off(&mut self, index: u32) -> Self {
         let is_its = |path: &Vec<usize>| path.first() == Some(&(index as usize));
         let state = std::mem::take(&mut self.state).into_iter();
         let (state, others) = state.partition(|(path, _)| is_its(path));
         self.state = others;
-        let (noted, others) = std::mem::take(&mut self.noted).into_iter().partition(is_its);
-        self.noted = others;
+        let (noted, others) = std::mem::take(&mut self.registered).into_iter().partition(is_its);
+        self.registered = others;
         let posts = self.posts.extract_if(.., |post| is_its(&post.path)).collect();
         self.clock += 1;
         let (next, clock) = (self.next, self.clock);
-        Self { state, posts, noted, next, clock, began: Some(clock) }
+        Self { state, posts, registered: noted, next, clock, began: Some(clock) }
     }
 
     /// Merges back the entries of a finished background step.
-    pub(super) fn give_back(&mut self, of_step: Self) {
+    pub(super) fn merge(&mut self, of_step: Self) {
         self.state.extend(of_step.state);
         self.posts.extend(of_step.posts);
         self.posts.sort_by_key(|post| post.at);
-        self.noted.extend(of_step.noted);
+        self.registered.extend(of_step.registered);
     }
 
     /// Registers the post step of an action that has started, if the action has one.
-    pub(super) fn note(
+    pub(super) fn register_post(
         &mut self,
-        place: &Place,
+        place: &StepPosition,
         step: &StepSpec,
-        action: &Arc<Prepared>,
+        action: &Arc<PreparedAction>,
         scope: &Scope,
     ) {
         if action.metadata.runs.stages().is_none_or(|stages| stages.post.is_none()) {
             return;
         }
-        let scope = scope.within.is_some().then(|| scope.clone());
-        if !self.noted.insert(place.path.clone()) {
+        let scope = scope.composite.is_some().then(|| scope.clone());
+        if !self.registered.insert(place.path.clone()) {
             // The pre step has already registered it. The post step must see the scope of the main
             // step.
             let noted = self.posts.iter_mut().find(|post| post.path == place.path);
@@ -104,7 +104,7 @@ impl Stages {
     }
 
     /// Updates the post steps of a finished composite action with its final `steps` context.
-    pub(super) fn settle(&mut self, place: &Place, steps: &Object) {
+    pub(super) fn set_steps_context(&mut self, place: &StepPosition, steps: &Object) {
         let of_it = |post: &&mut Post| {
             post.path.len() == place.path.len() + 1 && post.path.starts_with(&place.path)
         };
@@ -114,25 +114,25 @@ impl Stages {
     }
 
     /// Returns the action's saved state as `STATE_*` environment variables.
-    pub(super) fn state_of(&self, place: &Place) -> Vec<(String, String)> {
+    pub(super) fn state_of(&self, place: &StepPosition) -> Vec<(String, String)> {
         let kept = self.state.get(&place.path).into_iter().flatten();
         kept.map(|(name, value)| (format!("STATE_{name}"), value.clone())).collect()
     }
 
-    pub(super) fn keep(&mut self, place: &Place, state: &[(String, String)]) {
+    pub(super) fn save_state(&mut self, place: &StepPosition, state: &[(String, String)]) {
         if !state.is_empty() {
             self.state.entry(place.path.clone()).or_default().extend(state.iter().cloned());
         }
     }
 
-    fn place(&mut self, path: Vec<usize>) -> Place {
+    fn next_position(&mut self, path: Vec<usize>) -> StepPosition {
         let index = self.next;
         self.next += 1;
-        Place { index, path }
+        StepPosition { index, path }
     }
 
     /// Removes and returns the post steps of the top-level step that registered most recently.
-    fn last(&mut self) -> Vec<Post> {
+    fn pop_last_step(&mut self) -> Vec<Post> {
         let first = |post: &Post| post.path.first().copied();
         let mut steps: Vec<Option<usize>> = Vec::new();
         for post in &self.posts {
@@ -155,17 +155,20 @@ impl Job<'_> {
         let spec = self.state.spec;
         let own = super::workflow::repository(spec);
         for (position, step) in spec.steps.iter().enumerate() {
-            let action = self.fetched(step, own.as_ref());
-            let Some(action) = action.filter(|action| self.with_pre.contains(&action.name)) else {
+            let action = self.fetched_action(step, own.as_ref());
+            let Some(action) = action.filter(|action| self.actions_with_pre.contains(&action.name))
+            else {
                 continue;
             };
             if self.is_over() {
                 return;
             }
-            let place = self.stages.place(vec![position]);
+            let place = self.stages.next_position(vec![position]);
             let began = self.begin_stage("Pre", &place, step).await;
             let end = Box::pin(self.pre(&place, step, &action, host)).await;
-            let end = self.forgiven(&place, step, self.or_refused(&place, end)).await;
+            let end = self
+                .apply_continue_on_error(&place, step, self.or_setup_failure(&place, end))
+                .await;
             self.end_stage(&place, step, began, end);
         }
     }
@@ -174,7 +177,7 @@ impl Job<'_> {
     pub(super) async fn run_post(&mut self, host: &mut Host<'_>) {
         self.stages.next = STAGES_FROM;
         loop {
-            let posts = self.stages.last();
+            let posts = self.stages.pop_last_step();
             let Some(position) = posts.first().and_then(|post| post.path.first()).copied() else {
                 return;
             };
@@ -182,25 +185,30 @@ impl Job<'_> {
                 return;
             }
             let step = &self.state.spec.steps[position];
-            let place = self.stages.place(vec![position]);
+            let place = self.stages.next_position(vec![position]);
             let began = self.begin_stage("Post", &place, step).await;
-            let mut whole = StepEnd::skipped();
+            let mut combined = StepEnd::skipped();
             for post in posts.into_iter().rev() {
-                if self.is_over() || whole.lost {
+                if self.is_over() || combined.lost {
                     break;
                 }
-                let place = Place { index: place.index, path: post.path.clone() };
+                let place = StepPosition { index: place.index, path: post.path.clone() };
                 let end = Box::pin(self.post(&place, post, host)).await;
-                whole.add(end);
+                combined.merge_stage(end);
             }
-            let whole = self.forgiven(&place, step, whole).await;
-            self.end_stage(&place, step, began, whole);
+            let combined = self.apply_continue_on_error(&place, step, combined).await;
+            self.end_stage(&place, step, began, combined);
         }
     }
 
     /// Turns a failure into a success if the step has `continue-on-error`.
-    async fn forgiven(&mut self, place: &Place, step: &StepSpec, mut end: StepEnd) -> StepEnd {
-        if end.outcome == Conclusion::Failure && self.continues(place, step).await {
+    async fn apply_continue_on_error(
+        &mut self,
+        place: &StepPosition,
+        step: &StepSpec,
+        mut end: StepEnd,
+    ) -> StepEnd {
+        if end.outcome == Conclusion::Failure && self.continues_on_error(place, step).await {
             end.outcome = Conclusion::Success;
         }
         end
@@ -208,11 +216,11 @@ impl Job<'_> {
 
     async fn pre(
         &mut self,
-        place: &Place,
+        place: &StepPosition,
         step: &StepSpec,
-        action: &Arc<Prepared>,
+        action: &Arc<PreparedAction>,
         host: &mut Host<'_>,
-    ) -> Result<StepEnd, NotHad> {
+    ) -> Result<StepEnd, PrepareError> {
         let steps = match &action.metadata.runs {
             Runs::Node(stages) | Runs::Docker(_, stages) => {
                 let Some(pre) = &stages.pre else { return Ok(StepEnd::skipped()) };
@@ -221,32 +229,32 @@ impl Job<'_> {
             }
             Runs::Composite { steps } => steps,
         };
-        let given = self.state.evaluate(|state| given(state, step)).await;
-        let given = given.map_err(NotHad::config)?;
+        let given = self.state.evaluate(|state| resolved(state, step)).await;
+        let given = given.map_err(PrepareError::config)?;
         let inputs = self.inputs(&given, action).await?;
-        let scope = self.scope_of(&given, action, &inputs).map_err(NotHad::config)?;
+        let scope = self.composite_scope(&given, action, &inputs).map_err(PrepareError::config)?;
         let scope = Scope { status: self.state.scope.status, ..scope };
         let outer = std::mem::replace(&mut self.state.scope, scope);
         let repository = action.repository.as_ref().map(|known| known.action.clone());
-        let mut whole = StepEnd::skipped();
+        let mut combined = StepEnd::skipped();
         for (position, step) in steps.iter().enumerate() {
-            let Some(inner) = self.fetched(step, repository.as_ref()) else { continue };
-            if !self.with_pre.contains(&inner.name) || self.is_over() || whole.lost {
+            let Some(inner) = self.fetched_action(step, repository.as_ref()) else { continue };
+            if !self.actions_with_pre.contains(&inner.name) || self.is_over() || combined.lost {
                 continue;
             }
-            if let Err(why) = self.count_turn().await {
-                whole.add(self.refused(place, FailureClass::Config, why));
+            if let Err(why) = self.count_nested_step().await {
+                combined.merge_stage(self.setup_failure(place, FailureClass::Config, why));
                 break;
             }
-            let place = place.inner(position);
+            let place = place.nested(position);
             let done = Box::pin(self.pre(&place, step, &inner, host)).await;
-            whole.add(self.or_refused(&place, done));
+            combined.merge_stage(self.or_setup_failure(&place, done));
         }
         self.state.scope = outer;
-        Ok(whole)
+        Ok(combined)
     }
 
-    async fn post(&mut self, place: &Place, post: Post, host: &mut Host<'_>) -> StepEnd {
+    async fn post(&mut self, place: &StepPosition, post: Post, host: &mut Host<'_>) -> StepEnd {
         let Post { step, action, scope, .. } = post;
         let Some(stages) = action.metadata.runs.stages() else {
             return StepEnd::skipped();
@@ -256,28 +264,31 @@ impl Job<'_> {
         if let Some(mut scope) = scope {
             // Post conditions see the job's status, and the composite step's timeout does not
             // apply.
-            scope.within.iter_mut().for_each(|it| (it.job, it.clock) = (outer.status, None));
+            scope
+                .composite
+                .iter_mut()
+                .for_each(|it| (it.job_status, it.clock) = (outer.status, None));
             self.state.scope = Scope { status: outer.status, ..scope };
         }
         let end = Box::pin(self.stage(place, &step, &action, file, host)).await;
         self.state.scope = outer;
-        self.or_refused(place, end)
+        self.or_setup_failure(place, end)
     }
 
     /// Runs an action's pre or post stage if its condition holds.
     async fn stage(
         &mut self,
-        place: &Place,
+        place: &StepPosition,
         step: &StepSpec,
-        action: &Arc<Prepared>,
+        action: &Arc<PreparedAction>,
         (file, condition): (&str, Option<&Text>),
         host: &mut Host<'_>,
-    ) -> Result<StepEnd, NotHad> {
-        self.notice_cancel();
+    ) -> Result<StepEnd, PrepareError> {
+        self.check_cancellation();
         let condition = Condition::Stage(condition);
         let decide = |state: &JobState<'_>| {
-            let given = match given(state, step) {
-                Err(_) if super::turn::is_skipped_in_any_case(state, step, condition) => {
+            let given = match resolved(state, step) {
+                Err(_) if super::turn::is_skipped_despite_env_error(state, step, condition) => {
                     return Ok(None);
                 }
                 given => given?,
@@ -286,45 +297,56 @@ impl Job<'_> {
             let run = run.map_err(|error| error.to_string())?;
             let timeout = timeout_of(state, step.timeout_minutes.as_ref(), &given.contexts)?;
             let timeout = state.scope.time_left(timeout);
-            Ok::<_, String>(run.then_some(Given { timeout, ..given }))
+            Ok::<_, String>(run.then_some(ResolvedStep { timeout, ..given }))
         };
-        let Some(given) = self.state.evaluate(decide).await.map_err(NotHad::config)? else {
+        let Some(given) = self.state.evaluate(decide).await.map_err(PrepareError::config)? else {
             return Ok(StepEnd::skipped());
         };
         let inputs = self.inputs(&given, action).await?;
-        self.stages.note(place, step, action, &self.state.scope);
+        self.stages.register_post(place, step, action, &self.state.scope);
         let end = self.run_stage(place, &given, (action, file, &inputs), condition, host).await;
-        Ok(self.forgiven(place, step, self.or_refused(place, end)).await)
+        Ok(self.apply_continue_on_error(place, step, self.or_setup_failure(place, end)).await)
     }
 
-    async fn begin_stage(&self, stage: &str, place: &Place, step: &StepSpec) -> (String, u64) {
+    async fn begin_stage(
+        &self,
+        stage: &str,
+        place: &StepPosition,
+        step: &StepSpec,
+    ) -> (String, u64) {
         let name = self.state.evaluate(|state| {
-            let given = given(state, step).ok();
-            name_of(state, step, given.as_ref())
+            let given = resolved(state, step).ok();
+            display_name(state, step, given.as_ref())
         });
         let (name, started_ms) = (format!("{stage} {}", name.await), self.now_ms());
-        self.tell(place.index, &name, v1::step_progress::Status::Running, None, started_ms);
+        self.report_progress(
+            place.index,
+            &name,
+            v1::step_progress::Status::Running,
+            None,
+            started_ms,
+        );
         (name, started_ms)
     }
 
     fn end_stage(
         &mut self,
-        place: &Place,
+        place: &StepPosition,
         step: &StepSpec,
         (name, started_ms): (String, u64),
         end: StepEnd,
     ) {
         let before = self.state.scope.status;
-        self.state.concluded(end.outcome);
+        self.state.update_status(end.outcome);
         let breaks = before == Status::Success && self.state.scope.status == Status::Failure;
-        self.record(place.index, &step.id, Turn::of(name, end, breaks), started_ms);
+        self.record_step(place.index, &step.id, CompletedStep::of(name, end, breaks), started_ms);
     }
 }
 
 impl StepEnd {
     /// Merges the result of a nested action's pre or post step into this combined result. A failure
     /// is never overwritten.
-    fn add(&mut self, end: Self) {
+    fn merge_stage(&mut self, end: Self) {
         let worse = match end.outcome {
             Conclusion::Failure | Conclusion::Cancelled => self.outcome != Conclusion::Failure,
             _ => self.outcome == Conclusion::Skipped,
@@ -334,16 +356,22 @@ impl StepEnd {
             self.message = end.message;
         }
         self.lost |= end.lost;
-        self.tell(&end.summary, end.said.annotations);
+        self.append_summary_and_annotations(&end.summary, end.command_results.annotations);
     }
 
     /// Appends a nested step's summary and annotations, within the per-job limits.
-    pub(super) fn tell(&mut self, summary: &str, annotations: Vec<Annotation>) {
+    pub(super) fn append_summary_and_annotations(
+        &mut self,
+        summary: &str,
+        annotations: Vec<Annotation>,
+    ) {
         if self.summary.len() + summary.len() < JOB_SUMMARY_BYTES_MAX {
             super::summary::add(&mut self.summary, summary);
         }
         for it in annotations {
-            add_annotation(&mut self.said.annotations, it, JOB_ANNOTATIONS_MAX, |it| &it.level);
+            add_annotation(&mut self.command_results.annotations, it, JOB_ANNOTATIONS_MAX, |it| {
+                &it.level
+            });
         }
     }
 }

@@ -8,11 +8,11 @@ use parking_lot::Mutex;
 use steading_base::{Panicked, blocking};
 use steading_model::Conclusion;
 use steading_pipeline::action::RemoteAction;
-use steading_pipeline::expression::{self, Contexts, Object, Status, Value, World};
+use steading_pipeline::expression::{self, Contexts, ExpressionHost, Object, Status, Value};
 use steading_pipeline::job::{Annotation, EnvLayer, JobSpec, Text};
 use tokio_util::task::TaskTracker;
 
-use super::effects::{Effects, FILES};
+use super::effects::{COMMAND_FILES, Effects};
 use super::hash_files::{hash_files, unreadable};
 use super::scope::Scope;
 use crate::cached::History;
@@ -86,19 +86,19 @@ pub(super) struct JobState<'a> {
     pub(super) env: BTreeMap<String, String>,
     /// Variables for requesting OIDC tokens. They are kept out of `env`, which cached steps
     /// receive.
-    pub(super) identity: Vec<(String, String)>,
+    pub(super) oidc_variables: Vec<(String, String)>,
     /// Directories added through `GITHUB_PATH`, in search order.
     pub(super) path: Vec<String>,
     /// Which steps wrote to the workspace, and when they started.
     pub(super) history: History,
     /// Directory of the most recent checkout of the run's source, relative to the workspace.
-    pub(super) source_at: PathBuf,
+    pub(super) source_dir: PathBuf,
     /// Root digests of the artifacts that the job has downloaded.
     pub(super) downloaded: Vec<steading_model::Digest>,
     pub(super) contexts: Contexts,
     pub(super) github: Object,
     /// The `job` context without `status`: the job's containers and workflow identity.
-    pub(super) around: Object,
+    pub(super) job_context: Object,
     pub(super) hashes: Mutex<Hashes>,
     /// Tracks the blocking tasks of built-in actions. These tasks cannot be aborted, so a cancelled
     /// step waits for them.
@@ -108,7 +108,7 @@ pub(super) struct JobState<'a> {
     pub(super) stop: tokio_util::sync::CancellationToken,
     /// In a background step's copy, the effects to apply to the job later. `None` in the job's own
     /// state.
-    pub(super) told: Option<Vec<Effects>>,
+    pub(super) deferred_effects: Option<Vec<Effects>>,
 }
 
 /// The `hashFiles` results for one evaluation. Hashing a large tree is slow, so it runs on a
@@ -126,7 +126,7 @@ struct StepWorld<'a> {
     hashes: &'a Mutex<Hashes>,
 }
 
-impl World for StepWorld<'_> {
+impl ExpressionHost for StepWorld<'_> {
     fn status(&self) -> Status {
         self.status
     }
@@ -163,7 +163,7 @@ impl<'a> JobState<'a> {
             }
         }
         if let Some(vars) =
-            spec.environment.as_ref().and_then(|it| it.vars_over(&spec.contexts["vars"]))
+            spec.environment.as_ref().and_then(|it| it.merged_vars(&spec.contexts["vars"]))
         {
             contexts.set("vars", vars);
         }
@@ -171,7 +171,7 @@ impl<'a> JobState<'a> {
             Some(Value::Object(given)) => Object::clone(given),
             _ => Object::new(),
         };
-        github.insert("workspace", Value::string(path_text(&workspace.seen().workspace)));
+        github.insert("workspace", Value::string(path_text(&workspace.step_paths().workspace)));
         github.insert("event_path", Value::string(path_text(&workspace.shared_file(EVENT_FILE))));
         github.insert("job", Value::string(spec.key.as_str()));
         // Use only the job's secret, never the user's own login, which may have more permissions.
@@ -180,7 +180,7 @@ impl<'a> JobState<'a> {
         let token = token.map_or("", |(_, value)| value.as_str());
         github.insert("token", Value::string(token));
         // Insert placeholders, so that each step's copy of the context does not have to grow.
-        for of_a_step in ["action"].into_iter().chain(FILES.map(|(_, member, _)| member)) {
+        for of_a_step in ["action"].into_iter().chain(COMMAND_FILES.map(|(_, member, _)| member)) {
             github.insert(of_a_step, Value::Null);
         }
         Self {
@@ -191,16 +191,16 @@ impl<'a> JobState<'a> {
             env: BTreeMap::new(),
             path: Vec::new(),
             history: History::default(),
-            source_at: PathBuf::new(),
+            source_dir: PathBuf::new(),
             downloaded: Vec::new(),
             contexts,
             github,
-            around: Object::new(),
+            job_context: Object::new(),
             hashes: Mutex::default(),
             threads: TaskTracker::new(),
             stop: Default::default(),
-            identity: Vec::new(),
-            told: None,
+            oidc_variables: Vec::new(),
+            deferred_effects: None,
         }
     }
 
@@ -230,7 +230,7 @@ impl<'a> JobState<'a> {
             let (workspace, wanted) = (self.workspace.clone(), patterns.clone());
             let hash = blocking(move || {
                 let opened = workspace.open().map_err(|error| unreadable(&error))?;
-                hash_files(&opened, &workspace.seen().workspace, &wanted)
+                hash_files(&opened, &workspace.step_paths().workspace, &wanted)
             })
             .await;
             let hash = hash.unwrap_or_else(|error| Err(error.to_string()));
@@ -317,8 +317,8 @@ impl<'a> JobState<'a> {
         contexts.set("env", Value::object(variables));
         let mut github = self.github.clone();
         github.insert("action", Value::string(self.step_id(id)));
-        if let Some(within) = &self.scope.within {
-            github.insert("action_path", Value::string(within.folder.as_str()));
+        if let Some(within) = &self.scope.composite {
+            github.insert("action_path", Value::string(within.directory.as_str()));
             if let Some(RemoteAction { owner, repo, reference, .. }) = &within.repository {
                 github.insert("action_repository", Value::string(format!("{owner}/{repo}")));
                 github.insert("action_ref", Value::string(reference.as_str()));
@@ -326,20 +326,20 @@ impl<'a> JobState<'a> {
             github.insert("action_status", Value::string(status_word(self.scope.status)));
             contexts.set("inputs", within.inputs.clone());
         }
-        for (_, member, file) in FILES {
+        for (_, member, file) in COMMAND_FILES {
             github.insert(member, Value::string(self.step_file(file)));
         }
         contexts.set("github", Value::object(github));
         contexts.set("steps", Value::object(self.scope.steps.clone()));
-        let mut around = self.around.clone();
-        around.insert("status", Value::string(status_word(self.scope.job())));
+        let mut around = self.job_context.clone();
+        around.insert("status", Value::string(status_word(self.scope.job_status())));
         contexts.set("job", Value::object(around));
         contexts
     }
 
     /// Returns the ID of the enclosing top-level step, or `id` outside a composite action.
     pub(super) fn step_id<'i>(&'i self, id: &'i str) -> &'i str {
-        self.scope.within.as_ref().map_or(id, |within| &within.step)
+        self.scope.composite.as_ref().map_or(id, |within| &within.step)
     }
 
     /// Evaluates the expressions in `text` to a string. A mapping or list is an error.
@@ -391,7 +391,7 @@ impl<'a> JobState<'a> {
     /// Creates an error that points to the source location of `text`.
     pub(super) fn error(&self, text: &Text, message: &str) -> TextError {
         TextError {
-            file: self.scope.within.as_ref().map_or(&self.spec.file, |w| &w.file).clone(),
+            file: self.scope.composite.as_ref().map_or(&self.spec.file, |w| &w.file).clone(),
             line: text.line,
             column: text.column,
             message: message.to_owned(),
@@ -400,7 +400,7 @@ impl<'a> JobState<'a> {
 
     /// Returns the `GITHUB_*` environment variables for step `id`.
     pub(super) fn github_variables(&self, id: &str) -> Vec<(String, String)> {
-        let mut variables = Vec::with_capacity(GITHUB_VARIABLES.len() + FILES.len() + 4);
+        let mut variables = Vec::with_capacity(GITHUB_VARIABLES.len() + COMMAND_FILES.len() + 4);
         for name in GITHUB_VARIABLES {
             let value = match self.github.get(name) {
                 _ if name == "action" => self.step_id(id).to_owned(),
@@ -412,23 +412,26 @@ impl<'a> JobState<'a> {
             variable.make_ascii_uppercase();
             variables.push((variable, value));
         }
-        for (variable, _, file) in FILES {
+        for (variable, _, file) in COMMAND_FILES {
             variables.push((variable.to_owned(), self.step_file(file)));
         }
-        variables
-            .push(("GITHUB_WORKSPACE".to_owned(), path_text(&self.workspace.seen().workspace)));
-        if let Some(within) = &self.scope.within {
-            variables.push(("GITHUB_ACTION_PATH".to_owned(), within.folder.clone()));
+        variables.push((
+            "GITHUB_WORKSPACE".to_owned(),
+            path_text(&self.workspace.step_paths().workspace),
+        ));
+        if let Some(within) = &self.scope.composite {
+            variables.push(("GITHUB_ACTION_PATH".to_owned(), within.directory.clone()));
         }
         variables.push(("GITHUB_ACTIONS".to_owned(), "true".to_owned()));
         // Forgejo also exports every variable with its own prefix. Gitea does so for only some of
         // them.
         if let Some(forge) = self.spec.hired.as_ref().map(|it| it.forge.to_uppercase()) {
-            let is_file = |name: &str| FILES.iter().any(|file| file.0 == name);
+            let is_file = |name: &str| COMMAND_FILES.iter().any(|file| file.0 == name);
             let has = |name: &str| forge == "FORGEJO" || is_file(name) || name == "GITHUB_RUN_ID";
-            let twins = variables.iter().filter(|(name, _)| has(name));
-            let twins = twins.map(|(name, it)| (name.replacen("GITHUB", &forge, 1), it.clone()));
-            variables.extend(twins.collect::<Vec<_>>());
+            let aliases = variables.iter().filter(|(name, _)| has(name));
+            let aliases =
+                aliases.map(|(name, it)| (name.replacen("GITHUB", &forge, 1), it.clone()));
+            variables.extend(aliases.collect::<Vec<_>>());
         }
         variables
     }
@@ -439,9 +442,9 @@ impl<'a> JobState<'a> {
     }
 
     /// Rewrites an absolute file path in an annotation to be relative to the run's source.
-    pub(super) fn name_from_source(&self, Annotation { file, .. }: &mut Annotation) {
-        let workspace = &self.workspace.seen().workspace;
-        let tops = [&workspace.join(&self.source_at), workspace];
+    pub(super) fn relativize_annotation(&self, Annotation { file, .. }: &mut Annotation) {
+        let workspace = &self.workspace.step_paths().workspace;
+        let tops = [&workspace.join(&self.source_dir), workspace];
         let within = tops.iter().find_map(|top| Path::new(file.as_ref()?).strip_prefix(top).ok());
         *file = within.map(|it| it.display().to_string()).or(file.take());
     }
@@ -458,23 +461,23 @@ impl<'a> JobState<'a> {
     pub(super) fn apply(&mut self, effects: &Effects) {
         self.env.extend(effects.env.iter().cloned());
         effects.prepend_to(&mut self.path);
-        self.told.iter_mut().for_each(|told| told.push(effects.clone()));
+        self.deferred_effects.iter_mut().for_each(|told| told.push(effects.clone()));
     }
 
     /// Records a step's result in the `steps` context and updates the status.
-    pub(super) fn ended(
+    pub(super) fn record_step_result(
         &mut self,
         id: &str,
         outputs: &[(String, String)],
         outcome: Conclusion,
         conclusion: Conclusion,
     ) {
-        self.scope.note(id, outputs, Some((outcome, conclusion)));
-        self.concluded(conclusion);
+        self.scope.record_step(id, outputs, Some((outcome, conclusion)));
+        self.update_status(conclusion);
     }
 
     /// Updates the status without adding to the `steps` context, as for pre and post steps.
-    pub(super) fn concluded(&mut self, conclusion: Conclusion) {
+    pub(super) fn update_status(&mut self, conclusion: Conclusion) {
         if conclusion == Conclusion::Failure && self.scope.status == Status::Success {
             self.scope.status = Status::Failure;
         } else if conclusion == Conclusion::Cancelled && self.scope.began_after_cancel() {

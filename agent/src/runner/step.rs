@@ -9,14 +9,14 @@ use steading_pipeline::job::{PROCESS_FAILED, StepKind, Text};
 use tokio_util::sync::CancellationToken;
 
 use super::cached::{begin_dated, through_cache};
-use super::door::{offer_door, stop_writes_for_token};
+use super::door::{start_cache_proxy_if_needed, stop_writes_for_token};
 use super::effects::Effects;
 use super::end::{Executed, StepEnd, out_of_memory};
-use super::given::{Call, Given, Program, Script, Work, environment};
+use super::given::{ActionCall, Program, ResolvedStep, Script, StepContext, environment};
 use super::guard::wait_for_record;
-use super::of_the_run::{OF_THE_RUN, names_commit, variables_of_the_run};
+use super::of_the_run::{RUN_SPECIFIC_MEMBERS, contains_commit, run_specific_variables};
 use super::output::StepOutput;
-use super::process::{not_done, run_process};
+use super::process::{io_failure, run_process};
 use super::shell::Shell;
 use super::state::{JobState, is_expression, path_text};
 use super::{Host, builtin, image};
@@ -29,14 +29,15 @@ use crate::process::Exit;
 pub(super) async fn execute(
     state: &mut JobState<'_>,
     host: &mut Host<'_>,
-    given: &Given<'_>,
-    call: Option<&Call>,
+    resolved: &ResolvedStep<'_>,
+    call: Option<&ActionCall>,
     mut output: StepOutput,
     cancel: &CancellationToken,
 ) -> StepEnd {
-    let allowed = given.env.get("ACTIONS_ALLOW_UNSECURE_COMMANDS");
+    let allowed = resolved.env.get("ACTIONS_ALLOW_UNSECURE_COMMANDS");
     output.allow_unsecure(allowed.is_some_and(|value| value.trim().eq_ignore_ascii_case("true")));
-    let done = perform(Work { state, host, given, output: &mut output, cancel }, call).await;
+    let done =
+        perform(StepContext { state, host, resolved, output: &mut output, cancel }, call).await;
     let (mut end, written) = done.unwrap_or_else(|end| (end, SideEffects::default()));
     if end.outcome == Conclusion::Failure {
         match end.exit.filter(|exit| !exit.succeeded()) {
@@ -69,63 +70,68 @@ pub(super) async fn execute(
              processes and threads; start fewer, or raise the agent's `--processes-per-job`"
         ));
     }
-    end.said = output.finish();
-    if let Some(error) = end.said.errors.first().cloned() {
+    end.command_results = output.finish();
+    if let Some(error) = end.command_results.errors.first().cloned() {
         end.fail(error);
     }
-    settle(state, &mut end, effects);
+    apply_effects(state, &mut end, effects);
     end
 }
 
-async fn perform(mut work: Work<'_, '_, '_>, call: Option<&Call>) -> Executed {
-    let given = work.given;
-    if given.step.cache.is_none() {
-        offer_door(work.lend()).await;
+async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -> Executed {
+    let resolved = work.resolved;
+    if resolved.step.cache.is_none() {
+        start_cache_proxy_if_needed(work.reborrow()).await;
     }
-    match (&given.step.kind, call) {
+    match (&resolved.step.kind, call) {
         (StepKind::Wait { .. } | StepKind::Cancel { .. }, None) => {
             Err(StepEnd::failure("the step has nothing to run"))
         }
         (_, Some(call)) => {
             wait_for_record(&mut work, call.texts()).await?;
             stop_writes_for_token(&work, "");
-            let door = work.host.cache.door.as_ref();
+            let door = work.host.cache.cache_proxy.as_ref();
             let _pause = door.and_then(|door| door.pause_writes_for(call.texts()));
-            begin_processes(work.state, mark_of(work.state, given, call.parts())).await;
+            begin_processes(work.state, step_fingerprint(work.state, resolved, call.parts())).await;
             run_call(work, call).await
         }
         (StepKind::Run { script, shell, working_directory }, None) => {
             let has_bash = work.host.steps_have_bash();
             let evaluate = |state: &JobState<'_>| {
-                evaluate_script(state, has_bash, given, script, shell, working_directory)
+                evaluate_script(state, has_bash, resolved, script, shell, working_directory)
             };
             let script = work.state.evaluate(evaluate).await.map_err(StepEnd::failure)?;
             let parts = [&script.text, &script.working_directory];
             wait_for_record(&mut work, parts.into_iter()).await?;
             stop_writes_for_token(&work, &script.text);
-            let mark = mark_of(work.state, given, parts.into_iter().chain(&script.shell.template));
-            let why = match Box::pin(through_cache(work.lend(), &script, mark)).await {
+            let fingerprint = step_fingerprint(
+                work.state,
+                resolved,
+                parts.into_iter().chain(&script.shell.template),
+            );
+            let why = match Box::pin(through_cache(work.reborrow(), &script, fingerprint)).await {
                 Ok(done) => return done,
                 Err(why) => why,
             };
-            begin_processes(work.state, mark).await;
+            begin_processes(work.state, fingerprint).await;
             let (end, written) = run_script(work, &script).await?;
-            Ok((end.or_saying(why), written))
+            Ok((end.with_success_message(why), written))
         }
         (StepKind::Uses { action, with }, None) => {
-            let with = work.state.evaluate(|state| evaluate_with(state, &given.contexts, with));
+            let with = work.state.evaluate(|state| evaluate_with(state, &resolved.contexts, with));
             let with = with.await.map_err(StepEnd::failure)?;
             let parts = with.iter().flat_map(|(name, value)| [name, value]);
-            let mark = mark_of(work.state, given, [action].into_iter().chain(parts));
-            begin_dated(work.state, mark).await;
+            let fingerprint =
+                step_fingerprint(work.state, resolved, [action].into_iter().chain(parts));
+            begin_dated(work.state, fingerprint).await;
             Ok((builtin::run(work, action, &with).await?, SideEffects::default()))
         }
     }
 }
 
-async fn begin_processes(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
-    if let Some(mark) = mark {
-        state.history.begin_processes(mark).await;
+async fn begin_processes(state: &mut JobState<'_>, fingerprint: Option<[u8; 32]>) {
+    if let Some(fingerprint) = fingerprint {
+        state.history.begin_processes(fingerprint).await;
     }
 }
 
@@ -135,9 +141,9 @@ async fn begin_processes(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
 /// Secret and run-specific values contribute only their names, including where they appear in
 /// `parts`. Returns `None` if the job has no cached step, because only the step cache uses the
 /// history.
-fn mark_of<'a>(
+fn step_fingerprint<'a>(
     state: &JobState<'_>,
-    given: &Given<'_>,
+    resolved: &ResolvedStep<'_>,
     parts: impl IntoIterator<Item = &'a String>,
 ) -> Option<[u8; 32]> {
     state.spec.steps.iter().find(|step| step.cache.is_some())?;
@@ -145,23 +151,24 @@ fn mark_of<'a>(
     let mut field = |text: &str| {
         hasher.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
     };
-    let of_the_run = variables_of_the_run(state, given.step);
-    let texts: Vec<&Text> = match &given.step.kind {
+    let run_specific = run_specific_variables(state, resolved.step);
+    let texts: Vec<&Text> = match &resolved.step.kind {
         StepKind::Run { script, .. } => vec![script],
         StepKind::Uses { with, .. } => with.iter().map(|(_, text)| text).collect(),
         StepKind::Wait { .. } | StepKind::Cancel { .. } => Vec::new(),
     };
-    let in_any_run = LazyCell::new(|| in_any_run(&given.contexts, &OF_THE_RUN, &of_the_run));
+    let in_any_run =
+        LazyCell::new(|| in_any_run(&resolved.contexts, &RUN_SPECIFIC_MEMBERS, &run_specific));
     let value = |text, contexts| Some(state.text(text, contexts).ok()?.replace("\r\n", "\n"));
-    let both = |text| Some((value(text, &given.contexts)?, value(text, &in_any_run)?));
+    let both = |text| Some((value(text, &resolved.contexts)?, value(text, &in_any_run)?));
     let texts = texts.into_iter().filter(|text| is_expression(&text.value));
-    let told: BTreeMap<String, String> = texts.filter_map(both).collect();
+    let normalized: BTreeMap<String, String> = texts.filter_map(both).collect();
     for part in parts {
-        field(&state.secrets.mask(told.get(part).unwrap_or(part)));
+        field(&state.secrets.mask(normalized.get(part).unwrap_or(part)));
     }
-    for (name, value) in &given.env {
+    for (name, value) in &resolved.env {
         field(name);
-        let is_same = !of_the_run.contains(name) && !names_commit(state, value);
+        let is_same = !run_specific.contains(name) && !contains_commit(state, value);
         if is_same && !state.secrets.occur_in(value) {
             field(value);
         }
@@ -171,24 +178,28 @@ fn mark_of<'a>(
 
 /// Applies a step's effects to the job's state and to the step's result. Executed steps and cache
 /// hits both use this function.
-fn settle(state: &mut JobState<'_>, end: &mut StepEnd, mut effects: Effects) {
-    effects.add_unsecure(std::mem::take(&mut end.said.env), std::mem::take(&mut end.said.path));
+fn apply_effects(state: &mut JobState<'_>, end: &mut StepEnd, mut effects: Effects) {
+    effects.add_unsecure(
+        std::mem::take(&mut end.command_results.env),
+        std::mem::take(&mut end.command_results.path),
+    );
     state.apply(&effects);
-    end.outputs.extend(std::mem::take(&mut end.said.outputs).into_iter().chain(effects.output));
-    end.summary = super::summary::closed(state.secrets.mask(&effects.summary));
-    end.state = std::mem::take(&mut end.said.state);
+    end.outputs
+        .extend(std::mem::take(&mut end.command_results.outputs).into_iter().chain(effects.output));
+    end.summary = super::summary::terminated(state.secrets.mask(&effects.summary));
+    end.state = std::mem::take(&mut end.command_results.state);
     end.state.extend(effects.state);
 }
 
 fn evaluate_script(
     state: &JobState<'_>,
     has_bash: bool,
-    given: &Given<'_>,
+    resolved: &ResolvedStep<'_>,
     script: &Text,
     shell: &Option<Text>,
     working_directory: &Option<Text>,
 ) -> Result<Script, String> {
-    let contexts = state.scope.of_a_script(&given.contexts);
+    let contexts = state.scope.script_contexts(&resolved.contexts);
     let text = |text: &Text| state.text(text, &contexts).map_err(|e| e.to_string());
     let (default_shell, default_folder) = &state.scope.defaults;
     let own = shell.as_ref().map(|name| Ok::<_, String>((name, text(name)?))).transpose()?;
@@ -199,7 +210,7 @@ fn evaluate_script(
         None if has_bash && state.spec.hired.is_some() => {
             Shell::named("bash").map_err(|it| it.to_string())?
         }
-        None => Shell::unnamed(has_bash),
+        None => Shell::default_shell(has_bash),
         Some((name, value)) => Shell::named(&value)
             .map_err(|error| state.error(name, &error.to_string()).to_string())?,
     };
@@ -214,12 +225,12 @@ fn evaluate_with(
     contexts: &Contexts,
     with: &[(String, Text)],
 ) -> Result<BTreeMap<String, String>, String> {
-    let values = as_written(state, contexts, with)?.into_iter();
+    let values = evaluate_with_in_order(state, contexts, with)?.into_iter();
     Ok(values.map(|(name, value)| (name.to_ascii_lowercase(), value)).collect())
 }
 
 /// Evaluates a step's `with` inputs, keeping their original case and order.
-pub(super) fn as_written(
+pub(super) fn evaluate_with_in_order(
     state: &JobState<'_>,
     contexts: &Contexts,
     with: &[(String, Text)],
@@ -231,26 +242,26 @@ pub(super) fn as_written(
     Ok(values)
 }
 
-async fn run_script(work: Work<'_, '_, '_>, script: &Script) -> Executed {
-    let Work { state, host, .. } = &work;
+async fn run_script(work: StepContext<'_, '_, '_>, script: &Script) -> Executed {
+    let StepContext { state, host, .. } = &work;
     let name = state.workspace.script_file(&crate::process::script_name(script.shell.extension));
     let (shell, text) = (&script.shell.template, script.shell.script(&script.text));
     // Ignore SIGPIPE only where GitHub's runner would. A container engine starts processes with
     // default signal handling, and other forges' runners ignore no signals.
     let text = match host.containers.steps.is_none() && state.spec.hired.is_none() {
         true => crate::process::script_file(shell, &text),
-        false => crate::process::with_traps(shell, &text, crate::process::ENDS_AT_INT),
+        false => crate::process::with_traps(shell, &text, crate::process::EXIT_ON_SIGINT),
     };
     let file = state
         .workspace
         .put_shared(&name, text.as_bytes(), false)
-        .map_err(|error| not_done("cannot write the step's script file", error))?;
+        .map_err(|error| io_failure("cannot write the step's script file", error))?;
     let argv = script.shell.argv(&path_text(&file));
     let env = environment(&work);
     run_process(work, (argv, env, &script.working_directory)).await
 }
 
-async fn run_call(work: Work<'_, '_, '_>, call: &Call) -> Executed {
+async fn run_call(work: StepContext<'_, '_, '_>, call: &ActionCall) -> Executed {
     match &call.program {
         Program::Image(image) => Box::pin(image::run(work, call, image)).await,
         Program::Node { node, file } => {

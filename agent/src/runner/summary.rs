@@ -6,7 +6,7 @@
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag};
 
 /// Terminates a step's summary: ends its last line, and closes any open code fence.
-pub(super) fn closed(mut text: String) -> String {
+pub(super) fn terminated(mut text: String) -> String {
     if !text.is_empty() && !text.ends_with('\n') {
         text.push('\n');
     }
@@ -53,7 +53,7 @@ mod tests {
             ("- ```\n  b\n  ```\n", ""),
             ("```a``` is code\n    ```\n", ""),
         ] {
-            assert_eq!(closed(text.to_owned()), format!("{text}{more}"));
+            assert_eq!(terminated(text.to_owned()), format!("{text}{more}"));
         }
     }
 }

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use steading_base::if_any;
-use steading_model::limits::head;
+use steading_base::await_or_pending;
+use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::ActionReference;
 use steading_pipeline::expression::{Contexts, Status, Value};
@@ -12,14 +12,14 @@ use steading_pipeline::job::{StepKind, StepSpec, Text};
 use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
 
-use super::end::{StepEnd, end_of};
-use super::given::{Call, Given};
+use super::end::{StepEnd, result_of_exit};
+use super::given::{ActionCall, ResolvedStep};
 use super::state::{Condition, JobState, TextError, is_expression};
 use super::step::execute;
 use super::{Host, Job};
 use crate::native;
 use crate::process::Exit;
-use crate::uses::NotHad;
+use crate::uses::PrepareError;
 
 /// Maximum length of a step's display name, in bytes.
 const STEP_NAME_BYTES_MAX: usize = 200;
@@ -29,57 +29,63 @@ const TIMEOUT_MINUTES_MAX: f64 = 525_600.0;
 
 /// The position of a step within its job, including any composite action nesting.
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct StepPosition {
     /// Index of the step's log stream, and of its entry in the job's list of steps.
     pub(super) index: u32,
     /// Index of the top-level step, followed by the index within each nested composite action.
     pub(super) path: Vec<usize>,
 }
 
-impl Place {
+impl StepPosition {
     /// Returns the position of a step of the composite action that runs at this position.
-    pub(super) fn inner(&self, position: usize) -> Self {
+    pub(super) fn nested(&self, position: usize) -> Self {
         let path = self.path.iter().copied().chain([position]).collect();
         Self { index: self.index, path }
     }
 
-    fn is_the_jobs(&self) -> bool {
+    fn is_top_level(&self) -> bool {
         self.path.len() == 1
     }
 }
 
 /// The result of running or skipping one step.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(super) struct CompletedStep {
     pub(super) name: String,
     pub(super) end: StepEnd,
     /// The result after applying `continue-on-error`.
     pub(super) conclusion: Conclusion,
     /// True if this step changed the status of its job or composite action to failure.
-    pub(super) breaks: bool,
+    pub(super) fails_scope: bool,
     /// True if the step's `if` could not be evaluated.
-    pub(super) undecided: bool,
+    pub(super) has_invalid_condition: bool,
 }
 
-impl Turn {
+impl CompletedStep {
     /// Creates a result whose conclusion equals its outcome and whose `if` was valid.
     pub(super) fn of(name: String, end: StepEnd, breaks: bool) -> Self {
-        Self { name, conclusion: end.outcome, end, breaks, undecided: false }
+        Self {
+            name,
+            conclusion: end.outcome,
+            end,
+            fails_scope: breaks,
+            has_invalid_condition: false,
+        }
     }
 }
 
 /// The result of evaluating a step's `env` and `if`.
-pub(super) struct Decided<'s> {
+pub(super) struct StepDecision<'s> {
     name: String,
     /// The outer error comes from `env` and the inner error from `if`. `None` means that the step
     /// is skipped.
-    decision: Result<Result<Option<Limited<'s>>, String>, String>,
+    decision: Result<Result<Option<StepWithTimeout<'s>>, String>, String>,
 }
 
 /// A step that will run, with the error from evaluating its `timeout-minutes`, if any.
-type Limited<'s> = (Given<'s>, Option<String>);
+type StepWithTimeout<'s> = (ResolvedStep<'s>, Option<String>);
 
-impl Decided<'_> {
+impl StepDecision<'_> {
     pub(super) const fn runs(&self) -> bool {
         matches!(self.decision, Ok(Ok(Some(_))))
     }
@@ -87,28 +93,32 @@ impl Decided<'_> {
 
 impl Job<'_> {
     /// Runs or skips one step of the current scope.
-    pub(super) async fn turn(
+    pub(super) async fn run_step(
         &mut self,
-        place: &Place,
+        place: &StepPosition,
         step: &StepSpec,
         host: &mut Host<'_>,
-    ) -> Turn {
+    ) -> CompletedStep {
         let decided = self.decide(step, false).await;
-        self.follow(place, step, decided, host).await
+        self.apply_decision(place, step, decided, host).await
     }
 
     /// Evaluates the step's `env`, `if` and timeout. If `was_to_run` is true, `if` has already
     /// passed and is evaluated again only if the job has been cancelled.
-    pub(super) async fn decide<'s>(&mut self, step: &'s StepSpec, was_to_run: bool) -> Decided<'s> {
-        self.notice_cancel();
+    pub(super) async fn decide<'s>(
+        &mut self,
+        step: &'s StepSpec,
+        was_to_run: bool,
+    ) -> StepDecision<'s> {
+        self.check_cancellation();
         let runs = was_to_run && self.state.scope.status != Status::Cancelled;
         self.state
             .evaluate(|state| {
-                let given = given(state, step);
-                let name = name_of(state, step, given.as_ref().ok());
-                let decided = match given {
+                let resolved = resolved(state, step);
+                let name = display_name(state, step, resolved.as_ref().ok());
+                let decided = match resolved {
                     Err(_)
-                        if is_skipped_in_any_case(
+                        if is_skipped_despite_env_error(
                             state,
                             step,
                             Condition::Step(step.condition.as_ref()),
@@ -116,61 +126,74 @@ impl Job<'_> {
                     {
                         Ok(Ok(None))
                     }
-                    Ok(given) if runs => Ok(Ok(Some(given))),
-                    given => given.map(|given| decide(state, given)),
+                    Ok(resolved) if runs => Ok(Ok(Some(resolved))),
+                    resolved => resolved.map(|resolved| decide(state, resolved)),
                 };
-                let limited =
-                    decided.map(|it| it.map(|given| given.map(|given| limit(state, given))));
-                Decided { name, decision: limited }
+                let limited = decided.map(|it| {
+                    it.map(|resolved| resolved.map(|resolved| with_timeout(state, resolved)))
+                });
+                StepDecision { name, decision: limited }
             })
             .await
     }
 
     /// Runs, skips or fails the step according to the decision, and records its outcome.
-    pub(super) async fn follow(
+    pub(super) async fn apply_decision(
         &mut self,
-        place: &Place,
+        place: &StepPosition,
         step: &StepSpec,
-        Decided { name, decision }: Decided<'_>,
+        StepDecision { name, decision }: StepDecision<'_>,
         host: &mut Host<'_>,
-    ) -> Turn {
+    ) -> CompletedStep {
         let undecided = matches!(decision, Ok(Err(_)));
         let began = matches!(decision, Ok(Ok(_)));
         let mut end = match decision {
             Ok(Ok(None)) => StepEnd::skipped(),
-            Ok(Ok(Some((given, problem)))) => {
+            Ok(Ok(Some((resolved, problem)))) => {
                 if let Some(problem) = problem {
                     self.warn(place, &format!("ignoring the step's `timeout-minutes`: {problem}"));
                 }
                 let running = v1::step_progress::Status::Running;
-                if place.is_the_jobs() {
-                    self.tell(place.index, &name, running, None, self.now_ms());
+                if place.is_top_level() {
+                    self.report_progress(place.index, &name, running, None, self.now_ms());
                 } else {
-                    self.say(place, &format!("##[group]{name}\n##[endgroup]"));
+                    self.log_to_step(place, &format!("##[group]{name}\n##[endgroup]"));
                 }
-                Box::pin(self.perform(place, &given, host)).await
+                Box::pin(self.perform(place, &resolved, host)).await
             }
-            Ok(Err(message)) | Err(message) => self.refused(place, FailureClass::Config, message),
+            Ok(Err(message)) | Err(message) => {
+                self.setup_failure(place, FailureClass::Config, message)
+            }
         };
-        end.stands = self.stands(&end);
+        end.is_own_failure = self.is_own_failure(&end);
         let mut conclusion = end.outcome;
         // As on GitHub, `continue-on-error` applies only to a step that started.
         if conclusion == Conclusion::Failure && began && step.continue_on_error.is_some() {
             // The `continue-on-error` expression may refer to the step's own outputs.
-            self.state.scope.note(&step.id, &end.outputs, None);
-            if self.continues(place, step).await {
+            self.state.scope.record_step(&step.id, &end.outputs, None);
+            if self.continues_on_error(place, step).await {
                 conclusion = Conclusion::Success;
             }
         }
         let before = self.state.scope.status;
-        self.state.ended(&step.id, &end.outputs, end.outcome, conclusion);
+        self.state.record_step_result(&step.id, &end.outputs, end.outcome, conclusion);
         let breaks = before == Status::Success && self.state.scope.status == Status::Failure;
-        Turn { name, end, conclusion, breaks, undecided }
+        CompletedStep {
+            name,
+            end,
+            conclusion,
+            fails_scope: breaks,
+            has_invalid_condition: undecided,
+        }
     }
 
     /// Evaluates the step's `continue-on-error`. An evaluation error produces a warning and counts
     /// as false.
-    pub(super) async fn continues(&mut self, place: &Place, step: &StepSpec) -> bool {
+    pub(super) async fn continues_on_error(
+        &mut self,
+        place: &StepPosition,
+        step: &StepSpec,
+    ) -> bool {
         let continues = self.state.evaluate(|state| continues(state, step)).await;
         continues.unwrap_or_else(|error| {
             self.warn(place, &format!("ignoring the step's `continue-on-error`: {error}"));
@@ -178,68 +201,76 @@ impl Job<'_> {
         })
     }
 
-    async fn perform(&mut self, place: &Place, given: &Given<'_>, host: &mut Host<'_>) -> StepEnd {
-        let condition = Condition::Step(given.step.condition.as_ref());
-        let reference = match &given.step.kind {
+    async fn perform(
+        &mut self,
+        place: &StepPosition,
+        resolved: &ResolvedStep<'_>,
+        host: &mut Host<'_>,
+    ) -> StepEnd {
+        let condition = Condition::Step(resolved.step.condition.as_ref());
+        let reference = match &resolved.step.kind {
             StepKind::Uses { action, .. } => action.parse(),
-            _ => return self.leaf(place, given, None, condition, host).await,
+            _ => return self.execute_leaf(place, resolved, None, condition, host).await,
         };
         match reference {
             Ok(ActionReference::Native { action, .. }) if native::metadata(action).is_none() => {
-                self.leaf(place, given, None, condition, host).await
+                self.execute_leaf(place, resolved, None, condition, host).await
             }
             Ok(reference) => {
-                let done = Box::pin(self.act(place, given, &reference, host)).await;
-                self.or_refused(place, done)
+                let done = Box::pin(self.run_action(place, resolved, &reference, host)).await;
+                self.or_setup_failure(place, done)
             }
-            Err(error) => {
-                self.refused(place, FailureClass::Config, format!("{error}: {}", error.hint()))
-            }
+            Err(error) => self.setup_failure(
+                place,
+                FailureClass::Config,
+                format!("{error}: {}", error.hint()),
+            ),
         }
     }
 
     /// Executes a single process or built-in action, and handles cancellation and the job's
     /// timeout. If the job is cancelled, the step continues only if `condition` still holds.
-    pub(super) async fn leaf(
+    pub(super) async fn execute_leaf(
         &mut self,
-        place: &Place,
-        given: &Given<'_>,
-        call: Option<&Call>,
+        place: &StepPosition,
+        resolved: &ResolvedStep<'_>,
+        call: Option<&ActionCall>,
         condition: Condition<'_>,
         host: &mut Host<'_>,
     ) -> StepEnd {
-        if self.ends.as_ref().is_some_and(CancellationToken::is_cancelled) {
-            return end_of(Exit { cancelled: true, ..Exit::default() }, None);
+        if self.background_cancel.as_ref().is_some_and(CancellationToken::is_cancelled) {
+            return result_of_exit(Exit { cancelled: true, ..Exit::default() }, None);
         }
         let output = self.output(place.index);
         // Evaluate this in advance, because the running step borrows the state.
         let survives = |state: &JobState<'_>| {
-            state.condition(condition, Status::Cancelled, &given.contexts).unwrap_or(false)
+            state.condition(condition, Status::Cancelled, &resolved.contexts).unwrap_or(false)
         };
-        let survives_cancel = self.ends.is_none() && self.state.evaluate(survives).await;
+        let survives_cancel =
+            self.background_cancel.is_none() && self.state.evaluate(survives).await;
         let cancel = CancellationToken::new();
         let lease = host.supervisor.lease();
         let mut leaving = false;
-        let work = execute(&mut self.state, host, given, call, output, &cancel);
+        let work = execute(&mut self.state, host, resolved, call, output, &cancel);
         tokio::pin!(work);
         loop {
-            let ends = self.ends.as_ref().map(CancellationToken::cancelled);
+            let ends = self.background_cancel.as_ref().map(CancellationToken::cancelled);
             tokio::select! {
                 end = &mut work => return end,
                 () = self.signals.stop.cancelled(), if !leaving => {
                     leaving = true;
                     // Ignore the error. If the supervisor is gone, the step reports that.
-                    let _ = lease.hurry().await;
+                    let _ = lease.cancel_for_shutdown().await;
                     cancel.cancel();
                 }
-                () = if_any(ends), if !cancel.is_cancelled() => cancel.cancel(),
+                () = await_or_pending(ends), if !cancel.is_cancelled() => cancel.cancel(),
                 () = self.signals.cancel.cancelled(), if !self.clock.cancelled => {
                     self.clock.cancel(false);
                     if !survives_cancel {
                         cancel.cancel();
                     }
                 }
-                () = self.clock.over(), if !cancel.is_cancelled() => {
+                () = self.clock.expired(), if !cancel.is_cancelled() => {
                     // Either the job's timeout or the grace period after a cancellation has
                     // expired.
                     if self.clock.cancelled || !survives_cancel {
@@ -252,14 +283,14 @@ impl Job<'_> {
     }
 
     /// Checks for a cancellation or job timeout, and updates the status that conditions see.
-    pub(super) fn notice_cancel(&mut self) {
+    pub(super) fn check_cancellation(&mut self) {
         if self.signals.cancel.is_cancelled() {
             self.clock.cancel(false);
         }
         if self.clock.is_over() {
             self.clock.cancel(true);
         }
-        let is_ended = self.ends.as_ref().is_some_and(CancellationToken::is_cancelled);
+        let is_ended = self.background_cancel.as_ref().is_some_and(CancellationToken::is_cancelled);
         // A composite action that started after the cancellation is doing cleanup, so all of its
         // steps run.
         if is_ended || self.clock.cancelled && !self.state.scope.began_after_cancel() {
@@ -268,27 +299,38 @@ impl Job<'_> {
     }
 
     /// Logs `message` and returns the failed result of a step that could not start.
-    pub(super) fn refused(&self, place: &Place, class: FailureClass, message: String) -> StepEnd {
+    pub(super) fn setup_failure(
+        &self,
+        place: &StepPosition,
+        class: FailureClass,
+        message: String,
+    ) -> StepEnd {
         let mut output = self.output(place.index);
         output.error(&message);
         let said = output.finish();
-        StepEnd { said, ..StepEnd::failed(class, message) }
+        StepEnd { command_results: said, ..StepEnd::failed(class, message) }
     }
 
     /// Converts a setup error into a failed step.
-    pub(super) fn or_refused(&self, place: &Place, done: Result<StepEnd, NotHad>) -> StepEnd {
-        done.unwrap_or_else(|NotHad { message, class, .. }| self.refused(place, class, message))
+    pub(super) fn or_setup_failure(
+        &self,
+        place: &StepPosition,
+        done: Result<StepEnd, PrepareError>,
+    ) -> StepEnd {
+        done.unwrap_or_else(|PrepareError { message, class, .. }| {
+            self.setup_failure(place, class, message)
+        })
     }
 
     /// Adds a warning to the step's log and to the job's annotations.
-    pub(super) fn warn(&mut self, place: &Place, message: &str) {
+    pub(super) fn warn(&mut self, place: &StepPosition, message: &str) {
         let mut output = self.output(place.index);
         output.warning(message);
-        self.tell_job(place.index, "", output.finish().annotations);
+        self.add_summary_and_annotations(place.index, "", output.finish().annotations);
     }
 
     /// Writes a runner message to the step's log.
-    pub(super) fn say(&self, place: &Place, line: &str) {
+    pub(super) fn log_to_step(&self, place: &StepPosition, line: &str) {
         let mut output = self.output(place.index);
         line.lines().for_each(|line| output.line(line));
         output.finish();
@@ -297,40 +339,46 @@ impl Job<'_> {
 
 /// Evaluates the step's `env` and builds its contexts. This comes before `if`, which can read
 /// `env`.
-pub(super) fn given<'s>(state: &JobState<'_>, step: &'s StepSpec) -> Result<Given<'s>, String> {
+pub(super) fn resolved<'s>(
+    state: &JobState<'_>,
+    step: &'s StepSpec,
+) -> Result<ResolvedStep<'s>, String> {
     let env = state.step_env(&step.env, &step.id).map_err(|error| error.to_string())?;
     let contexts = state.contexts(&env, &step.id);
-    Ok(Given { step, env, contexts, timeout: None })
+    Ok(ResolvedStep { step, env, contexts, timeout: None })
 }
 
 /// Evaluates the step's `if`. Returns `None` if the step is skipped.
-fn decide<'s>(state: &JobState<'_>, given: Given<'s>) -> Result<Option<Given<'s>>, String> {
-    let condition = Condition::Step(given.step.condition.as_ref());
-    let run = state.condition(condition, state.scope.status, &given.contexts);
-    Ok(run.map_err(|error| error.to_string())?.then_some(given))
+fn decide<'s>(
+    state: &JobState<'_>,
+    resolved: ResolvedStep<'s>,
+) -> Result<Option<ResolvedStep<'s>>, String> {
+    let condition = Condition::Step(resolved.step.condition.as_ref());
+    let run = state.condition(condition, state.scope.status, &resolved.contexts);
+    Ok(run.map_err(|error| error.to_string())?.then_some(resolved))
 }
 
 /// Whether a step whose `env` failed to evaluate is skipped instead of failed. As on GitHub, this
 /// applies only inside a composite action, when the step's condition is false.
-pub(super) fn is_skipped_in_any_case(
+pub(super) fn is_skipped_despite_env_error(
     state: &JobState<'_>,
     step: &StepSpec,
     condition: Condition<'_>,
 ) -> bool {
     let env = state.step_env(&Vec::new(), &step.id).unwrap_or_default();
     let runs = state.condition(condition, state.scope.status, &state.contexts(&env, &step.id));
-    state.scope.within.is_some() && matches!(runs, Ok(false))
+    state.scope.composite.is_some() && matches!(runs, Ok(false))
 }
 
 /// Evaluates the timeout of a step that will run. As on GitHub, the step still runs if its
 /// `timeout-minutes` is invalid, and the error is returned alongside.
-fn limit<'s>(state: &JobState<'_>, given: Given<'s>) -> Limited<'s> {
-    let timeout = timeout_of(state, given.step.timeout_minutes.as_ref(), &given.contexts);
+fn with_timeout<'s>(state: &JobState<'_>, resolved: ResolvedStep<'s>) -> StepWithTimeout<'s> {
+    let timeout = timeout_of(state, resolved.step.timeout_minutes.as_ref(), &resolved.contexts);
     let (timeout, problem) = match timeout {
         Ok(timeout) => (timeout, None),
         Err(problem) => (None, Some(problem)),
     };
-    (Given { timeout: state.scope.time_left(timeout), ..given }, problem)
+    (ResolvedStep { timeout: state.scope.time_left(timeout), ..resolved }, problem)
 }
 
 fn continues(state: &JobState<'_>, step: &StepSpec) -> Result<bool, TextError> {
@@ -349,23 +397,27 @@ fn continues(state: &JobState<'_>, step: &StepSpec) -> Result<bool, TextError> {
     }
 }
 
-pub(super) fn name_of(state: &JobState<'_>, step: &StepSpec, given: Option<&Given<'_>>) -> String {
-    let named = step.name.as_ref().and_then(|name| match given {
-        Some(given) => state.text(name, &given.contexts).ok(),
+pub(super) fn display_name(
+    state: &JobState<'_>,
+    step: &StepSpec,
+    resolved: Option<&ResolvedStep<'_>>,
+) -> String {
+    let named = step.name.as_ref().and_then(|name| match resolved {
+        Some(resolved) => state.text(name, &resolved.contexts).ok(),
         None => Some(name.value.clone()),
     });
     let mut name = named.unwrap_or_else(|| match &step.kind {
         StepKind::Run { script, .. } => {
             let first = script.value.trim().lines().next().unwrap_or_default().to_owned();
             let line = Text { value: first, ..script.clone() };
-            let value = given.and_then(|given| state.text(&line, &given.contexts).ok());
+            let value = resolved.and_then(|resolved| state.text(&line, &resolved.contexts).ok());
             format!("Run {}", value.unwrap_or(line.value))
         }
         StepKind::Uses { action, .. } => format!("Run {action}"),
         StepKind::Wait { .. } | StepKind::Cancel { .. } => step.id.clone(),
     });
     name = state.secrets.mask(&name);
-    name.truncate(head(&name, STEP_NAME_BYTES_MAX).len());
+    name.truncate(truncate_utf8(&name, STEP_NAME_BYTES_MAX).len());
     name
 }
 

@@ -4,7 +4,7 @@
 //! The `github` context cannot be used for this, because in a reusable workflow it describes the
 //! caller.
 
-use steading_pipeline::Locked;
+use steading_pipeline::LockedCommits;
 use steading_pipeline::action::{ActionReference, RemoteAction};
 use steading_pipeline::expression::{Object, Value};
 use steading_pipeline::job::JobSpec;
@@ -14,9 +14,9 @@ use steading_proto::v1;
 ///
 /// For a workflow in another repository, the commit is known only if the reference names one.
 /// Otherwise `workflow_sha` holds the tag or branch, which also works for a checkout.
-pub(super) fn named(mut job: Object, spec: &JobSpec, lease: v1::Lease) -> Object {
+pub(super) fn with_workflow_identity(mut job: Object, spec: &JobSpec, lease: v1::Lease) -> Object {
     let github = |name: &str| github(spec, name).to_owned();
-    let (repository, path, at, sha) = match of_others(spec) {
+    let (repository, path, at, sha) = match external_workflow(spec) {
         Some(it) => {
             (format!("{}/{}", it.owner, it.repo), it.path, it.reference.clone(), it.reference)
         }
@@ -35,7 +35,7 @@ pub(super) fn named(mut job: Object, spec: &JobSpec, lease: v1::Lease) -> Object
 /// Returns the repository that `$/` refers to in the job's top-level steps. Returns `None` for a
 /// job from a forge's CI, which has no source, so `$/` refers to the workspace.
 pub(super) fn repository(spec: &JobSpec) -> Option<RemoteAction> {
-    match of_others(spec) {
+    match external_workflow(spec) {
         _ if spec.hired.is_some() => None,
         Some(it) => Some(it),
         None => Some(RemoteAction::source(github(spec, "repository"), github(spec, "sha"))),
@@ -44,7 +44,7 @@ pub(super) fn repository(spec: &JobSpec) -> Option<RemoteAction> {
 
 /// Resolves a step's action reference to a remote action, if it is one. `within` is the repository
 /// that `$/` refers to.
-pub(super) fn meant(
+pub(super) fn resolve_reference(
     spec: &JobSpec,
     reference: &ActionReference,
     within: Option<&RemoteAction>,
@@ -69,12 +69,12 @@ pub(super) fn meant(
 
 /// Returns the lock file entries that apply to `action`. None apply to the workflow's own
 /// repository, because a lock file cannot contain the hash of its own commit.
-pub(super) fn locked<'a>(spec: &'a JobSpec, action: &RemoteAction) -> Option<&'a Locked> {
+pub(super) fn locked<'a>(spec: &'a JobSpec, action: &RemoteAction) -> Option<&'a LockedCommits> {
     spec.locked.as_ref().filter(|_| !is_own(spec, action))
 }
 
 fn is_own(spec: &JobSpec, action: &RemoteAction) -> bool {
-    of_others(spec).is_some_and(|it| it.locked_name() == action.locked_name())
+    external_workflow(spec).is_some_and(|it| it.locked_name() == action.locked_name())
 }
 
 fn github<'a>(spec: &'a JobSpec, name: &str) -> &'a str {
@@ -82,6 +82,6 @@ fn github<'a>(spec: &'a JobSpec, name: &str) -> &'a str {
 }
 
 /// Returns the reference of the job's workflow if the workflow is in another repository.
-fn of_others(spec: &JobSpec) -> Option<RemoteAction> {
+fn external_workflow(spec: &JobSpec) -> Option<RemoteAction> {
     spec.file.parse().ok().filter(|_| !steading_pipeline::is_yaml(&spec.file))
 }

@@ -16,7 +16,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Gid, Uid, setgroups, sethostname, setresgid, setresuid};
 use rustix::io::Errno;
 use rustix::process::{Pid, WaitOptions, wait};
-use steading_base::in_one_line;
+use steading_base::format_error_chain;
 
 use super::knocks::Knocks;
 use super::left::{Left, Running, sought};
@@ -57,7 +57,7 @@ pub(super) fn main() -> ExitCode {
     let mut stream = std::fs::File::from(stream);
     let report = match run(&mut stream) {
         Ok(report) => report,
-        Err(error) => Ended::NotMade(in_one_line(&error)).into(),
+        Err(error) => Ended::NotMade(format_error_chain(&error)).into(),
     };
     let answer = serde_json::to_vec(&report).expect("numbers and text are JSON");
     // Where the outer process is gone, this one is about to be killed anyway.
@@ -183,7 +183,7 @@ fn give_up_rights(outer_id: Option<u32>) -> Result<(), SandboxError> {
     set_dumpable(false).map_err(failed("cannot clear the process's dumpable flag"))?;
     set_no_new_privs().map_err(failed("cannot set `no_new_privs`"))?;
     // A kernel without filters has hardly keyrings either.
-    let _ = crate::keyrings::refuse();
+    let _ = crate::keyrings::block_keyrings();
     Ok(())
 }
 
@@ -200,11 +200,12 @@ fn run_command(spec: &Spec, knocks: Option<&Knocks>) -> Report {
             .stdin(crate::process::no_input()?)
             .spawn()
     };
-    let started =
-        start(Path::new(program)).or_else(|error| match crate::process::beyond_path(program) {
+    let started = start(Path::new(program)).or_else(|error| {
+        match crate::process::fallback_shell_path(program) {
             Some(shell) if error.kind() == io::ErrorKind::NotFound => start(&shell),
             _ => Err(error),
-        });
+        }
+    });
     match started {
         Ok(child) => {
             let mut report = reap_until(Pid::from_child(&child));

@@ -15,7 +15,7 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{SigSet, Signal, raise};
 use nix::unistd::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
-use steading_base::in_one_line;
+use steading_base::format_error_chain;
 
 use super::{
     EXIT_NOT_MADE, INNER, Running, SPEC_BYTES_MAX, SUB_COMMAND, SandboxError, Spec, at, failed,
@@ -56,14 +56,15 @@ pub(super) fn main(file: &Path) -> ExitCode {
     let spec = match read_spec(file) {
         Ok(spec) => spec,
         Err(error) => {
-            eprintln!("sandbox: {}", in_one_line(&error));
+            eprintln!("sandbox: {}", format_error_chain(&error));
             return ExitCode::from(EXIT_NOT_MADE);
         }
     };
     let error_file = spec.error_file.clone();
     // Opened before the sandbox is made: this process is in it, too, and finds no path then.
     let left = fs::File::create(&spec.left_file);
-    let report = run(spec).unwrap_or_else(|error| Ended::NotMade(in_one_line(&error)).into());
+    let report =
+        run(spec).unwrap_or_else(|error| Ended::NotMade(format_error_chain(&error)).into());
     let told = if report.running == Running::default() {
         Ok(())
     } else {

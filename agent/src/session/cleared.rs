@@ -16,14 +16,14 @@ use steading_base::blocking;
 use steading_cas::remove_tree;
 
 use super::Agent;
-use super::slots::Place;
-use crate::workspace::{Left, Workspace};
+use super::slots::SlotGuard;
+use crate::workspace::{StaleFiles, Workspace};
 
 /// Deletes the job's files. If that fails, [`release_slot`] handles the remaining files later.
-pub(super) async fn clean(agent: &Agent, place: &mut Place<'_>) {
-    let Some(workspace) = place.workspace.clone().filter(|_| !place.is_spoiled()) else { return };
+pub(super) async fn clean(agent: &Agent, place: &mut SlotGuard<'_>) {
+    let Some(workspace) = place.workspace.clone().filter(|_| !place.is_retired()) else { return };
     match blocking(move || workspace.clear()).await {
-        Ok(Ok(())) => place.unseen = true,
+        Ok(Ok(())) => place.untouched = true,
         Ok(Err(error)) => {
             tracing::warn!(%error, slot = place.index, "cannot remove the job's files")
         }
@@ -32,36 +32,37 @@ pub(super) async fn clean(agent: &Agent, place: &mut Place<'_>) {
         }
     }
     // The deletion may have freed enough space to accept jobs again.
-    agent.look_for_room().await;
+    agent.check_disk_now().await;
 }
 
 /// Cleans the slot and makes it available to the next job. A slot that cannot be cleaned is
 /// replaced.
-pub(super) async fn vacate(agent: &Agent, place: &mut Option<Place<'_>>) {
+pub(super) async fn release_slot(agent: &Agent, place: &mut Option<SlotGuard<'_>>) {
     let Some(mut place) = place.take() else { return };
-    let (slot, spoiled, unseen) = (place.index, place.is_spoiled(), place.unseen);
-    let (root, user) = (agent.home.slot(slot), agent.config.user.of_slot(slot));
-    let (workspace, apart) = (place.workspace.take(), std::mem::take(&mut place.apart));
+    let (slot, spoiled, unseen) = (place.index, place.is_retired(), place.untouched);
+    let (root, user) = (agent.data_dir.slot(slot), agent.config.user.slot_user(slot));
+    let (workspace, apart) =
+        (place.workspace.take(), std::mem::take(&mut place.had_mount_namespace));
     let is_bare = !place.may_be_mounted_over();
     // If nothing needs deleting, stay on this thread. Switching threads would make the next job
     // wait for a CPU core twice.
     let plain = workspace.as_ref().filter(|_| is_bare && !spoiled && (apart || unseen));
-    place.workspace = plain.and_then(|it| it.create_again(Left::Stays).ok());
+    place.workspace = plain.and_then(|it| it.create_again(StaleFiles::FailIfPresent).ok());
     if place.workspace.is_some() {
-        return place.give();
+        return place.release_clean();
     }
     let clear = move || match workspace {
         // The slot will not be reused, so this deletion is best effort.
         _ if spoiled => remove_tree(&root).map(|()| None),
         Some(workspace) if is_bare && unseen && workspace.empty().is_ok() => Ok(Some(workspace)),
-        Some(workspace) if is_bare && apart => workspace.create_again(Left::Goes).map(Some),
+        Some(workspace) if is_bare && apart => workspace.create_again(StaleFiles::Delete).map(Some),
         Some(_) => Workspace::create(root, user).map(Some),
         None => Ok(None),
     };
     let cleared = blocking(clear).await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
     let cleared = cleared.map(|workspace| place.workspace = workspace);
     if cleared.is_ok() && !spoiled {
-        return place.give();
+        return place.release_clean();
     }
     if let Err(error) = cleared {
         tracing::error!(%error, slot, "cannot remove the job's files; the slot will not be reused");

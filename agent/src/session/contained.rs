@@ -9,26 +9,27 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use steading_base::{blocking, now_ms};
-use steading_model::limits::{FIRST_STAGES_FROM, JOB_LOG_STREAM};
+use steading_model::limits::{JOB_LOG_STREAM, PRE_STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::StepSpec;
 use steading_proto::v1;
 use steading_proto::v1::step_progress::Status;
 
 use super::Agent;
-use super::held::Held;
+use super::held::HeldLease;
 use super::job::Job;
 use super::leftovers::TRACKING_VARIABLE;
 use crate::config::ContainersSetting;
 use crate::containers::{
-    ENGINE_PLACE, ENGINE_VARIABLES, JobContainers, LEGACY_BUILDER, OwnSpec, WantedByJob, try_own,
+    ENGINE_MOUNT_POINT, ENGINE_VARIABLES, JobContainerRequests, JobContainers, LEGACY_BUILDER,
+    PrivateEngineSpec, probe_private_engine,
 };
-use crate::limits::{Confinement, Share};
+use crate::limits::{Confinement, JobLimits};
 use crate::logs::JobLogs;
-use crate::runner::{JobEnd, Secrets, wanted_containers};
+use crate::runner::{JobEnd, Secrets, evaluate_containers};
 use crate::supervisor::LeaseHandle;
 use crate::uids::SUBORDINATE_SLOTS;
-use crate::uses::{NotHad, Pins};
+use crate::uses::{PrepareError, RunPins};
 use crate::view::View;
 use crate::workspace::Workspace;
 
@@ -40,30 +41,30 @@ const STAGE: &str = "Initialize containers";
 
 /// The socket of the machine's engine. The path contains no symlink, because the private engine's
 /// socket is mounted over it.
-const MACHINES_SOCKET: &str = "/run/docker.sock";
+const HOST_ENGINE_SOCKET: &str = "/run/docker.sock";
 
 /// The slot index used to test whether private engines work. It is the last index with subordinate
 /// user IDs, and no agent has that many slots.
-const BESIDE: u32 = SUBORDINATE_SLOTS - 1;
+const PROBE_SLOT: u32 = SUBORDINATE_SLOTS - 1;
 
 /// How long container startup may continue after the job was cancelled or timed out.
-const LATE_MAX: Duration = Duration::from_secs(10);
+const CANCEL_GRACE: Duration = Duration::from_secs(10);
 
 /// Timeout for collecting the service logs of a job that did not fail.
-const TOLD_MAX: Duration = Duration::from_secs(10);
+const SERVICE_LOGS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An engine outage is blamed only for a step that failed within this many milliseconds. An older
 /// failure may have preceded the outage.
-const BLAMED_MS: u64 = 15_000;
+const OUTAGE_BLAME_WINDOW_MS: u64 = 15_000;
 
 /// Retry intervals for reconnecting to the machine's engine and for testing private engines.
-const LOOK: Duration = Duration::from_secs(1);
-const TRY_AGAIN: Duration = Duration::from_secs(60);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Sets up the job's access to a container engine. `lease` belongs to the job's supervisor.
 pub(super) async fn containers(
     agent: &Agent,
-    (of, slot, share): (v1::Lease, u32, Option<Share>),
+    (of, slot, share): (v1::Lease, u32, Option<JobLimits>),
     workspace: &Workspace,
     lease: LeaseHandle,
 ) -> io::Result<JobContainers> {
@@ -71,53 +72,60 @@ pub(super) async fn containers(
     if agent.config.containers == ContainersSetting::None {
         return Ok(JobContainers::default());
     }
-    let pins = Pins { agents: agent.agents.clone(), lease: of };
+    let pins = RunPins { agents: agent.agents.clone(), lease: of };
     let containers = JobContainers::new(agent.containers.clone(), lease.clone(), pins, share);
-    let (ContainersSetting::OfJob, Some((user, _))) = (agent.config.containers, user) else {
+    let (ContainersSetting::PrivateEngine, Some((user, _))) = (agent.config.containers, user)
+    else {
         return Ok(containers);
     };
     let view = view_of(agent, workspace).unwrap_or_default();
-    let socket = workspace.outside(&workspace.shared_file(SOCKET));
-    containers.with_own(own_spec(agent, (slot, user), socket, view, Some(lease)).await?).await
+    let socket = workspace.host_path(&workspace.shared_file(SOCKET));
+    containers
+        .with_private_engine(
+            private_engine_spec(agent, (slot, user), socket, view, Some(lease)).await?,
+        )
+        .await
 }
 
 /// Returns the job's mount view. If the job has a private engine, its socket is also mounted at the
 /// standard Docker socket path.
 pub(super) fn view_of(agent: &Agent, workspace: &Workspace) -> Option<View> {
     let view = workspace.view();
-    let has_own = agent.config.containers == ContainersSetting::OfJob && workspace.user().is_some();
+    let has_own =
+        agent.config.containers == ContainersSetting::PrivateEngine && workspace.user().is_some();
     // The path may be a directory, because Docker creates one when a mount source is missing.
-    if !has_own || Path::new(MACHINES_SOCKET).is_dir() {
+    if !has_own || Path::new(HOST_ENGINE_SOCKET).is_dir() {
         return view;
     }
     let job = workspace.root().to_owned();
     let mut view = view.unwrap_or_else(|| View { job, ..View::default() });
-    let socket = workspace.outside(&workspace.shared_file(SOCKET));
-    view.folders.push((socket, MACHINES_SOCKET.into()));
+    let socket = workspace.host_path(&workspace.shared_file(SOCKET));
+    view.folders.push((socket, HOST_ENGINE_SOCKET.into()));
     Some(view)
 }
 
-async fn own_spec(
+async fn private_engine_spec(
     agent: &Agent,
     (slot, user): (u32, u32),
     socket: PathBuf,
     mut view: View,
     lease: Option<LeaseHandle>,
-) -> io::Result<OwnSpec> {
-    let (folder, programs) = (agent.home.engine(slot), agent.containers.programs());
+) -> io::Result<PrivateEngineSpec> {
+    let (folder, programs) = (agent.data_dir.engine(slot), agent.containers.programs());
     let made = programs.clone();
     blocking(move || fs::create_dir_all(made)).await.map_err(io::Error::other)??;
     // Mount these directories explicitly, because another of the job's mounts may hide their
     // parents.
-    view.folders.extend([(folder.clone(), ENGINE_PLACE.into()), (programs.clone(), programs)]);
+    view.folders
+        .extend([(folder.clone(), ENGINE_MOUNT_POINT.into()), (programs.clone(), programs)]);
     // The engine runs as root in its namespace, so the job's home entry does not apply.
     view.home = None;
-    Ok(OwnSpec {
-        folder,
+    Ok(PrivateEngineSpec {
+        dir: folder,
         socket,
         user,
         program: agent.config.program.clone(),
-        marks: vec![(TRACKING_VARIABLE.to_owned(), agent.home.tracking(slot))],
+        marks: vec![(TRACKING_VARIABLE.to_owned(), agent.data_dir.tracking(slot))],
         confinement: Confinement { group: agent.limits.group(slot), ..Confinement::default() },
         processes: agent.config.limits.map(|limits| limits.processes),
         view,
@@ -130,37 +138,38 @@ impl Agent {
     /// apply to a developer's machine, where most jobs need no engine.
     pub(super) async fn watch_engine(&self) -> Infallible {
         match self.config.containers {
-            ContainersSetting::OfMachine if self.keeps_room() => loop {
+            ContainersSetting::HostEngine if self.manages_disk_space() => loop {
                 // Wait for a job to report the outage. Polling would start a socket-activated
                 // engine that no job needs.
-                let why = self.containers.missed().await;
-                self.room.keeps_out(Some(why));
-                while !self.containers.answers().await {
-                    tokio::time::sleep(LOOK).await;
+                let why = self.containers.wait_for_outage().await;
+                self.disk_monitor.set_other_reason(Some(why));
+                while !self.containers.engine_responds().await {
+                    tokio::time::sleep(RECONNECT_INTERVAL).await;
                 }
-                self.room.keeps_out(None);
+                self.disk_monitor.set_other_reason(None);
                 // Remove the containers that jobs could not remove during the outage.
                 self.sweep_containers().await;
             },
-            ContainersSetting::OfJob => {
+            ContainersSetting::PrivateEngine => {
                 while let Err(error) = self.try_engine().await {
-                    self.room.keeps_out(Some(error.to_string()));
-                    tokio::time::sleep(TRY_AGAIN).await;
+                    self.disk_monitor.set_other_reason(Some(error.to_string()));
+                    tokio::time::sleep(PROBE_RETRY_INTERVAL).await;
                 }
-                self.room.keeps_out(None);
+                self.disk_monitor.set_other_reason(None);
             }
-            ContainersSetting::OfMachine | ContainersSetting::None => (),
+            ContainersSetting::HostEngine | ContainersSetting::None => (),
         }
         std::future::pending().await
     }
 
     /// Tests whether private engines work on this machine, by starting one in an unused slot.
     async fn try_engine(&self) -> io::Result<()> {
-        let Some((user, _)) = self.config.user.of_slot(BESIDE) else { return Ok(()) };
+        let Some((user, _)) = self.config.user.slot_user(PROBE_SLOT) else { return Ok(()) };
         let view = View { job: self.config.data_dir.clone(), ..View::default() };
         let socket = self.config.data_dir.join(SOCKET);
-        let spec = own_spec(self, (BESIDE, user), socket.clone(), view, None).await?;
-        let begun = try_own(spec).await;
+        let spec =
+            private_engine_spec(self, (PROBE_SLOT, user), socket.clone(), view, None).await?;
+        let begun = probe_private_engine(spec).await;
         let _ = fs::remove_file(socket);
         begun
     }
@@ -168,20 +177,20 @@ impl Agent {
 
 /// Returns the environment variables that point steps on the host to the job's private engine, if
 /// it has one.
-pub(super) fn own_engine(
+pub(super) fn private_engine_variables(
     containers: &JobContainers,
     workspace: &Workspace,
 ) -> impl Iterator<Item = (String, String)> {
     let socket = format!("unix://{}", workspace.shared_file(SOCKET).display());
     let engine = ENGINE_VARIABLES.map(|name| (name.to_owned(), socket.clone()));
     let builder = LEGACY_BUILDER.map(str::to_owned).into();
-    engine.into_iter().chain([builder]).filter(|_| containers.has_own())
+    engine.into_iter().chain([builder]).filter(|_| containers.has_private_engine())
 }
 
 /// Starts the job's containers, and makes the steps' user the owner of the job's directories. As on
 /// GitHub, this appears as a separate stage of the job.
-pub(super) async fn begin(
-    (agent, held): (&Agent, &Held),
+pub(super) async fn start_containers(
+    (agent, held): (&Agent, &HeldLease),
     job: &mut Job,
     workspace: Workspace,
     (containers, runner): (&mut JobContainers, BTreeMap<String, String>),
@@ -204,24 +213,24 @@ pub(super) async fn begin(
     };
     let secrets = containers.secrets.clone();
     let say = |line: &str| {
-        logs.append(FIRST_STAGES_FROM, format!("{}\n", secrets.mask(line.trim_end())).as_bytes());
+        logs.append(PRE_STAGES_FROM, format!("{}\n", secrets.mask(line.trim_end())).as_bytes());
     };
     let begun = async {
-        let wanted = wanted_containers(&job.spec, &job.secrets, &workspace, &runner).await?;
-        let wanted = WantedByJob { is_machine: job.is_machine, ..wanted };
+        let wanted = evaluate_containers(&job.spec, &job.secrets, &workspace, &runner).await?;
+        let wanted = JobContainerRequests { is_machine: job.is_machine, ..wanted };
         Box::pin(containers.start(&wanted, &workspace, &say, unwanted())).await
     };
     // After a cancellation, give startup time to finish so that its containers can be removed. Give
     // up if the engine hangs.
     let late = async {
         unwanted().await;
-        tokio::time::sleep(LATE_MAX).await;
+        tokio::time::sleep(CANCEL_GRACE).await;
     };
     let begun = tokio::select! {
         begun = begun => Some(begun),
         () = late => None,
     };
-    let is_lost = |error: &NotHad| error.class == FailureClass::AgentLost;
+    let is_lost = |error: &PrepareError| error.class == FailureClass::AgentLost;
     containers.is_stuck = begun.as_ref().is_none_or(|begun| begun.as_ref().is_err_and(is_lost));
     let begun = begun.unwrap_or(Ok(false));
     let mut end = match begun {
@@ -238,14 +247,14 @@ pub(super) async fn begin(
             }
         }
         Ok(false) => {
-            let (conclusion, lost) = (Conclusion::Cancelled, held.refused.is_cancelled());
+            let (conclusion, lost) = (Conclusion::Cancelled, held.revoked.is_cancelled());
             JobEnd { conclusion, lost, ..JobEnd::empty() }
         }
-        Err(NotHad { class, message, .. }) => {
+        Err(PrepareError { class, message, .. }) => {
             say(&format!("##[error]{message}"));
             let lost = class == FailureClass::AgentLost;
             if !lost {
-                containers.told().await.iter().for_each(|said| say(said));
+                containers.service_logs().await.iter().for_each(|said| say(said));
             }
             JobEnd { lost, ..JobEnd::failed(class, secrets.mask(&message)) }
         }
@@ -254,7 +263,7 @@ pub(super) async fn begin(
     let has_place = job.spec.container.is_none() || containers.steps.is_some();
     // Skip the steps unless one of them can run after a cancellation. Otherwise the cancellation
     // would wait for the download of unused actions.
-    let may_clean_up = job.spec.steps.iter().any(minds_status)
+    let may_clean_up = job.spec.steps.iter().any(has_status_condition)
         && !held.signals.stop.is_cancelled()
         && containers.may_be_used();
     match (end.conclusion, end.class) {
@@ -263,7 +272,7 @@ pub(super) async fn begin(
         (Conclusion::Failure, Some(class))
             if has_place && !end.lost && class == FailureClass::Config =>
         {
-            job.before.failed = Some(NotHad::new(class, end.message));
+            job.before.failed = Some(PrepareError::new(class, end.message));
         }
         _ => {
             end.result.steps.push(stage);
@@ -287,7 +296,7 @@ pub(super) async fn begin(
 
 /// Whether the step's condition may let it run in a cancelled job. This is a text search; a false
 /// match only costs an evaluation of the condition.
-fn minds_status(step: &StepSpec) -> bool {
+fn has_status_condition(step: &StepSpec) -> bool {
     let text = step.condition.as_ref().map(|it| it.value.to_lowercase()).unwrap_or_default();
     ["always", "cancelled", "failure", "success"].iter().any(|function| text.contains(function))
 }
@@ -296,7 +305,8 @@ fn minds_status(step: &StepSpec) -> bool {
 /// infrastructure failure if another agent may succeed.
 pub(super) async fn blame_engine(containers: &mut JobContainers, end: &mut JobEnd) {
     let failed = end.result.steps.iter().find(|it| it.conclusion == Conclusion::Failure.as_str());
-    let is_recent = failed.is_none_or(|it| now_ms().saturating_sub(it.finished_ms) <= BLAMED_MS);
+    let is_recent =
+        failed.is_none_or(|it| now_ms().saturating_sub(it.finished_ms) <= OUTAGE_BLAME_WINDOW_MS);
     let outage = containers.outage().await;
     let is_own = matches!(end.class, Some(FailureClass::User | FailureClass::Config));
     if let Some((what, may_do_better)) = outage
@@ -314,8 +324,8 @@ pub(super) async fn blame_engine(containers: &mut JobContainers, end: &mut JobEn
 ///
 /// A successful job waits only briefly, because it could be rerun if the agent is lost before the
 /// report.
-pub(super) async fn tell_services(
-    held: &Held,
+pub(super) async fn append_service_logs(
+    held: &HeldLease,
     containers: &JobContainers,
     end: &JobEnd,
     logs: &JobLogs,
@@ -326,8 +336,8 @@ pub(super) async fn tell_services(
     let said = tokio::select! {
         biased;
         () = held.signals.stop.cancelled() => return,
-        said = containers.told() => said,
-        () = tokio::time::sleep(TOLD_MAX), if end.conclusion != Conclusion::Failure => return,
+        said = containers.service_logs() => said,
+        () = tokio::time::sleep(SERVICE_LOGS_TIMEOUT), if end.conclusion != Conclusion::Failure => return,
     };
     for said in said {
         logs.append(JOB_LOG_STREAM, containers.secrets.mask(&said).as_bytes());

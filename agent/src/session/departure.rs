@@ -28,8 +28,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::held::Held;
-use super::{Agent, Identity};
+use super::held::HeldLease;
+use super::{Agent, AgentIdentity};
 use crate::config::LEAVE_WINDOW_MS_DEFAULT;
 
 /// Time reserved at the end of the shutdown window, in milliseconds. It covers the three seconds
@@ -42,10 +42,10 @@ const HAND_BACK_MS_MAX: u64 = 10_000;
 
 /// The agent's shutdown and drain state.
 #[derive(Debug, Default)]
-pub(super) struct Departure {
-    identity: watch::Sender<Option<Identity>>,
+pub(super) struct Evacuation {
+    identity: watch::Sender<Option<AgentIdentity>>,
     /// The coordinator's drain request, if there is one.
-    order: watch::Sender<Option<Order>>,
+    drain_request: watch::Sender<Option<DrainRequest>>,
     leaving: CancellationToken,
     /// Cancelled by a preemption notice, after which the machine stops regardless of running jobs.
     pub(super) preempted: CancellationToken,
@@ -53,13 +53,13 @@ pub(super) struct Departure {
 
 /// A request from the coordinator to drain this agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Order {
+struct DrainRequest {
     /// When running jobs must be stopped. With `None`, they may run to completion.
-    by: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
-impl Departure {
-    pub(super) fn registered(&self, identity: Identity) {
+impl Evacuation {
+    pub(super) fn registered(&self, identity: AgentIdentity) {
         self.identity.send_replace(Some(identity));
     }
 }
@@ -67,12 +67,12 @@ impl Departure {
 impl Agent {
     /// Whether the agent is shutting down or draining, and therefore declines offers.
     pub(super) fn is_leaving(&self) -> bool {
-        self.departure.leaving.is_cancelled() || self.departure.order.borrow().is_some()
+        self.departure.leaving.is_cancelled() || self.departure.drain_request.borrow().is_some()
     }
 
     /// Waits until the agent starts shutting down or draining.
     pub(super) async fn until_leaving(&self) {
-        let mut orders = self.departure.order.subscribe();
+        let mut orders = self.departure.drain_request.subscribe();
         self.departure.leaving.run_until_cancelled(orders.wait_for(Option::is_some)).await;
     }
 
@@ -82,12 +82,12 @@ impl Agent {
     }
 
     /// Records or clears the coordinator's drain request.
-    pub(super) fn ordered(&self, empty: Option<v1::Empty>) {
+    pub(super) fn set_drain_request(&self, empty: Option<v1::Empty>) {
         let wanted = empty.filter(|empty| empty.wanted);
-        let order = wanted.map(|empty| Order {
-            by: empty.left_ms.map(|left_ms| Instant::now() + Duration::from_millis(left_ms)),
+        let order = wanted.map(|empty| DrainRequest {
+            deadline: empty.left_ms.map(|left_ms| Instant::now() + Duration::from_millis(left_ms)),
         });
-        self.departure.order.send_if_modified(|known| {
+        self.departure.drain_request.send_if_modified(|known| {
             let changed = *known != order;
             *known = order;
             changed
@@ -96,14 +96,14 @@ impl Agent {
 
     /// Carries out drain requests until `leave` is cancelled. Then moves all jobs off the agent and
     /// cancels `stop`.
-    pub(super) async fn depart(&self, leave: &CancellationToken, stop: &CancellationToken) {
-        let mut orders = self.departure.order.subscribe();
+    pub(super) async fn evacuate(&self, leave: &CancellationToken, stop: &CancellationToken) {
+        let mut orders = self.departure.drain_request.subscribe();
         loop {
             let order = *orders.borrow_and_update();
             let obey = async {
                 if let Some(order) = order {
                     self.hand_back(None, false).await;
-                    self.stop_by(order.by, |_| true).await;
+                    self.stop_by(order.deadline, |_| true).await;
                 }
                 std::future::pending::<()>().await;
             };
@@ -122,10 +122,10 @@ impl Agent {
             tracing::warn!(
                 "waiting for jobs that cannot be repeated; send the signal again to stop them now"
             );
-            let finish = self.empty(window, |held| !held.is_unrepeatable());
+            let finish = self.wait_until_empty(window, |held| !held.is_unrepeatable());
             self.departure.preempted.run_until_cancelled(finish).await;
         }
-        if tokio::time::timeout(window, self.empty(window, |_| true)).await.is_err() {
+        if tokio::time::timeout(window, self.wait_until_empty(window, |_| true)).await.is_err() {
             tracing::warn!("the shutdown window expired before all jobs were returned");
         }
         stop.cancel();
@@ -133,10 +133,10 @@ impl Agent {
 
     /// Waits until the agent holds no job. The jobs that `may_stop` selects are stopped in time to
     /// be returned within `window`.
-    async fn empty(&self, window: Duration, may_stop: fn(&Held) -> bool) {
+    async fn wait_until_empty(&self, window: Duration, may_stop: fn(&HeldLease) -> bool) {
         let by = Instant::now() + window - Duration::from_millis(RESERVE_MS).min(window / 2);
         for held in self.held.all().iter().filter(|held| may_stop(held)) {
-            held.signals.notice.cancel();
+            held.signals.shutdown_notice.cancel();
         }
         tokio::join!(self.hand_back(Some(window), true), self.stop_by(Some(by), may_stop));
         self.held.emptied().await;
@@ -145,11 +145,11 @@ impl Agent {
     /// Returns all unstarted jobs to the coordinator in one call.
     async fn hand_back(&self, window: Option<Duration>, preempted: bool) {
         let identity = *self.departure.identity.borrow();
-        let Some(Identity { agent_id, incarnation }) = identity else {
+        let Some(AgentIdentity { agent_id, incarnation }) = identity else {
             return;
         };
         let unstarted: Vec<_> =
-            self.held.all().into_iter().filter(|held| held.take_back()).collect();
+            self.held.all().into_iter().filter(|held| held.claim_for_return()).collect();
         if unstarted.is_empty() && window.is_none() {
             return;
         }
@@ -175,13 +175,13 @@ impl Agent {
         }
         for held in unstarted {
             // Mark the lease as revoked, so that its attempt ends without a report.
-            held.refuse().await;
+            held.revoke().await;
             self.held.remove(&held.lease);
         }
     }
 
     /// At the deadline `by`, stops the jobs that are still running and that `may_stop` selects.
-    async fn stop_by(&self, by: Option<Instant>, may_stop: fn(&Held) -> bool) {
+    async fn stop_by(&self, by: Option<Instant>, may_stop: fn(&HeldLease) -> bool) {
         let Some(by) = by else {
             return;
         };
@@ -190,7 +190,7 @@ impl Agent {
             () = self.held.emptied() => return,
         }
         for held in self.held.all().iter().filter(|held| may_stop(held)) {
-            held.leave();
+            held.stop_and_return();
         }
     }
 }

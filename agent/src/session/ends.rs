@@ -13,30 +13,30 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 /// Maximum number of reports in one batch.
-const GATHERED_MAX: usize = 16;
+const BATCH_MAX: usize = 16;
 
 /// Reports are delayed only if at least this many jobs are waiting for a slot. That keeps the slots
 /// busy until further jobs are offered.
-const IN_LINE_MIN: usize = 8;
+const QUEUED_JOBS_MIN: usize = 8;
 
 /// Maximum delay of a report. The report of a job that ran at least this long is not delayed.
 const WAIT_MAX: Duration = Duration::from_millis(25);
 
 /// The number of reports in the current batch, and the token that releases them.
 #[derive(Debug, Default)]
-pub(super) struct Ends(Mutex<(usize, CancellationToken)>);
+pub(super) struct ReportBatcher(Mutex<(usize, CancellationToken)>);
 
-impl Ends {
+impl ReportBatcher {
     /// Waits until a finished job should be reported. `took` is the job's duration, and `in_line`
     /// is the number of unstarted jobs.
-    pub(super) async fn gather(&self, took: Duration, in_line: usize) {
+    pub(super) async fn wait_for_batch(&self, took: Duration, in_line: usize) {
         let (is_last, go) = {
             let (count, go) = &mut *self.0.lock();
             if go.is_cancelled() {
                 (*count, *go) = Default::default();
             }
             *count += 1;
-            (*count >= GATHERED_MAX || took >= WAIT_MAX || in_line < IN_LINE_MIN, go.clone())
+            (*count >= BATCH_MAX || took >= WAIT_MAX || in_line < QUEUED_JOBS_MIN, go.clone())
         };
         if !is_last {
             let _ = tokio::time::timeout(WAIT_MAX, go.cancelled()).await;
@@ -54,19 +54,22 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_end_waits_only_while_others_keep_the_places_busy_and_never_for_long() {
-        let ends = Ends::default();
+    async fn report_is_delayed_briefly_and_only_while_jobs_are_queued() {
+        let ends = ReportBatcher::default();
         for (in_line, waited) in [
-            (&[IN_LINE_MIN - 1][..], Duration::ZERO),
-            (&[IN_LINE_MIN; GATHERED_MAX], Duration::ZERO),
-            (&[IN_LINE_MIN; GATHERED_MAX - 1], WAIT_MAX),
-            (&[IN_LINE_MIN, IN_LINE_MIN, 0], Duration::ZERO),
-            (&[0, IN_LINE_MIN], WAIT_MAX),
+            (&[QUEUED_JOBS_MIN - 1][..], Duration::ZERO),
+            (&[QUEUED_JOBS_MIN; BATCH_MAX], Duration::ZERO),
+            (&[QUEUED_JOBS_MIN; BATCH_MAX - 1], WAIT_MAX),
+            (&[QUEUED_JOBS_MIN, QUEUED_JOBS_MIN, 0], Duration::ZERO),
+            (&[0, QUEUED_JOBS_MIN], WAIT_MAX),
         ] {
             let began = Instant::now();
-            join_all(in_line.iter().map(|it| ends.gather(Duration::ZERO, *it))).await;
+            join_all(in_line.iter().map(|it| ends.wait_for_batch(Duration::ZERO, *it))).await;
             assert_eq!(began.elapsed(), waited, "{in_line:?}");
         }
-        assert!(ends.gather(WAIT_MAX, IN_LINE_MIN).now_or_never().is_some(), "a long job's");
+        assert!(
+            ends.wait_for_batch(WAIT_MAX, QUEUED_JOBS_MIN).now_or_never().is_some(),
+            "a long job's"
+        );
     }
 }

@@ -64,7 +64,7 @@ exit 1
 ";
 
 /// Defaults for steps with a minimal environment, in line with GitHub's runners.
-const PLAIN: [(&str, &str); 2] = [("LANG", "C.UTF-8"), ("SHELL", "/bin/sh")];
+const BASE_VARIABLES: [(&str, &str); 2] = [("LANG", "C.UTF-8"), ("SHELL", "/bin/sh")];
 
 /// Returns the variables that steps inherit. The result depends on the user that steps run as:
 ///
@@ -81,13 +81,14 @@ pub(super) fn inherited(config: &Config) -> BTreeMap<String, String> {
             // pipes.
             .filter(|(name, value)| !(name.ends_with("FLAGS") && value.contains("--jobserver-")))
             .collect(),
-        RunAs::SelfInNewHome { .. } => short(&own.collect()),
+        RunAs::SelfInNewHome { .. } => minimal_environment(&own.collect()),
         RunAs::PerSlotUid { base } => {
-            let mut given = given(PLAIN.iter().chain(&[("USER", "runner"), ("LOGNAME", "runner")]));
+            let mut given =
+                given(BASE_VARIABLES.iter().chain(&[("USER", "runner"), ("LOGNAME", "runner")]));
             let path = std::env::var("PATH").unwrap_or_default();
-            given.insert("PATH".to_owned(), for_others(&path, base));
+            given.insert("PATH".to_owned(), path_for_job_users(&path, base));
             given.extend(proxies(false));
-            if config.containers == ContainersSetting::OfMachine {
+            if config.containers == ContainersSetting::HostEngine {
                 given.extend(std::env::var("DOCKER_HOST").map(|host| ("DOCKER_HOST".into(), host)));
             }
             given
@@ -99,7 +100,7 @@ pub(super) fn inherited(config: &Config) -> BTreeMap<String, String> {
 
 /// Filters the agent's `PATH` down to the directories that job users can read but not modify, such
 /// as the machine's toolchains. The standard directories are always included.
-fn for_others(path: &str, first_user: u32) -> String {
+fn path_for_job_users(path: &str, first_user: u32) -> String {
     let is_safe = |dir: &Path| {
         // A writable ancestor such as `/tmp` is safe if it is sticky, because users cannot replace
         // each other's entries.
@@ -129,7 +130,7 @@ fn for_others(path: &str, first_user: u32) -> String {
 /// # Errors
 ///
 /// The stub cannot be written.
-pub(super) fn refuse_sudo(config: &Config) -> io::Result<Option<PathBuf>> {
+pub(super) fn install_sudo_stub(config: &Config) -> io::Result<Option<PathBuf>> {
     // Blocking `sudo` is pointless for root.
     if config.user != (RunAs::SelfInNewHome { sudo: false }) || geteuid().is_root() {
         return Ok(None);
@@ -146,8 +147,8 @@ fn given<'a>(all: impl Iterator<Item = &'a (&'a str, &'a str)>) -> BTreeMap<Stri
 }
 
 /// Reduces a developer's environment to the variables for tools and network access.
-fn short(own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-    let mut environment = given(PLAIN.iter().chain(&[("TZ", "UTC")]));
+fn minimal_environment(own: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+    let mut environment = given(BASE_VARIABLES.iter().chain(&[("TZ", "UTC")]));
     let kept = ["PATH", "USER", "LOGNAME"].iter().chain(&NETWORK_ENV);
     for name in kept.copied().chain(TOOLS.map(|(name, _)| name)) {
         environment.extend(own.get(name).map(|value| (name.to_owned(), value.clone())));
@@ -168,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_a_person_steps_get_what_finds_tools_and_no_settings() {
+    fn steps_inherit_tool_locations_but_not_personal_settings() {
         let home = tempfile::tempdir().unwrap();
         fs::create_dir(home.path().join(".pyenv")).unwrap();
         let at = home.path().to_str().unwrap();
@@ -199,6 +200,6 @@ mod tests {
             ]
             .iter(),
         );
-        assert_eq!(short(&own), wanted);
+        assert_eq!(minimal_environment(&own), wanted);
     }
 }

@@ -17,7 +17,7 @@ use steading_model::labels::{NO_BASH_LABEL, NO_NODE_LABEL};
 use super::Agent;
 
 /// Approximate number of file descriptors that starting a job requires.
-const FILES_WANTED: usize = 8;
+const DESCRIPTORS_NEEDED: usize = 8;
 
 /// How long the disk may hang before the agent stops accepting jobs, and before the agent exits. A
 /// hung agent would hold its jobs forever without enforcing their timeouts.
@@ -31,13 +31,14 @@ impl Agent {
     /// # Errors
     ///
     /// The disk is not responding.
-    pub(super) async fn examine(&self) -> anyhow::Result<Option<String>> {
+    pub(super) async fn check_health(&self) -> anyhow::Result<Option<String>> {
         let (dir, own) = (self.config.data_dir.display(), self.config.data_dir.clone());
-        let mut tried = Box::pin(blocking(move || try_all(&own)));
+        let mut tried = Box::pin(blocking(move || check_resources(&own)));
         let tried = match tokio::time::timeout(SLOW, &mut tried).await {
             Ok(tried) => tried,
             Err(_) => {
-                self.room.has_fault(Some(format!("the disk that holds `{dir}` is not responding")));
+                self.disk_monitor
+                    .set_fault(Some(format!("the disk that holds `{dir}` is not responding")));
                 let late = tokio::time::timeout(HUNG, tried).await;
                 late.map_err(|_| {
                     anyhow::anyhow!(
@@ -48,7 +49,7 @@ impl Agent {
             }
         };
         let fault = tried.unwrap_or_else(|_| Err("cannot start new threads".to_owned())).err();
-        self.room.has_fault(fault.clone());
+        self.disk_monitor.set_fault(fault.clone());
         Ok(fault)
     }
 
@@ -57,7 +58,7 @@ impl Agent {
     pub(super) async fn look_for_node(&self) {
         let path = self.inherited.get("PATH").map_or("", String::as_str);
         if self.config.actions.can_fetch()
-            && let Err(why) = self.library.node(path, self.config.user.of_slot(0).is_some()).await
+            && let Err(why) = self.library.node(path, self.config.user.slot_user(0).is_some()).await
         {
             tracing::warn!(
                 why,
@@ -68,16 +69,16 @@ impl Agent {
 
     /// Returns a label for each missing program, so that the scheduler prefers other agents for
     /// jobs that need the program.
-    pub(super) fn lacks<'a>(&self) -> impl Iterator<Item = &'a str> {
+    pub(super) fn missing_program_labels<'a>(&self) -> impl Iterator<Item = &'a str> {
         let node = self.config.actions.can_fetch() && !self.library.has_node();
         let all = [(NO_NODE_LABEL, node), (NO_BASH_LABEL, !self.has_bash)];
-        let is_of_farm = self.keeps_room();
+        let is_of_farm = self.manages_disk_space();
         all.into_iter().filter_map(move |(label, lacks)| (lacks && is_of_farm).then_some(label))
     }
 }
 
-fn try_all(data_dir: &Path) -> Result<(), String> {
-    let files: io::Result<Vec<File>> = (0..FILES_WANTED).map(|_| File::open("/")).collect();
+fn check_resources(data_dir: &Path) -> Result<(), String> {
+    let files: io::Result<Vec<File>> = (0..DESCRIPTORS_NEEDED).map(|_| File::open("/")).collect();
     files.map_err(|error| format!("cannot open more files: {error}"))?;
     let thread = std::thread::Builder::new().spawn(|| ());
     let _ = thread.map_err(|error| format!("cannot start new processes: {error}"))?.join();

@@ -13,33 +13,33 @@ use tokio_util::sync::CancellationToken;
 
 use super::job::Job;
 use crate::logs::JobLogs;
-use crate::runner::{Guard, JobEnd, Signals};
+use crate::runner::{JobEnd, SideEffectGuard, Signals};
 use crate::supervisor::{LeaseHandle, boottime_ms};
 
 /// Identifies a lease by job ID, attempt and epoch.
-pub(super) type Key = (u64, u32, u64);
+pub(super) type LeaseKey = (u64, u32, u64);
 
-pub(super) fn key(lease: &v1::Lease) -> Key {
+pub(super) fn key(lease: &v1::Lease) -> LeaseKey {
     (lease.job_id, lease.attempt, lease.epoch)
 }
 
 /// A lease that the agent holds, with the state of its job.
 #[derive(Debug, Default)]
-pub(super) struct Held {
+pub(super) struct HeldLease {
     pub(super) lease: v1::Lease,
     pub(super) signals: Signals,
     /// Cancelled when the job must stop and be returned, because the agent is shutting down or the
     /// lease was revoked.
     leaving: CancellationToken,
     /// The reason why the agent stopped the job, if the job itself was at fault.
-    ended_for: OnceLock<String>,
+    stop_reason: OnceLock<String>,
     /// The slot in which the job runs. Cleared when the slot is released.
     pub(super) slot: Mutex<Option<u32>>,
     /// The job's logs, which count towards its disk usage.
     pub(super) logs: OnceLock<JobLogs>,
     /// Cancelled when the coordinator revokes the lease. The job is killed, and only a result that
     /// already existed is reported, for the record.
-    pub(super) refused: CancellationToken,
+    pub(super) revoked: CancellationToken,
     /// Set while an ephemeral runner is being deregistered because it received no job.
     pub(super) dismissed: AtomicBool,
     /// Set once a step has started.
@@ -54,13 +54,13 @@ pub(super) struct Held {
     steps: Mutex<Option<Vec<v1::StepProgress>>>,
     /// The latest progress of each step, by index. It is resent to a new leader, which has no
     /// progress state.
-    told: Mutex<BTreeMap<u32, v1::StepProgress>>,
+    latest_progress: Mutex<BTreeMap<u32, v1::StepProgress>>,
     /// The lease handle of the supervisor that runs the job.
     supervisor: Mutex<Option<LeaseHandle>>,
     /// Tokens that are cancelled once this job, and the job before it, have joined the queue for a
     /// slot or no longer need one.
-    in_line: CancellationToken,
-    before: Option<CancellationToken>,
+    queued: CancellationToken,
+    previous_queued: Option<CancellationToken>,
 }
 
 /// A deadline in milliseconds that is never reached, but is small enough that additions do not
@@ -69,13 +69,13 @@ const NEVER_MS: u64 = 1 << 48;
 
 /// How long a job waits for the previous job to join the queue for a slot. The previous job may
 /// still be waiting for the coordinator's acknowledgement.
-const BEFORE_MAX: Duration = Duration::from_millis(100);
+const PREVIOUS_JOB_WAIT: Duration = Duration::from_millis(100);
 
-impl Held {
+impl HeldLease {
     fn new(lease: v1::Lease, before: Option<CancellationToken>) -> Self {
         let leaving = CancellationToken::new();
         let signals = Signals { stop: leaving.child_token(), ..Signals::default() };
-        Self { lease, signals, leaving, before, ..Self::default() }
+        Self { lease, signals, leaving, previous_queued: before, ..Self::default() }
     }
 
     /// Returns the size of the job's logs on disk.
@@ -91,13 +91,13 @@ impl Held {
             longer
         });
         if longer {
-            self.feed().await;
+            self.send_deadline().await;
         }
     }
 
     /// Lets the job keep running without lease renewals, until the lease is explicitly revoked.
     /// This is safe only for a job that is never assigned to another agent.
-    pub(super) async fn go_on_alone(&self) {
+    pub(super) async fn run_without_renewal(&self) {
         self.signals.unrepeatable.cancel();
         self.extend(NEVER_MS).await;
     }
@@ -108,24 +108,30 @@ impl Held {
     }
 
     /// Creates the guard for the job's side effects. Call this just before the steps start.
-    pub(super) fn guard(&self, job: &Job) -> Guard {
+    pub(super) fn guard(&self, job: &Job) -> SideEffectGuard {
         match job.repetition {
             v1::Repetition::UntilSideEffects => {
                 let (signals, leaving) = (self.signals.clone(), self.leaving.clone());
-                Guard::new(&job.spec, &job.secrets, &job.repeatable_secrets, signals, leaving)
+                SideEffectGuard::new(
+                    &job.spec,
+                    &job.secrets,
+                    &job.repeatable_secrets,
+                    signals,
+                    leaving,
+                )
             }
-            v1::Repetition::Never | v1::Repetition::Unspecified => Guard::default(),
+            v1::Repetition::Never | v1::Repetition::Unspecified => SideEffectGuard::default(),
         }
     }
 
     /// Waits until the lease deadline is in the future.
-    pub(super) async fn is_good(&self) {
+    pub(super) async fn wait_until_valid(&self) {
         // The sender is in `self`, so waiting cannot fail.
         let _ = self.deadline_ms.subscribe().wait_for(|deadline| *deadline > boottime_ms()).await;
     }
 
     /// Starts recording step events for [`HeldLease::take_steps`].
-    pub(super) fn note_steps(&self) {
+    pub(super) fn start_recording_steps(&self) {
         *self.steps.lock() = Some(Vec::new());
     }
 
@@ -133,16 +139,16 @@ impl Held {
         self.steps.lock().as_mut().map(std::mem::take).unwrap_or_default()
     }
 
-    pub(super) fn note_step(&self, step: &v1::StepProgress) {
+    pub(super) fn record_step(&self, step: &v1::StepProgress) {
         self.steps.lock().iter_mut().for_each(|steps| steps.push(step.clone()));
-        self.told.lock().insert(step.index, step.clone());
+        self.latest_progress.lock().insert(step.index, step.clone());
     }
 
     /// Returns the latest progress of all steps.
     pub(super) fn progress(&self) -> v1::Progress {
         v1::Progress {
             lease: Some(self.lease),
-            steps: self.told.lock().values().cloned().collect(),
+            steps: self.latest_progress.lock().values().cloned().collect(),
         }
     }
 
@@ -154,39 +160,39 @@ impl Held {
 
     /// Awaits the slot acquisition `place`, after the previous job has joined the queue. This
     /// preserves the order of jobs in the workflow.
-    pub(super) async fn line_up<T>(&self, place: impl Future<Output = T>) -> T {
-        if let Some(before) = &self.before {
-            let _ = tokio::time::timeout(BEFORE_MAX, before.cancelled()).await;
+    pub(super) async fn queue_in_order<T>(&self, place: impl Future<Output = T>) -> T {
+        if let Some(before) = &self.previous_queued {
+            let _ = tokio::time::timeout(PREVIOUS_JOB_WAIT, before.cancelled()).await;
         }
         tokio::pin!(place);
         poll_fn(|context| {
             let taken = place.as_mut().poll(context);
-            self.in_line.cancel();
+            self.queued.cancel();
             taken
         })
         .await
     }
 
     /// Sets the supervisor that receives this lease's deadlines, and sends it the current state.
-    pub(super) async fn supervised_by(&self, supervisor: Option<LeaseHandle>) {
+    pub(super) async fn set_supervisor(&self, supervisor: Option<LeaseHandle>) {
         *self.supervisor.lock() = supervisor;
-        if self.refused.is_cancelled() {
+        if self.revoked.is_cancelled() {
             self.fence().await;
         } else {
-            self.feed().await;
+            self.send_deadline().await;
         }
     }
 
     /// Handles the revocation of the lease by killing the job's processes. A result that already
     /// exists is still reported, for the record.
-    pub(super) async fn refuse(&self) {
-        self.refused.cancel();
-        self.leave();
+    pub(super) async fn revoke(&self) {
+        self.revoked.cancel();
+        self.stop_and_return();
         self.fence().await;
     }
 
     /// Stops the job so that it can be returned to the coordinator.
-    pub(super) fn leave(&self) {
+    pub(super) fn stop_and_return(&self) {
         self.leaving.cancel();
     }
 
@@ -195,34 +201,34 @@ impl Held {
     }
 
     /// Whether a stop request interrupted the job before its conclusion was decided.
-    pub(super) fn has_cut_off(&self, end: &JobEnd) -> bool {
+    pub(super) fn was_interrupted(&self, end: &JobEnd) -> bool {
         self.is_leaving() && (end.lost || !end.is_settled)
     }
 
     /// Waits until the job must be stopped and returned.
-    pub(super) async fn left(&self) {
+    pub(super) async fn wait_for_stop(&self) {
         self.leaving.cancelled().await;
     }
 
     /// Stops the job and marks it as failed with the reason `why`.
-    pub(super) fn end_for(&self, why: String) {
-        if self.ended_for.set(why).is_ok() {
+    pub(super) fn stop_and_fail(&self, why: String) {
+        if self.stop_reason.set(why).is_ok() {
             self.signals.stop.cancel();
         }
     }
 
-    pub(super) fn ended_for(&self) -> Option<&String> {
-        self.ended_for.get()
+    pub(super) fn stop_reason(&self) -> Option<&String> {
+        self.stop_reason.get()
     }
 
     /// Claims the job for execution. The attempt is then responsible for releasing the lease.
     /// Returns false if the job was already returned.
-    pub(super) fn begin(&self) -> bool {
+    pub(super) fn claim_for_start(&self) -> bool {
         !self.decided.swap(true, Ordering::SeqCst)
     }
 
     /// Claims the job for being returned unstarted. Returns false if the job has already started.
-    pub(super) fn take_back(&self) -> bool {
+    pub(super) fn claim_for_return(&self) -> bool {
         !self.decided.swap(true, Ordering::SeqCst)
     }
 
@@ -235,7 +241,7 @@ impl Held {
         self.started.load(Ordering::SeqCst)
     }
 
-    async fn feed(&self) {
+    async fn send_deadline(&self) {
         let deadline_ms = *self.deadline_ms.borrow();
         if let Some(supervisor) = self.handle()
             && let Err(error) = supervisor.deadline(deadline_ms).await
@@ -259,22 +265,21 @@ impl Held {
 
 /// All leases that the agent holds.
 #[derive(Debug, Default)]
-pub(super) struct AllHeld {
-    by_key: Mutex<BTreeMap<Key, Arc<Held>>>,
+pub(super) struct HeldLeases {
+    by_key: Mutex<BTreeMap<LeaseKey, Arc<HeldLease>>>,
     /// Publishes the number of leases.
     count: watch::Sender<usize>,
 }
 
-impl AllHeld {
+impl HeldLeases {
     /// Adds a lease. Returns `None` if the agent already holds it.
-    pub(super) fn add(&self, lease: v1::Lease) -> Option<Arc<Held>> {
+    pub(super) fn add(&self, lease: v1::Lease) -> Option<Arc<HeldLease>> {
         let mut held = self.by_key.lock();
         if held.contains_key(&key(&lease)) {
             return None;
         }
-        let before =
-            held.range(..key(&lease)).next_back().map(|(_, before)| before.in_line.clone());
-        let new = Arc::new(Held::new(lease, before));
+        let before = held.range(..key(&lease)).next_back().map(|(_, before)| before.queued.clone());
+        let new = Arc::new(HeldLease::new(lease, before));
         held.insert(key(&lease), new.clone());
         self.count.send_replace(held.len());
         Some(new)
@@ -283,7 +288,7 @@ impl AllHeld {
     pub(super) fn remove(&self, lease: &v1::Lease) {
         let mut held = self.by_key.lock();
         if let Some(gone) = held.remove(&key(lease)) {
-            gone.in_line.cancel();
+            gone.queued.cancel();
         }
         self.count.send_replace(held.len());
     }
@@ -294,11 +299,11 @@ impl AllHeld {
         let _ = self.count.subscribe().wait_for(|count| *count == 0).await;
     }
 
-    pub(super) fn get(&self, lease: &v1::Lease) -> Option<Arc<Held>> {
+    pub(super) fn get(&self, lease: &v1::Lease) -> Option<Arc<HeldLease>> {
         self.by_key.lock().get(&key(lease)).cloned()
     }
 
-    pub(super) fn all(&self) -> Vec<Arc<Held>> {
+    pub(super) fn all(&self) -> Vec<Arc<HeldLease>> {
         self.by_key.lock().values().cloned().collect()
     }
 
@@ -308,7 +313,7 @@ impl AllHeld {
     }
 
     /// Returns the number of jobs that have not started.
-    pub(super) fn in_line(&self) -> usize {
+    pub(super) fn unstarted_count(&self) -> usize {
         self.by_key.lock().values().filter(|held| !held.decided.load(Ordering::SeqCst)).count()
     }
 

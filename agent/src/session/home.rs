@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use steading_base::try_lock;
 use steading_cas::remove_tree;
 
-use super::leftovers::Marks;
+use super::leftovers::ProcessMatcher;
 use crate::config::{Config, LOCK};
 use crate::passable::{closed_to_others, command_to_open};
 
@@ -22,7 +22,7 @@ const ENGINES: &str = "engines";
 
 /// The agent's data directory, locked by this process.
 #[derive(Debug)]
-pub(super) struct Home {
+pub(super) struct DataDir {
     work: PathBuf,
     /// Prefix of the [`TRACKING_VARIABLE`] value of every process that this agent runs.
     tracking: String,
@@ -33,28 +33,28 @@ pub(super) struct Home {
 
 /// A log directory that is reserved for one job until this value is dropped.
 #[derive(Debug)]
-pub(super) struct LogFolder<'a> {
-    home: &'a Home,
+pub(super) struct LogDir<'a> {
+    data_dir: &'a DataDir,
     number: usize,
 }
 
-impl LogFolder<'_> {
+impl LogDir<'_> {
     pub(super) fn path(&self) -> PathBuf {
-        self.home.work.join("logs").join(self.number.to_string())
+        self.data_dir.work.join("logs").join(self.number.to_string())
     }
 }
 
-impl Drop for LogFolder<'_> {
+impl Drop for LogDir<'_> {
     fn drop(&mut self) {
-        self.home.logs.lock().remove(&self.number);
+        self.data_dir.logs.lock().remove(&self.number);
     }
 }
 
-impl Home {
+impl DataDir {
     /// Creates the data directory if necessary, and locks it.
-    pub(super) fn take(config: &Config) -> anyhow::Result<Self> {
+    pub(super) fn open_locked(config: &Config) -> anyhow::Result<Self> {
         // Dedicated job users must be able to traverse the directory, but not to list it.
-        let mode = match config.user.of_slot(0) {
+        let mode = match config.user.slot_user(0) {
             Some(_) => 0o711,
             None => 0o700,
         };
@@ -62,8 +62,8 @@ impl Home {
         let work = dir.join("work");
         make(dir, mode)?;
         make(&work, mode)?;
-        if config.user.of_slot(0).is_some() {
-            check_passable(&work)?;
+        if config.user.slot_user(0).is_some() {
+            check_traversable(&work)?;
         }
         let lock = lock(&dir.join(LOCK))?;
         let real =
@@ -79,8 +79,8 @@ impl Home {
         let mark = self.work.join("RUNNING");
         let dirty = mark.exists();
         if dirty || !users.is_empty() {
-            let marks = Marks { tracking: self.tracking.clone(), users, group: None };
-            if let Err(pids) = marks.end().await {
+            let marks = ProcessMatcher { tracking: self.tracking.clone(), users, group: None };
+            if let Err(pids) = marks.kill_all().await {
                 let pids: Vec<String> = pids.iter().map(Pid::to_string).collect();
                 anyhow::bail!(
                     "cannot kill the processes left by an earlier agent process: {}; kill them and \
@@ -96,7 +96,7 @@ impl Home {
     }
 
     /// Whether the locked directory still exists and has not been replaced.
-    pub(super) fn is_there(&self) -> bool {
+    pub(super) fn still_exists(&self) -> bool {
         !steading_base::is_replaced(&self.lock, &self.work.with_file_name(LOCK))
     }
 
@@ -117,11 +117,11 @@ impl Home {
 
     /// Reserves the lowest-numbered free log directory. Logs are kept outside the slot, because
     /// they may outlive the job's use of the slot.
-    pub(super) fn logs(&self) -> LogFolder<'_> {
+    pub(super) fn logs(&self) -> LogDir<'_> {
         let mut taken = self.logs.lock();
         let number = (0..).zip(taken.iter()).take_while(|(at, number)| at == *number).count();
         taken.insert(number);
-        LogFolder { home: self, number }
+        LogDir { data_dir: self, number }
     }
 
     /// Returns the path of the file that reserves disk space for logs.
@@ -130,7 +130,7 @@ impl Home {
     }
 
     /// Removes the `RUNNING` marker to record a clean shutdown.
-    pub(super) fn leave(&self) {
+    pub(super) fn mark_clean_shutdown(&self) {
         if let Err(error) = fs::remove_file(self.work.join("RUNNING")) {
             tracing::debug!(%error, "cannot remove the agent's `RUNNING` marker file");
         }
@@ -145,7 +145,7 @@ fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
 
 /// Checks that dedicated job users can reach their workspaces. Otherwise every step would fail with
 /// an unexplained permission error.
-fn check_passable(work: &Path) -> anyhow::Result<()> {
+fn check_traversable(work: &Path) -> anyhow::Result<()> {
     let looked = || {
         format!("cannot check the permissions of the parent directories of `{}`", work.display())
     };

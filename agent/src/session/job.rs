@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use steading_cas::Blobs;
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, Digest, FailureClass, Space};
 use steading_pipeline::job::{Annotation, ContainerSpec, JobResult, JobSpec};
 use steading_pipeline::{StoredSpec, StoredSpecError};
 use steading_proto::v1;
 
 use crate::cached::Scopes;
-use crate::runner::Before;
+use crate::runner::ContainerSetup;
 
 /// Maximum length of the list of secret names in a notice, in bytes.
 const NAMES_BYTES_MAX: usize = 400;
@@ -29,13 +29,13 @@ pub(super) struct Job {
     pub(super) repeatable_secrets: Vec<String>,
     /// Whether the job's container comes from a runner label, and therefore emulates a machine.
     pub(super) is_machine: bool,
-    pub(super) before: Before,
+    pub(super) before: ContainerSetup,
 }
 
 impl Job {
     /// Runs the job in the image that one of its `runs-on` labels maps to, unless the job specifies
     /// its own container.
-    pub(super) fn at_home(mut self, images: &BTreeMap<String, String>) -> Self {
+    pub(super) fn with_label_image(mut self, images: &BTreeMap<String, String>) -> Self {
         let image = self.spec.runs_on.iter().find_map(|label| images.get(label));
         if let (None, Some(image)) = (&self.spec.container, image) {
             let image = image.clone();
@@ -47,7 +47,7 @@ impl Job {
 
     /// For a failed job, returns a notice that lists the referenced secrets that were empty or
     /// unset.
-    pub(super) fn notice_of_secrets(&self, result: &JobResult) -> Option<Annotation> {
+    pub(super) fn empty_secrets_notice(&self, result: &JobResult) -> Option<Annotation> {
         let step =
             result.steps.iter().find(|it| it.conclusion == Conclusion::Failure.as_str())?.index;
         let given = || self.secrets.iter().filter(|(_, value)| !value.is_empty());
@@ -57,7 +57,7 @@ impl Job {
         };
         let lacking = self.spec.reads_secrets.iter().flatten().filter(|name| !is_known(name));
         let names = Vec::from_iter(lacking.map(|name| name.to_uppercase())).join(", ");
-        let names = head(&names, NAMES_BYTES_MAX);
+        let names = truncate_utf8(&names, NAMES_BYTES_MAX);
         let whose = match self.spec.secrets.is_empty() {
             true => " (pass `--secret NAME`, or on a farm run `stead secret set`)",
             false => {
@@ -93,7 +93,7 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
     }
     let mut spec = stored.spec().map_err(unreadable)?;
     if spec.hired.is_none() {
-        name_run(&mut spec, offer.run_id, offer.run_attempt, &offer.retried_by);
+        set_run_context(&mut spec, offer.run_id, offer.run_attempt, &offer.retried_by);
     }
     let secrets = offer.secrets.into_iter().collect();
     Ok(Job {
@@ -105,7 +105,7 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
         repetition,
         repeatable_secrets: offer.repeatable_secrets,
         is_machine: false,
-        before: Before::default(),
+        before: ContainerSetup::default(),
     })
 }
 
@@ -120,7 +120,7 @@ async fn blob(blobs: &Blobs, digest: &Digest) -> Result<Bytes, (FailureClass, St
 
 /// Adds the run's identity to the `github` context. The specification omits it, so that identical
 /// jobs of different runs share one blob.
-fn name_run(spec: &mut JobSpec, run_id: u64, run_attempt: u32, retried_by: &str) {
+fn set_run_context(spec: &mut JobSpec, run_id: u64, run_attempt: u32, retried_by: &str) {
     if let Some(github) = spec.contexts.get_mut("github").and_then(|github| github.as_object_mut())
     {
         for name in ["run_id", "run_number"] {

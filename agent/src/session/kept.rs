@@ -11,9 +11,9 @@ use steading_base::blocking;
 use steading_cas::remove_tree;
 
 use super::Agent;
-use super::slots::Place;
+use super::slots::SlotGuard;
 use crate::cached::replace_path;
-use crate::workspace::{Seen, Workspace};
+use crate::workspace::{StepPaths, Workspace};
 
 /// Maximum number of preserved jobs. The oldest are deleted first.
 const KEPT_MAX: usize = 10;
@@ -23,21 +23,22 @@ const ENTER: &str = "enter";
 
 /// Returns the path of the script that opens a shell in a failed job's workspace. The script exists
 /// only if the workspace was preserved.
-pub fn way_in(data_dir: &Path, job: u64) -> PathBuf {
+pub fn enter_script_path(data_dir: &Path, job: u64) -> PathBuf {
     data_dir.join("kept").join(format!("job-{job}")).join(ENTER)
 }
 
 /// Moves a failed job's directories aside, so that the slot's next job creates new ones. `seen`
 /// holds the paths that the steps used, and `variables` their environment.
-pub(super) async fn keep(
+pub(super) async fn preserve_workspace(
     agent: &Agent,
-    place: &mut Place<'_>,
+    place: &mut SlotGuard<'_>,
     job: u64,
-    (seen, variables): (Seen, BTreeMap<String, String>),
+    (seen, variables): (StepPaths, BTreeMap<String, String>),
 ) {
-    let (way_in, root) = (way_in(&agent.config.data_dir, job), agent.home.slot(place.index));
+    let (enter_script_path, root) =
+        (enter_script_path(&agent.config.data_dir, job), agent.data_dir.slot(place.index));
     place.workspace = None;
-    let moved = blocking(move || move_away(&root, &way_in, &seen, variables)).await;
+    let moved = blocking(move || move_away(&root, &enter_script_path, &seen, variables)).await;
     if let Err(error) = moved.unwrap_or_else(|panicked| Err(io::Error::other(panicked))) {
         tracing::warn!(%error, job, "cannot keep the directories of the failed job");
     }
@@ -45,11 +46,11 @@ pub(super) async fn keep(
 
 fn move_away(
     root: &Path,
-    way_in: &Path,
-    seen: &Seen,
+    enter_script_path: &Path,
+    seen: &StepPaths,
     mut variables: BTreeMap<String, String>,
 ) -> io::Result<()> {
-    let dir = way_in.parent().expect("it lies in the job's folder");
+    let dir = enter_script_path.parent().expect("it lies in the job's folder");
     let kept = dir.parent().expect("that lies among others");
     DirBuilder::new().recursive(true).mode(0o700).create(kept)?;
     let mut others: Vec<(SystemTime, PathBuf)> = fs::read_dir(kept)?
@@ -63,7 +64,7 @@ fn move_away(
     remove_tree(dir)?;
     Workspace::remove_secrets(root)?;
     fs::rename(root, dir)?;
-    let places = Workspace::places(dir);
+    let places = Workspace::main_dirs(dir);
     let [workspace, temp, home, tools] = places.each_ref().map(|place| place.display().to_string());
     for value in variables.values_mut() {
         for (from, to) in [
@@ -90,6 +91,6 @@ fn move_away(
         all.collect::<Vec<_>>().join(" "),
         path.unwrap_or_default(),
     );
-    fs::write(way_in, script)?;
-    fs::set_permissions(way_in, Permissions::from_mode(0o700))
+    fs::write(enter_script_path, script)?;
+    fs::set_permissions(enter_script_path, Permissions::from_mode(0o700))
 }

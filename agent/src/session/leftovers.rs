@@ -8,7 +8,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::limits::SlotGroup;
+use crate::limits::SlotCgroup;
 use crate::supervisor::tree::{descendants, has_ended};
 use crate::{supervisor, uids};
 
@@ -18,7 +18,7 @@ pub(super) const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
 
 /// A second marker variable for jobs under GitHub's runner, which overwrites the first one for its
 /// steps.
-pub(super) const LASTING_VARIABLE: &str = "STEADING_TRACKING_ID";
+pub(super) const STEADING_TRACKING_VARIABLE: &str = "STEADING_TRACKING_ID";
 
 /// Interval in milliseconds and maximum number of polls while waiting for orphaned processes to
 /// exit.
@@ -27,19 +27,19 @@ const POLLS_MAX: u32 = 3_000;
 
 /// Criteria that identify the processes of jobs. A process matches if it meets any criterion.
 #[derive(Debug)]
-pub(super) struct Marks {
+pub(super) struct ProcessMatcher {
     /// Prefix of the value of [`TRACKING_VARIABLE`].
     pub(super) tracking: String,
     /// UIDs that are dedicated to jobs.
     pub(super) users: Range<u32>,
-    pub(super) group: Option<SlotGroup>,
+    pub(super) group: Option<SlotCgroup>,
 }
 
-impl Marks {
+impl ProcessMatcher {
     /// Kills the matching processes and waits for them to exit. Supervisors are killed last,
     /// because unmarked processes can be found only as their descendants. Returns the surviving
     /// processes as the error.
-    pub(super) async fn end(&self) -> Result<(), Vec<Pid>> {
+    pub(super) async fn kill_all(&self) -> Result<(), Vec<Pid>> {
         let mut ticks = tokio::time::interval(Duration::from_millis(POLL_MS));
         for _ in 0..POLLS_MAX {
             ticks.tick().await;
@@ -62,7 +62,7 @@ impl Marks {
         let pids = numbers.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         let mut found: Vec<Pid> =
             pids.map(Pid::from_raw).filter(|pid| self.is_marked(*pid)).collect();
-        found.extend(self.group.iter().flat_map(SlotGroup::members));
+        found.extend(self.group.iter().flat_map(SlotCgroup::members));
         found.retain(|pid| *pid != own && !has_ended(*pid));
         let (supervisors, mut others): (Vec<Pid>, Vec<Pid>) =
             found.into_iter().partition(|pid| is_supervisor(*pid));
@@ -73,14 +73,14 @@ impl Marks {
     }
 
     fn is_marked(&self, pid: Pid) -> bool {
-        let wanted =
-            [TRACKING_VARIABLE, LASTING_VARIABLE].map(|it| format!("{it}={}", self.tracking));
+        let wanted = [TRACKING_VARIABLE, STEADING_TRACKING_VARIABLE]
+            .map(|it| format!("{it}={}", self.tracking));
         // The read fails if the process has exited or belongs to another user.
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         let mut variables = environment.split(|byte| *byte == 0);
         variables.any(|variable| wanted.iter().any(|it| variable.starts_with(it.as_bytes())))
             || (!self.users.is_empty()
-                && user_of(pid).is_some_and(|user| self.users.contains(&uids::of_job(user))))
+                && user_of(pid).is_some_and(|user| self.users.contains(&uids::job_uid(user))))
     }
 }
 

@@ -35,8 +35,8 @@ use steading_base::blocking;
 use steading_cas::client::Actions;
 use steading_cas::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions};
 use steading_pipeline::job::{
-    ACTIONS_LABEL, BACKGROUND_LABEL, CONTAINERS_LABEL, HIRED_LABEL, IMPORT_LABEL, NATIVES_LABEL,
-    PARTS_LABEL,
+    ACTIONS_LABEL, BACKGROUND_LABEL, CONTAINERS_LABEL, EPHEMERAL_RUNNER_LABEL, IMPORT_LABEL,
+    NATIVES_LABEL, PARTS_LABEL,
 };
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -45,28 +45,28 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::agents::{Agents, Retry};
-use crate::backoff::{AWAY_UNTOLD, SAID_AGAIN};
+use crate::agents::{CoordinatorClient, Retry};
+use crate::backoff::{DISCONNECTED_WARN_AFTER, WARNING_INTERVAL};
 use crate::cached::platform::{Platform, memo_dir};
 use crate::cluster::Cluster;
 use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};
-use crate::containers::{Containers, Machine};
-use crate::identity::KeptOut;
+use crate::containers::{Containers, HostEngine};
+use crate::identity::AgentRejected;
 use crate::limits::Limits;
-use crate::peers::Neighbours;
-use crate::results::Results;
-use crate::uses::Library;
+use crate::peers::PeerNetwork;
+use crate::results::RuntimeApi;
+use crate::uses::ActionLibrary;
 use crate::workspace::Workspace;
-use attempt::make_ready;
-use departure::Departure;
-use environment::{PATH_DEFAULT, inherited, refuse_sudo};
-use held::AllHeld;
-use home::Home;
+use attempt::warm_up_slot;
+use departure::Evacuation;
+use environment::{PATH_DEFAULT, inherited, install_sudo_stub};
+use held::HeldLeases;
+use home::DataDir;
 pub use home::check_unused;
-pub use kept::way_in;
-use leftovers::{Marks, TRACKING_VARIABLE};
-use room::Room;
-use sight::Sight;
+pub use kept::enter_script_path;
+use leftovers::{ProcessMatcher, TRACKING_VARIABLE};
+use room::DiskMonitor;
+use sight::ViewSupport;
 use slots::Slots;
 use stream::session;
 
@@ -75,14 +75,14 @@ const PROGRESS_MAX: usize = 1_024;
 
 /// How long a shutdown waits for the jobs' processes to exit, in milliseconds. This covers the
 /// grace period between SIGTERM and SIGKILL, and reporting the outcome.
-const LEAVE_MS_MAX: u64 = 10_000;
+const SHUTDOWN_WAIT_MS: u64 = 10_000;
 
 /// How long a shutdown then waits for the aborted attempt tasks.
 const ABORT_MAX: Duration = Duration::from_secs(1);
 
 /// The coordinator's identifier for one registration of this agent.
 #[derive(Clone, Copy, Debug)]
-struct Identity {
+struct AgentIdentity {
     agent_id: u64,
     incarnation: u64,
 }
@@ -91,34 +91,34 @@ struct Identity {
 #[derive(Debug)]
 struct Agent {
     config: Config,
-    home: Home,
+    data_dir: DataDir,
     /// The blob store without a cache namespace. Each job uses a handle scoped to its project.
     blobs: Blobs,
     actions: Actions,
-    neighbours: Option<Arc<Neighbours>>,
+    peers: Option<Arc<PeerNetwork>>,
     platform: Arc<Platform>,
-    agents: Agents,
-    held: AllHeld,
-    ends: ends::Ends,
+    agents: CoordinatorClient,
+    held: HeldLeases,
+    report_batcher: ends::ReportBatcher,
     slots: Slots,
     limits: Limits,
-    sight: Sight,
+    view_support: ViewSupport,
     progress: mpsc::Sender<(v1::Lease, v1::StepProgress)>,
     has_bash: bool,
     /// The environment that steps inherit, captured at startup.
     inherited: BTreeMap<String, String>,
-    departure: Departure,
-    company: ports::Company,
-    room: Room,
+    departure: Evacuation,
+    concurrent_jobs: ports::Company,
+    disk_monitor: DiskMonitor,
     /// Cancelled once jobs may take slots. Until then the first slot is being prepared, and waiting
     /// for it avoids setting up another.
     ready: CancellationToken,
-    library: Library,
+    library: ActionLibrary,
     containers: Containers,
-    results: Results,
-    program: hired::Program,
+    results: RuntimeApi,
+    program: hired::HookBinary,
     /// The directory with the stub that blocks `sudo`, if it is installed.
-    refuses: Option<PathBuf>,
+    sudo_stub_dir: Option<PathBuf>,
 }
 
 /// Runs an agent until `shutdown` is cancelled, reconnecting after failures.
@@ -150,67 +150,67 @@ pub async fn run_until(
     leave: CancellationToken,
     shutdown: CancellationToken,
 ) -> anyhow::Result<()> {
-    let home = Home::take(&config)?;
-    let limits = take_limits(&config).await?;
+    let home = DataDir::open_locked(&config)?;
+    let limits = init_limits(&config).await?;
     let (count, indices) = (config.slots.max(1), config.user.indices(config.slots.max(1)));
     home.clean(config.user.users(indices)).await?;
     tokio::select! {
         biased;
-        () = config.preemption.none_stands(&config.health) => (),
+        () = config.preemption.wait_until_clear(&config.health) => (),
         () = leave.cancelled() => return Ok(()),
         () = shutdown.cancelled() => return Ok(()),
     }
     let blobs = open_blobs(&config, &cluster).await?;
-    let agents = Agents::new(cluster.clone());
+    let agents = CoordinatorClient::new(cluster.clone());
     let neighbours = match config.sharing.clone() {
-        Some(sharing) => Some(Arc::new(Neighbours::start(sharing, agents.clone(), &blobs).await?)),
+        Some(sharing) => Some(Arc::new(PeerNetwork::start(sharing, agents.clone(), &blobs).await?)),
         None => None,
     };
     let (progress, mut reports) = mpsc::channel(PROGRESS_MAX);
     let at_start = inherited(&config);
     let agent = Arc::new(Agent {
         slots: Slots::new(count, indices),
-        sight: Sight::default(),
-        refuses: refuse_sudo(&config)
+        view_support: ViewSupport::default(),
+        sudo_stub_dir: install_sudo_stub(&config)
             .context("cannot install the stub that blocks `sudo` in steps")?,
         has_bash: has_bash(),
         platform: Arc::new(Platform::new(memo_dir(&config.data_dir), at_start.clone())),
         inherited: at_start,
         actions: open_actions(&config, &cluster)?,
-        results: Results::new(agents.clone(), config.data_dir.clone()),
-        program: hired::Program::default(),
+        results: RuntimeApi::new(agents.clone(), config.data_dir.clone()),
+        program: hired::HookBinary::default(),
         agents,
-        neighbours,
-        held: AllHeld::default(),
-        ends: ends::Ends::default(),
+        peers: neighbours,
+        held: HeldLeases::default(),
+        report_batcher: ends::ReportBatcher::default(),
         limits,
-        library: Library::new(config.actions.clone(), &config.data_dir),
+        library: ActionLibrary::new(config.actions.clone(), &config.data_dir),
         containers: Containers::new(
             &config.data_dir,
-            (config.containers == ContainersSetting::OfMachine)
-                .then(|| Machine::new(config.keeps_room())),
+            (config.containers == ContainersSetting::HostEngine)
+                .then(|| HostEngine::new(config.manages_disk_space())),
         ),
-        room: Room::new(config.health.clone()),
+        disk_monitor: DiskMonitor::new(config.health.clone()),
         config,
-        home,
+        data_dir: home,
         blobs,
         progress,
-        departure: Departure::default(),
-        company: ports::Company::default(),
+        departure: Evacuation::default(),
+        concurrent_jobs: ports::Company::default(),
         ready: CancellationToken::new(),
     });
     metrics::gauge!("steading_agent_slots").set(count);
     // Check the disk before the first offer arrives.
-    agent.look_for_room().await;
-    if agent.keeps_room() {
-        agent.examine().await?;
+    agent.check_disk_now().await;
+    if agent.manages_disk_space() {
+        agent.check_health().await?;
         agent.look_for_node().await;
     }
     let mut attempts = JoinSet::new();
     let ready = agent.ready.clone().drop_guard();
     if matches!(agent.config.user, RunAs::SelfInNewHome { .. }) {
         // A user is waiting for this agent's first job, so prepare a slot in advance.
-        attempts.spawn(Box::pin(make_ready(Arc::clone(&agent), ready)));
+        attempts.spawn(Box::pin(warm_up_slot(Arc::clone(&agent), ready)));
     } else {
         agent.sweep_containers().await;
         drop(ready);
@@ -221,12 +221,12 @@ pub async fn run_until(
     let serve = async {
         let _ended = served.clone().drop_guard();
         let ended = Box::pin(agent.serve(&mut reports, &mut attempts, &stop)).await;
-        agent.leave(&mut attempts).await;
+        agent.shut_down(&mut attempts).await;
         ended
     };
     let depart = async {
         let notice = async {
-            let notice = agent.config.preemption.noticed().await;
+            let notice = agent.config.preemption.wait_for_notice().await;
             tracing::warn!(
                 notice,
                 "received a preemption notice; the machine is about to shut down"
@@ -236,18 +236,18 @@ pub async fn run_until(
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = Box::pin(agent.depart(&leave, &stop)) => (),
+            () = Box::pin(agent.evacuate(&leave, &stop)) => (),
             () = notice => (),
         }
     };
     let depart = served.run_until_cancelled(Box::pin(depart));
     let keep_room = async {
-        let gone = served.run_until_cancelled(Box::pin(agent.keep_room())).await;
+        let gone = served.run_until_cancelled(Box::pin(agent.monitor_disk())).await;
         stop.cancel();
         gone
     };
     let watch_engine = served.run_until_cancelled(Box::pin(agent.watch_engine()));
-    let keep_warm = cluster.keep_warm(served.clone());
+    let keep_warm = cluster.watch_leadership(served.clone());
     let (ended, _, _, gone, _) = tokio::join!(serve, depart, keep_warm, keep_room, watch_engine);
     ended.and(gone.map_or(Ok(()), Err))
 }
@@ -261,7 +261,7 @@ impl Agent {
     ) -> anyhow::Result<()> {
         let mut retry = Retry::new(self.agents.cluster());
         let mut identity = None;
-        let mut warn_at = Instant::now() + AWAY_UNTOLD;
+        let mut warn_at = Instant::now() + DISCONNECTED_WARN_AFTER;
         while !shutdown.is_cancelled() {
             let known = match identity {
                 Some(known) => known,
@@ -278,9 +278,9 @@ impl Agent {
             let ended = Box::pin(session(self, known, reports, attempts, shutdown)).await;
             if ended.was_welcome {
                 retry.reset();
-                warn_at = Instant::now() + AWAY_UNTOLD;
+                warn_at = Instant::now() + DISCONNECTED_WARN_AFTER;
             }
-            match ended.with {
+            match ended.result {
                 Ok(()) => return Ok(()),
                 Err(status) if status.code() == Code::FailedPrecondition => {
                     tracing::warn!(
@@ -294,14 +294,14 @@ impl Agent {
                 // other's jobs forever.
                 Err(status) if status.code() == Code::AlreadyExists => {
                     self.stop_everything(attempts).await;
-                    return Err(self.displaced());
+                    return Err(self.replaced_error());
                 }
                 Err(status) if status.code() == Code::PermissionDenied => {
                     self.stop_everything(attempts).await;
-                    return Err(self.refused(&status));
+                    return Err(self.rejection_error(&status));
                 }
                 Err(status) if Instant::now() >= warn_at => {
-                    warn_at = Instant::now() + SAID_AGAIN;
+                    warn_at = Instant::now() + WARNING_INTERVAL;
                     tracing::warn!(
                         why = status.message(),
                         "cannot open a session with any coordinator; retrying"
@@ -314,35 +314,35 @@ impl Agent {
         Ok(())
     }
 
-    async fn register(&self) -> anyhow::Result<Identity> {
+    async fn register(&self) -> anyhow::Result<AgentIdentity> {
         let request = self.registration();
         let response = self
             .agents
             .call(&request, async |mut client, request| client.register(request).await)
             .await
             .map_err(|status: Status| match status.code() {
-                Code::AlreadyExists => self.displaced(),
-                _ => self.refused(&status),
+                Code::AlreadyExists => self.replaced_error(),
+                _ => self.rejection_error(&status),
             })?;
         tracing::info!(
             agent_id = response.agent_id,
             incarnation = response.incarnation,
             "agent registered"
         );
-        Ok(Identity { agent_id: response.agent_id, incarnation: response.incarnation })
+        Ok(AgentIdentity { agent_id: response.agent_id, incarnation: response.incarnation })
     }
 
-    fn refused(&self, status: &Status) -> anyhow::Error {
+    fn rejection_error(&self, status: &Status) -> anyhow::Error {
         let (name, why) = (&self.config.name, status.message());
         let said = format!("the coordinator rejected agent `{name}`: {why}");
         if status.code() == Code::PermissionDenied {
-            KeptOut(said).into()
+            AgentRejected(said).into()
         } else {
             anyhow::Error::msg(said)
         }
     }
 
-    fn displaced(&self) -> anyhow::Error {
+    fn replaced_error(&self) -> anyhow::Error {
         anyhow::anyhow!(
             "another agent registered as `{}` and replaced this one; give each agent a unique \
              `--name`, or restart this agent if there is no other",
@@ -364,8 +364,12 @@ impl Agent {
         // An import carries the forge's token, which reaches the repositories of other projects.
         let is_restricted = labels.iter().any(|it| it == steading_model::labels::ONE_PROJECT_LABEL);
         let imports = (!is_restricted).then_some(IMPORT_LABEL);
-        let some = imports.into_iter().chain(actions).chain(containers).chain(self.lacks());
-        for own in always.into_iter().chain([HIRED_LABEL]).chain(some) {
+        let some = imports
+            .into_iter()
+            .chain(actions)
+            .chain(containers)
+            .chain(self.missing_program_labels());
+        for own in always.into_iter().chain([EPHEMERAL_RUNNER_LABEL]).chain(some) {
             if !labels.iter().any(|label| label.eq_ignore_ascii_case(own)) {
                 labels.push(own.to_owned());
             }
@@ -387,21 +391,21 @@ impl Agent {
     /// valid.
     async fn stop_everything(&self, attempts: &mut JoinSet<()>) {
         for held in self.held.all() {
-            held.refuse().await;
+            held.revoke().await;
         }
         while attempts.join_next().await.is_some() {}
     }
 
     /// Stops the running jobs, returns them to the coordinator, and stops the supervisors.
-    async fn leave(&self, attempts: &mut JoinSet<()>) {
+    async fn shut_down(&self, attempts: &mut JoinSet<()>) {
         for held in self.held.all() {
-            held.leave();
+            held.stop_and_return();
         }
         let wait = async { while attempts.join_next().await.is_some() {} };
-        if tokio::time::timeout(Duration::from_millis(LEAVE_MS_MAX), wait).await.is_err() {
+        if tokio::time::timeout(Duration::from_millis(SHUTDOWN_WAIT_MS), wait).await.is_err() {
             tracing::warn!("jobs did not stop in time; killing their processes");
             for held in self.held.all() {
-                held.refuse().await;
+                held.revoke().await;
             }
             // A task that is blocking its thread cannot be aborted. Its processes were already
             // killed above.
@@ -409,19 +413,19 @@ impl Agent {
         }
         self.config.health.sign_off();
         self.slots.stop().await;
-        self.limits.leave();
+        self.limits.remove_cgroups();
         // Keep the `RUNNING` marker after an incomplete cleanup, so that the next start repeats the
         // cleanup.
-        if attempts.is_empty() && self.slots.are_as_at_first() {
-            self.home.leave();
+        if attempts.is_empty() && self.slots.none_retired() {
+            self.data_dir.mark_clean_shutdown();
         }
     }
 
     /// Returns the criteria that identify a slot's processes.
-    fn marks(&self, slot: u32) -> Marks {
-        let user = self.config.user.of_slot(slot);
-        Marks {
-            tracking: self.home.tracking(slot),
+    fn process_matcher(&self, slot: u32) -> ProcessMatcher {
+        let user = self.config.user.slot_user(slot);
+        ProcessMatcher {
+            tracking: self.data_dir.tracking(slot),
             users: user.map_or(0..0, |(user, _)| user..user + 1),
             group: self.limits.group(slot),
         }
@@ -436,22 +440,22 @@ impl Agent {
             RunAs::SelfUser | RunAs::SelfInNewHome { .. } => self.inherited.clone(),
         };
         if workspace.has_home() {
-            let home = workspace.seen().home.to_string_lossy().into_owned();
+            let home = workspace.step_paths().home.to_string_lossy().into_owned();
             environment.insert("HOME".to_owned(), home);
         }
-        if let Some(folder) = &self.refuses {
+        if let Some(folder) = &self.sudo_stub_dir {
             let path = environment.remove("PATH").unwrap_or_default();
             environment.insert("PATH".to_owned(), format!("{}:{path}", folder.display()));
         }
-        environment.insert(TRACKING_VARIABLE.to_owned(), self.home.tracking(slot));
+        environment.insert(TRACKING_VARIABLE.to_owned(), self.data_dir.tracking(slot));
         environment
     }
 
     /// Returns the `runner` expression context.
     fn runner_context(&self, workspace: &Workspace) -> BTreeMap<String, String> {
-        let temp = workspace.seen().temp.to_string_lossy().into_owned();
-        let tools = workspace.seen().tools.to_string_lossy().into_owned();
-        let above = workspace.seen().workspace.parent().unwrap_or(Path::new("/"));
+        let temp = workspace.step_paths().temp.to_string_lossy().into_owned();
+        let tools = workspace.step_paths().tools.to_string_lossy().into_owned();
+        let above = workspace.step_paths().workspace.parent().unwrap_or(Path::new("/"));
         let values = [
             ("name", self.config.name.clone()),
             ("os", "Linux".to_owned()),
@@ -465,10 +469,10 @@ impl Agent {
     }
 }
 
-async fn take_limits(config: &Config) -> anyhow::Result<Limits> {
+async fn init_limits(config: &Config) -> anyhow::Result<Limits> {
     let (setting, program) = (config.limits, config.program.clone());
-    let own_user = config.user.of_slot(0).is_none();
-    Ok(blocking(move || Limits::take(setting, own_user, &program)).await?)
+    let own_user = config.user.slot_user(0).is_none();
+    Ok(blocking(move || Limits::init(setting, own_user, &program)).await?)
 }
 
 fn open_actions(config: &Config, cluster: &Cluster) -> anyhow::Result<Actions> {
@@ -477,7 +481,7 @@ fn open_actions(config: &Config, cluster: &Cluster) -> anyhow::Result<Actions> {
         BlobsSetting::Shared(store) => {
             Ok(Actions::Local(ActionCache::open(store).context("cannot open the action cache")?))
         }
-        BlobsSetting::Own { .. } => Ok(Actions::remote(cluster.any(number_of(config)))),
+        BlobsSetting::Own { .. } => Ok(Actions::remote(cluster.any(name_hash(config)))),
     }
 }
 
@@ -489,7 +493,8 @@ async fn open_blobs(config: &Config, cluster: &Cluster) -> anyhow::Result<Blobs>
             // Skip fsync, because the agent's store is only a cache.
             let open = move || Store::open(&dir, StoreOptions { bytes_max, durable: false });
             let local = blocking(open).await?.context("cannot open the agent's blob store")?;
-            let remote = RemoteBlobs::new(cluster.any(number_of(config)), String::new()).patient();
+            let remote = RemoteBlobs::new(cluster.any(name_hash(config)), String::new())
+                .outlasting_elections();
             Ok(Blobs::Tiered { local, remote })
         }
     }
@@ -497,7 +502,7 @@ async fn open_blobs(config: &Config, cluster: &Cluster) -> anyhow::Result<Blobs>
 
 /// Hashes the agent's name. The hash selects the coordinator for blob requests, which spreads
 /// agents across the coordinators.
-fn number_of(config: &Config) -> u64 {
+fn name_hash(config: &Config) -> u64 {
     let hash = blake3::hash(config.name.as_bytes());
     u64::from_le_bytes(hash.as_bytes()[..8].try_into().expect("a hash is longer"))
 }

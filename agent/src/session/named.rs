@@ -9,7 +9,7 @@ use steading_cas::tree::decode_directory;
 use steading_model::Digest;
 use steading_proto::{blob_digest, reapi};
 
-use crate::runner::METADATA;
+use crate::runner::METADATA_FILES;
 
 /// Maximum number of files scanned per job, and maximum size of each in bytes. Scripts and
 /// makefiles are normally smaller.
@@ -29,7 +29,7 @@ const IMPLIED: [(&str, &[&str]); 4] = [
 /// reference. Unreadable files are skipped.
 pub(super) async fn words(blobs: &Blobs, source: &str, scripts: Vec<String>) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
-    let mut source = Source { blobs, root: source.parse().ok(), folders: BTreeMap::new() };
+    let mut source = Source { blobs, root: source.parse().ok(), directories: BTreeMap::new() };
     let (mut tried, mut read) = (BTreeSet::new(), 0);
     let mut recipes: Vec<Recipe> = Vec::new();
     let mut open = scripts;
@@ -39,7 +39,9 @@ pub(super) async fn words(blobs: &Blobs, source: &str, scripts: Vec<String>) -> 
             files.push((Cow::Borrowed(token), false));
             if token.starts_with("./") {
                 // A local action is referenced by its directory, so also scan its metadata file.
-                files.extend(METADATA.map(|file| (Cow::Owned(format!("{token}/{file}")), false)));
+                files.extend(
+                    METADATA_FILES.map(|file| (Cow::Owned(format!("{token}/{file}")), false)),
+                );
             }
             for word in token.split(|c: char| !(c.is_alphanumeric() || "._-".contains(c))) {
                 let word = word.trim_matches('.');
@@ -102,7 +104,7 @@ fn recipes_of(text: &str) -> Vec<Recipe> {
 struct Source<'a> {
     blobs: &'a Blobs,
     root: Option<Digest>,
-    folders: BTreeMap<Digest, reapi::Directory>,
+    directories: BTreeMap<Digest, reapi::Directory>,
 }
 
 impl Source<'_> {
@@ -111,7 +113,7 @@ impl Source<'_> {
         let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
         let parts: Vec<&str> = parts.collect();
         for (at, part) in parts.iter().enumerate() {
-            let message = self.folder(folder).await?;
+            let message = self.directory(folder).await?;
             if at + 1 < parts.len() {
                 let below = message.directories.iter().find(|node| node.name == *part)?;
                 folder = blob_digest("folder", below.digest.as_ref()?).ok()?;
@@ -134,12 +136,12 @@ impl Source<'_> {
         self.blobs.get(digest).await.inspect_err(|_| self.root = None).ok()?
     }
 
-    async fn folder(&mut self, digest: Digest) -> Option<&reapi::Directory> {
-        if !self.folders.contains_key(&digest) {
+    async fn directory(&mut self, digest: Digest) -> Option<&reapi::Directory> {
+        if !self.directories.contains_key(&digest) {
             let bytes = self.get(&digest).await?;
-            self.folders.insert(digest, decode_directory(&digest, &bytes).ok()?);
+            self.directories.insert(digest, decode_directory(&digest, &bytes).ok()?);
         }
-        self.folders.get(&digest)
+        self.directories.get(&digest)
     }
 }
 
@@ -153,7 +155,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_job_says_what_the_files_say_that_it_runs() {
+    async fn words_include_referenced_scripts_and_recipes() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions { bytes_max: 1 << 20, durable: false };
         let store = Store::open(&dir.path().join("cas"), options).unwrap();

@@ -14,15 +14,15 @@ use std::time::Duration;
 
 use nix::unistd::Pid;
 use steading_base::blocking;
-use steading_model::limits::FIRST_STAGES_FROM;
+use steading_model::limits::PRE_STAGES_FROM;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{Annotation, JobSpec, StepKind};
 use steading_proto::v1::step_progress::Status;
 
 use super::Agent;
-use super::held::Held;
+use super::held::HeldLease;
 use super::job::Job;
-use crate::containers::Turn;
+use crate::containers::PortReservation;
 use crate::logs::JobLogs;
 use crate::runner::JobEnd;
 use crate::sandbox::listening::{listeners, listening_of, sockets_of};
@@ -47,10 +47,10 @@ const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Waits until the job has them, which takes nothing of its time. A job
 /// with containers takes its turn with these, for who has some ports must wait for no others.
 pub(super) async fn take_turn(
-    (agent, held): (&Agent, &Held),
+    (agent, held): (&Agent, &HeldLease),
     job: &mut Job,
     logs: &JobLogs,
-) -> Result<Option<Turn>, Box<JobEnd>> {
+) -> Result<Option<PortReservation>, Box<JobEnd>> {
     let mut ports = named(&job.spec);
     if ports.is_empty() || has_containers(&job.spec) {
         return Ok(None);
@@ -60,13 +60,13 @@ pub(super) async fn take_turn(
         waiting.get_or_insert_with(|| {
             // Its name may be of another project.
             logs.append(
-                FIRST_STAGES_FROM,
+                PRE_STAGES_FROM,
                 format!("another job on this machine is using port {port}\n").as_bytes(),
             );
             agent.begin_stage(held, format!("Wait for port {port}"), Status::Waiting)
         });
     };
-    let turns = agent.containers.turns();
+    let turns = agent.containers.port_reservations();
     // In this order: the server of another agent's job is gone before its turn is.
     let free = Vec::from_iter(ports.iter().copied().filter(|port| !turns.is_taken(*port)));
     let served = served_by_machine().await;
@@ -74,7 +74,7 @@ pub(super) async fn take_turn(
     let take = turns.take(ports, &job.spec.name, |port, _| wait(port));
     let cancelled = || JobEnd {
         conclusion: Conclusion::Cancelled,
-        lost: held.refused.is_cancelled(),
+        lost: held.revoked.is_cancelled(),
         ..JobEnd::empty()
     };
     let (turn, mut end) = tokio::select! {
@@ -84,7 +84,7 @@ pub(super) async fn take_turn(
         () = held.signals.cancel.cancelled() => (None, cancelled()),
         // Another machine may have the port at once. A forge's job cannot be given back.
         () = agent.until_leaving(), if job.spec.hired.is_none() => {
-            held.leave();
+            held.stop_and_return();
             (None, cancelled())
         }
         () = tokio::time::sleep(WAIT_MAX) => {

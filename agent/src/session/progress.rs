@@ -1,37 +1,41 @@
 //! Reports the progress of a job's steps to the coordinator.
 
 use steading_base::now_ms;
-use steading_model::limits::FIRST_STAGES_FROM;
+use steading_model::limits::PRE_STAGES_FROM;
 use steading_pipeline::job::StepResult;
 use steading_proto::v1;
 use steading_proto::v1::step_progress::Status;
 use tokio::sync::watch;
 
 use super::Agent;
-use super::held::Held;
+use super::held::HeldLease;
 use crate::runner::JobEnd;
 
 impl Agent {
     /// Reports a step's progress. The first such report marks the attempt as started.
-    pub(super) fn tell_step(&self, held: &Held, step: v1::StepProgress) {
+    pub(super) fn report_step(&self, held: &HeldLease, step: v1::StepProgress) {
         held.mark_started();
-        self.tell(held, step);
+        self.queue_progress(held, step);
     }
 
-    fn tell(&self, held: &Held, step: v1::StepProgress) {
-        held.note_step(&step);
+    fn queue_progress(&self, held: &HeldLease, step: v1::StepProgress) {
+        held.record_step(&step);
         // Progress is best effort, so drop the report if the queue is full.
         let _ = self.progress.try_send((held.lease, step));
     }
 
     /// Reports when the current step starts or stops waiting. Only cached steps wait, and no other
     /// step runs concurrently with a cached step.
-    pub(super) async fn tell_waits(&self, held: &Held, mut waits: watch::Receiver<Option<Status>>) {
+    pub(super) async fn report_waits(
+        &self,
+        held: &HeldLease,
+        mut waits: watch::Receiver<Option<Status>>,
+    ) {
         while waits.changed().await.is_ok() {
             let status = waits.borrow_and_update().unwrap_or(Status::Running);
             let open = held.progress().steps.into_iter().rfind(|it| it.status() != Status::Done);
             if let Some(step) = open.filter(|step| step.status() != status) {
-                self.tell_step(held, v1::StepProgress { status: status.into(), ..step });
+                self.report_step(held, v1::StepProgress { status: status.into(), ..step });
             }
         }
     }
@@ -40,30 +44,30 @@ impl Agent {
     /// does not mark the attempt as started.
     pub(super) fn begin_stage(
         &self,
-        held: &Held,
+        held: &HeldLease,
         name: String,
         status: Status,
     ) -> v1::StepProgress {
         if status != Status::Waiting {
             held.mark_started();
         }
-        let (index, status, started_ms) = (FIRST_STAGES_FROM, status.into(), now_ms());
+        let (index, status, started_ms) = (PRE_STAGES_FROM, status.into(), now_ms());
         let running = v1::StepProgress { index, name, status, started_ms, ..<_>::default() };
-        self.tell(held, running.clone());
+        self.queue_progress(held, running.clone());
         running
     }
 
     /// Reports the end of a stage, and returns its entry for the job's result.
     pub(super) fn end_stage(
         &self,
-        held: &Held,
+        held: &HeldLease,
         running: v1::StepProgress,
         end: &JobEnd,
     ) -> StepResult {
-        let stage = end.of_step(&running);
+        let stage = end.interrupted_step_result(&running);
         let conclusion = v1::Conclusion::from(end.conclusion).into();
         let (status, finished_ms) = (Status::Done.into(), stage.finished_ms);
-        self.tell(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
+        self.queue_progress(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
         stage
     }
 }

@@ -26,8 +26,8 @@ use steading_proto::v1;
 use tonic::{Code, Status};
 
 use super::Agent;
-use super::held::Held;
-use crate::backoff::{Backoff, patiently};
+use super::held::HeldLease;
+use crate::backoff::{Backoff, retry_transient};
 use crate::logs::JobLogs;
 use crate::runner::JobEnd;
 
@@ -55,7 +55,7 @@ const LATE_MS_MAX: u64 = 10_000;
 
 /// How long to keep trying to report a result during a shutdown, in milliseconds. The job is then
 /// returned, which must also fit into the shutdown window.
-const LEAVING_MS_MAX: u64 = 1_500;
+const SHUTDOWN_MS_MAX: u64 = 1_500;
 
 /// Additional time to report a result at a drain's deadline, in milliseconds. The machine is not
 /// going away, so the agent can wait out an election.
@@ -63,7 +63,7 @@ const DRAINED_MS_MAX: u64 = 60_000;
 
 /// Returns the job to the coordinator by releasing its lease. The job's processes must already be
 /// gone.
-pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
+pub(super) async fn release_lease(agent: &Agent, held: &HeldLease, class: FailureClass) {
     let request = v1::ReleaseLeaseRequest {
         lease: Some(held.lease),
         failure_class: v1::FailureClass::from(class).into(),
@@ -82,7 +82,13 @@ pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
 
 /// Stores and reports the job's result, retrying until the coordinator accepts or rejects it. If
 /// the lease is revoked meanwhile, the result is still reported for the record.
-pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEnd, logs: &JobLogs) {
+pub(super) async fn report(
+    agent: &Agent,
+    held: &HeldLease,
+    blobs: &Blobs,
+    end: JobEnd,
+    logs: &JobLogs,
+) {
     let end = &end;
     let store_and_report = |can_upload_again: bool| async move {
         let given_up = async {
@@ -96,18 +102,18 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
                     job = held.lease.job_id,
                     "timed out storing the result of a cancelled job; finishing without it"
                 );
-                Stored::GivenUp
+                StoreOutcome::GivenUp
             }
         };
         let (result_digest, conclusion, class) = match stored {
-            Stored::As(digest) => (digest.to_string(), end.conclusion, end.class),
+            StoreOutcome::Saved(digest) => (digest.to_string(), end.conclusion, end.class),
             // Report the conclusion without a result, for the record.
-            Stored::TooLate => (String::new(), end.conclusion, end.class),
+            StoreOutcome::TooLate => (String::new(), end.conclusion, end.class),
             // Without a stored result, the job can only be reported as cancelled.
-            Stored::GivenUp => {
+            StoreOutcome::GivenUp => {
                 (String::new(), Conclusion::Cancelled, Some(FailureClass::Cancelled))
             }
-            Stored::NotHere => return Ok(None),
+            StoreOutcome::LocalFailure => return Ok(None),
         };
         let request = v1::CompleteAttemptRequest {
             lease: Some(held.lease),
@@ -137,34 +143,34 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
         }
     };
     let out_of_time = async {
-        held.left().await;
+        held.wait_for_stop().await;
         if agent.is_only_drained() {
-            let notice = held.signals.notice.cancelled();
+            let notice = held.signals.shutdown_notice.cancelled();
             let _ = tokio::time::timeout(Duration::from_millis(DRAINED_MS_MAX), notice).await;
         }
-        tokio::time::sleep(Duration::from_millis(LEAVING_MS_MAX)).await;
+        tokio::time::sleep(Duration::from_millis(SHUTDOWN_MS_MAX)).await;
     };
     tokio::pin!(work);
     let reported = tokio::select! {
         biased;
         reported = &mut work => reported,
-        () = held.refused.cancelled() => {
+        () = held.revoked.cancelled() => {
             agent.held.remove(&held.lease);
             let late = tokio::time::timeout(Duration::from_millis(LATE_MS_MAX), work);
             late.await.unwrap_or_else(|_| Err(Status::unavailable("the coordinator is unreachable")))
         }
-        () = out_of_time => return give_back(agent, held, FailureClass::Preempted).await,
+        () = out_of_time => return release_lease(agent, held, FailureClass::Preempted).await,
     };
     match reported {
         Ok(Some(answer)) => agent.held.cancel(&answer.cancelling),
-        Ok(None) => return give_back(agent, held, FailureClass::Cache).await,
+        Ok(None) => return release_lease(agent, held, FailureClass::Cache).await,
         Err(status) if status.code() == Code::FailedPrecondition => {
             tracing::info!(
                 job = held.lease.job_id,
                 "the job's result was rejected: the agent no longer holds the lease"
             );
         }
-        Err(status) if held.refused.is_cancelled() => {
+        Err(status) if held.revoked.is_cancelled() => {
             tracing::info!(
                 %status,
                 job = held.lease.job_id,
@@ -177,28 +183,28 @@ pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEn
 }
 
 /// The outcome of storing a job's result.
-enum Stored {
-    As(Digest),
+enum StoreOutcome {
+    Saved(Digest),
     /// The coordinator rejected the upload, because the agent no longer holds a lease in the
     /// project.
     TooLate,
     GivenUp,
     /// This machine cannot store the result, for example because its disk is full. Another agent
     /// must run the job.
-    NotHere,
+    LocalFailure,
 }
 
 /// Uploads the logs and the result to the CAS, with retries. This upload is the only way for the
 /// coordinator to get log data that was not streamed. Unreadable logs are omitted.
-async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> Stored {
+async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> StoreOutcome {
     let mut backoff = Backoff::default();
     let until = Instant::now() + Duration::from_secs(STORE_S_MAX);
     let full_until = Instant::now() + Duration::from_secs(LOG_S_MAX);
     let (short, long) = by_length(logs.lengths());
     result.logs = put_logs(blobs, logs, &long, full_until).await;
     if !short.is_empty() {
-        if let Some(digest) = put_at_once(blobs, result.clone(), logs, &short).await {
-            return Stored::As(digest);
+        if let Some(digest) = put_batch(blobs, result.clone(), logs, &short).await {
+            return StoreOutcome::Saved(digest);
         }
         // The batch failed. Upload the logs individually to find out which ones must be omitted.
         result.logs.extend(put_logs(blobs, logs, &short, full_until).await);
@@ -206,16 +212,16 @@ async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> S
     let json = document(&result);
     loop {
         match blobs.put(json.clone()).await {
-            Ok(digest) => return Stored::As(digest),
+            Ok(digest) => return StoreOutcome::Saved(digest),
             Err(BlobsError::Remote(status)) if status.code() == Code::NotFound => {
-                return Stored::TooLate;
+                return StoreOutcome::TooLate;
             }
             Err(error) if !error.is_transient() && Instant::now() >= until => {
                 tracing::error!(
                     %error,
                     "cannot store the job's result; returning the job to the coordinator"
                 );
-                return Stored::NotHere;
+                return StoreOutcome::LocalFailure;
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot store the job's result; retrying");
@@ -239,7 +245,7 @@ fn by_length(lengths: BTreeMap<u32, u64>) -> (Vec<u32>, Vec<u32>) {
 
 /// Uploads `streams` together with the result that refers to them. Returns the result's digest, or
 /// `None` on any failure.
-async fn put_at_once(
+async fn put_batch(
     blobs: &Blobs,
     mut result: JobResult,
     logs: &JobLogs,
@@ -276,7 +282,7 @@ async fn put_logs(
     };
     for &stream in streams {
         let path = logs.path(stream);
-        let put = patiently(Duration::MAX, may_pass, || blobs.put_file(&path));
+        let put = retry_transient(Duration::MAX, may_pass, || blobs.put_file(&path));
         let digest = match put.await {
             Ok(digest) => Some(digest),
             Err(error) => {
@@ -303,14 +309,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shortest_logs_travel_with_the_result_as_far_as_there_is_room() {
+    fn shortest_logs_are_batched_with_the_result_up_to_the_limit() {
         let half = SHORT_LOGS_BYTES_MAX / 2;
         let lengths = BTreeMap::from([(0, half * 3), (1, half), (2, 7), (3, half)]);
         assert_eq!(by_length(lengths), (vec![2, 1], vec![3, 0]));
     }
 
     #[tokio::test]
-    async fn a_result_names_every_log_that_can_be_read_however_long_it_is() {
+    async fn result_references_every_readable_log_of_any_length() {
         let long = "x".repeat(SHORT_LOGS_BYTES_MAX as usize + 1);
         for gone in [None, Some(1), Some(3)] {
             let dir = tempfile::tempdir().unwrap();
@@ -324,7 +330,9 @@ mod tests {
                 std::fs::remove_file(logs.path(gone)).unwrap();
                 said.remove(&gone);
             }
-            let Stored::As(digest) = store_result(&blobs, JobResult::default(), &logs).await else {
+            let StoreOutcome::Saved(digest) =
+                store_result(&blobs, JobResult::default(), &logs).await
+            else {
                 panic!("the result is not stored");
             };
             let get = async |digest: Digest| blobs.get(&digest).await.unwrap().unwrap();

@@ -27,9 +27,9 @@ use steading_pipeline::job::StepResult;
 use tokio::time::MissedTickBehavior;
 
 use super::Agent;
-use super::held::{Held, Key, key};
+use super::held::{HeldLease, LeaseKey, key};
 use crate::config::ContainersSetting;
-use crate::disk::{Look, MIB};
+use crate::disk::{DiskSpace, MIB};
 use crate::observed::Health;
 use crate::runner::JobEnd;
 
@@ -38,7 +38,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// Number of consecutive checks that must find the disk full before a job is stopped. Most programs
 /// exit by themselves when a write fails.
-const FULL_LOOKS_MAX: u32 = 5;
+const FULL_CHECKS_MAX: u32 = 5;
 
 /// How long a declined job is assumed to be waiting for this agent. This exceeds the coordinator's
 /// delay before it offers the job again.
@@ -46,21 +46,21 @@ const DECLINED_FOR: Duration = Duration::from_secs(90);
 
 /// Maximum number of recorded full-disk periods. This covers several minutes of a disk that fills
 /// up every other second.
-const FULL_TIMES_MAX: usize = 200;
+const FULL_PERIODS_MAX: usize = 200;
 
 /// Space reserved for logs on a developer's machine.
-const OWN_RESERVE_BYTES: u64 = 1 << 20;
+const LOCAL_RESERVE_BYTES: u64 = 1 << 20;
 
 /// Tracks the state of the disk, and any other reason why the agent cannot accept jobs.
 #[derive(Debug, Default)]
-pub(super) struct Room {
-    seen: Mutex<Seen>,
+pub(super) struct DiskMonitor {
+    state: Mutex<MonitorState>,
     /// Receives the reason why the agent is not accepting jobs.
     health: Health,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct MonitorState {
     /// Set while the disk is nearly full, with a description of the shortage.
     lack: Option<String>,
     /// Any other reason not to accept jobs, such as an unavailable container engine.
@@ -70,118 +70,118 @@ struct Seen {
     /// When a job was last declined for lack of disk space.
     declined_at: Option<Instant>,
     /// The time of the last disk check.
-    looked_ms: u64,
+    checked_ms: u64,
     /// The periods in which the disk was full, oldest first.
-    full: VecDeque<Full>,
+    full: VecDeque<FullPeriod>,
 }
 
-impl Room {
+impl DiskMonitor {
     pub(super) fn new(health: Health) -> Self {
         Self { health, ..Self::default() }
     }
 
     /// Describes the shortage if the disk is nearly full.
-    pub(super) fn lack(&self) -> Option<String> {
-        self.seen.lock().lack.clone()
+    pub(super) fn space_shortage(&self) -> Option<String> {
+        self.state.lock().lack.clone()
     }
 
     /// Sets or clears a reason not to accept jobs that is unrelated to the disk.
-    pub(super) fn keeps_out(&self, why: Option<String>) {
-        self.note(|seen| &mut seen.other, why);
+    pub(super) fn set_other_reason(&self, why: Option<String>) {
+        self.set_reason(|seen| &mut seen.other, why);
     }
 
     /// Sets or clears the fault found by [`Agent::check_health`].
-    pub(super) fn has_fault(&self, fault: Option<String>) {
-        self.note(|seen| &mut seen.fault, fault);
+    pub(super) fn set_fault(&self, fault: Option<String>) {
+        self.set_reason(|seen| &mut seen.fault, fault);
     }
 
     /// Sets or clears one of the reasons not to accept jobs, and logs any change.
-    fn note(&self, which: fn(&mut Seen) -> &mut Option<String>, why: Option<String>) {
-        let mut seen = self.seen.lock();
+    fn set_reason(&self, which: fn(&mut MonitorState) -> &mut Option<String>, why: Option<String>) {
+        let mut seen = self.state.lock();
         if why.is_some() != which(&mut seen).is_some() {
-            tell(why.as_ref());
+            log_readiness_change(why.as_ref());
         }
         *which(&mut seen) = why;
-        self.health.lacks(seen.lack());
+        self.health.set_unready_reason(seen.lack());
     }
 
     /// Returns the reason why the agent is not accepting jobs, if any.
-    pub(super) fn why_unfit(&self) -> Option<String> {
-        self.seen.lock().lack()
+    pub(super) fn unready_reason(&self) -> Option<String> {
+        self.state.lock().lack()
     }
 
     /// Returns the reason to decline an offered job, if any, and records a decline due to disk
     /// space.
     pub(super) fn decline(&self) -> Option<String> {
-        let mut seen = self.seen.lock();
+        let mut seen = self.state.lock();
         seen.declined_at = seen.lack.as_ref().map(|_| Instant::now());
         seen.lack()
     }
 
     fn has_declined(&self) -> bool {
-        self.seen.lock().declined_at.is_some_and(|at| at.elapsed() < DECLINED_FOR)
+        self.state.lock().declined_at.is_some_and(|at| at.elapsed() < DECLINED_FOR)
     }
 
-    fn see(&self, look: &Look, dir: &Path) {
-        self.note(|seen| &mut seen.lack, look.lack(dir));
-        self.seen.lock().date(look.is_full(), now_ms());
+    fn record_measurement(&self, look: &DiskSpace, dir: &Path) {
+        self.set_reason(|seen| &mut seen.lack, look.shortage_message(dir));
+        self.state.lock().record_check(look.is_full(), now_ms());
     }
 
     /// Records the job that filled the disk. The first job recorded is kept, because later
     /// measurements can miss files that were deleted in the meantime.
-    fn blame(&self, job: Key, used: Usage) {
-        if let Some(full) = self.seen.lock().full.back_mut() {
-            full.by.get_or_insert((job, used));
+    fn blame(&self, job: LeaseKey, used: Usage) {
+        if let Some(full) = self.state.lock().full.back_mut() {
+            full.culprit.get_or_insert((job, used));
         }
     }
 }
 
-impl Seen {
+impl MonitorState {
     /// Returns the highest-priority reason not to accept jobs.
     fn lack(&self) -> Option<String> {
         self.lack.as_ref().or(self.fault.as_ref()).or(self.other.as_ref()).cloned()
     }
 
-    fn date(&mut self, is_full: bool, now_ms: u64) {
+    fn record_check(&mut self, is_full: bool, now_ms: u64) {
         let lasting = self.full.back_mut().filter(|full| full.until_ms == u64::MAX);
         match (lasting, is_full) {
             (Some(full), false) => full.until_ms = now_ms,
             (None, true) => {
-                if self.full.len() >= FULL_TIMES_MAX {
+                if self.full.len() >= FULL_PERIODS_MAX {
                     self.full.pop_front();
                 }
-                let from_ms = self.looked_ms;
-                self.full.push_back(Full { from_ms, until_ms: u64::MAX, by: None });
+                let from_ms = self.checked_ms;
+                self.full.push_back(FullPeriod { from_ms, until_ms: u64::MAX, culprit: None });
             }
             _ => (),
         }
-        self.looked_ms = now_ms;
+        self.checked_ms = now_ms;
     }
 
     /// Returns the latest full-disk period that overlaps the given interval.
-    fn full_in(&self, from_ms: u64, until_ms: u64) -> Option<Full> {
-        let meets = |full: &&Full| full.from_ms <= until_ms && from_ms <= full.until_ms;
+    fn full_in(&self, from_ms: u64, until_ms: u64) -> Option<FullPeriod> {
+        let meets = |full: &&FullPeriod| full.from_ms <= until_ms && from_ms <= full.until_ms;
         self.full.iter().rev().find(meets).copied()
     }
 }
 
 /// A period in which the disk was full.
 #[derive(Clone, Copy, Debug)]
-struct Full {
+struct FullPeriod {
     /// The times of the last check before the period and of the first check after it, in Unix
     /// milliseconds like step times. The end is [`u64::MAX`] while the disk is still full.
     from_ms: u64,
     until_ms: u64,
     /// The job that filled the disk, if any, and its usage. This is recorded early because its
     /// files may be gone by the time another job fails.
-    by: Option<(Key, Usage)>,
+    culprit: Option<(LeaseKey, Usage)>,
 }
 
 impl Agent {
     /// Monitors the disk until a fatal problem occurs, and returns that problem. On a developer's
     /// machine, where jobs have no limits, it does nothing and never returns.
-    pub(super) async fn keep_room(&self) -> anyhow::Error {
-        if !self.keeps_room() {
+    pub(super) async fn monitor_disk(&self) -> anyhow::Error {
+        if !self.manages_disk_space() {
             return std::future::pending().await;
         }
         let dir = &self.config.data_dir;
@@ -191,10 +191,10 @@ impl Agent {
         loop {
             ticks.tick().await;
             // Run the health check first, because it is the only disk access here with a timeout.
-            if let Err(hangs) = self.examine().await {
+            if let Err(hangs) = self.check_health().await {
                 return hangs;
             }
-            if !self.home.is_there() {
+            if !self.data_dir.still_exists() {
                 return anyhow::anyhow!(
                     "data directory `{}` was removed or replaced while the agent was running; \
                      restart the agent",
@@ -206,73 +206,75 @@ impl Agent {
                     "no usable slots are left because none could be cleaned up; restart the agent"
                 );
             }
-            let Some(look) = self.look(true).await else { continue };
+            let Some(look) = self.check_disk(true).await else { continue };
             full = if look.is_full() { full + 1 } else { 0 };
             match full {
                 0 => (),
                 // Measure the jobs' usage only occasionally, because they may have many files.
-                1 => drop(self.full_by(look).await),
-                looks if looks.is_multiple_of(FULL_LOOKS_MAX) => self.end_largest(look).await,
+                1 => drop(self.find_disk_culprit(look).await),
+                looks if looks.is_multiple_of(FULL_CHECKS_MAX) => {
+                    self.stop_disk_culprit(look).await
+                }
                 _ => (),
             }
         }
     }
 
     /// Checks the disk immediately. Used at startup and after files have been deleted.
-    pub(super) async fn look_for_room(&self) {
-        if self.keeps_room() {
-            self.look(true).await;
-        } else if Look::at(&self.config.data_dir).is_ok_and(|look| !look.is_full()) {
-            keep(&self.home.reserve(), OWN_RESERVE_BYTES);
+    pub(super) async fn check_disk_now(&self) {
+        if self.manages_disk_space() {
+            self.check_disk(true).await;
+        } else if DiskSpace::measure(&self.config.data_dir).is_ok_and(|look| !look.is_full()) {
+            reserve_space(&self.data_dir.reserve(), LOCAL_RESERVE_BYTES);
         }
     }
 
     /// Whether the disk is so full that a finished job's files must be deleted before the job is
     /// reported.
-    pub(super) fn lacks_room(&self) -> bool {
-        match self.keeps_room() {
-            true => self.room.lack().is_some(),
-            false => Look::at(&self.config.data_dir).is_ok_and(|look| look.is_full()),
+    pub(super) fn is_low_on_space(&self) -> bool {
+        match self.manages_disk_space() {
+            true => self.disk_monitor.space_shortage().is_some(),
+            false => DiskSpace::measure(&self.config.data_dir).is_ok_and(|look| look.is_full()),
         }
     }
 
-    pub(super) fn keeps_room(&self) -> bool {
-        self.config.keeps_room()
+    pub(super) fn manages_disk_space(&self) -> bool {
+        self.config.manages_disk_space()
     }
 
     /// Measures free space. If space is low and `make` is set, evicts blobs from the store and then
     /// unused container images.
-    async fn look(&self, make: bool) -> Option<Look> {
+    async fn check_disk(&self, make: bool) -> Option<DiskSpace> {
         loop {
-            let look = self.look_once(make).await?;
+            let look = self.check_disk_once(make).await?;
             let may_make =
-                make && look.is_low() && self.config.containers == ContainersSetting::OfMachine;
-            if !may_make || !self.containers.make_room().await {
+                make && look.is_low() && self.config.containers == ContainersSetting::HostEngine;
+            if !may_make || !self.containers.evict_image().await {
                 return Some(look);
             }
         }
     }
 
-    async fn look_once(&self, make: bool) -> Option<Look> {
+    async fn check_disk_once(&self, make: bool) -> Option<DiskSpace> {
         let (dir, store) = (self.config.data_dir.clone(), self.blobs.local().cloned());
-        let reserve = self.home.reserve();
+        let reserve = self.data_dir.reserve();
         let look = move || {
-            let mut look = Look::at(&dir)?;
+            let mut look = DiskSpace::measure(&dir)?;
             if make
                 && look.is_low()
                 && let Some(store) = store.filter(|store| store.bytes() > 0)
             {
-                store.make_room(look.low.bytes * 2);
-                look = Look::at(&dir)?;
+                store.free_space(look.low.bytes * 2);
+                look = DiskSpace::measure(&dir)?;
             }
             if make && !look.is_low() {
-                keep(&reserve, look.reserve());
+                reserve_space(&reserve, look.reserve());
             }
             io::Result::Ok(look)
         };
         match blocking(look).await {
             Ok(Ok(look)) => {
-                self.room.see(&look, &self.config.data_dir);
+                self.disk_monitor.record_measurement(&look, &self.config.data_dir);
                 Some(look)
             }
             Ok(Err(error)) => {
@@ -285,36 +287,36 @@ impl Agent {
 
     /// Finds the job that filled the disk and its usage, and records both for classifying later
     /// failures.
-    async fn full_by(&self, look: Look) -> Option<(Arc<Held>, Usage)> {
-        let folders = |slot| [self.home.slot(slot), self.home.engine(slot)];
-        let running: Vec<(Arc<Held>, [PathBuf; 2])> = (self.held.all().into_iter())
+    async fn find_disk_culprit(&self, look: DiskSpace) -> Option<(Arc<HeldLease>, Usage)> {
+        let folders = |slot| [self.data_dir.slot(slot), self.data_dir.engine(slot)];
+        let running: Vec<(Arc<HeldLease>, [PathBuf; 2])> = (self.held.all().into_iter())
             .filter_map(|held| Some((held.clone(), folders((*held.slot.lock())?))))
             .collect();
         let measure = move || {
-            let used = |(held, folders): (Arc<Held>, [PathBuf; 2])| {
+            let used = |(held, folders): (Arc<HeldLease>, [PathBuf; 2])| {
                 let [one, other] = folders.map(|folder| usage(&folder).unwrap_or_default());
                 let (bytes, files) =
                     (one.bytes + other.bytes + held.log_bytes(), one.files + other.files);
                 (held, Usage { bytes, files })
             };
-            look.full_by(running.into_iter().map(used).collect())
+            look.find_culprit(running.into_iter().map(used).collect())
         };
         let (held, used) = blocking(measure).await.ok()??;
         // Check again, because the largest job may have finished during the measurement.
-        self.look(false).await.filter(Look::is_full)?;
-        self.room.blame(key(&held.lease), used);
+        self.check_disk(false).await.filter(DiskSpace::is_full)?;
+        self.disk_monitor.blame(key(&held.lease), used);
         Some((held, used))
     }
 
     /// Stops the job that filled the disk, if other jobs are running or waiting.
-    async fn end_largest(&self, look: Look) {
-        if self.held.leases().len() < 2 && !self.room.has_declined() {
+    async fn stop_disk_culprit(&self, look: DiskSpace) {
+        if self.held.leases().len() < 2 && !self.disk_monitor.has_declined() {
             return;
         }
-        if let Some((held, used)) = self.full_by(look).await {
-            held.end_for(format!(
+        if let Some((held, used)) = self.find_disk_culprit(look).await {
+            held.stop_and_fail(format!(
                 "stopped to free disk space for other jobs: {}",
-                of_a_full_disk(used)
+                full_disk_message(used)
             ));
         }
     }
@@ -323,37 +325,37 @@ impl Agent {
     ///
     /// If the job filled the disk itself, its message states that. If other files filled the disk,
     /// or the agent is unhealthy, the job is marked as lost so that it is retried.
-    pub(super) async fn blame_disk(&self, held: &Held, end: JobEnd) -> JobEnd {
+    pub(super) async fn blame_disk(&self, held: &HeldLease, end: JobEnd) -> JobEnd {
         if end.conclusion != Conclusion::Failure || end.lost {
             return end;
         }
-        if !self.keeps_room() {
-            return match self.own_full_disk(held).await {
+        if !self.manages_disk_space() {
+            return match self.local_full_disk_message(held).await {
                 Some(why) => JobEnd { message: format!("{}; {why}", end.message), ..end },
                 None => end,
             };
         }
-        if let Ok(Some(fault)) = self.examine().await
+        if let Ok(Some(fault)) = self.check_health().await
             && end.class != Some(FailureClass::Timeout)
         {
             let message = format!("{}; the agent was unhealthy: {fault}", end.message);
             return JobEnd { class: Some(FailureClass::AgentLost), lost: true, message, ..end };
         }
-        if let Some(look) = self.look(false).await.filter(Look::is_full) {
+        if let Some(look) = self.check_disk(false).await.filter(DiskSpace::is_full) {
             // Record the culprit now. Other failing jobs need it too, and may end after this job's
             // files are gone.
-            self.full_by(look).await;
+            self.find_disk_culprit(look).await;
         }
         let failed = |step: &&StepResult| step.conclusion == Conclusion::Failure.as_str();
         let failed = end.result.steps.iter().find(failed);
         // Without a failed step, the job failed during setup, so use the current time.
         let (from_ms, until_ms) =
             failed.map_or((now_ms(), u64::MAX), |step| (step.started_ms, step.finished_ms));
-        let full = self.room.seen.lock().full_in(from_ms, until_ms);
-        match full.map(|full| full.by) {
+        let full = self.disk_monitor.state.lock().full_in(from_ms, until_ms);
+        match full.map(|full| full.culprit) {
             None => end,
             Some(Some((job, used))) if job == key(&held.lease) => {
-                JobEnd { message: format!("{}; {}", end.message, of_a_full_disk(used)), ..end }
+                JobEnd { message: format!("{}; {}", end.message, full_disk_message(used)), ..end }
             }
             Some(_) => {
                 let message = "the agent's disk was full of files that do not belong to this job; \
@@ -366,16 +368,16 @@ impl Agent {
 
     /// Returns a message if this job has filled the disk. Used on a developer's machine, where the
     /// disk is not monitored.
-    async fn own_full_disk(&self, held: &Held) -> Option<String> {
-        let look = Look::at(&self.config.data_dir).ok().filter(Look::is_full)?;
-        let folder = self.home.slot((*held.slot.lock())?);
+    async fn local_full_disk_message(&self, held: &HeldLease) -> Option<String> {
+        let look = DiskSpace::measure(&self.config.data_dir).ok().filter(DiskSpace::is_full)?;
+        let folder = self.data_dir.slot((*held.slot.lock())?);
         let used = blocking(move || usage(&folder)).await.ok()?.ok()?;
         let used = Usage { bytes: used.bytes + held.log_bytes(), ..used };
-        look.full_by(vec![((), used)]).map(|((), used)| of_a_full_disk(used))
+        look.find_culprit(vec![((), used)]).map(|((), used)| full_disk_message(used))
     }
 }
 
-fn tell(lack: Option<&String>) {
+fn log_readiness_change(lack: Option<&String>) {
     match lack {
         Some(lack) => tracing::error!("not accepting jobs: {lack}"),
         None => tracing::info!("accepting jobs again"),
@@ -383,7 +385,7 @@ fn tell(lack: Option<&String>) {
 }
 
 /// Creates a placeholder file that reserves `bytes` of disk space, unless the file exists.
-fn keep(path: &Path, bytes: u64) {
+fn reserve_space(path: &Path, bytes: u64) {
     let made = || {
         let file = File::create_new(path)?;
         posix_fallocate(&file, 0, i64::try_from(bytes).unwrap_or(1))?;
@@ -396,7 +398,7 @@ fn keep(path: &Path, bytes: u64) {
     }
 }
 
-fn of_a_full_disk(used: Usage) -> String {
+fn full_disk_message(used: Usage) -> String {
     let (mib, files) = (used.bytes / MIB, used.files);
     format!("the agent's disk was full, and this job was using {mib} MiB in {files} files")
 }
@@ -407,20 +409,20 @@ mod tests {
 
     #[test]
     fn a_full_disk_counts_for_the_steps_that_ran_meanwhile() {
-        let mut seen = Seen::default();
+        let mut seen = MonitorState::default();
         for (at_ms, is_full) in [(10, false), (20, true), (30, true), (40, false), (50, false)] {
-            seen.date(is_full, at_ms);
+            seen.record_check(is_full, at_ms);
         }
         for (from_ms, until_ms, met) in
             [(0, 9, false), (12, 15, true), (35, 60, true), (41, 60, false)]
         {
             assert_eq!(seen.full_in(from_ms, until_ms).is_some(), met, "{from_ms} to {until_ms}");
         }
-        seen.date(true, 60);
+        seen.record_check(true, 60);
         assert!(seen.full_in(70, 80).is_some(), "it is still full");
         for at_ms in 100..1_000 {
-            seen.date(at_ms % 2 == 0, at_ms);
+            seen.record_check(at_ms % 2 == 0, at_ms);
         }
-        assert_eq!(seen.full.len(), FULL_TIMES_MAX);
+        assert_eq!(seen.full.len(), FULL_PERIODS_MAX);
     }
 }

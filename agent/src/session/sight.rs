@@ -10,13 +10,13 @@ use super::Agent;
 use super::named::words;
 use crate::allowed;
 use crate::config::{ContainersSetting, RunAs};
-use crate::supervisor::can_show;
+use crate::supervisor::probe_view;
 use crate::view::View;
 use crate::workspace::Workspace;
 
 /// Programs that fail with job-private paths or in a user namespace, because they gain privileges
 /// or pass paths to a daemon.
-const NEED_THE_MACHINE: [&str; 11] = [
+const NEEDS_HOST_VIEW: [&str; 11] = [
     "sudo",
     "doas",
     "su",
@@ -37,17 +37,17 @@ const PRIVATE: &str = "a /tmp of their own";
 /// Whether this machine supports a private `/tmp`, and whether it also supports constant paths.
 /// Each is probed when a job first needs it.
 #[derive(Debug, Default)]
-pub(super) struct Sight {
+pub(super) struct ViewSupport {
     private: OnceCell<bool>,
     constant: OnceCell<bool>,
 }
 
-impl Sight {
+impl ViewSupport {
     /// Returns the view that most jobs use, so that it can be prepared before the first job
     /// arrives.
-    pub(super) async fn usual(&self, agent: &Agent, workspace: &Workspace) -> Option<View> {
-        let placed = workspace.clone().with_home().placed(true);
-        can(&self.constant, agent, &placed, CONSTANT).await.then(|| placed.view())?
+    pub(super) async fn default_view(&self, agent: &Agent, workspace: &Workspace) -> Option<View> {
+        let placed = workspace.clone().with_home().with_mounts(true);
+        is_supported(&self.constant, agent, &placed, CONSTANT).await.then(|| placed.view())?
     }
 
     /// Chooses the paths at which a job's steps see its directories. Call this before the first
@@ -61,7 +61,7 @@ impl Sight {
     /// counts in a `run:` script (even in a comment), in a source file that such a script
     /// references, and in an action's name. The exception is a job with cached steps and a
     /// dedicated user, which always needs constant paths.
-    pub(super) async fn place(
+    pub(super) async fn choose_view(
         &self,
         agent: &Agent,
         workspace: Workspace,
@@ -88,10 +88,10 @@ impl Sight {
         let is_runner = spec.hired.as_ref().is_some_and(|hired| hired.idle_ms.is_some());
         let may_need = is_runner && agent.config.containers != ContainersSetting::None;
         let needs =
-            wants && !(cached && is_other) && (may_need || needs_the_machine(blobs, spec).await);
+            wants && !(cached && is_other) && (may_need || needs_host_view(blobs, spec).await);
         if wants && !needs {
-            let placed = workspace.clone().placed(true);
-            if can(&self.constant, agent, &placed, CONSTANT).await {
+            let placed = workspace.clone().with_mounts(true);
+            if is_supported(&self.constant, agent, &placed, CONSTANT).await {
                 return placed;
             }
         }
@@ -100,21 +100,26 @@ impl Sight {
         if needs && !is_other {
             return workspace;
         }
-        let placed = workspace.clone().placed(false);
-        match can(&self.private, agent, &placed, PRIVATE).await {
+        let placed = workspace.clone().with_mounts(false);
+        match is_supported(&self.private, agent, &placed, PRIVATE).await {
             true => placed,
             false => workspace,
         }
     }
 }
 
-async fn can(known: &OnceCell<bool>, agent: &Agent, placed: &Workspace, what: &str) -> bool {
+async fn is_supported(
+    known: &OnceCell<bool>,
+    agent: &Agent,
+    placed: &Workspace,
+    what: &str,
+) -> bool {
     let Some(view) = placed.view() else { return false };
     let (program, file) = (agent.config.program.clone(), agent.platform.view_file(what));
     let look = || async move {
         let try_it = move || {
-            if !allowed::is_known(&file) {
-                can_show(&program, &view)?;
+            if !allowed::is_cached(&file) {
+                probe_view(&program, &view)?;
                 allowed::remember(&file);
             }
             Ok(())
@@ -132,12 +137,12 @@ async fn can(known: &OnceCell<bool>, agent: &Agent, placed: &Workspace, what: &s
     *known.get_or_init(look).await
 }
 
-async fn needs_the_machine(blobs: &Blobs, spec: &JobSpec) -> bool {
+async fn needs_host_view(blobs: &Blobs, spec: &JobSpec) -> bool {
     let scripts = spec.steps.iter().map(|step| match &step.kind {
         StepKind::Run { script, .. } => script.value.clone(),
         StepKind::Uses { action, .. } => action.clone(),
         StepKind::Wait { .. } | StepKind::Cancel { .. } => String::new(),
     });
     let words = words(blobs, &spec.source, scripts.collect()).await;
-    NEED_THE_MACHINE.iter().any(|program| words.contains(*program))
+    NEEDS_HOST_VIEW.iter().any(|program| words.contains(*program))
 }

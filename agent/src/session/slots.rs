@@ -20,9 +20,9 @@ pub(super) struct Slot {
     /// The slot's directories, which are clean when a job gets the slot.
     pub(super) workspace: Option<Workspace>,
     /// True if no process of the job had access to the directories.
-    pub(super) unseen: bool,
+    pub(super) untouched: bool,
     /// True if the job's processes ran in their own mount namespace.
-    pub(super) apart: bool,
+    pub(super) had_mount_namespace: bool,
     /// Watches the agent's mount table. The watch starts before the slot's directories are first
     /// unmounted.
     mounts: Option<Changes>,
@@ -30,7 +30,14 @@ pub(super) struct Slot {
 
 impl Slot {
     fn new(index: u32) -> Self {
-        Self { index, supervisor: None, workspace: None, unseen: false, apart: false, mounts: None }
+        Self {
+            index,
+            supervisor: None,
+            workspace: None,
+            untouched: false,
+            had_mount_namespace: false,
+            mounts: None,
+        }
     }
 
     /// Whether the mount table may have changed since the last call.
@@ -61,9 +68,9 @@ impl Slot {
     /// Kills what the job left running; see [`Supervisor::end_job`].
     pub(super) async fn end_job(&mut self) -> Result<Leftovers, SupervisorError> {
         let Some(supervisor) = &mut self.supervisor else { return Ok(Leftovers::default()) };
-        let unseen = !supervisor.was_seen();
+        let unseen = !supervisor.has_accessed_workspace();
         let left = supervisor.end_job().await?;
-        self.unseen = unseen;
+        self.untouched = unseen;
         Ok(left)
     }
 
@@ -94,20 +101,20 @@ struct State {
     /// The number of usable slots, whether free or busy.
     open: u32,
     /// Retired slots whose processes have not been killed yet.
-    spoiled: Vec<Slot>,
+    retired: Vec<Slot>,
 }
 
 /// A slot that is assigned to a job. When the guard is dropped, the slot is retired and replaced
 /// unless it was released as clean.
 #[derive(Debug)]
-pub(super) struct Place<'a> {
+pub(super) struct SlotGuard<'a> {
     slots: &'a Slots,
     /// `None` only after the guard has been dropped.
     slot: Option<Slot>,
     /// True if nothing of the job remains in the slot.
     clean: bool,
     /// True if the slot has files or processes that cannot be removed.
-    spoiled: bool,
+    retired: bool,
     permit: Option<SemaphorePermit<'a>>,
 }
 
@@ -116,30 +123,30 @@ impl Slots {
     pub(super) fn new(count: u32, indices: u32) -> Self {
         // Hand out the lowest index first, so that a lightly loaded agent reuses the same slots.
         let free = (0..count).rev().map(Slot::new).collect();
-        let state = State { free, next: count, open: count, spoiled: Vec::new() };
+        let state = State { free, next: count, open: count, retired: Vec::new() };
         Self { state: Mutex::new(state), permits: Semaphore::new(count as usize), indices }
     }
 
     /// Waits for a free slot. Returns `None` if all slots have been retired.
-    pub(super) async fn take(&self) -> Option<Place<'_>> {
+    pub(super) async fn take(&self) -> Option<SlotGuard<'_>> {
         let permit = self.permits.acquire().await.ok()?;
         let slot = self.state.lock().free.pop().expect("there are as many places as permits");
-        Some(Place {
+        Some(SlotGuard {
             slots: self,
             slot: Some(slot),
             clean: false,
-            spoiled: false,
+            retired: false,
             permit: Some(permit),
         })
     }
 
     /// Takes the slots retired since the last call. They may still have running processes.
-    pub(super) fn spoiled(&self) -> Vec<Slot> {
-        std::mem::take(&mut self.state.lock().spoiled)
+    pub(super) fn take_retired(&self) -> Vec<Slot> {
+        std::mem::take(&mut self.state.lock().retired)
     }
 
     /// True if no slot has been retired since startup.
-    pub(super) fn are_as_at_first(&self) -> bool {
+    pub(super) fn none_retired(&self) -> bool {
         let state = self.state.lock();
         state.next == state.open
     }
@@ -151,35 +158,35 @@ impl Slots {
     /// Stops all supervisors and their processes.
     pub(super) async fn stop(&self) {
         let mut slots = std::mem::take(&mut self.state.lock().free);
-        slots.extend(self.spoiled());
+        slots.extend(self.take_retired());
         futures_util::future::join_all(slots.iter_mut().map(Slot::discard)).await;
     }
 }
 
-impl Place<'_> {
+impl SlotGuard<'_> {
     /// Returns the slot to the pool as clean.
-    pub(super) fn give(mut self) {
+    pub(super) fn release_clean(mut self) {
         self.clean = true;
     }
 
     /// Marks the slot as impossible to clean, so that no other job uses it.
-    pub(super) fn spoil(&mut self) {
-        self.spoiled = true;
+    pub(super) fn retire(&mut self) {
+        self.retired = true;
     }
 
-    pub(super) fn is_spoiled(&self) -> bool {
-        self.spoiled
+    pub(super) fn is_retired(&self) -> bool {
+        self.retired
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
         let Some(slot) = self.slot.take() else { return };
         let mut state = self.slots.state.lock();
         if self.clean {
             return state.free.push(slot);
         }
-        state.spoiled.push(slot);
+        state.retired.push(slot);
         if state.next < self.slots.indices {
             let new = Slot::new(state.next);
             state.free.push(new);
@@ -197,7 +204,7 @@ impl Drop for Place<'_> {
     }
 }
 
-impl Deref for Place<'_> {
+impl Deref for SlotGuard<'_> {
     type Target = Slot;
 
     fn deref(&self) -> &Slot {
@@ -205,7 +212,7 @@ impl Deref for Place<'_> {
     }
 }
 
-impl DerefMut for Place<'_> {
+impl DerefMut for SlotGuard<'_> {
     fn deref_mut(&mut self) -> &mut Slot {
         self.slot.as_mut().expect("it is there until it is given back")
     }

@@ -6,27 +6,27 @@ use std::sync::Arc;
 use steading_cas::client::Actions;
 use steading_model::limits::JOB_LOG_STREAM;
 use steading_pipeline::credentials::{TOKEN, is_implicit};
-use steading_pipeline::{CacheMode, refs_of};
+use steading_pipeline::{CacheMode, cache_refs};
 
-use super::held::Held;
+use super::held::HeldLease;
 use super::job::Job;
 use crate::cached::{Behind, Last, name_of_job};
 use crate::logs::JobLogs;
-use crate::tools::JobDoor;
+use crate::tools::JobCacheProxy;
 
 /// The tokens that a runner bridge's forge issues for one job. They expire with the job.
 const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"];
 
 /// The background cache services of one job. Dropping this value stops them.
-pub(super) struct Stored {
+pub(super) struct CacheServices {
     /// Uploads step results in the background. `None` if the coordinator runs in this process.
-    pub(super) behind: Option<Arc<Behind>>,
+    pub(super) write_behind: Option<Arc<Behind>>,
     /// The cache proxy. `None` for a run that predates projects.
-    pub(super) door: Option<Arc<JobDoor>>,
+    pub(super) cache_proxy: Option<Arc<JobCacheProxy>>,
 }
 
-impl Stored {
-    pub(super) fn new(job: &Job, held: &Held, actions: &Actions) -> Self {
+impl CacheServices {
+    pub(super) fn new(job: &Job, held: &HeldLease, actions: &Actions) -> Self {
         let is_remote = matches!(actions, Actions::Remote(_));
         // A remote coordinator derives the job's cache scopes from this name.
         let scope = job.space.project().map(|_| match is_remote {
@@ -35,7 +35,7 @@ impl Stored {
         });
         let last = |scope: &String| {
             let (name, refs) = (name_of_job(&job.spec), &job.spec.contexts["github"]);
-            Last::new(scope, &name, &refs_of(refs), (job.blobs.clone(), actions.clone()))
+            Last::new(scope, &name, &cache_refs(refs), (job.blobs.clone(), actions.clone()))
         };
         let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));
         // Build tools store their logs unmasked, and forks can read the entries.
@@ -51,25 +51,26 @@ impl Stored {
         } else {
             CacheMode::Write
         });
-        let door =
-            |scope| Arc::new(JobDoor::new(job.blobs.clone(), actions.clone(), scope, mode, token));
-        Self { behind, door: scope.map(door) }
+        let door = |scope| {
+            Arc::new(JobCacheProxy::new(job.blobs.clone(), actions.clone(), scope, mode, token))
+        };
+        Self { write_behind: behind, cache_proxy: scope.map(door) }
     }
 
     /// Waits for the pending uploads, unless the job is stopped or cancelled.
-    pub(super) async fn finish(self, held: &Held, logs: &JobLogs) {
+    pub(super) async fn finish(self, held: &HeldLease, logs: &JobLogs) {
         let results = async {
-            let Some(behind) = &self.behind else { return Vec::new() };
+            let Some(behind) = &self.write_behind else { return Vec::new() };
             behind.finish().await.into_iter().map(|note| format!("[steading] {note}")).collect()
         };
-        let entries = async { self.door.as_ref()?.finish().await };
+        let entries = async { self.cache_proxy.as_ref()?.finish().await };
         let (results, entries) = tokio::select! {
             biased;
             lines = async { tokio::join!(results, entries) } => lines,
             () = held.signals.stop.cancelled() => return,
             () = held.signals.cancel.cancelled() => (Vec::new(), None),
         };
-        if let Some(behind) = &self.behind {
+        if let Some(behind) = &self.write_behind {
             held.signals.stop.run_until_cancelled(behind.leave_word()).await;
         }
         for line in results.into_iter().chain(entries) {

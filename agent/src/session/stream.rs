@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::attempt::attempt;
 use super::held::key;
-use super::{Agent, Identity};
+use super::{Agent, AgentIdentity};
 use crate::supervisor::boottime_ms;
 
 /// Maximum number of messages queued for the coordinator.
@@ -42,24 +42,24 @@ const SILENCE_MS_MAX: u64 = 2 * RENEW_PERIOD_MS - RENEW_PERIOD_MS / 4;
 const _: () = assert!(SILENCE_MS_MAX < LEASE_AGENT_MS / 2);
 
 /// How a session ended.
-pub(super) struct Ended {
+pub(super) struct SessionEnd {
     /// Whether the coordinator accepted the session.
     pub(super) was_welcome: bool,
-    pub(super) with: Result<(), Status>,
+    pub(super) result: Result<(), Status>,
 }
 
 /// Runs a session until it fails, the leader changes, or `shutdown` is cancelled. The attempts that
 /// it starts are added to `attempts` and outlive the session.
 pub(super) async fn session(
     agent: &Arc<Agent>,
-    identity: Identity,
+    identity: AgentIdentity,
     progress: &mut mpsc::Receiver<(v1::Lease, v1::StepProgress)>,
     attempts: &mut JoinSet<()>,
     shutdown: &CancellationToken,
-) -> Ended {
+) -> SessionEnd {
     let (outbox, receiver) = mpsc::channel(OUTBOX_MAX);
     let cluster = agent.agents.cluster();
-    let endpoint = cluster.place().endpoint;
+    let endpoint = cluster.target().endpoint;
     let mut session = Session {
         agent,
         endpoint: endpoint.clone(),
@@ -67,17 +67,17 @@ pub(super) async fn session(
         sequence: 0,
         unanswered: BTreeMap::new(),
         was_welcome: false,
-        unfit: String::new(),
+        reported_unready_reason: String::new(),
     };
     let with = tokio::select! {
         with = session.run(receiver, identity, progress, attempts, shutdown) => with,
-        () = cluster.left(&endpoint) => Err(Status::unavailable("the leader changed")),
+        () = cluster.wait_for_switch_from(&endpoint) => Err(Status::unavailable("the leader changed")),
     };
-    agent.config.health.is_connected(false);
+    agent.config.health.set_connected(false);
     if let Err(status) = &with {
         cluster.session_ended(&endpoint, status);
     }
-    Ended { was_welcome: session.was_welcome, with }
+    SessionEnd { was_welcome: session.was_welcome, result: with }
 }
 
 struct Session<'a> {
@@ -87,7 +87,7 @@ struct Session<'a> {
     was_welcome: bool,
     /// The reason for not accepting jobs that was last sent to the coordinator. Empty if the agent
     /// is ready.
-    unfit: String,
+    reported_unready_reason: String,
     outbox: mpsc::Sender<v1::AgentMessage>,
     sequence: u64,
     /// The send time of each unanswered acceptance or renewal, by sequence number, in milliseconds
@@ -99,12 +99,12 @@ impl Session<'_> {
     async fn run(
         &mut self,
         receiver: mpsc::Receiver<v1::AgentMessage>,
-        identity: Identity,
+        identity: AgentIdentity,
         progress: &mut mpsc::Receiver<(v1::Lease, v1::StepProgress)>,
         attempts: &mut JoinSet<()>,
         shutdown: &CancellationToken,
     ) -> Result<(), Status> {
-        self.say(Say::Hello(v1::Hello {
+        self.send(Say::Hello(v1::Hello {
             agent_id: identity.agent_id,
             incarnation: identity.incarnation,
             running: self.agent.held.leases(),
@@ -128,13 +128,13 @@ impl Session<'_> {
             tokio::select! {
                 biased;
                 () = shutdown.cancelled() => {
-                    self.say(Say::Drain(v1::Drain {}))?;
+                    self.send(Say::Drain(v1::Drain {}))?;
                     return self.drain(attempts, &mut inbox).await;
                 }
-                _ = ticks.tick() => self.renew().and_then(|()| self.tell_if_unfit())?,
+                _ = ticks.tick() => self.renew().and_then(|()| self.report_readiness())?,
                 message = inbox.message() => match message? {
                     Some(v1::CoordinatorMessage { message: Some(message) }) => {
-                        self.hear(message, attempts).await?;
+                        self.handle_message(message, attempts).await?;
                     }
                     // Ignore an unknown message type from a newer coordinator.
                     Some(v1::CoordinatorMessage { message: None }) => (),
@@ -158,7 +158,7 @@ impl Session<'_> {
         }
     }
 
-    fn say(&self, message: Say) -> Result<(), Status> {
+    fn send(&self, message: Say) -> Result<(), Status> {
         self.outbox
             .try_send(v1::AgentMessage { message: Some(message) })
             .map_err(|_| Status::unavailable("cannot send messages to the coordinator"))
@@ -166,7 +166,7 @@ impl Session<'_> {
 
     /// Allocates a sequence number and records the current time, from which the renewed lease is
     /// measured.
-    fn count(&mut self) -> u64 {
+    fn next_sequence(&mut self) -> u64 {
         self.sequence += 1;
         self.unanswered.insert(self.sequence, boottime_ms());
         self.sequence
@@ -178,7 +178,7 @@ impl Session<'_> {
         // If the agent knows only one coordinator, a new session would use the same connection. The
         // agent therefore waits one more renewal period for a TCP retransmission, until about the
         // time when its jobs freeze.
-        let is_alone = self.agent.agents.cluster().known().len() == 1;
+        let is_alone = self.agent.agents.cluster().known_endpoints().len() == 1;
         let silence_ms_max = SILENCE_MS_MAX + if is_alone { RENEW_PERIOD_MS } else { 0 };
         if oldest.is_some_and(|sent| boottime_ms() > sent + silence_ms_max) {
             return Err(Status::unavailable("the coordinator is not responding to lease renewals"));
@@ -187,25 +187,29 @@ impl Session<'_> {
         if leases.is_empty() {
             return Ok(());
         }
-        let sequence = self.count();
-        self.say(Say::Renew(v1::Renew { sequence, leases }))
+        let sequence = self.next_sequence();
+        self.send(Say::Renew(v1::Renew { sequence, leases }))
     }
 
-    fn tell_if_unfit(&mut self) -> Result<(), Status> {
-        let reason = self.agent.room.why_unfit().unwrap_or_default();
-        if reason == self.unfit {
+    fn report_readiness(&mut self) -> Result<(), Status> {
+        let reason = self.agent.disk_monitor.unready_reason().unwrap_or_default();
+        if reason == self.reported_unready_reason {
             return Ok(());
         }
-        self.unfit.clone_from(&reason);
-        self.say(Say::Unfit(v1::Unfit { reason }))
+        self.reported_unready_reason.clone_from(&reason);
+        self.send(Say::Unfit(v1::Unfit { reason }))
     }
 
-    async fn hear(&mut self, message: Hear, attempts: &mut JoinSet<()>) -> Result<(), Status> {
+    async fn handle_message(
+        &mut self,
+        message: Hear,
+        attempts: &mut JoinSet<()>,
+    ) -> Result<(), Status> {
         match message {
             Hear::Welcome(welcome) => self.welcome(welcome).await?,
             Hear::Offer(offer) => self.offer(offer, attempts)?,
             Hear::Renewed(renewed) => self.renewed(renewed).await,
-            Hear::Revoke(revoke) => self.refuse(&revoke.leases).await,
+            Hear::Revoke(revoke) => self.revoke(&revoke.leases).await,
             Hear::Cancel(cancel) => {
                 self.agent.held.cancel(cancel.lease.as_slice());
                 if let Some(held) =
@@ -214,7 +218,7 @@ impl Session<'_> {
                     held.signals.stop.cancel();
                 }
             }
-            Hear::Empty(empty) => self.agent.ordered(Some(empty)),
+            Hear::Empty(empty) => self.agent.set_drain_request(Some(empty)),
         }
         Ok(())
     }
@@ -223,7 +227,7 @@ impl Session<'_> {
     /// agent's state.
     async fn welcome(&mut self, welcome: v1::Welcome) -> Result<(), Status> {
         self.was_welcome = true;
-        self.agent.config.health.is_connected(true);
+        self.agent.config.health.set_connected(true);
         self.agent.agents.cluster().welcomed(&self.endpoint, &welcome.endpoints);
         let should: Vec<_> = welcome.leases.iter().map(key).collect();
         for held in self.agent.held.all() {
@@ -232,19 +236,19 @@ impl Session<'_> {
                     job = held.lease.job_id,
                     "the agent no longer holds the job's lease"
                 );
-                held.refuse().await;
+                held.revoke().await;
             }
         }
         self.agent.held.cancel(&welcome.cancelling);
-        self.agent.ordered(welcome.empty);
+        self.agent.set_drain_request(welcome.empty);
         // Report any problem immediately, because a pool treats a connected, healthy agent as proof
         // that its template works.
-        self.tell_if_unfit()?;
+        self.report_readiness()?;
         self.renew()?;
         let all = self.agent.held.all().into_iter().map(|held| held.progress());
         // Leave half of the outbox free for lease messages.
         for progress in all.filter(|it| !it.steps.is_empty()).take(OUTBOX_MAX / 2) {
-            let _ = self.say(Say::Progress(progress));
+            let _ = self.send(Say::Progress(progress));
         }
         Ok(())
     }
@@ -255,22 +259,22 @@ impl Session<'_> {
         };
         let reason = match self.agent.is_leaving() {
             true => Some("the agent is shutting down".to_owned()),
-            false => self.agent.room.decline(),
+            false => self.agent.disk_monitor.decline(),
         };
         // Never decline a lease that the agent already holds.
         if let Some(reason) = reason.filter(|_| self.agent.held.get(&lease).is_none()) {
             // Report the reason now, so that the recovery is also reported even if the problem is
             // brief.
-            self.tell_if_unfit()?;
-            return self.say(Say::Decline(v1::Decline { lease: Some(lease), reason }));
+            self.report_readiness()?;
+            return self.send(Say::Decline(v1::Decline { lease: Some(lease), reason }));
         }
         // A repeated offer means that the first acceptance was lost, so accept again without
         // starting a second attempt.
         if let Some(held) = self.agent.held.add(lease) {
             attempts.spawn(attempt(self.agent.clone(), held, offer));
         }
-        let sequence = self.count();
-        self.say(Say::Accept(v1::Accept { sequence, lease: Some(lease) }))
+        let sequence = self.next_sequence();
+        self.send(Say::Accept(v1::Accept { sequence, lease: Some(lease) }))
     }
 
     async fn renewed(&mut self, renewed: v1::Renewed) {
@@ -281,13 +285,13 @@ impl Session<'_> {
                 }
             }
         }
-        self.refuse(&renewed.refused).await;
+        self.revoke(&renewed.refused).await;
     }
 
-    async fn refuse(&self, leases: &[v1::Lease]) {
+    async fn revoke(&self, leases: &[v1::Lease]) {
         for lease in leases {
             if let Some(held) = self.agent.held.get(lease) {
-                held.refuse().await;
+                held.revoke().await;
             }
         }
     }
@@ -304,7 +308,7 @@ impl Session<'_> {
         // Leave half of the outbox free for lease messages.
         let room = self.outbox.capacity().saturating_sub(OUTBOX_MAX / 2);
         for progress in by_lease.into_values().take(room) {
-            let _ = self.say(Say::Progress(progress));
+            let _ = self.send(Say::Progress(progress));
         }
     }
 
@@ -315,7 +319,7 @@ impl Session<'_> {
         inbox: &mut tonic::Streaming<v1::CoordinatorMessage>,
     ) -> Result<(), Status> {
         for held in self.agent.held.all() {
-            held.leave();
+            held.stop_and_return();
         }
         let mut ticks = tokio::time::interval(Duration::from_millis(RENEW_PERIOD_MS));
         while !attempts.is_empty() {
@@ -324,7 +328,7 @@ impl Session<'_> {
                 _ = attempts.join_next() => (),
                 message = inbox.message() => match message?.map(|message| message.message) {
                     Some(Some(Hear::Renewed(renewed))) => self.renewed(renewed).await,
-                    Some(Some(Hear::Revoke(revoke))) => self.refuse(&revoke.leases).await,
+                    Some(Some(Hear::Revoke(revoke))) => self.revoke(&revoke.leases).await,
                     Some(_) => (),
                     None => return Ok(()),
                 },

@@ -14,8 +14,8 @@ pub(super) struct LeaseClock {
 
 impl LeaseClock {
     /// Sets the lease deadline. Zero means that there is no lease.
-    pub(super) fn lasts_until(&self, at_ms: u64) {
-        let lost_ms = self.lost_ms();
+    pub(super) fn set_deadline(&self, at_ms: u64) {
+        let lost_ms = self.frozen_ms();
         let mut state = self.state.lock();
         // Like the supervisor, never move the deadline earlier.
         let until = (at_ms > 0).then(|| state.0.map_or(at_ms, |old| old.max(at_ms)));
@@ -30,7 +30,7 @@ impl LeaseClock {
         self.state.lock().0
     }
 
-    pub(super) fn lost_ms(&self) -> u64 {
+    pub(super) fn frozen_ms(&self) -> u64 {
         let (until, lost_ms) = *self.state.lock();
         lost_ms + until.map_or(0, |until| boottime_ms().saturating_sub(until))
     }

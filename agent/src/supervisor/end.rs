@@ -47,7 +47,7 @@ impl Reaper {
 
     /// Kills all descendants and waits for them to exit. Returns the leftovers other than the
     /// processes in `own`, and the exit statuses of `own`.
-    pub(super) fn end_everything(&mut self, own: &[Pid]) -> (Leftovers, Vec<Reaped>) {
+    pub(super) fn kill_descendants(&mut self, own: &[Pid]) -> (Leftovers, Vec<Reaped>) {
         let give_up_at_ms = boottime_ms() + KILL_WAIT_MS_MAX;
         let mut left = Leftovers::default();
         let mut told: Vec<Pid> = Vec::new();
@@ -78,12 +78,12 @@ impl Reaper {
                 let _ = poll(&mut [], PollTimeout::from(REAP_POLL_MS));
             } else if !told.is_empty() {
                 // The job forks faster than the tree can be scanned.
-                self.sweep();
+                self.kill_user_processes();
             }
             told.extend(new);
         }
         // Also kill the user's processes that are no longer descendants of the supervisor.
-        self.sweep();
+        self.kill_user_processes();
         (left, ended)
     }
 
@@ -100,14 +100,14 @@ impl Reaper {
     }
 
     /// Kills all processes of the job's user with one system call, which a fork bomb cannot outrun.
-    fn sweep(&self) {
+    fn kill_user_processes(&self) {
         let (Some(user), root) = (self.user, Uid::from_raw(0)) else { return };
         // Switch to the job's user first, because `kill(-1)` as root would hit every process. Root
         // remains the saved UID, which allows switching back.
         if setresuid(user, user, root).is_err() {
             return;
         }
-        if has_no_rights() {
+        if has_no_capabilities() {
             let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
         }
         setresuid(root, root, root).expect("the saved id may always be taken back");
@@ -123,7 +123,7 @@ fn kill_all(pids: &[Pid]) -> Vec<Pid> {
 
 /// Whether this process has no effective capabilities. The kernel can be configured to keep them
 /// across a UID change.
-fn has_no_rights() -> bool {
+fn has_no_capabilities() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let rights = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     rights.is_some_and(|rights| rights.trim().bytes().all(|digit| digit == b'0'))

@@ -21,44 +21,44 @@ pub(crate) const OUTPUT_FRAME_BYTES_MAX: usize = 64 << 10;
 const HEADER_BYTES: usize = 5;
 
 /// Identifies one of the commands that run concurrently under a supervisor.
-pub(crate) type Line = u32;
+pub(crate) type CommandId = u32;
 
 /// A message from the agent to the supervisor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Order {
+pub(crate) enum Request {
     /// Runs a command.
-    Run(Line, Command),
+    Run(CommandId, Command),
     /// Cancels a command and its descendants.
-    Cancel(Line),
+    Cancel(CommandId),
     /// Sets the lease deadline, in milliseconds on `CLOCK_BOOTTIME`. Zero means that there is no
     /// lease.
     Deadline(u64),
     /// Sets the job's mount view. It must precede the job's first command.
-    Show(View),
+    SetView(View),
     /// Sets up the mount view immediately instead of with the first command.
-    Enter,
+    EnterView,
     /// Kills the job's remaining processes.
     EndJob,
     /// Ends the job without a response. Used after [`Report::NothingLeft`].
-    Leave,
+    EndJobSilently,
     /// Kills all processes immediately, because the lease was revoked.
     Fence,
     /// Cancels current and future commands with a shorter grace period, because the machine is
     /// about to shut down.
-    Hurry,
+    CancelForShutdown,
 }
 
 /// A message from the supervisor to the agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Report {
-    Output(Line, Stream, Vec<u8>),
+    Output(CommandId, Stream, Vec<u8>),
     /// All output that both streams held at one moment has been sent.
-    Flush(Line),
+    Flush(CommandId),
     /// Sent before a command's exit status if the job has no other processes, so that ending the
     /// job would have nothing to kill or report.
-    Last(Line),
-    Exited(Line, Exit),
-    NotStarted(Line, NotStarted),
+    NothingLeft(CommandId),
+    Exited(CommandId, Exit),
+    NotStarted(CommandId, NotStarted),
     /// The job's processes are gone, except for the listed survivors.
     JobEnded(Leftovers),
     Frozen,
@@ -72,7 +72,7 @@ pub(crate) struct NotStarted {
     pub(crate) reason: String,
 }
 
-impl Order {
+impl Request {
     pub(crate) fn encode(&self) -> Vec<u8> {
         match self {
             Self::Run(line, command) => frame(1, &of(*line, &json(command))),
@@ -80,16 +80,16 @@ impl Order {
             Self::Deadline(at_ms) => frame(3, &at_ms.to_le_bytes()),
             Self::EndJob => frame(4, &[]),
             Self::Fence => frame(5, &[]),
-            Self::Hurry => frame(6, &[]),
-            Self::Show(view) => frame(7, &json(view)),
-            Self::Enter => frame(8, &[]),
-            Self::Leave => frame(9, &[]),
+            Self::CancelForShutdown => frame(6, &[]),
+            Self::SetView(view) => frame(7, &json(view)),
+            Self::EnterView => frame(8, &[]),
+            Self::EndJobSilently => frame(9, &[]),
         }
     }
 
     fn decode(kind: u8, payload: &[u8]) -> io::Result<Self> {
         let line = || payload.split_first_chunk().ok_or_else(|| invalid("line"));
-        let of = |line: &[u8; 4]| Line::from_le_bytes(*line);
+        let of = |line: &[u8; 4]| CommandId::from_le_bytes(*line);
         match kind {
             1 => Ok(Self::Run(of(line()?.0), serde_json::from_slice(line()?.1)?)),
             2 => Ok(Self::Cancel(of(line()?.0))),
@@ -99,10 +99,10 @@ impl Order {
             }
             4 => Ok(Self::EndJob),
             5 => Ok(Self::Fence),
-            6 => Ok(Self::Hurry),
-            7 => Ok(Self::Show(serde_json::from_slice(payload)?)),
-            8 => Ok(Self::Enter),
-            9 => Ok(Self::Leave),
+            6 => Ok(Self::CancelForShutdown),
+            7 => Ok(Self::SetView(serde_json::from_slice(payload)?)),
+            8 => Ok(Self::EnterView),
+            9 => Ok(Self::EndJobSilently),
             _ => Err(invalid("request type")),
         }
     }
@@ -110,11 +110,11 @@ impl Order {
 
 impl Report {
     /// Returns the command that this report concerns, or `None` if it concerns the whole job.
-    pub(super) fn line(&self) -> Option<Line> {
+    pub(super) fn command_id(&self) -> Option<CommandId> {
         match self {
             Self::Output(line, ..)
             | Self::Flush(line)
-            | Self::Last(line)
+            | Self::NothingLeft(line)
             | Self::Exited(line, _)
             | Self::NotStarted(line, _) => Some(*line),
             Self::JobEnded(_) | Self::Frozen | Self::Thawed => None,
@@ -126,7 +126,7 @@ impl Report {
             Self::Output(line, Stream::Out, bytes) => frame(1, &of(*line, bytes)),
             Self::Output(line, Stream::Err, bytes) => frame(7, &of(*line, bytes)),
             Self::Flush(line) => frame(8, &line.to_le_bytes()),
-            Self::Last(line) => frame(9, &line.to_le_bytes()),
+            Self::NothingLeft(line) => frame(9, &line.to_le_bytes()),
             Self::Exited(line, exit) => frame(2, &of(*line, &json(exit))),
             Self::NotStarted(line, why) => frame(3, &of(*line, &json(why))),
             Self::JobEnded(left) => frame(4, &json(left)),
@@ -137,12 +137,12 @@ impl Report {
 
     fn decode(kind: u8, payload: &[u8]) -> io::Result<Self> {
         let line = || payload.split_first_chunk().ok_or_else(|| invalid("line"));
-        let of = |line: &[u8; 4]| Line::from_le_bytes(*line);
+        let of = |line: &[u8; 4]| CommandId::from_le_bytes(*line);
         match kind {
             1 => Ok(Self::Output(of(line()?.0), Stream::Out, line()?.1.to_vec())),
             7 => Ok(Self::Output(of(line()?.0), Stream::Err, line()?.1.to_vec())),
             8 => Ok(Self::Flush(of(line()?.0))),
-            9 => Ok(Self::Last(of(line()?.0))),
+            9 => Ok(Self::NothingLeft(of(line()?.0))),
             2 => Ok(Self::Exited(of(line()?.0), serde_json::from_slice(line()?.1)?)),
             3 => Ok(Self::NotStarted(of(line()?.0), serde_json::from_slice(line()?.1)?)),
             4 => Ok(Self::JobEnded(serde_json::from_slice(payload)?)),
@@ -173,12 +173,12 @@ impl FrameBuffer {
     }
 
     /// Returns the next request, if its frame is complete.
-    pub(crate) fn order(&mut self) -> io::Result<Option<Order>> {
-        self.next(Order::decode)
+    pub(crate) fn next_request(&mut self) -> io::Result<Option<Request>> {
+        self.next(Request::decode)
     }
 
     /// Returns the next report, if its frame is complete.
-    pub(crate) fn report(&mut self) -> io::Result<Option<Report>> {
+    pub(crate) fn next_report(&mut self) -> io::Result<Option<Report>> {
         self.next(Report::decode)
     }
 
@@ -209,7 +209,7 @@ fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn of(line: Line, payload: &[u8]) -> Vec<u8> {
+fn of(line: CommandId, payload: &[u8]) -> Vec<u8> {
     [&line.to_le_bytes(), payload].concat()
 }
 
@@ -228,22 +228,22 @@ mod tests {
     #[test]
     fn frames_arrive_whole_however_they_are_cut() {
         let orders = [
-            Order::Run(2, Command { argv: vec!["true".into()], ..Command::default() }),
-            Order::Cancel(2),
-            Order::Deadline(7),
-            Order::Show(View::default()),
-            Order::Enter,
-            Order::EndJob,
-            Order::Leave,
-            Order::Fence,
-            Order::Hurry,
+            Request::Run(2, Command { argv: vec!["true".into()], ..Command::default() }),
+            Request::Cancel(2),
+            Request::Deadline(7),
+            Request::SetView(View::default()),
+            Request::EnterView,
+            Request::EndJob,
+            Request::EndJobSilently,
+            Request::Fence,
+            Request::CancelForShutdown,
         ];
-        let wire: Vec<u8> = orders.iter().flat_map(Order::encode).collect();
+        let wire: Vec<u8> = orders.iter().flat_map(Request::encode).collect();
         for piece in [1, 3, wire.len()] {
             let (mut buffer, mut seen) = (FrameBuffer::default(), Vec::new());
             for bytes in wire.chunks(piece) {
                 buffer.extend(bytes);
-                while let Some(order) = buffer.order().unwrap() {
+                while let Some(order) = buffer.next_request().unwrap() {
                     seen.push(order);
                 }
             }
@@ -252,34 +252,34 @@ mod tests {
     }
 
     #[test]
-    fn a_command_is_understood_as_agents_of_earlier_versions_say_it() {
+    fn command_from_an_older_agent_is_decoded() {
         let said = br#"{"argv":["true"],"env":[["A","b"]],"cwd":"/w","user":null,"timeout":null}"#;
         let (argv, env) = (vec!["true".into()], vec![("A".into(), "b".into())]);
         let command = Command { argv, env, cwd: "/w".into(), ..Command::default() };
-        assert_eq!(Order::decode(1, &of(2, said)).unwrap(), Order::Run(2, command));
+        assert_eq!(Request::decode(1, &of(2, said)).unwrap(), Request::Run(2, command));
     }
 
     #[test]
-    fn a_long_stream_is_not_kept() {
+    fn buffer_stays_small_on_a_long_stream() {
         let report = Report::Output(0, Stream::Out, vec![7; OUTPUT_FRAME_BYTES_MAX - 1]).encode();
         let mut buffer = FrameBuffer::default();
         buffer.extend(&report[..100]);
         for _ in 0..100 {
             buffer.extend(&report[100..]);
             buffer.extend(&report[..100]);
-            assert!(buffer.report().unwrap().is_some());
+            assert!(buffer.next_report().unwrap().is_some());
             assert!(buffer.bytes.len() < 4 * OUTPUT_FRAME_BYTES_MAX, "{}", buffer.bytes.len());
         }
     }
 
     #[test]
-    fn nonsense_is_refused() {
+    fn malformed_frames_are_rejected() {
         for bad in
             [&[255, 255, 255, 255, 1][..], &[0, 0, 0, 0, 99], &[1, 0, 0, 0, 3, 0], &[0, 0, 0, 0, 2]]
         {
             let mut buffer = FrameBuffer::default();
             buffer.extend(bad);
-            assert!(buffer.order().is_err());
+            assert!(buffer.next_request().is_err());
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn is_for_loader((name, _): &&(String, String)) -> bool {
 
 /// Returns the subcommand's arguments. Loader variables are passed as arguments, so that they apply
 /// only to the target program.
-pub(super) fn words(
+pub(super) fn subcommand_arguments(
     (user, group): (u32, u32),
     groups: &[u32],
     env: &[(String, String)],

@@ -18,11 +18,11 @@ use nix::unistd::{Pid, dup2_stdin, dup2_stdout};
 use steading_model::limits::FROZEN_MS_MAX;
 
 use super::end::Reaper;
-use super::frames::{FrameBuffer, Line, NotStarted, OUTPUT_FRAME_BYTES_MAX, Order, Report};
-use super::running::Running;
-use super::start::{Inherited, OOM_SCORE_FILE, Options, settle};
-use super::streams::{Held, read_both};
-use super::system::{Piece, Reaped, read_some, reap_one, set_nonblocking, spawn};
+use super::frames::{CommandId, FrameBuffer, NotStarted, OUTPUT_FRAME_BYTES_MAX, Report, Request};
+use super::running::RunningCommand;
+use super::start::{Inherited, OOM_SCORE_FILE, Options, set_up_process};
+use super::streams::{PendingFlush, read_both};
+use super::system::{PipeRead, Reaped, read_some, reap_one, set_nonblocking, spawn};
 use super::tree::{descendants, signal_all, stop_all};
 use crate::clock::boottime_ms;
 use crate::process::{Command, Exit, Leftovers};
@@ -34,7 +34,7 @@ const BACKLOG_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum amount read from a pipe after its command has exited, in bytes. This is the most that a
 /// pipe can hold. A background process could otherwise keep writing forever.
-const LAST_WORDS_BYTES_MAX: usize = 1 << 20;
+const FINAL_READ_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum poll timeout while a timer is pending, in milliseconds. Deadlines advance during
 /// suspend, but poll's clock does not.
@@ -46,9 +46,9 @@ const OOM_SCORE: &str = "500";
 
 /// Runs the supervisor until the agent closes its pipe.
 pub(super) fn main(options: &Options) -> ExitCode {
-    let served = Host::prepare(options).and_then(|mut host| {
+    let served = EventLoop::prepare(options).and_then(|mut host| {
         let served = host.serve();
-        host.reaper.end_everything(&[]);
+        host.reaper.kill_descendants(&[]);
         served
     });
     match served {
@@ -60,8 +60,8 @@ pub(super) fn main(options: &Options) -> ExitCode {
     }
 }
 
-struct Host {
-    orders: File,
+struct EventLoop {
+    requests: File,
     inbox: FrameBuffer,
     reports: File,
     backlog: Vec<u8>,
@@ -70,11 +70,11 @@ struct Host {
     /// Becomes readable when a child exits.
     children: UnixStream,
     /// The running commands, at most one per command ID.
-    running: Vec<Running>,
+    running: Vec<RunningCommand>,
     /// Commands received while frozen, which start when the job resumes.
-    waiting: Vec<(Line, Command)>,
+    waiting: Vec<(CommandId, Command)>,
     /// Set during a shutdown, when cancelled commands get a shorter grace period.
-    hurry: bool,
+    shutting_down: bool,
     /// Pipes of finished commands that background processes still hold open. Their output is read
     /// and discarded, so that a server left running by a step does not get SIGPIPE.
     strays: Vec<PipeReader>,
@@ -91,9 +91,9 @@ struct Host {
     inherited: Inherited,
 }
 
-impl Host {
+impl EventLoop {
     fn prepare(options: &Options) -> io::Result<Self> {
-        let (children, oom_score) = settle(options)?;
+        let (children, oom_score) = set_up_process(options)?;
         let orders = File::from(io::stdin().as_fd().try_clone_to_owned()?);
         let reports = File::from(io::stdout().as_fd().try_clone_to_owned()?);
         // Redirect the standard streams, so that writes to a path such as `/proc/1/fd/1` cannot
@@ -104,7 +104,7 @@ impl Host {
         set_nonblocking(orders.as_fd())?;
         set_nonblocking(reports.as_fd())?;
         Ok(Self {
-            orders,
+            requests: orders,
             inbox: FrameBuffer::default(),
             reports,
             backlog: Vec::new(),
@@ -112,7 +112,7 @@ impl Host {
             children,
             running: Vec::new(),
             waiting: Vec::new(),
-            hurry: false,
+            shutting_down: false,
             strays: Vec::new(),
             deadline_ms: None,
             frozen_since_ms: None,
@@ -127,7 +127,7 @@ impl Host {
     fn serve(&mut self) -> io::Result<()> {
         loop {
             let ready = self.wait()?;
-            if ready.agent_gone || (ready.orders && !self.read_orders()?) {
+            if ready.agent_gone || (ready.requests && !self.read_requests()?) {
                 return Ok(());
             }
             if ready.output {
@@ -137,18 +137,19 @@ impl Host {
                 self.drop_stray_output();
             }
             self.reap();
-            self.keep_time();
-            self.tell_if_over();
+            self.run_timers();
+            self.report_finished();
             self.write_reports()?;
         }
     }
 
     fn wait(&mut self) -> io::Result<Ready> {
         let room = self.backlog.len() < BACKLOG_BYTES_MAX;
-        let reads_on = room && self.running.iter().any(|running| running.held != Held::Nothing);
+        let reads_on = room
+            && self.running.iter().any(|running| running.pending_flush != PendingFlush::Nothing);
         let timeout = if reads_on { PollTimeout::ZERO } else { self.next_wake_ms() };
         let mut fds = vec![
-            PollFd::new(self.orders.as_fd(), PollFlags::POLLIN),
+            PollFd::new(self.requests.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.children.as_fd(), PollFlags::POLLIN),
         ];
         let want_write = !self.backlog.is_empty();
@@ -168,7 +169,7 @@ impl Host {
         Ok(Ready {
             // The agent has closed the read end of the report pipe.
             agent_gone: fds[2].revents().is_some_and(|flags| flags.contains(PollFlags::POLLERR)),
-            orders: any(&fds[0]),
+            requests: any(&fds[0]),
             output: reads_on || fds[first_pipe..first_stray].iter().any(any),
             strays: fds[first_stray..].iter().any(any),
         })
@@ -176,7 +177,7 @@ impl Host {
 
     fn next_wake_ms(&mut self) -> PollTimeout {
         let now = boottime_ms();
-        let kept = self.namespaces.keep_new();
+        let kept = self.namespaces.drop_expired();
         let mut wake: Option<u64> = None;
         let mut at = |when: Option<u64>| wake = wake.into_iter().chain(when).min();
         at(kept.map(|left| now + left.as_millis() as u64 + 1));
@@ -184,7 +185,7 @@ impl Host {
             Some(since) => at(Some(since + FROZEN_MS_MAX)),
             None => {
                 at(self.deadline_ms);
-                at(self.running.iter().filter_map(Running::next_wake_ms).min());
+                at(self.running.iter().filter_map(RunningCommand::next_wake_ms).min());
             }
         }
         match wake {
@@ -197,9 +198,9 @@ impl Host {
     }
 
     /// Reads and handles the agent's requests. Returns false if the agent has closed the pipe.
-    fn read_orders(&mut self) -> io::Result<bool> {
+    fn read_requests(&mut self) -> io::Result<bool> {
         loop {
-            match self.orders.read(&mut self.bytes) {
+            match self.requests.read(&mut self.bytes) {
                 Ok(0) => return Ok(false),
                 Ok(len) => self.inbox.extend(&self.bytes[..len]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -207,34 +208,34 @@ impl Host {
                 Err(error) => return Err(error),
             }
         }
-        while let Some(order) = self.inbox.order()? {
+        while let Some(order) = self.inbox.next_request()? {
             // Check the deadline first, so that no command starts after an expired deadline in the
             // same batch.
-            self.keep_time();
-            self.obey(order)?;
+            self.run_timers();
+            self.handle_request(order)?;
         }
         Ok(true)
     }
 
-    fn obey(&mut self, order: Order) -> io::Result<()> {
+    fn handle_request(&mut self, order: Request) -> io::Result<()> {
         match order {
-            Order::Run(line, command) if self.frozen_since_ms.is_some() => {
+            Request::Run(line, command) if self.frozen_since_ms.is_some() => {
                 self.waiting.push((line, command));
             }
-            Order::Run(line, command) => self.start(line, &command)?,
-            Order::Show(view) => self.namespaces.want(view),
-            Order::Enter => self.namespaces.enter()?,
-            Order::Cancel(line) => self.cancel(|of| of == line),
-            Order::Hurry => {
-                self.hurry = true;
+            Request::Run(line, command) => self.start(line, &command)?,
+            Request::SetView(view) => self.namespaces.set_view(view),
+            Request::EnterView => self.namespaces.enter()?,
+            Request::Cancel(line) => self.cancel(|of| of == line),
+            Request::CancelForShutdown => {
+                self.shutting_down = true;
                 self.cancel(|_| true);
             }
-            Order::Deadline(0) => {
-                self.hurry = false;
+            Request::Deadline(0) => {
+                self.shutting_down = false;
                 self.deadline_ms = None;
                 self.thaw()?;
             }
-            Order::Deadline(at_ms) => {
+            Request::Deadline(at_ms) => {
                 // Never move the deadline earlier, because renewals can arrive out of order.
                 let at_ms = self.deadline_ms.map_or(at_ms, |old| old.max(at_ms));
                 self.deadline_ms = Some(at_ms);
@@ -242,28 +243,28 @@ impl Host {
                     self.thaw()?;
                 }
             }
-            Order::Leave => self.leave()?,
-            Order::EndJob => {
-                let left = self.end_everything();
+            Request::EndJobSilently => self.reset_job_state()?,
+            Request::EndJob => {
+                let left = self.kill_all();
                 let left = Leftovers { changed: self.inherited.has_changed(), ..left };
-                self.leave()?;
+                self.reset_job_state()?;
                 self.report(&Report::JobEnded(left));
             }
-            Order::Fence => self.fence(),
+            Request::Fence => self.fence(),
         }
         Ok(())
     }
 
     /// Resets the per-job state once all of the job's processes are gone.
-    fn leave(&mut self) -> io::Result<()> {
+    fn reset_job_state(&mut self) -> io::Result<()> {
         self.strays.clear();
-        self.hurry = false;
+        self.shutting_down = false;
         self.deadline_ms = None;
         self.frozen_since_ms = None;
         self.namespaces.leave()
     }
 
-    fn start(&mut self, line: Line, command: &Command) -> io::Result<()> {
+    fn start(&mut self, line: CommandId, command: &Command) -> io::Result<()> {
         if !command.outside {
             self.namespaces.enter()?;
         }
@@ -284,8 +285,8 @@ impl Host {
         match spawned {
             Ok(spawned) => {
                 let timeout_ms = command.timeout.map(|timeout| timeout.as_millis() as u64);
-                let mut new = Running::new(line, spawned, earlier, timeout_ms);
-                self.running.iter_mut().for_each(|other| other.runs_beside(&mut new));
+                let mut new = RunningCommand::new(line, spawned, earlier, timeout_ms);
+                self.running.iter_mut().for_each(|other| other.mark_concurrent(&mut new));
                 self.running.push(new);
             }
             Err(error) => {
@@ -297,15 +298,15 @@ impl Host {
         Ok(())
     }
 
-    fn cancel(&mut self, is_meant: impl Fn(Line) -> bool) {
+    fn cancel(&mut self, is_meant: impl Fn(CommandId) -> bool) {
         for (line, _) in
             self.waiting.extract_if(.., |(line, _)| is_meant(*line)).collect::<Vec<_>>()
         {
             self.report(&Report::Exited(line, Exit { cancelled: true, ..Exit::default() }));
         }
-        for running in self.running.iter_mut().filter(|running| is_meant(running.line)) {
+        for running in self.running.iter_mut().filter(|running| is_meant(running.command_id)) {
             running.exit.cancelled |= running.pid().is_some();
-            running.stop(self.hurry);
+            running.stop(self.shutting_down);
         }
     }
 
@@ -317,18 +318,18 @@ impl Host {
         for running in &mut self.running {
             running.exit.fenced |= running.pid().is_some();
         }
-        self.end_everything();
+        self.kill_all();
         self.frozen_since_ms = None;
         self.deadline_ms = None;
     }
 
     /// Kills the whole process tree, and reports the exit of each running command.
-    fn end_everything(&mut self) -> Leftovers {
-        let own: Vec<Pid> = self.running.iter().filter_map(Running::pid).collect();
-        let (left, ended) = self.reaper.end_everything(&own);
+    fn kill_all(&mut self) -> Leftovers {
+        let own: Vec<Pid> = self.running.iter().filter_map(RunningCommand::pid).collect();
+        let (left, ended) = self.reaper.kill_descendants(&own);
         self.strays.clear();
         ended.into_iter().for_each(|status| self.ended(status));
-        self.tell_ends(|running| running.pid().is_none());
+        self.report_exits(|running| running.pid().is_none());
         left
     }
 
@@ -343,7 +344,7 @@ impl Host {
         };
         signal_all(&descendants(Pid::this()), Signal::SIGCONT);
         let lost_ms = boottime_ms().saturating_sub(since);
-        self.running.iter_mut().for_each(|running| running.lost(lost_ms));
+        self.running.iter_mut().for_each(|running| running.postpone_timers(lost_ms));
         self.report(&Report::Thawed);
         for (line, command) in std::mem::take(&mut self.waiting) {
             self.start(line, &command)?;
@@ -352,7 +353,7 @@ impl Host {
     }
 
     /// Handles expired timers: the lease deadline, the limit on frozen time, and command timeouts.
-    fn keep_time(&mut self) {
+    fn run_timers(&mut self) {
         let now = boottime_ms();
         if let Some(since) = self.frozen_since_ms {
             if now >= since.saturating_add(FROZEN_MS_MAX) {
@@ -370,7 +371,7 @@ impl Host {
             self.report(&Report::Frozen);
             return;
         }
-        self.running.iter_mut().for_each(|running| running.keep_time(now, self.hurry));
+        self.running.iter_mut().for_each(|running| running.run_timers(now, self.shutting_down));
     }
 
     fn reap(&mut self) {
@@ -381,34 +382,34 @@ impl Host {
         }
     }
 
-    fn tell_if_over(&mut self) {
+    fn report_finished(&mut self) {
         // Stop the clock while frozen, because frozen processes cannot finish writing their output.
         let now = self.frozen_since_ms.unwrap_or_else(boottime_ms);
-        self.tell_ends(|running| running.is_over(now));
+        self.report_exits(|running| running.is_over(now));
     }
 
-    fn tell_ends(&mut self, is_over: impl Fn(&Running) -> bool) {
+    fn report_exits(&mut self, is_over: impl Fn(&RunningCommand) -> bool) {
         for running in self.running.extract_if(.., |running| is_over(running)).collect::<Vec<_>>() {
-            self.tell_end(running);
+            self.report_exit(running);
         }
     }
 
     /// Sends a command's remaining output, followed by its exit status.
-    fn tell_end(&mut self, mut running: Running) {
-        let line = running.line;
+    fn report_exit(&mut self, mut running: RunningCommand) {
+        let line = running.command_id;
         for (stream, mut pipe) in running.pipes.drain(..) {
-            let mut left = LAST_WORDS_BYTES_MAX;
+            let mut left = FINAL_READ_BYTES_MAX;
             let open = loop {
                 match read_some(&mut pipe, &mut self.bytes) {
-                    Piece::Bytes(len) => {
+                    PipeRead::Bytes(len) => {
                         self.report(&Report::Output(line, stream, self.bytes[..len].to_vec()));
                         left = left.saturating_sub(len);
                         if left == 0 {
                             break true;
                         }
                     }
-                    Piece::Nothing => break true,
-                    Piece::End => break false,
+                    PipeRead::Nothing => break true,
+                    PipeRead::End => break false,
                 }
             };
             if open {
@@ -416,21 +417,22 @@ impl Host {
             }
         }
         if self.reaper.has_nothing() && !self.inherited.has_changed() {
-            self.report(&Report::Last(line));
+            self.report(&Report::NothingLeft(line));
         }
         self.report(&Report::Exited(line, running.exit));
     }
 
     fn read_output(&mut self) {
         let is_alone = self.running.len() == 1;
-        for Running { line, pipes, held, .. } in &mut self.running {
+        for RunningCommand { command_id: line, pipes, pending_flush: held, .. } in &mut self.running
+        {
             let reports = held.turn(*line, read_both(pipes, &mut self.bytes), is_alone);
             reports.iter().for_each(|it| self.backlog.extend_from_slice(&it.encode()));
         }
     }
 
     fn drop_stray_output(&mut self) {
-        self.strays.retain_mut(|pipe| !matches!(read_some(pipe, &mut self.bytes), Piece::End));
+        self.strays.retain_mut(|pipe| !matches!(read_some(pipe, &mut self.bytes), PipeRead::End));
     }
 
     fn report(&mut self, report: &Report) {
@@ -453,7 +455,7 @@ impl Host {
 /// The event sources that `poll` reported as ready.
 struct Ready {
     agent_gone: bool,
-    orders: bool,
+    requests: bool,
     output: bool,
     strays: bool,
 }

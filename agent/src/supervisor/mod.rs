@@ -29,14 +29,14 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 pub use crate::clock::boottime_ms;
-use frames::{Order, Report};
+use frames::{Report, Request};
 pub use lease::LeaseHandle;
-use reports::Ear;
+use reports::ReportReceiver;
 pub(crate) use tree::descendants;
 
 use crate::clock::sleep_until;
 pub use crate::limits::SUB_COMMAND;
-use crate::limits::{Confinement, GROUP_FLAG, SlotGroup};
+use crate::limits::{Confinement, GROUP_FLAG, SlotCgroup};
 use crate::process::{Command, Exit, Leftovers, OutputSink, SupervisorError};
 use crate::view::{self, View};
 
@@ -78,7 +78,7 @@ pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
         } else if let Some(number) = argument.strip_prefix(USER_FLAG) {
             options.user = number.parse().ok();
         } else if let Some(json) = argument.strip_prefix(TRY_FLAG) {
-            return view::attempt(json);
+            return view::probe(json);
         }
     }
     host::main(&options)
@@ -90,7 +90,7 @@ pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
 /// # Errors
 ///
 /// A message for the user that explains the failure.
-pub(crate) fn can_show(program: &[String], view: &View) -> Result<(), String> {
+pub(crate) fn probe_view(program: &[String], view: &View) -> Result<(), String> {
     let (name, arguments) = program.split_first().ok_or("no program to run the check with")?;
     let json = serde_json::to_string(view).map_err(|error| error.to_string())?;
     let tried = std::process::Command::new(name)
@@ -106,10 +106,10 @@ pub(crate) fn can_show(program: &[String], view: &View) -> Result<(), String> {
 }
 
 /// The stream on which a supervisor receives requests.
-pub(crate) type Orders = Box<dyn AsyncWrite + Send + Unpin>;
+pub(crate) type RequestWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
 /// The stream on which a supervisor sends reports.
-pub(crate) type Reports = Box<dyn AsyncRead + Send + Unpin>;
+pub(crate) type ReportReader = Box<dyn AsyncRead + Send + Unpin>;
 
 /// The agent's handle to a supervisor process. Dropping it kills the supervised processes.
 pub struct Supervisor {
@@ -119,20 +119,20 @@ pub struct Supervisor {
     /// The supervisor's process ID on this machine.
     id: Option<u32>,
     lease: LeaseHandle,
-    ear: Ear,
+    reports: ReportReceiver,
     /// Whether a process has been started since the last job ended.
     ran: bool,
     /// The mount view of the job's processes. `None` shows the machine as it is.
     view: Option<View>,
     /// Whether a process of the job had access to the job's directories.
-    seen: bool,
+    accessed_workspace: bool,
     bound: bool,
     /// Whether no processes remained when the last command exited.
     is_empty: bool,
     /// Whether other handles may run commands for the job; see [`Supervisor::concurrent_handle`].
     is_shared: bool,
     /// The cgroup of the supervised processes.
-    group: Option<SlotGroup>,
+    group: Option<SlotCgroup>,
 }
 
 impl fmt::Debug for Supervisor {
@@ -163,7 +163,7 @@ impl Supervisor {
             .args(confinement.restrict.then_some(RESTRICT_FLAG))
             .args(confinement.processes.map(|number| format!("{PROCESSES_FLAG}{number}")))
             .args(confinement.user.map(|user| format!("{USER_FLAG}{user}")))
-            .args(confinement.group.iter().flat_map(SlotGroup::arguments))
+            .args(confinement.group.iter().flat_map(SlotCgroup::arguments))
             .envs(environment.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -171,7 +171,7 @@ impl Supervisor {
             .map_err(failed)?;
         let orders = process.stdin.take().expect("standard input was asked to be a pipe");
         let reports = process.stdout.take().expect("standard output was asked to be a pipe");
-        let supervisor = Self::over(Box::new(orders), Box::new(reports));
+        let supervisor = Self::from_streams(Box::new(orders), Box::new(reports));
         supervisor.lease.mark_idle();
         let (id, group) = (process.id(), confinement.group.clone());
         Ok(Self { process: Some(process), id, group, ..supervisor })
@@ -179,16 +179,16 @@ impl Supervisor {
 
     /// Creates a handle to a supervisor that is already running. The supervisor exits when `orders`
     /// is closed.
-    pub(crate) fn over(orders: Orders, reports: Reports) -> Self {
+    pub(crate) fn from_streams(orders: RequestWriter, reports: ReportReader) -> Self {
         let lease = LeaseHandle::new(orders);
         Self {
             process: None,
             id: None,
             lease,
-            ear: Ear::new(reports),
+            reports: ReportReceiver::new(reports),
             ran: false,
             view: None,
-            seen: false,
+            accessed_workspace: false,
             bound: false,
             is_empty: false,
             is_shared: false,
@@ -197,7 +197,7 @@ impl Supervisor {
     }
 
     /// Records the cgroup of a supervisor that was placed in it by a container engine.
-    pub(crate) fn held_by(&mut self, group: Option<SlotGroup>) {
+    pub(crate) fn set_cgroup(&mut self, group: Option<SlotCgroup>) {
         self.group = group;
     }
 
@@ -206,20 +206,20 @@ impl Supervisor {
     /// # Errors
     ///
     /// The supervisor has exited.
-    pub(crate) async fn beside(&mut self) -> Result<Self, SupervisorError> {
-        let ear = self.ear.another();
+    pub(crate) async fn concurrent_handle(&mut self) -> Result<Self, SupervisorError> {
+        let ear = self.reports.for_new_command();
         self.is_shared = true;
-        self.see();
-        let order = self.first_order();
+        self.mark_workspace_accessed();
+        let order = self.view_request();
         self.lease.send_encoded(&order).await?;
         Ok(Self {
             process: None,
             id: self.id,
             lease: self.lease.clone(),
-            ear,
+            reports: ear,
             ran: true,
             view: None,
-            seen: true,
+            accessed_workspace: true,
             bound: self.bound,
             is_empty: false,
             is_shared: true,
@@ -228,20 +228,20 @@ impl Supervisor {
     }
 
     /// Records that the job's processes have access to its directories.
-    fn see(&mut self) {
-        self.seen = true;
+    fn mark_workspace_accessed(&mut self) {
+        self.accessed_workspace = true;
         self.bound |= self.view.is_some() && !geteuid().is_root();
     }
 
     /// Returns the encoded request that sets the mount view, if this is the job's first command.
-    fn first_order(&mut self) -> Vec<u8> {
+    fn view_request(&mut self) -> Vec<u8> {
         let is_first = !std::mem::replace(&mut self.ran, true);
         let view = self.view.as_ref().filter(|_| is_first);
-        view.map(|view| Order::Show(view.clone()).encode()).unwrap_or_default()
+        view.map(|view| Request::SetView(view.clone()).encode()).unwrap_or_default()
     }
 
     /// Waits until the supervisor has processed all earlier requests.
-    pub(crate) async fn answers(&mut self) -> Result<(), SupervisorError> {
+    pub(crate) async fn sync(&mut self) -> Result<(), SupervisorError> {
         self.ran = true;
         self.end_job().await.map(drop)
     }
@@ -252,12 +252,12 @@ impl Supervisor {
     /// # Errors
     ///
     /// The mounts cannot be created. The supervisor is then unusable.
-    pub async fn rehearse(&mut self, view: Option<View>) -> Result<(), SupervisorError> {
-        self.show(view);
-        self.see();
-        let orders = [self.first_order(), Order::Enter.encode()].concat();
+    pub async fn prepare_view(&mut self, view: Option<View>) -> Result<(), SupervisorError> {
+        self.set_view(view);
+        self.mark_workspace_accessed();
+        let orders = [self.view_request(), Request::EnterView.encode()].concat();
         self.lease.send_encoded(&orders).await?;
-        self.answers().await
+        self.sync().await
     }
 
     /// Returns a handle for updating the lease while a command runs.
@@ -272,14 +272,14 @@ impl Supervisor {
 
     /// Sets the mount view of the next job. `None` shows the machine as it is. The mounts are
     /// created with the job's first process.
-    pub fn show(&mut self, view: Option<View>) {
+    pub fn set_view(&mut self, view: Option<View>) {
         self.view = view;
     }
 
     /// Whether a process of the job had access to the job's directories. Sandboxed processes do not
     /// count.
-    pub fn was_seen(&self) -> bool {
-        self.seen
+    pub fn has_accessed_workspace(&self) -> bool {
+        self.accessed_workspace
     }
 
     /// Whether the supervisor has entered a user namespace, which it cannot leave. Set-uid binaries
@@ -318,19 +318,19 @@ impl Supervisor {
         let timeout = command.timeout.filter(|_| self.id.is_none());
         let mut silent_at = timeout.map(|timeout| Instant::now() + timeout + SILENCE_MAX);
         let mut frozen = self.lease.frozen();
-        let mut ear = self.ear.another();
-        let line = ear.line;
-        let order = Order::Run(line, command).encode();
+        let mut ear = self.reports.for_new_command();
+        let line = ear.command_id;
+        let order = Request::Run(line, command).encode();
         if order.len() > frames::FRAME_BYTES_MAX {
             let reason = "its arguments and environment are too large".to_owned();
             return Err(SupervisorError::NotStarted { program, reason });
         }
         if sees {
-            self.see();
+            self.mark_workspace_accessed();
         }
-        let order = [self.first_order(), order].concat();
-        let kills = self.group.as_ref().map_or(0, SlotGroup::oom_kills);
-        let refused = self.group.as_ref().map_or(0, SlotGroup::refused_processes);
+        let order = [self.view_request(), order].concat();
+        let kills = self.group.as_ref().map_or(0, SlotCgroup::oom_kills);
+        let refused = self.group.as_ref().map_or(0, SlotCgroup::refused_processes);
         self.lease.send_encoded(&order).await?;
         let was_alone = ear.is_alone();
         let mut told = false;
@@ -343,7 +343,7 @@ impl Supervisor {
                     if self.id.is_none() {
                         silent_at = Some(Instant::now() + SILENCE_MAX);
                     }
-                    self.lease.send(&Order::Cancel(line)).await?;
+                    self.lease.send(&Request::Cancel(line)).await?;
                     continue;
                 }
                 () = sleep_until(silent_at) => {
@@ -369,7 +369,7 @@ impl Supervisor {
                     show_at.get_or_insert_with(|| Instant::now() + OPEN_LINE_WAIT);
                 }
                 Report::Flush(_) => output.flush(),
-                Report::Last(_) => self.is_empty = true,
+                Report::NothingLeft(_) => self.is_empty = true,
                 Report::Exited(_, exit) => {
                     output.flush();
                     // If other commands ran concurrently, an OOM kill may have hit one of those
@@ -378,10 +378,10 @@ impl Supervisor {
                     let is_killed = is_alone || exit.signal == Some(9) || exit.code == Some(137);
                     let group = self.group.as_ref().filter(|_| is_killed);
                     let group = group.filter(|group| group.oom_kills() > kills);
-                    let out_of_memory_mib = group.map(SlotGroup::memory_mib);
+                    let out_of_memory_mib = group.map(SlotCgroup::memory_mib);
                     let group = self.group.as_ref().filter(|_| is_alone);
                     let group = group.filter(|group| group.refused_processes() > refused);
-                    let out_of_processes = group.map(SlotGroup::processes);
+                    let out_of_processes = group.map(SlotCgroup::processes);
                     return Ok(Exit { out_of_memory_mib, out_of_processes, ..exit });
                 }
                 Report::NotStarted(_, why) => {
@@ -389,7 +389,7 @@ impl Supervisor {
                     return Err(SupervisorError::NotStarted { program, reason });
                 }
                 Report::JobEnded(_) | Report::Frozen | Report::Thawed => {
-                    return Err(out_of_turn("a job-level report while a command was running"));
+                    return Err(protocol_error("a job-level report while a command was running"));
                 }
             }
         }
@@ -401,14 +401,14 @@ impl Supervisor {
     ///
     /// The supervisor has exited or does not respond. Some processes may then survive.
     pub async fn end_job(&mut self) -> Result<Leftovers, SupervisorError> {
-        (self.view, self.seen) = (None, false);
+        (self.view, self.accessed_workspace) = (None, false);
         if !self.ran {
             // There is nothing to kill, so do not wait for a response.
             self.lease.deadline(0).await?;
             return Ok(Leftovers::default());
         }
         let is_known = self.has_left_nothing();
-        self.lease.send(if is_known { &Order::Leave } else { &Order::EndJob }).await?;
+        self.lease.send(if is_known { &Request::EndJobSilently } else { &Request::EndJob }).await?;
         // Clear the deadline. It may be unlimited, and the next job's containers must not inherit
         // it.
         self.lease.forget();
@@ -428,7 +428,7 @@ impl Supervisor {
 
     async fn job_ended(&mut self) -> Result<Leftovers, SupervisorError> {
         loop {
-            if let Report::JobEnded(left) = self.ear.next().await? {
+            if let Report::JobEnded(left) = self.reports.next().await? {
                 return Ok(left);
             }
         }
@@ -440,14 +440,14 @@ impl Supervisor {
     ///
     /// [`SupervisorError::Gone`] if waiting for the exit fails.
     pub async fn stop(mut self) -> Result<(), SupervisorError> {
-        let orders = self.lease.orders.lock().await.take();
+        let orders = self.lease.requests.lock().await.take();
         let wait = Duration::from_millis(END_MS_MAX);
         let Some(mut process) = self.process else {
             let ended = async {
                 if let Some(mut orders) = orders {
                     orders.shutdown().await?;
                 }
-                self.ear.end().await;
+                self.reports.end().await;
                 Ok::<_, io::Error>(())
             };
             return match tokio::time::timeout(SILENCE_MAX, ended).await {
@@ -455,7 +455,7 @@ impl Supervisor {
                 Err(_) => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
             };
         };
-        drop((orders, self.ear));
+        drop((orders, self.reports));
         match tokio::time::timeout(wait, process.wait()).await {
             Ok(ended) => drop(ended?),
             Err(_) => process.kill().await?,
@@ -464,6 +464,6 @@ impl Supervisor {
     }
 }
 
-fn out_of_turn(what: &str) -> SupervisorError {
+fn protocol_error(what: &str) -> SupervisorError {
     SupervisorError::Protocol { what: what.to_owned() }
 }

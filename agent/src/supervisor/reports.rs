@@ -11,8 +11,8 @@ use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::task::JoinSet;
 
-use super::Reports;
-use super::frames::{FrameBuffer, Line, OUTPUT_FRAME_BYTES_MAX, Report};
+use super::ReportReader;
+use super::frames::{CommandId, FrameBuffer, OUTPUT_FRAME_BYTES_MAX, Report};
 use crate::process::SupervisorError;
 
 /// Maximum number of reports queued per command. A full queue blocks the reports of all commands.
@@ -22,18 +22,18 @@ const WAITING_MAX: usize = 16;
 /// Receives the reports for one command ID. The first receiver also gets the reports about the
 /// whole job.
 #[derive(Debug)]
-pub(super) struct Ear {
-    pub(super) line: Line,
-    heard: Receiver<Report>,
-    desk: Arc<Desk>,
+pub(super) struct ReportReceiver {
+    pub(super) command_id: CommandId,
+    queue: Receiver<Report>,
+    router: Arc<Router>,
     /// The task that reads the reports. Only the first receiver owns it.
     _reader: JoinSet<()>,
 }
 
 #[derive(Debug, Default)]
-struct Desk {
+struct Router {
     /// One channel per running command, and one for reports about the whole job.
-    lines: Mutex<BTreeMap<Line, Sender<Report>>>,
+    channels: Mutex<BTreeMap<CommandId, Sender<Report>>>,
     /// The next command ID. IDs are never reused, because reports may still arrive for an abandoned
     /// command.
     next: AtomicU32,
@@ -41,33 +41,38 @@ struct Desk {
     end: Mutex<Option<io::Error>>,
 }
 
-impl Ear {
+impl ReportReceiver {
     /// Starts reading `reports`, and returns the receiver for reports about the whole job.
-    pub(super) fn new(reports: Reports) -> Self {
-        let desk = Arc::new(Desk::default());
-        let (line, heard) = desk.take();
+    pub(super) fn new(reports: ReportReader) -> Self {
+        let desk = Arc::new(Router::default());
+        let (line, heard) = desk.register();
         let mut reader = JoinSet::new();
         reader.spawn(read(reports, Arc::clone(&desk)));
-        Self { line, heard, desk, _reader: reader }
+        Self { command_id: line, queue: heard, router: desk, _reader: reader }
     }
 
     /// Returns a receiver with a new command ID.
-    pub(super) fn another(&self) -> Self {
-        let (line, heard) = self.desk.take();
-        Self { line, heard, desk: Arc::clone(&self.desk), _reader: JoinSet::new() }
+    pub(super) fn for_new_command(&self) -> Self {
+        let (line, heard) = self.router.register();
+        Self {
+            command_id: line,
+            queue: heard,
+            router: Arc::clone(&self.router),
+            _reader: JoinSet::new(),
+        }
     }
 
     /// Whether no other command is running.
     pub(super) fn is_alone(&self) -> bool {
-        self.desk.lines.lock().keys().all(|line| [0, self.line].contains(line))
+        self.router.channels.lock().keys().all(|line| [0, self.command_id].contains(line))
     }
 
     /// Returns the next report. This method is cancel safe.
     pub(super) async fn next(&mut self) -> Result<Report, SupervisorError> {
-        match self.heard.recv().await {
+        match self.queue.recv().await {
             Some(report) => Ok(report),
             None => {
-                let end = self.desk.end.lock().take();
+                let end = self.router.end.lock().take();
                 Err(end.unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()).into())
             }
         }
@@ -75,42 +80,42 @@ impl Ear {
 
     /// Waits until the report stream has ended.
     pub(super) async fn end(&mut self) {
-        while self.heard.recv().await.is_some() {}
+        while self.queue.recv().await.is_some() {}
     }
 }
 
-impl Drop for Ear {
+impl Drop for ReportReceiver {
     fn drop(&mut self) {
-        self.desk.lines.lock().remove(&self.line);
+        self.router.channels.lock().remove(&self.command_id);
     }
 }
 
-impl Desk {
+impl Router {
     /// Waits until the other commands' receivers have consumed their queued reports. Their output
     /// may register a mask that applies to this command's output.
-    async fn others_have_heard(&self, line: Line) {
-        let is_behind = |(of, to): &(&Line, &Sender<Report>)| {
+    async fn wait_for_other_commands(&self, line: CommandId) {
+        let is_behind = |(of, to): &(&CommandId, &Sender<Report>)| {
             ![0, line].contains(of) && to.capacity() < WAITING_MAX
         };
         let behind =
-            Vec::from_iter(self.lines.lock().iter().filter(is_behind).map(|it| it.1.clone()));
+            Vec::from_iter(self.channels.lock().iter().filter(is_behind).map(|it| it.1.clone()));
         for to in behind {
             let _ = to.reserve_many(WAITING_MAX).await;
         }
     }
 
-    fn take(&self) -> (Line, Receiver<Report>) {
+    fn register(&self) -> (CommandId, Receiver<Report>) {
         let (sender, heard) = mpsc::channel(WAITING_MAX);
         let line = self.next.fetch_add(1, Ordering::Relaxed);
-        self.lines.lock().insert(line, sender);
+        self.channels.lock().insert(line, sender);
         (line, heard)
     }
 }
 
-async fn read(mut reports: Reports, desk: Arc<Desk>) {
+async fn read(mut reports: ReportReader, desk: Arc<Router>) {
     let (mut inbox, mut buffer) = (FrameBuffer::default(), vec![0; OUTPUT_FRAME_BYTES_MAX]);
     let end = loop {
-        let report = match inbox.report() {
+        let report = match inbox.next_report() {
             Ok(Some(report)) => report,
             Ok(None) => match reports.read(&mut buffer).await {
                 Ok(0) => break io::ErrorKind::UnexpectedEof.into(),
@@ -127,9 +132,9 @@ async fn read(mut reports: Reports, desk: Arc<Desk>) {
             Report::Thawed => tracing::info!("lease renewed; resumed the job's processes"),
             report => {
                 if let Report::Flush(line) = report {
-                    desk.others_have_heard(line).await;
+                    desk.wait_for_other_commands(line).await;
                 }
-                let to = desk.lines.lock().get(&report.line().unwrap_or(0)).cloned();
+                let to = desk.channels.lock().get(&report.command_id().unwrap_or(0)).cloned();
                 if let Some(to) = to {
                     // Drop the report if its receiver is gone.
                     let _ = to.send(report).await;
@@ -138,5 +143,5 @@ async fn read(mut reports: Reports, desk: Arc<Desk>) {
         }
     };
     *desk.end.lock() = Some(end);
-    desk.lines.lock().clear();
+    desk.channels.lock().clear();
 }

@@ -18,8 +18,8 @@ use nix::unistd::{Pid, getpgid};
 use rustix::process::WaitStatus;
 use steading_model::limits::{INTERRUPT_GRACE_MS, KILL_GRACE_MS, TERM_GRACE_MS};
 
-use super::frames::Line;
-use super::streams::Held;
+use super::frames::CommandId;
+use super::streams::PendingFlush;
 use super::tree::{descendants, signal_all};
 use crate::clock::boottime_ms;
 use crate::process::{Exit, Stream};
@@ -32,20 +32,20 @@ const STREAMS_WAIT_MS: u64 = 5_000;
 /// forked in the meantime.
 const KILL_AGAIN_MS: u64 = 50;
 
-pub(super) struct Running {
-    pub(super) line: Line,
+pub(super) struct RunningCommand {
+    pub(super) command_id: CommandId,
     pid: Pid,
     /// The output pipes that are still open.
     pub(super) pipes: Vec<(Stream, PipeReader)>,
-    pub(super) held: Held,
+    pub(super) pending_flush: PendingFlush,
     pub(super) exit: Exit,
     /// Processes that earlier steps left running. They are spared, because later steps may need
     /// them.
     earlier: Vec<Pid>,
     /// Whether another command ran concurrently.
-    beside: bool,
+    ran_concurrently: bool,
     /// The command's descendants at the time when it was asked to stop.
-    told: Vec<Pid>,
+    descendants_at_stop: Vec<Pid>,
     timeout_at_ms: Option<u64>,
     stop: Option<Stop>,
     /// Set when the process exits. Until this time, the supervisor waits for its output and its
@@ -59,24 +59,24 @@ struct Stop {
     at_ms: u64,
 }
 
-impl Running {
+impl RunningCommand {
     /// Tracks a newly spawned command. `earlier` lists the supervisor's descendants from before the
     /// spawn.
     pub(super) fn new(
-        line: Line,
+        line: CommandId,
         (pid, pipes): (Pid, Vec<(Stream, PipeReader)>),
         earlier: Vec<Pid>,
         timeout_ms: Option<u64>,
     ) -> Self {
         Self {
-            line,
+            command_id: line,
             pid,
             pipes,
-            held: Held::Nothing,
+            pending_flush: PendingFlush::Nothing,
             exit: Exit::default(),
             earlier,
-            beside: false,
-            told: Vec::new(),
+            ran_concurrently: false,
+            descendants_at_stop: Vec::new(),
             timeout_at_ms: timeout_ms.map(|ms| boottime_ms().saturating_add(ms)),
             stop: None,
             wait_until_ms: None,
@@ -84,8 +84,8 @@ impl Running {
     }
 
     /// Records that `other` runs concurrently with this command.
-    pub(super) fn runs_beside(&mut self, other: &mut Self) {
-        (self.beside, other.beside) = (true, true);
+    pub(super) fn mark_concurrent(&mut self, other: &mut Self) {
+        (self.ran_concurrently, other.ran_concurrently) = (true, true);
         self.earlier.push(other.pid);
     }
 
@@ -111,7 +111,8 @@ impl Running {
     pub(super) fn is_over(&self, now: u64) -> bool {
         self.wait_until_ms.is_some_and(|until| {
             let gone = || self.stop.is_none() || self.tree().is_empty();
-            now >= until || (self.pipes.is_empty() && self.held == Held::Nothing && gone())
+            now >= until
+                || (self.pipes.is_empty() && self.pending_flush == PendingFlush::Nothing && gone())
         })
     }
 
@@ -120,8 +121,8 @@ impl Running {
     /// already exited, the wait for its output ends.
     pub(super) fn stop(&mut self, hurry: bool) {
         let now = boottime_ms();
-        if self.beside && self.stop.is_none() {
-            self.told = descendants(self.pid);
+        if self.ran_concurrently && self.stop.is_none() {
+            self.descendants_at_stop = descendants(self.pid);
         }
         match &self.stop {
             None if self.wait_until_ms.is_some() => self.wait_until_ms = Some(now),
@@ -141,7 +142,7 @@ impl Running {
     }
 
     /// Applies the timeout, and sends the next stop signal if it is due.
-    pub(super) fn keep_time(&mut self, now: u64, hurry: bool) {
+    pub(super) fn run_timers(&mut self, now: u64, hurry: bool) {
         if self.pid().is_some()
             && self.stop.is_none()
             && self.timeout_at_ms.is_some_and(|at| now >= at)
@@ -166,7 +167,7 @@ impl Running {
     }
 
     /// Postpones all timers by `ms`, the time for which the command was frozen.
-    pub(super) fn lost(&mut self, ms: u64) {
+    pub(super) fn postpone_timers(&mut self, ms: u64) {
         let stop_at_ms = self.stop.as_mut().map(|stop| &mut stop.at_ms);
         let times = self.timeout_at_ms.iter_mut().chain(&mut self.wait_until_ms).chain(stop_at_ms);
         times.for_each(|at_ms| *at_ms = at_ms.saturating_add(ms));
@@ -183,12 +184,14 @@ impl Running {
             let kept = descendants(pid);
             tree.retain(|other| *other != pid && !kept.contains(other));
         }
-        if self.beside {
+        if self.ran_concurrently {
             // With concurrent commands, only the process group shows which command an orphan
             // belongs to.
             let own = descendants(self.pid);
             let is_own = |pid: &Pid| {
-                own.contains(pid) || self.told.contains(pid) || getpgid(Some(*pid)) == Ok(self.pid)
+                own.contains(pid)
+                    || self.descendants_at_stop.contains(pid)
+                    || getpgid(Some(*pid)) == Ok(self.pid)
             };
             tree.retain(|pid| *pid == self.pid || is_own(pid));
         }

@@ -29,7 +29,7 @@ const UMASK: u32 = 0o022;
 const INHERITED: [RangeInclusive<i32>; 2] = [1..=31, 34..=64];
 
 /// Buffer size for reading `/proc/self/stat` and `/proc/self/limits`, in bytes.
-const TOLD_BYTES_MAX: usize = 4 << 10;
+const PROC_FILE_BYTES_MAX: usize = 4 << 10;
 
 /// The supervisor's command-line options.
 #[derive(Debug, Default)]
@@ -52,17 +52,17 @@ pub(super) struct Options {
 pub(super) struct Inherited {
     /// The `/proc` files, kept open because they are read after every step.
     files: [Option<File>; 2],
-    at_first: Settings,
+    initial: Settings,
 }
 
 impl Inherited {
     pub(super) fn now() -> Self {
         let files = ["/proc/self/stat", "/proc/self/limits"].map(|path| File::open(path).ok());
-        Self { at_first: Settings::read(&files), files }
+        Self { initial: Settings::read(&files), files }
     }
 
     pub(super) fn has_changed(&self) -> bool {
-        Settings::read(&self.files) != self.at_first
+        Settings::read(&self.files) != self.initial
     }
 }
 
@@ -77,7 +77,7 @@ struct Settings {
 impl Settings {
     fn read(files: &[Option<File>; 2]) -> Self {
         let [stat, limits] = files.each_ref().map(|file| {
-            let mut bytes = [0; TOLD_BYTES_MAX];
+            let mut bytes = [0; PROC_FILE_BYTES_MAX];
             let length = file.as_ref().and_then(|it| it.read_at(&mut bytes, 0).ok()).unwrap_or(0);
             String::from_utf8_lossy(&bytes[..length]).into_owned()
         });
@@ -94,7 +94,7 @@ impl Settings {
 
 /// Sets this process up as a supervisor. Returns a socket that becomes readable when a child exits,
 /// and the process's `oom_score_adj` if it shares a cgroup with its jobs.
-pub(super) fn settle(options: &Options) -> io::Result<(UnixStream, Option<String>)> {
+pub(super) fn set_up_process(options: &Options) -> io::Result<(UnixStream, Option<String>)> {
     for path in &options.groups {
         fs::write(path, "0").map_err(|error| {
             io::Error::new(
@@ -121,7 +121,7 @@ pub(super) fn settle(options: &Options) -> io::Result<(UnixStream, Option<String
     if options.restrict {
         prctl::set_no_new_privs()?;
         // Ignore errors: a kernel without seccomp is unlikely to have keyrings.
-        let _ = crate::keyrings::refuse();
+        let _ = crate::keyrings::block_keyrings();
     }
     // Catch signals instead of ignoring them, because children inherit ignored and blocked signals.
     // The supervisor is stopped by closing its pipe.

@@ -10,12 +10,12 @@
 
 use std::io::PipeReader;
 
-use super::frames::{Line, Report};
-use super::system::{Piece, read_some};
+use super::frames::{CommandId, Report};
+use super::system::{PipeRead, read_some};
 use crate::process::{OUTPUT_READS_MAX, Stream};
 
 /// The output read from both streams in one round.
-pub(super) struct Said {
+pub(super) struct OutputBatch {
     /// The chunks, with stdout first. Its masks are then known before stderr is shown, and an error
     /// message comes last.
     pieces: Vec<(Stream, Vec<u8>)>,
@@ -26,23 +26,29 @@ pub(super) struct Said {
 
 /// What must still be read before a command's output may be flushed to the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Held {
+pub(super) enum PendingFlush {
     Nothing,
-    ForItself,
+    OwnOutput,
     /// The other commands' output, which has been read by this command's next turn.
-    ForOthers,
+    OtherCommands,
 }
 
-impl Held {
+impl PendingFlush {
     /// Returns the reports for one round of reading a command's output, and updates the state.
-    pub(super) fn turn(&mut self, line: Line, said: Said, is_alone: bool) -> Vec<Report> {
-        let mut reports = Vec::from_iter((*self == Self::ForOthers).then_some(Report::Flush(line)));
-        let is_due = *self == Self::ForItself || !said.pieces.is_empty();
+    pub(super) fn turn(
+        &mut self,
+        line: CommandId,
+        said: OutputBatch,
+        is_alone: bool,
+    ) -> Vec<Report> {
+        let mut reports =
+            Vec::from_iter((*self == Self::OtherCommands).then_some(Report::Flush(line)));
+        let is_due = *self == Self::OwnOutput || !said.pieces.is_empty();
         reports
             .extend(said.pieces.into_iter().map(|(stream, it)| Report::Output(line, stream, it)));
         *self = match is_due {
-            true if !said.is_whole => Self::ForItself,
-            true if !is_alone => Self::ForOthers,
+            true if !said.is_whole => Self::OwnOutput,
+            true if !is_alone => Self::OtherCommands,
             _ => Self::Nothing,
         };
         reports.extend((is_due && *self == Self::Nothing).then_some(Report::Flush(line)));
@@ -51,13 +57,13 @@ impl Held {
 }
 
 /// Reads from both streams, and removes closed pipes.
-pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>, bytes: &mut [u8]) -> Said {
-    in_turns(|stream| {
+pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>, bytes: &mut [u8]) -> OutputBatch {
+    read_alternately(|stream| {
         let at = pipes.iter().position(|it| it.0 == stream)?;
         match read_some(&mut pipes[at].1, bytes) {
-            Piece::Bytes(len) => return Some(bytes[..len].to_vec()),
-            Piece::End => drop(pipes.remove(at)),
-            Piece::Nothing => (),
+            PipeRead::Bytes(len) => return Some(bytes[..len].to_vec()),
+            PipeRead::End => drop(pipes.remove(at)),
+            PipeRead::Nothing => (),
         }
         None
     })
@@ -65,13 +71,13 @@ pub(super) fn read_both(pipes: &mut Vec<(Stream, PipeReader)>, bytes: &mut [u8])
 
 /// Reads the streams alternately. If neither is drained, the last read is from stdout, where
 /// workflow commands are written.
-fn in_turns(mut read: impl FnMut(Stream) -> Option<Vec<u8>>) -> Said {
+fn read_alternately(mut read: impl FnMut(Stream) -> Option<Vec<u8>>) -> OutputBatch {
     let mut pieces = Vec::from_iter(read(Stream::Out).map(|it| (Stream::Out, it)));
     let (first, more) = (pieces.len(), 2 * (OUTPUT_READS_MAX - 1));
     let turns = [Stream::Err, Stream::Out].into_iter().cycle().take(more);
     pieces.extend(turns.map_while(|stream| Some((stream, read(stream)?))));
     pieces.sort_by_key(|it| it.0);
-    Said { is_whole: pieces.len() < first + more, pieces }
+    OutputBatch { is_whole: pieces.len() < first + more, pieces }
 }
 
 #[cfg(test)]
@@ -79,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mask_that_is_written_between_two_reads_comes_with_what_it_hides() {
+    fn mask_written_between_reads_is_batched_with_the_secret() {
         check(&["", "value", "mask", ""], "mask value");
         check(&["a", "b", "value", "mask", ""], "a value b mask");
         check(&["a", ""], "a");
@@ -88,8 +94,8 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_shown_before_all_are_read_who_may_have_masked_it() {
-        let mut held = Held::Nothing;
+    fn output_is_flushed_only_after_all_mask_sources_are_read() {
+        let mut held = PendingFlush::Nothing;
         for (text, is_whole, is_alone, want) in [
             ("a", true, true, "a!"),
             ("", true, true, ""),
@@ -102,9 +108,11 @@ mod tests {
         ] {
             let pieces = Vec::from_iter(text.bytes().map(|it| (Stream::Out, vec![it])));
             let told =
-                held.turn(1, Said { pieces, is_whole }, is_alone).into_iter().map(|it| match it {
-                    Report::Output(_, _, bytes) => char::from(bytes[0]),
-                    _ => '!',
+                held.turn(1, OutputBatch { pieces, is_whole }, is_alone).into_iter().map(|it| {
+                    match it {
+                        Report::Output(_, _, bytes) => char::from(bytes[0]),
+                        _ => '!',
+                    }
                 });
             assert_eq!(String::from_iter(told), want, "then {held:?}");
         }
@@ -113,7 +121,7 @@ mod tests {
     /// Checks the order of the output. `reads` lists the data of stdout and stderr, alternately.
     fn check(reads: &[&str], want: &str) {
         let mut reads = reads.iter().zip([Stream::Out, Stream::Err].into_iter().cycle());
-        let said = in_turns(|asked| {
+        let said = read_alternately(|asked| {
             let (text, stream) = reads.next().expect("it is read once too often");
             assert_eq!(asked, stream);
             (!text.is_empty()).then(|| text.as_bytes().to_vec())

@@ -15,7 +15,7 @@ use nix::unistd::Pid;
 use rustix::process::{WaitOptions, WaitStatus, wait};
 
 use super::groups;
-use crate::process::{Command, PATH_WHEN_UNSET, Stream, beyond_path, no_input};
+use crate::process::{Command, PATH_WHEN_UNSET, Stream, fallback_shell_path, no_input};
 
 /// Upper bound on the open file limit. Some programs close every possible descriptor, which is slow
 /// with a high limit.
@@ -31,19 +31,19 @@ const FIRST_LINE_MAX: u64 = 256;
 /// The running binary. Its path on disk may hold a different version after an upgrade.
 const THIS_PROGRAM: &str = "/proc/self/exe";
 
-pub(super) enum Piece {
+pub(super) enum PipeRead {
     Bytes(usize),
     Nothing,
     End,
 }
 
-pub(super) fn read_some(pipe: &mut PipeReader, bytes: &mut [u8]) -> Piece {
+pub(super) fn read_some(pipe: &mut PipeReader, bytes: &mut [u8]) -> PipeRead {
     match pipe.read(bytes) {
-        Ok(0) => Piece::End,
-        Ok(len) => Piece::Bytes(len),
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Piece::Nothing,
-        Err(error) if error.kind() == io::ErrorKind::Interrupted => Piece::Nothing,
-        Err(_) => Piece::End,
+        Ok(0) => PipeRead::End,
+        Ok(len) => PipeRead::Bytes(len),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => PipeRead::Nothing,
+        Err(error) if error.kind() == io::ErrorKind::Interrupted => PipeRead::Nothing,
+        Err(_) => PipeRead::End,
     }
 }
 
@@ -82,7 +82,9 @@ pub(super) fn spawn(
     let mut process = match joins {
         Some(user) => {
             let mut process = std::process::Command::new(THIS_PROGRAM);
-            process.args(groups::words(user, &command.groups, &command.env)).arg(program);
+            process
+                .args(groups::subcommand_arguments(user, &command.groups, &command.env))
+                .arg(program);
             process
         }
         None => std::process::Command::new(program),
@@ -112,7 +114,7 @@ pub(super) fn spawn(
         None => process.spawn(),
     };
     let child = child.map_err(|error| match command.user {
-        None => explained(error, &missed, &command.cwd),
+        None => explain_not_found(error, &missed, &command.cwd),
         // Do not inspect the file for another user. The supervisor can read more than that user,
         // and the job could make the read block.
         Some(_) => error,
@@ -121,7 +123,7 @@ pub(super) fn spawn(
 }
 
 /// Adds the likely cause to a "not found" error from starting a program.
-fn explained(error: io::Error, program: &Path, cwd: &Path) -> io::Error {
+fn explain_not_found(error: io::Error, program: &Path, cwd: &Path) -> io::Error {
     if error.kind() != io::ErrorKind::NotFound {
         return error;
     }
@@ -158,7 +160,7 @@ fn look_up(program: &str, command: &Command) -> io::Result<PathBuf> {
         .split(':')
         .map(|folder| command.cwd.join(folder).join(program))
         .find(|file| file.metadata().is_ok_and(|meta| meta.is_file() && meta.mode() & 0o111 != 0))
-        .or_else(|| beyond_path(program))
+        .or_else(|| fallback_shell_path(program))
         .ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "program not found on PATH"))
 }
 

@@ -16,10 +16,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 
 /// Timeout for one Git command, in seconds.
-const GIT_S_MAX: u64 = 300;
+const GIT_TIMEOUT_S: u64 = 300;
 /// Timeout in seconds for resolving a ref. It is shorter because the job occupies a slot without
 /// producing output in the meantime.
-const ASKING_S_MAX: u64 = 60;
+const LS_REMOTE_TIMEOUT_S: u64 = 60;
 
 /// Maximum number of bytes kept from Git's stdout. `ERRORS_BYTES_MAX` is the same for stderr.
 const REFERENCES_BYTES_MAX: u64 = 1 << 20;
@@ -36,7 +36,7 @@ const SETTINGS: [&str; 5] = [
 ];
 
 /// Fragments of Git error messages that indicate a permanent failure.
-const SETTLED: [&str; 12] = [
+const PERMANENT_ERRORS: [&str; 12] = [
     "unadvertised object",
     "error: 410",
     "error: 451",
@@ -52,7 +52,7 @@ const SETTLED: [&str; 12] = [
 ];
 
 /// Fragments of Git error messages that indicate missing or rejected credentials.
-const REFUSED: [&str; 7] = [
+const AUTH_ERRORS: [&str; 7] = [
     "host key verification failed",
     "authentication failed",
     "could not read username",
@@ -67,13 +67,13 @@ const REFUSED: [&str; 7] = [
 pub(super) enum GitError {
     /// A permanent failure that a retry would not fix.
     #[error("{0}")]
-    Settled(String),
+    Permanent(String),
     /// A permanent failure that another `--actions` source would not fix either, such as a missing
     /// tag.
     #[error("{0}")]
     Unusable(String),
     #[error("{0}")]
-    Passing(String),
+    Transient(String),
 }
 
 /// The location of a repository. Credentials are split off the URL, so that they appear neither in
@@ -88,7 +88,7 @@ pub(super) struct Remote {
 
 /// A Git credential helper that reads the credentials from the environment, which keeps them off
 /// the command line. Git calls it when the server requests authentication.
-const HELPER: &str = r#"!f() { test "$1" = get && printf 'username=%s\npassword=%s\n' "$STEADING_GIT_USER" "$STEADING_GIT_PASSWORD"; }; f"#;
+const CREDENTIAL_HELPER: &str = r#"!f() { test "$1" = get && printf 'username=%s\npassword=%s\n' "$STEADING_GIT_USER" "$STEADING_GIT_PASSWORD"; }; f"#;
 
 impl Remote {
     pub(super) fn new(place: &str) -> Self {
@@ -122,18 +122,20 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
     let (tag, branch) = (format!("refs/tags/{reference}"), format!("refs/heads/{reference}"));
     let (peeled, releases) = (format!("{tag}^{{}}"), format!("{tag}.*"));
     let asked = ["ls-remote", "--", &place.url, &tag, &peeled, &branch, reference, &releases];
-    let bound = Duration::from_secs(ASKING_S_MAX);
-    let said = tokio::time::timeout(bound, git(None, Some(place), &asked)).await;
-    let said = said.map_err(|_| {
-        GitError::Passing(format!("git ls-remote: no response after {ASKING_S_MAX}s from {place}"))
+    let bound = Duration::from_secs(LS_REMOTE_TIMEOUT_S);
+    let git_output = tokio::time::timeout(bound, git(None, Some(place), &asked)).await;
+    let git_output = git_output.map_err(|_| {
+        GitError::Transient(format!(
+            "git ls-remote: no response after {LS_REMOTE_TIMEOUT_S}s from {place}"
+        ))
     })??;
     let find = |name: &str| {
-        let lines = said.lines().filter_map(|line| line.split_once('\t'));
+        let lines = git_output.lines().filter_map(|line| line.split_once('\t'));
         lines.into_iter().find(|(_, known)| *known == name).map(|(commit, _)| commit.to_owned())
     };
     let found = [&peeled, &tag, &branch].into_iter().find_map(|name| find(name));
     found.or_else(|| find(reference)).ok_or_else(|| {
-        let tags = said.lines().filter_map(|line| line.split_once("\trefs/tags/"));
+        let tags = git_output.lines().filter_map(|line| line.split_once("\trefs/tags/"));
         let longer =
             tags.map(|it| it.1).filter(|it| it.starts_with(reference) && !it.ends_with('}'));
         let is_short = reference.len() >= 7 && reference.bytes().all(|it| it.is_ascii_hexdigit());
@@ -149,7 +151,7 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
 
 /// Fetches a commit and writes its files to `files`. Both `files` and `scratch` must be empty
 /// directories. Returns true if the files also depend on the repository's tags.
-pub(super) async fn take(
+pub(super) async fn fetch_files(
     place: &Remote,
     commit: &str,
     scratch: &Path,
@@ -160,7 +162,7 @@ pub(super) async fn take(
     let is_exported =
         text_if_any(commit, scratch, ".gitattributes").await?.contains("export-subst");
     if is_exported {
-        fetch_plain_tags(place, commit, scratch).await?;
+        fetch_safe_tags(place, commit, scratch).await?;
         return export(commit, scratch, files).await.map(|()| true);
     }
     let files = format!("--work-tree={}", files.display());
@@ -170,25 +172,26 @@ pub(super) async fn take(
 
 /// Fetches the full history and all tags, and then drops tags with unsafe names. Otherwise anyone
 /// who can push a tag could inject code into a pinned action through `export-subst`.
-async fn fetch_plain_tags(place: &Remote, commit: &str, scratch: &Path) -> Result<(), GitError> {
+async fn fetch_safe_tags(place: &Remote, commit: &str, scratch: &Path) -> Result<(), GitError> {
     let all = ["fetch", "--quiet", "--tags", "--depth=2147483647", "--", &place.url, commit];
     git(Some(scratch), Some(place), &all).await?;
     // An annotated tag also stores a name inside the tag object, so check both names.
     let list = ["for-each-ref", "--format=%(objectname) %(refname) %(tag)", "refs/tags"];
-    let plain = plain_among(&git(Some(scratch), None, &list).await?);
+    let plain = safe_tags(&git(Some(scratch), None, &list).await?);
     let scratch = scratch.to_owned();
     let written = blocking(move || {
         fs::remove_dir_all(scratch.join("refs/tags"))?;
         fs::write(scratch.join("packed-refs"), plain)
     });
     let written = written.await.map_err(std::io::Error::other).flatten();
-    written
-        .map_err(|error| GitError::Passing(format!("cannot filter the repository's tags: {error}")))
+    written.map_err(|error| {
+        GitError::Transient(format!("cannot filter the repository's tags: {error}"))
+    })
 }
 
 /// Returns, in `packed-refs` format, the tags whose names are safe to substitute into source code
 /// and have no special meaning to Git.
-fn plain_among(tags: &str) -> String {
+fn safe_tags(tags: &str) -> String {
     let is_plain = |name: &str| {
         name.bytes().all(|it| it.is_ascii_alphanumeric() || b"._/+-@".contains(&it))
             && !name.contains("..")
@@ -213,7 +216,7 @@ async fn export(commit: &str, scratch: &Path, files: &Path) -> Result<(), GitErr
     let unpacked = blocking(move || tar::Archive::new(File::open(archive)?).unpack(files)).await;
     let unpacked = unpacked.map_err(std::io::Error::other).flatten();
     unpacked.map_err(|error| {
-        GitError::Passing(format!("cannot extract the repository's archive: {error}"))
+        GitError::Transient(format!("cannot extract the repository's archive: {error}"))
     })
 }
 
@@ -280,7 +283,7 @@ async fn git(
         command.env("GIT_CONFIG_COUNT", (at + 2).to_string());
         // The empty value resets the list of helpers, so that the user's own helpers neither supply
         // nor store these credentials.
-        for (at, helper) in [(at, ""), (at + 1, HELPER)] {
+        for (at, helper) in [(at, ""), (at + 1, CREDENTIAL_HELPER)] {
             command.env(format!("GIT_CONFIG_KEY_{at}"), format!("credential.{server}.helper"));
             command.env(format!("GIT_CONFIG_VALUE_{at}"), helper);
         }
@@ -293,32 +296,34 @@ async fn git(
         || format!("git {}", arguments.iter().find(|word| !word.starts_with('-')).unwrap_or(&""));
     let run = async {
         let mut child = command.spawn()?;
-        let mut group = Group(child.id());
+        let mut group = ProcessGroupGuard(child.id());
         let (out, errors) = (child.stdout.take(), child.stderr.take());
-        let (out, errors) =
-            tokio::join!(beginning(out, REFERENCES_BYTES_MAX), beginning(errors, ERRORS_BYTES_MAX));
+        let (out, errors) = tokio::join!(
+            read_prefix(out, REFERENCES_BYTES_MAX),
+            read_prefix(errors, ERRORS_BYTES_MAX)
+        );
         let status = child.wait().await?;
         // Git has exited and its process group ID may be reused, so do not kill the group.
         group.0 = None;
         Ok((status, out?, errors?))
     };
-    let (status, out, errors) = tokio::time::timeout(Duration::from_secs(GIT_S_MAX), run)
+    let (status, out, errors) = tokio::time::timeout(Duration::from_secs(GIT_TIMEOUT_S), run)
         .await
-        .map_err(|_| GitError::Passing(format!("{}: timed out after {GIT_S_MAX}s", what())))?
+        .map_err(|_| GitError::Transient(format!("{}: timed out after {GIT_TIMEOUT_S}s", what())))?
         .map_err(|error: std::io::Error| match error.kind() {
             std::io::ErrorKind::NotFound => GitError::Unusable(
                 "`git` is required to fetch actions but is not installed".to_owned(),
             ),
-            _ => GitError::Passing(format!("{}: {error}", what())),
+            _ => GitError::Transient(format!("{}: {error}", what())),
         })?;
     if status.success() {
         return Ok(out);
     }
     let lines = Vec::from_iter(errors.lines().filter(|line| !line.trim().is_empty()).take(3));
     let message = format!("{}: {}", what(), cause_first(&lines));
-    Err(match stays(&lines.join("; ")) {
-        true => GitError::Settled(message),
-        false => GitError::Passing(message),
+    Err(match is_permanent_or_auth_error(&lines.join("; ")) {
+        true => GitError::Permanent(message),
+        false => GitError::Transient(message),
     })
 }
 
@@ -338,24 +343,24 @@ fn cause_first(lines: &[&str]) -> String {
 }
 
 /// Whether Git's error output indicates a failure that would recur with any credentials.
-pub(crate) fn is_settled(said: &str) -> bool {
-    says(said, &SETTLED)
+pub(crate) fn is_permanent_error(git_output: &str) -> bool {
+    contains_any(git_output, &PERMANENT_ERRORS)
 }
 
 /// Whether Git's error output indicates a failure that would recur with the same credentials.
-pub(crate) fn stays(said: &str) -> bool {
-    is_settled(said) || says(said, &REFUSED)
+pub(crate) fn is_permanent_or_auth_error(git_output: &str) -> bool {
+    is_permanent_error(git_output) || contains_any(git_output, &AUTH_ERRORS)
 }
 
-fn says(said: &str, any: &[&str]) -> bool {
-    let lower = said.to_ascii_lowercase();
+fn contains_any(git_output: &str, any: &[&str]) -> bool {
+    let lower = git_output.to_ascii_lowercase();
     any.iter().any(|words| lower.contains(words))
 }
 
 /// Kills Git's process group when dropped.
-struct Group(Option<u32>);
+struct ProcessGroupGuard(Option<u32>);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             // The processes may already have exited.
@@ -365,7 +370,7 @@ impl Drop for Group {
 }
 
 /// Reads a stream to its end and returns the first `bytes_max` bytes.
-async fn beginning(
+async fn read_prefix(
     stream: Option<impl AsyncRead + Unpin>,
     bytes_max: u64,
 ) -> std::io::Result<String> {
@@ -381,29 +386,29 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_that_says_nothing_is_given_up_and_named() {
+    async fn unresponsive_server_times_out_and_is_named_in_the_error() {
         let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("git://{}/a/b", silent.local_addr().unwrap());
         let asked = commit_of(&Remote { url: url.clone(), credentials: None }, "v1").await;
-        let Err(GitError::Passing(why)) = asked else { panic!("it has not waited") };
+        let Err(GitError::Transient(why)) = asked else { panic!("it has not waited") };
         assert_eq!(why, format!("git ls-remote: no response after 60s from {url}"));
     }
 
     #[test]
-    fn the_cause_comes_first_and_general_advice_not_at_all() {
+    fn error_starts_with_the_cause_and_omits_generic_advice() {
         let (advice, more) = ("fatal: Could not read from remote repository.", "Please make sure");
-        for (said, want) in [
+        for (git_output, want) in [
             (&["fatal: unable to access 'https://f/a/': no host"][..], "no host, at https://f/a/"),
             (&["remote: gone", "fatal: not found", advice], "remote: gone; not found"),
             (&["fatal: '/a' is none", advice, more], "'/a' is none"),
             (&[advice], "Could not read from remote repository."),
         ] {
-            assert_eq!(cause_first(said), want);
+            assert_eq!(cause_first(git_output), want);
         }
     }
 
     #[test]
-    fn who_asks_is_told_to_the_server_alone() {
+    fn credentials_are_split_off_the_displayed_url() {
         for (place, shown, told) in [
             (
                 "https://me:to%2Fken@forge.example:8443/a/b",
@@ -433,10 +438,10 @@ mod tests {
     }
 
     #[test]
-    fn a_tag_stands_only_where_both_its_names_are_whole_and_plain() {
+    fn tag_is_kept_only_if_both_names_are_complete_and_safe() {
         let tags = "1 refs/tags/v1 \n2 refs/tags/v2 v2.0\n3 refs/tags/v3 v 3\n4 refs/tags/v4 ../v4\n\
                     5 refs/tags/v,5 \n6 refs/tags/head \n7 refs/tags/v7 v7";
-        assert_eq!(plain_among(tags), "1 refs/tags/v1\n2 refs/tags/v2\n");
+        assert_eq!(safe_tags(tags), "1 refs/tags/v1\n2 refs/tags/v2\n");
     }
 
     #[tokio::test]

@@ -33,12 +33,12 @@ use tokio::sync::{Mutex, OnceCell};
 use crate::backoff::Backoff;
 use crate::workspace::Workspace;
 use git::{GitError, Remote};
-pub(crate) use git::{is_settled, stays};
+pub(crate) use git::{is_permanent_error, is_permanent_or_auth_error};
 pub use node::find as find_node;
 use pins::Commit;
-pub(crate) use pins::Pins;
+pub(crate) use pins::RunPins;
 pub use sources::ActionSource;
-pub(crate) use tools::Where;
+pub(crate) use tools::ToolSearchPaths;
 pub use workflow::{Commits, fetch_workflow};
 
 /// Number of attempts for a Git operation that fails with a transient error.
@@ -46,14 +46,14 @@ const TRIES: usize = 3;
 
 /// Extra delay between attempts on a farm agent. With it, a job's six attempts survive a forge
 /// outage of half a minute.
-const PATIENCE: Duration = Duration::from_millis(2_500);
+const FARM_RETRY_DELAY: Duration = Duration::from_millis(2_500);
 
 /// How long a local run waits to resolve a tag or branch before using the last known commit.
-const KNOWN_WAIT: Duration = Duration::from_secs(10);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of files in the on-disk lookup cache. The whole cache is cleared when it exceeds
 /// this.
-const KNOWN_MAX: usize = 1_000;
+const CACHE_ENTRIES_MAX: usize = 1_000;
 
 /// Maximum number of repositories fetched concurrently.
 const FETCHES_MAX: usize = 16;
@@ -85,23 +85,23 @@ impl ActionSettings {
 
 /// Fetches and caches third-party actions. Each agent has one instance.
 #[derive(Debug)]
-pub struct Library {
+pub struct ActionLibrary {
     settings: ActionSettings,
     /// Directory of the lookup cache, with one file per entry. It maps commits to trees and, for
     /// local runs, tags and branches to their last known commit.
-    known: PathBuf,
+    cache_dir: PathBuf,
     /// Locks striped by repository, so that two jobs never fetch the same repository at once and
     /// rarely wait for an unrelated one.
     fetching: [Mutex<()>; FETCHES_MAX],
     /// Sources that have timed out during a local run. The process lasts for one run, and does not
     /// wait for them again.
-    silent: parking_lot::Mutex<BTreeSet<ActionSource>>,
+    timed_out_sources: parking_lot::Mutex<BTreeSet<ActionSource>>,
     node: OnceCell<PathBuf>,
 }
 
 /// A commit of an action's repository whose files are in the local store.
 #[derive(Debug)]
-pub(crate) struct Had {
+pub(crate) struct FetchedAction {
     pub(crate) commit: String,
     /// True if the commit was just downloaded, and false if it was cached.
     pub(crate) fetched: bool,
@@ -114,14 +114,14 @@ pub(crate) struct Had {
 /// An error in preparing something that a job needs, such as an action or a container.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
-pub(crate) struct NotHad {
+pub(crate) struct PrepareError {
     pub(crate) message: String,
     pub(crate) class: FailureClass,
     /// Advice on how the user can fix the error.
     pub(crate) hint: Option<&'static str>,
 }
 
-impl NotHad {
+impl PrepareError {
     pub(crate) fn new(class: FailureClass, message: impl Into<String>) -> Self {
         Self { message: message.into(), class, hint: None }
     }
@@ -131,12 +131,12 @@ impl NotHad {
     }
 
     /// A transient failure that may not recur later or on another agent.
-    pub(crate) fn passing(message: impl Into<String>) -> Self {
+    pub(crate) fn transient(message: impl Into<String>) -> Self {
         Self::new(FailureClass::Cache, message)
     }
 }
 
-impl Library {
+impl ActionLibrary {
     /// Creates the library, with its lookup cache in a subdirectory of `data_dir`.
     pub fn new(mut settings: ActionSettings, data_dir: &Path) -> Self {
         // Make the path absolute, because steps have a different working directory from the agent.
@@ -144,13 +144,19 @@ impl Library {
         settings.node = settings.node.map(absolute);
         let known = data_dir.join("actions");
         let (fetching, silent) = Default::default();
-        Self { settings, known, fetching, silent, node: OnceCell::new() }
+        Self {
+            settings,
+            cache_dir: known,
+            fetching,
+            timed_out_sources: silent,
+            node: OnceCell::new(),
+        }
     }
 
     /// Returns the Node.js binary for JavaScript actions, searching `path` on first use. `others`
     /// is true if jobs run as a different user from the agent.
     pub(crate) async fn node(&self, path: &str, others: bool) -> Result<&Path, String> {
-        let memo = self.known.join("node");
+        let memo = self.cache_dir.join("node");
         let find = || node::find(self.settings.node.as_deref(), path, others, &memo);
         self.node.get_or_try_init(find).await.map(PathBuf::as_path)
     }
@@ -161,8 +167,8 @@ impl Library {
     }
 
     /// Returns the major version of the Node.js binary, if one has been found.
-    pub(crate) async fn node_release(&self) -> Option<u32> {
-        node::release(self.node.get()?, &self.known.join("node")).await
+    pub(crate) async fn node_major_version(&self) -> Option<u32> {
+        node::major_version(self.node.get()?, &self.cache_dir.join("node")).await
     }
 
     /// Adds the host's installed tools to the tool cache, so that a setup action finds them instead
@@ -170,7 +176,7 @@ impl Library {
     pub(crate) async fn offer_tools(
         &self,
         (action, earlier): (String, Vec<String>),
-        at: Where,
+        at: ToolSearchPaths,
         workspace: Workspace,
     ) -> std::io::Result<()> {
         let offer = move || tools::offer(&tools::find(&action, &earlier, &at), &workspace);
@@ -184,8 +190,8 @@ impl Library {
         action: &RemoteAction,
         locked: Option<&BTreeMap<String, String>>,
         blobs: &Blobs,
-        pins: &Pins,
-    ) -> Result<Had, NotHad> {
+        pins: &RunPins,
+    ) -> Result<FetchedAction, PrepareError> {
         let name = action.locked_name();
         // Treat a locked action as if it were referenced by commit, regardless of what its tag
         // resolves to elsewhere in the run.
@@ -194,7 +200,7 @@ impl Library {
                 Some(RemoteAction { reference: commit.clone(), ..action.clone() })
             }
             Some(None) => {
-                return Err(NotHad::config(format!(
+                return Err(PrepareError::config(format!(
                     "`{name}` is missing from {LOCK_FILE}, which covers this workflow; \
                      regenerate the lock file"
                 )));
@@ -209,66 +215,76 @@ impl Library {
                 "" | GITHUB => (GITHUB, String::new()),
                 server => (server, format!("{server}/")),
             };
-            return Err(NotHad::config(format!(
+            return Err(PrepareError::config(format!(
                 "no action source is configured for `{server}{owner}/{repo}`; start the agent \
                  with a matching `--actions`, such as `--actions '{server}{owner}/*={from}'`"
             )));
         };
         let refused = |status: tonic::Status| {
-            NotHad::passing(format!(
+            PrepareError::transient(format!(
                 "cannot get this run's pinned commit of `{name}` from the coordinator: {status}"
             ))
         };
-        let pinned = pins.ask(&name).await.map_err(refused)?;
+        let pinned = pins.get(&name).await.map_err(refused)?;
         if let Some(commit) = &pinned
             && let Ok(tree) = blobs.fetch_tree(&commit.tree).await
         {
-            return Ok(Had { commit: commit.id.clone(), fetched: false, unconfirmed: None, tree });
+            return Ok(FetchedAction {
+                commit: commit.id.clone(),
+                fetched: false,
+                unconfirmed: None,
+                tree,
+            });
         }
         // A missing source directory is this agent's problem and not the workflow's, so let another
         // agent retry.
-        let or_astray = |error| match source.missing_folder().filter(|_| self.settings.patient) {
-            Some(folder) => NotHad::passing(format!(
-                "directory `{folder}` from the agent's `--actions` does not exist"
-            )),
-            None => error,
-        };
-        let place = Remote::new(&source.of(action));
+        let or_missing_source =
+            |error| match source.missing_directory().filter(|_| self.settings.patient) {
+                Some(folder) => PrepareError::transient(format!(
+                    "directory `{folder}` from the agent's `--actions` does not exist"
+                )),
+                None => error,
+            };
+        let place = Remote::new(&source.location_for(action));
         let (id, unconfirmed) = match pinned {
             Some(commit) => (commit.id, None),
             None if action.is_pinned() => (reference.to_lowercase(), None),
-            None => self.commit_of(&name, (source, &place), reference).await.map_err(or_astray)?,
+            None => self
+                .resolve_ref(&name, (source, &place), reference)
+                .await
+                .map_err(or_missing_source)?,
         };
         let (found, fetched) =
-            self.commit(&place, (id, reference), blobs).await.map_err(or_astray)?;
+            self.fetch_commit(&place, (id, reference), blobs).await.map_err(or_missing_source)?;
         if !self.settings.patient && !action.is_pinned() {
-            self.remember(&self.last_time(&place, reference), &found.id);
+            self.write_cache_entry(&self.last_commit_path(&place, reference), &found.id);
         }
-        let stands = pins.say(&name, found).await.map_err(refused)?;
-        let tree = blobs.fetch_tree(&stands.tree).await;
+        let winner = pins.propose(&name, found).await.map_err(refused)?;
+        let tree = blobs.fetch_tree(&winner.tree).await;
         let tree = tree.map_err(|error| {
-            NotHad::passing(format!("cannot fetch the files of `{name}`: {error}"))
+            PrepareError::transient(format!("cannot fetch the files of `{name}`: {error}"))
         })?;
-        Ok(Had { commit: stands.id, fetched, unconfirmed, tree })
+        Ok(FetchedAction { commit: winner.id, fetched, unconfirmed, tree })
     }
 
     /// Resolves a tag or branch to a commit. If the server is unreachable in a local run, returns
     /// the last known commit and the reason, so that local runs work offline.
-    async fn commit_of(
+    async fn resolve_ref(
         &self,
         name: &str,
         (source, place): (&ActionSource, &Remote),
         reference: &str,
-    ) -> Result<(String, Option<String>), NotHad> {
-        let (ask, note) = (|| git::commit_of(place, reference), self.last_time(place, reference));
-        let asked = patiently(name, self.settings.patient, ask);
+    ) -> Result<(String, Option<String>), PrepareError> {
+        let (ask, note) =
+            (|| git::commit_of(place, reference), self.last_commit_path(place, reference));
+        let asked = with_retries(name, self.settings.patient, ask);
         let last = if self.settings.patient { None } else { fs::read_to_string(&note).ok() };
         let Some(last) = last.filter(|it| is_commit(it)) else { return Ok((asked.await?, None)) };
-        let silence = Some(format!("no response after {}s", KNOWN_WAIT.as_secs()));
-        if self.silent.lock().contains(source) {
+        let silence = Some(format!("no response after {}s", RESOLVE_TIMEOUT.as_secs()));
+        if self.timed_out_sources.lock().contains(source) {
             return Ok((last, silence));
         }
-        match tokio::time::timeout(KNOWN_WAIT, asked).await {
+        match tokio::time::timeout(RESOLVE_TIMEOUT, asked).await {
             Ok(Ok(commit)) => Ok((commit, None)),
             Ok(Err(error)) if error.class == FailureClass::Config => {
                 // Forget a ref that the repository has removed, so that it does not reappear during
@@ -278,34 +294,34 @@ impl Library {
             }
             Ok(Err(error)) => Ok((last, Some(error.message))),
             Err(_) => {
-                self.silent.lock().insert(source.clone());
+                self.timed_out_sources.lock().insert(source.clone());
                 Ok((last, silence))
             }
         }
     }
 
-    fn last_time(&self, place: &Remote, reference: &str) -> PathBuf {
-        self.note(place, &format!("@{reference}"))
+    fn last_commit_path(&self, place: &Remote, reference: &str) -> PathBuf {
+        self.cache_entry_path(place, &format!("@{reference}"))
     }
 
-    fn note(&self, place: &Remote, of: &str) -> PathBuf {
-        self.known.join(&*blake3::hash(format!("{place}\n{of}").as_bytes()).to_hex())
+    fn cache_entry_path(&self, place: &Remote, of: &str) -> PathBuf {
+        self.cache_dir.join(&*blake3::hash(format!("{place}\n{of}").as_bytes()).to_hex())
     }
 
     /// Returns the tree of a commit, from the cache or from the remote. The flag is true if the
     /// commit was downloaded.
-    async fn commit(
+    async fn fetch_commit(
         &self,
         place: &Remote,
         (id, reference): (String, &str),
         blobs: &Blobs,
-    ) -> Result<(Commit, bool), NotHad> {
+    ) -> Result<(Commit, bool), PrepareError> {
         // The number is a format version. Change it when the way that a commit's files are produced
         // changes.
-        let note = self.note(place, &format!("{id} 3"));
+        let note = self.cache_entry_path(place, &format!("{id} 3"));
         // Files with `export-subst` depend on the repository's tags, so they are also keyed by the
         // requested ref.
-        let as_named = |name: &str| self.note(place, &format!("{id} 4 {name}"));
+        let as_named = |name: &str| self.cache_entry_path(place, &format!("{id} 4 {name}"));
         let is_by_commit = reference.eq_ignore_ascii_case(&id);
         let of_release = as_named(if is_by_commit { &id } else { reference });
         let noted = || async {
@@ -324,39 +340,48 @@ impl Library {
             return Ok((Commit { id, tree }, false));
         }
         // Pin the files against eviction until they are uploaded.
-        let blobs = &blobs.keeping();
+        let blobs = &blobs.pinning();
         let store = blobs
             .local()
             .cloned()
-            .ok_or_else(|| NotHad::config("this agent has no local blob store"))?;
-        let (tree, goes_by_tags) = patiently(&place.to_string(), self.settings.patient, || async {
-            let passing = |error: std::io::Error| GitError::Passing(error.to_string());
-            // Use a directory outside the lookup cache, which may be cleared at any time.
-            let scratch = self.known.with_extension("new");
-            fs::create_dir_all(&scratch).map_err(passing)?;
-            let scratch = tempfile::tempdir_in(&scratch).map_err(passing)?;
-            let (objects, files) = (scratch.path().join("git"), scratch.path().join("files"));
-            fs::create_dir(&files).map_err(passing)?;
-            let goes_by_tags = git::take(place, &id, &objects, &files).await?;
-            let store = store.clone();
-            let taken = blocking(move || {
-                let taken = snapshot_dir(&store, &files, &Patterns::whole_workspace(), None);
-                drop(scratch);
-                taken
-            });
-            let taken = taken.await.map_err(|error| GitError::Passing(error.to_string()))?;
-            Ok((taken.map_err(|error| GitError::Unusable(error.to_string()))?.root, goes_by_tags))
-        })
-        .await?;
+            .ok_or_else(|| PrepareError::config("this agent has no local blob store"))?;
+        let (tree, depends_on_tags) =
+            with_retries(&place.to_string(), self.settings.patient, || async {
+                let passing = |error: std::io::Error| GitError::Transient(error.to_string());
+                // Use a directory outside the lookup cache, which may be cleared at any time.
+                let scratch = self.cache_dir.with_extension("new");
+                fs::create_dir_all(&scratch).map_err(passing)?;
+                let scratch = tempfile::tempdir_in(&scratch).map_err(passing)?;
+                let (objects, files) = (scratch.path().join("git"), scratch.path().join("files"));
+                fs::create_dir(&files).map_err(passing)?;
+                let depends_on_tags = git::fetch_files(place, &id, &objects, &files).await?;
+                let store = store.clone();
+                let taken = blocking(move || {
+                    let taken = snapshot_dir(&store, &files, &Patterns::whole_workspace(), None);
+                    drop(scratch);
+                    taken
+                });
+                let taken = taken.await.map_err(|error| GitError::Transient(error.to_string()))?;
+                Ok((
+                    taken.map_err(|error| GitError::Unusable(error.to_string()))?.root,
+                    depends_on_tags,
+                ))
+            })
+            .await?;
         let upload = blobs.upload_tree(&tree).await;
         upload.map_err(|error| {
-            NotHad::passing(format!("cannot store the files fetched from `{place}`: {error}"))
+            PrepareError::transient(format!(
+                "cannot store the files fetched from `{place}`: {error}"
+            ))
         })?;
-        self.remember(if goes_by_tags { &of_release } else { &note }, &tree.to_string());
+        self.write_cache_entry(
+            if depends_on_tags { &of_release } else { &note },
+            &tree.to_string(),
+        );
         // Also cache the tree under the commit. Pinning or locking an action that has already run
         // here then needs no network, and gets the most recently fetched files.
-        if goes_by_tags && !is_by_commit {
-            self.remember(&as_named(&id), &tree.to_string());
+        if depends_on_tags && !is_by_commit {
+            self.write_cache_entry(&as_named(&id), &tree.to_string());
         }
         Ok((Commit { id, tree }, true))
     }
@@ -368,11 +393,12 @@ impl Library {
 
     /// Writes an entry of the lookup cache. Errors are only logged, because a lost entry just costs
     /// another fetch.
-    fn remember(&self, note: &Path, text: &str) {
-        let full = fs::read_dir(&self.known).is_ok_and(|known| known.count() > KNOWN_MAX);
-        let forgotten = if full { steading_cas::remove_tree(&self.known) } else { Ok(()) };
+    fn write_cache_entry(&self, note: &Path, text: &str) {
+        let full =
+            fs::read_dir(&self.cache_dir).is_ok_and(|known| known.count() > CACHE_ENTRIES_MAX);
+        let forgotten = if full { steading_cas::remove_tree(&self.cache_dir) } else { Ok(()) };
         let kept = forgotten
-            .and_then(|()| fs::create_dir_all(&self.known))
+            .and_then(|()| fs::create_dir_all(&self.cache_dir))
             .and_then(|()| fs::write(note, text));
         if let Err(error) = kept {
             tracing::debug!(%error, "cannot cache an action's resolved commit or tree on disk");
@@ -389,37 +415,37 @@ async fn known(note: &Path, blobs: &Blobs) -> Option<Digest> {
 }
 
 /// Builds the error for an action that Git could not fetch. `why` includes Git's own output.
-fn not_fetched(class: FailureClass, what: &str, why: &str) -> NotHad {
+fn not_fetched(class: FailureClass, what: &str, why: &str) -> PrepareError {
     let hint = "pass `--actions PATTERN=SOURCE` to `stead run` or to the agent; SOURCE is a URL (with \
                 USER:PASSWORD@ for a private repository) or, on an offline machine, the absolute \
                 path of a directory with Git repositories at OWNER/REPO";
-    NotHad { message: format!("cannot fetch `{what}`: {why}"), class, hint: Some(hint) }
+    PrepareError { message: format!("cannot fetch `{what}`: {why}"), class, hint: Some(hint) }
 }
 
 /// Runs `attempt`, retrying transient errors with backoff.
-async fn patiently<T, F: Future<Output = Result<T, GitError>>>(
+async fn with_retries<T, F: Future<Output = Result<T, GitError>>>(
     what: &str,
     patient: bool,
     attempt: impl Fn() -> F,
-) -> Result<T, NotHad> {
+) -> Result<T, PrepareError> {
     let mut backoff = Backoff::default();
     for left in (0..TRIES).rev() {
         match attempt().await {
             Ok(value) => return Ok(value),
             Err(GitError::Unusable(why)) => {
-                return Err(NotHad::config(format!("cannot fetch `{what}`: {why}")));
+                return Err(PrepareError::config(format!("cannot fetch `{what}`: {why}")));
             }
-            Err(GitError::Settled(why)) => {
+            Err(GitError::Permanent(why)) => {
                 return Err(not_fetched(FailureClass::Config, what, &why));
             }
-            Err(GitError::Passing(why)) if left == 0 => {
+            Err(GitError::Transient(why)) if left == 0 => {
                 return Err(not_fetched(FailureClass::Cache, what, &why));
             }
-            Err(GitError::Passing(why)) => {
+            Err(GitError::Transient(why)) => {
                 tracing::info!(what, why, "cannot fetch an action; retrying");
                 backoff.wait().await;
                 if patient {
-                    tokio::time::sleep(PATIENCE).await;
+                    tokio::time::sleep(FARM_RETRY_DELAY).await;
                 }
             }
         }
@@ -434,27 +460,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_agent_of_a_farm_outlasts_a_forge_that_is_away_for_seconds() {
+    async fn farm_agent_survives_a_short_forge_outage() {
         for patient in [false, true] {
             let back = Instant::now() + Duration::from_secs(4);
             let ask = || async {
-                (Instant::now() >= back).then_some(()).ok_or(GitError::Passing("502".to_owned()))
+                (Instant::now() >= back).then_some(()).ok_or(GitError::Transient("502".to_owned()))
             };
-            assert_eq!(patiently("it", patient, ask).await.is_ok(), patient);
+            assert_eq!(with_retries("it", patient, ask).await.is_ok(), patient);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_person_waits_once_for_a_server_that_says_nothing() {
+    async fn local_run_waits_only_once_for_an_unresponsive_server() {
         let (dir, commit) = (tempfile::tempdir().unwrap(), "a".repeat(40));
         let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let source = format!("*=git://{}", server.local_addr().unwrap()).parse().unwrap();
-        let library = Library::new(ActionSettings::default(), dir.path());
-        for (action, waits) in [("me/one@v1", KNOWN_WAIT), ("me/two@v1", Duration::ZERO)] {
-            let place = Remote::new(&ActionSource::of(&source, &action.parse().unwrap()));
-            library.remember(&library.last_time(&place, "v1"), &commit);
+        let library = ActionLibrary::new(ActionSettings::default(), dir.path());
+        for (action, waits) in [("me/one@v1", RESOLVE_TIMEOUT), ("me/two@v1", Duration::ZERO)] {
+            let place = Remote::new(&ActionSource::location_for(&source, &action.parse().unwrap()));
+            library.write_cache_entry(&library.last_commit_path(&place, "v1"), &commit);
             let began = Instant::now();
-            let (had, why) = library.commit_of(action, (&source, &place), "v1").await.unwrap();
+            let (had, why) = library.resolve_ref(action, (&source, &place), "v1").await.unwrap();
             assert_eq!((&had, why.as_deref()), (&commit, Some("no response after 10s")));
             assert_eq!(began.elapsed().as_secs(), waits.as_secs(), "{action}");
         }

@@ -13,10 +13,10 @@ use tokio::process::Command;
 use crate::passable::closed_to_others;
 
 /// The oldest major version of Node.js that runs current actions.
-const RELEASE_MIN: u32 = 20;
+const MAJOR_VERSION_MIN: u32 = 20;
 
 /// Timeout for `node --version`, in seconds.
-const VERSION_S_MAX: u64 = 20;
+const VERSION_TIMEOUT_S: u64 = 20;
 
 /// Finds a usable Node.js binary. `others` is true if jobs run as a different user, who must be
 /// able to access the binary. `memo` is a file that caches the version check.
@@ -31,7 +31,7 @@ pub async fn find(
     memo: &Path,
 ) -> Result<PathBuf, String> {
     if let Some(named) = named {
-        return match release(named, memo).await {
+        return match major_version(named, memo).await {
             Some(_) => Ok(named.to_owned()),
             None => Err(format!(
                 "`{}` (from `--node`) is not a working Node.js binary",
@@ -45,8 +45,10 @@ pub async fn find(
         if !node.is_file() {
             continue;
         }
-        let why = match release(&node, memo).await {
-            Some(release) if release < RELEASE_MIN => format!("is version {release}"),
+        let why = match major_version(&node, memo).await {
+            Some(major_version) if major_version < MAJOR_VERSION_MIN => {
+                format!("is version {major_version}")
+            }
             Some(_) if others && closed_to_others(&node).is_ok_and(|closed| !closed.is_empty()) => {
                 "is not accessible to the users that jobs run as".to_owned()
             }
@@ -56,48 +58,48 @@ pub async fn find(
         passed_over.push_str(&format!("; `{}` {why}", node.display()));
     }
     Err(format!(
-        "JavaScript actions require Node.js {RELEASE_MIN} or newer, but PATH has no usable \
+        "JavaScript actions require Node.js {MAJOR_VERSION_MIN} or newer, but PATH has no usable \
          `node`{passed_over}; install Node.js or pass `--node`"
     ))
 }
 
 /// Returns the major version of a Node.js binary, using the result cached in `memo` if the binary
 /// is unchanged.
-pub(super) async fn release(node: &Path, memo: &Path) -> Option<u32> {
-    let name = name_of(node);
+pub(super) async fn major_version(node: &Path, memo: &Path) -> Option<u32> {
+    let name = file_fingerprint(node);
     let known = std::fs::read_to_string(memo).ok();
     if let (Some(name), Some(known)) = (&name, &known)
-        && let Some(release) = known.strip_prefix(name.as_str())
+        && let Some(major_version) = known.strip_prefix(name.as_str())
     {
-        return release.trim().parse().ok();
+        return major_version.trim().parse().ok();
     }
-    let release = ask(node).await?;
+    let major_version = query_version(node).await?;
     if let Some(name) = name {
         // Ignore errors, because a missing cache entry only costs time.
         let made = memo.parent().map_or(Ok(()), std::fs::create_dir_all);
-        let _ = made.and_then(|()| std::fs::write(memo, format!("{name}{release}\n")));
+        let _ = made.and_then(|()| std::fs::write(memo, format!("{name}{major_version}\n")));
     }
-    Some(release)
+    Some(major_version)
 }
 
 /// Returns a string that changes whenever the binary is replaced. Returns `None` for a script,
 /// which may start a different Node.js each time.
-fn name_of(node: &Path) -> Option<String> {
+fn file_fingerprint(node: &Path) -> Option<String> {
     let mut begin = [0; 4];
     File::open(node).ok()?.read_exact(&mut begin).ok()?;
-    let about = std::fs::metadata(node).ok().filter(|_| begin == *b"\x7fELF")?;
+    let metadata = std::fs::metadata(node).ok().filter(|_| begin == *b"\x7fELF")?;
     let (inode, size, changed, part) =
-        (about.ino(), about.size(), about.ctime(), about.ctime_nsec());
+        (metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec());
     Some(format!("{} {inode} {size} {changed}.{part}: ", node.display()))
 }
 
-async fn ask(node: &Path) -> Option<u32> {
+async fn query_version(node: &Path) -> Option<u32> {
     let mut command = Command::new(node);
     command.arg("--version").stdin(Stdio::null()).kill_on_drop(true);
-    let wait = Duration::from_secs(VERSION_S_MAX);
+    let wait = Duration::from_secs(VERSION_TIMEOUT_S);
     let output = tokio::time::timeout(wait, command.output()).await.ok()?.ok()?;
-    let said = String::from_utf8(output.stdout).ok()?;
-    said.trim().strip_prefix('v')?.split('.').next()?.parse().ok()
+    let stdout = String::from_utf8(output.stdout).ok()?;
+    stdout.trim().strip_prefix('v')?.split('.').next()?.parse().ok()
 }
 
 #[cfg(test)]

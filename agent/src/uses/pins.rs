@@ -7,12 +7,12 @@ use steading_model::Digest;
 use steading_proto::v1;
 use tonic::{Code, Status};
 
-use super::NotHad;
-use crate::agents::Agents;
+use super::PrepareError;
+use crate::agents::CoordinatorClient;
 
 /// How long in seconds a call is retried while the coordinator is unreachable. After that, the job
 /// is retried on another agent.
-const AWAY_S_MAX: u64 = 60;
+const RETRY_PERIOD_S: u64 = 60;
 
 /// Placeholder tree digest for a pin that has no files in the blob store.
 const NO_TREE: Digest = Digest { hash: [0; 32], size: 0 };
@@ -27,20 +27,20 @@ pub(super) struct Commit {
 
 /// Client for the values that the coordinator pins for a run.
 #[derive(Clone, Debug)]
-pub(crate) struct Pins {
-    pub(crate) agents: Agents,
+pub(crate) struct RunPins {
+    pub(crate) agents: CoordinatorClient,
     pub(crate) lease: v1::Lease,
 }
 
-impl Pins {
+impl RunPins {
     /// Returns the commit that is pinned for `action` in this run, if any.
-    pub(super) async fn ask(&self, action: &str) -> Result<Option<Commit>, Status> {
+    pub(super) async fn get(&self, action: &str) -> Result<Option<Commit>, Status> {
         self.call(v1::PinActionRequest { action: action.to_owned(), ..Default::default() }).await
     }
 
     /// Proposes `found` for `action`, and returns the pinned commit. The two differ if another job
     /// pinned a commit first.
-    pub(super) async fn say(&self, action: &str, found: Commit) -> Result<Commit, Status> {
+    pub(super) async fn propose(&self, action: &str, found: Commit) -> Result<Commit, Status> {
         let request = v1::PinActionRequest {
             action: action.to_owned(),
             commit: found.id.clone(),
@@ -58,7 +58,7 @@ impl Pins {
     ) -> Result<Option<Digest>, Status> {
         let (commit, tree) = found.map(|it| (it.hash_hex(), it.to_string())).unwrap_or_default();
         let request = v1::PinActionRequest { action: name.to_owned(), commit, tree, lease: None };
-        Ok(self.call(request).await?.map(|stands| stands.tree))
+        Ok(self.call(request).await?.map(|pinned| pinned.tree))
     }
 
     /// Returns the first value that any job of the run recorded under `name`. Records `value` if
@@ -68,13 +68,13 @@ impl Pins {
         name: &str,
         value: Option<blake3::Hash>,
     ) -> Result<Option<blake3::Hash>, Status> {
-        let stands = match value {
+        let pinned = match value {
             Some(value) => {
-                Some(self.say(name, Commit { id: value.to_string(), tree: NO_TREE }).await?)
+                Some(self.propose(name, Commit { id: value.to_string(), tree: NO_TREE }).await?)
             }
-            None => self.ask(name).await?,
+            None => self.get(name).await?,
         };
-        let value = stands.map(|stands| stands.id.parse()).transpose();
+        let value = pinned.map(|pinned| pinned.id.parse()).transpose();
         value.map_err(|error| Status::internal(format!("invalid pinned value: {error}")))
     }
 
@@ -84,43 +84,43 @@ impl Pins {
         &self,
         name: &str,
         found: Option<&str>,
-    ) -> Result<Option<String>, NotHad> {
+    ) -> Result<Option<String>, PrepareError> {
         let image = format!("docker://{name}");
-        let stands = match found.and_then(|digest| digest.strip_prefix("sha256:")) {
+        let pinned = match found.and_then(|digest| digest.strip_prefix("sha256:")) {
             Some(id) => {
                 // Images have no CAS tree, so use a placeholder digest.
                 let found = Commit { id: id.to_owned(), tree: NO_TREE };
-                self.say(&image, found).await.map(Some)
+                self.propose(&image, found).await.map(Some)
             }
-            None => self.ask(&image).await,
+            None => self.get(&image).await,
         };
-        let stands = stands.map_err(|status| {
-            NotHad::passing(format!(
+        let pinned = pinned.map_err(|status| {
+            PrepareError::transient(format!(
                 "cannot get this run's pinned digest of image `{name}` from the coordinator: {}",
                 status.message()
             ))
         })?;
-        Ok(stands.map(|stands| format!("sha256:{}", stands.id)))
+        Ok(pinned.map(|pinned| format!("sha256:{}", pinned.id)))
     }
 
     async fn call(&self, request: v1::PinActionRequest) -> Result<Option<Commit>, Status> {
         let request = v1::PinActionRequest { lease: Some(self.lease), ..request };
-        let wait = Duration::from_secs(AWAY_S_MAX);
+        let wait = Duration::from_secs(RETRY_PERIOD_S);
         let call = self
             .agents
             .call_for(wait, &request, async |mut client, request| client.pin_action(request).await);
-        let stands = match call.await {
-            Ok(stands) => stands,
+        let pinned = match call.await {
+            Ok(pinned) => pinned,
             // An older coordinator has no pins, so each job resolves names by itself.
             Err(status) if status.code() == Code::Unimplemented => return Ok(None),
             Err(status) => return Err(status),
         };
-        if stands.commit.is_empty() {
+        if pinned.commit.is_empty() {
             return Ok(None);
         }
-        let tree = stands.tree.parse();
+        let tree = pinned.tree.parse();
         let tree =
             tree.map_err(|error| Status::internal(format!("invalid pinned tree digest: {error}")))?;
-        Ok(Some(Commit { id: stands.commit, tree }))
+        Ok(Some(Commit { id: pinned.commit, tree }))
     }
 }

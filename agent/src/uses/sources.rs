@@ -49,7 +49,7 @@ impl ActionSource {
     }
 
     /// Returns the source's directory if it is a local path that does not exist.
-    pub fn missing_folder(&self) -> Option<&str> {
+    pub fn missing_directory(&self) -> Option<&str> {
         let fixed = self
             .place
             .split_once('{')
@@ -65,7 +65,7 @@ impl ActionSource {
         self.server == server && is(&self.owner, &action.owner) && is(&self.repo, &action.repo)
     }
 
-    pub(super) fn of(&self, action: &RemoteAction) -> String {
+    pub(super) fn location_for(&self, action: &RemoteAction) -> String {
         let RemoteAction { owner, repo, .. } = action;
         if self.place.contains(OWNER) || self.place.contains(REPO) {
             return self.place.replace(OWNER, owner).replace(REPO, repo);
@@ -83,8 +83,8 @@ pub(super) fn source_of<'a>(
 }
 
 /// Returns the URL or directory of the action's repository.
-pub(super) fn place_of(sources: &[ActionSource], action: &RemoteAction) -> Option<String> {
-    source_of(sources, action).map(|source| source.of(action))
+pub(super) fn location_of(sources: &[ActionSource], action: &RemoteAction) -> Option<String> {
+    source_of(sources, action).map(|source| source.location_for(action))
 }
 
 impl FromStr for ActionSource {
@@ -145,11 +145,11 @@ mod tests {
             "https://Forge.example:3000/me/*=/srv/forge",
         ]
         .map(|source| source.parse::<ActionSource>().unwrap());
-        let place = |action: &str| place_of(&sources, &action.parse().unwrap());
+        let place = |action: &str| location_of(&sources, &action.parse().unwrap());
         assert_eq!(place("Actions/setup-node@v4").unwrap(), "/srv/mirror/Actions/setup-node");
         assert_eq!(place("me/tool/sub@v1").unwrap(), "git@forge.example:me-tool.git");
         assert_eq!(place("me/other@v1").unwrap(), "https://github.com/me/other");
-        assert_eq!(place_of(&sources[..1], &"me/other@v1".parse().unwrap()), None);
+        assert_eq!(location_of(&sources[..1], &"me/other@v1".parse().unwrap()), None);
         assert_eq!(place("https://github.com/actions/x@v1").unwrap(), "/srv/mirror/actions/x");
         assert_eq!(place("https://forge.example:3000/me/x@v1").unwrap(), "/srv/forge/me/x");
         assert_eq!(place("https://forge.example:3000/you/x@v1"), None);
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_not_there_is_noticed() {
+    fn missing_source_directory_is_detected() {
         for (place, want) in [
             ("/no/such", Some("/no/such")),
             ("/no/a-{repo}", Some("/no/")),
@@ -166,14 +166,14 @@ mod tests {
             ("https://me:b@[::1]:80/no", None),
         ] {
             assert_eq!(
-                format!("*={place}").parse::<ActionSource>().unwrap().missing_folder(),
+                format!("*={place}").parse::<ActionSource>().unwrap().missing_directory(),
                 want
             );
         }
     }
 
     #[test]
-    fn what_is_no_source_is_told_why() {
+    fn invalid_sources_are_rejected_with_a_reason() {
         for (text, want) in [
             ("/srv/mirror", "missing `=`"),
             ("actions=/srv/mirror", "invalid pattern"),

@@ -34,18 +34,18 @@ const FOUND_MAX: usize = 100;
 
 /// Timeout for a program to print its version. `VERSION_POLL` is the interval for checking whether
 /// it has exited.
-const VERSION_MAX: Duration = Duration::from_secs(10);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 const VERSION_POLL: Duration = Duration::from_millis(2);
 
 /// Maximum number of bytes read from a program's version output.
 const VERSION_BYTES_MAX: usize = 4 << 10;
 
 /// Programs that are installed with Node.js.
-const BESIDE_NODE: [&str; 3] = ["npm", "npx", "corepack"];
+const NODE_COMPANIONS: [&str; 3] = ["npm", "npx", "corepack"];
 
 /// A `.pth` startup hook that imports pip from the host's Python, unless the job has installed its
 /// own.
-const BESIDE_PYTHON: &str = "import sys, importlib.machinery as m; \
+const PIP_HOOK: &str = "import sys, importlib.machinery as m; \
     sys.meta_path.append(type('Given', (), {'find_spec': staticmethod(\
     lambda name, path=None, target=None, m=m: m.PathFinder.find_spec(name, [PACKAGES], target) \
     if name == 'pip' else None)}))\n";
@@ -57,7 +57,7 @@ const BESIDE_PYTHON: &str = "import sys, importlib.machinery as m; \
 /// silently uses the host's next Python. A real installation would need a copy of the standard
 /// library, because coverage.py measures a symlinked one. The hook also fixes the install scheme,
 /// since Debian's Python would otherwise use directories below `local`.
-const FOR_UV: &str = "import os, sys; sys.flags.isolated and os.path.exists('/proc/self/cmdline') \
+const UV_HOOK: &str = "import os, sys; sys.flags.isolated and os.path.exists('/proc/self/cmdline') \
     and os.path.exists(sys.prefix + '/lib/python3.%d/site-packages/steading-uv.pth' % sys.version_info[1]) \
     and b'get_interpreter_info' in open('/proc/self/cmdline', 'rb').read() and (\
     vars(sys).update(base_prefix=sys.prefix, base_exec_prefix=sys.prefix, _base_executable=os.path.realpath(sys.executable)), \
@@ -68,7 +68,7 @@ const FOR_UV: &str = "import os, sys; sys.flags.isolated and os.path.exists('/pr
 ///
 /// Without an environment of its own, Poetry installs into and removes from the base installation.
 /// The hook does not affect virtualenv in the same process, which must find the standard library.
-const FOR_POETRY: &str = "import sys; sys.__getattr__ = lambda name, sys=sys: sys.prefix if name == 'real_prefix' \
+const POETRY_HOOK: &str = "import sys; sys.__getattr__ = lambda name, sys=sys: sys.prefix if name == 'real_prefix' \
     and (sys._getframe(1).f_globals.get('__name__', '').startswith('poetry.') \
     or sys.flags.isolated and '__file__' not in sys._getframe(1).f_globals) else object.__getattribute__(sys, name)\n";
 
@@ -78,7 +78,7 @@ const SETUPTOOLS: [&str; 4] = ["setuptools", "pkg_resources", "_distutils_hack",
 
 /// Suffix of the marker file for a tool cache entry that the agent created, and recreates for each
 /// job.
-const OFFERED: &str = "steading";
+const MARKER_SUFFIX: &str = "steading";
 
 /// A tool installation found on the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ pub(super) struct Tool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Content {
     /// A self-contained directory with a `bin` subdirectory.
-    Folder(PathBuf),
+    Directory(PathBuf),
     /// The directory that contains `node`. The binary is copied, because it uses the parent of its
     /// own directory as the install prefix.
     Node(PathBuf),
@@ -104,7 +104,7 @@ enum Content {
 
 /// The locations to search for installed tools.
 #[derive(Clone, Debug)]
-pub(crate) struct Where {
+pub(crate) struct ToolSearchPaths {
     pub(crate) path: String,
     /// The agent user's home directory. Set only if steps run as that user.
     pub(crate) home: Option<PathBuf>,
@@ -116,7 +116,7 @@ pub(crate) struct Where {
 ///
 /// `earlier` lists the job's previous actions. Their tools are skipped, because the job may already
 /// have installed packages into them.
-pub(super) fn find(action: &str, earlier: &[String], at: &Where) -> Vec<Tool> {
+pub(super) fn find(action: &str, earlier: &[String], at: &ToolSearchPaths) -> Vec<Tool> {
     let names = |action: &str, tool| action.to_ascii_lowercase().contains(tool);
     let wants = |tool| names(action, tool) && !earlier.iter().any(|it| names(it, tool));
     let folders = std::env::split_paths(&at.path).filter(|folder| folder.is_absolute());
@@ -154,11 +154,11 @@ pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
     for name in
         BTreeSet::from_iter(tools.iter().map(|it| it.name).filter(|_| workspace.user().is_none()))
     {
-        let folder = workspace.outside(&workspace.seen().tools.join(name));
+        let folder = workspace.host_path(&workspace.step_paths().tools.join(name));
         let is_gone =
             |version: &str| !tools.iter().any(|it| it.name == name && it.version == version);
-        for gone in named(&folder, is_gone).map(|version| folder.join(version)) {
-            if gone.join(format!("{arch}.{OFFERED}")).exists() {
+        for gone in entry_names(&folder, is_gone).map(|version| folder.join(version)) {
+            if gone.join(format!("{arch}.{MARKER_SUFFIX}")).exists() {
                 failed = failed.and(remove_tree(&gone));
             }
         }
@@ -178,14 +178,15 @@ fn put(
     arch: &str,
     workspace: &Workspace,
 ) -> io::Result<()> {
-    let (Content::Folder(source) | Content::Node(source) | Content::Python { program: source, .. }) =
-        content;
+    let (Content::Directory(source)
+    | Content::Node(source)
+    | Content::Python { program: source, .. }) = content;
     if workspace.user().is_some() && !closed_to_others(source)?.is_empty() {
         return Ok(());
     }
-    let folder = workspace.make_folder(&workspace.seen().tools.join(name).join(version))?;
+    let folder = workspace.create_dir(&workspace.step_paths().tools.join(name).join(version))?;
     let (at, complete) = (folder.path().join(arch), format!("{arch}.complete"));
-    let offered = folder.path().join(format!("{arch}.{OFFERED}"));
+    let offered = folder.path().join(format!("{arch}.{MARKER_SUFFIX}"));
     if folder.path().join(&complete).exists() && !offered.exists() {
         return Ok(());
     }
@@ -194,21 +195,21 @@ fn put(
     remove_tree(&at)?;
     fs::write(&offered, "")?;
     match content {
-        Content::Folder(place) => put_folder(place, &at)?,
+        Content::Directory(place) => put_directory(place, &at)?,
         Content::Node(place) => put_node(place, &at)?,
         Content::Python { program, minor, packages } => {
             put_python(program, (version, minor), packages.as_deref(), &at)?;
         }
     }
     if workspace.user().is_some() {
-        give(workspace, &at)?;
+        chown_recursively(workspace, &at)?;
     }
     fs::write(folder.path().join(complete), "")
 }
 
 /// Adds a tool as individual symlinks, so that a cached step sees the host's binaries and needs no
 /// copy.
-fn put_folder(place: &Path, at: &Path) -> io::Result<()> {
+fn put_directory(place: &Path, at: &Path) -> io::Result<()> {
     link_each(&place.join("bin"), &at.join("bin"), |_| true)?;
     link_each(place, at, |name| name != "bin")
 }
@@ -216,13 +217,13 @@ fn put_folder(place: &Path, at: &Path) -> io::Result<()> {
 /// Creates a symlink in `to` for each entry of `from` that matches the filter. Files that the job
 /// adds to `to` do not affect the host.
 fn link_each(from: &Path, to: &Path, wants: impl Fn(&str) -> bool) -> io::Result<()> {
-    named(from, wants).try_for_each(|name| {
+    entry_names(from, wants).try_for_each(|name| {
         fs::create_dir_all(to)?;
         symlink(from.join(&name), to.join(&name))
     })
 }
 
-fn named(folder: &Path, wants: impl Fn(&str) -> bool) -> impl Iterator<Item = String> {
+fn entry_names(folder: &Path, wants: impl Fn(&str) -> bool) -> impl Iterator<Item = String> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.filter_map(|it| it.file_name().into_string().ok()).filter(move |name| wants(name))
 }
@@ -237,17 +238,17 @@ fn put_node(place: &Path, at: &Path) -> io::Result<()> {
     fs::copy(place.join("node"), at.join("bin/node"))?;
     // Conda's Node.js loads its shared libraries relative to the binary.
     let libraries = prefix(&place.join("node"))?.join("lib");
-    if named(&libraries, |name| name.starts_with("libnode.so")).next().is_some() {
+    if entry_names(&libraries, |name| name.starts_with("libnode.so")).next().is_some() {
         link_each(&libraries, &at.join("lib"), |name| name.contains(".so"))?;
     }
-    for name in BESIDE_NODE {
+    for name in NODE_COMPANIONS {
         let Ok(mut to) = place.join(name).canonicalize() else { continue };
         // Copy the package. npm replaces only symlinks that point into its own `node_modules`, and
         // it modifies the packages there.
         if let Some(all) = to.ancestors().find(|it| it.ends_with("node_modules"))
             && let Ok(within) = to.strip_prefix(all)
             && let Some(package) = within.iter().next()
-            && is_whole(&all.join(package))
+            && is_self_contained(&all.join(package))
         {
             let own = at.join("lib/node_modules").join(package);
             if !own.exists() {
@@ -262,7 +263,7 @@ fn put_node(place: &Path, at: &Path) -> io::Result<()> {
 
 /// Whether a package contains all of its dependencies. A distribution may install them elsewhere,
 /// where a copy would not find them.
-fn is_whole(package: &Path) -> bool {
+fn is_self_contained(package: &Path) -> bool {
     let text = fs::read(package.join("package.json")).unwrap_or_default();
     let about: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
     let mut needs = about["dependencies"].as_object().into_iter().flatten();
@@ -304,8 +305,8 @@ fn put_python(
     for name in ["python".to_owned(), "python3".to_owned(), format!("python3.{minor}")] {
         symlink(program, bin.join(name))?;
     }
-    fs::write(own.join("steading-uv.pth"), FOR_UV)?;
-    fs::write(own.join("steading-poetry.pth"), FOR_POETRY)?;
+    fs::write(own.join("steading-uv.pth"), UV_HOOK)?;
+    fs::write(own.join("steading-poetry.pth"), POETRY_HOOK)?;
     // Without these files, CMake and pkg-config silently use another Python on the host. Headers
     // are not linked, because uv would write through the links.
     let (base, python) = (prefix(program)?, format!("python3.{minor}"));
@@ -324,7 +325,7 @@ fn put_python(
         put_setuptools(packages, &own)?;
     }
     let packages = serde_json::Value::from(packages.to_string_lossy()).to_string();
-    fs::write(own.join("steading.pth"), BESIDE_PYTHON.replace("PACKAGES", &packages))?;
+    fs::write(own.join("steading.pth"), PIP_HOOK.replace("PACKAGES", &packages))?;
     for name in ["pip".to_owned(), "pip3".to_owned(), format!("pip3.{minor}")] {
         put_script(&bin.join(name), "\"$(dirname \"$0\")/python\" -m pip")?;
     }
@@ -332,7 +333,8 @@ fn put_python(
 }
 
 fn put_setuptools(packages: &Path, own: &Path) -> io::Result<()> {
-    for name in named(packages, |name| SETUPTOOLS.contains(&name.split('-').next().unwrap_or(name)))
+    for name in
+        entry_names(packages, |name| SETUPTOOLS.contains(&name.split('-').next().unwrap_or(name)))
     {
         let (from, to) = (packages.join(&name), own.join(&name));
         if from.is_dir() {
@@ -356,16 +358,16 @@ fn put_script(at: &Path, command: &str) -> io::Result<()> {
 }
 
 /// Recursively changes the owner of `path` to the job's user.
-fn give(workspace: &Workspace, path: &Path) -> io::Result<()> {
-    workspace.own(path)?;
+fn chown_recursively(workspace: &Workspace, path: &Path) -> io::Result<()> {
+    workspace.chown_to_job_user(path)?;
     if !fs::symlink_metadata(path)?.is_dir() {
         return Ok(());
     }
-    fs::read_dir(path)?.flatten().try_for_each(|entry| give(workspace, &entry.path()))
+    fs::read_dir(path)?.flatten().try_for_each(|entry| chown_recursively(workspace, &entry.path()))
 }
 
 fn node(folder: &Path) -> Option<Tool> {
-    let version = said(&folder.join("node"), &["--version"])?;
+    let version = capture_stdout(&folder.join("node"), &["--version"])?;
     let version = version.strip_prefix('v')?.trim().to_owned();
     Some(Tool { name: "node", version, content: Content::Node(folder.to_owned()) })
 }
@@ -373,7 +375,7 @@ fn node(folder: &Path) -> Option<Tool> {
 /// Finds the Pythons that pyenv has installed, with one directory per version.
 fn pyenv(versions: &Path) -> Vec<Tool> {
     let is_version = |name: &str| name.split('.').all(|part| part.parse::<u32>().is_ok());
-    let found = named(versions, is_version).filter_map(|version| {
+    let found = entry_names(versions, is_version).filter_map(|version| {
         let minor = version.strip_prefix("3.")?.split('.').next()?.to_owned();
         let program = versions.join(&version).join("bin/python");
         let packages = versions.join(&version).join(format!("lib/python3.{minor}/site-packages"));
@@ -399,12 +401,12 @@ fn pythons(folder: &Path) -> Vec<Tool> {
 print(os.path.realpath(sys.executable))
 try: import pip; print(os.path.dirname(os.path.dirname(pip.__file__)))
 except ImportError: pass";
-    let found = named(folder, |_| true).filter_map(|name| {
+    let found = entry_names(folder, |_| true).filter_map(|name| {
         let minor = name.strip_prefix("python3.")?;
         minor.parse::<u32>().ok()?;
         let program = folder.join(&name);
-        let said = said(&program, &["-c", ASK])?;
-        let mut lines = said.lines().map(str::trim);
+        let capture_stdout = capture_stdout(&program, &["-c", ASK])?;
+        let mut lines = capture_stdout.lines().map(str::trim);
         let (version, real) = (lines.next()?.to_owned(), lines.next().map(PathBuf::from));
         if real.is_some() && real != program.canonicalize().ok() {
             return None;
@@ -424,11 +426,11 @@ fn go(folder: &Path) -> Option<Tool> {
         program.parent().filter(|bin| bin.file_name() == Some(OsStr::new("bin")))?.parent()?;
     let text = fs::read_to_string(root.join("VERSION")).ok()?;
     let version = text.lines().next()?.strip_prefix("go")?.to_owned();
-    Some(Tool { name: "go", version, content: Content::Folder(root.to_owned()) })
+    Some(Tool { name: "go", version, content: Content::Directory(root.to_owned()) })
 }
 
 /// Runs a program and returns its stdout, if the program succeeds within the timeout.
-fn said(program: &Path, arguments: &[&str]) -> Option<String> {
+fn capture_stdout(program: &Path, arguments: &[&str]) -> Option<String> {
     if !program.is_file() {
         return None;
     }
@@ -436,7 +438,7 @@ fn said(program: &Path, arguments: &[&str]) -> Option<String> {
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().ok()?;
     let mut out = child.stdout.take()?;
-    let until = Instant::now() + VERSION_MAX;
+    let until = Instant::now() + VERSION_TIMEOUT;
     let status = loop {
         match child.try_wait() {
             Ok(Some(status)) => break status,
@@ -453,8 +455,8 @@ fn said(program: &Path, arguments: &[&str]) -> Option<String> {
     fcntl(&out, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).ok()?;
     let mut bytes = vec![0; VERSION_BYTES_MAX];
     let length = out.read(&mut bytes).ok()?;
-    let said = String::from_utf8(bytes[..length].to_vec()).ok()?;
-    (status.success() && !said.trim().is_empty()).then_some(said)
+    let capture_stdout = String::from_utf8(bytes[..length].to_vec()).ok()?;
+    (status.success() && !capture_stdout.trim().is_empty()).then_some(capture_stdout)
 }
 
 #[cfg(test)]

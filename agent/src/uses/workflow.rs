@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use steading_pipeline::action::RemoteAction;
 
 use super::git::{self, Remote};
-use super::{ActionSource, patiently, sources};
+use super::{ActionSource, sources, with_retries};
 
 /// The commit that each repository ref has resolved to. It ensures that all workflows from one
 /// repository and ref come from the same commit.
@@ -25,7 +25,7 @@ pub async fn fetch_workflow(
 ) -> Result<String, String> {
     let workflow: RemoteAction =
         name.parse().map_err(|error| format!("invalid workflow reference `{name}`: {error}"))?;
-    let place = sources::place_of(known, &workflow).ok_or_else(|| {
+    let place = sources::location_of(known, &workflow).ok_or_else(|| {
         format!(
             "no source is configured for the repository of `{name}`; pass a matching `--actions`"
         )
@@ -36,14 +36,14 @@ pub async fn fetch_workflow(
     let commit = match known {
         Some(commit) => commit,
         None if workflow.is_pinned() => reference.to_lowercase(),
-        None => patiently(name, false, || git::commit_of(&place, reference))
+        None => with_retries(name, false, || git::commit_of(&place, reference))
             .await
             .map_err(|error| error.message)?,
     };
     commits.lock().insert(which, commit.clone());
-    let text = patiently(name, false, || async {
+    let text = with_retries(name, false, || async {
         let scratch = tempfile::tempdir();
-        let scratch = scratch.map_err(|error| git::GitError::Passing(error.to_string()))?;
+        let scratch = scratch.map_err(|error| git::GitError::Transient(error.to_string()))?;
         git::text_of(&place, &commit, scratch.path(), path).await
     });
     text.await.map_err(|error| error.message)

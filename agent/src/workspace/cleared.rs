@@ -11,7 +11,7 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 use steading_base::since_epoch;
-use steading_cas::{Dir, change_mark};
+use steading_cas::{Dir, file_system_fingerprint};
 
 use crate::clock::{RACY_NS, nanoseconds};
 
@@ -21,22 +21,22 @@ type Stamp = (u64, u64, i64);
 
 /// The stamps of a slot's clean directories.
 #[derive(Debug, Default)]
-pub(super) struct Cleared(Mutex<HashMap<OsString, Stamp>>);
+pub(super) struct CleanDirs(Mutex<HashMap<OsString, Stamp>>);
 
-impl Cleared {
+impl CleanDirs {
     /// Whether the directory was recorded as clean and has not changed since.
-    pub(super) fn has(&self, path: &Path, about: &Metadata) -> bool {
+    pub(super) fn is_clean(&self, path: &Path, about: &Metadata) -> bool {
         self.0.lock().get(path.as_os_str()) == Some(&stamp(about))
     }
 
     /// Records the directory as clean. `about` must have been read before the directory was listed.
-    pub(super) fn note(&self, folder: &Dir, about: &Metadata) {
-        self.note_at(folder, about, i64::try_from(since_epoch().as_nanos()).unwrap_or(0));
+    pub(super) fn record(&self, folder: &Dir, about: &Metadata) {
+        self.record_at(folder, about, i64::try_from(since_epoch().as_nanos()).unwrap_or(0));
     }
 
-    fn note_at(&self, folder: &Dir, about: &Metadata, now_ns: i64) {
+    fn record_at(&self, folder: &Dir, about: &Metadata, now_ns: i64) {
         let stamp @ (.., changed_ns) = stamp(about);
-        if changed_ns <= now_ns - RACY_NS && change_mark(folder).is_some() {
+        if changed_ns <= now_ns - RACY_NS && file_system_fingerprint(folder).is_some() {
             self.0.lock().insert(folder.path().into(), stamp);
         }
     }
@@ -52,14 +52,14 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
     use steading_capabilities::skip;
 
-    use super::super::{Left, Workspace};
+    use super::super::{StaleFiles, Workspace};
     use super::*;
 
     #[test]
-    fn a_folder_counts_as_cleared_only_until_anything_happens_to_it() {
+    fn any_change_invalidates_a_clean_directory() {
         let dir = tempfile::tempdir().unwrap();
         let above = Dir::open(dir.path()).unwrap();
-        if change_mark(&above).is_none() {
+        if file_system_fingerprint(&above).is_none() {
             return skip("change-times", "the file system has no reliable change times");
         }
         let changes: [fn(&Path); 4] = [
@@ -73,37 +73,40 @@ mod tests {
             },
         ];
         for (number, change) in changes.into_iter().enumerate() {
-            let (cleared, path) = (Cleared::default(), dir.path().join(number.to_string()));
+            let (cleared, path) = (CleanDirs::default(), dir.path().join(number.to_string()));
             fs::create_dir(&path).unwrap();
             let (folder, about) = (Dir::open(&path).unwrap(), || fs::metadata(&path).unwrap());
             let made_ns = stamp(&about()).2;
-            cleared.note_at(&folder, &about(), made_ns + RACY_NS - 1);
-            assert!(!cleared.has(&path, &about()), "it may change again without a new time");
+            cleared.record_at(&folder, &about(), made_ns + RACY_NS - 1);
+            assert!(!cleared.is_clean(&path, &about()), "it may change again without a new time");
             // Wait for the file system's clock to advance, as it would have in real use.
             while above.touch().unwrap() <= made_ns {}
-            cleared.note_at(&folder, &about(), made_ns + RACY_NS);
-            assert!(cleared.has(&path, &about()));
-            assert!(!cleared.has(&dir.path().join("other"), &about()), "in another one's place");
+            cleared.record_at(&folder, &about(), made_ns + RACY_NS);
+            assert!(cleared.is_clean(&path, &about()));
+            assert!(
+                !cleared.is_clean(&dir.path().join("other"), &about()),
+                "in another one's place"
+            );
             change(&path);
-            assert!(!cleared.has(&path, &about()), "change {number}");
+            assert!(!cleared.is_clean(&path, &about()), "change {number}");
         }
     }
 
     #[test]
-    fn what_a_job_leaves_in_a_folder_that_was_untouched_for_long_goes() {
+    fn new_files_in_a_long_clean_directory_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let job = Workspace::create(dir.path().join("0"), None).unwrap();
-        let folders = Vec::from_iter(job.of_steps().map(|(folder, ..)| folder));
+        let folders = Vec::from_iter(job.writable_dirs().map(|(folder, ..)| folder));
         let above = Dir::open(dir.path()).unwrap();
         let made_ns = above.touch().unwrap();
         while above.touch().unwrap() <= made_ns {}
         for folder in &folders {
             let about = fs::metadata(folder).unwrap();
-            job.cleared.note_at(&Dir::open(folder).unwrap(), &about, i64::MAX);
+            job.clean_dirs.record_at(&Dir::open(folder).unwrap(), &about, i64::MAX);
         }
         for folder in &folders {
             fs::write(folder.join("left"), "").unwrap();
-            job.create_again(Left::Goes).unwrap();
+            job.create_again(StaleFiles::Delete).unwrap();
             assert!(!folder.join("left").exists(), "{}", folder.display());
         }
     }

@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{getegid, geteuid};
 
-use super::{ABOVE, EVENT_FILE, FILES, FOLDER_MODE, HOME, TEMP, Workspace};
+use super::{DIR_MODE, EVENT_FILE, FILES, HOME, TEMP, WORKSPACE_PARENT, Workspace};
 
 /// The name that GitHub's runner gives to the home directory of containers, under `RUNNER_TEMP`.
-pub(crate) const HOME_OF_IMAGES: &str = "_github_home";
+pub(crate) const DOCKER_ACTION_HOME: &str = "_github_home";
 
 impl Workspace {
     /// Adapts unused directories for steps that run in a container as `user`, or as root if `None`.
@@ -23,23 +23,23 @@ impl Workspace {
     /// A file system operation failed.
     pub(crate) fn for_container(mut self, user: Option<(u32, u32)>) -> io::Result<Self> {
         (self.user, self.has_home, self.is_contained) = (user, true, true);
-        self.seen.tools = self.seen.temp.join("_tools");
+        self.step_paths.tools = self.step_paths.temp.join("_tools");
         let (owner, group) = user.unwrap_or((geteuid().as_raw(), getegid().as_raw()));
         let (mode, inner) = (if user.is_some() { 0o710 } else { 0o700 }, 0o711);
         for (folder, mode) in [(self.root.clone(), mode), (self.root.join(FILES), inner)] {
             fs::set_permissions(folder, Permissions::from_mode(mode))?;
         }
         chown(&self.root, None, Some(group))?;
-        for (folder, mode, _) in self.of_steps() {
+        for (folder, mode, _) in self.writable_dirs() {
             match DirBuilder::new().mode(mode).create(&folder) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => (),
                 made => made?,
             }
             lchown(folder, Some(owner), Some(group))?;
         }
-        self.make_folder(&self.seen.tools)?;
+        self.create_dir(&self.step_paths.tools)?;
         // In a job container, steps and Docker actions share one home directory.
-        match symlink(self.root.join(HOME), self.root.join(TEMP).join(HOME_OF_IMAGES)) {
+        match symlink(self.root.join(HOME), self.root.join(TEMP).join(DOCKER_ACTION_HOME)) {
             // The engine has already created the directory for a volume.
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(self),
             linked => linked.map(|()| self),
@@ -49,31 +49,31 @@ impl Workspace {
     /// Returns the `HOME` of Docker actions, as steps see it. As on GitHub, steps share this home
     /// only if they run in a container. An action's Git configuration therefore does not affect
     /// steps on the host.
-    pub(crate) fn home_of_images(&self) -> PathBuf {
+    pub(crate) fn docker_action_home(&self) -> PathBuf {
         match self.is_contained {
-            true => self.seen.home.clone(),
-            false => self.seen.temp.join(HOME_OF_IMAGES),
+            true => self.step_paths.home.clone(),
+            false => self.step_paths.temp.join(DOCKER_ACTION_HOME),
         }
     }
 
     /// Returns the writable directory in which Docker actions find the event payload.
-    pub(crate) fn workflow_of_images(&self) -> PathBuf {
-        self.seen.temp.join("_github_workflow")
+    pub(crate) fn docker_action_workflow_dir(&self) -> PathBuf {
+        self.step_paths.temp.join("_github_workflow")
     }
 
     /// Creates the home and workflow directories of Docker actions. The event payload is rewritten,
     /// because an earlier action may have changed it.
-    pub(crate) fn make_ready_for_image(&self) -> io::Result<()> {
+    pub(crate) fn prepare_for_docker_action(&self) -> io::Result<()> {
         // Make a new directory accessible to any container user, regardless of the agent's umask. A
         // directory that a step created is left unchanged.
         let open = |path: &Path| {
-            self.folder(path).or_else(|_| {
-                let made = self.make_folder(path)?;
-                fs::set_permissions(made.place(), Permissions::from_mode(FOLDER_MODE))
-                    .map(|()| made)
+            self.open_dir(path).or_else(|_| {
+                let made = self.create_dir(path)?;
+                fs::set_permissions(made.fd_path(), Permissions::from_mode(DIR_MODE)).map(|()| made)
             })
         };
-        let (home, folder) = (open(&self.home_of_images()), open(&self.workflow_of_images())?);
+        let (home, folder) =
+            (open(&self.docker_action_home()), open(&self.docker_action_workflow_dir())?);
         self.replace_in(&folder, EVENT_FILE, &self.event()?)?;
         home.map(drop)
     }
@@ -88,19 +88,19 @@ impl Workspace {
     ) -> io::Result<()> {
         let new = self.own_file(&format!("{name}.new"));
         folder.remove(&new)?;
-        let mut file = File::create_new(folder.place().join(&new))?;
+        let mut file = File::create_new(folder.fd_path().join(&new))?;
         file.set_permissions(Permissions::from_mode(0o644))?;
         file.write_all(bytes)?;
-        fs::rename(folder.place().join(new), folder.place().join(name))
+        fs::rename(folder.fd_path().join(new), folder.fd_path().join(name))
     }
 
     /// Returns the directories that containers mount. The first one is owned by the agent.
-    pub(crate) fn for_containers(&self) -> [PathBuf; 4] {
-        [FILES, ABOVE, TEMP, HOME].map(|folder| self.root.join(folder))
+    pub(crate) fn container_mount_dirs(&self) -> [PathBuf; 4] {
+        [FILES, WORKSPACE_PARENT, TEMP, HOME].map(|folder| self.root.join(folder))
     }
 
     /// Lets other users traverse the shared directory. They still need access to the job's root.
-    pub(crate) fn open_files(&self) -> io::Result<()> {
+    pub(crate) fn make_shared_dir_traversable(&self) -> io::Result<()> {
         fs::set_permissions(self.root.join(FILES), Permissions::from_mode(0o711))
     }
 }

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use steading_cas::Dir;
 
-use super::{ABOVE, ACTIONS, FILES, NAME, Workspace};
+use super::{ACTIONS, FILES, NAME, WORKSPACE_PARENT, Workspace};
 
 impl Workspace {
     /// Opens a directory on behalf of a step. `path` is relative to the workspace, or absolute as
@@ -22,10 +22,10 @@ impl Workspace {
     ///
     /// The directory cannot be opened. [`leaves_workspace`] identifies the error for a path that
     /// escapes.
-    pub fn folder(&self, path: &Path) -> io::Result<Dir> {
+    pub fn open_dir(&self, path: &Path) -> io::Result<Dir> {
         match self.beneath(path)? {
             Some((root, inside)) => Dir::open(&root)?.beneath(&inside),
-            None => Dir::open(&self.dir().join(self.outside(path))),
+            None => Dir::open(&self.dir().join(self.host_path(path))),
         }
     }
 
@@ -34,11 +34,11 @@ impl Workspace {
     /// # Errors
     ///
     /// See [`Self::open_dir`].
-    pub fn make_folder(&self, path: &Path) -> io::Result<Dir> {
+    pub fn create_dir(&self, path: &Path) -> io::Result<Dir> {
         match self.beneath(path)? {
             Some((root, inside)) => Dir::open(&root)?.make_beneath(&inside, self.user),
             None => {
-                let path = self.dir().join(self.outside(path));
+                let path = self.dir().join(self.host_path(path));
                 fs::create_dir_all(&path)?;
                 Dir::open(&path)
             }
@@ -52,10 +52,10 @@ impl Workspace {
             return Ok(None);
         }
         if path.is_relative() {
-            return Ok(Some((self.root.join(ABOVE), Path::new(NAME).join(path))));
+            return Ok(Some((self.root.join(WORKSPACE_PARENT), Path::new(NAME).join(path))));
         }
-        let path = self.outside(path);
-        let roots = self.of_steps().map(|(folder, ..)| folder);
+        let path = self.host_path(path);
+        let roots = self.writable_dirs().map(|(folder, ..)| folder);
         let actions = self.root.join(FILES).join(ACTIONS);
         let found = roots.chain([actions]).find_map(|root| {
             let inside = path.strip_prefix(&root).ok()?.to_owned();

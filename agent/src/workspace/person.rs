@@ -8,7 +8,7 @@ use std::{env, io};
 
 use nix::unistd::geteuid;
 
-use super::{Left, Workspace};
+use super::{StaleFiles, Workspace};
 
 /// rustup's settings file. It holds the default toolchain and per-directory overrides, which
 /// collide because all jobs have the same workspace path.
@@ -17,7 +17,7 @@ pub(crate) const RUSTUP_SETTINGS: &str = "settings.toml";
 impl Workspace {
     /// Returns the bind mounts that replace this state. State that does not exist on the machine is
     /// skipped.
-    pub(super) fn instead_of_the_persons(&self) -> Vec<(PathBuf, PathBuf)> {
+    pub(super) fn developer_state_mounts(&self) -> Vec<(PathBuf, PathBuf)> {
         [self.rustup_settings(), self.gpg_sockets()].into_iter().flatten().collect()
     }
 
@@ -46,7 +46,7 @@ impl Workspace {
             // Create the mount point as gpg would. This fails if the user has no runtime directory.
             DirBuilder::new().mode(0o700).create(&at)?;
         }
-        self.fresh(&own, 0o700, "", Left::Goes)?;
+        self.reset_dir(&own, 0o700, "", StaleFiles::Delete)?;
         Ok((own, at))
     }
 }

@@ -21,42 +21,43 @@ use std::sync::atomic::Ordering;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
 use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
-use steading_base::if_there;
+use steading_base::if_exists;
 use steading_cas::{Dir, remove_tree};
 
 use super::{
-    ACTIONS, EVENT_FILE, FILES, LOCKED, Left, SEEN_FILES, Workspace, has_attributes, is_own,
+    ACTIONS, CONSTANT_FILES, EVENT_FILE, FILES, LOCKED, StaleFiles, Workspace, has_attributes,
+    is_own,
 };
 
 /// Maximum size of a command file, in bytes. A file can hold many outputs of up to 1 MiB each.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// Shared files whose inodes the next job reuses.
-const USED_AGAIN: [&str; 2] = [EVENT_FILE, "script.sh"];
+const REUSED_FILES: [&str; 2] = [EVENT_FILE, "script.sh"];
 
 /// Mode of command files.
-const WRITTEN_MODE: u32 = 0o600;
+const COMMAND_FILE_MODE: u32 = 0o600;
 
 /// The subdirectory for command files if steps run as a dedicated user, who owns it. Its parent
 /// stays owned by the agent, because the agent's sockets are there.
-const OF_STEPS: &str = "steps";
+const STEPS_DIR: &str = "steps";
 
 impl Workspace {
     /// Returns the path of a shared file as steps see it.
     pub fn shared_file(&self, name: &str) -> PathBuf {
-        self.seen.files.join(name)
+        self.step_paths.files.join(name)
     }
 
     /// Returns a handle to the same directories, with separate file names, for a step that runs
     /// concurrently with others.
-    pub fn beside(&self, index: u32) -> Self {
+    pub fn for_concurrent_step(&self, index: u32) -> Self {
         let (steps, spare) = Default::default();
-        Self { mark: format!("{index}-"), steps, spare, ..self.clone() }
+        Self { file_prefix: format!("{index}-"), steps, spare, ..self.clone() }
     }
 
     /// Returns `name` with this step's prefix.
     pub fn own_file(&self, name: &str) -> String {
-        format!("{}{name}", self.mark)
+        format!("{}{name}", self.file_prefix)
     }
 
     /// Returns the file name for the step's script. The name is `plain` unless an earlier script
@@ -78,7 +79,7 @@ impl Workspace {
     /// background processes of earlier steps do not know it.
     pub fn step_file(&self, name: &str) -> String {
         let name = self.own_file(&format!("{name}_{}", self.steps.load(Ordering::Relaxed)));
-        if self.user.is_some() { format!("{OF_STEPS}/{name}") } else { name }
+        if self.user.is_some() { format!("{STEPS_DIR}/{name}") } else { name }
     }
 
     /// Creates the step's empty command files. As on GitHub, the step may delete or replace them.
@@ -88,12 +89,12 @@ impl Workspace {
     /// A file cannot be created.
     pub fn begin_step(&self, names: impl Iterator<Item = &'static str> + Clone) -> io::Result<()> {
         if self.user.is_some() {
-            Dir::open(&self.root.join(FILES))?.make_beneath(Path::new(OF_STEPS), self.user)?;
+            Dir::open(&self.root.join(FILES))?.make_beneath(Path::new(STEPS_DIR), self.user)?;
         }
         let mut spare = std::mem::take(&mut *self.spare.lock()).into_iter();
         let make = |name| {
             let name = self.step_file(name);
-            match spare.next().is_some_and(|old| self.use_again(&old, &name)) {
+            match spare.next().is_some_and(|old| self.reuse_file(&old, &name)) {
                 true => Ok(()),
                 false => self.put_shared(&name, b"", true).map(drop),
             }
@@ -106,12 +107,12 @@ impl Workspace {
     /// Renames an unmodified spare file, which is much cheaper than creating a file. Extended
     /// attributes are not checked, because they have no effect with this mode and are removed with
     /// the job.
-    fn use_again(&self, old: &str, name: &str) -> bool {
+    fn reuse_file(&self, old: &str, name: &str) -> bool {
         let [from, to] = [old, name].map(|name| self.root.join(FILES).join(name));
         let is_as_made = |it: fs::Metadata| {
             it.is_file()
                 && is_own(it.uid(), it.gid())
-                && (it.len(), it.nlink(), it.mode() & 0o7777) == (0, 1, WRITTEN_MODE)
+                && (it.len(), it.nlink(), it.mode() & 0o7777) == (0, 1, COMMAND_FILE_MODE)
         };
         self.may_spare()
             && fs::symlink_metadata(&from).is_ok_and(is_as_made)
@@ -131,28 +132,29 @@ impl Workspace {
     /// Whether only the job's own processes can reach the files. A container engine cannot resolve
     /// the constant path. A dedicated user may have passed the files on; see [`Workspace::create`].
     fn may_spare(&self) -> bool {
-        self.user.is_none() && self.seen.files == Path::new(SEEN_FILES)
+        self.user.is_none() && self.step_paths.files == Path::new(CONSTANT_FILES)
     }
 
     /// Deletes the step's command files after they have been read, and moves on to new names.
     pub fn end_step(&self, names: impl Iterator<Item = &'static str>) {
         for name in names {
             // Ignore errors. Remaining files are deleted at the end of the job.
-            let _ =
-                self.reach(&self.step_file(name)).and_then(|(path, _open)| fs::remove_file(path));
+            let _ = self
+                .resolve_shared(&self.step_file(name))
+                .and_then(|(path, _open)| fs::remove_file(path));
         }
         self.steps.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the agent's path of a shared file. For a file in the steps' subdirectory, the path
     /// follows no symlink and is valid while the returned handle is open.
-    fn reach(&self, name: &str) -> io::Result<(PathBuf, Option<Dir>)> {
+    fn resolve_shared(&self, name: &str) -> io::Result<(PathBuf, Option<Dir>)> {
         let files = self.root.join(FILES);
-        let Ok(name) = Path::new(name).strip_prefix(OF_STEPS) else {
+        let Ok(name) = Path::new(name).strip_prefix(STEPS_DIR) else {
             return Ok((files.join(name), None));
         };
-        let folder = Dir::open_itself(&files.join(OF_STEPS))?;
-        Ok((folder.place().join(name), Some(folder)))
+        let folder = Dir::open_nofollow(&files.join(STEPS_DIR))?;
+        Ok((folder.fd_path().join(name), Some(folder)))
     }
 
     /// Creates a directory for an action, writable by steps. Returns the directory and its path as
@@ -161,10 +163,10 @@ impl Workspace {
     /// # Errors
     ///
     /// The directory cannot be created.
-    pub fn make_action_folder(&self, inside: &Path) -> io::Result<(Dir, PathBuf)> {
+    pub fn create_action_dir(&self, inside: &Path) -> io::Result<(Dir, PathBuf)> {
         let folder = Dir::open(&self.root.join(FILES))?;
         let inside = Path::new(ACTIONS).join(self.own_file("")).join(inside);
-        Ok((folder.make_beneath(&inside, self.user)?, self.seen.files.join(inside)))
+        Ok((folder.make_beneath(&inside, self.user)?, self.step_paths.files.join(inside)))
     }
 
     /// Deletes checkout credentials and scripts, which can contain secrets, from directories that
@@ -175,7 +177,7 @@ impl Workspace {
 
     /// Deletes the shared files whose names match `is_meant`.
     pub(crate) fn remove_shared(root: &Path, is_meant: impl Fn(&str) -> bool) -> io::Result<()> {
-        let files = Dir::open_itself(&root.join(FILES))?;
+        let files = Dir::open_nofollow(&root.join(FILES))?;
         let entries = files.entries()?;
         let names = entries.iter().filter_map(|(name, _)| name.to_str());
         names.filter(|it| is_meant(it)).try_for_each(|it| files.remove(it))
@@ -188,8 +190,8 @@ impl Workspace {
     ///
     /// The file cannot be written.
     pub fn put_shared(&self, name: &str, bytes: &[u8], writable: bool) -> io::Result<PathBuf> {
-        let (path, of_steps) = self.reach(name)?;
-        let mode = if writable { WRITTEN_MODE } else { 0o644 };
+        let (path, of_steps) = self.resolve_shared(name)?;
+        let mode = if writable { COMMAND_FILE_MODE } else { 0o644 };
         let mut open = OpenOptions::new();
         open.create(true)
             .create_new(writable)
@@ -227,7 +229,7 @@ impl Workspace {
 
     /// Returns the run's event payload, or `{}` if there is none.
     pub(crate) fn event(&self) -> io::Result<Vec<u8>> {
-        let event = if_there(fs::read(self.root.join(FILES).join(EVENT_FILE)))?;
+        let event = if_exists(fs::read(self.root.join(FILES).join(EVENT_FILE)))?;
         Ok(event.unwrap_or_else(|| b"{}".to_vec()))
     }
 
@@ -240,13 +242,13 @@ impl Workspace {
     ///
     /// The file cannot be read, is not a regular file, or is too large.
     pub fn take_shared(&self, name: &str) -> io::Result<Vec<u8>> {
-        let (path, _open) = self.reach(name)?;
+        let (path, _open) = self.resolve_shared(name)?;
         let no_file = || {
             let why =
                 format!("the step replaced `{name}` with something other than a regular file");
             io::Error::new(io::ErrorKind::InvalidData, why)
         };
-        match if_there(fs::symlink_metadata(&path))? {
+        match if_exists(fs::symlink_metadata(&path))? {
             Some(meta) if !meta.is_file() => return Err(no_file()),
             Some(meta) if meta.size() > 0 => (),
             // A deleted file counts as empty.
@@ -273,13 +275,13 @@ impl Workspace {
 
     /// Truncates the reusable shared files and deletes all others, because they may contain
     /// secrets.
-    pub(super) fn forget_shared(&self, left: Left) -> io::Result<()> {
+    pub(super) fn clear_shared(&self, left: StaleFiles) -> io::Result<()> {
         let (spare, files) = (self.spare.lock().clone(), Dir::open(&self.root.join(FILES))?);
         // Iterate lazily, so that `StaleFiles::FailIfPresent` fails at the first stale file.
         for entry in fs::read_dir(files.path())? {
             let name = entry?.file_name();
             let path = files.path().join(&name);
-            let mut used = USED_AGAIN.into_iter().chain(spare.iter().map(String::as_str));
+            let mut used = REUSED_FILES.into_iter().chain(spare.iter().map(String::as_str));
             let about = || statx(&files, &name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS);
             if used.any(|used| name == used)
                 && let Some(about) = about().ok().filter(can_be_used_again)

@@ -7,7 +7,7 @@ use steading_capabilities::skip;
 use super::*;
 
 #[test]
-fn tools_that_a_link_leads_to_are_never_removed_and_a_closed_folder_of_them_is_opened() {
+fn tool_cache_is_made_writable_and_symlinked_tools_are_kept() {
     let dir = tempfile::tempdir().unwrap();
     let (root, own) = (dir.path().join("0"), dir.path().join("own/node"));
     (0..=TOOLS_MAX).for_each(|it| fs::create_dir_all(own.join(it.to_string())).unwrap());
@@ -45,16 +45,16 @@ fn a_new_job_finds_nothing_of_the_one_before() {
     fs::create_dir_all(job.dir().join("a/b")).unwrap();
     fs::write(job.dir().join("a/b/c"), "").unwrap();
     fs::set_permissions(job.dir().join("a/b"), Permissions::from_mode(0o555)).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, job.seen().temp.clone().join("link")).unwrap();
-    fs::remove_dir(job.seen().home.clone()).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, job.seen().home.clone()).unwrap();
+    std::os::unix::fs::symlink(&elsewhere, job.step_paths().temp.clone().join("link")).unwrap();
+    fs::remove_dir(job.step_paths().home.clone()).unwrap();
+    std::os::unix::fs::symlink(&elsewhere, job.step_paths().home.clone()).unwrap();
     job.put_shared("set_env", b"A=1", true).unwrap();
     assert_eq!(job.take_shared("set_env").unwrap(), b"A=1");
 
     let next = Workspace::create(root, None).unwrap();
     next.put_shared("set_env", b"", true).unwrap();
     assert_eq!(next.take_shared("set_env").unwrap(), b"");
-    for folder in [next.dir(), next.seen().temp.clone(), next.seen().home.clone()] {
+    for folder in [next.dir(), next.step_paths().temp.clone(), next.step_paths().home.clone()] {
         assert!(!fs::symlink_metadata(&folder).unwrap().is_symlink());
         assert_eq!(fs::read_dir(folder).unwrap().count(), 0);
     }
@@ -72,19 +72,19 @@ fn a_script_keeps_nothing_of_a_longer_one() {
 }
 
 #[test]
-fn the_way_to_folders_in_tmp_is_told_from_what_a_job_left_on_it() {
+fn mount_path_in_tmp_is_distinguished_from_job_files() {
     let dir = tempfile::tempdir_in("/tmp").unwrap();
     let (name, root) = (dir.path().file_name().unwrap(), dir.path().join("work/0"));
     for left in ["left", "work/left", "work/0/left"] {
         let job = Workspace::create(root.clone(), None).unwrap();
-        assert_eq!(job.way_in_tmp(), name.to_str());
+        assert_eq!(job.mount_path_in_tmp(), name.to_str());
         fs::write(root.join("tmp").join(name).join(left), "").unwrap();
-        assert_eq!(job.way_in_tmp(), None, "{left}");
+        assert_eq!(job.mount_path_in_tmp(), None, "{left}");
     }
 }
 
 #[test]
-fn nothing_outside_is_opened_for_a_user_of_its_own() {
+fn paths_of_a_dedicated_user_cannot_escape() {
     let dir = tempfile::tempdir().unwrap();
     let elsewhere = dir.path().join("elsewhere");
     fs::create_dir(&elsewhere).unwrap();
@@ -93,20 +93,22 @@ fn nothing_outside_is_opened_for_a_user_of_its_own() {
     std::os::unix::fs::symlink("w", job.dir().join("in")).unwrap();
     fs::create_dir(job.dir().join("w")).unwrap();
 
-    for inside in [Path::new("in"), &job.dir(), &job.seen().temp.clone(), &job.dir().join("w")] {
-        job.folder(inside).unwrap();
+    for inside in
+        [Path::new("in"), &job.dir(), &job.step_paths().temp.clone(), &job.dir().join("w")]
+    {
+        job.open_dir(inside).unwrap();
     }
-    job.make_folder(Path::new("in/new/deep")).unwrap();
+    job.create_dir(Path::new("in/new/deep")).unwrap();
     assert!(job.dir().join("w/new/deep").is_dir());
     for outside in [Path::new("out"), Path::new("../.."), &elsewhere, &job.dir().join("../../c")] {
-        assert!(leaves_workspace(&job.folder(outside).unwrap_err()), "{outside:?}");
-        job.make_folder(&outside.join("new")).unwrap_err();
+        assert!(leaves_workspace(&job.open_dir(outside).unwrap_err()), "{outside:?}");
+        job.create_dir(&outside.join("new")).unwrap_err();
     }
     assert_eq!(fs::read_dir(&elsewhere).unwrap().count(), 0);
 }
 
 #[test]
-fn nobody_else_gets_into_the_folders_of_a_user_of_its_own() {
+fn directories_of_a_dedicated_user_are_private_and_new() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("0");
     let job = Workspace::create(root.clone(), some_user()).unwrap();
@@ -114,9 +116,13 @@ fn nobody_else_gets_into_the_folders_of_a_user_of_its_own() {
     assert_eq!((meta.mode() & 0o7777, Some(meta.gid())), (0o710, some_user().map(|u| u.1)));
     job.put_shared("set_env", b"", true).unwrap();
     // Simulate an earlier job that kept these files open or passed them to another process.
-    let kept =
-        [job.dir(), job.seen().temp.clone(), job.seen().home.clone(), job.shared_file("set_env")]
-            .map(|path| (File::open(&path).unwrap(), path));
+    let kept = [
+        job.dir(),
+        job.step_paths().temp.clone(),
+        job.step_paths().home.clone(),
+        job.shared_file("set_env"),
+    ]
+    .map(|path| (File::open(&path).unwrap(), path));
 
     let next = Workspace::create(root, some_user()).unwrap();
     next.put_shared("set_env", b"", true).unwrap();
@@ -132,7 +138,7 @@ fn some_user() -> Option<(u32, u32)> {
 }
 
 #[test]
-fn what_a_job_noted_on_its_folders_or_linked_to_its_files_goes_with_it() {
+fn extended_attributes_and_hard_links_are_removed_with_the_job() {
     let dir = tempfile::tempdir().unwrap();
     let workspace = Workspace::create(dir.path().join("job"), None).unwrap();
     let (own, event) = (dir.path().join("own"), workspace.root().join("c/event.json"));
@@ -155,7 +161,7 @@ fn what_a_job_noted_on_its_folders_or_linked_to_its_files_goes_with_it() {
 }
 
 #[test]
-fn a_shared_file_that_root_gave_away_is_not_the_next_jobs() {
+fn shared_file_with_another_owner_is_not_reused() {
     let dir = tempfile::tempdir().unwrap();
     let job = Workspace::create(dir.path().join("0"), None).unwrap();
     let event = job.put_shared(EVENT_FILE, b"{}", false).unwrap();
@@ -168,7 +174,7 @@ fn a_shared_file_that_root_gave_away_is_not_the_next_jobs() {
 }
 
 #[test]
-fn a_folder_that_root_has_locked_is_not_the_next_jobs() {
+fn append_only_directory_is_not_reused() {
     [TEMP, FILES].into_iter().for_each(check_locked);
 }
 

@@ -34,7 +34,7 @@ fn failing_once(
 }
 
 #[tokio::test]
-async fn a_hit_stays_one_whichever_call_its_coordinator_dies_in() {
+async fn cache_hit_survives_a_failure_of_any_call() {
     let Some(mut farm) = Farm::new().await else { return };
     let step = Step::new("echo said; echo k=v >>$GITHUB_OUTPUT; cat a.txt >out.txt");
     assert!(!farm.run(&step).await.ran.cached);
@@ -51,19 +51,19 @@ async fn a_hit_stays_one_whichever_call_its_coordinator_dies_in() {
 }
 
 #[tokio::test]
-async fn whatever_else_a_job_fetches_outlasts_one_coordinator() {
+async fn retrying_client_survives_a_failed_fetch() {
     let Some(farm) = Farm::new().await else { return };
     let digest = farm.blobs.put("source".into()).await.unwrap();
     for is_patient in [false, true] {
         let (local, remote, _) = failing_once(&farm, farm.blobs.local().unwrap(), 0);
-        let remote = if is_patient { remote.patient() } else { remote };
+        let remote = if is_patient { remote.outlasting_elections() } else { remote };
         let blobs = Blobs::Tiered { local, remote };
         assert_eq!(blobs.ensure_local(&[digest]).await.is_ok(), is_patient);
     }
 }
 
 #[tokio::test]
-async fn who_waits_for_a_coordinator_can_be_cancelled() {
+async fn step_waiting_for_a_coordinator_can_be_cancelled() {
     let Some(mut farm) = Farm::new().await else { return };
     let step = Step::new(">out.txt");
     farm.run(&step).await;

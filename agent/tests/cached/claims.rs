@@ -6,7 +6,7 @@ use steading_proto::v1::claim_action_response::{Decision, Failed};
 use super::farm::{Farm, Step, tree};
 
 #[tokio::test]
-async fn who_is_granted_the_claim_says_what_came_of_it() {
+async fn claim_holder_reports_the_outcome() {
     let Some(mut farm) = Farm::new().await else { return };
     for (script, said) in [
         (">out.txt", "published"),
@@ -23,7 +23,7 @@ async fn who_is_granted_the_claim_says_what_came_of_it() {
 }
 
 #[tokio::test]
-async fn who_waited_gets_the_result_or_the_very_failure() {
+async fn waiting_step_gets_the_same_result_or_failure() {
     let Some(mut farm) = Farm::new().await else { return };
     let failing = Step::new("echo broken; echo k=v >>$GITHUB_OUTPUT; echo r >out.txt; exit 4");
     let mut coordinator = farm.coordinator(vec![Decision::Build(Default::default())]);
@@ -48,7 +48,7 @@ async fn who_waited_gets_the_result_or_the_very_failure() {
 }
 
 #[tokio::test]
-async fn a_coordinator_that_does_not_answer_fails_no_step_and_nothing_is_kept() {
+async fn step_runs_uncached_if_the_claim_request_fails() {
     let Some(mut farm) = Farm::new().await else { return };
     farm.coordinator(vec![]);
     let done = farm.run(&Step::new(">out.txt")).await;

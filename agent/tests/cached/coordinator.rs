@@ -11,13 +11,13 @@ use tokio::sync::mpsc;
 
 /// Receives the claim resolutions sent to the fake coordinator.
 pub(crate) struct Coordinator {
-    pub(crate) said: mpsc::Receiver<Resolution>,
+    pub(crate) resolutions: mpsc::Receiver<Resolution>,
     pub(crate) detail: String,
 }
 
 impl Coordinator {
     pub(crate) async fn resolved(&mut self) -> &'static str {
-        match self.said.recv().await.unwrap() {
+        match self.resolutions.recv().await.unwrap() {
             Resolution::Published(_) => "published",
             Resolution::Failed(failed) => {
                 self.detail = failed.detail_digest;
@@ -31,7 +31,7 @@ impl Coordinator {
 /// The fake `Agents` service. It implements only the claim methods.
 pub(crate) struct Script {
     pub(crate) decisions: Mutex<VecDeque<Decision>>,
-    pub(crate) say: mpsc::Sender<Resolution>,
+    pub(crate) resolutions: mpsc::Sender<Resolution>,
 }
 
 fn unscripted<T>() -> Result<tonic::Response<T>, tonic::Status> {
@@ -92,7 +92,7 @@ impl Agents for Script {
         &self,
         request: tonic::Request<v1::ResolveClaimRequest>,
     ) -> Result<tonic::Response<ResolveClaimResponse>, tonic::Status> {
-        self.say.send(request.into_inner().resolution.unwrap()).await.unwrap();
+        self.resolutions.send(request.into_inner().resolution.unwrap()).await.unwrap();
         Ok(tonic::Response::new(ResolveClaimResponse {}))
     }
 

@@ -13,10 +13,10 @@ use steading_agent::cached::{CachedError, Claims, Context, History, Ran, Request
 use steading_agent::process::{OutputSink, Stream};
 use steading_agent::runner::Secrets;
 use steading_agent::supervisor::Supervisor;
-use steading_agent::{Agents, Cluster};
+use steading_agent::{Cluster, CoordinatorClient};
 use steading_capabilities::skip;
 use steading_cas::client::Actions;
-use steading_cas::name::os;
+use steading_cas::name::to_os_name;
 use steading_cas::{ActionCache, Blobs, Store, StoreOptions};
 use steading_model::DigestFunction;
 use steading_pipeline::job::CacheSpec;
@@ -153,7 +153,7 @@ impl Farm {
     pub(crate) fn coordinator(&mut self, decisions: Vec<Decision>) -> Coordinator {
         let (near, far) = tokio::io::duplex(64 << 10);
         let (say, said) = mpsc::channel(8);
-        let script = Script { decisions: Mutex::new(decisions.into()), say };
+        let script = Script { decisions: Mutex::new(decisions.into()), resolutions: say };
         let incoming = tokio_stream::iter([Ok::<_, std::io::Error>(far)]);
         let server = tonic::transport::Server::builder().add_service(AgentsServer::new(script));
         self._peers.spawn(async move { server.serve_with_incoming(incoming).await.unwrap() });
@@ -165,11 +165,11 @@ impl Farm {
             }));
         let lease = v1::Lease { job_id: 1, attempt: 1, epoch: 1 };
         self.claims = Some(Claims {
-            agents: Agents::new(Cluster::single(channel)),
+            agents: CoordinatorClient::new(Cluster::single(channel)),
             lease,
             waits: <_>::default(),
         });
-        Coordinator { said, detail: String::new() }
+        Coordinator { resolutions: said, detail: String::new() }
     }
 
     /// Runs `happens` once, when `word` appears in the next step's log.
@@ -185,12 +185,12 @@ impl Farm {
     pub(crate) async fn try_run(&mut self, step: &Step) -> Result<Done, CachedError> {
         self.runs += 1;
         let root = self.dir.path().join(format!("slot{}", self.runs));
-        let job = Workspace::create(root, step.owner).unwrap().placed(true);
+        let job = Workspace::create(root, step.owner).unwrap().with_mounts(true);
         let workspace = job.dir();
         let mut history = History::default();
         history.begin_processes([0; 32]).await;
         for (path, content) in &step.files {
-            let file = workspace.join(os(path));
+            let file = workspace.join(to_os_name(path));
             fs::create_dir_all(file.parent().unwrap()).unwrap();
             fs::write(&file, content).unwrap();
             let mode = if step.executable.contains(&path.as_str()) { 0o755 } else { 0o644 };
@@ -252,11 +252,11 @@ impl Farm {
     pub(crate) fn assert_stores_lack(&self, secret: &str) {
         let canary = b"put there to be found";
         self.blobs.local().unwrap().put(DigestFunction::Blake3, canary).unwrap();
-        assert_eq!(self.holders(canary).len(), 1);
-        assert_eq!(self.holders(secret.as_bytes()), Vec::<PathBuf>::new(), "{secret}");
+        assert_eq!(self.files_containing(canary).len(), 1);
+        assert_eq!(self.files_containing(secret.as_bytes()), Vec::<PathBuf>::new(), "{secret}");
     }
 
-    fn holders(&self, bytes: &[u8]) -> Vec<PathBuf> {
+    fn files_containing(&self, bytes: &[u8]) -> Vec<PathBuf> {
         let (mut open, mut holders) = (vec![self.dir.path().join("cas")], Vec::new());
         while let Some(dir) = open.pop() {
             for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
@@ -359,7 +359,7 @@ pub(crate) fn open(dir: &Path) {
 
 /// Creates a directory that all users can reach, outside `/tmp` because jobs have a private `/tmp`.
 /// Returns `None` and records a skip if that is not possible.
-pub(crate) fn open_place() -> Option<tempfile::TempDir> {
+pub(crate) fn public_tempdir() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     if ["/tmp", "/var/tmp"].iter().any(|it| dir.path().starts_with(it)) {
         skip("open-checkout", format!("jobs cannot see `{}`", dir.path().display()));

@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use farm::{Farm, Step, open, path_env, text, tree};
 
 #[tokio::test]
-async fn the_second_time_is_a_hit_and_looks_the_same() {
+async fn second_run_is_a_hit_with_identical_results() {
     let Some(mut farm) = Farm::new().await else { return };
     let step = Step::new("cat a.txt >out.txt; chmod 750 out.txt; echo said; echo k=v >>$GITHUB_OUTPUT
         echo X=$GITHUB_WORKSPACE/x >>$GITHUB_ENV; echo $PWD/bin >>$GITHUB_PATH; echo sum >>$GITHUB_STEP_SUMMARY");
@@ -47,9 +47,9 @@ async fn the_second_time_is_a_hit_and_looks_the_same() {
 }
 
 #[tokio::test]
-async fn tools_show_a_job_nothing_that_its_user_cannot_reach() {
+async fn tools_expose_nothing_that_the_job_user_cannot_access() {
     let Some(mut farm) = Farm::new().await else { return };
-    let Some(dir) = farm::open_place() else { return };
+    let Some(dir) = farm::public_tempdir() else { return };
     let root = dir.path().to_owned();
     // A world-readable tool inside a private directory, like a tool in root's or another job's
     // home.
@@ -150,7 +150,7 @@ async fn a_step_sees_its_inputs_and_nothing_else_of_the_workspace() {
 }
 
 #[tokio::test]
-async fn a_step_may_append_to_its_inputs_and_changes_nobodys_but_its_own() {
+async fn changes_to_inputs_stay_inside_the_sandbox() {
     let Some(mut farm) = Farm::new().await else { return };
     let step = Step::new("echo more >>a.txt; rm -f a.txt.bak; cp a.txt out.txt; chmod 600 a.txt");
     let first = farm.run(&step).await;
@@ -163,7 +163,7 @@ async fn a_step_may_append_to_its_inputs_and_changes_nobodys_but_its_own() {
 }
 
 #[tokio::test]
-async fn outputs_join_what_stood_there() {
+async fn outputs_are_merged_with_existing_files() {
     let Some(mut farm) = Farm::new().await else { return };
     let step = Step::new("mkdir -p build; echo new >build/new").with(|step| {
         step.spec.outputs = vec!["build".into()];
@@ -211,7 +211,7 @@ async fn a_missing_output_fails_the_step_unless_it_may_be_missing() {
 }
 
 #[tokio::test]
-async fn writes_outside_of_the_outputs_are_dropped_and_told() {
+async fn writes_outside_outputs_are_dropped_and_reported() {
     let Some(mut farm) = Farm::new().await else { return };
     let mut step = Step::new(">out.txt; mkdir d; >d/stray; rm a.txt");
     let done = farm.run(&step).await;
@@ -225,7 +225,7 @@ async fn writes_outside_of_the_outputs_are_dropped_and_told() {
 }
 
 #[tokio::test]
-async fn a_failure_is_not_kept_and_tells_what_was_not_declared() {
+async fn failure_is_not_cached_and_lists_undeclared_inputs() {
     let Some(mut farm) = Farm::new().await else { return };
     let step = Step::new("cat include/b.h || exit 3").with(|step| step.file("include/b.h", "b"));
     for _ in 0..2 {
@@ -237,7 +237,7 @@ async fn a_failure_is_not_kept_and_tells_what_was_not_declared() {
 }
 
 #[tokio::test]
-async fn state_and_masked_values_are_used_but_not_kept() {
+async fn step_that_saves_state_or_masks_is_not_cached() {
     let Some(mut farm) = Farm::new().await else { return };
     for (script, why) in [
         (">out.txt; echo a=b >>$GITHUB_STATE", "not cached: the step wrote to `GITHUB_STATE`"),
@@ -300,7 +300,7 @@ async fn a_variable_with_a_secret_is_left_out_unless_the_step_names_it() {
 }
 
 #[tokio::test]
-async fn what_holds_a_secret_is_not_kept() {
+async fn result_that_contains_a_secret_is_not_cached() {
     let Some(mut farm) = Farm::new().await else { return };
     let base = Step::new("").with(|step| {
         step.secret("", "hunter22-hunter22");
@@ -338,7 +338,7 @@ async fn an_output_that_is_still_being_written_is_waited_for() {
 }
 
 #[tokio::test]
-async fn a_result_from_the_network_is_believed_for_a_time() {
+async fn network_result_expires_after_max_age() {
     let Some(mut farm) = Farm::new().await else { return };
     let mut step = Step::new(">out.txt");
     step.spec.network_max_age_s = Some(3600);
@@ -386,7 +386,7 @@ async fn cancelling_reaches_the_command_in_its_sandbox() {
 }
 
 #[tokio::test]
-async fn a_step_whose_time_is_over_ends_with_all_that_it_started() {
+async fn timeout_kills_the_step_and_its_descendants() {
     let Some(mut farm) = Farm::new().await else { return };
     farm.timeout = Some(Duration::from_secs(8));
     let done = farm.run(&Step::new("echo up; (sleep 600 &) ; sleep 600")).await;
@@ -395,7 +395,7 @@ async fn a_step_whose_time_is_over_ends_with_all_that_it_started() {
 }
 
 #[tokio::test]
-async fn no_folder_above_the_home_is_a_strangers_and_none_can_be_changed() {
+async fn ancestors_of_home_are_owned_but_read_only() {
     let Some(mut farm) = Farm::new().await else { return };
     let script = ">out.txt; for it in ~/.. ~/../..; do test -O $it; test ! -w $it; done";
     let done = farm.run(&Step::new(&format!("set -e; {script}"))).await;
@@ -438,7 +438,7 @@ async fn a_tool_that_a_step_does_not_see_is_named() {
 }
 
 #[tokio::test]
-async fn without_namespaces_the_step_runs_and_its_result_is_not_kept_unless_asked_for() {
+async fn without_namespaces_step_is_cached_only_on_request() {
     let Some(mut farm) = Farm::new().await else { return };
     let step =
         Step::new("cat a.txt >out.txt; ls; rm a.txt; echo W=$GITHUB_WORKSPACE >>$GITHUB_ENV")

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 
 use prost::Message as _;
-use steading_cas::name::os;
+use steading_cas::name::to_os_name;
 use steading_pipeline::job::CacheSpec;
 use steading_proto::reapi;
 
@@ -54,7 +54,7 @@ async fn every_file_in_the_sandbox_is_in_the_key() {
 }
 
 #[tokio::test]
-async fn a_tool_counts_to_its_full_depth_and_with_where_its_links_lead() {
+async fn key_covers_a_tools_nested_files_and_symlink_targets() {
     type Change = (&'static str, fn(&Path), bool);
     let changes: [Change; 7] = [
         ("nothing", |_| (), true),
@@ -101,7 +101,7 @@ fn mode(path: &Path, mode: u32) {
 }
 
 #[tokio::test]
-async fn nobody_answers_a_step_from_outside() {
+async fn sockets_in_tool_directories_are_unusable() {
     let Some(mut farm) = Farm::new().await else { return };
     let dir = farm.tools(&[("tool", "true")]);
     let _daemon = UnixListener::bind(dir.join("daemon")).unwrap();
@@ -124,7 +124,7 @@ async fn a_step_has_no_keyrings() {
 }
 
 #[tokio::test]
-async fn a_result_belongs_to_the_tools_that_its_key_names() {
+async fn result_is_not_cached_if_a_tool_changes_mid_step() {
     let Some(mut farm) = Farm::new().await else { return };
     let dir = farm.tools(&[("tool", "echo one")]);
     farm.platform(&format!("{}:/usr/bin:/bin", dir.display()));
@@ -215,7 +215,7 @@ async fn outputs_keep_the_order_in_which_they_were_written() {
 }
 
 #[tokio::test]
-async fn a_number_of_the_run_counts_where_it_is_used() {
+async fn per_run_variable_is_keyed_only_if_used() {
     let Some(mut farm) = Farm::new().await else { return };
     for (script, cached) in [("true >out.txt", true), ("echo $RUN >out.txt", false)] {
         farm.run(&Step::new(script).with(|step| step.env("RUN", "1"))).await;
@@ -225,7 +225,7 @@ async fn a_number_of_the_run_counts_where_it_is_used() {
 }
 
 #[tokio::test]
-async fn people_are_told_why_a_step_runs_again() {
+async fn cache_miss_is_explained() {
     let Some(mut farm) = Farm::new().await else { return };
     let step = Step::new("cat a.txt >out.txt");
     assert_eq!(farm.run(&step).await.ran.again, None, "it was never executed");
@@ -268,7 +268,7 @@ async fn names_that_are_no_utf8_are_inputs_and_outputs_like_others() {
     for cached in [false, true] {
         let done = farm.run(&step).await;
         assert!(done.ran.succeeded() && done.ran.cached == cached, "{done:?}");
-        let made = done.workspace.join(os("caf\u{10ffe9}/out\u{10ffe9}"));
+        let made = done.workspace.join(to_os_name("caf\u{10ffe9}/out\u{10ffe9}"));
         assert_eq!(fs::read(made).unwrap(), b"green");
     }
 }

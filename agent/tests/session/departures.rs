@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn after_a_notice_what_was_not_started_goes_back_first_and_what_ends_in_time_ends() {
+async fn preemption_returns_unstarted_jobs_and_lets_short_jobs_finish() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     farm.run(1, &["echo on >> MARK; while [ ! -e GO ]; do sleep 0.01; done"]).await;
@@ -16,8 +16,8 @@ async fn after_a_notice_what_was_not_started_goes_back_first_and_what_ends_in_ti
     assert!(back.preempted && back.window_ms == Some(30_000));
     // The agent declines further offers.
     farm.offer(3, &["true"]).await;
-    let Event::Said(Said::Decline(declined)) =
-        farm.event(|event| matches!(event, Event::Said(Said::Decline(_)))).await
+    let Event::Message(Said::Decline(declined)) =
+        farm.event(|event| matches!(event, Event::Message(Said::Decline(_)))).await
     else {
         unreachable!()
     };
@@ -28,7 +28,7 @@ async fn after_a_notice_what_was_not_started_goes_back_first_and_what_ends_in_ti
 }
 
 #[tokio::test]
-async fn what_does_not_end_in_the_window_is_stopped_and_given_back() {
+async fn job_that_outlasts_the_window_is_stopped_and_returned() {
     let mut farm = Farm::start_with(|config| config.leave_window_ms = Some(6_000)).await;
     farm.hello(&[]).await;
     farm.run(1, &["echo $$ >> MARK; sleep 1000"]).await;
@@ -43,17 +43,17 @@ async fn what_does_not_end_in_the_window_is_stopped_and_given_back() {
 }
 
 #[tokio::test]
-async fn an_agent_that_is_to_be_empty_stays_and_works_again_when_it_may() {
+async fn drained_agent_keeps_running_and_can_resume() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     farm.run(1, &["echo on >> MARK; sleep 1000"]).await;
     farm.until_marked().await;
     farm.run(2, &["true"]).await;
-    farm.say(Say::Empty(v1::Empty { wanted: true, left_ms: Some(0) })).await;
+    farm.send(Say::Empty(v1::Empty { wanted: true, left_ms: Some(0) })).await;
     let back = farm.handed_back().await;
     assert_eq!((back.unstarted, back.window_ms, back.preempted), (vec![lease(2)], None, false));
     assert_eq!(farm.released().await.lease, Some(lease(1)));
-    farm.say(Say::Empty(v1::Empty { wanted: false, left_ms: None })).await;
+    farm.send(Say::Empty(v1::Empty { wanted: false, left_ms: None })).await;
     farm.run(3, &["true"]).await;
     assert_eq!(farm.completed().await.lease, Some(lease(3)));
     farm.stop().await;
@@ -62,7 +62,7 @@ async fn an_agent_that_is_to_be_empty_stays_and_works_again_when_it_may() {
 impl Farm {
     /// Drains the agent with an immediate deadline, and returns the attempt's report.
     async fn drained(&mut self) -> v1::CompleteAttemptRequest {
-        self.say(Say::Empty(v1::Empty { wanted: true, left_ms: Some(0) })).await;
+        self.send(Say::Empty(v1::Empty { wanted: true, left_ms: Some(0) })).await;
         match self.event(|it| matches!(it, Event::Completed(_) | Event::Released(_))).await {
             Event::Completed(report) => *report,
             other => panic!("it would run again: {other:?}"),
@@ -74,7 +74,7 @@ impl Farm {
 async fn a_job_whose_steps_have_all_passed_is_not_given_back() {
     let mut farm = Farm::start().await;
     // Without log acknowledgements, the job's report is delayed.
-    farm.known.lock().unwrap().acknowledges_no_log = true;
+    farm.state.lock().unwrap().acknowledges_no_log = true;
     farm.hello(&[]).await;
     farm.run(1, &["echo published; sleep 1000 & echo $! >> MARK"]).await;
     let left_running = PathBuf::from(format!("/proc/{}", farm.until_marked().await));
@@ -88,7 +88,7 @@ async fn a_job_whose_steps_have_all_passed_is_not_given_back() {
 }
 
 #[tokio::test]
-async fn a_job_that_has_failed_stays_so_where_its_clean_up_is_cut_off() {
+async fn failed_job_stays_failed_if_its_cleanup_is_interrupted() {
     use v1::FailureClass::{Timeout, User};
     let always = |script| StepSpec { condition: Some(text("always()")), ..run_step(script) };
     let clean_up = "echo on >> MARK; sleep 1000";
@@ -119,7 +119,7 @@ async fn a_job_that_has_failed_stays_so_where_its_clean_up_is_cut_off() {
 }
 
 #[tokio::test]
-async fn what_fails_after_a_notice_and_is_cut_off_gets_another_attempt() {
+async fn interrupted_job_that_failed_after_a_notice_is_retried() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     let fails = run_step("echo on >> MARK; while [ ! -e GO ]; do sleep 0.01; done; exit 7");

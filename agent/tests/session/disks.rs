@@ -9,7 +9,7 @@ use super::*;
 const SIZE: &str = "size=64m";
 
 #[tokio::test]
-async fn a_job_that_fills_its_agents_disk_ends_and_so_does_its_neighbour() {
+async fn both_jobs_finish_when_one_fills_the_disk() {
     if !is_root() {
         return;
     }
@@ -36,7 +36,7 @@ async fn a_job_that_fills_its_agents_disk_ends_and_so_does_its_neighbour() {
 }
 
 #[tokio::test]
-async fn a_job_that_failed_for_what_another_one_wrote_is_tried_again_though_that_is_gone() {
+async fn job_is_retried_if_another_job_had_filled_the_disk() {
     if !is_root() {
         return;
     }
@@ -62,7 +62,7 @@ async fn a_job_that_failed_for_what_another_one_wrote_is_tried_again_though_that
 }
 
 #[tokio::test]
-async fn a_job_whose_log_fills_the_disk_is_not_tried_again_and_hears_what_is_lost() {
+async fn job_whose_log_fills_the_disk_fails_and_reports_lost_output() {
     if !is_root() {
         return;
     }
@@ -77,7 +77,7 @@ async fn a_job_whose_log_fills_the_disk_is_not_tried_again_and_hears_what_is_los
 }
 
 #[tokio::test]
-async fn an_agent_without_room_takes_no_jobs_and_says_why() {
+async fn agent_with_a_full_disk_declines_jobs_with_a_reason() {
     if !is_root() {
         return;
     }
@@ -97,26 +97,26 @@ async fn an_agent_without_room_takes_no_jobs_and_says_why() {
             }
         }
     };
-    tokio::time::timeout(PATIENCE, taken).await.expect("there is room again");
+    tokio::time::timeout(TIMEOUT, taken).await.expect("there is room again");
     assert_eq!(farm.completed().await.conclusion(), v1::Conclusion::Success);
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn an_agent_whose_folder_is_removed_gives_back_what_it_runs_and_ends() {
+async fn agent_returns_jobs_and_exits_if_its_directory_is_removed() {
     let mut farm = Farm::start_with(|config| config.blobs = OWN).await;
     farm.hello(&[]).await;
     farm.run(1, &["echo on >> MARK; sleep 1000"]).await;
     farm.until_marked().await;
     std::fs::remove_dir_all(farm.dir.path().join("agent")).unwrap();
     assert_eq!(farm.released().await.lease, Some(lease(1)));
-    let ended = tokio::time::timeout(PATIENCE, farm.agent.join_next()).await;
+    let ended = tokio::time::timeout(TIMEOUT, farm.agent.join_next()).await;
     let error = ended.expect("the agent ends").unwrap().unwrap().unwrap_err();
     assert!(error.to_string().contains("was removed or replaced"), "{error}");
 }
 
 #[tokio::test]
-async fn an_artifact_is_taken_whole_though_the_agents_store_has_no_room_for_it() {
+async fn artifact_larger_than_the_agents_store_is_uploaded() {
     let small = BlobsSetting::Own { bytes_max: 1 << 20 };
     let mut farm = Farm::start_with(|config| config.blobs = small).await;
     farm.hello(&[]).await;
@@ -170,10 +170,10 @@ impl Farm {
     async fn answer(&mut self, job: u64) -> Result<u64, String> {
         self.offer(job, &["true"]).await;
         let answer =
-            |event: &Event| matches!(event, Event::Said(Said::Accept(_) | Said::Decline(_)));
+            |event: &Event| matches!(event, Event::Message(Said::Accept(_) | Said::Decline(_)));
         match self.event(answer).await {
-            Event::Said(Said::Accept(accept)) => Ok(accept.sequence),
-            Event::Said(Said::Decline(decline)) => Err(decline.reason),
+            Event::Message(Said::Accept(accept)) => Ok(accept.sequence),
+            Event::Message(Said::Decline(decline)) => Err(decline.reason),
             other => panic!("no answer: {other:?}"),
         }
     }

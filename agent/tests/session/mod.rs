@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Timeout for an event that must happen.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 mod departures;
 mod disks;
@@ -39,7 +39,7 @@ use steps::{lease, leases, run_step, spec, text, uses};
 /// A message or call from the agent.
 #[derive(Debug)]
 enum Event {
-    Said(Said),
+    Message(Said),
     HandedBack(v1::HandBackRequest),
     Completed(Box<v1::CompleteAttemptRequest>),
     Released(v1::ReleaseLeaseRequest),
@@ -47,7 +47,7 @@ enum Event {
 
 /// The fake coordinator's state.
 #[derive(Debug, Default)]
-struct Known {
+struct CoordinatorState {
     /// The sender of the current session. Setting this to `None` breaks the session.
     session: Option<mpsc::Sender<Result<v1::CoordinatorMessage, Status>>>,
     logs: BTreeMap<(u64, u32), Vec<u8>>,
@@ -64,7 +64,7 @@ struct Known {
 #[derive(Clone, Debug)]
 struct Coordinator {
     events: mpsc::Sender<Event>,
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<CoordinatorState>>,
 }
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -81,7 +81,7 @@ impl Agents for Coordinator {
         request: Request<Streaming<v1::AgentMessage>>,
     ) -> Reply<Self::SessionStream> {
         let (sender, receiver) = mpsc::channel(64);
-        let mut known = self.known.lock().unwrap();
+        let mut known = self.state.lock().unwrap();
         if let Some(refusal) = &known.refusal {
             return Err(refusal.clone());
         }
@@ -98,7 +98,7 @@ impl Agents for Coordinator {
                     back.send(Ok(v1::CoordinatorMessage { message })).await.unwrap_or_default();
                 }
                 if let Some(message) = message.message {
-                    events.send(Event::Said(message)).await.unwrap_or_default();
+                    events.send(Event::Message(message)).await.unwrap_or_default();
                 }
             }
         });
@@ -135,7 +135,7 @@ impl Agents for Coordinator {
         &self,
         _: Request<v1::WatchLeaderRequest>,
     ) -> Reply<Self::WatchLeaderStream> {
-        let mut known = self.known.lock().unwrap();
+        let mut known = self.state.lock().unwrap();
         let mut leadership = known.leadership.subscribe();
         let (sender, receiver) = mpsc::channel(8);
         known.tasks.spawn(async move {
@@ -198,7 +198,7 @@ impl Agents for Coordinator {
         &self,
         request: Request<v1::RecordArtifactRequest>,
     ) -> Reply<v1::RecordArtifactResponse> {
-        self.known.lock().unwrap().artifacts.extend(request.into_inner().artifact);
+        self.state.lock().unwrap().artifacts.extend(request.into_inner().artifact);
         Ok(Response::new(v1::RecordArtifactResponse {}))
     }
 
@@ -206,7 +206,7 @@ impl Agents for Coordinator {
         &self,
         _: Request<v1::ListRunArtifactsRequest>,
     ) -> Reply<v1::ListArtifactsResponse> {
-        let artifacts = self.known.lock().unwrap().artifacts.clone();
+        let artifacts = self.state.lock().unwrap().artifacts.clone();
         Ok(Response::new(v1::ListArtifactsResponse { artifacts, evicted: Vec::new() }))
     }
 
@@ -216,7 +216,7 @@ impl Agents for Coordinator {
         &self,
         request: Request<Streaming<v1::LogAppend>>,
     ) -> Reply<Self::AppendLogStream> {
-        let known = self.known.clone();
+        let known = self.state.clone();
         let acks = request.into_inner().map(move |append| {
             let append = append?;
             let mut known = known.lock().unwrap();
@@ -227,7 +227,7 @@ impl Agents for Coordinator {
             let durable = log.len() as u64;
             Ok(v1::LogAck { lease: append.lease, stream: append.stream, durable, refused: false })
         });
-        let is_silent = self.known.lock().unwrap().acknowledges_no_log;
+        let is_silent = self.state.lock().unwrap().acknowledges_no_log;
         Ok(Response::new(Box::pin(acks.filter(move |_| !is_silent))))
     }
 }
@@ -237,7 +237,7 @@ struct Farm {
     dir: TempDir,
     config: Config,
     store: Store,
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<CoordinatorState>>,
     events: mpsc::Receiver<Event>,
     leave: CancellationToken,
     shutdown: CancellationToken,
@@ -263,8 +263,8 @@ impl Farm {
         let options = StoreOptions { bytes_max: 1 << 30, durable: false };
         let store = Store::open(&dir.path().join("cas"), options).unwrap();
         let (sender, events) = mpsc::channel(1_000);
-        let known = Arc::new(Mutex::new(Known::default()));
-        let coordinator = Coordinator { events: sender, known: known.clone() };
+        let known = Arc::new(Mutex::new(CoordinatorState::default()));
+        let coordinator = Coordinator { events: sender, state: known.clone() };
         let listener = UnixListener::bind(dir.path().join("socket")).unwrap();
         let cache = crate::blobs::cache_services(&store);
         let mut config = config(dir.path(), &store);
@@ -281,7 +281,7 @@ impl Farm {
             dir,
             config,
             store,
-            known,
+            state: known,
             events,
             leave: CancellationToken::new(),
             shutdown: shutdown.clone(),
@@ -295,7 +295,7 @@ impl Farm {
             shutdown,
         );
         farm.agent.spawn(run);
-        farm.event(|event| matches!(event, Event::Said(Said::Hello(_)))).await;
+        farm.event(|event| matches!(event, Event::Message(Said::Hello(_)))).await;
         farm
     }
 
@@ -308,15 +308,15 @@ impl Farm {
     /// hello; `start` has consumed the initial one.
     async fn hello(&mut self, jobs: &[u64]) {
         if !jobs.is_empty() {
-            assert_eq!(self.said_hello().await, leases(jobs));
+            assert_eq!(self.wait_for_hello().await, leases(jobs));
         }
         let welcome = v1::Welcome { leases: leases(jobs), ..v1::Welcome::default() };
-        self.say(Say::Welcome(welcome)).await;
+        self.send(Say::Welcome(welcome)).await;
     }
 
-    async fn said_hello(&mut self) -> Vec<v1::Lease> {
-        match self.event(|event| matches!(event, Event::Said(Said::Hello(_)))).await {
-            Event::Said(Said::Hello(hello)) => hello.running,
+    async fn wait_for_hello(&mut self) -> Vec<v1::Lease> {
+        match self.event(|event| matches!(event, Event::Message(Said::Hello(_)))).await {
+            Event::Message(Said::Hello(hello)) => hello.running,
             other => panic!("not a hello: {other:?}"),
         }
     }
@@ -342,7 +342,7 @@ impl Farm {
             }
         }
         let spec = serde_json::to_vec(&spec(steps)).unwrap();
-        self.say(Say::Offer(v1::Offer {
+        self.send(Say::Offer(v1::Offer {
             lease: Some(lease(job)),
             run_id: 1,
             project: "default".to_owned(),
@@ -354,8 +354,8 @@ impl Farm {
 
     /// Waits for the agent to accept `job`, and returns the message's sequence number.
     async fn accepted(&mut self, job: u64) -> u64 {
-        match self.event(|event| matches!(event, Event::Said(Said::Accept(_)))).await {
-            Event::Said(Said::Accept(accept)) => {
+        match self.event(|event| matches!(event, Event::Message(Said::Accept(_)))).await {
+            Event::Message(Said::Accept(accept)) => {
                 assert_eq!(accept.lease, Some(lease(job)));
                 accept.sequence
             }
@@ -365,7 +365,7 @@ impl Farm {
 
     async fn acknowledge(&self, sequence: u64, jobs: &[u64]) {
         let (leases, refused) = (leases(jobs), Vec::new());
-        self.say(Say::Renewed(v1::Renewed { sequence, leases, refused })).await;
+        self.send(Say::Renewed(v1::Renewed { sequence, leases, refused })).await;
     }
 
     async fn run(&mut self, job: u64, scripts: &[&str]) {
@@ -402,17 +402,17 @@ impl Farm {
     }
 
     async fn ended(&mut self) {
-        let ended = tokio::time::timeout(PATIENCE, self.agent.join_next()).await;
+        let ended = tokio::time::timeout(TIMEOUT, self.agent.join_next()).await;
         ended.expect("the agent ends").unwrap().unwrap().unwrap();
     }
 
-    async fn say(&self, message: Say) {
-        let session = self.known.lock().unwrap().session.clone().unwrap();
+    async fn send(&self, message: Say) {
+        let session = self.state.lock().unwrap().session.clone().unwrap();
         session.send(Ok(v1::CoordinatorMessage { message: Some(message) })).await.unwrap();
     }
 
     fn break_session(&self) {
-        self.known.lock().unwrap().session = None;
+        self.state.lock().unwrap().session = None;
     }
 
     /// Waits for the next event that matches `wanted`, skipping routine messages such as renewals
@@ -426,14 +426,14 @@ impl Farm {
                 }
                 let passing = matches!(
                     event,
-                    Event::Said(
+                    Event::Message(
                         Said::Renew(_) | Said::Progress(_) | Said::Drain(_) | Said::Unfit(_)
                     )
                 );
                 assert!(passing, "out of turn: {event:?}");
             }
         };
-        tokio::time::timeout(PATIENCE, next).await.expect("the agent does it")
+        tokio::time::timeout(TIMEOUT, next).await.expect("the agent does it")
     }
 
     fn mark(&self) -> PathBuf {
@@ -452,7 +452,7 @@ impl Farm {
                 ticks.tick().await;
             }
         };
-        tokio::time::timeout(PATIENCE, wait).await.expect("the job starts")
+        tokio::time::timeout(TIMEOUT, wait).await.expect("the job starts")
     }
 
     fn log(&self, job: u64) -> String {
@@ -460,7 +460,7 @@ impl Farm {
     }
 
     fn log_of(&self, job: u64, stream: u32) -> String {
-        let known = self.known.lock().unwrap();
+        let known = self.state.lock().unwrap();
         String::from_utf8(known.logs.get(&(job, stream)).cloned().unwrap_or_default()).unwrap()
     }
 
@@ -475,7 +475,7 @@ impl Farm {
 
     async fn stop(mut self) {
         self.shutdown.cancel();
-        let ended = tokio::time::timeout(PATIENCE, self.agent.join_next()).await;
+        let ended = tokio::time::timeout(TIMEOUT, self.agent.join_next()).await;
         ended.expect("the agent ends").unwrap().unwrap().unwrap();
     }
 }
@@ -488,7 +488,7 @@ fn config(dir: &Path, store: &Store) -> Config {
         labels: Vec::new(),
         slots: 1,
         leases_ahead: 0,
-        takes: steading_model::Takes::Ordinary,
+        takes: steading_model::AcceptedJobs::Ordinary,
         limits: None,
         resources: Resources { cpu_milli: 1000, memory_mib: 1000 },
         data_dir: dir.join("agent"),

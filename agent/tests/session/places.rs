@@ -148,7 +148,7 @@ async fn a_job_may_remove_its_workspace_and_make_it_again() {
         };
         farm.run_steps(2, vec![run_step(&link), upload("key"), upload("open")]).await;
         farm.completed().await;
-        let taken = farm.known.lock().unwrap().artifacts.len();
+        let taken = farm.state.lock().unwrap().artifacts.len();
         assert_eq!(taken, 1 + usize::from(user == RunAs::SelfUser), "{}", farm.log_of(2, 1));
         farm.run(3, &["ls -A; pwd -P | grep -c /w$"]).await;
         assert_eq!(farm.completed().await.conclusion(), v1::Conclusion::Success);
@@ -165,7 +165,7 @@ async fn a_job_may_remove_its_workspace_and_make_it_again() {
 }
 
 #[tokio::test]
-async fn a_job_finds_nothing_that_one_without_processes_left_above_its_workspace() {
+async fn files_above_the_workspace_are_cleaned_after_a_builtin_only_job() {
     let others = is_root().then_some(RunAs::PerSlotUid { base: 67_000 });
     for user in others.into_iter().chain([RunAs::SelfUser]) {
         let mut farm = Farm::start_as(user).await;
@@ -219,7 +219,7 @@ async fn an_artifact_has_nothing_that_its_job_may_not_read() {
         let make = format!("ln -s {theirs} out; touch /var/tmp/mine");
         farm.run_steps(job, vec![run_step(&make), upload]).await;
         farm.completed().await;
-        assert_eq!(farm.known.lock().unwrap().artifacts.len(), taken, "{path}");
+        assert_eq!(farm.state.lock().unwrap().artifacts.len(), taken, "{path}");
     }
     farm.stop().await;
 }
@@ -256,13 +256,13 @@ async fn artifacts_are_found_where_the_job_says_that_they_are() {
         let report = farm.completed().await;
         assert_eq!(report.conclusion(), v1::Conclusion::Success, "{report:?}");
         assert_eq!(farm.log_of(job, 6), "/tmp/out\nHOME/out\n", "cached: {cached}");
-        farm.known.lock().unwrap().artifacts.clear();
+        farm.state.lock().unwrap().artifacts.clear();
     }
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn what_an_earlier_step_left_running_cannot_speak_for_a_later_one() {
+async fn background_process_cannot_write_a_later_steps_command_files() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     let server = "exec 3>>$GITHUB_ENV
@@ -275,7 +275,7 @@ async fn what_an_earlier_step_left_running_cannot_speak_for_a_later_one() {
 }
 
 #[tokio::test]
-async fn nothing_that_a_job_told_its_agent_stays_on_the_disk() {
+async fn secrets_in_commands_do_not_remain_on_disk() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     let told = "echo ::add-mask::hunter2-$GITHUB_JOB; echo T=hunter2-$GITHUB_JOB >> $GITHUB_ENV";
@@ -314,7 +314,7 @@ async fn a_slot_that_cannot_be_cleared_is_replaced() {
 }
 
 #[tokio::test]
-async fn what_a_job_mounted_is_gone_and_what_is_behind_it_stays() {
+async fn job_mounts_are_detached_without_deleting_their_contents() {
     if !is_root() {
         return;
     }
@@ -389,10 +389,10 @@ async fn mounts_are_made_ahead_and_shown_only_to_a_job_that_wants_them() {
     let folders = vec![(job.clone(), "/made-ahead".into())];
     let view = Some(steading_agent::View { job, folders, ..Default::default() });
     let mut supervisor = crate::supervisor::start();
-    supervisor.rehearse(view.clone()).await.unwrap();
+    supervisor.prepare_view(view.clone()).await.unwrap();
     assert!(dir.path().join("r").is_dir(), "where its root was put together");
     for view in [None, view] {
-        supervisor.show(view.clone());
+        supervisor.set_view(view.clone());
         let (exit, _) = run_in(&mut supervisor, shell("test -d /made-ahead")).await.unwrap();
         assert_eq!(exit.succeeded(), view.is_some());
         supervisor.end_job().await.unwrap();
@@ -400,7 +400,7 @@ async fn mounts_are_made_ahead_and_shown_only_to_a_job_that_wants_them() {
 }
 
 #[tokio::test]
-async fn what_was_made_or_mounted_on_the_machine_the_next_job_sees() {
+async fn next_job_sees_new_host_directories_and_mounts() {
     if !has_user_namespaces() {
         return;
     }
@@ -421,7 +421,7 @@ async fn what_was_made_or_mounted_on_the_machine_the_next_job_sees() {
         (&None, "mount -t tmpfs none new && touch new/file"),
         (&view, "test -f new/file"),
     ] {
-        supervisor.show(view.clone());
+        supervisor.set_view(view.clone());
         let command = steading_agent::process::Command { cwd: machine.clone(), ..shell(script) };
         let (exit, said) = run_in(&mut supervisor, command).await.unwrap();
         assert!(exit.succeeded(), "{script}: {said}");

@@ -28,7 +28,7 @@ async fn a_cancelled_job_is_reported_as_cancelled() {
     farm.hello(&[]).await;
     farm.run(1, &["echo on >> MARK; sleep 1000"]).await;
     farm.until_marked().await;
-    farm.say(Say::Cancel(v1::Cancel { lease: Some(lease(1)), force: false })).await;
+    farm.send(Say::Cancel(v1::Cancel { lease: Some(lease(1)), force: false })).await;
     let report = farm.completed().await;
     assert_eq!(report.conclusion(), v1::Conclusion::Cancelled);
     assert_eq!(report.failure_class(), v1::FailureClass::Cancelled);
@@ -36,12 +36,12 @@ async fn a_cancelled_job_is_reported_as_cancelled() {
 }
 
 #[tokio::test]
-async fn a_refused_lease_ends_in_silence_and_its_slot_is_free_again() {
+async fn revoked_lease_is_not_reported_and_frees_its_slot() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     farm.run(1, &["trap '' TERM; echo $$ >> MARK; sleep 1000"]).await;
     let pid = farm.until_marked().await;
-    farm.say(Say::Revoke(v1::Revoke { leases: vec![lease(1)] })).await;
+    farm.send(Say::Revoke(v1::Revoke { leases: vec![lease(1)] })).await;
     farm.run(2, &["true"]).await;
     let report = farm.completed().await;
     assert_eq!(report.lease, Some(lease(2)), "of the first, nothing is told");
@@ -50,7 +50,7 @@ async fn a_refused_lease_ends_in_silence_and_its_slot_is_free_again() {
 }
 
 #[tokio::test]
-async fn a_job_goes_on_while_the_session_is_broken_and_is_told_of_again() {
+async fn job_survives_a_broken_session() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     farm.run(1, &["echo on >> MARK; while [ ! -e GO ]; do sleep 0.01; done; echo done"]).await;
@@ -65,14 +65,14 @@ async fn a_job_goes_on_while_the_session_is_broken_and_is_told_of_again() {
 }
 
 #[tokio::test]
-async fn what_a_new_session_does_not_know_is_stopped() {
+async fn job_missing_from_the_welcome_is_stopped() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     farm.run(1, &["echo $$ >> MARK; sleep 1000"]).await;
     let pid = farm.until_marked().await;
     farm.break_session();
-    assert_eq!(farm.said_hello().await, [lease(1)]);
-    farm.say(Say::Welcome(v1::Welcome::default())).await;
+    assert_eq!(farm.wait_for_hello().await, [lease(1)]);
+    farm.send(Say::Welcome(v1::Welcome::default())).await;
     farm.run(2, &["true"]).await;
     assert_eq!(farm.completed().await.lease, Some(lease(2)));
     assert!(!PathBuf::from(format!("/proc/{pid}")).exists());
@@ -80,7 +80,7 @@ async fn what_a_new_session_does_not_know_is_stopped() {
 }
 
 #[tokio::test]
-async fn an_agent_that_leaves_gives_back_what_it_runs() {
+async fn shutdown_returns_running_jobs() {
     let mut farm = Farm::start().await;
     farm.hello(&[]).await;
     farm.run(1, &["echo $$ >> MARK; sleep 1000"]).await;

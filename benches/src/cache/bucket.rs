@@ -35,7 +35,7 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let slow = format!("http://{}", listener.local_addr()?);
     let mut beside = JoinSet::new();
-    beside.spawn(delay(listener, server.to_owned()));
+    beside.spawn(latency_proxy(listener, server.to_owned()));
 
     let sockets = tempfile::tempdir()?;
     let socket = sockets.path().join("s");
@@ -103,7 +103,7 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::
 }
 
 /// Proxies TCP connections to `server` and delays each HTTP response by `LATENCY`.
-async fn delay(listener: TcpListener, server: String) -> std::io::Result<()> {
+async fn latency_proxy(listener: TcpListener, server: String) -> std::io::Result<()> {
     let mut connections = JoinSet::new();
     loop {
         let (near, far) = (listener.accept().await?.0, TcpStream::connect(&server).await?);

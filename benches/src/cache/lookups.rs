@@ -18,14 +18,14 @@ use steading_proto::{reapi, reapi_digest};
 use tokio::task::JoinSet;
 use tonic::transport::{Channel, Endpoint};
 
-use super::{output, said};
+use super::{output, printed_text};
 use crate::farm::{connect, process};
 use crate::report;
 
 const ACTIONS: usize = 500;
 /// Output sizes. Every action has one output of each size.
 const OUTPUT_BYTES: [usize; 3] = [500, 8_000, 120_000];
-const AT_ONCE: usize = 32;
+const CONCURRENCY: usize = 32;
 const ROUNDS: usize = 5;
 const ROUND: Duration = Duration::from_secs(1);
 
@@ -49,7 +49,7 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path, others: &[String]) -> 
     };
     output(&mut command(&["project", "add", "default"]))?;
     let _door = crate::farm::start(command(&["door", "--listen", "127.0.0.1:0"]), scratch, "door")?;
-    let address = said(scratch, "door", "listening on http://").await?;
+    let address = printed_text(scratch, "door", "listening on http://").await?;
     let lines = output(&mut command(&["door", "--listen", &address, "--lines", "bazel"]))?;
     let token = lines.lines().find_map(|it| it.strip_prefix("build --remote_instance_name="));
     let mut named = vec![("steading", format!("http://{address}"), token.context("no token")?)];
@@ -122,12 +122,12 @@ impl Server {
     /// Measures lookup throughput, in actions per second.
     async fn rate(&self, reads: bool) -> anyhow::Result<f64> {
         let (began, mut askers) = (Instant::now(), JoinSet::new());
-        for asker in 0..AT_ONCE {
+        for asker in 0..CONCURRENCY {
             let server = self.clone();
             askers.spawn(async move {
                 let mut done = 0;
                 while began.elapsed() < ROUND {
-                    server.ask((asker + done * AT_ONCE) % ACTIONS, reads).await?;
+                    server.look_up((asker + done * CONCURRENCY) % ACTIONS, reads).await?;
                     done += 1;
                 }
                 anyhow::Ok(done)
@@ -139,7 +139,7 @@ impl Server {
 
     /// Looks up an action result. If `reads` is set, also checks that the outputs exist and
     /// downloads them, as Bazel does.
-    async fn ask(&self, number: usize, reads: bool) -> anyhow::Result<()> {
+    async fn look_up(&self, number: usize, reads: bool) -> anyhow::Result<()> {
         let (instance_name, action_digest) = (self.instance.clone(), digest(&action(number)));
         let get = reapi::GetActionResultRequest { instance_name, action_digest, ..<_>::default() };
         let result = ActionCacheClient::new(self.channel.clone()).get_action_result(get).await?;

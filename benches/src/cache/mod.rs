@@ -13,10 +13,10 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use steading_cas::{Store, StoreOptions};
 
-const FILES_PER_FOLDER: usize = 100;
+const FILES_PER_DIRECTORY: usize = 100;
 
 /// Timeout for an expected line to appear in a process's log.
-const SAY_MAX: Duration = Duration::from_secs(60);
+const LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates `files` distinct, incompressible files of `bytes` bytes each.
 fn make_tree(dir: &Path, files: usize, bytes: usize) -> anyhow::Result<()> {
@@ -27,7 +27,7 @@ fn make_tree(dir: &Path, files: usize, bytes: usize) -> anyhow::Result<()> {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             *word = (state ^ (state >> 32)).to_le_bytes();
         }
-        let folder = dir.join(format!("{}", file / FILES_PER_FOLDER));
+        let folder = dir.join(format!("{}", file / FILES_PER_DIRECTORY));
         std::fs::create_dir_all(&folder)?;
         std::fs::write(folder.join(file.to_string()), &content)?;
     }
@@ -40,8 +40,8 @@ fn store(dir: &Path) -> anyhow::Result<Store> {
 }
 
 /// Waits for `words` to appear in the log of process `name`, and returns the rest of that line.
-async fn said(scratch: &Path, name: &str, words: &str) -> anyhow::Result<String> {
-    let until = Instant::now() + SAY_MAX;
+async fn printed_text(scratch: &Path, name: &str, words: &str) -> anyhow::Result<String> {
+    let until = Instant::now() + LOG_TIMEOUT;
     loop {
         let log = std::fs::read_to_string(scratch.join(format!("{name}.log")))?;
         if let Some((rest, _)) = log.split_once(words).and_then(|it| it.1.split_once('\n')) {
@@ -55,7 +55,7 @@ async fn said(scratch: &Path, name: &str, words: &str) -> anyhow::Result<String>
 /// Runs `command` and returns its trimmed stdout. Fails if the command exits with an error.
 fn output(command: &mut Command) -> anyhow::Result<String> {
     let out = command.output().with_context(|| format!("run {command:?}"))?;
-    let [said, warned] = [out.stdout, out.stderr].map(String::from_utf8);
-    anyhow::ensure!(out.status.success(), "{command:?}: {}{}", said?, warned?);
-    Ok(said?.trim().to_owned())
+    let [printed_text, warned] = [out.stdout, out.stderr].map(String::from_utf8);
+    anyhow::ensure!(out.status.success(), "{command:?}: {}{}", printed_text?, warned?);
+    Ok(printed_text?.trim().to_owned())
 }

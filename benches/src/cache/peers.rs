@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use serde_json::json;
 use steading_cas::{
-    ActionCache, ActionEntry, Blobs, Fault, Front, Holder, Peers, RemoteBlobs, peer, server, source,
+    ActionCache, ActionEntry, Blobs, PeerFault, Peers, RemoteBlobs, SourcePeer, TieredStore, peer,
+    server, source,
 };
 use steading_model::{Digest, Space};
 use steading_proto::tls::{self, Identity};
@@ -18,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tonic::{Extensions, Status};
 
-use super::{make_tree, output, said, store};
+use super::{make_tree, output, printed_text, store};
 use crate::farm::{Process, process};
 use crate::report;
 
@@ -26,10 +27,11 @@ const FILES: usize = 20_000;
 const FILE_BYTES: usize = 100_000;
 const ROUNDS: usize = 9;
 const KEY: [u8; 32] = [7; 32];
-const ROOM: tls::Room = tls::Room { handshakes: 64, strangers: 64, clients: 64 };
+const CONNECTION_LIMITS: tls::ConnectionLimits =
+    tls::ConnectionLimits { handshakes: 64, anonymous: 64, clients: 64 };
 
 const AGENTS: usize = 20;
-const CROWD_FILES: usize = 5_000;
+const CHECKOUT_FILES: usize = 5_000;
 
 /// A coordinator process that serves TLS.
 struct Farm<'a> {
@@ -44,7 +46,8 @@ impl<'a> Farm<'a> {
         tls::install_crypto_provider();
         let words = ["coordinator", "--listen", "https://127.0.0.1:0"];
         let coordinator = process(stead, &words, scratch, "c")?;
-        let endpoint = format!("https://{}", said(scratch, "c", "listening on https://").await?);
+        let endpoint =
+            format!("https://{}", printed_text(scratch, "c", "listening on https://").await?);
         Ok(Self { stead, scratch, endpoint, _coordinator: coordinator })
     }
 
@@ -64,40 +67,50 @@ impl<'a> Farm<'a> {
 
 /// A fixed list of peers (name and endpoint) that is returned for every digest.
 #[derive(Debug)]
-struct Named(Vec<(&'static str, String)>, Arc<Identity>);
+struct FixedPeers(Vec<(&'static str, String)>, Arc<Identity>);
 
 #[tonic::async_trait]
-impl Peers for Named {
-    async fn share(&self, _: Digest) -> Vec<Holder> {
+impl Peers for FixedPeers {
+    async fn share(&self, _: Digest) -> Vec<SourcePeer> {
         let holder = |(name, endpoint): &(&str, String)| {
-            let lines = peer::Lines::to_agent(endpoint, name, Arc::clone(&self.1), ticket());
-            Holder::new((*name).to_owned(), lines)
+            let lines = peer::PeerClient::to_agent(endpoint, name, Arc::clone(&self.1), ticket());
+            SourcePeer::new((*name).to_owned(), lines)
         };
         self.0.iter().map(holder).collect()
     }
 
-    async fn blame(&self, _: &Holder, _: Fault) {}
+    async fn report_fault(&self, _: &SourcePeer, _: PeerFault) {}
 }
 
 /// An access policy that lets every connected client read blobs.
 #[derive(Debug)]
-struct Open;
+struct OpenAccess;
 
 #[tonic::async_trait]
-impl server::Access for Open {
-    async fn spaces(&self, _: &Extensions, _: &str, _: server::Wish) -> Result<Vec<Space>, Status> {
+impl server::Access for OpenAccess {
+    async fn spaces(
+        &self,
+        _: &Extensions,
+        _: &str,
+        _: server::BlobOperation,
+    ) -> Result<Vec<Space>, Status> {
         Ok(vec![Space::UNDIVIDED])
     }
 
-    async fn reads(&self, _: &Extensions, _: &str) -> Result<Vec<server::Scope>, Status> {
+    async fn read_scopes(&self, _: &Extensions, _: &str) -> Result<Vec<server::Scope>, Status> {
         Ok(Vec::new())
     }
 
-    async fn writes(&self, _: &Extensions, _: &str, _: &Digest) -> Result<server::Writing, Status> {
+    async fn authorize_write(
+        &self,
+        _: &Extensions,
+        _: &str,
+        _: &Digest,
+    ) -> Result<server::WritePermit, Status> {
         Err(Status::permission_denied("no results are kept here"))
     }
 
-    fn believes(&self, _: &ActionEntry) -> bool {
+    fn trusts(&self, _: &ActionEntry) -> bool {
         false
     }
 }
@@ -126,14 +139,16 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     for name in ["a", "b"] {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         holders.push((name, format!("https://{}", listener.local_addr()?)));
-        serving.spawn(peer::lend(listener, farm.agent(name).await?, full.clone(), KEY));
+        serving.spawn(peer::serve_peers(listener, farm.agent(name).await?, full.clone(), KEY));
     }
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let endpoint = format!("https://{}", listener.local_addr()?);
-    let incoming = tls::accept(listener, Identity::load(&scratch.join("c/identity"))?, ROOM);
-    let served = server::services(Front::new(full, cache, None).lent(), Arc::new(Open)).cas;
+    let incoming =
+        tls::accept(listener, Identity::load(&scratch.join("c/identity"))?, CONNECTION_LIMITS);
+    let served =
+        server::services(TieredStore::new(full, cache, None).untracked(), Arc::new(OpenAccess)).cas;
     let builder = tonic::transport::Server::builder()
-        .initial_connection_window_size(tls::Windows::FAST.connection);
+        .initial_connection_window_size(tls::FlowWindows::FAST.connection);
     serving.spawn(async { _ = builder.serve_with_incoming(served, Box::pin(incoming)).await });
     let silent = TcpListener::bind("127.0.0.1:0").await?;
     let nowhere = format!("https://{}", silent.local_addr()?);
@@ -159,7 +174,7 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
                 local: store(&fresh)?,
                 remote: RemoteBlobs::new(channel, String::new()),
             };
-            let blobs = blobs.with_peers(Arc::new(Named(way.clone(), Arc::clone(&asker))));
+            let blobs = blobs.with_peers(Arc::new(FixedPeers(way.clone(), Arc::clone(&asker))));
             let began = Instant::now();
             // Fetch in a spawned task, as a job does. This thread is outside the runtime, so every
             // frame would have to wake it.
@@ -211,7 +226,7 @@ async fn stream(farm: &Farm<'_>, asker: &Identity) -> anyhow::Result<Duration> {
     let identity = Identity::load(&farm.scratch.join("c/identity"))?;
     let mut sending = JoinSet::new();
     sending.spawn(async move {
-        let accepted = Box::pin(tls::accept(listener, identity, ROOM)).next().await;
+        let accepted = Box::pin(tls::accept(listener, identity, CONNECTION_LIMITS)).next().await;
         let (mut to, bytes) = (accepted.context("nobody came")??, vec![1; FILE_BYTES]);
         for _ in 0..FILES {
             to.write_all(&bytes).await?;
@@ -228,11 +243,11 @@ async fn stream(farm: &Farm<'_>, asker: &Identity) -> anyhow::Result<Duration> {
 
 /// Has twenty new agents check out the same 500 MB at once, and reports the share of bytes that the
 /// coordinator sent. Without peer transfers, that share would be 100%.
-pub(crate) async fn crowd(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+pub(crate) async fn concurrent_checkouts(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = &tempfile::tempdir_in(scratch)?;
     let (scratch, project) = (scratch.path(), scratch.path().join("project"));
     let farm = Farm::start(stead, scratch).await?;
-    make_tree(&project, CROWD_FILES, FILE_BYTES)?;
+    make_tree(&project, CHECKOUT_FILES, FILE_BYTES)?;
     let legs: Vec<usize> = (0..AGENTS).collect();
     let job =
         format!("runs-on: a${{{{ matrix.leg }}}}\n    strategy: {{matrix: {{leg: {legs:?}}}}}");
@@ -248,8 +263,8 @@ pub(crate) async fn crowd(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         let own = ["--name", &name, "--labels", &name];
         let listens = ["--cache-listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"];
         let agent = process(stead, &[&words[..], &own, &listens].concat(), scratch, &name)?;
-        said(scratch, &name, "connected as").await?;
-        agents.push((agent, said(scratch, &name, "http://").await?));
+        printed_text(scratch, &name, "connected as").await?;
+        agents.push((agent, printed_text(scratch, &name, "http://").await?));
     }
     let began = Instant::now();
     let mut submit = Command::new(stead);

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-use super::{output, said};
+use super::{output, printed_text};
 use crate::farm::{connect, process};
 use crate::report;
 
@@ -22,7 +22,7 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> 
     connect(home.path().join("s")).await?;
     let _agent =
         process(stead, &["agent", "--user", "self", "--coordinator", &farm], scratch, "a")?;
-    said(scratch, "a", "connected as").await?;
+    printed_text(scratch, "a", "connected as").await?;
     let project = scratch.join("project");
     std::fs::create_dir(&project)?;
     for jobs in [10, 1_000] {

@@ -10,10 +10,10 @@ use steading_model::{AgentId, Incarnation, JobId, Resources, Timestamp};
 
 use crate::effect::{Effect, Rejection};
 use crate::level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
-use crate::limits::{AGENTS_MAX, at_most, one_more};
+use crate::limits::{AGENTS_MAX, at_most, check_capacity};
 use crate::proposal::{Lease, NewAgent};
 use crate::rows::{Agent, Job};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// Number of earlier start IDs remembered per agent. A registration that is merely delayed in the
 /// network never arrives after this many newer ones.
@@ -22,7 +22,7 @@ const STARTS_MAX: usize = 8;
 impl State {
     pub(crate) fn register_agent(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         agent: NewAgent,
     ) -> Result<(), Rejection> {
         at_most("length of the agent name", agent.name.len(), NAME_BYTES_MAX)?;
@@ -44,14 +44,14 @@ impl State {
                 // The agent resent its registration because the first response was late. The agent
                 // may already be running jobs, so its leases must not end.
                 let (agent, incarnation) = (earlier.id, earlier.incarnation);
-                turn.effects.push(Effect::Registered { agent, incarnation });
+                ctx.effects.push(Effect::Registered { agent, incarnation });
                 return Ok(());
             }
             if earlier.earlier_starts.contains(&agent.start) {
                 return Err(Rejection::IncarnationStale);
             }
         }
-        let earlier_starts = earlier.map_or_else(Vec::new, starts_before);
+        let earlier_starts = earlier.map_or_else(Vec::new, remembered_starts);
         // A cordon or drain applies to the agent's name, so it survives a restart.
         let cordoned = earlier.is_some_and(|earlier| earlier.cordoned);
         let drain = earlier.and_then(|earlier| earlier.drain.clone());
@@ -65,12 +65,12 @@ impl State {
                 // before registering. End their leases before the new incarnation can get any.
                 let leases: Vec<Lease> = self.leases_of(id).filter_map(Job::lease).collect();
                 for lease in leases {
-                    self.lose(turn, lease, &self.notes().agent_restarted());
+                    self.lose_lease(ctx, lease, &self.messages().agent_restarted());
                 }
                 (id, incarnation.next())
             }
             None => {
-                self.make_room_for_an_agent()?;
+                self.evict_agent_if_full()?;
                 let id = self.meta.counters.agent.next();
                 self.meta.counters.agent = id;
                 (id, Incarnation::default().next())
@@ -81,35 +81,35 @@ impl State {
             definition: Arc::new(agent),
             incarnation,
             retired: false,
-            registered: turn.now,
-            version: turn.version,
+            registered: ctx.now,
+            version: ctx.version,
             cordoned,
             drain,
-            leaves: Timestamp::default(),
+            shutdown_at: Timestamp::default(),
             removed: false,
             earlier_starts,
             project,
         };
         self.set_agent(id, Some(row));
-        turn.effects.push(Effect::Registered { agent: id, incarnation });
-        turn.dispatch = true;
+        ctx.effects.push(Effect::Registered { agent: id, incarnation });
+        ctx.dispatch = true;
         Ok(())
     }
 
     /// Binds a restricted agent to the project of its first job.
-    pub(crate) fn bind_agent(&mut self, turn: &Turn, id: AgentId, job: JobId) {
+    pub(crate) fn bind_agent(&mut self, ctx: &ApplyContext, id: AgentId, job: JobId) {
         let is_unbound = |it: &&Agent| it.project.is_none() && it.definition.is_restricted();
         if self.is_at(LEVEL_FOURTEENTH)
             && let Some(agent) = self.agent(id).filter(is_unbound)
             && let Some(run) = self.job(job).and_then(|job| self.run(job.run))
         {
             let project = Some(run.definition.request.project.clone());
-            self.set_agent(id, Some(Agent { project, version: turn.version, ..agent.clone() }));
+            self.set_agent(id, Some(Agent { project, version: ctx.version, ..agent.clone() }));
         }
     }
 
     /// If the agents table is full, removes the idle agent that retired longest ago.
-    fn make_room_for_an_agent(&mut self) -> Result<(), Rejection> {
+    fn evict_agent_if_full(&mut self) -> Result<(), Rejection> {
         if self.agents.len() < AGENTS_MAX {
             return Ok(());
         }
@@ -120,7 +120,7 @@ impl State {
                 self.set_agent(id, None);
                 Ok(())
             }
-            None => one_more("agents", self.agents.len(), AGENTS_MAX),
+            None => check_capacity("agents", self.agents.len(), AGENTS_MAX),
         }
     }
 
@@ -128,7 +128,7 @@ impl State {
     /// connected, and would never get another job.
     pub(crate) fn retire_agent(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         id: AgentId,
         incarnation: Incarnation,
     ) -> Result<(), Rejection> {
@@ -139,13 +139,13 @@ impl State {
         if self.leases_of(id).next().is_some() {
             return Err(Rejection::AgentBusy);
         }
-        let row = Agent { retired: true, version: turn.version, ..agent.clone() };
+        let row = Agent { retired: true, version: ctx.version, ..agent.clone() };
         self.set_agent(id, Some(row));
         Ok(())
     }
 
     /// The agent's CPU and memory that its leases do not use.
-    pub(crate) fn room(&self, agent: &Agent) -> Resources {
+    pub(crate) fn free_resources(&self, agent: &Agent) -> Resources {
         let usage = self.index.usage.get(&agent.id).copied().unwrap_or_default();
         let taken = Resources {
             cpu_milli: u32::try_from(usage.cpu_milli).unwrap_or(u32::MAX),
@@ -162,7 +162,7 @@ impl State {
 }
 
 /// The start IDs to remember when the agent registers again, oldest first.
-fn starts_before(agent: &Agent) -> Vec<u64> {
+fn remembered_starts(agent: &Agent) -> Vec<u64> {
     let mut starts = agent.earlier_starts.clone();
     starts.extend(Some(agent.definition.start).filter(|start| *start != 0));
     let surplus = starts.len().saturating_sub(STARTS_MAX);

@@ -16,15 +16,15 @@ use crate::level::{LEVEL_ELEVENTH, LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::{ARTIFACTS_PER_RUN_MAX, at_most};
 use crate::proposal::Lease;
 use crate::rows::{Artifact, Job};
-use crate::state::{State, Tree, Turn};
+use crate::state::{ApplyContext, ArtifactTree, State};
 
 impl State {
     pub(crate) fn record_artifact(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         lease: Lease,
         name: String,
-        tree: Tree,
+        tree: ArtifactTree,
         overwrite: bool,
     ) -> Result<(), Rejection> {
         let job = self.leased_job(lease).ok_or(Rejection::LeaseStale)?;
@@ -32,30 +32,30 @@ impl State {
         at_most("length of the artifact name", name.len(), NAME_BYTES_MAX)?;
         let key = (run, name);
         let owned = self.is_at(LEVEL_SECOND);
-        if let Some(there) = self.artifacts.get(&key) {
+        if let Some(existing) = self.artifacts.get(&key) {
             // An artifact has no owner if its job was planned again, or if it was recorded before a
             // retry of the run queued its job again.
             let retried = self.run(run).and_then(|it| it.retried);
             let is_left = |owner: &Job| {
                 self.is_at(LEVEL_ELEVENTH)
-                    && retried.is_some_and(|it| there.at < it.min(owner.queued))
+                    && retried.is_some_and(|it| existing.at < it.min(owner.queued))
             };
-            let owner = self.job(there.job).filter(|it| owned && !overwrite && !is_left(it));
-            if let Some(owner) = owner.filter(|_| !may_replace(there, lease, tree)) {
+            let owner = self.job(existing.job).filter(|it| owned && !overwrite && !is_left(it));
+            if let Some(owner) = owner.filter(|_| !may_replace(existing, lease, tree)) {
                 let job = owner.definition.name.clone();
                 return Err(Rejection::ArtifactTaken { name: key.1, job });
             }
-            self.edit_run(turn, run, |_| ());
+            self.edit_run(ctx, run, |_| ());
         } else {
             let recorded = self.run(run).map_or(0, |run| run.artifacts as usize);
             at_most("number of artifacts in the run", recorded + 1, ARTIFACTS_PER_RUN_MAX)?;
-            self.edit_run(turn, run, |run| run.artifacts += 1);
+            self.edit_run(ctx, run, |run| run.artifacts += 1);
         }
-        let Tree { root, files, bytes } = tree;
+        let ArtifactTree { root, files, bytes } = tree;
         let attempt = if owned { lease.work.attempt } else { 0 };
         let replaces = self.is_at(LEVEL_SEVENTH)
             && self.artifacts.get(&key).is_some_and(|it| it.job != job || it.replaces);
-        let row = Artifact { root, files, bytes, job, at: turn.now, attempt, replaces };
+        let row = Artifact { root, files, bytes, job, at: ctx.now, attempt, replaces };
         self.artifacts.put(&key, row);
         Ok(())
     }
@@ -65,7 +65,7 @@ impl State {
     ///
     /// Nothing is removed if the job has replaced or removed another job's artifact, because its
     /// own artifacts may be the only remaining copy of that data.
-    pub(crate) fn drop_lost_artifacts(&mut self, turn: &Turn, job: JobId) {
+    pub(crate) fn drop_lost_artifacts(&mut self, ctx: &ApplyContext, job: JobId) {
         let was_repeated = self.job(job).filter(|it| it.attempts > 1 && self.is_at(LEVEL_SEVENTH));
         let Some(run) = was_repeated.map(|it| it.run) else { return };
         if self.artifacts_of(run).any(|(_, row)| row.job == job && row.replaces) {
@@ -78,7 +78,7 @@ impl State {
         let lost = self.artifacts_of(run).filter(|(_, row)| row.job == job && is_lost(row));
         for name in lost.map(|(name, _)| name.to_owned()).collect::<Vec<_>>() {
             self.artifacts.set(&(run, name), None);
-            self.edit_run(turn, run, |run| run.artifacts = run.artifacts.saturating_sub(1));
+            self.edit_run(ctx, run, |run| run.artifacts = run.artifacts.saturating_sub(1));
         }
     }
 }
@@ -86,7 +86,7 @@ impl State {
 /// Whether the lease may replace an existing artifact without `overwrite`. A later attempt of the
 /// same job may. The same attempt may only resend identical content, as it does after a lost
 /// response.
-fn may_replace(there: &Artifact, lease: Lease, tree: Tree) -> bool {
-    let same_job = there.job == lease.work.job;
-    same_job && (there.attempt < lease.work.attempt || there.root == tree.root)
+fn may_replace(existing: &Artifact, lease: Lease, tree: ArtifactTree) -> bool {
+    let same_job = existing.job == lease.work.job;
+    same_job && (existing.attempt < lease.work.attempt || existing.root == tree.root)
 }

@@ -19,13 +19,13 @@ use steading_model::{Conclusion, JobId, RunId};
 
 use crate::level::LEVEL_FOURTEENTH;
 use crate::proposal::NewJob;
-use crate::rows::{AsideKey, EndedAttempt, Job, SetAside};
-use crate::state::{State, Turn};
+use crate::rows::{EndedAttempt, Job, SupersededJob, SupersededKey};
+use crate::state::{ApplyContext, State};
 
 impl State {
     /// The run's attempts that are set aside and currently belong to no job.
     pub fn attempts_set_aside(&self, run: RunId) -> impl Iterator<Item = &EndedAttempt> {
-        self.aside_of(run, None).flat_map(|(_, row)| row.attempts.values())
+        self.superseded_jobs(run, None).flat_map(|(_, row)| row.attempts.values())
     }
 
     /// The key, name and last attempt of each job that is set aside, sorted by key. A job without
@@ -34,35 +34,35 @@ impl State {
         &self,
         run: RunId,
     ) -> impl Iterator<Item = (&str, Option<&str>, Option<&EndedAttempt>)> {
-        self.aside_of(run, None)
+        self.superseded_jobs(run, None)
             .map(|(key, row)| (&*key.1, row.name.as_deref(), row.attempts.values().next_back()))
     }
 
     /// Sets aside the attempts of these jobs, which are about to be removed.
-    pub(crate) fn set_aside(&mut self, turn: &Turn, run: RunId, jobs: &[JobId]) {
+    pub(crate) fn set_aside(&mut self, ctx: &ApplyContext, run: RunId, jobs: &[JobId]) {
         let is_current = self.is_at(LEVEL_FOURTEENTH);
         let is_kept = |job: &&Job| job.attempts > 0 || is_current && failed_to_start(job);
         let tried = jobs.iter().filter_map(|id| self.job(*id)).filter(is_kept);
         let tried = Vec::from_iter(tried.map(|job| (job.id, Arc::clone(&job.definition))));
         for (_, definition) in &tried {
-            self.forget_aside(run, Some(&definition.key));
+            self.remove_superseded(run, Some(&definition.key));
         }
         for (id, definition) in tried {
-            self.remember_last_attempt(turn, id);
+            self.remember_last_attempt(ctx, id);
             let attempts = self.earlier_attempts(id).map(|(number, row)| (number, row.clone()));
             let attempts: BTreeMap<_, _> = attempts.collect();
             // A job that did not start has the name of the job whose attempts it inherited.
             let inherited = (is_current && !attempts.is_empty()).then_some(&*definition.name);
             let name = name_of(&definition).or(inherited).map(str::to_owned);
-            let row = SetAside { name, attempts };
-            self.aside.put(&(run, definition.key.clone(), id), row);
+            let row = SupersededJob { name, attempts };
+            self.superseded.put(&(run, definition.key.clone(), id), row);
         }
     }
 
     /// Moves the attempts of the superseded job to its successor `id`. Returns the number of the
     /// last attempt, or 0 if there is none.
-    pub(crate) fn take_attempts_over(&mut self, id: JobId, run: RunId, job: &NewJob) -> u32 {
-        let (all, name) = (|| self.aside_of(run, Some(&job.key)), name_of(job));
+    pub(crate) fn inherit_attempts(&mut self, id: JobId, run: RunId, job: &NewJob) -> u32 {
+        let (all, name) = (|| self.superseded_jobs(run, Some(&job.key)), name_of(job));
         // Matrix jobs with the same name are planned in the same order as before, so take the first
         // match.
         let with_name = |name| all().find(|(_, row)| row.name.as_deref() == name);
@@ -78,7 +78,7 @@ impl State {
         let Some((key, row)) = found.map(|(key, row)| (key.clone(), Arc::clone(row))) else {
             return 0;
         };
-        self.aside.set(&key, None);
+        self.superseded.set(&key, None);
         for (number, attempt) in &row.attempts {
             self.attempts.put(&(id, *number), attempt.clone());
         }
@@ -86,18 +86,19 @@ impl State {
     }
 
     /// Removes the set-aside rows of one job key, or of the whole run if `key` is `None`.
-    pub(crate) fn forget_aside(&mut self, run: RunId, key: Option<&str>) {
-        self.aside.remove_all(self.aside_of(run, key).map(|(key, _)| key.clone()).collect());
+    pub(crate) fn remove_superseded(&mut self, run: RunId, key: Option<&str>) {
+        self.superseded
+            .remove_all(self.superseded_jobs(run, key).map(|(key, _)| key.clone()).collect());
     }
 
-    fn aside_of<'a>(
+    fn superseded_jobs<'a>(
         &'a self,
         run: RunId,
         key: Option<&'a str>,
-    ) -> impl Iterator<Item = (&'a AsideKey, &'a Arc<SetAside>)> {
+    ) -> impl Iterator<Item = (&'a SupersededKey, &'a Arc<SupersededJob>)> {
         let first = (run, key.unwrap_or_default().to_owned(), JobId::from_counter(0));
-        let is_of = move |it: &AsideKey| it.0 == run && key.is_none_or(|key| it.1 == key);
-        self.aside.range(first..).take_while(move |(it, _)| is_of(it))
+        let is_of = move |it: &SupersededKey| it.0 == run && key.is_none_or(|key| it.1 == key);
+        self.superseded.range(first..).take_while(move |(it, _)| is_of(it))
     }
 }
 

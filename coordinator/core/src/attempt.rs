@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, Digest, JobId, Work};
 
 use crate::effect::Rejection;
@@ -11,7 +11,7 @@ use crate::level::{LEVEL_SECOND, LEVEL_SIXTH};
 use crate::limits::ATTEMPTS_KEPT_MAX;
 use crate::proposal::{Lease, Outcome};
 use crate::rows::{EndedAttempt, Job, StaleResults};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// Maximum length of an attempt's stored message, in bytes. Longer messages are truncated.
 const MESSAGE_BYTES_MAX: usize = 120;
@@ -26,7 +26,7 @@ impl EndedAttempt {
     }
 
     /// The message, followed by `…` if it is long enough to have been truncated.
-    pub fn told(&self) -> String {
+    pub fn display_message(&self) -> String {
         let is_full = self.message.len() + '\u{10ffff}'.len_utf8() > MESSAGE_BYTES_MAX;
         format!("{}{}", self.message, if is_full { "…" } else { "" })
     }
@@ -65,20 +65,25 @@ impl State {
     }
 
     /// Stores the outcome of the job's current attempt before another attempt replaces it.
-    pub(crate) fn remember_attempt(&mut self, turn: &Turn, id: JobId, outcome: Option<&Outcome>) {
+    pub(crate) fn remember_attempt(
+        &mut self,
+        ctx: &ApplyContext,
+        id: JobId,
+        outcome: Option<&Outcome>,
+    ) {
         let Some(job) = self.job(id) else { return };
         let number = u64::from(job.attempts);
         let is_retried = job.outcome().is_some() && self.is_at(LEVEL_SIXTH);
         let message = outcome.map_or("", |it| match it.conclusion {
             Conclusion::Success => SUCCEEDED,
-            _ => head(&it.message, MESSAGE_BYTES_MAX),
+            _ => truncate_utf8(&it.message, MESSAGE_BYTES_MAX),
         });
         let row = EndedAttempt {
             agent: job.agent,
             class: outcome.and_then(|outcome| outcome.class),
             message: message.to_owned(),
             started: job.started,
-            ended: if is_retried { job.finished } else { turn.now },
+            ended: if is_retried { job.finished } else { ctx.now },
             result: outcome.and_then(|outcome| outcome.result).filter(|_| self.is_at(LEVEL_SECOND)),
         };
         self.attempts.put(&(id, number), row);
@@ -92,18 +97,18 @@ impl State {
 
     /// Stores the last attempt of a finished job that is being retried. Does nothing if the job
     /// ended in the queue without a new attempt.
-    pub(crate) fn remember_last_attempt(&mut self, turn: &Turn, id: JobId) {
+    pub(crate) fn remember_last_attempt(&mut self, ctx: &ApplyContext, id: JobId) {
         let Some(job) = self.job(id).filter(|job| job.attempts > 0) else { return };
         if !self.is_at(LEVEL_SIXTH) || self.attempts.get(&(id, job.attempts.into())).is_none() {
             let outcome = job.outcome().cloned();
-            self.remember_attempt(turn, id, outcome.as_ref());
+            self.remember_attempt(ctx, id, outcome.as_ref());
         }
     }
 
     /// Records that a result was rejected as stale. A duplicate of an accepted result is not stale.
     pub(crate) fn record_stale(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         lease: Lease,
         outcome: &Outcome,
     ) -> Result<(), Rejection> {
@@ -119,19 +124,19 @@ impl State {
             attempt: lease.work.attempt,
             epoch: lease.epoch,
             conclusion: outcome.conclusion,
-            at: turn.now,
+            at: ctx.now,
         };
         self.stale.put(&id, row);
         Ok(())
     }
 
     /// Removes the job and every row that belongs to it.
-    pub(crate) fn forget_job(&mut self, turn: &Turn, id: JobId) {
+    pub(crate) fn remove_job(&mut self, ctx: &ApplyContext, id: JobId) {
         // A job of an unsealed run can still have an open deployment request.
         if let Some(key) = self.request_of(id).map(|(project, it)| (project, it.ballot.number)) {
             self.deploy_requests.set(&key, None);
         }
-        self.set_job(turn, id, None);
+        self.set_job(ctx, id, None);
         self.attempts.remove_all(self.earlier_attempts(id).map(|it| (id, it.0)).collect());
         if self.deploys.get(&id).is_some() {
             self.deploys.set(&id, None);

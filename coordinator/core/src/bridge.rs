@@ -9,27 +9,29 @@
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::limits::{BRIDGE_RUNS_MAX, JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, head};
+use steading_model::limits::{
+    BRIDGE_RUNS_MAX, JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, truncate_utf8,
+};
 use steading_model::{JobId, ProjectName, Role, RunId, SpiffeId};
 
 use crate::effect::Rejection;
-use crate::hiring::{Bridge, ForgeJob, ForgeRunner, Hire, NewBridge, Title};
+use crate::hiring::{Bridge, EphemeralRunner, ForgeJob, ForgeRunner, NewBridge, RunnerTitle};
 use crate::level::LEVEL_FOURTH;
-use crate::limits::{at_most, one_more, one_more_kept};
+use crate::limits::{at_most, check_capacity, check_permanent_capacity};
 use crate::proposal::{Lease, NewJob, NewRun};
 use crate::rows::Job;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 const BRIDGES_MAX: usize = if cfg!(test) { 3 } else { 100 };
 
 /// Maximum number of ephemeral runners across all bridges, including finished runners that await
 /// cleanup on their forge.
-const HIRES_MAX: usize = if cfg!(test) { 12 } else { 50_000 };
+const EPHEMERAL_RUNNERS_MAX: usize = if cfg!(test) { 12 } else { 50_000 };
 
 /// Maximum encoded sizes, in bytes, of a bridge (including its key and sessions) and of an
 /// ephemeral runner.
 const BRIDGE_BYTES_MAX: usize = 32 << 10;
-const HIRE_BYTES_MAX: usize = 8 << 10;
+const EPHEMERAL_RUNNER_BYTES_MAX: usize = 8 << 10;
 
 impl State {
     /// All bridges, sorted by name, including bridges that are being removed.
@@ -41,16 +43,16 @@ impl State {
         self.bridges.get(&name.to_owned()).map(Arc::as_ref)
     }
 
-    pub fn hire(&self, run: RunId) -> Option<&Hire> {
-        self.hires.get(&run).map(Arc::as_ref)
+    pub fn ephemeral_runner(&self, run: RunId) -> Option<&EphemeralRunner> {
+        self.ephemeral_runners.get(&run).map(Arc::as_ref)
     }
 
     /// The bridge's ephemeral runners, oldest first, each with its job if the run still exists.
-    pub fn hires_of<'a>(
+    pub fn ephemeral_runners_of<'a>(
         &'a self,
         bridge: &'a str,
-    ) -> impl Iterator<Item = (RunId, &'a Hire, Option<&'a Job>)> {
-        let its = self.hires.iter().filter(move |(_, hire)| hire.bridge == bridge);
+    ) -> impl Iterator<Item = (RunId, &'a EphemeralRunner, Option<&'a Job>)> {
+        let its = self.ephemeral_runners.iter().filter(move |(_, hire)| hire.bridge == bridge);
         its.map(|(run, hire)| (*run, hire.as_ref(), self.jobs_of(*run).next()))
     }
 
@@ -58,10 +60,10 @@ impl State {
     ///
     /// A forge job keeps running without a coordinator and cannot move to another agent. The forge
     /// reports when the job has ended.
-    pub fn lease_waits(&self, lease: Lease) -> bool {
+    pub fn lease_survives_disconnect(&self, lease: Lease) -> bool {
         let Some(job) = self.leased_job(lease) else { return false };
         let agent = job.agent.and_then(|agent| self.agent(agent));
-        self.hire(job.run).is_some_and(|hire| hire.begun && !hire.spot)
+        self.ephemeral_runner(job.run).is_some_and(|hire| hire.begun && !hire.spot)
             && agent.is_some_and(|agent| !agent.removed)
             && !self.is_cancelling(lease)
     }
@@ -69,24 +71,27 @@ impl State {
     /// Whether the job may get another attempt. After a forge job has started, that requires a
     /// `spot` label and a job that the farm executes itself, because the forge's own runner cannot
     /// resume a job.
-    pub(crate) fn may_begin_again(&self, job: JobId) -> bool {
-        let hire = self.job(job).and_then(|job| self.hire(job.run));
+    pub(crate) fn may_restart_runner_job(&self, job: JobId) -> bool {
+        let hire = self.job(job).and_then(|job| self.ephemeral_runner(job.run));
         hire.is_none_or(|hire| !hire.begun || (hire.spot && !hire.registration.is_empty()))
     }
 
     /// After a restore, marks non-repeatable forge jobs as started, because they may have started
     /// since the backup.
-    pub(crate) fn doubt_hires(&mut self) {
-        let tasks = self.hires.iter().filter(|(_, it)| !it.spot && !it.registration.is_empty());
-        for (run, hire) in tasks.map(|(run, it)| (*run, Hire::clone(it))).collect::<Vec<_>>() {
-            self.hires.put(&run, Hire { begun: true, ..hire });
+    pub(crate) fn mark_runners_started(&mut self) {
+        let tasks =
+            self.ephemeral_runners.iter().filter(|(_, it)| !it.spot && !it.registration.is_empty());
+        for (run, hire) in
+            tasks.map(|(run, it)| (*run, EphemeralRunner::clone(it))).collect::<Vec<_>>()
+        {
+            self.ephemeral_runners.put(&run, EphemeralRunner { begun: true, ..hire });
         }
     }
 
     /// Creates or updates a bridge. `None` for `bridge` or `runner` keeps the current value.
     pub(crate) fn set_bridge(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         name: &str,
         bridge: Option<NewBridge>,
         runner: Option<ForgeRunner>,
@@ -108,14 +113,18 @@ impl State {
                 Bridge { definition: Arc::new(new), removed: false, ..row }
             }
             (None, Some(new)) => {
-                one_more_kept("bridges", self.bridges.len(), BRIDGES_MAX)?;
+                check_permanent_capacity("bridges", self.bridges.len(), BRIDGES_MAX)?;
                 let (definition, sessions) = (Arc::new(new), Default::default());
-                Bridge { definition, runner: None, hired: 0, sessions, removed: false }
+                Bridge { definition, runner: None, provisioned: 0, sessions, removed: false }
             }
         };
         let new = Arc::clone(&row.definition);
-        self.configure(&new.project)?;
-        at_most("number of concurrent runners", new.most as usize, BRIDGE_RUNS_MAX as usize)?;
+        self.mark_configured(&new.project)?;
+        at_most(
+            "number of concurrent runners",
+            new.max_runners as usize,
+            BRIDGE_RUNS_MAX as usize,
+        )?;
         for (other, it) in self.bridges().filter(|(other, _)| *other != name) {
             let mut labels = it.definition.labels.keys().chain(it.sessions.keys());
             let taken = labels.find(|label| new.labels.contains_key(*label));
@@ -127,7 +136,7 @@ impl State {
         // Uploading the same runner files again does not update their timestamp.
         let known = row.runner.as_ref().map(|known| known.root);
         if let Some(runner) = runner.filter(|runner| known != Some(runner.root)) {
-            row.runner = Some(ForgeRunner { since: turn.now, ..runner });
+            row.runner = Some(ForgeRunner { since: ctx.now, ..runner });
         }
         self.put_bridge(name, row)
     }
@@ -144,7 +153,7 @@ impl State {
     }
 
     /// Stores the forge session for a label, or removes it if `session` is `None`.
-    pub(crate) fn note_session(
+    pub(crate) fn set_bridge_session(
         &mut self,
         name: &str,
         label: String,
@@ -157,66 +166,76 @@ impl State {
     }
 
     /// Admits `count` identical runs, each with one runner job.
-    pub(crate) fn hire_runs(
+    pub(crate) fn provision_runners(
         &mut self,
-        turn: &mut Turn,
-        (hire, hired, count): (&Hire, u64, u32),
+        ctx: &mut ApplyContext,
+        (hire, hired, count): (&EphemeralRunner, u64, u32),
         run: &NewRun,
         job: &NewJob,
     ) -> Result<(), Rejection> {
         let mut row = self.known_bridge(&hire.bridge)?.clone();
-        if row.hired != hired {
-            return Err(Rejection::HiredMeanwhile);
+        if row.provisioned != hired {
+            return Err(Rejection::ProvisionedCountStale);
         }
         at_most("number of runners to provision", count as usize, JOBS_PER_PROPOSAL_MAX)?;
-        at_most("size in bytes of the runner job", hire.to_bytes().len(), HIRE_BYTES_MAX)?;
+        at_most(
+            "size in bytes of the runner job",
+            hire.to_bytes().len(),
+            EPHEMERAL_RUNNER_BYTES_MAX,
+        )?;
         if hire.registration.is_empty() {
             if row.removed {
                 return Err(Rejection::BridgeUnknown);
             }
             let open = |job: &Option<&Job>| job.is_some_and(|job| job.outcome().is_none());
-            let open = self.hires_of(&hire.bridge).filter(|(.., job)| open(job)).count();
-            let most = row.definition.most as usize;
+            let open =
+                self.ephemeral_runners_of(&hire.bridge).filter(|(.., job)| open(job)).count();
+            let most = row.definition.max_runners as usize;
             at_most("number of concurrent runners", open + count as usize, most)?;
         } else {
             // The forge has already assigned this job to the farm, so accept it even if the bridge
             // has since been removed or is full.
             row.sessions.remove(&hire.label);
         }
-        row.hired += u64::from(count);
+        row.provisioned += u64::from(count);
         for _ in 0..count {
-            one_more(
+            check_capacity(
                 "runner jobs whose result has not been reported to the forge",
-                self.hires.len(),
-                HIRES_MAX,
+                self.ephemeral_runners.len(),
+                EPHEMERAL_RUNNERS_MAX,
             )?;
-            self.check_new_run(turn, run)?;
-            let id = self.begin_run(turn, run.clone(), vec![job.clone()], (true, true))?;
-            self.hires.put(&id, hire.clone());
+            self.check_new_run(ctx, run)?;
+            let id = self.begin_run(ctx, run.clone(), vec![job.clone()], (true, true))?;
+            self.ephemeral_runners.put(&id, hire.clone());
         }
         self.put_bridge(&hire.bridge, row)
     }
 
     /// Records that a runner has started a forge job. Only the first report counts, because the job
     /// itself could send a later report.
-    pub(crate) fn begin_hire(
+    pub(crate) fn begin_runner_job(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         lease: Lease,
         job: Option<ForgeJob>,
-        title: Option<Title>,
+        title: Option<RunnerTitle>,
     ) -> Result<(), Rejection> {
         let run = self.leased_job(lease).ok_or(Rejection::LeaseStale)?.run;
-        let row = self.hire(run).ok_or(Rejection::BridgeUnknown)?.clone();
+        let row = self.ephemeral_runner(run).ok_or(Rejection::BridgeUnknown)?.clone();
         if row.begun {
             return Ok(());
         }
-        let row = Hire { job: row.job.or(job), begun: true, ..row };
-        at_most("size in bytes of the runner job", row.to_bytes().len(), HIRE_BYTES_MAX)?;
-        self.hires.put(&run, row);
-        if let Some(Title { name, link }) = title {
-            let [name, file] = [name, link].map(|text| head(&text, NAME_BYTES_MAX).to_owned());
-            self.edit_run(turn, run, |run| {
+        let row = EphemeralRunner { job: row.job.or(job), begun: true, ..row };
+        at_most(
+            "size in bytes of the runner job",
+            row.to_bytes().len(),
+            EPHEMERAL_RUNNER_BYTES_MAX,
+        )?;
+        self.ephemeral_runners.put(&run, row);
+        if let Some(RunnerTitle { name, link }) = title {
+            let [name, file] =
+                [name, link].map(|text| truncate_utf8(&text, NAME_BYTES_MAX).to_owned());
+            self.edit_run(ctx, run, |run| {
                 let definition = NewRun { name, file, ..NewRun::clone(&run.definition) };
                 run.definition = Arc::new(definition);
             });
@@ -226,14 +245,14 @@ impl State {
 
     /// Removes ephemeral runners that have been cleaned up on the forge. Skips runners whose runs
     /// are still in progress.
-    pub(crate) fn settle_hires(&mut self, runs: &[RunId]) -> Result<(), Rejection> {
+    pub(crate) fn settle_runners(&mut self, runs: &[RunId]) -> Result<(), Rejection> {
         self.check_level(LEVEL_FOURTH)?;
         at_most("number of runner jobs to report", runs.len(), JOBS_PER_PROPOSAL_MAX)?;
         for run in runs {
             let is_over = self.run(*run).is_none_or(|run| run.has_ended());
-            if let Some(hire) = self.hire(*run).filter(|_| is_over) {
+            if let Some(hire) = self.ephemeral_runner(*run).filter(|_| is_over) {
                 let name = hire.bridge.clone();
-                self.hires.set(run, None);
+                self.ephemeral_runners.set(run, None);
                 if let Some(row) = self.bridge(&name).filter(|row| row.removed).cloned() {
                     self.put_bridge(&name, row)?;
                 }
@@ -253,7 +272,9 @@ impl State {
             row.to_bytes().len(),
             BRIDGE_BYTES_MAX,
         )?;
-        let goes = row.removed && row.sessions.is_empty() && self.hires_of(name).next().is_none();
+        let goes = row.removed
+            && row.sessions.is_empty()
+            && self.ephemeral_runners_of(name).next().is_none();
         self.bridges.set(&name.to_owned(), (!goes).then(|| Arc::new(row)));
         Ok(())
     }

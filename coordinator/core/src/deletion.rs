@@ -11,7 +11,7 @@ use steading_model::{Digest, Principal, Right, RunId};
 use crate::effect::Rejection;
 use crate::level::LEVEL_FOURTEENTH;
 use crate::rows::Deletion;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// Maximum number of deletion records. The oldest record is dropped first.
 const DELETIONS_MAX: usize = 1_000;
@@ -28,7 +28,7 @@ impl State {
     /// Deletes a finished run and records that in the audit trail.
     pub(crate) fn delete_run(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         id: RunId,
         manifest: Digest,
         by: &Principal,
@@ -38,17 +38,17 @@ impl State {
         let project = run.definition.request.project.clone();
         self.check_right(by, project.as_str(), Right::Manage, false)?;
         if !run.has_ended() {
-            return Err(Rejection::RunGoesOn);
+            return Err(Rejection::RunInProgress);
         }
         let project_id = run.definition.tenancy.as_ref().map(|it| it.project);
         let audited_in = self.project(&project).map(|it| it.id);
-        self.audit(turn, ("run.deleted", by.as_str(), audited_in), &[("run", &id.to_string())]);
-        self.forget_run(turn, id);
+        self.audit(ctx, ("run.deleted", by.as_str(), audited_in), &[("run", &id.to_string())]);
+        self.remove_run(ctx, id);
         if self.deletions.len() >= DELETIONS_MAX {
             let oldest = self.deletions().min_by_key(|(_, it)| it.at).map(|(run, _)| run);
             self.deletions.remove_all(oldest.into_iter().collect());
         }
-        self.deletions.put(&id, Deletion { project, project_id, manifest, at: turn.now });
+        self.deletions.put(&id, Deletion { project, project_id, manifest, at: ctx.now });
         Ok(())
     }
 }

@@ -13,14 +13,14 @@ use crate::tenancy::Tenancy;
 pub type EnvironmentKey = (ProjectId, String);
 
 /// Identifies a deployment request or a release by project and number.
-pub(crate) type Numbered = (ProjectId, u64);
+pub(crate) type NumberedKey = (ProjectId, u64);
 
 /// Identifies a deployment target by project, environment and release name.
 pub(crate) type TargetKey = (ProjectId, String, String);
 
 /// The single row that holds the counters for deployments and the audit trail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ledger {
+pub struct DeployCounters {
     /// The last deployment request number issued. `releases` and `records` count the same way.
     pub requests: u64,
     pub releases: u64,
@@ -30,10 +30,10 @@ pub struct Ledger {
     pub segment: String,
     /// The end of the setup period, one day after the first person was created. Until then, new
     /// aliases and approvers can approve immediately.
-    pub first_day: Timestamp,
+    pub setup_until: Timestamp,
 }
 
-record! { Ledger { requests, releases, records, segment, first_day } }
+record! { DeployCounters { requests, releases, records, segment, setup_until } }
 
 /// One human and all their aliases: `cert:NAME`, `forge:LOGIN` and `mail:ADDRESS`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,12 +64,12 @@ pub struct Policy {
     pub wait_ms: u64,
     /// Deployment freezes, as written by the user. The leader evaluates them outside `apply`,
     /// because replicas may have different time zone data.
-    pub closed: Vec<String>,
+    pub freezes: Vec<String>,
     /// The workflow file that `stead promote` runs.
     pub workflow: String,
 }
 
-record! { Policy { refs, after, jobs, approvals, approvers, wait_ms, closed, workflow } }
+record! { Policy { refs, after, jobs, approvals, approvers, wait_ms, freezes, workflow } }
 
 /// A place that jobs deploy to, such as `production`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -78,7 +78,7 @@ pub struct Environment {
     /// The number of the audit record that set the current policy.
     pub revision: u64,
     /// For approvers who were added later, the time from which their votes count.
-    pub counts_from: BTreeMap<String, Timestamp>,
+    pub approver_active_from: BTreeMap<String, Timestamp>,
     /// No deployment freeze is in effect before this time.
     pub open_until: Timestamp,
     /// A policy change that awaits approval. A change without a policy removes the environment.
@@ -87,7 +87,7 @@ pub struct Environment {
     pub emergencies: BTreeMap<u64, Emergency>,
 }
 
-record! { Environment { policy, revision, counts_from, open_until, change, emergencies } }
+record! { Environment { policy, revision, approver_active_from, open_until, change, emergencies } }
 
 /// The votes on one request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -115,7 +115,7 @@ record! { Emergency { by, reason } }
 
 /// The commit of a run, and the people responsible for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Source {
+pub struct CommitSource {
     pub git_ref: String,
     pub commit: String,
     /// The first line of the commit message.
@@ -126,18 +126,18 @@ pub struct Source {
     pub author: String,
 }
 
-record! { Source { git_ref, commit, title, parties, author } }
+record! { CommitSource { git_ref, commit, title, parties, author } }
 
 /// A deployment that a user requested with `stead promote` or `stead rollback`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Order {
+pub struct DeployOrder {
     pub by: Principal,
-    pub is_return: bool,
+    pub is_rollback: bool,
     /// Whether to roll back a rollout that is in progress, instead of waiting for it.
     pub supersede: bool,
 }
 
-record! { Order { by, is_return, supersede } }
+record! { DeployOrder { by, is_rollback, supersede } }
 
 /// A job's deployment settings, as resolved by the planner.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -146,24 +146,24 @@ pub struct NewDeploy {
     /// The release to deploy: the `NAME` of a release from the same run, `sha256:…`, or
     /// `NAME@sha256:…`. If empty, approvals apply to the job's commit.
     pub release: String,
-    pub source: Source,
+    pub source: CommitSource,
     /// Whether the job has a rollout, which a later attempt can resume.
     pub rolls_out: bool,
     /// Whether the rollout has `returns: false`.
-    pub one_way: bool,
+    pub irreversible: bool,
     /// Whether to create the environment, without rules, if it does not exist. Set for runs on a
     /// user's own machine.
-    pub opens: bool,
-    pub order: Option<Order>,
+    pub creates_environment: bool,
+    pub order: Option<DeployOrder>,
     /// A description for approvers: the workflow, and whatever the submitter supplied in addition
     /// to the commit.
-    pub given: String,
+    pub description: String,
     /// Whether the job has `deployment: false`. The environment's rules still apply, but the job's
     /// success makes no release live.
-    pub is_beside: bool,
+    pub is_auxiliary: bool,
 }
 
-record! { NewDeploy { environment, release, source, rolls_out, one_way, opens, order, given, is_beside } }
+record! { NewDeploy { environment, release, source, rolls_out, irreversible, creates_environment, order, description, is_auxiliary } }
 
 /// The deployment row of a job that has an environment. Removed together with the job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -185,7 +185,7 @@ pub struct DeployRequest {
     pub release: u64,
     pub ballot: Ballot,
     pub emergency: Option<Emergency>,
-    pub order: Option<Order>,
+    pub order: Option<DeployOrder>,
     pub stage: RequestStage,
 }
 
@@ -195,16 +195,16 @@ record! { DeployRequest { job, environment, release, ballot, emergency, order, s
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestStage {
     /// At least one rule is not met. The job holds no concurrency group, target or slot.
-    Asks,
+    AwaitingRules,
     /// All rules are met. The job waits for its concurrency group and then for its target.
-    Met,
+    RulesMet,
     /// The job holds its group and its target, and is queued.
     Cleared,
     /// The job has been leased, which uses up the approvals.
-    Begun,
+    Started,
 }
 
-variants! { RequestStage { 0 = Asks, 1 = Met, 2 = Cleared, 3 = Begun } }
+variants! { RequestStage { 0 = AwaitingRules, 1 = RulesMet, 2 = Cleared, 3 = Started } }
 
 /// A release, as described by the job that built it and by the coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -220,7 +220,7 @@ pub struct NewRelease {
     pub sboms: Option<Digest>,
     /// The release's provenance: an in-toto statement, which is signed on demand.
     pub statement: Digest,
-    pub source: Source,
+    pub source: CommitSource,
 }
 
 record! { NewRelease { name, digest, image, files, sboms, statement, source } }
@@ -248,18 +248,18 @@ record! { Release { definition, run, job, tenancy, submission, at, passed, repla
 
 /// The deployment history and latest rollout of one release name in one environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Target {
+pub struct DeployTarget {
     /// Oldest first. The last entry is live.
-    pub history: Vec<Stay>,
+    pub history: Vec<HistoryEntry>,
     /// The most recent rollout.
     pub rollout: Option<Rollout>,
 }
 
-record! { Target { history, rollout } }
+record! { DeployTarget { history, rollout } }
 
 /// An entry in a target's history: a release that is live until the next entry starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Stay {
+pub struct HistoryEntry {
     pub release: u64,
     pub digest: String,
     /// The identifier that the rollout's `shift` command returned for the release.
@@ -269,36 +269,36 @@ pub struct Stay {
     /// Whether a trusted run deployed the release.
     pub trusted: bool,
     /// Whether the deployment is irreversible: earlier releases can no longer run.
-    pub one_way: bool,
+    pub irreversible: bool,
     /// Whether the release was rolled back, by a user or by a later rollout of the same release.
-    pub returned: bool,
+    pub rolled_back: bool,
     /// Whether the deploying job ran at the release's own commit.
-    pub by_its_own: bool,
+    pub deployed_from_own_commit: bool,
     /// When the deploying run was created or last retried. `None` below feature level 11.
-    pub asked: Option<Timestamp>,
+    pub requested_at: Option<Timestamp>,
 }
 
-record! { Stay { release, digest, handle, since, request, trusted, one_way, returned, by_its_own, asked } }
+record! { HistoryEntry { release, digest, handle, since, request, trusted, irreversible, rolled_back, deployed_from_own_commit, requested_at } }
 
 /// A staged shift of traffic from one release to another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rollout {
     pub job: JobId,
     /// The history entry to add when the new release goes live.
-    pub new: Stay,
+    pub new: HistoryEntry,
     /// The sequence number of the latest progress report: the lease's epoch, and the report's
     /// number under that lease.
-    pub said: (Epoch, u32),
-    pub standing: Standing,
+    pub last_report: (Epoch, u32),
+    pub status: RolloutStatus,
     pub at: Timestamp,
     pub is_rollback: bool,
 }
 
-record! { Rollout { job, new, said, standing, at, is_rollback } }
+record! { Rollout { job, new, last_report, status, at, is_rollback } }
 
 /// The progress of a rollout, as reported by its agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct RolloutStatus {
     pub phase: Phase,
     /// The current step, from 0. `weight` is the new release's percentage of traffic in that step.
     pub step: u32,
@@ -310,10 +310,10 @@ pub struct Standing {
     /// Why the rollout is not continuing.
     pub why: String,
     /// The command that an operator should run if the rollout is stuck.
-    pub by_hand: String,
+    pub manual_command: String,
 }
 
-record! { Standing { phase, step, weight, old, old_handle, new_handle, why, by_hand } }
+record! { RolloutStatus { phase, step, weight, old, old_handle, new_handle, why, manual_command } }
 
 /// The phase of a rollout. Each phase is recorded before the agent acts on it, except that a
 /// rollback is recorded while it runs.
@@ -367,17 +367,17 @@ record! { ReleaseKey { public, sealed, from, stolen_since; project, trusted } }
 
 /// One entry of the audit trail.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct AuditRecord {
     pub at: Timestamp,
     /// The action, in the form `noun.verb`.
-    pub what: String,
+    pub action: String,
     pub by: String,
     /// The project's name and ID, or `None` for a farm-wide action.
     pub project: Option<(String, ProjectId)>,
     pub fields: BTreeMap<String, String>,
 }
 
-record! { Record { at, what, by, project, fields } }
+record! { AuditRecord { at, action, by, project, fields } }
 
 /// The number of requests by one user that were refused during one hour.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -126,7 +126,7 @@ pub enum Rejection {
     #[error("too many {what} (the limit is {max}); remove some or wait until some finish")]
     Full { what: &'static str, max: u64 },
     #[error("too many {what} (the limit is {max}); remove some first")]
-    Crowded { what: &'static str, max: u64 },
+    FullUntilRemoval { what: &'static str, max: u64 },
     #[error("the run already has a job with the key `{0}`")]
     JobKeyRepeated(String),
     #[error("the {what} is {given}, but the limit is {max}")]
@@ -136,7 +136,7 @@ pub enum Rejection {
     #[error("the job's matrix has reached its `max-parallel` limit")]
     MaxParallel,
     #[error("the run is still in progress")]
-    RunGoesOn,
+    RunInProgress,
     #[error("the run has no failed or cancelled jobs to retry")]
     NothingToRetry,
     #[error("job not found")]
@@ -246,9 +246,9 @@ pub enum Rejection {
     )]
     LabelTaken { label: String, bridge: String },
     #[error("the bridge has provisioned other runners since this request was made")]
-    HiredMeanwhile,
+    ProvisionedCountStale,
     #[error("this run was a self-hosted runner job for a forge; re-run it on the forge")]
-    RunHired,
+    RunIsEphemeralRunner,
     #[error(
         "forge not found; list forges with `stead forge list`, or add one with `stead forge add`"
     )]
@@ -264,7 +264,7 @@ pub enum Rejection {
     #[error("the event is finished and is not waiting for approval")]
     EventEnded,
     #[error("this change was already recorded")]
-    NoNews,
+    AlreadyRecorded,
     #[error("this sign-in link was already used or has expired; run `stead web` for a new one")]
     LinkUsed,
     /// A deployment rule refused the proposal.

@@ -13,21 +13,21 @@ use std::ops::Bound;
 
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{
-    AgentId, FOREIGN_PREFIX, FailureClass, Incarnation, JobId, ProjectName, Timestamp,
+    AgentId, FailureClass, Incarnation, JobId, ProjectName, Timestamp, UNTRUSTED_LABEL_PREFIX,
 };
 
 pub use wait::Wait;
 
 use crate::deploys::RequestStage;
 use crate::effect::Rejection;
-use crate::index::{Lane, Place};
+use crate::index::{Lane, QueuePosition};
 use crate::level::LEVEL_THIRD;
 use crate::limits::at_most;
-use crate::placement::{Lost, could_run, lacks};
+use crate::placement::{LostAttempts, could_run, lacks};
 use crate::promotion::Unmet;
 use crate::proposal::Outcome;
 use crate::rows::{Agent, Job, Member, Run};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// Maximum number of labels or agents listed in one message.
 const LISTED_MAX: usize = 10;
@@ -44,17 +44,17 @@ pub struct Explainer<'a> {
     /// Agents that temporarily get no offers, each with its reason for declining.
     declined: Option<&'a BTreeMap<AgentId, String>>,
     /// The number of slots per agent that do not count as free.
-    kept_back: u32,
+    reserved_slots: u32,
     lanes: BTreeMap<(Lane, ProjectName), Wait>,
 }
 
 impl<'a> Explainer<'a> {
     pub fn new(state: &'a State, connected: &'a BTreeSet<(AgentId, Incarnation)>) -> Self {
-        Self { state, connected, declined: None, kept_back: 0, lanes: BTreeMap::new() }
+        Self { state, connected, declined: None, reserved_slots: 0, lanes: BTreeMap::new() }
     }
 
     /// Whether the job's agent is disconnected.
-    pub fn is_cut_off(&self, job: &Job) -> bool {
+    pub fn is_agent_disconnected(&self, job: &Job) -> bool {
         let agent = job.agent.and_then(|agent| self.state.agent(agent));
         agent.is_some_and(|agent| !self.connected.contains(&(agent.id, agent.incarnation)))
     }
@@ -67,8 +67,8 @@ impl<'a> Explainer<'a> {
 
     /// Sets the number of slots per agent that the dispatcher fills only occasionally.
     #[must_use]
-    pub fn kept_back(self, kept_back: u32) -> Self {
-        Self { kept_back, ..self }
+    pub fn reserved_slots(self, kept_back: u32) -> Self {
+        Self { reserved_slots: kept_back, ..self }
     }
 
     /// Why the job waits, without its position in the queue. `None` if the job is not queued.
@@ -82,28 +82,29 @@ impl<'a> Explainer<'a> {
             return Some(wait);
         }
         let lane = Lane { bounded: None, ..Lane::of(job) };
-        let Self { state, connected, declined, kept_back, .. } = *self;
+        let Self { state, connected, declined, reserved_slots: kept_back, .. } = *self;
         let project = &run.definition.request.project;
         let wait = self.lanes.entry((lane, project.clone())).or_insert_with_key(|(lane, _)| {
-            state
-                .hopeless(lane)
-                .unwrap_or_else(|| state.capacity(lane, project, connected, declined, kept_back))
+            state.unplaceable_reason(lane).unwrap_or_else(|| {
+                state.capacity_wait(lane, project, connected, declined, kept_back)
+            })
         });
-        if !wait.is_hopeless() && state.is_at_max_parallel(job) {
+        if !wait.is_unplaceable() && state.is_at_max_parallel(job) {
             return Some(Wait::MaxParallel { max: job.definition.max_parallel });
         }
-        if !wait.is_hopeless() && state.is_at_slots(run) {
+        if !wait.is_unplaceable() && state.is_at_slot_limit(run) {
             return Some(Wait::Slots {
                 max: state.project(project).map_or(0, |it| it.limits.slots),
             });
         }
-        if let Wait::Turn { .. } | Wait::Declined { .. } = wait
-            && let Lost { at, waits: true } = Lost::of(state, job, state.now(), connected)
+        if let Wait::InQueue { .. } | Wait::Declined { .. } = wait
+            && let LostAttempts { at, waits: true } =
+                LostAttempts::of(state, job, state.now(), connected)
         {
             let names = at.iter().filter_map(|id| Some(state.agent(*id)?.definition.name.clone()));
-            return Some(Wait::Elsewhere { agents: names.collect() });
+            return Some(Wait::NeedsOtherAgent { agents: names.collect() });
         }
-        if let Wait::Turn { .. } = wait
+        if let Wait::InQueue { .. } = wait
             && crate::placement::on_demand::is_awaited(state, job, state.now(), connected)
         {
             return Some(Wait::OnDemand);
@@ -115,9 +116,9 @@ impl<'a> Explainer<'a> {
     pub fn explain(&mut self, job: &Job) -> Option<Wait> {
         let mut wait = self.wait(job)?;
         if let Wait::Full { ahead, next, .. } = &mut wait {
-            (*ahead, *next) = self.state.ahead_of(job);
-        } else if let Wait::Turn { ahead } = &mut wait {
-            (*ahead, _) = self.state.ahead_of(job);
+            (*ahead, *next) = self.state.queue_position(job);
+        } else if let Wait::InQueue { ahead } = &mut wait {
+            (*ahead, _) = self.state.queue_position(job);
         }
         Some(wait)
     }
@@ -128,12 +129,12 @@ impl State {
     /// for each lane.
     pub fn unplaceable(&self, max: usize) -> Vec<(Wait, Vec<JobId>)> {
         let mut found = Vec::new();
-        let mut left = if self.is_held() { 0 } else { max };
+        let mut left = if self.is_paused() { 0 } else { max };
         for (lane, projects) in &self.index.queue {
             if left == 0 {
                 break;
             }
-            if let Some(wait) = self.hopeless(lane) {
+            if let Some(wait) = self.unplaceable_reason(lane) {
                 let places = projects.values().flatten();
                 let jobs: Vec<JobId> = places.take(left).map(|place| place.job).collect();
                 left -= jobs.len();
@@ -145,7 +146,11 @@ impl State {
 
     /// Fails jobs that timed out waiting for a matching agent. Skips jobs that a known agent could
     /// run by now.
-    pub(crate) fn give_up(&mut self, turn: &mut Turn, jobs: &[JobId]) -> Result<(), Rejection> {
+    pub(crate) fn fail_unplaceable(
+        &mut self,
+        ctx: &mut ApplyContext,
+        jobs: &[JobId],
+    ) -> Result<(), Rejection> {
         at_most("number of jobs to time out", jobs.len(), JOBS_PER_PROPOSAL_MAX)?;
         for &id in jobs {
             let Some(job) = self.job(id) else { continue };
@@ -153,20 +158,20 @@ impl State {
             if !started || !job.is_queued() || job.waits {
                 continue;
             }
-            if let Some(wait) = self.hopeless(&Lane::of(job)) {
-                let why = self.notes().queue_timeout(wait.in_a_row(self.notes()));
-                self.finish_job(turn, id, Outcome::failure(FailureClass::Config, &why));
+            if let Some(wait) = self.unplaceable_reason(&Lane::of(job)) {
+                let why = self.messages().queue_timeout(wait.stored_reason(self.messages()));
+                self.finish_job(ctx, id, Outcome::failure(FailureClass::Config, &why));
             }
         }
         Ok(())
     }
 
     fn wait_of_run(&self, run: &Run) -> Option<Wait> {
-        if self.is_held() {
-            return Some(Wait::Held);
+        if self.is_paused() {
+            return Some(Wait::Paused);
         }
         if !run.sealed {
-            return Some(Wait::Seal);
+            return Some(Wait::Submitting);
         }
         run.waits.then(|| self.wait_for_group(Member::Run { run: run.id })).flatten()
     }
@@ -174,10 +179,10 @@ impl State {
     fn request_wait(&self, job: &Job) -> Option<Wait> {
         let (project, request) = self.request_of(job.id).filter(|_| job.waits)?;
         let environment = request.environment.clone();
-        let lacks = match self.judge(self.now(), project, request) {
+        let lacks = match self.evaluate_rules(self.now(), project, request) {
             Err(Unmet::NotYet(lacks)) => lacks,
             Err(Unmet::Never(why)) => vec![why],
-            Ok(()) if request.stage == RequestStage::Asks => {
+            Ok(()) if request.stage == RequestStage::AwaitingRules => {
                 vec!["all rules are met".to_owned()]
             }
             Ok(()) => {
@@ -212,7 +217,7 @@ impl State {
 
     /// Why no known agent, connected or not, could ever run the lane's jobs. `None` if some agent
     /// could.
-    fn hopeless(&self, lane: &Lane) -> Option<Wait> {
+    fn unplaceable_reason(&self, lane: &Lane) -> Option<Wait> {
         if self.known_agents().any(|agent| could_run(agent, lane)) {
             return None;
         }
@@ -223,7 +228,7 @@ impl State {
             self.known_agents().flat_map(|agent| &agent.definition.labels).collect();
         if let Some(label) = lane.labels.iter().find(|label| !known.contains(label)) {
             let is_foreign =
-                |label: &str| self.is_at(LEVEL_THIRD) && label.starts_with(FOREIGN_PREFIX);
+                |label: &str| self.is_at(LEVEL_THIRD) && label.starts_with(UNTRUSTED_LABEL_PREFIX);
             let alike = known.into_iter().filter(|other| is_foreign(other) == is_foreign(label));
             // Take extra labels, because the list includes internal labels that the message omits.
             let known = alike.take(4 * LISTED_MAX).cloned().collect();
@@ -245,7 +250,7 @@ impl State {
     }
 
     /// The state of the agents that could run the project's jobs of this lane.
-    fn capacity(
+    fn capacity_wait(
         &self,
         lane: &Lane,
         project: &ProjectName,
@@ -253,16 +258,16 @@ impl State {
         declined: Option<&BTreeMap<AgentId, String>>,
         kept_back: u32,
     ) -> Wait {
-        let least = lacks::least(self, lane, project);
+        let least = lacks::fewest_missing(self, lane, project);
         let (able, restricted): (Vec<&Agent>, Vec<&Agent>) = self
             .known_agents()
-            .filter(|agent| lacks::lacks(&lane.labels, &agent.definition.labels) <= least)
+            .filter(|agent| lacks::count_missing(&lane.labels, &agent.definition.labels) <= least)
             .filter(|agent| could_run(agent, lane))
             .partition(|agent| agent.serves(project));
         let names = |agents: &[&Agent]| {
             agents.iter().take(LISTED_MAX).map(|agent| agent.definition.name.clone()).collect()
         };
-        let has_left = |agent: &&Agent| agent.retired || agent.leaves > Timestamp::default();
+        let has_left = |agent: &&Agent| agent.retired || agent.shutdown_at > Timestamp::default();
         if able.iter().all(has_left) {
             return match able.is_empty() || !restricted.iter().all(has_left) {
                 true => Wait::OtherProject { agents: names(&restricted) },
@@ -276,9 +281,9 @@ impl State {
             let there = Vec::from_iter(able.into_iter().filter(|agent| !agent.retired));
             let rest = there.iter().all(|agent| {
                 self.free_slots(agent) == agent.definition.slots
-                    && agent.leaves == Timestamp::default()
+                    && agent.shutdown_at == Timestamp::default()
             });
-            return Wait::NotTaking { agents: names(&there), rest };
+            return Wait::NotAccepting { agents: names(&there), rest };
         }
         let is_here =
             |agent: &&Agent| !agent.retired && connected.contains(&(agent.id, agent.incarnation));
@@ -287,12 +292,12 @@ impl State {
             return Wait::NotConnected { agents: names(&taking) };
         }
         let has_room = |agent: &&Agent| {
-            self.free_slots(agent) > kept_back && lane.resources.fits(self.room(agent))
+            self.free_slots(agent) > kept_back && lane.resources.fits(self.free_resources(agent))
         };
         let room: Vec<&Agent> = here.iter().copied().filter(has_room).collect();
         let why = |agent: &&Agent| declined.and_then(|declined| declined.get(&agent.id));
         if room.iter().any(|agent| why(agent).is_none()) {
-            return Wait::Turn { ahead: 0 };
+            return Wait::InQueue { ahead: 0 };
         }
         if !room.is_empty() {
             let said = |agent: &&Agent| Some((agent.definition.name.clone(), why(agent)?.clone()));
@@ -310,12 +315,12 @@ impl State {
     /// Returns how many of the project's queued jobs are ahead of this job and compete for the same
     /// agents, and the first of those jobs. Other projects' jobs are not counted, because projects
     /// take turns.
-    fn ahead_of(&self, job: &Job) -> (usize, Option<JobId>) {
-        let place = Place::of(job);
+    fn queue_position(&self, job: &Job) -> (usize, Option<JobId>) {
+        let place = QueuePosition::of(job);
         let Some(run) = self.run(job.run) else { return (0, None) };
         let project = &run.definition.request.project;
         let mut ahead = 0;
-        let mut first: Option<Place> = None;
+        let mut first: Option<QueuePosition> = None;
         let own = Lane::of(job);
         let able: Vec<&Agent> =
             self.known_agents().filter(|agent| could_run(agent, &own)).collect();

@@ -7,15 +7,15 @@ use crate::effect::{Effect, Rejection};
 use crate::identity::{REMOVED, subject};
 use crate::job::cancelled;
 use crate::level::LEVEL_SECOND;
-use crate::limits::{DENIED_MAX, at_most, one_more};
+use crate::limits::{DENIED_MAX, at_most, check_capacity};
 use crate::proposal::Lease;
 use crate::rows::{Agent, Drain, JobStatus};
-use crate::state::{HandedBack, State, Turn};
+use crate::state::{ApplyContext, HandedBack, State};
 
 impl State {
     pub(crate) fn hand_back(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         back: HandedBack,
         leases: &[Lease],
     ) -> Result<(), Rejection> {
@@ -27,11 +27,11 @@ impl State {
         }
         let pool = agent.definition.pool.clone();
         if let Some(window_ms) = back.window_ms
-            && agent.leaves == Default::default()
+            && agent.shutdown_at == Default::default()
         {
             let row = Agent {
-                leaves: turn.now.plus_ms(window_ms.max(1)),
-                version: turn.version,
+                shutdown_at: ctx.now.plus_ms(window_ms.max(1)),
+                version: ctx.version,
                 ..agent.clone()
             };
             self.set_agent(back.agent, Some(row));
@@ -42,17 +42,17 @@ impl State {
             }
             let job = lease.work.job;
             let cancelling = self.is_cancelling(lease);
-            self.end_lease(turn, lease);
+            self.end_lease(ctx, lease);
             if cancelling {
-                self.finish_job(turn, job, cancelled(&self.notes().job_cancelled()));
+                self.finish_job(ctx, job, cancelled(&self.messages().job_cancelled()));
                 continue;
             }
-            self.remember_attempt(turn, job, None);
+            self.remember_attempt(ctx, job, None);
             if back.preempted {
                 // The pool is losing machines, so prefer another pool. The job had not started, so
                 // repeated hand-backs do not use up its preemption retries.
                 let is_free = self.is_at(LEVEL_SECOND);
-                self.edit_job(turn, job, |job| {
+                self.edit_job(ctx, job, |job| {
                     job.preemptions = match is_free {
                         true => job.preemptions.max(1),
                         false => job.preemptions.saturating_add(1),
@@ -60,7 +60,7 @@ impl State {
                     job.avoid_pool = Some(pool.clone());
                 });
             }
-            self.requeue(turn, job);
+            self.requeue(ctx, job);
         }
         Ok(())
     }
@@ -75,7 +75,7 @@ impl State {
 
     pub(crate) fn cordon_agent(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         name: &str,
         cordoned: bool,
     ) -> Result<(), Rejection> {
@@ -89,17 +89,17 @@ impl State {
             return Ok(());
         }
         let drain = agent.drain.clone().filter(|_| cordoned);
-        self.set_agent(id, Some(Agent { cordoned, drain, version: turn.version, ..agent }));
+        self.set_agent(id, Some(Agent { cordoned, drain, version: ctx.version, ..agent }));
         if ends_drain {
-            turn.effects.push(Effect::Empty { agent: id, incarnation });
+            ctx.effects.push(Effect::Empty { agent: id, incarnation });
         }
-        turn.dispatch |= !cordoned;
+        ctx.dispatch |= !cordoned;
         Ok(())
     }
 
     pub(crate) fn drain_agent(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         name: &str,
         request: RequestId,
         deadline_ms: Option<u64>,
@@ -112,39 +112,43 @@ impl State {
             return Ok(());
         }
         let (id, incarnation) = (agent.id, agent.incarnation);
-        let deadline = deadline_ms.map(|ms| turn.now.plus_ms(ms));
-        let drain = Some(Drain { request, since: turn.now, deadline });
+        let deadline = deadline_ms.map(|ms| ctx.now.plus_ms(ms));
+        let drain = Some(Drain { request, since: ctx.now, deadline });
         // A drained agent stays cordoned until an operator uncordons it.
-        let row = Agent { cordoned: true, drain, version: turn.version, ..agent };
+        let row = Agent { cordoned: true, drain, version: ctx.version, ..agent };
         self.set_agent(id, Some(row));
-        turn.effects.push(Effect::Empty { agent: id, incarnation });
+        ctx.effects.push(Effect::Empty { agent: id, incarnation });
         Ok(())
     }
 
-    pub(crate) fn remove_agent(&mut self, turn: &mut Turn, name: &str) -> Result<(), Rejection> {
+    pub(crate) fn remove_agent(
+        &mut self,
+        ctx: &mut ApplyContext,
+        name: &str,
+    ) -> Result<(), Rejection> {
         let agent = self.agent_by_name(name).ok_or(Rejection::AgentUnknown)?.clone();
         if agent.removed {
             return Ok(());
         }
         let (id, incarnation) = (agent.id, agent.incarnation);
-        one_more("denials", self.denied.len(), DENIED_MAX)?;
-        let row = Agent { removed: true, retired: true, version: turn.version, ..agent };
+        check_capacity("denials", self.denied.len(), DENIED_MAX)?;
+        let row = Agent { removed: true, retired: true, version: ctx.version, ..agent };
         self.set_agent(id, Some(row));
-        turn.effects.push(Effect::Empty { agent: id, incarnation });
+        ctx.effects.push(Effect::Empty { agent: id, incarnation });
         if self.leases_of(id).next().is_none() {
-            self.deny_removed(turn, id);
+            self.deny_removed(ctx, id);
         }
         Ok(())
     }
 
     /// Puts a removed agent on the deny list. Called once the agent holds no leases, because it
     /// needs its certificate to hand them back.
-    pub(crate) fn deny_removed(&mut self, turn: &Turn, agent: AgentId) {
+    pub(crate) fn deny_removed(&mut self, ctx: &ApplyContext, agent: AgentId) {
         let Some(agent) = self.agent(agent).filter(|agent| agent.removed) else { return };
         let who = subject(Role::Agent, &agent.definition.name);
         // Ignore a full deny list: a removed agent cannot register in any case.
         if let Ok(by) = "farm".parse() {
-            let _ = self.deny(turn, who, REMOVED, by);
+            let _ = self.deny(ctx, who, REMOVED, by);
         }
     }
 }

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use steading_model::codec::{record, variants};
 use steading_model::{Conclusion, Digest, Forge, Principal, ProjectId, Role, RunId, Timestamp};
 
-use crate::deploys::Record;
+use crate::deploys::AuditRecord;
 use crate::tenancy::ProjectKey;
 
 /// A forge server and the farm's credentials for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Account {
+pub struct ForgeAccount {
     pub forge: Forge,
     /// The forge's web address, without a trailing `/`.
     pub url: String,
@@ -22,7 +22,7 @@ pub struct Account {
     pub by: Principal,
 }
 
-record! { Account { forge, url, sealed, bot, by } }
+record! { ForgeAccount { forge, url, sealed, bot, by } }
 
 /// The settings that connect a repository to a project.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,10 +37,10 @@ pub struct NewRepository {
     /// The interval between polls, in milliseconds.
     pub poll_ms: u64,
     /// Whether a webhook to the farm is registered on the forge.
-    pub hooked: bool,
+    pub has_webhook: bool,
 }
 
-record! { NewRepository { project, forge, id, sealed, poll_ms, hooked } }
+record! { NewRepository { project, forge, id, sealed, poll_ms, has_webhook } }
 
 /// A repository whose events start runs. Its key is the name that appears in its project's list of
 /// repositories.
@@ -49,12 +49,12 @@ pub struct Repository {
     pub definition: Arc<NewRepository>,
     /// Whether the initial scan of heads is complete. After that, any difference from the stored
     /// heads is an event.
-    pub is_known: bool,
+    pub heads_scanned: bool,
     /// The number of the event that the stored [`Workflow`]s came from, or 0 if there is none yet.
-    pub listed: u64,
+    pub workflows_event: u64,
 }
 
-record! { Repository { definition, is_known, listed } }
+record! { Repository { definition, heads_scanned, workflows_event } }
 
 /// The last known commit of a branch, a tag or an open pull request.
 ///
@@ -71,7 +71,7 @@ record! { Head { commit; base } }
 
 /// A change to a head. An empty commit means that the head does not exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Move {
+pub struct HeadUpdate {
     /// A full ref. A pull request's ref is `refs/pull/N/head`.
     pub head: String,
     pub before: String,
@@ -81,9 +81,9 @@ pub struct Move {
     pub base: String,
 }
 
-record! { Move { head, before, after; base } }
+record! { HeadUpdate { head, before, after; base } }
 
-impl Move {
+impl HeadUpdate {
     /// The head that holds the time from which polls look for a repository's releases.
     pub const RELEASES_SINCE: &str = "releases";
 
@@ -103,7 +103,7 @@ pub struct Workflow {
     pub file: String,
     pub name: String,
     /// The workflow's triggers, each written as `EVENT` or `EVENT:ACTIVITY`.
-    pub listens: Vec<String>,
+    pub triggers: Vec<String>,
     /// The comma-separated `runs-on` labels of each job, where they are written literally.
     pub labels: Vec<String>,
     /// The inputs of `workflow_dispatch`, as JSON.
@@ -114,7 +114,7 @@ pub struct Workflow {
     pub problem: String,
 }
 
-record! { Workflow { file, name, listens, labels, inputs, schedules, problem } }
+record! { Workflow { file, name, triggers, labels, inputs, schedules, problem } }
 
 /// One entry of `on.schedule`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -135,18 +135,18 @@ pub type EventKey = (ProjectId, u64);
 /// How an event reached the farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
-    Hook,
+    Webhook,
     Poll,
     /// A schedule fired. `schedule` is its index in the workflow, and `last` is the expected value
     /// of its `last` field.
-    Clock {
+    Schedule {
         schedule: u32,
         last: Timestamp,
     },
-    Person,
+    User,
 }
 
-variants! { Cause { 0 = Hook, 1 = Poll, 2 = Clock { schedule, last }, 3 = Person } }
+variants! { Cause { 0 = Webhook, 1 = Poll, 2 = Schedule { schedule, last }, 3 = User } }
 
 /// Something that happened in a repository.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -164,7 +164,7 @@ pub struct NewEvent {
     /// The commit that receives the statuses. If empty, the ref's commit at import time is used.
     pub commit: String,
     /// The head update that the event causes. Its `head` is empty if the event changes no head.
-    pub moved: Move,
+    pub head_update: HeadUpdate,
     /// The pull request number, or 0.
     pub pull: u64,
     /// The only workflow to run, or empty for all workflows.
@@ -179,7 +179,7 @@ pub struct NewEvent {
 }
 
 record! { NewEvent {
-    repository, cause, kind, activity, git_ref, commit, moved, pull, file, actor, title, foreign, payload,
+    repository, cause, kind, activity, git_ref, commit, head_update, pull, file, actor, title, foreign, payload,
 } }
 
 impl NewEvent {
@@ -234,10 +234,10 @@ pub struct Event {
     /// Reasons why workflows did not run, one line each.
     pub notes: Vec<String>,
     /// Whether a status was queued for the event as a whole. If so, a final status must follow.
-    pub is_told: bool,
+    pub has_status: bool,
 }
 
-record! { Event { definition, at, progress, since, approved, imports, commit, runs, notes, is_told } }
+record! { Event { definition, at, progress, since, approved, imports, commit, runs, notes, has_status } }
 
 impl Event {
     pub const fn is_open(&self) -> bool {
@@ -258,10 +258,10 @@ pub struct EventEnd {
     /// All workflows of the default branch, if the event imported that branch.
     pub workflows: Option<Vec<Workflow>>,
     /// Whether to keep the statuses that earlier runs gave the commit.
-    pub is_silent: bool,
+    pub keeps_statuses: bool,
 }
 
-record! { EventEnd { commit, checks, notes, failure, workflows, is_silent } }
+record! { EventEnd { commit, checks, notes, failure, workflows, keeps_statuses } }
 
 /// Identifies a commit status by repository, commit and context.
 pub type CheckKey = (String, String, String);
@@ -272,14 +272,14 @@ pub enum About {
     /// The state of this run at the time when the status is sent.
     Run { run: RunId },
     /// Fixed text. The status is pending if `conclusion` is `None`.
-    Words { conclusion: Option<Conclusion>, text: String },
+    Text { conclusion: Option<Conclusion>, text: String },
 }
 
-variants! { About { 0 = Run { run }, 1 = Words { conclusion, text } } }
+variants! { About { 0 = Run { run }, 1 = Text { conclusion, text } } }
 
 /// A commit status whose final state the forge has not accepted yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct PendingStatus {
     /// The number of the event that caused the status.
     pub event: u64,
     pub about: About,
@@ -289,7 +289,7 @@ pub struct Report {
     pub version: u64,
 }
 
-record! { Report { event, about, at, version } }
+record! { PendingStatus { event, about, at, version } }
 
 /// Links a run to its commit status for as long as the run can be retried.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -313,7 +313,7 @@ impl Check {
 /// A web UI session, or a sign-in link that starts a session. The row's key is the hash of the
 /// secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Visit {
+pub struct WebSession {
     pub role: Role,
     pub name: String,
     /// The SHA-256 of the public key that owned the name at sign-in. `None` for a user on the
@@ -323,7 +323,7 @@ pub struct Visit {
     pub until: Timestamp,
 }
 
-record! { Visit { role, name, key, is_link, until } }
+record! { WebSession { role, name, key, is_link, until } }
 
 /// An outgoing webhook that is notified of a project's runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -354,18 +354,18 @@ pub struct Delivery {
     pub retries: u32,
     pub at: Timestamp,
     /// `None` while the delivery is pending.
-    pub fate: Option<Fate>,
+    pub result: Option<DeliveryResult>,
     /// If set, the delivery is for this audit record (with its number) instead of a finished run.
-    pub record: Option<(u64, Arc<Record>)>,
+    pub record: Option<(u64, Arc<AuditRecord>)>,
 }
 
-record! { Delivery { run, conclusion, retries, at, fate, record } }
+record! { Delivery { run, conclusion, retries, at, result, record } }
 
 /// The result of the last attempt to send a delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fate {
+pub struct DeliveryResult {
     pub delivered: bool,
     pub answer: String,
 }
 
-record! { Fate { delivered, answer } }
+record! { DeliveryResult { delivered, answer } }

@@ -29,27 +29,27 @@ use crate::level::LEVEL_ELEVENTH;
 use crate::limits::GROUP_PENDING_MAX;
 use crate::proposal::Concurrency;
 use crate::rows::{Group, GroupKey, Member, Run};
-use crate::state::{State, Step, Turn};
+use crate::state::{ApplyContext, GroupStep, State};
 use crate::tenancy::Tenancy;
 
 impl State {
-    pub(crate) fn settle_groups(&mut self, turn: &mut Turn) {
-        while let Some(step) = turn.steps.pop_front() {
+    pub(crate) fn settle_groups(&mut self, ctx: &mut ApplyContext) {
+        while let Some(step) = ctx.steps.pop_front() {
             match step {
-                Step::Join(member) => self.join_group(turn, member),
-                Step::Leave(member) => self.leave_group(turn, member),
+                GroupStep::Join(member) => self.join_group(ctx, member),
+                GroupStep::Leave(member) => self.leave_group(ctx, member),
             }
         }
     }
 
     /// Starts a run. If the run waits for a concurrency group, the run joins that group. Otherwise
     /// its waiting jobs join their groups.
-    pub(crate) fn start_run(&self, turn: &mut Turn, id: RunId) {
+    pub(crate) fn start_run(&self, ctx: &mut ApplyContext, id: RunId) {
         match self.run(id) {
-            Some(run) if run.waits => turn.steps.push_back(Step::Join(Member::Run { run: id })),
+            Some(run) if run.waits => ctx.steps.push_back(GroupStep::Join(Member::Run { run: id })),
             Some(_) => {
                 let jobs = self.waiting_jobs(id);
-                turn.steps.extend(jobs.map(|job| Step::Join(Member::Job { job })));
+                ctx.steps.extend(jobs.map(|job| GroupStep::Join(Member::Job { job })));
             }
             None => {}
         }
@@ -57,7 +57,7 @@ impl State {
 
     /// The key and settings of the concurrency group that the member specifies.
     pub fn group_of(&self, member: Member) -> Option<(GroupKey, &Concurrency)> {
-        let (run, wants) = match member {
+        let (run, concurrency) = match member {
             Member::Run { run } => {
                 let run = self.run(run)?;
                 (run, run.definition.concurrency.as_ref()?)
@@ -71,7 +71,7 @@ impl State {
         // deployment.
         let foreign = run.definition.tenancy.as_ref().filter(|it| it.trust == Trust::Foreign);
         let owner = foreign.map_or_else(|| run.definition.request.project.clone(), Tenancy::scope);
-        Some(((owner, wants.group.clone()), wants))
+        Some(((owner, concurrency.group.clone()), concurrency))
     }
 
     pub fn group(&self, key: &GroupKey) -> Option<&Group> {
@@ -93,7 +93,7 @@ impl State {
                 run.sealed && run.waits && !run.has_ended() && has_work
             }),
             Member::Job { job } => self.job(job).is_some_and(|job| {
-                let asks = self.stage_of(job.id) == Some(RequestStage::Asks);
+                let asks = self.stage_of(job.id) == Some(RequestStage::AwaitingRules);
                 job.is_queued()
                     && job.waits
                     && !asks
@@ -112,7 +112,7 @@ impl State {
     /// Releases the run's concurrency group while all its remaining jobs wait for environment
     /// rules, and rejoins the group afterwards. The run rejoins ahead of all newer runs and cancels
     /// none of them.
-    pub(crate) fn park_or_resume(&mut self, turn: &mut Turn, id: RunId) {
+    pub(crate) fn park_or_resume(&mut self, ctx: &mut ApplyContext, id: RunId) {
         let member = Member::Run { run: id };
         let Some(run) = self.run(id).filter(|it| it.sealed && it.counts.unfinished() > 0) else {
             return;
@@ -123,44 +123,44 @@ impl State {
         // lock, which would deadlock.
         if !run.waits
             && !run.is_plan_due()
-            && self.only_asks(run)
+            && self.only_awaits_rules(run)
             && self.locks_held(id).next().is_none()
         {
-            self.edit_run(turn, id, |run| run.waits = true);
-            turn.steps.push_back(Step::Leave(member));
+            self.edit_run(ctx, id, |run| run.waits = true);
+            ctx.steps.push_back(GroupStep::Leave(member));
         } else if run.waits
             && group.as_ref().is_none_or(|it| it.holder != member && !it.pending.contains(&member))
-            && !self.only_asks(run)
+            && !self.only_awaits_rules(run)
         {
             let row = group.get_or_insert_with(|| Group { holder: member, pending: Vec::new() });
             let is_free = row.holder == member;
             let is_ahead = |it: &&Member| {
-                matches!(it, Member::Run { run } if *run < id) || self.goes_first(**it)
+                matches!(it, Member::Run { run } if *run < id) || self.jumps_queue(**it)
             };
             let place = row.pending.iter().take_while(is_ahead).count();
             row.pending.splice(place..place, (!is_free).then_some(member));
             self.groups.set(&key, group.map(Arc::new));
             if is_free {
-                self.go_on(turn, member);
+                self.start_member(ctx, member);
             }
         }
     }
 
-    fn join_group(&mut self, turn: &mut Turn, member: Member) {
+    fn join_group(&mut self, ctx: &mut ApplyContext, member: Member) {
         if !self.is_waiting(member) {
             return;
         }
         match member {
-            Member::Job { job } => turn.review.extend(self.request_of(job).map(|it| it.0)),
+            Member::Job { job } => ctx.review.extend(self.request_of(job).map(|it| it.0)),
             // A run that has not been approved yet must not displace other members.
-            Member::Run { run } if self.begins_by_asking(turn.now, run) => return,
+            Member::Run { run } if self.starts_with_unmet_rules(ctx.now, run) => return,
             Member::Run { .. } => (),
         }
-        let Some((key, wants)) = self.group_of(member) else { return };
-        let (cancel, queue_all) = (wants.cancel_in_progress, wants.queue_all);
+        let Some((key, concurrency)) = self.group_of(member) else { return };
+        let (cancel, queue_all) = (concurrency.cancel_in_progress, concurrency.queue_all);
         let Some(group) = self.group(&key) else {
             self.groups.put(&key, Group { holder: member, pending: Vec::new() });
-            self.go_on(turn, member);
+            self.start_member(ctx, member);
             return;
         };
         if group.holder == member || group.pending.contains(&member) {
@@ -168,7 +168,7 @@ impl State {
         }
         let mut row = group.clone();
         if let Member::Job { job } = member
-            && !self.break_cycles(turn, job, row.holder, &key.1)
+            && !self.break_cycles(ctx, job, row.holder, &key.1)
         {
             return;
         }
@@ -177,45 +177,51 @@ impl State {
         let has_begun = |it| {
             !cancel
                 && self.is_at(LEVEL_ELEVENTH)
-                && matches!(it, Member::Run { run } if self.has_paused(run))
+                && matches!(it, Member::Run { run } if self.is_started_deploy_run(run))
         };
         let stays = |it| {
-            queue_all || self.keeps_its_place(it) || has_begun(it) || self.take_turns(member, it)
+            queue_all
+                || self.is_exempt_from_cancel(it)
+                || has_begun(it)
+                || self.are_sequential_legs(member, it)
         };
         let replaced: Vec<Member> = row.pending.extract_if(.., |it| !stays(*it)).collect();
         if row.pending.len() >= GROUP_PENDING_MAX {
-            let why = self.notes().group_queue_full(GROUP_PENDING_MAX, &key.1);
-            self.cancel_member(turn, member, &why);
+            let why = self.messages().group_queue_full(GROUP_PENDING_MAX, &key.1);
+            self.cancel_member(ctx, member, &why);
             return;
         }
-        let goes_first = self.goes_first(member);
+        let goes_first = self.jumps_queue(member);
         let ahead =
-            row.pending.iter().take_while(|it| !goes_first || self.goes_first(**it)).count();
+            row.pending.iter().take_while(|it| !goes_first || self.jumps_queue(**it)).count();
         row.pending.insert(ahead, member);
         let holder = row.holder;
         self.groups.put(&key, row);
-        self.ask_for_way(turn, member);
-        if cancel && !self.keeps_its_place(holder) && !self.take_turns(member, holder) {
-            let why = self.notes().cancelled_in_progress(member, &key.1);
-            self.cancel_member(turn, holder, &why);
+        self.recheck_locks_for_rollback(ctx, member);
+        if cancel
+            && !self.is_exempt_from_cancel(holder)
+            && !self.are_sequential_legs(member, holder)
+        {
+            let why = self.messages().cancelled_in_progress(member, &key.1);
+            self.cancel_member(ctx, holder, &why);
         }
-        let why = self.notes().replaced_in_queue(member, &key.1);
+        let why = self.messages().replaced_in_queue(member, &key.1);
         for other in replaced {
-            self.cancel_member(turn, other, &why);
+            self.cancel_member(ctx, other, &why);
         }
     }
 
     /// Whether newer members must not cancel this member. True for a rollback, and for a cancelled
     /// run that waits to run its cleanup jobs.
-    fn keeps_its_place(&self, member: Member) -> bool {
+    fn is_exempt_from_cancel(&self, member: Member) -> bool {
         let is_cancelled = |run| self.run(run).is_some_and(|it| it.cancel.is_some());
         let cleans_up = matches!(member, Member::Run { run } if is_cancelled(run));
-        cleans_up && self.is_waiting(member) || self.goes_back(member)
+        cleans_up && self.is_waiting(member) || self.is_rollback(member)
     }
 
     /// Whether both members are jobs of the same matrix with `max-parallel: 1`. The later job
     /// counts as not yet queued, so it does not displace the earlier job.
-    pub(crate) fn take_turns(&self, one: Member, other: Member) -> bool {
+    pub(crate) fn are_sequential_legs(&self, one: Member, other: Member) -> bool {
         let matrix = |member| match member {
             Member::Job { job } => {
                 let job = self.job(job).filter(|it| it.definition.max_parallel == 1)?;
@@ -228,25 +234,25 @@ impl State {
 
     /// Whether the member goes to the front of the queue. A rollback waits only behind other
     /// rollbacks.
-    fn goes_first(&self, member: Member) -> bool {
-        self.is_at(LEVEL_ELEVENTH) && self.goes_back(member)
+    fn jumps_queue(&self, member: Member) -> bool {
+        self.is_at(LEVEL_ELEVENTH) && self.is_rollback(member)
     }
 
     /// Whether the member belongs to a rollback.
-    pub(crate) fn goes_back(&self, member: Member) -> bool {
+    pub(crate) fn is_rollback(&self, member: Member) -> bool {
         // A retried rollback loses its privileges and is treated like any other deployment.
         let is_ordered = |run| self.run(run).is_some_and(|it| it.retries == 0);
-        let is_return = |job| {
-            self.request_of(job).is_some_and(|it| it.1.is_return())
-                || self.job(job).is_some_and(|it| it.definition.goes_back && is_ordered(it.run))
+        let is_rollback = |job| {
+            self.request_of(job).is_some_and(|it| it.1.is_rollback())
+                || self.job(job).is_some_and(|it| it.definition.is_rollback && is_ordered(it.run))
         };
         match member {
-            Member::Job { job } => is_return(job),
-            Member::Run { run } => self.job_ids(run).any(is_return),
+            Member::Job { job } => is_rollback(job),
+            Member::Run { run } => self.job_ids(run).any(is_rollback),
         }
     }
 
-    fn leave_group(&mut self, turn: &mut Turn, member: Member) {
+    fn leave_group(&mut self, ctx: &mut ApplyContext, member: Member) {
         let Some((key, _)) = self.group_of(member) else { return };
         let Some(group) = self.group(&key) else { return };
         let mut row = group.clone();
@@ -260,43 +266,43 @@ impl State {
             let next = row.pending.remove(0);
             row.holder = next;
             self.groups.put(&key, row);
-            self.go_on(turn, next);
+            self.start_member(ctx, next);
         }
     }
 
-    fn go_on(&mut self, turn: &mut Turn, member: Member) {
+    fn start_member(&mut self, ctx: &mut ApplyContext, member: Member) {
         match member {
             Member::Run { run } => {
-                self.edit_run(turn, run, |run| run.waits = false);
-                self.start_run(turn, run);
+                self.edit_run(ctx, run, |run| run.waits = false);
+                self.start_run(ctx, run);
             }
-            Member::Job { job } if self.reach_of(member).is_some() => self.take_lock(turn, job),
+            Member::Job { job } if self.lock_scope(member).is_some() => self.take_lock(ctx, job),
             Member::Job { job } => {
                 // A deployment job keeps waiting, because it must acquire its target next.
                 let project = self.request_of(job).map(|it| it.0);
-                turn.review.extend(project);
-                self.edit_job(turn, job, |job| job.waits = project.is_some());
-                self.touch_run_of(turn, job);
+                ctx.review.extend(project);
+                self.edit_job(ctx, job, |job| job.waits = project.is_some());
+                self.touch_run_of(ctx, job);
             }
         }
-        turn.dispatch = true;
+        ctx.dispatch = true;
     }
 
-    fn cancel_member(&mut self, turn: &mut Turn, member: Member, why: &str) {
+    fn cancel_member(&mut self, ctx: &mut ApplyContext, member: Member, why: &str) {
         match member {
-            Member::Run { run } => self.cancel_by_itself(turn, run, why),
-            Member::Job { job } if self.holds_on(job) => self.lose_lock(turn, job, why),
+            Member::Run { run } => self.cancel_automatically(ctx, run, why),
+            Member::Job { job } if self.is_acquired_lock(job) => self.lose_lock(ctx, job, why),
             Member::Job { job } => {
-                self.cancel_job(turn, job, why);
-                self.touch_run_of(turn, job);
+                self.cancel_job(ctx, job, why);
+                self.touch_run_of(ctx, job);
             }
         }
     }
 
     /// Cancels a run in progress on the farm's behalf, without a user's request.
-    pub(crate) fn cancel_by_itself(&mut self, turn: &mut Turn, run: RunId, why: &str) {
+    pub(crate) fn cancel_automatically(&mut self, ctx: &mut ApplyContext, run: RunId, why: &str) {
         if self.run(run).is_some_and(|run| !run.has_ended() && run.cancel.is_none()) {
-            self.cancel_open_run(turn, run, None, why);
+            self.cancel_open_run(ctx, run, None, why);
         }
     }
 
@@ -305,22 +311,28 @@ impl State {
     ///
     /// A cycle exists if jobs of `holder` wait, directly or indirectly, for the end of the job's
     /// run or called workflow. Returns whether `job` should still wait.
-    fn break_cycles(&mut self, turn: &mut Turn, job: JobId, holder: Member, group: &str) -> bool {
+    fn break_cycles(
+        &mut self,
+        ctx: &mut ApplyContext,
+        job: JobId,
+        holder: Member,
+        group: &str,
+    ) -> bool {
         let Some(run) = self.job(job).map(|job| job.run) else { return false };
-        while let Some(cycle) = self.cycle(job, holder) {
+        while let Some(cycle) = self.find_wait_cycle(job, holder) {
             let Some(&youngest) = cycle.iter().max() else { return true };
             let others = cycle.iter().filter(|other| **other != youngest);
             let others: Vec<String> = others.map(RunId::to_string).collect();
             let why = match others.as_slice() {
-                [] => self.notes().deadlock_within_run(group),
-                _ => self.notes().deadlock_between_runs(group, others.join(", ")),
+                [] => self.messages().deadlock_within_run(group),
+                _ => self.messages().deadlock_between_runs(group, others.join(", ")),
             };
-            self.cancel_by_itself(turn, youngest, &why);
+            self.cancel_automatically(ctx, youngest, &why);
             // If the run was already cancelled, its cleanup jobs form the cycle, so cancel them
             // too.
             let jobs: Vec<JobId> = self.waiting_jobs(youngest).collect();
             for job in jobs {
-                self.cancel_job(turn, job, &why);
+                self.cancel_job(ctx, job, &why);
             }
             if youngest == run {
                 return false;
@@ -330,7 +342,7 @@ impl State {
     }
 
     /// The runs in the cycle that would form if `job` waited for `holder`.
-    fn cycle(&self, job: JobId, holder: Member) -> Option<BTreeSet<RunId>> {
+    fn find_wait_cycle(&self, job: JobId, holder: Member) -> Option<BTreeSet<RunId>> {
         let is_within = |job: JobId, (run, keys): (RunId, &str)| {
             self.job(job).is_some_and(|it| it.run == run && it.definition.key.starts_with(keys))
         };
@@ -338,12 +350,12 @@ impl State {
         let mut reached: BTreeMap<Member, Option<Member>> = [(holder, None)].into();
         let mut open = vec![holder];
         while let Some(at) = open.pop() {
-            let Some(reach) = self.reach_of(at) else { continue };
+            let Some(reach) = self.lock_scope(at) else { continue };
             if is_within(job, reach) {
                 let way = std::iter::successors(Some(at), |it| reached.get(it).copied().flatten());
-                return Some(way.filter_map(|it| Some(self.reach_of(it)?.0)).collect());
+                return Some(way.filter_map(|it| Some(self.lock_scope(it)?.0)).collect());
             }
-            let asks = |job: JobId| self.stage_of(job) == Some(RequestStage::Asks);
+            let asks = |job: JobId| self.stage_of(job) == Some(RequestStage::AwaitingRules);
             for job in self.waiting_jobs(reach.0).filter(|it| !asks(*it) && is_within(*it, reach)) {
                 if let Some(next) = self.holder_for(Member::Job { job })
                     && !reached.contains_key(&next)
@@ -356,9 +368,9 @@ impl State {
         None
     }
 
-    pub(crate) fn touch_run_of(&mut self, turn: &Turn, job: JobId) {
+    pub(crate) fn touch_run_of(&mut self, ctx: &ApplyContext, job: JobId) {
         if let Some(run) = self.job(job).map(|job| job.run) {
-            self.edit_run(turn, run, |_| ());
+            self.edit_run(ctx, run, |_| ());
         }
     }
 }

@@ -18,7 +18,7 @@ pub struct NewBridge {
     /// The labels that the bridge serves, keyed by the name that workflows use in `runs-on`.
     pub labels: BTreeMap<String, BridgeLabel>,
     /// Maximum number of concurrent runners.
-    pub most: u32,
+    pub max_runners: u32,
     /// Whether the bridge's runs are untrusted.
     pub foreign: bool,
     /// GitHub's runner group; empty for the default one.
@@ -31,7 +31,7 @@ pub struct NewBridge {
     pub by: Principal,
 }
 
-record! { NewBridge { forge, url, project, labels, most, foreign, group, app, sealed, idle_ms, by } }
+record! { NewBridge { forge, url, project, labels, max_runners, foreign, group, app, sealed, idle_ms, by } }
 
 /// How jobs with one forge label are placed on the farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,10 +39,10 @@ pub struct BridgeLabel {
     /// Whether the jobs are safe to run twice, and so may use spot machines.
     pub spot: bool,
     /// The labels that an agent must have.
-    pub needs: Vec<String>,
+    pub agent_labels: Vec<String>,
 }
 
-record! { BridgeLabel { spot, needs } }
+record! { BridgeLabel { spot, agent_labels } }
 
 /// The files of the forge's own runner software, stored in the bridge's project.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub struct Bridge {
     pub runner: Option<ForgeRunner>,
     /// The total number of runners ever provisioned. A proposal to provision runners must include
     /// this number, so that two leaders cannot provision for the same demand.
-    pub hired: u64,
+    pub provisioned: u64,
     /// The leader's encrypted session with the forge, per label. A new leader takes over these
     /// sessions.
     pub sessions: BTreeMap<String, Vec<u8>>,
@@ -71,12 +71,12 @@ pub struct Bridge {
     pub removed: bool,
 }
 
-record! { Bridge { definition, runner, hired, sessions, removed } }
+record! { Bridge { definition, runner, provisioned, sessions, removed } }
 
 /// Marks a run as a runner for a forge. The row outlives the run until the runner has been removed
 /// from the forge and its result has been reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Hire {
+pub struct EphemeralRunner {
     pub bridge: String,
     pub label: String,
     /// The label's `spot` setting when the runner was provisioned.
@@ -91,7 +91,7 @@ pub struct Hire {
     pub begun: bool,
 }
 
-record! { Hire { bridge, label, spot, registration, job, begun } }
+record! { EphemeralRunner { bridge, label, spot, registration, job, begun } }
 
 /// A job's metadata, as reported by the forge.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,10 +110,10 @@ record! { ForgeJob { repository, run, attempt, trust, refs } }
 
 /// The name and link that are shown for a runner's run once its forge job has started.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Title {
+pub struct RunnerTitle {
     pub name: String,
     /// The URL of the job's page on the forge.
     pub link: String,
 }
 
-record! { Title { name, link } }
+record! { RunnerTitle { name, link } }

@@ -13,17 +13,19 @@ use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
 use steading_model::limits::{
-    AUTHORITY_BYTES_MAX, CERTIFICATE_MS, NAME_BYTES_MAX, RETURN_MS, TOKEN_MS_MAX, TOKEN_USES_MAX,
-    head,
+    AUTHORITY_BYTES_MAX, CERTIFICATE_MS, NAME_BYTES_MAX, RENEWAL_GRACE_MS, TOKEN_MS_MAX,
+    TOKEN_USES_MAX, truncate_utf8,
 };
 use steading_model::{Principal, Role, SpiffeId, Timestamp};
 
 use crate::effect::{Effect, Rejection};
 use crate::level::LEVEL_SECOND;
-use crate::limits::{AUTHORITIES_MAX, DENIED_MAX, MEMBERS_MAX, TOKENS_MAX, at_most, one_more};
-use crate::members::{Authority, Denial, Enrolled, Token};
+use crate::limits::{
+    AUTHORITIES_MAX, DENIED_MAX, MEMBERS_MAX, TOKENS_MAX, at_most, check_capacity,
+};
+use crate::members::{Authority, Denial, EnrolledMember, Token};
 use crate::proposal::NewToken;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// Maximum length of a join token's ID, in bytes.
 const TOKEN_ID_BYTES_MAX: usize = 32;
@@ -54,7 +56,7 @@ impl State {
     }
 
     /// Whether certificates signed by this CA are trusted at `now`.
-    pub fn is_anchor(&self, authority: &Authority, now: Timestamp) -> bool {
+    pub fn is_trust_anchor(&self, authority: &Authority, now: Timestamp) -> bool {
         let lasts = authority.retired == Timestamp::default()
             || now < authority.retired.plus_ms(CERTIFICATE_MS);
         lasts && !self.is_denied(&subject(Role::Coordinator, &authority.storage_id))
@@ -68,7 +70,7 @@ impl State {
         self.tokens.get(&id.to_owned()).map(Arc::as_ref)
     }
 
-    pub fn member(&self, role: Role, id: &str) -> Option<&Enrolled> {
+    pub fn member(&self, role: Role, id: &str) -> Option<&EnrolledMember> {
         self.members.get(&subject(role, id)).map(Arc::as_ref)
     }
 
@@ -92,7 +94,11 @@ impl State {
         self.denied.iter().map(|(subject, row)| (subject, row.as_ref()))
     }
 
-    pub(crate) fn create_token(&mut self, turn: &Turn, token: NewToken) -> Result<(), Rejection> {
+    pub(crate) fn create_token(
+        &mut self,
+        ctx: &ApplyContext,
+        token: NewToken,
+    ) -> Result<(), Rejection> {
         at_most("length of the join token id", token.id.len(), TOKEN_ID_BYTES_MAX)?;
         at_most("length of the pool name", token.pool.len(), NAME_BYTES_MAX)?;
         at_most("number of uses of the join token", token.uses as usize, TOKEN_USES_MAX as usize)?;
@@ -112,13 +118,13 @@ impl State {
         // found".
         let may_stay = self.is_at(LEVEL_SECOND) && self.tokens.len() < TOKENS_MAX;
         let stays_ms = if may_stay { TOKEN_MS_MAX } else { 0 };
-        let over = self.tokens().filter(|known| known.expires.plus_ms(stays_ms) <= turn.now);
+        let over = self.tokens().filter(|known| known.expires.plus_ms(stays_ms) <= ctx.now);
         self.tokens.remove_all(over.map(|known| known.definition.id.clone()).collect());
         let tokens = self.tokens.len();
-        one_more("tokens", tokens, TOKENS_MAX)?;
+        check_capacity("tokens", tokens, TOKENS_MAX)?;
         let row = Token {
-            created: turn.now,
-            expires: turn.now.plus_ms(token.ttl_ms),
+            created: ctx.now,
+            expires: ctx.now.plus_ms(token.ttl_ms),
             redeemed: BTreeMap::new(),
             definition: token,
         };
@@ -134,15 +140,16 @@ impl State {
 
     pub(crate) fn redeem_token(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         id: &str,
         secret: [u8; 32],
         key: [u8; 32],
         name: String,
     ) -> Result<(), Rejection> {
-        let token = self.token(id).filter(|token| is_same(&token.definition.secret, &secret));
+        let token =
+            self.token(id).filter(|token| constant_time_eq(&token.definition.secret, &secret));
         let mut token = token.ok_or(Rejection::TokenUnknown)?.clone();
-        if token.expires <= turn.now {
+        if token.expires <= ctx.now {
             return Err(Rejection::TokenExpired);
         }
         let bound = !token.definition.name.is_empty();
@@ -159,9 +166,9 @@ impl State {
         // Users and their tools keep their names for a grace period after the certificate expires.
         // Agents get no grace period, because new agents reuse old names.
         let away = role != Role::Agent && self.is_at(LEVEL_SECOND);
-        let away_ms = if away { RETURN_MS } else { 0 };
+        let away_ms = if away { RENEWAL_GRACE_MS } else { 0 };
         let taken =
-            known.is_some_and(|known| known.key != key && known.until.plus_ms(away_ms) > turn.now);
+            known.is_some_and(|known| known.key != key && known.until.plus_ms(away_ms) > ctx.now);
         let is_own = known.is_some_and(|known| known.key == key);
         if self.is_granted(&subject(role, &name)) && !is_own && !taken {
             // A name with grants requires a bound token, and a previous owner cannot regain the
@@ -181,24 +188,24 @@ impl State {
                 token.redeemed.insert(key, name.clone());
             }
         }
-        let member = Enrolled {
+        let member = EnrolledMember {
             key,
-            until: turn.now.plus_ms(CERTIFICATE_MS),
+            until: ctx.now.plus_ms(CERTIFICATE_MS),
             pool: token.definition.pool.clone(),
         };
-        self.put_member(turn, subject(role, &name), member)?;
+        self.put_member(ctx, subject(role, &name), member)?;
         if !is_own {
-            self.note_new_key(turn, role, &name);
+            self.record_new_key(ctx, role, &name);
         }
         self.tokens.put(&token.definition.id.clone(), token);
-        turn.effects.push(Effect::Redeemed { role, name });
+        ctx.effects.push(Effect::Redeemed { role, name });
         Ok(())
     }
 
     /// Extends a membership. The caller must have verified a certificate for `key`.
     pub(crate) fn renew_member(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         role: Role,
         name: &str,
         key: [u8; 32],
@@ -217,8 +224,8 @@ impl State {
             return Err(Rejection::NameGranted);
         }
         let pool = known.map(|known| known.pool.clone()).unwrap_or_default();
-        let until = turn.now.plus_ms(CERTIFICATE_MS);
-        self.put_member(turn, who, Enrolled { key, until, pool })
+        let until = ctx.now.plus_ms(CERTIFICATE_MS);
+        self.put_member(ctx, who, EnrolledMember { key, until, pool })
     }
 
     /// Whether the member (`ROLE/ID`) is a client that a grant, an OIDC issuer or a person refers
@@ -227,20 +234,25 @@ impl State {
         who.strip_prefix(&subject(Role::Client, "")).is_some_and(|name| {
             self.has_grant(name)
                 || self.has_issuer(name)
-                || self.holder_of(&format!("cert:{name}")).is_some()
+                || self.person_with_alias(&format!("cert:{name}")).is_some()
         })
     }
 
     /// Stores a member. If the table is full, evicts the member without grants whose certificate
     /// expired first.
-    fn put_member(&mut self, turn: &Turn, who: String, member: Enrolled) -> Result<(), Rejection> {
+    fn put_member(
+        &mut self,
+        ctx: &ApplyContext,
+        who: String,
+        member: EnrolledMember,
+    ) -> Result<(), Rejection> {
         let members = &self.members;
         if members.get(&who).is_none() && members.len() >= MEMBERS_MAX {
-            let over = members.iter().filter(|(_, known)| known.until <= turn.now);
+            let over = members.iter().filter(|(_, known)| known.until <= ctx.now);
             let over = over.filter(|(who, _)| !self.is_granted(who));
             let first = over.min_by_key(|(who, known)| (known.until, *who)).map(|(who, _)| who);
             let Some(first) = first.cloned() else {
-                return one_more("members", members.len(), MEMBERS_MAX);
+                return check_capacity("members", members.len(), MEMBERS_MAX);
             };
             self.members.set(&first, None);
         }
@@ -250,7 +262,7 @@ impl State {
 
     pub(crate) fn add_authority(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         storage_id: String,
         certificate: Vec<u8>,
         ancestors: Vec<Vec<u8>>,
@@ -260,14 +272,14 @@ impl State {
             return Ok(());
         }
         let retired = Timestamp::default();
-        let row = Authority { storage_id, certificate, ancestors, added: turn.now, retired };
+        let row = Authority { storage_id, certificate, ancestors, added: ctx.now, retired };
         at_most("size in bytes of the CA certificates", row.to_bytes().len(), AUTHORITY_BYTES_MAX)?;
         let authorities = &self.authorities;
         if authorities.get(&row.storage_id).is_none() && authorities.len() >= AUTHORITIES_MAX {
             let retired = self.authorities().filter(|known| known.retired != retired);
             let first = retired.min_by_key(|known| (known.retired, &known.storage_id));
             let Some(first) = first.map(|known| known.storage_id.clone()) else {
-                return one_more("CAs", authorities.len(), AUTHORITIES_MAX);
+                return check_capacity("CAs", authorities.len(), AUTHORITIES_MAX);
             };
             self.authorities.set(&first, None);
         }
@@ -276,18 +288,18 @@ impl State {
     }
 
     /// Marks the CA of a removed coordinator as retired.
-    pub(crate) fn retire_authority(&mut self, turn: &Turn, storage_id: &str) {
+    pub(crate) fn retire_authority(&mut self, ctx: &ApplyContext, storage_id: &str) {
         if let Some(known) = self.authority(storage_id)
             && known.retired == Timestamp::default()
         {
-            let row = Authority { retired: turn.now, ..known.clone() };
+            let row = Authority { retired: ctx.now, ..known.clone() };
             self.authorities.put(&storage_id.to_owned(), row);
         }
     }
 
     pub(crate) fn deny(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         subject: String,
         reason: &str,
         by: Principal,
@@ -296,9 +308,10 @@ impl State {
         if self.is_denied(&subject) {
             return Ok(());
         }
-        one_more("denials", self.denied.len(), DENIED_MAX)?;
-        let row = Denial { reason: head(reason, REASON_BYTES_MAX).to_owned(), by, at: turn.now };
-        self.end_visits_of(&subject);
+        check_capacity("denials", self.denied.len(), DENIED_MAX)?;
+        let row =
+            Denial { reason: truncate_utf8(reason, REASON_BYTES_MAX).to_owned(), by, at: ctx.now };
+        self.end_web_sessions_of(&subject);
         self.denied.put(&subject, row);
         Ok(())
     }
@@ -318,6 +331,6 @@ fn check_name(role: Role, name: &str) -> Result<(), Rejection> {
 }
 
 /// Compares two hashes in constant time.
-fn is_same(one: &[u8; 32], other: &[u8; 32]) -> bool {
+fn constant_time_eq(one: &[u8; 32], other: &[u8; 32]) -> bool {
     one.iter().zip(other).fold(0, |different, (a, b)| different | (a ^ b)) == 0
 }

@@ -12,7 +12,9 @@ use steading_model::{
 
 use crate::forges::{Event, EventKey};
 use crate::proposal::Lease;
-use crate::rows::{Agent, Answered, Claim, ClaimKey, Job, JobStatus, RequestKey, Run, Waiter};
+use crate::rows::{
+    Agent, AppliedRequest, Claim, ClaimKey, Job, JobStatus, RequestKey, Run, Waiter,
+};
 use crate::tenancy::{Limits, Project};
 
 /// The cap on a job's fairness penalty, in jobs. At one minute per job, this is one day.
@@ -20,7 +22,7 @@ const AHEAD_MAX: u32 = 1_440;
 
 /// One client's use of the tables that all clients share.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Share {
+pub(crate) struct ClientUsage {
     /// The client's runs in progress.
     pub(crate) runs: usize,
     /// The jobs and artifacts of those runs.
@@ -29,7 +31,7 @@ pub(crate) struct Share {
     pub(crate) requests: usize,
 }
 
-impl Share {
+impl ClientUsage {
     /// The usage of one run, which is zero once the run has ended.
     pub(crate) fn of(run: &Run) -> Self {
         if run.has_ended() {
@@ -65,10 +67,12 @@ pub struct Load {
 
 impl Load {
     fn of(run: &Run) -> Self {
-        let (ended, side) = (u32::from(run.has_ended()), side(run.definition.trust()));
+        let (ended, trust_index) =
+            (u32::from(run.has_ended()), trust_index(run.definition.trust()));
         let finished_rows = ended * run.rows() as u32;
         let mut load = Self { runs: 1, finished: ended, finished_rows, ..Self::default() };
-        (load.queued[side], load.leased[side]) = (run.counts.queued(), run.counts.leased);
+        (load.queued[trust_index], load.leased[trust_index]) =
+            (run.counts.queued(), run.counts.leased);
         load
     }
 
@@ -79,15 +83,17 @@ impl Load {
         self.finished = sum(self.finished, old.finished, new.finished);
         self.finished_rows = sum(self.finished_rows, old.finished_rows, new.finished_rows);
         self.requests = sum(self.requests, old.requests, new.requests);
-        for side in 0..2 {
-            self.queued[side] = sum(self.queued[side], old.queued[side], new.queued[side]);
-            self.leased[side] = sum(self.leased[side], old.leased[side], new.leased[side]);
+        for trust_index in 0..2 {
+            self.queued[trust_index] =
+                sum(self.queued[trust_index], old.queued[trust_index], new.queued[trust_index]);
+            self.leased[trust_index] =
+                sum(self.leased[trust_index], old.leased[trust_index], new.leased[trust_index]);
         }
     }
 }
 
 /// The index for this trust level in the `queued` and `leased` arrays of a [`Load`].
-pub(crate) fn side(trust: Trust) -> usize {
+pub(crate) fn trust_index(trust: Trust) -> usize {
     usize::from(trust == Trust::Foreign)
 }
 
@@ -124,20 +130,20 @@ impl Lane {
 /// A job's sort key in the queue. The key is fixed while the job waits. All jobs age at the same
 /// rate, so aging needs no updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Place {
+pub(crate) struct QueuePosition {
     /// The job's effective queue time, in milliseconds. Each priority step makes it
     /// [`PRIORITY_STEP_MS`] earlier, and each unfinished job ahead in the same run makes it that
     /// much later. A small run is thus interleaved with a large run, and no job starves.
-    pub(crate) turn: i64,
+    pub(crate) effective_ms: i64,
     pub(crate) job: JobId,
 }
 
-impl Place {
+impl QueuePosition {
     pub(crate) fn of(job: &Job) -> Self {
         let queued = i64::try_from(job.queued.as_ms()).unwrap_or(i64::MAX);
-        let steps = i64::from(job.priority) - i64::from(job.ahead.min(AHEAD_MAX));
+        let steps = i64::from(job.priority) - i64::from(job.fairness_penalty.min(AHEAD_MAX));
         let head_start = steps.saturating_mul(PRIORITY_STEP_MS);
-        Self { turn: queued.saturating_sub(head_start), job: job.id }
+        Self { effective_ms: queued.saturating_sub(head_start), job: job.id }
     }
 }
 
@@ -169,7 +175,7 @@ impl Usage {
 
 /// A lease's role in a claim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Part {
+pub(crate) enum ClaimRole {
     Holds,
     /// The lease waits at this position in the claim's queue.
     Waits(u64),
@@ -177,13 +183,13 @@ pub(crate) enum Part {
 
 /// Determines which run indexes contain a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum RunPhase {
     Unsealed,
     Open,
     Finished,
 }
 
-impl Standing {
+impl RunPhase {
     const fn of(run: &Run) -> Self {
         match (run.has_ended(), run.sealed) {
             (true, _) => Self::Finished,
@@ -197,7 +203,7 @@ impl Standing {
 pub(crate) struct Index {
     /// The jobs that may be placed: their runs are sealed and they wait for no concurrency group.
     /// Each lane is split by project, because projects take turns.
-    pub(crate) queue: OrdMap<Lane, OrdMap<ProjectName, OrdSet<Place>>>,
+    pub(crate) queue: OrdMap<Lane, OrdMap<ProjectName, OrdSet<QueuePosition>>>,
     pub(crate) queue_len: usize,
     /// Queued jobs that wait, or will wait, for a concurrency group or an environment.
     pub(crate) waiting: OrdSet<(RunId, JobId)>,
@@ -207,12 +213,12 @@ pub(crate) struct Index {
     pub(crate) leases: OrdSet<(AgentId, JobId)>,
     pub(crate) usage: OrdMap<AgentId, Usage>,
     /// The number of leases that each agent holds, per project.
-    pub(crate) served: OrdMap<AgentId, OrdMap<ProjectName, u32>>,
+    pub(crate) leases_by_project: OrdMap<AgentId, OrdMap<ProjectName, u32>>,
     pub(crate) agents_by_name: OrdMap<String, AgentId>,
     /// Each client's use of the shared tables. Clients with no usage have no entry.
-    pub(crate) shares: OrdMap<Principal, Share>,
+    pub(crate) shares: OrdMap<Principal, ClientUsage>,
     /// The total usage of all clients.
-    pub(crate) shared: Share,
+    pub(crate) shared: ClientUsage,
     /// Runs in progress.
     pub(crate) open: OrdSet<RunId>,
     /// Runs in progress that are not sealed yet, oldest first.
@@ -227,7 +233,7 @@ pub(crate) struct Index {
     /// is true for a project that is being removed.
     pub(crate) limited: OrdMap<ProjectName, (Limits, bool)>,
     pub(crate) requests_by_age: OrdSet<(Timestamp, RequestKey)>,
-    pub(crate) claims_by_lease: OrdMap<Lease, OrdMap<ClaimKey, Part>>,
+    pub(crate) claims_by_lease: OrdMap<Lease, OrdMap<ClaimKey, ClaimRole>>,
     pub(crate) open_events: OrdSet<EventKey>,
 }
 
@@ -236,39 +242,40 @@ impl Index {
     /// entries of the run's jobs.
     pub(crate) fn run(&mut self, old: Option<&Run>, new: Option<&Run>) {
         if let Some(run) = new.or(old) {
-            let shares = [old, new].map(|run| run.map_or_else(Share::default, Share::of));
+            let shares =
+                [old, new].map(|run| run.map_or_else(ClientUsage::default, ClientUsage::of));
             self.share(&run.definition.request.principal, shares);
             let loads = [old, new].map(|run| run.map_or_else(Load::default, Load::of));
             self.load(project_of(run), loads);
         }
-        if old.map(Standing::of) == new.map(Standing::of) {
+        if old.map(RunPhase::of) == new.map(RunPhase::of) {
             return;
         }
         if let Some(run) = old {
-            match Standing::of(run) {
-                Standing::Unsealed => {
+            match RunPhase::of(run) {
+                RunPhase::Unsealed => {
                     self.unsealed.remove(&(run.created, run.id));
                     self.open.remove(&run.id);
                 }
-                Standing::Open => {
+                RunPhase::Open => {
                     self.open.remove(&run.id);
                 }
-                Standing::Finished => {
+                RunPhase::Finished => {
                     self.finished.remove(&(run.finished, run.id));
                     self.finished_of.remove(&(project_of(run).clone(), run.finished, run.id));
                 }
             }
         }
         if let Some(run) = new {
-            match Standing::of(run) {
-                Standing::Unsealed => {
+            match RunPhase::of(run) {
+                RunPhase::Unsealed => {
                     self.unsealed.insert((run.created, run.id));
                     self.open.insert(run.id);
                 }
-                Standing::Open => {
+                RunPhase::Open => {
                     self.open.insert(run.id);
                 }
-                Standing::Finished => {
+                RunPhase::Finished => {
                     self.finished.insert((run.finished, run.id));
                     self.finished_of.insert((project_of(run).clone(), run.finished, run.id));
                 }
@@ -277,14 +284,14 @@ impl Index {
     }
 
     /// Updates a client's usage with one row's old and new contribution.
-    fn share(&mut self, client: &Principal, [old, new]: [Share; 2]) {
+    fn share(&mut self, client: &Principal, [old, new]: [ClientUsage; 2]) {
         if old == new {
             return;
         }
         self.shared.replace(old, new);
         let mut share = self.shares.get(client).copied().unwrap_or_default();
         share.replace(old, new);
-        if share == Share::default() {
+        if share == ClientUsage::default() {
             self.shares.remove(client);
         } else {
             self.shares.insert(client.clone(), share);
@@ -356,7 +363,7 @@ impl Index {
                 self.leases.insert((agent, job.id));
                 self.usage.entry(agent).or_default().add(job);
                 if let Some(run) = run {
-                    let served = self.served.entry(agent).or_default();
+                    let served = self.leases_by_project.entry(agent).or_default();
                     *served.entry(project_of(run).clone()).or_default() += 1;
                 }
             }
@@ -377,7 +384,7 @@ impl Index {
             JobStatus::Leased { agent, .. } => {
                 self.leases.remove(&(agent, job.id));
                 if let Some(run) = run {
-                    self.serve_less(agent, project_of(run));
+                    self.decrement_project_leases(agent, project_of(run));
                 }
                 if let Some(usage) = self.usage.get_mut(&agent) {
                     usage.remove(job);
@@ -390,8 +397,8 @@ impl Index {
         }
     }
 
-    fn serve_less(&mut self, agent: AgentId, project: &ProjectName) {
-        let Some(served) = self.served.get_mut(&agent) else { return };
+    fn decrement_project_leases(&mut self, agent: AgentId, project: &ProjectName) {
+        let Some(served) = self.leases_by_project.get_mut(&agent) else { return };
         if let Some(leases) = served.get_mut(project) {
             *leases -= 1;
             if *leases == 0 {
@@ -399,7 +406,7 @@ impl Index {
             }
         }
         if served.is_empty() {
-            self.served.remove(&agent);
+            self.leases_by_project.remove(&agent);
         }
     }
 
@@ -408,13 +415,13 @@ impl Index {
         let (lane, project) = (Lane::of(job), project_of(run));
         if queued {
             let places = self.queue.entry(lane).or_default().entry(project.clone()).or_default();
-            places.insert(Place::of(job));
+            places.insert(QueuePosition::of(job));
             self.queue_len += 1;
             return;
         }
         let Some(projects) = self.queue.get_mut(&lane) else { return };
         if let Some(places) = projects.get_mut(project) {
-            if places.remove(&Place::of(job)).is_some() {
+            if places.remove(&QueuePosition::of(job)).is_some() {
                 self.queue_len -= 1;
             }
             if places.is_empty() {
@@ -436,8 +443,8 @@ impl Index {
     }
 
     pub(crate) fn claim(&mut self, key: &ClaimKey, old: Option<&Claim>, new: Option<&Claim>) {
-        self.set_part(key, old.map(|claim| claim.holder), None);
-        self.set_part(key, new.map(|claim| claim.holder), Some(Part::Holds));
+        self.set_claim_role(key, old.map(|claim| claim.holder), None);
+        self.set_claim_role(key, new.map(|claim| claim.holder), Some(ClaimRole::Holds));
     }
 
     pub(crate) fn waiter(
@@ -446,11 +453,11 @@ impl Index {
         old: Option<&Waiter>,
         new: Option<&Waiter>,
     ) {
-        self.set_part(key, old.map(|waiter| waiter.lease), None);
-        self.set_part(key, new.map(|waiter| waiter.lease), Some(Part::Waits(*place)));
+        self.set_claim_role(key, old.map(|waiter| waiter.lease), None);
+        self.set_claim_role(key, new.map(|waiter| waiter.lease), Some(ClaimRole::Waits(*place)));
     }
 
-    fn set_part(&mut self, key: &ClaimKey, lease: Option<Lease>, part: Option<Part>) {
+    fn set_claim_role(&mut self, key: &ClaimKey, lease: Option<Lease>, part: Option<ClaimRole>) {
         let Some(lease) = lease else { return };
         if let Some(part) = part {
             self.claims_by_lease.entry(lease).or_default().insert(key.clone(), part);
@@ -465,10 +472,11 @@ impl Index {
     pub(crate) fn request(
         &mut self,
         key: &RequestKey,
-        old: Option<&Answered>,
-        new: Option<&Answered>,
+        old: Option<&AppliedRequest>,
+        new: Option<&AppliedRequest>,
     ) {
-        let share = |row: Option<_>| Share { requests: row.iter().count(), ..Share::default() };
+        let share =
+            |row: Option<_>| ClientUsage { requests: row.iter().count(), ..ClientUsage::default() };
         self.share(&key.1, [share(old), share(new)]);
         let load = |row: Option<_>| Load { requests: row.is_some().into(), ..Load::default() };
         self.load(&key.0, [load(old), load(new)]);

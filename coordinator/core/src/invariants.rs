@@ -8,7 +8,7 @@ use steading_model::limits::JOB_ROW_BYTES_MAX;
 use steading_model::{Conclusion, RunId};
 
 use crate::deploys::RequestStage;
-use crate::index::Part;
+use crate::index::ClaimRole;
 use crate::rows::{Job, JobCounts, JobStatus, Member, Run};
 use crate::state::State;
 
@@ -46,7 +46,7 @@ impl State {
             let job = self.job(artifact.job).is_none_or(|job| job.run == *run);
             ensure(job, || format!("artifact `{name}` of {run} is another run's job's"))?;
         }
-        for ((run, key, job), _) in self.aside.iter() {
+        for ((run, key, job), _) in self.superseded.iter() {
             let is_aside = self.run(*run).is_some() && self.job(*job).is_none();
             ensure(is_aside, || {
                 format!("`{key}` of {run} is set aside, and is there or has no run")
@@ -186,8 +186,8 @@ impl State {
                     Member::Run { run } => self.job_ids(run).any(|job| self.deploy(job).is_some()),
                     Member::Job { job } => self.deploy(job).is_some(),
                 };
-                let came_back = deploys(ahead) || deploys(member) || self.goes_back(*ahead);
-                ensure(queues || came_back || self.take_turns(*ahead, *member), || {
+                let came_back = deploys(ahead) || deploys(member) || self.is_rollback(*ahead);
+                ensure(queues || came_back || self.are_sequential_legs(*ahead, *member), || {
                     format!("{member} stands behind others for `{name}`")
                 })?;
             }
@@ -197,7 +197,7 @@ impl State {
             let goes_on = run.sealed && !run.has_ended();
             let want = (wants && goes_on).then_some(!run.waits);
             let found = members.remove(&Member::Run { run: *id });
-            let is_parked = run.waits && found.is_none() && self.only_asks(run);
+            let is_parked = run.waits && found.is_none() && self.only_awaits_rules(run);
             ensure(found == want || is_parked, || {
                 format!("{id} is {found:?} in its group, not {want:?}")
             })?;
@@ -207,15 +207,16 @@ impl State {
             let started = self.run(job.run).is_some_and(Run::is_started);
             let goes_on = started && job.outcome().is_none();
             let (stage, found) = (self.stage_of(*id), members.remove(&Member::Job { job: *id }));
-            if found == Some(true) && self.holds_on(*id) {
-                let keys = job.definition.locks().unwrap_or_default();
+            if found == Some(true) && self.is_acquired_lock(*id) {
+                let keys = job.definition.lock_prefix().unwrap_or_default();
                 let is_used = self.run(job.run).is_some_and(Run::is_plan_due)
                     || self.jobs_within(job.run, keys).any(|it| it.outcome().is_none());
                 ensure(is_used, || format!("{id} holds its group for nothing"))?;
                 continue;
             }
-            let holds = !job.waits || stage == Some(RequestStage::Met) && found == Some(true);
-            let want = (wants && goes_on && stage != Some(RequestStage::Asks)).then_some(holds);
+            let holds = !job.waits || stage == Some(RequestStage::RulesMet) && found == Some(true);
+            let want =
+                (wants && goes_on && stage != Some(RequestStage::AwaitingRules)).then_some(holds);
             ensure(found == want, || format!("{id} is {found:?} in its group, not {want:?}"))?;
         }
         ensure(members.is_empty(), || format!("{members:?} left a group"))
@@ -228,7 +229,7 @@ impl State {
             let job = self.job(*id).ok_or_else(|| format!("{id} is gone, but deploys"))?;
             let holds = match (self.stage_of(*id), &job.status) {
                 (stage, JobStatus::Done { .. }) => stage.is_none(),
-                (stage, JobStatus::Leased { .. }) => stage == Some(RequestStage::Begun),
+                (stage, JobStatus::Leased { .. }) => stage == Some(RequestStage::Started),
                 (stage, JobStatus::Queued) => {
                     stage.is_some_and(|it| job.waits == (it < RequestStage::Cleared))
                 }
@@ -259,7 +260,9 @@ impl State {
                 let claim = self.claims.get(key);
                 ensure(claim.is_some(), || format!("{} waits for no claim", lease.work))?;
                 let holds = claim.is_some_and(|claim| claim.holder == *lease);
-                ensure(holds == (*part == Part::Holds), || "a claimant waits for itself".into())?;
+                ensure(holds == (*part == ClaimRole::Holds), || {
+                    "a claimant waits for itself".into()
+                })?;
             }
         }
         Ok(())

@@ -16,23 +16,25 @@ use std::sync::Arc;
 use steading_model::codec::Encode;
 use steading_model::limits::{
     JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, LABELS_MAX, OUTCOME_MESSAGE_BYTES_MAX,
-    PRIORITY_MAX, head,
+    PRIORITY_MAX, truncate_utf8,
 };
-use steading_model::{Conclusion, FOREIGN_PREFIX, FailureClass, JobId, RunId, Timestamp, Trust};
+use steading_model::{
+    Conclusion, FailureClass, JobId, RunId, Timestamp, Trust, UNTRUSTED_LABEL_PREFIX,
+};
 
 use crate::deploys::{Deploy, RequestStage};
 use crate::effect::{Effect, Rejection};
 use crate::level::{LEVEL_SECOND, LEVEL_SIXTH};
 use crate::limits::{DEPLOY_BYTES_MAX, at_most};
-use crate::notes::Notes;
+use crate::notes::StoredMessages;
 use crate::proposal::{NewJob, Outcome};
 use crate::rows::{Job, JobStatus, Matrix, Member, Run};
-use crate::state::{State, Step, Turn};
+use crate::state::{ApplyContext, GroupStep, State};
 
 impl State {
     pub(crate) fn add_job(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         run: RunId,
         mut job: NewJob,
     ) -> Result<(), Rejection> {
@@ -42,16 +44,16 @@ impl State {
         // Subtract three fields that older versions do not encode, so that all versions reach the
         // same decision.
         at_most("size in bytes of the job definition", job.to_bytes().len() - 3, size_max)?;
-        if job.locks().is_some() {
+        if job.lock_prefix().is_some() {
             self.check_level(LEVEL_SIXTH)?;
         }
         if !self.is_at(LEVEL_SIXTH) {
             // Clear these fields, because an older replica ignores them and would lack them after
             // its upgrade.
-            (job.outlives_cancel, job.goes_back) = (false, false);
+            (job.outlives_cancel, job.is_rollback) = (false, false);
         }
         let there = self.leg(run, &job.key, job.leg);
-        if there.is_some_and(|leg| leg.version == turn.version || !has_bug!(PlanTwice)) {
+        if there.is_some_and(|leg| leg.version == ctx.version || !has_bug!(PlanTwice)) {
             return Err(Rejection::JobKeyRepeated(job.key));
         }
         let id = self.meta.counters.job.next();
@@ -66,7 +68,7 @@ impl State {
         let priority = job.priority.unwrap_or(run_priority);
         let bounded = self.is_at(LEVEL_SECOND);
         let ahead = self.run(run).map_or(0, |run| run.counts.unfinished());
-        let attempts = self.take_attempts_over(id, run, &job);
+        let attempts = self.inherit_attempts(id, run, &job);
         let row = Job {
             id,
             run,
@@ -76,25 +78,25 @@ impl State {
             attempts,
             infrastructure_retries: 0,
             agent: None,
-            queued: turn.now,
+            queued: ctx.now,
             started: Timestamp::default(),
             finished: Timestamp::default(),
-            version: turn.version,
+            version: ctx.version,
             user_retries: 0,
             preemptions: 0,
             avoid_pool: None,
             waits,
-            ahead: if bounded { ahead } else { 0 },
+            fairness_penalty: if bounded { ahead } else { 0 },
             run_attempt: self.run_attempt(run),
             began_side_effects: false,
         };
-        self.set_job(turn, id, Some(row));
-        self.edit_run(turn, run, |run| run.counts.total += 1);
-        turn.dispatch = true;
-        if self.job(id).is_some_and(|it| it.definition.goes_back) {
+        self.set_job(ctx, id, Some(row));
+        self.edit_run(ctx, run, |run| run.counts.total += 1);
+        ctx.dispatch = true;
+        if self.job(id).is_some_and(|it| it.definition.is_rollback) {
             // The run may have joined its concurrency group before its first plan revealed that it
             // is a rollback.
-            self.ask_for_way(turn, Member::Run { run });
+            self.recheck_locks_for_rollback(ctx, Member::Run { run });
         }
         // Store the deployment even if the job ends immediately, so that a retry cannot bypass the
         // environment's rules.
@@ -108,13 +110,13 @@ impl State {
             self.deploys.put(&id, Deploy { definition, request: 0 });
         }
         if let Some(outcome) = decided {
-            self.finish_job(turn, id, outcome);
+            self.finish_job(ctx, id, outcome);
         } else if failed {
-            self.cancel_job(turn, id, &self.notes().fail_fast());
+            self.cancel_job(ctx, id, &self.messages().fail_fast());
         } else if let Some(deploy) = deploy {
-            self.open_request(turn, id, deploy, None);
+            self.open_request(ctx, id, deploy, None);
         } else if waits && self.run(run).is_some_and(Run::is_started) {
-            turn.steps.push_back(Step::Join(Member::Job { job: id }));
+            ctx.steps.push_back(GroupStep::Join(Member::Job { job: id }));
         }
         Ok(())
     }
@@ -123,54 +125,54 @@ impl State {
     /// untrusted jobs. Returns a failure if the job itself specifies a label with that prefix.
     fn label_by_trust(&self, run: RunId, labels: &mut Vec<String>) -> Option<Outcome> {
         let trust = self.run(run)?.definition.tenancy.as_ref()?.trust;
-        if let Some(label) = labels.iter().find(|label| label.starts_with(FOREIGN_PREFIX)) {
-            let message = self.notes().reserved_label(label, FOREIGN_PREFIX);
+        if let Some(label) = labels.iter().find(|label| label.starts_with(UNTRUSTED_LABEL_PREFIX)) {
+            let message = self.messages().reserved_label(label, UNTRUSTED_LABEL_PREFIX);
             return Some(Outcome::failure(FailureClass::Config, &message));
         }
         if trust == Trust::Foreign {
             // A job without labels would match every agent.
             labels.extend(labels.is_empty().then(|| "self-hosted".to_owned()));
-            labels.iter_mut().for_each(|label| label.insert_str(0, FOREIGN_PREFIX));
+            labels.iter_mut().for_each(|label| label.insert_str(0, UNTRUSTED_LABEL_PREFIX));
         }
         None
     }
 
     /// Finishes a job. The job must be unfinished, and its lease must already have ended.
-    pub(crate) fn finish_job(&mut self, turn: &mut Turn, id: JobId, mut outcome: Outcome) {
-        outcome.message = head(&outcome.message, OUTCOME_MESSAGE_BYTES_MAX).to_owned();
+    pub(crate) fn finish_job(&mut self, ctx: &mut ApplyContext, id: JobId, mut outcome: Outcome) {
+        outcome.message = truncate_utf8(&outcome.message, OUTCOME_MESSAGE_BYTES_MAX).to_owned();
         let Some(job) = self.job(id) else { return };
         let (run, definition) = (job.run, Arc::clone(&job.definition));
         let conclusion = outcome.conclusion;
         let steps = outcome.counts;
-        self.edit_job(turn, id, |job| {
+        self.edit_job(ctx, id, |job| {
             job.status = JobStatus::Done { outcome };
-            job.finished = turn.now;
+            job.finished = ctx.now;
             job.waits = false;
         });
-        let holds_on = conclusion == Conclusion::Success && definition.locks().is_some();
+        let holds_on = conclusion == Conclusion::Success && definition.lock_prefix().is_some();
         if definition.concurrency.is_some() && !holds_on {
-            turn.steps.push_back(Step::Leave(Member::Job { job: id }));
+            ctx.steps.push_back(GroupStep::Leave(Member::Job { job: id }));
         }
         let fails = conclusion == Conclusion::Failure && !definition.continue_on_error;
-        self.edit_run(turn, run, |run| {
+        self.edit_run(ctx, run, |run| {
             run.counts.end(conclusion, definition.continue_on_error);
             run.needed_ended += u32::from(definition.needed);
             run.steps = run.steps.plus(steps);
         });
-        self.end_deploy(turn, id);
+        self.end_deploy(ctx, id);
         if fails && definition.fail_fast {
-            self.fail_matrix(turn, run, &definition.key);
+            self.fail_matrix(ctx, run, &definition.key);
         }
     }
 
     /// Marks a matrix as failed and cancels its other `fail-fast` jobs.
-    fn fail_matrix(&mut self, turn: &mut Turn, run: RunId, key: &str) {
+    fn fail_matrix(&mut self, ctx: &mut ApplyContext, run: RunId, key: &str) {
         let matrix = (run, key.to_owned());
         let row = self.matrices.get(&matrix).map(|row| Matrix::clone(row)).unwrap_or_default();
         self.matrices.put(&matrix, Matrix { failed: true, ..row });
         let legs = self.legs_of(run, key).filter(|job| job.definition.fail_fast);
         for leg in Vec::from_iter(legs.map(|job| job.id)) {
-            self.cancel_job(turn, leg, &self.notes().fail_fast());
+            self.cancel_job(ctx, leg, &self.messages().fail_fast());
         }
     }
 
@@ -182,13 +184,13 @@ impl State {
             leg.finished <= job.finished && leg.definition.fail_fast && leg.fails_its_run()
         };
         let is_for_sibling = outcome.conclusion == Conclusion::Cancelled
-            && names_no_cause(&outcome.message)
+            && is_generic_cancel_message(&outcome.message)
             && job.definition.fail_fast
             && self
                 .run(job.run)
                 .is_some_and(|run| run.cancel.as_ref().is_none_or(|it| it.at > job.finished))
             && self.legs_of(job.run, &job.definition.key).any(has_failed_before);
-        if is_for_sibling { Notes::Current.fail_fast() } else { outcome.message.clone() }
+        if is_for_sibling { StoredMessages::Current.fail_fast() } else { outcome.message.clone() }
     }
 
     /// The run's jobs that have this key: one job, or all jobs of a matrix.
@@ -203,30 +205,30 @@ impl State {
     /// rolls it back), or for an ephemeral runner (the forge decides).
     pub(crate) fn outlives_cancel(&self, job: &Job) -> bool {
         job.definition.outlives_cancel
-            && self.stage_of(job.id) != Some(RequestStage::Asks)
+            && self.stage_of(job.id) != Some(RequestStage::AwaitingRules)
             && self.deploy(job.id).is_none_or(|it| !it.definition.rolls_out)
-            && self.run(job.run).is_some_and(|run| !run.definition.is_hired())
+            && self.run(job.run).is_some_and(|run| !run.definition.is_ephemeral_runner())
     }
 
     /// Cancels a queued job immediately, or signals the agent of a leased job. Does nothing if the
     /// job has finished or is already being cancelled.
-    pub(crate) fn cancel_job(&mut self, turn: &mut Turn, id: JobId, why: &str) {
+    pub(crate) fn cancel_job(&mut self, ctx: &mut ApplyContext, id: JobId, why: &str) {
         let Some(job) = self.job(id) else { return };
         match job.status {
             JobStatus::Queued => {
                 // Run the dispatcher, because capacity may have been reserved for this job.
-                turn.dispatch |= !job.waits;
-                self.finish_job(turn, id, cancelled(why));
+                ctx.dispatch |= !job.waits;
+                self.finish_job(ctx, id, cancelled(why));
             }
             JobStatus::Leased { agent, incarnation, epoch, cancelling: false } => {
                 let lease = job.lease();
-                self.edit_job(turn, id, |job| {
+                self.edit_job(ctx, id, |job| {
                     job.status = JobStatus::Leased { agent, incarnation, epoch, cancelling: true };
                 });
                 let run = self.job(id).map(|job| job.run);
                 if let (Some(lease), Some(run)) = (lease, run) {
-                    self.edit_run(turn, run, |_| ());
-                    turn.effects.push(Effect::Cancel { agent, incarnation, lease });
+                    self.edit_run(ctx, run, |_| ());
+                    ctx.effects.push(Effect::Cancel { agent, incarnation, lease });
                 }
             }
             JobStatus::Leased { cancelling: true, .. } | JobStatus::Done { .. } => {}
@@ -235,9 +237,11 @@ impl State {
 }
 
 /// Whether the message of a cancelled job only repeats that it was cancelled.
-pub fn names_no_cause(message: &str) -> bool {
+pub fn is_generic_cancel_message(message: &str) -> bool {
     matches!(message, "" | "cancelled")
-        || [Notes::Current, Notes::UpToLevel13].iter().any(|it| it.job_cancelled() == message)
+        || [StoredMessages::Current, StoredMessages::UpToLevel13]
+            .iter()
+            .any(|it| it.job_cancelled() == message)
 }
 
 pub(crate) fn cancelled(why: &str) -> Outcome {

@@ -11,12 +11,12 @@ use crate::level::{LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::at_most;
 use crate::proposal::{Assignment, Lease, Outcome};
 use crate::rows::{Job, JobStatus, Matrix};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 impl State {
     pub(crate) fn assign(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         assignments: &[Assignment],
     ) -> Result<(), Rejection> {
         let max = ASSIGNMENTS_PER_PROPOSAL_MAX;
@@ -25,15 +25,15 @@ impl State {
             // The dispatcher chose from a snapshot that may be stale, so check the choice again
             // here, where every replica reaches the same result.
             let why = match self.check_assignment(assignment) {
-                Ok(()) if self.begin_deploy(turn, assignment.job) => {
-                    self.grant(turn, assignment);
+                Ok(()) if self.begin_deploy(ctx, assignment.job) => {
+                    self.grant_lease(ctx, assignment);
                     continue;
                 }
                 Ok(()) => Rejection::JobNotQueued,
                 Err(why) => why,
             };
             let Assignment { job, agent, .. } = *assignment;
-            turn.effects.push(Effect::NotAssigned { job, agent, why });
+            ctx.effects.push(Effect::NotAssigned { job, agent, why });
         }
         Ok(())
     }
@@ -71,16 +71,17 @@ impl State {
         if job.definition.spot.is_some_and(|spot| !spot.admits(provisioning)) {
             return Err(Rejection::SpotPolicy);
         }
-        if !job.definition.resources.fits(self.room(agent)) || self.free_slots(agent) == 0 {
+        if !job.definition.resources.fits(self.free_resources(agent)) || self.free_slots(agent) == 0
+        {
             return Err(Rejection::AgentFull);
         }
         if self.is_at_max_parallel(job) {
             return Err(Rejection::MaxParallel);
         }
-        if self.is_held() {
+        if self.is_paused() {
             return Err(Rejection::Held);
         }
-        if self.is_at_slots(run) {
+        if self.is_at_slot_limit(run) {
             return Err(Rejection::ProjectSlots);
         }
         Ok(())
@@ -96,7 +97,7 @@ impl State {
         max > 0 && leased() >= max
     }
 
-    fn grant(&mut self, turn: &mut Turn, assignment: &Assignment) {
+    fn grant_lease(&mut self, ctx: &mut ApplyContext, assignment: &Assignment) {
         let Assignment { job: id, agent, incarnation } = *assignment;
         // Epochs come from a counter and are never reused, so a late report from an old attempt
         // cannot pass as a report from the new attempt.
@@ -107,108 +108,113 @@ impl State {
             self.meta.counters.epoch.next()
         };
         self.meta.counters.epoch = epoch;
-        self.edit_job(turn, id, |job| {
+        self.edit_job(ctx, id, |job| {
             job.status = JobStatus::Leased { agent, incarnation, epoch, cancelling: false };
             job.attempts += 1;
             job.began_side_effects = false;
             // Clear the fairness penalty so that a retry does not pay it twice.
-            job.ahead = 0;
+            job.fairness_penalty = 0;
             job.agent = Some(agent);
-            job.started = turn.now;
+            job.started = ctx.now;
         });
-        self.count_leased(turn, id, true);
-        self.bind_agent(turn, agent, id);
+        self.count_leased(ctx, id, true);
+        self.bind_agent(ctx, agent, id);
         if let Some(lease) = self.job(id).and_then(Job::lease) {
-            turn.effects.push(Effect::Offer { agent, incarnation, lease });
+            ctx.effects.push(Effect::Offer { agent, incarnation, lease });
         }
     }
 
     pub(crate) fn expire_leases(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         leases: &[Lease],
     ) -> Result<(), Rejection> {
         let max = ASSIGNMENTS_PER_PROPOSAL_MAX;
         at_most("number of leases in a proposal", leases.len(), max)?;
         for &lease in leases {
             if self.leased_job(lease).is_some() {
-                self.lose(turn, lease, &self.notes().lease_expired());
+                self.lose_lease(ctx, lease, &self.messages().lease_expired());
             }
         }
         Ok(())
     }
 
     /// Ends a lease for a reason that is not the job's fault, and retries the job if possible.
-    pub(crate) fn lose(&mut self, turn: &mut Turn, lease: Lease, why: &str) {
+    pub(crate) fn lose_lease(&mut self, ctx: &mut ApplyContext, lease: Lease, why: &str) {
         let cancelling = self.is_cancelling(lease);
-        let Some((agent, incarnation)) = self.end_lease(turn, lease) else { return };
-        turn.effects.push(Effect::Revoke { agent, incarnation, lease });
+        let Some((agent, incarnation)) = self.end_lease(ctx, lease) else { return };
+        ctx.effects.push(Effect::Revoke { agent, incarnation, lease });
         if cancelling {
-            self.finish_job(turn, lease.work.job, cancelled(&self.notes().job_cancelled()));
+            self.finish_job(ctx, lease.work.job, cancelled(&self.messages().job_cancelled()));
         } else {
             // If the agent had announced its shutdown, its machine was preempted before it could
             // hand the job back.
-            let had_notice = self.agent(agent).is_some_and(|it| it.leaves != Default::default());
+            let had_notice =
+                self.agent(agent).is_some_and(|it| it.shutdown_at != Default::default());
             let class = match had_notice && self.is_at(LEVEL_SEVENTH) {
                 true => FailureClass::Preempted,
                 false => FailureClass::AgentLost,
             };
-            self.retry_or_finish(turn, lease.work, Outcome::failure(class, why));
+            self.retry_or_finish(ctx, lease.work, Outcome::failure(class, why));
         }
     }
 
     /// Ends a lease that the previous cluster granted before a restore. This does not count against
     /// the job's retry limits.
-    pub(crate) fn end_with_its_group(&mut self, turn: &mut Turn, lease: Lease) {
+    pub(crate) fn end_lease_after_restore(&mut self, ctx: &mut ApplyContext, lease: Lease) {
         let cancelling = self.is_cancelling(lease);
-        if self.end_lease(turn, lease).is_none() {
+        if self.end_lease(ctx, lease).is_none() {
             return;
         }
         match cancelling {
-            true => self.finish_job(turn, lease.work.job, cancelled(&self.notes().job_cancelled())),
-            false if self.began_side_effects(lease.work.job) => {
-                self.cancel_after_restore(turn, lease.work.job);
+            true => {
+                self.finish_job(ctx, lease.work.job, cancelled(&self.messages().job_cancelled()))
             }
-            false if self.may_deploy_again(lease.work.job) => self.requeue(turn, lease.work.job),
+            false if self.began_side_effects(lease.work.job) => {
+                self.cancel_after_restore(ctx, lease.work.job);
+            }
+            false if self.may_deploy_again(lease.work.job) => self.requeue(ctx, lease.work.job),
             // Cancel the job instead of failing it. The deployment may have succeeded, and a
             // failure would trigger the jobs that undo it.
             false => self.finish_job(
-                turn,
+                ctx,
                 lease.work.job,
-                cancelled(&self.notes().deployment_not_repeated("the farm was restored")),
+                cancelled(&self.messages().deployment_not_repeated("the farm was restored")),
             ),
         }
     }
 
     pub(crate) fn release_lease(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         lease: Lease,
         class: FailureClass,
         started: bool,
     ) -> Result<(), Rejection> {
         let cancelling = self.is_cancelling(lease);
-        self.end_lease(turn, lease).ok_or(Rejection::LeaseStale)?;
+        self.end_lease(ctx, lease).ok_or(Rejection::LeaseStale)?;
         let job = lease.work.job;
         match (started || self.began_side_effects(job), class) {
-            _ if cancelling => self.finish_job(turn, job, cancelled(&self.notes().job_cancelled())),
+            _ if cancelling => {
+                self.finish_job(ctx, job, cancelled(&self.messages().job_cancelled()))
+            }
             // The job never started, so this does not count against its retry limits.
-            (false, class) if class.is_infrastructure() => self.requeue(turn, job),
+            (false, class) if class.is_infrastructure() => self.requeue(ctx, job),
             // Another agent may be able to start the job. The attempt counts, so that a job that
             // every agent rejects eventually fails.
             (false, class) => {
-                let outcome = Outcome::failure(class, &self.notes().no_agent_could_start());
-                self.retry_or_finish(turn, lease.work, outcome);
+                let outcome = Outcome::failure(class, &self.messages().no_agent_could_start());
+                self.retry_or_finish(ctx, lease.work, outcome);
             }
             (true, FailureClass::Cancelled) => {
-                self.finish_job(turn, job, cancelled(&self.notes().job_cancelled()));
+                self.finish_job(ctx, job, cancelled(&self.messages().job_cancelled()));
             }
             (true, class) => {
-                let outcome = Outcome::failure(class, &self.notes().agent_stopped_job());
+                let outcome = Outcome::failure(class, &self.messages().agent_stopped_job());
                 if class.is_infrastructure() {
-                    self.retry_or_finish(turn, lease.work, outcome);
+                    self.retry_or_finish(ctx, lease.work, outcome);
                 } else {
-                    self.finish_job(turn, job, outcome);
+                    self.finish_job(ctx, job, outcome);
                 }
             }
         }
@@ -217,32 +223,33 @@ impl State {
 
     pub(crate) fn complete_attempt(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         lease: Lease,
         outcome: Outcome,
     ) -> Result<(), Rejection> {
         let cancelling = self.is_cancelling(lease);
-        self.end_lease(turn, lease).ok_or(Rejection::LeaseStale)?;
+        self.end_lease(ctx, lease).ok_or(Rejection::LeaseStale)?;
         let failed = outcome.conclusion == Conclusion::Failure;
-        let farms_fault = failed && outcome.class.is_some_and(FailureClass::is_infrastructure);
+        let is_infrastructure_failure =
+            failed && outcome.class.is_some_and(FailureClass::is_infrastructure);
         // A job that timed out concludes as cancelled, but the timeout is the job's own failure and
         // is eligible for its retries.
         let timed_out = outcome.class == Some(FailureClass::Timeout) && self.is_at(LEVEL_SECOND);
         if outcome.conclusion == Conclusion::Success {
-            self.drop_lost_artifacts(turn, lease.work.job);
+            self.drop_lost_artifacts(ctx, lease.work.job);
         }
-        if !farms_fault {
+        if !is_infrastructure_failure {
             let own = (failed || timed_out) && !cancelling;
-            self.user_retry_or_finish(turn, lease.work, outcome, own);
+            self.user_retry_or_finish(ctx, lease.work, outcome, own);
         } else if cancelling {
             let outcome = Outcome {
                 conclusion: Conclusion::Cancelled,
                 class: Some(FailureClass::Cancelled),
                 ..outcome
             };
-            self.finish_job(turn, lease.work.job, outcome);
+            self.finish_job(ctx, lease.work.job, outcome);
         } else {
-            self.retry_or_finish(turn, lease.work, outcome);
+            self.retry_or_finish(ctx, lease.work, outcome);
         }
         Ok(())
     }
@@ -251,7 +258,7 @@ impl State {
     /// is still `Leased`, so the caller must requeue or finish the job immediately.
     pub(crate) fn end_lease(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         lease: Lease,
     ) -> Option<(AgentId, Incarnation)> {
         let job = match self.leased_job(lease) {
@@ -259,18 +266,18 @@ impl State {
             job => job?,
         };
         let JobStatus::Leased { agent, incarnation, .. } = job.status else { return None };
-        self.count_attempt(turn, lease.work.job);
-        self.count_leased(turn, lease.work.job, false);
-        self.leave_claims(turn, lease);
-        turn.dispatch = true;
+        self.record_attempt_usage(ctx, lease.work.job);
+        self.count_leased(ctx, lease.work.job, false);
+        self.leave_claims(ctx, lease);
+        ctx.dispatch = true;
         let others = self.leases_of(agent).filter(|job| job.lease() != Some(lease));
         if others.count() == 0 {
-            self.deny_removed(turn, agent);
+            self.deny_removed(ctx, agent);
         }
         Some((agent, incarnation))
     }
 
-    fn count_leased(&mut self, turn: &Turn, id: JobId, more: bool) {
+    fn count_leased(&mut self, ctx: &ApplyContext, id: JobId, more: bool) {
         let count = |leased: u32| if more { leased + 1 } else { leased.saturating_sub(1) };
         let Some(job) = self.job(id) else { return };
         let matrix = (job.run, job.definition.key.clone());
@@ -279,47 +286,47 @@ impl State {
             let row = Matrix { leased: count(row.leased), ..Matrix::clone(row) };
             self.matrices.put(&matrix, row);
         }
-        self.edit_run(turn, run, |run| run.counts.leased = count(run.counts.leased));
+        self.edit_run(ctx, run, |run| run.counts.leased = count(run.counts.leased));
     }
 
     /// Requeues a job after an infrastructure failure if it may be retried, and finishes the job
     /// otherwise.
-    fn retry_or_finish(&mut self, turn: &mut Turn, work: Work, outcome: Outcome) {
+    fn retry_or_finish(&mut self, ctx: &mut ApplyContext, work: Work, outcome: Outcome) {
         let Some(job) = self.job(work.job) else { return };
         let preempted = outcome.class == Some(FailureClass::Preempted);
         // Preemptions have their own limit, because they are routine on spot machines.
-        let apart = preempted && self.is_at(LEVEL_SECOND);
-        let left = match apart {
+        let counted_separately = preempted && self.is_at(LEVEL_SECOND);
+        let left = match counted_separately {
             true => job.preemptions < PREEMPTIONS_MAX,
             false => job.infrastructure_retries < INFRASTRUCTURE_RETRIES_MAX,
         };
-        if !self.may_begin_again(work.job) {
-            self.finish_job(turn, work.job, outcome);
+        if !self.may_restart_runner_job(work.job) {
+            self.finish_job(ctx, work.job, outcome);
         } else if !self.may_deploy_again(work.job) {
             self.finish_job(
-                turn,
+                ctx,
                 work.job,
                 Outcome {
-                    message: self.notes().deployment_not_repeated(&outcome.message),
+                    message: self.messages().deployment_not_repeated(&outcome.message),
                     ..outcome
                 },
             );
         } else if job.began_side_effects {
-            let message = self.notes().side_effects_not_repeated(&outcome.message, job.run);
-            self.finish_job(turn, work.job, Outcome { message, ..outcome });
+            let message = self.messages().side_effects_not_repeated(&outcome.message, job.run);
+            self.finish_job(ctx, work.job, Outcome { message, ..outcome });
         } else if left {
             let pool = job.agent.filter(|_| preempted).and_then(|agent| self.agent(agent));
             let pool = pool.map(|agent| agent.definition.pool.clone());
-            self.remember_attempt(turn, work.job, Some(&outcome));
-            self.edit_job(turn, work.job, |job| {
-                job.infrastructure_retries += u32::from(!apart);
+            self.remember_attempt(ctx, work.job, Some(&outcome));
+            self.edit_job(ctx, work.job, |job| {
+                job.infrastructure_retries += u32::from(!counted_separately);
                 job.preemptions += u32::from(preempted);
                 job.avoid_pool = pool.or(job.avoid_pool.take());
             });
-            self.requeue(turn, work.job);
+            self.requeue(ctx, work.job);
         } else {
-            let message = self.notes().last_attempt(&outcome.message, work.attempt);
-            self.finish_job(turn, work.job, Outcome { message, ..outcome });
+            let message = self.messages().last_attempt(&outcome.message, work.attempt);
+            self.finish_job(ctx, work.job, Outcome { message, ..outcome });
         }
     }
 
@@ -327,7 +334,7 @@ impl State {
     /// otherwise.
     fn user_retry_or_finish(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         work: Work,
         outcome: Outcome,
         failed: bool,
@@ -335,21 +342,23 @@ impl State {
         let Some(job) = self.job(work.job) else { return };
         let left = job.user_retries < job.definition.user_retries;
         if failed && left && outcome.class != Some(FailureClass::Config) {
-            self.remember_attempt(turn, work.job, Some(&outcome));
-            self.edit_job(turn, work.job, |job| job.user_retries += 1);
-            self.requeue(turn, work.job);
+            self.remember_attempt(ctx, work.job, Some(&outcome));
+            self.edit_job(ctx, work.job, |job| job.user_retries += 1);
+            self.requeue(ctx, work.job);
         } else {
-            self.finish_job(turn, work.job, outcome);
+            self.finish_job(ctx, work.job, outcome);
         }
     }
 
-    pub(crate) fn requeue(&mut self, turn: &mut Turn, id: JobId) {
-        if !self.may_begin_again(id) {
-            let lost =
-                Outcome::failure(FailureClass::AgentLost, &self.notes().started_and_not_repeated());
-            return self.finish_job(turn, id, lost);
+    pub(crate) fn requeue(&mut self, ctx: &mut ApplyContext, id: JobId) {
+        if !self.may_restart_runner_job(id) {
+            let lost = Outcome::failure(
+                FailureClass::AgentLost,
+                &self.messages().started_and_not_repeated(),
+            );
+            return self.finish_job(ctx, id, lost);
         }
-        self.edit_job(turn, id, |job| job.status = JobStatus::Queued);
-        turn.dispatch = true;
+        self.edit_job(ctx, id, |job| job.status = JobStatus::Queued);
+        ctx.dispatch = true;
     }
 }

@@ -96,26 +96,26 @@ impl Proposal {
             Self::RecordSlots { .. } => LEVEL_SECOND,
             Self::SetAccount { .. }
             | Self::SetRepository { .. }
-            | Self::NoteHeads { .. }
+            | Self::UpdateHeads { .. }
             | Self::AddEvent { .. }
             | Self::ApproveEvent { .. }
             | Self::ImportEvent { .. }
             | Self::EndEvent { .. }
             | Self::SettleReports { .. }
-            | Self::Invite { .. }
+            | Self::CreateSignInLink { .. }
             | Self::SetWebhook { .. }
             | Self::SettleDeliveries { .. }
-            | Self::EndVisit { .. } => LEVEL_FIFTH,
+            | Self::EndWebSession { .. } => LEVEL_FIFTH,
             Self::SetBridge { .. }
             | Self::RemoveBridge { .. }
-            | Self::NoteSession { .. }
-            | Self::Hire { .. }
-            | Self::BeginHire { .. }
-            | Self::SettleHires { .. } => LEVEL_FOURTH,
+            | Self::SetBridgeSession { .. }
+            | Self::ProvisionRunners { .. }
+            | Self::BeginRunnerJob { .. }
+            | Self::SettleRunners { .. } => LEVEL_FOURTH,
             // An older replica would ignore `tenancy`. If it later became leader, it would treat a
             // fork's run like any other run.
             Self::AdmitRun { run: NewRun { tenancy: Some(_), .. }, .. }
-            | Self::FoundAnew { held: true, .. }
+            | Self::RestoreCluster { held: true, .. }
             | Self::Resume
             | Self::AddSigningKey { .. }
             | Self::SetIssuer { .. }
@@ -142,7 +142,7 @@ impl Proposal {
             | Self::RecordArtifact { .. }
             | Self::RetireRuns { .. }
             | Self::RetryRun { concurrency: None, .. }
-            | Self::GiveUp { .. }
+            | Self::FailUnplaceable { .. }
             | Self::RecordStale { .. }
             | Self::SetFeatureLevel { .. }
             | Self::CompareChain { .. }
@@ -160,7 +160,7 @@ impl Proposal {
             | Self::CordonAgent { .. }
             | Self::DrainAgent { .. }
             | Self::RemoveAgent { .. }
-            | Self::FoundAnew { held: false, .. } => LEVEL_FIRST,
+            | Self::RestoreCluster { held: false, .. } => LEVEL_FIRST,
         }
     }
 }

@@ -76,27 +76,29 @@ mod webhooks;
 mod writes;
 
 pub use deploys::{
-    Ballot, Deploy, DeployRequest, Emergency, Environment, EnvironmentKey, Ledger, NewDeploy,
-    NewRelease, Order, Person, Phase, Policy, Record, Refusals, Release, ReleaseKey, RequestStage,
-    Rollout, Source, Standing, Stay, Target,
+    AuditRecord, Ballot, CommitSource, Deploy, DeployCounters, DeployOrder, DeployRequest,
+    DeployTarget, Emergency, Environment, EnvironmentKey, HistoryEntry, NewDeploy, NewRelease,
+    Person, Phase, Policy, Refusals, Release, ReleaseKey, RequestStage, Rollout, RolloutStatus,
 };
 pub use effect::{Effect, Rejection};
 pub use explain::{Explainer, Wait};
 pub use forges::{
-    About, Account, Cause, Check, CheckKey, Delivery, DeliveryKey, Event, EventEnd, EventKey, Fate,
-    Move, NewEvent, NewRepository, Progress, Report, Repository, Schedule, Visit, Webhook,
-    Workflow,
+    About, Cause, Check, CheckKey, Delivery, DeliveryKey, DeliveryResult, Event, EventEnd,
+    EventKey, ForgeAccount, HeadUpdate, NewEvent, NewRepository, PendingStatus, Progress,
+    Repository, Schedule, WebSession, Webhook, Workflow,
 };
-pub use hiring::{Bridge, BridgeLabel, ForgeJob, ForgeRunner, Hire, NewBridge, Title};
+pub use hiring::{
+    Bridge, BridgeLabel, EphemeralRunner, ForgeJob, ForgeRunner, NewBridge, RunnerTitle,
+};
 pub use identity::{REMOVED, serial_subject, subject};
 pub use image::ImageError;
 pub use index::Load;
-pub use job::names_no_cause;
+pub use job::is_generic_cancel_message;
 pub use level::{
     FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTEENTH, LEVEL_FOURTH, LEVEL_SECOND,
     LEVEL_SIXTH, LEVEL_TENTH, LEVEL_THIRD, LEVEL_THIRTEENTH,
 };
-pub use members::{Authority, Denial, Enrolled, Replica, Token};
+pub use members::{Authority, Denial, EnrolledMember, Replica, Token};
 pub use promotion::{Unmet, alias_of, matches, topic_of};
 pub use proposal::{
     Assignment, Concurrency, Credentials, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome,

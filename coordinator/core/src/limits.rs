@@ -80,14 +80,23 @@ pub(crate) fn at_most(what: &'static str, given: usize, max: usize) -> Result<()
 }
 
 /// Rejects the addition of an entry to a farm-wide table that already has `max` entries.
-pub(crate) fn one_more(what: &'static str, there: usize, max: usize) -> Result<(), Rejection> {
-    if there < max { Ok(()) } else { Err(Rejection::Full { what, max: max as u64 }) }
+pub(crate) fn check_capacity(
+    what: &'static str,
+    count: usize,
+    max: usize,
+) -> Result<(), Rejection> {
+    if count < max { Ok(()) } else { Err(Rejection::Full { what, max: max as u64 }) }
 }
 
 /// Like `check_capacity`, for entries that stay until a user removes them. The rejection indicates
 /// that retrying will not help.
-pub(crate) fn one_more_kept(what: &'static str, there: usize, max: usize) -> Result<(), Rejection> {
-    one_more(what, there, max).map_err(|_| Rejection::Crowded { what, max: max as u64 })
+pub(crate) fn check_permanent_capacity(
+    what: &'static str,
+    count: usize,
+    max: usize,
+) -> Result<(), Rejection> {
+    check_capacity(what, count, max)
+        .map_err(|_| Rejection::FullUntilRemoval { what, max: max as u64 })
 }
 
 /// Maximum number of quarantined agents.

@@ -33,14 +33,14 @@ use steading_model::{Conclusion, JobId, RunId};
 use crate::deploys::RequestStage;
 use crate::proposal::{NewJob, Outcome};
 use crate::rows::{Job, Matrix, Member};
-use crate::state::{State, Step, Turn};
+use crate::state::{ApplyContext, GroupStep, State};
 
 impl NewJob {
     /// If this job is a lock, returns the key prefix of the jobs that it covers.
     ///
     /// A lock sets `fail_fast` so that it gets a `Matrix` row, which records whether the lock was
     /// lost.
-    pub fn locks(&self) -> Option<&str> {
+    pub fn lock_prefix(&self) -> Option<&str> {
         let is_plain = self.fail_fast && self.leg == 0 && self.deploy.is_none();
         // The key of the called workflow's own lock has one more slash than the key of its caller's
         // lock.
@@ -52,17 +52,17 @@ impl NewJob {
 impl State {
     /// Whether the job is a lock that was cancelled while it held its group.
     pub fn is_lost_lock(&self, job: &Job) -> bool {
-        job.definition.locks().is_some()
+        job.definition.lock_prefix().is_some()
             && self.matrices.get(&(job.run, job.definition.key.clone())).is_some_and(|it| it.failed)
     }
 
     /// The run and the key prefix of the jobs for which a member holds its group. `None` for an
     /// ordinary job.
-    pub(crate) fn reach_of(&self, member: Member) -> Option<(RunId, &str)> {
+    pub(crate) fn lock_scope(&self, member: Member) -> Option<(RunId, &str)> {
         match member {
             Member::Run { run } => Some((run, "")),
             Member::Job { job } => {
-                self.job(job).and_then(|it| Some((it.run, it.definition.locks()?)))
+                self.job(job).and_then(|it| Some((it.run, it.definition.lock_prefix()?)))
             }
         }
     }
@@ -84,45 +84,45 @@ impl State {
         let keys = rows.map(|it| &it.0.1).filter(|key| key.ends_with('/'));
         keys.filter_map(move |key| self.leg(run, key, 0)).filter(|job| {
             let member = Member::Job { job: job.id };
-            job.definition.locks().is_some() && self.holder_for(member) == Some(member)
+            job.definition.lock_prefix().is_some() && self.holder_for(member) == Some(member)
         })
     }
 
     /// Whether the job is a lock that has acquired its group.
-    pub(crate) fn holds_on(&self, job: JobId) -> bool {
+    pub(crate) fn is_acquired_lock(&self, job: JobId) -> bool {
         let has_passed = |it: &Outcome| it.conclusion == Conclusion::Success;
         self.job(job).is_some_and(|it| {
-            it.definition.locks().is_some() && it.outcome().is_some_and(has_passed)
+            it.definition.lock_prefix().is_some() && it.outcome().is_some_and(has_passed)
         })
     }
 
     /// Marks a lock as acquired by finishing it successfully.
-    pub(crate) fn take_lock(&mut self, turn: &mut Turn, lock: JobId) {
-        self.finish_job(turn, lock, Outcome::decided(Conclusion::Success, None, ""));
+    pub(crate) fn take_lock(&mut self, ctx: &mut ApplyContext, lock: JobId) {
+        self.finish_job(ctx, lock, Outcome::decided(Conclusion::Success, None, ""));
     }
 
     /// Cancels a lock that holds its group.
-    pub(crate) fn lose_lock(&mut self, turn: &mut Turn, lock: JobId, why: &str) {
+    pub(crate) fn lose_lock(&mut self, ctx: &mut ApplyContext, lock: JobId, why: &str) {
         let Some((run, lock)) = self.job(lock).map(|it| (it.run, Arc::clone(&it.definition)))
         else {
             return;
         };
         self.matrices.put(&(run, lock.key.clone()), Matrix { failed: true, leased: 0 });
-        self.edit_run(turn, run, |run| run.revision += 1);
-        let jobs = self.jobs_within(run, lock.locks().unwrap_or(&lock.key));
+        self.edit_run(ctx, run, |run| run.revision += 1);
+        let jobs = self.jobs_within(run, lock.lock_prefix().unwrap_or(&lock.key));
         for job in Vec::from_iter(jobs.filter(|it| !self.outlives_cancel(it)).map(|it| it.id)) {
-            self.cancel_job(turn, job, why);
+            self.cancel_job(ctx, job, why);
         }
     }
 
     /// If `member` is a rollback that waits for a run with locks, or for one of those locks, marks
     /// that run as changed. `release_finished_locks` then checks whether the locks must yield.
-    pub(crate) fn ask_for_way(&mut self, turn: &Turn, member: Member) {
-        if let Some((run, _)) = self.holder_for(member).and_then(|it| self.reach_of(it))
+    pub(crate) fn recheck_locks_for_rollback(&mut self, ctx: &ApplyContext, member: Member) {
+        if let Some((run, _)) = self.holder_for(member).and_then(|it| self.lock_scope(it))
             && self.locks_held(run).next().is_some()
-            && self.goes_back(member)
+            && self.is_rollback(member)
         {
-            self.edit_run(turn, run, |_| ());
+            self.edit_run(ctx, run, |_| ());
         }
     }
 
@@ -131,34 +131,34 @@ impl State {
     ///
     /// Releases are processed before joins, so that the run's next called workflow does not
     /// displace a member that was already waiting.
-    pub(crate) fn give_locks_back(&mut self, turn: &mut Turn, id: RunId) {
+    pub(crate) fn release_finished_locks(&mut self, ctx: &mut ApplyContext, id: RunId) {
         if self.run(id).is_none_or(|run| run.is_plan_due() && !has_bug!(LockGoesEarly)) {
             return;
         }
         let mut in_the_way = Vec::new();
         for lock in self.locks_held(id) {
-            let (member, keys) = (Member::Job { job: lock.id }, lock.definition.locks());
+            let (member, keys) = (Member::Job { job: lock.id }, lock.definition.lock_prefix());
             let jobs = self.jobs_within(id, keys.unwrap_or_default());
             let mut open = jobs.filter(|job| job.outcome().is_none()).peekable();
             if open.peek().is_none() {
-                turn.steps.push_front(Step::Leave(member));
-            } else if open.all(|job| self.stage_of(job.id) == Some(RequestStage::Asks)) {
+                ctx.steps.push_front(GroupStep::Leave(member));
+            } else if open.all(|job| self.stage_of(job.id) == Some(RequestStage::AwaitingRules)) {
                 // The lock also stops its run from releasing the run's own group, so check both
                 // groups.
                 let keys = [member, Member::Run { run: id }].map(|it| Some(self.group_of(it)?.0));
                 let wanted = keys.into_iter().flatten().find_map(|key| {
-                    let by = self.group(&key)?.pending.iter().find(|it| self.goes_back(**it))?;
-                    Some(self.notes().group_needed_by_rollback(by, &key.1))
+                    let by = self.group(&key)?.pending.iter().find(|it| self.is_rollback(**it))?;
+                    Some(self.messages().group_needed_by_rollback(by, &key.1))
                 });
                 in_the_way
-                    .extend(wanted.filter(|_| !self.goes_back(member)).map(|why| (lock.id, why)));
+                    .extend(wanted.filter(|_| !self.is_rollback(member)).map(|why| (lock.id, why)));
             }
         }
         for (lock, why) in in_the_way {
-            self.lose_lock(turn, lock, &why);
+            self.lose_lock(ctx, lock, &why);
             // Queue another step so that the lock is checked again, because its jobs may all have
             // finished now.
-            turn.steps.push_back(Step::Join(Member::Job { job: lock }));
+            ctx.steps.push_back(GroupStep::Join(Member::Job { job: lock }));
         }
     }
 }

@@ -69,7 +69,7 @@ impl Token {
 
 /// A user, agent or coordinator that has joined the farm and holds a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Enrolled {
+pub struct EnrolledMember {
     /// SHA-256 of the public key.
     pub key: [u8; 32],
     /// The latest expiry time of any certificate for the key.
@@ -78,7 +78,7 @@ pub struct Enrolled {
     pub pool: String,
 }
 
-record! { Enrolled { key, until, pool } }
+record! { EnrolledMember { key, until, pool } }
 
 /// An entry in the deny list.
 #[derive(Clone, Debug, PartialEq, Eq)]

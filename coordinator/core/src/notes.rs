@@ -14,15 +14,19 @@ use crate::state::State;
 
 /// The wording of stored sentences at one feature level.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Notes {
+pub(crate) enum StoredMessages {
     /// Releases 0.1.0 and 0.2.0. This wording is frozen.
     UpToLevel13,
     Current,
 }
 
 impl State {
-    pub(crate) fn notes(&self) -> Notes {
-        if self.is_at(LEVEL_FOURTEENTH) { Notes::Current } else { Notes::UpToLevel13 }
+    pub(crate) fn messages(&self) -> StoredMessages {
+        if self.is_at(LEVEL_FOURTEENTH) {
+            StoredMessages::Current
+        } else {
+            StoredMessages::UpToLevel13
+        }
     }
 }
 
@@ -30,7 +34,7 @@ impl State {
 /// followed by the wording that was used up to level 13.
 macro_rules! notes {
     ($($name:ident($($argument:ident),*) => $current:literal, was $before:literal;)*) => {
-        impl Notes {$(
+        impl StoredMessages {$(
             pub(crate) fn $name(self $(, $argument: impl Display)*) -> String {
                 match self {
                     Self::Current => format!($current),
@@ -43,7 +47,7 @@ macro_rules! notes {
 
 // Sentences that first appeared at level 14.
 #[allow(clippy::unused_self, reason = "a later level may reword them")]
-impl Notes {
+impl StoredMessages {
     pub(crate) fn no_agent_for_imports(self) -> String {
         "no agent may fetch commits, which needs the forge's token: start an agent of this version \
          as root or with `--user self`"
@@ -297,7 +301,7 @@ notes! {
         was "its job may have deployed a part of it: {why}";
 }
 
-impl Notes {
+impl StoredMessages {
     /// The text to store when a rejection becomes the outcome of a job.
     ///
     /// The name of an exceeded limit and the text of [`Rejection::Refused`] are stored verbatim at
@@ -305,7 +309,9 @@ impl Notes {
     pub(crate) fn rejection(self, rejection: &Rejection) -> String {
         match rejection {
             Rejection::Full { what, max } => self.limit_reached(what, max),
-            Rejection::Crowded { what, max } => self.limit_reached_until_removal(what, max),
+            Rejection::FullUntilRemoval { what, max } => {
+                self.limit_reached_until_removal(what, max)
+            }
             other => other.to_string(),
         }
     }
@@ -321,7 +327,7 @@ mod tests {
             (13, "run-2 cancels what goes on in concurrency group `g`"),
             (14, "superseded by run-2, which has `cancel-in-progress` in concurrency group `g`"),
         ] {
-            Stage::at_level(level).tell(&format!(
+            Stage::at_level(level).execute(&format!(
                 "0s admit R1 a group=g
                  0s admit R2 a group=g cancels
                  0s show why run-1 -> {why}"

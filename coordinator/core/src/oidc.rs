@@ -8,9 +8,9 @@ use steading_model::{Role, SpiffeId, Timestamp};
 
 use crate::effect::Rejection;
 use crate::level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
-use crate::limits::{at_most, one_more_kept};
+use crate::limits::{at_most, check_permanent_capacity};
 use crate::signers::{Issuer, PublicKey, Rotation, SigningKey};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// How long a new key is published before its first use, in milliseconds. Cloud providers cache the
 /// keys that they fetch.
@@ -57,17 +57,17 @@ impl State {
 
     pub(crate) fn add_signing_key(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         (public, sealed): (PublicKey, Vec<u8>),
         rotation: Rotation,
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
-        let published = self.signing_keys(turn.now);
+        let published = self.signing_keys(ctx.now);
         let (from, stay) = match (rotation, published.last()) {
-            (Rotation::Now, _) | (_, None) => (turn.now, Vec::new()),
-            (Rotation::Planned, Some(last)) if last.from <= turn.now => {
+            (Rotation::Now, _) | (_, None) => (ctx.now, Vec::new()),
+            (Rotation::Planned, Some(last)) if last.from <= ctx.now => {
                 let ids = published.iter().map(|key| key.public.id.clone());
-                (turn.now.plus_ms(KEY_NOTICE_MS), ids.collect())
+                (ctx.now.plus_ms(KEY_NOTICE_MS), ids.collect())
             }
             (Rotation::First | Rotation::Planned, Some(_)) => return Ok(()),
         };
@@ -96,7 +96,7 @@ impl State {
             issuer.to_bytes().len(),
             ISSUER_BYTES_MAX,
         )?;
-        one_more_kept("issuers", self.issuers.len(), ISSUERS_MAX)?;
+        check_permanent_capacity("issuers", self.issuers.len(), ISSUERS_MAX)?;
         self.issuers.put(&name, issuer);
         Ok(())
     }
@@ -107,23 +107,23 @@ impl State {
     /// the coordinators, so nothing would renew its keys.
     pub(crate) fn set_issuer_keys(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         url: &str,
         keys: &[PublicKey],
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
-        self.replace_issuer_keys(keys, |it| it.url == url, |it| it.refreshed.map(|_| turn.now))
+        self.replace_issuer_keys(keys, |it| it.url == url, |it| it.refreshed.map(|_| ctx.now))
     }
 
     /// Replaces the keys of the issuers with this URL that are not pinned.
     pub(crate) fn refresh_issuer_keys(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         url: &str,
         keys: &[PublicKey],
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_FOURTEENTH)?;
-        self.replace_issuer_keys(keys, |it| it.url == url && !it.pinned, |_| Some(turn.now))
+        self.replace_issuer_keys(keys, |it| it.url == url && !it.pinned, |_| Some(ctx.now))
     }
 
     fn replace_issuer_keys(

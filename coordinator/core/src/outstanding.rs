@@ -1,6 +1,6 @@
 //! Derives from the state the effects that a new leader must carry out.
 
-use crate::claim::{granted, waits};
+use crate::claim::{claim_granted, claim_waits};
 use crate::effect::Effect;
 use crate::rows::{Job, JobStatus};
 use crate::state::State;
@@ -17,9 +17,9 @@ impl State {
             effects.push(Effect::PlanRun { run: run.id, revision: run.revision });
         }
         for (key, claim) in self.claims.iter() {
-            effects.push(granted(key, claim.holder));
+            effects.push(claim_granted(key, claim.holder));
             for waiter in self.waiters(&key.0, &key.1) {
-                effects.push(waits(key, waiter, claim.holder));
+                effects.push(claim_waits(key, waiter, claim.holder));
             }
         }
         if self.queue_len() > 0 {

@@ -46,18 +46,18 @@ use steading_model::{
     AgentId, Incarnation, JobId, ProjectName, Provisioning, Resources, RunId, Spot, Timestamp,
 };
 
-use agents::{Class, Free};
-pub(crate) use lost::Lost;
+use agents::{AgentClass, FreeAgent};
+pub(crate) use lost::LostAttempts;
 pub use memory::Memory;
-use room::Rooms;
+use room::Reservations;
 
-use crate::index::{Lane, Place};
+use crate::index::{Lane, QueuePosition};
 use crate::proposal::{Assignment, NewAgent};
 use crate::rows::{Agent, Job};
 use crate::state::State;
 
 /// How long smaller jobs may overtake a job that fits on no agent, in milliseconds.
-pub(crate) const PASSED_BY_MS: u64 = 120_000;
+pub(crate) const RESERVE_AFTER_MS: u64 = 120_000;
 
 /// Maximum number of lanes per queue that are searched for a more urgent job.
 const LANES_MAX: usize = 16;
@@ -65,10 +65,10 @@ const LANES_MAX: usize = 16;
 /// Once this many jobs of a run are waiting for agents other than the free ones, the run's further
 /// jobs are skipped too, because they would probably be lost on the same agents. The run itself may
 /// be the cause, so other runs are still tried, up to this many runs.
-const SHUNNING_MAX: usize = 16;
+const SKIPPED_PER_RUN_MAX: usize = 16;
 
 /// Maximum number of jobs per queue that one pass skips because they are waiting for other agents.
-const PASSED_MAX: usize = 1_024;
+const SKIPPED_PER_QUEUE_MAX: usize = 1_024;
 
 /// Assigns up to `max` queued jobs to `connected` agents.
 ///
@@ -82,23 +82,27 @@ pub fn place(
     max: usize,
     memory: &mut Memory,
 ) -> Vec<Assignment> {
-    if state.is_held() {
+    if state.is_paused() {
         return Vec::new();
     }
     let mut pass = Pass::new((state, now), connected, max, memory);
-    pass.keep_room(&mut memory.rooms, connected);
-    pass.take_turns(&mut memory.rooms);
+    pass.apply_reservations(&mut memory.reservations, connected);
+    pass.take_turns(&mut memory.reservations);
     for Assignment { job, agent, .. } in &pass.assignments {
         let project = state.job(*job).and_then(|job| project_of(state, job));
         if let (Some(project), Some(agent)) = (project, state.agent(*agent)) {
-            memory.had_turn(project, agent);
+            memory.record_turn(project, agent);
         }
     }
     pass.assignments
 }
 
 /// The machine type (spot or on-demand) that the job prefers, if any.
-pub(crate) fn wish(state: &State, job: &Job, now: Timestamp) -> Option<Provisioning> {
+pub(crate) fn preferred_provisioning(
+    state: &State,
+    job: &Job,
+    now: Timestamp,
+) -> Option<Provisioning> {
     let definition = &job.definition;
     if is_urgent(job, now) || job.preemptions > 0 || on_demand::is_preferred(state, job) {
         return Some(Provisioning::OnDemand);
@@ -136,19 +140,19 @@ pub(crate) fn admits(lane: &Lane, labels: &[String], provisioning: Provisioning)
 }
 
 /// The next job of a lane.
-type Next<'a> = (Place, &'a Lane);
+type Next<'a> = (QueuePosition, &'a Lane);
 
 /// The sort key that determines which project queue is served next. The lowest key goes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Turn {
+struct TurnOrder {
     served: (u32, u64),
-    place: Place,
+    place: QueuePosition,
     /// Whether the job fits on no agent and needs a reservation.
-    wants_room: bool,
+    needs_reservation: bool,
 }
 
 /// One project's queued jobs that match the same agents.
-struct Line<'a> {
+struct ProjectQueue<'a> {
     project: &'a ProjectName,
     /// The sorted indexes of the agent classes that match these jobs.
     admitted: Rc<[usize]>,
@@ -156,17 +160,17 @@ struct Line<'a> {
     /// on those agents.
     served: (u32, u64),
     /// The number of the project's jobs that have a reservation on the matching agents.
-    kept: u32,
+    reserved: u32,
     /// The number of skipped jobs per run and job size. See [`SKIPPED_PER_RUN_MAX`].
-    shunning: BTreeMap<(RunId, Resources), usize>,
+    skipped: BTreeMap<(RunId, Resources), usize>,
     /// The next job of each lane.
     next: BTreeSet<Next<'a>>,
     /// Jobs that fit on no agent and need a reservation. Later jobs in their lanes would not fit
     /// either, but they do not block the project's other lanes.
-    wanting: BTreeSet<Next<'a>>,
+    needing_reservation: BTreeSet<Next<'a>>,
 }
 
-impl Line<'_> {
+impl ProjectQueue<'_> {
     fn admits(&self, class: usize) -> bool {
         self.admitted.binary_search(&class).is_ok()
     }
@@ -177,18 +181,18 @@ struct Pass<'a> {
     now: Timestamp,
     connected: &'a BTreeSet<(AgentId, Incarnation)>,
     avoided: BTreeSet<AgentId>,
-    classes: Vec<Class<'a>>,
+    classes: Vec<AgentClass<'a>>,
     /// The number of agents with a free slot.
     free: usize,
-    lines: Vec<Line<'a>>,
+    queues: Vec<ProjectQueue<'a>>,
     /// Maps each project to its indexes in `queues`.
-    lines_of: BTreeMap<&'a ProjectName, Vec<usize>>,
+    queues_of: BTreeMap<&'a ProjectName, Vec<usize>>,
     /// The number of turns taken before this pass.
     turns: u64,
     /// Caches the sorted indexes of the agent classes that match each kind of job.
     admitted: BTreeMap<Kind<'a>, Rc<[usize]>>,
     /// Caches [`missing_tools::fewest_missing`]. Empty if no agent is missing a tool.
-    least_lacked: BTreeMap<(&'a Lane, &'a ProjectName), u8>,
+    fewest_missing: BTreeMap<(&'a Lane, &'a ProjectName), u8>,
     /// The connected agents that serve only one project, each with that project once it has had a
     /// job. Includes the assignments of this pass.
     restricted: BTreeMap<AgentId, Option<ProjectName>>,
@@ -198,15 +202,15 @@ struct Pass<'a> {
     /// a running job of at least its size.
     follow: BTreeSet<(Kind<'a>, Resources)>,
     /// The kinds and sizes of jobs that can neither get a reservation nor follow a running job.
-    hopeless: BTreeSet<(Kind<'a>, Resources)>,
+    unreservable: BTreeSet<(Kind<'a>, Resources)>,
     /// The number of jobs that will follow a running job.
     followers: usize,
     /// Jobs that already had a reservation when the pass began.
-    has_room: BTreeSet<JobId>,
+    reserved_jobs: BTreeSet<JobId>,
     /// Agents that are reserved, or on which a job will follow a running job.
     claimed: BTreeSet<AgentId>,
     /// The number of leading entries in `assignments` that are for jobs with a reservation.
-    began_in_room: usize,
+    reserved_assignments: usize,
     /// The number of jobs that this pass starts in each matrix with `max-parallel`.
     started: BTreeMap<&'a (RunId, String), u32>,
     /// The remaining slots of each project that has a slot limit.
@@ -229,19 +233,19 @@ impl<'a> Pass<'a> {
             avoided: memory.avoided.clone(),
             classes: Vec::new(),
             free: 0,
-            lines: Vec::new(),
-            lines_of: BTreeMap::new(),
+            queues: Vec::new(),
+            queues_of: BTreeMap::new(),
             turns: memory.turns,
             admitted: BTreeMap::new(),
-            least_lacked: BTreeMap::new(),
+            fewest_missing: BTreeMap::new(),
             restricted: BTreeMap::new(),
             full: BTreeSet::new(),
             follow: BTreeSet::new(),
-            hopeless: BTreeSet::new(),
+            unreservable: BTreeSet::new(),
             followers: 0,
-            has_room: BTreeSet::new(),
+            reserved_jobs: BTreeSet::new(),
             claimed: BTreeSet::new(),
-            began_in_room: 0,
+            reserved_assignments: 0,
             started: BTreeMap::new(),
             slots_left: state.limited_slots().collect(),
             assignments: Vec::new(),
@@ -259,28 +263,29 @@ impl<'a> Pass<'a> {
             let NewAgent { labels, provisioning, pool, .. } = &*agent.definition;
             let (labels, provisioning) = (&labels[..], *provisioning);
             let at = *places.entry((labels, provisioning, &pool[..])).or_insert_with(|| {
-                pass.classes.push(Class {
+                pass.classes.push(AgentClass {
                     labels,
                     provisioning,
                     pool,
                     free: BTreeSet::new(),
                     sizes: BTreeMap::new(),
-                    most: Resources::default(),
+                    max_free: Resources::default(),
                 });
                 pass.classes.len() - 1
             });
-            let (free, class) = (Free::of(state, agent), &mut pass.classes[at]);
+            let (free, class) = (FreeAgent::of(state, agent), &mut pass.classes[at]);
             *class.sizes.entry(agent.definition.resources).or_default() += 1;
             if free.slots > 0 {
-                class.most = class.most.or_more(free.room);
+                class.max_free = class.max_free.max_each(free.resources);
                 class.free.insert(free);
                 pass.free += 1;
             }
         }
-        if pass.classes.iter().any(|class| lacks::lacks_any(class.labels)) {
+        if pass.classes.iter().any(|class| lacks::is_missing_any(class.labels)) {
             for (lane, projects) in &state.index.queue {
-                let least = |project| ((lane, project), lacks::least(state, lane, project));
-                pass.least_lacked.extend(projects.keys().map(least));
+                let least =
+                    |project| ((lane, project), lacks::fewest_missing(state, lane, project));
+                pass.fewest_missing.extend(projects.keys().map(least));
             }
         }
         if pass.free == 0 {
@@ -289,7 +294,7 @@ impl<'a> Pass<'a> {
         // Collect each project's running jobs and last turn per agent class. Jobs on disconnected
         // agents count too.
         let mut served: BTreeMap<&ProjectName, BTreeMap<usize, (u32, u64)>> = BTreeMap::new();
-        for (id, projects) in &state.index.served {
+        for (id, projects) in &state.index.leases_by_project {
             let Some(agent) = state.agent(*id).filter(|agent| agent.takes_work()) else { continue };
             let NewAgent { labels, provisioning, pool, .. } = &*agent.definition;
             let Some(&at) = places.get(&(&labels[..], *provisioning, &pool[..])) else { continue };
@@ -301,7 +306,7 @@ impl<'a> Pass<'a> {
         for (lane, projects) in &state.index.queue {
             for (project, jobs) in projects {
                 let at = *known.entry((project, kind(lane))).or_insert_with(|| {
-                    let own = pass.lines_of.entry(project).or_insert_with(|| {
+                    let own = pass.queues_of.entry(project).or_insert_with(|| {
                         let served = served.entry(project).or_default();
                         for ((labels, provisioning, pool), turn) in
                             memory.last.get(project).into_iter().flatten()
@@ -312,26 +317,26 @@ impl<'a> Pass<'a> {
                         }
                         Vec::new()
                     });
-                    own.push(pass.lines.len());
+                    own.push(pass.queues.len());
                     let admitted = pass.admitted(lane);
-                    let mut line = Line {
+                    let mut line = ProjectQueue {
                         project,
                         admitted,
                         served: (0, 0),
-                        kept: 0,
-                        shunning: BTreeMap::new(),
+                        reserved: 0,
+                        skipped: BTreeMap::new(),
                         next: BTreeSet::new(),
-                        wanting: BTreeSet::new(),
+                        needing_reservation: BTreeSet::new(),
                     };
                     for (class, (running, last)) in &served[project] {
                         if line.admits(*class) {
                             line.served = (line.served.0 + running, line.served.1.max(*last));
                         }
                     }
-                    pass.lines.push(line);
-                    pass.lines.len() - 1
+                    pass.queues.push(line);
+                    pass.queues.len() - 1
                 });
-                pass.lines[at].next.extend(jobs.get_min().map(|place| (*place, lane)));
+                pass.queues[at].next.extend(jobs.get_min().map(|place| (*place, lane)));
             }
         }
         pass
@@ -339,12 +344,18 @@ impl<'a> Pass<'a> {
 
     /// The sort key for a queue's next turn. For a job that needs a reservation, the project's
     /// existing reservations count as running jobs.
-    fn turn(&self, at: usize) -> Option<Turn> {
-        let Line { served: (running, last), kept, next, wanting, .. } = &self.lines[at];
-        let turn = |(place, _): &Next<'_>, running, wants_room| Turn {
+    fn turn(&self, at: usize) -> Option<TurnOrder> {
+        let ProjectQueue {
+            served: (running, last),
+            reserved: kept,
+            next,
+            needing_reservation: wanting,
+            ..
+        } = &self.queues[at];
+        let turn = |(place, _): &Next<'_>, running, wants_room| TurnOrder {
             served: (running, *last),
             place: *place,
-            wants_room,
+            needs_reservation: wants_room,
         };
         let next = next.first().map(|next| turn(next, *running, false));
         let wanting = wanting.first().map(|next| turn(next, running + kept, true));
@@ -352,64 +363,67 @@ impl<'a> Pass<'a> {
     }
 
     /// Serves the project queues in turn until no more jobs fit.
-    fn take_turns(&mut self, rooms: &mut Rooms) {
+    fn take_turns(&mut self, reservations: &mut Reservations) {
         let when = |pass: &Self, at: usize| pass.turn(at).map(|turn| Reverse((turn, at)));
         let mut turns: BinaryHeap<_> =
-            (0..self.lines.len()).filter_map(|at| when(self, at)).collect();
+            (0..self.queues.len()).filter_map(|at| when(self, at)).collect();
         while self.assignments.len() < self.max && self.free > 0 {
             let Some(Reverse((turn, at))) = turns.pop() else { break };
             // The key is stale if the project was served through another queue in the meantime.
             if self.turn(at) == Some(turn) {
-                self.take_turn(at, turn, rooms);
+                self.take_turn(at, turn, reservations);
             }
             turns.extend(when(self, at));
         }
     }
 
-    fn take_turn(&mut self, at: usize, turn: Turn, rooms: &mut Rooms) {
-        let line = &mut self.lines[at];
-        let next = if turn.wants_room { &mut line.wanting } else { &mut line.next };
+    fn take_turn(&mut self, at: usize, turn: TurnOrder, reservations: &mut Reservations) {
+        let line = &mut self.queues[at];
+        let next =
+            if turn.needs_reservation { &mut line.needing_reservation } else { &mut line.next };
         let (Some((place, lane)), project) = (next.pop_first(), line.project) else { return };
         let Some(job) = self.state.job(place.job).filter(|job| self.may_start(job, lane)) else {
             // The later jobs of this lane may not start either.
             return;
         };
         let alike = (job.run, lane.resources);
-        let is_passed = self.lines[at].shunning.get(&alike) >= Some(&SHUNNING_MAX);
+        let is_passed = self.queues[at].skipped.get(&alike) >= Some(&SKIPPED_PER_RUN_MAX);
         if self.has_started(job.id) {
             // The job was already assigned through its reservation.
-        } else if turn.wants_room {
-            if !self.begin_to_keep(job, lane, rooms) {
+        } else if turn.needs_reservation {
+            if !self.try_reserve(job, lane, reservations) {
                 // The later jobs of this lane do not fit either.
                 return;
             }
-        } else if !is_passed && let Some(best) = self.best(job, lane) {
+        } else if !is_passed && let Some(best) = self.best_agent(job, lane) {
             if let Some((other, (earlier, of), best)) = self.more_urgent(at, place, best)
                 && let Some(job) = self.state.job(earlier.job)
             {
                 self.assign(job, best, of, project);
-                self.lines[other].next.remove(&(earlier, of));
-                self.go_on(other, earlier, of);
-                self.lines[at].next.insert((place, lane));
+                self.queues[other].next.remove(&(earlier, of));
+                self.advance_lane(other, earlier, of);
+                self.queues[at].next.insert((place, lane));
                 return;
             }
             self.assign(job, best, lane, project);
         } else if is_passed || self.lost(job).waits || self.waits_for_on_demand(job, lane) {
-            let all = &mut self.lines[at].shunning;
+            let all = &mut self.queues[at].skipped;
             *all.entry(alike).or_default() += 1;
-            if all.len() >= SHUNNING_MAX || all.values().sum::<usize>() >= PASSED_MAX {
+            if all.len() >= SKIPPED_PER_RUN_MAX
+                || all.values().sum::<usize>() >= SKIPPED_PER_QUEUE_MAX
+            {
                 return;
             }
-        } else if !self.has_room.contains(&job.id) {
-            self.lines[at].wanting.insert((place, lane));
+        } else if !self.reserved_jobs.contains(&job.id) {
+            self.queues[at].needing_reservation.insert((place, lane));
             return;
         }
-        self.go_on(at, place, lane);
+        self.advance_lane(at, place, lane);
     }
 
     /// Adds the lane's next job after `behind` to the project queue.
-    fn go_on(&mut self, at: usize, behind: Place, lane: &'a Lane) {
-        let line = &mut self.lines[at];
+    fn advance_lane(&mut self, at: usize, behind: QueuePosition, lane: &'a Lane) {
+        let line = &mut self.queues[at];
         let places =
             self.state.index.queue.get(lane).and_then(|projects| projects.get(line.project));
         let mut behind = places
@@ -425,31 +439,32 @@ impl<'a> Pass<'a> {
     fn more_urgent(
         &mut self,
         at: usize,
-        place: Place,
-        (class, free): (usize, Free),
-    ) -> Option<(usize, Next<'a>, (usize, Free))> {
-        let own = self.lines_of.get(self.lines[at].project)?;
-        let others = own.iter().filter(|other| **other != at && self.lines[**other].admits(class));
+        place: QueuePosition,
+        (class, free): (usize, FreeAgent),
+    ) -> Option<(usize, Next<'a>, (usize, FreeAgent))> {
+        let own = self.queues_of.get(self.queues[at].project)?;
+        let others = own.iter().filter(|other| **other != at && self.queues[**other].admits(class));
         let fits = |(place, lane): &&Next<'a>| {
-            lane.resources.fits(free.room)
+            lane.resources.fits(free.resources)
                 && !self.has_started(place.job)
                 && self.state.job(place.job).is_some_and(|job| self.may_start(job, lane))
         };
         let found = others.filter_map(|&other| {
-            let earlier = self.lines[other].next.iter().take_while(|(earlier, _)| *earlier < place);
+            let earlier =
+                self.queues[other].next.iter().take_while(|(earlier, _)| *earlier < place);
             earlier.take(LANES_MAX).find(fits).map(|next| (*next, other))
         });
         let ((place, lane), other) = found.min()?;
         let job = self.state.job(place.job)?;
-        let best = self.best(job, lane)?;
+        let best = self.best_agent(job, lane)?;
         // The job must use an agent that counts toward this queue. Otherwise this queue would get
         // the next turn too.
-        self.lines[at].admits(best.0).then_some((other, (place, lane), best))
+        self.queues[at].admits(best.0).then_some((other, (place, lane), best))
     }
 
     /// Whether this pass has already assigned the job through its reservation.
     fn has_started(&self, job: JobId) -> bool {
-        self.assignments.iter().take(self.began_in_room).any(|it| it.job == job)
+        self.assignments.iter().take(self.reserved_assignments).any(|it| it.job == job)
     }
 
     /// The indexes of the agent classes that match the lane.
@@ -463,8 +478,9 @@ impl<'a> Pass<'a> {
     /// Whether the project's slot limit and the matrix's `max-parallel` limit allow the job to
     /// start.
     fn may_start(&self, job: &Job, lane: &Lane) -> bool {
-        let left =
-            || Some(self.slots_left.get(project_of(self.state, job)?)?[self.state.side(job)]);
+        let left = || {
+            Some(self.slots_left.get(project_of(self.state, job)?)?[self.state.trust_index_of(job)])
+        };
         if !self.slots_left.is_empty() && left() == Some(0) {
             return false;
         }
@@ -477,11 +493,11 @@ impl<'a> Pass<'a> {
     fn assign(
         &mut self,
         job: &Job,
-        (at, free): (usize, Free),
+        (at, free): (usize, FreeAgent),
         lane: &'a Lane,
         project: &ProjectName,
     ) {
-        let Free { agent: Reverse(agent), incarnation, .. } = free;
+        let FreeAgent { agent: Reverse(agent), incarnation, .. } = free;
         self.assignments.push(Assignment { job: job.id, agent, incarnation });
         if let Some(only) = self.restricted.get_mut(&agent) {
             *only = Some(project.clone());
@@ -490,21 +506,21 @@ impl<'a> Pass<'a> {
             *self.started.entry(bounded).or_default() += 1;
         }
         if let Some(left) = self.slots_left.get_mut(project) {
-            let left = &mut left[self.state.side(job)];
+            let left = &mut left[self.state.trust_index_of(job)];
             *left = left.saturating_sub(1);
         }
         let turn = self.turns + self.assignments.len() as u64;
-        for line in self.lines_of.get(project).into_iter().flatten() {
-            let line = &mut self.lines[*line];
+        for line in self.queues_of.get(project).into_iter().flatten() {
+            let line = &mut self.queues[*line];
             if line.admits(at) {
                 line.served = (line.served.0 + 1, line.served.1.max(turn));
             }
         }
-        self.leave(at, free, free.beside(lane.resources));
+        self.set_free_capacity(at, free, free.after_adding(lane.resources));
     }
 
     /// Replaces an agent's free capacity `free` with `left`.
-    fn leave(&mut self, at: usize, free: Free, left: Free) {
+    fn set_free_capacity(&mut self, at: usize, free: FreeAgent, left: FreeAgent) {
         let class = &mut self.classes[at];
         class.free.remove(&free);
         if left.slots > 0 {

@@ -97,12 +97,12 @@ pub enum Phase {
 
 /// The input to `plan`.
 #[derive(Clone, Copy, Debug)]
-pub struct Look<'a> {
+pub struct PlanInput<'a> {
     pub state: &'a State,
     /// The time from a monotonic clock. Only the differences between plans matter.
     pub now: Timestamp,
     /// Agents that are connected and would accept an offer.
-    pub answering: &'a BTreeSet<(AgentId, Incarnation)>,
+    pub available: &'a BTreeSet<(AgentId, Incarnation)>,
     pub pools: &'a [Pool],
     /// Pools whose template is invalid. They are not resized, so that a typo does not empty a pool.
     pub unreadable: &'a BTreeSet<String>,
@@ -121,12 +121,12 @@ pub struct Plan {
     /// Agents to retire because their pods no longer exist.
     pub retire: Vec<(AgentId, Incarnation)>,
     /// The status of each pool, including pools that still have pods but no template.
-    pub tallies: BTreeMap<String, Tally>,
+    pub tallies: BTreeMap<String, PoolCounts>,
 }
 
 /// A pool's status, in numbers of pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct PoolCounts {
     /// The number of pods to create now.
     pub create: u32,
     pub wanted: u32,
@@ -136,7 +136,7 @@ pub struct Tally {
     /// The number of `ready` pods whose agents are disconnected or accept no jobs.
     pub away: u32,
     /// Whether the pool has lost agents and no agent has been stable since.
-    pub is_unwell: bool,
+    pub is_unhealthy: bool,
     /// Pods whose agents have not registered yet.
     pub starting: u32,
     /// Pods whose agents are drained or cordoned, whether by the pool or by an operator.
@@ -153,18 +153,18 @@ pub struct Tally {
 /// The state that is carried from one plan to the next. A new leader starts with the default value.
 #[derive(Debug, Default)]
 pub struct Memory {
-    pods: BTreeMap<String, Known>,
+    pods: BTreeMap<String, PodHistory>,
     /// For each pool, the template revision and the old pod that was last chosen for deletion to
     /// make space for it. A plan is not always carried out, so the next plan checks whether that
     /// pod is gone.
-    makes_way: BTreeMap<String, (String, String)>,
+    evicted_for_update: BTreeMap<String, (String, String)>,
     /// When each pool became unhealthy. See [`PoolCounts::is_unhealthy`].
-    unwell: BTreeMap<String, Timestamp>,
+    unhealthy_since: BTreeMap<String, Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Known {
-    standing: Standing,
+struct PodHistory {
+    status: PodStatus,
     since: Timestamp,
     /// When the pod last ran a job or had a queued job packed into it.
     needed: Timestamp,
@@ -172,51 +172,55 @@ struct Known {
 
 /// Computes the scaling actions for all pools. The cost grows with the number of pods and agents
 /// times the number of kinds of queued jobs.
-pub fn plan(look: Look<'_>, memory: &mut Memory) -> Plan {
+pub fn plan(input: PlanInput<'_>, memory: &mut Memory) -> Plan {
     let before = std::mem::take(&mut memory.pods);
-    memory.makes_way.retain(|pool, _| look.pods.iter().any(|pod| pod.pool == *pool));
-    let mut plan = Plan { retire: without_pods(look), ..Plan::default() };
-    let mut members: Vec<Member<'_>> =
-        look.pods.iter().map(|pod| Member::of(look, pod, before.get(&pod.name))).collect();
-    for member in members.iter_mut().filter(|member| member.is_done(look.now)) {
+    memory.evicted_for_update.retain(|pool, _| input.pods.iter().any(|pod| pod.pool == *pool));
+    let mut plan = Plan { retire: without_pods(input), ..Plan::default() };
+    let mut members: Vec<PoolPod<'_>> =
+        input.pods.iter().map(|pod| PoolPod::of(input, pod, before.get(&pod.name))).collect();
+    for member in members.iter_mut().filter(|member| member.must_be_removed(input.now)) {
         member.end(&mut plan);
     }
-    for member in members.iter().filter(|it| it.is_lost(look.now)) {
-        memory.unwell.entry(member.pod.pool.clone()).or_insert(look.now);
+    for member in members.iter().filter(|it| it.is_lost(input.now)) {
+        memory.unhealthy_since.entry(member.pod.pool.clone()).or_insert(input.now);
     }
-    for member in members.iter().filter(|it| it.has_been(Standing::Ready, look.now)) {
-        memory.unwell.remove(&member.pod.pool);
+    for member in members.iter().filter(|it| it.has_been(PodStatus::Ready, input.now)) {
+        memory.unhealthy_since.remove(&member.pod.pool);
     }
-    let Demand { used, mut wanted } = demand::of(look, &members, &memory.unwell);
+    let Demand { used, mut wanted } = demand::of(input, &members, &memory.unhealthy_since);
     for (at, member) in members.iter_mut().enumerate() {
         if member.leases > 0 || used.contains(&at) {
             member.is_used = true;
-            member.known.needed = look.now;
+            member.history.needed = input.now;
         }
-        memory.pods.insert(member.pod.name.clone(), member.known);
+        memory.pods.insert(member.pod.name.clone(), member.history);
     }
-    let names = look.pools.iter().map(|pool| &pool.name);
-    let names: BTreeSet<&String> = names.chain(look.pods.iter().map(|pod| &pod.pool)).collect();
+    let names = input.pools.iter().map(|pool| &pool.name);
+    let names: BTreeSet<&String> = names.chain(input.pods.iter().map(|pod| &pod.pool)).collect();
     for name in names {
         let mut own: Vec<_> = members.iter_mut().filter(|it| it.pod.pool == *name).collect();
-        let mut tally = count(&own, look.now);
-        if !look.unreadable.contains(name) {
+        let mut tally = count(&own, input.now);
+        if !input.unreadable.contains(name) {
             // A pool without a template gets the default configuration, whose `max` is 0.
             let none = Pool::default();
-            let pool = look.pools.iter().find(|pool| pool.name == *name).unwrap_or(&none);
+            let pool = input.pools.iter().find(|pool| pool.name == *name).unwrap_or(&none);
             size(pool, wanted.remove(name.as_str()).unwrap_or_default(), &own, &mut tally);
-            memory.makes_way.retain(|of, (revision, _)| of != name || *revision == pool.revision);
-            let chosen = memory.makes_way.get(name);
+            memory
+                .evicted_for_update
+                .retain(|of, (revision, _)| of != name || *revision == pool.revision);
+            let chosen = memory.evicted_for_update.get(name);
             let has_made_way = chosen
                 .is_some_and(|(_, pod)| !own.iter().any(|it| it.pod.name == *pod && it.serves()));
-            if let Some(pod) = shrink(look, (pool, has_made_way), &mut own, &tally, &mut plan) {
-                memory.makes_way.insert(name.clone(), (pool.revision.clone(), pod));
+            if let Some(pod) = shrink(input, (pool, has_made_way), &mut own, &tally, &mut plan) {
+                memory.evicted_for_update.insert(name.clone(), (pool.revision.clone(), pod));
             }
         }
-        tally.is_unwell = tally.wanted > 0 && memory.unwell.contains_key(name);
+        tally.is_unhealthy = tally.wanted > 0 && memory.unhealthy_since.contains_key(name);
         plan.tallies.insert(name.clone(), tally);
     }
-    memory.unwell.retain(|pool, _| plan.tallies.get(pool).is_some_and(|it| it.is_unwell));
+    memory
+        .unhealthy_since
+        .retain(|pool, _| plan.tallies.get(pool).is_some_and(|it| it.is_unhealthy));
     plan
 }
 
@@ -228,14 +232,14 @@ pub fn is_empty(state: &State, pod: &Pod) -> bool {
 
 /// A pod's status, combined with the status of its agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
+enum PodStatus {
     Unscheduled,
     /// The pod has a node, but its agent has not registered yet.
     Starting,
     Ready,
-    Away,
+    Unavailable,
     /// An operator cordoned or drained the agent, and may want to inspect the pod.
-    Held,
+    Cordoned,
     Draining,
     /// The agent has announced that its machine is shutting down, and Kubernetes may never confirm
     /// that. Pods in this state and the following states no longer count toward the pool's size.
@@ -245,104 +249,110 @@ enum Standing {
 }
 
 #[derive(Debug)]
-struct Member<'a> {
+struct PoolPod<'a> {
     pod: &'a Pod,
     agent: Option<&'a Agent>,
     leases: usize,
-    known: Known,
+    history: PodHistory,
     is_outdated: bool,
     is_used: bool,
     /// Whether the current plan drains or deletes the pod.
-    goes: bool,
+    is_being_removed: bool,
 }
 
-impl<'a> Member<'a> {
-    fn of(look: Look<'a>, pod: &'a Pod, before: Option<&Known>) -> Self {
-        let agent = look.state.agent_by_name(&pod.name);
+impl<'a> PoolPod<'a> {
+    fn of(input: PlanInput<'a>, pod: &'a Pod, before: Option<&PodHistory>) -> Self {
+        let agent = input.state.agent_by_name(&pod.name);
         let is_drained = |agent: &Agent| {
             agent.drain.as_ref().is_some_and(|drain| drain.request.as_str() == DRAIN_REQUEST)
         };
         let standing = match (pod.phase, agent) {
-            (Phase::Terminating, _) => Standing::Terminating,
-            (Phase::Ended, _) => Standing::Ended,
-            (Phase::Unscheduled, None) => Standing::Unscheduled,
-            (Phase::Scheduled, None) => Standing::Starting,
-            (_, Some(agent)) if agent.removed || is_drained(agent) => Standing::Draining,
-            (_, Some(agent)) if agent.cordoned => Standing::Held,
-            (_, Some(agent)) if agent.leaves > Timestamp::default() => Standing::Leaving,
+            (Phase::Terminating, _) => PodStatus::Terminating,
+            (Phase::Ended, _) => PodStatus::Ended,
+            (Phase::Unscheduled, None) => PodStatus::Unscheduled,
+            (Phase::Scheduled, None) => PodStatus::Starting,
+            (_, Some(agent)) if agent.removed || is_drained(agent) => PodStatus::Draining,
+            (_, Some(agent)) if agent.cordoned => PodStatus::Cordoned,
+            (_, Some(agent)) if agent.shutdown_at > Timestamp::default() => PodStatus::Leaving,
             (_, Some(agent))
                 if agent.takes_work()
-                    && look.answering.contains(&(agent.id, agent.incarnation)) =>
+                    && input.available.contains(&(agent.id, agent.incarnation)) =>
             {
-                Standing::Ready
+                PodStatus::Ready
             }
-            (_, Some(_)) => Standing::Away,
+            (_, Some(_)) => PodStatus::Unavailable,
         };
-        let since = before.filter(|it| it.standing == standing).map_or(look.now, |it| it.since);
+        let since = before.filter(|it| it.status == standing).map_or(input.now, |it| it.since);
         let is_current = |pool: &Pool| pool.name == pod.pool && pool.revision == pod.revision;
         Self {
             pod,
             agent,
-            leases: agent.map_or(0, |agent| look.state.leases_of(agent.id).count()),
-            known: Known { standing, since, needed: before.map_or(look.now, |it| it.needed) },
-            is_outdated: !look.unreadable.contains(&pod.pool) && !look.pools.iter().any(is_current),
+            leases: agent.map_or(0, |agent| input.state.leases_of(agent.id).count()),
+            history: PodHistory {
+                status: standing,
+                since,
+                needed: before.map_or(input.now, |it| it.needed),
+            },
+            is_outdated: !input.unreadable.contains(&pod.pool)
+                && !input.pools.iter().any(is_current),
             is_used: false,
-            goes: false,
+            is_being_removed: false,
         }
     }
 
-    fn stands_ms(&self, now: Timestamp) -> u64 {
-        now.since_ms(self.known.since)
+    fn status_age_ms(&self, now: Timestamp) -> u64 {
+        now.since_ms(self.history.since)
     }
 
     /// Whether the pod has had this status for at least one lease duration.
-    fn has_been(&self, standing: Standing, now: Timestamp) -> bool {
-        self.known.standing == standing && self.stands_ms(now) >= LEASE_MS
+    fn has_been(&self, standing: PodStatus, now: Timestamp) -> bool {
+        self.history.status == standing && self.status_age_ms(now) >= LEASE_MS
     }
 
     /// Whether the pod's agent has been unavailable for a lease duration, or exited without
     /// announcing it.
     fn is_lost(&self, now: Timestamp) -> bool {
-        self.has_been(Standing::Away, now)
-            || self.known.standing == Standing::Ended && self.agent.is_some_and(Agent::takes_work)
+        self.has_been(PodStatus::Unavailable, now)
+            || self.history.status == PodStatus::Ended && self.agent.is_some_and(Agent::takes_work)
     }
 
     /// Whether the pod accepts jobs, or is expected to accept jobs soon.
     const fn serves(&self) -> bool {
-        use Standing::{Away, Ready, Starting, Unscheduled};
-        !self.goes && matches!(self.known.standing, Unscheduled | Starting | Ready | Away)
+        use PodStatus::{Ready, Starting, Unavailable, Unscheduled};
+        !self.is_being_removed
+            && matches!(self.history.status, Unscheduled | Starting | Ready | Unavailable)
     }
 
     /// Whether the pod proves that the pool's current template produces working agents.
-    fn is_proof(&self) -> bool {
-        !self.is_outdated && self.known.standing == Standing::Ready
+    fn validates_template(&self) -> bool {
+        !self.is_outdated && self.history.status == PodStatus::Ready
     }
 
     /// Whether the pod is scheduled and its agent should have registered by now.
     fn is_late(&self, now: Timestamp) -> bool {
-        self.known.standing == Standing::Starting && self.stands_ms(now) >= AWAY_MS
+        self.history.status == PodStatus::Starting && self.status_age_ms(now) >= AWAY_MS
     }
 
     /// Whether the pod must be removed regardless of the pool's desired size.
-    fn is_done(&self, now: Timestamp) -> bool {
-        match self.known.standing {
-            Standing::Unscheduled => self.is_outdated,
-            Standing::Starting => {
-                self.stands_ms(now) >= if self.is_outdated { AWAY_MS } else { START_MS_MAX }
+    fn must_be_removed(&self, now: Timestamp) -> bool {
+        match self.history.status {
+            PodStatus::Unscheduled => self.is_outdated,
+            PodStatus::Starting => {
+                self.status_age_ms(now) >= if self.is_outdated { AWAY_MS } else { START_MS_MAX }
             }
-            Standing::Away => self.stands_ms(now) >= AWAY_MS,
-            Standing::Leaving => self.leases == 0 && self.stands_ms(now) >= AWAY_MS,
-            Standing::Draining => self.leases == 0,
-            Standing::Ended => true,
-            Standing::Ready | Standing::Held | Standing::Terminating => false,
+            PodStatus::Unavailable => self.status_age_ms(now) >= AWAY_MS,
+            PodStatus::Leaving => self.leases == 0 && self.status_age_ms(now) >= AWAY_MS,
+            PodStatus::Draining => self.leases == 0,
+            PodStatus::Ended => true,
+            PodStatus::Ready | PodStatus::Cordoned | PodStatus::Terminating => false,
         }
     }
 
     /// Takes the next step in removing the pod: drains its agent, or deletes the pod.
     fn end(&mut self, plan: &mut Plan) {
-        self.goes = true;
-        match self.known.standing {
-            Standing::Ready | Standing::Away | Standing::Leaving => {
+        self.is_being_removed = true;
+        match self.history.status {
+            PodStatus::Ready | PodStatus::Unavailable | PodStatus::Leaving => {
                 plan.drain.push(self.pod.name.clone());
             }
             _ => plan.delete.push(self.pod.name.clone()),
@@ -350,18 +360,18 @@ impl<'a> Member<'a> {
     }
 }
 
-fn count(members: &[&mut Member<'_>], now: Timestamp) -> Tally {
-    let mut tally = Tally::default();
+fn count(members: &[&mut PoolPod<'_>], now: Timestamp) -> PoolCounts {
+    let mut tally = PoolCounts::default();
     for member in members {
-        match member.known.standing {
-            Standing::Leaving | Standing::Terminating | Standing::Ended => (),
-            Standing::Held | Standing::Draining => tally.draining += 1,
-            _ if member.goes => tally.draining += 1,
-            Standing::Ready => tally.ready += 1,
-            Standing::Away => (tally.ready, tally.away) = (tally.ready + 1, tally.away + 1),
-            Standing::Unscheduled | Standing::Starting => {
+        match member.history.status {
+            PodStatus::Leaving | PodStatus::Terminating | PodStatus::Ended => (),
+            PodStatus::Cordoned | PodStatus::Draining => tally.draining += 1,
+            _ if member.is_being_removed => tally.draining += 1,
+            PodStatus::Ready => tally.ready += 1,
+            PodStatus::Unavailable => (tally.ready, tally.away) = (tally.ready + 1, tally.away + 1),
+            PodStatus::Unscheduled | PodStatus::Starting => {
                 tally.starting += 1;
-                let waits_ms = member.stands_ms(now);
+                let waits_ms = member.status_age_ms(now);
                 if tally.pending.as_ref().is_none_or(|(_, longest_ms)| waits_ms > *longest_ms) {
                     tally.pending = Some((member.pod.name.clone(), waits_ms));
                 }
@@ -372,7 +382,7 @@ fn count(members: &[&mut Member<'_>], now: Timestamp) -> Tally {
 }
 
 /// Computes the pool's desired size and the number of pods to create.
-fn size(pool: &Pool, wanted: Wanted, members: &[&mut Member<'_>], tally: &mut Tally) {
+fn size(pool: &Pool, wanted: Wanted, members: &[&mut PoolPod<'_>], tally: &mut PoolCounts) {
     let used = members.iter().filter(|member| member.serves() && member.is_used).count() as u32;
     let needed = used.saturating_add(wanted.new);
     let serving = tally.ready + tally.starting;
@@ -389,7 +399,7 @@ fn size(pool: &Pool, wanted: Wanted, members: &[&mut Member<'_>], tally: &mut Ta
 
 /// Returns the number of serving agents of older templates, and the number of serving or starting
 /// pods of the current template.
-fn by_template(members: &[&mut Member<'_>]) -> (usize, usize) {
+fn by_template(members: &[&mut PoolPod<'_>]) -> (usize, usize) {
     let serving = || members.iter().filter(|it| it.serves());
     let outdated = serving().filter(|it| it.is_outdated && it.agent.is_some());
     (outdated.count(), serving().filter(|it| !it.is_outdated).count())
@@ -397,52 +407,54 @@ fn by_template(members: &[&mut Member<'_>]) -> (usize, usize) {
 
 /// Whether one of the `waiting` pods has waited for `fallback_ms`, or Kubernetes has refused the
 /// pool's pods for that long.
-fn is_in_vain<'a>(
-    look: Look<'_>,
+fn is_growth_stalled<'a>(
+    input: PlanInput<'_>,
     pool: &Pool,
-    waiting: impl Iterator<Item = &'a Member<'a>>,
+    waiting: impl Iterator<Item = &'a PoolPod<'a>>,
 ) -> bool {
-    let mut tried = waiting.map(|it| it.known.since).chain(look.refused.get(&pool.name).copied());
-    tried.any(|since| look.now.since_ms(since) >= pool.fallback_ms)
+    let mut tried =
+        waiting.map(|it| it.history.since).chain(input.refused.get(&pool.name).copied());
+    tried.any(|since| input.now.since_ms(since) >= pool.fallback_ms)
 }
 
 /// Removes surplus pods and some pods of older templates, least busy first. Returns the name of the
 /// pod, if any, that is removed to make space for a template that has not produced an agent yet.
 fn shrink(
-    look: Look<'_>,
+    input: PlanInput<'_>,
     (pool, has_made_way): (&Pool, bool),
-    members: &mut [&mut Member<'_>],
-    tally: &Tally,
+    members: &mut [&mut PoolPod<'_>],
+    tally: &PoolCounts,
     plan: &mut Plan,
 ) -> Option<String> {
     members.sort_by_key(|it| (it.leases, it.is_used, it.agent.is_some(), !it.is_outdated));
-    let (now, mut serving, mut ready) = (look.now, tally.ready + tally.starting, tally.ready);
-    let held = members.iter().filter(|it| it.known.standing == Standing::Held).count() as u32;
+    let (now, mut serving, mut ready) = (input.now, tally.ready + tally.starting, tally.ready);
+    let held = members.iter().filter(|it| it.history.status == PodStatus::Cordoned).count() as u32;
     let mut missing = tally.starting + tally.create + tally.draining - held;
     let mut missing_max = ((serving + tally.draining) / REPLACED_ONE_IN).max(1);
     let (outdated, mut current) = by_template(members);
-    let (is_tried, mut makes_way) = (outdated > 0 && !members.iter().any(|it| it.is_proof()), None);
-    if is_tried {
+    let (is_template_unproven, mut makes_way) =
+        (outdated > 0 && !members.iter().any(|it| it.validates_template()), None);
+    if is_template_unproven {
         // A new agent that registered and then became unavailable does not replace an old agent.
-        let is_silent = |it: &Member<'_>| it.serves() && !it.is_outdated && it.agent.is_some();
+        let is_silent = |it: &PoolPod<'_>| it.serves() && !it.is_outdated && it.agent.is_some();
         let silent = members.iter().filter(|it| is_silent(it)).count() as u32;
         (ready, missing) = (ready - silent, missing + silent);
         // The desired size drops with each busy agent that is removed, so comparing against it
         // alone would never stop the removals.
         let has_one_to_spare = !has_made_way && ready > 1 && ready >= tally.wanted;
         let trials = members.iter().map(|it| &**it);
-        let trials = trials.filter(|it| it.known.standing == Standing::Unscheduled && it.serves());
-        missing_max = 1 + u32::from(has_one_to_spare && is_in_vain(look, pool, trials));
+        let trials = trials.filter(|it| it.history.status == PodStatus::Unscheduled && it.serves());
+        missing_max = 1 + u32::from(has_one_to_spare && is_growth_stalled(input, pool, trials));
     }
     for member in members.iter_mut().filter(|member| member.serves()) {
         // Keep a starting pod, because its agent may register at any moment.
-        if member.known.standing == Standing::Starting && !member.is_late(now) {
+        if member.history.status == PodStatus::Starting && !member.is_late(now) {
             continue;
         }
         // Keep the only pod of a new template, because the next plan would create it again.
         let is_trial = !member.is_outdated && outdated > 0 && current == 1;
         let is_idle =
-            !member.is_used && !is_trial && now.since_ms(member.known.needed) >= pool.idle_ms;
+            !member.is_used && !is_trial && now.since_ms(member.history.needed) >= pool.idle_ms;
         // Never remove a working agent in favor of a pod that may never get an agent.
         let there = if member.agent.is_some() { ready } else { serving };
         let is_surplus = there > pool.max || (there > tally.wanted && is_idle);
@@ -452,7 +464,7 @@ fn shrink(
             current -= usize::from(!member.is_outdated);
             ready = ready.saturating_sub(u32::from(member.agent.is_some()));
             missing += 1;
-            if is_tried && !is_surplus {
+            if is_template_unproven && !is_surplus {
                 makes_way = Some(member.pod.name.clone());
             }
         }
@@ -469,17 +481,17 @@ pub fn pool_of(name: &str) -> Option<&str> {
 }
 
 /// Pool agents whose pods no longer exist. They are retired so that no job waits for them.
-fn without_pods(look: Look<'_>) -> Vec<(AgentId, Incarnation)> {
-    let pods: BTreeSet<&String> = look.pods.iter().map(|pod| &pod.name).collect();
+fn without_pods(input: PlanInput<'_>) -> Vec<(AgentId, Incarnation)> {
+    let pods: BTreeSet<&String> = input.pods.iter().map(|pod| &pod.name).collect();
     let is_gone = |agent: &&Agent| {
         let name = &agent.definition.name;
         !agent.retired
             && pool_of(name) == Some(&agent.definition.pool)
             && !pods.contains(name)
-            && !look.answering.contains(&(agent.id, agent.incarnation))
-            && look.state.leases_of(agent.id).next().is_none()
+            && !input.available.contains(&(agent.id, agent.incarnation))
+            && input.state.leases_of(agent.id).next().is_none()
     };
-    look.state.agents().filter(is_gone).map(|agent| (agent.id, agent.incarnation)).collect()
+    input.state.agents().filter(is_gone).map(|agent| (agent.id, agent.incarnation)).collect()
 }
 
 impl Pool {

@@ -16,9 +16,10 @@ use steading_model::{
 };
 
 use crate::forges::{
-    Account, Check, EventEnd, EventKey, Fate, Move, NewEvent, NewRepository, Visit, Webhook,
+    Check, DeliveryResult, EventEnd, EventKey, ForgeAccount, HeadUpdate, NewEvent, NewRepository,
+    WebSession, Webhook,
 };
-use crate::hiring::{ForgeJob, ForgeRunner, Hire, NewBridge, Title};
+use crate::hiring::{EphemeralRunner, ForgeJob, ForgeRunner, NewBridge, RunnerTitle};
 use crate::signers::{Issuer, PublicKey, Rotation};
 use crate::tenancy::{NewValue, ProjectChange, ProjectKey, Rights, ValueKind};
 pub use parts::{
@@ -109,7 +110,7 @@ pub enum Proposal {
     },
     /// Fails queued jobs that no known agent could ever run. Other jobs in the list are skipped.
     /// See `State::unplaceable`.
-    GiveUp { jobs: Vec<JobId> },
+    FailUnplaceable { jobs: Vec<JobId> },
     /// Records, for display to users, that a result was rejected because its lease had ended.
     RecordStale { lease: Lease, outcome: Outcome },
     /// The agent returns leases whose jobs have not started. The jobs are queued again without
@@ -171,7 +172,7 @@ pub enum Proposal {
     ///
     /// If `held` is true, no job starts before [`Proposal::Resume`]. `age_ms` is the age of the old
     /// state.
-    FoundAnew { cluster_id: String, held: bool, age_ms: u64 },
+    RestoreCluster { cluster_id: String, held: bool, age_ms: u64 },
     /// Resumes a farm that was paused after a restore.
     Resume,
     /// Adds to the time for which each pool's slots were connected, in slot-milliseconds. Not
@@ -215,24 +216,30 @@ pub enum Proposal {
     /// and session.
     RemoveBridge { name: String },
     /// Stores the leader's forge session for a label, or removes it if `session` is `None`.
-    NoteSession { bridge: String, label: String, session: Option<Vec<u8>> },
+    SetBridgeSession { bridge: String, label: String, session: Option<Vec<u8>> },
     /// Admits `count` copies of a run that has one runner job. `hired` must equal
     /// `Bridge::provisioned`. A runner that has a registration takes over the label's session.
-    Hire { hire: Arc<Hire>, hired: u64, count: u32, run: Arc<NewRun>, job: Arc<NewJob> },
+    ProvisionRunners {
+        hire: Arc<EphemeralRunner>,
+        hired: u64,
+        count: u32,
+        run: Arc<NewRun>,
+        job: Arc<NewJob>,
+    },
     /// Records that a forge job is about to start under this lease. Only the first such proposal
     /// for a runner has an effect.
-    BeginHire { lease: Lease, job: Option<ForgeJob>, title: Option<Title> },
+    BeginRunnerJob { lease: Lease, job: Option<ForgeJob>, title: Option<RunnerTitle> },
     /// Removes the ephemeral runners of these finished runs, after they have been cleaned up on
     /// their forges.
-    SettleHires { runs: Vec<RunId> },
+    SettleRunners { runs: Vec<RunId> },
     /// Sets a forge account, or removes it if `account` is `None`.
-    SetAccount { name: String, account: Option<Account> },
+    SetAccount { name: String, account: Option<ForgeAccount> },
     /// Connects a repository to a project, so that its events start runs. `name` is `OWNER/NAME` in
     /// lower case.
     SetRepository { name: String, repository: NewRepository },
     /// Updates a repository's heads without starting runs. `is_all` is true if this completes the
     /// initial scan of the heads.
-    NoteHeads { repository: String, moves: Vec<Move>, is_all: bool },
+    UpdateHeads { repository: String, moves: Vec<HeadUpdate>, is_all: bool },
     /// Records a repository event. See `events::queue`.
     AddEvent { event: Arc<NewEvent>, request: Option<Request> },
     /// Approves an untrusted commit, or retries a failed event.
@@ -247,15 +254,18 @@ pub enum Proposal {
     /// includes the version that was sent.
     SettleReports { reports: Vec<(Check, u64)> },
     /// Creates a sign-in link for the web UI. `link` is the hash of the link's secret.
-    Invite { link: String, visit: Visit },
+    CreateSignInLink { link: String, visit: WebSession },
     /// Ends a web session or uses up a sign-in link. If `session` is set, the link is exchanged for
     /// a session with that hash.
-    EndVisit { hash: String, session: Option<String> },
+    EndWebSession { hash: String, session: Option<String> },
     /// Sets one of the project's outgoing webhooks, or removes it if `webhook` is `None`.
     SetWebhook { project: ProjectKey, name: String, webhook: Option<Webhook>, by: Principal },
     /// Records the results of a webhook's deliveries. Each delivery is identified by its number and
     /// its run.
-    SettleDeliveries { webhook: (ProjectId, String), settled: Vec<((u64, RunId), Option<Fate>)> },
+    SettleDeliveries {
+        webhook: (ProjectId, String),
+        settled: Vec<((u64, RunId), Option<DeliveryResult>)>,
+    },
     /// A change to environments, approvals, releases or rollouts.
     Promotion { change: Arc<Promotion> },
 }
@@ -279,7 +289,7 @@ variants! { Proposal {
     14 = RetireRuns { runs },
     121 = DeleteRun { run, manifest, by },
     40 = RetryRun { run, request, revision, again, concurrency },
-    41 = GiveUp { jobs },
+    41 = FailUnplaceable { jobs },
     42 = RecordStale { lease, outcome },
     20 = SetFeatureLevel { level },
     21 = CompareChain { index, chain },
@@ -298,7 +308,7 @@ variants! { Proposal {
     51 = CordonAgent { name, cordoned },
     52 = DrainAgent { name, request, deadline_ms },
     53 = RemoveAgent { name },
-    60 = FoundAnew { cluster_id, held, age_ms },
+    60 = RestoreCluster { cluster_id, held, age_ms },
     62 = Resume,
     61 = RecordSlots { slot_ms_by_pool },
     77 = AddSigningKey { public, sealed, rotation },
@@ -314,21 +324,21 @@ variants! { Proposal {
     76 = LiftQuarantine { agent },
     80 = SetBridge { name, bridge, runner },
     81 = RemoveBridge { name },
-    82 = NoteSession { bridge, label, session },
-    83 = Hire { hire, hired, count, run, job },
+    82 = SetBridgeSession { bridge, label, session },
+    83 = ProvisionRunners { hire, hired, count, run, job },
     110 = Promotion { change },
-    84 = BeginHire { lease, job, title },
-    85 = SettleHires { runs },
+    84 = BeginRunnerJob { lease, job, title },
+    85 = SettleRunners { runs },
     90 = SetAccount { name, account },
     91 = SetRepository { name, repository },
-    92 = NoteHeads { repository, moves, is_all },
+    92 = UpdateHeads { repository, moves, is_all },
     93 = AddEvent { event, request },
     94 = ApproveEvent { event, by },
     95 = ImportEvent { event, after, run, job },
     96 = EndEvent { event, after, end },
     97 = SettleReports { reports },
-    98 = Invite { link, visit },
-    99 = EndVisit { hash, session },
+    98 = CreateSignInLink { link, visit },
+    99 = EndWebSession { hash, session },
         100 = SetWebhook { project, name, webhook, by },
         101 = SettleDeliveries { webhook, settled },
 } }

@@ -8,8 +8,8 @@ use steading_model::{Principal, Timestamp};
 
 use crate::effect::Rejection;
 use crate::level::LEVEL_THIRD;
-use crate::limits::{QUARANTINES_MAX, at_most, one_more};
-use crate::state::{State, Turn};
+use crate::limits::{QUARANTINES_MAX, at_most, check_capacity};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::Quarantine;
 
 impl State {
@@ -32,7 +32,7 @@ impl State {
     /// later.
     pub(crate) fn quarantine_agent(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         agent: &String,
         since: Timestamp,
         by: Principal,
@@ -41,13 +41,13 @@ impl State {
         at_most("length of the agent name", agent.len(), NAME_BYTES_MAX)?;
         // A quarantine that starts in the future would let the agent write valid entries until
         // then.
-        let since = since.min(turn.now);
+        let since = since.min(ctx.now);
         match self.quarantine(agent) {
             Some(known) if known.since <= since => return Ok(()),
             Some(_) => (),
-            None => one_more("quarantines", self.quarantines.len(), QUARANTINES_MAX)?,
+            None => check_capacity("quarantines", self.quarantines.len(), QUARANTINES_MAX)?,
         }
-        self.quarantines.put(agent, Quarantine { since, by, at: turn.now });
+        self.quarantines.put(agent, Quarantine { since, by, at: ctx.now });
         Ok(())
     }
 

@@ -14,7 +14,7 @@ use crate::state::State;
 
 impl State {
     /// The jobs that are waiting for another job to execute the same cached step.
-    pub fn jobs_that_share(&self) -> impl Iterator<Item = &Job> {
+    pub fn jobs_waiting_for_claims(&self) -> impl Iterator<Item = &Job> {
         self.waiters.iter().filter_map(|(_, waiter)| self.leased_job(waiter.lease))
     }
 
@@ -68,7 +68,7 @@ impl State {
     /// # Errors
     ///
     /// Returns [`Rejection::RequestBodyDiffers`] if the earlier request had a different body.
-    pub fn answered(
+    pub fn remembered_response(
         &self,
         now: Timestamp,
         request: (ProjectName, Principal, RequestId),
@@ -213,7 +213,8 @@ impl State {
         max: usize,
         ended_by: Timestamp,
     ) -> Vec<RunId> {
-        let finished = self.runs_not_kept(keep.min(FINISHED_RUNS_MAX), max, ended_by).into_iter();
+        let finished =
+            self.runs_beyond_retention(keep.min(FINISHED_RUNS_MAX), max, ended_by).into_iter();
         let abandoned = self.index.unsealed.iter().map(|(_, run)| *run);
         let abandoned = abandoned.take_while(|run| self.is_abandoned(self.now(), *run));
         finished.chain(abandoned).take(max).collect()

@@ -19,10 +19,10 @@ use steading_model::{AgentId, Epoch, Incarnation, JobId, Role, RunId, Timestamp}
 use crate::effect::{Effect, Rejection};
 use crate::identity::subject;
 use crate::level::LEVEL_THIRD;
-use crate::members::Enrolled;
+use crate::members::EnrolledMember;
 use crate::proposal::Lease;
 use crate::rows::{Agent, Job};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 use crate::table::{Row, Table};
 
 /// The minimum jump of run IDs, agent IDs and incarnations in a restore. It exceeds what any
@@ -47,19 +47,19 @@ impl State {
     /// The old cluster's coordinators, certificates and tokens become invalid, but denied names
     /// stay denied. Running jobs are queued again if they are safe to repeat, without counting the
     /// attempt.
-    pub(crate) fn found_anew(
+    pub(crate) fn restore_cluster(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         cluster: &str,
         held: bool,
         age_ms: u64,
     ) -> Result<(), Rejection> {
         // Do not pause below level 3. An older version would ignore the pause, and such a farm has
         // no project secrets to protect.
-        self.meta.held |= held && self.is_at(LEVEL_THIRD);
+        self.meta.paused |= held && self.is_at(LEVEL_THIRD);
         let more = age_ms.min(AGE_MS_MAX) * EPOCHS_PER_MS;
         let (epochs, runs) = (EPOCHS_GAP + more, RUNS_GAP + more / (EPOCHS_GAP / RUNS_GAP));
-        turn.version += epochs;
+        ctx.version += epochs;
         let counters = &mut self.meta.counters;
         counters.run = RunId::from_counter(counters.run.counter() + runs);
         counters.agent = AgentId::from_counter(counters.agent.counter() + runs);
@@ -70,29 +70,29 @@ impl State {
         counters.job = JobId::from_counter(counters.job.counter() + epochs);
         counters.epoch = Epoch::from_counter(counters.epoch.counter() + epochs);
 
-        self.doubt_hires();
+        self.mark_runners_started();
         if held {
-            self.doubt_events(turn);
+            self.stop_events_after_restore(ctx);
         }
-        self.skip_event_numbers(turn, runs);
+        self.skip_event_numbers(ctx, runs);
         let leases: Vec<Lease> = self.leased().filter_map(Job::lease).collect();
         for lease in leases {
-            self.end_with_its_group(turn, lease);
+            self.end_lease_after_restore(ctx, lease);
         }
-        self.doubt_deploys(turn, runs);
+        self.stop_deploys_after_restore(ctx, runs);
         let agents: Vec<Agent> = self.agents().cloned().collect();
         for agent in agents {
             let incarnation = Incarnation::from_counter(agent.incarnation.counter() + runs);
-            let (id, version) = (agent.id, turn.version);
+            let (id, version) = (agent.id, ctx.version);
             self.set_agent(id, Some(Agent { retired: true, incarnation, version, ..agent }));
         }
         clear(&mut self.replicas);
         clear(&mut self.authorities);
         clear(&mut self.tokens);
-        clear(&mut self.visits);
+        clear(&mut self.web_sessions);
         // An issuer may have been removed or denied since the backup.
         clear(&mut self.issuers);
-        self.forget_members();
+        self.reset_members();
         // Denied names stay denied under any CA. This proposal is never replayed from a log, so the
         // behavior needs no feature level.
         let is_name = |who: &str| {
@@ -106,36 +106,37 @@ impl State {
         // have seen a later state.
         let open: Vec<RunId> = self.open_runs().map(|run| run.id).collect();
         for run in open {
-            self.edit_run(turn, run, |_| ());
+            self.edit_run(ctx, run, |_| ());
             let jobs: Vec<JobId> = self.job_ids(run).collect();
             for job in jobs {
-                self.edit_job(turn, job, |_| ());
+                self.edit_job(ctx, job, |_| ());
             }
-            turn.effects.push(Effect::RunChanged { run });
+            ctx.effects.push(Effect::RunChanged { run });
         }
-        turn.dispatch = true;
+        ctx.dispatch = true;
         Ok(())
     }
 
     /// Whether the farm is paused after a restore. No job starts until an admin resumes the farm,
     /// because the restore may be only a drill and jobs can deploy.
-    pub const fn is_held(&self) -> bool {
-        self.meta.held
+    pub const fn is_paused(&self) -> bool {
+        self.meta.paused
     }
 
-    pub(crate) fn resume(&mut self, turn: &mut Turn) -> Result<(), Rejection> {
+    pub(crate) fn resume(&mut self, ctx: &mut ApplyContext) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
-        (self.meta.held, turn.dispatch) = (false, true);
+        (self.meta.paused, ctx.dispatch) = (false, true);
         Ok(())
     }
 
     /// Removes all members except those whose names have grants. The original key of such a member
     /// can reclaim its name with any join token.
-    fn forget_members(&mut self) {
-        let members = self.members.iter().map(|(who, row)| (who.clone(), Enrolled::clone(row)));
+    fn reset_members(&mut self) {
+        let members =
+            self.members.iter().map(|(who, row)| (who.clone(), EnrolledMember::clone(row)));
         for (who, row) in members.collect::<Vec<_>>() {
             let stays = self.is_granted(&who) && !self.is_denied(&who);
-            let row = Enrolled { until: Timestamp::default(), ..row };
+            let row = EnrolledMember { until: Timestamp::default(), ..row };
             self.members.set(&who, stays.then(|| Arc::new(row)));
         }
     }

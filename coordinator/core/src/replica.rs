@@ -9,9 +9,9 @@ use steading_model::limits::NAME_BYTES_MAX;
 
 use crate::effect::Rejection;
 use crate::level::{LEVEL_FIRST, LEVEL_FOURTEENTH, LEVEL_THIRD};
-use crate::limits::{REPLICAS_MAX, at_most, one_more};
+use crate::limits::{REPLICAS_MAX, at_most, check_capacity};
 use crate::members::Replica;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// The replica ID of the coordinator that founds a cluster. No other coordinator is ever admitted
 /// under this ID.
@@ -33,24 +33,24 @@ impl State {
 
     /// The highest feature level that all replicas support. `None` if no replica is registered, as
     /// with a single coordinator that has no network address.
-    pub fn feature_level_known(&self) -> Option<u32> {
-        self.present().map(|replica| replica.level).min()
+    pub fn supported_feature_level(&self) -> Option<u32> {
+        self.active_replicas().map(|replica| replica.level).min()
     }
 
     /// The higher feature level that all replicas now support, and the time at which the last older
     /// replica was upgraded or removed. `None` for a new cluster, which has no earlier version to
     /// roll back to.
     pub fn pending_upgrade(&self) -> Option<(u32, Timestamp)> {
-        let known = self.feature_level_known().filter(|known| *known > self.feature_level())?;
+        let known = self.supported_feature_level().filter(|known| *known > self.feature_level())?;
         Some((known, self.meta.upgraded?))
     }
 
     /// Whether all replicas compute the hash chain in the same way, from the viewpoint of
     /// `replica`, whose version supports `level`. False while the replica's own row still shows its
     /// previous version.
-    pub fn chain_is_common(&self, replica: u64, level: u32) -> bool {
+    pub fn is_chain_comparable(&self, replica: u64, level: u32) -> bool {
         let told = self.replica(replica).is_none_or(|row| row.level == level);
-        told && self.is_of_one_version()
+        told && self.all_replicas_at_level()
     }
 
     /// The number of proposals that had been applied when the hash chain last restarted.
@@ -58,34 +58,38 @@ impl State {
         self.meta.chain_from
     }
 
-    pub(crate) fn is_of_one_version(&self) -> bool {
-        self.present().all(|replica| replica.level == self.feature_level())
+    pub(crate) fn all_replicas_at_level(&self) -> bool {
+        self.active_replicas().all(|replica| replica.level == self.feature_level())
     }
 
-    pub(crate) const fn begin_chain(&mut self) {
+    pub(crate) const fn restart_chain(&mut self) {
         (self.meta.chain, self.meta.chain_from) = ([0; 32], self.meta.applied);
     }
 
-    fn present(&self) -> impl Iterator<Item = &Replica> {
+    fn active_replicas(&self) -> impl Iterator<Item = &Replica> {
         self.replicas().filter(|replica| !replica.removed)
     }
 
     /// Raises the feature level, which every coordinator must support, and migrates the rows.
-    pub(crate) fn set_feature_level(&mut self, turn: &Turn, level: u32) -> Result<(), Rejection> {
-        let known = self.feature_level_known().unwrap_or(u32::MAX);
+    pub(crate) fn set_feature_level(
+        &mut self,
+        ctx: &ApplyContext,
+        level: u32,
+    ) -> Result<(), Rejection> {
+        let known = self.supported_feature_level().unwrap_or(u32::MAX);
         if level <= self.feature_level() || (level > known && !has_bug!(RaiseLevelEarly)) {
             return Err(Rejection::FeatureLevel { level, current: self.feature_level() });
         }
         let newly_reached = self.feature_level() + 1..=level;
         self.meta.level = level;
         if newly_reached.contains(&LEVEL_THIRD) {
-            self.begin_projects(turn);
+            self.migrate_to_projects(ctx);
         }
         if newly_reached.contains(&LEVEL_FOURTEENTH) {
             self.stop_sharing_results();
         }
         self.meta.upgraded.take_if(|_| level == known);
-        self.begin_chain();
+        self.restart_chain();
         Ok(())
     }
 
@@ -126,7 +130,7 @@ impl State {
     /// and level are updated.
     pub(crate) fn admit_replica(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         storage_id: String,
         endpoint: String,
         level: u32,
@@ -134,12 +138,12 @@ impl State {
         check_replica(&storage_id, &endpoint)?;
         self.check_replica_level(level)?;
         if let Some(known) = self.replica_by_storage(&storage_id) {
-            return self.update_replica(turn, known.id, storage_id, endpoint, level);
+            return self.update_replica(ctx, known.id, storage_id, endpoint, level);
         }
-        self.make_room_for_a_replica()?;
+        self.evict_replica_if_full()?;
         let id = self.meta.counters.replica.max(FOUNDER) + 1;
         self.meta.counters.replica = id;
-        self.put_replica(turn, id, storage_id, endpoint, level);
+        self.put_replica(ctx, id, storage_id, endpoint, level);
         Ok(())
     }
 
@@ -147,7 +151,7 @@ impl State {
     /// founder, or for a coordinator that continues a cluster alone.
     pub(crate) fn update_replica(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         id: u64,
         storage_id: String,
         endpoint: String,
@@ -163,8 +167,8 @@ impl State {
             // Every coordinator proposes this at startup, so write the row only if it changes.
             Some(known) if known.endpoint == endpoint && known.level == level => return Ok(()),
             Some(known) => {
-                let row = Replica { endpoint, level, version: turn.version, ..known.clone() };
-                self.set_replica(turn, row);
+                let row = Replica { endpoint, level, version: ctx.version, ..known.clone() };
+                self.set_replica(ctx, row);
             }
             // Reject an ID that was never issued, so that a caller cannot choose the counter's
             // value.
@@ -172,9 +176,9 @@ impl State {
                 return Err(Rejection::ReplicaUnknown);
             }
             None => {
-                self.make_room_for_a_replica()?;
+                self.evict_replica_if_full()?;
                 self.meta.counters.replica = self.meta.counters.replica.max(id);
-                self.put_replica(turn, id, storage_id, endpoint, level);
+                self.put_replica(ctx, id, storage_id, endpoint, level);
             }
         }
         Ok(())
@@ -182,7 +186,7 @@ impl State {
 
     pub(crate) fn remove_replica(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         id: u64,
         force: bool,
     ) -> Result<(), Rejection> {
@@ -192,31 +196,32 @@ impl State {
             return Err(Rejection::ReplicaLast);
         }
         let forced = known.forced || force;
-        let row = Replica { removed: true, forced, version: turn.version, ..known.clone() };
-        self.retire_authority(turn, &row.storage_id);
-        self.set_replica(turn, row);
+        let row = Replica { removed: true, forced, version: ctx.version, ..known.clone() };
+        self.retire_authority(ctx, &row.storage_id);
+        self.set_replica(ctx, row);
         Ok(())
     }
 
-    fn set_replica(&mut self, turn: &Turn, row: Replica) {
-        let (was_of_one_version, knew) = (self.is_of_one_version(), self.feature_level_known());
+    fn set_replica(&mut self, ctx: &ApplyContext, row: Replica) {
+        let (was_of_one_version, knew) =
+            (self.all_replicas_at_level(), self.supported_feature_level());
         let id = row.id;
         self.replicas.put(&id, row);
-        let knows = self.feature_level_known();
+        let knows = self.supported_feature_level();
         if knows != knew {
             let is_upgrade = knew.is_some() && knows > Some(self.feature_level());
-            self.meta.upgraded = is_upgrade.then_some(turn.now);
+            self.meta.upgraded = is_upgrade.then_some(ctx.now);
         }
         // Restart the chain once the last replica of another version is gone. Hashes that it
         // computed or sent to others are not comparable.
-        if !was_of_one_version && self.is_of_one_version() {
-            self.begin_chain();
+        if !was_of_one_version && self.all_replicas_at_level() {
+            self.restart_chain();
         }
     }
 
     fn put_replica(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         id: u64,
         storage_id: String,
         endpoint: String,
@@ -227,16 +232,16 @@ impl State {
             storage_id,
             endpoint,
             level,
-            admitted: turn.now,
+            admitted: ctx.now,
             removed: false,
             forced: false,
-            version: turn.version,
+            version: ctx.version,
         };
-        self.set_replica(turn, row);
+        self.set_replica(ctx, row);
     }
 
     /// If the replicas table is full, evicts the replica that was removed longest ago.
-    fn make_room_for_a_replica(&mut self) -> Result<(), Rejection> {
+    fn evict_replica_if_full(&mut self) -> Result<(), Rejection> {
         if self.replicas.len() < REPLICAS_MAX {
             return Ok(());
         }
@@ -247,7 +252,7 @@ impl State {
                 self.replicas.set(&id, None);
                 Ok(())
             }
-            None => one_more("coordinators", self.replicas.len(), REPLICAS_MAX),
+            None => check_capacity("coordinators", self.replicas.len(), REPLICAS_MAX),
         }
     }
 }

@@ -21,35 +21,35 @@ use crate::limits::at_most;
 use crate::proposal::{Concurrency, NewRun, Request};
 use crate::rows::{Job, JobCounts, JobStatus, Matrix};
 use crate::run::check_size;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 impl State {
     pub(crate) fn retry_run(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         id: RunId,
         request: &Request,
         revision: u32,
         again: &[String],
         concurrency: Option<Option<Concurrency>>,
     ) -> Result<(), Rejection> {
-        if self.repeated(turn.now, request)?.is_some() {
+        if self.duplicate_request(ctx.now, request)?.is_some() {
             return Ok(());
         }
         at_most("number of jobs to retry", again.len(), JOBS_PER_RUN_MAX)?;
         let run = self.run(id).ok_or(Rejection::RunUnknown)?;
-        if run.definition.is_hired() {
-            return Err(Rejection::RunHired);
+        if run.definition.is_ephemeral_runner() {
+            return Err(Rejection::RunIsEphemeralRunner);
         }
         if !run.has_ended() {
-            return Err(Rejection::RunGoesOn);
+            return Err(Rejection::RunInProgress);
         }
         if run.revision != revision {
             return Err(Rejection::PlanRevision { given: revision, current: run.revision });
         }
         let again: BTreeSet<&String> = again.iter().collect();
         let is_again = |job: &Job| again.contains(&job.definition.key);
-        let (mut forgotten, mut queued) = (Vec::new(), Vec::new());
+        let (mut replanned, mut queued) = (Vec::new(), Vec::new());
         for job in self.jobs_of(id) {
             let failed = job.outcome().is_some_and(|outcome| {
                 matches!(outcome.conclusion, Conclusion::Failure | Conclusion::Cancelled)
@@ -57,12 +57,12 @@ impl State {
             // A job without a specification failed during planning, so it must be planned again.
             let has_spec = job.definition.spec.size > 0;
             if is_again(job) || (failed && !has_spec) {
-                forgotten.push(job.id);
+                replanned.push(job.id);
             } else if failed {
                 queued.push(job.id);
             }
         }
-        let nothing = forgotten.is_empty() && queued.is_empty();
+        let nothing = replanned.is_empty() && queued.is_empty();
         if nothing && run.conclusion == Some(Conclusion::Success) {
             return Err(Rejection::NothingToRetry);
         }
@@ -81,7 +81,7 @@ impl State {
         {
             return Err(Rejection::VouchLost);
         }
-        self.check_room_in_queue(project, run.definition.trust())?;
+        self.check_queue_limit(project, run.definition.trust())?;
         let mut definition = Arc::clone(&run.definition);
         if let Some(concurrency) = concurrency {
             definition = Arc::new(NewRun { concurrency, ..NewRun::clone(&definition) });
@@ -89,18 +89,18 @@ impl State {
         }
         let retried_by =
             Some(request.principal.clone()).filter(|it| it != by && self.is_at(LEVEL_ELEVENTH));
-        self.remember(turn.now, request, id)?;
+        self.remember_request(ctx.now, request, id)?;
         // A finished run is in no concurrency group, so its group can safely be changed here.
-        self.edit_run(turn, id, |run| (run.definition, run.retried_by) = (definition, retried_by));
-        self.reopen(turn, id);
-        self.report_again(turn, id);
-        self.forget_jobs(turn, id, &forgotten);
+        self.edit_run(ctx, id, |run| (run.definition, run.retried_by) = (definition, retried_by));
+        self.reopen(ctx, id);
+        self.requeue_run_status(ctx, id);
+        self.remove_jobs_for_replan(ctx, id, &replanned);
         // Recompute the fairness penalties, because only the retried jobs are queued now.
         let takes_turns = self.is_at(LEVEL_SECOND);
         for (ahead, job) in (0..).zip(&queued) {
-            self.queue_again(turn, *job, if takes_turns { ahead } else { 0 });
+            self.queue_again(ctx, *job, if takes_turns { ahead } else { 0 });
         }
-        self.count_anew(turn, id);
+        self.recount_jobs(ctx, id);
         for job in queued {
             // Each deployment needs new approvals. Skip jobs that are no longer queued, because
             // refusing one request can cancel the rest of its matrix.
@@ -108,22 +108,22 @@ impl State {
                 self.deploy(job).filter(|_| self.job(job).is_some_and(Job::is_queued))
             {
                 self.open_request(
-                    turn,
+                    ctx,
                     job,
                     Arc::clone(&deploy.definition),
                     Some(&request.principal),
                 );
             }
         }
-        self.start_run(turn, id);
-        turn.dispatch = true;
+        self.start_run(ctx, id);
+        ctx.dispatch = true;
         Ok(())
     }
 
-    fn reopen(&mut self, turn: &Turn, id: RunId) {
-        let retried = self.is_at(LEVEL_SIXTH).then_some(turn.now);
-        self.edit_run(turn, id, |run| {
-            (run.retried, run.doubted) = (retried, false);
+    fn reopen(&mut self, ctx: &ApplyContext, id: RunId) {
+        let retried = self.is_at(LEVEL_SIXTH).then_some(ctx.now);
+        self.edit_run(ctx, id, |run| {
+            (run.retried, run.predates_restore) = (retried, false);
             run.conclusion = None;
             run.finished = Timestamp::default();
             run.cancel = None;
@@ -145,17 +145,17 @@ impl State {
 
     /// Removes jobs that will be planned again. Their artifacts stay until their successors replace
     /// them, because a successor may need an artifact that its predecessor overwrote.
-    fn forget_jobs(&mut self, turn: &Turn, id: RunId, jobs: &[JobId]) {
+    fn remove_jobs_for_replan(&mut self, ctx: &ApplyContext, id: RunId, jobs: &[JobId]) {
         if !self.is_at(LEVEL_SECOND) {
             let artifacts = self.artifacts_of(id).filter(|(_, row)| jobs.contains(&row.job));
             self.artifacts.remove_all(artifacts.map(|(name, _)| (id, name.to_owned())).collect());
         }
         if self.is_at(LEVEL_SIXTH) {
-            self.set_aside(turn, id, jobs);
+            self.set_aside(ctx, id, jobs);
             self.replace_releases_of(id, jobs);
         }
         for job in jobs {
-            self.forget_job(turn, *job);
+            self.remove_job(ctx, *job);
         }
     }
 
@@ -171,11 +171,11 @@ impl State {
         self.run(id).filter(|_| self.is_at(LEVEL_NINTH)).map(|run| run.retries + 1)
     }
 
-    fn queue_again(&mut self, turn: &Turn, id: JobId, ahead: u32) {
-        self.remember_last_attempt(turn, id);
+    fn queue_again(&mut self, ctx: &ApplyContext, id: JobId, ahead: u32) {
+        self.remember_last_attempt(ctx, id);
         let deploys = self.deploy(id).is_some();
         let run_attempt = self.job(id).and_then(|job| self.run_attempt(job.run));
-        self.edit_job(turn, id, |job| {
+        self.edit_job(ctx, id, |job| {
             job.status = JobStatus::Queued;
             job.waits = job.definition.concurrency.is_some() || deploys;
             if deploys {
@@ -185,15 +185,15 @@ impl State {
             job.user_retries = 0;
             job.preemptions = 0;
             job.avoid_pool = None;
-            job.ahead = ahead;
+            job.fairness_penalty = ahead;
             job.run_attempt = run_attempt;
-            job.queued = turn.now;
+            job.queued = ctx.now;
             job.finished = Timestamp::default();
         });
     }
 
     /// Recomputes the counters of a reopened run. None of the run's jobs may be leased.
-    fn count_anew(&mut self, turn: &Turn, id: RunId) {
+    fn recount_jobs(&mut self, ctx: &ApplyContext, id: RunId) {
         let mut counts = JobCounts::default();
         let mut steps = StepCounts::default();
         let mut needed_ended = 0;
@@ -205,7 +205,7 @@ impl State {
             steps = steps.plus(outcome.counts);
         }
         let artifacts = u32::try_from(self.artifacts_of(id).count()).unwrap_or(u32::MAX);
-        self.edit_run(turn, id, |run| {
+        self.edit_run(ctx, id, |run| {
             run.counts = counts;
             run.steps = steps;
             run.needed_ended = needed_ended;

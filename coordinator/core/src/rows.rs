@@ -56,7 +56,7 @@ pub struct Run {
     pub retried: Option<Timestamp>,
     /// Whether the run was in progress when the farm was restored, and has not been retried since.
     /// The old cluster may have finished this run and later runs.
-    pub doubted: bool,
+    pub predates_restore: bool,
     /// The user who last retried the run, if different from the submitter. Not recorded below
     /// feature level 11.
     pub retried_by: Option<Principal>,
@@ -65,7 +65,7 @@ pub struct Run {
 record! { Run {
     id, definition, sealed, complete, revision, needed_planned, needed_ended, cancel, counts,
     steps, artifacts, conclusion, created, finished, version, stalled, waits, replan,
-    retries, retried, doubted, retried_by,
+    retries, retried, predates_restore, retried_by,
 } }
 
 impl Run {
@@ -198,7 +198,7 @@ pub struct Job {
     pub waits: bool,
     /// The fairness penalty: the number of the run's unfinished jobs when this job was added or
     /// retried. The penalty lets runs take turns, and is cleared once the job is leased.
-    pub ahead: u32,
+    pub fairness_penalty: u32,
     /// The attempt of the run, from 1, in which the job was added or last retried. Not recorded
     /// below feature level 9.
     pub run_attempt: Option<u32>,
@@ -208,7 +208,7 @@ pub struct Job {
 
 record! { Job {
     id, run, definition, priority, status, attempts, infrastructure_retries, agent, queued,
-    started, finished, version, user_retries, preemptions, avoid_pool, waits, ahead, run_attempt;
+    started, finished, version, user_retries, preemptions, avoid_pool, waits, fairness_penalty, run_attempt;
     began_side_effects,
 } }
 
@@ -297,7 +297,7 @@ pub struct Agent {
     pub drain: Option<Drain>,
     /// When the agent's machine will shut down, as announced by the agent. Zero if no shutdown was
     /// announced.
-    pub leaves: Timestamp,
+    pub shutdown_at: Timestamp,
     /// Whether the agent was removed permanently.
     pub removed: bool,
     /// The start IDs of recent earlier incarnations, oldest first.
@@ -308,7 +308,7 @@ pub struct Agent {
 }
 
 record! { Agent {
-    id, definition, incarnation, retired, registered, version, cordoned, drain, leaves, removed,
+    id, definition, incarnation, retired, registered, version, cordoned, drain, shutdown_at, removed,
     earlier_starts; project
 } }
 
@@ -320,7 +320,7 @@ impl Agent {
 
     /// Whether the agent may be assigned new jobs.
     pub fn takes_work(&self) -> bool {
-        let leaves = self.leaves > Timestamp::default();
+        let leaves = self.shutdown_at > Timestamp::default();
         !self.retired && !self.cordoned && self.drain.is_none() && !leaves && !self.removed
     }
 }
@@ -367,14 +367,14 @@ pub(crate) type RequestKey = (ProjectName, Principal, RequestId);
 
 /// A client request that has been applied, and the run that it resulted in.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Answered {
+pub(crate) struct AppliedRequest {
     /// Digest of the request's body.
     pub(crate) body: Digest,
     pub(crate) run: RunId,
     pub(crate) at: Timestamp,
 }
 
-record! { Answered { body, run, at } }
+record! { AppliedRequest { body, run, at } }
 
 /// A named output of a run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -445,18 +445,18 @@ pub struct EndedAttempt {
 record! { EndedAttempt { agent, class, message, started, ended, result } }
 
 /// Identifies a superseded job by its run, its key and its former ID.
-pub(crate) type AsideKey = (RunId, String, JobId);
+pub(crate) type SupersededKey = (RunId, String, JobId);
 
 /// The remains of a job that a retry plans again.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct SetAside {
+pub(crate) struct SupersededJob {
     /// `None` if the job had no specification.
     pub(crate) name: Option<String>,
     /// By attempt number, always including the last attempt. Empty if the job failed without one.
     pub(crate) attempts: BTreeMap<u64, EndedAttempt>,
 }
 
-record! { SetAside { name, attempts } }
+record! { SupersededJob { name, attempts } }
 
 /// A summary of a job's results that were rejected because their lease had ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use steading_model::codec::Encode;
 use steading_model::limits::{
     CANCEL_REASON_BYTES_MAX, JOBS_PER_PROPOSAL_MAX, REQUEST_ID_TTL_MS, RUN_DEFINITION_BYTES_MAX,
-    RUNS_PER_RETIREMENT_MAX, head,
+    RUNS_PER_RETIREMENT_MAX, truncate_utf8,
 };
 use steading_model::{Conclusion, JobId, Principal, RunId, StepCounts, Timestamp};
 
@@ -14,56 +14,64 @@ use crate::effect::{Effect, Rejection};
 use crate::level::{LEVEL_EIGHTH, LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::{JOBS_PER_RUN_MAX, REQUESTS_FORGOTTEN_MAX, ROWS_PER_RETIREMENT_MAX, at_most};
 use crate::proposal::{NewJob, NewRun, Request};
-use crate::rows::{Answered, Cancel, Job, JobCounts, Member, Run};
-use crate::state::{State, Step, Turn};
+use crate::rows::{AppliedRequest, Cancel, Job, JobCounts, Member, Run};
+use crate::state::{ApplyContext, GroupStep, State};
 
 impl State {
     pub(crate) fn admit_run(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         run: NewRun,
         jobs: Vec<NewJob>,
         sealed: bool,
         complete: bool,
     ) -> Result<(), Rejection> {
-        if let Some(run) = self.repeated(turn.now, &run.request)? {
-            turn.effects.push(Effect::Admitted { run, repeated: true });
+        if let Some(run) = self.duplicate_request(ctx.now, &run.request)? {
+            ctx.effects.push(Effect::Admitted { run, repeated: true });
             return Ok(());
         }
         let id = self.meta.counters.run.next();
-        if self.is_at(LEVEL_EIGHTH) && jobs.iter().any(|job| job.goes_back) {
+        if self.is_at(LEVEL_EIGHTH) && jobs.iter().any(|job| job.is_rollback) {
             // Exempt rollbacks from the project's limits. Any submitter can exhaust those limits,
             // and only an admin can raise them.
-            self.check_run_of_any_project(turn, &run)?;
-            self.remember_within(turn.now, &run.request, id, false)?;
+            self.check_run_except_project_limits(ctx, &run)?;
+            self.store_request_id(ctx.now, &run.request, id, false)?;
         } else {
-            self.check_new_run(turn, &run)?;
-            self.remember(turn.now, &run.request, id)?;
+            self.check_new_run(ctx, &run)?;
+            self.remember_request(ctx.now, &run.request, id)?;
         }
-        self.begin_run(turn, run, jobs, (sealed, complete)).map(drop)
+        self.begin_run(ctx, run, jobs, (sealed, complete)).map(drop)
     }
 
-    pub(crate) fn check_new_run(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
-        self.check_run_of_any_project(turn, run)?;
-        self.check_room_in_queue(&run.request.project, run.trust())
+    pub(crate) fn check_new_run(
+        &mut self,
+        ctx: &ApplyContext,
+        run: &NewRun,
+    ) -> Result<(), Rejection> {
+        self.check_run_except_project_limits(ctx, run)?;
+        self.check_queue_limit(&run.request.project, run.trust())
     }
 
-    fn check_run_of_any_project(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
+    fn check_run_except_project_limits(
+        &mut self,
+        ctx: &ApplyContext,
+        run: &NewRun,
+    ) -> Result<(), Rejection> {
         check_size(run)?;
-        self.check_room_for_run(&run.request.principal)?;
-        self.check_tenancy(turn, run)
+        self.check_run_quota(&run.request.principal)?;
+        self.check_tenancy(ctx, run)
     }
 
     pub(crate) fn begin_run(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         run: NewRun,
         jobs: Vec<NewJob>,
         (sealed, complete): (bool, bool),
     ) -> Result<RunId, Rejection> {
         let id = self.meta.counters.run.next();
         self.meta.counters.run = id;
-        turn.effects.push(Effect::Admitted { run: id, repeated: false });
+        ctx.effects.push(Effect::Admitted { run: id, repeated: false });
         let waits = run.concurrency.is_some();
         let row = Run {
             id,
@@ -78,28 +86,28 @@ impl State {
             steps: StepCounts::default(),
             artifacts: 0,
             conclusion: None,
-            created: turn.now,
+            created: ctx.now,
             finished: Timestamp::default(),
-            version: turn.version,
+            version: ctx.version,
             stalled: false,
             waits,
             replan: false,
             retries: 0,
             retried: None,
-            doubted: false,
+            predates_restore: false,
             retried_by: None,
         };
-        self.set_run(turn, id, Some(row));
-        self.add_jobs(turn, id, jobs)?;
+        self.set_run(ctx, id, Some(row));
+        self.add_jobs(ctx, id, jobs)?;
         if sealed {
-            self.seal(turn, id);
+            self.seal(ctx, id);
         }
         Ok(id)
     }
 
     pub(crate) fn append_jobs(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         id: RunId,
         offset: u32,
         jobs: Vec<NewJob>,
@@ -112,16 +120,16 @@ impl State {
         if offset != run.counts.total {
             return Err(Rejection::ChunkOffset { given: offset, admitted: run.counts.total });
         }
-        self.add_jobs(turn, id, jobs)?;
+        self.add_jobs(ctx, id, jobs)?;
         if sealed {
-            self.seal(turn, id);
+            self.seal(ctx, id);
         }
         Ok(())
     }
 
     pub(crate) fn extend_run(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         id: RunId,
         revision: u32,
         seen: u32,
@@ -139,7 +147,7 @@ impl State {
             return Err(Rejection::PlanComplete);
         }
         at_most("number of finished jobs", seen as usize, run.needed_ended as usize)?;
-        self.edit_run(turn, id, |run| {
+        self.edit_run(ctx, id, |run| {
             run.revision += 1;
             run.needed_planned = run.needed_planned.max(seen);
             run.complete = complete;
@@ -151,12 +159,12 @@ impl State {
         match jobs.as_slice() {
             // A single failed job that completes the run reports a planning error. It is exempt
             // from the job limits, because a run has at most one such job.
-            [job] if complete && fails(job) && self.is_at(LEVEL_SECOND) => {
-                jobs.into_iter().try_for_each(|job| self.add_job(turn, id, job))
+            [job] if complete && failed_in_planning(job) && self.is_at(LEVEL_SECOND) => {
+                jobs.into_iter().try_for_each(|job| self.add_job(ctx, id, job))
             }
-            _ => self.add_jobs(turn, id, jobs),
+            _ => self.add_jobs(ctx, id, jobs),
         }?;
-        self.give_locks_back(turn, id);
+        self.release_finished_locks(ctx, id);
         Ok(())
     }
 
@@ -164,18 +172,18 @@ impl State {
     /// never planned.
     pub(crate) fn cancel_run(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         id: RunId,
         request: &Request,
         reason: &str,
         force: bool,
     ) -> Result<(), Rejection> {
-        if self.repeated(turn.now, request)?.is_some() {
+        if self.duplicate_request(ctx.now, request)?.is_some() {
             return Ok(());
         }
         let run = self.open_run(id)?;
         let first = run.cancel.is_none();
-        let remembered = self.remember(turn.now, request, id);
+        let remembered = self.remember_request(ctx.now, request, id);
         // Allow the cancellation even if the request ID cannot be stored, so that a client at its
         // quota can still free capacity.
         if !self.is_at(LEVEL_SECOND) {
@@ -183,13 +191,13 @@ impl State {
         }
         if first {
             let principal = Some(request.principal.clone());
-            self.cancel_open_run(turn, id, principal, reason);
+            self.cancel_open_run(ctx, id, principal, reason);
         } else {
-            self.end_what_asks(turn, id);
+            self.cancel_jobs_awaiting_rules(ctx, id);
         }
         if force {
             let forced = self.is_at(LEVEL_SEVENTH);
-            self.edit_run(turn, id, |run| {
+            self.edit_run(ctx, id, |run| {
                 run.complete = true;
                 run.revision += 1;
                 run.cancel.iter_mut().for_each(|cancel| cancel.forced = forced);
@@ -203,9 +211,9 @@ impl State {
                     .filter(|it| forced && !first && self.is_cancelling(*it))
                     && let Some((agent, incarnation)) = self.holder(lease)
                 {
-                    turn.effects.push(Effect::Cancel { agent, incarnation, lease });
+                    ctx.effects.push(Effect::Cancel { agent, incarnation, lease });
                 }
-                self.cancel_job(turn, job, "the run was cancelled");
+                self.cancel_job(ctx, job, "the run was cancelled");
             }
         }
         Ok(())
@@ -222,22 +230,22 @@ impl State {
     /// cancels the run itself.
     pub(crate) fn cancel_open_run(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         id: RunId,
         principal: Option<Principal>,
         reason: &str,
     ) {
         let Some(run) = self.run(id) else { return };
-        let (started, sealed) = (run.is_started() || self.has_paused(id), run.sealed);
+        let (started, sealed) = (run.is_started() || self.is_started_deploy_run(id), run.sealed);
         let by_farm = principal.is_none();
         let cancel = Cancel {
             principal: principal.unwrap_or_else(|| run.definition.request.principal.clone()),
-            reason: head(reason, CANCEL_REASON_BYTES_MAX).to_owned(),
-            at: turn.now,
+            reason: truncate_utf8(reason, CANCEL_REASON_BYTES_MAX).to_owned(),
+            at: ctx.now,
             by_farm,
             forced: false,
         };
-        self.edit_run(turn, id, |run| {
+        self.edit_run(ctx, id, |run| {
             run.cancel = Some(cancel);
             // Invalidate any plan in flight, which would start jobs as if the run had not been
             // cancelled.
@@ -249,25 +257,29 @@ impl State {
         let why = if by_farm { reason } else { "the run was cancelled" };
         let jobs = self.jobs_of(id).filter(|job| !(started && self.outlives_cancel(job)));
         for job in Vec::from_iter(jobs.map(|job| job.id)) {
-            self.cancel_job(turn, job, why);
+            self.cancel_job(ctx, job, why);
         }
         if !sealed {
-            self.seal(turn, id);
+            self.seal(ctx, id);
         }
     }
 
-    pub(crate) fn retire_runs(&mut self, turn: &mut Turn, runs: &[RunId]) -> Result<(), Rejection> {
+    pub(crate) fn retire_runs(
+        &mut self,
+        ctx: &mut ApplyContext,
+        runs: &[RunId],
+    ) -> Result<(), Rejection> {
         at_most("number of runs to delete", runs.len(), RUNS_PER_RETIREMENT_MAX)?;
         let bounded = self.is_at(LEVEL_SECOND);
         let mut left = if bounded { ROWS_PER_RETIREMENT_MAX } else { usize::MAX };
         for &id in runs {
             // Skip runs that are in progress, and runs that another leader has already removed.
             let ended = self.run(id).is_some_and(Run::has_ended);
-            if ended || self.is_abandoned(turn.now, id) {
+            if ended || self.is_abandoned(ctx.now, id) {
                 let before = self.rows_len();
-                self.forget_earlier_attempts(id, left);
+                self.remove_earlier_attempts(id, left);
                 if before - self.rows_len() < left {
-                    self.forget_run(turn, id);
+                    self.remove_run(ctx, id);
                 }
                 left = left.saturating_sub(before - self.rows_len());
             }
@@ -279,19 +291,19 @@ impl State {
     }
 
     /// Removes up to `max` attempt rows of a run that is being removed.
-    fn forget_earlier_attempts(&mut self, id: RunId, max: usize) {
+    fn remove_earlier_attempts(&mut self, id: RunId, max: usize) {
         let jobs = self.job_ids(id);
         let attempts = jobs.flat_map(|job| self.earlier_attempts(job).map(move |it| (job, it.0)));
         self.attempts.remove_all(attempts.take(max).collect());
     }
 
-    pub(crate) fn forget_run(&mut self, turn: &Turn, id: RunId) {
-        self.forget_check(turn, id);
+    pub(crate) fn remove_run(&mut self, ctx: &ApplyContext, id: RunId) {
+        self.remove_check(ctx, id);
         let jobs: Vec<JobId> = self.job_ids(id).collect();
         for job in jobs {
-            self.forget_job(turn, job);
+            self.remove_job(ctx, job);
         }
-        self.forget_aside(id, None);
+        self.remove_superseded(id, None);
         let of_run = |key: &(RunId, String)| (key.0 == id).then(|| key.clone());
         let from = (id, String::new());
         let matrices = self.matrices.range(from.clone()..);
@@ -299,33 +311,38 @@ impl State {
         let artifacts = self.artifacts.range(from..);
         self.artifacts.remove_all(artifacts.map_while(|(key, _)| of_run(key)).collect());
         let project = self.run(id).map(|run| run.definition.request.project.clone());
-        self.set_run(turn, id, None);
+        self.set_run(ctx, id, None);
         if let Some(project) = project {
-            self.forget_if_removed(&project);
+            self.purge_project_if_removed(&project);
         }
     }
 
     /// Marks the run's submission as complete, which lets its jobs start.
-    fn seal(&mut self, turn: &mut Turn, id: RunId) {
-        self.edit_run(turn, id, |run| run.sealed = true);
-        self.start_run(turn, id);
-        turn.dispatch = true;
+    fn seal(&mut self, ctx: &mut ApplyContext, id: RunId) {
+        self.edit_run(ctx, id, |run| run.sealed = true);
+        self.start_run(ctx, id);
+        ctx.dispatch = true;
     }
 
-    fn add_jobs(&mut self, turn: &mut Turn, id: RunId, jobs: Vec<NewJob>) -> Result<(), Rejection> {
+    fn add_jobs(
+        &mut self,
+        ctx: &mut ApplyContext,
+        id: RunId,
+        jobs: Vec<NewJob>,
+    ) -> Result<(), Rejection> {
         at_most("number of jobs in a proposal", jobs.len(), JOBS_PER_PROPOSAL_MAX)?;
-        self.check_room_for_jobs(id, jobs.len())?;
+        self.check_job_capacity(id, jobs.len())?;
         let total = self.run(id).map_or(0, |run| run.counts.total as usize);
         at_most("number of jobs in the run", total + jobs.len(), JOBS_PER_RUN_MAX)?;
         for job in jobs {
-            self.add_job(turn, id, job)?;
+            self.add_job(ctx, id, job)?;
         }
         Ok(())
     }
 
     /// Finishes the run if it has no unfinished jobs and no plan is due. Called for every run that
     /// an accepted proposal wrote.
-    pub(crate) fn end_if_over(&mut self, turn: &mut Turn, id: RunId) {
+    pub(crate) fn finish_run_if_done(&mut self, ctx: &mut ApplyContext, id: RunId) {
         let Some(run) = self.run(id) else { return };
         let goes_on = run.has_ended() || !run.sealed || run.is_plan_due();
         if goes_on || run.counts.unfinished() > 0 {
@@ -340,30 +357,30 @@ impl State {
             counts if counts.cancelled > 0 => Conclusion::Cancelled,
             _ => Conclusion::Success,
         };
-        self.edit_run(turn, id, |run| {
+        self.edit_run(ctx, id, |run| {
             run.conclusion = Some(conclusion);
-            run.finished = turn.now;
+            run.finished = ctx.now;
             run.complete = true;
         });
-        self.note_passed(id);
-        self.owe_deliveries(turn, id, conclusion);
-        turn.steps.push_back(Step::Leave(Member::Run { run: id }));
+        self.record_passed_jobs(id);
+        self.queue_run_deliveries(ctx, id, conclusion);
+        ctx.steps.push_back(GroupStep::Leave(Member::Run { run: id }));
     }
 
     /// Emits the effects for a changed run: a change notification, and a request to plan or a
     /// notice that the run finished. Called once for every run that an accepted proposal wrote,
     /// after all writes.
-    pub(crate) fn tell_of_run(&self, turn: &mut Turn, id: RunId) {
+    pub(crate) fn emit_run_effects(&self, ctx: &mut ApplyContext, id: RunId) {
         let Some(run) = self.run(id) else { return };
         let before = self.runs.before(&id);
-        turn.effects.push(Effect::RunChanged { run: id });
+        ctx.effects.push(Effect::RunChanged { run: id });
         if run.is_plan_due() {
             let asked = before.is_some_and(|old| old.is_plan_due() && old.revision == run.revision);
             if !asked {
-                turn.effects.push(Effect::PlanRun { run: id, revision: run.revision });
+                ctx.effects.push(Effect::PlanRun { run: id, revision: run.revision });
             }
         } else if run.has_ended() && !before.is_some_and(|old| old.has_ended()) {
-            turn.effects.push(Effect::RunFinished { run: id });
+            ctx.effects.push(Effect::RunFinished { run: id });
         }
     }
 
@@ -376,25 +393,25 @@ impl State {
     }
 
     /// The run that this request resulted in, if the request is a duplicate.
-    pub(crate) fn repeated(
+    pub(crate) fn duplicate_request(
         &self,
         now: Timestamp,
         request: &Request,
     ) -> Result<Option<RunId>, Rejection> {
         let key = (request.project.clone(), request.principal.clone(), request.id.clone());
-        self.answered(now, key, &request.body)
+        self.remembered_response(now, key, &request.body)
     }
 
-    pub(crate) fn remember(
+    pub(crate) fn remember_request(
         &mut self,
         now: Timestamp,
         request: &Request,
         run: RunId,
     ) -> Result<(), Rejection> {
-        self.remember_within(now, request, run, true)
+        self.store_request_id(now, request, run, true)
     }
 
-    fn remember_within(
+    fn store_request_id(
         &mut self,
         now: Timestamp,
         request: &Request,
@@ -414,18 +431,18 @@ impl State {
         }
         let key = (request.project.clone(), request.principal.clone(), request.id.clone());
         if self.requests.get(&key).is_none() && !shrinks {
-            self.check_room_for_request(&request.principal)?;
+            self.check_request_quota(&request.principal)?;
         }
         if projects_limit {
             self.check_requests_of(now, &request.project, shrinks)?;
         }
-        self.set_request(&key, Some(Answered { body: request.body, run, at: now }));
+        self.set_request(&key, Some(AppliedRequest { body: request.body, run, at: now }));
         Ok(())
     }
 }
 
 /// Whether the planner has already failed the job.
-fn fails(job: &NewJob) -> bool {
+fn failed_in_planning(job: &NewJob) -> bool {
     job.decided.as_ref().is_some_and(|outcome| outcome.conclusion == Conclusion::Failure)
 }
 

@@ -7,7 +7,7 @@ use steading_model::limits::RUNS_MAX;
 use steading_model::{Principal, RunId};
 
 use crate::effect::Rejection;
-use crate::index::Share;
+use crate::index::ClientUsage;
 use crate::level::LEVEL_SECOND;
 use crate::limits::{JOBS_MAX, REQUEST_IDS_MAX, ROWS_ADMITTED_MAX};
 use crate::state::State;
@@ -19,7 +19,7 @@ const IDS_EXPIRE: &str = "request ids are retained for a day, so try again later
 impl State {
     /// The number of job, attempt and artifact rows, which dominate memory use.
     pub(crate) fn rows_len(&self) -> usize {
-        self.jobs.len() + self.attempts.len() + self.aside.len() + self.artifacts.len()
+        self.jobs.len() + self.attempts.len() + self.superseded.len() + self.artifacts.len()
     }
 
     /// Checks that the client's quota allows a new run. Runs in progress are not checked again,
@@ -28,8 +28,8 @@ impl State {
     /// # Errors
     ///
     /// Returns [`Rejection::NoRoom`], which identifies the exhausted quota.
-    pub fn check_room_for_run(&self, client: &Principal) -> Result<(), Rejection> {
-        let share = self.share(client);
+    pub fn check_run_quota(&self, client: &Principal) -> Result<(), Rejection> {
+        let share = self.client_usage(client);
         check("runs", (share.runs, self.runs.len(), RUNS_MAX), RUNS_END)?;
         if !self.is_at(LEVEL_SECOND) {
             return Ok(());
@@ -44,29 +44,29 @@ impl State {
     }
 
     /// Checks that `more` jobs fit within the farm-wide limit, regardless of the client's quota.
-    pub(crate) fn check_room_for_jobs(&self, run: RunId, more: usize) -> Result<(), Rejection> {
+    pub(crate) fn check_job_capacity(&self, run: RunId, more: usize) -> Result<(), Rejection> {
         let there = self.jobs.len();
         if there + more <= JOBS_MAX {
             return Ok(());
         }
         let client = self.run(run).map(|run| &run.definition.request.principal);
-        let yours = client.map_or(0, |client| self.share(client).rows);
+        let yours = client.map_or(0, |client| self.client_usage(client).rows);
         Err(no_room("jobs", (yours, there, JOBS_MAX), RUNS_END))
     }
 
     /// Checks that the client's quota allows one more remembered request ID.
-    pub(crate) fn check_room_for_request(&self, client: &Principal) -> Result<(), Rejection> {
+    pub(crate) fn check_request_quota(&self, client: &Principal) -> Result<(), Rejection> {
         // The event principal acts for all projects, each of which has its own limit, so its usage
         // counts as a fixed amount.
         let yours = if *client == Principal::event() {
             REQUEST_IDS_MAX / 10
         } else {
-            self.share(client).requests
+            self.client_usage(client).requests
         };
         check("request ids", (yours, self.requests.len(), REQUEST_IDS_MAX), IDS_EXPIRE)
     }
 
-    fn share(&self, client: &Principal) -> Share {
+    fn client_usage(&self, client: &Principal) -> ClientUsage {
         let share = self.index.shares.get(client).filter(|_| self.is_at(LEVEL_SECOND));
         share.copied().unwrap_or_default()
     }

@@ -14,7 +14,7 @@ use crate::job::cancelled;
 use crate::level::LEVEL_FOURTEENTH;
 use crate::proposal::Lease;
 use crate::rows::{Job, Run};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::ValueKind;
 
 /// Whether the farm retries a job automatically after losing its agent.
@@ -30,10 +30,12 @@ pub enum Repetition {
 
 impl State {
     pub fn repetition(&self, job: &Job) -> Repetition {
-        let is_hired = self.hire(job.run).is_some();
+        let is_ephemeral_runner = self.ephemeral_runner(job.run).is_some();
         match self.deploy(job.id) {
             Some(_) if !self.may_deploy_again(job.id) => Repetition::Never,
-            None if !is_hired && self.is_at(LEVEL_FOURTEENTH) => Repetition::UntilSideEffects,
+            None if !is_ephemeral_runner && self.is_at(LEVEL_FOURTEENTH) => {
+                Repetition::UntilSideEffects
+            }
             _ => Repetition::Unrecorded,
         }
     }
@@ -65,18 +67,18 @@ impl State {
     /// have run the step after the backup was taken.
     pub(crate) fn begin_side_effects(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         lease: Lease,
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_FOURTEENTH)?;
         let run = self.leased_job(lease).ok_or(Rejection::LeaseStale)?.run;
-        if !self.run(run).is_some_and(|run| run.doubted) {
-            self.edit_job(turn, lease.work.job, |job| job.began_side_effects = true);
+        if !self.run(run).is_some_and(|run| run.predates_restore) {
+            self.edit_job(ctx, lease.work.job, |job| job.began_side_effects = true);
             // A run's version is never behind the version of one of its jobs.
-            self.edit_run(turn, run, |_| ());
-        } else if let Some((agent, incarnation)) = self.end_lease(turn, lease) {
-            turn.effects.push(Effect::Revoke { agent, incarnation, lease });
-            self.cancel_after_restore(turn, lease.work.job);
+            self.edit_run(ctx, run, |_| ());
+        } else if let Some((agent, incarnation)) = self.end_lease(ctx, lease) {
+            ctx.effects.push(Effect::Revoke { agent, incarnation, lease });
+            self.cancel_after_restore(ctx, lease.work.job);
         }
         Ok(())
     }
@@ -87,9 +89,9 @@ impl State {
 
     /// Ends a job whose side effects may already have happened. The job is cancelled and not failed,
     /// because a failure would start the jobs that undo its work.
-    pub(crate) fn cancel_after_restore(&mut self, turn: &mut Turn, job: JobId) {
+    pub(crate) fn cancel_after_restore(&mut self, ctx: &mut ApplyContext, job: JobId) {
         let Some(run) = self.job(job).map(|job| job.run) else { return };
-        let why = self.notes().side_effects_before_restore(run);
-        self.finish_job(turn, job, cancelled(&why));
+        let why = self.messages().side_effects_before_restore(run);
+        self.finish_job(ctx, job, cancelled(&why));
     }
 }

@@ -14,22 +14,22 @@ use steading_model::{
 };
 
 use crate::deploys::{
-    Deploy, DeployRequest, Environment, EnvironmentKey, Ledger, Numbered, Person, Record, Refusals,
-    Release, ReleaseKey, Target, TargetKey,
+    AuditRecord, Deploy, DeployCounters, DeployRequest, DeployTarget, Environment, EnvironmentKey,
+    NumberedKey, Person, Refusals, Release, ReleaseKey, TargetKey,
 };
 use crate::effect::{Effect, Rejection};
 use crate::forges::{
-    Account, Check, CheckKey, Delivery, DeliveryKey, Event, EventKey, Head, Report, Repository,
-    Visit, Webhook, Workflow,
+    Check, CheckKey, Delivery, DeliveryKey, Event, EventKey, ForgeAccount, Head, PendingStatus,
+    Repository, WebSession, Webhook, Workflow,
 };
-use crate::hiring::{Bridge, Hire};
+use crate::hiring::{Bridge, EphemeralRunner};
 use crate::index::Index;
 use crate::level::FEATURE_LEVEL;
-use crate::members::{Authority, Denial, Enrolled, Replica, Token};
+use crate::members::{Authority, Denial, EnrolledMember, Replica, Token};
 use crate::proposal::Proposal;
 use crate::rows::{
-    Agent, Answered, Artifact, AsideKey, Claim, ClaimKey, Deletion, EndedAttempt, Group, GroupKey,
-    Job, Matrix, Member, RequestKey, Run, SetAside, StaleResults, Usage, Waiter,
+    Agent, AppliedRequest, Artifact, Claim, ClaimKey, Deletion, EndedAttempt, Group, GroupKey, Job,
+    Matrix, Member, RequestKey, Run, StaleResults, SupersededJob, SupersededKey, Usage, Waiter,
 };
 use crate::signers::{Issuer, SigningKey};
 use crate::table::{Row, Table, Write};
@@ -97,7 +97,7 @@ tables! {
     4 agents: AgentId => Agent,
     5 claims: ClaimKey => Claim,
     6 waiters: (ClaimKey, u64) => Waiter,
-    7 requests: RequestKey => Answered,
+    7 requests: RequestKey => AppliedRequest,
     8 artifacts: (RunId, String) => Artifact,
     9 replicas: u64 => Replica,
     13 groups: GroupKey => Group,
@@ -107,7 +107,7 @@ tables! {
     10 authorities: String => Authority,
     11 tokens: String => Token,
     12 denied: String => Denial,
-    20 members: String => Enrolled,
+    20 members: String => EnrolledMember,
     // Keyed by month, project and pool.
     21 usage: (String, String, String) => Usage,
     22 projects: ProjectName => Project,
@@ -118,30 +118,30 @@ tables! {
     26 keys: String => SigningKey,
     27 issuers: String => Issuer,
     28 bridges: String => Bridge,
-    29 hires: RunId => Hire,
-    30 accounts: String => Account,
+    29 ephemeral_runners: RunId => EphemeralRunner,
+    30 accounts: String => ForgeAccount,
     31 repositories: String => Repository,
     // `heads` is keyed by repository and ref, and `workflows` by repository and path.
     32 heads: (String, String) => Head,
     33 workflows: (String, String) => Workflow,
     34 events: EventKey => Event,
-    35 reports: CheckKey => Report,
+    35 reports: CheckKey => PendingStatus,
     36 checks: RunId => Check,
-    37 visits: String => Visit,
+    37 web_sessions: String => WebSession,
     38 webhooks: (ProjectId, String) => Webhook,
     39 deliveries: DeliveryKey => Delivery,
-    40 ledger: u64 => Ledger,
+    40 ledger: u64 => DeployCounters,
     41 persons: String => Person,
     42 environments: EnvironmentKey => Environment,
     43 deploys: JobId => Deploy,
-    44 deploy_requests: Numbered => DeployRequest,
-    45 releases: Numbered => Release,
-    46 targets: TargetKey => Target,
+    44 deploy_requests: NumberedKey => DeployRequest,
+    45 releases: NumberedKey => Release,
+    46 targets: TargetKey => DeployTarget,
     47 release_keys: u64 => ReleaseKey,
-    48 records: u64 => Record,
+    48 records: u64 => AuditRecord,
     // Keyed by hour and user.
     49 refusals: (u64, String) => Refusals,
-    50 aside: AsideKey => SetAside,
+    50 superseded: SupersededKey => SupersededJob,
     51 deletions: RunId => Deletion,
 }
 
@@ -176,10 +176,10 @@ pub(crate) struct Meta {
     /// See [`State::pending_upgrade`]. Also `None` if an older version wrote this row.
     pub(crate) upgraded: Option<Timestamp>,
     /// See [`State::is_paused`].
-    pub(crate) held: bool,
+    pub(crate) paused: bool,
 }
 
-record! { Meta { applied, version, now, chain, counters, level, chain_from, upgraded, held } }
+record! { Meta { applied, version, now, chain, counters, level, chain_from, upgraded, paused } }
 
 /// The last ID issued of each kind. A rejected proposal consumes no IDs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -196,7 +196,7 @@ record! { Counters { run, job, agent, epoch, replica, project } }
 
 /// The working state for applying one proposal.
 #[derive(Debug)]
-pub(crate) struct Turn {
+pub(crate) struct ApplyContext {
     pub(crate) now: Timestamp,
     /// The state version that is stamped on the rows that this proposal writes.
     pub(crate) version: u64,
@@ -204,21 +204,21 @@ pub(crate) struct Turn {
     /// Whether a queued job may have become placeable.
     pub(crate) dispatch: bool,
     /// Concurrency group joins and departures, which are processed at the end of the proposal.
-    pub(crate) steps: VecDeque<Step>,
+    pub(crate) steps: VecDeque<GroupStep>,
     /// Projects whose deployment requests are reviewed at the end of the proposal.
     pub(crate) review: BTreeSet<ProjectId>,
 }
 
 /// A deferred change to the membership of a concurrency group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Step {
+pub(crate) enum GroupStep {
     Join(Member),
     Leave(Member),
 }
 
 /// The contents of an artifact.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Tree {
+pub(crate) struct ArtifactTree {
     pub(crate) root: Digest,
     pub(crate) files: u32,
     pub(crate) bytes: u64,
@@ -246,7 +246,7 @@ impl State {
     pub fn apply(&mut self, now: Timestamp, proposal: Proposal) -> Result<Vec<Effect>, Rejection> {
         let bytes = proposal.to_bytes();
         let counters = self.meta.counters;
-        let mut turn = Turn {
+        let mut ctx = ApplyContext {
             now: now.max(self.meta.now),
             version: self.meta.version + 1,
             effects: Vec::new(),
@@ -254,13 +254,13 @@ impl State {
             steps: VecDeque::new(),
             review: BTreeSet::new(),
         };
-        self.audit_proposal(&turn, &proposal);
-        let outcome = self.decide(&mut turn, proposal);
+        self.audit_proposal(&ctx, &proposal);
+        let outcome = self.apply_proposal(&mut ctx, proposal);
         let mut writes = Vec::new();
         if outcome.is_ok() {
-            self.settle(&mut turn);
+            self.settle(&mut ctx);
             self.commit(&mut writes);
-            self.meta.version = turn.version;
+            self.meta.version = ctx.version;
         } else if has_bug!(ApplyRejectionPartially) {
             self.commit(&mut writes);
         } else {
@@ -268,142 +268,146 @@ impl State {
             self.meta.counters = counters;
         }
         self.meta.applied += 1;
-        self.meta.now = turn.now;
+        self.meta.now = ctx.now;
         self.meta.chain = self.meta.next_chain(&bytes, outcome.is_ok(), &writes);
         if !writes.is_empty() {
             self.unsaved.batches.push_back(Arc::new(writes));
         }
-        outcome.map(|()| turn.effects)
+        outcome.map(|()| ctx.effects)
     }
 
-    fn decide(&mut self, turn: &mut Turn, proposal: Proposal) -> Result<(), Rejection> {
+    fn apply_proposal(
+        &mut self,
+        ctx: &mut ApplyContext,
+        proposal: Proposal,
+    ) -> Result<(), Rejection> {
         match proposal {
             Proposal::AdmitRun { run, jobs, sealed, complete } => {
-                self.admit_run(turn, run, jobs, sealed, complete)
+                self.admit_run(ctx, run, jobs, sealed, complete)
             }
             Proposal::AppendJobs { run, offset, jobs, sealed } => {
-                self.append_jobs(turn, run, offset, jobs, sealed)
+                self.append_jobs(ctx, run, offset, jobs, sealed)
             }
             Proposal::ExtendRun { run, revision, seen, jobs, complete } => {
-                self.extend_run(turn, run, revision, seen, jobs, complete)
+                self.extend_run(ctx, run, revision, seen, jobs, complete)
             }
             Proposal::CancelRun { run, request, reason } => {
-                self.cancel_run(turn, run, &request, &reason, false)
+                self.cancel_run(ctx, run, &request, &reason, false)
             }
             Proposal::ForceCancel { run, request, reason } => {
-                self.cancel_run(turn, run, &request, &reason, true)
+                self.cancel_run(ctx, run, &request, &reason, true)
             }
-            Proposal::RegisterAgent { agent } => self.register_agent(turn, agent),
+            Proposal::RegisterAgent { agent } => self.register_agent(ctx, agent),
             Proposal::RetireAgent { agent, incarnation } => {
-                self.retire_agent(turn, agent, incarnation)
+                self.retire_agent(ctx, agent, incarnation)
             }
-            Proposal::Assign { assignments } => self.assign(turn, &assignments),
-            Proposal::ExpireLeases { leases } => self.expire_leases(turn, &leases),
-            Proposal::BeginSideEffects { lease } => self.begin_side_effects(turn, lease),
+            Proposal::Assign { assignments } => self.assign(ctx, &assignments),
+            Proposal::ExpireLeases { leases } => self.expire_leases(ctx, &leases),
+            Proposal::BeginSideEffects { lease } => self.begin_side_effects(ctx, lease),
             Proposal::ReleaseLease { lease, class, started } => {
-                self.release_lease(turn, lease, class, started)
+                self.release_lease(ctx, lease, class, started)
             }
             Proposal::CompleteAttempt { lease, outcome } => {
-                self.complete_attempt(turn, lease, outcome)
+                self.complete_attempt(ctx, lease, outcome)
             }
             Proposal::ClaimAction { scope, action, lease } => {
-                self.claim_action(turn, (scope, action), lease)
+                self.claim_action(ctx, (scope, action), lease)
             }
             Proposal::ResolveClaim { scope, action, lease, resolution } => {
-                self.resolve_claim(turn, &(scope, action), lease, resolution)
+                self.resolve_claim(ctx, &(scope, action), lease, resolution)
             }
             Proposal::RecordArtifact { lease, name, root, files, bytes, overwrite } => {
-                let tree = Tree { root, files, bytes };
-                self.record_artifact(turn, lease, name, tree, overwrite)
+                let tree = ArtifactTree { root, files, bytes };
+                self.record_artifact(ctx, lease, name, tree, overwrite)
             }
-            Proposal::RetireRuns { runs } => self.retire_runs(turn, &runs),
-            Proposal::DeleteRun { run, manifest, by } => self.delete_run(turn, run, manifest, &by),
+            Proposal::RetireRuns { runs } => self.retire_runs(ctx, &runs),
+            Proposal::DeleteRun { run, manifest, by } => self.delete_run(ctx, run, manifest, &by),
             Proposal::RetryRun { run, request, revision, again, concurrency } => {
-                self.retry_run(turn, run, &request, revision, &again, concurrency)
+                self.retry_run(ctx, run, &request, revision, &again, concurrency)
             }
-            Proposal::GiveUp { jobs } => self.give_up(turn, &jobs),
-            Proposal::RecordStale { lease, outcome } => self.record_stale(turn, lease, &outcome),
+            Proposal::FailUnplaceable { jobs } => self.fail_unplaceable(ctx, &jobs),
+            Proposal::RecordStale { lease, outcome } => self.record_stale(ctx, lease, &outcome),
             Proposal::HandBack { agent, incarnation, leases, window_ms, preempted } => {
                 let back = HandedBack { agent, incarnation, window_ms, preempted };
-                self.hand_back(turn, back, &leases)
+                self.hand_back(ctx, back, &leases)
             }
-            Proposal::CordonAgent { name, cordoned } => self.cordon_agent(turn, &name, cordoned),
+            Proposal::CordonAgent { name, cordoned } => self.cordon_agent(ctx, &name, cordoned),
             Proposal::DrainAgent { name, request, deadline_ms } => {
-                self.drain_agent(turn, &name, request, deadline_ms)
+                self.drain_agent(ctx, &name, request, deadline_ms)
             }
-            Proposal::RemoveAgent { name } => self.remove_agent(turn, &name),
+            Proposal::RemoveAgent { name } => self.remove_agent(ctx, &name),
             Proposal::AdmitReplica { storage_id, endpoint, level } => {
-                self.admit_replica(turn, storage_id, endpoint, level)
+                self.admit_replica(ctx, storage_id, endpoint, level)
             }
             Proposal::UpdateReplica { replica, storage_id, endpoint, level } => {
-                self.update_replica(turn, replica, storage_id, endpoint, level)
+                self.update_replica(ctx, replica, storage_id, endpoint, level)
             }
-            Proposal::RemoveReplica { replica, force } => self.remove_replica(turn, replica, force),
-            Proposal::CreateToken { token } => self.create_token(turn, token),
+            Proposal::RemoveReplica { replica, force } => self.remove_replica(ctx, replica, force),
+            Proposal::CreateToken { token } => self.create_token(ctx, token),
             Proposal::RevokeToken { id } => self.revoke_token(&id),
             Proposal::RedeemToken { id, secret, key, name } => {
-                self.redeem_token(turn, &id, secret, key, name)
+                self.redeem_token(ctx, &id, secret, key, name)
             }
-            Proposal::RenewMember { role, name, key } => self.renew_member(turn, role, &name, key),
+            Proposal::RenewMember { role, name, key } => self.renew_member(ctx, role, &name, key),
             Proposal::AddAuthority { storage_id, certificate, ancestors } => {
-                self.add_authority(turn, storage_id, certificate, ancestors)
+                self.add_authority(ctx, storage_id, certificate, ancestors)
             }
-            Proposal::Deny { subject, reason, by } => self.deny(turn, subject, &reason, by),
+            Proposal::Deny { subject, reason, by } => self.deny(ctx, subject, &reason, by),
             Proposal::Allow { subject } => self.allow(&subject),
-            Proposal::SetFeatureLevel { level } => self.set_feature_level(turn, level),
-            Proposal::RecordSlots { slot_ms_by_pool } => self.record_slots(turn, slot_ms_by_pool),
+            Proposal::SetFeatureLevel { level } => self.set_feature_level(ctx, level),
+            Proposal::RecordSlots { slot_ms_by_pool } => self.record_slots(ctx, slot_ms_by_pool),
             Proposal::CompareChain { .. } => Ok(()),
             Proposal::Probe { .. } => self.check_level(FEATURE_LEVEL + 1),
-            Proposal::FoundAnew { cluster_id, held, age_ms } => {
-                self.found_anew(turn, &cluster_id, held, age_ms)
+            Proposal::RestoreCluster { cluster_id, held, age_ms } => {
+                self.restore_cluster(ctx, &cluster_id, held, age_ms)
             }
-            Proposal::Resume => self.resume(turn),
+            Proposal::Resume => self.resume(ctx),
             Proposal::Quarantine { agent, since, by } => {
-                self.quarantine_agent(turn, &agent, since, by)
+                self.quarantine_agent(ctx, &agent, since, by)
             }
             Proposal::LiftQuarantine { agent } => self.lift_quarantine(&agent),
             Proposal::AddSigningKey { public, sealed, rotation } => {
-                self.add_signing_key(turn, (public, sealed), rotation)
+                self.add_signing_key(ctx, (public, sealed), rotation)
             }
             Proposal::SetIssuer { name, issuer } => self.set_issuer(name, issuer),
-            Proposal::SetIssuerKeys { url, keys } => self.set_issuer_keys(turn, &url, &keys),
-            Proposal::RefreshIssuerKeys { url, keys } => {
-                self.refresh_issuer_keys(turn, &url, &keys)
-            }
-            Proposal::OpenProject { name } => self.open_project(turn, name),
+            Proposal::SetIssuerKeys { url, keys } => self.set_issuer_keys(ctx, &url, &keys),
+            Proposal::RefreshIssuerKeys { url, keys } => self.refresh_issuer_keys(ctx, &url, &keys),
+            Proposal::OpenProject { name } => self.open_project(ctx, name),
             Proposal::ChangeProject { project, change, by } => {
-                self.change_project(turn, &project, change, &by)
+                self.change_project(ctx, &project, change, &by)
             }
-            Proposal::RemoveProject { project } => self.remove_project(turn, &project),
+            Proposal::RemoveProject { project } => self.remove_project(ctx, &project),
             Proposal::SetGrant { client, project, rights, by } => {
-                self.set_grant(turn, (client, project.as_ref()), rights, by)
+                self.set_grant(ctx, (client, project.as_ref()), rights, by)
             }
             Proposal::SetValue { project, kind, name, value, by } => {
-                self.set_value(turn, &project, (kind, name), value, by)
+                self.set_value(ctx, &project, (kind, name), value, by)
             }
             Proposal::SetBridge { name, bridge, runner } => {
-                self.set_bridge(turn, &name, bridge, runner)
+                self.set_bridge(ctx, &name, bridge, runner)
             }
             Proposal::RemoveBridge { name } => self.remove_bridge(&name),
-            Proposal::NoteSession { bridge, label, session } => {
-                self.note_session(&bridge, label, session)
+            Proposal::SetBridgeSession { bridge, label, session } => {
+                self.set_bridge_session(&bridge, label, session)
             }
-            Proposal::Hire { hire, hired, count, run, job } => {
-                self.hire_runs(turn, (&hire, hired, count), &run, &job)
+            Proposal::ProvisionRunners { hire, hired, count, run, job } => {
+                self.provision_runners(ctx, (&hire, hired, count), &run, &job)
             }
-            Proposal::BeginHire { lease, job, title } => self.begin_hire(turn, lease, job, title),
-            Proposal::SettleHires { runs } => self.settle_hires(&runs),
+            Proposal::BeginRunnerJob { lease, job, title } => {
+                self.begin_runner_job(ctx, lease, job, title)
+            }
+            Proposal::SettleRunners { runs } => self.settle_runners(&runs),
             Proposal::SetAccount { name, account } => self.set_account(name, account),
             Proposal::SetRepository { name, repository } => self.set_repository(name, repository),
-            Proposal::NoteHeads { repository, moves, is_all } => {
-                self.note_heads(turn, &repository, &moves, is_all)
+            Proposal::UpdateHeads { repository, moves, is_all } => {
+                self.update_heads(ctx, &repository, &moves, is_all)
             }
-            Proposal::AddEvent { event, request } => self.add_event(turn, event, request.as_ref()),
-            Proposal::ApproveEvent { event, by } => self.approve_event(turn, event, &by),
+            Proposal::AddEvent { event, request } => self.add_event(ctx, event, request.as_ref()),
+            Proposal::ApproveEvent { event, by } => self.approve_event(ctx, event, &by),
             Proposal::ImportEvent { event, after, run, job } => {
-                self.import_event(turn, (event, after), &run, &job)
+                self.import_event(ctx, (event, after), &run, &job)
             }
-            Proposal::EndEvent { event, after, end } => self.end_event(turn, (event, after), &end),
+            Proposal::EndEvent { event, after, end } => self.end_event(ctx, (event, after), &end),
             Proposal::SettleReports { reports } => self.settle_reports(&reports),
             Proposal::SetWebhook { project, name, webhook, by } => {
                 self.set_webhook((&project, name), webhook, &by)
@@ -411,36 +415,42 @@ impl State {
             Proposal::SettleDeliveries { webhook, settled } => {
                 self.settle_deliveries(&webhook, settled)
             }
-            Proposal::Promotion { change } => self.promote(turn, Arc::unwrap_or_clone(change)),
-            Proposal::Invite { link, visit } => self.invite(turn, &link, visit),
-            Proposal::EndVisit { hash, session } => self.end_visit(turn, &hash, session.as_ref()),
+            Proposal::Promotion { change } => {
+                self.apply_promotion(ctx, Arc::unwrap_or_clone(change))
+            }
+            Proposal::CreateSignInLink { link, visit } => {
+                self.create_sign_in_link(ctx, &link, visit)
+            }
+            Proposal::EndWebSession { hash, session } => {
+                self.end_web_session(ctx, &hash, session.as_ref())
+            }
         }
     }
 
     /// Processes the consequences of an accepted proposal until none remain: concurrency groups,
     /// deployment requests, locks and finished runs.
-    fn settle(&mut self, turn: &mut Turn) {
+    fn settle(&mut self, ctx: &mut ApplyContext) {
         loop {
-            self.settle_groups(turn);
-            if let Some(project) = turn.review.pop_first() {
-                self.review(turn, project);
+            self.settle_groups(ctx);
+            if let Some(project) = ctx.review.pop_first() {
+                self.review_requests(ctx, project);
                 continue;
             }
             let written: Vec<RunId> = self.runs.written().copied().collect();
             for run in written {
-                self.give_locks_back(turn, run);
-                self.end_if_over(turn, run);
-                self.park_or_resume(turn, run);
+                self.release_finished_locks(ctx, run);
+                self.finish_run_if_done(ctx, run);
+                self.park_or_resume(ctx, run);
             }
-            if turn.steps.is_empty() && turn.review.is_empty() {
+            if ctx.steps.is_empty() && ctx.review.is_empty() {
                 break;
             }
         }
         for run in self.runs.written() {
-            self.tell_of_run(turn, *run);
+            self.emit_run_effects(ctx, *run);
         }
-        if turn.dispatch && self.index.queue_len > 0 {
-            turn.effects.push(Effect::Dispatch);
+        if ctx.dispatch && self.index.queue_len > 0 {
+            ctx.effects.push(Effect::Dispatch);
         }
     }
 

@@ -35,11 +35,11 @@ pub struct Project {
     /// last run.
     pub removed: bool,
     /// If true, regular runs write no cache entries that trusted runs read.
-    pub own_apart: bool,
+    pub isolates_regular_runs: bool,
 }
 
 record! { Project {
-    id, name, repositories, trusted_refs, forks_off, limits, created, configured, removed, own_apart,
+    id, name, repositories, trusted_refs, forks_off, limits, created, configured, removed, isolates_regular_runs,
 } }
 
 impl Project {
@@ -91,11 +91,11 @@ pub struct ProjectChange {
     pub queued: Option<u32>,
     pub requests: Option<u32>,
     pub kept: Option<u32>,
-    pub own_apart: Option<bool>,
+    pub isolates_regular_runs: Option<bool>,
 }
 
 record! { ProjectChange {
-    repositories, trusted_refs, forks_off, slots, queued, requests, kept, own_apart,
+    repositories, trusted_refs, forks_off, slots, queued, requests, kept, isolates_regular_runs,
 } }
 
 /// The wildcard for all clients or all projects in a grant.

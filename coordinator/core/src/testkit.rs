@@ -46,8 +46,8 @@ use options::Options;
 /// # Panics
 ///
 /// Panics at the first line with an unexpected result, showing the expected and actual results.
-pub fn check(story: &str) {
-    Stage::default().tell(story);
+pub fn check(scenario: &str) {
+    Stage::default().execute(scenario);
 }
 
 /// A state under test, with a follower replica and an on-disk image that are checked against it
@@ -88,15 +88,15 @@ impl Stage {
     /// # Panics
     ///
     /// Panics like [`check`].
-    pub fn tell(&mut self, story: &str) {
-        for line in story.lines().map(str::trim).filter(|line| !line.is_empty()) {
+    pub fn execute(&mut self, scenario: &str) {
+        for line in scenario.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (action, expected) = match line.split_once("->") {
                 Some((action, expected)) => (action.trim(), Some(squeeze(expected))),
                 None => (line, None),
             };
             let (time, rest) = action.split_once(char::is_whitespace).unwrap_or((action, ""));
             let now = Timestamp::from_ms(1_000_000).plus_ms(duration_ms(time));
-            let answer = self.play(now, rest.trim());
+            let answer = self.execute_line(now, rest.trim());
             match expected {
                 Some(expected) => assert_eq!(answer, expected, "in line `{line}`"),
                 None => assert!(!answer.starts_with('!'), "`{line}` was refused: {answer}"),
@@ -149,22 +149,22 @@ impl Stage {
         self.proposal(words[0], &words[1..])
     }
 
-    fn play(&mut self, now: Timestamp, action: &str) -> String {
+    fn execute_line(&mut self, now: Timestamp, action: &str) -> String {
         let words: Vec<&str> = action.split_whitespace().collect();
-        let (verb, words) = words.split_first().expect("a line has a verb");
-        if *verb == "show" {
+        let (command, words) = words.split_first().expect("a line has a verb");
+        if *command == "show" {
             return self.show(now, words);
         }
-        let proposal = self.proposal(verb, words);
+        let proposal = self.proposal(command, words);
         match self.apply(now, proposal) {
             Err(rejection) => format!("! {rejection}"),
             Ok(effects) => self.render(&effects),
         }
     }
 
-    fn proposal(&self, verb: &str, words: &[&str]) -> Proposal {
+    fn proposal(&self, command: &str, words: &[&str]) -> Proposal {
         let options = Options::read(words);
-        match verb {
+        match command {
             "admit" => Proposal::AdmitRun {
                 run: NewRun {
                     tenancy: projects::tenancy(&self.state, &options),
@@ -238,7 +238,7 @@ impl Stage {
                 overwrite: options.flag("overwrite"),
             },
             "retire" => Proposal::RetireRuns { runs: words.iter().map(|word| id(word)).collect() },
-            "retry" | "give-up" | "late" => scheduling::proposal(self, verb, words, &options),
+            "retry" | "give-up" | "late" => scheduling::proposal(self, command, words, &options),
             other => promotion::proposal(self, other, words)
                 .unwrap_or_else(|| fleet::proposal(self, other, words, &options)),
         }
@@ -320,9 +320,9 @@ impl Stage {
     }
 
     fn render(&self, effects: &[Effect]) -> String {
-        let told = effects.iter().filter(|effect| !matches!(effect, Effect::RunChanged { .. }));
-        let told: Vec<String> = told.map(|effect| self.render_one(effect)).collect();
-        if told.is_empty() { "nothing".into() } else { told.join(", ") }
+        let rendered = effects.iter().filter(|effect| !matches!(effect, Effect::RunChanged { .. }));
+        let rendered: Vec<String> = rendered.map(|effect| self.render_one(effect)).collect();
+        if rendered.is_empty() { "nothing".into() } else { rendered.join(", ") }
     }
 
     fn render_one(&self, effect: &Effect) -> String {
@@ -409,7 +409,7 @@ pub fn job(word: &str) -> NewJob {
         concurrency: scheduling::concurrency(&options),
         deploy: promotion::deploy(&options),
         outlives_cancel: options.flag("always"),
-        goes_back: options.flag("returning"),
+        is_rollback: options.flag("returning"),
         credentials: Some(crate::Credentials {
             always: options.flag("publishes"),
             secrets: Vec::from_iter(options.named.get("secret").map(|it| (*it).to_owned())),

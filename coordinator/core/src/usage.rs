@@ -17,7 +17,7 @@ use crate::effect::Rejection;
 use crate::level::LEVEL_SECOND;
 use crate::limits::{USAGE_PER_MONTH_MAX, at_most};
 use crate::rows::Usage;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// The project and pool name of the overflow row, which collects new entries once a month has too
 /// many rows. It is not a valid project name.
@@ -63,7 +63,7 @@ impl State {
     }
 
     /// Records the slot time of the job's current attempt, whose lease is ending.
-    pub(crate) fn count_attempt(&mut self, turn: &Turn, job: JobId) {
+    pub(crate) fn record_attempt_usage(&mut self, ctx: &ApplyContext, job: JobId) {
         let Some(job) = self.job(job) else { return };
         let agent = job.agent.and_then(|agent| self.agent(agent));
         // Versions below feature level 2 do not have the usage table.
@@ -71,20 +71,20 @@ impl State {
         {
             let (project, pool) =
                 (run.definition.request.project.to_string(), &agent.definition.pool);
-            self.add_usage(turn, project, pool.clone(), turn.now.since_ms(job.started));
+            self.add_usage(ctx, project, pool.clone(), ctx.now.since_ms(job.started));
         }
     }
 
     pub(crate) fn record_slots(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         slot_ms_by_pool: BTreeMap<String, u64>,
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_SECOND)?;
         at_most("number of pools", slot_ms_by_pool.len(), USAGE_PER_MONTH_MAX)?;
         for (pool, slot_ms) in slot_ms_by_pool {
             at_most("length of the pool name", pool.len(), POOL_NAME_BYTES_MAX)?;
-            self.add_usage(turn, OFFERED.to_owned(), pool, slot_ms);
+            self.add_usage(ctx, OFFERED.to_owned(), pool, slot_ms);
         }
         Ok(())
     }
@@ -97,8 +97,8 @@ impl State {
         }
     }
 
-    fn add_usage(&mut self, turn: &Turn, project: String, pool: String, slot_ms: u64) {
-        let mut key = (month_of(turn.now), project, pool);
+    fn add_usage(&mut self, ctx: &ApplyContext, project: String, pool: String, slot_ms: u64) {
+        let mut key = (month_of(ctx.now), project, pool);
         // Reserve two rows per month for the overflow entries.
         if self.usage.get(&key).is_none() && self.usage(&key.0).count() + 2 >= USAGE_PER_MONTH_MAX {
             let project = if key.1 == OFFERED { OFFERED } else { OTHERS };

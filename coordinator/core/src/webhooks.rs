@@ -6,19 +6,19 @@
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, head};
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
 use steading_model::{Conclusion, Principal, ProjectId, Right, Role, RunId, SpiffeId, Trust};
 
-use crate::deploys::Record;
+use crate::deploys::AuditRecord;
 use crate::effect::Rejection;
-use crate::forges::{Delivery, DeliveryKey, Fate, Webhook};
+use crate::forges::{Delivery, DeliveryKey, DeliveryResult, Webhook};
 use crate::level::LEVEL_FIFTH;
 use crate::limits::at_most;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::ProjectKey;
 
 /// Maximum number of webhooks per project, and across all projects.
-const WEBHOOKS_OF_ONE_MAX: usize = 10;
+const WEBHOOKS_PER_PROJECT_MAX: usize = 10;
 const WEBHOOKS_MAX: usize = 1_000;
 /// Maximum encoded size of a webhook, in bytes.
 const ROW_BYTES_MAX: usize = 16 << 10;
@@ -61,7 +61,7 @@ impl State {
         by: &Principal,
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_FIFTH)?;
-        self.configure(project)?;
+        self.mark_configured(project)?;
         self.check_right(by, project.name.as_str(), Right::Manage, false)?;
         SpiffeId::new("cluster", Role::Client, &name).map_err(|_| Rejection::MemberName)?;
         at_most(
@@ -73,23 +73,27 @@ impl State {
         let last = self.webhooks.get(&key).map_or(0, |it| it.last);
         match webhook {
             Some(webhook) => drop(self.webhooks.put(&key, Webhook { last, ..webhook })),
-            None => self.forget_webhook(&key),
+            None => self.remove_webhook(&key),
         }
         at_most(
             "number of a project's webhooks",
             self.webhooks_of(project.id).count(),
-            WEBHOOKS_OF_ONE_MAX,
+            WEBHOOKS_PER_PROJECT_MAX,
         )?;
         at_most("number of webhooks", self.webhooks.len(), WEBHOOKS_MAX)
     }
 
     /// Queues deliveries for a finished run. Untrusted runs are skipped, because an outsider would
     /// control the text of the notification.
-    pub(crate) fn owe_deliveries(&mut self, turn: &Turn, run: RunId, conclusion: Conclusion) {
-        let Some(row) = self
-            .run(run)
-            .filter(|it| it.definition.trust() != Trust::Foreign && !it.definition.is_hired())
-        else {
+    pub(crate) fn queue_run_deliveries(
+        &mut self,
+        ctx: &ApplyContext,
+        run: RunId,
+        conclusion: Conclusion,
+    ) {
+        let Some(row) = self.run(run).filter(|it| {
+            it.definition.trust() != Trust::Foreign && !it.definition.is_ephemeral_runner()
+        }) else {
             return;
         };
         let Some(project) = row.definition.tenancy.as_ref().map(|it| it.project) else { return };
@@ -97,17 +101,21 @@ impl State {
             run,
             conclusion,
             retries: row.retries,
-            at: turn.now,
-            fate: None,
+            at: ctx.now,
+            result: None,
             record: None,
         };
         let keys = self.webhooks_of(project).map(|it| (project, it.0.to_owned())).collect();
-        self.owe_to(keys, delivery);
+        self.queue_delivery(keys, delivery);
     }
 
     /// Queues an audit record for the webhooks that subscribe to `topic`. A project's record goes
     /// to that project's webhooks. A farm-wide record goes to every project that has approvers.
-    pub(crate) fn owe_record(&mut self, topic: &str, (number, record): (u64, &Arc<Record>)) {
+    pub(crate) fn queue_audit_deliveries(
+        &mut self,
+        topic: &str,
+        (number, record): (u64, &Arc<AuditRecord>),
+    ) {
         let cares = |project: ProjectId| match &record.project {
             Some((_, own)) => *own == project,
             None => self.environments(project).any(|it| it.1.policy.approvals > 0),
@@ -118,13 +126,13 @@ impl State {
             .map(|it| it.0.clone());
         let (run, conclusion, at, record) =
             (RunId::default(), Conclusion::Skipped, record.at, Some((number, Arc::clone(record))));
-        self.owe_to(
+        self.queue_delivery(
             keys.collect(),
-            Delivery { run, conclusion, retries: 0, at, fate: None, record },
+            Delivery { run, conclusion, retries: 0, at, result: None, record },
         );
     }
 
-    fn owe_to(&mut self, webhooks: Vec<(ProjectId, String)>, delivery: Delivery) {
+    fn queue_delivery(&mut self, webhooks: Vec<(ProjectId, String)>, delivery: Delivery) {
         let delivery = Arc::new(delivery);
         for key in webhooks {
             let Some(webhook) = self.webhooks.get(&key).map(|it| Webhook::clone(it)) else {
@@ -132,7 +140,7 @@ impl State {
             };
             let last = webhook.last + 1;
             let oldest = (key.0, key.1.clone(), last.saturating_sub(WAITING_MAX));
-            if self.deliveries.get(&oldest).is_some_and(|it| it.fate.is_none()) {
+            if self.deliveries.get(&oldest).is_some_and(|it| it.result.is_none()) {
                 self.deliveries.set(&oldest, None);
             }
             self.deliveries.set(&(key.0, key.1.clone(), last), Some(Arc::clone(&delivery)));
@@ -145,21 +153,21 @@ impl State {
     pub(crate) fn settle_deliveries(
         &mut self,
         (project, name): &(ProjectId, String),
-        settled: Vec<((u64, RunId), Option<Fate>)>,
+        settled: Vec<((u64, RunId), Option<DeliveryResult>)>,
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_FIFTH)?;
         at_most("number of deliveries", settled.len(), WAITING_MAX as usize)?;
-        for ((number, run), fate) in settled {
+        for ((number, run), result) in settled {
             let key = (*project, name.clone(), number);
             if let Some(old) =
-                self.deliveries.get(&key).filter(|it| it.run == run && it.fate.is_none())
+                self.deliveries.get(&key).filter(|it| it.run == run && it.result.is_none())
             {
-                let short = |it: Fate| Fate {
-                    answer: head(&it.answer, OUTCOME_MESSAGE_BYTES_MAX).to_owned(),
+                let short = |it: DeliveryResult| DeliveryResult {
+                    answer: truncate_utf8(&it.answer, OUTCOME_MESSAGE_BYTES_MAX).to_owned(),
                     ..it
                 };
-                let row = fate.map(|fate| {
-                    Arc::new(Delivery { fate: Some(short(fate)), ..Delivery::clone(old) })
+                let row = result.map(|result| {
+                    Arc::new(Delivery { result: Some(short(result)), ..Delivery::clone(old) })
                 });
                 self.deliveries.set(&key, row);
             }
@@ -167,19 +175,19 @@ impl State {
         let old = self
             .deliveries(*project, name)
             .rev()
-            .filter(|it| it.1.fate.is_some())
+            .filter(|it| it.1.result.is_some())
             .skip(SETTLED_MAX);
         self.deliveries.remove_all(old.map(|it| it.0.clone()).collect());
         Ok(())
     }
 
-    pub(crate) fn forget_webhooks(&mut self, project: ProjectId) {
+    pub(crate) fn remove_webhooks(&mut self, project: ProjectId) {
         for name in self.webhooks_of(project).map(|it| it.0.to_owned()).collect::<Vec<_>>() {
-            self.forget_webhook(&(project, name));
+            self.remove_webhook(&(project, name));
         }
     }
 
-    fn forget_webhook(&mut self, key: &(ProjectId, String)) {
+    fn remove_webhook(&mut self, key: &(ProjectId, String)) {
         self.webhooks.set(key, None);
         self.deliveries.remove_all(self.deliveries(key.0, &key.1).map(|it| it.0.clone()).collect());
     }

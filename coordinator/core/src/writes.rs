@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use steading_model::{AgentId, JobId, RunId};
 
-use crate::rows::{Agent, Answered, Claim, ClaimKey, Job, RequestKey, Run, Waiter};
-use crate::state::{State, Turn};
+use crate::rows::{Agent, AppliedRequest, Claim, ClaimKey, Job, RequestKey, Run, Waiter};
+use crate::state::{ApplyContext, State};
 
 impl State {
     pub(crate) fn reindex_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) {
@@ -22,34 +22,34 @@ impl State {
         }
     }
 
-    pub(crate) fn set_run(&mut self, turn: &Turn, id: RunId, row: Option<Run>) {
-        let new = row.map(|row| Arc::new(Run { version: turn.version, ..row }));
+    pub(crate) fn set_run(&mut self, ctx: &ApplyContext, id: RunId, row: Option<Run>) {
+        let new = row.map(|row| Arc::new(Run { version: ctx.version, ..row }));
         let old = self.runs.set(&id, new.clone());
         self.reindex_run(id, old.as_deref(), new.as_deref());
     }
 
     /// Edits a run's row. Does nothing if the run does not exist.
-    pub(crate) fn edit_run(&mut self, turn: &Turn, id: RunId, edit: impl FnOnce(&mut Run)) {
+    pub(crate) fn edit_run(&mut self, ctx: &ApplyContext, id: RunId, edit: impl FnOnce(&mut Run)) {
         if let Some(run) = self.runs.get(&id) {
             let mut row = Run::clone(run);
             edit(&mut row);
-            self.set_run(turn, id, Some(row));
+            self.set_run(ctx, id, Some(row));
         }
     }
 
-    pub(crate) fn set_job(&mut self, turn: &Turn, id: JobId, row: Option<Job>) {
-        let new = row.map(|row| Arc::new(Job { version: turn.version, ..row }));
+    pub(crate) fn set_job(&mut self, ctx: &ApplyContext, id: JobId, row: Option<Job>) {
+        let new = row.map(|row| Arc::new(Job { version: ctx.version, ..row }));
         let old = self.jobs.set(&id, new.clone());
         let run = new.as_ref().or(old.as_ref()).and_then(|job| self.runs.get(&job.run));
         self.index.job(old.as_deref(), new.as_deref(), run.map(Arc::as_ref));
     }
 
     /// Edits a job's row. Does nothing if the job does not exist.
-    pub(crate) fn edit_job(&mut self, turn: &Turn, id: JobId, edit: impl FnOnce(&mut Job)) {
+    pub(crate) fn edit_job(&mut self, ctx: &ApplyContext, id: JobId, edit: impl FnOnce(&mut Job)) {
         if let Some(job) = self.jobs.get(&id) {
             let mut row = Job::clone(job);
             edit(&mut row);
-            self.set_job(turn, id, Some(row));
+            self.set_job(ctx, id, Some(row));
         }
     }
 
@@ -71,7 +71,7 @@ impl State {
         self.index.waiter(key, old.as_deref(), new.as_deref());
     }
 
-    pub(crate) fn set_request(&mut self, key: &RequestKey, row: Option<Answered>) {
+    pub(crate) fn set_request(&mut self, key: &RequestKey, row: Option<AppliedRequest>) {
         let new = row.map(Arc::new);
         let old = self.requests.set(key, new.clone());
         self.index.request(key, old.as_deref(), new.as_deref());

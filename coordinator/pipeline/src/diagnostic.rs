@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_diagnostic_names_its_place_and_points_at_it() {
+    fn display_includes_position_message_and_hint() {
         let diagnostic = Diagnostic {
             file: "ci.yml".into(),
             line: 2,

@@ -12,7 +12,7 @@ pub const DEPENDABOT: &str = "dependabot[bot]";
 /// an AGit pull request. `repository` is used as the base repository if the payload names none.
 pub fn is_untrusted(payload: &Value, repository: &str) -> bool {
     let text = |pointer| payload.pointer(pointer).and_then(Value::as_str);
-    if text("/pull_request/user/login") == Some(DEPENDABOT) || is_of_no_branch(payload) {
+    if text("/pull_request/user/login") == Some(DEPENDABOT) || is_agit_pull_request(payload) {
         return true;
     }
     let head = payload.pointer("/pull_request/head/repo");
@@ -28,7 +28,7 @@ pub fn is_untrusted(payload: &Value, repository: &str) -> bool {
 /// Whether the payload's pull request was pushed without a fork or a branch (the AGit flow). Gitea
 /// and Forgejo allow this for anyone with read access, and report the base repository as the head
 /// repository.
-pub fn is_of_no_branch(payload: &Value) -> bool {
+pub fn is_agit_pull_request(payload: &Value) -> bool {
     let it = &payload["pull_request"];
     it["head"]["ref"].as_str().is_some_and(|name| name.starts_with("refs/pull/")) || it["flow"] == 1
 }
@@ -70,7 +70,7 @@ pub enum NoMatch {
 }
 
 /// The activity types that match a pull request trigger without a `types` filter.
-pub const PULL_REQUEST_DEFAULT: &[&str] = &["opened", "synchronize", "reopened"];
+pub const DEFAULT_PULL_REQUEST_TYPES: &[&str] = &["opened", "synchronize", "reopened"];
 
 /// Checks whether `event` starts a workflow with these triggers. As on GitHub, every filter must
 /// accept the event, and the last matching pattern in a list wins.
@@ -100,7 +100,7 @@ impl Filters<'_> {
         let good = match self.0.filter("types") {
             _ if event.activity.is_empty() => true,
             Some(types) => types.iter().any(|one| one == event.activity),
-            None => !is_pull_request || PULL_REQUEST_DEFAULT.contains(&event.activity),
+            None => !is_pull_request || DEFAULT_PULL_REQUEST_TYPES.contains(&event.activity),
         };
         if good { Ok(()) } else { Err(NoMatch::Activity(event.activity.to_owned())) }
     }
@@ -117,65 +117,63 @@ impl Filters<'_> {
 
     /// Applies the branch and tag filters. Returns `Ok(true)` if the accepted ref is a tag.
     fn git_ref(&self, event: &Event<'_>) -> Result<bool, NoMatch> {
-        let (branches, tags) = (Kind::of(self, "branches"), Kind::of(self, "tags"));
+        let (branches, tags) = (FilterPair::of(self, "branches"), FilterPair::of(self, "tags"));
         if let Some(tag) = event.git_ref.strip_prefix("refs/tags/") {
             // A trigger that has only branch filters does not match tags.
-            let good = if tags.is_silent() { branches.is_silent() } else { tags.takes(tag) };
+            let good = if tags.is_unset() { branches.is_unset() } else { tags.accepts(tag) };
             return if good { Ok(true) } else { Err(NoMatch::Tag(tag.to_owned())) };
         }
         let branch = event.git_ref.strip_prefix("refs/heads/").unwrap_or(event.git_ref);
         match branch {
             "" => Ok(false),
-            _ if branches.is_silent() && !tags.is_silent() => {
-                Err(NoMatch::NoTag(branch.to_owned()))
-            }
-            _ if branches.takes(branch) => Ok(false),
+            _ if branches.is_unset() && !tags.is_unset() => Err(NoMatch::NoTag(branch.to_owned())),
+            _ if branches.accepts(branch) => Ok(false),
             _ => Err(NoMatch::Branch(branch.to_owned())),
         }
     }
 
     fn paths(&self, event: &Event<'_>) -> Result<(), NoMatch> {
-        let paths = Kind::of(self, "paths");
-        let Some(changed) = event.changed.filter(|_| !paths.is_silent()) else { return Ok(()) };
-        if changed.iter().any(|path| paths.takes(path)) { Ok(()) } else { Err(NoMatch::Paths) }
+        let paths = FilterPair::of(self, "paths");
+        let Some(changed) = event.changed.filter(|_| !paths.is_unset()) else { return Ok(()) };
+        if changed.iter().any(|path| paths.accepts(path)) { Ok(()) } else { Err(NoMatch::Paths) }
     }
 }
 
 /// The patterns of a filter such as `branches`, and of its counterpart such as `branches-ignore`.
-struct Kind {
-    wanted: Option<Vec<Pattern>>,
+struct FilterPair {
+    included: Option<Vec<Pattern>>,
     ignored: Option<Vec<Pattern>>,
 }
 
-impl Kind {
+impl FilterPair {
     fn of(filters: &Filters<'_>, name: &str) -> Self {
         let patterns = |name: &str| {
             let patterns = filters.0.filter(name)?;
             Some(patterns.iter().map(|pattern| Pattern::new(pattern)).collect())
         };
-        Self { wanted: patterns(name), ignored: patterns(&format!("{name}-ignore")) }
+        Self { included: patterns(name), ignored: patterns(&format!("{name}-ignore")) }
     }
 
-    fn is_silent(&self) -> bool {
-        self.wanted.is_none() && self.ignored.is_none()
+    fn is_unset(&self) -> bool {
+        self.included.is_none() && self.ignored.is_none()
     }
 
-    fn takes(&self, name: &str) -> bool {
-        self.wanted.as_ref().is_none_or(|patterns| fits(patterns, name))
+    fn accepts(&self, name: &str) -> bool {
+        self.included.as_ref().is_none_or(|patterns| fits(patterns, name))
             && !self.ignored.as_ref().is_some_and(|patterns| fits(patterns, name))
     }
 }
 
 /// Whether the pattern list includes `name`. The last matching pattern wins.
 fn fits(patterns: &[Pattern], name: &str) -> bool {
-    let last = patterns.iter().rev().find(|pattern| pattern.fits(name));
+    let last = patterns.iter().rev().find(|pattern| pattern.is_match(name));
     last.is_some_and(|pattern| !pattern.excludes)
 }
 
 /// The refs whose caches a run may read, given its `github` context: the run's own ref, the base
 /// branch of its pull request, and the default branch. The list is in that order, without
 /// duplicates.
-pub fn refs_of(github: &Value) -> Vec<String> {
+pub fn cache_refs(github: &Value) -> Vec<String> {
     let text = |at: &str| github.pointer(at).and_then(|value| value.as_str()).unwrap_or("");
     let mut refs = vec![text("/ref").to_owned()];
     for branch in [text("/base_ref"), text("/event/repository/default_branch")] {
@@ -211,7 +209,7 @@ mod tests {
                 let folder = if name.starts_with('v') { "tags" } else { "heads" };
                 let git_ref = format!("refs/{folder}/{name}");
                 let event = Event { name: "push", git_ref: &git_ref, ..Event::default() };
-                assert_eq!(told(&event, on), wanted, "{on}: {case}");
+                assert_eq!(match_outcome(&event, on), wanted, "{on}: {case}");
             }
         }
     }
@@ -237,14 +235,14 @@ mod tests {
                 changed: Some(&changed),
                 ..Event::default()
             };
-            assert_eq!(told(&event, on), wanted, "{on}: {changed:?}");
+            assert_eq!(match_outcome(&event, on), wanted, "{on}: {changed:?}");
             let unknown = Event { changed: None, ..event };
             let other = if wanted == "paths" { "yes" } else { wanted };
-            assert_eq!(told(&unknown, on), other, "{on}: not known");
+            assert_eq!(match_outcome(&unknown, on), other, "{on}: not known");
         }
         let tag =
             Event { name: "push", git_ref: "refs/tags/v1", changed: Some(&[]), ..Event::default() };
-        assert_eq!(told(&tag, "push: {paths: [src/**]}"), "yes");
+        assert_eq!(match_outcome(&tag, "push: {paths: [src/**]}"), "yes");
     }
 
     #[test]
@@ -260,12 +258,12 @@ mod tests {
             ("workflow_run: {workflows: [CI]}", "workflow_run", "completed", "Ci", "workflow"),
         ] {
             let event = Event { name, activity, workflow, ..Event::default() };
-            assert_eq!(told(&event, on), wanted, "{on}: {activity} {workflow}");
+            assert_eq!(match_outcome(&event, on), wanted, "{on}: {activity} {workflow}");
         }
     }
 
     /// Returns the name of the filter that rejects the event, or "yes" if the event matches.
-    fn told(event: &Event<'_>, on: &str) -> &'static str {
+    fn match_outcome(event: &Event<'_>, on: &str) -> &'static str {
         let on = if on.contains(':') { format!("{{{on}}}") } else { on.to_owned() };
         let text = format!("on: {on}\njobs: {{a: {{runs-on: x, steps: []}}}}\n");
         let parsed = crate::parse("ci.yml", text.as_bytes(), None).unwrap();

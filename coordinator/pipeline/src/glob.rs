@@ -18,18 +18,18 @@ pub(crate) struct Pattern {
     parts: Vec<Part>,
     /// The longest literal substring that every match contains. Checking for this substring rejects
     /// most paths of a push cheaply.
-    sure: String,
+    required_literal: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
-    One(One, Times),
+    One(One, Repetition),
     /// `*`: any characters except `/`.
-    Name,
+    Segment,
     /// `**`: any characters.
     Anything,
     /// `**/`: zero or more directories.
-    Folders,
+    Directories,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ enum One {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Times {
+enum Repetition {
     Once,
     AtMostOnce,
     OnceOrMore,
@@ -69,43 +69,44 @@ impl Pattern {
             let part = match c {
                 '*' if chars[at..].starts_with(&['*', '/']) => {
                     at += 2;
-                    Part::Folders
+                    Part::Directories
                 }
                 '*' if chars.get(at) == Some(&'*') => {
                     at += 1;
                     Part::Anything
                 }
-                '*' => Part::Name,
+                '*' => Part::Segment,
                 '?' | '+' => match parts.last_mut() {
-                    Some(Part::One(_, times @ Times::Once)) => {
-                        *times = if c == '?' { Times::AtMostOnce } else { Times::OnceOrMore };
+                    Some(Part::One(_, times @ Repetition::Once)) => {
+                        *times =
+                            if c == '?' { Repetition::AtMostOnce } else { Repetition::OnceOrMore };
                         continue;
                     }
-                    _ => Part::One(One::Char(c), Times::Once),
+                    _ => Part::One(One::Char(c), Repetition::Once),
                 },
                 '[' => match class(&chars[at..]) {
                     Some((ranges, length)) => {
                         at += length;
-                        Part::One(One::Of(ranges), Times::Once)
+                        Part::One(One::Of(ranges), Repetition::Once)
                     }
-                    None => Part::One(One::Char(c), Times::Once),
+                    None => Part::One(One::Char(c), Repetition::Once),
                 },
                 '\\' if at < chars.len() => {
                     at += 1;
-                    Part::One(One::Char(chars[at - 1]), Times::Once)
+                    Part::One(One::Char(chars[at - 1]), Repetition::Once)
                 }
-                _ => Part::One(One::Char(c), Times::Once),
+                _ => Part::One(One::Char(c), Repetition::Once),
             };
             parts.push(part);
         }
         let texts = parts.split(|part| part.plain().is_none());
         let longest = texts.max_by_key(|text| text.len()).unwrap_or_default();
-        Self { excludes, sure: longest.iter().filter_map(Part::plain).collect(), parts }
+        Self { excludes, required_literal: longest.iter().filter_map(Part::plain).collect(), parts }
     }
 
     /// Whether the pattern matches all of `name`. Takes O(name length × pattern length) time.
-    pub(crate) fn fits(&self, name: &str) -> bool {
-        if !name.contains(&self.sure) {
+    pub(crate) fn is_match(&self, name: &str) -> bool {
+        if !name.contains(&self.required_literal) {
             return false;
         }
         let name: Vec<char> = name.chars().collect();
@@ -124,7 +125,7 @@ impl Pattern {
 
 impl Part {
     fn plain(&self) -> Option<char> {
-        if let Self::One(One::Char(char), Times::Once) = self { Some(*char) } else { None }
+        if let Self::One(One::Char(char), Repetition::Once) = self { Some(*char) } else { None }
     }
 
     fn advance(&self, from: &[bool], name: &[char]) -> Vec<bool> {
@@ -136,15 +137,15 @@ impl Part {
             let goes_on = last.is_some_and(|last| to[last]);
             let starts = last.is_some_and(|last| from[last]);
             to[at] = match self {
-                Self::Name => from[at] || (goes_on && char != Some('/')),
+                Self::Segment => from[at] || (goes_on && char != Some('/')),
                 Self::Anything => from[at] || goes_on,
-                Self::Folders => from[at] || (before && char == Some('/')),
+                Self::Directories => from[at] || (before && char == Some('/')),
                 Self::One(one, times) => {
                     let fits = char.is_some_and(|char| one.is(char));
                     match times {
-                        Times::Once => starts && fits,
-                        Times::AtMostOnce => from[at] || (starts && fits),
-                        Times::OnceOrMore => (starts || goes_on) && fits,
+                        Repetition::Once => starts && fits,
+                        Repetition::AtMostOnce => from[at] || (starts && fits),
+                        Repetition::OnceOrMore => (starts || goes_on) && fits,
                     }
                 }
             };
@@ -182,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_fit_as_the_cheat_sheet_says() {
+    fn patterns_match_like_githubs_filter_cheat_sheet() {
         for (pattern, fits, others) in [
             ("feature/*", "feature/my feature/your", "feature feature/a/b"),
             ("feature/**", "feature/a feature/a/b", "feature features/a"),
@@ -208,36 +209,36 @@ mod tests {
         ] {
             let parsed = Pattern::new(pattern);
             for name in fits.split(' ').filter(|name| !name.is_empty() || pattern.is_empty()) {
-                assert!(parsed.fits(name), "`{pattern}` wants `{name}`");
+                assert!(parsed.is_match(name), "`{pattern}` wants `{name}`");
             }
             for name in others.split(' ').filter(|name| !name.is_empty()) {
-                assert!(!parsed.fits(name), "`{pattern}` does not want `{name}`");
+                assert!(!parsed.is_match(name), "`{pattern}` does not want `{name}`");
             }
         }
     }
 
     #[test]
-    fn a_pattern_made_to_be_slow_is_not() {
+    fn a_pathological_pattern_matches_quickly() {
         let pattern = Pattern::new(&"*a".repeat(PATTERN_CHARS_MAX / 2));
-        assert!(!pattern.fits(&format!("{}b", "a".repeat(4_000))));
+        assert!(!pattern.is_match(&format!("{}b", "a".repeat(4_000))));
     }
 
     proptest! {
         #[test]
-        fn what_is_written_out_fits_itself(name in "[a-z/._-]{0,20}") {
-            prop_assert!(Pattern::new(&name).fits(&name));
-            prop_assert!(Pattern::new("**").fits(&name));
+        fn a_literal_pattern_matches_itself(name in "[a-z/._-]{0,20}") {
+            prop_assert!(Pattern::new(&name).is_match(&name));
+            prop_assert!(Pattern::new("**").is_match(&name));
         }
 
         #[test]
-        fn no_name_that_fits_is_turned_away_early(pattern in "[ab/*?+]{0,5}", name in "[ab/]{0,3}") {
+        fn the_literal_prefilter_never_changes_the_result(pattern in "[ab/*?+]{0,5}", name in "[ab/]{0,3}") {
             let pattern = Pattern::new(&pattern);
-            prop_assert_eq!(pattern.fits(&name), Pattern { sure: String::new(), ..pattern.clone() }.fits(&name));
+            prop_assert_eq!(pattern.is_match(&name), Pattern { required_literal: String::new(), ..pattern.clone() }.is_match(&name));
         }
 
         #[test]
         fn every_text_is_a_pattern(pattern in ".{0,30}", name in ".{0,30}") {
-            Pattern::new(&pattern).fits(&name);
+            Pattern::new(&pattern).is_match(&name);
         }
     }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Directories that are searched for a commit's workflows. Only the first directory that contains a
 /// workflow is used.
-pub const FOLDERS: [&str; 4] =
+pub const WORKFLOW_DIRECTORIES: [&str; 4] =
     [".steading/pipelines", ".forgejo/workflows", ".gitea/workflows", ".github/workflows"];
 
 /// Path of the overlay file, relative to the repository root.
@@ -35,7 +35,7 @@ pub struct ImportSpec {
     pub moved_onto: String,
     /// The ref that the resulting runs belong to.
     pub git_ref: String,
-    pub changed: Changed,
+    pub changed: DiffBase,
     /// For a new branch, the branch's first commit. Changed paths are computed from this commit's
     /// parent. This overrides `changed`, which remains for older agents.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -54,7 +54,7 @@ pub const NO_MERGE: &str = "the forge has no merge of this commit";
 /// against.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Changed {
+pub enum DiffBase {
     #[default]
     Unknown,
     /// Paths changed since this commit (`git diff COMMIT..`).

@@ -16,8 +16,8 @@ use steading_model::{Conclusion, FailureClass};
 
 use crate::import::ImportSpec;
 pub use crate::result::{
-    Annotation, Hit, JobResult, Moves, PROCESS_FAILED, StepResult, TestCase, Tested,
-    add_annotation, failed_by,
+    Annotation, CacheHitInfo, JobResult, PROCESS_FAILED, StepResult, TestCase, TestSummary,
+    TransferKind, add_annotation, step_failure_message,
 };
 use crate::uses::ActionReference;
 
@@ -41,7 +41,7 @@ pub struct Text {
 
 /// The `runs-on` labels that every agent accepts: GitHub's hosted runner labels and a few generic
 /// labels.
-pub const USUAL_LABELS: [&str; 9] = [
+pub const DEFAULT_LABELS: [&str; 9] = [
     "ubuntu-latest",
     "ubuntu-26.04",
     "ubuntu-24.04",
@@ -68,18 +68,18 @@ pub const BACKGROUND_LABEL: &str = "steading.background";
 
 /// Label of agents that can act as ephemeral runners for a forge. Jobs created by a bridge require
 /// this label.
-pub const HIRED_LABEL: &str = "steading.hired";
+pub const EPHEMERAL_RUNNER_LABEL: &str = "steading.hired";
 
 /// Label of agents that can run import jobs, which fetch an event's commit.
 pub const IMPORT_LABEL: &str = "steading.import";
 
 /// Labels that Steading adds to a job's requirements on top of `runs-on`.
-pub const OWN_LABELS: [&str; 7] = [
+pub const CAPABILITY_LABELS: [&str; 7] = [
     ACTIONS_LABEL,
     BACKGROUND_LABEL,
     NATIVES_LABEL,
     PARTS_LABEL,
-    HIRED_LABEL,
+    EPHEMERAL_RUNNER_LABEL,
     IMPORT_LABEL,
     CONTAINERS_LABEL,
 ];
@@ -96,7 +96,7 @@ pub fn host_labels<'a>(
         other => other,
     };
     let mut labels = Vec::new();
-    for label in USUAL_LABELS.into_iter().chain([architecture]).chain(more) {
+    for label in DEFAULT_LABELS.into_iter().chain([architecture]).chain(more) {
         let name = label.split_once('=').map_or(label, |(name, _)| name).trim().to_lowercase();
         if !name.is_empty() && !labels.contains(&name) {
             labels.push(name);
@@ -226,7 +226,7 @@ pub struct JobSpec {
     pub locked: Option<BTreeMap<String, String>>,
     /// Set if the job runs on behalf of a forge's own CI system, through a bridge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hired: Option<HiredSpec>,
+    pub hired: Option<EphemeralRunnerSpec>,
     /// Set for an import job, which has no steps and only fetches a commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<ImportSpec>,
@@ -234,7 +234,7 @@ pub struct JobSpec {
 
 /// Settings for an ephemeral runner job that a bridge provisioned for a forge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HiredSpec {
+pub struct EphemeralRunnerSpec {
     /// The kind of forge, in the format that [`steading_model::Forge`] parses.
     pub forge: String,
     /// The forge's base URL, without an organization.
@@ -264,7 +264,7 @@ pub struct EnvironmentSpec {
 impl EnvironmentSpec {
     /// Builds the job's `vars` context by applying the environment's variables on top of the run's.
     /// Returns `None` if the environment has no variables.
-    pub fn vars_over(&self, run: &serde_json::Value) -> Option<crate::expression::Value> {
+    pub fn merged_vars(&self, run: &serde_json::Value) -> Option<crate::expression::Value> {
         (!self.vars.is_empty()).then(|| {
             let mut all = run.as_object().cloned().unwrap_or_default();
             all.retain(|name, _| !self.vars.contains_key(&name.to_ascii_uppercase()));
@@ -371,11 +371,11 @@ impl StepSpec {
     }
 
     /// The agent label that this step requires, or `None` if every agent can run the step.
-    pub fn label(&self) -> Option<&'static str> {
+    pub fn required_label(&self) -> Option<&'static str> {
         let StepKind::Uses { action, .. } = &self.kind else { return None };
         match action.parse() {
             Ok(ActionReference::Native { action, .. }) => {
-                (!action.is_in_all()).then_some(NATIVES_LABEL)
+                (!action.is_supported_by_all_agents()).then_some(NATIVES_LABEL)
             }
             Ok(ActionReference::Docker { .. }) => Some(CONTAINERS_LABEL),
             _ => Some(ACTIONS_LABEL),

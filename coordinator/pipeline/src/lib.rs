@@ -34,21 +34,22 @@ pub mod action {
 }
 
 pub use diagnostic::Diagnostic;
-pub use event::refs_of;
+pub use event::cache_refs;
 pub use parse::{
-    Called, ForgePipeline, LOCK_FILE, NOT_FOR_GITHUB, Parsed, action_of_forge, calls,
-    check_overlay, count_workflows, did_you_mean, gather, is_event, of_forge, parse, parse_here,
-    parse_with, yaml_texts,
+    CalledWorkflows, ForgePipeline, LOCK_FILE, NOT_FOR_GITHUB, Parsed, calls, check_overlay,
+    convert_forge_action, convert_forge_job, count_workflows, did_you_mean,
+    gather_called_workflows, is_event, parse, parse_local_only, parse_with, yaml_to_json_strings,
 };
 pub use pipeline::{
     Call, CallSecrets, Concurrency, Defaults, Environment, EventFilter, Input, InputKind, Job,
     Need, Node, Pipeline, RunsOn, Strategy, Trigger,
 };
 pub use plan::{
-    Alone, Deploys, Fate, Group, Memo, Part, Plan, PlannedJob, Queued, Replaced, RunName, Site,
-    Submission, Verdict, dependencies, is_called_by_attempt, is_meant, is_of, meant,
-    needs_new_plan, of_any_leg, outermost, plan, plan_next, run_group, run_name,
+    ExecutionSite, Group, JobDisposition, JobSelection, LocalMachine, Plan, PlanMemo,
+    PlannedDeployment, PlannedJob, QueuedAttempt, ReplacedJob, RunInfo, Submission, Verdict,
+    call_depends_on_attempt, dependencies, is_job_or_callee, matches_selector, needs_new_plan,
+    plan, plan_next, run_group, run_name, select_jobs, top_level_job_id, without_leg_numbers,
 };
 pub use rights::{CacheMode, Level, Permissions};
 pub use stored::{StoredSpec, StoredSpecError};
-pub use uses::{Locked, is_yaml};
+pub use uses::{LockedCommits, is_yaml};

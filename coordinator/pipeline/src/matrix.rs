@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use steading_model::limits::{MATRIX_LEGS_MAX, NAME_BYTES_MAX, head};
+use steading_model::limits::{MATRIX_LEGS_MAX, NAME_BYTES_MAX, truncate_utf8};
 
 use crate::expression::{Object, Value, loosely_equal};
 use crate::job::{MatrixAxis, MatrixPosition};
@@ -152,7 +152,7 @@ pub(super) fn positions(all: &[Combination]) -> Vec<MatrixPosition> {
         let mut sizes = vec![0; all.len()];
         firsts.iter().for_each(|first| sizes[*first] += 1);
         for (position, first) in positions.iter_mut().zip(firsts) {
-            let name = head(name, NAME_BYTES_MAX).to_owned();
+            let name = truncate_utf8(name, NAME_BYTES_MAX).to_owned();
             position.axes.push(MatrixAxis { name, first, jobs: sizes[first] });
         }
     }
@@ -278,20 +278,20 @@ fn add_included(
 }
 
 fn matches(leg: &Combination, filter: &Object) -> bool {
-    filter.entries().all(|(key, wanted)| fits(leg.get(key), wanted))
+    filter.entries().all(|(key, wanted)| value_matches(leg.get(key), wanted))
 }
 
 /// Whether `value` matches an `include` or `exclude` filter, comparing leaves with `==`. Members
 /// that the filter omits match anything, and missing members count as null.
-fn fits(value: Option<&Value>, wanted: &Value) -> bool {
+fn value_matches(value: Option<&Value>, wanted: &Value) -> bool {
     match (value, wanted) {
         (value, Value::Object(wanted)) => wanted.entries().all(|(key, wanted)| {
-            let Some(Value::Object(object)) = value else { return fits(None, wanted) };
-            fits(object.get(key), wanted)
+            let Some(Value::Object(object)) = value else { return value_matches(None, wanted) };
+            value_matches(object.get(key), wanted)
         }),
         (value, Value::Array(wanted)) => wanted.items().iter().enumerate().all(|(at, wanted)| {
-            let Some(Value::Array(array)) = value else { return fits(None, wanted) };
-            fits(array.items().get(at), wanted)
+            let Some(Value::Array(array)) = value else { return value_matches(None, wanted) };
+            value_matches(array.items().get(at), wanted)
         }),
         (value, wanted) => loosely_equal(value.unwrap_or(&Value::Null), wanted),
     }
@@ -304,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_excluded_does_not_count() {
+    fn excluded_combinations_do_not_count_toward_the_limit() {
         let legs = |count: u32, exclude| {
             let matrix = json!({"a": [1, 2], "b": Vec::from_iter(0..count), "exclude": [exclude]});
             combinations(&Value::from_json(&matrix)).map(|legs| legs.len())
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_matrix_of_any_shape_is_small_before_it_is_built() {
+    fn oversized_matrices_are_rejected_before_expansion() {
         let keys = |count: usize, value: serde_json::Value| -> serde_json::Value {
             (0..count).map(|n| (format!("k{n}"), value.clone())).collect::<Map<_, _>>().into()
         };

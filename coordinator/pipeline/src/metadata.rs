@@ -75,7 +75,7 @@ pub struct ActionImage {
 
 impl Action {
     /// Creates the metadata for a step that uses a container image directly.
-    pub fn of_image(image: String) -> Self {
+    pub fn from_image(image: String) -> Self {
         let image = ActionImage { image, ..ActionImage::default() };
         let runs = Runs::Docker(image, Stages::default());
         Self { name: String::new(), inputs: Vec::new(), outputs: Vec::new(), runs }

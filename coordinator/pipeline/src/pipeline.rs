@@ -9,7 +9,7 @@ use crate::expression::Value;
 use crate::expression::template::has_expression;
 use crate::job::{ContainerSpec, EnvLayer, StepSpec, Text};
 use crate::rights::{CacheMode, Permissions};
-use crate::uses::Locked;
+use crate::uses::LockedCommits;
 
 /// A parsed and validated workflow.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -31,9 +31,9 @@ pub struct Pipeline {
     /// The default for jobs that do not set their own `cache-mode`.
     pub cache_mode: Option<CacheMode>,
     /// The pinned action commits, if a lock file covers this workflow.
-    pub locked: Option<Locked>,
+    pub locked: Option<LockedCommits>,
     /// This file's contribution to [`Pipeline::weight`].
-    pub unfolded_bytes: usize,
+    pub expanded_bytes: usize,
 }
 
 impl Pipeline {
@@ -44,7 +44,7 @@ impl Pipeline {
         let calls = self.all_jobs().into_iter().filter_map(|job| job.call.as_ref());
         let mut seen = BTreeSet::new();
         let calls = calls.filter(|call| seen.insert(Arc::as_ptr(&call.pipeline)));
-        self.unfolded_bytes + calls.map(|call| call.pipeline.unfolded_bytes).sum::<usize>()
+        self.expanded_bytes + calls.map(|call| call.pipeline.expanded_bytes).sum::<usize>()
     }
 
     /// The workflow's name, or its file path if it has no name.
@@ -62,7 +62,7 @@ impl Pipeline {
     ///
     /// For example, `deploy:2/push` is the job `push` called by the third leg of `deploy`. If an
     /// overlong key was truncated, its last segment does not resolve.
-    pub(crate) fn way<'k>(&self, key: &'k str) -> impl Iterator<Item = (&'k str, &Job)> {
+    pub(crate) fn call_chain<'k>(&self, key: &'k str) -> impl Iterator<Item = (&'k str, &Job)> {
         let mut within = Some(self);
         key.split('/').map_while(move |part| {
             let job = within?.job(part.split(':').next()?)?;
@@ -73,7 +73,7 @@ impl Pipeline {
 
     /// Whether the workflow consists of a single job without a call, a strategy or a concurrency
     /// group.
-    pub(crate) fn is_one_job(&self) -> bool {
+    pub(crate) fn is_single_plain_job(&self) -> bool {
         let [one] = self.jobs.as_slice() else { return false };
         one.call.is_none() && one.strategy == Strategy::default() && one.concurrency.is_none()
     }
@@ -213,8 +213,8 @@ pub struct Job {
 impl Job {
     /// The job's own retry count, or else the default from its workflow or caller. The default is
     /// meant for flaky tests, so it does not apply to a job with an environment.
-    pub(crate) fn retries_or(&self, of_all: Option<u32>) -> Option<u32> {
-        self.retries.or(of_all.filter(|_| self.environment.is_none()))
+    pub(crate) fn retries_or(&self, inherited: Option<u32>) -> Option<u32> {
+        self.retries.or(inherited.filter(|_| self.environment.is_none()))
     }
 }
 

@@ -21,7 +21,7 @@ pub struct JobResult {
     pub waited: String,
     /// Test results from the JUnit reports that the job wrote.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub tests: Option<Tested>,
+    pub tests: Option<TestSummary>,
     /// The evaluated `environment.url` of a successful job. The value is not validated as a URL.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub environment_url: String,
@@ -33,7 +33,7 @@ pub struct JobResult {
 
 /// A summary of the tests in one job attempt.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tested {
+pub struct TestSummary {
     /// Digest (`HASH/SIZE`) of a JSON array of [`TestCase`].
     pub cases: String,
     pub passed: u32,
@@ -65,7 +65,7 @@ pub struct TestCase {
 /// The kind of file transfer that a built-in action performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Moves {
+pub enum TransferKind {
     Fetches,
     Uploads,
     /// A kind added by a later version.
@@ -74,7 +74,7 @@ pub enum Moves {
 }
 
 /// Formats the message of a job that failed because of `step`.
-pub fn failed_by(step: &str, message: &str) -> String {
+pub fn step_failure_message(step: &str, message: &str) -> String {
     format!("step `{step}`: {message}")
 }
 
@@ -126,15 +126,15 @@ pub struct StepResult {
     pub action: String,
     /// For a cache hit, where the cached result came from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hit: Option<Hit>,
+    pub hit: Option<CacheHitInfo>,
     /// Set if the step only downloads or uploads files.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub moves: Option<Moves>,
+    pub moves: Option<TransferKind>,
 }
 
 /// The provenance of a cached step result, as recorded by the coordinators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Hit {
+pub struct CacheHitInfo {
     /// The identity that wrote the result, as `ROLE/ID`. Usually `agent/NAME`.
     pub writer: String,
     /// Milliseconds since the Unix epoch.

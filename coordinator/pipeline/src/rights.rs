@@ -88,7 +88,7 @@ impl Permissions {
     }
 
     /// Lists the scopes in which `self` exceeds `allowed`, as `(scope, requested, allowed)`.
-    pub(crate) fn beyond(&self, allowed: &Self) -> Vec<(&'static str, Level, Level)> {
+    pub(crate) fn exceeding(&self, allowed: &Self) -> Vec<(&'static str, Level, Level)> {
         let wanted = self.iter().map(|(scope, level)| (scope, level, allowed.level(scope)));
         wanted.filter(|(_, wanted, given)| wanted > given).collect()
     }
@@ -127,7 +127,7 @@ impl CacheMode {
 
     /// The access that both modes allow.
     #[must_use]
-    pub const fn and(self, other: Self) -> Self {
+    pub const fn intersect(self, other: Self) -> Self {
         match (self.reads() && other.reads(), self.writes() && other.writes()) {
             (true, true) => Self::Write,
             (true, false) => Self::Read,
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_calls_gives_no_more_than_it_has() {
+    fn a_called_workflow_gets_no_more_cache_access_than_its_caller() {
         use CacheMode::{None, Read, Write, WriteOnly};
         for (caller, called, both) in [
             (Write, Write, Write),
@@ -158,16 +158,16 @@ mod tests {
             (WriteOnly, Write, WriteOnly),
             (None, Write, None),
         ] {
-            assert_eq!(caller.and(called), both, "{caller} and {called}");
+            assert_eq!(caller.intersect(called), both, "{caller} and {called}");
         }
     }
 
     #[test]
-    fn all_is_the_most_that_each_scope_knows() {
+    fn read_all_and_write_all_use_each_scopes_highest_level() {
         let (read, write) = (Permissions::all(Read), Permissions::all(Write));
         assert_eq!((read.level("contents"), read.level("id-token")), (Read, Level::None));
         assert_eq!((write.level("models"), write.level("id-token")), (Read, Write));
-        assert_eq!(read.beyond(&write), []);
+        assert_eq!(read.exceeding(&write), []);
         assert_eq!(Permissions::default().iter().count(), 0);
     }
 }

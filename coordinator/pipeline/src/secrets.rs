@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::credentials::is_implicit;
-use crate::expression::{Contexts, Nothing, Value, interpolate};
+use crate::expression::{Contexts, NullHost, Value, interpolate};
 use crate::job::JobSpec;
 
 impl JobSpec {
@@ -37,7 +37,7 @@ impl JobSpec {
             inner.retain(|name, _| is_implicit(name));
             for (name, text) in &scope.secrets {
                 // Discard the expression's error message, which may contain a secret.
-                let value = interpolate(&text.value, &contexts, &Nothing).map_err(|_| {
+                let value = interpolate(&text.value, &contexts, &NullHost).map_err(|_| {
                     let (file, line, column) = (&scope.file, text.line, text.column);
                     format!("{file}:{line}:{column}: cannot evaluate secret `{name}`")
                 })?;
@@ -64,7 +64,7 @@ mod tests {
     use crate::job::{SecretScope, Text};
 
     #[test]
-    fn a_called_job_sees_what_each_caller_gives() {
+    fn a_called_job_sees_only_the_secrets_that_its_callers_pass() {
         let scope = |secrets: &[(&str, &str)]| SecretScope {
             file: "ci.yml".into(),
             contexts: json!({"matrix": {"os": "x"}}),

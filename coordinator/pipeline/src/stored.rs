@@ -34,21 +34,21 @@ pub enum StoredSpecError {
 
 /// A value that is shared by several specs.
 #[derive(Clone, Debug)]
-pub(crate) enum Shared {
+pub(crate) enum SharedValue {
     /// Serialized JSON that is copied into each spec.
-    Small(Arc<[u8]>),
+    Inline(Arc<[u8]>),
     /// The digest of a separately stored blob.
     Part(Digest),
 }
 
-impl Shared {
+impl SharedValue {
     /// Sets `github.job` in an inline `github` context. A blob is shared by all jobs, so its reader
     /// sets `github.job` instead.
-    pub(crate) fn naming_job(self, key: &str) -> serde_json::Result<Self> {
-        let Self::Small(json) = &self else { return Ok(self) };
+    pub(crate) fn with_job_key(self, key: &str) -> serde_json::Result<Self> {
+        let Self::Inline(json) = &self else { return Ok(self) };
         let mut github = serde_json::from_slice(json)?;
-        name_job(&mut github, key.into());
-        Ok(Self::Small(serde_json::to_vec(&github)?.into()))
+        set_job_key(&mut github, key.into());
+        Ok(Self::Inline(serde_json::to_vec(&github)?.into()))
     }
 }
 
@@ -61,7 +61,7 @@ impl StoredSpec {
     /// location.
     pub(crate) fn write(
         spec: &JobSpec,
-        parts: &[(String, Shared)],
+        parts: &[(String, SharedValue)],
     ) -> Result<Vec<u8>, StoredSpecError> {
         let mut document = Self(serde_json::to_value(spec)?);
         let (mut elsewhere, mut members) = (Map::new(), BTreeMap::new());
@@ -69,12 +69,12 @@ impl StoredSpec {
             match (part, at.rsplit_once('/')) {
                 // Copy large members such as the steps and the event verbatim, without parsing them
                 // again.
-                (Shared::Small(json), Some(("" | CONTEXTS, _))) => {
+                (SharedValue::Inline(json), Some(("" | CONTEXTS, _))) => {
                     document.put(at, Value::Null)?;
                     members.insert(at.as_str(), &**json);
                 }
-                (Shared::Small(json), _) => document.fill(at, json)?,
-                (Shared::Part(digest), _) => {
+                (SharedValue::Inline(json), _) => document.fill(at, json)?,
+                (SharedValue::Part(digest), _) => {
                     drop(elsewhere.insert(at.clone(), digest.to_string().into()))
                 }
             }
@@ -130,7 +130,7 @@ impl StoredSpec {
         // The contexts are most of the document, so move them out instead of copying them.
         let mut contexts = self.0.get_mut("contexts").map(Value::take).unwrap_or_default();
         if let Some(github) = contexts.get_mut("github") {
-            name_job(github, self.0.get("key").cloned().unwrap_or_default());
+            set_job_key(github, self.0.get("key").cloned().unwrap_or_default());
         }
         Ok(JobSpec { contexts, ..serde_json::from_value(self.0)? })
     }
@@ -148,7 +148,7 @@ impl StoredSpec {
 }
 
 /// Sets `github.job`, the one member that differs between jobs that share a `github` context.
-fn name_job(github: &mut Value, key: Value) {
+fn set_job_key(github: &mut Value, key: Value) {
     if let Value::Object(github) = github {
         github.insert("job".to_owned(), key);
     }

@@ -57,7 +57,7 @@ pub struct RemoteAction {
 }
 
 /// The commits pinned by a lock file, keyed by [`RemoteAction::locked_name`].
-pub type Locked = BTreeMap<String, String>;
+pub type LockedCommits = BTreeMap<String, String>;
 
 /// An action that is built into the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl NativeAction {
     ];
 
     /// Whether every agent implements this action, including agents of release 0.1.
-    pub const fn is_in_all(self) -> bool {
+    pub const fn is_supported_by_all_agents(self) -> bool {
         matches!(self, Self::Checkout | Self::UploadArtifact | Self::DownloadArtifact)
     }
 
@@ -136,7 +136,7 @@ impl RemoteAction {
     }
 
     /// Whether the action is in the run's own source.
-    pub fn is_of_source(&self) -> bool {
+    pub fn is_in_run_source(&self) -> bool {
         self.server == "$"
     }
 
@@ -157,7 +157,7 @@ impl RemoteAction {
 impl fmt::Display for RemoteAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { server, owner, repo, path, reference } = self;
-        if self.is_of_source() {
+        if self.is_in_run_source() {
             return write!(f, "$/{path}");
         }
         if !server.is_empty() {
@@ -209,7 +209,7 @@ impl FromStr for ActionReference {
             return Ok(Self::Docker { image: image.to_owned() });
         }
         if let Some(path) = text.strip_prefix("./").or_else(|| text.strip_prefix(".\\")) {
-            return Ok(Self::Local { path: folders(path).join("/") });
+            return Ok(Self::Local { path: path_components(path).join("/") });
         }
         if let Some(path) = text.strip_prefix("$/") {
             return Ok(Self::SameRepository { path: inner_path(path)? });
@@ -233,13 +233,13 @@ impl FromStr for RemoteAction {
         let (name, reference) = match text.split_once('@') {
             Some((name, reference)) if !reference.contains('@') => (name, reference),
             Some(_) => return Err(ParseActionReferenceError::Shape(text.to_owned())),
-            None if folders(text).len() >= 2 => {
+            None if path_components(text).len() >= 2 => {
                 return Err(ParseActionReferenceError::NoReference(text.to_owned()));
             }
             None => return Err(ParseActionReferenceError::Shape(text.to_owned())),
         };
         let (server, name) = split_server(name);
-        let parts = folders(name);
+        let parts = path_components(name);
         let [owner, repo, path @ ..] = parts.as_slice() else {
             return Err(ParseActionReferenceError::Shape(text.to_owned()));
         };
@@ -273,12 +273,12 @@ fn split_server(name: &str) -> (&str, &str) {
 }
 
 /// Splits a path at `/` and `\`, dropping empty and `.` components.
-fn folders(path: &str) -> Vec<&str> {
+fn path_components(path: &str) -> Vec<&str> {
     path.split(['/', '\\']).filter(|part| !part.is_empty() && *part != ".").collect()
 }
 
 fn inner_path(path: &str) -> Result<String, ParseActionReferenceError> {
-    let parts = folders(path);
+    let parts = path_components(path);
     if parts.contains(&"..") {
         return Err(ParseActionReferenceError::Path(path.to_owned()));
     }
@@ -307,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_of_action_is_told_apart() {
+    fn every_kind_of_action_reference_is_parsed() {
         let remote = |owner: &str, repo: &str, path: &str, reference: &str| RemoteAction {
             server: String::new(),
             owner: owner.into(),
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_no_action_is_told_why() {
+    fn invalid_references_report_the_reason() {
         for (text, wanted) in [
             ("", "invalid action reference ``"),
             ("checkout", "invalid action reference `checkout`"),

@@ -11,8 +11,8 @@ use serde_json::json;
 use steading_model::Conclusion;
 use steading_pipeline::job::EndedJob;
 use steading_pipeline::{
-    Alone, Called, RunName, Site, StoredSpec, Submission, Verdict, dependencies, parse_with, plan,
-    run_group,
+    CalledWorkflows, ExecutionSite, LocalMachine, RunInfo, StoredSpec, Submission, Verdict,
+    dependencies, parse_with, plan, run_group,
 };
 
 /// The number of files in the default run.
@@ -93,7 +93,7 @@ jobs:
 ];
 
 /// Unusual values that replace parts of a file.
-const ODD: [&str; 40] = [
+const ODD_VALUES: [&str; 40] = [
     "",
     "~",
     "null",
@@ -145,7 +145,7 @@ fn damaged_files_are_refused_or_planned_to_their_end() {
     let mut seed = first;
     while seed < first + FILES || began.elapsed() < more {
         let file_began = Instant::now();
-        planned += u64::from(play(&mut Dice(seed)));
+        planned += u64::from(fuzz_one(&mut SeededRng(seed)));
         slowest = slowest.max((file_began.elapsed(), seed));
         if !more.is_zero() {
             let took = file_began.elapsed().as_secs();
@@ -163,15 +163,15 @@ fn damaged_files_are_refused_or_planned_to_their_end() {
 }
 
 /// Parses and plans one damaged workflow. Returns false if the parser rejected it.
-fn play(dice: &mut Dice) -> bool {
-    let seed = dice.below(2);
-    let [file, called] = [SEEDS[seed], SEEDS[2]].map(|text| damaged(text, dice));
-    let called: Called = [(PATH.to_owned(), called)].into();
+fn fuzz_one(rng: &mut SeededRng) -> bool {
+    let seed = rng.below(2);
+    let [file, called] = [SEEDS[seed], SEEDS[2]].map(|text| damaged(text, rng));
+    let called: CalledWorkflows = [(PATH.to_owned(), called)].into();
     let Ok(parsed) = parse_with("ci.yml", file.as_bytes(), None, &called) else { return false };
     let pipeline = parsed.pipeline;
     let github = json!({"ref": "refs/heads/main", "event": {"list": [1, "2", null]}});
     let environments = ["prod".to_owned()];
-    let alone = Alone { environments: environments.to_vec(), ..Alone::default() };
+    let alone = LocalMachine { environments: environments.to_vec(), ..LocalMachine::default() };
     let (mut ended, mut created) = (BTreeMap::new(), BTreeSet::new());
     for round in 0..PLANS_MAX {
         let submission = Submission {
@@ -183,19 +183,19 @@ fn play(dice: &mut Dice) -> bool {
             vars: &json!({"V": "v"}),
             environment_vars: &Default::default(),
             env: &[],
-            run: (round > 0).then_some(RunName::new("7", 1)),
+            run: (round > 0).then_some(RunInfo::new("7", 1)),
             jobs: created.len(),
-            cancelled: dice.below(9) == 0,
-            part: &Default::default(),
-            site: match dice.below(3) {
-                0 => Site::Nowhere,
-                1 => Site::Farm,
-                _ => Site::Alone(&alone),
+            cancelled: rng.below(9) == 0,
+            selection: &Default::default(),
+            site: match rng.below(3) {
+                0 => ExecutionSite::CheckOnly,
+                1 => ExecutionSite::Farm,
+                _ => ExecutionSite::LocalMachine(&alone),
             },
         };
         let _ = run_group(&submission);
         let Ok(plan) = plan(&submission, &ended, &created) else { return true };
-        for job in plan.jobs.iter().filter(|_| !plan.asks_for_run) {
+        for job in plan.jobs.iter().filter(|_| !plan.needs_run_identity) {
             created.insert(job.key.clone());
             let conclusion = match &job.verdict {
                 Verdict::Run(spec) => {
@@ -204,14 +204,14 @@ fn play(dice: &mut Dice) -> bool {
                         stored.fill(&place, &plan.parts[&digest]).expect("a part has a place");
                     }
                     stored.spec().expect("a spec is read as it was written");
-                    [Conclusion::Success, Conclusion::Failure, Conclusion::Cancelled][dice.below(3)]
+                    [Conclusion::Success, Conclusion::Failure, Conclusion::Cancelled][rng.below(3)]
                 }
-                Verdict::Skip(_) | Verdict::LeaveOut(_) => Conclusion::Skipped,
+                Verdict::Skip(_) | Verdict::Exclude(_) => Conclusion::Skipped,
                 Verdict::Lock => Conclusion::Success,
                 Verdict::Stop(_) => Conclusion::Cancelled,
                 Verdict::Fail(_) => Conclusion::Failure,
             };
-            let output = ["", "{\"n\":[1,2]}", "{\"include\":[{\"a\":1}]}", "[]"][dice.below(4)];
+            let output = ["", "{\"n\":[1,2]}", "{\"include\":[{\"a\":1}]}", "[]"][rng.below(4)];
             let outputs = [("o".to_owned(), output.to_owned())].into();
             let continue_on_error = job.continue_on_error;
             let end =
@@ -227,34 +227,34 @@ fn play(dice: &mut Dice) -> bool {
 }
 
 /// Randomly deletes, duplicates, copies or replaces a few words or lines.
-fn damaged(text: &str, dice: &mut Dice) -> String {
+fn damaged(text: &str, rng: &mut SeededRng) -> String {
     let mut text = text.to_owned();
-    for _ in 0..dice.below(5) {
-        let ends: Vec<usize> = match dice.below(3) {
+    for _ in 0..rng.below(5) {
+        let ends: Vec<usize> = match rng.below(3) {
             0 => text.match_indices('\n').map(|(at, _)| at).collect(),
             _ => text.match_indices([' ', '\n', ',', ':', '}', ']']).map(|(at, _)| at).collect(),
         };
         if ends.len() < 3 {
             break;
         }
-        let at = dice.below(ends.len() - 1);
+        let at = rng.below(ends.len() - 1);
         let (from, to) = (ends[at] + 1, ends[at + 1]);
         let part = text.get(from..to).unwrap_or_default().to_owned();
-        let elsewhere = ends[dice.below(ends.len())];
-        match dice.below(5) {
+        let elsewhere = ends[rng.below(ends.len())];
+        match rng.below(5) {
             0 => text.replace_range(from..to, ""),
             1 => text.insert_str(to, &format!(" {part}")),
             2 => text.insert_str(elsewhere, &part),
-            _ => text.replace_range(from..to, ODD[dice.below(ODD.len())]),
+            _ => text.replace_range(from..to, ODD_VALUES[rng.below(ODD_VALUES.len())]),
         }
     }
     text
 }
 
 /// A seeded random number generator that gives the same sequence on every platform.
-struct Dice(u64);
+struct SeededRng(u64);
 
-impl Dice {
+impl SeededRng {
     fn below(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;

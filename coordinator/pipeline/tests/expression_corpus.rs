@@ -6,7 +6,9 @@ use std::path::PathBuf;
 
 use serde_json::Value as Json;
 use steading_capabilities::skip;
-use steading_pipeline::expression::{Contexts, ExpressionError, Status, Value, World, evaluate};
+use steading_pipeline::expression::{
+    Contexts, ExpressionError, ExpressionHost, Status, Value, evaluate,
+};
 
 #[test]
 fn every_case_of_the_expression_corpus_has_its_kind_and_value() {
@@ -29,7 +31,7 @@ fn every_case_of_the_expression_corpus_has_its_kind_and_value() {
 fn check(case: &Json) -> Result<(), String> {
     let expression = case["expr"].as_str().expect("every case has an expression");
     let contexts = Contexts::from_json(&case["contexts"]);
-    let outcome = evaluate(expression, &contexts, &Quiet);
+    let outcome = evaluate(expression, &contexts, &StubHost);
     let same = match &outcome {
         Ok(value) => same_value(value, &case["result"]),
         Err(error) => same_error(error, &case["err"]),
@@ -88,9 +90,9 @@ fn corpora() -> Option<PathBuf> {
 }
 
 /// A host that always reports success and has no files.
-struct Quiet;
+struct StubHost;
 
-impl World for Quiet {
+impl ExpressionHost for StubHost {
     fn status(&self) -> Status {
         Status::Success
     }

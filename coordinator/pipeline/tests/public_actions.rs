@@ -10,12 +10,12 @@ use steading_pipeline::action::{Runs, parse_action};
 
 #[test]
 fn every_public_action_is_read() {
-    let Some(folder) = folder() else {
+    let Some(actions_directory) = actions_directory() else {
         skip("public-actions", "STEADING_ACTIONS is not set");
         return;
     };
     let (mut kinds, mut failures) = ([0, 0, 0], Vec::new());
-    for entry in fs::read_dir(folder).expect("the folder can be listed") {
+    for entry in fs::read_dir(actions_directory).expect("the folder can be listed") {
         let path = entry.expect("the folder can be listed").path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let text = fs::read(&path).expect("an action can be read");
@@ -35,6 +35,6 @@ fn every_public_action_is_read() {
 }
 
 #[allow(clippy::disallowed_methods, reason = "a test finds the files through the environment")]
-fn folder() -> Option<PathBuf> {
+fn actions_directory() -> Option<PathBuf> {
     std::env::var("STEADING_ACTIONS").ok().map(PathBuf::from)
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
-use steading_pipeline::{Plan, Site, StoredSpec, Submission, Verdict, parse, plan};
+use steading_pipeline::{ExecutionSite, Plan, StoredSpec, Submission, Verdict, parse, plan};
 
 #[test]
 fn a_job_has_six_hours_unless_it_says_otherwise() {
@@ -53,8 +53,8 @@ fn planned(text: &str) -> Plan {
         cancelled: false,
         run: None,
         jobs: 0,
-        site: Site::Nowhere,
-        part: &Default::default(),
+        site: ExecutionSite::CheckOnly,
+        selection: &Default::default(),
     };
     plan(&submission, &BTreeMap::new(), &BTreeSet::new()).expect("a small plan fits")
 }
@@ -66,9 +66,10 @@ fn what_github_passes_over_below_an_event_is_a_warning_and_has_no_effect() {
   workflow_dispatch: {inputs: {a: {type: choice, options: [x], default: y}}}
 jobs: {a: {runs-on: ubuntu-latest, steps: []}}";
     let parsed = parse("ci.yml", text.as_bytes(), None).unwrap();
-    let said = Vec::from_iter(parsed.warnings.iter().map(|it| (&*it.message, it.hint.as_deref())));
+    let warnings =
+        Vec::from_iter(parsed.warnings.iter().map(|it| (&*it.message, it.hint.as_deref())));
     assert_eq!(
-        said,
+        warnings,
         [
             (
                 "`branch` in `pull_request` has no effect, as on GitHub",

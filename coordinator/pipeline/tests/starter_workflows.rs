@@ -7,9 +7,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use steading_capabilities::skip;
-use steading_pipeline::{Pipeline, Site, Submission, Verdict, parse, plan};
+use steading_pipeline::{ExecutionSite, Pipeline, Submission, Verdict, parse, plan};
 
-const FOLDERS: &[&str] = &["automation", "ci", "code-scanning", "deployments", "pages"];
+const DIRECTORIES: &[&str] = &["automation", "ci", "code-scanning", "deployments", "pages"];
 
 /// The percentage of workflows that must pass.
 const GOOD_PERCENT: usize = 85;
@@ -89,8 +89,8 @@ fn planned(pipeline: &Pipeline, event: &str) -> Result<(), String> {
         cancelled: false,
         run: None,
         jobs: 0,
-        site: Site::Nowhere,
-        part: &Default::default(),
+        site: ExecutionSite::CheckOnly,
+        selection: &Default::default(),
     };
     let plan = plan(&submission, &BTreeMap::new(), &BTreeSet::new())?;
     for job in plan.jobs {
@@ -103,7 +103,7 @@ fn planned(pipeline: &Pipeline, event: &str) -> Result<(), String> {
 
 fn files(folder: &Path) -> Vec<PathBuf> {
     let mut files = Vec::new();
-    for name in FOLDERS {
+    for name in DIRECTORIES {
         for entry in fs::read_dir(folder.join(name)).into_iter().flatten() {
             let path = entry.expect("the folder can be listed").path();
             if path.extension().is_some_and(|extension| extension == "yml" || extension == "yaml") {

@@ -7,9 +7,9 @@ use std::path::PathBuf;
 
 use serde_json::Value as Json;
 use steading_capabilities::skip;
-use steading_pipeline::expression::{Contexts, Status, World, interpolate};
+use steading_pipeline::expression::{Contexts, ExpressionHost, Status, interpolate};
 use steading_pipeline::job::StepKind;
-use steading_pipeline::{Called, Job, Permissions, Pipeline, parse_with};
+use steading_pipeline::{CalledWorkflows, Job, Permissions, Pipeline, parse_with};
 
 /// Options of the reference parser that make it reject workflows which Steading accepts.
 const OTHER_OPTIONS: &[&str] = &[
@@ -31,7 +31,7 @@ enum Outcome {
 }
 
 #[test]
-fn every_workflow_of_the_corpus_is_read_as_its_authors_say() {
+fn every_corpus_workflow_parses_as_expected() {
     let Some(folder) = corpora() else {
         skip("corpora", "STEADING_CORPORA is not set");
         return;
@@ -63,7 +63,7 @@ fn check(name: &str, text: &str) -> Outcome {
     };
     let called =
         files.as_chunks::<2>().0.iter().map(|file| (file[0].trim().to_owned(), file[1].to_owned()));
-    let called: Called = called.collect();
+    let called: CalledWorkflows = called.collect();
     let expected: Json = serde_json::from_str(expected).expect("the result is JSON");
     let refused = !expected["errors"].is_null();
     match (parse_with(name, workflow.as_bytes(), None, &called), refused) {
@@ -163,7 +163,7 @@ fn differences(
                 return Some(format!("`{}` in the background: {}", step.id, step.background));
             }
             // The corpus records an expression either in its own syntax or as its constant value.
-            let text = match interpolate(text, &Contexts::new(), &Quiet) {
+            let text = match interpolate(text, &Contexts::new(), &StubHost) {
                 Ok(value) => value.to_text(),
                 Err(_) => text.clone(),
             };
@@ -206,9 +206,9 @@ fn corpora() -> Option<PathBuf> {
 }
 
 /// A host that always reports success and has no files.
-struct Quiet;
+struct StubHost;
 
-impl World for Quiet {
+impl ExpressionHost for StubHost {
     fn status(&self) -> Status {
         Status::Success
     }

@@ -45,12 +45,12 @@
 use std::sync::Arc;
 
 use steading_cas::ActionEntry;
-use steading_cas::server::{Access, Scope, Wish, Writing};
+use steading_cas::server::{Access, BlobOperation, Scope, WritePermit};
 use steading_core::{ANY, NewRun, State};
 use steading_model::{Digest, ProjectName, Right, Role, RunId, Space, Timestamp};
 use tonic::{Extensions, Status};
 
-use super::tools::{self, OWN, OfJob, TRUSTED};
+use super::tools::{self, JobInstance, OWN, TRUSTED};
 use super::{has_projects, may_read, permit, rights};
 use crate::auth::Caller;
 use crate::intake::documents::Documents;
@@ -70,7 +70,7 @@ impl Access for CacheAccess {
         &self,
         sender: &Extensions,
         instance: &str,
-        wish: Wish,
+        wish: BlobOperation,
     ) -> Result<Vec<Space>, Status> {
         let caller = caller(sender)?;
         if instance.is_empty() && caller.agent().is_some() && has_projects(&self.0.view()) {
@@ -81,13 +81,13 @@ impl Access for CacheAccess {
         self.decide(|state| spaces(state, caller, instance, wish)).await
     }
 
-    async fn reads(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
+    async fn read_scopes(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
         let caller = caller(sender)?;
-        if let Some(of) = OfJob::parse(instance) {
-            return Ok(self.of_job(caller, of).await?.0);
+        if let Some(of) = JobInstance::parse(instance) {
+            return Ok(self.job_tool_scopes(caller, of).await?.0);
         }
         let scope = self.decide(|state| reads(state, caller, instance)).await?;
-        Ok(match of_tool(&scope) {
+        Ok(match split_tool_scope(&scope) {
             Some((OWN, tool)) => vec![
                 tools::own(scope.space, caller, tool),
                 tools::scope(scope.space, TRUSTED, tool),
@@ -96,15 +96,15 @@ impl Access for CacheAccess {
         })
     }
 
-    async fn writes(
+    async fn authorize_write(
         &self,
         sender: &Extensions,
         instance: &str,
         action: &Digest,
-    ) -> Result<Writing, Status> {
+    ) -> Result<WritePermit, Status> {
         let caller = caller(sender)?;
-        if let Some(of) = OfJob::parse(instance) {
-            let (scopes, agent, run) = self.of_job(caller, of).await?;
+        if let Some(of) = JobInstance::parse(instance) {
+            let (scopes, agent, run) = self.job_tool_scopes(caller, of).await?;
             check_quarantine(&self.0.view(), &agent)?;
             let unknown = || {
                 Status::permission_denied(
@@ -112,7 +112,7 @@ impl Access for CacheAccess {
                 )
             };
             let scope = scopes.into_iter().next().ok_or_else(unknown)?;
-            return Ok(Writing::of_tool(scope, format!("{}/{agent}", Role::Agent), Some(run)));
+            return Ok(WritePermit::for_tool(scope, format!("{}/{agent}", Role::Agent), Some(run)));
         }
         if caller.role == Role::Client {
             return self.decide(|state| writes_for_tool(state, caller, instance)).await;
@@ -120,7 +120,7 @@ impl Access for CacheAccess {
         writes(&*self.current().await?, caller, instance, action)
     }
 
-    fn believes(&self, entry: &ActionEntry) -> bool {
+    fn trusts(&self, entry: &ActionEntry) -> bool {
         let written = Timestamp::from_ms(entry.written_ms);
         let agent = entry.writer.strip_prefix("agent/");
         let state = self.0.view();
@@ -132,17 +132,18 @@ impl Access for CacheAccess {
 
 impl CacheAccess {
     /// Returns the cache scopes for a build tool that runs in a job, with the job's agent and run.
-    async fn of_job(
+    async fn job_tool_scopes(
         &self,
         caller: &Caller,
-        of: OfJob<'_>,
+        of: JobInstance<'_>,
     ) -> Result<(Vec<Scope>, String, RunId), Status> {
         let mut state = self.0.view();
-        let is_told = |run: RunId| state.hire(run).is_none_or(|hire| hire.job.is_some());
-        if !of.held(&state, caller).is_some_and(|(run, _)| is_told(run.id)) {
+        let is_job_identified =
+            |run: RunId| state.ephemeral_runner(run).is_none_or(|hire| hire.job.is_some());
+        if !of.leased_by(&state, caller).is_some_and(|(run, _)| is_job_identified(run.id)) {
             state = self.current().await?;
         }
-        let (run, agent) = of.held(&state, caller).ok_or_else(not_found)?;
+        let (run, agent) = of.leased_by(&state, caller).ok_or_else(not_found)?;
         Ok((of.scopes(&state, run, &self.1).await?, agent.to_owned(), run.id))
     }
 
@@ -181,7 +182,7 @@ pub(crate) fn claim_scope(state: &State, run: &NewRun, wanted: &str) -> Option<P
 /// Whether blobs that the caller refers to may be copied from the legacy shared namespace, where
 /// older clients upload them. This requires `run` in all projects, and such a caller can read every
 /// blob anyway.
-pub(crate) fn may_bring_along(state: &State, caller: &Caller) -> bool {
+pub(crate) fn may_import_legacy_blobs(state: &State, caller: &Caller) -> bool {
     rights(state, caller, ANY).is_some_and(|it| it.right >= Right::Run)
 }
 
@@ -189,10 +190,10 @@ fn spaces(
     state: &State,
     caller: &Caller,
     instance: &str,
-    wish: Wish,
+    wish: BlobOperation,
 ) -> Result<Vec<Space>, Status> {
-    let numbered = numbered(instance).map(|(space, _)| space);
-    if !has_projects(state) && numbered.is_none_or(|space| space == Space::UNDIVIDED) {
+    let numbered_instance = numbered_instance(instance).map(|(space, _)| space);
+    if !has_projects(state) && numbered_instance.is_none_or(|space| space == Space::UNDIVIDED) {
         return Ok(vec![Space::UNDIVIDED]);
     }
     if instance.is_empty() {
@@ -200,10 +201,10 @@ fn spaces(
     }
     if caller.agent().is_some() {
         let leased = |space: &Space| leased(state, caller).any(|run| run.space() == *space);
-        return numbered.filter(leased).map(|space| vec![space]).ok_or_else(not_found);
+        return numbered_instance.filter(leased).map(|space| vec![space]).ok_or_else(not_found);
     }
-    let right = if wish == Wish::Write { Right::Run } else { Right::Read };
-    Ok(vec![named(state, caller, instance, right)?.space])
+    let right = if wish == BlobOperation::Write { Right::Run } else { Right::Read };
+    Ok(vec![resolve_instance(state, caller, instance, right)?.space])
 }
 
 /// Chooses the cache namespaces for a request without an instance name, as sent by versions that
@@ -212,7 +213,7 @@ fn spaces(
 /// An agent gets the namespaces of the runs in which it holds leases. A client writes to the legacy
 /// shared namespace, from which `Submit` copies the blobs. A client reads from that namespace and
 /// from the projects of the newest runs that the client may read.
-fn unnamed(state: &State, caller: &Caller, wish: Wish) -> Result<Vec<Space>, Status> {
+fn unnamed(state: &State, caller: &Caller, wish: BlobOperation) -> Result<Vec<Space>, Status> {
     let mut spaces = Vec::new();
     if caller.agent().is_some() {
         spaces.extend(leased(state, caller).map(NewRun::space));
@@ -220,9 +221,9 @@ fn unnamed(state: &State, caller: &Caller, wish: Wish) -> Result<Vec<Space>, Sta
         spaces.dedup();
         return if spaces.is_empty() { Err(not_found()) } else { Ok(spaces) };
     }
-    let right = if wish == Wish::Read { Right::Read } else { Right::Run };
-    spaces.extend(has_undivided(state, caller, right).then_some(Space::UNDIVIDED));
-    if wish == Wish::Read {
+    let right = if wish == BlobOperation::Read { Right::Read } else { Right::Run };
+    spaces.extend(may_use_legacy_space(state, caller, right).then_some(Space::UNDIVIDED));
+    if wish == BlobOperation::Read {
         for run in state.runs_newest_first().map(|run| &run.definition) {
             if spaces.len() > UNNAMED_SPACES_MAX {
                 break;
@@ -244,7 +245,7 @@ fn unnamed(state: &State, caller: &Caller, wish: Wish) -> Result<Vec<Space>, Sta
 
 fn reads(state: &State, caller: &Caller, instance: &str) -> Result<Scope, Status> {
     let scope = |space| Scope { space, name: instance.to_owned() };
-    let numbered = numbered(instance);
+    let numbered_instance = numbered_instance(instance);
     if caller.agent().is_some() {
         let reads = |run: &&NewRun| {
             let mut scopes = run.tenancy.iter().map(|it| it.trusted_scope()).chain([run.scope()]);
@@ -259,11 +260,11 @@ fn reads(state: &State, caller: &Caller, instance: &str) -> Result<Scope, Status
     let is_old = |run: &NewRun| run.tenancy.is_none() && run.request.project.as_str() == instance;
     let is_undivided = !has_projects(state)
         || caller.is_local() && leased(state, caller).any(is_old)
-        || instance.is_empty() && has_undivided(state, caller, Right::Read);
-    if numbered.is_none() && is_undivided {
+        || instance.is_empty() && may_use_legacy_space(state, caller, Right::Read);
+    if numbered_instance.is_none() && is_undivided {
         return Ok(scope(Space::UNDIVIDED));
     }
-    named(state, caller, instance, Right::Read)
+    resolve_instance(state, caller, instance, Right::Read)
 }
 
 fn writes(
@@ -271,28 +272,28 @@ fn writes(
     caller: &Caller,
     instance: &str,
     action: &Digest,
-) -> Result<Writing, Status> {
+) -> Result<WritePermit, Status> {
     let claimed = |name: ProjectName| {
         let job = state.leased_job(state.claim(&name, action)?.holder)?;
         let (run, agent) = (state.run(job.run)?, &state.agent(job.agent?)?.definition.name);
         let is_its = claim_scope(state, &run.definition, instance) == Some(name);
-        (is_its && caller.speaks_for(agent).is_ok()).then_some((run, agent))
+        (is_its && caller.check_acts_as(agent).is_ok()).then_some((run, agent))
     };
     let names = instance.parse().into_iter().flat_map(|name| [name, undivided_scope()]);
     if let Some((run, agent)) = names.filter_map(claimed).next() {
         check_quarantine(state, agent)?;
-        return Ok(Writing {
+        return Ok(WritePermit {
             scope: Scope { space: run.definition.space(), name: instance.to_owned() },
             writer: format!("{}/{agent}", Role::Agent),
             run: Some(run.id),
             hermetic_only: run.definition.scope().as_str() != instance,
-            is_of_step: true,
+            is_cached_step: true,
         });
     }
     match caller.role {
         Role::Admin if !has_projects(state) => {
             let scope = Scope { space: Space::UNDIVIDED, name: instance.to_owned() };
-            Ok(Writing::of_tool(scope, caller.to_string(), None))
+            Ok(WritePermit::for_tool(scope, caller.to_string(), None))
         }
         Role::Admin => writes_for_tool(state, caller, instance),
         Role::Agent | Role::Client | Role::Coordinator => Err(not_claimed()),
@@ -301,13 +302,13 @@ fn writes(
 
 /// Authorizes a build tool to write an action result. Build tools write to separate scopes that
 /// cached steps never read.
-fn writes_for_tool(state: &State, caller: &Caller, instance: &str) -> Result<Writing, Status> {
-    let scope = named(state, caller, instance, Right::Run)?;
+fn writes_for_tool(state: &State, caller: &Caller, instance: &str) -> Result<WritePermit, Status> {
+    let scope = resolve_instance(state, caller, instance, Right::Run)?;
     let vouches = || {
         let project = state.projects().find(|it| scope.space == it.id.into());
         project.and_then(|it| rights(state, caller, it.name.as_str())).is_some_and(|it| it.vouch)
     };
-    let scope = match of_tool(&scope) {
+    let scope = match split_tool_scope(&scope) {
         Some((OWN, tool)) => tools::own(scope.space, caller, tool),
         Some(_) if caller.role == Role::Admin => scope,
         Some((TRUSTED, _)) if vouches() => scope,
@@ -320,12 +321,12 @@ fn writes_for_tool(state: &State, caller: &Caller, instance: &str) -> Result<Wri
         }
         Some(_) | None => return Err(not_claimed()),
     };
-    Ok(Writing::of_tool(scope, caller.to_string(), None))
+    Ok(WritePermit::for_tool(scope, caller.to_string(), None))
 }
 
 /// Splits a build tool's scope into the parent scope within the project and the tool name.
-fn of_tool(scope: &Scope) -> Option<(&str, &str)> {
-    scope.space.project().and_then(|_| tools::split(numbered(&scope.name)?.1))
+fn split_tool_scope(scope: &Scope) -> Option<(&str, &str)> {
+    scope.space.project().and_then(|_| tools::split(numbered_instance(&scope.name)?.1))
 }
 
 fn not_claimed() -> Status {
@@ -350,18 +351,23 @@ pub(crate) fn check_quarantine(state: &State, agent: &str) -> Result<(), Status>
 
 /// Resolves an instance name for a caller that is not an agent. Legacy project names may contain
 /// `/`, so the longest matching project name that the caller may read is used.
-fn named(state: &State, caller: &Caller, instance: &str, right: Right) -> Result<Scope, Status> {
+fn resolve_instance(
+    state: &State,
+    caller: &Caller,
+    instance: &str,
+    right: Right,
+) -> Result<Scope, Status> {
     let scope = |space: Space, below: &str| match below {
         "" | TRUSTED => Scope { space, name: space.to_string() },
         below => Scope { space, name: format!("{space}/{below}") },
     };
     let is_seen = |name: &ProjectName| may_read(state, caller, name.as_str());
-    let (project, below) = match numbered(instance) {
+    let (project, below) = match numbered_instance(instance) {
         Some((space, below)) if matches!(caller.role, Role::Admin | Role::Coordinator) => {
             return Ok(scope(space, below));
         }
         Some((Space::UNDIVIDED, below)) => {
-            let has = has_undivided(state, caller, right);
+            let has = may_use_legacy_space(state, caller, right);
             return has.then(|| scope(Space::UNDIVIDED, below)).ok_or_else(not_found);
         }
         Some((space, below)) => {
@@ -388,7 +394,7 @@ fn named(state: &State, caller: &Caller, instance: &str, right: Right) -> Result
 /// Whether the caller has `right` on the legacy shared namespace, which holds all blobs stored
 /// before projects existed. Coordinators and callers with `right` in all projects do. A caller who
 /// may read a retained legacy run also has read access.
-fn has_undivided(state: &State, caller: &Caller, right: Right) -> bool {
+fn may_use_legacy_space(state: &State, caller: &Caller, right: Right) -> bool {
     let old = state.runs_newest_first().filter(|run| run.definition.tenancy.is_none());
     let mut projects = old.map(|run| run.definition.request.project.as_str());
     caller.role == Role::Coordinator
@@ -406,7 +412,7 @@ fn leased<'a>(state: &'a State, caller: &Caller) -> impl Iterator<Item = &'a New
 }
 
 /// Parses an instance name such as `@7/SCOPE` into the cache namespace and the remainder.
-fn numbered(instance: &str) -> Option<(Space, &str)> {
+fn numbered_instance(instance: &str) -> Option<(Space, &str)> {
     let (first, below) = instance.split_once('/').unwrap_or((instance, ""));
     Some((Space::parse(first)?, below))
 }

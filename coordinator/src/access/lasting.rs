@@ -10,30 +10,30 @@ use crate::replica::Replica;
 
 /// How often an idle stream rechecks the caller's permission. Polling is cheaper than waking every
 /// stream on each state change.
-const LOOK_PERIOD: Duration = Duration::from_millis(250);
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Permit {
     /// Wraps a response stream so that the caller's read permission is checked before each item.
     /// The stream ends with PERMISSION_DENIED once the permission is revoked.
-    pub(crate) fn lasting<T, S>(
+    pub(crate) fn guard_stream<T, S>(
         self,
         replica: Replica,
-        answers: S,
+        responses: S,
     ) -> impl Stream<Item = Result<T, Status>> + use<T, S>
     where
         S: Stream<Item = Result<T, Status>> + Unpin,
     {
-        stream::unfold(Some((self, replica, answers)), async |open| {
-            let (permit, replica, mut answers) = open?;
+        stream::unfold(Some((self, replica, responses)), async |open| {
+            let (permit, replica, mut responses) = open?;
             loop {
-                let next = tokio::time::timeout(LOOK_PERIOD, answers.next()).await;
+                let next = tokio::time::timeout(RECHECK_INTERVAL, responses.next()).await;
                 if !may_read(&replica.view(), &permit.caller, permit.name.as_str()) {
                     let why =
                         format!("you no longer have permission to read project `{}`", permit.name);
                     return Some((Err(Status::permission_denied(why)), None));
                 }
                 if let Ok(next) = next {
-                    return Some((next?, Some((permit, replica, answers))));
+                    return Some((next?, Some((permit, replica, responses))));
                 }
             }
         })

@@ -49,7 +49,7 @@ impl Permit {
     ///
     /// FAILED_PRECONDITION if the farm's feature level does not support projects.
     pub(crate) fn project(&self) -> Result<&Project, Status> {
-        self.row().ok_or_else(upgrade_first)
+        self.row().ok_or_else(projects_unsupported)
     }
 
     pub(crate) fn rights(&self) -> Rights {
@@ -109,7 +109,7 @@ pub(crate) fn permit(
         )));
     }
     let rights = rights(state, caller, project.as_str()).filter(|_| is_there);
-    check(state, caller, project, rights.ok_or_else(|| no_project(project))?, right)
+    check(state, caller, project, rights.ok_or_else(|| project_not_found(project))?, right)
 }
 
 /// Returns a run after checking that the caller has `right` in the run's project.
@@ -149,13 +149,13 @@ pub(crate) async fn open(
     caller: &Caller,
     project: &ProjectName,
 ) -> Result<Permit, Status> {
-    let state = settled(replica).await;
+    let state = wait_for_initial_level(replica).await;
     if has_projects(&state) && state.project(project).is_none() {
         if rights(&state, caller, project.as_str()).is_some_and(|it| it.right >= Right::Run) {
             replica.propose(Proposal::OpenProject { name: project.clone() }).await?;
             return permit(&replica.view(), caller, project, Right::Run);
         }
-        return Err(no_project(project));
+        return Err(project_not_found(project));
     }
     permit(&state, caller, project, Right::Run)
 }
@@ -166,11 +166,11 @@ pub(crate) async fn open(
 pub(crate) async fn current_at(
     replica: &Replica,
     level: u32,
-    lack: &str,
+    missing_feature: &str,
 ) -> Result<Arc<State>, Status> {
     replica.read_barrier().await?;
-    let state = settled(replica).await;
-    if state.feature_level() >= level { Ok(state) } else { Err(not_yet(lack)) }
+    let state = wait_for_initial_level(replica).await;
+    if state.feature_level() >= level { Ok(state) } else { Err(upgrade_required(missing_feature)) }
 }
 
 /// Returns the up-to-date state. Fails if the farm's feature level does not support projects.
@@ -180,9 +180,9 @@ pub(crate) async fn current(replica: &Replica) -> Result<Arc<State>, Status> {
 
 /// Returns the state, after waiting briefly for a newly founded farm to commit its feature level.
 /// Without the wait, the farm's first run would be stored as a legacy run without a project.
-async fn settled(replica: &Replica) -> Arc<State> {
+async fn wait_for_initial_level(replica: &Replica) -> Arc<State> {
     let is_about_to = |state: &State| {
-        let known = state.feature_level_known().unwrap_or(LEVEL_THIRD);
+        let known = state.supported_feature_level().unwrap_or(LEVEL_THIRD);
         !has_projects(state) && known >= LEVEL_THIRD && state.pending_upgrade().is_none()
     };
     if is_about_to(&replica.view()) {
@@ -198,13 +198,13 @@ pub(crate) fn has_projects(state: &State) -> bool {
     state.feature_level() >= LEVEL_THIRD
 }
 
-pub(crate) fn upgrade_first() -> Status {
-    not_yet(NO_PROJECTS)
+pub(crate) fn projects_unsupported() -> Status {
+    upgrade_required(NO_PROJECTS)
 }
 
-fn not_yet(lack: &str) -> Status {
+fn upgrade_required(missing_feature: &str) -> Status {
     steading_proto::Reason::UpgradeNotCommitted.status(format!(
-        "the farm {lack} yet: upgrade all coordinators, then run `stead cluster commit-upgrade`"
+        "the farm {missing_feature} yet: upgrade all coordinators, then run `stead cluster commit-upgrade`"
     ))
 }
 
@@ -227,7 +227,7 @@ fn check(
     Ok(Permit { caller: caller.clone(), name: project.clone(), project: row, rights })
 }
 
-fn no_project(project: &ProjectName) -> Status {
+fn project_not_found(project: &ProjectName) -> Status {
     Status::not_found(format!(
         "project `{project}` not found, or you cannot read it: run `stead project list` to see \
          your projects and pass `--project` to choose one, or ask an admin to create the \

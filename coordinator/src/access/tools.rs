@@ -13,9 +13,9 @@
 use std::sync::Arc;
 
 use steading_cas::server::Scope;
-use steading_core::{ForgeJob, Hire, Run, State, Tenancy};
+use steading_core::{EphemeralRunner, ForgeJob, Run, State, Tenancy};
 use steading_model::{JobId, ProjectName, Space, Trust};
-use steading_pipeline::refs_of;
+use steading_pipeline::cache_refs;
 use tonic::Status;
 
 use crate::auth::Caller;
@@ -32,13 +32,13 @@ const TOOL_BYTES_MAX: usize = 32;
 
 /// The instance name that a job's cache proxy sends: `@7/job-ID/TOOL`.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OfJob<'a> {
+pub(super) struct JobInstance<'a> {
     space: Space,
     job: JobId,
     tool: &'a str,
 }
 
-impl<'a> OfJob<'a> {
+impl<'a> JobInstance<'a> {
     pub(super) fn parse(instance: &'a str) -> Option<Self> {
         let (space, rest) = instance.split_once('/')?;
         let (job, tool) = split(rest)?;
@@ -47,11 +47,15 @@ impl<'a> OfJob<'a> {
     }
 
     /// Returns the job's run and agent name if the caller holds the job's lease.
-    pub(super) fn held<'s>(&self, state: &'s State, caller: &Caller) -> Option<(&'s Run, &'s str)> {
+    pub(super) fn leased_by<'s>(
+        &self,
+        state: &'s State,
+        caller: &Caller,
+    ) -> Option<(&'s Run, &'s str)> {
         let job = state.job(self.job).filter(|job| job.lease().is_some())?;
         let (run, agent) = (state.run(job.run)?, &state.agent(job.agent?)?.definition.name);
         let is_its = run.definition.tenancy.as_ref()?.project == self.space.project()?;
-        (is_its && caller.speaks_for(agent).is_ok()).then_some((run, agent))
+        (is_its && caller.check_acts_as(agent).is_ok()).then_some((run, agent))
     }
 
     /// Returns the scopes that the run reads. The first is the scope that the run writes. The list
@@ -63,18 +67,18 @@ impl<'a> OfJob<'a> {
         documents: &Arc<Documents>,
     ) -> Result<Vec<Scope>, Status> {
         let Some(tenancy) = &run.definition.tenancy else { return Ok(Vec::new()) };
-        let mut all = match state.hire(run.id) {
-            Some(hire) => of_forge(state, tenancy, hire).unwrap_or_default(),
+        let mut all = match state.ephemeral_runner(run.id) {
+            Some(hire) => forge_job_scopes(state, tenancy, hire).unwrap_or_default(),
             None if tenancy.trust == Trust::Own => {
                 let (documents, digest) = (documents.of(self.space), run.definition.submission);
-                let submission = match documents.submission_known(&digest) {
+                let submission = match documents.cached_submission(&digest) {
                     Some(known) => known,
                     None => blocking(move || documents.submission(&digest)).await??,
                 };
                 let of =
                     |it: &String| Tenancy::new(tenancy.project, Trust::Own, tenancy.vouched, it);
                 let bases =
-                    refs_of(&submission.github).into_iter().skip(1).map(|it| of(&it).scope());
+                    cache_refs(&submission.github).into_iter().skip(1).map(|it| of(&it).scope());
                 [tenancy.scope()]
                     .into_iter()
                     .chain(bases)
@@ -94,7 +98,11 @@ impl<'a> OfJob<'a> {
 
 /// Returns the scopes for a forge job on an ephemeral runner. A bridge may serve many repositories,
 /// and only the project's own repositories use the project's trusted scope.
-fn of_forge(state: &State, run: &Tenancy, hire: &Hire) -> Option<Vec<ProjectName>> {
+fn forge_job_scopes(
+    state: &State,
+    run: &Tenancy,
+    hire: &EphemeralRunner,
+) -> Option<Vec<ProjectName>> {
     let ForgeJob { repository, trust, refs, .. } = hire.job.as_ref()?;
     let bridge = &state.bridge(&hire.bridge)?.definition;
     let repositories = &state.project(&bridge.project.name)?.repositories;

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, State};
-use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, shortened};
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_middle};
 use steading_model::{
-    AgentId, Conclusion, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation,
-    Provisioning, Resources, RunId, Space, StepCounts, Timestamp,
+    AgentId, Conclusion, Digest, DigestFunction, FailureClass, Incarnation, Provisioning,
+    Resources, RunId, Space, StepCounts, Timestamp, UNTRUSTED_LABEL_PREFIX,
 };
 use steading_proto::v1;
 use steading_proto::v1::agents_server::Agents;
@@ -23,24 +23,24 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::errors::{displaced, lease_stale};
-use super::{Answer, Answers, convert, fleet};
-use crate::access::cache::may_bring_along;
+use super::{ResponseStream, RpcResult, convert, fleet};
+use crate::access::cache::may_import_legacy_blobs;
 use crate::auth;
 use crate::blocking::blocking;
 use crate::caches::Caches;
-use crate::claims::Claims;
+use crate::claims::ClaimWaiters;
 use crate::insights::Insights;
 use crate::intake::documents::{DocumentError, Documents, ProjectDocuments};
 use crate::leadership::Leadership;
 use crate::leases::Leases;
 use crate::logs::Logs;
 use crate::offers::Offers;
-use crate::pins::Pins;
+use crate::pins::ActionPins;
 use crate::progress::Progress;
 use crate::replica::{ProposeError, Replica};
 use crate::run_watch::RunWatch;
 use crate::sessions::Sessions;
-use crate::shares::Shares;
+use crate::shares::TreePeers;
 
 /// Maximum length of an agent's name, label or property, in bytes.
 const TEXT_BYTES_MAX: usize = 1_000;
@@ -53,14 +53,14 @@ pub(crate) struct AgentsService {
     pub(crate) logs: Arc<Logs>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) leases: Arc<Leases>,
-    pub(crate) claims: Arc<Claims>,
+    pub(crate) claims: Arc<ClaimWaiters>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) watch: Arc<RunWatch>,
     pub(crate) offers: Offers,
-    pub(crate) pins: Pins,
+    pub(crate) pins: ActionPins,
     pub(crate) insights: Insights,
     pub(crate) caches: Caches,
-    pub(crate) shares: Arc<Shares>,
+    pub(crate) shares: Arc<TreePeers>,
     /// The garbage collector's lock on erasing deleted runs. A job's completion holds it shared, so
     /// that its logs cannot be erased meanwhile. The value is the time at which the last erasure
     /// ended.
@@ -72,19 +72,19 @@ pub(crate) struct AgentsService {
 }
 
 impl Agents for AgentsService {
-    type SessionStream = Answers<v1::CoordinatorMessage>;
-    type WatchLeaderStream = Answers<v1::Leadership>;
-    type AppendLogStream = Answers<v1::LogAck>;
+    type SessionStream = ResponseStream<v1::CoordinatorMessage>;
+    type WatchLeaderStream = ResponseStream<v1::Leadership>;
+    type AppendLogStream = ResponseStream<v1::LogAck>;
 
     #[tracing::instrument(name = "agent.register", skip_all, fields(name = request.get_ref().name))]
     async fn register(
         &self,
         request: Request<v1::RegisterRequest>,
-    ) -> Answer<v1::RegisterResponse> {
+    ) -> RpcResult<v1::RegisterResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let agent = new_agent(request.into_inner())?;
-        self.may_register(&caller, &agent)?;
+        self.check_registration(&caller, &agent)?;
         let (name, state) = (agent.name.clone(), self.replica.view());
         if let Some(known) = state.agent_by_name(&name) {
             self.sessions.losses.note_start(&state, known.id);
@@ -111,22 +111,22 @@ impl Agents for AgentsService {
     async fn session(
         &self,
         request: Request<Streaming<v1::AgentMessage>>,
-    ) -> Answer<Self::SessionStream> {
+    ) -> RpcResult<Self::SessionStream> {
         let term = self.leadership.term()?;
         let caller = auth::caller(&request)?;
-        Ok(Response::new(self.converse(caller, request.into_inner(), term)))
+        Ok(Response::new(self.spawn_session(caller, request.into_inner(), term)))
     }
 
     #[tracing::instrument(name = "attempt.complete", skip_all, fields(work))]
     async fn complete_attempt(
         &self,
         request: Request<v1::CompleteAttemptRequest>,
-    ) -> Answer<v1::CompleteAttemptResponse> {
+    ) -> RpcResult<v1::CompleteAttemptResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         let lease = convert::lease(request.lease)?;
-        caller.held(&self.replica.view(), lease)?;
+        caller.check_held_lease(&self.replica.view(), lease)?;
         tracing::Span::current().record("work", tracing::field::display(lease.work));
         let can_upload_again = request.can_upload_again;
         let outcome = outcome(request)?;
@@ -171,8 +171,8 @@ impl Agents for AgentsService {
     async fn release_lease(
         &self,
         request: Request<v1::ReleaseLeaseRequest>,
-    ) -> Answer<v1::ReleaseLeaseResponse> {
-        let (_, lease) = self.held(&request, request.get_ref().lease)?;
+    ) -> RpcResult<v1::ReleaseLeaseResponse> {
+        let (_, lease) = self.check_lease(&request, request.get_ref().lease)?;
         let request = request.into_inner();
         tracing::Span::current().record("work", tracing::field::display(lease.work));
         let class = request.failure_class().to_model().unwrap_or(FailureClass::Preempted);
@@ -180,9 +180,9 @@ impl Agents for AgentsService {
         let run = self.replica.view().leased_job(lease).map(|job| job.run);
         self.sessions.losses.note(&self.replica.view(), lease, Some(class));
         if let Some((agent, _)) =
-            self.replica.view().holder(lease).filter(|_| class.is_loss() && !started)
+            self.replica.view().holder(lease).filter(|_| class.may_be_agent_fault() && !started)
         {
-            self.sessions.rest(agent);
+            self.sessions.back_off(agent);
         }
         self.replica.propose(Proposal::ReleaseLease { lease, class, started }).await?;
         self.lease_ended(run, lease);
@@ -194,8 +194,8 @@ impl Agents for AgentsService {
     async fn begin_side_effects(
         &self,
         request: Request<v1::BeginSideEffectsRequest>,
-    ) -> Answer<v1::BeginSideEffectsResponse> {
-        let (_, lease) = self.held(&request, request.get_ref().lease)?;
+    ) -> RpcResult<v1::BeginSideEffectsResponse> {
+        let (_, lease) = self.check_lease(&request, request.get_ref().lease)?;
         let effects = self.replica.propose(Proposal::BeginSideEffects { lease }).await?;
         if effects.iter().any(|it| matches!(it, Effect::Revoke { .. })) {
             return Err(lease_stale());
@@ -206,21 +206,21 @@ impl Agents for AgentsService {
     async fn watch_leader(
         &self,
         _: Request<v1::WatchLeaderRequest>,
-    ) -> Answer<Self::WatchLeaderStream> {
+    ) -> RpcResult<Self::WatchLeaderStream> {
         let (replica, leadership) = (self.replica.clone(), self.leadership.clone());
-        let said = fleet::watch_leader(replica, leadership, &self.tasks, self.stop.clone());
-        Ok(Response::new(said))
+        let updates = fleet::watch_leader(replica, leadership, &self.tasks, self.stop.clone());
+        Ok(Response::new(updates))
     }
 
     #[tracing::instrument(name = "agent.hand_back", skip_all, fields(agent_id = request.get_ref().agent_id))]
     async fn hand_back(
         &self,
         request: Request<v1::HandBackRequest>,
-    ) -> Answer<v1::HandBackResponse> {
+    ) -> RpcResult<v1::HandBackResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
-        caller.is_agent(&self.replica.view(), AgentId::from_counter(request.agent_id))?;
+        caller.check_acts_as_id(&self.replica.view(), AgentId::from_counter(request.agent_id))?;
         let leases: Vec<Lease> = request.unstarted.iter().map(convert::lease_of).collect();
         let proposal = Proposal::HandBack {
             agent: AgentId::from_counter(request.agent_id),
@@ -241,36 +241,36 @@ impl Agents for AgentsService {
     async fn claim_action(
         &self,
         request: Request<v1::ClaimActionRequest>,
-    ) -> Answer<v1::ClaimActionResponse> {
-        self.claimed(request).await
+    ) -> RpcResult<v1::ClaimActionResponse> {
+        self.handle_claim_action(request).await
     }
 
     async fn resolve_claim(
         &self,
         request: Request<v1::ResolveClaimRequest>,
-    ) -> Answer<v1::ResolveClaimResponse> {
-        self.resolved(request).await
+    ) -> RpcResult<v1::ResolveClaimResponse> {
+        self.handle_resolve_claim(request).await
     }
 
     async fn record_artifact(
         &self,
         request: Request<v1::RecordArtifactRequest>,
-    ) -> Answer<v1::RecordArtifactResponse> {
-        self.recorded(request).await
+    ) -> RpcResult<v1::RecordArtifactResponse> {
+        self.handle_record_artifact(request).await
     }
 
     async fn list_run_artifacts(
         &self,
         request: Request<v1::ListRunArtifactsRequest>,
-    ) -> Answer<v1::ListArtifactsResponse> {
-        self.listed(request).await
+    ) -> RpcResult<v1::ListArtifactsResponse> {
+        self.handle_list_artifacts(request).await
     }
 
     async fn find_tests(
         &self,
         request: Request<v1::ListRunArtifactsRequest>,
-    ) -> Answer<v1::FindTestsResponse> {
-        let (state, lease) = self.held(&request, request.get_ref().lease)?;
+    ) -> RpcResult<v1::FindTestsResponse> {
+        let (state, lease) = self.check_lease(&request, request.get_ref().lease)?;
         let job = state.leased_job(lease).ok_or_else(lease_stale)?.clone();
         let digests = self.insights.work(move |it| it.recorded_tests(&state, &job)).await?;
         Ok(Response::new(v1::FindTestsResponse { digests }))
@@ -279,8 +279,8 @@ impl Agents for AgentsService {
     async fn pin_action(
         &self,
         request: Request<v1::PinActionRequest>,
-    ) -> Answer<v1::PinActionResponse> {
-        let (state, lease) = self.held(&request, request.get_ref().lease)?;
+    ) -> RpcResult<v1::PinActionResponse> {
+        let (state, lease) = self.check_lease(&request, request.get_ref().lease)?;
         let request = request.into_inner();
         let run = state.leased_job(lease).ok_or_else(lease_stale)?.run;
         Ok(Response::new(self.pins.pin(self.replica.cluster_id(), run, request).await?))
@@ -289,28 +289,28 @@ impl Agents for AgentsService {
     async fn find_cache(
         &self,
         request: Request<v1::FindCacheRequest>,
-    ) -> Answer<v1::FindCacheResponse> {
-        self.found(request).await
+    ) -> RpcResult<v1::FindCacheResponse> {
+        self.handle_find_cache(request).await
     }
 
     async fn save_cache(
         &self,
         request: Request<v1::SaveCacheRequest>,
-    ) -> Answer<v1::SaveCacheResponse> {
-        self.saved(request).await
+    ) -> RpcResult<v1::SaveCacheResponse> {
+        self.handle_save_cache(request).await
     }
 
     async fn share_tree(
         &self,
         request: Request<v1::ShareTreeRequest>,
-    ) -> Answer<v1::ShareTreeResponse> {
-        Ok(Response::new(v1::ShareTreeResponse { holders: self.shared(&request)? }))
+    ) -> RpcResult<v1::ShareTreeResponse> {
+        Ok(Response::new(v1::ShareTreeResponse { holders: self.handle_share_tree(&request)? }))
     }
 
     async fn append_log(
         &self,
         request: Request<Streaming<v1::LogAppend>>,
-    ) -> Answer<Self::AppendLogStream> {
+    ) -> RpcResult<Self::AppendLogStream> {
         let term = self.leadership.term()?;
         let caller = auth::caller(&request)?;
         Ok(Response::new(self.append(caller, request.into_inner(), term)))
@@ -320,7 +320,7 @@ impl Agents for AgentsService {
 impl AgentsService {
     /// Checks that this coordinator is the leader and that the caller holds `lease`. Returns the
     /// lease with the state snapshot used for the check.
-    fn held<T>(
+    fn check_lease<T>(
         &self,
         request: &Request<T>,
         lease: Option<v1::Lease>,
@@ -328,21 +328,21 @@ impl AgentsService {
         self.leadership.term()?;
         let (caller, lease) = (auth::caller(request)?, convert::lease(lease)?);
         let state = self.replica.view();
-        caller.holds(&state, lease)?;
+        caller.check_holds_lease(&state, lease)?;
         Ok((state, lease))
     }
 
     /// Checks that an agent registers under the name in its certificate, and in the pool that its
     /// join token was issued for.
-    fn may_register(&self, caller: &auth::Caller, agent: &NewAgent) -> Result<(), Status> {
-        caller.speaks_for(&agent.name)?;
+    fn check_registration(&self, caller: &auth::Caller, agent: &NewAgent) -> Result<(), Status> {
+        caller.check_acts_as(&agent.name)?;
         let state = self.replica.view();
         let pool = state.member(caller.role, &caller.id).map_or("", |member| member.pool.as_str());
         // An untrusted job may have stolen the agent's key. The thief must not be able to obtain
         // other jobs by registering with different labels.
-        let is_ordinary = |label: &String| !label.starts_with(FOREIGN_PREFIX);
+        let is_ordinary = |label: &String| !label.starts_with(UNTRUSTED_LABEL_PREFIX);
         let is_for_strangers =
-            crate::access::has_projects(&state) && steading_model::is_foreign_pool(pool);
+            crate::access::has_projects(&state) && steading_model::is_untrusted_pool(pool);
         if is_for_strangers && agent.labels.iter().any(is_ordinary) {
             return Err(Status::permission_denied(format!(
                 "agent `{}` joined pool `{pool}`, which is reserved for untrusted jobs: start \
@@ -378,7 +378,7 @@ impl AgentsService {
         let documents = self.documents_of(lease)?;
         // Older agents upload to the undivided cache namespace. Copy their blobs into the project's
         // namespace, if the caller has access to every project anyway.
-        let brings_along = may_bring_along(&self.replica.view(), caller);
+        let brings_along = may_import_legacy_blobs(&self.replica.view(), caller);
         let covered = blocking(move || {
             let bring_along = |blobs: Vec<Digest>| {
                 let copy =
@@ -396,7 +396,7 @@ impl AgentsService {
             };
             let mut named: Vec<Digest> = result.logs.values().copied().collect();
             if require_logs {
-                documents.front().doubt_presence(&named);
+                documents.front().invalidate_presence(&named);
             }
             named.push(digest);
             let nowhere = documents.front().publish_blocking(DigestFunction::Blake3, &named)?;
@@ -466,7 +466,7 @@ fn outcome(request: v1::CompleteAttemptRequest) -> Result<Outcome, Status> {
     // After the final attempt, the state machine appends this suffix and truncates the message.
     // Leave space for the suffix so that the end of the message survives.
     let message = match class.is_some_and(|it| it.is_infrastructure()) {
-        true => shortened(
+        true => truncate_middle(
             &request.message,
             OUTCOME_MESSAGE_BYTES_MAX - " (gave up after attempt 99)".len(),
         ),
@@ -506,14 +506,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_message_of_an_attempt_that_may_be_the_last_keeps_its_end() {
+    fn long_failure_message_keeps_its_end_after_final_attempt() {
         let request = v1::CompleteAttemptRequest {
             conclusion: v1::Conclusion::Failure.into(),
             failure_class: v1::FailureClass::Cache.into(),
             message: format!("{}: the disk is full", "far ".repeat(60)),
             ..Default::default()
         };
-        let told = outcome(request).unwrap().message + " (gave up after attempt 12)";
-        assert!(told.len() <= OUTCOME_MESSAGE_BYTES_MAX && told.contains("disk is full"), "{told}");
+        let stored = outcome(request).unwrap().message + " (gave up after attempt 12)";
+        assert!(
+            stored.len() <= OUTCOME_MESSAGE_BYTES_MAX && stored.contains("disk is full"),
+            "{stored}"
+        );
     }
 }

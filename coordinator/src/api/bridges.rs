@@ -4,19 +4,20 @@
 use std::sync::Arc;
 
 use steading_core::{
-    BridgeLabel, ForgeRunner, Hire, LEVEL_FOURTH, Lease, NewBridge, Project, Proposal, State,
+    BridgeLabel, EphemeralRunner, ForgeRunner, LEVEL_FOURTH, Lease, NewBridge, Project, Proposal,
+    State,
 };
-use steading_model::limits::{BRIDGE_RUNS_MAX, head};
-use steading_model::{FOREIGN_PREFIX, Forge, Principal, RunId, Timestamp, Trust};
+use steading_model::limits::{BRIDGE_RUNS_MAX, truncate_utf8};
+use steading_model::{Forge, Principal, RunId, Timestamp, Trust, UNTRUSTED_LABEL_PREFIX};
 use steading_proto::forge::ForgeError;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::errors::lease_stale;
-use super::{Answer, convert};
+use super::{RpcResult, convert};
 use crate::answer::{internal, invalid};
 use crate::blocking::blocking;
-use crate::bridges::{Bridges, Link, Removal, Taken, Whose, check_key};
+use crate::bridges::{Bridges, JobIdentity, Link, Removal, TakenTask, check_key};
 use crate::intake::admission::check_source;
 use crate::{access, auth};
 
@@ -25,7 +26,7 @@ const LABELS_MAX: usize = 16;
 const NEEDS_MAX: usize = 4;
 
 /// Maximum length of a label or version, in bytes. `TEXT_BYTES_MAX` limits URLs and refs.
-const WORD_BYTES_MAX: usize = 60;
+const LABEL_BYTES_MAX: usize = 60;
 const TEXT_BYTES_MAX: usize = 1_000;
 
 /// Allowed range for the time that a runner waits for a job, in milliseconds.
@@ -35,7 +36,10 @@ const IDLE_MS: std::ops::RangeInclusive<u64> = 1_000..=3_600_000;
 pub(crate) struct BridgesService(pub(crate) Bridges);
 
 impl v1::bridges_server::Bridges for BridgesService {
-    async fn set_bridge(&self, request: Request<v1::SetBridgeRequest>) -> Answer<v1::BridgeInfo> {
+    async fn set_bridge(
+        &self,
+        request: Request<v1::SetBridgeRequest>,
+    ) -> RpcResult<v1::BridgeInfo> {
         let (caller, farm) = (auth::caller(&request)?, &self.0.farm);
         let v1::SetBridgeRequest { name, bridge, key, runner } = request.into_inner();
         let wire = bridge.ok_or_else(|| invalid("`bridge` is missing"))?;
@@ -68,14 +72,17 @@ impl v1::bridges_server::Bridges for BridgesService {
         let link = Link::new(farm.clone(), &name, Arc::new(bridge.clone())).map_err(invalid)?;
         link.check()
             .await
-            .map_err(|error| invalid(format!("{error}{}", rights(bridge.forge, &error))))?;
+            .map_err(|error| invalid(format!("{error}{}", error_hint(bridge.forge, &error))))?;
         let runner = self.runner(&bridge, runner).await?;
         tracing::info!(name, bridge.url, by = %bridge.by, "bridge configured");
         self.set(Proposal::SetBridge { name: name.clone(), bridge: Some(bridge), runner }, &name)
             .await
     }
 
-    async fn set_runner(&self, request: Request<v1::SetRunnerRequest>) -> Answer<v1::BridgeInfo> {
+    async fn set_runner(
+        &self,
+        request: Request<v1::SetRunnerRequest>,
+    ) -> RpcResult<v1::BridgeInfo> {
         let v1::SetRunnerRequest { name, runner } = request.into_inner();
         let state = self.current().await?;
         let bridge = state.bridge(&name).ok_or_else(|| no_bridge(&name))?;
@@ -86,7 +93,7 @@ impl v1::bridges_server::Bridges for BridgesService {
     async fn remove_bridge(
         &self,
         request: Request<v1::RemoveBridgeRequest>,
-    ) -> Answer<v1::BridgeInfo> {
+    ) -> RpcResult<v1::BridgeInfo> {
         let (by, name) = (auth::principal(&request)?, request.into_inner().name);
         let state = self.current().await?;
         let info = self.0.info(&name, state.bridge(&name).ok_or_else(|| no_bridge(&name))?);
@@ -98,7 +105,7 @@ impl v1::bridges_server::Bridges for BridgesService {
     async fn list_bridges(
         &self,
         request: Request<v1::ListBridgesRequest>,
-    ) -> Answer<v1::ListBridgesResponse> {
+    ) -> RpcResult<v1::ListBridgesResponse> {
         let caller = auth::caller(&request)?;
         let state = self.0.farm.replica.view_after_barrier().await?;
         let seen = state.bridges();
@@ -110,8 +117,9 @@ impl v1::bridges_server::Bridges for BridgesService {
     }
 
     #[tracing::instrument(name = "runner.enlist", skip_all)]
-    async fn enlist(&self, request: Request<v1::EnlistRequest>) -> Answer<v1::Registration> {
-        let Held { lease, run, hire, link } = self.held(&request, request.get_ref().lease).await?;
+    async fn enlist(&self, request: Request<v1::EnlistRequest>) -> RpcResult<v1::Registration> {
+        let LeasedRunner { lease, run, hire, link } =
+            self.leased_runner(&request, request.get_ref().lease).await?;
         if hire.registration.is_empty() {
             let used = || {
                 Status::permission_denied(
@@ -123,7 +131,7 @@ impl v1::bridges_server::Bridges for BridgesService {
             } else {
                 link.for_agent("register", link.register(run, &hire.label))
                     .await
-                    .map_err(of_forge)?
+                    .map_err(forge_status)?
             };
             return made.map(Response::new).ok_or_else(used);
         }
@@ -133,7 +141,7 @@ impl v1::bridges_server::Bridges for BridgesService {
             return Err(Status::permission_denied(why));
         }
         let lost = || Status::permission_denied("cannot decrypt the runner's registration");
-        let Taken { runner, task, runtime_token } =
+        let TakenTask { runner, task, runtime_token } =
             link.open(&hire.registration).ok_or_else(lost)?;
         let state = self.0.farm.replica.view();
         let earlier = state.earlier_attempts(lease.work.job).last().filter(|_| hire.begun);
@@ -156,8 +164,9 @@ impl v1::bridges_server::Bridges for BridgesService {
     async fn begin_job(
         &self,
         request: Request<v1::BeginJobRequest>,
-    ) -> Answer<v1::BeginJobResponse> {
-        let Held { lease, run, hire, link } = self.held(&request, request.get_ref().lease).await?;
+    ) -> RpcResult<v1::BeginJobResponse> {
+        let LeasedRunner { lease, run, hire, link } =
+            self.leased_runner(&request, request.get_ref().lease).await?;
         let said = request.into_inner();
         let texts =
             [&said.repository, &said.job, &said.r#ref, &said.base_ref, &said.default_branch];
@@ -166,7 +175,7 @@ impl v1::bridges_server::Bridges for BridgesService {
         }
         let mut trust = hire.job.as_ref().map(|job| job.trust);
         if !hire.begun {
-            let unknown = |error| match of_forge(error) {
+            let unknown = |error| match forge_status(error) {
                 status if status.code() == tonic::Code::Unavailable => status,
                 status => Status::permission_denied(format!(
                     "cannot look up this job on GitHub (the bridge's key needs read access to \
@@ -174,10 +183,10 @@ impl v1::bridges_server::Bridges for BridgesService {
                     status.message()
                 )),
             };
-            let (job, title) = match link.whose(&said).await.map_err(unknown)? {
-                Whose::Unknown => (None, None),
-                Whose::Known(job, title) => (Some(job), Some(title)),
-                Whose::Elsewhere => {
+            let (job, title) = match link.identify_job(&said).await.map_err(unknown)? {
+                JobIdentity::Unknown => (None, None),
+                JobIdentity::Known(job, title) => (Some(job), Some(title)),
+                JobIdentity::OutOfScope => {
                     return Err(Status::permission_denied(
                         "this job belongs to a repository that the bridge does not serve",
                     ));
@@ -187,7 +196,7 @@ impl v1::bridges_server::Bridges for BridgesService {
                 return Err(Status::permission_denied(why));
             }
             trust = trust.or(job.as_ref().map(|job| job.trust));
-            self.0.farm.replica.propose(Proposal::BeginHire { lease, job, title }).await?;
+            self.0.farm.replica.propose(Proposal::BeginRunnerJob { lease, job, title }).await?;
         }
         let caches = match trust {
             Some(Trust::Foreign) => {
@@ -201,20 +210,24 @@ impl v1::bridges_server::Bridges for BridgesService {
         Ok(Response::new(v1::BeginJobResponse { notice }))
     }
 
-    async fn dismiss(&self, request: Request<v1::DismissRequest>) -> Answer<v1::DismissResponse> {
-        let Held { run, hire, link, .. } = self.held(&request, request.get_ref().lease).await?;
+    async fn dismiss(
+        &self,
+        request: Request<v1::DismissRequest>,
+    ) -> RpcResult<v1::DismissResponse> {
+        let LeasedRunner { run, hire, link, .. } =
+            self.leased_runner(&request, request.get_ref().lease).await?;
         let busy = hire.begun
-            || link.for_agent("dismiss", link.remove(run)).await.map_err(of_forge)?
+            || link.for_agent("dismiss", link.remove(run)).await.map_err(forge_status)?
                 == Removal::Busy;
         Ok(Response::new(v1::DismissResponse { busy }))
     }
 }
 
 /// An ephemeral runner whose lease the caller holds.
-struct Held {
+struct LeasedRunner {
     lease: Lease,
     run: RunId,
-    hire: Hire,
+    hire: EphemeralRunner,
     link: Arc<Link>,
 }
 
@@ -225,22 +238,24 @@ impl BridgesService {
             .await
     }
 
-    async fn held<T: Sync>(
+    async fn leased_runner<T: Sync>(
         &self,
         request: &Request<T>,
         lease: Option<v1::Lease>,
-    ) -> Result<Held, Status> {
+    ) -> Result<LeasedRunner, Status> {
         let (caller, lease) = (auth::caller(request)?, convert::lease(lease)?);
         // Without the barrier, a deposed leader could remove the registration of a later attempt.
         let state = self.0.farm.replica.view_after_barrier().await?;
-        caller.holds(&state, lease)?;
+        caller.check_holds_lease(&state, lease)?;
         let run = state.leased_job(lease).ok_or_else(lease_stale)?.run;
-        let hire =
-            state.hire(run).ok_or_else(|| invalid("this run was not created by a bridge"))?.clone();
+        let hire = state
+            .ephemeral_runner(run)
+            .ok_or_else(|| invalid("this run was not created by a bridge"))?
+            .clone();
         let bridge = state.bridge(&hire.bridge).ok_or_else(|| no_bridge(&hire.bridge))?;
         let link = self.0.link(&hire.bridge, bridge);
         let link = link.map_err(|error| Status::permission_denied(format!("{error:#}")))?;
-        Ok(Held { lease, run, hire, link })
+        Ok(LeasedRunner { lease, run, hire, link })
     }
 
     /// Converts the uploaded runner software, after checking that all its files are durable in the
@@ -254,11 +269,11 @@ impl BridgesService {
         let root = convert::parse("root_digest", &wire.root_digest)?;
         let documents = self.0.farm.documents.of(bridge.project.id.into());
         blocking(move || check_source(documents.front(), &root).map(drop)).await??;
-        let version = head(&wire.version, WORD_BYTES_MAX).to_owned();
+        let version = truncate_utf8(&wire.version, LABEL_BYTES_MAX).to_owned();
         Ok(Some(ForgeRunner { root, version, since: Timestamp::default() }))
     }
 
-    async fn set(&self, proposal: Proposal, name: &str) -> Answer<v1::BridgeInfo> {
+    async fn set(&self, proposal: Proposal, name: &str) -> RpcResult<v1::BridgeInfo> {
         self.0.farm.replica.propose(proposal).await?;
         let state = self.0.farm.replica.view();
         Ok(Response::new(self.0.info(name, state.bridge(name).ok_or_else(|| no_bridge(name))?)))
@@ -289,17 +304,17 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
     }
     let is_word = |word: &str, more: &str| {
         let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c);
-        (1..=WORD_BYTES_MAX).contains(&word.len())
+        (1..=LABEL_BYTES_MAX).contains(&word.len())
             && word.chars().all(is_plain)
-            && !word.starts_with(FOREIGN_PREFIX)
+            && !word.starts_with(UNTRUSTED_LABEL_PREFIX)
     };
     for (label, it) in &labels {
         let wrong = Some(label).filter(|label| !is_word(label, "-_."));
         if let Some(wrong) = wrong.or_else(|| it.needs.iter().find(|need| !is_word(need, "-_.:/")))
         {
-            let wrong = head(wrong, WORD_BYTES_MAX);
+            let wrong = truncate_utf8(wrong, LABEL_BYTES_MAX);
             return Err(invalid(format!(
-                "invalid label `{wrong}`: expected at most {WORD_BYTES_MAX} characters, using \
+                "invalid label `{wrong}`: expected at most {LABEL_BYTES_MAX} characters, using \
                  only lowercase letters, digits, `-`, `_` and `.`"
             )));
         }
@@ -309,13 +324,15 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
             "`--most` must be between 1 and {BRIDGE_RUNS_MAX}, and `--idle` between 1s and 1h"
         )));
     }
-    let label = |(name, v1::bridge::Label { spot, needs })| (name, BridgeLabel { spot, needs });
+    let label = |(name, v1::bridge::Label { spot, needs })| {
+        (name, BridgeLabel { spot, agent_labels: needs })
+    };
     Ok(NewBridge {
         forge,
         url,
         project: project.key(),
         labels: labels.into_iter().map(label).collect(),
-        most,
+        max_runners: most,
         foreign,
         group,
         app,
@@ -326,7 +343,7 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
 }
 
 /// A hint about the URL or the key's permissions, if either could explain `error`.
-fn rights(forge: Forge, error: &ForgeError) -> &'static str {
+fn error_hint(forge: Forge, error: &ForgeError) -> &'static str {
     match (forge, error.status()) {
         (Forge::GitHub, Some(404)) => {
             "\n  hint: check that the URL points to a GitHub organization or repository that \
@@ -350,8 +367,8 @@ fn rights(forge: Forge, error: &ForgeError) -> &'static str {
     }
 }
 
-fn of_forge(error: ForgeError) -> Status {
-    match error.is_passing() {
+fn forge_status(error: ForgeError) -> Status {
+    match error.is_transient() {
         true => Status::unavailable(error.to_string()),
         false => Status::permission_denied(error.to_string()),
     }

@@ -11,11 +11,11 @@ use steading_proto::v1::cluster_member::Role;
 use steading_proto::v1::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
-use super::Answer;
+use super::RpcResult;
 use crate::answer::invalid;
 use crate::auth::Caller;
-use crate::backup::Hourly;
-use crate::collector::Collector;
+use crate::backup::AutomaticBackups;
+use crate::collector::GarbageCollector;
 use crate::disk::Disk;
 use crate::group::Declined;
 use crate::intake::documents::Documents;
@@ -26,12 +26,12 @@ use crate::replica::{ProposeError, Replica};
 use crate::{access, auth, group, origin, upgrade};
 
 /// How long a request waits for a membership change to commit.
-const CHANGE_MAX: Duration = Duration::from_secs(30);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between checks that the target of a leadership transfer is responding. One slow disk
 /// write can make the target look unresponsive, so it is checked up to `TARGET_POLLS_MAX` times.
-const HEARD_PAUSE: Duration = Duration::from_millis(100);
-const HEARD_LOOKS_MAX: u32 = 30;
+const TARGET_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const TARGET_POLLS_MAX: u32 = 30;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterService {
@@ -41,8 +41,8 @@ pub(crate) struct ClusterService {
     pub(crate) documents: Arc<Documents>,
     pub(crate) disk: Disk,
     pub(crate) upgrade_grace_ms: u64,
-    pub(crate) backups: Option<Hourly>,
-    pub(crate) collector: Collector,
+    pub(crate) backups: Option<AutomaticBackups>,
+    pub(crate) collector: GarbageCollector,
 }
 
 impl ClusterService {
@@ -67,20 +67,20 @@ impl Cluster for ClusterService {
     async fn get_cluster_status(
         &self,
         request: Request<v1::GetClusterStatusRequest>,
-    ) -> Answer<v1::ClusterStatus> {
+    ) -> RpcResult<v1::ClusterStatus> {
         auth::principal(&request)?;
         self.leadership.term()?;
         let (front, cluster) = (self.documents.front(), self.replica.cluster_id());
         let usable = origin::is_writable(front, cluster, &self.disk).await;
         let usable = usable.and_then(|()| {
-            self.peers.apart.lock().as_ref().map_or(Ok(()), |it| Err(it.why.clone()))
+            self.peers.store_mismatch.lock().as_ref().map_or(Ok(()), |it| Err(it.why.clone()))
         });
         let status = self.replica.status().await.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let clocks = self.peers.clocks_ahead_ms();
-        let (me, mut origin_errors) = (self.peers.me().id, self.peers.origin_errors());
+        let (me, mut origin_errors) = (self.peers.me().id, self.peers.store_errors());
         for (id, why) in origin_errors.iter_mut().filter(|it| it.1.is_empty()) {
-            if self.peers.elsewhere.lock().contains(id) {
+            if self.peers.on_other_store.lock().contains(id) {
                 "the coordinator's object store differs from the leader's: one of the two is a copy"
                     .clone_into(why);
             }
@@ -88,7 +88,7 @@ impl Cluster for ClusterService {
         let members = state.replicas().map(|row| {
             let progress = status.progress.get(&row.id);
             let matched = progress.map_or(0, |progress| progress.matched);
-            let silent = self.peers.silent(row.id);
+            let silent = self.peers.since_last_response(row.id);
             v1::ClusterMember {
                 replica_id: row.id,
                 storage_id: row.storage_id.clone(),
@@ -112,8 +112,8 @@ impl Cluster for ClusterService {
                 clock_ahead_ms: clocks.get(&row.id).copied().or((row.id == me).then_some(0)),
                 feature_level: row.level,
                 admitted_ms: row.admitted.as_ms(),
-                stopped: progress.is_some_and(|progress| progress.condemned),
-                disk: if row.id == me { self.disk.told() } else { self.peers.disk(row.id) },
+                stopped: progress.is_some_and(|progress| progress.stopped_permanently),
+                disk: if row.id == me { self.disk.status() } else { self.peers.disk(row.id) },
                 object_store_error: match row.id == me {
                     true => usable.clone().err(),
                     false => origin_errors.get(&row.id).cloned(),
@@ -129,11 +129,14 @@ impl Cluster for ClusterService {
             members: members.collect(),
             feature_level: state.feature_level(),
             upgrade: upgrade::pending(&state, self.upgrade_grace_ms),
-            backup: self.backups.as_ref().map(Hourly::status),
-            backups_in_object_store: self.backups.as_ref().is_some_and(Hourly::are_in_object_store),
+            backup: self.backups.as_ref().map(AutomaticBackups::status),
+            backups_in_object_store: self
+                .backups
+                .as_ref()
+                .is_some_and(AutomaticBackups::are_in_object_store),
             collector_error: self.collector.error().unwrap_or_default(),
             projects_with_lost_secrets: self.with_lost_secrets(&state, &auth::caller(&request)?),
-            held: state.is_held(),
+            held: state.is_paused(),
             log_ahead_ms: state.now().as_ms().saturating_sub(steading_base::now_ms()),
             object_store_error: usable.err().unwrap_or_default(),
         }))
@@ -142,7 +145,7 @@ impl Cluster for ClusterService {
     async fn commit_upgrade(
         &self,
         request: Request<v1::CommitUpgradeRequest>,
-    ) -> Answer<v1::CommitUpgradeResponse> {
+    ) -> RpcResult<v1::CommitUpgradeResponse> {
         let principal = auth::principal(&request)?;
         self.leadership.term()?;
         // The leader's own row may still show the feature level from before its upgrade.
@@ -167,7 +170,7 @@ impl Cluster for ClusterService {
     async fn admit_replica(
         &self,
         request: Request<v1::AdmitReplicaRequest>,
-    ) -> Answer<v1::AdmitReplicaResponse> {
+    ) -> RpcResult<v1::AdmitReplicaResponse> {
         let caller = auth::coordinator(&request)?;
         let request = request.into_inner();
         if caller.is_some_and(|caller| caller != request.storage_id) {
@@ -182,7 +185,7 @@ impl Cluster for ClusterService {
             ));
         }
         request.endpoint.parse::<Endpoint>().map_err(invalid)?;
-        if request.own_origin || self.documents.front().origin().is_none() {
+        if request.own_origin || self.documents.front().durable_store().is_none() {
             return Err(Status::failed_precondition(
                 "multiple coordinators require a shared object store: start every coordinator \
                  with the same `object_store`",
@@ -190,15 +193,15 @@ impl Cluster for ClusterService {
         }
         self.leadership.term()?;
         if let Some(known) = self.replica.view().replica_by_storage(&request.storage_id) {
-            self.peers.check_is_alone(known.id, request.incarnation)?;
+            self.peers.check_not_duplicate(known.id, request.incarnation)?;
         }
-        self.check_sees_origin(&request.storage_id).await?;
+        self.check_shares_object_store(&request.storage_id).await?;
         // Record the founding coordinator first, so that the others can find its address.
         if self.replica.view().replica(me.id).is_none() {
             self.propose(group::update(me)).await?;
         }
         let v1::AdmitReplicaRequest { storage_id, endpoint, feature_level: level, .. } = request;
-        if self.leaves(&storage_id) {
+        if self.is_leaving(&storage_id) {
             // A removed coordinator must keep running while its vote still counts.
             return Err(Status::unavailable(
                 "this coordinator was removed, but is still needed until the remaining \
@@ -230,11 +233,11 @@ impl Cluster for ClusterService {
     async fn remove_replica(
         &self,
         request: Request<v1::RemoveReplicaRequest>,
-    ) -> Answer<v1::RemoveReplicaResponse> {
+    ) -> RpcResult<v1::RemoveReplicaResponse> {
         let principal = auth::principal(&request)?;
         let v1::RemoveReplicaRequest { replica_id: id, force } = request.into_inner();
         self.leadership.term()?;
-        let seen = group::seen(&self.peers, &self.replica, &Declined::new()).await;
+        let seen = group::leader_view(&self.peers, &self.replica, &Declined::new()).await;
         let seen = seen.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let is_removed = state.replica(id).ok_or_else(|| unknown(id))?.removed;
@@ -252,15 +255,15 @@ impl Cluster for ClusterService {
         self.propose(Proposal::RemoveReplica { replica: id, force }).await?;
         tracing::info!(replica = id, %principal, force, "replica.removed");
         let mut changes = self.replica.membership_changes();
-        let mut standing = self.replica.standing();
+        let mut standing = self.replica.raft_status();
         tokio::select! {
             gone = changes.wait_for(|membership| !membership.contains(id)) => {
                 gone.map_err(|_| self.refused(ProposeError::Stopped))?;
             }
             // The next leader continues the removal, and the client can safely repeat the request
             // there.
-            _ = standing.wait_for(|standing| !standing.leads) => return Err(self.leadership.refusal()),
-            () = tokio::time::sleep(CHANGE_MAX) => return Err(Status::deadline_exceeded(
+            _ = standing.wait_for(|standing| !standing.leads) => return Err(self.leadership.not_leader_error()),
+            () = tokio::time::sleep(MEMBERSHIP_CHANGE_TIMEOUT) => return Err(Status::deadline_exceeded(
                 "timed out waiting for the cluster to commit the coordinator's removal; try again",
             )),
         }
@@ -278,22 +281,22 @@ impl Cluster for ClusterService {
     async fn transfer_leadership(
         &self,
         request: Request<v1::TransferLeadershipRequest>,
-    ) -> Answer<v1::TransferLeadershipResponse> {
+    ) -> RpcResult<v1::TransferLeadershipResponse> {
         auth::principal(&request)?;
         let to = request.into_inner().replica_id;
-        let mut looks = 1..HEARD_LOOKS_MAX;
+        let mut polls = 1..TARGET_POLLS_MAX;
         let group = loop {
             self.leadership.term()?;
-            let group = group::seen(&self.peers, &self.replica, &Declined::new()).await;
+            let group = group::leader_view(&self.peers, &self.replica, &Declined::new()).await;
             let group = group.map_err(|error| self.refused(error))?;
             let is_silent = match to {
                 0 => group.successor().is_none() && group.membership.voters.len() > 1,
                 to => group.members.get(&to).is_some_and(|it| !it.active && !it.removed),
             };
-            if !is_silent || looks.next().is_none() {
+            if !is_silent || polls.next().is_none() {
                 break group;
             }
-            tokio::time::sleep(HEARD_PAUSE).await;
+            tokio::time::sleep(TARGET_POLL_INTERVAL).await;
         };
         let to = match to {
             0 => group.successor().ok_or_else(|| {
@@ -315,7 +318,7 @@ impl Cluster for ClusterService {
                     "coordinator {to} is not responding"
                 )));
             }
-            to if self.peers.clocks_off().contains(&to) => {
+            to if self.peers.skewed_clocks().contains(&to) => {
                 return Err(Status::failed_precondition(format!(
                     "the clock of coordinator {to} differs from the rest of the cluster: \
                      correct the clock and try again"
@@ -326,14 +329,14 @@ impl Cluster for ClusterService {
                     "the disk of coordinator {to} is nearly full: free up space and try again"
                 )));
             }
-            to if self.peers.origin_errors().get(&to).is_some_and(|it| !it.is_empty()) => {
+            to if self.peers.store_errors().get(&to).is_some_and(|it| !it.is_empty()) => {
                 return Err(Status::failed_precondition(format!(
                     "coordinator {to} cannot use the object store: run `stead status` for details"
                 )));
             }
             to => to,
         };
-        let _nobody_begins = self.replica.until_not_needed().await;
+        let _transfer_guard = self.replica.drain_leader_work().await;
         self.replica.transfer(Some(to)).await.map_err(|error| match error {
             ProposeError::Busy => Status::aborted(format!(
                 "timed out waiting for coordinator {to} to become the leader"
@@ -348,18 +351,18 @@ impl ClusterService {
     /// Checks that a new coordinator uses the cluster's object store, and not another store with
     /// the same name. The new coordinator proves this by writing a marker to the store before it
     /// joins.
-    async fn check_sees_origin(&self, storage_id: &str) -> Result<(), Status> {
-        let Some(origin) = self.documents.front().origin() else { return Ok(()) };
+    async fn check_shares_object_store(&self, storage_id: &str) -> Result<(), Status> {
+        let Some(origin) = self.documents.front().durable_store() else { return Ok(()) };
         if self.replica.view().replica_by_storage(storage_id).is_some() {
             return Ok(());
         }
-        match origin.is_seen_by(storage_id).await? {
+        match origin.has_probe(storage_id).await? {
             true => Ok(()),
             false => Err(Status::failed_precondition(format!(
                 "the new coordinator's `object_store` is not the cluster's object store (`{}` \
                  on the leader): all coordinators must use the same directory or bucket, and it \
                  must be mounted before they start",
-                origin.place()
+                origin.location()
             ))),
         }
     }
@@ -370,7 +373,7 @@ impl ClusterService {
 
     /// Whether the coordinator with this storage ID has been removed but is still in the Raft
     /// membership.
-    fn leaves(&self, storage_id: &str) -> bool {
+    fn is_leaving(&self, storage_id: &str) -> bool {
         let state = self.replica.view();
         let row = state.replica_by_storage(storage_id).filter(|row| row.removed);
         row.is_some_and(|row| self.replica.membership().contains(row.id))
@@ -378,7 +381,7 @@ impl ClusterService {
 
     fn refused(&self, error: ProposeError) -> Status {
         match error {
-            ProposeError::NotLeader => self.leadership.refusal(),
+            ProposeError::NotLeader => self.leadership.not_leader_error(),
             other => other.into(),
         }
     }

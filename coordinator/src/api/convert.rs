@@ -12,8 +12,8 @@ use tonic::Status;
 
 use crate::answer::invalid;
 use crate::events::event_of;
-use crate::intake::documents::Facts;
-use crate::intake::submission::RUN_STAND_IN;
+use crate::intake::documents::SubmissionSummary;
+use crate::intake::submission::RUN_ID_PLACEHOLDER;
 use crate::progress::Progress;
 
 /// Converts a request's required `lease` field.
@@ -45,7 +45,7 @@ pub(super) fn forge_url(text: &str) -> Option<String> {
 }
 
 /// Converts a run, leaving `jobs` empty.
-pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
+pub(super) fn run(state: &State, run: &Run, facts: &SubmissionSummary) -> v1::Run {
     let request = &run.definition.request;
     v1::Run {
         run_id: run.id.counter(),
@@ -66,7 +66,7 @@ pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
         project_number: run.definition.space().number(),
         title: match facts.run_name.as_str() {
             "" => facts.title.clone(),
-            name => name.replace(RUN_STAND_IN, &run.id.counter().to_string()),
+            name => name.replace(RUN_ID_PLACEHOLDER, &run.id.counter().to_string()),
         },
         actor: facts.actor.clone(),
         part: facts.part.clone(),
@@ -113,7 +113,7 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
         labels: if job.is_queued() { job.definition.labels.clone() } else { Vec::new() },
         waiting: String::new(),
         wait: None,
-        requeued: requeued(state, job),
+        requeued: requeue_reason(state, job),
         steps: job
             .lease()
             .map_or_else(Vec::new, |lease| steps(state, lease, progress.of(job.run, lease))),
@@ -135,19 +135,19 @@ pub(super) const UNRECORDED: &str = "did not start (an agent declined the job or
 
 /// The number of the job's attempts that have ended and have been, or will be, followed by another
 /// attempt.
-pub(super) fn followed(job: &Job) -> u32 {
+pub(super) fn superseded_attempts(job: &Job) -> u32 {
     job.attempts.saturating_sub(u32::from(!job.is_queued()))
 }
 
 /// Describes why the job's previous attempt ended. Empty if there was none or it succeeded.
-fn requeued(state: &State, job: &Job) -> String {
-    let number @ 1.. = u64::from(followed(job)) else { return String::new() };
+fn requeue_reason(state: &State, job: &Job) -> String {
+    let number @ 1.. = u64::from(superseded_attempts(job)) else { return String::new() };
     // Skip offers that were declined afterwards, because they did not cause the requeue.
     let all = state.earlier_attempts(job.id);
     match all.filter(|(known, it)| *known == number || it.started >= job.queued).last() {
         None => format!("the attempt {UNRECORDED}"),
         Some((_, ended)) if ended.has_succeeded() => String::new(),
-        Some((_, ended)) if !ended.message.is_empty() => ended.told(),
+        Some((_, ended)) if !ended.message.is_empty() => ended.display_message(),
         Some((_, ended)) => {
             ended.class.map_or("the agent returned the job", |it| it.as_str()).to_owned()
         }
@@ -156,8 +156,8 @@ fn requeued(state: &State, job: &Job) -> String {
 
 pub(super) fn artifacts(state: &State, run: RunId) -> v1::ListArtifactsResponse {
     // An artifact without files has been deleted.
-    let there = state.artifacts_of(run).filter(|(_, artifact)| artifact.files > 0);
-    let artifacts = there.map(|(name, artifact)| v1::Artifact {
+    let present = state.artifacts_of(run).filter(|(_, artifact)| artifact.files > 0);
+    let artifacts = present.map(|(name, artifact)| v1::Artifact {
         name: name.to_owned(),
         root_digest: artifact.root.to_string(),
         files: artifact.files,
@@ -173,6 +173,6 @@ pub(super) fn check_len(what: &str, len: usize, max: usize) -> Result<(), Status
 }
 
 /// The page size to use: `default` if the request gives 0, and never more than `max`.
-pub(super) fn page_size(asked: u32, default: u32, max: u32) -> usize {
-    (if asked == 0 { default } else { asked.min(max) }) as usize
+pub(super) fn page_size(requested: u32, default: u32, max: u32) -> usize {
+    (if requested == 0 { default } else { requested.min(max) }) as usize
 }

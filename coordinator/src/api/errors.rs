@@ -43,7 +43,7 @@ fn rejected(rejection: &Rejection) -> Status {
         }
         // The same code as for a cost cap: the farm is not at fault, and an immediate retry will
         // not help.
-        Rejection::ProjectFull { .. } | Rejection::Crowded { .. } => Code::OutOfRange,
+        Rejection::ProjectFull { .. } | Rejection::FullUntilRemoval { .. } => Code::OutOfRange,
         Rejection::NotDenied
         | Rejection::BridgeUnknown
         | Rejection::ForgeUnknown

@@ -4,19 +4,20 @@
 use std::sync::Arc;
 
 use steading_core::{
-    Account, Cause, Event, EventKey, LEVEL_FIFTH, Progress, Proposal, Rejection, State, Visit,
+    Cause, Event, EventKey, ForgeAccount, LEVEL_FIFTH, Progress, Proposal, Rejection, State,
+    WebSession,
 };
 use steading_model::{Forge, Right, Role, Timestamp};
 use steading_proto::forge::Url;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::{Answer, convert};
+use super::{RpcResult, convert};
 use crate::access::{self, Permit};
 use crate::answer::{internal, invalid};
 use crate::auth::{self, secret_hash};
 use crate::events::forge::Api;
-use crate::events::{Events, Field};
+use crate::events::{DispatchInput, Events};
 use crate::replica::ProposeError;
 
 /// Events per page if the request gives no page size.
@@ -26,7 +27,7 @@ const PAGE_SIZE_DEFAULT: u32 = 50;
 pub(crate) struct EventsService(pub(crate) Events);
 
 impl v1::events_server::Events for EventsService {
-    async fn set_forge(&self, request: Request<v1::SetForgeRequest>) -> Answer<v1::ForgeInfo> {
+    async fn set_forge(&self, request: Request<v1::SetForgeRequest>) -> RpcResult<v1::ForgeInfo> {
         let (by, state) = (auth::principal(&request)?, self.current().await?);
         let v1::SetForgeRequest { name, kind, url, token, bot } = request.into_inner();
         let known = state.account(&name);
@@ -40,7 +41,7 @@ impl v1::events_server::Events for EventsService {
         let url = match (url.as_str(), known) {
             ("", Some(known)) => known.url.clone(),
             ("", None) if forge == Forge::GitHub => "https://github.com".to_owned(),
-            (url, _) => plain(url)?,
+            (url, _) => parse_forge_url(url)?,
         };
         let api = match token.trim() {
             // Reuse the stored token only if the URL is unchanged, so that it is never sent to
@@ -61,7 +62,7 @@ impl v1::events_server::Events for EventsService {
             self.0.documents.sealer().seal_for_forge(&url, &api.token).map_err(internal)?;
         let bot = bot.or_else(|| known.map(|it| it.bot.clone())).unwrap_or_default();
         tracing::info!(name, url, %by, "forge.set");
-        let account = Account { forge, url, sealed, bot, by };
+        let account = ForgeAccount { forge, url, sealed, bot, by };
         let info = self.info(&state, &name, &account);
         self.0.replica.propose(Proposal::SetAccount { name, account: Some(account) }).await?;
         Ok(Response::new(v1::ForgeInfo { user, ..info }))
@@ -70,7 +71,7 @@ impl v1::events_server::Events for EventsService {
     async fn remove_forge(
         &self,
         request: Request<v1::RemoveForgeRequest>,
-    ) -> Answer<v1::ForgeInfo> {
+    ) -> RpcResult<v1::ForgeInfo> {
         let (by, state, name) =
             (auth::principal(&request)?, self.current().await?, request.into_inner().name);
         let info = self.info(
@@ -86,7 +87,7 @@ impl v1::events_server::Events for EventsService {
     async fn list_forges(
         &self,
         _: Request<v1::ListForgesRequest>,
-    ) -> Answer<v1::ListForgesResponse> {
+    ) -> RpcResult<v1::ListForgesResponse> {
         let state = self.0.replica.view_after_barrier().await?;
         let forges = state.accounts().map(|(name, it)| self.info(&state, name, it)).collect();
         Ok(Response::new(v1::ListForgesResponse { forges }))
@@ -95,9 +96,9 @@ impl v1::events_server::Events for EventsService {
     async fn add_repository(
         &self,
         request: Request<v1::AddRepositoryRequest>,
-    ) -> Answer<v1::AddRepositoryResponse> {
+    ) -> RpcResult<v1::AddRepositoryResponse> {
         let (caller, request) = (auth::caller(&request)?, request.into_inner());
-        if self.current().await?.is_held() {
+        if self.current().await?.is_paused() {
             return Err(ProposeError::Rejected(Rejection::Held).into());
         }
         let permit =
@@ -111,7 +112,7 @@ impl v1::events_server::Events for EventsService {
     async fn check_project(
         &self,
         request: Request<v1::CheckProjectRequest>,
-    ) -> Answer<v1::CheckProjectResponse> {
+    ) -> RpcResult<v1::CheckProjectResponse> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Manage).await?;
         Ok(Response::new(v1::CheckProjectResponse {
             findings: self.0.check(permit.project()?).await,
@@ -121,7 +122,7 @@ impl v1::events_server::Events for EventsService {
     async fn list_events(
         &self,
         request: Request<v1::ListEventsRequest>,
-    ) -> Answer<v1::ListEventsResponse> {
+    ) -> RpcResult<v1::ListEventsResponse> {
         let (state, permit) =
             self.permit(&request, &request.get_ref().project, Right::Read).await?;
         let (project, v1::ListEventsRequest { number, before, page_size, .. }) =
@@ -134,46 +135,44 @@ impl v1::events_server::Events for EventsService {
                     older.take(if page_size == 0 { PAGE_SIZE_DEFAULT } else { page_size } as usize);
                 page.map(|(number, it)| self.event(&state, (project, number), it)).collect()
             }
-            _ => vec![self.one((project, number))?],
+            _ => vec![self.event_by_key((project, number))?],
         };
         Ok(Response::new(v1::ListEventsResponse { events }))
     }
 
-    async fn approve_event(&self, request: Request<v1::ApproveEventRequest>) -> Answer<v1::Event> {
+    async fn approve_event(
+        &self,
+        request: Request<v1::ApproveEventRequest>,
+    ) -> RpcResult<v1::Event> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Run).await?;
         let (event, by) = ((permit.project()?.id, request.get_ref().number), permit.principal()?);
-        let commit = self.one(event)?.commit;
+        let commit = self.event_by_key(event)?.commit;
         if !commit.starts_with(&request.get_ref().commit) {
             return Err(Status::failed_precondition(format!(
                 "the event is for a different commit, {commit}"
             )));
         }
         let state = self.0.replica.view();
-        if state
-            .event(event)
-            .is_some_and(|it| it.progress == Progress::Failed && state.is_overtaken(&it.definition))
-        {
+        if state.event(event).is_some_and(|it| {
+            it.progress == Progress::Failed && state.is_event_superseded(&it.definition)
+        }) {
             return Err(Status::failed_precondition(
                 "cannot retry the event: its ref has moved to a newer commit",
             ));
         }
         tracing::info!(%by, project = %permit.name(), event = event.1, commit, "event.approve");
         self.0.replica.propose(Proposal::ApproveEvent { event, by }).await?;
-        self.one(event).map(Response::new)
+        self.event_by_key(event).map(Response::new)
     }
 
     async fn list_workflows(
         &self,
         request: Request<v1::ListWorkflowsRequest>,
-    ) -> Answer<v1::ListWorkflowsResponse> {
+    ) -> RpcResult<v1::ListWorkflowsResponse> {
         let (state, permit) =
             self.permit(&request, &request.get_ref().project, Right::Read).await?;
-        let input = |Field { name, description, required, default, options }| v1::workflow::Input {
-            name,
-            description,
-            required,
-            default,
-            options,
+        let input = |DispatchInput { name, description, required, default, options }| {
+            v1::workflow::Input { name, description, required, default, options }
         };
         let all = state
             .repositories_of(permit.project()?.id)
@@ -182,8 +181,8 @@ impl v1::events_server::Events for EventsService {
             repository: repository.to_owned(),
             file: it.file.clone(),
             name: it.name.clone(),
-            listens: it.listens.clone(),
-            inputs: serde_json::from_str::<Vec<Field>>(&it.inputs)
+            listens: it.triggers.clone(),
+            inputs: serde_json::from_str::<Vec<DispatchInput>>(&it.inputs)
                 .into_iter()
                 .flatten()
                 .map(input)
@@ -198,7 +197,7 @@ impl v1::events_server::Events for EventsService {
         Ok(Response::new(v1::ListWorkflowsResponse { workflows: workflows.collect() }))
     }
 
-    async fn dispatch(&self, request: Request<v1::DispatchRequest>) -> Answer<v1::Event> {
+    async fn dispatch(&self, request: Request<v1::DispatchRequest>) -> RpcResult<v1::Event> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Run).await?;
         let project = permit.project()?;
         let number = self
@@ -206,13 +205,13 @@ impl v1::events_server::Events for EventsService {
             .dispatch(project, permit.principal()?, request.into_inner())
             .await
             .map_err(status)?;
-        self.one((project.id, number)).map(Response::new)
+        self.event_by_key((project.id, number)).map(Response::new)
     }
 
     async fn set_webhook(
         &self,
         request: Request<v1::SetWebhookRequest>,
-    ) -> Answer<v1::SetWebhookResponse> {
+    ) -> RpcResult<v1::SetWebhookResponse> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Manage).await?;
         let (is_admin, wanted) =
             (auth::caller(&request)?.role == Role::Admin, request.into_inner());
@@ -247,13 +246,16 @@ impl v1::events_server::Events for EventsService {
     async fn list_webhooks(
         &self,
         request: Request<v1::ListWorkflowsRequest>,
-    ) -> Answer<v1::Webhooks> {
+    ) -> RpcResult<v1::Webhooks> {
         let (state, permit) =
             self.permit(&request, &request.get_ref().project, Right::Read).await?;
         Ok(Response::new(self.0.webhooks(&state, permit.project()?.id)))
     }
 
-    async fn deliver(&self, request: Request<v1::DeliverRequest>) -> Answer<v1::DeliverResponse> {
+    async fn deliver(
+        &self,
+        request: Request<v1::DeliverRequest>,
+    ) -> RpcResult<v1::DeliverResponse> {
         let v1::DeliverRequest { repository, repository_id, kind, payload, body_digest } =
             request.into_inner();
         let (payload, body) = (
@@ -271,7 +273,7 @@ impl v1::events_server::Events for EventsService {
 }
 
 impl v1::visits_server::Visits for EventsService {
-    async fn invite(&self, request: Request<v1::InviteRequest>) -> Answer<v1::InviteResponse> {
+    async fn invite(&self, request: Request<v1::InviteRequest>) -> RpcResult<v1::InviteResponse> {
         let (caller, state) = (auth::caller(&request)?, self.current().await?);
         let none = || {
             Status::failed_precondition(
@@ -281,14 +283,17 @@ impl v1::visits_server::Visits for EventsService {
         let url = self.0.http_url.as_ref().ok_or_else(none)?;
         let secret = hex::encode(steading_base::random_bytes::<32>()?);
         let key = state.member(caller.role, &caller.id).map(|it| it.key);
-        let visit = Visit {
+        let visit = WebSession {
             role: caller.role,
             name: caller.id,
             key,
             is_link: true,
             until: Timestamp::default(),
         };
-        self.0.replica.propose(Proposal::Invite { link: secret_hash(&secret), visit }).await?;
+        self.0
+            .replica
+            .propose(Proposal::CreateSignInLink { link: secret_hash(&secret), visit })
+            .await?;
         if !request.get_ref().for_a_program {
             return Ok(Response::new(v1::InviteResponse {
                 link: format!("{url}/login/{secret}"),
@@ -298,7 +303,7 @@ impl v1::visits_server::Visits for EventsService {
         let token = hex::encode(steading_base::random_bytes::<32>()?);
         self.0
             .replica
-            .propose(Proposal::EndVisit {
+            .propose(Proposal::EndWebSession {
                 hash: secret_hash(&secret),
                 session: Some(secret_hash(&token)),
             })
@@ -309,9 +314,9 @@ impl v1::visits_server::Visits for EventsService {
     async fn end_visit(
         &self,
         request: Request<v1::EndVisitRequest>,
-    ) -> Answer<v1::EndVisitResponse> {
+    ) -> RpcResult<v1::EndVisitResponse> {
         let v1::EndVisitRequest { hash, session_hash: session } = request.into_inner();
-        self.0.replica.propose(Proposal::EndVisit { hash, session }).await?;
+        self.0.replica.propose(Proposal::EndWebSession { hash, session }).await?;
         Ok(Response::new(v1::EndVisitResponse {}))
     }
 }
@@ -333,7 +338,7 @@ impl EventsService {
         Ok((state, permit))
     }
 
-    fn info(&self, state: &State, name: &str, it: &Account) -> v1::ForgeInfo {
+    fn info(&self, state: &State, name: &str, it: &ForgeAccount) -> v1::ForgeInfo {
         let its = state.repositories().filter(|(_, it)| it.definition.forge == name);
         let repositories: Vec<String> = its.map(|it| it.0.to_owned()).collect();
         let problems = repositories
@@ -350,7 +355,7 @@ impl EventsService {
         }
     }
 
-    fn one(&self, key: EventKey) -> Result<v1::Event, Status> {
+    fn event_by_key(&self, key: EventKey) -> Result<v1::Event, Status> {
         let state = self.0.replica.view();
         Ok(self.event(
             &state,
@@ -378,7 +383,7 @@ impl EventsService {
         let account =
             state.repository(&it.repository).and_then(|row| state.account(&row.definition.forge));
         let link =
-            account.map(|Account { forge, url, .. }| match (it.pull, event.commit.as_str()) {
+            account.map(|ForgeAccount { forge, url, .. }| match (it.pull, event.commit.as_str()) {
                 (0, "") => String::new(),
                 (0, commit) => format!("{url}/{}/commit/{commit}", it.repository),
                 (pull, _) => format!(
@@ -388,10 +393,10 @@ impl EventsService {
                 ),
             });
         let cause = match it.cause {
-            Cause::Hook => "hook",
+            Cause::Webhook => "hook",
             Cause::Poll => "poll",
-            Cause::Clock { .. } => "clock",
-            Cause::Person => "person",
+            Cause::Schedule { .. } => "clock",
+            Cause::User => "person",
         };
         v1::Event {
             number: key.1,
@@ -416,7 +421,7 @@ impl EventsService {
 }
 
 /// Validates a forge's URL and removes any trailing `/`.
-fn plain(url: &str) -> Result<String, Status> {
+fn parse_forge_url(url: &str) -> Result<String, Status> {
     let wanted = "invalid `--url`: expected the forge's address as shown in the browser, such \
          as https://HOST, without a password";
     convert::forge_url(url).ok_or_else(|| invalid(wanted))
@@ -428,7 +433,7 @@ fn status(error: anyhow::Error) -> Status {
     if let Some(proposal) = error.downcast_ref::<ProposeError>() {
         return proposal.clone().into();
     }
-    match error.downcast_ref::<steading_cas::OriginError>().is_some() {
+    match error.downcast_ref::<steading_cas::DurableStoreError>().is_some() {
         true => Status::unavailable(format!("{error:#}")),
         false => invalid(error),
     }

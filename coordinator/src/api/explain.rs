@@ -10,33 +10,37 @@ use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{
     AgentId, Conclusion, FailureClass, Incarnation, JobId, Resources, RunId, counted,
 };
-use steading_pipeline::{is_of, meant};
+use steading_pipeline::{is_job_or_callee, select_jobs};
 use steading_proto::v1;
 use steading_proto::v1::wait::Kind;
 
-use super::convert::{UNRECORDED, followed};
-use crate::intake::documents::Parsed;
+use super::convert::{UNRECORDED, superseded_attempts};
+use crate::intake::documents::ParsedSubmission;
 use crate::leadership::Leadership;
-use crate::pools::Told;
+use crate::pools::PoolsStatus;
 use crate::sessions::Sessions;
 
 /// Explains why jobs wait, using the agent connections and pool status that this coordinator has.
 #[derive(Clone, Debug)]
-pub(crate) struct Waits {
+pub(crate) struct WaitExplainer {
     sessions: Arc<Sessions>,
     leadership: Leadership,
-    pools: Told,
+    pools: PoolsStatus,
 }
 
-impl Waits {
-    pub(crate) fn new(sessions: &Arc<Sessions>, leadership: &Leadership, pools: &Told) -> Self {
+impl WaitExplainer {
+    pub(crate) fn new(
+        sessions: &Arc<Sessions>,
+        leadership: &Leadership,
+        pools: &PoolsStatus,
+    ) -> Self {
         let (leadership, pools) = (leadership.clone(), pools.clone());
         Self { sessions: Arc::clone(sessions), leadership, pools }
     }
 
     /// Summarizes what the pools are doing for queued jobs. Available only on the leader. Errors
     /// from Kubernetes are omitted, because not everyone who can read a run may see them.
-    fn growing(&self) -> Option<String> {
+    fn pool_status(&self) -> Option<String> {
         const ASK: &str = "(an operator can see why with `stead status`)";
         let v1::Pools { pools, problem } = self.pools.get()?;
         let of_pool = |pool: &v1::PoolInfo| {
@@ -54,7 +58,7 @@ impl Waits {
             }
         };
         match problem.is_empty() {
-            true => pools.iter().filter_map(of_pool).min().map(|(_, said)| said),
+            true => pools.iter().filter_map(of_pool).min().map(|(_, text)| text),
             false => Some(format!("the coordinator cannot manage the pools {ASK}")),
         }
     }
@@ -62,7 +66,7 @@ impl Waits {
     /// Returns the connected agents. Only the leader tracks connections, so a follower returns all
     /// registered agents.
     pub(super) fn connected(&self, state: &State) -> BTreeSet<(AgentId, Incarnation)> {
-        if self.leadership.standing().leads {
+        if self.leadership.raft_status().leads {
             return self.sessions.connected();
         }
         state.agents().map(|agent| (agent.id, agent.incarnation)).collect()
@@ -70,7 +74,7 @@ impl Waits {
 
     /// Returns the agents that declined an offer, with their reasons. Empty on a follower.
     pub(super) fn declined(&self) -> BTreeMap<AgentId, String> {
-        match self.leadership.standing().leads {
+        match self.leadership.raft_status().leads {
             true => self.sessions.declined(),
             false => BTreeMap::new(),
         }
@@ -80,36 +84,36 @@ impl Waits {
     pub(super) fn fill(&self, state: &State, jobs: &mut [v1::Job]) {
         let (connected, declined) = (self.connected(state), self.declined());
         let mut explainer = Explainer::new(state, &connected).declined(&declined);
-        let growing = self.growing();
+        let pool_status = self.pool_status();
         for job in jobs.iter_mut().filter(|job| job.status() == v1::job::Status::Queued) {
             let row = state.job(JobId::from_counter(job.job_id));
             let waiting =
-                row.and_then(|row| worth_telling(explainer.wait(row), growing.as_deref()));
+                row.and_then(|row| reportable_wait(explainer.wait(row), pool_status.as_deref()));
             waiting.unwrap_or_default().write_to(job);
         }
     }
 
     /// Returns the wait reasons of the run's queued jobs, omitting routine waits.
-    pub(super) fn of_run(&self, state: &State, run: RunId) -> BTreeMap<JobId, Waiting> {
+    pub(super) fn of_run(&self, state: &State, run: RunId) -> BTreeMap<JobId, WaitReason> {
         let (connected, declined) = (self.connected(state), self.declined());
         let mut explainer = Explainer::new(state, &connected).declined(&declined);
-        let told = state.jobs_of(run).filter(|job| job.is_queued());
-        let growing = self.growing();
+        let queued = state.jobs_of(run).filter(|job| job.is_queued());
+        let pool_status = self.pool_status();
         let now_ms = steading_base::now_ms();
         let is_long_over = |job: &Job| {
             !job.has_begun() || now_ms.saturating_sub(job.finished.as_ms()) > TURN_MS_MAX
         };
         // A run with no running jobs looks stuck, so one of its jobs reports that the agents are
         // busy. The queue position is omitted because it changes constantly.
-        let mut stands_still = state.run(run).is_some_and(|run| run.counts.leased == 0)
+        let mut looks_stuck = state.run(run).is_some_and(|run| run.counts.leased == 0)
             && state.jobs_of(run).all(is_long_over);
-        let told = told.filter_map(|job| match explainer.wait(job) {
-            Some(Wait::Full { .. }) if std::mem::take(&mut stands_still) => {
-                Some((job.id, Waiting::new(Kind::Unspecified, BUSY.to_owned(), BUSY.to_owned())))
+        let queued = queued.filter_map(|job| match explainer.wait(job) {
+            Some(Wait::Full { .. }) if std::mem::take(&mut looks_stuck) => {
+                Some((job.id, WaitReason::new(Kind::Unspecified, BUSY.to_owned(), BUSY.to_owned())))
             }
-            wait => Some((job.id, worth_telling(wait, growing.as_deref())?)),
+            wait => Some((job.id, reportable_wait(wait, pool_status.as_deref())?)),
         });
-        told.collect()
+        queued.collect()
     }
 }
 
@@ -121,12 +125,12 @@ const BUSY: &str = "all matching agents are busy with other runs";
 
 /// The reason why a queued job waits, for the job's API fields `waiting` and `wait`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Waiting {
+pub(super) struct WaitReason {
     sentence: String,
     wait: Option<v1::Wait>,
 }
 
-impl Waiting {
+impl WaitReason {
     fn new(kind: Kind, summary: String, sentence: String) -> Self {
         Self { sentence, wait: Some(v1::Wait { kind: kind.into(), summary }) }
     }
@@ -136,42 +140,42 @@ impl Waiting {
     }
 }
 
-fn worth_telling(wait: Option<Wait>, growing: Option<&str>) -> Option<Waiting> {
-    let wait = wait.filter(Wait::is_worth_telling)?;
+fn reportable_wait(wait: Option<Wait>, pool_status: Option<&str>) -> Option<WaitReason> {
+    let wait = wait.filter(Wait::is_noteworthy)?;
     let kind = match wait {
         Wait::Group { .. } => Kind::ConcurrencyGroup,
         Wait::Request { .. } | Wait::Target { .. } => Kind::DeploymentRequest,
-        Wait::NoAgent if growing.is_some() => Kind::Unspecified,
-        _ if wait.is_hopeless() => Kind::NoMatchingAgent,
+        Wait::NoAgent if pool_status.is_some() => Kind::Unspecified,
+        _ if wait.is_unplaceable() => Kind::NoMatchingAgent,
         _ => Kind::Unspecified,
     };
-    let (summary, sentence) = (format!("{wait:#}"), sentence(&wait, growing));
+    let (summary, sentence) = (format!("{wait:#}"), sentence(&wait, pool_status));
     let summary = if sentence.starts_with(&summary) { summary } else { sentence.clone() };
-    Some(Waiting::new(kind, summary, sentence))
+    Some(WaitReason::new(kind, summary, sentence))
 }
 
 /// Describes `wait` for the user. `pool_status` adds what the pools are doing, which the replicated
 /// state does not record.
-fn sentence(wait: &Wait, growing: Option<&str>) -> String {
-    match (wait, growing) {
+fn sentence(wait: &Wait, pool_status: Option<&str>) -> String {
+    match (wait, pool_status) {
         // A pool's pod never reconnects once it is gone, so do not name it.
         (Wait::NotConnected { agents } | Wait::Left { agents }, _)
             if agents.iter().all(|it| pool_of(it).is_some()) =>
         {
             sentence(
                 &Wait::NoAgent,
-                growing.or(Some("no pod is starting; run `stead agents` to see the pools")),
+                pool_status.or(Some("no pod is starting; run `stead agents` to see the pools")),
             )
         }
-        (Wait::NoAgent, Some(growing)) => format!("no agent is available yet: {growing}"),
-        (_, Some(growing))
-            if wait.is_hopeless()
+        (Wait::NoAgent, Some(pool_status)) => format!("no agent is available yet: {pool_status}"),
+        (_, Some(pool_status))
+            if wait.is_unplaceable()
                 || matches!(
                     wait,
-                    Wait::NotConnected { .. } | Wait::Left { .. } | Wait::NotTaking { .. }
+                    Wait::NotConnected { .. } | Wait::Left { .. } | Wait::NotAccepting { .. }
                 ) =>
         {
-            format!("{wait}; meanwhile {growing}")
+            format!("{wait}; meanwhile {pool_status}")
         }
         _ => wait.to_string(),
     }
@@ -180,16 +184,17 @@ fn sentence(wait: &Wait, growing: Option<&str>) -> String {
 /// Explains the run's jobs that match `named`, including jobs that have not been planned yet.
 pub(super) fn explain(
     state: &State,
-    waits: &Waits,
+    waits: &WaitExplainer,
     run: RunId,
-    parsed: Option<&Parsed>,
+    parsed: Option<&ParsedSubmission>,
     named: &str,
 ) -> Vec<v1::JobExplanation> {
-    let (connected, declined, growing) =
-        (waits.connected(state), waits.declined(), waits.growing());
+    let (connected, declined, pool_status) =
+        (waits.connected(state), waits.declined(), waits.pool_status());
     let kept_back = waits.sessions.short_jobs.slots;
-    let mut explainer = Explainer::new(state, &connected).declined(&declined).kept_back(kept_back);
-    let goes_on = state.run(run).is_some_and(|run| !run.complete);
+    let mut explainer =
+        Explainer::new(state, &connected).declined(&declined).reserved_slots(kept_back);
+    let may_plan_more = state.run(run).is_some_and(|run| !run.complete);
     let mut jobs = Vec::from_iter(state.jobs_of(run));
     if let Some(job) =
         jobs.iter().find(|job| named == job.id.to_string() || named == counter(job.id))
@@ -197,28 +202,30 @@ pub(super) fn explain(
         jobs = vec![job];
     } else if !named.is_empty() {
         let all = Vec::from_iter(jobs.iter().map(|it| (&*it.definition.key, &*it.definition.name)));
-        jobs = meant(named, &all, goes_on).into_iter().map(|at| jobs[at]).collect();
+        jobs = select_jobs(named, &all, may_plan_more).into_iter().map(|at| jobs[at]).collect();
     }
     let mut explained = Vec::from_iter(jobs.into_iter().map(|job| {
-        let it = of_job(state, &mut explainer, job, growing.as_deref());
-        v1::JobExplanation { hopeless: it.hopeless && !waits.pools.grow_for(job), ..it }
+        let it = explain_job(state, &mut explainer, job, pool_status.as_deref());
+        v1::JobExplanation { hopeless: it.hopeless && !waits.pools.is_scaling_up_for(job), ..it }
     }));
-    let left_out = parsed.map(Parsed::left_out).unwrap_or_default();
+    let left_out = parsed.map(ParsedSubmission::left_out).unwrap_or_default();
     let all = parsed.into_iter().flat_map(|parsed| &parsed.pipeline.jobs);
     let is_unknown = explained.is_empty();
     let unplanned = all.filter(|job| !left_out.contains(&*job.key)).filter(|job| {
         let name = job.name.as_ref().map_or(&job.key, |name| &name.value);
         let is_called = named.strip_prefix(name).is_some_and(|rest| rest.starts_with(" / "));
-        let is_within = job.call.is_some() && (is_called || is_of(named, &job.key));
+        let is_within = job.call.is_some() && (is_called || is_job_or_callee(named, &job.key));
         let is_to_come = match key_of(state, run, &job.key) {
             None => {
-                is_within || named.is_empty() || !meant(named, &[(&job.key, name)], true).is_empty()
+                is_within
+                    || named.is_empty()
+                    || !select_jobs(named, &[(&job.key, name)], true).is_empty()
             }
             // A job inside a reusable workflow may also be unplanned, because it has its own
             // `needs`.
             Some(_) => is_within && is_unknown,
         };
-        goes_on && is_to_come
+        may_plan_more && is_to_come
     });
     explained.extend(unplanned.map(|job| v1::JobExplanation {
         key: job.key.clone(),
@@ -234,13 +241,15 @@ fn counter(id: JobId) -> String {
 }
 
 fn key_of<'a>(state: &'a State, run: RunId, key: &str) -> Option<&'a Job> {
-    state.jobs_of(run).find(|job| is_of(&job.definition.key, key))
+    state.jobs_of(run).find(|job| is_job_or_callee(&job.definition.key, key))
 }
 
 fn not_planned(state: &State, run: RunId, job: &steading_pipeline::Job) -> String {
     let open = job.needs.iter().filter(|need| {
-        let mut legs =
-            state.jobs_of(run).filter(|job| is_of(&job.definition.key, &need.key)).peekable();
+        let mut legs = state
+            .jobs_of(run)
+            .filter(|job| is_job_or_callee(&job.definition.key, &need.key))
+            .peekable();
         legs.peek().is_none() || legs.any(|leg| leg.outcome().is_none())
     });
     let open: Vec<&str> = open.map(|need| need.key.as_str()).collect();
@@ -253,27 +262,27 @@ fn not_planned(state: &State, run: RunId, job: &steading_pipeline::Job) -> Strin
     }
 }
 
-fn of_job(
+fn explain_job(
     state: &State,
     explainer: &mut Explainer<'_>,
     job: &Job,
-    growing: Option<&str>,
+    pool_status: Option<&str>,
 ) -> v1::JobExplanation {
     let agent = job.agent.and_then(|agent| state.agent(agent));
     let agent = agent.map_or("a removed agent", |agent| agent.definition.name.as_str());
     let wait = explainer.explain(job);
-    let said = match (&job.status, &wait) {
+    let text = match (&job.status, &wait) {
         (JobStatus::Queued, Some(wait @ Wait::Full { ahead: 0, .. }))
             if job.definition.resources != Resources::default() =>
         {
             format!("waiting: {wait}, although smaller jobs may start first for a while")
         }
-        (JobStatus::Queued, Some(wait)) => format!("waiting: {}", sentence(wait, growing)),
+        (JobStatus::Queued, Some(wait)) => format!("waiting: {}", sentence(wait, pool_status)),
         (JobStatus::Queued, None) => "waiting".to_owned(),
         (JobStatus::Leased { cancelling: true, .. }, _) => {
             format!("attempt {} is being cancelled on {agent}", job.attempts)
         }
-        (JobStatus::Leased { .. }, _) if explainer.is_cut_off(job) => format!(
+        (JobStatus::Leased { .. }, _) if explainer.is_agent_disconnected(job) => format!(
             "attempt {} is on {agent}, which is disconnected; the attempt is lost if its lease \
              expires",
             job.attempts
@@ -287,25 +296,26 @@ fn of_job(
                     && !matches!(class, FailureClass::User | FailureClass::Cancelled)
             };
             let class = outcome.class.filter(says_more);
-            let class = class.map_or_else(String::new, |class| format!(" ({})", class.in_words()));
+            let class =
+                class.map_or_else(String::new, |class| format!(" ({})", class.description()));
             let place = match job.has_begun() {
                 true => format!(", attempt {} on {agent}", job.attempts),
                 false => String::new(),
             };
             let message = match state.why_ended(job) {
-                message if steading_core::names_no_cause(&message) => String::new(),
+                message if steading_core::is_generic_cancel_message(&message) => String::new(),
                 message => format!(": {message}"),
             };
             format!("{}{class}{place}{message}", outcome.conclusion)
         }
     };
     let attempts = attempts(state, job);
-    let said = match (followed(job) as usize).saturating_sub(attempts.len()) {
+    let text = match (superseded_attempts(job) as usize).saturating_sub(attempts.len()) {
         // At the limit, the missing attempts may just be old rows that were dropped.
         more @ 1.. if (attempts.len() as u64) < ATTEMPTS_KEPT_MAX => {
-            format!("{said}; {} {UNRECORDED}", counted(more as u64, "earlier attempt"))
+            format!("{text}; {} {UNRECORDED}", counted(more as u64, "earlier attempt"))
         }
-        _ => said,
+        _ => text,
     };
     let cancel = state.run(job.run).and_then(|run| run.cancel.as_ref());
     let stale = state.stale_results(job.id);
@@ -313,16 +323,16 @@ fn of_job(
         job_id: job.id.counter(),
         key: job.definition.key.clone(),
         name: job.definition.name.clone(),
-        state: said,
+        state: text,
         // Also flag jobs whose only matching agents have left or are cordoned, although such jobs
         // are never failed automatically.
         hopeless: wait.is_some_and(|wait| {
-            wait.is_hopeless()
+            wait.is_unplaceable()
                 || matches!(
                     wait,
                     Wait::Left { .. }
                         | Wait::OtherProject { .. }
-                        | Wait::NotTaking { rest: true, .. }
+                        | Wait::NotAccepting { rest: true, .. }
                 )
         }),
         attempts,
@@ -339,7 +349,7 @@ fn attempts(state: &State, job: &Job) -> Vec<v1::EndedAttempt> {
         attempt: u32::try_from(number).unwrap_or(u32::MAX),
         agent: row.agent.and_then(name).unwrap_or_default(),
         failure_class: row.class.map_or(v1::FailureClass::Unspecified, Into::into).into(),
-        message: row.told(),
+        message: row.display_message(),
         started_ms: row.started.as_ms(),
         ended_ms: row.ended.as_ms(),
     });
@@ -351,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_an_agent_is_told_what_pools_do_and_not_of_pods_that_are_gone() {
+    fn wait_reason_shows_pool_status_and_omits_deleted_pods() {
         let gone = |name: &str| Wait::NotConnected { agents: vec![name.to_owned()] };
         assert_eq!(sentence(&Wait::NoAgent, None), "the farm has no agents");
         for wait in [Wait::NoAgent, gone("p-00000000aa")] {
@@ -359,6 +369,6 @@ mod tests {
         }
         assert!(sentence(&gone("p-00000000aa"), None).contains("no pod is starting"));
         assert!(sentence(&gone("vm-1"), Some("p grows")).ends_with("vm-1; meanwhile p grows"));
-        assert_eq!(sentence(&Wait::Seal, Some("p grows")), Wait::Seal.to_string());
+        assert_eq!(sentence(&Wait::Submitting, Some("p grows")), Wait::Submitting.to_string());
     }
 }

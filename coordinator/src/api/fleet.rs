@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use super::Answers;
+use super::ResponseStream;
 use crate::leadership::Leadership;
 use crate::replica::Replica;
 
@@ -24,12 +24,12 @@ pub(super) fn watch_leader(
     mut leadership: Leadership,
     tasks: &TaskTracker,
     stop: CancellationToken,
-) -> Answers<v1::Leadership> {
+) -> ResponseStream<v1::Leadership> {
     let (sender, receiver) = mpsc::channel(LEADERSHIPS_MAX);
     tasks.spawn(async move {
         loop {
-            let standing = leadership.standing();
-            let said = v1::Leadership {
+            let standing = leadership.raft_status();
+            let message = v1::Leadership {
                 term: standing.term,
                 here: standing.leads,
                 // A coordinator that is about to become leader reports that through `here` once it
@@ -37,7 +37,7 @@ pub(super) fn watch_leader(
                 leader: leadership.leader().filter(|_| !standing.leads).unwrap_or_default(),
                 endpoints: endpoints(&replica.view()),
             };
-            if sender.try_send(Ok(said)).is_err() {
+            if sender.try_send(Ok(message)).is_err() {
                 return;
             }
             tokio::select! {
@@ -57,7 +57,7 @@ pub(super) fn endpoints(state: &State) -> Vec<String> {
 }
 
 /// The drain request to send to an agent that is being drained or has been removed.
-pub(super) fn empty(state: &State, agent: &Agent) -> Option<v1::Empty> {
+pub(super) fn drain_request(state: &State, agent: &Agent) -> Option<v1::Empty> {
     if agent.removed {
         return Some(v1::Empty { wanted: true, left_ms: Some(0) });
     }

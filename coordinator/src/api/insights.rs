@@ -10,7 +10,7 @@ use steading_proto::v1::queue::Waiting;
 use tonic::{Request, Response, Status};
 
 use super::pipelines::PipelinesService;
-use super::{Answer, convert};
+use super::{RpcResult, convert};
 use crate::access::{self, Permit};
 use crate::auth;
 use crate::insights::Insights;
@@ -25,16 +25,16 @@ pub(crate) struct InsightsService {
 }
 
 impl v1::insights_server::Insights for InsightsService {
-    async fn get_timeline(&self, request: Request<v1::GetRunRequest>) -> Answer<v1::Timeline> {
+    async fn get_timeline(&self, request: Request<v1::GetRunRequest>) -> RpcResult<v1::Timeline> {
         let (state, run) = self.run(&request, request.get_ref().run_id).await?;
-        let told = self.runs.with_jobs(&state, &run).await;
-        self.answer(move |it| it.timeline(&state, &run, told)).await
+        let wire_run = self.runs.with_jobs(&state, &run).await;
+        self.answer(move |it| it.timeline(&state, &run, wire_run)).await
     }
 
     async fn list_annotations(
         &self,
         request: Request<v1::GetAttemptRequest>,
-    ) -> Answer<v1::Annotations> {
+    ) -> RpcResult<v1::Annotations> {
         let (state, run) = self.run(&request, request.get_ref().run_id).await?;
         self.answer(move |it| it.annotations(&state, &run, request.into_inner())).await
     }
@@ -42,7 +42,7 @@ impl v1::insights_server::Insights for InsightsService {
     async fn read_artifact(
         &self,
         request: Request<v1::ReadArtifactRequest>,
-    ) -> Answer<v1::ArtifactPart> {
+    ) -> RpcResult<v1::ArtifactPart> {
         let (state, run) = self.run(&request, request.get_ref().run_id).await?;
         self.answer(move |it| it.artifact(&state, &run, request.get_ref())).await
     }
@@ -50,16 +50,19 @@ impl v1::insights_server::Insights for InsightsService {
     async fn search_logs(
         &self,
         request: Request<v1::SearchLogsRequest>,
-    ) -> Answer<v1::SearchLogsResponse> {
+    ) -> RpcResult<v1::SearchLogsResponse> {
         let (state, _) = self.project(&request, &request.get_ref().project).await?;
         self.insights
-            .apart()
+            .for_search()
             .work(move |it| it.search(&state, request.get_ref()))
             .await
             .map(Response::new)
     }
 
-    async fn list_tests(&self, request: Request<v1::ListTestsRequest>) -> Answer<v1::TestReport> {
+    async fn list_tests(
+        &self,
+        request: Request<v1::ListTestsRequest>,
+    ) -> RpcResult<v1::TestReport> {
         let v1::ListTestsRequest { project, r#ref: name, run_id } = request.get_ref().clone();
         if run_id > 0 {
             let (state, run) = self.run(&request, run_id).await?;
@@ -72,12 +75,12 @@ impl v1::insights_server::Insights for InsightsService {
     async fn list_cached(
         &self,
         request: Request<v1::ListCachedRequest>,
-    ) -> Answer<v1::CachedSteps> {
+    ) -> RpcResult<v1::CachedSteps> {
         let (state, _) = self.project(&request, &request.get_ref().project).await?;
         self.answer(move |it| it.cached(&state, &request.get_ref().project)).await
     }
 
-    async fn list_queue(&self, request: Request<v1::ListQueueRequest>) -> Answer<v1::Queue> {
+    async fn list_queue(&self, request: Request<v1::ListQueueRequest>) -> RpcResult<v1::Queue> {
         let (caller, state) = (auth::caller(&request)?, self.runs.current().await?);
         let (connected, declined) = (self.runs.waits.connected(&state), self.runs.waits.declined());
         let list = move |_: &Insights| {
@@ -109,7 +112,7 @@ impl v1::insights_server::Insights for InsightsService {
                 }
             }
             for (run, job) in state
-                .jobs_that_share()
+                .jobs_waiting_for_claims()
                 .filter_map(|job| Some((state.run(job.run).filter(may_read)?, job)))
             {
                 queue.total += 1;
@@ -128,7 +131,7 @@ impl InsightsService {
     async fn answer<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Insights) -> Result<T, Status> + Send + 'static,
-    ) -> Answer<T> {
+    ) -> RpcResult<T> {
         self.insights.work(work).await.map(Response::new)
     }
 

@@ -19,4 +19,4 @@ mod read_log;
 mod stream;
 mod watch;
 
-use crate::answer::{Answer, Answers};
+use crate::answer::{ResponseStream, RpcResult};

@@ -7,17 +7,17 @@ use steading_base::now_ms;
 use steading_core::{Issuer, Proposal, Rotation, State};
 use steading_model::limits::GUEST_MS_MAX;
 use steading_model::{Principal, Timestamp, Trust};
-use steading_proto::tls::{SpkiHash, audience_of};
+use steading_proto::tls::{SpkiHash, default_audience};
 use steading_proto::v1;
 use steading_proto::v1::oidc_server::Oidc;
 use tonic::{Request, Response, Status};
 
 use super::errors::lease_stale;
-use super::{Answer, convert};
+use super::{RpcResult, convert};
 use crate::answer::invalid;
 use crate::blocking::blocking;
 use crate::config::check_issuer;
-use crate::identity::{Secured, token_time};
+use crate::identity::{SharedCredentials, token_time};
 use crate::intake::documents::Documents;
 use crate::oidc::{self, Subject};
 use crate::replica::Replica;
@@ -30,7 +30,7 @@ const AUDIENCE_BYTES_MAX: usize = 1_024;
 pub(crate) struct OidcService {
     pub(crate) replica: Replica,
     pub(crate) documents: Arc<Documents>,
-    pub(crate) secured: Secured,
+    pub(crate) secured: SharedCredentials,
     /// The issuer URL under which the farm's public keys are published.
     pub(crate) issuer: Option<String>,
 }
@@ -40,7 +40,7 @@ impl Oidc for OidcService {
     async fn issue_id_token(
         &self,
         request: Request<v1::IssueIdTokenRequest>,
-    ) -> Answer<v1::IssueIdTokenResponse> {
+    ) -> RpcResult<v1::IssueIdTokenResponse> {
         let caller = auth::caller(&request)?;
         let v1::IssueIdTokenRequest { lease, audience } = request.into_inner();
         if audience.len() > AUDIENCE_BYTES_MAX {
@@ -52,17 +52,21 @@ impl Oidc for OidcService {
         // revoked key.
         self.replica.read_barrier().await?;
         let (lease, state) = (convert::lease(lease)?, self.replica.view());
-        caller.holds(&state, lease)?;
+        caller.check_holds_lease(&state, lease)?;
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let (spec, run) =
             (job.definition.spec, state.run(job.run).ok_or_else(lease_stale)?.clone());
         let tenancy = match run.definition.tenancy.clone() {
-            Some(_) if run.definition.is_hired() => {
-                return Err(none("the job belongs to a forge's own CI"));
+            Some(_) if run.definition.is_ephemeral_runner() => {
+                return Err(token_denied("the job belongs to a forge's own CI"));
             }
             Some(tenancy) if tenancy.trust != Trust::Foreign => tenancy,
-            Some(_) => return Err(none("the run is untrusted")),
-            None => return Err(none("the run started before all coordinators supported projects")),
+            Some(_) => return Err(token_denied("the run is untrusted")),
+            None => {
+                return Err(token_denied(
+                    "the run started before all coordinators supported projects",
+                ));
+            }
         };
         // A job planned before the farm supported environments has no deployment request, so nobody
         // approved it.
@@ -70,7 +74,7 @@ impl Oidc for OidcService {
             && state.request_of(job.id).is_none();
         let project = state.project(&run.definition.request.project);
         let project = project.filter(|it| it.id == tenancy.project).cloned();
-        let project = project.ok_or_else(|| none("the project was removed"))?;
+        let project = project.ok_or_else(|| token_denied("the project was removed"))?;
         let (issuer, state) = self.signer().await?;
         let key = state.signing_key(Timestamp::from_ms(now_ms())).cloned();
         let key = key.ok_or_else(|| {
@@ -80,10 +84,12 @@ impl Oidc for OidcService {
         let sign = move || {
             let spec = documents.whole_spec(&spec)?;
             if !spec.has_identity() {
-                return Err(none("the job's `permissions` do not include `id-token: write`"));
+                return Err(token_denied(
+                    "the job's `permissions` do not include `id-token: write`",
+                ));
             }
             if is_unasked && spec.environment.is_some() {
-                return Err(none(
+                return Err(token_denied(
                     "the run started before the farm supported environments; submit it again",
                 ));
             }
@@ -108,12 +114,12 @@ impl Oidc for OidcService {
         Ok(Response::new(v1::IssueIdTokenResponse { token: blocking(sign).await?? }))
     }
 
-    async fn get_keys(&self, _: Request<v1::GetKeysRequest>) -> Answer<v1::Keys> {
+    async fn get_keys(&self, _: Request<v1::GetKeysRequest>) -> RpcResult<v1::Keys> {
         access::current(&self.replica).await?;
         self.keys().await
     }
 
-    async fn rotate_keys(&self, request: Request<v1::RotateKeysRequest>) -> Answer<v1::Keys> {
+    async fn rotate_keys(&self, request: Request<v1::RotateKeysRequest>) -> RpcResult<v1::Keys> {
         let (by, now) = (auth::principal(&request)?, request.get_ref().now);
         self.issuer()?;
         access::current(&self.replica).await?;
@@ -122,7 +128,7 @@ impl Oidc for OidcService {
         self.keys().await
     }
 
-    async fn set_issuer(&self, request: Request<v1::SetIssuerRequest>) -> Answer<v1::Issuers> {
+    async fn set_issuer(&self, request: Request<v1::SetIssuerRequest>) -> RpcResult<v1::Issuers> {
         let by = auth::principal(&request)?;
         let v1::SetIssuerRequest { name, issuer, jwks } = request.into_inner();
         let state = access::current(&self.replica).await?;
@@ -141,7 +147,7 @@ impl Oidc for OidcService {
     async fn set_issuer_keys(
         &self,
         request: Request<v1::SetIssuerKeysRequest>,
-    ) -> Answer<v1::Issuers> {
+    ) -> RpcResult<v1::Issuers> {
         let by = auth::principal(&request)?;
         let v1::SetIssuerKeysRequest { url, jwks } = request.into_inner();
         if !access::current(&self.replica).await?.issuers().any(|(_, issuer)| issuer.url == url) {
@@ -153,7 +159,7 @@ impl Oidc for OidcService {
         self.issuers()
     }
 
-    async fn list_issuers(&self, _: Request<v1::ListIssuersRequest>) -> Answer<v1::Issuers> {
+    async fn list_issuers(&self, _: Request<v1::ListIssuersRequest>) -> RpcResult<v1::Issuers> {
         access::current(&self.replica).await?;
         self.issuers()
     }
@@ -187,7 +193,7 @@ impl OidcService {
         Ok(())
     }
 
-    async fn keys(&self) -> Answer<v1::Keys> {
+    async fn keys(&self) -> RpcResult<v1::Keys> {
         let (issuer, state) = self.signer().await?;
         let now = token_time(&state);
         let (published, signs) = (state.signing_keys(now), state.signing_key(now));
@@ -202,7 +208,7 @@ impl OidcService {
         Ok(Response::new(v1::Keys { issuer, keys: keys.collect(), documents: documents.into() }))
     }
 
-    fn issuers(&self) -> Answer<v1::Issuers> {
+    fn issuers(&self) -> RpcResult<v1::Issuers> {
         let state = self.replica.view();
         let wire = |issuer: &Issuer| v1::Issuer {
             url: issuer.url.clone(),
@@ -239,7 +245,7 @@ fn issuer_of(
         ));
     }
     let keys = oidc::read_jwks(jwks).map_err(invalid)?;
-    let audience = if audience.is_empty() { audience_of(pin) } else { audience };
+    let audience = if audience.is_empty() { default_audience(pin) } else { audience };
     // Set `pinned` and `refreshed` only from feature level 14, because older coordinators would
     // drop both fields.
     let refreshes = state.feature_level() >= steading_core::LEVEL_FOURTEENTH;
@@ -248,7 +254,7 @@ fn issuer_of(
     Ok(Issuer { url, audience, claims, keys, client, ttl_ms, by, pinned, refreshed })
 }
 
-fn none(why: &str) -> Status {
+fn token_denied(why: &str) -> Status {
     Status::permission_denied(format!("cannot issue an identity token for this job: {why}"))
 }
 

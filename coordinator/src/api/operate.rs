@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use steading_cas::Origin;
+use steading_cas::DurableStore;
 use steading_core::{Agent, Proposal, Rejection, State};
 use steading_model::{Provisioning, Timestamp};
 use steading_proto::v1;
@@ -11,10 +11,10 @@ use steading_proto::v1::agent_info::State as Standing;
 use steading_proto::v1::fleet_server::Fleet;
 use tonic::{Request, Response, Status};
 
-use super::{Answer, convert};
+use super::{RpcResult, convert};
 use crate::access;
 use crate::auth;
-use crate::pools::Told;
+use crate::pools::PoolsStatus;
 use crate::replica::{ProposeError, Replica};
 use crate::sessions::Sessions;
 use crate::takeover;
@@ -27,16 +27,16 @@ const PAGE_SIZE_MAX: u32 = 1_000;
 #[derive(Clone, Debug)]
 pub(crate) struct FleetService {
     pub(crate) replica: Replica,
-    pub(crate) pools: Told,
+    pub(crate) pools: PoolsStatus,
     pub(crate) sessions: Arc<Sessions>,
-    pub(crate) origin: Option<Origin>,
+    pub(crate) origin: Option<DurableStore>,
 }
 
 impl Fleet for FleetService {
-    async fn resume(&self, request: Request<v1::ResumeRequest>) -> Answer<v1::ResumeResponse> {
+    async fn resume(&self, request: Request<v1::ResumeRequest>) -> RpcResult<v1::ResumeResponse> {
         let principal = auth::principal(&request)?;
         self.replica.read_barrier().await?;
-        let was_held = self.replica.view().is_held();
+        let was_held = self.replica.view().is_paused();
         let mut stopped_clusters = Vec::new();
         if was_held {
             if !request.get_ref().keep_old_farm {
@@ -51,7 +51,7 @@ impl Fleet for FleetService {
     async fn list_agents(
         &self,
         request: Request<v1::ListAgentsRequest>,
-    ) -> Answer<v1::ListAgentsResponse> {
+    ) -> RpcResult<v1::ListAgentsResponse> {
         auth::principal(&request)?;
         let v1::ListAgentsRequest { page_size, page_token, name } = request.into_inner();
         // The barrier ensures that the list reflects every change already acknowledged to the
@@ -61,7 +61,7 @@ impl Fleet for FleetService {
         let mut info = |agent: &Agent| {
             let here = connected.contains(&(agent.id, agent.incarnation));
             let declines = declined.remove(&agent.id).unwrap_or_default();
-            let loses = self.sessions.losses.told(agent.id).unwrap_or_default();
+            let loses = self.sessions.losses.warning(agent.id).unwrap_or_default();
             v1::AgentInfo { declines, loses, ..info(&state, agent, here) }
         };
         if !name.is_empty() {
@@ -90,7 +90,7 @@ impl Fleet for FleetService {
     async fn cordon_agent(
         &self,
         request: Request<v1::CordonAgentRequest>,
-    ) -> Answer<v1::CordonAgentResponse> {
+    ) -> RpcResult<v1::CordonAgentResponse> {
         auth::principal(&request)?;
         let v1::CordonAgentRequest { name, cordoned } = request.into_inner();
         let proposal = Proposal::CordonAgent { name: name.clone(), cordoned };
@@ -102,7 +102,7 @@ impl Fleet for FleetService {
     async fn drain_agent(
         &self,
         request: Request<v1::DrainAgentRequest>,
-    ) -> Answer<v1::DrainAgentResponse> {
+    ) -> RpcResult<v1::DrainAgentResponse> {
         auth::principal(&request)?;
         let v1::DrainAgentRequest { name, request_id, deadline_ms } = request.into_inner();
         let id = convert::parse("request_id", &request_id)?;
@@ -115,7 +115,7 @@ impl Fleet for FleetService {
     async fn remove_agent(
         &self,
         request: Request<v1::RemoveAgentRequest>,
-    ) -> Answer<v1::RemoveAgentResponse> {
+    ) -> RpcResult<v1::RemoveAgentResponse> {
         auth::principal(&request)?;
         let name = request.into_inner().name;
         let proposal = Proposal::RemoveAgent { name: name.clone() };
@@ -126,7 +126,7 @@ impl Fleet for FleetService {
     async fn set_quarantine(
         &self,
         request: Request<v1::SetQuarantineRequest>,
-    ) -> Answer<v1::SetQuarantineResponse> {
+    ) -> RpcResult<v1::SetQuarantineResponse> {
         let by = auth::principal(&request)?;
         let v1::SetQuarantineRequest { agent, since_ms } = request.into_inner();
         let state = access::current(&self.replica).await?;
@@ -146,7 +146,7 @@ impl Fleet for FleetService {
     async fn list_quarantines(
         &self,
         _: Request<v1::ListQuarantinesRequest>,
-    ) -> Answer<v1::ListQuarantinesResponse> {
+    ) -> RpcResult<v1::ListQuarantinesResponse> {
         let state = self.replica.view_after_barrier().await?;
         let quarantines = state.quarantines().map(|(agent, row)| v1::Quarantine {
             agent: agent.to_owned(),
@@ -198,7 +198,7 @@ fn info(state: &State, agent: &Agent, connected: bool) -> v1::AgentInfo {
         labels: definition.labels.clone(),
         slots: definition.slots,
         slots_used: leases,
-        state: standing(agent, leases, connected).into(),
+        state: agent_state(agent, leases, connected).into(),
         incarnation: agent.incarnation.counter(),
         connected,
         registered_ms: agent.registered.as_ms(),
@@ -209,8 +209,8 @@ fn info(state: &State, agent: &Agent, connected: bool) -> v1::AgentInfo {
     }
 }
 
-fn standing(agent: &Agent, leases: u32, connected: bool) -> Standing {
-    let leaving = agent.leaves > Timestamp::default();
+fn agent_state(agent: &Agent, leases: u32, connected: bool) -> Standing {
+    let leaving = agent.shutdown_at > Timestamp::default();
     match () {
         () if agent.removed => Standing::Removed,
         () if agent.retired => Standing::Gone,

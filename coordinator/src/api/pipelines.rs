@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
-use super::explain::{self, Waits};
-use super::{Answer, Answers, convert, read_log, watch};
+use super::explain::{self, WaitExplainer};
+use super::{ResponseStream, RpcResult, convert, read_log, watch};
 use crate::access::{self, Permit};
 use crate::auth::{self, Caller};
 use crate::blocking::blocking;
@@ -24,13 +24,13 @@ use crate::deletion::Deleter;
 use crate::disk::Disk;
 use crate::events::event_of;
 use crate::forward::HOP;
-use crate::intake::documents::{Documents, Facts, Parsed};
+use crate::intake::documents::{Documents, ParsedSubmission, SubmissionSummary};
 use crate::intake::{planner, trust};
 use crate::kept_logs;
 use crate::leadership::{LEADER_WAIT, Leadership};
-use crate::lines::Lines;
+use crate::lines::LineReader;
 use crate::logs::Logs;
-use crate::mirror::Mirror;
+use crate::mirror::ProgressMirror;
 use crate::prices::Prices;
 use crate::progress::Progress;
 use crate::replica::{ProposeError, Replica};
@@ -42,7 +42,7 @@ const PAGE_SIZE_DEFAULT: u32 = 50;
 /// Maximum number of runs per page.
 const PAGE_SIZE_MAX: u32 = 1_000;
 /// Number of submissions read concurrently for one page of runs.
-const FACTS_AT_ONCE: usize = 32;
+const CONCURRENT_SUBMISSION_READS: usize = 32;
 /// Maximum number of job names in a retry response.
 const REPEATED_NAMES_MAX: usize = 5;
 /// Maximum length of a cancellation reason, in bytes.
@@ -54,12 +54,12 @@ pub(crate) struct PipelinesService {
     pub(crate) leadership: Leadership,
     pub(crate) documents: Arc<Documents>,
     pub(crate) logs: Arc<Logs>,
-    pub(crate) lines: Lines,
+    pub(crate) lines: LineReader,
     pub(crate) deleter: Deleter,
     pub(crate) progress: Arc<Progress>,
     pub(crate) watch: Arc<RunWatch>,
-    pub(crate) waits: Waits,
-    pub(crate) mirror: Mirror,
+    pub(crate) waits: WaitExplainer,
+    pub(crate) mirror: ProgressMirror,
     pub(crate) sources_are_local: bool,
     pub(crate) disk: Disk,
     pub(crate) prices: Arc<Prices>,
@@ -70,11 +70,11 @@ pub(crate) struct PipelinesService {
 }
 
 impl Pipelines for PipelinesService {
-    type WatchRunStream = Answers<v1::WatchRunEvent>;
-    type ReadLogStream = Answers<v1::LogChunk>;
+    type WatchRunStream = ResponseStream<v1::WatchRunEvent>;
+    type ReadLogStream = ResponseStream<v1::LogChunk>;
 
     #[tracing::instrument(name = "run.submit", skip_all, fields(run))]
-    async fn submit(&self, request: Request<v1::SubmitRequest>) -> Answer<v1::SubmitResponse> {
+    async fn submit(&self, request: Request<v1::SubmitRequest>) -> RpcResult<v1::SubmitResponse> {
         let caller = auth::caller(&request)?;
         self.disk.check()?;
         let answer = self.admit(&caller, request.into_inner()).await?;
@@ -82,7 +82,7 @@ impl Pipelines for PipelinesService {
         Ok(Response::new(answer))
     }
 
-    async fn get_run(&self, request: Request<v1::GetRunRequest>) -> Answer<v1::Run> {
+    async fn get_run(&self, request: Request<v1::GetRunRequest>) -> RpcResult<v1::Run> {
         let caller = auth::caller(&request)?;
         let id = RunId::from_counter(request.into_inner().run_id);
         let state = self.current().await?;
@@ -93,14 +93,15 @@ impl Pipelines for PipelinesService {
     async fn list_runs(
         &self,
         request: Request<v1::ListRunsRequest>,
-    ) -> Answer<v1::ListRunsResponse> {
+    ) -> RpcResult<v1::ListRunsResponse> {
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         let state = self.current().await?;
         let (rows, next_page_token) = page(&state, &caller, &request)?;
         let submissions: Vec<_> = rows.iter().map(|row| (row.id, submission(row))).collect();
         let facts = submissions.into_iter().map(|(run, digest)| self.facts(run, digest));
-        let facts: Vec<_> = stream::iter(facts).buffered(FACTS_AT_ONCE).collect().await;
+        let facts: Vec<_> =
+            stream::iter(facts).buffered(CONCURRENT_SUBMISSION_READS).collect().await;
         let runs =
             rows.into_iter().zip(facts).map(|(row, facts)| convert::run(&state, row, &facts));
         let runs = runs.collect();
@@ -110,7 +111,7 @@ impl Pipelines for PipelinesService {
     async fn watch_run(
         &self,
         request: Request<v1::WatchRunRequest>,
-    ) -> Answer<Self::WatchRunStream> {
+    ) -> RpcResult<Self::WatchRunStream> {
         let caller = auth::caller(&request)?;
         // The caller is a follower that needs progress and wait reasons, which only the leader has.
         if request.metadata().contains_key(HOP) {
@@ -119,7 +120,7 @@ impl Pipelines for PipelinesService {
         let request = request.into_inner();
         let run = RunId::from_counter(request.run_id);
         let changes = self.watch.subscribe(run);
-        let state = self.known(&caller, run, request.token).await?;
+        let state = self.state_for_watch(&caller, run, request.token).await?;
         let (row, permit) = access::run(&state, &caller, run, Right::Read)?;
         let facts = self.facts(run, submission(row)).await;
         let watcher = watch::Watcher {
@@ -128,25 +129,25 @@ impl Pipelines for PipelinesService {
             changes,
             run,
             token: request.token,
-            told: None,
+            last_sent: None,
             progress_seen: 0,
             mirrored: self.mirror.of(run),
             mirrored_seen: 0,
             facts,
             waits: self.waits.clone(),
             waiting: BTreeMap::new(),
-            waits_due: watch::first_look(),
+            waits_due: watch::first_wait_update(),
         };
-        let alone = self.leadership.clone().alone();
+        let alone = self.leadership.clone().wait_until_leaderless();
         let events = watcher.stream(&self.tasks, alone, self.stop.clone());
-        Ok(Response::new(Box::pin(permit.lasting(self.replica.clone(), events))))
+        Ok(Response::new(Box::pin(permit.guard_stream(self.replica.clone(), events))))
     }
 
     #[tracing::instrument(name = "run.cancel", skip_all, fields(run = request.get_ref().run_id))]
     async fn cancel_run(
         &self,
         request: Request<v1::CancelRunRequest>,
-    ) -> Answer<v1::CancelRunResponse> {
+    ) -> RpcResult<v1::CancelRunResponse> {
         let caller = auth::caller(&request)?;
         let v1::CancelRunRequest { run_id, request_id, reason, force } = request.into_inner();
         convert::check_len("`reason`", reason.len(), REASON_BYTES_MAX)?;
@@ -155,7 +156,7 @@ impl Pipelines for PipelinesService {
         let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
         // A request without an ID applies to the run's current retry.
         let verb = if force { "force-cancel" } else { "cancel" };
-        let request = identified(verb, &request_id, row, &permit)?;
+        let request = idempotent_request(verb, &request_id, row, &permit)?;
         let proposal = match force {
             true => Proposal::ForceCancel { run, request, reason },
             false => Proposal::CancelRun { run, request, reason },
@@ -167,7 +168,7 @@ impl Pipelines for PipelinesService {
     async fn delete_run(
         &self,
         request: Request<v1::DeleteRunRequest>,
-    ) -> Answer<v1::DeleteRunResponse> {
+    ) -> RpcResult<v1::DeleteRunResponse> {
         let caller = auth::caller(&request)?;
         let run = RunId::from_counter(request.get_ref().run_id);
         Box::pin(self.deleter.delete(&caller, run)).await?;
@@ -177,7 +178,7 @@ impl Pipelines for PipelinesService {
     async fn explain_job(
         &self,
         request: Request<v1::ExplainJobRequest>,
-    ) -> Answer<v1::ExplainJobResponse> {
+    ) -> RpcResult<v1::ExplainJobResponse> {
         let caller = auth::caller(&request)?;
         let v1::ExplainJobRequest { run_id, job } = request.into_inner();
         let run = RunId::from_counter(run_id);
@@ -198,7 +199,7 @@ impl Pipelines for PipelinesService {
     async fn retry_run(
         &self,
         request: Request<v1::RetryRunRequest>,
-    ) -> Answer<v1::RetryRunResponse> {
+    ) -> RpcResult<v1::RetryRunResponse> {
         let caller = auth::caller(&request)?;
         let v1::RetryRunRequest { run_id, request_id, redeploy } = request.into_inner();
         let run = RunId::from_counter(run_id);
@@ -213,12 +214,12 @@ impl Pipelines for PipelinesService {
             return Err(Status::failed_precondition(why));
         }
         // A request without an ID applies to the run's most recent completion.
-        let request = identified("retry", &request_id, row, &permit)?;
+        let request = idempotent_request("retry", &request_id, row, &permit)?;
         let parsed = self.parsed(submission(row)).await?;
         let is_vouched = row.definition.tenancy.as_ref().is_some_and(|it| it.vouched);
         let vouched_in = permit.row().filter(|_| is_vouched);
         if let Some(why) =
-            vouched_in.and_then(|it| trust::withdrawn(&state, it, &parsed.submission))
+            vouched_in.and_then(|it| trust::revocation_reason(&state, it, &parsed.submission))
         {
             let why = format!("cannot retry this verified run because {why}: submit a new run");
             return Err(Status::failed_precondition(why));
@@ -237,7 +238,7 @@ impl Pipelines for PipelinesService {
         again.dedup();
         let is_unsure = |key: &&str| {
             again.binary_search_by(|it| it.as_str().cmp(key)).is_err()
-                && steading_pipeline::is_called_by_attempt(&parsed.pipeline, key)
+                && steading_pipeline::call_depends_on_attempt(&parsed.pipeline, key)
         };
         if let Some(key) = of_unknown_attempt(&state, row).find(is_unsure) {
             return Err(Status::failed_precondition(format!(
@@ -280,7 +281,7 @@ impl Pipelines for PipelinesService {
             .propose(Proposal::RetryRun { run, request, revision, again, concurrency })
             .await
         {
-            Err(ProposeError::Rejected(Rejection::RunGoesOn)) => {
+            Err(ProposeError::Rejected(Rejection::RunInProgress)) => {
                 let why = format!(
                     "the run is still in progress: wait for it to finish or cancel it; run \
                      `stead explain {run}` to see what it is waiting for"
@@ -292,7 +293,10 @@ impl Pipelines for PipelinesService {
         Ok(Response::new(answer))
     }
 
-    async fn read_log(&self, request: Request<v1::ReadLogRequest>) -> Answer<Self::ReadLogStream> {
+    async fn read_log(
+        &self,
+        request: Request<v1::ReadLogRequest>,
+    ) -> RpcResult<Self::ReadLogStream> {
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         // Agents send their logs to the leader, so only the leader can serve them.
@@ -308,10 +312,10 @@ impl Pipelines for PipelinesService {
             request,
         )?;
         let chunks = reader.stream(&self.tasks, term, self.stop.clone());
-        Ok(Response::new(Box::pin(permit.lasting(self.replica.clone(), chunks))))
+        Ok(Response::new(Box::pin(permit.guard_stream(self.replica.clone(), chunks))))
     }
 
-    async fn get_attempt(&self, request: Request<v1::GetAttemptRequest>) -> Answer<v1::Attempt> {
+    async fn get_attempt(&self, request: Request<v1::GetAttemptRequest>) -> RpcResult<v1::Attempt> {
         let (caller, state) = (auth::caller(&request)?, self.current().await?);
         let (row, job, work) = attempt(&state, &caller, request.get_ref())?;
         let mut job = [convert::job(&state, job, &self.progress)];
@@ -329,7 +333,7 @@ impl Pipelines for PipelinesService {
         }))
     }
 
-    async fn read_lines(&self, request: Request<v1::ReadLinesRequest>) -> Answer<v1::Lines> {
+    async fn read_lines(&self, request: Request<v1::ReadLinesRequest>) -> RpcResult<v1::Lines> {
         let (caller, state, wanted) =
             (auth::caller(&request)?, self.current().await?, request.into_inner());
         let (row, _, work) = attempt(&state, &caller, &wanted.attempt.unwrap_or_default())?;
@@ -339,7 +343,7 @@ impl Pipelines for PipelinesService {
     async fn list_artifacts(
         &self,
         request: Request<v1::ListArtifactsRequest>,
-    ) -> Answer<v1::ListArtifactsResponse> {
+    ) -> RpcResult<v1::ListArtifactsResponse> {
         let caller = auth::caller(&request)?;
         let run = RunId::from_counter(request.into_inner().run_id);
         let state = self.current().await?;
@@ -364,7 +368,10 @@ impl PipelinesService {
         run
     }
 
-    async fn parsed(&self, (space, submission): (Space, Digest)) -> Result<Arc<Parsed>, Status> {
+    async fn parsed(
+        &self,
+        (space, submission): (Space, Digest),
+    ) -> Result<Arc<ParsedSubmission>, Status> {
         let documents = self.documents.of(space);
         Ok(blocking(move || documents.submission(&submission)).await??)
     }
@@ -373,14 +380,19 @@ impl PipelinesService {
     pub(super) async fn current(&self) -> Result<Arc<State>, Status> {
         match self.replica.read_barrier().await {
             Ok(()) => Ok(self.replica.view()),
-            Err(ProposeError::NotLeader) => Err(self.leadership.refusal()),
+            Err(ProposeError::NotLeader) => Err(self.leadership.not_leader_error()),
             Err(error) => Err(error.into()),
         }
     }
 
     /// Returns the state from which to start a watch. A follower waits up to `LEADER_WAIT` until it
     /// has the run and has caught up with the client's `token`.
-    async fn known(&self, caller: &Caller, run: RunId, token: u64) -> Result<Arc<State>, Status> {
+    async fn state_for_watch(
+        &self,
+        caller: &Caller,
+        run: RunId,
+        token: u64,
+    ) -> Result<Arc<State>, Status> {
         if self.leadership.term().is_ok() {
             return self.current().await;
         }
@@ -399,14 +411,16 @@ impl PipelinesService {
         };
         // Redirect to the leader on timeout, because only the leader can confirm that a run does
         // not exist.
-        tokio::time::timeout(LEADER_WAIT, known).await.map_err(|_| self.leadership.refusal())
+        tokio::time::timeout(LEADER_WAIT, known)
+            .await
+            .map_err(|_| self.leadership.not_leader_error())
     }
 
     /// Loads the run's display details from its submission. If the submission is lost, returns
     /// empty details so that the run can still be viewed.
-    async fn facts(&self, run: RunId, (space, digest): (Space, Digest)) -> Arc<Facts> {
+    async fn facts(&self, run: RunId, (space, digest): (Space, Digest)) -> Arc<SubmissionSummary> {
         let documents = self.documents.of(space);
-        if let Some(facts) = documents.facts_known(&digest) {
+        if let Some(facts) = documents.cached_facts(&digest) {
             return facts;
         }
         match blocking(move || documents.facts(&digest)).await {
@@ -444,7 +458,12 @@ fn submission(run: &Run) -> (Space, Digest) {
 
 /// Builds the idempotency record for applying `verb` to the run. An empty `id` is derived from the
 /// run's ID and retry count.
-fn identified(verb: &str, id: &str, run: &Run, permit: &Permit) -> Result<Identified, Status> {
+fn idempotent_request(
+    verb: &str,
+    id: &str,
+    run: &Run,
+    permit: &Permit,
+) -> Result<Identified, Status> {
     let unnamed = format!("{verb}-{}-{}", run.id.counter(), run.retries);
     let id = convert::parse("request_id", if id.is_empty() { &unnamed } else { id })?;
     let body = format!("{verb} {}", run.id);

@@ -12,7 +12,7 @@ use steading_proto::v1;
 use steading_proto::v1::projects_server::Projects;
 use tonic::{Request, Response, Status};
 
-use super::Answer;
+use super::RpcResult;
 use crate::access::{self, Permit};
 use crate::answer::{internal, invalid};
 use crate::auth::{self, Caller};
@@ -23,7 +23,7 @@ use crate::replica::{ProposeError, Replica};
 /// Projects per page. Each project can take up to 13 KiB.
 const PAGE_SIZE: usize = 200;
 /// Maximum number of lost permissions listed in a `SetGrant` response.
-const LOSSES_MAX: usize = 1_000;
+const LOST_PERMISSIONS_MAX: usize = 1_000;
 
 #[derive(Clone, Debug)]
 pub(crate) struct ProjectsService {
@@ -32,7 +32,10 @@ pub(crate) struct ProjectsService {
 }
 
 impl Projects for ProjectsService {
-    async fn open_project(&self, request: Request<v1::OpenProjectRequest>) -> Answer<v1::Project> {
+    async fn open_project(
+        &self,
+        request: Request<v1::OpenProjectRequest>,
+    ) -> RpcResult<v1::Project> {
         let (caller, _) = self.current(&request).await?;
         let permit = access::open(&self.replica, &caller, &name(&request.get_ref().name)?).await?;
         Ok(Response::new(project(&self.replica.view(), permit.project()?, permit.rights())))
@@ -41,7 +44,7 @@ impl Projects for ProjectsService {
     async fn list_projects(
         &self,
         request: Request<v1::ListProjectsRequest>,
-    ) -> Answer<v1::ListProjectsResponse> {
+    ) -> RpcResult<v1::ListProjectsResponse> {
         let (caller, state) = self.current(&request).await?;
         let v1::ListProjectsRequest { name: one, page_token } = request.into_inner();
         if !one.is_empty() {
@@ -65,13 +68,20 @@ impl Projects for ProjectsService {
     async fn change_project(
         &self,
         request: Request<v1::ChangeProjectRequest>,
-    ) -> Answer<v1::Project> {
+    ) -> RpcResult<v1::Project> {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let permit = access::permit(&state, &caller, &name(&request.name)?, Right::Manage)?;
         let change = change(request)?;
-        let ProjectChange { trusted_refs, forks_off, own_apart, .. } = change.clone();
-        if change != (ProjectChange { trusted_refs, forks_off, own_apart, ..Default::default() })
+        let ProjectChange { trusted_refs, forks_off, isolates_regular_runs: own_apart, .. } =
+            change.clone();
+        if change
+            != (ProjectChange {
+                trusted_refs,
+                forks_off,
+                isolates_regular_runs: own_apart,
+                ..Default::default()
+            })
             && caller.role != Role::Admin
         {
             return Err(Status::permission_denied(
@@ -92,7 +102,7 @@ impl Projects for ProjectsService {
     async fn remove_project(
         &self,
         request: Request<v1::RemoveProjectRequest>,
-    ) -> Answer<v1::RemoveProjectResponse> {
+    ) -> RpcResult<v1::RemoveProjectResponse> {
         let (caller, state) = self.current(&request).await?;
         let permit =
             access::permit(&state, &caller, &name(&request.get_ref().name)?, Right::Manage)?;
@@ -104,7 +114,7 @@ impl Projects for ProjectsService {
     async fn list_grants(
         &self,
         request: Request<v1::ListGrantsRequest>,
-    ) -> Answer<v1::ListGrantsResponse> {
+    ) -> RpcResult<v1::ListGrantsResponse> {
         let (caller, state) = self.current(&request).await?;
         let one = request.into_inner().project;
         if !matches!(one.as_str(), "" | ANY) {
@@ -129,7 +139,7 @@ impl Projects for ProjectsService {
     async fn set_grant(
         &self,
         request: Request<v1::SetGrantRequest>,
-    ) -> Answer<v1::SetGrantResponse> {
+    ) -> RpcResult<v1::SetGrantResponse> {
         let (caller, mut state) = self.current(&request).await?;
         let request = request.into_inner();
         let rights = request.right().to_model().map(|right| Rights { right, vouch: request.vouch });
@@ -177,18 +187,18 @@ impl Projects for ProjectsService {
         let proposal = Proposal::SetGrant { client: client.clone(), project, rights, by };
         let mut after = State::clone(&state);
         after.apply(state.now(), proposal.clone()).map_err(ProposeError::Rejected)?;
-        let losses = losses(&state, &after, &of);
+        let lost_permissions = lost_permissions(&state, &after, &of);
         if !dry_run {
             tracing::info!(%caller, client, project = of, ?rights, "grant.set");
             self.replica.propose(proposal).await?;
         }
-        Ok(Response::new(v1::SetGrantResponse { losses, existed, name_is_new }))
+        Ok(Response::new(v1::SetGrantResponse { losses: lost_permissions, existed, name_is_new }))
     }
 
     async fn list_values(
         &self,
         request: Request<v1::ListValuesRequest>,
-    ) -> Answer<v1::ListValuesResponse> {
+    ) -> RpcResult<v1::ListValuesResponse> {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let permit = access::permit(&state, &caller, &name(&request.project)?, Right::Run)?;
@@ -222,7 +232,7 @@ impl Projects for ProjectsService {
     async fn set_value(
         &self,
         request: Request<v1::SetValueRequest>,
-    ) -> Answer<v1::SetValueResponse> {
+    ) -> RpcResult<v1::SetValueResponse> {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let (of, kind) = (name(&request.project)?, kind(request.kind())?);
@@ -244,7 +254,7 @@ impl Projects for ProjectsService {
         }
         let rules = state.environment(project.id, &environment.to_ascii_lowercase());
         let open_to_all = state.rights(ANY, of.as_str()).is_some_and(|it| it.right >= Right::Run)
-            && rules.is_none_or(|it| it.policy.takes_anybody());
+            && rules.is_none_or(|it| it.policy.accepts_any_run());
         let before =
             state.values_of(project.id, environment, kind).find(|(known, _)| *known == own);
         // Inherit `trusted_only`, so that forgetting the option when replacing a secret does not
@@ -330,7 +340,7 @@ fn manages(state: &State, caller: &Caller, project: &str) -> bool {
 
 /// Lists the clients that a grant change would stop from running workflows or lock out entirely.
 /// `of` is a project name or `ANY`.
-fn losses(before: &State, after: &State, of: &str) -> Vec<v1::Grant> {
+fn lost_permissions(before: &State, after: &State, of: &str) -> Vec<v1::Grant> {
     let right = |state: &State, who, project| state.rights(who, project).map(|it| it.right);
     let runs = before.runs_newest_first().map(|run| &run.definition.request);
     let ran =
@@ -350,7 +360,7 @@ fn losses(before: &State, after: &State, of: &str) -> Vec<v1::Grant> {
             && !after.has_grant(who)
             && !has_run(who)
     });
-    let all = stopped.chain(shut_out.map(|who| (who, ANY))).take(LOSSES_MAX);
+    let all = stopped.chain(shut_out.map(|who| (who, ANY))).take(LOST_PERMISSIONS_MAX);
     let loss = |(who, project): (&str, &str)| v1::Grant {
         client: who.to_owned(),
         project: project.to_owned(),
@@ -387,7 +397,7 @@ fn change(request: v1::ChangeProjectRequest) -> Result<ProjectChange, Status> {
         queued,
         requests,
         kept,
-        own_apart,
+        isolates_regular_runs: own_apart,
     })
 }
 
@@ -407,7 +417,7 @@ fn project(state: &State, row: &Project, rights: Rights) -> v1::Project {
         }),
         created_ms: row.created.as_ms(),
         removed: row.removed,
-        own_apart: row.own_apart,
+        own_apart: row.isolates_regular_runs,
         configured: row.configured,
         right: v1::Right::from(rights.right).into(),
         vouch: rights.vouch,

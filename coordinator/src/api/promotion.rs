@@ -9,10 +9,10 @@ use steading_proto::v1::vote_request::Word as Wire;
 use tonic::{Code, Request, Response, Status};
 
 use super::errors::lease_stale;
-use super::{Answer, convert};
+use super::{RpcResult, convert};
 use crate::answer::invalid;
 use crate::promotion::signing::sha256;
-use crate::promotion::windows::Window;
+use crate::promotion::windows::FreezeWindow;
 use crate::promotion::{Promoter, views};
 use crate::{access, auth};
 
@@ -27,14 +27,14 @@ impl v1::promotion_server::Promotion for PromotionService {
     async fn apply_environment(
         &self,
         request: Request<v1::ApplyEnvironmentRequest>,
-    ) -> Answer<v1::Environments> {
+    ) -> RpcResult<v1::Environments> {
         let (caller, state) = (auth::caller(&request)?, self.current().await?);
         let v1::ApplyEnvironmentRequest { project, name, policy, revision } = request.into_inner();
         let (of, policy) = (project.parse().map_err(invalid)?, policy.map(views::policy_of));
         policy
             .iter()
-            .flat_map(|it| &it.closed)
-            .try_for_each(|it| Window::read(it).map(drop))
+            .flat_map(|it| &it.freezes)
+            .try_for_each(|it| FreezeWindow::read(it).map(drop))
             .map_err(invalid)?;
         if policy.is_some()
             && state.rights(steading_core::ANY, steading_core::PROJECT_DEFAULT).is_some()
@@ -59,24 +59,24 @@ impl v1::promotion_server::Promotion for PromotionService {
             .await?;
             Ok(views::environments(&self.0.replica.view(), &project, &by))
         };
-        self.counted(&by, applied.await).await
+        self.audit_refusal(&by, applied.await).await
     }
 
     async fn list_environments(
         &self,
         request: Request<v1::ListEnvironmentsRequest>,
-    ) -> Answer<v1::Environments> {
+    ) -> RpcResult<v1::Environments> {
         let (state, project, by) =
             self.permit(auth::caller(&request)?, &request.get_ref().project, Right::Read).await?;
         Ok(Response::new(views::environments(&state, &project, &by)))
     }
 
-    async fn vote(&self, request: Request<v1::VoteRequest>) -> Answer<v1::Environments> {
+    async fn vote(&self, request: Request<v1::VoteRequest>) -> RpcResult<v1::Environments> {
         let (_, project, by) =
             self.permit(auth::caller(&request)?, &request.get_ref().project, Right::Read).await?;
-        let (said, v1::VoteRequest { request, subject, reason, .. }) =
+        let (decision, v1::VoteRequest { request, subject, reason, .. }) =
             (request.get_ref().word(), request.into_inner());
-        let reason = steading_model::limits::head(
+        let reason = steading_model::limits::truncate_utf8(
             &reason,
             steading_model::limits::OUTCOME_MESSAGE_BYTES_MAX,
         )
@@ -88,7 +88,7 @@ impl v1::promotion_server::Promotion for PromotionService {
             word,
             by: by.clone(),
         };
-        let change = match said {
+        let change = match decision {
             Wire::Unspecified => return Err(invalid("`word` is missing")),
             Wire::Approve => vote(Word::Approve),
             Wire::Withdraw => vote(Word::Withdraw),
@@ -98,7 +98,7 @@ impl v1::promotion_server::Promotion for PromotionService {
             Wire::ServesOld | Wire::ServesNew => Promotion::SettleRollout {
                 project: project.key(),
                 request,
-                serves_new: said == Wire::ServesNew,
+                serves_new: decision == Wire::ServesNew,
                 by: by.clone(),
             },
         };
@@ -106,14 +106,17 @@ impl v1::promotion_server::Promotion for PromotionService {
             .propose(change)
             .await
             .map(|()| views::environments(&self.0.replica.view(), &project, &by));
-        self.counted(&by, voted).await
+        self.audit_refusal(&by, voted).await
     }
 
-    async fn promote(&self, request: Request<v1::PromoteRequest>) -> Answer<v1::PromoteResponse> {
+    async fn promote(
+        &self,
+        request: Request<v1::PromoteRequest>,
+    ) -> RpcResult<v1::PromoteResponse> {
         let right = if request.get_ref().rollback { Right::Read } else { Right::Run };
         let (state, project, by) =
             self.permit(auth::caller(&request)?, &request.get_ref().project, right).await?;
-        let ordered = Box::pin(self.0.order(&state, &project, by.clone(), request.into_inner()))
+        let ordered = Box::pin(self.0.promote(&state, &project, by.clone(), request.into_inner()))
             .await
             .map(|(run, number)| {
                 let release = state
@@ -121,13 +124,13 @@ impl v1::promotion_server::Promotion for PromotionService {
                     .map(|it| views::release(&state, project.id, (number, it)));
                 v1::PromoteResponse { run_id: run.counter(), release }
             });
-        self.counted(&by, ordered).await
+        self.audit_refusal(&by, ordered).await
     }
 
     async fn list_releases(
         &self,
         request: Request<v1::ListReleasesRequest>,
-    ) -> Answer<v1::Releases> {
+    ) -> RpcResult<v1::Releases> {
         let (state, project, _) =
             self.permit(auth::caller(&request)?, &request.get_ref().project, Right::Read).await?;
         let v1::ListReleasesRequest { release, before, page_size, .. } = request.into_inner();
@@ -137,7 +140,7 @@ impl v1::promotion_server::Promotion for PromotionService {
             page.map(|it| views::release(&state, project.id, it)).collect()
         } else {
             vec![
-                self.signed((
+                self.release_with_provenance((
                     project.id,
                     state.find_release(project.id, None, &release).map_err(Status::not_found)?.0,
                 ))
@@ -147,7 +150,7 @@ impl v1::promotion_server::Promotion for PromotionService {
         Ok(Response::new(v1::Releases { releases, project_number: project.id.counter() }))
     }
 
-    async fn set_person(&self, request: Request<v1::Person>) -> Answer<v1::Persons> {
+    async fn set_person(&self, request: Request<v1::Person>) -> RpcResult<v1::Persons> {
         let (by, v1::Person { name, aliases }) = (auth::principal(&request)?, request.into_inner());
         self.current().await?;
         if !name.is_empty() {
@@ -170,7 +173,7 @@ impl v1::promotion_server::Promotion for PromotionService {
     async fn get_release_keys(
         &self,
         request: Request<v1::GetReleaseKeysRequest>,
-    ) -> Answer<v1::ReleaseKeys> {
+    ) -> RpcResult<v1::ReleaseKeys> {
         let name = &request.get_ref().project;
         if name.is_empty() {
             self.current().await?;
@@ -188,7 +191,7 @@ impl v1::promotion_server::Promotion for PromotionService {
     async fn rotate_release_key(
         &self,
         request: Request<v1::RotateReleaseKeyRequest>,
-    ) -> Answer<v1::ReleaseKeys> {
+    ) -> RpcResult<v1::ReleaseKeys> {
         let (by, state) = (auth::principal(&request)?, self.current().await?);
         self.0
             .add_key(&state, request.get_ref().stolen_since_ms.map(Timestamp::from_ms), by)
@@ -196,7 +199,7 @@ impl v1::promotion_server::Promotion for PromotionService {
         Ok(self.keys(None))
     }
 
-    async fn read_audit(&self, request: Request<v1::ReadAuditRequest>) -> Answer<v1::AuditPage> {
+    async fn read_audit(&self, request: Request<v1::ReadAuditRequest>) -> RpcResult<v1::AuditPage> {
         let (caller, request) = (auth::caller(&request)?, request.into_inner());
         if (request.project.is_empty() || request.seal) && caller.role != Role::Admin {
             return Err(Status::permission_denied(
@@ -208,21 +211,28 @@ impl v1::promotion_server::Promotion for PromotionService {
             "" => self.current().await.map(|_| None)?,
             name => Some(self.permit(caller, name, Right::Manage).await?.1.id),
         };
-        let last = self.0.replica.view().ledger().records;
-        while request.seal && self.0.replica.view().records().next().is_some_and(|it| it.0 <= last)
+        let last = self.0.replica.view().deploy_counters().records;
+        while request.seal
+            && self.0.replica.view().audit_records().next().is_some_and(|it| it.0 <= last)
         {
             self.0.seal().await?;
         }
         self.0.read_audit(&self.0.replica.view(), project, &request).await.map(Response::new)
     }
 
-    async fn make_release(&self, request: Request<v1::MakeReleaseRequest>) -> Answer<v1::Release> {
+    async fn make_release(
+        &self,
+        request: Request<v1::MakeReleaseRequest>,
+    ) -> RpcResult<v1::Release> {
         let (_, lease) = self.lease(auth::caller(&request)?, request.get_ref().lease).await?;
         let made = Box::pin(self.0.make_release(lease, request.into_inner())).await?;
-        self.signed(made).await.map(Response::new)
+        self.release_with_provenance(made).await.map(Response::new)
     }
 
-    async fn find_release(&self, request: Request<v1::FindReleaseRequest>) -> Answer<v1::Release> {
+    async fn find_release(
+        &self,
+        request: Request<v1::FindReleaseRequest>,
+    ) -> RpcResult<v1::Release> {
         let (state, lease) = self.lease(auth::caller(&request)?, request.get_ref().lease).await?;
         let run =
             state.leased_job(lease).and_then(|it| state.run(it.run)).ok_or_else(lease_stale)?;
@@ -252,17 +262,17 @@ impl v1::promotion_server::Promotion for PromotionService {
                 number
             }
         };
-        self.signed((project, number)).await.map(Response::new)
+        self.release_with_provenance((project, number)).await.map(Response::new)
     }
 
     async fn record_phase(
         &self,
         request: Request<v1::RecordPhaseRequest>,
-    ) -> Answer<v1::RolloutOrders> {
+    ) -> RpcResult<v1::RolloutOrders> {
         let (caller, v1::RecordPhaseRequest { lease, count, rollout, one_way }) =
             (auth::caller(&request)?, request.into_inner());
         let lease = convert::lease(lease)?;
-        caller.holds(&self.0.replica.view(), lease)?;
+        caller.check_holds_lease(&self.0.replica.view(), lease)?;
         self.propose(Promotion::RecordPhase {
             lease,
             count,
@@ -277,16 +287,16 @@ impl v1::promotion_server::Promotion for PromotionService {
             .ok_or_else(lease_stale)?;
         let new = &state.release(project, request.release).ok_or_else(lease_stale)?.definition;
         let old = state
-            .find_release(project, None, &format!("{}@{}", new.name, it.standing.old))
+            .find_release(project, None, &format!("{}@{}", new.name, it.status.old))
             .ok()
-            .filter(|_| !it.standing.old.is_empty());
+            .filter(|_| !it.status.old.is_empty());
         Ok(Response::new(v1::RolloutOrders {
             rollout: Some(views::rollout(&state, it)),
             environment: request.environment.clone(),
             name: new.name.clone(),
             new_image: new.image.clone(),
             old_image: old.map_or(&new.image, |it| &it.1.definition.image).clone(),
-            rollback: request.is_return(),
+            rollback: request.is_rollback(),
         }))
     }
 }
@@ -320,7 +330,7 @@ impl PromotionService {
         lease: Option<v1::Lease>,
     ) -> Result<(Arc<State>, Lease), Status> {
         let (state, lease) = (self.current().await?, convert::lease(lease)?);
-        caller.holds(&state, lease)?;
+        caller.check_holds_lease(&state, lease)?;
         Ok((state, lease))
     }
 
@@ -330,11 +340,15 @@ impl PromotionService {
 
     /// Passes `answer` through, and records it in the audit trail if it is a refusal. A refused
     /// request would otherwise leave no record.
-    async fn counted<T: Send>(&self, by: &Principal, answer: Result<T, Status>) -> Answer<T> {
+    async fn audit_refusal<T: Send>(
+        &self,
+        by: &Principal,
+        answer: Result<T, Status>,
+    ) -> RpcResult<T> {
         if let Err(status) = &answer
             && matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied)
             && let Err(lost) = self
-                .propose(Promotion::NoteRefusal {
+                .propose(Promotion::RecordRefusal {
                     by: by.clone(),
                     why: status.message().chars().take(200).collect(),
                 })
@@ -348,7 +362,10 @@ impl PromotionService {
         answer.map(Response::new)
     }
 
-    async fn signed(&self, (project, number): (ProjectId, u64)) -> Result<v1::Release, Status> {
+    async fn release_with_provenance(
+        &self,
+        (project, number): (ProjectId, u64),
+    ) -> Result<v1::Release, Status> {
         let state = self.0.replica.view();
         let it = state
             .release(project, number)

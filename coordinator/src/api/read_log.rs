@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
-use steading_base::if_any;
+use steading_base::await_or_pending;
 use steading_core::{Job, State};
-use steading_model::limits::{JOB_LOG_STREAM, turn_of};
+use steading_model::limits::{JOB_LOG_STREAM, execution_order};
 use steading_model::{Conclusion, Digest, DigestFunction, JobId, RunId, Work};
 use steading_proto::v1;
 use tokio::sync::watch;
@@ -17,12 +17,12 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use super::Answers;
+use super::ResponseStream;
 use super::stream::{self, Sender};
 use crate::answer::internal;
 use crate::blocking::blocking;
 use crate::intake::documents::{DocumentError, ProjectDocuments};
-use crate::kept_logs::{self, Index};
+use crate::kept_logs::{self, ArchiveIndex};
 use crate::leadership::Term;
 use crate::logs::{Logs, PAUSED_NOTICE, TRUNCATED_NOTICE};
 use crate::replica::Replica;
@@ -33,14 +33,14 @@ const CHUNK_BYTES: usize = 64 << 10;
 const READ_BYTES: usize = 128 << 10;
 /// Chunks buffered for a slow client, in addition to the batch being sent. Kept small because
 /// thousands of clients may be stalled.
-const SENT_MAX: usize = 2;
+const SEND_BUFFER_MAX: usize = 2;
 
 /// Notice for an attempt that has neither a result nor a log.
-const NOTHING_KEPT: &str = "no log is available: the attempt ended without a result, and either \
+const NO_LOG_NOTICE: &str = "no log is available: the attempt ended without a result, and either \
      it printed nothing or the coordinator that had the log is unavailable";
 
 /// Notice for a cancelled attempt without a log. Usually the agent had not started the attempt.
-const CANCELLED: &str = "no log is available: the attempt was cancelled";
+const CANCELLED_NOTICE: &str = "no log is available: the attempt was cancelled";
 
 /// Streams one job's log to one client.
 #[derive(Debug)]
@@ -51,20 +51,20 @@ pub(super) struct LogReader {
     job: JobId,
     /// The requested attempt. `None` selects the latest attempt and, with `follow`, any later
     /// attempts.
-    asked: Option<u32>,
+    requested_attempt: Option<u32>,
     /// The attempt being read.
     attempt: Option<u32>,
     /// Bytes sent so far for each stream of the current attempt.
     offsets: BTreeMap<u32, u64>,
     /// The index of the logs saved in the object store for an attempt that ended without a result.
     /// The outer `None` means that the index has not been looked up yet.
-    kept: Option<Option<Index>>,
+    saved_index: Option<Option<ArchiveIndex>>,
     /// Whether the client has received a notice that this attempt's log is missing or incomplete.
-    told: bool,
+    notice_sent: bool,
     /// The streams of the running attempt that were reported as truncated.
     paused: BTreeSet<u32>,
     /// The error from reading the attempt's result, if any.
-    no_result: Option<DocumentError>,
+    result_error: Option<DocumentError>,
     follow: bool,
 }
 
@@ -89,8 +89,8 @@ impl LogReader {
     ) -> Result<Self, Status> {
         let (run, job) = (RunId::from_counter(request.run_id), JobId::from_counter(request.job_id));
         let given = |attempt: u32| (attempt > 0).then_some(attempt);
-        let asked = given(request.attempt);
-        let first = asked.or(given(request.offsets_attempt));
+        let requested_attempt = given(request.attempt);
+        let first = requested_attempt.or(given(request.offsets_attempt));
         {
             let state = replica.view();
             let row = state.job(job).filter(|row| row.run == run);
@@ -105,13 +105,13 @@ impl LogReader {
             source: Source { documents, logs, run },
             changes,
             job,
-            asked,
+            requested_attempt,
             attempt: first,
             offsets: request.offsets.into_iter().collect(),
-            kept: None,
-            told: false,
+            saved_index: None,
+            notice_sent: false,
             paused: BTreeSet::new(),
-            no_result: None,
+            result_error: None,
             follow: request.follow,
         })
     }
@@ -121,9 +121,9 @@ impl LogReader {
         tasks: &TaskTracker,
         term: Term,
         stop: CancellationToken,
-    ) -> Answers<v1::LogChunk> {
+    ) -> ResponseStream<v1::LogChunk> {
         let send = async |sender| self.send(&sender).await;
-        stream::spawn((tasks, stop), SENT_MAX, term.over(), send)
+        stream::spawn((tasks, stop), SEND_BUFFER_MAX, term.ended(), send)
     }
 
     async fn send(mut self, sender: &Sender<v1::LogChunk>) -> Result<(), Status> {
@@ -161,32 +161,33 @@ impl LogReader {
             let now = self.replica.view();
             let has_ended = live && now.lease(work).is_none();
             if has_ended || (!live && self.offsets != before) {
-                self.kept = None;
+                self.saved_index = None;
                 continue;
             }
-            let is_lost = self.offsets.is_empty() && !self.told && truncated.is_empty();
+            let is_lost = self.offsets.is_empty() && !self.notice_sent && truncated.is_empty();
             // Do not report the log as lost if the store is merely unavailable.
-            let is_away = |error: &mut DocumentError| matches!(error, DocumentError::Store(_));
-            if let Some(away) = self.no_result.take_if(is_away).filter(|_| is_lost) {
+            let is_unavailable =
+                |error: &mut DocumentError| matches!(error, DocumentError::Store(_));
+            if let Some(away) = self.result_error.take_if(is_unavailable).filter(|_| is_lost) {
                 return Err(away.into());
             }
             let is_cancelled =
                 job.outcome().is_some_and(|it| it.conclusion == Conclusion::Cancelled);
-            let why = match self.kept {
+            let why = match self.saved_index {
                 _ if had_some => "the log is no longer available: the store evicted or lost it",
-                Some(None) if job.attempts == attempt && is_cancelled => CANCELLED,
-                Some(None) => NOTHING_KEPT,
-                _ if self.no_result.is_some() => {
+                Some(None) if job.attempts == attempt && is_cancelled => CANCELLED_NOTICE,
+                Some(None) => NO_LOG_NOTICE,
+                _ if self.result_error.is_some() => {
                     "the log is no longer available: the job result that references it is \
                      missing from the store"
                 }
                 _ => "",
             };
-            if is_lost && !why.is_empty() && !self.tell(sender, JOB_LOG_STREAM, why).await {
+            if is_lost && !why.is_empty() && !self.send_notice(sender, JOB_LOG_STREAM, why).await {
                 return Ok(());
             }
             for (stream, why) in self.incomplete(&blobs, truncated, live) {
-                if !self.tell(sender, stream, why).await {
+                if !self.send_notice(sender, stream, why).await {
                     return Ok(());
                 }
             }
@@ -199,7 +200,7 @@ impl LogReader {
             if !live && job.attempts > attempt {
                 self.attempt = Some(attempt + 1);
                 self.offsets.clear();
-                (self.kept, self.told) = (None, false);
+                (self.saved_index, self.notice_sent) = (None, false);
                 self.paused.clear();
                 continue;
             }
@@ -211,14 +212,14 @@ impl LogReader {
 
     /// Whether the stream should end after `attempt`.
     fn ends_with(&self, job: &Job, attempt: u32) -> bool {
-        self.asked.is_some() || (job.outcome().is_some() && job.attempts == attempt)
+        self.requested_attempt.is_some() || (job.outcome().is_some() && job.attempts == attempt)
     }
 
     /// Waits for a log append or a change to the run. Returns false if no more changes can arrive.
     async fn changed(&mut self, mut appended: Option<watch::Receiver<u64>>) -> bool {
         tokio::select! {
             // An error means that the attempt's log was closed, which also counts as a change.
-            _ = if_any(appended.as_mut().map(watch::Receiver::changed)) => true,
+            _ = await_or_pending(appended.as_mut().map(watch::Receiver::changed)) => true,
             changed = self.changes.changed() => changed.is_ok(),
         }
     }
@@ -233,19 +234,19 @@ impl LogReader {
         live: bool,
     ) -> Result<BTreeMap<u32, Digest>, Status> {
         let Some(digest) = state.result_of(work) else {
-            if self.kept.is_none() && !live {
+            if self.saved_index.is_none() && !live {
                 let (front, run) = (self.source.documents.front(), self.source.run);
                 let cluster = self.replica.cluster_id();
-                self.kept = Some(kept_logs::index(front, cluster, run, work).await?);
+                self.saved_index = Some(kept_logs::index(front, cluster, run, work).await?);
             }
-            let index = self.kept.iter().flatten().next();
-            return Ok(index.map(Index::blobs).unwrap_or_default());
+            let index = self.saved_index.iter().flatten().next();
+            return Ok(index.map(ArchiveIndex::blobs).unwrap_or_default());
         };
         let documents = self.source.documents.clone();
         // The local files can still be read if the result is lost.
         let facts = blocking(move || documents.result(&digest)).await?;
         let logs = facts.as_ref().map(|facts| facts.logs.clone()).unwrap_or_default();
-        self.no_result = facts.err();
+        self.result_error = facts.err();
         Ok(logs)
     }
 
@@ -256,7 +257,7 @@ impl LogReader {
         blobs: &BTreeMap<u32, Digest>,
     ) -> Result<BTreeSet<u32>, Status> {
         let (Source { logs, run, .. }, blobs) = (self.source.clone(), blobs.clone());
-        let index = self.kept.clone().flatten();
+        let index = self.saved_index.clone().flatten();
         blocking(move || {
             let files = logs.streams(run, work).map_err(internal)?;
             let streams = files.into_iter().map(|(stream, _)| stream).chain(blobs.keys().copied());
@@ -280,7 +281,7 @@ impl LogReader {
             let new = truncated.into_iter().filter(|stream| self.paused.insert(*stream));
             return new.map(|stream| (stream, PAUSED_NOTICE)).collect();
         }
-        if self.told {
+        if self.notice_sent {
             return BTreeMap::new();
         }
         let short = blobs.iter().filter_map(|(stream, blob)| {
@@ -299,11 +300,11 @@ impl LogReader {
 
     /// Sends a notice that a step's log is incomplete; in the job's own stream, the notice applies
     /// to all streams. Returns false if the client is gone.
-    async fn tell(&mut self, sender: &Sender<v1::LogChunk>, stream: u32, why: &str) -> bool {
+    async fn send_notice(&mut self, sender: &Sender<v1::LogChunk>, stream: u32, why: &str) -> bool {
         let attempt = self.attempt.unwrap_or_default();
-        self.told |= why != PAUSED_NOTICE;
+        self.notice_sent |= why != PAUSED_NOTICE;
         let notice = format!("attempt {attempt}: {why}");
-        let lost = ![NOTHING_KEPT, CANCELLED, PAUSED_NOTICE].contains(&why);
+        let lost = ![NO_LOG_NOTICE, CANCELLED_NOTICE, PAUSED_NOTICE].contains(&why);
         sender
             .send(Ok(v1::LogChunk { stream, attempt, notice, lost, ..Default::default() }))
             .await
@@ -346,7 +347,7 @@ impl Source {
         let files: BTreeMap<u32, u64> =
             self.logs.streams(self.run, work).map_err(internal)?.into_iter().collect();
         let mut streams = Vec::from_iter(files.keys().chain(blobs.keys()).copied());
-        streams.sort_by_key(|it| turn_of(*it));
+        streams.sort_by_key(|it| execution_order(*it));
         streams.dedup();
         let (mut chunks, mut left) = (Vec::new(), READ_BYTES);
         for stream in streams {

@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use crate::answer::{Answers, stops};
+use crate::answer::{ResponseStream, shutting_down};
 
 pub(super) type Sender<T> = mpsc::Sender<Result<T, Status>>;
 
@@ -20,7 +20,7 @@ pub(super) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + 
     waiting_max: usize,
     refusal: impl Future<Output = Status> + Send + 'static,
     work: impl FnOnce(Sender<T>) -> F,
-) -> Answers<T> {
+) -> ResponseStream<T> {
     let (sender, receiver) = mpsc::channel(waiting_max);
     let work = work(sender.clone());
     tasks.spawn(async move {
@@ -28,7 +28,7 @@ pub(super) fn spawn<T: Send + 'static, F: Future<Output = Result<(), Status>> + 
             ended = work => ended,
             () = sender.closed() => return,
             refusal = refusal => Err(refusal),
-            () = stop.cancelled() => Err(stops()),
+            () = stop.cancelled() => Err(shutting_down()),
         };
         if let Err(status) = ended {
             // If the channel is full, the client just sees the stream end.

@@ -19,11 +19,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use super::explain::Waits;
+use super::explain::WaitExplainer;
 use super::stream::{self, Sender};
-use super::{Answers, convert};
-use crate::intake::documents::Facts;
-use crate::mirror::Mirrored;
+use super::{ResponseStream, convert};
+use crate::intake::documents::SubmissionSummary;
+use crate::mirror::MirroredRun;
 use crate::progress::Progress;
 use crate::replica::Replica;
 
@@ -41,7 +41,7 @@ const JOBS_PER_EVENT_MAX: usize = 250;
 const WAITS_PERIOD: Duration = Duration::from_secs(1);
 
 /// The time of the first wait reason update for a watch that starts now.
-pub(super) fn first_look() -> Instant {
+pub(super) fn first_wait_update() -> Instant {
     Instant::now() + WAITS_PERIOD
 }
 
@@ -56,15 +56,15 @@ pub(super) struct Watcher {
     pub(super) token: u64,
     /// The version and ID of the last job sent, while a set of changes is split across several
     /// events.
-    pub(super) told: Option<(u64, JobId)>,
+    pub(super) last_sent: Option<(u64, JobId)>,
     pub(super) progress_seen: u64,
     /// Progress and wait reasons mirrored from the leader, if this coordinator is a follower.
-    pub(super) mirrored: Arc<Mirrored>,
+    pub(super) mirrored: Arc<MirroredRun>,
     pub(super) mirrored_seen: u64,
-    pub(super) facts: Arc<Facts>,
-    pub(super) waits: Waits,
+    pub(super) facts: Arc<SubmissionSummary>,
+    pub(super) waits: WaitExplainer,
     /// The wait reasons last sent to the client.
-    pub(super) waiting: BTreeMap<JobId, super::explain::Waiting>,
+    pub(super) waiting: BTreeMap<JobId, super::explain::WaitReason>,
     /// When to recompute the wait reasons.
     pub(super) waits_due: Instant,
 }
@@ -77,7 +77,7 @@ impl Watcher {
         tasks: &TaskTracker,
         alone: impl Future<Output = ()> + Send + 'static,
         stop: CancellationToken,
-    ) -> Answers<v1::WatchRunEvent> {
+    ) -> ResponseStream<v1::WatchRunEvent> {
         let alone = alone.map(|()| not_leader(None));
         stream::spawn((tasks, stop), EVENTS_MAX, alone, async |sender| {
             self.send_events(&sender).await;
@@ -128,18 +128,19 @@ impl Watcher {
         row: &Run,
         first: bool,
     ) -> (Option<v1::WatchRunEvent>, bool) {
-        let is_new = |job: &&Job| self.told.is_none_or(|told| (job.version, job.id) > told);
+        let is_new = |job: &&Job| self.last_sent.is_none_or(|told| (job.version, job.id) > told);
         let mut changed = state.jobs_of_changed_since(self.run, self.token).filter(is_new);
         let chunk: Vec<&Job> = changed.by_ref().take(JOBS_PER_EVENT_MAX).collect();
         let is_whole = changed.next().is_none();
         // Update the wait reasons first, so that a newly queued job is sent with its reason.
-        let mut anew = if is_whole && !first { self.told_anew(state, row) } else { Vec::new() };
-        anew.retain(|told| chunk.iter().all(|job| job.id.counter() != told.job_id));
+        let mut new_waits =
+            if is_whole && !first { self.changed_waits(state, row) } else { Vec::new() };
+        new_waits.retain(|told| chunk.iter().all(|job| job.id.counter() != told.job_id));
         let mut jobs: Vec<v1::Job> = chunk.iter().map(|job| self.wire(state, job)).collect();
         let last = chunk.last().map_or(0, |job| job.version);
         let run = convert::run(state, row, &self.facts);
         if !is_whole {
-            self.told = chunk.last().map(|job| (job.version, job.id));
+            self.last_sent = chunk.last().map(|job| (job.version, job.id));
             // Hold the token back by one version, so that a resuming client does not miss the
             // remaining jobs of that version. Only the last event carries the run's conclusion.
             let run = v1::Run { conclusion: v1::Conclusion::Unspecified.into(), ..run };
@@ -147,11 +148,11 @@ impl Watcher {
             return (Some(v1::WatchRunEvent { token, run: Some(run), jobs }), false);
         }
         jobs.extend(self.progressed(state));
-        jobs.extend(anew);
+        jobs.extend(new_waits);
         if jobs.is_empty() && row.version <= self.token && !first {
             return (None, true);
         }
-        self.told = None;
+        self.last_sent = None;
         let token = last.max(row.version).max(self.token);
         (Some(v1::WatchRunEvent { token, run: Some(run), jobs }), true)
     }
@@ -172,7 +173,7 @@ impl Watcher {
 
     /// Recomputes the wait reasons if they are due, and returns the queued jobs whose reason
     /// changed.
-    fn told_anew(&mut self, state: &State, row: &Run) -> Vec<v1::Job> {
+    fn changed_waits(&mut self, state: &State, row: &Run) -> Vec<v1::Job> {
         if row.has_ended() || row.counts.queued() == 0 || self.waits_due > Instant::now() {
             return Vec::new();
         }

@@ -17,19 +17,19 @@ pub(crate) struct Connections {
     open: Mutex<Vec<(Peer, bool)>>,
     /// Set while this coordinator cannot use the object store. Holds the kind of blob request to
     /// redirect, and the connections that have been redirected.
-    turned_away: Mutex<Option<(Turned, Vec<Peer>)>>,
+    redirected: Mutex<Option<(Redirect, Vec<Peer>)>>,
 }
 
 /// Which blob requests are redirected to another coordinator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Turned {
+pub(crate) enum Redirect {
     Writers,
     All,
 }
 
 /// Checks expiry against the wall clock, because a connection's own expiry timer stops while the
 /// machine is suspended.
-fn is_good(peer: &Peer) -> bool {
+fn has_valid_certificate(peer: &Peer) -> bool {
     peer.certified.as_ref().is_some_and(|it| it.not_after.as_ms() > now_ms())
 }
 
@@ -41,16 +41,16 @@ impl Connections {
         if peers.len() % SWEEP_EVERY == SWEEP_EVERY - 1 {
             peers.retain(|(peer, _)| !peer.close.is_cancelled());
         }
-        let was_good = is_good(&peer);
-        peers.push((peer, was_good));
+        let was_valid = has_valid_certificate(&peer);
+        peers.push((peer, was_valid));
     }
 
     /// Sets which blob requests are redirected to another coordinator; `None` stops redirecting.
     ///
     /// Requests in flight may be stuck, so their connections are closed. Clients then try other
     /// coordinators first.
-    pub(crate) fn turn_away(&self, who: Option<Turned>) {
-        let mut turned = self.turned_away.lock();
+    pub(crate) fn set_redirect(&self, who: Option<Redirect>) {
+        let mut turned = self.redirected.lock();
         let (before, asked) = turned.take().unzip();
         let ended = match who > before {
             true => Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone())),
@@ -66,9 +66,9 @@ impl Connections {
 
     /// Whether this peer's blob request must be redirected. If so, the next call of `set_redirect`
     /// closes the connection, which leaves time to deliver the error.
-    pub(crate) fn turns_away(&self, peer: &Peer, writes: bool) -> bool {
-        let mut turned = self.turned_away.lock();
-        let Some((_, asked)) = turned.as_mut().filter(|(who, _)| writes || *who == Turned::All)
+    pub(crate) fn should_redirect(&self, peer: &Peer, writes: bool) -> bool {
+        let mut turned = self.redirected.lock();
+        let Some((_, asked)) = turned.as_mut().filter(|(who, _)| writes || *who == Redirect::All)
         else {
             return false;
         };
@@ -79,9 +79,9 @@ impl Connections {
     }
 
     /// Closes the connections whose identity is denied or whose certificate has expired.
-    pub(crate) fn cut_off_denied(&self, state: &State) {
+    pub(crate) fn close_denied(&self, state: &State) {
         let mut peers = self.open.lock();
-        peers.retain(|(peer, was_good)| {
+        peers.retain(|(peer, was_valid)| {
             let denied = peer.certified.as_ref().is_some_and(|certified| {
                 state.is_denied(&subject(certified.id.role(), certified.id.id()))
                     || state.is_denied(&serial_subject(&certified.serial))
@@ -90,7 +90,7 @@ impl Connections {
                 tracing::info!(address = %peer.address, "closed the connection of a denied \
                      identity");
                 peer.close.cancel();
-            } else if *was_good && !is_good(peer) {
+            } else if *was_valid && !has_valid_certificate(peer) {
                 peer.close.cancel();
             }
             !peer.close.is_cancelled()

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use steading_base::now_ms;
 use steading_core::{Authority, Denial, REMOVED, State, serial_subject, subject};
-use steading_model::limits::RETURN_MS;
+use steading_model::limits::RENEWAL_GRACE_MS;
 use steading_model::{Role, Timestamp};
 use steading_proto::Reason;
-use steading_proto::layer::{Answer, Middleware, Next};
-use steading_proto::tls::{Certified, Peer, expired};
+use steading_proto::layer::{Middleware, Next, ResponseFuture};
+use steading_proto::tls::{CertificateInfo, Peer, expired_status};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 
-use super::table::{ADMINS, is_of_the_door, who};
+use super::table::{ADMINS, allowed_callers, is_web_server_method};
 use super::{Caller, Connections, ON_BEHALF_OF};
 use crate::replica::Replica;
 
@@ -28,7 +28,7 @@ pub(crate) enum Trust {
     Certificates,
     /// Requests come from this process's web server, which must name the user in the `ON_BEHALF_OF`
     /// header.
-    Door,
+    WebServer,
 }
 
 /// Middleware that admits only the calls allowed by the `method_roles` table.
@@ -44,7 +44,8 @@ impl Gate {
     fn admit(&self, request: &mut Request<Body>) -> Result<(), Status> {
         let caller = self.caller(request)?;
         let path = request.uri().path();
-        let Some(who) = who(path).filter(|_| self.trust != Trust::Door || is_of_the_door(path))
+        let Some(who) = allowed_callers(path)
+            .filter(|_| self.trust != Trust::WebServer || is_web_server_method(path))
         else {
             return Err(Status::unimplemented(format!("unknown method `{path}`")));
         };
@@ -67,9 +68,10 @@ impl Gate {
             });
         }
         let peer = request.extensions().get::<Peer>();
-        if OF_BLOBS.iter().any(|it| path.starts_with(it))
+        if BLOB_METHODS.iter().any(|it| path.starts_with(it))
             && peer.is_some_and(|it| {
-                self.connections.turns_away(it, WRITING.iter().any(|it| path.ends_with(it)))
+                self.connections
+                    .should_redirect(it, BLOB_WRITE_METHODS.iter().any(|it| path.ends_with(it)))
             })
         {
             return Err(Reason::TryAnotherCoordinator
@@ -84,8 +86,8 @@ impl Gate {
     /// Identifies the caller. Returns `None` for an anonymous caller.
     fn caller(&self, request: &Request<Body>) -> Result<Option<Caller>, Status> {
         let direct = match self.trust {
-            Trust::Door if !request.headers().contains_key(ON_BEHALF_OF) => return Ok(None),
-            Trust::Local | Trust::Door => Caller::local(),
+            Trust::WebServer if !request.headers().contains_key(ON_BEHALF_OF) => return Ok(None),
+            Trust::Local | Trust::WebServer => Caller::local(),
             Trust::Certificates => {
                 let peer = request.extensions().get::<Peer>();
                 match peer.and_then(|peer| peer.certified.as_ref()) {
@@ -102,14 +104,14 @@ impl Gate {
             return Ok(Some(direct));
         };
         match (self.trust, direct.role) {
-            (Trust::Local | Trust::Door, _) => (),
+            (Trust::Local | Trust::WebServer, _) => (),
             (Trust::Certificates, Role::Coordinator) if self.is_member(&state, &direct.id) => (),
-            (Trust::Certificates, Role::Coordinator) => return Err(gone()),
+            (Trust::Certificates, Role::Coordinator) => return Err(not_a_member()),
             (Trust::Certificates, Role::Agent | Role::Client | Role::Admin) => {
                 return Ok(Some(direct));
             }
         }
-        let asked = behalf.to_str().ok().and_then(Caller::read);
+        let asked = behalf.to_str().ok().and_then(Caller::parse);
         let asked = asked.ok_or_else(|| {
             Status::invalid_argument(format!("invalid `{ON_BEHALF_OF}`: expected ROLE/ID"))
         })?;
@@ -121,26 +123,33 @@ impl Gate {
 
     /// Checks a certificate that passed the TLS handshake for denial, expiry, key replacement and
     /// removal from the cluster.
-    fn check(&self, state: &State, shown: &Certified, path: &str) -> Result<(), Status> {
-        let (role, id) = (shown.id.role(), shown.id.id());
+    fn check(
+        &self,
+        state: &State,
+        certificate: &CertificateInfo,
+        path: &str,
+    ) -> Result<(), Status> {
+        let (role, id) = (certificate.id.role(), certificate.id.id());
         let denial = state.denial(&subject(role, id));
-        if let Some(denial) = denial.or_else(|| state.denial(&serial_subject(&shown.serial))) {
+        if let Some(denial) = denial.or_else(|| state.denial(&serial_subject(&certificate.serial)))
+        {
             return Err(denied(denial));
         }
         let now = Timestamp::from_ms(now_ms());
-        if shown.guest {
-            return check_guest(shown, path, now);
+        if certificate.guest {
+            return check_guest(certificate, path, now);
         }
         // Only the leader has an up-to-date record of the key's last use. Followers let the request
         // through, so that it reaches the leader.
-        let may_return =
-            || !self.replica.standing().borrow().leads || may_return(state, shown, now);
-        if shown.not_after <= now && !(path == RENEWS && may_return()) {
-            return Err(expired(role, id));
+        let may_renew_expired = || {
+            !self.replica.raft_status().borrow().leads || may_renew_expired(state, certificate, now)
+        };
+        if certificate.not_after <= now && !(path == RENEW_METHOD && may_renew_expired()) {
+            return Err(expired_status(role, id));
         }
         // A different key has since taken over this name, using a join token bound to the name.
-        if state.member(role, id).is_some_and(|member| member.key != shown.key.0) {
-            return Err(match self.replica.standing().borrow().leads {
+        if state.member(role, id).is_some_and(|member| member.key != certificate.key.0) {
+            return Err(match self.replica.raft_status().borrow().leads {
                 true => Status::permission_denied(format!(
                     "this name now belongs to a different key: join under another name, or \
                      reclaim this name with a token from `stead token create --role {role} \
@@ -154,8 +163,8 @@ impl Gate {
         // A removed coordinator may call only the methods that notify it of its removal. It cannot
         // renew its certificate or forward requests.
         let left = role == Role::Coordinator && self.has_left(state, id);
-        match left && !TOLD_THAT_THEY_LEFT.iter().any(|told| path.starts_with(told)) {
-            true => Err(gone()),
+        match left && !ALLOWED_AFTER_REMOVAL.iter().any(|told| path.starts_with(told)) {
+            true => Err(not_a_member()),
             false => Ok(()),
         }
     }
@@ -178,25 +187,25 @@ impl Gate {
 }
 
 /// Path prefixes of the methods that need the object store.
-const OF_BLOBS: [&str; 3] =
+const BLOB_METHODS: [&str; 3] =
     ["/build.bazel.remote.", "/google.bytestream.", "/steading.v1.Pipelines/Submit"];
 
 /// Path suffixes of the methods that write to the object store or prepare a write.
-const WRITING: [&str; 5] =
+const BLOB_WRITE_METHODS: [&str; 5] =
     ["/Submit", "/FindMissingBlobs", "/BatchUpdateBlobs", "/Write", "/UpdateActionResult"];
 
 /// The only method that a member with an expired certificate may call.
-const RENEWS: &str = "/steading.v1.Join/Renew";
+const RENEW_METHOD: &str = "/steading.v1.Join/Renew";
 
 /// Grace period after a guest certificate expires, in milliseconds. A call in flight during this
 /// period gets a retryable error.
-const UNDER_WAY_MS: u64 = 2_000;
+const IN_FLIGHT_GRACE_MS: u64 = 2_000;
 
 /// Checks a guest certificate, which is obtained with an identity token. A guest does not own its
 /// name exclusively, and must not extend its access beyond the certificate's lifetime.
-fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Status> {
+fn check_guest(certificate: &CertificateInfo, path: &str, now: Timestamp) -> Result<(), Status> {
     const OVER: &str = "the certificate has expired: log in again with a new identity token";
-    if path == RENEWS {
+    if path == RENEW_METHOD {
         Err(Status::permission_denied(
             "a certificate obtained with an identity token cannot be renewed",
         ))
@@ -205,9 +214,9 @@ fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Stat
             "a certificate obtained with an identity token cannot start a web session, because \
              the session would outlive the certificate",
         ))
-    } else if shown.not_after.plus_ms(UNDER_WAY_MS) <= now {
+    } else if certificate.not_after.plus_ms(IN_FLIGHT_GRACE_MS) <= now {
         Err(Status::unauthenticated(OVER))
-    } else if shown.not_after <= now {
+    } else if certificate.not_after <= now {
         Err(Status::unavailable(OVER))
     } else {
         Ok(())
@@ -218,17 +227,23 @@ fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Stat
 /// recently. This supports users who were away for a few days, and read-only setups that always
 /// present their first certificate. The issuing coordinator may have left the cluster, but must not
 /// be denied.
-pub(crate) fn may_return(state: &State, shown: &Certified, now: Timestamp) -> bool {
-    let member = state.member(shown.id.role(), shown.id.id());
+pub(crate) fn may_renew_expired(
+    state: &State,
+    certificate: &CertificateInfo,
+    now: Timestamp,
+) -> bool {
+    let member = state.member(certificate.id.role(), certificate.id.id());
     let is_denied = |it: &Authority| state.is_denied(&subject(Role::Coordinator, &it.storage_id));
-    !state.is_denied(&serial_subject(&shown.serial))
-        && state.authorities().any(|it| !is_denied(it) && shown.is_by(&it.certificate))
-        && member.is_some_and(|it| it.key == shown.key.0 && now < it.until.plus_ms(RETURN_MS))
+    !state.is_denied(&serial_subject(&certificate.serial))
+        && state.authorities().any(|it| !is_denied(it) && certificate.is_issued_by(&it.certificate))
+        && member.is_some_and(|it| {
+            it.key == certificate.key.0 && now < it.until.plus_ms(RENEWAL_GRACE_MS)
+        })
 }
 
 /// Methods that a removed coordinator may still call. Each handler checks for removal itself and
 /// reports it to the caller.
-const TOLD_THAT_THEY_LEFT: [&str; 2] =
+const ALLOWED_AFTER_REMOVAL: [&str; 2] =
     ["/steading.v1.Replication/", "/steading.v1.Cluster/AdmitReplica"];
 
 fn denied(denial: &Denial) -> Status {
@@ -242,13 +257,13 @@ fn denied(denial: &Denial) -> Status {
     Status::permission_denied(format!("access for this identity was revoked: {why}"))
 }
 
-fn gone() -> Status {
+fn not_a_member() -> Status {
     Reason::TryAnotherCoordinator
         .status("this coordinator is not a member of the cluster: try another coordinator")
 }
 
 impl Middleware for Gate {
-    fn call(&self, mut request: Request<Body>, next: &mut impl Next) -> Answer {
+    fn call(&self, mut request: Request<Body>, next: &mut impl Next) -> ResponseFuture {
         match self.admit(&mut request) {
             Ok(()) => Box::pin(next.call(request)),
             Err(status) => Box::pin(async { Ok(status.into_http()) }),

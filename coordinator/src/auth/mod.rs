@@ -14,13 +14,13 @@ use std::sync::Arc;
 
 use steading_core::{Lease, Rejection, State};
 use steading_model::{AgentId, Principal, Role};
-use steading_proto::tls::Certified;
+use steading_proto::tls::CertificateInfo;
 use tonic::{Request, Status};
 
 use crate::replica::ProposeError;
 
-pub(crate) use connections::{Connections, Turned};
-pub(crate) use gate::{Gate, Trust, may_return};
+pub(crate) use connections::{Connections, Redirect};
+pub(crate) use gate::{Gate, Trust, may_renew_expired};
 pub use table::methods;
 
 /// Metadata key that carries the original caller of a forwarded request, as `ROLE/ID`. It is
@@ -36,7 +36,7 @@ pub(crate) struct Caller {
     pub(crate) role: Role,
     pub(crate) id: String,
     /// The caller's certificate. `None` for local callers and forwarded requests.
-    pub(crate) certified: Option<Arc<Certified>>,
+    pub(crate) certified: Option<Arc<CertificateInfo>>,
 }
 
 impl fmt::Display for Caller {
@@ -51,13 +51,13 @@ impl Caller {
         Self { role: Role::Admin, id: LOCAL.to_owned(), certified: None }
     }
 
-    fn certified(certified: &Arc<Certified>) -> Self {
+    fn certified(certified: &Arc<CertificateInfo>) -> Self {
         let id = &certified.id;
         let certified = Some(Arc::clone(certified));
         Self { role: id.role(), id: id.id().to_owned(), certified }
     }
 
-    fn read(text: &str) -> Option<Self> {
+    fn parse(text: &str) -> Option<Self> {
         let (role, id) = text.split_once('/')?;
         let role = role.parse().ok()?;
         steading_model::SpiffeId::new("cluster", role, id).ok()?;
@@ -82,7 +82,7 @@ impl Caller {
     }
 
     /// Splits a `ROLE:ID` principal. Returns `None` for a client's principal.
-    pub(crate) fn of(principal: &Principal) -> Option<(Role, &str)> {
+    pub(crate) fn split_principal(principal: &Principal) -> Option<(Role, &str)> {
         let (role, id) = principal.as_str().split_once(':')?;
         Some((role.parse().ok()?, id))
     }
@@ -98,7 +98,7 @@ impl Caller {
     /// # Errors
     ///
     /// PERMISSION_DENIED if the caller is a different agent.
-    pub(crate) fn speaks_for(&self, name: &str) -> Result<(), Status> {
+    pub(crate) fn check_acts_as(&self, name: &str) -> Result<(), Status> {
         match self.agent() {
             Some(agent) if agent != name => Err(Status::permission_denied(format!(
                 "agent `{agent}` cannot act on behalf of `{name}`"
@@ -113,12 +113,12 @@ impl Caller {
     ///
     /// PERMISSION_DENIED if the caller is a different agent. FAILED_PRECONDITION if no agent has
     /// this ID.
-    pub(crate) fn is_agent(&self, state: &State, agent: AgentId) -> Result<(), Status> {
+    pub(crate) fn check_acts_as_id(&self, state: &State, agent: AgentId) -> Result<(), Status> {
         if self.agent().is_none() {
             return Ok(());
         }
         let unknown = || Status::from(ProposeError::Rejected(Rejection::AgentUnknown));
-        self.speaks_for(&state.agent(agent).ok_or_else(unknown)?.definition.name)
+        self.check_acts_as(&state.agent(agent).ok_or_else(unknown)?.definition.name)
     }
 
     /// Checks that the caller holds or held this lease. The job may have moved on to a later
@@ -127,12 +127,14 @@ impl Caller {
     /// # Errors
     ///
     /// See `check_holds_lease`.
-    pub(crate) fn held(&self, state: &State, lease: Lease) -> Result<(), Status> {
+    pub(crate) fn check_held_lease(&self, state: &State, lease: Lease) -> Result<(), Status> {
         let number = u64::from(lease.work.attempt);
         let mut earlier = state.earlier_attempts(lease.work.job);
         match earlier.find(|(attempt, _)| *attempt == number) {
-            Some((_, attempt)) if self.agent().is_some() => self.was_holder(state, attempt.agent),
-            Some(_) | None => self.holds(state, lease),
+            Some((_, attempt)) if self.agent().is_some() => {
+                self.check_is_holder(state, attempt.agent)
+            }
+            Some(_) | None => self.check_holds_lease(state, lease),
         }
     }
 
@@ -142,15 +144,15 @@ impl Caller {
     ///
     /// FAILED_PRECONDITION if the lease is unknown or belongs to another agent. Both cases return
     /// the same error, so an agent learns nothing about other agents' jobs.
-    pub(crate) fn holds(&self, state: &State, lease: Lease) -> Result<(), Status> {
+    pub(crate) fn check_holds_lease(&self, state: &State, lease: Lease) -> Result<(), Status> {
         if self.agent().is_none() {
             return Ok(());
         }
         let job = state.job(lease.work.job).filter(|job| job.attempts == lease.work.attempt);
-        self.was_holder(state, job.and_then(|job| job.agent))
+        self.check_is_holder(state, job.and_then(|job| job.agent))
     }
 
-    fn was_holder(&self, state: &State, holder: Option<AgentId>) -> Result<(), Status> {
+    fn check_is_holder(&self, state: &State, holder: Option<AgentId>) -> Result<(), Status> {
         let own = self.agent().and_then(|name| state.agent_by_name(name));
         match own.is_some_and(|agent| Some(agent.id) == holder) {
             true => Ok(()),

@@ -4,13 +4,13 @@ use steading_model::Role;
 
 /// The callers that may call a method.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Who {
+pub(super) enum AllowedCallers {
     /// Includes callers without a certificate.
     Anybody,
     Roles(&'static [Role]),
 }
 
-impl Who {
+impl AllowedCallers {
     pub(super) fn includes(self, role: Option<Role>) -> bool {
         match self {
             Self::Anybody => true,
@@ -20,24 +20,26 @@ impl Who {
 }
 
 /// Any caller with a certificate.
-const MEMBERS: Who = Who::Roles(&[Role::Coordinator, Role::Agent, Role::Client, Role::Admin]);
+const MEMBERS: AllowedCallers =
+    AllowedCallers::Roles(&[Role::Coordinator, Role::Agent, Role::Client, Role::Admin]);
 /// Callers that submit and view runs.
-const CLIENTS: Who = Who::Roles(&[Role::Client, Role::Admin]);
+const CLIENTS: AllowedCallers = AllowedCallers::Roles(&[Role::Client, Role::Admin]);
 /// Callers that watch runs. Coordinators do so on behalf of their own clients.
-const WATCHERS: Who = Who::Roles(&[Role::Client, Role::Admin, Role::Coordinator]);
-pub(super) const ADMINS: Who = Who::Roles(&[Role::Admin]);
+const WATCHERS: AllowedCallers =
+    AllowedCallers::Roles(&[Role::Client, Role::Admin, Role::Coordinator]);
+pub(super) const ADMINS: AllowedCallers = AllowedCallers::Roles(&[Role::Admin]);
 /// Callers that run jobs. Admins are included so that an agent can run locally without a
 /// certificate.
-const AGENTS: Who = Who::Roles(&[Role::Agent, Role::Admin]);
+const AGENTS: AllowedCallers = AllowedCallers::Roles(&[Role::Agent, Role::Admin]);
 /// Callers that run jobs or their own build tools.
-const BUILDERS: Who = Who::Roles(&[Role::Agent, Role::Client, Role::Admin]);
+const BUILDERS: AllowedCallers = AllowedCallers::Roles(&[Role::Agent, Role::Client, Role::Admin]);
 /// Coordinators only, for calls between replicas.
-const REPLICAS: Who = Who::Roles(&[Role::Coordinator]);
+const REPLICAS: AllowedCallers = AllowedCallers::Roles(&[Role::Coordinator]);
 /// A joining coordinator. Admins are included for a coordinator that joins over a local connection.
-const JOINERS: Who = Who::Roles(&[Role::Coordinator, Role::Admin]);
+const JOINERS: AllowedCallers = AllowedCallers::Roles(&[Role::Coordinator, Role::Admin]);
 
 /// The allowed callers for each gRPC method path.
-const TABLE: &[(&str, Who)] = &[
+const TABLE: &[(&str, AllowedCallers)] = &[
     ("/steading.v1.Pipelines/Submit", CLIENTS),
     ("/steading.v1.Pipelines/GetRun", CLIENTS),
     ("/steading.v1.Pipelines/ListRuns", CLIENTS),
@@ -83,8 +85,8 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Agents/WatchLeader", AGENTS),
     ("/steading.v1.Agents/HandBack", AGENTS),
     // These two methods need no certificate. Their handlers check a token instead.
-    ("/steading.v1.Join/Join", Who::Anybody),
-    ("/steading.v1.Join/Exchange", Who::Anybody),
+    ("/steading.v1.Join/Join", AllowedCallers::Anybody),
+    ("/steading.v1.Join/Exchange", AllowedCallers::Anybody),
     ("/steading.v1.Join/Renew", MEMBERS),
     ("/steading.v1.Join/GetBundle", MEMBERS),
     ("/steading.v1.Identities/CreateToken", ADMINS),
@@ -170,7 +172,7 @@ const TABLE: &[(&str, Who)] = &[
 
 /// The only methods that the web server may call, for any user. A web session can neither
 /// administer the farm nor create another session.
-const OF_THE_DOOR: &[&str] = &[
+const WEB_SERVER_METHODS: &[&str] = &[
     "Insights/GetTimeline",
     "Insights/ListAnnotations",
     "Insights/ReadArtifact",
@@ -200,13 +202,13 @@ const OF_THE_DOOR: &[&str] = &[
     "Visits/EndVisit",
 ];
 
-pub(super) fn is_of_the_door(path: &str) -> bool {
-    path.strip_prefix("/steading.v1.").is_some_and(|method| OF_THE_DOOR.contains(&method))
+pub(super) fn is_web_server_method(path: &str) -> bool {
+    path.strip_prefix("/steading.v1.").is_some_and(|method| WEB_SERVER_METHODS.contains(&method))
 }
 
 /// Returns the allowed callers of the method at `path`, or `None` if the method is not listed.
-pub(super) fn who(path: &str) -> Option<Who> {
-    TABLE.iter().find(|(known, _)| *known == path).map(|(_, who)| *who)
+pub(super) fn allowed_callers(path: &str) -> Option<AllowedCallers> {
+    TABLE.iter().find(|(known, _)| *known == path).map(|(_, allowed_callers)| *allowed_callers)
 }
 
 /// Returns the paths of all callable methods.
@@ -224,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_method_of_our_services_has_its_line() {
+    fn table_lists_every_method_of_our_services() {
         let files = FileDescriptorSet::decode(steading_proto::FILE_DESCRIPTOR_SET).unwrap();
         let mut ours = BTreeSet::new();
         for file in &files.file {
@@ -237,7 +239,7 @@ mod tests {
         }
         assert!(ours.len() > 20, "only {} methods were found", ours.len());
         for path in &ours {
-            assert!(who(path).is_some(), "say in the table who may call `{path}`");
+            assert!(allowed_callers(path).is_some(), "say in the table who may call `{path}`");
         }
         let gone = TABLE.iter().map(|(path, _)| *path);
         let gone: Vec<&str> =
@@ -246,11 +248,11 @@ mod tests {
     }
 
     #[test]
-    fn two_methods_are_for_strangers() {
-        let open = TABLE.iter().filter(|(_, who)| who.includes(None));
+    fn only_join_and_exchange_allow_anonymous_callers() {
+        let open = TABLE.iter().filter(|(_, allowed_callers)| allowed_callers.includes(None));
         let open: Vec<&str> = open.map(|(path, _)| *path).collect();
         assert_eq!(open, ["/steading.v1.Join/Join", "/steading.v1.Join/Exchange"]);
-        assert_eq!(who("/steading.v1.Join/join"), None);
+        assert_eq!(allowed_callers("/steading.v1.Join/join"), None);
         let paths: BTreeSet<&str> = TABLE.iter().map(|(path, _)| *path).collect();
         assert_eq!(paths.len(), TABLE.len(), "a method stands there twice");
     }

@@ -5,16 +5,16 @@ use steading_model::Role;
 use super::*;
 
 #[test]
-fn an_agent_speaks_for_itself_only() {
+fn agent_cannot_act_as_another_agent() {
     let caller = |role, id: &str| Caller { role, id: id.to_owned(), certified: None };
-    assert!(caller(Role::Agent, "a").speaks_for("a").is_ok());
-    let refused = caller(Role::Agent, "a").speaks_for("b").unwrap_err();
+    assert!(caller(Role::Agent, "a").check_acts_as("a").is_ok());
+    let refused = caller(Role::Agent, "a").check_acts_as("b").unwrap_err();
     assert_eq!(refused.code(), tonic::Code::PermissionDenied);
-    assert!(Caller::local().speaks_for("b").is_ok());
+    assert!(Caller::local().check_acts_as("b").is_ok());
 }
 
 #[test]
-fn no_clients_name_is_that_of_another_role() {
+fn principals_of_different_roles_never_collide() {
     for (role, id, want) in [
         (Role::Client, "ada", "ada"),
         (Role::Admin, "ada", "admin:ada"),
@@ -30,10 +30,10 @@ fn no_clients_name_is_that_of_another_role() {
 }
 
 #[test]
-fn who_asked_has_one_spelling() {
-    assert_eq!(Caller::read("client/ada").unwrap().to_string(), "client/ada");
-    assert_eq!(Caller::read("admin/local"), Some(Caller::local()));
+fn caller_parses_only_from_role_slash_id() {
+    assert_eq!(Caller::parse("client/ada").unwrap().to_string(), "client/ada");
+    assert_eq!(Caller::parse("admin/local"), Some(Caller::local()));
     for text in ["", "ada", "root/ada", "client/", "client/a/b", "client/a b"] {
-        assert_eq!(Caller::read(text), None, "{text}");
+        assert_eq!(Caller::parse(text), None, "{text}");
     }
 }

@@ -21,10 +21,10 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::retention::Taken;
-use super::store::{AHEAD_MAX, Store, WRITE_MAX};
+use super::retention::BackupTime;
+use super::store::{BACKUP_TIMEOUT, CLOCK_SKEW_MAX, Store};
 use super::{Manifest, key, pack};
-use crate::blocking::giving_way;
+use crate::blocking::at_low_priority;
 use crate::config::{Config, ObjectStore};
 use crate::replica::Replica;
 
@@ -32,14 +32,14 @@ use crate::replica::Replica;
 const TICK: Duration = Duration::from_millis(500);
 
 /// Delay between backup attempts, and between a follower's checks of the backup store.
-const RETRY: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Maximum number of backup chunks, each at most 1 MiB, that are buffered for upload.
 const PARTS_MAX: usize = 2;
 
 /// The task that takes automatic backups. Clones share the backup status.
 #[derive(Clone, Debug)]
-pub(crate) struct Hourly {
+pub(crate) struct AutomaticBackups {
     /// Opened for each backup, so that a failed backup does not affect the object store's health.
     store: ObjectStore,
     is_object_store: bool,
@@ -48,27 +48,27 @@ pub(crate) struct Hourly {
     /// The key that encrypts secrets, itself encrypted with the recovery key.
     keys: Option<Bytes>,
     started: Instant,
-    known: Arc<Mutex<Known>>,
+    known: Arc<Mutex<BackupProgress>>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
-    newest: Option<Taken>,
+struct BackupProgress {
+    newest: Option<BackupTime>,
     /// The error of the last attempt, or empty if the attempt succeeded.
     error: String,
     /// The timestamp of an incomplete backup that may have left objects in the store.
-    unfinished: Option<Taken>,
+    unfinished: Option<BackupTime>,
 }
 
-impl Known {
+impl BackupProgress {
     /// Returns the time of the newest backup. A time far in the future is ignored, because it comes
     /// from a clock that has since been corrected.
-    fn newest(&self) -> Option<Taken> {
-        self.newest.filter(|newest| *newest <= Utc::now() + AHEAD_MAX)
+    fn newest(&self) -> Option<BackupTime> {
+        self.newest.filter(|newest| *newest <= Utc::now() + CLOCK_SKEW_MAX)
     }
 }
 
-impl Hourly {
+impl AutomaticBackups {
     /// Returns `None` if there is neither a backup store nor an object store. Blocks.
     ///
     /// # Errors
@@ -91,7 +91,7 @@ impl Hourly {
             is_object_store: config.object_store.as_ref() == Some(&store),
             store,
             period_ms: config.backup_period_ms,
-            shared_origin: config.shares_origin(),
+            shared_origin: config.has_object_store(),
             keys,
             started: Instant::now(),
             known: Arc::default(),
@@ -129,19 +129,20 @@ impl Hourly {
     ///
     /// Never fails. A failed backup is logged and retried.
     pub(crate) async fn run(self, replica: Replica) -> anyhow::Result<()> {
-        let pause = RETRY.min(Duration::from_millis(self.period_ms));
+        let pause = RETRY_DELAY.min(Duration::from_millis(self.period_ms));
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The time of the last attempt, and whether this coordinator was the leader then.
         let mut tried: Option<(Instant, bool)> = None;
         loop {
             ticks.tick().await;
-            let leads = replica.standing().borrow().leads;
-            let rests = tried.is_some_and(|(at, led)| led == leads && at.elapsed() < pause);
-            if rests || !self.is_due() {
+            let leads = replica.raft_status().borrow().leads;
+            let is_backing_off =
+                tried.is_some_and(|(at, led)| led == leads && at.elapsed() < pause);
+            if is_backing_off || !self.is_due() {
                 continue;
             }
-            let done = timeout(WRITE_MAX, self.catch_up(&replica, leads)).await;
+            let done = timeout(BACKUP_TIMEOUT, self.catch_up(&replica, leads)).await;
             let done = done.context("timed out waiting for the backup store").and_then(|done| done);
             let error = done.err().map(|error| format!("{error:#}")).unwrap_or_default();
             if !error.is_empty() {
@@ -154,7 +155,7 @@ impl Hourly {
 
     /// Whether the current backup period has no known backup.
     fn is_due(&self) -> bool {
-        let period = |at: Taken| at.timestamp_millis().unsigned_abs() / self.period_ms;
+        let period = |at: BackupTime| at.timestamp_millis().unsigned_abs() / self.period_ms;
         self.known.lock().newest().is_none_or(|newest| period(newest) < period(Utc::now()))
     }
 
@@ -170,7 +171,7 @@ impl Hourly {
         // store that is nearly full or unreadable.
         let unfinished = self.known.lock().unfinished.take();
         if let Some(taken) = unfinished
-            && let Err(error) = store.give_up(cluster, taken).await
+            && let Err(error) = store.remove_if_incomplete(cluster, taken).await
         {
             tracing::warn!(error = format!("{error:#}"), "cannot remove an incomplete backup");
         }
@@ -181,20 +182,20 @@ impl Hourly {
         // acknowledged before that time.
         let taken = Utc::now().trunc_subsecs(0);
         replica.read_barrier().await.context("cannot confirm that the state is up to date")?;
-        let (state, term) = (replica.view(), replica.standing().borrow().term);
+        let (state, term) = (replica.view(), replica.raft_status().borrow().term);
         let manifest = Manifest::of(&state, cluster.to_owned(), term, self.shared_origin);
         let (parts, packed) = mpsc::channel::<Bytes>(PARTS_MAX);
         // The task ends early if the receiver is dropped.
         let packing = tokio::task::spawn_blocking(move || {
             let mut each = |part: Vec<u8>| parts.blocking_send(part.into()).is_ok();
-            giving_way(|| pack(&manifest, &state, &mut each))
+            at_low_priority(|| pack(&manifest, &state, &mut each))
         });
         self.known.lock().unfinished = Some(taken);
         let sent =
             store.send(cluster, taken, ReceiverStream::new(packed), self.keys.clone()).await?;
         packing.await??;
-        store.check(sent).await?;
-        *self.known.lock() = Known { newest: Some(taken), ..Known::default() };
+        store.verify(sent).await?;
+        *self.known.lock() = BackupProgress { newest: Some(taken), ..BackupProgress::default() };
         tracing::info!(%taken, "backup.taken");
         // A pruning failure is not an error, because the bucket may forbid deletion and use its own
         // lifecycle rules.
@@ -212,10 +213,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_was_ahead_and_is_set_right_holds_neither_backups_nor_the_alert_back() {
+    fn backup_dated_far_in_the_future_is_ignored() {
         let backup_store = Some(ObjectStore::from_text("backups"));
         let config = Config { backup_store, ..Config::new("data") };
-        let hourly = Hourly::new(&config, &[]).unwrap().unwrap();
+        let hourly = AutomaticBackups::new(&config, &[]).unwrap().unwrap();
         for (ahead, counts) in [(TimeDelta::minutes(1), true), (TimeDelta::days(365), false)] {
             hourly.known.lock().newest = Some(Utc::now() + ahead);
             assert_eq!((hourly.is_due(), hourly.status().exists), (!counts, counts), "{ahead}");

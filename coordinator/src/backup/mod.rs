@@ -20,9 +20,9 @@ use serde::{Deserialize, Serialize};
 use steading_core::{FEATURE_LEVEL, State};
 use steading_model::codec::{DecodeError, Reader, encode_bytes};
 
-pub(crate) use hourly::Hourly;
+pub(crate) use hourly::AutomaticBackups;
 pub(crate) use service::BackupsService;
-pub use store::{Fetched, fetch};
+pub use store::{FetchedBackup, fetch};
 
 const MAGIC: &[u8; 8] = b"STBACK\0\x01";
 
@@ -37,7 +37,7 @@ const FRAME_BYTES: usize = 1 << 20;
 const FRAME_BYTES_MAX: usize = 3 << 20;
 
 /// At this level, compression is still faster than the network.
-const LEVEL: i32 = 3;
+const ZSTD_LEVEL: i32 = 3;
 
 /// An error in reading or writing a backup file.
 #[derive(Debug, thiserror::Error)]
@@ -107,7 +107,7 @@ pub(crate) fn pack(
         if raw.len() > FRAME_BYTES_MAX {
             return Err(BackupError::Damaged("a row is too large"));
         }
-        let packed = zstd::bulk::compress(raw, LEVEL)?;
+        let packed = zstd::bulk::compress(raw, ZSTD_LEVEL)?;
         let digest = blake3::hash(&packed);
         digests.update(digest.as_bytes());
         Ok([&(packed.len() as u32).to_le_bytes(), &digest.as_bytes()[..], &packed].concat())
@@ -141,7 +141,7 @@ pub(crate) fn pack(
 /// [`BackupError`].
 pub fn read(path: &Path) -> Result<(Manifest, State), BackupError> {
     let mut source =
-        Source { file: BufReader::new(File::open(path)?), digests: blake3::Hasher::new() };
+        FrameReader { file: BufReader::new(File::open(path)?), digests: blake3::Hasher::new() };
     if source.take(MAGIC.len())? != MAGIC {
         return Err(BackupError::Damaged("the file does not start with a backup header"));
     }
@@ -176,12 +176,12 @@ fn check_level(level: u32) -> Result<(), BackupError> {
     }
 }
 
-struct Source {
+struct FrameReader {
     file: BufReader<File>,
     digests: blake3::Hasher,
 }
 
-impl Source {
+impl FrameReader {
     /// Returns the next decompressed frame, or `None` after the final frame.
     fn frame(&mut self) -> Result<Option<Vec<u8>>, BackupError> {
         let head = self.take(4 + 32)?;

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 
 use chrono::{DateTime, Datelike as _, Timelike as _, Utc};
 
-pub(super) type Taken = DateTime<Utc>;
+pub(super) type BackupTime = DateTime<Utc>;
 
 /// Maps a time to a key that identifies its hour, day, week or month.
-type Period = fn(&Taken) -> (i32, u32);
+type Period = fn(&BackupTime) -> (i32, u32);
 
 /// For each kind of period, the number of periods from which one backup is kept.
-const KEPT: [(usize, Period); 4] = [
+const RETENTION_PERIODS: [(usize, Period); 4] = [
     (24, |at| (at.num_days_from_ce(), at.hour())),
     (30, |at| (at.year(), at.ordinal())),
     (12, |at| (at.iso_week().year(), at.iso_week().week())),
@@ -22,12 +22,12 @@ const KEPT: [(usize, Period); 4] = [
 ];
 
 /// Returns the backups to keep: at most 78, always including the newest.
-pub(super) fn kept(all: &BTreeSet<Taken>) -> BTreeSet<Taken> {
+pub(super) fn backups_to_keep(all: &BTreeSet<BackupTime>) -> BTreeSet<BackupTime> {
     let newest_of_each = |(count, period): (usize, Period)| {
         let mut seen = BTreeSet::new();
         all.iter().rev().filter(move |at| seen.insert(period(at))).take(count)
     };
-    KEPT.into_iter().flat_map(newest_of_each).copied().collect()
+    RETENTION_PERIODS.into_iter().flat_map(newest_of_each).copied().collect()
 }
 
 #[cfg(test)]
@@ -37,11 +37,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_newest_of_each_hour_day_week_and_month_stays() {
+    fn keeps_newest_backup_of_each_hour_day_week_and_month() {
         // Hourly backups for the 400 days up to Wednesday, 2027-01-13.
-        let all: BTreeSet<Taken> =
+        let all: BTreeSet<BackupTime> =
             (0..400 * 24).map(|hours| at("2027-01-13T10:00") - TimeDelta::hours(hours)).collect();
-        let stay = kept(&all);
+        let stay = backups_to_keep(&all);
         for (time, stays, why) in [
             ("2027-01-13T10:00", true, "the newest"),
             ("2027-01-12T11:00", true, "the 24th hour"),
@@ -64,22 +64,22 @@ mod tests {
         // Pruning after every backup, as in production, gives the same result.
         let hour_by_hour = all.iter().fold(BTreeSet::new(), |mut so_far, next| {
             so_far.insert(*next);
-            kept(&so_far)
+            backups_to_keep(&so_far)
         });
         assert_eq!(hour_by_hour, stay);
     }
 
     #[test]
-    fn years_without_a_backup_take_none_away() {
+    fn long_gap_does_not_expire_old_backups() {
         let [old, same_hour, next_hour, new] =
             ["2020-05-05T05:00", "2020-05-05T05:59", "2020-05-05T06:00", "2027-01-01T00:00"]
                 .map(at);
         let all = BTreeSet::from([old, same_hour, next_hour, new]);
-        assert_eq!(kept(&all), BTreeSet::from([same_hour, next_hour, new]));
-        assert_eq!(kept(&BTreeSet::new()), BTreeSet::new());
+        assert_eq!(backups_to_keep(&all), BTreeSet::from([same_hour, next_hour, new]));
+        assert_eq!(backups_to_keep(&BTreeSet::new()), BTreeSet::new());
     }
 
-    fn at(minute: &str) -> Taken {
+    fn at(minute: &str) -> BackupTime {
         format!("{minute}:00Z").parse().unwrap()
     }
 }

@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::{Manifest, pack};
-use crate::answer::{Answer, internal};
+use crate::answer::{RpcResult, internal};
 use crate::blocking::blocking;
 use crate::replica::Replica;
 
@@ -35,7 +35,7 @@ impl Backups for BackupsService {
     type BackupStream = ReceiverStream<Result<v1::BackupPart, Status>>;
 
     #[tracing::instrument(name = "backup.take", skip_all)]
-    async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
+    async fn backup(&self, request: Request<v1::BackupRequest>) -> RpcResult<Self::BackupStream> {
         let include_keys = request.into_inner().include_keys;
         self.replica.read_barrier().await?;
         let (state, data_dir) = (self.replica.view(), self.data_dir.clone());
@@ -47,7 +47,7 @@ impl Backups for BackupsService {
             Status::internal("cannot read the secrets encryption key: see the coordinator's log")
         })?;
         let (cluster_id, term) =
-            (self.replica.cluster_id().to_owned(), self.replica.standing().borrow().term);
+            (self.replica.cluster_id().to_owned(), self.replica.raft_status().borrow().term);
         let manifest = Manifest::of(&state, cluster_id, term, self.shared_origin);
         let (sender, receiver) = mpsc::channel(PARTS_MAX);
         self.tasks.spawn_blocking(move || send(&manifest, &state, key, &sender));

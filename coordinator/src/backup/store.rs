@@ -28,28 +28,28 @@ use bytes::Bytes;
 use chrono::{NaiveDateTime, TimeDelta, Utc};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
 use steading_base::blocking;
-use steading_cas::Origin;
+use steading_cas::DurableStore;
 use tokio::io::AsyncWriteExt as _;
 
 use super::key;
-use super::retention::{Taken, kept};
+use super::retention::{BackupTime, backups_to_keep};
 use crate::config::ObjectStore;
 
-const FOLDER: &str = "backups";
-const TIME: &str = "%Y%m%dT%H%M%SZ";
+const BACKUPS_DIR: &str = "backups";
+const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 const BACKUP: &str = "backup";
 const KEYS: &str = "keys";
 const CHECKED: &str = "checked";
 
 /// Maximum duration of a backup, from choosing its timestamp to verifying it.
-pub(super) const WRITE_MAX: Duration = Duration::from_secs(30 * 60);
+pub(super) const BACKUP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Maximum tolerated clock skew. A backup dated further in the future is ignored.
-pub(super) const AHEAD_MAX: TimeDelta = TimeDelta::minutes(5);
+pub(super) const CLOCK_SKEW_MAX: TimeDelta = TimeDelta::minutes(5);
 
 /// A backup that was downloaded from the store.
 #[derive(Clone, Debug)]
-pub struct Fetched {
+pub struct FetchedBackup {
     /// The backup's name, `CLUSTER/TIME`.
     pub name: String,
     pub file: PathBuf,
@@ -73,17 +73,17 @@ pub async fn fetch(
     wanted: Option<&str>,
     private_key_file: Option<&Path>,
     dir: &Path,
-) -> anyhow::Result<Fetched> {
+) -> anyhow::Result<FetchedBackup> {
     let store = Store::open(setting).await?;
     let (cluster, taken) = store.choose(wanted).await?;
     let last = checked(&store.list_all(&cluster).await?).pop_last();
     let is_named = wanted.is_some_and(|wanted| wanted.contains('/'));
-    let later = last.filter(|last| !is_named && *last > Utc::now() + AHEAD_MAX);
+    let later = last.filter(|last| !is_named && *last > Utc::now() + CLOCK_SKEW_MAX);
     let later = later.map(|later| name(&cluster, later));
     let mut fetched =
-        Fetched { name: name(&cluster, taken), file: dir.join(BACKUP), keys: None, later };
+        FetchedBackup { name: name(&cluster, taken), file: dir.join(BACKUP), keys: None, later };
     if let Some(private_key_file) = private_key_file.map(Path::to_owned) {
-        let sealed = store.0.object(&[FOLDER, &cluster, &file(taken, KEYS)]).await?;
+        let sealed = store.0.get_object(&[BACKUPS_DIR, &cluster, &file(taken, KEYS)]).await?;
         let sealed = sealed.with_context(|| {
             format!(
                 "backup `{}` contains no keys: it was taken without --recovery-key-file",
@@ -97,7 +97,7 @@ pub async fn fetch(
     }
     let failed = || format!("cannot write `{}`", fetched.file.display());
     let mut copy = tokio::fs::File::create(&fetched.file).await.with_context(failed)?;
-    let mut parts = store.0.read_in_parts(&[FOLDER, &cluster, &file(taken, BACKUP)]).await?;
+    let mut parts = store.0.read_in_parts(&[BACKUPS_DIR, &cluster, &file(taken, BACKUP)]).await?;
     while let Some(part) = parts.try_next().await? {
         copy.write_all(&part).await.with_context(failed)?;
     }
@@ -107,13 +107,13 @@ pub async fn fetch(
 
 /// The bucket or directory that holds backups.
 #[derive(Debug)]
-pub(super) struct Store(Origin);
+pub(super) struct Store(DurableStore);
 
 /// A backup that has been uploaded but not yet verified.
 #[derive(Debug)]
-pub(super) struct Sent<'a> {
+pub(super) struct UnverifiedBackup<'a> {
     cluster: &'a str,
-    taken: Taken,
+    taken: BackupTime,
     digest: blake3::Hash,
     keys: Option<Bytes>,
 }
@@ -138,7 +138,7 @@ impl Store {
     }
 
     /// Returns the time of the cluster's newest complete backup.
-    pub(super) async fn newest(&self, cluster: &str) -> anyhow::Result<Option<Taken>> {
+    pub(super) async fn newest(&self, cluster: &str) -> anyhow::Result<Option<BackupTime>> {
         Ok(checked(&self.list(cluster).await?).last().copied())
     }
 
@@ -146,43 +146,47 @@ impl Store {
     pub(super) async fn send<'a>(
         &self,
         cluster: &'a str,
-        taken: Taken,
+        taken: BackupTime,
         parts: impl Stream<Item = Bytes> + Unpin,
         keys: Option<Bytes>,
-    ) -> anyhow::Result<Sent<'a>> {
+    ) -> anyhow::Result<UnverifiedBackup<'a>> {
         let mut hasher = blake3::Hasher::new();
         let parts = parts.inspect(|part| {
             hasher.update(part);
         });
-        self.0.put_in_parts(&[FOLDER, cluster, &file(taken, BACKUP)], parts).await?;
+        self.0.put_in_parts(&[BACKUPS_DIR, cluster, &file(taken, BACKUP)], parts).await?;
         if let Some(keys) = &keys {
-            self.0.put_object(&[FOLDER, cluster, &file(taken, KEYS)], keys.clone()).await?;
+            self.0.put_object(&[BACKUPS_DIR, cluster, &file(taken, KEYS)], keys.clone()).await?;
         }
-        Ok(Sent { cluster, taken, digest: hasher.finalize(), keys })
+        Ok(UnverifiedBackup { cluster, taken, digest: hasher.finalize(), keys })
     }
 
     /// Reads the upload back, compares it with what was sent, and marks the backup as complete. The
     /// backup is not decoded, because a second copy of the state would double memory use.
-    pub(super) async fn check(&self, sent: Sent<'_>) -> anyhow::Result<()> {
-        let Sent { cluster, taken, digest, keys } = sent;
-        let mut parts = self.0.read_in_parts(&[FOLDER, cluster, &file(taken, BACKUP)]).await?;
+    pub(super) async fn verify(&self, sent: UnverifiedBackup<'_>) -> anyhow::Result<()> {
+        let UnverifiedBackup { cluster, taken, digest, keys } = sent;
+        let mut parts = self.0.read_in_parts(&[BACKUPS_DIR, cluster, &file(taken, BACKUP)]).await?;
         let mut hasher = blake3::Hasher::new();
         while let Some(part) = parts.try_next().await? {
             hasher.update(&part);
         }
-        let keys_there = self.0.object(&[FOLDER, cluster, &file(taken, KEYS)]).await?;
+        let keys_there = self.0.get_object(&[BACKUPS_DIR, cluster, &file(taken, KEYS)]).await?;
         ensure!(
             hasher.finalize() == digest && keys_there == keys,
             "the data read back from `{}` differs from what was written as backup `{}`",
-            self.0.place(),
+            self.0.location(),
             name(cluster, taken)
         );
         let says = Bytes::from(format!("blake3 {digest}\n"));
-        Ok(self.0.put_object(&[FOLDER, cluster, &file(taken, CHECKED)], says).await?)
+        Ok(self.0.put_object(&[BACKUPS_DIR, cluster, &file(taken, CHECKED)], says).await?)
     }
 
     /// Deletes the objects of a backup unless the backup was marked as complete.
-    pub(super) async fn give_up(&self, cluster: &str, taken: Taken) -> anyhow::Result<()> {
+    pub(super) async fn remove_if_incomplete(
+        &self,
+        cluster: &str,
+        taken: BackupTime,
+    ) -> anyhow::Result<()> {
         if self.list_all(cluster).await?.get(&taken) == Some(&false) {
             self.remove(cluster, taken).await?;
         }
@@ -193,36 +197,36 @@ impl Store {
     /// incomplete backups.
     pub(super) async fn prune(&self, cluster: &str) -> anyhow::Result<()> {
         let all = self.list(cluster).await?;
-        let stay = kept(&checked(&all));
+        let stay = backups_to_keep(&checked(&all));
         for (taken, is_checked) in all {
-            let may_be_written = !is_checked && taken + 2 * WRITE_MAX > Utc::now();
+            let may_be_written = !is_checked && taken + 2 * BACKUP_TIMEOUT > Utc::now();
             if stay.contains(&taken) || may_be_written {
                 continue;
             }
             self.remove(cluster, taken).await?;
         }
-        self.0.sweep_staged(&[FOLDER]).await?;
+        self.0.sweep_temp_files(&[BACKUPS_DIR]).await?;
         Ok(())
     }
 
-    async fn remove(&self, cluster: &str, taken: Taken) -> anyhow::Result<()> {
+    async fn remove(&self, cluster: &str, taken: BackupTime) -> anyhow::Result<()> {
         for kind in [CHECKED, KEYS, BACKUP] {
-            self.0.remove_object(&[FOLDER, cluster, &file(taken, kind)]).await?;
+            self.0.remove_object(&[BACKUPS_DIR, cluster, &file(taken, kind)]).await?;
         }
         Ok(())
     }
 
     /// Like [`Store::list_all`], but omits backups dated in the future.
-    async fn list(&self, cluster: &str) -> anyhow::Result<BTreeMap<Taken, bool>> {
+    async fn list(&self, cluster: &str) -> anyhow::Result<BTreeMap<BackupTime, bool>> {
         let mut all = self.list_all(cluster).await?;
-        all.retain(|taken, _| *taken <= Utc::now() + AHEAD_MAX);
+        all.retain(|taken, _| *taken <= Utc::now() + CLOCK_SKEW_MAX);
         Ok(all)
     }
 
     /// Lists the cluster's backups by time, with whether each backup is complete.
-    async fn list_all(&self, cluster: &str) -> anyhow::Result<BTreeMap<Taken, bool>> {
+    async fn list_all(&self, cluster: &str) -> anyhow::Result<BTreeMap<BackupTime, bool>> {
         let mut all = BTreeMap::new();
-        for object in self.0.list_objects(&[FOLDER, cluster]).await? {
+        for object in self.0.list_objects(&[BACKUPS_DIR, cluster]).await? {
             if let Some((time, kind)) = object.name.split_once('.')
                 && let Some(taken) = parse(time)
             {
@@ -233,16 +237,19 @@ impl Store {
     }
 
     /// Resolves `wanted`, as described for [`fetch`], to a cluster and a backup time.
-    async fn choose(&self, wanted: Option<&str>) -> anyhow::Result<(String, Taken)> {
-        let place = self.0.place();
+    async fn choose(&self, wanted: Option<&str>) -> anyhow::Result<(String, BackupTime)> {
+        let place = self.0.location();
         if let Some((cluster, time)) = wanted.and_then(|wanted| wanted.split_once('/')) {
             let wrong = || format!("`{place}` has no complete backup `{cluster}/{time}`");
             let taken = parse(time).with_context(wrong)?;
-            self.0.object(&[FOLDER, cluster, &file(taken, CHECKED)]).await?.with_context(wrong)?;
+            self.0
+                .get_object(&[BACKUPS_DIR, cluster, &file(taken, CHECKED)])
+                .await?
+                .with_context(wrong)?;
             return Ok((cluster.to_owned(), taken));
         }
         let mut found = Vec::new();
-        for cluster in self.0.folders(FOLDER).await? {
+        for cluster in self.0.list_directories(BACKUPS_DIR).await? {
             if wanted.is_none_or(|wanted| wanted == cluster)
                 && let Some(taken) = self.newest(&cluster).await?
             {
@@ -263,20 +270,20 @@ impl Store {
     }
 }
 
-fn checked(all: &BTreeMap<Taken, bool>) -> BTreeSet<Taken> {
+fn checked(all: &BTreeMap<BackupTime, bool>) -> BTreeSet<BackupTime> {
     all.iter().filter(|(_, is_checked)| **is_checked).map(|(taken, _)| *taken).collect()
 }
 
-fn name(cluster: &str, taken: Taken) -> String {
-    format!("{cluster}/{}", taken.format(TIME))
+fn name(cluster: &str, taken: BackupTime) -> String {
+    format!("{cluster}/{}", taken.format(TIME_FORMAT))
 }
 
-fn file(taken: Taken, kind: &str) -> String {
-    format!("{}.{kind}", taken.format(TIME))
+fn file(taken: BackupTime, kind: &str) -> String {
+    format!("{}.{kind}", taken.format(TIME_FORMAT))
 }
 
-fn parse(time: &str) -> Option<Taken> {
-    Some(NaiveDateTime::parse_from_str(time, TIME).ok()?.and_utc())
+fn parse(time: &str) -> Option<BackupTime> {
+    Some(NaiveDateTime::parse_from_str(time, TIME_FORMAT).ok()?.and_utc())
 }
 
 #[cfg(test)]
@@ -287,13 +294,13 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_is_not_read_back_as_it_was_written_is_no_backup() {
+    async fn backup_that_fails_verification_is_not_listed() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path()).await;
         for (kind, taken) in [(BACKUP, ago(2)), (KEYS, ago(1))] {
             let sent = send(&store, "a", taken).await;
             std::fs::write(dir.path().join("backups/a").join(file(taken, kind)), "rot").unwrap();
-            let refused = store.check(sent).await.unwrap_err().to_string();
+            let refused = store.verify(sent).await.unwrap_err().to_string();
             assert!(refused.contains("differs from what was written"), "{refused}");
             assert!(store.choose(Some(&name("a", taken))).await.is_err());
         }
@@ -301,7 +308,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_this_cluster_has_no_use_for_goes() {
+    async fn prune_removes_only_own_obsolete_backups() {
         let dir = tempfile::tempdir().unwrap();
         let store = open(dir.path()).await;
         let [replaced, last] =
@@ -310,25 +317,26 @@ mod tests {
         for (cluster, taken) in
             [("a", replaced), ("a", last), ("a", future), ("b", replaced), ("b", last)]
         {
-            store.check(send(&store, cluster, taken).await).await.unwrap();
+            store.verify(send(&store, cluster, taken).await).await.unwrap();
         }
         for taken in [abandoned, being_written] {
             send(&store, "a", taken).await;
         }
         store.prune("a").await.unwrap();
-        let times = async |cluster| -> BTreeSet<Taken> {
-            let objects = store.0.list_objects(&[FOLDER, cluster]).await.unwrap();
+        let times = async |cluster| -> BTreeSet<BackupTime> {
+            let objects = store.0.list_objects(&[BACKUPS_DIR, cluster]).await.unwrap();
             objects.iter().filter_map(|object| parse(object.name.split_once('.')?.0)).collect()
         };
         assert_eq!(times("a").await, [last, being_written, future].into());
         assert_eq!(times("b").await, [replaced, last].into());
 
         for taken in [last, being_written] {
-            store.give_up("a", taken).await.unwrap();
+            store.remove_if_incomplete("a", taken).await.unwrap();
         }
         assert_eq!(times("a").await, [last, future].into());
 
-        let (setting, to) = (ObjectStore::from_text(store.0.place()), tempfile::tempdir().unwrap());
+        let (setting, to) =
+            (ObjectStore::from_text(store.0.location()), tempfile::tempdir().unwrap());
         let fetched = fetch(&setting, Some("a"), None, to.path()).await.unwrap();
         assert_eq!((fetched.name, fetched.later), (name("a", last), Some(name("a", future))));
         assert_eq!(store.choose(Some("b/20200101T000000Z")).await.unwrap().1, replaced);
@@ -346,12 +354,12 @@ mod tests {
         Store::open(&ObjectStore::from_text(dir.to_str().unwrap())).await.unwrap()
     }
 
-    async fn send<'a>(store: &Store, cluster: &'a str, taken: Taken) -> Sent<'a> {
+    async fn send<'a>(store: &Store, cluster: &'a str, taken: BackupTime) -> UnverifiedBackup<'a> {
         let parts = stream::iter(["one", "two"].map(Bytes::from));
         store.send(cluster, taken, parts, Some("sealed".into())).await.unwrap()
     }
 
-    fn ago(minutes: i64) -> Taken {
+    fn ago(minutes: i64) -> BackupTime {
         Utc::now().trunc_subsecs(0) - TimeDelta::minutes(minutes)
     }
 }

@@ -6,7 +6,7 @@ use steading_model::{Provisioning, Resources, Timestamp};
 use super::*;
 
 #[test]
-fn a_backup_is_read_back_as_it_was_taken_and_a_damaged_one_is_none() {
+fn backup_round_trips_and_corruption_is_detected() {
     let state = state_of(50);
     let manifest = Manifest::of(&state, "ab".repeat(16), 7, true);
     let mut file = packed(&manifest, &state);
@@ -29,7 +29,7 @@ fn a_backup_is_read_back_as_it_was_taken_and_a_damaged_one_is_none() {
 }
 
 #[test]
-fn a_backup_that_nobody_wants_any_more_ends() {
+fn packing_stops_when_the_consumer_stops() {
     let state = state_of(1);
     let manifest = Manifest::of(&state, String::new(), 1, false);
     let mut parts = 0;
@@ -42,7 +42,7 @@ fn a_backup_that_nobody_wants_any_more_ends() {
 }
 
 #[test]
-fn a_backup_of_a_newer_level_is_refused_and_says_so() {
+fn backup_from_newer_feature_level_is_rejected() {
     let mut state = state_of(1);
     let newer = FEATURE_LEVEL + 1;
     let now = Timestamp::from_ms(10_000);

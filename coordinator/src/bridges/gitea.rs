@@ -9,9 +9,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use steading_core::NewBridge;
 use steading_model::Forge;
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_proto::forge::runner_v1::Runner;
-use steading_proto::forge::{ForgeError, Method, ask, request};
+use steading_proto::forge::{ForgeError, Method, request, send_json};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
 
@@ -19,7 +19,7 @@ use super::Removal;
 
 /// Minimum time for which the list of waiting jobs is cached. The list only decides whether to
 /// request a task, so it may be slightly stale.
-const LISTED_MAX: Duration = Duration::from_millis(500);
+const JOB_LIST_TTL: Duration = Duration::from_millis(500);
 
 /// Page size for listing Forgejo's runners.
 const PAGE_RUNNERS: usize = 50;
@@ -29,12 +29,12 @@ pub(super) struct Gitea {
     pub(super) forge: Forge,
     url: String,
     token: String,
-    place: OnceCell<Place>,
-    listed: Mutex<Option<(Instant, Arc<Vec<Waiting>>)>>,
+    location: OnceCell<ApiLocation>,
+    listed: Mutex<Option<(Instant, Arc<Vec<WaitingJob>>)>>,
 }
 
 #[derive(Debug)]
-struct Place {
+struct ApiLocation {
     server: String,
     /// The API path prefix: `admin`, `user`, `orgs/OWNER` or `repos/OWNER/REPO`.
     scope: String,
@@ -42,7 +42,7 @@ struct Place {
 
 /// A job queued on the forge. Any runner that has all of its labels may take it.
 #[derive(Debug, Deserialize)]
-pub(super) struct Waiting {
+pub(super) struct WaitingJob {
     pub(super) id: u64,
     /// Gitea sends no labels for a job that calls a reusable workflow.
     #[serde(default, alias = "runs_on")]
@@ -51,8 +51,8 @@ pub(super) struct Waiting {
     status: String,
 }
 
-impl Waiting {
-    pub(super) fn is_anybodys(&self) -> bool {
+impl WaitingJob {
+    pub(super) fn has_no_labels(&self) -> bool {
         self.labels.as_ref().is_none_or(Vec::is_empty)
     }
 
@@ -62,7 +62,7 @@ impl Waiting {
 
     /// Explains why the job cannot get a runner, if it requests `label` in a different case or
     /// together with other labels.
-    pub(super) fn misfit(&self, label: &str) -> Option<String> {
+    pub(super) fn label_mismatch(&self, label: &str) -> Option<String> {
         let all = self.labels.as_deref().unwrap_or_default();
         (!self.fits(label) && all.iter().any(|wanted| wanted.eq_ignore_ascii_case(label))).then(
             || {
@@ -70,7 +70,7 @@ impl Waiting {
                 format!(
                     "forge job {id} requests the labels [{}], so the bridge cannot take it: use \
                      only `runs-on: {label}`",
-                    head(&all, 200)
+                    truncate_utf8(&all, 200)
                 )
             },
         )
@@ -78,7 +78,7 @@ impl Waiting {
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct ListedRunner {
     id: i64,
     name: String,
     #[serde(default)]
@@ -94,11 +94,11 @@ impl std::fmt::Debug for Gitea {
 impl Gitea {
     pub(super) fn new(bridge: &NewBridge, token: String) -> Self {
         let (forge, url) = (bridge.forge, bridge.url.clone());
-        Self { forge, url, token, place: OnceCell::new(), listed: Mutex::default() }
+        Self { forge, url, token, location: OnceCell::new(), listed: Mutex::default() }
     }
 
     pub(super) async fn server(&self) -> Result<String, ForgeError> {
-        Ok(self.place().await?.server.clone())
+        Ok(self.location().await?.server.clone())
     }
 
     pub(super) async fn check(&self) -> Result<(), ForgeError> {
@@ -110,13 +110,13 @@ impl Gitea {
     /// jobs without labels.
     pub(super) async fn waiting(&self, label: &str, takes_any: bool) -> Result<u32, ForgeError> {
         let jobs = self.jobs().await?;
-        Ok(jobs.iter().filter(|it| it.fits(label) && (takes_any || !it.is_anybodys())).count()
+        Ok(jobs.iter().filter(|it| it.fits(label) && (takes_any || !it.has_no_labels())).count()
             as u32)
     }
 
     /// Returns the waiting jobs, oldest first. The list is cached briefly so that one request
     /// serves all labels.
-    pub(super) async fn jobs_lately(&self) -> Result<Arc<Vec<Waiting>>, ForgeError> {
+    pub(super) async fn cached_jobs(&self) -> Result<Arc<Vec<WaitingJob>>, ForgeError> {
         let mut listed = self.listed.lock().await;
         if let Some((_, jobs)) = listed.as_ref().filter(|(until, _)| Instant::now() < *until) {
             return Ok(Arc::clone(jobs));
@@ -124,21 +124,21 @@ impl Gitea {
         let began = Instant::now();
         let jobs = Arc::new(self.jobs().await?);
         // Cache the list for longer if the forge is slow.
-        *listed = Some((Instant::now() + LISTED_MAX.max(4 * began.elapsed()), Arc::clone(&jobs)));
+        *listed = Some((Instant::now() + JOB_LIST_TTL.max(4 * began.elapsed()), Arc::clone(&jobs)));
         Ok(jobs)
     }
 
-    async fn jobs(&self) -> Result<Vec<Waiting>, ForgeError> {
+    async fn jobs(&self) -> Result<Vec<WaitingJob>, ForgeError> {
         #[derive(Deserialize)]
         struct Jobs {
-            jobs: Option<Vec<Waiting>>,
+            jobs: Option<Vec<WaitingJob>>,
         }
         // Both forges return all jobs if the request specifies no page.
         let (jobs, waits) = match self.forge {
             Forge::Forgejo => (self.call(Method::GET, "runners/jobs").await?, "waiting"),
             _ => (self.call::<Jobs>(Method::GET, "jobs?status=queued").await?.jobs, "queued"),
         };
-        let mut jobs: Vec<Waiting> = jobs.unwrap_or_default();
+        let mut jobs: Vec<WaitingJob> = jobs.unwrap_or_default();
         jobs.retain(|job| job.status == waits);
         jobs.sort_by_key(|job| job.id);
         Ok(jobs)
@@ -197,16 +197,16 @@ impl Gitea {
         Ok(!self.runners(name).await?.is_empty())
     }
 
-    async fn runners(&self, name: &str) -> Result<Vec<Listed>, ForgeError> {
+    async fn runners(&self, name: &str) -> Result<Vec<ListedRunner>, ForgeError> {
         #[derive(Deserialize)]
         struct Runners {
-            runners: Option<Vec<Listed>>,
+            runners: Option<Vec<ListedRunner>>,
         }
         let mut all = Vec::new();
         if self.forge == Forge::Forgejo {
             for page in 1..=PAGES_MAX {
                 let path = format!("runners?limit={PAGE_RUNNERS}&page={page}");
-                let listed: Option<Vec<Listed>> = self.call(Method::GET, &path).await?;
+                let listed: Option<Vec<ListedRunner>> = self.call(Method::GET, &path).await?;
                 let Some(listed) = listed.filter(|listed| !listed.is_empty()) else { break };
                 all.extend(listed);
             }
@@ -219,7 +219,7 @@ impl Gitea {
 
     /// Calls an endpoint under `actions/` in the bridge's scope.
     async fn call<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T, ForgeError> {
-        let Place { server, scope } = self.place().await?;
+        let ApiLocation { server, scope } = self.location().await?;
         self.api(method, server, &format!("{scope}/actions/{path}")).await
     }
 
@@ -232,19 +232,21 @@ impl Gitea {
         let is_post = method == Method::POST;
         let request = request(method, &format!("{server}/api/v1/{path}"))?;
         let request = request.header("authorization", format!("token {}", self.token));
-        ask(if is_post { request.json(&json!({})) } else { request }).await
+        send_json(if is_post { request.json(&json!({})) } else { request }).await
     }
 
     /// Splits the bridge's URL into server and scope. A forge may be hosted under a subpath, so
     /// this probes successively shorter URLs for the API.
-    async fn place(&self) -> Result<&Place, ForgeError> {
+    async fn location(&self) -> Result<&ApiLocation, ForgeError> {
         let find = async || {
             let (mut server, mut names) = (self.url.as_str(), Vec::new());
             loop {
                 let above = server.rsplit_once('/').filter(|(above, _)| !above.ends_with('/'));
                 match (self.api::<Value>(Method::GET, server, "version").await, above) {
                     (Ok(_), _) => break,
-                    (Err(error), Some((above, name))) if names.len() < 2 && !error.is_passing() => {
+                    (Err(error), Some((above, name)))
+                        if names.len() < 2 && !error.is_transient() =>
+                    {
                         names.insert(0, name);
                         server = above;
                     }
@@ -255,7 +257,7 @@ impl Gitea {
                 [] => "admin".to_owned(),
                 // If the token cannot read its own user, assume that the name is an organization.
                 [name] => match self.api::<Value>(Method::GET, server, "user").await {
-                    Err(error) if error.is_passing() => return Err(error),
+                    Err(error) if error.is_transient() => return Err(error),
                     Ok(user)
                         if user["login"]
                             .as_str()
@@ -267,8 +269,8 @@ impl Gitea {
                 },
                 _ => format!("repos/{}", names.join("/")),
             };
-            Ok(Place { server: server.to_owned(), scope })
+            Ok(ApiLocation { server: server.to_owned(), scope })
         };
-        self.place.get_or_try_init(find).await
+        self.location.get_or_try_init(find).await
     }
 }

@@ -14,32 +14,32 @@ use std::time::Duration;
 use anyhow::Context as _;
 use steading_base::blocking;
 use steading_core::{
-    ForgeRunner, Hire, Job, NewJob, NewRun, Proposal, Rejection, Request, State, Tenancy,
+    EphemeralRunner, ForgeRunner, Job, NewJob, NewRun, Proposal, Rejection, Request, State, Tenancy,
 };
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{Conclusion, Digest, FailureClass, Principal, RunId, Spot, Trust};
-use steading_pipeline::job::{DIALECT, HiredSpec, JobSpec};
+use steading_pipeline::job::{DIALECT, EphemeralRunnerSpec, JobSpec};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::LOOK;
-use super::link::{Api, Link, OfLabel, Pause};
-use super::room::{Counts, wishes};
+use super::CHECK_INTERVAL;
+use super::link::{Api, Backoff, LabelState, Link};
+use super::room::{Counts, agent_requirements};
 use crate::intake::submission::Submission;
 use crate::replica::ProposeError;
 
 /// Interval between queries for waiting jobs on GitHub, which also pushes changes. Other forges
 /// must be polled more often.
-const ASK_GITHUB: Duration = Duration::from_secs(30);
-const ASK_OTHERS: Duration = Duration::from_secs(1);
+const GITHUB_POLL_INTERVAL: Duration = Duration::from_secs(30);
+const GITEA_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Initial backoff for a label after a runner fails to start.
-const REST_FIRST: Duration = Duration::from_secs(1);
-const REST_MAX: Duration = Duration::from_secs(60);
+const START_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const START_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// Maximum lifetime of a runner, in milliseconds. GitHub limits a job to five days.
-pub(super) const LIFE_MS_MAX: u64 = 6 * 86_400_000;
+pub(super) const RUNNER_LIFETIME_MS_MAX: u64 = 6 * 86_400_000;
 
 /// Placeholder workflow for the run's submission. The job's specification is built directly, not
 /// planned from this text.
@@ -48,23 +48,29 @@ const KEY: &str = "runner";
 
 /// Provisions runners for `label` until `stop` is cancelled. `wake` signals that the forge has
 /// reported a change.
-pub(super) async fn keep(link: &Link, label: &str, wake: &Notify, stop: &CancellationToken) {
-    let (about, mut pause) = (format!("hire {label}"), Pause::default());
-    let period = if matches!(link.api, Api::GitHub(_)) { ASK_GITHUB } else { ASK_OTHERS };
+pub(super) async fn run_provisioner(
+    link: &Link,
+    label: &str,
+    wake: &Notify,
+    stop: &CancellationToken,
+) {
+    let (about, mut pause) = (format!("hire {label}"), Backoff::default());
+    let period =
+        if matches!(link.api, Api::GitHub(_)) { GITHUB_POLL_INTERVAL } else { GITEA_POLL_INTERVAL };
     let rounds = async {
         loop {
             let hired = hire(link, label).await;
             let waiting = hired.as_ref().ok().copied();
-            link.went(&about, hired.map(drop), &mut pause, stop).await;
+            link.record_and_back_off(&about, hired.map(drop), &mut pause, stop).await;
             let Some(waiting) = waiting else { continue };
             let lacks = async {
                 // Query the forge early only once there is capacity for a waiting job, so that a
                 // full farm sends no extra requests.
                 loop {
-                    tokio::time::sleep(LOOK).await;
+                    tokio::time::sleep(CHECK_INTERVAL).await;
                     match waiting {
                         0 => std::future::pending().await,
-                        _ if wanted(link, label, waiting, spare(link, label)) > 0 => break,
+                        _ if runners_needed(link, label, waiting, spare(link, label)) > 0 => break,
                         _ => (),
                     }
                 }
@@ -88,14 +94,14 @@ fn spare(link: &Link, label: &str) -> Counts {
 }
 
 /// The number of runners to provision now.
-fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
+fn runners_needed(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
     let lacking = waiting.saturating_sub(spare.open());
     if lacking == 0 {
         return 0;
     }
     let state = link.farm.replica.view();
-    link.note_health(&state);
-    let OfLabel { rests_until, listens, .. } =
+    link.update_start_backoff(&state);
+    let LabelState { backoff_until: rests_until, has_session: listens, .. } =
         link.labels.lock().get(label).copied().unwrap_or_default();
     if rests_until.is_some_and(|until| Instant::now() < until) {
         return 0;
@@ -105,8 +111,8 @@ fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
         Api::GitHub(_) if !listens => 0,
         // GitHub has already assigned these jobs to the scale set, based on the capacity that was
         // reported to it.
-        Api::GitHub(_) => link.left(&state, 0),
-        Api::Gitea(_) => link.room(&state, label),
+        Api::GitHub(_) => link.remaining_runs(&state, 0),
+        Api::Gitea(_) => link.capacity(&state, label),
     };
     // While runners are failing to start, provision only one at a time.
     let most = if rests_until.is_some() { 1_u32.saturating_sub(spare.open()) } else { u32::MAX };
@@ -128,7 +134,7 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
             gitea.waiting(label, is_first).await?
         }
     };
-    let queued = state.hires_of(&link.name).filter(|(_, hire, job)| {
+    let queued = state.ephemeral_runners_of(&link.name).filter(|(_, hire, job)| {
         hire.label == label && hire.registration.is_empty() && job.is_some_and(|it| it.is_queued())
     });
     for run in queued.skip(waiting as usize).map(|(run, ..)| run).collect::<Vec<_>>() {
@@ -137,15 +143,17 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
             link.cancel(run, "the forge no longer has a job for this runner").await?;
         }
     }
-    let (bridge, wanted) = (state.bridge(&link.name), wanted(link, label, waiting, spare));
-    let Some((mut hired, runner)) = bridge.and_then(|it| Some((it.hired, it.runner.clone()?)))
+    let (bridge, runners_needed) =
+        (state.bridge(&link.name), runners_needed(link, label, waiting, spare));
+    let Some((mut hired, runner)) =
+        bridge.and_then(|it| Some((it.provisioned, it.runner.clone()?)))
     else {
         return Ok(0);
     };
-    if wanted == 0 {
+    if runners_needed == 0 {
         return Ok(waiting);
     }
-    let on_demand = link.labels.lock().get(label).map_or(0, |it| it.on_demand).min(wanted);
+    let on_demand = link.labels.lock().get(label).map_or(0, |it| it.on_demand).min(runners_needed);
     let (hire, run, job) = runner_run(link, label, runner).await?;
     let (hire, run) = (Arc::new(hire), Arc::new(run));
     let has_on_demand = |agent: &steading_core::Agent| {
@@ -155,13 +163,16 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
             && job.labels.iter().all(|label| it.labels.contains(label))
     };
     let instead = if state.agents().any(has_on_demand) { Some(Spot::Never) } else { job.spot };
-    for (count, spot) in [(on_demand, instead), (wanted - on_demand, job.spot)] {
+    for (count, spot) in [(on_demand, instead), (runners_needed - on_demand, job.spot)] {
         if count > 0 {
             let (hire, run) = (Arc::clone(&hire), Arc::clone(&run));
             let job = Arc::new(NewJob { spot, ..job.clone() });
-            match replica.propose(Proposal::Hire { hire, hired, count, run, job }).await {
+            match replica.propose(Proposal::ProvisionRunners { hire, hired, count, run, job }).await
+            {
                 // Another label's controller provisioned runners first. The next round recounts.
-                Err(ProposeError::Rejected(Rejection::HiredMeanwhile)) => return Ok(waiting),
+                Err(ProposeError::Rejected(Rejection::ProvisionedCountStale)) => {
+                    return Ok(waiting);
+                }
                 other => other.context("cannot provision a runner")?,
             };
             hired += u64::from(count);
@@ -176,7 +187,7 @@ async fn runner_run(
     link: &Link,
     label: &str,
     runner: ForgeRunner,
-) -> anyhow::Result<(Hire, NewRun, NewJob)> {
+) -> anyhow::Result<(EphemeralRunner, NewRun, NewJob)> {
     let it = &link.definition;
     let offered = it
         .labels
@@ -189,8 +200,11 @@ async fn runner_run(
         name: name.clone(),
         source: runner.root.to_string(),
         contexts: serde_json::json!({}),
-        timeout_ms: LIFE_MS_MAX,
-        hired: Some(HiredSpec { idle_ms: Some(it.idle_ms), ..link.hired_spec(label).await? }),
+        timeout_ms: RUNNER_LIFETIME_MS_MAX,
+        hired: Some(EphemeralRunnerSpec {
+            idle_ms: Some(it.idle_ms),
+            ..link.hired_spec(label).await?
+        }),
         ..JobSpec::default()
     };
     let submission = Submission {
@@ -204,8 +218,8 @@ async fn runner_run(
     let blobs = [submission.to_bytes(), serde_json::to_vec(&spec)?];
     let put = blocking(move || documents.put_many(blobs.iter().map(Vec::as_slice))).await??;
     let [submission, spec] = put[..] else { anyhow::bail!("the store returned no digest") };
-    let (labels, spot) = wishes(offered);
-    let job = NewJob { labels, spot: Some(spot), ..NewJob::alone(KEY, spec) };
+    let (labels, spot) = agent_requirements(offered);
+    let job = NewJob { labels, spot: Some(spot), ..NewJob::standalone(KEY, spec) };
     let run = link.new_run((name, it.url.clone()), submission, (it.foreign, label))?;
     Ok((link.new_hire(label), run, job))
 }
@@ -213,10 +227,10 @@ async fn runner_run(
 impl Link {
     /// Applies a backoff to each label whose newest runner failed before receiving a job. The
     /// backoff resets when a runner receives a job.
-    pub(super) fn note_health(&self, state: &State) {
+    pub(super) fn update_start_backoff(&self, state: &State) {
         let mut labels = self.labels.lock();
         for (run, hire, job) in
-            state.hires_of(&self.name).filter(|row| row.1.registration.is_empty())
+            state.ephemeral_runners_of(&self.name).filter(|row| row.1.registration.is_empty())
         {
             let failure = job.and_then(Job::outcome).filter(|it| {
                 !hire.begun
@@ -224,13 +238,14 @@ impl Link {
                     && it.class != Some(FailureClass::User)
             });
             let (label, it) = (&hire.label, labels.entry(hire.label.clone()).or_default());
-            if Some(run) <= it.judged || (failure.is_none() && !hire.begun) {
+            if Some(run) <= it.last_checked_run || (failure.is_none() && !hire.begun) {
                 continue;
             }
-            it.judged = Some(run);
-            it.rests_until = failure.map(|_| Instant::now() + it.pause.next(REST_FIRST, REST_MAX));
+            it.last_checked_run = Some(run);
+            it.backoff_until = failure
+                .map(|_| Instant::now() + it.pause.next(START_BACKOFF_MIN, START_BACKOFF_MAX));
             if failure.is_none() {
-                it.pause = Pause::default();
+                it.pause = Backoff::default();
             }
             let agent = job.and_then(|it| state.agent(it.agent?));
             let at = agent
@@ -243,12 +258,12 @@ impl Link {
                     run.counter()
                 )
             });
-            self.tell(&format!("runners {label}"), problem);
+            self.set_problem(&format!("runners {label}"), problem);
         }
     }
 
-    pub(super) fn new_hire(&self, label: &str) -> Hire {
-        Hire {
+    pub(super) fn new_hire(&self, label: &str) -> EphemeralRunner {
+        EphemeralRunner {
             bridge: self.name.clone(),
             label: label.to_owned(),
             spot: self.definition.labels.get(label).is_some_and(|it| it.spot),
@@ -280,13 +295,13 @@ impl Link {
         })
     }
 
-    pub(super) async fn hired_spec(&self, label: &str) -> anyhow::Result<HiredSpec> {
+    pub(super) async fn hired_spec(&self, label: &str) -> anyhow::Result<EphemeralRunnerSpec> {
         let server = match &self.api {
             Api::GitHub(github) => github.server(),
             Api::Gitea(gitea) => gitea.server().await?,
         };
         let (forge, spot) = (self.definition.forge.as_str().to_owned(), self.new_hire(label).spot);
-        Ok(HiredSpec { forge, server, label: label.to_owned(), spot, idle_ms: None })
+        Ok(EphemeralRunnerSpec { forge, server, label: label.to_owned(), spot, idle_ms: None })
     }
 
     /// Cancels a run that is no longer needed. Succeeds if the run has already ended.

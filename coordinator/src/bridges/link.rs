@@ -22,15 +22,15 @@ use super::{Farm, Removal};
 
 /// Initial backoff after a failed request to the forge. It doubles up to `BACKOFF_MAX`. A delay
 /// that the forge requests is honoured up to `RETRY_AFTER_MAX`.
-const PAUSE_FIRST: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-const REST_MAX: Duration = Duration::from_secs(600);
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// Minimum backoff for requests made on behalf of agents.
-const PAUSE_FOR_AGENTS: Duration = Duration::from_secs(1);
+const AGENT_CALL_BACKOFF: Duration = Duration::from_secs(1);
 
 /// How long a failed request made for an agent is listed as a problem of the bridge.
-const TOLD_FOR: Duration = Duration::from_secs(120);
+const AGENT_PROBLEM_TTL: Duration = Duration::from_secs(120);
 
 /// Number of characters of the cluster ID in runner names. The prefix distinguishes farms that
 /// share an organization.
@@ -47,10 +47,10 @@ pub(crate) struct Link {
     /// Runs whose runners have a job according to GitHub. Their agents may not have reported the
     /// job yet.
     pub(super) started: Mutex<BTreeSet<RunId>>,
-    pub(super) labels: Mutex<BTreeMap<String, OfLabel>>,
+    pub(super) labels: Mutex<BTreeMap<String, LabelState>>,
     /// For each kind of request made for agents whose last try failed: the error, and until when it
     /// is returned without contacting the forge.
-    rests: Mutex<BTreeMap<&'static str, (Instant, ForgeError)>>,
+    agent_call_failures: Mutex<BTreeMap<&'static str, (Instant, ForgeError)>>,
 }
 
 #[derive(Debug)]
@@ -62,14 +62,14 @@ pub(super) enum Api {
 
 /// Provisioning state for one label.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct OfLabel {
+pub(super) struct LabelState {
     /// Backoff after runners that failed to start.
-    pub(super) pause: Pause,
-    pub(super) rests_until: Option<Instant>,
+    pub(super) pause: Backoff,
+    pub(super) backoff_until: Option<Instant>,
     /// The newest run that the backoff accounts for.
-    pub(super) judged: Option<RunId>,
+    pub(super) last_checked_run: Option<RunId>,
     /// Whether this leader holds the session of the label's scale set.
-    pub(super) listens: bool,
+    pub(super) has_session: bool,
     /// Number of runners to place on on-demand agents, as replacements for jobs that lost a spot
     /// machine.
     pub(super) on_demand: u32,
@@ -77,9 +77,9 @@ pub(super) struct OfLabel {
 
 /// An exponential backoff that doubles on each failure.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Pause(Duration);
+pub(super) struct Backoff(Duration);
 
-impl Pause {
+impl Backoff {
     pub(super) fn next(&mut self, first: Duration, max: Duration) -> Duration {
         self.0 = (self.0 * 2).clamp(first, max);
         self.0
@@ -99,7 +99,16 @@ impl Link {
             Forge::Forgejo | Forge::Gitea => Api::Gitea(Box::new(Gitea::new(&definition, key))),
         };
         let (problems, started, labels, rests) = Default::default();
-        Ok(Self { farm, name: name.to_owned(), definition, api, problems, started, labels, rests })
+        Ok(Self {
+            farm,
+            name: name.to_owned(),
+            definition,
+            api,
+            problems,
+            started,
+            labels,
+            agent_call_failures: rests,
+        })
     }
 
     /// Checks that the forge accepts the key and grants the permissions that a bridge needs.
@@ -176,14 +185,14 @@ impl Link {
         Ok(state.bridge(&self.name).and_then(|row| self.open(row.sessions.get(label)?)))
     }
 
-    pub(super) async fn note_session(
+    pub(super) async fn store_session(
         &self,
         label: &str,
         session: Option<&impl Serialize>,
     ) -> anyhow::Result<()> {
         let session = session.map(|session| self.seal(session)).transpose()?;
         let (bridge, label) = (self.name.clone(), label.to_owned());
-        self.farm.replica.propose(Proposal::NoteSession { bridge, label, session }).await?;
+        self.farm.replica.propose(Proposal::SetBridgeSession { bridge, label, session }).await?;
         Ok(())
     }
 
@@ -191,9 +200,12 @@ impl Link {
         let mut all: BTreeSet<String> = self.problems.lock().values().cloned().collect();
         // These failures expire by age, because the next request that could clear them may be days
         // away.
-        let rests = self.rests.lock();
+        let rests = self.agent_call_failures.lock();
         all.extend(
-            rests.values().filter(|it| it.0.elapsed() < TOLD_FOR).map(|it| it.1.to_string()),
+            rests
+                .values()
+                .filter(|it| it.0.elapsed() < AGENT_PROBLEM_TTL)
+                .map(|it| it.1.to_string()),
         );
         all.into_iter().collect()
     }
@@ -203,7 +215,7 @@ impl Link {
     }
 
     /// Sets or clears the current problem for the topic `about`. Logs the problem if it is new.
-    pub(super) fn tell(&self, about: &str, problem: Option<String>) {
+    pub(super) fn set_problem(&self, about: &str, problem: Option<String>) {
         let mut problems = self.problems.lock();
         match problem {
             Some(problem) if problems.get(about) != Some(&problem) => {
@@ -222,16 +234,18 @@ impl Link {
         about: &'static str,
         call: impl Future<Output = Result<T, ForgeError>>,
     ) -> Result<T, ForgeError> {
-        if let Some((_, error)) = self.rests.lock().get(about).filter(|it| Instant::now() < it.0) {
+        if let Some((_, error)) =
+            self.agent_call_failures.lock().get(about).filter(|it| Instant::now() < it.0)
+        {
             return Err(error.clone());
         }
         let answer = call.await;
         match &answer {
-            Ok(_) => drop(self.rests.lock().remove(about)),
+            Ok(_) => drop(self.agent_call_failures.lock().remove(about)),
             Err(error) => {
                 tracing::warn!(bridge = self.name, %error, "bridge has a problem");
-                let rest = error.is_passing().then(|| asked_rest(error).max(PAUSE_FOR_AGENTS));
-                self.rests
+                let rest = error.is_transient().then(|| retry_after(error).max(AGENT_CALL_BACKOFF));
+                self.agent_call_failures
                     .lock()
                     .insert(about, (Instant::now() + rest.unwrap_or_default(), error.clone()));
             }
@@ -241,25 +255,25 @@ impl Link {
 
     /// Records `result` as the status of the topic `about`. After a failure, sleeps for the
     /// backoff.
-    pub(super) async fn went(
+    pub(super) async fn record_and_back_off(
         &self,
         about: &str,
         result: anyhow::Result<()>,
-        pause: &mut Pause,
+        pause: &mut Backoff,
         stop: &CancellationToken,
     ) {
-        self.tell(about, result.as_ref().err().map(|error| format!("{error:#}")));
-        let Err(error) = result else { return *pause = Pause::default() };
-        let asked = error.downcast_ref().map_or(Duration::ZERO, asked_rest);
-        let pause = pause.next(PAUSE_FIRST, PAUSE_MAX).max(asked);
+        self.set_problem(about, result.as_ref().err().map(|error| format!("{error:#}")));
+        let Err(error) = result else { return *pause = Backoff::default() };
+        let asked = error.downcast_ref().map_or(Duration::ZERO, retry_after);
+        let pause = pause.next(BACKOFF_MIN, BACKOFF_MAX).max(asked);
         stop.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 }
 
 /// The delay that the forge requested before the next try, capped at `RETRY_AFTER_MAX`.
-pub(super) fn asked_rest(error: &ForgeError) -> Duration {
+pub(super) fn retry_after(error: &ForgeError) -> Duration {
     match error {
-        ForgeError::Refused { rest: Some(rest), .. } => REST_MAX.min(*rest),
+        ForgeError::Refused { retry_after: Some(rest), .. } => RETRY_AFTER_MAX.min(*rest),
         _ => Duration::ZERO,
     }
 }

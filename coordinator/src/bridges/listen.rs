@@ -6,17 +6,17 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use steading_proto::forge::{ForgeError, Method, RequestBuilder, Url, ask, request};
+use steading_proto::forge::{ForgeError, Method, RequestBuilder, Url, request, send_json};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::github::{GitHub, SETS, SessionName, Statistics, address, to_service};
-use super::link::{Link, Pause};
+use super::github::{GitHub, SETS, SessionName, Statistics, address, service_request};
+use super::link::{Backoff, Link};
 use super::room::Counts;
 
 /// Timeout for a long poll. GitHub responds within about 50 seconds.
-const POLL_MAX: Duration = Duration::from_secs(90);
+const POLL_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Minimum duration of an empty poll. Also the interval between checks whether the farm's capacity
 /// has grown beyond the value reported to GitHub.
@@ -61,10 +61,11 @@ pub(super) async fn listen(
     wake: &Notify,
     stop: &CancellationToken,
 ) {
-    let (about, mut pause, mut session) = (format!("listen {label}"), Pause::default(), None);
+    let (about, mut pause, mut session) = (format!("listen {label}"), Backoff::default(), None);
     // Resume the stored session only the first time. A session that has failed is not resumed.
     let mut takes_over = true;
-    let note = |listens| link.labels.lock().entry(label.to_owned()).or_default().listens = listens;
+    let note =
+        |listens| link.labels.lock().entry(label.to_owned()).or_default().has_session = listens;
     note(false);
     while !stop.is_cancelled() {
         let result = match &mut session {
@@ -74,7 +75,7 @@ pub(super) async fn listen(
                 Ok(opened) => {
                     (session, takes_over) = (Some(opened), false);
                     note(true);
-                    link.tell(&about, None);
+                    link.set_problem(&about, None);
                     wake.notify_one();
                     continue;
                 }
@@ -83,7 +84,7 @@ pub(super) async fn listen(
             Some(open) => {
                 let polled = stop.run_until_cancelled(poll(link, github, label, open, wake)).await;
                 match polled.unwrap_or(Ok(())) {
-                    Err(error) if !error.is_passing() => {
+                    Err(error) if !error.is_transient() => {
                         // The token has expired, or GitHub has dropped the session and possibly its
                         // scale set.
                         let was_new = open.is_new;
@@ -98,7 +99,7 @@ pub(super) async fn listen(
             }
         };
         note(session.is_some());
-        link.went(&about, result, &mut pause, stop).await;
+        link.record_and_back_off(&about, result, &mut pause, stop).await;
     }
 }
 
@@ -111,16 +112,16 @@ async fn open(
     if let Some(before) = link.session::<SessionName>(label).await? {
         // Prefer resuming to opening a new session. A leader that crashes before storing a new
         // session locks out its successor for minutes.
-        if takes_over && before.set == github.set(label).await? {
+        if takes_over && before.set == github.scale_set_id(label).await? {
             match refresh(github, label, before.clone()).await {
-                Err(error) if !error.is_passing() => (),
+                Err(error) if !error.is_transient() => (),
                 refreshed => return Ok(refreshed?),
             }
         }
         github.close(&before, false).await?;
         github.forget_set(before.set).await;
     }
-    let set = github.set(label).await?;
+    let set = github.scale_set_id(label).await?;
     let (path, owner) = (format!("{SETS}/{set}/sessions"), link.prefix() + &link.name);
     let opened = github.call(Method::POST, &path, &[], Some(&json!({"ownerName": owner}))).await;
     if opened.as_ref().is_err_and(|error| error.status() == Some(404)) {
@@ -135,7 +136,7 @@ async fn open(
         opened => opened?,
     };
     let name = SessionName { set, id: opened.session_id.clone() };
-    if let Err(error) = link.note_session(label, Some(&name)).await {
+    if let Err(error) = link.store_session(label, Some(&name)).await {
         github.close(&name, false).await?;
         return Err(error).context("cannot record the scale set session");
     }
@@ -161,7 +162,7 @@ async fn refresh(github: &GitHub, label: &str, name: SessionName) -> Result<Sess
 
 impl Session {
     fn of(github: &GitHub, label: &str, name: SessionName, it: Opened) -> Result<Self, ForgeError> {
-        github.hear(label, it.statistics);
+        github.record_statistics(label, it.statistics);
         let (queue, token) = (address(&it.message_queue_url)?, it.message_queue_access_token);
         Ok(Self { name, queue, token, last: 0, is_new: true })
     }
@@ -176,8 +177,8 @@ async fn acquire(
     if !ids.is_empty() {
         let (service, path) =
             (github.keys.service().await?, format!("{SETS}/{}/acquirejobs", session.name.set));
-        let request = to_service(Method::POST, &service.url, &path, &[])?;
-        ask::<Value>(request.bearer_auth(&session.token).json(&ids)).await?;
+        let request = service_request(Method::POST, &service.url, &path, &[])?;
+        send_json::<Value>(request.bearer_auth(&session.token).json(&ids)).await?;
     }
     Ok(())
 }
@@ -193,23 +194,24 @@ async fn poll(
     let capacity = || {
         let state = link.farm.replica.view();
         Counts::of(&state, &link.name, |_, hire| hire.label == label).open()
-            + link.room(&state, label)
+            + link.capacity(&state, label)
     };
-    let (told, began, mut url) = (capacity(), Instant::now(), session.queue.clone());
+    let (reported_capacity, began, mut url) = (capacity(), Instant::now(), session.queue.clone());
     if session.last > 0 {
         url.query_pairs_mut().append_pair("lastMessageId", &session.last.to_string());
     }
-    let asked = to_queue(Method::GET, &url, session)?.header("X-ScaleSetMaxCapacity", told);
+    let asked = queue_request(Method::GET, &url, session)?
+        .header("X-ScaleSetMaxCapacity", reported_capacity);
     let grown = async {
         loop {
             tokio::time::sleep(PERIOD).await;
-            if capacity() > told {
+            if capacity() > reported_capacity {
                 break;
             }
         }
     };
     let message: Option<Message> = tokio::select! {
-        message = ask(asked.timeout(POLL_MAX)) => message?,
+        message = send_json(asked.timeout(POLL_TIMEOUT)) => message?,
         () = grown => return Ok(()),
     };
     let Some(Message { message_id, body, statistics }) = message else {
@@ -225,18 +227,22 @@ async fn poll(
         let (state, mut started) = (link.farm.replica.view(), link.started.lock());
         started
             .extend(events.iter().filter_map(|event| link.run_of(event["runnerName"].as_str()?)));
-        started.retain(|run| state.hire(*run).is_some());
+        started.retain(|run| state.ephemeral_runner(*run).is_some());
     }
-    github.hear(label, statistics);
+    github.record_statistics(label, statistics);
     wake.notify_one();
     let mut url = session.queue.clone();
     url.set_path(&format!("{}/{message_id}", session.queue.path().trim_end_matches('/')));
-    ask::<Value>(to_queue(Method::DELETE, &url, session)?).await?;
+    send_json::<Value>(queue_request(Method::DELETE, &url, session)?).await?;
     (session.last, session.is_new) = (message_id, false);
     Ok(())
 }
 
-fn to_queue(method: Method, url: &Url, session: &Session) -> Result<RequestBuilder, ForgeError> {
+fn queue_request(
+    method: Method,
+    url: &Url,
+    session: &Session,
+) -> Result<RequestBuilder, ForgeError> {
     let request = request(method, url.as_str())?.bearer_auth(&session.token);
     Ok(request.header("accept", "application/json; api-version=6.0-preview"))
 }

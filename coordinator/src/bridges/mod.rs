@@ -40,11 +40,11 @@ pub(crate) use github::check_key;
 use link::Api;
 pub(crate) use link::Link;
 use room::Counts;
-pub(crate) use tasks::Taken;
-pub(crate) use whose::Whose;
+pub(crate) use tasks::TakenTask;
+pub(crate) use whose::JobIdentity;
 
 /// Minimum interval between checks of the state while it keeps changing.
-const LOOK: Duration = Duration::from_millis(50);
+const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Age of a runner package at which to warn. GitHub rejects a runner about 30 days after the next
 /// release, so this leaves a week to update.
@@ -56,10 +56,10 @@ pub(crate) struct Farm {
     pub(crate) replica: Replica,
     pub(crate) documents: Arc<Documents>,
     pub(crate) sessions: Arc<Sessions>,
-    pub(crate) pools: pools::Told,
+    pub(crate) pools: pools::PoolsStatus,
     /// Overdue leases of unresponsive agents. Each is expired only if the forge reports that its
     /// job has ended.
-    pub(crate) silent: Arc<Mutex<BTreeSet<Lease>>>,
+    pub(crate) overdue_leases: Arc<Mutex<BTreeSet<Lease>>>,
 }
 
 /// Runs all bridges of the farm. Clones share the same state.
@@ -79,7 +79,7 @@ pub(crate) enum Removal {
 
 /// The settings that a bridge's controller was started with: definition, `removed` flag and runner
 /// package. The controller is restarted when any of them changes.
-type Shape = (Arc<NewBridge>, bool, Option<steading_model::Digest>);
+type ControllerSettings = (Arc<NewBridge>, bool, Option<steading_model::Digest>);
 
 impl Bridges {
     pub(crate) fn new(farm: Farm) -> Self {
@@ -109,7 +109,7 @@ impl Bridges {
             Ok(link) => link.problems(),
             Err(error) => vec![format!("{error:#}")],
         };
-        if state.is_held() {
+        if state.is_paused() {
             problems
                 .push("the farm is paused after a restore: run `stead cluster resume`".to_owned());
         }
@@ -121,7 +121,10 @@ impl Bridges {
             ));
         }
         let label = |(name, label): (&String, &steading_core::BridgeLabel)| {
-            (name.clone(), v1::bridge::Label { spot: label.spot, needs: label.needs.clone() })
+            (
+                name.clone(),
+                v1::bridge::Label { spot: label.spot, needs: label.agent_labels.clone() },
+            )
         };
         let Counts { queued, idle, busy } = Counts::of(&state, name, |_, _| true);
         v1::BridgeInfo {
@@ -131,7 +134,7 @@ impl Bridges {
                 url: it.url.clone(),
                 project: it.project.name.to_string(),
                 labels: it.labels.iter().map(label).collect(),
-                most: it.most,
+                most: it.max_runners,
                 foreign: it.foreign,
                 group: it.group.clone(),
                 app: it.app.clone(),
@@ -143,7 +146,7 @@ impl Bridges {
                 since_ms: runner.since.as_ms(),
             }),
             removed: bridge.removed,
-            hired: bridge.hired,
+            hired: bridge.provisioned,
             queued,
             idle,
             busy,
@@ -154,7 +157,7 @@ impl Bridges {
     /// Updates the metrics, aggregated over all bridges. A follower reports zeros.
     pub(crate) fn observe(&self) {
         let (state, leads) =
-            (self.farm.replica.view(), self.farm.replica.standing().borrow().leads);
+            (self.farm.replica.view(), self.farm.replica.raft_status().borrow().leads);
         let all = || state.bridges().filter(|_| leads);
         let troubled = all().filter(|(name, it)| !self.info(name, it).problems.is_empty());
         metrics::gauge!("steading_bridges_troubled").set(troubled.count() as f64);
@@ -167,57 +170,58 @@ impl Bridges {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let leadership = Leadership::new(self.farm.replica.clone());
         loop {
-            self.keep_all(leadership.next_term().await.over()).await;
+            self.run_controllers(leadership.next_term().await.ended()).await;
             self.links.lock().clear();
-            self.farm.silent.lock().clear();
+            self.farm.overdue_leases.lock().clear();
         }
     }
 
     /// Runs one controller per bridge until `over` completes. Controllers are stopped gracefully
     /// and never aborted, because a controller may hold a job that the forge has just handed out.
-    async fn keep_all(&self, over: impl Future) {
+    async fn run_controllers(&self, over: impl Future) {
         let mut over = std::pin::pin!(over);
         let mut changes = self.farm.replica.changes();
-        let mut kept: BTreeMap<String, (Shape, CancellationToken)> = BTreeMap::new();
-        let mut keepers: JoinSet<String> = JoinSet::new();
+        let mut running: BTreeMap<String, (ControllerSettings, CancellationToken)> =
+            BTreeMap::new();
+        let mut controllers: JoinSet<String> = JoinSet::new();
         loop {
             let state = self.farm.replica.view();
             self.links.lock().retain(|name, _| state.bridge(name).is_some());
-            for (name, (was, stop)) in &kept {
-                if state.bridge(name).map(shape).as_ref() != Some(was) {
+            for (name, (was, stop)) in &running {
+                if state.bridge(name).map(controller_settings).as_ref() != Some(was) {
                     stop.cancel();
                 }
             }
             // A restored farm stays paused, so that a restore drill does not take over the live
             // farm's session.
-            for (name, bridge) in state.bridges().filter(|_| !state.is_held()) {
-                if !kept.contains_key(name)
+            for (name, bridge) in state.bridges().filter(|_| !state.is_paused()) {
+                if !running.contains_key(name)
                     && let Ok(link) = self.link(name, bridge)
                 {
                     let stop = CancellationToken::new();
-                    kept.insert(name.to_owned(), (shape(bridge), stop.clone()));
-                    keepers.spawn(keep(link, bridge.clone(), stop));
+                    running.insert(name.to_owned(), (controller_settings(bridge), stop.clone()));
+                    controllers.spawn(run_controller(link, bridge.clone(), stop));
                 }
             }
             drop(state);
             tokio::select! {
                 _ = &mut over => break,
-                Some(ended) = keepers.join_next() => match ended {
-                    Ok(name) => drop(kept.remove(&name)),
+                Some(ended) = controllers.join_next() => match ended {
+                    Ok(name) => drop(running.remove(&name)),
                     Err(error) => {
                         tracing::error!(%error, "a bridge failed, restarting all bridges");
                         break;
                     }
                 },
-                Ok(()) = changes.changed() => tokio::time::sleep(LOOK).await,
+                Ok(()) = changes.changed() => tokio::time::sleep(CHECK_INTERVAL).await,
             }
         }
-        kept.values().for_each(|(_, stop)| stop.cancel());
-        while keepers.join_next().await.is_some() {}
+        running.values().for_each(|(_, stop)| stop.cancel());
+        while controllers.join_next().await.is_some() {}
     }
 }
 
-fn shape(bridge: &Bridge) -> Shape {
+fn controller_settings(bridge: &Bridge) -> ControllerSettings {
     (Arc::clone(&bridge.definition), bridge.removed, bridge.runner.as_ref().map(|it| it.root))
 }
 
@@ -230,13 +234,13 @@ fn runner_days(bridge: &Bridge) -> Option<u64> {
 }
 
 /// Serves one bridge until `stop` is cancelled, and returns the bridge's name.
-async fn keep(link: Arc<Link>, bridge: Bridge, stop: CancellationToken) -> String {
+async fn run_controller(link: Arc<Link>, bridge: Bridge, stop: CancellationToken) -> String {
     link.forget_problems();
     let labels = link.definition.labels.keys().filter(|_| !bridge.removed);
     let serve = async |label: &String| match (&link.api, &bridge.runner) {
         (Api::GitHub(_), None) => {
             let name = &link.name;
-            link.tell(
+            link.set_problem(
                 "runner",
                 Some(format!(
                     "no runner package was uploaded: run `stead bridge runner {name} FILE`"
@@ -245,15 +249,15 @@ async fn keep(link: Arc<Link>, bridge: Bridge, stop: CancellationToken) -> Strin
         }
         (Api::GitHub(github), Some(_)) => {
             let wake = tokio::sync::Notify::new();
-            let hire = hire::keep(&link, label, &wake, &stop);
+            let hire = hire::run_provisioner(&link, label, &wake, &stop);
             join(listen::listen(&link, github, label, &wake, &stop), hire).await;
         }
         (Api::Gitea(_), Some(_)) => {
-            hire::keep(&link, label, &tokio::sync::Notify::new(), &stop).await;
+            hire::run_provisioner(&link, label, &tokio::sync::Notify::new(), &stop).await;
         }
         (Api::Gitea(gitea), None) => tasks::take(&link, gitea, label, &stop).await,
     };
     let serving: Vec<_> = labels.map(|label| Box::pin(serve(label))).collect();
-    join(join_all(serving), stop.run_until_cancelled(settle::keep(&link))).await;
+    join(join_all(serving), stop.run_until_cancelled(settle::run_cleanup(&link))).await;
     link.name.clone()
 }

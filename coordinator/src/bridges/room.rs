@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use steading_core::{Agent, BridgeLabel, Hire, NewBridge, State};
-use steading_model::{FOREIGN_PREFIX, Principal, Provisioning, RunId, Spot, Trust};
-use steading_pipeline::job::HIRED_LABEL;
+use steading_core::{Agent, BridgeLabel, EphemeralRunner, NewBridge, State};
+use steading_model::{Principal, Provisioning, RunId, Spot, Trust, UNTRUSTED_LABEL_PREFIX};
+use steading_pipeline::job::EPHEMERAL_RUNNER_LABEL;
 
 use super::link::Link;
 
@@ -20,9 +20,15 @@ pub(crate) struct Counts {
 }
 
 impl Counts {
-    pub(super) fn of(state: &State, bridge: &str, counts: impl Fn(RunId, &Hire) -> bool) -> Self {
+    pub(super) fn of(
+        state: &State,
+        bridge: &str,
+        counts: impl Fn(RunId, &EphemeralRunner) -> bool,
+    ) -> Self {
         let mut all = Self::default();
-        for (_, hire, job) in state.hires_of(bridge).filter(|(run, hire, _)| counts(*run, hire)) {
+        for (_, hire, job) in
+            state.ephemeral_runners_of(bridge).filter(|(run, hire, _)| counts(*run, hire))
+        {
             match job {
                 Some(job) if job.is_queued() => all.queued += 1,
                 Some(job) if job.lease().is_some() && hire.begun => all.busy += 1,
@@ -39,25 +45,29 @@ impl Counts {
 }
 
 /// The agent labels and spot policy that every job with this bridge label requires.
-pub(super) fn wishes(label: &BridgeLabel) -> (Vec<String>, Spot) {
-    let labels = label.needs.iter().cloned().chain([HIRED_LABEL.to_owned()]).collect();
+pub(super) fn agent_requirements(label: &BridgeLabel) -> (Vec<String>, Spot) {
+    let labels =
+        label.agent_labels.iter().cloned().chain([EPHEMERAL_RUNNER_LABEL.to_owned()]).collect();
     (labels, if label.spot { Spot::Prefer } else { Spot::Never })
 }
 
 impl Link {
     /// How many more runs the bridge's limit and the project's queue allow. `excluded` of the
     /// bridge's open runs do not count against the bridge's limit.
-    pub(super) fn left(&self, state: &State, aside: u32) -> u32 {
-        let NewBridge { most, foreign, project, .. } = &*self.definition;
+    pub(super) fn remaining_runs(&self, state: &State, excluded: u32) -> u32 {
+        let NewBridge { max_runners: most, foreign, project, .. } = &*self.definition;
         let trust = if *foreign { Trust::Foreign } else { Trust::Own };
-        let room = state.check_room_for_run(&Principal::bridge());
-        let room = room.and_then(|()| state.check_room_in_queue(&project.name, trust));
-        self.tell("full", room.as_ref().err().map(|why| format!("not accepting jobs: {why}")));
+        let room = state.check_run_quota(&Principal::bridge());
+        let room = room.and_then(|()| state.check_queue_limit(&project.name, trust));
+        self.set_problem(
+            "full",
+            room.as_ref().err().map(|why| format!("not accepting jobs: {why}")),
+        );
         if room.is_err() {
             return 0;
         }
-        let open = Counts::of(state, &self.name, |_, _| true).open() - aside;
-        most.saturating_sub(open).min(state.room_in_queue(&project.name, trust))
+        let open = Counts::of(state, &self.name, |_, _| true).open() - excluded;
+        most.saturating_sub(open).min(state.queue_capacity_left(&project.name, trust))
     }
 
     /// How many more jobs with this label could start soon: the free slots, plus the slots of pods
@@ -65,10 +75,13 @@ impl Link {
     ///
     /// Any matching agent counts as at least one slot, because a farm whose own queue is never
     /// empty would otherwise starve the bridge.
-    pub(super) fn room(&self, state: &State, label: &str) -> u32 {
+    pub(super) fn capacity(&self, state: &State, label: &str) -> u32 {
         let NewBridge { labels, foreign, .. } = &*self.definition;
-        let Some((mut needs, spot)) = labels.get(label).map(wishes) else { return 0 };
-        needs.iter_mut().filter(|_| *foreign).for_each(|need| need.insert_str(0, FOREIGN_PREFIX));
+        let Some((mut needs, spot)) = labels.get(label).map(agent_requirements) else { return 0 };
+        needs
+            .iter_mut()
+            .filter(|_| *foreign)
+            .for_each(|need| need.insert_str(0, UNTRUSTED_LABEL_PREFIX));
         let working = self.farm.sessions.taking_work();
         let fits = |needs: &[String], spot: Spot| -> Vec<&Agent> {
             let all = working.iter().filter_map(|(agent, _)| state.agent(*agent));
@@ -78,7 +91,7 @@ impl Link {
         let agents = fits(&needs, spot);
         let free = agents.iter().map(|agent| state.free_slots(agent)).fold(0, u32::saturating_add);
         let grows = |needs: &[String], spot: Spot| {
-            self.farm.pools.growth(|pool| {
+            self.farm.pools.slots_to_grow(|pool| {
                 let kind = if pool.spot { Provisioning::Spot } else { Provisioning::OnDemand };
                 spot.admits(kind) && needs.iter().all(|need| pool.labels.contains(need))
             })
@@ -86,18 +99,19 @@ impl Link {
         let all = free.saturating_add(grows(&needs, spot)).max(u32::from(!agents.is_empty()));
         let problem = (all == 0).then(|| {
             let kind = if spot == Spot::Never { "on-demand agent" } else { "agent" };
-            let strangers = if *foreign { " started with `--foreign`" } else { "" };
-            let own = labels[label].needs.iter().map(|need| format!(", with label `{need}`"));
+            let untrusted_hint = if *foreign { " started with `--foreign`" } else { "" };
+            let own =
+                labels[label].agent_labels.iter().map(|need| format!(", with label `{need}`"));
             format!(
-                "label `{label}` is not accepting jobs: there is no {kind}{strangers}{}",
+                "label `{label}` is not accepting jobs: there is no {kind}{untrusted_hint}{}",
                 own.collect::<String>()
             )
         });
-        self.tell(&format!("room {label}"), problem);
+        self.set_problem(&format!("room {label}"), problem);
         // A queued job that no agent can run, such as an untrusted job on a farm without agents for
         // it, blocks no other job. Only the project's queue limit applies to such jobs.
-        let (mut queued, mut aside, mut known) = (0, 0, BTreeMap::new());
-        for (_, hire, job) in state.hires_of(&self.name) {
+        let (mut queued, mut excluded, mut known) = (0, 0, BTreeMap::new());
+        for (_, hire, job) in state.ephemeral_runners_of(&self.name) {
             let Some(job) = job.filter(|job| job.is_queued()) else { continue };
             let needs = &job.definition.labels;
             let spot = if hire.spot { Spot::Prefer } else { Spot::Never };
@@ -106,9 +120,9 @@ impl Link {
                 || *known.entry((needs, hire.spot)).or_insert_with(has_agent)
             {
                 true => queued += u32::from(hire.label == label),
-                false => aside += 1,
+                false => excluded += 1,
             }
         }
-        all.saturating_sub(queued).min(self.left(state, aside))
+        all.saturating_sub(queued).min(self.remaining_runs(state, excluded))
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
-use steading_core::{Explainer, Hire, Job, Lease, Proposal, State};
+use steading_core::{EphemeralRunner, Explainer, Job, Lease, Proposal, State};
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{Conclusion, FailureClass, RunId};
 use steading_proto::forge::ForgeError;
@@ -17,10 +17,10 @@ use steading_proto::forge::runner_v1::Runner;
 use tokio::time::Instant;
 
 use super::github::{Rerun, SessionName};
-use super::hire::LIFE_MS_MAX;
-use super::link::{Api, Link, Pause, asked_rest};
-use super::tasks::Taken;
-use super::{LOOK, Removal};
+use super::hire::RUNNER_LIFETIME_MS_MAX;
+use super::link::{Api, Backoff, Link, retry_after};
+use super::tasks::TakenTask;
+use super::{CHECK_INTERVAL, Removal};
 
 /// Maximum interval between passes.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -29,33 +29,33 @@ const PERIOD: Duration = Duration::from_secs(1);
 const CALLS_MAX: usize = 8;
 
 /// Initial backoff between requests about one run. GitHub allows only 5,000 requests an hour.
-const AGAIN_FIRST: Duration = Duration::from_secs(1);
-const AGAIN_MAX: Duration = Duration::from_secs(120);
+const RETRY_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(120);
 
 /// How long the cleanup of a run is retried. The shorter timeout applies while the bridge is being
 /// removed.
-const PATIENCE: Duration = Duration::from_secs(24 * 3_600);
-const PATIENCE_REMOVED: Duration = Duration::from_secs(10);
+const CLEANUP_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+const REMOVED_CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the removal of a label is retried while the forge is unreachable. A label that is still
 /// stored blocks the next bridge from using it.
-const PATIENCE_AWAY: Duration = Duration::from_secs(600);
+const UNREACHABLE_FORGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs cleanup passes forever.
-pub(super) async fn keep(link: &Link) {
-    let mut settler = Settler { link, tries: BTreeMap::new(), refused: BTreeMap::new() };
+pub(super) async fn run_cleanup(link: &Link) {
+    let mut cleaner = Cleaner { link, tries: BTreeMap::new(), refused: BTreeMap::new() };
     let mut changes = link.farm.replica.changes();
     loop {
-        let done = settler.look().await;
-        link.tell("settle", done.as_ref().err().map(|error| format!("{error:#}")));
+        let done = cleaner.run_pass().await;
+        link.set_problem("settle", done.as_ref().err().map(|error| format!("{error:#}")));
         if done.is_ok() {
             let _ = tokio::time::timeout(PERIOD, changes.changed()).await;
         }
-        tokio::time::sleep(if done.is_ok() { LOOK } else { PERIOD }).await;
+        tokio::time::sleep(if done.is_ok() { CHECK_INTERVAL } else { PERIOD }).await;
     }
 }
 
-struct Settler<'a> {
+struct Cleaner<'a> {
     link: &'a Link,
     /// Retry state, keyed by the run and whether it has ended.
     tries: BTreeMap<(RunId, bool), Tries>,
@@ -66,22 +66,22 @@ struct Settler<'a> {
 struct Tries {
     first: Instant,
     next: Instant,
-    pause: Pause,
+    pause: Backoff,
     count: u32,
     /// The error from the last try.
     failure: Option<ForgeError>,
 }
 
 /// An ephemeral runner's run and row, with its job if the state still has the job.
-type Row<'a> = (RunId, &'a Hire, Option<&'a Job>);
+type Row<'a> = (RunId, &'a EphemeralRunner, Option<&'a Job>);
 
-impl Settler<'_> {
-    async fn look(&mut self) -> anyhow::Result<()> {
+impl Cleaner<'_> {
+    async fn run_pass(&mut self) -> anyhow::Result<()> {
         let (link, state) = (self.link, self.link.farm.replica.view());
         let Some(bridge) = state.bridge(&link.name) else { return Ok(()) };
-        link.note_health(&state);
+        link.update_start_backoff(&state);
         let has_ended = |job: Option<&Job>| job.is_none_or(|job| job.outcome().is_some());
-        let mut rows: Vec<Row<'_>> = state.hires_of(&link.name).collect();
+        let mut rows: Vec<Row<'_>> = state.ephemeral_runners_of(&link.name).collect();
         let kept: BTreeSet<_> = rows.iter().map(|(run, _, job)| (*run, has_ended(*job))).collect();
         self.tries.retain(|key, _| kept.contains(key));
         let is_offered =
@@ -99,61 +99,62 @@ impl Settler<'_> {
         let given_up =
             bridge.sessions.keys().filter(|it| !is_offered(it) && !in_use.contains(it.as_str()));
         for label in given_up {
-            self.give_up(label).await?;
+            self.remove_label(label).await?;
         }
-        self.ask_about_silent(&state).await?;
+        self.expire_ended_leases(&state).await?;
 
         let waits = |(_, hire, job): &Row<'_>| {
             !hire.registration.is_empty() && job.is_some_and(Job::is_queued)
         };
         rows.retain(|row| (has_ended(row.2) || waits(row)) && self.is_due(row.0, has_ended(row.2)));
         rows.truncate(JOBS_PER_PROPOSAL_MAX);
-        let calls: Vec<_> = rows.iter().map(|row| self.serve(&state, *row)).collect();
+        let calls: Vec<_> = rows.iter().map(|row| self.sync_run(&state, *row)).collect();
         let mut done: Vec<_> =
             futures_util::stream::iter(calls).buffered(CALLS_MAX).collect().await;
         let mut asked = BTreeMap::new();
-        for (row, done) in rows.iter().zip(&mut done).filter(|(row, _)| is_owed(**row)) {
+        for (row, done) in rows.iter().zip(&mut done).filter(|(row, _)| needs_rerun(**row)) {
             if *done == Ok(true) {
                 *done = self.run_again(&state, row.1, &mut asked).await;
             }
         }
-        let patience = if bridge.removed { PATIENCE_REMOVED } else { PATIENCE };
+        let timeout = if bridge.removed { REMOVED_CLEANUP_TIMEOUT } else { CLEANUP_TIMEOUT };
         let mut runs = Vec::new();
         for ((run, _, job), done) in rows.into_iter().zip(done) {
             let Some(tries) = self.tries.get_mut(&(run, has_ended(job))) else { continue };
-            tries.next = Instant::now() + tries.pause.next(AGAIN_FIRST, AGAIN_MAX.min(patience));
+            tries.next = Instant::now()
+                + tries.pause.next(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX.min(timeout));
             (tries.count, tries.failure) = (tries.count + 1, done.clone().err());
             match (has_ended(job), done == Ok(true)) {
-                (true, is_done) if is_done || tries.first.elapsed() > patience => runs.push(run),
+                (true, is_done) if is_done || tries.first.elapsed() > timeout => runs.push(run),
                 (false, true) => link.cancel(run, "the job ended on the forge").await?,
                 _ => (),
             }
         }
         if !runs.is_empty() {
             self.tries.retain(|(run, _), _| !runs.contains(run));
-            link.farm.replica.propose(Proposal::SettleHires { runs }).await?;
+            link.farm.replica.propose(Proposal::SettleRunners { runs }).await?;
         }
         let failure = self.tries.values().find_map(|tries| tries.failure.as_ref());
-        link.tell("owed", failure.map(ToString::to_string));
+        link.set_problem("owed", failure.map(ToString::to_string));
         Ok(())
     }
 
     fn is_due(&mut self, run: RunId, has_ended: bool) -> bool {
         let now = Instant::now();
         // Delay the first keep-alive, because most jobs get an agent within this time.
-        let next = if has_ended { now } else { now + 2 * AGAIN_FIRST };
-        let first = Tries { first: now, next, pause: Pause::default(), count: 0, failure: None };
+        let next = if has_ended { now } else { now + 2 * RETRY_BACKOFF_MIN };
+        let first = Tries { first: now, next, pause: Backoff::default(), count: 0, failure: None };
         self.tries.entry((run, has_ended)).or_insert(first).next <= now
     }
 
     /// Cleans up after an ended run, or sends a keep-alive for a queued run. Returns true if
     /// nothing of the run remains on the forge.
-    async fn serve(&self, state: &State, (run, hire, job): Row<'_>) -> Result<bool, ForgeError> {
+    async fn sync_run(&self, state: &State, (run, hire, job): Row<'_>) -> Result<bool, ForgeError> {
         if hire.registration.is_empty() {
             let never_began = job.is_some_and(|job| job.attempts == 0);
             return Ok(never_began || self.link.remove(run).await? == Removal::Gone);
         }
-        let Some(taken) = self.link.open::<Taken>(&hire.registration) else { return Ok(true) };
+        let Some(taken) = self.link.open::<TakenTask>(&hire.registration) else { return Ok(true) };
         if let Some(job) = job.filter(|job| job.is_queued()) {
             let is_open = taken.keep_alive().await?;
             if is_open && self.tries.get(&(run, false)).is_some_and(|tries| tries.count == 0) {
@@ -161,7 +162,7 @@ impl Settler<'_> {
                 let wait = Explainer::new(state, &working).explain(job).map(|it| format!(": {it}"));
                 let line =
                     format!("Queued as Steading run {}{}", run.counter(), wait.unwrap_or_default());
-                taken.say(&line, false).await?;
+                taken.append_log(&line, false).await?;
             }
             return Ok(!is_open);
         }
@@ -189,7 +190,7 @@ impl Settler<'_> {
     async fn run_again(
         &self,
         state: &State,
-        hire: &Hire,
+        hire: &EphemeralRunner,
         asked: &mut BTreeMap<u64, Result<bool, ForgeError>>,
     ) -> Result<bool, ForgeError> {
         let (link, Api::GitHub(github), Some(job)) = (self.link, &self.link.api, &hire.job) else {
@@ -198,22 +199,24 @@ impl Settler<'_> {
         if let Some(answer) = asked.get(&job.run) {
             return answer.clone();
         }
-        let is_of_it = |hire: &Hire| hire.job.as_ref().is_some_and(|it| it.run == job.run);
-        let its = || state.hires_of(&link.name).filter(|row| is_of_it(row.1));
+        let is_of_it =
+            |hire: &EphemeralRunner| hire.job.as_ref().is_some_and(|it| it.run == job.run);
+        let its = || state.ephemeral_runners_of(&link.name).filter(|row| is_of_it(row.1));
         // Wait for all of the workflow run's jobs here. GitHub may notice a loss before the lease
         // expires, and until then the job can still have side effects.
         let answer = match its().any(|(.., job)| job.is_some_and(|it| it.outcome().is_none())) {
             true => Ok(Rerun::Later),
             false => {
-                let is_lost =
-                    |name: &str| its().any(|row| is_owed(row) && link.run_of(name) == Some(row.0));
+                let is_lost = |name: &str| {
+                    its().any(|row| needs_rerun(row) && link.run_of(name) == Some(row.0))
+                };
                 let may_repeat = |label: &str| link.new_hire(&label.to_lowercase()).spot;
                 github.rerun(job, is_lost, may_repeat).await
             }
         };
         if answer == Ok(Rerun::Begun) {
             tracing::info!(job.repository, job.run, "re-running jobs that lost their machines");
-            for (_, hire, _) in its().filter(|row| is_owed(*row)) {
+            for (_, hire, _) in its().filter(|row| needs_rerun(*row)) {
                 link.labels.lock().entry(hire.label.clone()).or_default().on_demand += 1;
             }
         }
@@ -221,27 +224,27 @@ impl Settler<'_> {
     }
 
     /// Expires the leases of unresponsive agents if the forge reports that their jobs have ended.
-    async fn ask_about_silent(&self, state: &State) -> anyhow::Result<()> {
+    async fn expire_ended_leases(&self, state: &State) -> anyhow::Result<()> {
         let link = self.link;
         let of = |lease: &Lease| {
             let job = state.leased_job(*lease)?;
-            Some((job, state.hire(job.run)?))
+            Some((job, state.ephemeral_runner(job.run)?))
         };
         let is_others = |lease: &Lease| of(lease).is_some_and(|(_, hire)| hire.bridge != link.name);
         let silent: BTreeSet<Lease>;
         {
-            let mut all = link.farm.silent.lock();
+            let mut all = link.farm.overdue_leases.lock();
             (*all, silent) = all.iter().copied().partition(is_others);
         }
         for (lease, (job, hire)) in silent.iter().filter_map(|lease| Some((*lease, of(lease)?))) {
             let name = link.runner_name(job.run);
-            let goes_on = match (link.open::<Taken>(&hire.registration), &link.api) {
-                _ if state.now().since_ms(job.started) > LIFE_MS_MAX => false,
+            let is_running = match (link.open::<TakenTask>(&hire.registration), &link.api) {
+                _ if state.now().since_ms(job.started) > RUNNER_LIFETIME_MS_MAX => false,
                 (Some(taken), _) => taken.is_open().await?,
                 (None, Api::GitHub(github)) => github.runner(&name).await?.is_some(),
                 (None, Api::Gitea(gitea)) => gitea.has_runner(&name).await?,
             };
-            if !goes_on {
+            if !is_running {
                 link.farm.replica.propose(Proposal::ExpireLeases { leases: vec![lease] }).await?;
             }
         }
@@ -250,7 +253,7 @@ impl Settler<'_> {
 
     /// Deletes the scale set or spare runner of a label that the bridge no longer serves and that
     /// has no runs.
-    async fn give_up(&mut self, label: &str) -> anyhow::Result<()> {
+    async fn remove_label(&mut self, label: &str) -> anyhow::Result<()> {
         let (link, now) = (self.link, Instant::now());
         let (since, next) = self.refused.get(label).copied().unwrap_or((now, now));
         if now < next {
@@ -266,15 +269,20 @@ impl Settler<'_> {
                 None => Ok(()),
             },
         };
-        let is_away = closed.as_ref().is_err_and(ForgeError::is_passing);
+        let is_unreachable = closed.as_ref().is_err_and(ForgeError::is_transient);
         let about = format!("give up {label}");
         match closed {
             Err(error)
-                if since.elapsed() < if is_away { PATIENCE_AWAY } else { PATIENCE_REMOVED } =>
+                if since.elapsed()
+                    < if is_unreachable {
+                        UNREACHABLE_FORGE_TIMEOUT
+                    } else {
+                        REMOVED_CLEANUP_TIMEOUT
+                    } =>
             {
                 self.refused
-                    .insert(label.to_owned(), (since, now + asked_rest(&error).max(PERIOD)));
-                link.tell(&about, Some(error.to_string()));
+                    .insert(label.to_owned(), (since, now + retry_after(&error).max(PERIOD)));
+                link.set_problem(&about, Some(error.to_string()));
                 return Ok(());
             }
             Err(error) => {
@@ -284,14 +292,14 @@ impl Settler<'_> {
             Ok(()) => (),
         }
         self.refused.remove(label);
-        link.tell(&about, None);
-        link.note_session(label, None::<&Runner>).await
+        link.set_problem(&about, None);
+        link.store_session(label, None::<&Runner>).await
     }
 }
 
 /// Whether the farm lost a job that may run twice and that only the forge can restart. Only first
 /// attempts qualify, so a job is re-run at most once.
-fn is_owed((_, hire, job): Row<'_>) -> bool {
+fn needs_rerun((_, hire, job): Row<'_>) -> bool {
     let class = job.and_then(Job::outcome).and_then(|outcome| outcome.class);
     hire.spot
         && hire.begun

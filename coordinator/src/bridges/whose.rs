@@ -1,64 +1,74 @@
 //! Identifies the job that a forge's own runner has received, and determines its trust level.
 
-use steading_core::{ForgeJob, Title};
+use steading_core::{ForgeJob, RunnerTitle};
 use steading_model::Trust;
 use steading_proto::forge::ForgeError;
 use steading_proto::v1;
 
 use super::link::{Api, Link};
-use crate::intake::trust::{Origin, of_forge};
+use crate::intake::trust::{ForgeJobSource, of_forge};
 
 /// The identity of the job that a runner has received.
 #[derive(Debug)]
-pub(crate) enum Whose {
+pub(crate) enum JobIdentity {
     /// Forgejo and Gitea do not reveal which job their own runner has.
     Unknown,
-    Known(ForgeJob, Title),
+    Known(ForgeJob, RunnerTitle),
     /// The job's repository is outside the bridge's scope.
-    Elsewhere,
+    OutOfScope,
 }
 
 impl Link {
     /// Identifies the job from what the runner reported before any step ran. The report only names
     /// the workflow run; its actor and source repository are fetched from GitHub.
-    pub(crate) async fn whose(&self, said: &v1::BeginJobRequest) -> Result<Whose, ForgeError> {
-        let Api::GitHub(github) = &self.api else { return Ok(Whose::Unknown) };
+    pub(crate) async fn identify_job(
+        &self,
+        reported: &v1::BeginJobRequest,
+    ) -> Result<JobIdentity, ForgeError> {
+        let Api::GitHub(github) = &self.api else { return Ok(JobIdentity::Unknown) };
         let is_name = |part: &str| {
             let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
             part.bytes().all(is_plain) && part.bytes().any(|byte| byte != b'.')
         };
-        let named = said.repository.split_once('/').filter(|(a, b)| is_name(a) && is_name(b));
+        let named = reported.repository.split_once('/').filter(|(a, b)| is_name(a) && is_name(b));
         let state = self.farm.replica.view();
         let project = state.project(&self.definition.project.name);
         let Some(project) =
-            project.filter(|_| named.is_some() && github.keys.covers(&said.repository))
+            project.filter(|_| named.is_some() && github.keys.covers(&reported.repository))
         else {
-            return Ok(Whose::Elsewhere);
+            return Ok(JobIdentity::OutOfScope);
         };
-        let key = (said.repository.to_ascii_lowercase(), said.run_id);
+        let key = (reported.repository.to_ascii_lowercase(), reported.run_id);
         let run = match github.runs.get(&key) {
             Some(run) => run,
             None => self.for_agent("whose", github.run(&key.0, key.1)).await?,
         };
         github.runs.insert(key, run.clone(), 1);
-        let short = ["refs/heads/", "refs/tags/"].iter().find_map(|it| said.r#ref.strip_prefix(it));
-        let origin = Origin {
-            repository: &said.repository,
+        let short =
+            ["refs/heads/", "refs/tags/"].iter().find_map(|it| reported.r#ref.strip_prefix(it));
+        let origin = ForgeJobSource {
+            repository: &reported.repository,
             head: run.head_repository.as_ref().map(|it| it.full_name.as_str()),
             actor: run.actor.as_ref().map_or("", |it| &it.login),
             event: &run.event,
-            git_ref: &said.r#ref,
+            git_ref: &reported.r#ref,
             is_confirmed: short.is_some() && short == run.head_branch.as_deref(),
-            bases: [&said.base_ref, &said.default_branch],
+            bases: [&reported.base_ref, &reported.default_branch],
         };
         let (trust, refs) = of_forge(project, &origin, self.definition.foreign);
-        let (repository, workflow) = (said.repository.clone(), run.name.unwrap_or_default());
-        let title = Title {
-            name: format!("{repository}: {workflow} / {}", said.job),
-            link: format!("{}/{repository}/actions/runs/{}", github.server(), said.run_id),
+        let (repository, workflow) = (reported.repository.clone(), run.name.unwrap_or_default());
+        let title = RunnerTitle {
+            name: format!("{repository}: {workflow} / {}", reported.job),
+            link: format!("{}/{repository}/actions/runs/{}", github.server(), reported.run_id),
         };
-        let job = ForgeJob { repository, run: said.run_id, attempt: said.run_attempt, trust, refs };
-        Ok(Whose::Known(job, title))
+        let job = ForgeJob {
+            repository,
+            run: reported.run_id,
+            attempt: reported.run_attempt,
+            trust,
+            refs,
+        };
+        Ok(JobIdentity::Known(job, title))
     }
 
     /// Returns the reason if a job with this trust level must not run on this bridge's agents.

@@ -34,18 +34,18 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use steading_base::{now_ms, since_epoch};
-use steading_cas::{Front, Listed, Origin};
+use steading_cas::{DurableStore, ListedObject, TieredStore};
 use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::v1;
 use tonic::Status;
 
-use place::{ENTRY, READ};
+use place::{ENTRY_SUFFIX, READ_SUFFIX};
 
 use crate::answer::internal;
 pub(crate) use scope::Scope;
 pub(crate) use sweep::run as sweep;
 
-pub(crate) const FOLDER: &str = "caches";
+pub(crate) const CACHES_DIR: &str = "caches";
 
 /// Maximum length of a key or version, in bytes. GitHub's clients allow keys of 512 characters.
 const TEXT_BYTES_MAX: usize = 2_048;
@@ -54,7 +54,7 @@ const TEXT_BYTES_MAX: usize = 2_048;
 const RESTORE_KEYS_MAX: usize = 10;
 
 /// Minimum interval between updates of an entry's last-read marker.
-const READ_EVERY: Duration = Duration::from_secs(24 * 3_600);
+const READ_MARK_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Maximum number of invalid entries that one prefix lookup skips.
 const BROKEN_MAX: usize = 100;
@@ -62,14 +62,14 @@ const BROKEN_MAX: usize = 100;
 /// The `actions/cache` entries of all projects.
 #[derive(Clone, Debug)]
 pub(crate) struct Caches {
-    objects: Origin,
-    front: Front,
-    swept: sweep::Due,
+    objects: DurableStore,
+    front: TieredStore,
+    swept: sweep::SweepTracker,
 }
 
 /// The stored JSON form of a cache entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
+struct StoredEntry {
     key: String,
     version: String,
     branch: String,
@@ -80,18 +80,18 @@ struct Kept {
     bytes: u64,
     /// `None` if a legacy run without a project saved the entry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    saved: Option<Saved>,
+    saved: Option<EntrySource>,
 }
 
 /// The agent and run that saved an entry, and the time of the save.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Saved {
+struct EntrySource {
     agent: String,
     run: u64,
     at_ms: u64,
 }
 
-impl Kept {
+impl StoredEntry {
     fn content(&self) -> &str {
         if self.archive.is_empty() { &self.root } else { &self.archive }
     }
@@ -99,8 +99,8 @@ impl Kept {
 
 impl Caches {
     /// `objects` is the store for the entries, which all coordinators must share.
-    pub(crate) fn new(objects: Origin, front: Front) -> Self {
-        Self { objects, front, swept: sweep::Due::default() }
+    pub(crate) fn new(objects: DurableStore, front: TieredStore) -> Self {
+        Self { objects, front, swept: sweep::SweepTracker::default() }
     }
 
     /// Returns the best entry for the request's key and restore keys, if any entry matches.
@@ -120,7 +120,11 @@ impl Caches {
             |branch: &scope::Branch| if branch.may_remove { gone_digest.as_str() } else { "" };
         for of_one_ref in scope.branches.chunk_by(|one, other| one.git_ref() == other.git_ref()) {
             for branch in of_one_ref {
-                let exact = format!("{}/{}{ENTRY}", branch.shelf(&version), place::of(&key));
+                let exact = format!(
+                    "{}/{}{ENTRY_SUFFIX}",
+                    branch.version_dir(&version),
+                    place::encode(&key)
+                );
                 let exact = self.read(scope, &exact, gone(branch)).await?;
                 if exact.is_some() || taken {
                     return Ok(exact);
@@ -129,9 +133,10 @@ impl Caches {
             // Search the entries of trusted runs first, so that a manual run from a checkout of the
             // same ref cannot shadow them.
             for branch in of_one_ref.iter().rev() {
-                let (shelf, mut folders) = (branch.shelf(&version), HashMap::new());
+                let (version_dir, mut folders) = (branch.version_dir(&version), HashMap::new());
                 for key in std::iter::once(&key).chain(&restore_keys) {
-                    let found = self.newest(scope, &shelf, key, gone(branch), &mut folders).await?;
+                    let found =
+                        self.newest(scope, &version_dir, key, gone(branch), &mut folders).await?;
                     if found.is_some() {
                         return Ok(found);
                     }
@@ -147,10 +152,10 @@ impl Caches {
         check("version", &entry.version)?;
         let branch =
             scope.branches.first().ok_or_else(|| Status::internal("the run has no ref"))?;
-        let shelf = branch.shelf(&entry.version);
-        let saved = |_| Saved { agent: scope.agent.clone(), run: scope.run, at_ms: now_ms() };
-        let path = format!("{shelf}/{}{ENTRY}", place::of(&entry.key));
-        let kept = Kept {
+        let version_dir = branch.version_dir(&entry.version);
+        let saved = |_| EntrySource { agent: scope.agent.clone(), run: scope.run, at_ms: now_ms() };
+        let path = format!("{version_dir}/{}{ENTRY_SUFFIX}", place::encode(&entry.key));
+        let kept = StoredEntry {
             key: entry.key,
             version: entry.version,
             branch: branch.name.clone(),
@@ -160,7 +165,7 @@ impl Caches {
             archive: entry.archive_digest,
             root: entry.root_digest,
         };
-        if !self.is_there(scope.space, &kept).await? {
+        if !self.content_exists(scope.space, &kept).await? {
             let message = format!(
                 "cannot save the cache entry: its content `{}` is not in the store",
                 kept.content()
@@ -170,7 +175,7 @@ impl Caches {
         let bytes = serde_json::to_vec(&kept).map_err(internal)?;
         let created = self.objects.create_object(&parts(&path), bytes.into()).await?;
         if created {
-            self.swept.note(&branch.folder);
+            self.swept.record_save(&branch.folder);
         }
         Ok(created)
     }
@@ -181,21 +186,21 @@ impl Caches {
     async fn newest(
         &self,
         scope: &Scope,
-        shelf: &str,
+        version_dir: &str,
         prefix: &str,
         gone: &str,
-        folders: &mut HashMap<String, Vec<Listed>>,
+        folders: &mut HashMap<String, Vec<ListedObject>>,
     ) -> Result<Option<v1::CacheEntry>, Status> {
-        let path = format!("{shelf}/{}", place::of(prefix));
+        let path = format!("{version_dir}/{}", place::encode(prefix));
         let (folder, name) = path.rsplit_once('/').unwrap_or_default();
         let listed = match folders.entry(folder.to_owned()) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => new.insert(self.objects.list_objects(&parts(folder)).await?),
         };
-        let exact = format!("{name}{ENTRY}");
+        let exact = format!("{name}{ENTRY_SUFFIX}");
         let mut found: Vec<(bool, SystemTime, &str)> = listed
             .iter()
-            .filter(|found| found.name.starts_with(name) && found.name.ends_with(ENTRY))
+            .filter(|found| found.name.starts_with(name) && found.name.ends_with(ENTRY_SUFFIX))
             .map(|found| (found.name == exact, found.written, found.name.as_str()))
             .collect();
         found.sort_unstable();
@@ -216,12 +221,15 @@ impl Caches {
         path: &str,
         gone: &str,
     ) -> Result<Option<v1::CacheEntry>, Status> {
-        let Some(bytes) = self.objects.object(&parts(path)).await? else { return Ok(None) };
-        let kept: Option<Kept> = serde_json::from_slice(&bytes).ok();
-        let is_doubted =
-            |it: &Saved| scope.quarantined.get(&it.agent).is_some_and(|since| *since <= it.at_ms);
-        let kept = match kept.filter(|kept| !kept.saved.as_ref().is_some_and(is_doubted)) {
-            Some(kept) if kept.content() != gone && self.is_there(scope.space, &kept).await? => {
+        let Some(bytes) = self.objects.get_object(&parts(path)).await? else { return Ok(None) };
+        let kept: Option<StoredEntry> = serde_json::from_slice(&bytes).ok();
+        let is_quarantined = |it: &EntrySource| {
+            scope.quarantined.get(&it.agent).is_some_and(|since| *since <= it.at_ms)
+        };
+        let kept = match kept.filter(|kept| !kept.saved.as_ref().is_some_and(is_quarantined)) {
+            Some(kept)
+                if kept.content() != gone && self.content_exists(scope.space, &kept).await? =>
+            {
                 kept
             }
             _ => {
@@ -229,7 +237,7 @@ impl Caches {
                 return Ok(None);
             }
         };
-        self.mark(path).await;
+        self.mark_as_read(path).await;
         Ok(Some(v1::CacheEntry {
             key: kept.key,
             version: kept.version,
@@ -239,20 +247,21 @@ impl Caches {
         }))
     }
 
-    async fn is_there(&self, space: Space, kept: &Kept) -> Result<bool, Status> {
+    async fn content_exists(&self, space: Space, kept: &StoredEntry) -> Result<bool, Status> {
         let Ok(digest) = kept.content().parse::<Digest>() else { return Ok(false) };
-        let missing = self.front.of(space).missing(DigestFunction::Blake3, vec![digest]).await;
+        let missing =
+            self.front.for_space(space).missing(DigestFunction::Blake3, vec![digest]).await;
         Ok(missing.map_err(|error| Status::unavailable(error.to_string()))?.is_empty())
     }
 
     /// Updates the entry's last-read marker, at most once per `READ_MARK_INTERVAL`. If the update
     /// fails, the entry may be evicted early.
-    async fn mark(&self, path: &str) {
-        if !self.swept.is_read(path) {
+    async fn mark_as_read(&self, path: &str) {
+        if !self.swept.should_mark_read(path) {
             return;
         }
         let now = since_epoch().as_secs();
-        let mark = format!("{}{READ}", path.trim_end_matches(ENTRY));
+        let mark = format!("{}{READ_SUFFIX}", path.trim_end_matches(ENTRY_SUFFIX));
         if let Err(error) = self.objects.put_object(&parts(&mark), now.to_string().into()).await {
             tracing::debug!(%error, "cannot update the last-used time of a cache entry");
         }

@@ -9,14 +9,14 @@ const PART_BYTES_MAX: usize = 200;
 const PATH_BYTES_MAX: usize = 600;
 
 /// Suffix of an entry's object.
-pub(super) const ENTRY: &str = ".e";
+pub(super) const ENTRY_SUFFIX: &str = ".e";
 
 /// Suffix of the marker object that records an entry's last read.
-pub(super) const READ: &str = ".r";
+pub(super) const READ_SUFFIX: &str = ".r";
 
 /// Encodes `key` as a path. If one key is a prefix of another, the same holds for their paths.
 /// Beyond [`PATH_BYTES_MAX`], the key is hashed and only an exact match works.
-pub(super) fn of(key: &str) -> String {
+pub(super) fn encode(key: &str) -> String {
     let (mut path, mut part) = (String::new(), 0);
     for byte in key.bytes() {
         if path.len() >= PATH_BYTES_MAX {
@@ -48,34 +48,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_lead_nowhere_else() {
+    fn keys_cannot_escape_their_directory() {
         for (key, want) in [
             ("Linux-npm-1", "Linux-npm-1"),
             ("../../x", "=2E=2E=/=2E=2E=/x"),
             ("//", "=/=/"),
             ("a b.c=d+e~é\0", "a=20b=2Ec=3Dd=2Be=7E=C3=A9=00"),
         ] {
-            assert_eq!(of(key), want);
+            assert_eq!(encode(key), want);
         }
         for letter in ["é", "a", "/", "漢", "."] {
             let (key, shorter) = (letter.repeat(512), letter.repeat(50));
-            let long = of(&key);
+            let long = encode(&key);
             assert!(long.split('/').all(|part| part.len() < 250), "{long}");
-            assert!(long.len() < 650 && long.starts_with(&of(&shorter)), "{long}");
-            assert_ne!(long, of(&format!("{key}x")));
+            assert!(long.len() < 650 && long.starts_with(&encode(&shorter)), "{long}");
+            assert_ne!(long, encode(&format!("{key}x")));
         }
     }
 
     proptest! {
         #[test]
-        fn a_key_begins_like_another_where_its_path_does(
+        fn encoding_preserves_prefixes(
             keys in proptest::collection::vec("[ab/.+=]{0,4}(x{0,230})[ab/]{0,2}", 2..6),
         ) {
             let paths: BTreeMap<String, &String> =
-                keys.iter().map(|key| (of(key) + ENTRY, key)).collect();
+                keys.iter().map(|key| (encode(key) + ENTRY_SUFFIX, key)).collect();
             for prefix in &keys {
                 for (path_of, key) in &paths {
-                    prop_assert_eq!(path_of.starts_with(&of(prefix)), key.starts_with(prefix.as_str()));
+                    prop_assert_eq!(path_of.starts_with(&encode(prefix)), key.starts_with(prefix.as_str()));
                 }
             }
         }

@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 
 use steading_core::{ForgeJob, Tenancy};
 use steading_model::{ProjectId, ProjectName, Space, Trust};
-use steading_pipeline::refs_of;
+use steading_pipeline::cache_refs;
 
-use super::FOLDER;
+use super::CACHES_DIR;
 
 /// The cache entries that a job can access.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -50,7 +50,7 @@ impl Scope {
         tenancy: Option<&Tenancy>,
         github: &serde_json::Value,
     ) -> Self {
-        let refs = refs_of(github);
+        let refs = cache_refs(github);
         let Some(tenancy) = tenancy else {
             // Project names never contain `=`, so the replacement cannot cause a collision.
             let folder = format!("{cluster}.{project}").replace('/', "=");
@@ -105,8 +105,8 @@ impl Branch {
     }
 
     /// Returns the directory that holds this branch's entries for `version`.
-    pub(super) fn shelf(&self, version: &str) -> String {
+    pub(super) fn version_dir(&self, version: &str) -> String {
         let hash = blake3::hash(format!("{}\n{version}", self.name).as_bytes()).to_hex();
-        format!("{FOLDER}/{}/{hash}", self.folder)
+        format!("{CACHES_DIR}/{}/{hash}", self.folder)
     }
 }

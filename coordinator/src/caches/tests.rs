@@ -20,14 +20,17 @@ impl Farm {
         let options = StoreOptions { bytes_max: 1 << 20, durable: false };
         let store = Store::open(&dir.path().join("cas"), options).unwrap();
         let actions = ActionCache::open(&store).unwrap();
-        let objects = Origin::directory(&dir.path().join("objects")).unwrap();
-        let caches = Caches::new(objects, Front::new(store.clone(), actions, None));
+        let objects = DurableStore::directory(&dir.path().join("objects")).unwrap();
+        let caches = Caches::new(objects, TieredStore::new(store.clone(), actions, None));
         Self { caches, store, dir }
     }
 
     async fn save(&self, scope: &Scope, key: &str, content: &str) -> bool {
-        let digest =
-            self.store.of(scope.space).put(DigestFunction::Blake3, content.as_bytes()).unwrap();
+        let digest = self
+            .store
+            .for_space(scope.space)
+            .put(DigestFunction::Blake3, content.as_bytes())
+            .unwrap();
         let entry = v1::CacheEntry {
             key: key.to_owned(),
             version: "v".to_owned(),
@@ -58,7 +61,7 @@ fn on(project: &str, git_ref: &str, base: &str) -> Scope {
 }
 
 #[tokio::test]
-async fn a_branch_finds_its_own_then_what_it_comes_from() {
+async fn lookup_searches_own_branch_before_base_branches() {
     let farm = Farm::start();
     let main = on("a/b", "refs/heads/main", "");
     let request = on("a/b", "refs/pull/7/merge", "next");
@@ -77,7 +80,7 @@ async fn a_branch_finds_its_own_then_what_it_comes_from() {
 }
 
 #[tokio::test]
-async fn the_newest_is_found_of_what_begins_alike() {
+async fn prefix_lookup_returns_newest_match() {
     let farm = Farm::start();
     let main = on("p", "refs/heads/main", "");
     for key in ["deps/a.b-1", "deps/a.b-3", "deps/a.b-1-x", "deps/a.b-2", "deps"] {
@@ -110,7 +113,7 @@ async fn the_longest_key_that_github_allows_is_kept() {
 }
 
 #[tokio::test]
-async fn an_entry_whose_content_is_gone_stands_in_nobodys_way() {
+async fn entry_with_missing_content_is_skipped_and_replaceable() {
     let farm = Farm::start();
     let main = on("p", "refs/heads/main", "");
     assert!(farm.save(&main, "k-1", "older").await);
@@ -128,7 +131,7 @@ async fn an_entry_whose_content_is_gone_stands_in_nobodys_way() {
 }
 
 #[tokio::test]
-async fn what_is_unread_goes_and_what_is_too_much_least_recently_read_first() {
+async fn sweep_evicts_unread_and_least_recently_read_entries() {
     let farm = Farm::start();
     let main = on("p", "refs/heads/main", "");
     for key in ["a", "b/c", "d"] {
@@ -147,7 +150,7 @@ async fn what_is_unread_goes_and_what_is_too_much_least_recently_read_first() {
     let later = now + Duration::from_secs(8 * 24 * 3_600);
     farm.caches.sweep("c1.p", later, 2 * ENTRY_BYTES_MIN, &mut sizes).await.unwrap();
     assert_eq!(farm.find(&main, &["a"]).await, None);
-    assert_eq!(farm.caches.objects.list_objects(&[FOLDER]).await.unwrap(), []);
+    assert_eq!(farm.caches.objects.list_objects(&[CACHES_DIR]).await.unwrap(), []);
 }
 
 #[tokio::test]

@@ -6,29 +6,30 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use steading_core::{Cause, Progress, Project, State};
-use steading_model::{FOREIGN_PREFIX, Forge, duration_text};
+use steading_model::{Forge, UNTRUSTED_LABEL_PREFIX, format_duration_ms};
 use steading_pipeline::job::{ACTIONS_LABEL, IMPORT_LABEL};
 use steading_proto::v1::check_project_response::Finding;
 
-use super::forge::{Found, Status};
+use super::forge::{RepositoryInfo, Status};
 use super::poll::NO_COMMIT;
-use super::{Events, Link};
+use super::{Events, RepositoryLink};
 use crate::intake::trust::trusts;
 
 /// Timeout for all forge requests about one repository.
-const ASK_MAX: Duration = Duration::from_secs(10);
+const FORGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of waiting events at which a backlog is reported.
 const BACKLOG: usize = 20;
 
 /// Triggers that Gitea and Forgejo never send.
-const NOT_OF_GITEA: [&str; 3] = ["release:created", "release:released", "release:prereleased"];
+const GITHUB_ONLY_TRIGGERS: [&str; 3] =
+    ["release:created", "release:released", "release:prereleased"];
 
 #[derive(Default)]
 struct Findings(Vec<Finding>);
 
 impl Findings {
-    fn well(&mut self, text: String) {
+    fn ok(&mut self, text: String) {
         self.0.push(Finding { is_missing: false, text });
     }
 
@@ -49,14 +50,14 @@ impl Events {
             ));
             return all.0;
         }
-        if state.is_held() {
+        if state.is_paused() {
             all.missing(
                 "the farm is paused after a restore: run `stead cluster resume`".to_owned(),
             );
         }
-        let asked = names
-            .iter()
-            .map(|name| tokio::time::timeout(ASK_MAX, self.ask_forge(&state, project, name)));
+        let asked = names.iter().map(|name| {
+            tokio::time::timeout(FORGE_TIMEOUT, self.check_forge(&state, project, name))
+        });
         let asked: Vec<_> = asked.collect();
         for (name, asked) in names.iter().zip(join_all(asked).await) {
             match asked.unwrap_or_else(|_| Err(anyhow::anyhow!("the request timed out"))) {
@@ -65,14 +66,14 @@ impl Events {
             }
             let row = state.repository(name).map(|it| &it.definition);
             if row.and_then(|it| self.secrets(&state, it)).is_some_and(|it| !it.token.is_empty()) {
-                all.well(format!("{name} uses its own token instead of the forge's token"));
+                all.ok(format!("{name} uses its own token instead of the forge's token"));
             }
             self.problems(name)
                 .into_iter()
                 .for_each(|problem| all.missing(format!("{name}: {problem}")));
             workflows(&state, project, name, &mut all);
         }
-        self.agents(&state, project, &names, &mut all);
+        self.check_agents(&state, project, &names, &mut all);
         if self.http_url.is_none() {
             all.missing(
                 "commit statuses have no links because the web UI is not enabled: start the \
@@ -83,14 +84,14 @@ impl Events {
         all.0
     }
 
-    async fn ask_forge(
+    async fn check_forge(
         &self,
         state: &State,
         project: &Project,
         name: &str,
     ) -> anyhow::Result<Findings> {
         let (link, mut all) = (self.link(name)?, Findings::default());
-        let found = self.find(&link, Duration::ZERO).await?;
+        let found = self.repository_info(&link, Duration::ZERO).await?;
         // The only way to test a token's scopes is to try posting a status. The all-zero commit
         // does not exist, so nothing is changed.
         let probe = Status {
@@ -101,21 +102,21 @@ impl Events {
         };
         let is_refused = link
             .api
-            .tell(&found, NO_COMMIT, &probe)
+            .post_status(&found, NO_COMMIT, &probe)
             .await
-            .is_err_and(|it| it.status() == Some(403) && !it.is_passing());
-        if found.shown["archived"] == true {
+            .is_err_and(|it| it.status() == Some(403) && !it.is_transient());
+        if found.json["archived"] == true {
             all.missing(format!("{name} is archived"));
-        } else if is_refused || found.shown["permissions"]["push"] == false {
+        } else if is_refused || found.json["permissions"]["push"] == false {
             all.missing(format!(
                 "cannot report commit statuses for {name}: give the token and its user write \
                  access to the repository"
             ));
         } else {
-            all.well(format!("the token for forge `{}` can access {name}", link.row.forge));
+            all.ok(format!("the token for forge `{}` can access {name}", link.row.forge));
         }
         if !found.name.eq_ignore_ascii_case(name) {
-            all.well(format!(
+            all.ok(format!(
                 "{name} was renamed to {}, and still works under the old name",
                 found.name
             ));
@@ -133,16 +134,16 @@ impl Events {
                 String::from_iter(refs)
             ));
         }
-        if link.api.forge != Forge::GitHub && found.shown["has_actions"] == true {
-            all.well(format!(
+        if link.api.forge != Forge::GitHub && found.json["has_actions"] == true {
+            all.ok(format!(
                 "{name} also has the forge's own Actions enabled; disable them in the \
                  repository's settings to avoid duplicate checks"
             ));
         }
-        let listens = state.workflows(name).flat_map(|it| &it.listens);
-        for it in listens
-            .filter(|it| link.api.forge != Forge::GitHub && NOT_OF_GITEA.contains(&it.as_str()))
-        {
+        let listens = state.workflows(name).flat_map(|it| &it.triggers);
+        for it in listens.filter(|it| {
+            link.api.forge != Forge::GitHub && GITHUB_ONLY_TRIGGERS.contains(&it.as_str())
+        }) {
             all.missing(format!(
                 "{} never sends `{it}` events: use the `published` type for releases",
                 link.api.forge
@@ -156,20 +157,21 @@ impl Events {
                 all.missing(format!("cannot list the {what} of {name}: {error}"));
             }
         }
-        self.hook(state, project, (&link, &found, &refs.unwrap_or_default()), &mut all).await;
+        self.check_webhook(state, project, (&link, &found, &refs.unwrap_or_default()), &mut all)
+            .await;
         Ok(all)
     }
 
-    async fn hook(
+    async fn check_webhook(
         &self,
         state: &State,
         project: &Project,
-        (link, found, refs): (&Link, &Found, &BTreeMap<String, String>),
+        (link, found, refs): (&RepositoryLink, &RepositoryInfo, &BTreeMap<String, String>),
         all: &mut Findings,
     ) {
-        let (name, period) = (&link.name, duration_text(link.row.poll_ms));
-        let Some(url) = self.hook_url(project).filter(|_| link.row.hooked) else {
-            return all.well(format!(
+        let (name, period) = (&link.name, format_duration_ms(link.row.poll_ms));
+        let Some(url) = self.hook_url(project).filter(|_| link.row.has_webhook) else {
+            return all.ok(format!(
                 "{name} is polled every {period}; Steading has not created a webhook for it"
             ));
         };
@@ -178,7 +180,8 @@ impl Events {
             project.name, link.row.forge
         );
         let mut pushes = state.events_of(project.id).rev().map(|(_, it)| &it.definition);
-        let last = pushes.find(|it| it.repository == *name && it.moved.head.starts_with("refs/"));
+        let last =
+            pushes.find(|it| it.repository == *name && it.head_update.head.starts_with("refs/"));
         let now = self.replica.view();
         let is_behind = refs.iter().any(|(head, commit)| now.head(name, head) != commit);
         match link.api.hooks(found, &url).await {
@@ -198,13 +201,11 @@ impl Events {
                      again, check the forge's deliveries to {url}{allowed}"
                 ));
             }
-            Ok(_) => {
-                all.well(format!("{name} sends webhooks to {url} and is polled every {period}"))
-            }
+            Ok(_) => all.ok(format!("{name} sends webhooks to {url} and is polled every {period}")),
         }
     }
 
-    fn agents(&self, state: &State, project: &Project, names: &[&str], all: &mut Findings) {
+    fn check_agents(&self, state: &State, project: &Project, names: &[&str], all: &mut Findings) {
         let connected = self.sessions.connected();
         let waiting = state
             .events_of(project.id)
@@ -230,7 +231,7 @@ impl Events {
             })
         };
         let mut lacks = |text: String| match self.has_pools {
-            true => all.well(format!("{text}, unless a pool starts one")),
+            true => all.ok(format!("{text}, unless a pool starts one")),
             false => all.missing(text),
         };
         if !has(IMPORT_LABEL, "") {
@@ -257,19 +258,19 @@ impl Events {
             });
         }
         for labels in served.into_iter().filter(|it| *it != ACTIONS_LABEL) {
-            let forks = match project.forks_off || has(labels, FOREIGN_PREFIX) {
+            let forks = match project.forks_off || has(labels, UNTRUSTED_LABEL_PREFIX) {
                 true => "",
                 false => {
                     "; pull requests from forks will wait for an agent started with `--foreign`"
                 }
             };
-            all.well(format!("an agent matches `runs-on: {labels}`{forks}"));
+            all.ok(format!("an agent matches `runs-on: {labels}`{forks}"));
         }
     }
 }
 
 fn workflows(state: &State, project: &Project, name: &str, all: &mut Findings) {
-    if state.repository(name).is_some_and(|it| it.listed == 0) {
+    if state.repository(name).is_some_and(|it| it.workflows_event == 0) {
         return all.missing(format!(
             "the default branch of {name} has not been read yet: run `stead events --project \
              {}` to see why, or run `project add` again",
@@ -284,7 +285,7 @@ fn workflows(state: &State, project: &Project, name: &str, all: &mut Findings) {
     }
     for it in state.workflows(name) {
         match it.problem.as_str() {
-            "" => all.well(format!("{} is triggered by {}", it.file, it.listens.join(", "))),
+            "" => all.ok(format!("{} is triggered by {}", it.file, it.triggers.join(", "))),
             problem if problem.starts_with(&it.file) => all.missing(problem.to_owned()),
             problem => all.missing(format!("{}: {problem}", it.file)),
         }

@@ -11,11 +11,11 @@ use steading_base::now_ms;
 use steading_core::{Cause, NewEvent, Schedule};
 
 use super::payload::new_event;
-use super::{Events, FOUND_FOR};
+use super::{Events, REPOSITORY_CACHE_TTL};
 
 /// Minimum interval between two firings of a schedule, in minutes, as on GitHub. A missed firing is
 /// made up for at most `LATE_MINUTES_MAX` late.
-const APART_MINUTES: u64 = 5;
+const INTERVAL_MINUTES_MIN: u64 = 5;
 const LATE_MINUTES_MAX: u64 = 24 * 60;
 
 pub(super) const MINUTE_MS: u64 = 60_000;
@@ -23,7 +23,7 @@ pub(super) const MINUTE_MS: u64 = 60_000;
 impl Events {
     /// Creates an event for each of the repository's schedules that is due. `began_ms` is the start
     /// of this leader's term.
-    pub(super) async fn fire(&self, name: &str, began_ms: u64) -> anyhow::Result<()> {
+    pub(super) async fn fire_schedules(&self, name: &str, began_ms: u64) -> anyhow::Result<()> {
         let (state, now) = (self.replica.view(), now_ms());
         for workflow in state.workflows(name) {
             for (schedule, it) in
@@ -31,10 +31,14 @@ impl Events {
             {
                 let link = self.link(name)?;
                 let event = NewEvent {
-                    git_ref: self.find(&link, FOUND_FOR).await?.default_ref.clone(),
+                    git_ref: self
+                        .repository_info(&link, REPOSITORY_CACHE_TTL)
+                        .await?
+                        .default_ref
+                        .clone(),
                     file: workflow.file.clone(),
                     title: format!("{} {}", it.cron, it.zone).trim_end().to_owned(),
-                    ..new_event(name, Cause::Clock { schedule, last: it.last }, "schedule")
+                    ..new_event(name, Cause::Schedule { schedule, last: it.last }, "schedule")
                 };
                 self.add(&link, event, &json!({"schedule": it.cron}), None).await?;
             }
@@ -48,7 +52,9 @@ impl Events {
 /// # Errors
 ///
 /// A message for the user if either is invalid.
-pub(super) fn read(Schedule { cron, zone, .. }: &Schedule) -> Result<(Cron, TimeZone), String> {
+pub(super) fn parse_schedule(
+    Schedule { cron, zone, .. }: &Schedule,
+) -> Result<(Cron, TimeZone), String> {
     // GitHub reads `5/15` as `5-59/15`.
     let parsed = CronParser::builder().sloppy_ranges(true).build().parse(cron);
     let parsed = parsed.map_err(|error| format!("invalid schedule `{cron}`: {error}"))?;
@@ -59,11 +65,11 @@ pub(super) fn read(Schedule { cron, zone, .. }: &Schedule) -> Result<(Cron, Time
 fn is_due(schedule: &Schedule, began_ms: u64, now_ms: u64) -> bool {
     // A last firing in the future means that a clock was wrong. Use the start of the term instead.
     let last_ms = Some(schedule.last.as_ms()).filter(|last| *last <= now_ms).unwrap_or(began_ms);
-    let apart = if schedule.has_fired { APART_MINUTES } else { 1 };
+    let apart = if schedule.has_fired { INTERVAL_MINUTES_MIN } else { 1 };
     let earliest =
         (last_ms / MINUTE_MS + apart).max((now_ms / MINUTE_MS).saturating_sub(LATE_MINUTES_MAX));
     let next = || {
-        let (cron, zone) = read(schedule).ok()?;
+        let (cron, zone) = parse_schedule(schedule).ok()?;
         let from = (earliest * MINUTE_MS - 1_000).try_into().ok()?;
         let from = jiff::Timestamp::from_millisecond(from).ok()?.to_zoned_datetime(zone);
         u64::try_from(cron.find_next_occurrence(&from, false).ok()?.timestamp().as_millisecond())
@@ -103,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_missed_time_is_made_up_for_within_a_day_and_a_last_time_in_the_future_counts_as_now() {
+    fn missed_firing_is_caught_up_and_future_last_firing_is_ignored() {
         let at = |last| schedule("0 12 1 * *", "", ms(last), true);
         assert!(is_due(&at("2026-12-01T12:00"), 0, ms("2027-01-02T11:59")));
         assert!(!is_due(&at("2026-12-01T12:00"), 0, ms("2027-01-02T12:01")));

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use steading_model::Forge;
-use steading_proto::forge::{ForgeError, Method, RequestBuilder, ask, request, send};
+use steading_proto::forge::{ForgeError, Method, RequestBuilder, request, send, send_json};
 
 /// Maximum number of pages read from a list.
 const PAGES_MAX: usize = 40;
@@ -33,14 +33,14 @@ pub(crate) struct Api {
 
 /// A repository's current details, as reported by its forge.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct RepositoryInfo {
     pub(crate) id: u64,
     /// The repository's full name, as `OWNER/NAME`.
     pub(crate) name: String,
     /// The default branch as a full ref, such as `refs/heads/main`.
     pub(crate) default_ref: String,
     /// The forge's JSON for the repository, which event payloads contain as `repository`.
-    pub(crate) shown: Value,
+    pub(crate) json: Value,
 }
 
 /// A commit status.
@@ -67,65 +67,76 @@ impl Api {
         }
     }
 
-    pub(super) fn git_url(&self, found: &Found) -> String {
+    pub(super) fn git_url(&self, found: &RepositoryInfo) -> String {
         format!("{}/{}.git", self.url, found.name)
     }
 
     /// Returns the login of the token's user, or an empty string if the token is valid but may not
     /// read its user.
     pub(crate) async fn user(&self) -> Result<String, ForgeError> {
-        match ask::<Value>(self.call(Method::GET, "user")?).await {
+        match send_json::<Value>(self.call(Method::GET, "user")?).await {
             Ok(user) => Ok(user["login"].as_str().unwrap_or_default().to_owned()),
-            Err(error) if error.status() == Some(403) && !error.is_passing() => Ok(String::new()),
+            Err(error) if error.status() == Some(403) && !error.is_transient() => Ok(String::new()),
             Err(error) => Err(error),
         }
     }
 
     /// Fetches a repository. `path` is `repos/OWNER/NAME` or `repositories/ID`.
-    pub(crate) async fn repository(&self, path: &str) -> Result<Found, ForgeError> {
-        let mut shown: Value = ask(self.call(Method::GET, path)?).await?;
-        without_tokens(&mut shown);
-        let name = shown["full_name"].as_str().filter(|name| is_name(name)).map(str::to_owned);
+    pub(crate) async fn repository(&self, path: &str) -> Result<RepositoryInfo, ForgeError> {
+        let mut shown: Value = send_json(self.call(Method::GET, path)?).await?;
+        strip_tokens(&mut shown);
+        let name =
+            shown["full_name"].as_str().filter(|name| is_repository_name(name)).map(str::to_owned);
         let (Some(id), Some(name)) = (shown["id"].as_u64(), name) else {
             return Err(ForgeError::Unreadable("the forge's repository response".to_owned()));
         };
         let branch = shown["default_branch"].as_str().filter(|it| !it.is_empty()).unwrap_or("main");
-        Ok(Found { id, name, default_ref: format!("refs/heads/{branch}"), shown })
+        Ok(RepositoryInfo { id, name, default_ref: format!("refs/heads/{branch}"), json: shown })
     }
 
     /// Lists all branches and tags with their commits. Uses Git's `ls-refs` command
     /// (gitprotocol-v2(5)), which takes one request and does not count against API rate limits.
-    pub(super) async fn refs(&self, found: &Found) -> Result<BTreeMap<String, String>, ForgeError> {
+    pub(super) async fn refs(
+        &self,
+        found: &RepositoryInfo,
+    ) -> Result<BTreeMap<String, String>, ForgeError> {
         const LS_REFS: &str = "0014command=ls-refs\n00010009peel\n001bref-prefix refs/heads/\n001aref-prefix refs/tags/\n0000";
         let call = request(Method::POST, &format!("{}/git-upload-pack", self.git_url(found)))?
             .basic_auth("x-access-token", Some(&self.token))
             .header("git-protocol", "version=2")
             .header("content-type", "application/x-git-upload-pack-request");
-        let answer = send(call.body(LS_REFS)).await?.good()?;
-        refs_of(&answer.body)
+        let answer = send(call.body(LS_REFS)).await?.error_for_status()?;
+        parse_refs(&answer.body)
             .ok_or_else(|| ForgeError::Unreadable("the forge's list of refs".to_owned()))
     }
 
     /// Returns the open pull requests, and whether the list is complete.
-    pub(super) async fn pulls(&self, found: &Found) -> Result<(Vec<Value>, bool), ForgeError> {
-        match found.shown["has_pull_requests"] == false
-            || found.shown["empty"] == true
-            || found.shown["mirror"] == true
+    pub(super) async fn pulls(
+        &self,
+        found: &RepositoryInfo,
+    ) -> Result<(Vec<Value>, bool), ForgeError> {
+        match found.json["has_pull_requests"] == false
+            || found.json["empty"] == true
+            || found.json["mirror"] == true
         {
             true => Ok((Vec::new(), true)),
             false => self.list(&format!("repos/{}/pulls?state=open&", found.name)).await,
         }
     }
 
-    pub(super) async fn pull(&self, found: &Found, number: u64) -> Result<Value, ForgeError> {
-        ask(self.call(Method::GET, &format!("repos/{}/pulls/{number}", found.name))?).await
+    pub(super) async fn pull(
+        &self,
+        found: &RepositoryInfo,
+        number: u64,
+    ) -> Result<Value, ForgeError> {
+        send_json(self.call(Method::GET, &format!("repos/{}/pulls/{number}", found.name))?).await
     }
 
     /// The committer date of a commit in Unix milliseconds. `None` if the forge has no such commit,
     /// as for a tag that points to a tree.
     pub(super) async fn committed_ms(
         &self,
-        found: &Found,
+        found: &RepositoryInfo,
         commit: &str,
     ) -> Result<Option<u64>, ForgeError> {
         let (query, date) = match self.forge {
@@ -133,7 +144,7 @@ impl Api {
             Forge::Forgejo | Forge::Gitea => ("?stat=false&files=false", "/commit/committer/date"),
         };
         let path = format!("repos/{}/git/commits/{commit}{query}", found.name);
-        match ask::<Value>(self.call(Method::GET, &path)?).await {
+        match send_json::<Value>(self.call(Method::GET, &path)?).await {
             Ok(shown) => Ok(shown.pointer(date).and_then(super::payload::time_ms)),
             Err(error) if matches!(error.status(), Some(404 | 422)) => Ok(None),
             Err(error) => Err(error),
@@ -141,14 +152,18 @@ impl Api {
     }
 
     /// The newest releases, including drafts.
-    pub(super) async fn releases(&self, found: &Found) -> Result<Vec<Value>, ForgeError> {
+    pub(super) async fn releases(&self, found: &RepositoryInfo) -> Result<Vec<Value>, ForgeError> {
         let path =
             format!("repos/{}/releases?per_page={RELEASES_MAX}&limit={RELEASES_MAX}", found.name);
-        Ok(ask::<Option<_>>(self.call(Method::GET, &path)?).await?.unwrap_or_default())
+        Ok(send_json::<Option<_>>(self.call(Method::GET, &path)?).await?.unwrap_or_default())
     }
 
     /// Lists the repository's webhooks that point to `url`.
-    pub(super) async fn hooks(&self, found: &Found, url: &str) -> Result<Vec<Value>, ForgeError> {
+    pub(super) async fn hooks(
+        &self,
+        found: &RepositoryInfo,
+        url: &str,
+    ) -> Result<Vec<Value>, ForgeError> {
         let (mut hooks, _) = self.list(&format!("repos/{}/hooks?", found.name)).await?;
         hooks.retain(|hook| hook["config"]["url"] == url);
         Ok(hooks)
@@ -159,13 +174,13 @@ impl Api {
     /// `events` also resets the webhook to pushes only.
     pub(super) async fn set_hook(
         &self,
-        found: &Found,
+        found: &RepositoryInfo,
         url: &str,
         secret: &str,
     ) -> Result<(), ForgeError> {
         let hooks = format!("repos/{}/hooks", found.name);
         for id in self.hooks(found, url).await?.iter().filter_map(|hook| hook["id"].as_u64()) {
-            ask::<Value>(self.call(Method::DELETE, &format!("{hooks}/{id}"))?).await?;
+            send_json::<Value>(self.call(Method::DELETE, &format!("{hooks}/{id}"))?).await?;
         }
         let config = json!({"url": url, "content_type": "json", "secret": secret});
         let hook = match self.forge {
@@ -176,17 +191,17 @@ impl Api {
                 json!({"type": "gitea", "active": true, "config": config, "events": ["push", "pull_request", "release", "delete"]})
             }
         };
-        ask::<Value>(self.call(Method::POST, &hooks)?.json(&hook)).await.map(drop)
+        send_json::<Value>(self.call(Method::POST, &hooks)?.json(&hook)).await.map(drop)
     }
 
-    pub(super) async fn tell(
+    pub(super) async fn post_status(
         &self,
-        found: &Found,
+        found: &RepositoryInfo,
         commit: &str,
         status: &Status,
     ) -> Result<(), ForgeError> {
         let call = self.call(Method::POST, &format!("repos/{}/statuses/{commit}", found.name))?;
-        send(call.json(status)).await?.good().map(drop)
+        send(call.json(status)).await?.error_for_status().map(drop)
     }
 
     /// Reads pages until one is empty, because the server may use a smaller page size than
@@ -196,11 +211,11 @@ impl Api {
         for page in 1..=PAGES_MAX {
             let call =
                 self.call(Method::GET, &format!("{path}per_page=100&limit=50&page={page}"))?;
-            let mut items: Vec<Value> = ask::<Option<_>>(call).await?.unwrap_or_default();
+            let mut items: Vec<Value> = send_json::<Option<_>>(call).await?.unwrap_or_default();
             if items.is_empty() {
                 return Ok((all, true));
             }
-            items.iter_mut().for_each(without_tokens);
+            items.iter_mut().for_each(strip_tokens);
             all.append(&mut items);
         }
         Ok((all, false))
@@ -212,7 +227,7 @@ impl Api {
 }
 
 /// Whether `name` has the form `OWNER/NAME` and is safe to use in a URL path.
-pub(crate) fn is_name(name: &str) -> bool {
+pub(crate) fn is_repository_name(name: &str) -> bool {
     let is_part = |part: &str| {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
         (1..100).contains(&part.len())
@@ -224,16 +239,16 @@ pub(crate) fn is_name(name: &str) -> bool {
 
 /// Removes the clone token that GitHub includes with a private repository, because jobs can read
 /// this JSON.
-fn without_tokens(value: &mut Value) {
+fn strip_tokens(value: &mut Value) {
     if let Value::Object(members) = value {
         members.shift_remove("temp_clone_token");
-        members.values_mut().for_each(without_tokens);
+        members.values_mut().for_each(strip_tokens);
     }
 }
 
 /// Parses an `ls-refs` response. Returns `None` if the response is truncated, because missing refs
 /// would be treated as deleted.
-fn refs_of(mut packets: &[u8]) -> Option<BTreeMap<String, String>> {
+fn parse_refs(mut packets: &[u8]) -> Option<BTreeMap<String, String>> {
     let mut refs = BTreeMap::new();
     loop {
         let len = usize::from_str_radix(std::str::from_utf8(packets.get(..4)?).ok()?, 16).ok()?;

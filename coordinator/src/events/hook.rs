@@ -7,22 +7,22 @@ use std::time::Duration;
 
 use serde_json::Value;
 use steading_base::now_ms;
-use steading_core::{Cause, Move, NewEvent, Rejection, Request};
+use steading_core::{Cause, HeadUpdate, NewEvent, Rejection, Request};
 use steading_model::{Digest, Forge, Principal};
 use tokio::time::Instant;
 
-use super::payload::{News, Of};
+use super::payload::{PayloadContext, PayloadOutcome};
 use super::poll::NO_COMMIT;
-use super::{Events, FOUND_FOR, Link};
+use super::{Events, REPOSITORY_CACHE_TTL, RepositoryLink};
 use crate::replica::ProposeError;
 
 /// Timeout for confirming a push with the forge. Gitea waits only five seconds for a webhook's
 /// response.
-const CONFIRM_MAX: Duration = Duration::from_secs(3);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long every webhook for a head is confirmed with the forge after one arrived out of order.
-const DOUBTED_FOR: Duration = Duration::from_secs(3_600);
-const DOUBTED_MAX: usize = 1_000;
+const OUT_OF_ORDER_TTL: Duration = Duration::from_secs(3_600);
+const OUT_OF_ORDER_HEADS_MAX: usize = 1_000;
 
 impl Events {
     /// Handles a webhook and returns a description of the outcome. `id` is the forge's ID of the
@@ -44,22 +44,22 @@ impl Events {
             link.row.id == id,
             "the project is now connected to a different repository"
         );
-        let of = Of {
+        let of = PayloadContext {
             state: &state,
             repository: name,
             id,
             forge: link.api.forge,
-            cause: Cause::Hook,
+            cause: Cause::Webhook,
             now_ms: now_ms(),
         };
-        let event = match of.read(kind, &mut payload) {
+        let event = match of.parse(kind, &mut payload) {
             Err(why) => return Ok(why),
-            Ok(News::Unwanted { moved, why }) => {
-                self.note(name, &[moved]).await?;
+            Ok(PayloadOutcome::Unwanted { moved, why }) => {
+                self.record_heads(name, &[moved]).await?;
                 return Ok(why);
             }
-            Ok(News::Gone(moved)) => {
-                self.note(name, &[moved]).await?;
+            Ok(PayloadOutcome::Gone(moved)) => {
+                self.record_heads(name, &[moved]).await?;
                 if kind == "delete" {
                     // Gitea 1.25.5 retargets the pull requests that had this branch as their base,
                     // and sends no webhook for that.
@@ -69,10 +69,10 @@ impl Events {
                     "accepted: a deleted ref or closed pull request starts no runs".to_owned()
                 );
             }
-            Ok(News::Event(event)) => *event,
+            Ok(PayloadOutcome::Event(event)) => *event,
         };
-        let known = state.head(name, &event.moved.head);
-        let Move { head, before, after, .. } = &event.moved;
+        let known = state.head(name, &event.head_update.head);
+        let HeadUpdate { head, before, after, .. } = &event.head_update;
         // Only GitHub's push webhooks carry the time of the push. In Gitea 1.25.5,
         // `repository.updated_at` is the time of the previous push. Also, only GitHub's pull
         // request webhooks name the previous head.
@@ -81,14 +81,17 @@ impl Events {
             "" => is_github,
             known => known == before && payload["before"].is_string(),
         };
-        let is_doubted =
-            self.doubts(name, head, known == after && known != before && kind == "push");
+        let is_out_of_order = self.may_be_out_of_order(
+            name,
+            head,
+            known == after && known != before && kind == "push",
+        );
         if head.starts_with("refs/")
             && !after.is_empty()
             && known != after
-            && (!follows || is_doubted)
+            && (!follows || is_out_of_order)
         {
-            if !self.is_there(&link, &event).await {
+            if !self.confirm_head(&link, &event).await {
                 return Ok(self.leave_to_poll(
                     name,
                     "the forge did not confirm that the ref points to this commit",
@@ -100,7 +103,7 @@ impl Events {
                 payload["before"] = known.into();
             }
         }
-        let is_noted = state.repository(name).is_some_and(|it| it.is_known);
+        let is_noted = state.repository(name).is_some_and(|it| it.heads_scanned);
         if kind == "push" && is_noted && known.is_empty() && !before.is_empty() {
             // The webhook that created the branch was lost, so treat this push as the creation.
             payload["before"] = NO_COMMIT.into();
@@ -116,7 +119,7 @@ impl Events {
         match self.add(&link, event, &payload, Some(request)).await {
             Ok(Some((number, false))) => Ok(format!("event {number}")),
             Ok(Some((number, true))) => Ok(format!("event {number} (already received)")),
-            Ok(None) => Ok(Rejection::NoNews.to_string()),
+            Ok(None) => Ok(Rejection::AlreadyRecorded.to_string()),
             // Respond with success anyway, because forges disable webhooks that keep failing.
             Err(error) if matches!(error.downcast_ref(), Some(ProposeError::Rejected(_))) => {
                 Ok(self.leave_to_poll(name, &error.to_string()))
@@ -127,9 +130,13 @@ impl Events {
 
     /// Checks with the forge that the head currently points to the event's commit. A push that does
     /// not follow from the known head could be a replay of an old webhook.
-    async fn is_there(&self, link: &Link, NewEvent { moved, pull, .. }: &NewEvent) -> bool {
+    async fn confirm_head(
+        &self,
+        link: &RepositoryLink,
+        NewEvent { head_update: moved, pull, .. }: &NewEvent,
+    ) -> bool {
         let commit = async {
-            let found = self.find(link, FOUND_FOR).await?;
+            let found = self.repository_info(link, REPOSITORY_CACHE_TTL).await?;
             anyhow::Ok(match pull {
                 0 => link.api.refs(&found).await?.remove(&moved.head),
                 pull => {
@@ -138,7 +145,7 @@ impl Events {
                 }
             })
         };
-        tokio::time::timeout(CONFIRM_MAX, commit)
+        tokio::time::timeout(CONFIRM_TIMEOUT, commit)
             .await
             .is_ok_and(|it| it.is_ok_and(|it| it.as_ref() == Some(&moved.after)))
     }
@@ -146,10 +153,11 @@ impl Events {
     /// Whether a webhook older than the known head may still be in flight. `now` is true if the
     /// current webhook shows reordering: it reports the known commit, coming from an unknown
     /// commit.
-    fn doubts(&self, repository: &str, head: &str, now: bool) -> bool {
-        let (mut all, key) = (self.memory.doubted.lock(), (repository.to_owned(), head.to_owned()));
-        all.retain(|_, since| since.elapsed() < DOUBTED_FOR);
-        if now && all.len() < DOUBTED_MAX {
+    fn may_be_out_of_order(&self, repository: &str, head: &str, now: bool) -> bool {
+        let (mut all, key) =
+            (self.memory.out_of_order.lock(), (repository.to_owned(), head.to_owned()));
+        all.retain(|_, since| since.elapsed() < OUT_OF_ORDER_TTL);
+        if now && all.len() < OUT_OF_ORDER_HEADS_MAX {
             all.insert(key.clone(), Instant::now());
         }
         all.contains_key(&key)
@@ -157,7 +165,7 @@ impl Events {
 
     fn leave_to_poll(&self, repository: &str, why: &str) -> String {
         let now = Instant::now();
-        let soon = now + FOUND_FOR;
+        let soon = now + REPOSITORY_CACHE_TTL;
         // Schedule another poll even if one is in progress, because that poll may already have
         // listed the refs.
         self.memory

@@ -29,13 +29,13 @@ use steading_model::limits::{PRIORITY_MAX, WORKFLOWS_MAX};
 use steading_model::{
     Conclusion, DigestFunction, FailureClass, Principal, ProjectId, RunId, Trust,
 };
-use steading_pipeline::import::{Changed, ImportSpec, NO_MERGE, OUTPUT, TOKEN};
+use steading_pipeline::import::{DiffBase, ImportSpec, NO_MERGE, OUTPUT, TOKEN};
 use steading_pipeline::job::{DIALECT, IMPORT_LABEL, JobSpec};
 use steading_proto::forge::ForgeError;
 
-use super::forge::Found;
-use super::payload::{is_commit, is_none, tells_of_move, text};
-use super::{Events, FOUND_FOR, Link, event_of};
+use super::forge::RepositoryInfo;
+use super::payload::{is_commit, is_null_commit, reports_base_change, text};
+use super::{Events, REPOSITORY_CACHE_TTL, RepositoryLink, event_of};
 use crate::intake::documents::unless_gone;
 use crate::intake::submission::Submission;
 
@@ -64,7 +64,7 @@ pub(super) fn is_ready(state: &State, event: &Event) -> bool {
     match event.progress {
         Progress::Waits => true,
         Progress::Imports { run } => state.run(run).is_none_or(|it| {
-            let pause_ms = if is_passing(state, event, run) {
+            let pause_ms = if is_retryable_failure(state, event, run) {
                 1_000 * u64::from(event.imports).pow(2)
             } else {
                 0
@@ -76,7 +76,7 @@ pub(super) fn is_ready(state: &State, event: &Event) -> bool {
 }
 
 /// Whether the source fetch failed in a way that another attempt could fix, and attempts remain.
-fn is_passing(state: &State, event: &Event, run: RunId) -> bool {
+fn is_retryable_failure(state: &State, event: &Event, run: RunId) -> bool {
     let outcome = state.jobs_of(run).next().and_then(|job| job.outcome());
     let failed = outcome.filter(|it| it.conclusion == Conclusion::Failure);
     event.imports < IMPORTS_MAX && failed.is_some_and(|it| it.class != Some(FailureClass::User))
@@ -98,7 +98,7 @@ impl Events {
                 Ok(payload) => payload,
                 Err(lost) => return Ok(Some(failure(lost))),
             };
-            is_moved = self.is_moved(&state, of, &payload).await?;
+            is_moved = self.base_has_changed(&state, of, &payload).await?;
             self.step(&state, (key, after), event, (payload, is_moved)).await
         };
         let mut end = match stepped.await {
@@ -115,7 +115,7 @@ impl Events {
             }
         };
         if is_moved && !end.failure.is_empty() {
-            take_back(&state, of, &mut end);
+            fail_stale_statuses(&state, of, &mut end);
         }
         self.replica.propose(Proposal::EndEvent { event: key, after, end: Arc::new(end) }).await?;
         Ok(())
@@ -141,7 +141,7 @@ impl Events {
         project: ProjectId,
         event: &Event,
     ) -> anyhow::Result<Option<String>> {
-        let base = &event.definition.moved.base;
+        let base = &event.definition.head_update.base;
         if !base.is_empty() {
             return Ok(Some(base.clone()));
         }
@@ -151,19 +151,19 @@ impl Events {
     /// Whether a pull request's base differs from the base that its commit was last tested with.
     /// This also detects a change whose own event failed or was lost. An unknown base counts as
     /// different.
-    async fn is_moved(
+    async fn base_has_changed(
         &self,
         state: &State,
         of: (EventKey, &NewEvent),
         payload: &Value,
     ) -> anyhow::Result<bool> {
         let (project, number) = of.0;
-        let is_told = tells_of_move(payload);
-        if is_told || payload["pull_request"]["state"] != "open" {
-            return Ok(is_told);
+        let is_reported = reports_base_change(payload);
+        if is_reported || payload["pull_request"]["state"] != "open" {
+            return Ok(is_reported);
         }
-        let earlier = || alike(state, of).filter(|it| it.0 < number).map(|it| it.1);
-        let tested = earlier().filter(|it| runs_of(state, it).next().is_some()).last();
+        let earlier = || events_of_same_commit(state, of).filter(|it| it.0 < number).map(|it| it.1);
+        let tested = earlier().filter(|it| workflow_files_run(state, it).next().is_some()).last();
         let Some(tested) = tested.or_else(|| earlier().next()) else { return Ok(false) };
         Ok(self.base_of(project, tested).await?.as_deref() != Some(text(payload, BASE)))
     }
@@ -178,11 +178,11 @@ impl Events {
     ) -> anyhow::Result<Option<EventEnd>> {
         let link = self.link(&event.definition.repository)?;
         let job = after
-            .filter(|run| !is_passing(state, event, *run))
+            .filter(|run| !is_retryable_failure(state, event, *run))
             .and_then(|run| state.jobs_of(run).next());
         let mut outcome = job.and_then(|job| job.outcome());
         let has_failed = outcome.is_some_and(|it| it.message.starts_with(NO_MERGE));
-        let is_stale = outcome.is_none() && state.is_overtaken(&event.definition);
+        let is_stale = outcome.is_none() && state.is_event_superseded(&event.definition);
         if is_merge(&event.definition) && (has_failed || is_stale) {
             if let Some(end) = self.why_no_merge(&link, event, &payload).await? {
                 return Ok(Some(end));
@@ -212,15 +212,16 @@ impl Events {
     /// may still create one; the query itself starts that computation.
     async fn why_no_merge(
         &self,
-        link: &Link,
+        link: &RepositoryLink,
         row: &Event,
         payload: &Value,
     ) -> anyhow::Result<Option<EventEnd>> {
-        let (found, event) = (self.find(link, FOUND_FOR).await?, &row.definition);
+        let (found, event) =
+            (self.repository_info(link, REPOSITORY_CACHE_TTL).await?, &row.definition);
         let pull = link.api.pull(&found, event.pull).await?;
         // If a pending status was already posted, fail the event. Any other ending would turn that
         // status green.
-        let note = |why: &str| match row.is_told {
+        let note = |why: &str| match row.has_status {
             true => failure(why.to_owned()),
             false => EventEnd { notes: vec![why.to_owned()], ..EventEnd::default() },
         };
@@ -239,14 +240,14 @@ impl Events {
 
     async fn import(
         &self,
-        link: &Link,
+        link: &RepositoryLink,
         (key, after): (EventKey, Option<RunId>),
         event: &NewEvent,
         (payload, is_moved): (&Value, bool),
     ) -> anyhow::Result<Option<EventEnd>> {
         // Bypass the cache, because someone else may have taken the old name of a renamed
         // repository.
-        let found = self.find(link, Duration::ZERO).await?;
+        let found = self.repository_info(link, Duration::ZERO).await?;
         if after.is_some() {
             // While the forge's Git server is down or rejects the token, the event waits without
             // using up a fetch attempt.
@@ -254,15 +255,15 @@ impl Events {
         }
         let mut wanted = wanted(event, payload, &found);
         let has_failed_before = |(_, it): (u64, &Event)| {
-            let NewEvent { repository, moved, .. } = &*it.definition;
+            let NewEvent { repository, head_update: moved, .. } = &*it.definition;
             (repository, &moved.head, &moved.after)
-                == (&event.repository, &event.moved.head, &event.moved.before)
+                == (&event.repository, &event.head_update.head, &event.head_update.before)
                 && it.progress == Progress::Failed
         };
         if event.kind == "push" && self.replica.view().events_of(key.0).any(has_failed_before) {
             // The previous push's changes were never tested, so path filters must not skip any
             // workflow.
-            wanted.changed = Changed::Unknown;
+            wanted.changed = DiffBase::Unknown;
         }
         if is_moved && is_merge(event) {
             text(payload, "/pull_request/base/sha").clone_into(&mut wanted.moved_onto);
@@ -279,10 +280,13 @@ impl Events {
                 .events_of(key.0)
                 .filter(|it| it.0 > key.1 && it.1.is_open())
                 .map(|it| &it.1.definition);
-            let next = later
-                .find(|it| (&it.repository, &it.moved.head) == (&event.repository, &event.git_ref));
-            wanted.wanted =
-                next.map(|it| it.moved.before.clone()).filter(|it| is_commit(it)).unwrap_or(commit);
+            let next = later.find(|it| {
+                (&it.repository, &it.head_update.head) == (&event.repository, &event.git_ref)
+            });
+            wanted.wanted = next
+                .map(|it| it.head_update.before.clone())
+                .filter(|it| is_commit(it))
+                .unwrap_or(commit);
         }
         let nothing = steading_cas::hash::digest_of(DigestFunction::Blake3, b"").to_string();
         let spec = JobSpec {
@@ -332,7 +336,7 @@ impl Events {
             // reaches agents that run untrusted jobs.
             tenancy: Some(Tenancy::new(key.0, Trust::Own, false, KEY)),
         };
-        let job = NewJob { labels: vec![IMPORT_LABEL.to_owned()], ..NewJob::alone(KEY, spec) };
+        let job = NewJob { labels: vec![IMPORT_LABEL.to_owned()], ..NewJob::standalone(KEY, spec) };
         let proposal =
             Proposal::ImportEvent { event: key, after, run: Arc::new(run), job: Arc::new(job) };
         self.replica
@@ -353,7 +357,7 @@ fn is_merge(event: &NewEvent) -> bool {
 }
 
 /// All events of the same pull request and commit, with their numbers.
-fn alike<'a>(
+fn events_of_same_commit<'a>(
     state: &'a State,
     (key, event): (EventKey, &'a NewEvent),
 ) -> impl Iterator<Item = (u64, &'a Event)> {
@@ -362,7 +366,7 @@ fn alike<'a>(
 }
 
 /// The workflow files of the runs that the event started.
-fn runs_of<'a>(state: &'a State, event: &'a Event) -> impl Iterator<Item = &'a String> {
+fn workflow_files_run<'a>(state: &'a State, event: &'a Event) -> impl Iterator<Item = &'a String> {
     let runs = event.runs.iter().filter_map(|run| Some(&state.run(*run)?.definition));
     runs.filter(|run| event_of(run).is_some_and(|(_, is_import)| !is_import)).map(|run| &run.file)
 }
@@ -372,14 +376,16 @@ fn runs_of<'a>(state: &'a State, event: &'a Event) -> impl Iterator<Item = &'a S
 ///
 /// The earlier runs may have been deleted, so this also covers the default branch's pull request
 /// workflows.
-fn take_back(state: &State, of: (EventKey, &NewEvent), end: &mut EventEnd) {
-    let mut later = alike(state, of).filter(|it| it.0 > of.0.1);
-    if later.any(|it| runs_of(state, it.1).next().is_some()) {
+fn fail_stale_statuses(state: &State, of: (EventKey, &NewEvent), end: &mut EventEnd) {
+    let mut later = events_of_same_commit(state, of).filter(|it| it.0 > of.0.1);
+    if later.any(|it| workflow_files_run(state, it.1).next().is_some()) {
         return;
     }
-    let mut files = BTreeSet::from_iter(alike(state, of).flat_map(|it| runs_of(state, it.1)));
+    let mut files = BTreeSet::from_iter(
+        events_of_same_commit(state, of).flat_map(|it| workflow_files_run(state, it.1)),
+    );
     let again = ["pull_request", "pull_request:synchronize", "pull_request:reopened"];
-    for Workflow { file, listens, .. } in state.workflows(&of.1.repository) {
+    for Workflow { file, triggers: listens, .. } in state.workflows(&of.1.repository) {
         if listens.iter().any(|it| again.contains(&it.as_str())) {
             files.insert(file);
         } else if listens.iter().any(|it| it.starts_with("pull_request:")) {
@@ -389,7 +395,7 @@ fn take_back(state: &State, of: (EventKey, &NewEvent), end: &mut EventEnd) {
     }
     files.retain(|file| end.checks.iter().all(|it| it.0 != **file));
     let text = "Not tested against the new base branch".to_owned();
-    let about = About::Words { conclusion: Some(Conclusion::Failure), text };
+    let about = About::Text { conclusion: Some(Conclusion::Failure), text };
     end.checks.extend(files.into_iter().map(|file| (file.clone(), about.clone())));
     end.checks.truncate(WORKFLOWS_MAX);
 }
@@ -407,10 +413,10 @@ fn first_pushed(payload: &Value) -> Option<String> {
 
 /// Describes what to fetch and how to find the changed files. A pull request is tested as its forge
 /// would: the merge commit on GitHub, and the head commit elsewhere.
-fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
+fn wanted(event: &NewEvent, payload: &Value, found: &RepositoryInfo) -> ImportSpec {
     let NewEvent { git_ref, commit, .. } = event;
     let is_merge = is_merge(event);
-    let before = Some(text(payload, "/before")).filter(|it| is_commit(it) && !is_none(it));
+    let before = Some(text(payload, "/before")).filter(|it| is_commit(it) && !is_null_commit(it));
     // Prefer `merge_base`, because on Gitea `base` already includes the merge.
     let bases = ["/pull_request/merge_base", "/pull_request/base/sha"].map(|it| text(payload, it));
     let base = bases.into_iter().find(|it| is_commit(it) && it != commit);
@@ -418,21 +424,21 @@ fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
     let (mut first, mut merged) = (None, "");
     let changed = match (event.kind.as_str(), before) {
         ("pull_request", _) if git_ref.starts_with("refs/pull/") => {
-            Changed::Beside(format!("refs/heads/{}", text(payload, BASE)))
+            DiffBase::Beside(format!("refs/heads/{}", text(payload, BASE)))
         }
-        ("pull_request", _) => base.map_or(Changed::Unknown, |base| {
+        ("pull_request", _) => base.map_or(DiffBase::Unknown, |base| {
             merged = if is_commit(head) { head } else { "" };
-            Changed::Since(base.to_owned())
+            DiffBase::Since(base.to_owned())
         }),
-        ("push", _) if git_ref.starts_with("refs/tags/") => Changed::Unknown,
-        ("push", Some(before)) => Changed::Since(before.to_owned()),
+        ("push", _) if git_ref.starts_with("refs/tags/") => DiffBase::Unknown,
+        ("push", Some(before)) => DiffBase::Since(before.to_owned()),
         // The branch existed before, but the payload does not name its previous commit.
-        ("push", None) if !event.moved.before.is_empty() => Changed::Unknown,
+        ("push", None) if !event.head_update.before.is_empty() => DiffBase::Unknown,
         ("push", None) if *git_ref != found.default_ref => {
             first = first_pushed(payload);
-            Changed::Beside(found.default_ref.clone())
+            DiffBase::Beside(found.default_ref.clone())
         }
-        _ => Changed::Unknown,
+        _ => DiffBase::Unknown,
     };
     ImportSpec {
         url: String::new(),

@@ -13,58 +13,58 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::clock::MINUTE_MS;
-use super::tell::Told;
+use super::tell::StatusTracker;
 use super::{Events, import};
 use crate::leadership::Leadership;
 
 /// Minimum interval between scans while the state keeps changing. `SCAN_INTERVAL_MAX` applies if
 /// any repository is connected.
-const LOOK: Duration = Duration::from_millis(20);
-const LOOK_MAX: Duration = Duration::from_millis(500);
+const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(20);
+const SCAN_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// Maximum number of concurrent tasks of one kind per forge, so that a hanging forge does not delay
 /// others.
-const AT_ONCE_MAX: usize = 16;
+const CONCURRENT_TASKS_MAX: usize = 16;
 
 /// Initial backoff after a failed task. It doubles up to `BACKOFF_MAX`. A delay that the forge
 /// requests is honoured up to `RETRY_AFTER_MAX`.
-const PAUSE_FIRST: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-const REST_MAX: Duration = Duration::from_secs(3_600);
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_secs(30);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
 /// A new leader polls every repository within this time, in milliseconds, because webhooks may have
 /// been lost while there was no leader.
 const FIRST_POLL_MS_MAX: u64 = 60_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Chore {
+pub(super) enum EventTask {
     Event(EventKey),
     /// This variant and the following variants hold a repository's name.
-    Tell(String),
+    ReportStatuses(String),
     Poll(String),
-    Fire(String),
+    FireSchedules(String),
 }
 
-impl Chore {
-    const fn what(&self) -> &'static str {
+impl EventTask {
+    const fn error_prefix(&self) -> &'static str {
         match self {
             Self::Event(_) => "cannot process events",
-            Self::Tell(_) => "cannot report commit statuses",
+            Self::ReportStatuses(_) => "cannot report commit statuses",
             Self::Poll(_) => "cannot poll the repository",
-            Self::Fire(_) => "cannot start scheduled runs",
+            Self::FireSchedules(_) => "cannot start scheduled runs",
         }
     }
 }
 
 /// The controller's state during one term.
-struct Keeper<'a> {
+struct EventController<'a> {
     events: &'a Events,
     began_ms: u64,
     /// The running tasks, each with its repository and forge.
-    running: BTreeMap<Chore, (String, String)>,
-    tasks: JoinSet<(Chore, anyhow::Result<()>)>,
+    running: BTreeMap<EventTask, (String, String)>,
+    tasks: JoinSet<(EventTask, anyhow::Result<()>)>,
     /// For each delayed task: the earliest time of its next run, and its last backoff.
-    resting: BTreeMap<Chore, (Instant, Duration)>,
+    delayed: BTreeMap<EventTask, (Instant, Duration)>,
 }
 
 impl Events {
@@ -75,59 +75,60 @@ impl Events {
         loop {
             let term = leadership.next_term().await;
             tokio::select! {
-                _ = term.over() => (),
-                () = self.keep() => (),
+                _ = term.ended() => (),
+                () = self.run_controller() => (),
                 () = self.notify() => (),
             }
             self.memory.problems.lock().clear();
             self.memory.polls.lock().clear();
-            self.memory.found.lock().clear();
+            self.memory.repositories.lock().clear();
             self.memory.undelivered.lock().clear();
-            *self.memory.told.lock() = Told::default();
+            *self.memory.statuses.lock() = StatusTracker::default();
         }
     }
 
-    async fn keep(&self) {
+    async fn run_controller(&self) {
         let mut changes = self.replica.changes();
-        *self.memory.told.lock() = Told::anew(&self.replica.view(), self.status_in_doubt);
-        let mut keeper = Keeper {
+        *self.memory.statuses.lock() =
+            StatusTracker::for_new_leader(&self.replica.view(), self.status_in_doubt);
+        let mut controller = EventController {
             events: self,
             began_ms: now_ms(),
             running: BTreeMap::new(),
             tasks: JoinSet::new(),
-            resting: BTreeMap::new(),
+            delayed: BTreeMap::new(),
         };
         loop {
             let state = self.replica.view();
-            keeper.forget(&state);
+            controller.prune(&state);
             // A restored farm stays paused, so that a restore drill neither deploys nor contacts
             // the forge as the live farm.
-            let has_work = !state.is_held() && state.repositories().next().is_some();
+            let has_work = !state.is_paused() && state.repositories().next().is_some();
             if has_work {
-                keeper.begin_due(&state);
+                controller.start_due_tasks(&state);
             }
             drop(state);
             tokio::select! {
-                Some(Ok((chore, result))) = keeper.tasks.join_next() => keeper.ended(chore, result),
-                Ok(()) = changes.changed() => tokio::time::sleep(LOOK).await,
-                () = tokio::time::sleep(LOOK_MAX), if has_work => (),
+                Some(Ok((task, result))) = controller.tasks.join_next() => controller.ended(task, result),
+                Ok(()) = changes.changed() => tokio::time::sleep(SCAN_INTERVAL_MIN).await,
+                () = tokio::time::sleep(SCAN_INTERVAL_MAX), if has_work => (),
                 else => return std::future::pending().await,
             }
         }
     }
 
-    async fn work(&self, chore: &Chore, began_ms: u64) -> anyhow::Result<()> {
-        match chore {
-            Chore::Event(key) => self.advance(*key).await,
-            Chore::Tell(name) => self.tell(name).await,
-            Chore::Poll(name) => self.poll(name).await,
-            Chore::Fire(name) => self.fire(name, began_ms).await,
+    async fn run_task(&self, task: &EventTask, began_ms: u64) -> anyhow::Result<()> {
+        match task {
+            EventTask::Event(key) => self.advance(*key).await,
+            EventTask::ReportStatuses(name) => self.report_statuses(name).await,
+            EventTask::Poll(name) => self.poll(name).await,
+            EventTask::FireSchedules(name) => self.fire_schedules(name, began_ms).await,
         }
     }
 }
 
-impl Keeper<'_> {
-    fn begin_due(&mut self, state: &State) {
+impl EventController<'_> {
+    fn start_due_tasks(&mut self, state: &State) {
         let (now, memory) = (Instant::now(), &self.events.memory);
         // Process the events of each ref in order. An older commit must not cancel a newer commit's
         // run or deploy after it.
@@ -135,12 +136,12 @@ impl Keeper<'_> {
         for (key, event) in state.open_events().filter(|(_, it)| it.progress != Progress::Asks) {
             let it = &event.definition;
             if refs.insert((&it.repository, &it.git_ref)) && import::is_ready(state, event) {
-                self.begin(state, Chore::Event(key), &it.repository);
+                self.begin(state, EventTask::Event(key), &it.repository);
             }
         }
         for (name, row) in state.repositories() {
-            if memory.told.lock().due(state, name).next().is_some() {
-                self.begin(state, Chore::Tell(name.to_owned()), name);
+            if memory.statuses.lock().due(state, name).next().is_some() {
+                self.begin(state, EventTask::ReportStatuses(name.to_owned()), name);
             }
             let period_ms = row.definition.poll_ms.max(1);
             let first = || {
@@ -154,41 +155,43 @@ impl Keeper<'_> {
             let is_due = *next <= now;
             drop(polls);
             if is_due {
-                self.begin(state, Chore::Poll(name.to_owned()), name);
+                self.begin(state, EventTask::Poll(name.to_owned()), name);
             }
-            let fire = Chore::Fire(name.to_owned());
-            if !self.rests(&fire) && state.workflows(name).any(|it| !it.schedules.is_empty()) {
+            let fire = EventTask::FireSchedules(name.to_owned());
+            if !self.is_delayed(&fire) && state.workflows(name).any(|it| !it.schedules.is_empty()) {
                 self.begin(state, fire, name);
-            } else if !self.rests(&fire) {
-                self.resting.insert(fire, (next_minute(), Duration::ZERO));
+            } else if !self.is_delayed(&fire) {
+                self.delayed.insert(fire, (next_minute(), Duration::ZERO));
             }
         }
     }
 
-    fn rests(&self, chore: &Chore) -> bool {
-        self.resting.get(chore).is_some_and(|(until, _)| Instant::now() < *until)
+    fn is_delayed(&self, task: &EventTask) -> bool {
+        self.delayed.get(task).is_some_and(|(until, _)| Instant::now() < *until)
     }
 
-    fn begin(&mut self, state: &State, chore: Chore, repository: &str) {
+    fn begin(&mut self, state: &State, task: EventTask, repository: &str) {
         let Some(forge) = state.repository(repository).map(|it| &it.definition.forge) else {
             return;
         };
         let alike = || {
-            self.running
-                .iter()
-                .filter(|(other, (_, of))| of == forge && other.what() == chore.what())
+            self.running.iter().filter(|(other, (_, of))| {
+                of == forge && other.error_prefix() == task.error_prefix()
+            })
         };
-        if self.rests(&chore) || self.running.contains_key(&chore) || alike().count() >= AT_ONCE_MAX
+        if self.is_delayed(&task)
+            || self.running.contains_key(&task)
+            || alike().count() >= CONCURRENT_TASKS_MAX
         {
             return;
         }
-        self.running.insert(chore.clone(), (repository.to_owned(), forge.clone()));
+        self.running.insert(task.clone(), (repository.to_owned(), forge.clone()));
         let (events, began_ms) = (self.events.clone(), self.began_ms);
         self.tasks.spawn(async move {
             let result =
-                AssertUnwindSafe(Box::pin(events.work(&chore, began_ms))).catch_unwind().await;
+                AssertUnwindSafe(Box::pin(events.run_task(&task, began_ms))).catch_unwind().await;
             (
-                chore,
+                task,
                 result.unwrap_or_else(|_| {
                     Err(anyhow::anyhow!("internal error: see the coordinator's log"))
                 }),
@@ -196,61 +199,65 @@ impl Keeper<'_> {
         });
     }
 
-    fn ended(&mut self, chore: Chore, result: anyhow::Result<()>) {
-        let Some((repository, _)) = self.running.remove(&chore) else { return };
-        let (memory, last) = (&self.events.memory, self.resting.remove(&chore));
-        let problem = match (&result, &chore) {
+    fn ended(&mut self, task: EventTask, result: anyhow::Result<()>) {
+        let Some((repository, _)) = self.running.remove(&task) else { return };
+        let (memory, last) = (&self.events.memory, self.delayed.remove(&task));
+        let problem = match (&result, &task) {
             (Err(error), _) => {
                 let pause =
-                    (last.map_or(Duration::ZERO, |it| it.1) * 2).clamp(PAUSE_FIRST, PAUSE_MAX);
+                    (last.map_or(Duration::ZERO, |it| it.1) * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
                 let asked = match error.downcast_ref() {
-                    Some(ForgeError::Refused { rest: Some(rest), .. }) => REST_MAX.min(*rest),
+                    Some(ForgeError::Refused { retry_after: Some(rest), .. }) => {
+                        RETRY_AFTER_MAX.min(*rest)
+                    }
                     Some(_) | None => Duration::ZERO,
                 };
-                self.resting.insert(chore.clone(), (Instant::now() + pause.max(asked), pause));
+                self.delayed.insert(task.clone(), (Instant::now() + pause.max(asked), pause));
                 Some(format!("{error:#}"))
             }
-            (Ok(()), Chore::Tell(name)) => memory.told.lock().refusal(name),
-            (Ok(()), Chore::Poll(name)) => {
+            (Ok(()), EventTask::ReportStatuses(name)) => memory.statuses.lock().refusal(name),
+            (Ok(()), EventTask::Poll(name)) => {
                 // Move the next poll far out, unless a webhook has requested one in the meantime.
                 // `start_due_tasks` then caps the time at the poll interval.
                 let now = Instant::now();
                 if let Some(next) = memory.polls.lock().get_mut(name).filter(|next| **next <= now) {
-                    *next = now + 24 * REST_MAX;
+                    *next = now + 24 * RETRY_AFTER_MAX;
                 }
                 None
             }
-            (Ok(()), Chore::Fire(_)) => {
-                self.resting.insert(chore.clone(), (next_minute(), Duration::ZERO));
+            (Ok(()), EventTask::FireSchedules(_)) => {
+                self.delayed.insert(task.clone(), (next_minute(), Duration::ZERO));
                 None
             }
-            (Ok(()), Chore::Event(_)) => None,
+            (Ok(()), EventTask::Event(_)) => None,
         };
         let mut problems = memory.problems.lock();
-        match problem.map(|why| format!("{}: {why}", chore.what())) {
+        match problem.map(|why| format!("{}: {why}", task.error_prefix())) {
             Some(problem) => {
-                if !problems.contains_key(&chore) {
+                if !problems.contains_key(&task) {
                     tracing::warn!(repository, problem, "repository has a problem");
                 }
-                problems.insert(chore, (repository, problem));
+                problems.insert(task, (repository, problem));
             }
-            None => drop(problems.remove(&chore)),
+            None => drop(problems.remove(&task)),
         }
     }
 
     /// Discards in-memory state for events, reports and repositories that no longer exist.
-    fn forget(&mut self, state: &State) {
-        let is_there = |chore: &Chore| match chore {
-            Chore::Event(key) => state.event(*key).is_some_and(|it| it.is_open()),
-            Chore::Tell(name) => state.reports(name).next().is_some(),
-            Chore::Poll(name) | Chore::Fire(name) => state.repository(name).is_some(),
+    fn prune(&mut self, state: &State) {
+        let is_there = |task: &EventTask| match task {
+            EventTask::Event(key) => state.event(*key).is_some_and(|it| it.is_open()),
+            EventTask::ReportStatuses(name) => state.reports(name).next().is_some(),
+            EventTask::Poll(name) | EventTask::FireSchedules(name) => {
+                state.repository(name).is_some()
+            }
         };
         let memory = &self.events.memory;
-        self.resting.retain(|chore, _| is_there(chore));
-        memory.problems.lock().retain(|chore, _| is_there(chore));
+        self.delayed.retain(|task, _| is_there(task));
+        memory.problems.lock().retain(|task, _| is_there(task));
         memory.polls.lock().retain(|name, _| state.repository(name).is_some());
-        memory.found.lock().retain(|name, _| state.repository(name).is_some());
-        memory.told.lock().keep_only(state);
+        memory.repositories.lock().retain(|name, _| state.repository(name).is_some());
+        memory.statuses.lock().prune(state);
     }
 }
 

@@ -42,16 +42,16 @@ use steading_model::Principal;
 use tokio::time::Instant;
 
 use crate::intake::documents::Documents;
-use crate::lines::Lines;
+use crate::lines::LineReader;
 use crate::prices::Prices;
 use crate::replica::{ProposeError, Replica};
-use forge::{Api, Found, Secrets};
-use keeper::Chore;
-pub(crate) use start::Field;
+use forge::{Api, RepositoryInfo, Secrets};
+use keeper::EventTask;
+pub(crate) use start::DispatchInput;
 
 /// How long cached repository details stay valid for uses that do not fetch code by the
 /// repository's name.
-const FOUND_FOR: Duration = Duration::from_secs(60);
+const REPOSITORY_CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// Shared context for all event processing. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -59,7 +59,7 @@ pub(crate) struct Events {
     pub(crate) replica: Replica,
     pub(crate) documents: Arc<Documents>,
     pub(crate) prices: Arc<Prices>,
-    pub(crate) lines: Lines,
+    pub(crate) lines: LineReader,
     pub(crate) sessions: Arc<crate::sessions::Sessions>,
     /// The URL at which browsers and forges reach the farm.
     pub(crate) http_url: Option<String>,
@@ -69,27 +69,27 @@ pub(crate) struct Events {
     pub(crate) notify_hosts: Vec<String>,
     /// Whether pools start agents on demand.
     pub(crate) has_pools: bool,
-    pub(crate) memory: Arc<Memory>,
+    pub(crate) memory: Arc<LeaderState>,
 }
 
 /// Event processing state that lives only in the leader's memory and is cleared when its term ends.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct LeaderState {
     /// Cached repository details and when they were fetched, by repository name.
-    found: Mutex<BTreeMap<String, (Arc<Found>, Instant)>>,
+    repositories: Mutex<BTreeMap<String, (Arc<RepositoryInfo>, Instant)>>,
     /// The repository and last error of each failing task.
-    problems: Mutex<BTreeMap<Chore, (String, String)>>,
+    problems: Mutex<BTreeMap<EventTask, (String, String)>>,
     /// For each repository and head, when its webhooks were last seen to arrive out of order.
-    doubted: Mutex<BTreeMap<(String, String), Instant>>,
+    out_of_order: Mutex<BTreeMap<(String, String), Instant>>,
     /// The time of each repository's next poll.
     polls: Mutex<BTreeMap<String, Instant>>,
-    told: Mutex<tell::Told>,
+    statuses: Mutex<tell::StatusTracker>,
     /// The last delivery error of each notification webhook that has pending deliveries.
     undelivered: Mutex<BTreeMap<(steading_model::ProjectId, String), String>>,
 }
 
 /// A connected repository, with the API client for its forge.
-struct Link {
+struct RepositoryLink {
     name: String,
     row: Arc<NewRepository>,
     api: Api,
@@ -106,7 +106,7 @@ impl Events {
 
     /// The error that is blocking an unfinished event, if any.
     pub(crate) fn problem_of(&self, event: steading_core::EventKey) -> Option<String> {
-        self.memory.problems.lock().get(&Chore::Event(event)).map(|(_, why)| why.clone())
+        self.memory.problems.lock().get(&EventTask::Event(event)).map(|(_, why)| why.clone())
     }
 
     /// Updates the metric of repositories with problems. A follower reports zero.
@@ -137,7 +137,7 @@ impl Events {
         Ok(Api { forge: account.forge, url: account.url.clone(), token })
     }
 
-    fn link(&self, name: &str) -> anyhow::Result<Link> {
+    fn link(&self, name: &str) -> anyhow::Result<RepositoryLink> {
         let state = self.replica.view();
         let row =
             Arc::clone(&state.repository(name).ok_or(Rejection::RepositoryUnknown)?.definition);
@@ -147,15 +147,19 @@ impl Events {
         )?;
         let api = self.api(&state, &row.forge, secrets.token)?;
         let bot = state.account(&row.forge).map(|it| it.bot.clone()).unwrap_or_default();
-        Ok(Link { name: name.to_owned(), row, api, bot })
+        Ok(RepositoryLink { name: name.to_owned(), row, api, bot })
     }
 
     /// Looks up the repository by its ID, so that it is found after a rename. A cached result
     /// younger than `max_age` is reused.
-    async fn find(&self, link: &Link, age: Duration) -> anyhow::Result<Arc<Found>> {
-        let known = self.memory.found.lock().get(&link.name).cloned();
+    async fn repository_info(
+        &self,
+        link: &RepositoryLink,
+        max_age: Duration,
+    ) -> anyhow::Result<Arc<RepositoryInfo>> {
+        let known = self.memory.repositories.lock().get(&link.name).cloned();
         if let Some((found, _)) =
-            known.filter(|(found, at)| found.id == link.row.id && at.elapsed() < age)
+            known.filter(|(found, at)| found.id == link.row.id && at.elapsed() < max_age)
         {
             return Ok(found);
         }
@@ -164,7 +168,10 @@ impl Events {
             found.id == link.row.id,
             "the forge returned a different repository for this repository id"
         );
-        self.memory.found.lock().insert(link.name.clone(), (Arc::clone(&found), Instant::now()));
+        self.memory
+            .repositories
+            .lock()
+            .insert(link.name.clone(), (Arc::clone(&found), Instant::now()));
         Ok(found)
     }
 
@@ -172,7 +179,7 @@ impl Events {
     /// duplicate request, or `None` if the event changes nothing.
     async fn add(
         &self,
-        link: &Link,
+        link: &RepositoryLink,
         event: NewEvent,
         payload: &Value,
         request: Option<Request>,
@@ -183,7 +190,7 @@ impl Events {
         let payload = *stored.first().context("the store returned no digest")?;
         let event = Arc::new(NewEvent { payload, ..event });
         let effects = match self.replica.propose(Proposal::AddEvent { event, request }).await {
-            Err(ProposeError::Rejected(Rejection::NoNews)) => return Ok(None),
+            Err(ProposeError::Rejected(Rejection::AlreadyRecorded)) => return Ok(None),
             other => other?,
         };
         Ok(effects.iter().find_map(|effect| match effect {
@@ -203,7 +210,7 @@ pub(crate) fn event_of(run: &NewRun) -> Option<(u64, bool)> {
 
 /// Whether the run's result counts as the status of its ref. In a project with a connected
 /// repository, an unverified run from a user's checkout of `main` does not count.
-pub(crate) fn speaks_for_its_ref(state: &State, run: &steading_core::Run) -> bool {
+pub(crate) fn represents_its_ref(state: &State, run: &steading_core::Run) -> bool {
     let (it, is_own) = (&run.definition, |it: &steading_core::Tenancy| {
         state.repositories_of(it.project).next().is_none()
     });

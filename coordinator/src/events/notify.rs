@@ -22,30 +22,32 @@ use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use steading_base::{blocking, now_ms};
-use steading_core::{Delivery, Fate, Project, Proposal, Record, Run, State, Webhook};
+use steading_core::{
+    AuditRecord, Delivery, DeliveryResult, Project, Proposal, Run, State, Webhook,
+};
 use steading_model::{Conclusion, FailureClass, Principal, ProjectId};
 use steading_proto::forge::{Method, Url, request, send};
 use steading_proto::v1;
 use tokio::time::Instant;
 
-use super::template::filled;
-use super::{Events, event_of, speaks_for_its_ref};
-use crate::intake::documents::{Facts, ProjectDocuments, unless_gone};
+use super::template::fill_template;
+use super::{Events, event_of, represents_its_ref};
+use crate::intake::documents::{ProjectDocuments, SubmissionSummary, unless_gone};
 use crate::lines::first_failed;
 use crate::promotion::{record_json, rfc_3339};
 
 /// The topics that a webhook can subscribe to: run results and audit trail events.
-const ENDS: [&str; 7] =
+const TOPICS: [&str; 7] =
     ["failure", "recovery", "success", "cancelled", "approval", "rollout", "alarm"];
 /// Minimum interval between scans for pending deliveries.
-const LOOK: Duration = Duration::from_millis(200);
-const PAUSE_FIRST: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+const SCAN_INTERVAL: Duration = Duration::from_millis(200);
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(300);
 /// How long a delivery is retried before it is abandoned, in milliseconds.
-const OWED_MS_MAX: u64 = 86_400_000;
+const DELIVERY_TIMEOUT_MS: u64 = 86_400_000;
 /// Maximum number of webhooks served concurrently. `ROUND_MAX` limits the deliveries examined in
 /// one round.
-const AT_ONCE_MAX: usize = 64;
+const CONCURRENT_WEBHOOKS_MAX: usize = 64;
 const ROUND_MAX: usize = 100;
 
 type Key = (ProjectId, String);
@@ -82,9 +84,9 @@ impl Events {
             return Ok(String::new());
         };
         ensure!(
-            !on.is_empty() && on.iter().all(|it| ENDS.contains(&it.as_str())),
+            !on.is_empty() && on.iter().all(|it| TOPICS.contains(&it.as_str())),
             "invalid `--on`: expected one or more of {}",
-            ENDS.join(", ")
+            TOPICS.join(", ")
         );
         let body = if body.is_empty() {
             Value::Null
@@ -120,11 +122,11 @@ impl Events {
             run_id: it.run.counter(),
             at_ms: it.at.as_ms(),
             state: it
-                .fate
+                .result
                 .as_ref()
                 .map_or("waits", |fate| if fate.delivered { "delivered" } else { "given up" })
                 .to_owned(),
-            answer: it.fate.as_ref().map(|fate| fate.answer.clone()).unwrap_or_default(),
+            answer: it.result.as_ref().map(|fate| fate.answer.clone()).unwrap_or_default(),
         };
         let webhooks = state.webhooks_of(project).map(|(name, it)| v1::Webhook {
             name: name.to_owned(),
@@ -153,14 +155,14 @@ impl Events {
         loop {
             let state = self.replica.view();
             let waits = |key: &Key| {
-                state.deliveries(key.0, &key.1).next_back().is_some_and(|it| it.1.fate.is_none())
+                state.deliveries(key.0, &key.1).next_back().is_some_and(|it| it.1.result.is_none())
             };
             busy.retain(|key, it| it.is_none() || waits(key));
             self.memory.undelivered.lock().retain(|key, _| waits(key));
-            for (key, _) in state.webhooks().filter(|it| !state.is_held() && waits(it.0)) {
+            for (key, _) in state.webhooks().filter(|it| !state.is_paused() && waits(it.0)) {
                 let rest = busy.get(key).copied().unwrap_or(Some((Instant::now(), Duration::ZERO)));
-                if let Some((_, pause)) =
-                    rest.filter(|it| it.0 <= Instant::now() && rounds.len() < AT_ONCE_MAX)
+                if let Some((_, pause)) = rest
+                    .filter(|it| it.0 <= Instant::now() && rounds.len() < CONCURRENT_WEBHOOKS_MAX)
                 {
                     busy.insert(key.clone(), None);
                     let key = key.clone();
@@ -169,7 +171,7 @@ impl Events {
             }
             drop(state);
             let next = async {
-                tokio::time::sleep(LOOK).await;
+                tokio::time::sleep(SCAN_INTERVAL).await;
                 if busy.is_empty() && changes.changed().await.is_err() {
                     std::future::pending::<()>().await;
                 }
@@ -181,7 +183,7 @@ impl Events {
             let pause = if result.is_ok() {
                 Duration::ZERO
             } else {
-                (2 * pause).clamp(PAUSE_FIRST, PAUSE_MAX)
+                (2 * pause).clamp(BACKOFF_MIN, BACKOFF_MAX)
             };
             busy.insert(key.clone(), Some((Instant::now() + pause, pause)));
             match result {
@@ -201,7 +203,7 @@ impl Events {
             return Ok(());
         };
         let waiting =
-            state.deliveries(key.0, &key.1).filter(|it| it.1.fate.is_none()).take(ROUND_MAX);
+            state.deliveries(key.0, &key.1).filter(|it| it.1.result.is_none()).take(ROUND_MAX);
         let (mut settled, mut result) = (Vec::new(), Ok(()));
         for (number, it) in waiting.map(|(key, it)| (key.2, it.clone())).collect::<Vec<_>>() {
             let (of, documents) = (
@@ -213,7 +215,7 @@ impl Events {
                 blocking(move || message(&of.0, &documents, (&of.1, &of.2), url)).await??
             else {
                 let is_lost = state.run(it.run).is_none() && it.conclusion == Conclusion::Failure;
-                let fate = is_lost.then(|| Fate {
+                let fate = is_lost.then(|| DeliveryResult {
                     delivered: false,
                     answer: "the run was deleted by retention".to_owned(),
                 });
@@ -230,10 +232,10 @@ impl Events {
                 .await
             {
                 Ok(fate) => settled.push(((number, it.run), Some(fate))),
-                Err(error) if now_ms().saturating_sub(it.at.as_ms()) > OWED_MS_MAX => {
+                Err(error) if now_ms().saturating_sub(it.at.as_ms()) > DELIVERY_TIMEOUT_MS => {
                     settled.push((
                         (number, it.run),
-                        Some(Fate { delivered: false, answer: format!("{error:#}") }),
+                        Some(DeliveryResult { delivered: false, answer: format!("{error:#}") }),
                     ));
                 }
                 Err(error) => result = Err(error),
@@ -249,10 +251,15 @@ impl Events {
     }
 
     /// Sends one request. An error means that the delivery should be retried.
-    async fn post(&self, webhook: &Webhook, id: &str, message: &Value) -> anyhow::Result<Fate> {
+    async fn post(
+        &self,
+        webhook: &Webhook,
+        id: &str,
+        message: &Value,
+    ) -> anyhow::Result<DeliveryResult> {
         let Target { url, secret, body } = self.target(webhook)?;
         let (body, now) = (
-            if body.is_null() { message.clone() } else { filled(&body, &message["data"]) }
+            if body.is_null() { message.clone() } else { fill_template(&body, &message["data"]) }
                 .to_string(),
             now_ms() / 1_000,
         );
@@ -267,11 +274,13 @@ impl Events {
             .header("webhook-signature", format!("v1,{}", BASE64_STANDARD.encode(signature)));
         // Hide the text of other errors, which contains the URL. The URL may be a secret.
         let status = match send(call.body(body)).await {
-            Err(error @ steading_proto::forge::ForgeError::Away(_)) => return Err(error.into()),
+            Err(error @ steading_proto::forge::ForgeError::Unreachable(_)) => {
+                return Err(error.into());
+            }
             other => other.ok().context("cannot read the webhook's response")?.status,
         };
         ensure!(!matches!(status, 408 | 429 | 500..), "the webhook responded with status {status}");
-        Ok(Fate { delivered: (200..300).contains(&status), answer: status.to_string() })
+        Ok(DeliveryResult { delivered: (200..300).contains(&status), answer: status.to_string() })
     }
 
     fn target(&self, webhook: &Webhook) -> anyhow::Result<Target> {
@@ -291,15 +300,16 @@ fn message(
     page: Option<String>,
 ) -> anyhow::Result<Option<Value>> {
     if let Some((number, record)) = &it.record {
-        return Ok(Some(of_record((*number, record), page)));
+        return Ok(Some(audit_message((*number, record), page)));
     }
     let Some(run) = state.run(it.run).filter(|run| {
-        event_of(&run.definition).is_none_or(|it| !it.1) && speaks_for_its_ref(state, run)
+        event_of(&run.definition).is_none_or(|it| !it.1) && represents_its_ref(state, run)
     }) else {
         return Ok(None);
     };
     let facts = facts_of(documents, run)?;
-    let (own, Facts { git_ref, sha, title, actor, part, .. }) = (&run.definition, &*facts);
+    let (own, SubmissionSummary { git_ref, sha, title, actor, part, .. }) =
+        (&run.definition, &*facts);
     let is_wanted_ref = webhook.refs.is_empty()
         || webhook.refs.iter().any(|it| steading_core::matches(it, git_ref));
     // A partial run may have left out the job that fails.
@@ -370,7 +380,7 @@ fn is_recovery(
             && other.finished <= delivery.at
     }));
     let first_of_ref = |runs: &[&Run]| {
-        for other in runs.iter().filter(|it| speaks_for_its_ref(state, it)) {
+        for other in runs.iter().filter(|it| represents_its_ref(state, it)) {
             let its = facts_of(documents, other)?;
             // Each of a workflow's schedules usually runs different jobs.
             let is_same_schedule = its.schedule == facts.schedule
@@ -397,13 +407,16 @@ fn is_recovery(
 }
 
 /// Loads the run's submission summary, which is empty if the submission is gone. Blocks.
-fn facts_of(documents: &ProjectDocuments, run: &Run) -> anyhow::Result<std::sync::Arc<Facts>> {
+fn facts_of(
+    documents: &ProjectDocuments,
+    run: &Run,
+) -> anyhow::Result<std::sync::Arc<SubmissionSummary>> {
     Ok(unless_gone(documents.facts(&run.definition.submission))?.unwrap_or_default())
 }
 
 /// The default request body for an audit record. Its link only opens the web UI and approves
 /// nothing.
-fn of_record((number, record): (u64, &Record), page: Option<String>) -> Value {
+fn audit_message((number, record): (u64, &AuditRecord), page: Option<String>) -> Value {
     let (mut data, project) =
         (record_json(number, record), record.project.as_ref().map(|it| it.0.as_str()));
     let url = page
@@ -417,7 +430,7 @@ fn of_record((number, record): (u64, &Record), page: Option<String>) -> Value {
         field("release"),
         if field("digest").is_empty() { field("commit") } else { field("digest") }
     );
-    let words = match record.what.as_str() {
+    let words = match record.action.as_str() {
         "request.asks" => format!("{request} needs approval: {}", what.trim()),
         "change.asks" => format!("{request} proposes new environment rules: {}", field("policy")),
         "request.emergency" => {
@@ -433,7 +446,7 @@ fn of_record((number, record): (u64, &Record), page: Option<String>) -> Value {
         }
         "rollout.returned" | "rollout.stopped" => format!(
             "{what} was {} in {}: {}",
-            if record.what == "rollout.returned" { "rolled back" } else { "stopped" },
+            if record.action == "rollout.returned" { "rolled back" } else { "stopped" },
             field("environment"),
             field("why")
         ),
@@ -444,6 +457,6 @@ fn of_record((number, record): (u64, &Record), page: Option<String>) -> Value {
     };
     let text = format!("{}: {words} {url}", project.unwrap_or("farm"));
     (data["end"], data["text"], data["url"]) =
-        (steading_core::topic_of(&record.what).into(), text.trim_end().into(), url.into());
-    json!({"type": record.what, "timestamp": data["at"], "data": data})
+        (steading_core::topic_of(&record.action).into(), text.trim_end().into(), url.into());
+    json!({"type": record.action, "timestamp": data["at"], "data": data})
 }

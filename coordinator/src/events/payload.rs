@@ -2,12 +2,12 @@
 //! signed, so the signed body is checked against that type.
 
 use serde_json::Value;
-use steading_core::{Cause, LEVEL_FOURTEENTH, Move, NewEvent, State};
-use steading_model::limits::{REF_BYTES_MAX, head};
+use steading_core::{Cause, HeadUpdate, LEVEL_FOURTEENTH, NewEvent, State};
+use steading_model::limits::{REF_BYTES_MAX, truncate_utf8};
 use steading_model::{Digest, Forge};
-use steading_pipeline::event::PULL_REQUEST_DEFAULT;
+use steading_pipeline::event::DEFAULT_PULL_REQUEST_TYPES;
 
-use crate::intake::trust::{DEPENDABOT, EVENTS_OF_STRANGERS, is_of_no_branch};
+use crate::intake::trust::{DEPENDABOT, UNTRUSTED_INPUT_EVENTS, is_agit_pull_request};
 
 /// Maximum age of a webhook, in milliseconds. Duplicates can be detected only for this long, so
 /// older webhooks are ignored.
@@ -32,18 +32,18 @@ pub(super) const RELEASE_ACTIVITIES: [&str; 4] =
 pub(super) const SEEN: &str = "seen";
 
 #[derive(Debug)]
-pub(super) enum News {
+pub(super) enum PayloadOutcome {
     /// A new event. The caller must still store its payload.
     Event(Box<NewEvent>),
     /// A ref was deleted or a pull request was closed, and no workflow runs.
-    Gone(Move),
+    Gone(HeadUpdate),
     /// No workflow is triggered by this activity. `moved` is the head update that records it as
     /// seen.
-    Unwanted { moved: Move, why: String },
+    Unwanted { moved: HeadUpdate, why: String },
 }
 
 /// The repository and circumstances in which a payload was received.
-pub(super) struct Of<'a> {
+pub(super) struct PayloadContext<'a> {
     pub(super) state: &'a State,
     pub(super) repository: &'a str,
     pub(super) id: u64,
@@ -52,14 +52,14 @@ pub(super) struct Of<'a> {
     pub(super) now_ms: u64,
 }
 
-impl Of<'_> {
+impl PayloadContext<'_> {
     /// Interprets `payload`. Gitea's activity names are converted to GitHub's, also in the payload
     /// itself.
     ///
     /// # Errors
     ///
     /// The reason why the payload is ignored.
-    pub(super) fn read(&self, kind: &str, payload: &mut Value) -> Result<News, String> {
+    pub(super) fn parse(&self, kind: &str, payload: &mut Value) -> Result<PayloadOutcome, String> {
         if payload["repository"]["id"] != self.id {
             return Err("the payload is for a different repository than the project's".to_owned());
         }
@@ -72,7 +72,7 @@ impl Of<'_> {
         let label = text(payload, "/pull_request/head/label").to_owned();
         if self.forge == Forge::Gitea
             && payload["action"] == "closed"
-            && is_of_no_branch(payload)
+            && is_agit_pull_request(payload)
             && !label.is_empty()
         {
             payload["pull_request"]["head"]["ref"] = label.into();
@@ -80,7 +80,7 @@ impl Of<'_> {
         let activity = match text(payload, "/action") {
             // Treat a change of base branch as `reopened`, because the existing statuses apply to
             // the previous base.
-            "edited" if tells_of_move(payload) => "reopened",
+            "edited" if reports_base_change(payload) => "reopened",
             "edited"
                 if is_gitea
                     && kind == "pull_request"
@@ -97,11 +97,11 @@ impl Of<'_> {
             "label_updated" => "labeled",
             "label_cleared" => "unlabeled",
             "updated" => "edited",
-            other => head(other, WORD_BYTES_MAX),
+            other => truncate_utf8(other, WORD_BYTES_MAX),
         };
         let event = NewEvent {
             activity: activity.to_owned(),
-            actor: head(text(payload, "/sender/login"), WORD_BYTES_MAX).to_owned(),
+            actor: truncate_utf8(text(payload, "/sender/login"), WORD_BYTES_MAX).to_owned(),
             ..new_event(self.repository, self.cause.clone(), kind)
         };
         let (news, dated) = match kind {
@@ -121,10 +121,13 @@ impl Of<'_> {
             "delete" if is_gitea && payload["ref_type"] == "branch" && payload["sha"].is_null() => {
                 let head = format!("refs/heads/{}", text(payload, "/ref"));
                 let before = self.state.head(self.repository, &head);
-                (is_ref(&head).then(|| News::Gone(Move::new(&head, before, ""))), "/none")
+                (
+                    is_ref(&head).then(|| PayloadOutcome::Gone(HeadUpdate::new(&head, before, ""))),
+                    "/none",
+                )
             }
             "ping" => return Err("ping received".to_owned()),
-            _ if EVENTS_OF_STRANGERS.contains(&kind) => {
+            _ if UNTRUSTED_INPUT_EVENTS.contains(&kind) => {
                 return Err(format!(
                     "`{kind}` events are not supported, because they pass untrusted input to \
                      trusted code"
@@ -136,21 +139,22 @@ impl Of<'_> {
             format!("the payload is not a `{kind}` event that can trigger a workflow")
         })?;
         let is_old = |ms: u64| self.now_ms.saturating_sub(ms) > AGE_MAX_MS;
-        if self.cause == Cause::Hook && payload.pointer(dated).and_then(time_ms).is_some_and(is_old)
+        if self.cause == Cause::Webhook
+            && payload.pointer(dated).and_then(time_ms).is_some_and(is_old)
         {
             return Err("the event is more than a day old".to_owned());
         }
-        let News::Event(event) = news else { return Ok(news) };
+        let PayloadOutcome::Event(event) = news else { return Ok(news) };
         if kind == "push" && payload["created"].is_null() {
-            let is_new = is_none(text(payload, "/before"));
+            let is_new = is_null_commit(text(payload, "/before"));
             (payload["created"], payload["deleted"]) = (is_new.into(), false.into());
         }
         if !event.activity.is_empty() {
             payload["action"] = event.activity.clone().into();
         }
         match self.is_wanted(&event, payload) {
-            true => Ok(News::Event(event)),
-            false if event.activity == "closed" => Ok(News::Gone(event.moved)),
+            true => Ok(PayloadOutcome::Event(event)),
+            false if event.activity == "closed" => Ok(PayloadOutcome::Gone(event.head_update)),
             false => {
                 let why = format!(
                     "no workflow on the default branch is triggered by the `{}` activity of `{kind}`",
@@ -158,8 +162,12 @@ impl Of<'_> {
                 );
                 // Do not record an edit that starts no run, or a later `published` activity would
                 // be rejected as a duplicate.
-                let moved = if event.activity == "edited" { Move::default() } else { event.moved };
-                Ok(News::Unwanted { moved, why })
+                let moved = if event.activity == "edited" {
+                    HeadUpdate::default()
+                } else {
+                    event.head_update
+                };
+                Ok(PayloadOutcome::Unwanted { moved, why })
             }
         }
     }
@@ -168,11 +176,11 @@ impl Of<'_> {
     /// require a matching trigger on the default branch.
     fn is_wanted(&self, NewEvent { kind, activity, .. }: &NewEvent, payload: &Value) -> bool {
         let named = format!("{kind}:{activity}");
-        let mut listens = self.state.workflows(self.repository).flat_map(|it| &it.listens);
+        let mut listens = self.state.workflows(self.repository).flat_map(|it| &it.triggers);
         match kind.as_str() {
             "pull_request" => {
                 let edited = is_edit(payload).then_some("pull_request:edited");
-                PULL_REQUEST_DEFAULT.contains(&activity.as_str())
+                DEFAULT_PULL_REQUEST_TYPES.contains(&activity.as_str())
                     || listens.any(|it| *it == named || Some(it.as_str()) == edited)
             }
             "release" => listens.any(|it| *it == named || it == kind),
@@ -180,12 +188,12 @@ impl Of<'_> {
         }
     }
 
-    fn push(&self, event: NewEvent, payload: &Value) -> Option<News> {
+    fn push(&self, event: NewEvent, payload: &Value) -> Option<PayloadOutcome> {
         let git_ref =
             Some(text(payload, "/ref")).filter(|it| is_ref(it) && payload["pusher"].is_object())?;
         let [before, after] =
             ["/before", "/after"].map(|at| Some(text(payload, at)).filter(|it| is_commit(it)));
-        let [before, after] = [before?, after?].map(|it| if is_none(it) { "" } else { it });
+        let [before, after] = [before?, after?].map(|it| if is_null_commit(it) { "" } else { it });
         // For an annotated tag, `before` and `after` name tag objects, so look up the commits.
         let (before, after) = match git_ref.starts_with("refs/tags/") {
             true => {
@@ -198,19 +206,26 @@ impl Of<'_> {
             }
             false => (before, after),
         };
-        let moved = Move::new(git_ref, before, after);
+        let moved = HeadUpdate::new(git_ref, before, after);
         if after.is_empty() {
-            return Some(News::Gone(moved));
+            return Some(PayloadOutcome::Gone(moved));
         }
         // A poll cannot see who pushed, so Dependabot is also recognized by its branch prefix.
         let foreign = event.actor == DEPENDABOT
             || git_ref.starts_with("refs/heads/dependabot/") && event.actor.is_empty();
         let (git_ref, commit, title) =
             (git_ref.to_owned(), after.to_owned(), title(text(payload, "/head_commit/message")));
-        Some(News::Event(Box::new(NewEvent { git_ref, commit, moved, title, foreign, ..event })))
+        Some(PayloadOutcome::Event(Box::new(NewEvent {
+            git_ref,
+            commit,
+            head_update: moved,
+            title,
+            foreign,
+            ..event
+        })))
     }
 
-    fn pull_request(&self, event: NewEvent, payload: &Value) -> Option<News> {
+    fn pull_request(&self, event: NewEvent, payload: &Value) -> Option<PayloadOutcome> {
         // Payloads of reviews and review comments also contain a pull request, and must be rejected
         // here.
         let is_other = ["review", "comment", "thread"].iter().any(|it| payload[it].is_object());
@@ -221,15 +236,15 @@ impl Of<'_> {
         let name = format!("refs/pull/{pull}/head");
         let known = self.state.head(self.repository, &name);
         let moved = match event.activity.as_str() {
-            "closed" => Move::new(&name, known, ""),
-            activity if PULL_REQUEST_DEFAULT.contains(&activity) => {
+            "closed" => HeadUpdate::new(&name, known, ""),
+            activity if DEFAULT_PULL_REQUEST_TYPES.contains(&activity) => {
                 let before =
                     Some(text(payload, "/before")).filter(|it| is_commit(it) && !known.is_empty());
-                Move::new(&name, before.unwrap_or(known), commit)
+                HeadUpdate::new(&name, before.unwrap_or(known), commit)
             }
-            _ => Move::default(),
+            _ => HeadUpdate::default(),
         };
-        let moved = Move { base: text(it, "/base/ref").to_owned(), ..moved };
+        let moved = HeadUpdate { base: text(it, "/base/ref").to_owned(), ..moved };
         let merged = Some(text(it, "/merge_commit_sha"))
             .filter(|merge| it["merged"] == true && is_commit(merge));
         let (git_ref, commit) = match merged {
@@ -240,13 +255,13 @@ impl Of<'_> {
             None => (name, commit),
         };
         let foreign = it["head"]["repo"]["id"] != self.id
-            || is_of_no_branch(payload)
+            || is_agit_pull_request(payload)
             || it["user"]["login"] == DEPENDABOT;
         let (commit, title) = (commit.to_owned(), title(text(it, "/title")));
-        Some(News::Event(Box::new(NewEvent {
+        Some(PayloadOutcome::Event(Box::new(NewEvent {
             git_ref,
             commit,
-            moved,
+            head_update: moved,
             pull,
             title,
             foreign,
@@ -254,23 +269,28 @@ impl Of<'_> {
         })))
     }
 
-    fn release(&self, event: NewEvent, payload: &Value) -> Option<News> {
+    fn release(&self, event: NewEvent, payload: &Value) -> Option<PayloadOutcome> {
         let it = &payload["release"];
         let git_ref = Some(format!("refs/tags/{}", text(it, "/tag_name")))
             .filter(|name| is_ref(name) && it["draft"] == false)?;
         let (moved, title) = (self.release_move(it, &event.activity), title(text(it, "/name")));
-        Some(News::Event(Box::new(NewEvent { git_ref, moved, title, ..event })))
+        Some(PayloadOutcome::Event(Box::new(NewEvent {
+            git_ref,
+            head_update: moved,
+            title,
+            ..event
+        })))
     }
 
     /// The head update that records a release's activity. The state machine uses it to reject
     /// duplicate events.
-    fn release_move(&self, release: &Value, activity: &str) -> Move {
+    fn release_move(&self, release: &Value, activity: &str) -> HeadUpdate {
         // Gitea reports a draft that is published for an existing tag as `edited`.
         let is_edit = self.forge != Forge::GitHub && activity == "edited";
         let recorded = if is_edit { "published" } else { activity };
         if self.state.feature_level() < LEVEL_FOURTEENTH || !RELEASE_ACTIVITIES.contains(&recorded)
         {
-            return Move::default();
+            return HeadUpdate::default();
         }
         let head = release_head(release, recorded);
         let known = self.state.head(self.repository, &head);
@@ -280,26 +300,34 @@ impl Of<'_> {
             let project = self.state.repository(self.repository).map(|it| it.definition.project.id);
             project.into_iter().flat_map(|it| self.state.events_of(it)).any(|(_, it)| {
                 let it = &it.definition;
-                it.cause == Cause::Poll && it.repository == self.repository && it.moved.head == head
+                it.cause == Cause::Poll
+                    && it.repository == self.repository
+                    && it.head_update.head == head
             })
         };
         match known.is_empty() || self.cause == Cause::Poll || !is_edit && was_polled() {
-            true => Move::new(&head, known, SEEN),
-            false => Move::default(),
+            true => HeadUpdate::new(&head, known, SEEN),
+            false => HeadUpdate::default(),
         }
     }
 
-    fn merge_group(&self, event: NewEvent, payload: &Value) -> Option<News> {
+    fn merge_group(&self, event: NewEvent, payload: &Value) -> Option<PayloadOutcome> {
         let it = (event.activity == "checks_requested").then(|| &payload["merge_group"])?;
         let git_ref = Some(text(it, "/head_ref")).filter(|it| is_ref(it))?.to_owned();
         let commit = Some(text(it, "/head_sha")).filter(|it| is_commit(it))?.to_owned();
         let head = format!("{QUEUED}{git_ref}");
         let moved = match self.state.feature_level() >= LEVEL_FOURTEENTH {
-            true => Move::new(&head, self.state.head(self.repository, &head), &commit),
-            false => Move::default(),
+            true => HeadUpdate::new(&head, self.state.head(self.repository, &head), &commit),
+            false => HeadUpdate::default(),
         };
         let title = title(text(it, "/head_commit/message"));
-        Some(News::Event(Box::new(NewEvent { git_ref, commit, moved, title, ..event })))
+        Some(PayloadOutcome::Event(Box::new(NewEvent {
+            git_ref,
+            commit,
+            head_update: moved,
+            title,
+            ..event
+        })))
     }
 }
 
@@ -310,7 +338,7 @@ pub(super) fn release_head(release: &Value, activity: &str) -> String {
 
 /// Whether the payload reports a new base branch for an open pull request, in GitHub's or Gitea's
 /// format.
-pub(super) fn tells_of_move(payload: &Value) -> bool {
+pub(super) fn reports_base_change(payload: &Value) -> bool {
     ["base", "ref"].iter().any(|it| payload["changes"][it].is_object())
         && payload["pull_request"]["state"] == "open"
 }
@@ -318,7 +346,7 @@ pub(super) fn tells_of_move(payload: &Value) -> bool {
 /// The head commit of a pull request. Gitea reports all zeros while it cannot read the commit,
 /// which gives `None`.
 pub(super) fn head_of(pull: &Value) -> Option<&str> {
-    Some(text(pull, "/head/sha")).filter(|it| is_commit(it) && !is_none(it))
+    Some(text(pull, "/head/sha")).filter(|it| is_commit(it) && !is_null_commit(it))
 }
 
 /// Whether the forge's original activity was `edited`, before `parse` renamed it.
@@ -335,7 +363,7 @@ pub(super) fn new_event(repository: &str, cause: Cause, kind: &str) -> NewEvent 
         activity: String::new(),
         git_ref: String::new(),
         commit: String::new(),
-        moved: Move::default(),
+        head_update: HeadUpdate::default(),
         pull: 0,
         file: String::new(),
         actor: String::new(),
@@ -368,12 +396,12 @@ pub(super) fn is_commit(text: &str) -> bool {
 }
 
 /// Whether `commit` is the all-zero ID, which forges use for a missing commit.
-pub(super) fn is_none(commit: &str) -> bool {
+pub(super) fn is_null_commit(commit: &str) -> bool {
     commit.bytes().all(|byte| byte == b'0')
 }
 
 pub(super) fn title(text: &str) -> String {
-    head(text.lines().next().unwrap_or_default(), TITLE_BYTES_MAX).to_owned()
+    truncate_utf8(text.lines().next().unwrap_or_default(), TITLE_BYTES_MAX).to_owned()
 }
 
 /// Converts Unix seconds or an RFC 3339 timestamp to Unix milliseconds. GitHub uses both formats.

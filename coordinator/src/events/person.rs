@@ -16,14 +16,14 @@ use steading_model::limits::REF_BYTES_MAX;
 use steading_model::{DigestFunction, Principal};
 use steading_proto::v1;
 
-use super::forge::is_name;
+use super::forge::is_repository_name;
 use super::payload::{is_ref, new_event, title};
-use super::{Events, FOUND_FOR};
+use super::{Events, REPOSITORY_CACHE_TTL};
 
 /// Default poll interval for a repository with a webhook, in milliseconds. The next constants are
 /// the default without a webhook and the allowed range.
-const POLL_BEHIND_HOOK_MS: u64 = 600_000;
-const POLL_ALONE_MS: u64 = 60_000;
+const POLL_WITH_WEBHOOK_MS: u64 = 600_000;
+const POLL_WITHOUT_WEBHOOK_MS: u64 = 60_000;
 const POLL_MS: std::ops::RangeInclusive<u64> = 1_000..=86_400_000;
 
 /// Maximum total size of the inputs of a manual run, in bytes. GitHub has the same limit.
@@ -46,7 +46,7 @@ impl Events {
         request: v1::AddRepositoryRequest,
     ) -> anyhow::Result<v1::AddRepositoryResponse> {
         let v1::AddRepositoryRequest { forge, name, token, poll_ms, without_hook, .. } = request;
-        ensure!(is_name(&name), "invalid repository name: expected `FORGE:OWNER/NAME`");
+        ensure!(is_repository_name(&name), "invalid repository name: expected `FORGE:OWNER/NAME`");
         ensure!(poll_ms == 0 || POLL_MS.contains(&poll_ms), "`--poll` must be between 1s and 1d");
         let (state, name) = (self.replica.view(), name.to_ascii_lowercase());
         let known = state.repository(&name).map(|it| &it.definition).filter(|it| it.forge == forge);
@@ -88,20 +88,26 @@ impl Events {
         // Keep a poll interval that the user set earlier.
         let said = known
             .map(|it| it.poll_ms)
-            .filter(|ms| ![POLL_BEHIND_HOOK_MS, POLL_ALONE_MS].contains(ms));
+            .filter(|ms| ![POLL_WITH_WEBHOOK_MS, POLL_WITHOUT_WEBHOOK_MS].contains(ms));
         let poll_ms = if poll_ms > 0 { poll_ms } else { said.unwrap_or(0) };
         let set = |hooked| {
-            let usual = if hooked { POLL_BEHIND_HOOK_MS } else { POLL_ALONE_MS };
+            let usual = if hooked { POLL_WITH_WEBHOOK_MS } else { POLL_WITHOUT_WEBHOOK_MS };
             let poll_ms = if poll_ms > 0 { poll_ms } else { usual };
             let (project, forge, sealed) = (project.key(), forge.clone(), sealed.clone());
-            let repository =
-                NewRepository { project, forge, id: found.id, sealed, poll_ms, hooked };
+            let repository = NewRepository {
+                project,
+                forge,
+                id: found.id,
+                sealed,
+                poll_ms,
+                has_webhook: hooked,
+            };
             (poll_ms, Proposal::SetRepository { name: name.clone(), repository })
         };
         self.replica.propose(set(false).1).await?;
         // A new project trusts both `main` and `master`. Anyone with push access could create
         // whichever of the two is unused.
-        if project.trusts_as_at_first() {
+        if project.has_default_trusted_refs() {
             let mut trusted: Vec<String> = vec![found.default_ref.clone()];
             trusted.extend(
                 project
@@ -115,7 +121,7 @@ impl Events {
                 .propose(Proposal::ChangeProject { project: project.key(), change, by: by.clone() })
                 .await?;
         }
-        if self.replica.view().repository(&name).is_some_and(|it| !it.is_known) {
+        if self.replica.view().repository(&name).is_some_and(|it| !it.heads_scanned) {
             self.poll(&name)
                 .await
                 .context("the repository was only partially added, so run this command again")?;
@@ -130,13 +136,13 @@ impl Events {
         {
             // Reveal the secret for manual setup only after a permanent error. After a transient
             // error, a retry creates the webhook.
-            let secret = if error.is_passing() { String::new() } else { secrets.hook };
+            let secret = if error.is_transient() { String::new() } else { secrets.hook };
             (answer.hook_problem, answer.hook_secret) = (error.to_string(), secret);
         }
         let (poll_ms, last) = set(!hook_url.is_empty() && answer.hook_problem.is_empty());
         self.replica.propose(last).await?;
         if !self.replica.view().head(&name, &found.default_ref).is_empty() {
-            self.read_default_branch(&self.link(&name)?, &found, (Cause::Person, by.to_string()))
+            self.read_default_branch(&self.link(&name)?, &found, (Cause::User, by.to_string()))
                 .await?;
         }
         Ok(v1::AddRepositoryResponse { poll_ms, hook_url, ..answer })
@@ -177,7 +183,7 @@ impl Events {
         let said = json!([link.name, file, asked, inputs]).to_string();
         let [branch, tag] = ["heads", "tags"].map(|kind| format!("refs/{kind}/{asked}"));
         let git_ref = match asked.as_str() {
-            "" => self.find(&link, FOUND_FOR).await?.default_ref.clone(),
+            "" => self.repository_info(&link, REPOSITORY_CACHE_TTL).await?.default_ref.clone(),
             full if full.starts_with("refs/") => asked.clone(),
             _ if state.head(&link.name, &branch).is_empty()
                 && !state.head(&link.name, &tag).is_empty() =>
@@ -196,7 +202,7 @@ impl Events {
             title: title(&file),
             file,
             actor,
-            ..new_event(&link.name, Cause::Person, "workflow_dispatch")
+            ..new_event(&link.name, Cause::User, "workflow_dispatch")
         };
         let added = self.add(&link, event, &json!({"inputs": inputs}), Some(request)).await?;
         Ok(added.context("no event was created")?.0)

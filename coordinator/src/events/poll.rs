@@ -8,17 +8,19 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use steading_base::now_ms;
-use steading_core::{Cause, LEVEL_FOURTEENTH, Move, NewEvent, Proposal, State};
+use steading_core::{Cause, HeadUpdate, LEVEL_FOURTEENTH, NewEvent, Proposal, State};
 use steading_model::Forge;
 use steading_model::limits::HEADS_PER_PROPOSAL_MAX;
 
-use super::forge::Found;
-use super::payload::{News, Of, QUEUED, head_of, is_commit, is_ref, new_event, text, time_ms};
+use super::forge::RepositoryInfo;
+use super::payload::{
+    PayloadContext, PayloadOutcome, QUEUED, head_of, is_commit, is_ref, new_event, text, time_ms,
+};
 use super::tags::{is_tag, take_old_tags};
-use super::{Events, Link};
+use super::{Events, RepositoryLink};
 
 /// How long a poll waits for a webhook that may be in flight, because a webhook has more details.
-const HOOK_MAX: Duration = Duration::from_secs(10);
+const WEBHOOK_GRACE: Duration = Duration::from_secs(10);
 
 /// The all-zero commit ID, which forges use for a missing commit.
 pub(super) const NO_COMMIT: &str = "0000000000000000000000000000000000000000";
@@ -28,20 +30,26 @@ impl Events {
     /// records the heads.
     pub(super) async fn poll(&self, name: &str) -> anyhow::Result<()> {
         let link = self.link(name)?;
-        let seen = self.look(&link, None).await?;
+        let seen = self.compare_heads(&link, None).await?;
         if !seen.is_empty() {
             wait_for_hooks(&link).await;
-            self.look(&link, Some(seen)).await?;
+            self.compare_heads(&link, Some(seen)).await?;
         }
         self.poll_releases(&link).await
     }
 
     /// Stores changes to heads without creating events. Skips moves that name no head.
-    pub(super) async fn note(&self, name: &str, moves: &[Move]) -> anyhow::Result<()> {
+    pub(super) async fn record_heads(
+        &self,
+        name: &str,
+        moves: &[HeadUpdate],
+    ) -> anyhow::Result<()> {
         let moves = Vec::from_iter(moves.iter().filter(|it| !it.head.is_empty()).cloned());
         for moves in moves.chunks(HEADS_PER_PROPOSAL_MAX) {
             let (repository, moves) = (name.to_owned(), moves.to_vec());
-            self.replica.propose(Proposal::NoteHeads { repository, moves, is_all: false }).await?;
+            self.replica
+                .propose(Proposal::UpdateHeads { repository, moves, is_all: false })
+                .await?;
         }
         Ok(())
     }
@@ -49,13 +57,17 @@ impl Events {
     /// Compares the heads once. For a repository with a webhook, the first call only returns the
     /// changed heads. The second call gets them as `seen`, and creates events for the heads that no
     /// webhook has reported in the meantime.
-    async fn look(&self, link: &Link, seen: Option<Vec<String>>) -> anyhow::Result<Vec<String>> {
+    async fn compare_heads(
+        &self,
+        link: &RepositoryLink,
+        seen: Option<Vec<String>>,
+    ) -> anyhow::Result<Vec<String>> {
         let name = link.name.as_str();
         // Take the snapshot before querying the forge, so that a webhook arriving in between takes
         // precedence.
         let state = self.replica.view();
-        let is_known = state.repository(name).is_some_and(|it| it.is_known);
-        let found = self.find(link, Duration::ZERO).await?;
+        let is_known = state.repository(name).is_some_and(|it| it.heads_scanned);
+        let found = self.repository_info(link, Duration::ZERO).await?;
         let mut heads = link.api.refs(&found).await?;
         let (pulls, are_all) = link.api.pulls(&found).await?;
         let has_base = |it: &Value| is_ref(&format!("refs/heads/{}", text(it, "/base/ref")));
@@ -75,23 +87,26 @@ impl Events {
         let moved = |head: &str, after: &str| {
             let before = state.head(name, head);
             let base = pulls.get(head).map_or("", |it| text(it, "/base/ref"));
-            (before != after)
-                .then(|| Move { base: base.to_owned(), ..Move::new(head, before, after) })
+            (before != after).then(|| HeadUpdate {
+                base: base.to_owned(),
+                ..HeadUpdate::new(head, before, after)
+            })
         };
         let is_listed = |head: &str| match head.strip_prefix("refs/") {
             Some(rest) => are_all || !rest.starts_with("pull/"),
             None => head.starts_with(QUEUED),
         };
         let gone = state.heads(name).filter(|it| is_listed(it.0) && !heads.contains_key(it.0));
-        let mut silent: Vec<Move> = gone.filter_map(|(head, _)| moved(head, "")).collect();
-        let mut news: Vec<Move> =
+        let mut silent: Vec<HeadUpdate> = gone.filter_map(|(head, _)| moved(head, "")).collect();
+        let mut news: Vec<HeadUpdate> =
             heads.iter().filter_map(|(head, commit)| moved(head, commit)).collect();
         for (head, pull) in &pulls {
             let (commit, base) = (text(pull, "/head/sha"), text(pull, "/base/ref"));
             if state.head(name, head) != commit || state.base_of(name, head) == base {
                 continue;
             }
-            let moved = Move { base: base.to_owned(), ..Move::new(head, commit, commit) };
+            let moved =
+                HeadUpdate { base: base.to_owned(), ..HeadUpdate::new(head, commit, commit) };
             if self.is_retargeted(link, &state, head, pull).await? {
                 news.push(moved);
             } else if state.feature_level() >= LEVEL_FOURTEENTH {
@@ -101,7 +116,7 @@ impl Events {
         if !is_known {
             silent.append(&mut news);
         }
-        if let Some(cleared) = moved(Move::RESTORED, "") {
+        if let Some(cleared) = moved(HeadUpdate::RESTORED, "") {
             // The old farm may already have published the tags that the backup lacks.
             for tag in news.extract_if(.., |it| is_tag(it)) {
                 tracing::warn!(
@@ -113,14 +128,14 @@ impl Events {
             }
             silent.push(cleared);
         }
-        if seen.is_none() && has_other_default(&state, link, &found) {
+        if seen.is_none() && default_branch_changed(&state, link, &found) {
             self.read_default_branch(link, &found, (Cause::Poll, String::new())).await?;
         }
         drop(state);
 
         match &seen {
             Some(seen) => news.retain(|it| seen.binary_search(&it.head).is_ok()),
-            None if is_known && link.row.hooked => {
+            None if is_known && link.row.has_webhook => {
                 return Ok(BTreeSet::from_iter(news.into_iter().chain(silent).map(|it| it.head))
                     .into_iter()
                     .collect());
@@ -128,17 +143,17 @@ impl Events {
             None => (),
         }
         silent.extend(take_old_tags(link, &found, &mut news).await?);
-        self.note(name, &silent).await?;
+        self.record_heads(name, &silent).await?;
         if !is_known {
             let repository = name.to_owned();
-            let noted = Proposal::NoteHeads { repository, moves: Vec::new(), is_all: true };
+            let noted = Proposal::UpdateHeads { repository, moves: Vec::new(), is_all: true };
             self.replica.propose(noted).await?;
         }
         // The event queue is bounded, so the default branch goes first and tags go last. If the
         // queue is full, the poll fails and its retry finds the remaining heads.
         news.sort_by_key(|it| (it.head != found.default_ref, is_tag(it)));
         for moved in news {
-            self.tell_of(link, &found, &moved, pulls.get(&moved.head)).await?;
+            self.add_head_event(link, &found, &moved, pulls.get(&moved.head)).await?;
         }
         Ok(Vec::new())
     }
@@ -149,7 +164,7 @@ impl Events {
     /// that event's payload is gone too, any later update to the pull request counts as a change.
     async fn is_retargeted(
         &self,
-        link: &Link,
+        link: &RepositoryLink,
         state: &State,
         head: &str,
         pull: &Value,
@@ -173,8 +188,8 @@ impl Events {
     /// runs.
     pub(super) async fn read_default_branch(
         &self,
-        link: &Link,
-        found: &Found,
+        link: &RepositoryLink,
+        found: &RepositoryInfo,
         (cause, actor): (Cause, String),
     ) -> anyhow::Result<()> {
         let (git_ref, title) =
@@ -184,11 +199,11 @@ impl Events {
     }
 
     /// Creates the event for a changed head, with as much of the webhook's payload as is known.
-    async fn tell_of(
+    async fn add_head_event(
         &self,
-        link: &Link,
-        found: &Found,
-        moved: &Move,
+        link: &RepositoryLink,
+        found: &RepositoryInfo,
+        moved: &HeadUpdate,
         pull: Option<&Value>,
     ) -> anyhow::Result<()> {
         if self.replica.view().head(&link.name, &moved.head) != moved.before {
@@ -230,14 +245,14 @@ impl Events {
     /// Handles a payload that a poll has built as if a webhook had delivered it.
     pub(super) async fn add_polled(
         &self,
-        link: &Link,
-        found: &Found,
+        link: &RepositoryLink,
+        found: &RepositoryInfo,
         kind: &str,
         mut payload: Value,
     ) -> anyhow::Result<()> {
-        payload["repository"] = found.shown.clone();
+        payload["repository"] = found.json.clone();
         let state = self.replica.view();
-        let of = Of {
+        let of = PayloadContext {
             state: &state,
             repository: &link.name,
             id: found.id,
@@ -245,17 +260,21 @@ impl Events {
             cause: Cause::Poll,
             now_ms: now_ms(),
         };
-        match of.read(kind, &mut payload) {
-            Ok(News::Event(event)) => self.add(link, *event, &payload, None).await.map(drop),
-            Ok(News::Unwanted { moved, .. }) => self.note(&link.name, &[moved]).await,
-            Ok(News::Gone(_)) | Err(_) => Ok(()),
+        match of.parse(kind, &mut payload) {
+            Ok(PayloadOutcome::Event(event)) => {
+                self.add(link, *event, &payload, None).await.map(drop)
+            }
+            Ok(PayloadOutcome::Unwanted { moved, .. }) => {
+                self.record_heads(&link.name, &[moved]).await
+            }
+            Ok(PayloadOutcome::Gone(_)) | Err(_) => Ok(()),
         }
     }
 }
 
 /// Waits for webhooks that may be in flight.
-pub(super) async fn wait_for_hooks(link: &Link) {
-    tokio::time::sleep(HOOK_MAX.min(Duration::from_millis(link.row.poll_ms / 2))).await;
+pub(super) async fn wait_for_hooks(link: &RepositoryLink) {
+    tokio::time::sleep(WEBHOOK_GRACE.min(Duration::from_millis(link.row.poll_ms / 2))).await;
 }
 
 /// The base branch and base commit of a GitHub merge queue entry, whose branch is named
@@ -268,8 +287,8 @@ fn queue_entry(git_ref: &str) -> Option<(&str, &str)> {
 
 /// Whether the default branch has changed since the workflows were last listed, with no event yet
 /// to list them again.
-fn has_other_default(state: &State, link: &Link, found: &Found) -> bool {
-    let listed = state.repository(&link.name).map_or(0, |it| it.listed);
+fn default_branch_changed(state: &State, link: &RepositoryLink, found: &RepositoryInfo) -> bool {
+    let listed = state.repository(&link.name).map_or(0, |it| it.workflows_event);
     let mut since = state.events_of(link.row.project.id).filter(|it| it.0 >= listed);
     listed > 0
         && !since.any(|(number, it)| {

@@ -12,32 +12,33 @@
 
 use serde_json::{Value, json};
 use steading_base::now_ms;
-use steading_core::{LEVEL_FOURTEENTH, Move, State};
+use steading_core::{HeadUpdate, LEVEL_FOURTEENTH, State};
 use steading_model::Forge;
 
 use super::payload::{RELEASE_ACTIVITIES, SEEN, release_head, time_ms};
 use super::poll::wait_for_hooks;
-use super::{Events, FOUND_FOR, Link};
+use super::{Events, REPOSITORY_CACHE_TTL, RepositoryLink};
 
 /// The value of [`Move::RELEASES_SINCE`] while no workflow has the `release` trigger.
 const UNUSED: &str = "unused";
 
 impl Events {
-    pub(super) async fn poll_releases(&self, link: &Link) -> anyhow::Result<()> {
+    pub(super) async fn poll_releases(&self, link: &RepositoryLink) -> anyhow::Result<()> {
         let state = self.replica.view();
         if state.feature_level() < LEVEL_FOURTEENTH {
             return Ok(());
         }
-        let known = state.head(&link.name, Move::RELEASES_SINCE);
-        let mut triggers = state.workflows(&link.name).flat_map(|it| &it.listens);
+        let known = state.head(&link.name, HeadUpdate::RELEASES_SINCE);
+        let mut triggers = state.workflows(&link.name).flat_map(|it| &it.triggers);
         if !triggers.any(|it| it.split(':').next() == Some("release")) {
-            let unused = (known != UNUSED).then(|| Move::new(Move::RELEASES_SINCE, known, UNUSED));
-            return self.note(&link.name, unused.as_slice()).await;
+            let unused = (known != UNUSED)
+                .then(|| HeadUpdate::new(HeadUpdate::RELEASES_SINCE, known, UNUSED));
+            return self.record_heads(&link.name, unused.as_slice()).await;
         }
-        let found = self.find(link, FOUND_FOR).await?;
+        let found = self.repository_info(link, REPOSITORY_CACHE_TTL).await?;
         // Gitea hides the releases while that feature is off. If the farm began with an empty list,
         // all releases would look new once the feature is on again.
-        if found.shown["has_releases"] == false {
+        if found.json["has_releases"] == false {
             return Ok(());
         }
         let mut releases = link.api.releases(&found).await?;
@@ -48,7 +49,7 @@ impl Events {
         };
         let missed = |release: &Value| missed(&self.replica.view(), link, release);
         releases.retain(|it| published_s(it) >= since_s && !missed(it).is_empty());
-        if link.row.hooked && !releases.is_empty() {
+        if link.row.has_webhook && !releases.is_empty() {
             wait_for_hooks(link).await;
         }
         releases.sort_by_key(|it| (published_s(it), it["id"].as_u64()));
@@ -67,13 +68,13 @@ impl Events {
     async fn begin_releases(
         &self,
         state: &State,
-        link: &Link,
+        link: &RepositoryLink,
         releases: &[Value],
     ) -> anyhow::Result<u64> {
-        let known = state.head(&link.name, Move::RELEASES_SINCE);
+        let known = state.head(&link.name, HeadUpdate::RELEASES_SINCE);
         // If the trigger is new, begin at the event that last read the default branch's workflows.
         let listed = state.repository(&link.name).filter(|_| known == UNUSED);
-        let listed = listed.and_then(|it| state.event((link.row.project.id, it.listed)));
+        let listed = listed.and_then(|it| state.event((link.row.project.id, it.workflows_event)));
         let begin_s = listed.map_or_else(now_ms, |it| it.at.as_ms()) / 1_000;
         let (mut since_s, mut moves) = (begin_s, Vec::new());
         if link.api.forge != Forge::GitHub {
@@ -81,10 +82,10 @@ impl Events {
             // releases are therefore excluded one by one, and only the others by their date.
             since_s = releases.iter().map(|it| begin_s.min(published_s(it) + 1)).min().unwrap_or(0);
             let old = releases.iter().filter(|it| published_s(it) < begin_s);
-            moves.extend(old.map(|it| Move::new(&release_head(it, "published"), "", SEEN)));
+            moves.extend(old.map(|it| HeadUpdate::new(&release_head(it, "published"), "", SEEN)));
         }
-        moves.push(Move::new(Move::RELEASES_SINCE, known, &since_s.to_string()));
-        self.note(&link.name, &moves).await?;
+        moves.push(HeadUpdate::new(HeadUpdate::RELEASES_SINCE, known, &since_s.to_string()));
+        self.record_heads(&link.name, &moves).await?;
         Ok(since_s)
     }
 }
@@ -94,7 +95,7 @@ impl Events {
 /// GitHub sends no `created` or `prereleased` for a release that was a draft, and its API does not
 /// show whether a release was one. These two count as missed only together with `published`, which
 /// therefore comes last.
-fn missed(state: &State, link: &Link, release: &Value) -> Vec<&'static str> {
+fn missed(state: &State, link: &RepositoryLink, release: &Value) -> Vec<&'static str> {
     let is_unseen =
         |activity: &str| state.head(&link.name, &release_head(release, activity)).is_empty();
     let is_prerelease = release["prerelease"] == true;

@@ -11,21 +11,23 @@ use serde_json::{Value, json};
 use steading_base::{blocking, now_ms};
 use steading_core::{About, Cause, EventEnd, EventKey, NewEvent, Rejection, Schedule, Workflow};
 use steading_model::codec::Encode as _;
-use steading_model::limits::{REF_BYTES_MAX, WORKFLOWS_MAX, head, shortened};
+use steading_model::limits::{REF_BYTES_MAX, WORKFLOWS_MAX, truncate_middle, truncate_utf8};
 use steading_model::{Conclusion, DigestFunction, Forge, Principal, RunId, Trust};
 use steading_pipeline::event::{self, NoMatch};
 use steading_pipeline::import::{Imported, OVERLAY_FILE};
 use steading_pipeline::job::ACTIONS_LABEL;
-use steading_pipeline::{Called, InputKind, Pipeline, gather, parse_with};
+use steading_pipeline::{
+    CalledWorkflows, InputKind, Pipeline, gather_called_workflows, parse_with,
+};
 use tonic::{Code, Status};
 
-use super::forge::Found;
+use super::forge::RepositoryInfo;
 use super::payload::{is_commit, is_edit, text};
-use super::{Events, Link, clock};
+use super::{Events, RepositoryLink, clock};
 use crate::answer::invalid;
-use crate::blocking::giving_way;
-use crate::intake::admission::{Sources, admit, answered};
-use crate::intake::submission::{Received, Server, Submission};
+use crate::blocking::at_low_priority;
+use crate::intake::admission::{Sources, admit, existing_run};
+use crate::intake::submission::{Server, Submission, ValidatedRequest};
 use crate::intake::trust;
 
 /// Markers in a commit message that skip all workflows, as on GitHub.
@@ -56,14 +58,14 @@ const LISTED_BYTES_MAX: usize = 256 << 10;
 const NOTE_BYTES_MAX: usize = 300;
 
 /// How long a partially started event keeps retrying its remaining workflows, in milliseconds.
-const PATIENCE_MS: u64 = 5 * 60_000;
+const PARTIAL_START_TIMEOUT_MS: u64 = 5 * 60_000;
 
 /// Maximum number of schedules, and of `runs-on` label sets, stored for a workflow.
 const LISTED_MAX: usize = 20;
 
 /// A `workflow_dispatch` input, as shown in the web UI's form.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Field {
+pub(crate) struct DispatchInput {
     pub(crate) name: String,
     pub(crate) description: String,
     pub(crate) required: bool,
@@ -72,16 +74,16 @@ pub(crate) struct Field {
 }
 
 /// A workflow file from the event's commit.
-struct File {
+struct WorkflowFile {
     path: String,
     /// The parsed workflow and the reusable workflows that it calls, or the parse error.
-    read: Result<(Pipeline, Called), String>,
+    read: Result<(Pipeline, CalledWorkflows), String>,
 }
 
 /// The data shared by all runs of one event.
-struct Start<'a> {
-    link: &'a Link,
-    found: &'a Found,
+struct EventContext<'a> {
+    link: &'a RepositoryLink,
+    found: &'a RepositoryInfo,
     number: u64,
     event: &'a NewEvent,
     payload: Value,
@@ -94,7 +96,7 @@ impl Events {
     /// Admits the event's runs. Runs that an earlier leader already admitted are reused.
     pub(super) async fn start(
         &self,
-        link: &Link,
+        link: &RepositoryLink,
         (key, event): (EventKey, &NewEvent),
         (mut payload, is_moved): (Value, bool),
         imported: Imported,
@@ -103,20 +105,21 @@ impl Events {
             is_commit(&imported.commit) && payload.is_object(),
             "the source fetch job returned no commit"
         );
-        let (found, imported) = (self.find(link, Duration::MAX).await?, Arc::new(imported));
+        let (found, imported) =
+            (self.repository_info(link, Duration::MAX).await?, Arc::new(imported));
         let texts = Arc::clone(&imported);
-        let files = blocking(move || giving_way(|| read(&texts))).await?;
+        let files = blocking(move || at_low_priority(|| read(&texts))).await?;
         if payload["repository"].is_null() {
-            payload["repository"] = found.shown.clone();
+            payload["repository"] = found.json.clone();
         }
         if event.kind == "push" && payload["head_commit"].is_null() {
             payload["head_commit"] = json!({"id": imported.commit, "message": imported.message});
         }
         let is_default = event.git_ref == found.default_ref && event.pull == 0;
-        let workflows = is_default.then(|| listed(&files));
+        let workflows = is_default.then(|| list_workflows(&files));
         let mut end =
             EventEnd { commit: imported.commit.clone(), workflows, ..EventEnd::default() };
-        let start = Start {
+        let start = EventContext {
             link,
             found: &found,
             number: key.1,
@@ -125,14 +128,14 @@ impl Events {
             is_moved,
             imported: &imported,
         };
-        if let Some(why) = start.why_nothing(&files) {
+        if let Some(why) = start.skip_reason(&files) {
             end.notes.push(why);
             return Ok(end);
         }
         let state = self.replica.view();
         let is_young = state
             .event(key)
-            .is_some_and(|it| now_ms().saturating_sub(it.since.as_ms()) < PATIENCE_MS);
+            .is_some_and(|it| now_ms().saturating_sub(it.since.as_ms()) < PARTIAL_START_TIMEOUT_MS);
         // Statuses belong to a commit. If another pull request has the same commit, a skipped
         // status could wrongly satisfy its required check.
         let own = format!("refs/pull/{}/head", event.pull);
@@ -146,11 +149,13 @@ impl Events {
                 == (&link.name, &found.default_ref, &event.kind, &event.commit)
                 && (it.is_open() || !it.runs.is_empty())
         };
-        end.is_silent = event.kind == "push"
+        end.keeps_statuses = event.kind == "push"
             && !is_default
             && event.git_ref.starts_with("refs/heads/")
             && state.events_of(key.0).any(|it| was_there(it.1));
-        for File { path, read } in files.into_iter().filter(|it| is_meant(&event.file, &it.path)) {
+        for WorkflowFile { path, read } in
+            files.into_iter().filter(|it| selects_workflow(&event.file, &it.path))
+        {
             let name = path.rsplit('/').next().unwrap_or_default().to_owned();
             let failed = |why: String| (Some(Conclusion::Failure), why);
             let (conclusion, why) = match read {
@@ -168,7 +173,7 @@ impl Events {
                         // Retry, but not for long if some runs have started, because they get no
                         // status until the event ends.
                         Err(status)
-                            if is_passing(&status)
+                            if is_transient(&status)
                                 && (is_young
                                     || !end
                                         .checks
@@ -192,7 +197,7 @@ impl Events {
                     Err(why) => (None, why.to_string()),
                 },
             };
-            let why = shortened(&why, NOTE_BYTES_MAX);
+            let why = truncate_middle(&why, NOTE_BYTES_MAX);
             end.notes.push(if why.starts_with(&path) {
                 why.clone()
             } else {
@@ -200,8 +205,9 @@ impl Events {
             });
             // A failed manual dispatch is the user's mistake, so it must not mark the commit as
             // failed.
-            let is_told = conclusion.is_some() && event.cause != Cause::Person;
-            end.checks.extend(is_told.then_some((path, About::Words { conclusion, text: why })));
+            let posts_status = conclusion.is_some() && event.cause != Cause::User;
+            end.checks
+                .extend(posts_status.then_some((path, About::Text { conclusion, text: why })));
         }
         if end.checks.is_empty() && end.notes.is_empty() {
             end.notes.push(format!("no workflow is triggered by `{}`", event.kind));
@@ -211,19 +217,19 @@ impl Events {
 
     async fn admit(
         &self,
-        start: &Start<'_>,
+        start: &EventContext<'_>,
         (path, activity): (&str, &str),
-        called: Called,
+        called: CalledWorkflows,
     ) -> Result<RunId, Status> {
-        let Start { link, found, number, event, payload, imported, .. } = start;
-        let mut told = payload.clone();
+        let EventContext { link, found, number, event, payload, imported, .. } = start;
+        let mut run_payload = payload.clone();
         if activity != event.activity {
-            told["action"] = activity.into();
+            run_payload["action"] = activity.into();
         }
         let text_of = |path: &str| imported.texts.get(path).cloned().and_then(Result::ok);
         let inputs = payload["inputs"]
             .as_object()
-            .filter(|_| event.cause == Cause::Person)
+            .filter(|_| event.cause == Cause::User)
             .into_iter()
             .flatten();
         let submission = Submission {
@@ -234,7 +240,7 @@ impl Events {
             source: imported.source.clone(),
             git: imported.git.clone(),
             event_name: event.kind.clone(),
-            event: told,
+            event: run_payload,
             // Use the merge ref even for a closed pull request, whose head commit is tested
             // instead. Concurrency groups are named after this ref.
             git_ref: match link.api.forge == Forge::GitHub
@@ -258,9 +264,9 @@ impl Events {
         // The request digest covers only the project ID and the path, because variables may have
         // changed since an earlier leader's try. The ID is needed because requests are stored by
         // project name, which can be reused.
-        let whose = format!("{} {path}", link.row.project.id);
-        let body = steading_cas::hash::digest_of(DigestFunction::Blake3, whose.as_bytes());
-        let received = Received {
+        let request_key = format!("{} {path}", link.row.project.id);
+        let body = steading_cas::hash::digest_of(DigestFunction::Blake3, request_key.as_bytes());
+        let received = ValidatedRequest {
             project: link.row.project.name.clone(),
             request_id: format!("event-{number}-{:.16}", body.hash_hex())
                 .parse()
@@ -273,7 +279,7 @@ impl Events {
             ref_is_known: true,
         };
         if let Some(run) =
-            answered(&self.replica, &self.prices, &received, &Principal::event(), &body)?
+            existing_run(&self.replica, &self.prices, &received, &Principal::event(), &body)?
         {
             return Ok(run);
         }
@@ -286,8 +292,8 @@ impl Events {
     }
 }
 
-impl Start<'_> {
-    fn why_nothing(&self, files: &[File]) -> Option<String> {
+impl EventContext<'_> {
+    fn skip_reason(&self, files: &[WorkflowFile]) -> Option<String> {
         let NewEvent { kind, actor, cause, file, git_ref, .. } = self.event;
         let message = self.imported.message.to_lowercase();
         let skip = SKIPS
@@ -302,14 +308,14 @@ impl Start<'_> {
             _ if kind.is_empty() => format!("workflows found: {}", files.len()),
             // Ignore the bot account's own events. A poll can identify the author of a release, but
             // not of a push.
-            _ if (*cause == Cause::Hook || kind == "release")
+            _ if (*cause == Cause::Webhook || kind == "release")
                 && !actor.is_empty()
                 && !self.is_moved
                 && actor.eq_ignore_ascii_case(&self.link.bot) =>
             {
                 format!("events caused by the bot account `{actor}` do not start runs")
             }
-            _ if !files.iter().any(|it| is_meant(file, &it.path)) => {
+            _ if !files.iter().any(|it| selects_workflow(file, &it.path)) => {
                 format!("`{git_ref}` has no workflow `{file}`")
             }
             Some(skip) => format!("skipped: the commit message contains `{}`", skip.trim()),
@@ -331,7 +337,7 @@ impl Start<'_> {
             let event = event::Event { name: kind, activity, git_ref, changed, workflow: "" };
             event::matches(&event, &pipeline.on).map(|()| activity)
         };
-        let is_first = activity == "synchronize" && self.event.moved.before.is_empty();
+        let is_first = activity == "synchronize" && self.event.head_update.before.is_empty();
         let also = [
             // A workflow that tests every commit must also test this commit against its new base.
             (self.is_moved, "synchronize"),
@@ -348,19 +354,19 @@ impl Start<'_> {
     }
 }
 
-fn is_passing(status: &Status) -> bool {
+fn is_transient(status: &Status) -> bool {
     matches!(status.code(), Code::Unavailable | Code::ResourceExhausted | Code::Internal)
 }
 
 /// Whether `file` selects the workflow at `path`. `file` is a path, a file name with or without its
 /// extension, or empty to select all workflows.
-fn is_meant(file: &str, path: &str) -> bool {
+fn selects_workflow(file: &str, path: &str) -> bool {
     let name = path.rsplit('/').next().unwrap_or(path);
     [path, name, name.rsplit_once('.').map_or(name, |it| it.0), ""].contains(&file)
 }
 
 /// Parses the commit's workflow files. CPU-intensive.
-fn read(imported: &Imported) -> Vec<File> {
+fn read(imported: &Imported) -> Vec<WorkflowFile> {
     let overlay = imported.texts.get(OVERLAY_FILE).cloned().transpose();
     let read = |path: &String| {
         let text = imported
@@ -369,13 +375,14 @@ fn read(imported: &Imported) -> Vec<File> {
             .cloned()
             .unwrap_or_else(|| Err(format!("{path} is not a file")))?;
         let mut lacks = None;
-        let Ok::<_, Infallible>(called) = gather(path, text.as_bytes(), &mut |name| {
-            Ok(imported
-                .texts
-                .get(name)
-                .cloned()
-                .and_then(|text| text.map_err(|why| lacks = Some(why)).ok()))
-        });
+        let Ok::<_, Infallible>(called) =
+            gather_called_workflows(path, text.as_bytes(), &mut |name| {
+                Ok(imported
+                    .texts
+                    .get(name)
+                    .cloned()
+                    .and_then(|text| text.map_err(|why| lacks = Some(why)).ok()))
+            });
         lacks.map_or(Ok(()), Err)?;
         let parsed = parse_with(
             path,
@@ -390,15 +397,15 @@ fn read(imported: &Imported) -> Vec<File> {
     };
     let paths =
         imported.workflows.iter().filter(|path| path.len() <= REF_BYTES_MAX).take(WORKFLOWS_MAX);
-    paths.map(|path| File { path: path.clone(), read: read(path) }).collect()
+    paths.map(|path| WorkflowFile { path: path.clone(), read: read(path) }).collect()
 }
 
-fn listed(files: &[File]) -> Vec<Workflow> {
+fn list_workflows(files: &[WorkflowFile]) -> Vec<Workflow> {
     let mut left = LISTED_BYTES_MAX;
-    let list = |File { path, read }: &File| {
+    let list = |WorkflowFile { path, read }: &WorkflowFile| {
         let bare = |why: &str| Workflow {
             file: path.clone(),
-            problem: shortened(why, NOTE_BYTES_MAX),
+            problem: truncate_middle(why, NOTE_BYTES_MAX),
             ..Workflow::default()
         };
         let it = read.as_ref().map_or_else(|why| bare(why), |(pipeline, _)| describe(pipeline));
@@ -430,7 +437,7 @@ fn describe(pipeline: &Pipeline) -> Workflow {
                 .cloned()
                 .unwrap_or_default();
             let schedule = Schedule { cron: cron.clone(), zone, ..Schedule::default() };
-            match clock::read(&schedule) {
+            match clock::parse_schedule(&schedule) {
                 Ok(_) if schedules.len() < LISTED_MAX => schedules.push(schedule),
                 Ok(_) => problems.push(format!("only the first {LISTED_MAX} schedules are used")),
                 Err(why) => problems.push(why),
@@ -446,11 +453,13 @@ fn describe(pipeline: &Pipeline) -> Workflow {
     let mut labels: BTreeSet<String> = jobs.iter().filter_map(of_job).collect();
     let mut steps = jobs.iter().flat_map(|job| &job.steps);
     labels.extend(
-        steps.any(|it| it.label() == Some(ACTIONS_LABEL)).then(|| ACTIONS_LABEL.to_owned()),
+        steps
+            .any(|it| it.required_label() == Some(ACTIONS_LABEL))
+            .then(|| ACTIONS_LABEL.to_owned()),
     );
-    let field = |it: &steading_pipeline::Input| Field {
+    let field = |it: &steading_pipeline::Input| DispatchInput {
         name: it.name.clone(),
-        description: shortened(&it.description, NOTE_BYTES_MAX),
+        description: truncate_middle(&it.description, NOTE_BYTES_MAX),
         required: it.required,
         default: it
             .default
@@ -466,12 +475,12 @@ fn describe(pipeline: &Pipeline) -> Workflow {
     problems.dedup();
     Workflow {
         file: pipeline.file.clone(),
-        name: head(pipeline.title(), NOTE_BYTES_MAX).to_owned(),
-        listens,
+        name: truncate_utf8(pipeline.title(), NOTE_BYTES_MAX).to_owned(),
+        triggers: listens,
         labels: labels.into_iter().take(LISTED_MAX).collect(),
         inputs: json!(pipeline.inputs("workflow_dispatch").iter().map(field).collect::<Vec<_>>())
             .to_string(),
         schedules,
-        problem: shortened(&problems.join("; "), NOTE_BYTES_MAX),
+        problem: truncate_middle(&problems.join("; "), NOTE_BYTES_MAX),
     }
 }

@@ -8,10 +8,10 @@
 use std::collections::BTreeSet;
 
 use steading_base::now_ms;
-use steading_core::Move;
+use steading_core::HeadUpdate;
 
-use super::Link;
-use super::forge::Found;
+use super::RepositoryLink;
+use super::forge::RepositoryInfo;
 
 /// The age up to which a commit is recent, in milliseconds.
 const AGE_MAX_MS: u64 = 86_400_000;
@@ -24,10 +24,10 @@ const CHECKED_COMMITS_MAX: usize = 100;
 
 /// Removes and returns the changes to tags that must start no runs.
 pub(super) async fn take_old_tags(
-    link: &Link,
-    found: &Found,
-    news: &mut Vec<Move>,
-) -> anyhow::Result<Vec<Move>> {
+    link: &RepositoryLink,
+    found: &RepositoryInfo,
+    news: &mut Vec<HeadUpdate>,
+) -> anyhow::Result<Vec<HeadUpdate>> {
     let commits = news.iter().filter(|it| is_tag(it)).map(|it| it.after.clone());
     let mut old = BTreeSet::from_iter(commits);
     if old.len() <= UNCHECKED_COMMITS_MAX {
@@ -49,6 +49,6 @@ pub(super) async fn take_old_tags(
     Ok(tags)
 }
 
-pub(super) fn is_tag(moved: &Move) -> bool {
+pub(super) fn is_tag(moved: &HeadUpdate) -> bool {
     moved.head.starts_with("refs/tags/")
 }

@@ -16,21 +16,21 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use steading_base::now_ms;
-use steading_core::{About, Check, CheckKey, Proposal, Report, Run, State};
-use steading_model::limits::{REPORTS_PER_PROPOSAL_MAX, shortened};
-use steading_model::{Conclusion, duration_text};
+use steading_core::{About, Check, CheckKey, PendingStatus, Proposal, Run, State};
+use steading_model::limits::{REPORTS_PER_PROPOSAL_MAX, truncate_middle};
+use steading_model::{Conclusion, format_duration_ms};
 use steading_proto::forge::ForgeError;
 use tokio::time::Instant;
 
 use super::forge::Status;
-use super::{Events, FOUND_FOR, Link};
+use super::{Events, REPOSITORY_CACHE_TTL, RepositoryLink};
 use crate::lines::first_failed;
 
 /// How long a final status is retried before it is abandoned, in milliseconds.
-const OWED_MS_MAX: u64 = 86_400_000;
+const FINAL_STATUS_TIMEOUT_MS: u64 = 86_400_000;
 
 /// Delay before retrying a status that the forge rejected. Other statuses are sent in the meantime.
-const REFUSED_PAUSE: Duration = Duration::from_secs(30);
+const REJECTED_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// More rejections than this in one round indicate a problem with the forge, not with individual
 /// statuses.
@@ -40,32 +40,33 @@ const REFUSALS_MAX: usize = 3;
 const DESCRIPTION_BYTES_MAX: usize = 140;
 
 /// How long a failure status waits for the failed job's log to be prefetched.
-const WARM_MAX: Duration = Duration::from_secs(10);
+const LOG_PREFETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tracks which of the state's reports this leader has delivered to the forge.
 #[derive(Debug, Default)]
-pub(super) struct Told(BTreeMap<CheckKey, Known>);
+pub(super) struct StatusTracker(BTreeMap<CheckKey, DeliveryState>);
 
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct DeliveryState {
     /// The report version that the forge last accepted, and whether that was the final status.
-    taken: Option<(u64, bool)>,
+    accepted: Option<(u64, bool)>,
     /// Until when an earlier, unanswered request could still reach the forge.
     in_doubt: Option<Instant>,
     /// The time and reason of the forge's last rejection.
     refused: Option<(Instant, String)>,
 }
 
-impl Told {
+impl StatusTracker {
     /// The initial state for a new leader, which must assume that its predecessor has a request in
     /// flight for every report.
-    pub(super) fn anew(state: &State, in_doubt: Duration) -> Self {
-        let known = Known { in_doubt: Some(Instant::now() + in_doubt), ..Known::default() };
+    pub(super) fn for_new_leader(state: &State, in_doubt: Duration) -> Self {
+        let known =
+            DeliveryState { in_doubt: Some(Instant::now() + in_doubt), ..DeliveryState::default() };
         let all = state.repositories().flat_map(|(name, _)| state.reports(name));
         Self(all.map(|(key, _)| (key.clone(), known.clone())).collect())
     }
 
-    pub(super) fn keep_only(&mut self, state: &State) {
+    pub(super) fn prune(&mut self, state: &State) {
         self.0.retain(|key, _| state.report(key).is_some());
     }
 
@@ -76,12 +77,13 @@ impl Told {
         repository: &'a str,
     ) -> impl Iterator<Item = &'a CheckKey> {
         let now = Instant::now();
-        let is_due = move |(key, report): &(&CheckKey, &Report)| {
+        let is_due = move |(key, report): &(&CheckKey, &PendingStatus)| {
             let Some(known) = self.0.get(key) else { return true };
-            let is_last = last_since(state, report).is_some();
-            let rests = known.refused.as_ref().is_some_and(|(at, _)| now < *at + REFUSED_PAUSE);
+            let is_last = final_since(state, report).is_some();
+            let rests =
+                known.refused.as_ref().is_some_and(|(at, _)| now < *at + REJECTED_RETRY_DELAY);
             !rests
-                && (known.taken != Some((report.version, is_last))
+                && (known.accepted != Some((report.version, is_last))
                     || is_last && known.in_doubt <= Some(now))
         };
         state.reports(repository).filter(is_due).map(|(key, _)| key)
@@ -106,29 +108,31 @@ impl Told {
 
 impl Events {
     /// Sends one round of due statuses for a repository.
-    pub(super) async fn tell(&self, name: &str) -> anyhow::Result<()> {
+    pub(super) async fn report_statuses(&self, name: &str) -> anyhow::Result<()> {
         let (link, state) = (self.link(name), self.replica.view());
-        let due = self.memory.told.lock().round(&state, name);
+        let due = self.memory.statuses.lock().round(&state, name);
         let (mut settled, mut refusals, mut trouble) = (Vec::new(), 0, None);
         for key in due {
             // The barrier prevents a deposed leader from overwriting its successor's status with a
             // stale one.
             let state = self.replica.view_after_barrier().await?;
             let Some(report) = state.report(&key) else { continue };
-            let (last, began) = (last_since(&state, report), Instant::now());
+            let (last, began) = (final_since(&state, report), Instant::now());
             let sent = match &link {
-                Ok(link) if trouble.is_none() => Some(self.send(link, &state, &key, report).await),
+                Ok(link) if trouble.is_none() => {
+                    Some(self.send_status(link, &state, &key, report).await)
+                }
                 Ok(_) | Err(_) => None,
             };
-            let mut told = self.memory.told.lock();
-            let known = told.0.entry(key.clone()).or_default();
+            let mut tracker = self.memory.statuses.lock();
+            let known = tracker.0.entry(key.clone()).or_default();
             let given_up = !matches!(sent, Some(Ok(())))
-                && last.is_some_and(|ms| now_ms().saturating_sub(ms) > OWED_MS_MAX);
+                && last.is_some_and(|ms| now_ms().saturating_sub(ms) > FINAL_STATUS_TIMEOUT_MS);
             let is_settled =
                 matches!(sent, Some(Ok(()))) && last.is_some() && known.in_doubt <= Some(began);
             match sent {
                 Some(Ok(())) => {
-                    (known.taken, known.refused) = (Some((report.version, last.is_some())), None)
+                    (known.accepted, known.refused) = (Some((report.version, last.is_some())), None)
                 }
                 Some(Err(error)) => {
                     // A 5xx response may come from a proxy, so the forge may still have received
@@ -164,16 +168,16 @@ impl Events {
         trouble.or(link.err()).map_or(Ok(()), Err)
     }
 
-    async fn send(
+    async fn send_status(
         &self,
-        link: &Link,
+        link: &RepositoryLink,
         state: &State,
         key: &CheckKey,
-        report: &Report,
+        report: &PendingStatus,
     ) -> anyhow::Result<()> {
-        let found = self.find(link, FOUND_FOR).await?;
+        let found = self.repository_info(link, REPOSITORY_CACHE_TTL).await?;
         let (conclusion, text, path) = match &report.about {
-            About::Words { conclusion, text } => (
+            About::Text { conclusion, text } => (
                 *conclusion,
                 text.clone(),
                 format!("/projects/{}/events/{}", link.row.project.name, report.event),
@@ -185,7 +189,11 @@ impl Events {
                     path.push_str("/failure");
                     // Prefetch the log from the object store, because users follow the link right
                     // away.
-                    let _ = tokio::time::timeout(WARM_MAX, self.lines.warm(state, run.id)).await;
+                    let _ = tokio::time::timeout(
+                        LOG_PREFETCH_TIMEOUT,
+                        self.lines.prefetch_failure(state, run.id),
+                    )
+                    .await;
                     self.replica.read_barrier().await?;
                 }
                 (run.conclusion, describe(state, run), path)
@@ -202,11 +210,11 @@ impl Events {
             .chars()
             .map(|c| if c.is_control() || c.len_utf8() > 3 { ' ' } else { c })
             .collect();
-        let description = shortened(&text, DESCRIPTION_BYTES_MAX);
+        let description = truncate_middle(&text, DESCRIPTION_BYTES_MAX);
         let target_url = self.http_url.as_ref().map(|url| format!("{url}{path}"));
         Ok(link
             .api
-            .tell(
+            .post_status(
                 &found,
                 &key.1,
                 &Status { state, context: required_as(&key.2), description, target_url },
@@ -223,17 +231,17 @@ fn required_as(context: &str) -> String {
 }
 
 /// When the report became final, in Unix milliseconds. `None` while its run is in progress.
-fn last_since(state: &State, report: &Report) -> Option<u64> {
+fn final_since(state: &State, report: &PendingStatus) -> Option<u64> {
     match report.about {
         About::Run { run } => {
             state.run(run).filter(|it| it.has_ended()).map(|it| it.finished.max(report.at).as_ms())
         }
-        About::Words { .. } => Some(report.at.as_ms()),
+        About::Text { .. } => Some(report.at.as_ms()),
     }
 }
 
 fn describe(state: &State, run: &Run) -> String {
-    let (id, took) = (run.id, duration_text(run.finished.since_ms(run.created)));
+    let (id, took) = (run.id, format_duration_ms(run.finished.since_ms(run.created)));
     let after = if run.retries > 0 { "a retry" } else { took.as_str() };
     match (run.conclusion, first_failed(state, id)) {
         (None, _) => format!("In progress ({id})"),

@@ -12,11 +12,11 @@ const FULLWIDTH_OFFSET: u32 = 0xFEE0;
 
 /// Replaces `{{NAME}}` and `{{NAME | raw}}` in the strings of `body` by the fields of `data`.
 /// Inserted values are not searched for placeholders.
-pub(super) fn filled(body: &Value, data: &Value) -> Value {
+pub(super) fn fill_template(body: &Value, data: &Value) -> Value {
     match body {
-        Value::Array(items) => items.iter().map(|it| filled(it, data)).collect(),
+        Value::Array(items) => items.iter().map(|it| fill_template(it, data)).collect(),
         Value::Object(members) => {
-            members.iter().map(|(name, it)| (name.clone(), filled(it, data))).collect()
+            members.iter().map(|(name, it)| (name.clone(), fill_template(it, data))).collect()
         }
         Value::String(text) => {
             let mut parts = text.split("{{");
@@ -97,7 +97,7 @@ mod tests {
         assert_eq!(plain(name), name);
         let data = json!({"url": "http://[::1]/_a", "text": "* http://[::1]/_a"});
         assert_eq!(
-            filled(&json!(["{{url}}", "{{text}}", "{{text | raw}}", "{{text|b}}"]), &data),
+            fill_template(&json!(["{{url}}", "{{text}}", "{{text | raw}}", "{{text|b}}"]), &data),
             json!(["http://[::1]/_a", "＊ http://[::1]/_a", "* http://[::1]/_a", "{{text|b}}"])
         );
     }

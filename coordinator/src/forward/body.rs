@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, header};
 
 /// A request body that can be recovered for a retry, provided that it has not been read.
-pub(super) struct Lent(Arc<Mutex<Slot>>);
+pub(super) struct RetryableBody(Arc<Mutex<Slot>>);
 
 struct Slot {
     body: Option<Body>,
@@ -23,7 +23,7 @@ struct Slot {
 
 struct Borrowed(Arc<Mutex<Slot>>);
 
-impl Lent {
+impl RetryableBody {
     pub(super) fn new(body: Body) -> Self {
         Self(Arc::new(Mutex::new(Slot { body: Some(body), touched: false })))
     }
@@ -73,18 +73,18 @@ type End = Pin<Box<dyn Future<Output = Status> + Send>>;
 
 /// A response body that ends early, with a gRPC status, when its `end` future resolves or its
 /// connection breaks.
-pub(crate) struct Until {
+pub(crate) struct InterruptibleBody {
     body: Body,
     end: Option<End>,
 }
 
-impl Until {
+impl InterruptibleBody {
     pub(crate) fn new(body: Body, end: End) -> Self {
         Self { body, end: Some(end) }
     }
 }
 
-impl HttpBody for Until {
+impl HttpBody for InterruptibleBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -136,31 +136,33 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_body_comes_back_as_long_as_nobody_read_of_it() {
-        let lent = Lent::new(body("whole"));
+    async fn body_can_be_taken_back_only_if_unread() {
+        let lent = RetryableBody::new(body("whole"));
         drop(lent.borrow());
         let body = lent.take_back().unwrap();
-        let lent = Lent::new(body);
+        let lent = RetryableBody::new(body);
         let mut borrowed = lent.borrow();
         assert_eq!(frame(&mut borrowed).await.unwrap().into_data().unwrap(), "whole");
         assert!(lent.take_back().is_none());
     }
 
     #[tokio::test]
-    async fn an_answer_ends_with_its_sender_and_what_came_before_is_passed_on() {
+    async fn interrupted_response_delivers_received_frames_first() {
         let status = Status::unavailable("lost");
-        let mut body = Until::new(body("one"), Box::pin(async { status }));
+        let mut body = InterruptibleBody::new(body("one"), Box::pin(async { status }));
         assert_eq!(frame(&mut body).await.unwrap().into_data().unwrap(), "one");
-        let mut body =
-            Until::new(Body::new(Silent), Box::pin(async { Status::unavailable("lost") }));
+        let mut body = InterruptibleBody::new(
+            Body::new(Silent),
+            Box::pin(async { Status::unavailable("lost") }),
+        );
         let trailers = frame(&mut body).await.unwrap().into_trailers().unwrap();
         assert_eq!(trailers.get("grpc-status").unwrap(), "14");
         assert!(frame(&mut body).await.is_none());
     }
 
     #[tokio::test]
-    async fn an_answer_that_breaks_off_says_so_as_grpc_does() {
-        let mut body = Until::new(Body::new(Broken), Box::pin(std::future::pending()));
+    async fn broken_response_ends_with_unavailable_trailers() {
+        let mut body = InterruptibleBody::new(Body::new(Broken), Box::pin(std::future::pending()));
         let trailers = frame(&mut body).await.unwrap().into_trailers().unwrap();
         assert_eq!(trailers.get("grpc-status").unwrap(), "14");
     }

@@ -30,7 +30,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use steading_proto::leader::not_leader;
-use steading_proto::tls::Windows;
+use steading_proto::tls::FlowWindows;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
@@ -38,29 +38,29 @@ use tonic::codegen::http::{HeaderValue, Request, Response, Version};
 use tonic::transport::Channel;
 use tower::Service as _;
 
-use crate::answer::stops;
+use crate::answer::shutting_down;
 use crate::auth::{Caller, ON_BEHALF_OF};
 use crate::leadership::{LEADER_WAIT, Leader, Leadership};
 use crate::peers::Dialler;
-use body::Lent;
-pub(crate) use body::Until;
+pub(crate) use body::InterruptibleBody;
+use body::RetryableBody;
 
 /// Header that marks a request as forwarded.
 pub(crate) const HOP: &str = "steading-hop";
 /// Path prefix of Steading's own gRPC services.
-const OURS: &str = "/steading.v1.";
+const SERVICE_PREFIX: &str = "/steading.v1.";
 /// Services that every replica handles itself.
-const ANSWERED_HERE: [&str; 4] = ["Agents", "Replication", "Join", "Results"];
+const LOCAL_SERVICES: [&str; 4] = ["Agents", "Replication", "Join", "Results"];
 /// Individual methods that every replica serves from its local state.
-const SERVED_HERE: [&str; 1] = ["/steading.v1.Pipelines/WatchRun"];
+const LOCAL_METHODS: [&str; 1] = ["/steading.v1.Pipelines/WatchRun"];
 
 /// Streaming methods that stay open for as long as the client keeps reading.
-pub(crate) const READING: [&str; 2] =
+pub(crate) const STREAMING_METHODS: [&str; 2] =
     ["/steading.v1.Pipelines/WatchRun", "/steading.v1.Pipelines/ReadLog"];
 
 /// Middleware that forwards requests to the current leader.
 #[derive(Clone, Debug)]
-pub(crate) struct Forward {
+pub(crate) struct LeaderForwarder {
     leadership: Leadership,
     dialler: Dialler,
     /// Cached channels, keyed by endpoint and by whether the channel carries long-lived streams.
@@ -72,38 +72,41 @@ pub(crate) struct Forward {
 }
 
 /// Returns the caller that the authentication middleware identified, as a header value.
-fn who_asked(request: &Request<Body>) -> Option<HeaderValue> {
+fn caller_header(request: &Request<Body>) -> Option<HeaderValue> {
     request.extensions().get::<Caller>()?.to_string().parse().ok()
 }
 
 /// The replica that must handle a request.
-enum Place {
-    Here,
-    There(Leader),
+enum Destination {
+    Local,
+    Remote(Leader),
 }
 
-impl Forward {
+impl LeaderForwarder {
     pub(crate) fn new(leadership: Leadership, dialler: Dialler, stop: CancellationToken) -> Self {
         Self { leadership, dialler, channels: Arc::default(), stop }
     }
 
     /// Forwards the request to the leader. If this replica turns out to be the leader, returns the
     /// request in `Err` for local handling.
-    async fn answer(&self, request: Request<Body>) -> Result<Response<Body>, Request<Body>> {
+    async fn forward_request(
+        &self,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, Request<Body>> {
         let hopped = request.headers().contains_key(HOP);
-        let Some(asked) = who_asked(&request) else {
+        let Some(asked) = caller_header(&request) else {
             return Ok(Status::unauthenticated("the request is not authenticated").into_http());
         };
         let (mut parts, mut body) = request.into_parts();
-        let patience = tokio::time::Instant::now() + LEADER_WAIT;
+        let deadline = tokio::time::Instant::now() + LEADER_WAIT;
         let status = loop {
-            let leader = match self.place(hopped, patience).await {
-                Ok(Place::Here) => return Err(Request::from_parts(parts, body)),
-                Ok(Place::There(leader)) => leader,
+            let leader = match self.destination(hopped, deadline).await {
+                Ok(Destination::Local) => return Err(Request::from_parts(parts, body)),
+                Ok(Destination::Remote(leader)) => leader,
                 Err(status) => break status,
             };
             parts.headers.insert(ON_BEHALF_OF, asked.clone());
-            let lent = Lent::new(body);
+            let lent = RetryableBody::new(body);
             match self.send(&leader, &parts, lent.borrow()).await {
                 Ok(response) => return Ok(response),
                 Err(status) => match lent.take_back() {
@@ -112,26 +115,36 @@ impl Forward {
                     None => break status,
                 },
             }
-            if !self.left(&leader, patience).await {
-                break self.leadership.refusal();
+            if !self.wait_for_leader_change(&leader, deadline).await {
+                break self.leadership.not_leader_error();
             }
         };
         Ok(status.into_http())
     }
 
-    async fn place(&self, hopped: bool, patience: tokio::time::Instant) -> Result<Place, Status> {
-        let settled = self.leadership.clone().settled();
-        match tokio::time::timeout_at(patience, settled).await {
-            Ok(None) => Ok(Place::Here),
+    async fn destination(
+        &self,
+        hopped: bool,
+        deadline: tokio::time::Instant,
+    ) -> Result<Destination, Status> {
+        let settled = self.leadership.clone().wait_for_leader();
+        match tokio::time::timeout_at(deadline, settled).await {
+            Ok(None) => Ok(Destination::Local),
             Ok(Some(leader)) if hopped => Err(not_leader(Some(&leader.endpoint))),
-            Ok(Some(leader)) => Ok(Place::There(leader)),
-            Err(_) => Err(self.leadership.refusal()),
+            Ok(Some(leader)) => Ok(Destination::Remote(leader)),
+            Err(_) => Err(self.leadership.not_leader_error()),
         }
     }
 
     /// Waits until `leader` is no longer the leader. Returns false if the deadline passes first.
-    async fn left(&self, leader: &Leader, patience: tokio::time::Instant) -> bool {
-        tokio::time::timeout_at(patience, self.leadership.clone().left(leader.id)).await.is_ok()
+    async fn wait_for_leader_change(
+        &self,
+        leader: &Leader,
+        deadline: tokio::time::Instant,
+    ) -> bool {
+        tokio::time::timeout_at(deadline, self.leadership.clone().wait_until_deposed(leader.id))
+            .await
+            .is_ok()
     }
 
     async fn send(
@@ -140,7 +153,7 @@ impl Forward {
         parts: &tonic::codegen::http::request::Parts,
         body: Body,
     ) -> Result<Response<Body>, Status> {
-        let reads = READING.contains(&parts.uri.path());
+        let reads = STREAMING_METHODS.contains(&parts.uri.path());
         let mut channel = self.channel(&leader.endpoint, reads)?;
         let mut request = Request::new(body);
         *request.method_mut() = parts.method.clone();
@@ -162,7 +175,7 @@ impl Forward {
             status = &mut ended => return Err(status),
         };
         let until = self.ended(leader.id);
-        Ok(response.map(|body| Body::new(Until::new(body, Box::pin(until)))))
+        Ok(response.map(|body| Body::new(InterruptibleBody::new(body, Box::pin(until)))))
     }
 
     /// Resolves when `leader` stops being the leader or this replica shuts down. The output is the
@@ -171,8 +184,8 @@ impl Forward {
         let (leadership, stop) = (self.leadership.clone(), self.stop.clone());
         async move {
             tokio::select! {
-                () = leadership.clone().left(leader) => leadership.refusal(),
-                () = stop.cancelled() => stops(),
+                () = leadership.clone().wait_until_deposed(leader) => leadership.not_leader_error(),
+                () = stop.cancelled() => shutting_down(),
             }
         }
     }
@@ -181,7 +194,7 @@ impl Forward {
     /// streams.
     pub(crate) fn channel(&self, endpoint: &str, reads: bool) -> Result<Channel, Status> {
         let key = (endpoint.to_owned(), reads);
-        let windows = if reads { Windows::PATIENT } else { Windows::FAST };
+        let windows = if reads { FlowWindows::MANY_STREAMS } else { FlowWindows::FAST };
         let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
@@ -199,12 +212,12 @@ impl Forward {
 }
 
 /// Whether only the leader can handle this method.
-fn is_the_leaders(path: &str) -> bool {
-    let Some(rest) = path.strip_prefix(OURS) else {
+fn requires_leader(path: &str) -> bool {
+    let Some(rest) = path.strip_prefix(SERVICE_PREFIX) else {
         return false;
     };
     let service = rest.split('/').next().unwrap_or_default();
-    !ANSWERED_HERE.contains(&service) && !SERVED_HERE.contains(&path)
+    !LOCAL_SERVICES.contains(&service) && !LOCAL_METHODS.contains(&path)
 }
 
 #[cfg(test)]
@@ -212,9 +225,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_methods_are_the_leaders_but_for_watches() {
+    fn client_methods_require_the_leader_except_watches() {
         for theirs in ["Pipelines/Submit", "Pipelines/ReadLog", "Cluster/RemoveReplica"] {
-            assert!(is_the_leaders(&format!("/steading.v1.{theirs}")), "{theirs}");
+            assert!(requires_leader(&format!("/steading.v1.{theirs}")), "{theirs}");
         }
         for here in [
             "/steading.v1.Agents/Session",
@@ -225,7 +238,7 @@ mod tests {
             "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs",
             "/",
         ] {
-            assert!(!is_the_leaders(here), "{here}");
+            assert!(!requires_leader(here), "{here}");
         }
     }
 }

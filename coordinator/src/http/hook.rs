@@ -10,19 +10,19 @@ use hyper::body::Incoming;
 use hyper::{HeaderMap, StatusCode};
 use serde_json::Value;
 use steading_base::blocking;
-use steading_model::limits::{EVENT_BYTES_MAX, head};
+use steading_model::limits::{EVENT_BYTES_MAX, truncate_utf8};
 use steading_model::{Digest, DigestFunction};
 use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Code;
 
-use super::{BODY_MAX, Door, ITSELF, Response, call, plain};
+use super::{BODY_TIMEOUT, Response, WEB_SERVER_IDENTITY, WebServer, call, plain};
 
 /// How long a webhook waits for a leader to be elected. Gitea waits five seconds for a response,
 /// and GitHub ten.
-const ELECTION_MAX: Duration = Duration::from_secs(4);
-const PAUSE: Duration = Duration::from_millis(100);
+const ELECTION_WAIT: Duration = Duration::from_secs(4);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 const NO_LEADER: &str = "the cluster has no leader; the farm will poll for missed changes";
 
@@ -32,10 +32,10 @@ const BYTES_MAX: usize = 25 << 20;
 /// Bodies larger than this many bytes need one of `LARGE_BODIES_MAX` permits. A client that holds
 /// all permits cannot block webhooks of normal size.
 const SMALL_BYTES_MAX: usize = 128 << 10;
-pub(super) const LARGE_AT_ONCE: usize = 4;
+pub(super) const LARGE_BODIES_MAX: usize = 4;
 
 /// The fields that are emptied, in this order, until an oversized payload fits.
-const SPARED: [&str; 6] = [
+const DROPPABLE_FIELDS: [&str; 6] = [
     "/commits",
     "/head_commit/added",
     "/head_commit/modified",
@@ -44,7 +44,7 @@ const SPARED: [&str; 6] = [
     "/pull_request/body",
 ];
 
-impl Door {
+impl WebServer {
     pub(super) async fn hook(
         &self,
         project: &str,
@@ -59,7 +59,7 @@ impl Door {
         let signature =
             text("x-hub-signature-256").strip_prefix("sha256=").and_then(|it| hex::decode(it).ok());
         let (Some(signature), Ok(Some(body))) =
-            (signature, tokio::time::timeout(BODY_MAX, self.body(body)).await)
+            (signature, tokio::time::timeout(BODY_TIMEOUT, self.body(body)).await)
         else {
             return not_found();
         };
@@ -72,7 +72,7 @@ impl Door {
             text("content-type").starts_with("application/x-www-form-urlencoded"),
         );
         let Ok(Some(((repository, repository_id), payload, digest))) =
-            blocking(move || open(&keys, &signature, is_form, body)).await
+            blocking(move || verify_and_parse(&keys, &signature, is_form, body)).await
         else {
             return match is_current {
                 true => not_found(),
@@ -86,7 +86,8 @@ impl Door {
                  commits",
             );
         };
-        let (kind, body_digest) = (head(text("x-github-event"), 64).to_owned(), digest.to_string());
+        let (kind, body_digest) =
+            (truncate_utf8(text("x-github-event"), 64).to_owned(), digest.to_string());
         let request = v1::DeliverRequest {
             repository,
             repository_id,
@@ -98,13 +99,13 @@ impl Door {
         // digest makes a repeated delivery idempotent.
         let delivered = loop {
             match EventsClient::new(self.channel.clone())
-                .deliver(call(ITSELF, request.clone()))
+                .deliver(call(WEB_SERVER_IDENTITY, request.clone()))
                 .await
             {
                 Err(status)
-                    if status.code() == Code::Unavailable && began.elapsed() < ELECTION_MAX =>
+                    if status.code() == Code::Unavailable && began.elapsed() < ELECTION_WAIT =>
                 {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 delivered => break delivered,
             }
@@ -120,17 +121,17 @@ impl Door {
 
     /// Reads the request body. Returns `None` if it is incomplete or too large.
     async fn body(&self, mut body: Incoming) -> Option<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
-        let (mut bytes, mut seat) = (Vec::new(), None);
+        let (mut bytes, mut permit) = (Vec::new(), None);
         while let Some(frame) = body.frame().await {
             bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
             if bytes.len() > BYTES_MAX {
                 return None;
             }
-            if bytes.len() > SMALL_BYTES_MAX && seat.is_none() {
-                seat = Some(Arc::clone(&self.seats).acquire_owned().await.ok()?);
+            if bytes.len() > SMALL_BYTES_MAX && permit.is_none() {
+                permit = Some(Arc::clone(&self.large_webhook_permits).acquire_owned().await.ok()?);
             }
         }
-        Some((bytes, seat))
+        Some((bytes, permit))
     }
 
     /// The webhook signing key of each of the project's repositories, with the repository's name
@@ -152,18 +153,19 @@ impl Door {
 
 /// Verifies the signature and parses the body. Returns the matching key's repository, the payload
 /// and the body's digest. CPU-intensive.
-fn open<T: Clone>(
+fn verify_and_parse<T: Clone>(
     keys: &[(T, hmac::Key)],
     signature: &[u8],
     is_form: bool,
-    (body, _seat): (Vec<u8>, Option<OwnedSemaphorePermit>),
+    (body, _permit): (Vec<u8>, Option<OwnedSemaphorePermit>),
 ) -> Option<(T, Option<String>, Digest)> {
     if keys.is_empty() {
         // Compute a dummy signature, so that the response time does not reveal whether the project
         // exists.
         std::hint::black_box(hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, b""), &body));
     }
-    let (whose, _) = keys.iter().find(|(_, key)| hmac::verify(key, &body, signature).is_ok())?;
+    let (repository, _) =
+        keys.iter().find(|(_, key)| hmac::verify(key, &body, signature).is_ok())?;
     // A webhook created manually on GitHub is form-encoded by default.
     let field = is_form
         .then(|| form_urlencoded::parse(&body).find(|(name, _)| name == "payload"))
@@ -171,11 +173,15 @@ fn open<T: Clone>(
     let json = field.as_ref().map_or(&body[..], |(_, json)| json.as_bytes());
     let payload =
         serde_json::from_slice(json).ok().filter(Value::is_object).and_then(within_bounds);
-    Some((whose.clone(), payload, steading_cas::hash::digest_of(DigestFunction::Blake3, &body)))
+    Some((
+        repository.clone(),
+        payload,
+        steading_cas::hash::digest_of(DigestFunction::Blake3, &body),
+    ))
 }
 
 fn within_bounds(mut payload: Value) -> Option<String> {
-    let mut spared = SPARED.iter();
+    let mut spared = DROPPABLE_FIELDS.iter();
     loop {
         let text = payload.to_string();
         if text.len() <= EVENT_BYTES_MAX {

@@ -14,23 +14,23 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use steading_base::blocking;
-use steading_proto::{Crowd, block, channel};
+use steading_proto::{FairSlots, address_block, channel};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 
-use super::Door;
+use super::WebServer;
 use crate::readers;
 
 /// Maximum number of open connections. Beyond it, the address block with the most connections loses
 /// its oldest, after a grace period of `EVICTION_GRACE`.
 const CONNECTIONS_MAX: usize = 1_024;
-const TURN: Duration = Duration::from_secs(1);
+const EVICTION_GRACE: Duration = Duration::from_secs(1);
 
 /// Timeout for a TLS handshake, and for waiting for and reading a request's headers.
-const HEAD_MAX: Duration = Duration::from_secs(15);
-const CONNECTION_MAX: Duration = Duration::from_secs(3_600);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(15);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Maximum size of a request's headers, in bytes.
 const HEAD_BYTES_MAX: usize = 64 << 10;
@@ -40,7 +40,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Interval between reloads of the certificate files, because renewal tools do not notify the
 /// coordinator.
-const REREAD: Duration = Duration::from_secs(60);
+const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The web server's TLS certificate, which is periodically reloaded from its files.
 #[derive(Clone, Debug)]
@@ -73,7 +73,7 @@ impl HttpCertificate {
     }
 
     async fn current(&mut self) -> TlsAcceptor {
-        if self.read_at.elapsed() > REREAD {
+        if self.read_at.elapsed() > CERTIFICATE_RELOAD_INTERVAL {
             let [chain, key] = self.files.clone();
             self.read_at = Instant::now();
             match blocking(move || Self::read(chain, key))
@@ -94,14 +94,15 @@ impl HttpCertificate {
     }
 }
 
-impl Door {
+impl WebServer {
     /// Serves connections until the future is dropped.
     pub(crate) async fn serve(
         self,
         listener: TcpListener,
         mut certificate: Option<HttpCertificate>,
     ) -> Infallible {
-        let mut crowd = Crowd::new(CONNECTIONS_MAX.min(readers::room().clients / 2), TURN);
+        let mut crowd =
+            FairSlots::new(CONNECTIONS_MAX.min(readers::room().clients / 2), EVICTION_GRACE);
         let mut connections = JoinSet::new();
         loop {
             let (stream, address) = match listener.accept().await {
@@ -117,10 +118,10 @@ impl Door {
                 None => None,
             };
             while connections.try_join_next().is_some() {}
-            let connection =
-                connections.spawn(timeout(CONNECTION_MAX, self.clone().connection(stream, tls)));
+            let connection = connections
+                .spawn(timeout(CONNECTION_TIMEOUT, self.clone().connection(stream, tls)));
             crowd.retain(|it: &AbortHandle| !it.is_finished());
-            crowd.push(block(address.ip()), connection).inspect(AbortHandle::abort);
+            crowd.push(address_block(address.ip()), connection).inspect(AbortHandle::abort);
         }
     }
 
@@ -129,16 +130,19 @@ impl Door {
         let _ = stream.set_nodelay(true);
         let stream: channel::Stream = match tls {
             None => Box::new(stream),
-            Some(tls) => match timeout(HEAD_MAX, tls.accept(stream)).await {
+            Some(tls) => match timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
                 Ok(Ok(stream)) => Box::new(stream),
                 Ok(Err(_)) | Err(_) => return,
             },
         };
         let answer = service_fn(|request| async {
-            Ok::<_, Infallible>(Box::pin(self.answer(request)).await)
+            Ok::<_, Infallible>(Box::pin(self.handle(request)).await)
         });
         let mut server = http1::Builder::new();
-        server.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX).max_buf_size(HEAD_BYTES_MAX);
+        server
+            .timer(TokioTimer::new())
+            .header_read_timeout(HEADER_TIMEOUT)
+            .max_buf_size(HEAD_BYTES_MAX);
         if let Err(error) = server.serve_connection(TokioIo::new(stream), answer).await {
             tracing::debug!(%error, "web server connection failed");
         }

@@ -3,7 +3,7 @@
 
 use maud::Html;
 use pulldown_cmark::{Event, HeadingLevel, Options, Parser, Tag, TagEnd};
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 
 /// The allowed tags: those that `core.summary` in the Actions toolkit generates, and common
 /// hand-written tags.
@@ -51,14 +51,17 @@ pub(super) fn is_web(url: &str) -> bool {
 }
 
 pub(super) fn render(text: &str) -> Html {
-    let (mut open, is_cut, text) = (Vec::new(), text.len() > BYTES_MAX, head(text, BYTES_MAX));
+    let (mut open, is_cut, text) =
+        (Vec::new(), text.len() > BYTES_MAX, truncate_utf8(text, BYTES_MAX));
     // Estimate the number of table cells. Short rows are padded, so a small input can produce a
     // huge table.
     let columns = text.split(['\n', '\r']).map(|line| line.matches('|').count()).max().unwrap_or(0);
     let mut options = Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
     options.set(Options::ENABLE_TABLES, columns * text.split(['\n', '\r']).count() <= CELLS_MAX);
     let events = Parser::new_ext(text, options).map(|event| match event {
-        Event::Html(html) | Event::InlineHtml(html) => Event::Html(tags(&html, &mut open).into()),
+        Event::Html(html) | Event::InlineHtml(html) => {
+            Event::Html(sanitize_html(&html, &mut open).into())
+        }
         // Turn images into links, because loading an image would reveal to its server who views the
         // page and when.
         Event::Start(
@@ -72,9 +75,9 @@ pub(super) fn render(text: &str) -> Html {
         }),
         Event::End(TagEnd::Image) => Event::End(TagEnd::Link),
         Event::Start(Tag::Heading { level, id, classes, attrs }) => {
-            Event::Start(Tag::Heading { level: below(level), id, classes, attrs })
+            Event::Start(Tag::Heading { level: demote_heading(level), id, classes, attrs })
         }
-        Event::End(TagEnd::Heading(level)) => Event::End(TagEnd::Heading(below(level))),
+        Event::End(TagEnd::Heading(level)) => Event::End(TagEnd::Heading(demote_heading(level))),
         // Drop column alignment, which needs inline styles that the content security policy
         // forbids.
         Event::Start(Tag::Table(_)) => Event::Start(Tag::Table(Vec::new())),
@@ -92,13 +95,13 @@ pub(super) fn render(text: &str) -> Html {
 }
 
 /// Demotes a heading by two levels, because the page itself uses `h1` and `h2`.
-fn below(level: HeadingLevel) -> HeadingLevel {
+fn demote_heading(level: HeadingLevel) -> HeadingLevel {
     HeadingLevel::try_from(level as usize + 2).unwrap_or(HeadingLevel::H6)
 }
 
 /// Sanitizes raw HTML. Allowed [`TAGS`] are rewritten, other tags are removed, and any remaining
 /// `<` is escaped. `open` tracks the unclosed tags.
-fn tags(html: &str, open: &mut Vec<&'static str>) -> String {
+fn sanitize_html(html: &str, open: &mut Vec<&'static str>) -> String {
     let mut pieces = html.split('<');
     let mut out = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
@@ -130,7 +133,7 @@ fn tags(html: &str, open: &mut Vec<&'static str>) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn tables_and_links_stay_and_nothing_that_could_run_or_be_fetched() {
+    fn keeps_tables_and_links_but_removes_active_content() {
         for (text, want) in [
             ("# A *b*", "<h3>A <em>b</em></h3>"),
             (
@@ -149,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_summary_comes_to_a_bounded_page() {
+    fn rendered_summary_size_is_bounded() {
         let table =
             format!("{}|\n{}|\n{}\n", "|a".repeat(300), "|-".repeat(300), "x\n".repeat(300));
         for table in [table.replace('\n', "\r"), table] {

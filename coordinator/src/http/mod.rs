@@ -30,7 +30,7 @@ use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use steading_cas::hash::digest_of;
-use steading_cas::read_whole;
+use steading_cas::read_small_body;
 use steading_model::DigestFunction;
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -69,25 +69,25 @@ const FILES: [(&str, &str, &str); 2] = [
 const FORM_BYTES_MAX: usize = 200 << 10;
 
 /// Timeout for reading a request body.
-const BODY_MAX: Duration = Duration::from_secs(10);
+const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The identity for gRPC calls that the web server makes for itself, not for a signed-in user.
-const ITSELF: &str = "coordinator/door";
+const WEB_SERVER_IDENTITY: &str = "coordinator/door";
 
 type Response = hyper::Response<Body>;
 
 /// The web server's request handler. Cheap to clone.
 #[derive(Clone, Debug)]
-pub(crate) struct Door {
+pub(crate) struct WebServer {
     events: Events,
     url: Arc<str>,
     channel: Channel,
     /// A channel for log downloads, which last as long as the client takes to read them.
-    patient: Channel,
+    download_channel: Channel,
     /// Limits how many large webhook bodies are buffered before their signatures are verified.
-    seats: Arc<Semaphore>,
+    large_webhook_permits: Arc<Semaphore>,
     /// A hash of [`FILES`], used in their URLs for cache busting.
-    files_mark: Arc<str>,
+    files_hash: Arc<str>,
     policy: HeaderValue,
 }
 
@@ -115,11 +115,14 @@ impl Fields {
     }
 }
 
-impl Door {
-    pub(crate) fn new(events: Events, [channel, patient]: [Channel; 2]) -> anyhow::Result<Self> {
+impl WebServer {
+    pub(crate) fn new(
+        events: Events,
+        [channel, download_channel]: [Channel; 2],
+    ) -> anyhow::Result<Self> {
         let url =
             events.http_url.as_deref().context("the web UI requires `http_url` to be set")?.into();
-        let files_mark =
+        let files_hash =
             blake3::hash(FILES.map(|it| it.2).concat().as_bytes()).to_hex()[..12].into();
         let style =
             BASE64_STANDARD.encode(digest_of(DigestFunction::Sha256, STYLE.as_bytes()).hash);
@@ -127,14 +130,14 @@ impl Door {
             events,
             url,
             channel,
-            patient,
-            seats: Arc::new(Semaphore::new(hook::LARGE_AT_ONCE)),
-            files_mark,
+            download_channel,
+            large_webhook_permits: Arc::new(Semaphore::new(hook::LARGE_BODIES_MAX)),
+            files_hash,
             policy: format!("{POLICY}; style-src 'sha256-{style}'").try_into()?,
         })
     }
 
-    async fn answer(&self, request: Request<Incoming>) -> Response {
+    async fn handle(&self, request: Request<Incoming>) -> Response {
         let (head, body) = request.into_parts();
         let path: Vec<&str> = head.uri.path().split('/').skip(1).collect();
         let query = Fields::read(head.uri.query().unwrap_or_default().as_bytes());
@@ -143,15 +146,19 @@ impl Door {
                 self.hook(&project.join("/"), &head.headers, body).await
             }
             (&Method::GET | &Method::HEAD, ["files", name]) => self.file(name, &query),
-            (&Method::GET | &Method::HEAD, _) => self.visit(&head, &path, (query, None)).await,
-            (&Method::POST, _) if !self.is_own(&head.headers) => plain(
+            (&Method::GET | &Method::HEAD, _) => {
+                self.handle_page(&head, &path, (query, None)).await
+            }
+            (&Method::POST, _) if !self.is_same_origin(&head.headers) => plain(
                 StatusCode::FORBIDDEN,
                 "cross-origin request refused: forms must be submitted from the web UI",
             ),
             (&Method::POST, _) => {
-                match tokio::time::timeout(BODY_MAX, read_whole(body, FORM_BYTES_MAX)).await {
+                match tokio::time::timeout(BODY_TIMEOUT, read_small_body(body, FORM_BYTES_MAX))
+                    .await
+                {
                     Ok(Some(form)) => {
-                        self.visit(&head, &path, (query, Some(Fields::read(&form)))).await
+                        self.handle_page(&head, &path, (query, Some(Fields::read(&form)))).await
                     }
                     Ok(None) | Err(_) => {
                         plain(StatusCode::BAD_REQUEST, "the request body is too large or timed out")
@@ -169,7 +176,7 @@ impl Door {
 
     /// Whether the request's `Origin` is the farm's URL or this coordinator's own address. Prevents
     /// cross-site request forgery.
-    fn is_own(&self, headers: &HeaderMap) -> bool {
+    fn is_same_origin(&self, headers: &HeaderMap) -> bool {
         let [origin, host] = [header::ORIGIN, header::HOST]
             .map(|name| headers.get(name).and_then(|it| it.to_str().ok()));
         let scheme = if self.is_https() { "https://" } else { "http://" };
@@ -186,10 +193,11 @@ impl Door {
         let Some((_, kind, text)) = FILES.iter().find(|it| it.0 == name) else {
             return plain(StatusCode::NOT_FOUND, "file not found");
         };
-        let mut response = whole(StatusCode::OK, kind, Bytes::from_static(text.as_bytes()));
+        let mut response =
+            bytes_response(StatusCode::OK, kind, Bytes::from_static(text.as_bytes()));
         // Allow caching only if the hash matches, because the page may have come from a coordinator
         // with different files.
-        if query.get("v") == Some(&self.files_mark) {
+        if query.get("v") == Some(&self.files_hash) {
             response.headers_mut().insert(
                 header::CACHE_CONTROL,
                 HeaderValue::from_static("max-age=31536000, immutable"),
@@ -209,7 +217,7 @@ fn call<T>(who: &str, message: T) -> tonic::Request<T> {
     request
 }
 
-fn whole(status: StatusCode, kind: &'static str, bytes: Bytes) -> Response {
+fn bytes_response(status: StatusCode, kind: &'static str, bytes: Bytes) -> Response {
     with_body(status, kind, Body::new(Full::new(bytes)))
 }
 
@@ -221,7 +229,7 @@ fn with_body(status: StatusCode, kind: &'static str, body: Body) -> Response {
 }
 
 fn plain(status: StatusCode, text: &str) -> Response {
-    whole(status, "text/plain; charset=utf-8", format!("{text}\n").into())
+    bytes_response(status, "text/plain; charset=utf-8", format!("{text}\n").into())
 }
 
 /// Redirects to `to`, a path on this server.

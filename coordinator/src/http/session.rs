@@ -6,20 +6,20 @@ use hyper::http::request::Parts;
 use hyper::{HeaderMap, StatusCode};
 use maud::html;
 use steading_base::now_ms;
-use steading_core::{SESSION_MS, Visit};
+use steading_core::{SESSION_MS, WebSession};
 use steading_model::Timestamp;
 use steading_proto::v1;
 use steading_proto::v1::visits_client::VisitsClient;
 use tonic::Status;
 
-use super::page::{Page, Visitor};
-use super::{Door, Fields, ITSELF, Response, call, see_other, whole};
+use super::page::{Page, UserRequest};
+use super::{Fields, Response, WEB_SERVER_IDENTITY, WebServer, bytes_response, call, see_other};
 use crate::auth::secret_hash;
 
-impl Door {
+impl WebServer {
     /// Authenticates a request and renders its page. `form` is set for POST requests, which change
     /// state.
-    pub(super) async fn visit(
+    pub(super) async fn handle_page(
         &self,
         head: &Parts,
         path: &[&str],
@@ -38,11 +38,13 @@ impl Door {
             let wants_json =
                 query.get("json").is_some() || text(header::ACCEPT).starts_with("application/json");
             let hash = secret.map(secret_hash).unwrap_or_default();
-            let Some(visit) = self.find(&hash, false).await? else {
+            let Some(visit) = self.find_session(&hash, false).await? else {
                 let why = r#"{"error":"authentication required: send `Authorization: Bearer TOKEN`; run `stead web --token` to create a token"}"#;
                 return Ok(match wants_json {
-                    true => whole(StatusCode::UNAUTHORIZED, "application/json", why.into()),
-                    false => self.stranger(head, form.is_some()),
+                    true => {
+                        bytes_response(StatusCode::UNAUTHORIZED, "application/json", why.into())
+                    }
+                    false => self.sign_in_page(head, form.is_some()),
                 });
             };
             if path == ["logout"] && form.is_some() {
@@ -50,32 +52,32 @@ impl Door {
                 return self.with_cookie("/", "", 0);
             }
             visitor
-                .insert(Visitor::new(self, &visit, &query, wants_json))
-                .answer(path, &query, form.as_ref())
+                .insert(UserRequest::new(self, &visit, &query, wants_json))
+                .route(path, &query, form.as_ref())
                 .await
         };
         let answer = answer.await;
         answer.unwrap_or_else(|status| match visitor {
-            Some(visitor) => visitor.trouble(&status),
-            None => Page::trouble(&status).respond(self, None),
+            Some(visitor) => visitor.error_response(&status),
+            None => Page::error(&status).respond(self, None),
         })
     }
 
     /// Handles a sign-in link. Only a POST consumes the link, because chat applications and mail
     /// filters fetch links automatically.
-    async fn login(&self, link: &str, query: &Fields, is_meant: bool) -> Result<Response, Status> {
+    async fn login(&self, link: &str, query: &Fields, is_post: bool) -> Result<Response, Status> {
         let hash = secret_hash(link);
-        let visit = self.find(&hash, true).await?;
+        let visit = self.find_session(&hash, true).await?;
         let visit = visit.ok_or_else(|| {
             Status::unauthenticated(
                 "this sign-in link has expired or was already used; run `stead web` for a new one",
             )
         })?;
-        if is_meant {
+        if is_post {
             let secret = hex::encode(steading_base::random_bytes::<32>()?);
             self.end_visit(hash, Some(secret_hash(&secret))).await?;
             return self.with_cookie(
-                query.get("to").filter(|to| is_path(to)).unwrap_or("/"),
+                query.get("to").filter(|to| is_safe_path(to)).unwrap_or("/"),
                 &secret,
                 SESSION_MS / 1_000,
             );
@@ -88,9 +90,10 @@ impl Door {
         Ok(Page::new("Sign in", body).respond(self, None))
     }
 
-    fn stranger(&self, head: &Parts, is_change: bool) -> Response {
+    fn sign_in_page(&self, head: &Parts, is_change: bool) -> Response {
         // The path becomes part of a shell command, so it must be free of special characters.
-        let to = Some(head.uri.path()).filter(|path| is_path(path) && *path != "/" && !is_change);
+        let to =
+            Some(head.uri.path()).filter(|path| is_safe_path(path) && *path != "/" && !is_change);
         let body = html! {
             h1 { "Sign in" }
             p { "On a machine where " code { "stead" } " is set up for this farm, run:" }
@@ -101,12 +104,12 @@ impl Door {
         Page { status: StatusCode::UNAUTHORIZED, ..Page::new("Sign in", body) }.respond(self, None)
     }
 
-    async fn find(&self, hash: &str, is_link: bool) -> Result<Option<Visit>, Status> {
+    async fn find_session(&self, hash: &str, is_link: bool) -> Result<Option<WebSession>, Status> {
         let replica = &self.events.replica;
         let find = || {
             replica
                 .view()
-                .visit(hash, Timestamp::from_ms(now_ms()))
+                .web_session(hash, Timestamp::from_ms(now_ms()))
                 .filter(|it| it.is_link == is_link)
                 .cloned()
         };
@@ -121,7 +124,7 @@ impl Door {
     }
 
     async fn end_visit(&self, hash: String, session_hash: Option<String>) -> Result<(), Status> {
-        let request = call(ITSELF, v1::EndVisitRequest { hash, session_hash });
+        let request = call(WEB_SERVER_IDENTITY, v1::EndVisitRequest { hash, session_hash });
         VisitsClient::new(self.channel.clone()).end_visit(request).await.map(drop)
     }
 
@@ -155,7 +158,7 @@ impl Door {
 }
 
 /// Whether `path` stays on this server and has no characters that are special to a shell.
-fn is_path(path: &str) -> bool {
+fn is_safe_path(path: &str) -> bool {
     path.starts_with('/')
         && !path.contains("//")
         && path.bytes().all(|it| it.is_ascii_alphanumeric() || b"/-_.".contains(&it))

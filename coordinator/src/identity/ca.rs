@@ -46,13 +46,13 @@ pub(crate) struct Ca {
 }
 
 /// A certificate signing request whose signature has been verified.
-pub(crate) struct Asked {
+pub(crate) struct SigningRequest {
     request: CertificateSigningRequestParams,
     /// The hash of the request's public key.
     pub(crate) key: SpkiHash,
 }
 
-impl Asked {
+impl SigningRequest {
     /// Parses and verifies a DER signing request. Only its public key is ever used.
     ///
     /// # Errors
@@ -105,7 +105,7 @@ impl Ca {
     /// Returns the PEM key of the CA in `dir`, generating a key if none exists.
     pub(crate) fn key(dir: &Path) -> anyhow::Result<String> {
         let made = KeyPair::generate()?;
-        Ok(IdentityFiles::key_or(dir, || made.serialize_pem())?)
+        Ok(IdentityFiles::load_or_create_key(dir, || made.serialize_pem())?)
     }
 
     /// Writes the certificate chain for the CA whose key is in `dir`.
@@ -140,10 +140,15 @@ impl Ca {
     /// # Errors
     ///
     /// `id` contains invalid characters.
-    pub(crate) fn sign(&self, asked: &Asked, role: Role, id: &str) -> anyhow::Result<Vec<Vec<u8>>> {
+    pub(crate) fn sign(
+        &self,
+        signing_request: &SigningRequest,
+        role: Role,
+        id: &str,
+    ) -> anyhow::Result<Vec<Vec<u8>>> {
         let params = self.member_params(role, id, SystemTime::now())?;
-        let leaf = params.signed_by(&asked.request.public_key, &self.issuer)?;
-        Ok(self.below(leaf.der()))
+        let leaf = params.signed_by(&signing_request.request.public_key, &self.issuer)?;
+        Ok(self.with_chain(leaf.der()))
     }
 
     /// Issues a guest certificate that is valid for `life`. A guest is a client whose key does not
@@ -154,7 +159,7 @@ impl Ca {
     /// See [`Ca::sign`].
     pub(crate) fn sign_guest(
         &self,
-        asked: &Asked,
+        signing_request: &SigningRequest,
         id: &str,
         life: Duration,
     ) -> anyhow::Result<Vec<Vec<u8>>> {
@@ -162,7 +167,8 @@ impl Ca {
         let mut params = self.member_params(Role::Client, id, now)?;
         params.distinguished_name.push(DnType::OrganizationalUnitName, GUEST_UNIT);
         params.not_after = (now + life).into();
-        Ok(self.below(params.signed_by(&asked.request.public_key, &self.issuer)?.der()))
+        Ok(self
+            .with_chain(params.signed_by(&signing_request.request.public_key, &self.issuer)?.der()))
     }
 
     /// Issues a certificate for another coordinator's CA, and returns its chain in DER.
@@ -172,12 +178,12 @@ impl Ca {
     /// The key cannot be certified.
     pub(crate) fn sign_authority(
         &self,
-        asked: &Asked,
+        signing_request: &SigningRequest,
         storage_id: &str,
     ) -> anyhow::Result<Vec<Vec<u8>>> {
         let params = authority_params(&self.cluster, storage_id, SystemTime::now())?;
-        let authority = params.signed_by(&asked.request.public_key, &self.issuer)?;
-        let mut chain = self.below(authority.der());
+        let authority = params.signed_by(&signing_request.request.public_key, &self.issuer)?;
+        let mut chain = self.with_chain(authority.der());
         chain.truncate(1 + ANCESTORS_MAX);
         Ok(chain)
     }
@@ -208,12 +214,12 @@ impl Ca {
         }
         let new = params.self_signed(self.issuer.key())?;
         let is_root = self.chain.len() == 1;
-        let mut chain = if is_root { vec![new.der().to_vec()] } else { self.below(new.der()) };
+        let mut chain = if is_root { vec![new.der().to_vec()] } else { self.with_chain(new.der()) };
         chain.truncate(1 + ANCESTORS_MAX);
         Ok(Some(chain))
     }
 
-    fn below(&self, certificate: &CertificateDer<'_>) -> Vec<Vec<u8>> {
+    fn with_chain(&self, certificate: &CertificateDer<'_>) -> Vec<Vec<u8>> {
         let above = self.chain.iter().map(|above| above.to_vec());
         std::iter::once(certificate.to_vec()).chain(above).collect()
     }
@@ -285,7 +291,7 @@ mod tests {
     use rustls::RootCertStore;
     use rustls::pki_types::UnixTime;
     use rustls::server::WebPkiClientVerifier;
-    use steading_proto::tls::request_for;
+    use steading_proto::tls::create_csr;
 
     use super::*;
 
@@ -293,14 +299,14 @@ mod tests {
     const YEAR: Duration = Duration::from_secs(366 * 86_400);
 
     #[test]
-    fn a_ca_that_is_about_to_be_over_goes_on_under_its_name_and_key() {
+    fn expiring_ca_is_renewed_with_same_name_and_key() {
         let dir = tempfile::tempdir().unwrap();
         let now = SystemTime::now();
         let root = Ca::open(&dir.path().join("root"), CLUSTER, "one").unwrap();
         // An intermediate CA, as held by a coordinator that joined.
         let second = dir.path().join("second");
         let key = KeyPair::from_pem(&Ca::key(&second).unwrap()).unwrap();
-        let chain = root.sign_authority(&asked(&key), "two").unwrap();
+        let chain = root.sign_authority(&signing_request(&key), "two").unwrap();
         Ca::store(&second, &chain).unwrap();
         let second = Ca::open(&second, CLUSTER, "two").unwrap();
 
@@ -316,26 +322,26 @@ mod tests {
             assert!(end > now + 18 * YEAR);
             // Certificates issued by the CA verify against its renewed certificate.
             let member = KeyPair::generate().unwrap();
-            let leaf = ca.sign(&asked(&member), Role::Agent, "a").unwrap().remove(0);
-            believes(&new, &leaf.into());
+            let leaf = ca.sign(&signing_request(&member), Role::Agent, "a").unwrap().remove(0);
+            assert_trusts(&new, &leaf.into());
         }
         // Certificates issued by the intermediate CA verify against the renewed root.
         let renewed = root.renewal(now + 9 * YEAR).unwrap().expect("it is due").remove(0);
         let member = KeyPair::generate().unwrap();
-        let mut chain = second.sign(&asked(&member), Role::Agent, "a").unwrap();
+        let mut chain = second.sign(&signing_request(&member), Role::Agent, "a").unwrap();
         let (leaf, above) = (chain.remove(0), chain.remove(0));
-        believes_through(&renewed.into(), &[above.into()], &leaf.into());
+        assert_trusts_via(&renewed.into(), &[above.into()], &leaf.into());
     }
 
-    fn asked(key: &KeyPair) -> Asked {
-        Asked::read(&request_for(key).unwrap()).unwrap()
+    fn signing_request(key: &KeyPair) -> SigningRequest {
+        SigningRequest::read(&create_csr(key).unwrap()).unwrap()
     }
 
-    fn believes(anchor: &CertificateDer<'static>, leaf: &CertificateDer<'static>) {
-        believes_through(anchor, &[], leaf);
+    fn assert_trusts(anchor: &CertificateDer<'static>, leaf: &CertificateDer<'static>) {
+        assert_trusts_via(anchor, &[], leaf);
     }
 
-    fn believes_through(
+    fn assert_trusts_via(
         anchor: &CertificateDer<'static>,
         between: &[CertificateDer<'static>],
         leaf: &CertificateDer<'static>,

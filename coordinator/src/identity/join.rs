@@ -21,14 +21,14 @@ use steading_base::now_ms;
 use steading_cas::hash::digest_of;
 use steading_core::{Effect, Proposal, Rejection, subject};
 use steading_model::{DigestFunction, Role, Timestamp};
-use steading_proto::tls::{Peer, expired};
+use steading_proto::tls::{Peer, expired_status};
 use steading_proto::v1;
 use steading_proto::v1::join_server::Join;
 use tonic::{Request, Response, Status};
 
-use super::limiter::Limiter;
-use super::{Asked, Credentials, Secured, add_authority};
-use crate::answer::{Answer, invalid, refused};
+use super::limiter::FailureLimiter;
+use super::{Credentials, SharedCredentials, SigningRequest, add_authority};
+use crate::answer::{RpcResult, invalid, refused};
 use crate::leadership::Leadership;
 use crate::replica::{ProposeError, Replica};
 use crate::{auth, oidc};
@@ -44,26 +44,30 @@ const TOKEN_LOGGED_CHARS: usize = 16;
 pub(crate) struct JoinService {
     replica: Replica,
     leadership: Leadership,
-    secured: Secured,
-    limiter: Limiter,
+    secured: SharedCredentials,
+    limiter: FailureLimiter,
     /// Counts rejected identity tokens. `limiter` counts rejected join tokens.
-    refused: Limiter,
+    refused: FailureLimiter,
 }
 
 impl JoinService {
-    pub(crate) fn new(replica: Replica, leadership: Leadership, secured: Secured) -> Self {
+    pub(crate) fn new(
+        replica: Replica,
+        leadership: Leadership,
+        secured: SharedCredentials,
+    ) -> Self {
         Self {
             replica,
             leadership,
             secured,
-            limiter: Limiter::default(),
-            refused: Limiter::default(),
+            limiter: FailureLimiter::default(),
+            refused: FailureLimiter::default(),
         }
     }
 
     async fn admit(&self, request: v1::JoinRequest) -> Result<v1::Credentials, Status> {
         let credentials = self.secured.required()?;
-        let asked = read(&request.csr)?;
+        let asked = parse_csr(&request.csr)?;
         if request.secret.len() > SECRET_BYTES_MAX {
             return Err(ProposeError::Rejected(Rejection::TokenUnknown).into());
         }
@@ -124,7 +128,7 @@ impl JoinService {
             token = request.token_id, %role, name, key = %asked.key,
             "identity joined the farm"
         );
-        self.answer(credentials, &asked, role, &name, authority)
+        self.issue_credentials(credentials, &asked, role, &name, authority)
     }
 
     /// Issues a guest certificate for an identity token. The error is the reason for rejection.
@@ -140,11 +144,13 @@ impl JoinService {
             return Err(format!("`{client}` is denied"));
         }
         let why = |status: Status| status.message().to_owned();
-        let asked = read(&request.csr).map_err(why)?;
+        let asked = parse_csr(&request.csr).map_err(why)?;
         let chain = credentials.ca.load().sign_guest(&asked, client, life).map_err(internal);
         tracing::info!(issuer = name, client, key = %asked.key, "identity token exchanged");
         chain
-            .and_then(|chain| self.wire(credentials, chain, Role::Client, client, Vec::new()))
+            .and_then(|chain| {
+                self.credentials_response(credentials, chain, Role::Client, client, Vec::new())
+            })
             .map_err(why)
     }
 
@@ -167,8 +173,10 @@ impl JoinService {
         let token = state.token(id);
         let right = token
             .is_some_and(|token| verify_slices_are_equal(&token.definition.secret, secret).is_ok());
-        let is_denied =
-            |by| auth::Caller::of(by).is_some_and(|(role, id)| state.is_denied(&subject(role, id)));
+        let is_denied = |by| {
+            auth::Caller::split_principal(by)
+                .is_some_and(|(role, id)| state.is_denied(&subject(role, id)))
+        };
         match token {
             Some(token) if right && is_denied(&token.definition.by) => {
                 Err(Status::permission_denied(
@@ -187,10 +195,10 @@ impl JoinService {
         &self,
         role: Role,
         request: &v1::JoinRequest,
-    ) -> Result<Option<Asked>, Status> {
+    ) -> Result<Option<SigningRequest>, Status> {
         match (role, request.authority_csr.is_empty()) {
             (Role::Coordinator, false) => {
-                let authority = read(&request.authority_csr)?;
+                let authority = parse_csr(&request.authority_csr)?;
                 let state = self.replica.view();
                 if let Some(known) = state.authority(&request.name) {
                     let certificate = known.certificate.as_slice().into();
@@ -217,31 +225,32 @@ impl JoinService {
     async fn certify(
         &self,
         credentials: &Credentials,
-        asked: &Asked,
+        signing_request: &SigningRequest,
         storage_id: &str,
     ) -> Result<Vec<Vec<u8>>, Status> {
         if let Some(known) = self.replica.view().authority(storage_id) {
             let known = std::iter::once(&known.certificate).chain(&known.ancestors);
             return Ok(known.cloned().collect());
         }
-        let chain = credentials.ca.load().sign_authority(asked, storage_id).map_err(internal)?;
+        let chain =
+            credentials.ca.load().sign_authority(signing_request, storage_id).map_err(internal)?;
         self.replica.propose(add_authority(storage_id, chain.clone())).await?;
         Ok(chain)
     }
 
-    fn answer(
+    fn issue_credentials(
         &self,
         credentials: &Credentials,
-        asked: &Asked,
+        signing_request: &SigningRequest,
         role: Role,
         name: &str,
         authority: Vec<Vec<u8>>,
     ) -> Result<v1::Credentials, Status> {
-        let chain = credentials.ca.load().sign(asked, role, name).map_err(internal)?;
-        self.wire(credentials, chain, role, name, authority)
+        let chain = credentials.ca.load().sign(signing_request, role, name).map_err(internal)?;
+        self.credentials_response(credentials, chain, role, name, authority)
     }
 
-    fn wire(
+    fn credentials_response(
         &self,
         credentials: &Credentials,
         chain: Vec<Vec<u8>>,
@@ -262,7 +271,7 @@ impl JoinService {
 
 impl Join for JoinService {
     #[tracing::instrument(name = "member.join", skip_all)]
-    async fn join(&self, request: Request<v1::JoinRequest>) -> Answer<v1::Credentials> {
+    async fn join(&self, request: Request<v1::JoinRequest>) -> RpcResult<v1::Credentials> {
         let address = self.may_try(&request)?;
         let request = request.into_inner();
         // Truncate the ID for logging, because the caller may have sent very long text or the whole
@@ -273,7 +282,7 @@ impl Join for JoinService {
             Err(status) => {
                 // Contacting a follower is not a failed attempt.
                 if status.code() != tonic::Code::Unavailable {
-                    self.limiter.failed(address);
+                    self.limiter.record_failure(address);
                     tracing::warn!(token, %address, why = status.message(), "join refused");
                 }
                 Err(status)
@@ -282,8 +291,8 @@ impl Join for JoinService {
     }
 
     #[tracing::instrument(name = "member.exchange", skip_all)]
-    async fn exchange(&self, request: Request<v1::ExchangeRequest>) -> Answer<v1::Credentials> {
-        const NOBODY: &str = "the identity token was not accepted: an admin can find the reason \
+    async fn exchange(&self, request: Request<v1::ExchangeRequest>) -> RpcResult<v1::Credentials> {
+        const NOT_ACCEPTED: &str = "the identity token was not accepted: an admin can find the reason \
              in the coordinator's log";
         let (address, credentials) = (address_of(&request), self.secured.required()?);
         // Signatures cannot be guessed, and many repositories share one runner's address. A
@@ -292,26 +301,26 @@ impl Join for JoinService {
         if !self.refused.may_try(address)
             && self.admit_guest(credentials, request.get_ref()).is_err()
         {
-            return Err(Status::permission_denied(NOBODY));
+            return Err(Status::permission_denied(NOT_ACCEPTED));
         }
         // Catch up with the leader, so that a lagging replica does not accept tokens from a removed
         // issuer.
         self.replica.read_barrier_anywhere().await?;
         self.admit_guest(credentials, request.get_ref()).map(Response::new).map_err(|why| {
-            self.refused.failed(address);
+            self.refused.record_failure(address);
             tracing::warn!(%address, why, "identity token refused");
-            Status::permission_denied(NOBODY)
+            Status::permission_denied(NOT_ACCEPTED)
         })
     }
 
     #[tracing::instrument(name = "member.renew", skip_all)]
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Answer<v1::Credentials> {
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> RpcResult<v1::Credentials> {
         let caller = auth::caller(&request)?;
         let credentials = self.secured.required()?;
         let Some(shown) = &caller.certified else {
             return Err(refused("renewal requires an existing certificate"));
         };
-        let asked = read(&request.get_ref().csr)?;
+        let asked = parse_csr(&request.get_ref().csr)?;
         if asked.key != shown.key {
             return Err(invalid(
                 "the signing request's key does not match the current certificate",
@@ -323,15 +332,15 @@ impl Join for JoinService {
         // Check again, because the middleware skips this check if the replica was not yet the
         // leader.
         let now = Timestamp::from_ms(now_ms());
-        if shown.not_after <= now && !auth::may_return(&self.replica.view(), shown, now) {
-            return Err(expired(role, name));
+        if shown.not_after <= now && !auth::may_renew_expired(&self.replica.view(), shown, now) {
+            return Err(expired_status(role, name));
         }
         self.replica.propose(Proposal::RenewMember { role, name: name.to_owned(), key }).await?;
         tracing::info!(%caller, "certificate renewed");
-        self.answer(credentials, &asked, role, name, Vec::new()).map(Response::new)
+        self.issue_credentials(credentials, &asked, role, name, Vec::new()).map(Response::new)
     }
 
-    async fn get_bundle(&self, _: Request<v1::GetBundleRequest>) -> Answer<v1::Bundle> {
+    async fn get_bundle(&self, _: Request<v1::GetBundleRequest>) -> RpcResult<v1::Bundle> {
         let credentials = self.secured.required()?;
         // Catch up first. A new or lagging replica may not know every CA, and an incomplete bundle
         // would make the caller distrust valid members.
@@ -345,8 +354,8 @@ fn address_of<T>(request: &Request<T>) -> IpAddr {
     peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.address.ip())
 }
 
-fn read(csr: &[u8]) -> Result<Asked, Status> {
-    Asked::read(csr).map_err(|error| invalid(format!("invalid `csr`: {error}")))
+fn parse_csr(csr: &[u8]) -> Result<SigningRequest, Status> {
+    SigningRequest::read(csr).map_err(|error| invalid(format!("invalid `csr`: {error}")))
 }
 
 /// Hashes a token secret with plain SHA-256, which is sufficient because the secret is random.

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use steading_proto::block;
+use steading_proto::address_block;
 use tokio::time::Instant;
 
 /// Number of failures allowed per address within [`WINDOW`]. Further attempts are rejected without
@@ -19,23 +19,23 @@ const ADDRESSES_MAX: usize = 4_096;
 
 /// Counts recent failures for each address, to slow down token guessing.
 #[derive(Debug, Default)]
-pub(super) struct Limiter(Mutex<BTreeMap<IpAddr, (Instant, u32)>>);
+pub(super) struct FailureLimiter(Mutex<BTreeMap<IpAddr, (Instant, u32)>>);
 
-impl Limiter {
+impl FailureLimiter {
     /// Whether `address` is below the failure limit.
     pub(super) fn may_try(&self, address: IpAddr) -> bool {
         let mut failed = self.0.lock();
         if failed.len() >= ADDRESSES_MAX {
             failed.retain(|_, (since, _)| since.elapsed() < WINDOW);
         }
-        let known = failed.get(&block(address));
+        let known = failed.get(&address_block(address));
         known.is_none_or(|(since, failures)| since.elapsed() >= WINDOW || *failures < FAILURES_MAX)
     }
 
     /// Records a failed attempt from `address`.
-    pub(super) fn failed(&self, address: IpAddr) {
+    pub(super) fn record_failure(&self, address: IpAddr) {
         let mut failed = self.0.lock();
-        let address = block(address);
+        let address = address_block(address);
         if failed.len() >= ADDRESSES_MAX && !failed.contains_key(&address) {
             return;
         }
@@ -52,35 +52,35 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn who_fails_too_often_waits() {
-        let limiter = Limiter::default();
+    async fn address_is_blocked_after_too_many_failures() {
+        let limiter = FailureLimiter::default();
         let [one, other] = [1, 2].map(|last| IpAddr::from([10, 0, 0, last]));
         for _ in 0..FAILURES_MAX {
             assert!(limiter.may_try(one));
-            limiter.failed(one);
+            limiter.record_failure(one);
         }
         assert!(!limiter.may_try(one));
         assert!(limiter.may_try(other));
         tokio::time::advance(WINDOW).await;
         assert!(limiter.may_try(one));
-        limiter.failed(one);
+        limiter.record_failure(one);
         assert!(limiter.may_try(one));
     }
 
     #[test]
-    fn who_has_many_addresses_keeps_nobody_else_out() {
+    fn failures_from_many_addresses_do_not_block_others() {
         let v6 = |bits: u128| IpAddr::from(std::net::Ipv6Addr::from(bits));
-        let limiter = Limiter::default();
+        let limiter = FailureLimiter::default();
         for number in 0..=ADDRESSES_MAX as u32 {
-            limiter.failed(v6((0x2001_0db8_0000_0000_u128 + u128::from(number)) << 64));
+            limiter.record_failure(v6((0x2001_0db8_0000_0000_u128 + u128::from(number)) << 64));
         }
         assert!(limiter.may_try(IpAddr::from([10, 0, 0, 1])));
         // All addresses of one IPv6 network share a counter.
         let of_network = |host: u128| v6((0x2001_0db8_ffff_0000_u128 << 64) + host);
-        let limiter = Limiter::default();
+        let limiter = FailureLimiter::default();
         for host in 0..u128::from(FAILURES_MAX) {
             assert!(limiter.may_try(of_network(host)));
-            limiter.failed(of_network(host));
+            limiter.record_failure(of_network(host));
         }
         assert!(!limiter.may_try(of_network(u128::from(FAILURES_MAX))));
     }

@@ -22,7 +22,7 @@ const GRACE: Duration = Duration::from_secs(5);
 
 /// The parameters of a new join token.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct TokenRequest {
     pub(crate) role: Role,
     pub(crate) pool: String,
     pub(crate) name: String,
@@ -41,7 +41,7 @@ impl Credentials {
     pub(crate) async fn make_token(
         &self,
         replica: &Replica,
-        wanted: Wanted,
+        wanted: TokenRequest,
     ) -> Result<JoinToken, Status> {
         replica.read_barrier().await?;
         let pin = self.pin(&replica.view()).map_err(internal)?;
@@ -50,7 +50,7 @@ impl Credentials {
             secret: random::<{ JoinToken::SECRET_BYTES }>()?,
             pin,
         };
-        let Wanted { role, pool, name, uses, ttl_ms, by } = wanted;
+        let TokenRequest { role, pool, name, uses, ttl_ms, by } = wanted;
         tracing::info!(token = token.id, %role, %by, "join token created");
         let (id, secret) = (token.id.clone(), hash(token.secret.as_bytes()));
         let new = NewToken { id, secret, role, pool, name, uses, ttl_ms, by };
@@ -72,17 +72,17 @@ pub(crate) fn token_time(state: &State) -> Timestamp {
 /// tokens would not expire. Each token therefore gets the lifetime that it had left when this
 /// leader first saw it.
 #[derive(Debug, Default)]
-pub(super) struct Deadlines(BTreeMap<String, Instant>);
+pub(super) struct TokenDeadlines(BTreeMap<String, Instant>);
 
-impl Deadlines {
+impl TokenDeadlines {
     /// Revokes the tokens whose deadline has passed. A failed revocation is retried on the next
     /// call.
-    pub(super) async fn keep(&mut self, replica: &Replica) {
-        if !replica.standing().borrow().leads {
+    pub(super) async fn revoke_expired(&mut self, replica: &Replica) {
+        if !replica.raft_status().borrow().leads {
             return self.0.clear();
         }
         let state = replica.view();
-        for id in self.over(&state, token_time(&state), Instant::now()) {
+        for id in self.expired(&state, token_time(&state), Instant::now()) {
             tracing::info!(
                 token = id,
                 "revoking a join token that expired by the leader's clock; the time in the Raft \
@@ -96,7 +96,7 @@ impl Deadlines {
 
     /// Returns the IDs of the tokens that are past their deadline but still valid at the state's
     /// time `log`.
-    fn over(&mut self, state: &State, log: Timestamp, now: Instant) -> Vec<String> {
+    fn expired(&mut self, state: &State, log: Timestamp, now: Instant) -> Vec<String> {
         let live = state.tokens().filter(|token| token.expires > log).map(|token| {
             let left = Duration::from_millis(token.expires.since_ms(log));
             let id = &token.definition.id;
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_ends_in_its_time_though_the_logs_stands_still() {
+    fn token_expires_even_if_state_clock_stands_still() {
         let (mut state, made, began) = (State::default(), Timestamp::from_ms(1), Instant::now());
         let token = NewToken {
             id: "t".to_owned(),
@@ -129,11 +129,11 @@ mod tests {
             by: Principal::farm(),
         };
         state.apply(made, Proposal::CreateToken { token }).unwrap();
-        let (mut still, mut going) = (Deadlines::default(), Deadlines::default());
+        let (mut still, mut going) = (TokenDeadlines::default(), TokenDeadlines::default());
         for (seconds, over) in [(0, 0), (59, 0), (66, 1)] {
             let now = began + Duration::from_secs(seconds);
-            assert_eq!(still.over(&state, made, now).len(), over, "after {seconds} s");
-            assert!(going.over(&state, made.plus_ms(seconds * 1000), now).is_empty());
+            assert_eq!(still.expired(&state, made, now).len(), over, "after {seconds} s");
+            assert!(going.expired(&state, made.plus_ms(seconds * 1000), now).is_empty());
         }
     }
 }

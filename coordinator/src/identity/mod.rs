@@ -25,9 +25,7 @@ use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
 use steading_core::{Authority, Proposal, State};
 use steading_model::Role;
-use steading_proto::tls::{
-    self, Identity, IdentityFiles, JoinToken, SpkiHash, request_for, to_pem,
-};
+use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken, SpkiHash, create_csr, to_pem};
 use steading_proto::v1;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -35,10 +33,10 @@ use tokio_util::sync::CancellationToken;
 use crate::auth::Connections;
 use crate::config::GivenCa;
 use crate::replica::{Replica, node_file};
-use ca::{Asked, Ca};
+use ca::{Ca, SigningRequest};
 
 pub(crate) use join::JoinService;
-pub(crate) use made::{Wanted, token_time};
+pub(crate) use made::{TokenRequest, token_time};
 pub(crate) use service::IdentitiesService;
 
 /// Subdirectory of the data directory that holds the CA.
@@ -52,7 +50,7 @@ const PERIOD: Duration = Duration::from_secs(2);
 /// The coordinator's credentials, which are set only if the coordinator listens with mTLS. Clones
 /// share the value.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Secured(Arc<OnceLock<Credentials>>);
+pub(crate) struct SharedCredentials(Arc<OnceLock<Credentials>>);
 
 /// The coordinator's CA and its own TLS identity.
 #[derive(Debug)]
@@ -72,7 +70,7 @@ struct Node {
     storage_id: String,
 }
 
-impl Secured {
+impl SharedCredentials {
     /// Returns the credentials, or `None` if the coordinator does not use mTLS.
     pub(crate) fn get(&self) -> Option<&Credentials> {
         self.0.get()
@@ -134,16 +132,16 @@ impl Credentials {
     /// # Errors
     ///
     /// Never fails. A failed task is retried on the next tick.
-    pub(crate) async fn keep(
-        secured: Secured,
+    pub(crate) async fn maintain(
+        secured: SharedCredentials,
         replica: Replica,
         connections: Arc<Connections>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
         let mut ticks = tokio::time::interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut told, mut changes, mut cas) = (None, replica.changes(), 0);
-        let mut deadlines = made::Deadlines::default();
+        let (mut installed, mut changes, mut cas) = (None, replica.changes(), 0);
+        let mut deadlines = made::TokenDeadlines::default();
         loop {
             let due = async {
                 tokio::select! {
@@ -158,8 +156,8 @@ impl Credentials {
             }
             let state = replica.view();
             cas = state.authorities().count();
-            connections.cut_off_denied(&state);
-            deadlines.keep(&replica).await;
+            connections.close_denied(&state);
+            deadlines.revoke_expired(&replica).await;
             let Some(credentials) = secured.get() else { continue };
             let known = state.authority(&credentials.storage_id);
             if known.is_none_or(|known| known.certificate != *credentials.ca.load().chain()[0]) {
@@ -172,15 +170,15 @@ impl Credentials {
                 continue;
             }
             // Only the leader can propose the renewed CA certificate.
-            if replica.standing().borrow().leads
+            if replica.raft_status().borrow().leads
                 && let Err(error) = credentials.renew_authority(SystemTime::now())
             {
                 tracing::error!(%error, "cannot renew the coordinator's CA");
             }
             let bundle = credentials.bundle(&state);
-            if told.as_ref() != Some(&bundle) {
-                match credentials.believe(&bundle) {
-                    Ok(()) => told = Some(bundle),
+            if installed.as_ref() != Some(&bundle) {
+                match credentials.install_bundle(&bundle) {
+                    Ok(()) => installed = Some(bundle),
                     Err(error) => {
                         tracing::error!(%error, "cannot update the trusted CA certificates")
                     }
@@ -206,7 +204,7 @@ impl Credentials {
     pub(crate) fn bundle(&self, state: &State) -> v1::Bundle {
         let (mut anchors, mut retired) = (Vec::new(), Vec::new());
         for authority in state.authorities() {
-            let list = match state.is_anchor(authority, state.now()) {
+            let list = match state.is_trust_anchor(authority, state.now()) {
                 true => &mut anchors,
                 false => &mut retired,
             };
@@ -223,7 +221,7 @@ impl Credentials {
         v1::Bundle { anchors: bytes(anchors), retired: bytes(retired) }
     }
 
-    fn believe(&self, bundle: &v1::Bundle) -> anyhow::Result<()> {
+    fn install_bundle(&self, bundle: &v1::Bundle) -> anyhow::Result<()> {
         let (anchors, retired) = (to_pem(&bundle.anchors), to_pem(&bundle.retired));
         if anchors.is_empty() {
             // The bundle file cannot represent an empty set of anchors, so keep the previous
@@ -235,7 +233,7 @@ impl Credentials {
     }
 
     fn renew_own(&self) -> anyhow::Result<()> {
-        if tls::is_due(&self.identity) {
+        if tls::is_renewal_due(&self.identity) {
             let cluster = self.identity.current().certified.id.cluster().to_owned();
             issue(&self.ca.load(), self.identity.dir(), &cluster, &self.storage_id)?;
             self.identity.reload()?;
@@ -267,7 +265,7 @@ impl Credentials {
         };
         let ca = self.ca.load_full();
         let own = keys(&mut ca.chain().iter().map(AsRef::as_ref))?;
-        let anchors = state.authorities().filter(|one| state.is_anchor(one, state.now()));
+        let anchors = state.authorities().filter(|one| state.is_trust_anchor(one, state.now()));
         let others = anchors
             .map(|one: &Authority| {
                 let above = one.ancestors.iter().map(Vec::as_slice);
@@ -283,19 +281,19 @@ impl Credentials {
 /// by another CA, or issued for another cluster.
 fn issue(ca: &Ca, dir: &Path, cluster: &str, storage_id: &str) -> anyhow::Result<()> {
     let made = KeyPair::generate()?;
-    let key = IdentityFiles::key_or(dir, || made.serialize_pem())?;
+    let key = IdentityFiles::load_or_create_key(dir, || made.serialize_pem())?;
     let own = to_pem(&ca.chain()[..1]);
     let files = IdentityFiles::exist(dir).then(|| IdentityFiles::read(dir)).transpose()?;
     if let Some(files) = &files
         && files.certificates.contains(&own)
         && Identity::load(dir).is_ok_and(|identity| {
             let id = identity.current().certified.id.clone();
-            !tls::is_due(&identity) && id.cluster() == cluster && id.id() == storage_id
+            !tls::is_renewal_due(&identity) && id.cluster() == cluster && id.id() == storage_id
         })
     {
         return Ok(());
     }
-    let asked = Asked::read(&request_for(&KeyPair::from_pem(&key)?)?)?;
+    let asked = SigningRequest::read(&create_csr(&KeyPair::from_pem(&key)?)?)?;
     let chain = ca.sign(&asked, Role::Coordinator, storage_id)?;
     let files = files.unwrap_or_default();
     let bundle = if files.bundle.is_empty() { own } else { files.bundle };
@@ -329,7 +327,7 @@ pub async fn join_cluster(
     let ca_dir: PathBuf = data_dir.join(CA_DIR);
     let key = KeyPair::from_pem(&Ca::key(&ca_dir)?)?;
     let dir = data_dir.join(IDENTITY_DIR);
-    let joined = tls::join(endpoints, token, storage_id, &dir, request_for(&key)?).await?;
+    let joined = tls::join(endpoints, token, storage_id, &dir, create_csr(&key)?).await?;
     let id = joined.identity.current().certified.id.clone();
     if id.role() != Role::Coordinator || joined.authority.is_empty() {
         anyhow::bail!(

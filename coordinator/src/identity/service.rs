@@ -7,8 +7,8 @@ use steading_proto::v1;
 use steading_proto::v1::identities_server::Identities;
 use tonic::{Request, Response, Status};
 
-use super::{Secured, Wanted, token_time};
-use crate::answer::{Answer, invalid, refused};
+use super::{SharedCredentials, TokenRequest, token_time};
+use crate::answer::{RpcResult, invalid, refused};
 use crate::auth;
 use crate::replica::{ProposeError, Replica};
 
@@ -19,7 +19,7 @@ const SERIAL: &str = "serial:";
 #[derive(Debug)]
 pub(crate) struct IdentitiesService {
     pub(crate) replica: Replica,
-    pub(crate) secured: Secured,
+    pub(crate) secured: SharedCredentials,
 }
 
 impl Identities for IdentitiesService {
@@ -27,7 +27,7 @@ impl Identities for IdentitiesService {
     async fn create_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
-    ) -> Answer<v1::CreateTokenResponse> {
+    ) -> RpcResult<v1::CreateTokenResponse> {
         let by = auth::principal(&request)?;
         let credentials = self.secured.required()?;
         let request = request.into_inner();
@@ -41,7 +41,7 @@ impl Identities for IdentitiesService {
         if auth::is_reserved(&request.name) {
             return Err(invalid("the name `local` is reserved"));
         }
-        let wanted = Wanted {
+        let wanted = TokenRequest {
             role,
             pool: request.pool,
             name: request.name,
@@ -61,7 +61,7 @@ impl Identities for IdentitiesService {
     async fn list_tokens(
         &self,
         _: Request<v1::ListTokensRequest>,
-    ) -> Answer<v1::ListTokensResponse> {
+    ) -> RpcResult<v1::ListTokensResponse> {
         let state = self.replica.view_after_barrier().await?;
         let now = token_time(&state);
         let live = state.tokens().filter(|token| token.expires > now);
@@ -71,7 +71,7 @@ impl Identities for IdentitiesService {
     async fn revoke_token(
         &self,
         request: Request<v1::RevokeTokenRequest>,
-    ) -> Answer<v1::RevokeTokenResponse> {
+    ) -> RpcResult<v1::RevokeTokenResponse> {
         let (by, id) = (auth::principal(&request)?, request.into_inner().id);
         match self.replica.propose(Proposal::RevokeToken { id: id.clone() }).await {
             Err(ProposeError::Rejected(Rejection::TokenUnknown)) => {
@@ -83,7 +83,7 @@ impl Identities for IdentitiesService {
         Ok(Response::new(v1::RevokeTokenResponse {}))
     }
 
-    async fn deny(&self, request: Request<v1::DenyRequest>) -> Answer<v1::DenyResponse> {
+    async fn deny(&self, request: Request<v1::DenyRequest>) -> RpcResult<v1::DenyResponse> {
         let (by, caller) = (auth::principal(&request)?, auth::caller(&request)?);
         let v1::DenyRequest { subject, reason, force } = request.into_inner();
         let unknown = || {
@@ -91,8 +91,8 @@ impl Identities for IdentitiesService {
                 "`{subject}` not found: run `stead cluster status` to see the coordinator ids"
             ))
         };
-        let certified = self.as_certified(&subject).await?.ok_or_else(unknown)?;
-        let key = self.key(&certified)?;
+        let certified = self.resolve_subject(&subject).await?.ok_or_else(unknown)?;
+        let key = self.denial_key(&certified)?;
         if !force {
             self.replica.read_barrier().await?;
             self.check_denial(&subject, &certified)?;
@@ -113,9 +113,10 @@ impl Identities for IdentitiesService {
         Ok(Response::new(v1::DenyResponse {}))
     }
 
-    async fn allow(&self, request: Request<v1::AllowRequest>) -> Answer<v1::AllowResponse> {
+    async fn allow(&self, request: Request<v1::AllowRequest>) -> RpcResult<v1::AllowResponse> {
         let (by, subject) = (auth::principal(&request)?, request.into_inner().subject);
-        let key = self.key(self.as_certified(&subject).await?.as_ref().unwrap_or(&subject))?;
+        let key =
+            self.denial_key(self.resolve_subject(&subject).await?.as_ref().unwrap_or(&subject))?;
         self.replica.read_barrier().await?;
         let is_it = |name: &str| steading_core::subject(Role::Agent, name) == key;
         if self.replica.view().agents().any(|it| it.removed && is_it(&it.definition.name)) {
@@ -132,7 +133,7 @@ impl Identities for IdentitiesService {
     async fn list_denials(
         &self,
         _: Request<v1::ListDenialsRequest>,
-    ) -> Answer<v1::ListDenialsResponse> {
+    ) -> RpcResult<v1::ListDenialsResponse> {
         let state = self.replica.view_after_barrier().await?;
         let denials = state.denials().map(|(key, denial)| self.wire_denial(key, denial));
         Ok(Response::new(v1::ListDenialsResponse { denials: denials.collect() }))
@@ -148,7 +149,7 @@ impl IdentitiesService {
     /// Translates `coordinator/NUMBER`, which users type, to the `coordinator/STORAGE_ID` in the
     /// certificate. Other subjects are returned unchanged. Returns `None` if no coordinator has
     /// that number.
-    async fn as_certified(&self, text: &str) -> Result<Option<String>, Status> {
+    async fn resolve_subject(&self, text: &str) -> Result<Option<String>, Status> {
         let role = Role::Coordinator;
         let number = text.strip_prefix(&format!("{role}/")).and_then(|it| it.parse().ok());
         let Some(number) = number else { return Ok(Some(text.to_owned())) };
@@ -163,7 +164,7 @@ impl IdentitiesService {
         if text.starts_with(SERIAL) {
             return Ok(());
         }
-        let id = self.member(certified)?;
+        let id = self.parse_member(certified)?;
         let state = self.replica.view();
         let credentials = self.secured.get();
         let is_me = credentials.is_some_and(|it| it.identity.current().certified.id == id);
@@ -199,7 +200,7 @@ impl IdentitiesService {
     }
 
     /// Converts a subject to its key in the state's deny list.
-    fn key(&self, text: &str) -> Result<String, Status> {
+    fn denial_key(&self, text: &str) -> Result<String, Status> {
         if let Some(serial) = text.strip_prefix(SERIAL) {
             let digits = !serial.is_empty() && serial.bytes().all(|byte| byte.is_ascii_hexdigit());
             return match digits {
@@ -209,11 +210,11 @@ impl IdentitiesService {
                 }
             };
         }
-        self.member(text).map(|id| subject(id.role(), id.id()))
+        self.parse_member(text).map(|id| subject(id.role(), id.id()))
     }
 
     /// Parses a full SPIFFE ID, or `ROLE/NAME` as a member of this cluster.
-    fn member(&self, text: &str) -> Result<SpiffeId, Status> {
+    fn parse_member(&self, text: &str) -> Result<SpiffeId, Status> {
         // Without TLS the cluster has no name, so use a placeholder.
         let own = format!("spiffe://{}/{text}", self.cluster().as_deref().unwrap_or("any"));
         let whole = if text.contains("://") { text } else { &own };

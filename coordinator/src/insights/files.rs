@@ -3,9 +3,9 @@
 
 use std::os::unix::fs::FileExt as _;
 
-use steading_cas::{Front, tree};
+use steading_cas::{TieredStore, tree};
 use steading_core::{Run, State};
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_model::{Digest, DigestFunction};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1::artifact_part::Entry;
@@ -23,15 +23,15 @@ const ANNOTATIONS_MAX: usize = 50;
 const RESULTS_MAX: usize = 50;
 /// Number of source lines shown on each side of an annotation. The next constants limit the bytes
 /// per line and the size of the source file.
-const AROUND: u32 = 2;
+const CONTEXT_LINES: u32 = 2;
 const LINE_BYTES_MAX: usize = 300;
 const SOURCE_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of entries in an artifact's directory listing.
 const ENTRIES_MAX: usize = 1_000;
 const PART_BYTES_MAX: u64 = 1 << 20;
 
-enum Found {
-    Folder(reapi::Directory),
+enum TreeEntry {
+    Directory(reapi::Directory),
     File(Digest),
 }
 
@@ -44,9 +44,10 @@ impl Insights {
         run: &Run,
         of: v1::GetAttemptRequest,
     ) -> Result<v1::Annotations, Status> {
-        let mut ended = self.ended(state, run, |job| [0, job.id.counter()].contains(&of.job_id))?;
+        let mut ended =
+            self.ended_attempts(state, run, |job| [0, job.id.counter()].contains(&of.job_id))?;
         ended.retain(|it| {
-            it.left.annotations > 0
+            it.summary.annotations > 0
                 && if of.attempt == 0 { it.is_last() } else { it.attempt == of.attempt }
         });
         ended.sort_by_key(|it| {
@@ -80,27 +81,28 @@ impl Insights {
             all.retain(|it| seen.insert((it.file.clone(), it.line, it.message.clone())));
             all.truncate(ANNOTATIONS_MAX);
         }
-        let source = unless_gone(documents.named_by_submission(&run.definition.submission))?;
+        let source = unless_gone(documents.submission_blobs(&run.definition.submission))?;
         for it in all.iter_mut().filter(|it| it.line > 0) {
             let found = source
                 .map(|named| find(documents.front(), named.source, &it.file))
                 .transpose()?
                 .flatten();
-            let Some(Found::File(file @ Digest { size: ..=SOURCE_BYTES_MAX, .. })) = found else {
+            let Some(TreeEntry::File(file @ Digest { size: ..=SOURCE_BYTES_MAX, .. })) = found
+            else {
                 continue;
             };
             let bytes = documents.front().get_blocking(FUNCTION, &file)?.unwrap_or_default();
-            it.source_from = it.line.saturating_sub(AROUND).max(1);
+            it.source_from = it.line.saturating_sub(CONTEXT_LINES).max(1);
             let text = String::from_utf8_lossy(&bytes);
             let lines = text
                 .lines()
-                .take(it.line.saturating_add(AROUND) as usize)
+                .take(it.line.saturating_add(CONTEXT_LINES) as usize)
                 .skip(it.source_from as usize - 1);
-            it.source = lines.map(|line| head(line, LINE_BYTES_MAX).to_owned()).collect();
+            it.source = lines.map(|line| truncate_utf8(line, LINE_BYTES_MAX).to_owned()).collect();
         }
         Ok(v1::Annotations {
             annotations: all,
-            total: ended.iter().map(|it| it.left.annotations).sum(),
+            total: ended.iter().map(|it| it.summary.annotations).sum(),
         })
     }
 
@@ -120,7 +122,7 @@ impl Insights {
             state.artifacts_of(run.id).find(|it| it.0 == wanted.name).ok_or_else(gone)?.1.root;
         let documents = self.documents.of(run.definition.space());
         match find(documents.front(), root, &wanted.path)?.ok_or_else(gone)? {
-            Found::Folder(folder) => {
+            TreeEntry::Directory(folder) => {
                 let size = |digest: Option<reapi::Digest>| {
                     Some(digest.map_or(0, |it| it.size_bytes.cast_unsigned()))
                 };
@@ -135,7 +137,7 @@ impl Insights {
                     ..Default::default()
                 })
             }
-            Found::File(digest) => {
+            TreeEntry::File(digest) => {
                 let mut data =
                     vec![0; PART_BYTES_MAX.min(digest.size.saturating_sub(wanted.offset)) as usize];
                 if !data.is_empty() {
@@ -154,7 +156,7 @@ impl Insights {
 }
 
 /// Looks up `path` in the tree `root`. Symbolic links are not followed.
-fn find(front: &Front, root: Digest, path: &str) -> Result<Option<Found>, Status> {
+fn find(front: &TieredStore, root: Digest, path: &str) -> Result<Option<TreeEntry>, Status> {
     let folder = |digest: Digest| {
         let bytes = if digest.size <= SOURCE_BYTES_MAX * 8 {
             front.get_blocking(FUNCTION, &digest)?
@@ -162,13 +164,15 @@ fn find(front: &Front, root: Digest, path: &str) -> Result<Option<Found>, Status
             None
         };
         Ok::<_, Status>(
-            bytes.and_then(|bytes| tree::decode_directory(&digest, &bytes).ok()).map(Found::Folder),
+            bytes
+                .and_then(|bytes| tree::decode_directory(&digest, &bytes).ok())
+                .map(TreeEntry::Directory),
         )
     };
     let read = |digest: &Option<reapi::Digest>| blob_digest("digest", digest.as_ref()?).ok();
     let mut at = folder(root)?;
     for name in path.split('/').filter(|it| !matches!(*it, "" | ".")) {
-        let Some(Found::Folder(it)) = at else { return Ok(None) };
+        let Some(TreeEntry::Directory(it)) = at else { return Ok(None) };
         at = match it.directories.iter().find(|it| it.name == name).and_then(|it| read(&it.digest))
         {
             Some(digest) => folder(digest)?,
@@ -177,7 +181,7 @@ fn find(front: &Front, root: Digest, path: &str) -> Result<Option<Found>, Status
                 .iter()
                 .find(|it| it.name == name)
                 .and_then(|it| read(&it.digest))
-                .map(Found::File),
+                .map(TreeEntry::File),
         };
     }
     Ok(at)

@@ -14,12 +14,12 @@ use std::sync::Arc;
 use steading_core::{Job, Project, Run, State};
 use steading_model::{Conclusion, Digest, RunId, Trust};
 use steading_pipeline::job::TestCase;
-use steading_pipeline::of_any_leg;
+use steading_pipeline::without_leg_numbers;
 use steading_proto::v1;
 use tonic::Status;
 
-use super::{Ended, Insights, full_ref, runs_of};
-use crate::events::speaks_for_its_ref;
+use super::{EndedAttempt, Insights, full_ref, runs_of};
+use crate::events::represents_its_ref;
 use crate::intake::documents::unless_gone;
 
 /// Maximum number of runs with tests in a history. The next constants limit the bytes of their test
@@ -30,35 +30,35 @@ const RUNS_MAX: usize = 2_000;
 const RESULTS_MAX: usize = 20_000;
 const LISTED_MAX: usize = 50;
 /// How long a run's test report is cached, in milliseconds.
-const REPORT_MS: u64 = 20_000;
+const REPORT_TTL_MS: u64 = 20_000;
 /// Number of runs whose test durations `steading/split` uses.
 const RECORDED_RUNS: usize = 3;
 const RECORDED_BYTES_MAX: u64 = 32 << 20;
 
 /// A run that reported tests.
-struct Tested<'a> {
+struct TestedRun<'a> {
     run: &'a Run,
     source: Option<Digest>,
-    attempts: Vec<(Ended<'a>, Arc<[TestCase]>)>,
+    attempts: Vec<(EndedAttempt<'a>, Arc<[TestCase]>)>,
     /// The names of the run's jobs that did not succeed and have no test report.
-    silent: BTreeSet<&'a str>,
+    unreported_jobs: BTreeSet<&'a str>,
 }
 
 /// One test's outcome in one run.
 #[derive(Clone, Copy)]
-struct Seen<'a> {
-    of: &'a Tested<'a>,
+struct TestOutcome<'a> {
+    of: &'a TestedRun<'a>,
     failed: bool,
     rerun: bool,
     us: u64,
-    failure: Option<(&'a Ended<'a>, &'a TestCase)>,
+    failure: Option<(&'a EndedAttempt<'a>, &'a TestCase)>,
 }
 
 impl Insights {
     pub(crate) fn tests_of_run(&self, state: &State, run: &Run) -> Result<v1::TestReport, Status> {
         // Cache the report, because the run's page refreshes every few seconds. Entries expire
         // because earlier runs may still finish and change the history.
-        let key = (run.id, run.version, steading_base::now_ms() / REPORT_MS);
+        let key = (run.id, run.version, steading_base::now_ms() / REPORT_TTL_MS);
         if let Some(known) = self.reports.get(&key) {
             return Ok(known);
         }
@@ -66,7 +66,7 @@ impl Insights {
         let git_ref = facts.git_ref.clone();
         let is_alike = |other: &&Run| {
             other.definition.file == it.file
-                && (other.id == run.id || facts.part.is_empty() && speaks_for_its_ref(state, other))
+                && (other.id == run.id || facts.part.is_empty() && represents_its_ref(state, other))
         };
         let mut history = self.history(
             state,
@@ -89,7 +89,7 @@ impl Insights {
     ) -> Result<v1::TestReport, Status> {
         // Skip unfinished and cancelled runs, which may cover only part of the test suite.
         let is_whole =
-            |run: &&Run| run.has_ended() && run.cancel.is_none() && speaks_for_its_ref(state, run);
+            |run: &&Run| run.has_ended() && run.cancel.is_none() && represents_its_ref(state, run);
         let runs = || runs_of(state, project.name.as_str(), u64::MAX).filter(is_whole);
         let mut refs = vec![full_ref(name)];
         if name.is_empty() {
@@ -130,14 +130,18 @@ impl Insights {
                 && it.cancel.is_none()
         };
         let (key, mut found, mut runs, mut bytes) =
-            (of_any_leg(&job.definition.key), Vec::new(), 0, 0_u64);
+            (without_leg_numbers(&job.definition.key), Vec::new(), 0, 0_u64);
         for run in runs_of(state, own.request.project.as_str(), u64::MAX)
             .filter(|it| it.has_ended())
             .filter(is_alike)
             .take(HISTORY_MAX)
         {
-            let (ended, before) =
-                (self.ended(state, run, |it| of_any_leg(&it.definition.key) == key)?, found.len());
+            let (ended, before) = (
+                self.ended_attempts(state, run, |it| {
+                    without_leg_numbers(&it.definition.key) == key
+                })?,
+                found.len(),
+            );
             for digest in ended.iter().filter(|it| it.is_last()).filter_map(list_of) {
                 bytes = bytes.saturating_add(digest.size);
                 found.extend((bytes <= RECORDED_BYTES_MAX).then(|| digest.to_string()));
@@ -159,7 +163,7 @@ impl Insights {
         state: &'a State,
         runs: impl Iterator<Item = &'a Run>,
         (git_ref, asked): (&str, Option<RunId>),
-    ) -> Result<Vec<Tested<'a>>, Status> {
+    ) -> Result<Vec<TestedRun<'a>>, Status> {
         let (mut history, mut results, mut bytes) = (Vec::new(), 0, 0_u64);
         for run in runs.take(RUNS_MAX) {
             if history.len() == HISTORY_MAX || results >= RESULTS_MAX || bytes > BYTES_MAX {
@@ -172,7 +176,7 @@ impl Insights {
             let (space, mut attempts) = (run.definition.space(), Vec::new());
             let documents = self.documents.of(space);
             // If not all test lists fit, load the lists with failures first.
-            let mut ended = self.ended(state, run, |_| true)?;
+            let mut ended = self.ended_attempts(state, run, |_| true)?;
             if ended.iter().filter_map(list_of).map(|it| it.size).fold(bytes, u64::saturating_add)
                 > BYTES_MAX
             {
@@ -180,7 +184,7 @@ impl Insights {
                     break;
                 }
                 ended.sort_by_key(|it| {
-                    it.left.result.tests.as_ref().is_none_or(|it| it.failed == 0)
+                    it.summary.result.tests.as_ref().is_none_or(|it| it.failed == 0)
                 });
             }
             for it in ended {
@@ -208,35 +212,34 @@ impl Insights {
                 attempts.push((it, list));
             }
             if !attempts.is_empty() {
-                let source =
-                    unless_gone(documents.named_by_submission(&run.definition.submission))?
-                        .map(|it| it.source);
-                let told = BTreeSet::from_iter(attempts.iter().map(|it| it.0.job.id));
+                let source = unless_gone(documents.submission_blobs(&run.definition.submission))?
+                    .map(|it| it.source);
+                let reported = BTreeSet::from_iter(attempts.iter().map(|it| it.0.job.id));
                 let silent = state
                     .jobs_of(run.id)
-                    .filter(|it| !ended_as(it, Conclusion::Success) && !told.contains(&it.id));
+                    .filter(|it| !ended_as(it, Conclusion::Success) && !reported.contains(&it.id));
                 let silent = silent.map(|it| it.definition.name.as_str()).collect();
-                history.push(Tested { run, source, attempts, silent });
+                history.push(TestedRun { run, source, attempts, unreported_jobs: silent });
             }
         }
         Ok(history)
     }
 }
 
-fn list_of(it: &Ended<'_>) -> Option<Digest> {
-    it.left.result.tests.as_ref()?.cases.parse().ok()
+fn list_of(it: &EndedAttempt<'_>) -> Option<Digest> {
+    it.summary.result.tests.as_ref()?.cases.parse().ok()
 }
 
 fn ended_as(job: &Job, conclusion: Conclusion) -> bool {
     job.outcome().is_some_and(|it| it.conclusion == conclusion)
 }
 
-fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
-    let (mut tests, mut newest) = (HashMap::<_, Vec<Seen<'_>>>::new(), BTreeMap::new());
+fn report(history: &[TestedRun<'_>], git_ref: String) -> v1::TestReport {
+    let (mut tests, mut newest) = (HashMap::<_, Vec<TestOutcome<'_>>>::new(), BTreeMap::new());
     for of in history.iter().rev() {
         newest.insert(&of.run.definition.file, of.run.id);
         // For each job, use the test's outcome in the last attempt that ran the test.
-        let mut legs = HashMap::<_, Seen<'_>>::new();
+        let mut legs = HashMap::<_, TestOutcome<'_>>::new();
         for (it, case) in
             of.attempts.iter().flat_map(|(it, cases)| cases.iter().map(move |case| (it, case)))
         {
@@ -245,7 +248,7 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
             let failure = (case.failed || case.rerun).then_some((it, case)).or(before);
             legs.insert(
                 key,
-                Seen {
+                TestOutcome {
                     of,
                     failed: case.failed,
                     rerun: !case.failed && failure.is_some(),
@@ -261,10 +264,9 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
                 |job| ended_as(job, Conclusion::Success) || ended_as(job, Conclusion::Skipped);
             !it.failed || it.failure.is_none_or(|(it, _)| it.is_last() || !has_passed(it.job))
         });
-        let jobs = of
-            .attempts
-            .iter()
-            .map(|(it, _)| (it.job.id, Arc::<str>::from(of_any_leg(&it.job.definition.key))));
+        let jobs = of.attempts.iter().map(|(it, _)| {
+            (it.job.id, Arc::<str>::from(without_leg_numbers(&it.job.definition.key)))
+        });
         let jobs = BTreeMap::from_iter(jobs);
         for ((job, suite, name), seen) in legs {
             let job = Arc::clone(&jobs[&job]);
@@ -274,7 +276,7 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
                     let worse = std::cmp::max_by_key(*known, seen, |it| {
                         (it.failed, it.rerun, it.failure.map(|it| Reverse(it.0.job.id)))
                     });
-                    *known = Seen { us: known.us.max(seen.us), ..worse };
+                    *known = TestOutcome { us: known.us.max(seen.us), ..worse };
                 }
                 None => all.push(seen),
             }
@@ -310,8 +312,8 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
 }
 
 /// Summarizes one test's outcomes, given oldest first.
-fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
-    let letters = |all: &[Seen<'_>]| {
+fn test((job, suite, name): (&str, &str, &str), all: &[TestOutcome<'_>]) -> v1::Test {
+    let letters = |all: &[TestOutcome<'_>]| {
         String::from_iter(all.iter().map(|it| match (it.failed, it.rerun) {
             (true, _) => 'F',
             (false, true) => 'R',
@@ -320,11 +322,13 @@ fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
     };
     let failures = all.iter().filter_map(|it| it.failure);
     let failed_in = BTreeSet::from_iter(failures.map(|it| it.0.job.definition.name.as_str()));
-    let counts = |it: &Seen<'_>| it.failure.is_some() || it.of.silent.is_disjoint(&failed_in);
+    let counts = |it: &TestOutcome<'_>| {
+        it.failure.is_some() || it.of.unreported_jobs.is_disjoint(&failed_in)
+    };
     let sure = Vec::from_iter(all.iter().copied().filter(counts));
     let failed_on =
         BTreeSet::from_iter(all.iter().filter(|it| it.failed).filter_map(|it| it.of.source));
-    let is_torn = sure
+    let mixed_on_same_source = sure
         .iter()
         .any(|it| !it.failed && it.of.source.is_some_and(|source| failed_on.contains(&source)));
     let fails = all.last().is_some_and(|it| it.failed);
@@ -336,7 +340,7 @@ fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
         name: name.to_owned(),
         job: job.to_owned(),
         us: times[times.len() / 2],
-        flaky: flaky(&letters(&sure), is_torn),
+        flaky: flaky(&letters(&sure), mixed_on_same_source),
         history: letters(all),
         failure: failure.map(|it| it.0.name()),
         message: failure.map(|it| it.1.message.clone()).unwrap_or_default(),
@@ -354,11 +358,11 @@ fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
 ///
 /// A test that a commit breaks keeps failing until another commit fixes it. Two separate failures
 /// that each last one run are therefore more likely flakiness.
-fn flaky(history: &str, is_torn: bool) -> String {
+fn flaky(history: &str, mixed_on_same_source: bool) -> String {
     let streaks = Vec::from_iter(history.split(['.', 'R']).filter(|it| !it.is_empty()));
     if history.contains('R') {
         "failed, then passed on retry".to_owned()
-    } else if is_torn {
+    } else if mixed_on_same_source {
         "both passed and failed on the same source code".to_owned()
     } else if streaks.len() > 2 || streaks == ["F", "F"] {
         format!("started failing {} separate times in {} runs", streaks.len(), history.len())
@@ -370,7 +374,7 @@ fn flaky(history: &str, is_torn: bool) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn what_a_commit_broke_is_not_flaky_also_when_another_has_mended_it() {
+    fn test_broken_and_later_fixed_is_not_flaky() {
         for history in [
             "..........",
             ".....FFFFF",

@@ -22,41 +22,41 @@ use tokio::sync::Semaphore;
 use tonic::Status;
 
 use crate::blocking::blocking;
-use crate::cache::Cache;
-use crate::intake::documents::{Documents, Facts, unless_gone};
-use crate::waited::Waited;
-pub(crate) use timeline::{cached_step, kind_word};
+use crate::cache::WeightedLru;
+use crate::intake::documents::{Documents, SubmissionSummary, unless_gone};
+use crate::waited::WaitReasonSampler;
+pub(crate) use timeline::{cached_step, span_class};
 
 /// Approximate size of the cache of job results, in bytes.
-const LEFT_BYTES_MAX: usize = 32 << 20;
+const RESULT_CACHE_BYTES_MAX: usize = 32 << 20;
 const CASES_BYTES_MAX: usize = 32 << 20;
 const REPORTS_MAX: usize = 32;
 /// Maximum number of concurrent queries. Log searches have their own limit.
-const AT_ONCE: usize = 4;
-const SEARCHES_AT_ONCE: usize = 2;
+const CONCURRENT_QUERIES: usize = 4;
+const CONCURRENT_SEARCHES: usize = 2;
 
 /// A cache of parsed blobs. The key includes the cache namespace, because an agent could name
 /// another project's digest.
-type Remembered<T> = Arc<Cache<(Space, Digest), Arc<T>>>;
+type BlobCache<T> = Arc<WeightedLru<(Space, Digest), Arc<T>>>;
 
 /// Runs queries over retained runs. Clones share the caches and concurrency limits.
 #[derive(Clone, Debug)]
 pub(crate) struct Insights {
     documents: Arc<Documents>,
-    pub(crate) waited: Waited,
+    pub(crate) waited: WaitReasonSampler,
     /// The directory of the log search indexes.
     dir: PathBuf,
-    left: Remembered<Left>,
-    cases: Remembered<[TestCase]>,
+    results: BlobCache<ResultSummary>,
+    cases: BlobCache<[TestCase]>,
     /// Test reports, keyed by run, run version and time bucket.
-    reports: Arc<Cache<(RunId, u64, u64), v1::TestReport>>,
-    seats: Arc<Semaphore>,
+    reports: Arc<WeightedLru<(RunId, u64, u64), v1::TestReport>>,
+    permits: Arc<Semaphore>,
     searches: Arc<Semaphore>,
 }
 
 /// An attempt's result without its long texts, for caching.
 #[derive(Debug, Default)]
-struct Left {
+struct ResultSummary {
     result: JobResult,
     annotations: u32,
     has_summary: bool,
@@ -65,14 +65,14 @@ struct Left {
 }
 
 /// An attempt that has a result.
-struct Ended<'a> {
+struct EndedAttempt<'a> {
     job: &'a Job,
     attempt: u32,
     digest: Digest,
-    left: Arc<Left>,
+    summary: Arc<ResultSummary>,
 }
 
-impl Ended<'_> {
+impl EndedAttempt<'_> {
     /// Whether this is the job's current attempt. Always false for a job that has not started since
     /// a retry.
     fn is_last(&self) -> bool {
@@ -93,18 +93,18 @@ impl Insights {
         Self {
             documents,
             dir,
-            waited: Waited::default(),
-            left: Arc::new(Cache::new(LEFT_BYTES_MAX)),
-            cases: Arc::new(Cache::new(CASES_BYTES_MAX)),
-            reports: Arc::new(Cache::new(REPORTS_MAX)),
-            seats: Arc::new(Semaphore::new(AT_ONCE)),
-            searches: Arc::new(Semaphore::new(SEARCHES_AT_ONCE)),
+            waited: WaitReasonSampler::default(),
+            results: Arc::new(WeightedLru::new(RESULT_CACHE_BYTES_MAX)),
+            cases: Arc::new(WeightedLru::new(CASES_BYTES_MAX)),
+            reports: Arc::new(WeightedLru::new(REPORTS_MAX)),
+            permits: Arc::new(Semaphore::new(CONCURRENT_QUERIES)),
+            searches: Arc::new(Semaphore::new(CONCURRENT_SEARCHES)),
         }
     }
 
     /// A clone that uses the search concurrency limit, so that searches cannot delay other queries.
-    pub(crate) fn apart(&self) -> Self {
-        Self { seats: Arc::clone(&self.searches), ..self.clone() }
+    pub(crate) fn for_search(&self) -> Self {
+        Self { permits: Arc::clone(&self.searches), ..self.clone() }
     }
 
     /// Waits for a permit, then runs `work` on a blocking thread.
@@ -112,7 +112,7 @@ impl Insights {
         &self,
         work: impl FnOnce(&Self) -> Result<T, Status> + Send + 'static,
     ) -> Result<T, Status> {
-        let (seat, this) = (Arc::clone(&self.seats).acquire_owned().await, self.clone());
+        let (seat, this) = (Arc::clone(&self.permits).acquire_owned().await, self.clone());
         blocking(move || {
             let _seat = seat;
             work(&this)
@@ -122,23 +122,21 @@ impl Insights {
 
     /// Loads the results of the matching jobs' attempts, ordered by job and attempt. A lost result
     /// is returned as empty.
-    fn ended<'a>(
+    fn ended_attempts<'a>(
         &self,
         state: &'a State,
         run: &Run,
         is_wanted: impl Fn(&Job) -> bool,
-    ) -> Result<Vec<Ended<'a>>, Status> {
+    ) -> Result<Vec<EndedAttempt<'a>>, Status> {
         let (space, mut all) = (run.definition.space(), Vec::new());
         for job in state.jobs_of(run.id).filter(|job| is_wanted(job)) {
             let earlier = state
                 .earlier_attempts(job.id)
                 .filter_map(|(number, row)| Some((number as u32, row.result?)));
             let last = job.outcome().and_then(|it| Some((job.attempts, it.result?)));
-            all.extend(
-                earlier.chain(last).map(|(attempt, digest)| {
-                    (job, attempt, digest, self.left.get(&(space, digest)))
-                }),
-            );
+            all.extend(earlier.chain(last).map(|(attempt, digest)| {
+                (job, attempt, digest, self.results.get(&(space, digest)))
+            }));
         }
         let (documents, unknown) = (
             self.documents.of(space),
@@ -148,34 +146,39 @@ impl Insights {
         let _here = match unknown.len() {
             0 | 1 => None,
             _ => Handle::current()
-                .block_on(documents.front().bring(DigestFunction::Blake3, &unknown))?,
+                .block_on(documents.front().fetch(DigestFunction::Blake3, &unknown))?,
         };
         let read = |digest: Digest| {
             // Do not cache a missing result, because the blob may be restored.
             let Some(bytes) = unless_gone(documents.read("job result", &digest))? else {
-                return Ok(Arc::new(Left { is_lost: true, ..Left::default() }));
+                return Ok(Arc::new(ResultSummary { is_lost: true, ..ResultSummary::default() }));
             };
             let JobResult { steps, logs, waited, tests, annotations, summary, .. } =
                 serde_json::from_slice(&bytes).unwrap_or_default();
             let weight =
                 512 + steps.iter().map(|it| 512 + it.name.len() + it.message.len()).sum::<usize>();
             let result = JobResult { steps, logs, waited, tests, ..JobResult::default() };
-            let left = Arc::new(Left {
+            let left = Arc::new(ResultSummary {
                 result,
                 annotations: annotations.len() as u32,
                 has_summary: !summary.is_empty(),
                 is_lost: false,
             });
-            self.left.insert((space, digest), Arc::clone(&left), weight);
+            self.results.insert((space, digest), Arc::clone(&left), weight);
             Ok::<_, Status>(left)
         };
         let ended = |(job, attempt, digest, left): (_, _, _, Option<_>)| {
-            Ok(Ended { job, attempt, digest, left: left.map_or_else(|| read(digest), Ok)? })
+            Ok(EndedAttempt {
+                job,
+                attempt,
+                digest,
+                summary: left.map_or_else(|| read(digest), Ok)?,
+            })
         };
         all.into_iter().map(ended).collect()
     }
 
-    fn facts(&self, run: &Run) -> Result<Arc<Facts>, Status> {
+    fn facts(&self, run: &Run) -> Result<Arc<SubmissionSummary>, Status> {
         Ok(unless_gone(
             self.documents.of(run.definition.space()).facts(&run.definition.submission),
         )?

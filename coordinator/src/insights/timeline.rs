@@ -7,13 +7,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_base::now_ms;
 use steading_core::{Job, Run, State};
 use steading_model::Conclusion;
-use steading_model::limits::head;
-use steading_pipeline::is_of;
-use steading_pipeline::job::{Moves, StepResult};
+use steading_model::limits::truncate_utf8;
+use steading_pipeline::is_job_or_callee;
+use steading_pipeline::job::{StepResult, TransferKind};
 use steading_proto::v1::{self, span::Kind};
 use tonic::Status;
 
-use super::{Insights, Left, runs_of};
+use super::{Insights, ResultSummary, runs_of};
 use crate::intake::documents::unless_gone;
 
 /// Maximum length of a span's text, in bytes.
@@ -29,7 +29,7 @@ const CALLED_NEEDS_MAX: usize = 20_000;
 const CALLED_NEEDS_MIN: usize = 10;
 
 /// The CSS class of a span in the web UI.
-pub(crate) const fn kind_word(kind: Kind) -> &'static str {
+pub(crate) const fn span_class(kind: Kind) -> &'static str {
     match kind {
         Kind::Waited => "waited",
         Kind::Fetched => "fetched",
@@ -84,13 +84,13 @@ impl Insights {
         &self,
         state: &State,
         run: &Run,
-        told: v1::Run,
+        wire_run: v1::Run,
     ) -> Result<v1::Timeline, Status> {
-        let ended = self.ended(state, run, |_| true)?;
+        let ended = self.ended_attempts(state, run, |_| true)?;
         let left: BTreeMap<_, _> =
-            ended.iter().filter(|it| it.is_last()).map(|it| (it.job.id, &*it.left)).collect();
+            ended.iter().filter(|it| it.is_last()).map(|it| (it.job.id, &*it.summary)).collect();
         let until_ms =
-            if run.has_ended() { run.finished.as_ms() } else { now_ms() }.max(told.created_ms);
+            if run.has_ended() { run.finished.as_ms() } else { now_ms() }.max(wire_run.created_ms);
         let parsed = unless_gone(
             self.documents.of(run.definition.space()).submission(&run.definition.submission),
         )?;
@@ -101,11 +101,12 @@ impl Insights {
             needs.retain(|(key, _)| !left_out.contains(key.as_str()));
             needs
         });
-        let last = last_legs(&told.jobs, until_ms);
+        let last = last_legs(&wire_run.jobs, until_ms);
         let needs = without_callers(needs.unwrap_or_default().into_iter().collect(), &last);
         let critical = critical(&last, &needs);
-        let (mut all, nothing) = (v1::Timeline { until_ms, ..Default::default() }, Left::default());
-        for (row, job) in state.jobs_of(run.id).zip(&told.jobs) {
+        let (mut all, nothing) =
+            (v1::Timeline { until_ms, ..Default::default() }, ResultSummary::default());
+        for (row, job) in state.jobs_of(run.id).zip(&wire_run.jobs) {
             let left = left.get(&row.id).copied().unwrap_or(&nothing);
             let waited =
                 [&job.waiting, &left.result.waited].into_iter().find(|it| !it.is_empty()).cloned();
@@ -127,7 +128,7 @@ impl Insights {
                 left.result
                     .steps
                     .iter()
-                    .filter_map(|it| cached_step(it, (told.run_id, &job.agent))),
+                    .filter_map(|it| cached_step(it, (wire_run.run_id, &job.agent))),
             );
             all.saved_ms =
                 cached.iter().fold(all.saved_ms, |sum, it| sum.saturating_add(it.saved_ms));
@@ -145,7 +146,7 @@ impl Insights {
             });
         }
         all.needs = needs.into_iter().map(|(key, needs)| v1::Needs { key, needs }).collect();
-        Ok(v1::Timeline { run: Some(told), ..all })
+        Ok(v1::Timeline { run: Some(wire_run), ..all })
     }
 
     pub(crate) fn cached(&self, state: &State, project: &str) -> Result<v1::CachedSteps, Status> {
@@ -154,13 +155,13 @@ impl Insights {
             job.outcome().is_some_and(|it| it.counts.cached > 0 || it.counts.cacheable_executed > 0)
         };
         for run in runs_of(state, project, u64::MAX).take(RUNS_MAX) {
-            let ended = self.ended(state, run, has_some)?;
+            let ended = self.ended_attempts(state, run, has_some)?;
             for it in &ended {
                 let agent =
                     it.job.agent.filter(|_| it.is_last()).and_then(|agent| state.agent(agent));
                 let of = (run.id.counter(), agent.map_or("", |it| it.definition.name.as_str()));
                 for step in it
-                    .left
+                    .summary
                     .result
                     .steps
                     .iter()
@@ -191,16 +192,16 @@ fn kind_of(step: &StepResult) -> Kind {
     match step.moves {
         _ if step.hit.as_ref().is_some_and(|it| it.shared) => Kind::Shared,
         _ if step.cached => Kind::Hit,
-        Some(Moves::Fetches) => Kind::Fetched,
-        Some(Moves::Uploads) => Kind::Uploaded,
-        Some(Moves::Other) | None => Kind::Ran,
+        Some(TransferKind::Fetches) => Kind::Fetched,
+        Some(TransferKind::Uploads) => Kind::Uploaded,
+        Some(TransferKind::Other) | None => Kind::Ran,
     }
 }
 
 fn spans(
     state: &State,
     (row, job): (&Job, &v1::Job),
-    (left, waited): (&Left, String),
+    (left, waited): (&ResultSummary, String),
     now_ms: u64,
 ) -> Vec<v1::Span> {
     let end = if job.finished_ms > 0 { job.finished_ms } else { now_ms }.max(job.queued_ms);
@@ -222,14 +223,15 @@ fn spans(
                     .filter(|it| !it.is_empty())
                     .collect::<Vec<_>>()
                     .join(", ");
-                (last.until_ms, last.text) = (until_ms, head(&both, TEXT_BYTES_MAX).to_owned());
+                (last.until_ms, last.text) =
+                    (until_ms, truncate_utf8(&both, TEXT_BYTES_MAX).to_owned());
             }
             None if until_ms == from_ms && text.is_empty() => (),
             None => spans.push(v1::Span {
                 kind: kind.into(),
                 from_ms,
                 until_ms,
-                text: head(text, TEXT_BYTES_MAX).to_owned(),
+                text: truncate_utf8(text, TEXT_BYTES_MAX).to_owned(),
             }),
         }
     };
@@ -238,7 +240,7 @@ fn spans(
         let why = if it.message.is_empty() {
             it.class.map_or("the agent returned the job", |class| class.as_str())
         } else {
-            &it.told()
+            &it.display_message()
         };
         add(Kind::Repeated, it.ended.as_ms(), &format!("attempt {number}: {why}"));
     }
@@ -300,7 +302,7 @@ fn without_callers(
 ) -> BTreeMap<String, Vec<String>> {
     let is_caller = |key: &String| {
         !last.contains_key(key.as_str())
-            && needs.get(key).into_iter().flatten().any(|it| it != key && is_of(it, key))
+            && needs.get(key).into_iter().flatten().any(|it| it != key && is_job_or_callee(it, key))
     };
     let callers: BTreeSet<&String> = needs.keys().filter(|key| is_caller(key)).collect();
     let others = || needs.iter().filter(|it| !callers.contains(it.0));
@@ -337,14 +339,14 @@ fn critical(last: &LastLegs<'_>, needs: &BTreeMap<String, Vec<String>>) -> BTree
 
 #[cfg(test)]
 mod tests {
-    use steading_pipeline::job::Hit;
+    use steading_pipeline::job::CacheHitInfo;
 
     use super::*;
 
     #[test]
-    fn a_hit_saves_what_it_took_less_than_the_execution() {
+    fn time_saved_is_execution_time_minus_hit_time() {
         let saved = |took_ms| {
-            let hit = Some(Hit { took_ms, ..Hit::default() });
+            let hit = Some(CacheHitInfo { took_ms, ..CacheHitInfo::default() });
             let step = StepResult {
                 cached: true,
                 hit,
@@ -358,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn a_matrix_of_calls_behind_another_has_few_needs_and_its_critical_path() {
+    fn chained_call_matrices_have_bounded_edges_and_correct_critical_path() {
         let [a, b] =
             ["a", "b"].map(|it| Vec::from_iter((0..1_000).map(|leg| format!("{it}:{leg}/x"))));
         let mut needs = BTreeMap::from([("a".to_owned(), a.clone())]);
@@ -371,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn who_needs_a_called_pipeline_needs_its_jobs() {
+    fn dependency_on_a_call_becomes_dependencies_on_its_jobs() {
         let needs = [
             ("a", vec![]),
             ("call", vec!["a", "call/x"]),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use steading_base::now_ms;
 use steading_cas::tree::{self, Entry, TreeError};
-use steading_cas::{BlobsError, Front, Pin};
+use steading_cas::{BlobsError, Pin, TieredStore};
 use steading_core::{
     Effect, LEVEL_SIXTH, NewRun, Proposal, Rejection, Request, State, Tenancy, ValueKind,
 };
@@ -17,8 +17,8 @@ use tonic::Status;
 use crate::answer::{internal, invalid};
 use crate::blocking::blocking;
 use crate::intake::documents::{Documents, ProjectDocuments};
-use crate::intake::planner::{self, Planned, by_keys};
-use crate::intake::submission::{Received, Submission};
+use crate::intake::planner::{self, Planned, chunk_by_key};
+use crate::intake::submission::{Submission, ValidatedRequest};
 use crate::prices::Prices;
 use crate::replica::{ProposeError, Replica};
 
@@ -39,14 +39,14 @@ pub(crate) async fn admit(
     documents: &Arc<Documents>,
     sources: Sources,
     (principal, body, tenancy): (Principal, Digest, Option<Tenancy>),
-    mut received: Received,
+    mut received: ValidatedRequest,
 ) -> Result<(RunId, Vec<String>), Status> {
     let trust = tenancy.as_ref().map_or(Trust::Own, |it| it.trust);
     if !received.submission.order.as_ref().is_some_and(|it| it.rollback) {
-        let room = replica.view().check_room_in_queue(&received.project, trust);
+        let room = replica.view().check_queue_limit(&received.project, trust);
         room.map_err(ProposeError::Rejected)?;
     }
-    add_the_projects(&replica.view(), tenancy.as_ref(), &mut received.submission);
+    add_project_variables(&replica.view(), tenancy.as_ref(), &mut received.submission);
     let has_environments = replica.view().feature_level() >= LEVEL_SIXTH;
     let documents = documents.of(tenancy.as_ref().map_or(Space::UNDIVIDED, |it| it.project.into()));
     let prepared = blocking(move || {
@@ -59,7 +59,7 @@ pub(crate) async fn admit(
 
 /// Copies the project's variables into the submission, so that every plan of the run sees the same
 /// values. The submission's own variables take precedence.
-fn add_the_projects(state: &State, tenancy: Option<&Tenancy>, submission: &mut Submission) {
+fn add_project_variables(state: &State, tenancy: Option<&Tenancy>, submission: &mut Submission) {
     let Some(tenancy) = tenancy else { return };
     submission.has_secrets = tenancy.trust != Trust::Foreign
         && state.values(tenancy.project, ValueKind::Secret).next().is_some();
@@ -83,20 +83,21 @@ fn add_the_projects(state: &State, tenancy: Option<&Tenancy>, submission: &mut S
 
 /// Returns the run that an earlier try of this request created, if all its initial jobs were
 /// admitted. For a new request, checks the run limits and the cost cap.
-pub(crate) fn answered(
+pub(crate) fn existing_run(
     replica: &Replica,
     prices: &Prices,
-    received: &Received,
+    received: &ValidatedRequest,
     principal: &Principal,
     body: &Digest,
 ) -> Result<Option<RunId>, Status> {
     let key = (received.project.clone(), principal.clone(), received.request_id.clone());
     let state = replica.view();
-    let run =
-        state.answered(Timestamp::from_ms(now_ms()), key, body).map_err(ProposeError::Rejected)?;
+    let run = state
+        .remembered_response(Timestamp::from_ms(now_ms()), key, body)
+        .map_err(ProposeError::Rejected)?;
     if run.is_none() {
         // Check the limits now, to avoid planning a run that would be rejected.
-        state.check_room_for_run(principal).map_err(ProposeError::Rejected)?;
+        state.check_run_quota(principal).map_err(ProposeError::Rejected)?;
         prices.check_cap(&state, &received.project, Timestamp::from_ms(now_ms()))?;
     }
     Ok(run.filter(|run| state.run(*run).is_some_and(|run| run.sealed)))
@@ -108,9 +109,10 @@ fn prepare(
     (sources, has_environments): (Sources, bool),
     principal: Principal,
     body: Digest,
-    received: Received,
+    received: ValidatedRequest,
 ) -> Result<Prepared, Status> {
-    let Received { project, request_id, source, git, mut submission, secrets, .. } = received;
+    let ValidatedRequest { project, request_id, source, git, mut submission, secrets, .. } =
+        received;
     let mut sealed = None;
     if !secrets.is_empty() {
         let bytes = documents.all().sealer().seal(&secrets).map_err(internal)?;
@@ -120,9 +122,9 @@ fn prepare(
     }
     let mut parsed = documents.parse(submission).map_err(invalid)?;
     parsed.submission.run_name = planner::run_name(&parsed);
-    parsed.know_secrets(secrets);
-    let repository = git.map(|git| sources.hold(documents.front(), &git)).transpose()?;
-    let held = [sources.hold(documents.front(), &source)?, repository.flatten()];
+    parsed.cache_secrets(secrets);
+    let repository = git.map(|git| sources.pin(documents.front(), &git)).transpose()?;
+    let held = [sources.pin(documents.front(), &source)?, repository.flatten()];
     let planned = planner::first_plan(documents, &parsed, has_environments)?;
     let concurrency = planner::run_concurrency(&parsed, &request_id, (1, None))
         .map_err(Status::invalid_argument)?;
@@ -142,7 +144,7 @@ fn prepare(
         tenancy: None,
     };
     let warnings = parsed.warnings.iter().map(ToString::to_string).collect();
-    documents.know_submission(digest, Arc::new(parsed));
+    documents.cache_submission(digest, Arc::new(parsed));
     Ok(Prepared { run, planned, warnings, _held: held })
 }
 
@@ -159,7 +161,7 @@ pub(crate) struct Sources {
 impl Sources {
     /// Like [`check_source`], but first copies the tree into the project's namespace if necessary.
     /// Blocks on I/O.
-    fn hold(self, front: &Front, root: &Digest) -> Result<Option<Pin>, Status> {
+    fn pin(self, front: &TieredStore, root: &Digest) -> Result<Option<Pin>, Status> {
         let function = DigestFunction::Blake3;
         if self.are_local && front.store().contains(function, root) {
             return Ok(None);
@@ -171,7 +173,7 @@ impl Sources {
                 let copy = front.copy_tree_from(Space::UNDIVIDED, function, *root);
                 match tokio::runtime::Handle::current().block_on(copy) {
                     Ok(()) => check_source(front, root),
-                    Err(BlobsError::Origin(error)) => Err(error.into()),
+                    Err(BlobsError::DurableStore(error)) => Err(error.into()),
                     Err(error) => Err(Status::internal(error.to_string())),
                 }
             }
@@ -182,10 +184,10 @@ impl Sources {
 
 /// Checks that every blob of the source tree is durable. The returned guard protects the blobs from
 /// eviction. Blocks on I/O.
-pub(crate) fn check_source(front: &Front, root: &Digest) -> Result<Option<Pin>, Status> {
+pub(crate) fn check_source(front: &TieredStore, root: &Digest) -> Result<Option<Pin>, Status> {
     let (nowhere, held) = match front.publish_tree_blocking(DigestFunction::Blake3, root) {
         Ok(found) => found,
-        Err(BlobsError::Origin(error)) => return Err(error.into()),
+        Err(BlobsError::DurableStore(error)) => return Err(error.into()),
         Err(BlobsError::Tree(error @ TreeError::Malformed { .. })) => {
             return Err(Status::invalid_argument(format!("invalid `source_digest`: {error}")));
         }
@@ -211,7 +213,7 @@ async fn propose(replica: &Replica, run: NewRun, planned: Planned) -> Result<Run
     let complete = planned.complete;
     // Never split a matrix across chunks. The run may be cancelled between chunks, and a retry
     // plans only the keys that have no job yet.
-    let mut chunks = by_keys(planned.jobs, JOBS_PER_PROPOSAL_MAX).into_iter().peekable();
+    let mut chunks = chunk_by_key(planned.jobs, JOBS_PER_PROPOSAL_MAX).into_iter().peekable();
     let jobs = chunks.next().unwrap_or_default();
     let sealed = chunks.peek().is_none();
     let mut admitted = jobs.len();

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 
 use serde_json::Value;
-use steading_core::{NewDeploy, Order, Source, alias_of};
+use steading_core::{CommitSource, DeployOrder, NewDeploy, alias_of};
 use steading_model::Principal;
-use steading_model::limits::{NAME_BYTES_MAX, REF_BYTES_MAX, head};
-use steading_pipeline::Deploys;
+use steading_model::limits::{NAME_BYTES_MAX, REF_BYTES_MAX, truncate_utf8};
+use steading_pipeline::PlannedDeployment;
 
 use super::submission::Submission;
 
@@ -16,15 +16,15 @@ const TITLE_BYTES_MAX: usize = 100;
 
 /// Maximum length of the run's options as shown to approvers, in bytes. If they do not fit, each
 /// name and value is cut to `OPTION_PART_BYTES_MAX`.
-const GIVEN_BYTES_MAX: usize = 1_000;
-const GIVEN_PART_BYTES_MAX: usize = 80;
+const OPTIONS_BYTES_MAX: usize = 1_000;
+const OPTION_PART_BYTES_MAX: usize = 80;
 
 impl Submission {
     /// Builds the deployment record for a job. `opens` is true for `stead run`, which creates a
     /// missing environment without rules.
     pub(super) fn deploy(
         &self,
-        Deploys { environment, release, rolls_out, one_way, deployment }: Deploys,
+        PlannedDeployment { environment, release, rolls_out, one_way, deployment }: PlannedDeployment,
         opens: bool,
     ) -> Arc<NewDeploy> {
         // An order applies only to the job that deploys its release to its environment. Other jobs
@@ -34,35 +34,39 @@ impl Submission {
             .as_ref()
             .filter(|it| (&it.environment, &it.release) == (&environment, &release));
         let order = order.and_then(|it| {
-            Some(Order { by: it.by.parse().ok()?, is_return: it.rollback, supersede: it.supersede })
+            Some(DeployOrder {
+                by: it.by.parse().ok()?,
+                is_rollback: it.rollback,
+                supersede: it.supersede,
+            })
         });
         Arc::new(NewDeploy {
             environment,
             release,
             source: self.source_of(None),
             rolls_out,
-            one_way,
-            opens,
+            irreversible: one_way,
+            creates_environment: opens,
             order,
-            given: self.given(),
-            is_beside: deployment == Some(false),
+            description: self.options_summary(),
+            is_auxiliary: deployment == Some(false),
         })
     }
 
     /// Summarizes the run's options for approvers. Short items come before input values, and long
     /// values are truncated so that they cannot hide others.
-    fn given(&self) -> String {
-        let (all, left_out) = match self.given_in_parts_of(usize::MAX) {
-            (all, 0) if all.len() <= GIVEN_BYTES_MAX => (all, 0),
-            _ => self.given_in_parts_of(GIVEN_PART_BYTES_MAX),
+    fn options_summary(&self) -> String {
+        let (all, left_out) = match self.format_options(usize::MAX) {
+            (all, 0) if all.len() <= OPTIONS_BYTES_MAX => (all, 0),
+            _ => self.format_options(OPTION_PART_BYTES_MAX),
         };
         if left_out > 0 { format!("{all}; and {left_out} more") } else { all }
     }
 
     /// Formats the options with each name and value cut to `bytes_max`. Also returns how many
     /// options did not fit.
-    fn given_in_parts_of(&self, bytes_max: usize) -> (String, usize) {
-        let short = |text: &str| match head(text, bytes_max) {
+    fn format_options(&self, bytes_max: usize) -> (String, usize) {
+        let short = |text: &str| match truncate_utf8(text, bytes_max) {
             part if part.len() < text.len() => format!("{part}…"),
             whole => whole.to_owned(),
         };
@@ -76,7 +80,7 @@ impl Submission {
         let (mut all, mut left_out) =
             (format!("{} on {}", short(&self.file), short(&self.git_ref)), 0);
         for part in part.into_iter().chain(secrets).chain(env).chain(vars).chain(inputs) {
-            match all.len() + part.len() < GIVEN_BYTES_MAX {
+            match all.len() + part.len() < OPTIONS_BYTES_MAX {
                 true => all.extend(["; ", &part]),
                 false => left_out += 1,
             }
@@ -88,12 +92,13 @@ impl Submission {
     ///
     /// Listing too many people costs at most a vote, so the actor is listed both as a forge account
     /// and as a certificate name.
-    pub(crate) fn source_of(&self, submitter: Option<&Principal>) -> Source {
+    pub(crate) fn source_of(&self, submitter: Option<&Principal>) -> CommitSource {
         let text =
             |pointer: &str| self.event.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
         let alias = |kind: &str, name: &str| {
-            (!name.is_empty())
-                .then(|| format!("{kind}:{}", head(&name.to_lowercase(), NAME_BYTES_MAX / 2)))
+            (!name.is_empty()).then(|| {
+                format!("{kind}:{}", truncate_utf8(&name.to_lowercase(), NAME_BYTES_MAX / 2))
+            })
         };
         let accounts =
             [&*self.actor, text("/head_commit/author/username"), text("/pull_request/user/login")];
@@ -104,10 +109,10 @@ impl Submission {
         let title = ["/head_commit/message", "/pull_request/title", "/release/name"]
             .into_iter()
             .find_map(|it| text(it).lines().next());
-        Source {
-            git_ref: head(&self.git_ref, REF_BYTES_MAX).to_owned(),
+        CommitSource {
+            git_ref: truncate_utf8(&self.git_ref, REF_BYTES_MAX).to_owned(),
             commit: self.sha.clone(),
-            title: head(title.unwrap_or_default(), TITLE_BYTES_MAX).to_owned(),
+            title: truncate_utf8(title.unwrap_or_default(), TITLE_BYTES_MAX).to_owned(),
             parties,
             author: alias("mail", &self.author)
                 .or_else(|| alias("mail", text("/head_commit/author/email")))
@@ -121,19 +126,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn approvers_see_all_that_a_run_was_given_or_how_much_they_do_not() {
+    fn options_summary_lists_all_options_or_counts_omitted_ones() {
         let mut it = Submission { file: "ci.yml".into(), git_ref: "main".into(), ..<_>::default() };
         it.inputs = [("a".into(), "x".repeat(500))].into();
-        assert_eq!(it.given(), format!("ci.yml on main; input a={}", "x".repeat(500)));
+        assert_eq!(it.options_summary(), format!("ci.yml on main; input a={}", "x".repeat(500)));
         it.inputs = [("a".into(), "x".repeat(5_000)), ("checks".into(), "off".into())].into();
         it.secrets = "sealed/1".into();
         let want =
             format!("ci.yml on main; --secret; input a={}…; input checks=off", "x".repeat(80));
-        assert_eq!(it.given(), want);
+        assert_eq!(it.options_summary(), want);
         it.event = serde_json::json!({"inputs": {"checks": "on", "dry": false}});
-        assert_eq!(it.given(), want + "; input dry=false");
+        assert_eq!(it.options_summary(), want + "; input dry=false");
         it.event = Value::Null;
         it.env = (0..100).map(|it| (format!("NAME_{it:03}"), String::new())).collect();
-        assert!(it.given().ends_with("--env NAME_060; and 41 more"), "{}", it.given());
+        assert!(
+            it.options_summary().ends_with("--env NAME_060; and 41 more"),
+            "{}",
+            it.options_summary()
+        );
     }
 }

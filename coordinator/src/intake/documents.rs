@@ -6,16 +6,16 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use serde_json::Value;
-use steading_cas::{Front, OriginError};
-use steading_model::limits::{NAME_BYTES_MAX, head};
+use steading_cas::{DurableStoreError, TieredStore};
+use steading_model::limits::{NAME_BYTES_MAX, truncate_utf8};
 use steading_model::{Digest, DigestFunction, Space};
 use steading_pipeline::job::{JobResult, JobSpec};
-use steading_pipeline::{Alone, Diagnostic, Pipeline, Site, StoredSpec};
+use steading_pipeline::{Diagnostic, ExecutionSite, LocalMachine, Pipeline, StoredSpec};
 
-use crate::cache::Cache;
+use crate::cache::WeightedLru;
 use crate::intake::github;
 use crate::intake::secrets::{Sealer, SecretsError};
-use crate::intake::submission::{OfForge, Submission, SubmissionError};
+use crate::intake::submission::{ForgeContexts, Submission, SubmissionError};
 
 /// Size of the submission cache, in bytes of JSON. A parsed submission takes several times as much
 /// memory.
@@ -48,7 +48,7 @@ pub(crate) enum DocumentError {
     #[error("{0}")]
     Plan(String),
     #[error("cannot access the store")]
-    Store(#[from] OriginError),
+    Store(#[from] DurableStoreError),
     #[error("cannot decrypt the secrets of submission `{digest}`")]
     Secrets {
         digest: Digest,
@@ -61,7 +61,7 @@ impl DocumentError {
     /// Whether a retry may succeed, because the store was merely unavailable or full.
     pub(crate) const fn is_transient(&self) -> bool {
         let Self::Store(error) = self else { return false };
-        !matches!(error, OriginError::Setting { .. } | OriginError::NotShared { .. })
+        !matches!(error, DurableStoreError::Setting { .. } | DurableStoreError::NotShared { .. })
     }
 }
 
@@ -75,7 +75,7 @@ pub(crate) fn unless_gone<T>(read: Result<T, DocumentError>) -> Result<Option<T>
 }
 
 /// A parsed submission: everything that planning needs apart from job results.
-pub(crate) struct Parsed {
+pub(crate) struct ParsedSubmission {
     pub(crate) submission: Submission,
     pub(crate) pipeline: Arc<Pipeline>,
     pub(crate) warnings: Vec<Diagnostic>,
@@ -87,7 +87,7 @@ pub(crate) struct Parsed {
 }
 
 /// Shows only the file name, because the other fields hold secrets.
-impl std::fmt::Debug for Parsed {
+impl std::fmt::Debug for ParsedSubmission {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Parsed").field("file", &self.submission.file).finish_non_exhaustive()
     }
@@ -112,17 +112,20 @@ impl std::fmt::Display for ParseError {
     }
 }
 
-impl Parsed {
+impl ParsedSubmission {
     /// Parses the workflow and validates the inputs.
     pub(crate) fn new(submission: Submission) -> Result<Self, ParseError> {
         let read = read_pipeline(&submission)?;
         Self::with(submission, read)
     }
 
-    fn with(submission: Submission, (pipeline, warnings): Read) -> Result<Self, ParseError> {
+    fn with(
+        submission: Submission,
+        (pipeline, warnings): ParsedWorkflow,
+    ) -> Result<Self, ParseError> {
         let inputs = submission.inputs_context(&pipeline).map_err(ParseError::Inputs)?;
         let (github, inputs) = match submission.of_forge.clone() {
-            Some(OfForge { github, inputs }) => (github, inputs),
+            Some(ForgeContexts { github, inputs }) => (github, inputs),
             None => (github::context(&submission, pipeline.title(), &inputs), inputs),
         };
         Ok(Self {
@@ -146,16 +149,16 @@ impl Parsed {
     }
 
     /// Caches the plaintext secrets, so that they need not be read and decrypted again.
-    pub(crate) fn know_secrets(&self, secrets: BTreeMap<String, String>) {
+    pub(crate) fn cache_secrets(&self, secrets: BTreeMap<String, String>) {
         // If the secrets are already set, they are the same.
         let _ = self.secrets.set(Arc::new(secrets));
     }
 }
 
 /// A parsed workflow and its warnings.
-type Read = (Arc<Pipeline>, Vec<Diagnostic>);
+type ParsedWorkflow = (Arc<Pipeline>, Vec<Diagnostic>);
 
-fn read_pipeline(submission: &Submission) -> Result<Read, ParseError> {
+fn read_pipeline(submission: &Submission) -> Result<ParsedWorkflow, ParseError> {
     let Submission { file, pipeline, overlay, called, .. } = submission;
     let overlay = overlay.as_ref().map(String::as_bytes);
     let parsed = steading_pipeline::parse_with(file, pipeline.as_bytes(), overlay, called);
@@ -164,7 +167,7 @@ fn read_pipeline(submission: &Submission) -> Result<Read, ParseError> {
 
 /// The details of a submission that lists of runs display.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Facts {
+pub(crate) struct SubmissionSummary {
     pub(crate) git_ref: String,
     pub(crate) sha: String,
     pub(crate) event_name: String,
@@ -179,7 +182,7 @@ pub(crate) struct Facts {
 
 /// The blobs that a submission refers to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Named {
+pub(crate) struct SubmissionBlobs {
     pub(crate) source: Digest,
     pub(crate) secrets: Option<Digest>,
     /// The source's Git repository.
@@ -199,43 +202,43 @@ pub(crate) struct ResultFacts {
 /// documents.
 #[derive(Debug)]
 pub(crate) struct Documents {
-    front: Front,
+    front: TieredStore,
     sealer: Sealer,
     /// Set for `stead run` on the user's own machine.
-    alone: Option<Alone>,
-    submissions: Cache<Digest, Arc<Parsed>>,
+    alone: Option<LocalMachine>,
+    submissions: WeightedLru<Digest, Arc<ParsedSubmission>>,
     /// Keyed by cache namespace and the digest of all workflow texts. The namespace keeps response
     /// times from revealing other projects' workflows.
-    pipelines: Cache<(Space, Digest), Read>,
-    specs: Cache<Digest, Bytes>,
+    pipelines: WeightedLru<(Space, Digest), ParsedWorkflow>,
+    specs: WeightedLru<Digest, Bytes>,
     /// Keyed by cache namespace too, because an agent could name another project's digest. The
     /// other caches' digests come from the state.
-    results: Cache<(Space, Digest), Arc<ResultFacts>>,
-    facts: Cache<Digest, Arc<Facts>>,
+    results: WeightedLru<(Space, Digest), Arc<ResultFacts>>,
+    facts: WeightedLru<Digest, Arc<SubmissionSummary>>,
 }
 
 impl Documents {
-    pub(crate) fn new(front: Front, sealer: Sealer, alone: Option<Alone>) -> Self {
+    pub(crate) fn new(front: TieredStore, sealer: Sealer, alone: Option<LocalMachine>) -> Self {
         Self {
             front,
             sealer,
             alone,
-            submissions: Cache::new(SUBMISSION_BYTES_MAX),
-            pipelines: Cache::new(PIPELINE_BYTES_MAX),
-            specs: Cache::new(SPEC_BYTES_MAX),
-            results: Cache::new(RESULT_BYTES_MAX),
-            facts: Cache::new(FACTS_MAX),
+            submissions: WeightedLru::new(SUBMISSION_BYTES_MAX),
+            pipelines: WeightedLru::new(PIPELINE_BYTES_MAX),
+            specs: WeightedLru::new(SPEC_BYTES_MAX),
+            results: WeightedLru::new(RESULT_BYTES_MAX),
+            facts: WeightedLru::new(FACTS_MAX),
         }
     }
 
     /// The tiered store, for data that belongs to no project.
-    pub(crate) fn front(&self) -> &Front {
+    pub(crate) fn front(&self) -> &TieredStore {
         &self.front
     }
 
     /// Whether jobs run on a farm or on the user's own machine.
-    pub(crate) fn site(&self) -> Site<'_> {
-        self.alone.as_ref().map_or(Site::Farm, Site::Alone)
+    pub(crate) fn site(&self) -> ExecutionSite<'_> {
+        self.alone.as_ref().map_or(ExecutionSite::Farm, ExecutionSite::LocalMachine)
     }
 
     pub(crate) fn sealer(&self) -> &Sealer {
@@ -244,7 +247,7 @@ impl Documents {
 
     /// Returns the document store for one project's cache namespace.
     pub(crate) fn of(self: &Arc<Self>, space: Space) -> ProjectDocuments {
-        ProjectDocuments { front: self.front.of(space), all: Arc::clone(self) }
+        ProjectDocuments { front: self.front.for_space(space), all: Arc::clone(self) }
     }
 }
 
@@ -252,18 +255,18 @@ impl Documents {
 #[derive(Clone, Debug)]
 pub(crate) struct ProjectDocuments {
     all: Arc<Documents>,
-    front: Front,
+    front: TieredStore,
 }
 
 impl ProjectDocuments {
     /// The project's blob store.
-    pub(crate) fn front(&self) -> &Front {
+    pub(crate) fn front(&self) -> &TieredStore {
         &self.front
     }
 
     /// A handle whose reads do not count as uses for eviction.
-    pub(crate) fn lent(self) -> Self {
-        Self { front: self.front.lent(), ..self }
+    pub(crate) fn untracked(self) -> Self {
+        Self { front: self.front.untracked(), ..self }
     }
 
     /// The document store shared by all projects.
@@ -275,23 +278,23 @@ impl ProjectDocuments {
     pub(crate) fn put_many<'a>(
         &self,
         blobs: impl IntoIterator<Item = &'a [u8]>,
-    ) -> Result<Vec<Digest>, OriginError> {
+    ) -> Result<Vec<Digest>, DurableStoreError> {
         self.front.put_many_blocking(FUNCTION, blobs)
     }
 
     /// Like [`Parsed::new`], but reuses a cached parse of the same workflow.
-    pub(crate) fn parse(&self, submission: Submission) -> Result<Parsed, ParseError> {
+    pub(crate) fn parse(&self, submission: Submission) -> Result<ParsedSubmission, ParseError> {
         let Submission { file, pipeline, overlay, called, .. } = &submission;
         let texts = serde_json::json!([file, pipeline, overlay, called]).to_string();
         let key = (self.front.space(), steading_cas::hash::digest_of(FUNCTION, texts.as_bytes()));
         let read = self.all.pipelines.get(&key).map_or_else(|| read_pipeline(&submission), Ok)?;
         let warned: usize = read.1.iter().map(|warning| warning.to_string().len()).sum();
         self.all.pipelines.insert(key, read.clone(), texts.len().max(read.0.weight()) + warned);
-        Parsed::with(submission, read)
+        ParsedSubmission::with(submission, read)
     }
 
     /// Caches a submission that was just stored.
-    pub(crate) fn know_submission(&self, digest: Digest, parsed: Arc<Parsed>) {
+    pub(crate) fn cache_submission(&self, digest: Digest, parsed: Arc<ParsedSubmission>) {
         self.all.facts.insert(digest, Arc::new(facts_of(&parsed.submission)), 1);
         let weight = usize::try_from(digest.size).unwrap_or(usize::MAX);
         // Cap the workflow's weight so that it always fits in the cache, because every plan of the
@@ -301,29 +304,35 @@ impl ProjectDocuments {
     }
 
     /// Caches a job specification that was just stored.
-    pub(crate) fn know_spec(&self, digest: Digest, bytes: Bytes) {
+    pub(crate) fn cache_spec(&self, digest: Digest, bytes: Bytes) {
         let weight = bytes.len();
         self.all.specs.insert(digest, bytes, weight);
     }
 
     /// Reads and parses a submission. Blocks on a cache miss.
-    pub(crate) fn submission(&self, digest: &Digest) -> Result<Arc<Parsed>, DocumentError> {
+    pub(crate) fn submission(
+        &self,
+        digest: &Digest,
+    ) -> Result<Arc<ParsedSubmission>, DocumentError> {
         if let Some(parsed) = self.all.submissions.get(digest) {
             return Ok(parsed);
         }
         let submission = self.read_submission(digest)?;
         let parsed = self.parse(submission).map_err(unreadable(SUBMISSION, digest))?;
         let parsed = Arc::new(parsed);
-        self.know_submission(*digest, Arc::clone(&parsed));
+        self.cache_submission(*digest, Arc::clone(&parsed));
         Ok(parsed)
     }
 
     /// Returns the blobs that a submission refers to. Blocks on a cache miss.
-    pub(crate) fn named_by_submission(&self, digest: &Digest) -> Result<Named, DocumentError> {
+    pub(crate) fn submission_blobs(
+        &self,
+        digest: &Digest,
+    ) -> Result<SubmissionBlobs, DocumentError> {
         let named = |submission: &Submission| {
             let source = submission.source.parse().map_err(unreadable(SUBMISSION, digest))?;
             let [secrets, git] = [&submission.secrets, &submission.git].map(|d| d.parse().ok());
-            Ok(Named { source, secrets, git })
+            Ok(SubmissionBlobs { source, secrets, git })
         };
         match self.all.submissions.get(digest) {
             Some(parsed) => named(&parsed.submission),
@@ -332,7 +341,7 @@ impl ProjectDocuments {
     }
 
     /// Returns a submission's summary. Blocks on a cache miss.
-    pub(crate) fn facts(&self, digest: &Digest) -> Result<Arc<Facts>, DocumentError> {
+    pub(crate) fn facts(&self, digest: &Digest) -> Result<Arc<SubmissionSummary>, DocumentError> {
         if let Some(facts) = self.all.facts.get(digest) {
             return Ok(facts);
         }
@@ -342,14 +351,14 @@ impl ProjectDocuments {
     }
 
     /// Returns a submission's summary if it is cached.
-    pub(crate) fn facts_known(&self, digest: &Digest) -> Option<Arc<Facts>> {
+    pub(crate) fn cached_facts(&self, digest: &Digest) -> Option<Arc<SubmissionSummary>> {
         self.all.facts.get(digest)
     }
 
     /// Returns a submission's decrypted secrets. Blocks on a cache miss.
     pub(crate) fn secrets(
         &self,
-        parsed: &Parsed,
+        parsed: &ParsedSubmission,
     ) -> Result<Arc<BTreeMap<String, String>>, DocumentError> {
         if let Some(secrets) = parsed.secrets.get() {
             return Ok(Arc::clone(secrets));
@@ -373,12 +382,12 @@ impl ProjectDocuments {
     }
 
     /// Returns a job specification's bytes if they are cached.
-    pub(crate) fn spec_known(&self, digest: &Digest) -> Option<Bytes> {
+    pub(crate) fn cached_spec(&self, digest: &Digest) -> Option<Bytes> {
         self.all.specs.get(digest)
     }
 
     /// Returns a submission if it is cached together with its secrets.
-    pub(crate) fn submission_known(&self, digest: &Digest) -> Option<Arc<Parsed>> {
+    pub(crate) fn cached_submission(&self, digest: &Digest) -> Option<Arc<ParsedSubmission>> {
         self.all
             .submissions
             .get(digest)
@@ -391,7 +400,7 @@ impl ProjectDocuments {
             return Ok(bytes);
         }
         let bytes = self.read(SPEC, digest)?;
-        self.know_spec(*digest, bytes.clone());
+        self.cache_spec(*digest, bytes.clone());
         Ok(bytes)
     }
 
@@ -459,16 +468,19 @@ pub(crate) fn unreadable<E: ToString>(
     move |why| DocumentError::Unreadable { what, digest, why: why.to_string() }
 }
 
-fn facts_of(submission: &Submission) -> Facts {
+fn facts_of(submission: &Submission) -> SubmissionSummary {
     let places = ["/pull_request/title", "/head_commit/message", "/release/name"];
     let title =
         places.iter().find_map(|place| submission.event.pointer(place)?.as_str()?.lines().next());
-    Facts {
-        title: head(title.unwrap_or_default(), NAME_BYTES_MAX).to_owned(),
-        actor: head(&submission.actor, NAME_BYTES_MAX).to_owned(),
-        part: head(&submission.part.to_string(), NAME_BYTES_MAX).to_owned(),
-        schedule: head(submission.event["schedule"].as_str().unwrap_or_default(), NAME_BYTES_MAX)
-            .to_owned(),
+    SubmissionSummary {
+        title: truncate_utf8(title.unwrap_or_default(), NAME_BYTES_MAX).to_owned(),
+        actor: truncate_utf8(&submission.actor, NAME_BYTES_MAX).to_owned(),
+        part: truncate_utf8(&submission.part.to_string(), NAME_BYTES_MAX).to_owned(),
+        schedule: truncate_utf8(
+            submission.event["schedule"].as_str().unwrap_or_default(),
+            NAME_BYTES_MAX,
+        )
+        .to_owned(),
         run_name: submission.run_name.clone(),
         git_ref: submission.git_ref.clone(),
         sha: submission.sha.clone(),

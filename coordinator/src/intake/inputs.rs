@@ -58,9 +58,9 @@ impl Submission {
 
     /// The inputs passed explicitly, followed by the other inputs from the event's payload.
     pub(super) fn given_inputs(&self) -> Vec<(&str, String)> {
-        let is_said = |name: &str| self.inputs.keys().any(|it| it.eq_ignore_ascii_case(name));
+        let is_explicit = |name: &str| self.inputs.keys().any(|it| it.eq_ignore_ascii_case(name));
         let sent = self.event.get("inputs").and_then(|it| it.as_object()).into_iter().flatten();
-        let sent = sent.filter(|(name, value)| !value.is_null() && !is_said(name));
+        let sent = sent.filter(|(name, value)| !value.is_null() && !is_explicit(name));
         let sent = sent
             .map(|(name, it)| (&**name, it.as_str().map_or_else(|| it.to_string(), Into::into)));
         self.inputs.iter().map(|(name, it)| (&**name, it.clone())).chain(sent).collect()

@@ -15,31 +15,31 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use steading_base::blocking;
 use steading_core::{Concurrency, LEVEL_SIXTH, NewJob, Proposal, Rejection, Run, State};
-use steading_model::limits::{JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, head};
+use steading_model::limits::{JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, truncate_utf8};
 use steading_model::{Conclusion, FailureClass, RequestId, RunId};
 use steading_pipeline::job::EndedJob;
-use steading_pipeline::{RunName, Site, Verdict};
+use steading_pipeline::{ExecutionSite, RunInfo, Verdict};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::blocking::giving_way;
-use crate::intake::documents::{DocumentError, Documents, Parsed, ProjectDocuments};
-use crate::intake::submission::RUN_STAND_IN;
+use crate::blocking::at_low_priority;
+use crate::intake::documents::{DocumentError, Documents, ParsedSubmission, ProjectDocuments};
+use crate::intake::submission::RUN_ID_PLACEHOLDER;
 use crate::replica::{ProposeError, Replica};
 use history::{Histories, History};
-use rows::{concurrency, fitting, new_job, no_spec, outcome, spec_bytes};
+use rows::{concurrency, fail_if_too_large, new_job, no_spec, outcome, spec_bytes};
 
 /// Maximum number of concurrent plans. Each runs on its own low-priority thread, so a large plan
 /// does not block small ones.
-const PLANS_AT_ONCE: usize = 16;
+const CONCURRENT_PLANS: usize = 16;
 /// Delay before retrying when the Raft proposal queue is full.
-const BUSY_PAUSE: Duration = Duration::from_millis(20);
+const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Delay before retrying a plan while the store is unavailable. After `STORE_OUTAGE_MAX`, the run
 /// fails.
-const AWAY_PAUSE: Duration = Duration::from_secs(1);
-const AWAY_MAX: Duration = Duration::from_secs(600);
+const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
+const STORE_OUTAGE_MAX: Duration = Duration::from_secs(600);
 /// The key of the job that reports a planning failure.
 const PLAN_FAILURE_KEY: &str = "plan";
 
@@ -98,17 +98,18 @@ impl Planner {
         // Runs that are waiting for a retry, and when each first failed. Bounded by the number of
         // open runs.
         let mut later: JoinSet<RunId> = JoinSet::new();
-        let mut away: BTreeMap<RunId, Instant> = BTreeMap::new();
+        let mut failing_since: BTreeMap<RunId, Instant> = BTreeMap::new();
         loop {
-            while plans.len() < PLANS_AT_ONCE {
+            while plans.len() < CONCURRENT_PLANS {
                 // Plan each run only once at a time. A run that becomes due again stays queued.
                 let Some(run) = self.take_due(&running) else {
                     break;
                 };
                 running.insert(run);
                 let planner = Arc::clone(&self);
-                let patient = away.get(&run).is_none_or(|since| since.elapsed() < AWAY_MAX);
-                plans.spawn(async move { (run, planner.plan_until_settled(run, patient).await) });
+                let may_retry =
+                    failing_since.get(&run).is_none_or(|since| since.elapsed() < STORE_OUTAGE_MAX);
+                plans.spawn(async move { (run, planner.plan_until_settled(run, may_retry).await) });
             }
             tokio::select! {
                 () = stop.cancelled() => return Ok(()),
@@ -117,10 +118,10 @@ impl Planner {
                     Ok((run, settled)) => {
                         running.remove(&run);
                         if settled {
-                            away.remove(&run);
+                            failing_since.remove(&run);
                         } else {
-                            away.entry(run).or_insert_with(Instant::now);
-                            later.spawn(async move { tokio::time::sleep(AWAY_PAUSE).await; run });
+                            failing_since.entry(run).or_insert_with(Instant::now);
+                            later.spawn(async move { tokio::time::sleep(STORE_RETRY_DELAY).await; run });
                         }
                     }
                     Err(error) => {
@@ -134,14 +135,14 @@ impl Planner {
 
     /// Plans the run until no plan is due. Returns false if the store is unavailable. Without
     /// `may_retry`, an unavailable store fails the run instead.
-    async fn plan_until_settled(&self, run: RunId, patient: bool) -> bool {
+    async fn plan_until_settled(&self, run: RunId, may_retry: bool) -> bool {
         loop {
             let state = self.replica.view();
             let Some(row) = state.run(run).filter(|row| row.is_plan_due()) else {
                 return true;
             };
             let (revision, seen, before) = (row.revision, row.needed_ended, row.needed_planned);
-            let Some(planned) = self.plan(&state, run, patient).await else { return false };
+            let Some(planned) = self.plan(&state, run, may_retry).await else { return false };
             match self.extend(run, revision, before, seen, planned).await {
                 // The plan was accepted or the run has a newer revision. Check again whether a plan
                 // is due.
@@ -151,11 +152,11 @@ impl Planner {
                 )) => return true,
                 Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge(_))) => {
                     tracing::warn!(%run, %error, "a run's plan was rejected");
-                    if !self.refuse(run, before, seen, &error.to_string()).await {
+                    if !self.fail_run(run, before, seen, &error.to_string()).await {
                         return true;
                     }
                 }
-                Err(ProposeError::Busy) => tokio::time::sleep(BUSY_PAUSE).await,
+                Err(ProposeError::Busy) => tokio::time::sleep(BUSY_RETRY_DELAY).await,
                 // The plan remains due, so the next leader makes it.
                 Err(error) => {
                     tracing::warn!(%run, %error, "cannot propose a run's plan");
@@ -167,7 +168,7 @@ impl Planner {
 
     /// Fails a run whose plan was rejected, by adding a job that reports the reason. If that job is
     /// rejected too, fails the run without it. Returns false if neither works.
-    async fn refuse(&self, run: RunId, before: u32, seen: u32, why: &str) -> bool {
+    async fn fail_run(&self, run: RunId, before: u32, seen: u32, why: &str) -> bool {
         // An empty, incomplete plan makes the run fail when its last job ends.
         let nothing = Planned { jobs: Vec::new(), complete: false };
         let mut refused = Ok(());
@@ -181,7 +182,7 @@ impl Planner {
             }
         }
         if refused == Err(ProposeError::Busy) {
-            tokio::time::sleep(BUSY_PAUSE).await;
+            tokio::time::sleep(BUSY_RETRY_DELAY).await;
             return true;
         }
         if let Err(error) = &refused {
@@ -190,7 +191,7 @@ impl Planner {
         refused.is_ok()
     }
 
-    async fn plan(&self, state: &Arc<State>, run: RunId, patient: bool) -> Option<Planned> {
+    async fn plan(&self, state: &Arc<State>, run: RunId, may_retry: bool) -> Option<Planned> {
         let (documents, state) = (Arc::clone(&self.documents), Arc::clone(state));
         let histories = Arc::clone(&self.histories);
         let planned = blocking(move || {
@@ -205,7 +206,7 @@ impl Planner {
         Some(match planned.await {
             Ok(Some(Ok(planned))) => planned,
             Ok(None) => failed_plan("the run no longer exists"),
-            Ok(Some(Err(error))) if patient && error.is_transient() => {
+            Ok(Some(Err(error))) if may_retry && error.is_transient() => {
                 tracing::warn!(%run, %error, "cannot plan a run yet, will retry");
                 return None;
             }
@@ -230,7 +231,7 @@ impl Planner {
         seen: u32,
         planned: Planned,
     ) -> Result<(), ProposeError> {
-        let mut chunks = by_keys(planned.jobs, JOBS_PER_PROPOSAL_MAX);
+        let mut chunks = chunk_by_key(planned.jobs, JOBS_PER_PROPOSAL_MAX);
         let last = chunks.pop().unwrap_or_default();
         for jobs in chunks {
             self.replica
@@ -263,16 +264,16 @@ fn plan_run(
     history.update(documents, state, run)?;
     let (id, queued) = (run.id.counter().to_string(), crate::retry::queued(state, run));
     let submission = submission(&parsed, documents.all().site());
-    let fates = if submission.leaves_out() { history.skipped(state) } else { Vec::new() };
+    let fates = if submission.may_exclude_jobs() { history.skipped(state) } else { Vec::new() };
     let replaced = crate::retry::replaced(state, run);
     let retried_by = run.retried_by.as_ref().map(|it| state.actor_of(it));
     let submission = steading_pipeline::Submission {
-        run: Some(RunName {
+        run: Some(RunInfo {
             queued: &queued,
             fates: &fates,
             replaced: &replaced,
             retried_by,
-            ..RunName::new(&id, run.retries + 1)
+            ..RunInfo::new(&id, run.retries + 1)
         }),
         jobs: run.counts.total as usize,
         cancelled: run.cancel.is_some(),
@@ -283,7 +284,7 @@ fn plan_run(
         &submission,
         || history.plan(&submission, state, run.id),
         if state.feature_level() >= LEVEL_SIXTH {
-            Deploying::Asks(&parsed)
+            Deploying::RequestsApproval(&parsed)
         } else {
             Deploying::NotYet
         },
@@ -294,14 +295,14 @@ fn plan_run(
 /// Plans a submission's first jobs, before it is admitted as a run. Blocks.
 pub(crate) fn first_plan(
     documents: &ProjectDocuments,
-    parsed: &Parsed,
+    parsed: &ParsedSubmission,
     has_environments: bool,
 ) -> Result<Planned, DocumentError> {
     plan(
         documents,
         &submission(parsed, documents.all().site()),
         &Results::default(),
-        if has_environments { Deploying::Asks(parsed) } else { Deploying::NotYet },
+        if has_environments { Deploying::RequestsApproval(parsed) } else { Deploying::NotYet },
         identity,
     )
 }
@@ -309,10 +310,10 @@ pub(crate) fn first_plan(
 /// How to handle jobs that have an `environment`.
 #[derive(Clone, Copy)]
 pub(super) enum Deploying<'a> {
-    Asks(&'a Parsed),
+    RequestsApproval(&'a ParsedSubmission),
     /// A bridged job. The forge enforces its own environment rules and secrets, and the farm
     /// applies none.
-    AtItsForge,
+    HandledByForge,
     NotYet,
 }
 
@@ -337,10 +338,10 @@ fn plan_with(
     finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
     // `stead run` plans at normal priority, because there are no other users' requests to protect.
-    let is_alone = matches!(submission.site, Site::Alone(_));
-    let plan = if is_alone { plan() } else { giving_way(plan) };
+    let is_alone = matches!(submission.site, ExecutionSite::LocalMachine(_));
+    let plan = if is_alone { plan() } else { at_low_priority(plan) };
     let mut plan = plan.map_err(DocumentError::Plan)?;
-    if plan.asks_for_run {
+    if plan.needs_run_identity {
         // The workflow uses the run's ID, which exists only after admission. Defer the first plan
         // until then.
         return Ok(Planned { jobs: Vec::new(), complete: false });
@@ -368,23 +369,31 @@ fn plan_with(
     let digests = documents.put_many(specs.iter().flatten().map(Bytes::as_ref))?;
     let mut digests = digests.into_iter();
     let mut jobs = Vec::with_capacity(plan.jobs.len());
-    let is_alone = matches!(submission.site, Site::Alone(_));
+    let is_alone = matches!(submission.site, ExecutionSite::LocalMachine(_));
     for (mut job, spec) in plan.jobs.into_iter().zip(specs) {
         let digest = spec.as_ref().and_then(|_| digests.next());
         if let (Some(digest), Some(bytes)) = (digest, spec) {
-            documents.know_spec(digest, bytes);
+            documents.cache_spec(digest, bytes);
         }
-        if let (Some(credentials), Deploying::Asks(parsed)) = (&mut job.credentials, deploys) {
+        if let (Some(credentials), Deploying::RequestsApproval(parsed)) =
+            (&mut job.credentials, deploys)
+        {
             // Placement can inspect only the project's secrets, so assume that every job uses
             // credentials if the submission has its own secrets.
             credentials.always |= !parsed.submission.secrets.is_empty();
         }
         let deploy = match (job.deploys.take(), deploys) {
-            (Some(it), Deploying::Asks(parsed)) => Some(parsed.submission.deploy(it, is_alone)),
+            (Some(it), Deploying::RequestsApproval(parsed)) => {
+                Some(parsed.submission.deploy(it, is_alone))
+            }
             _ => None,
         };
-        let goes_back = matches!(deploys, Deploying::Asks(it) if it.submission.order.as_ref().is_some_and(|it| it.rollback));
-        jobs.push(NewJob { deploy, goes_back, ..fitting(new_job(job, digest)) });
+        let goes_back = matches!(deploys, Deploying::RequestsApproval(it) if it.submission.order.as_ref().is_some_and(|it| it.rollback));
+        jobs.push(NewJob {
+            deploy,
+            is_rollback: goes_back,
+            ..fail_if_too_large(new_job(job, digest))
+        });
     }
     Ok(Planned { jobs, complete: plan.complete })
 }
@@ -394,30 +403,31 @@ fn plan_with(
 /// The request ID stands in for the run ID, which does not exist yet at admission. Expressions only
 /// use it to distinguish runs.
 pub(crate) fn run_concurrency(
-    parsed: &Parsed,
+    parsed: &ParsedSubmission,
     request: &RequestId,
     (attempt, retried_by): (u32, Option<&str>),
 ) -> Result<Option<Concurrency>, String> {
     let submission = steading_pipeline::Submission {
-        run: Some(RunName { retried_by, ..RunName::new(request.as_str(), attempt) }),
-        ..submission(parsed, Site::Nowhere)
+        run: Some(RunInfo { retried_by, ..RunInfo::new(request.as_str(), attempt) }),
+        ..submission(parsed, ExecutionSite::CheckOnly)
     };
     Ok(steading_pipeline::run_group(&submission)?.map(concurrency))
 }
 
 /// Evaluates `run-name` as a single line, with [`RUN_ID_PLACEHOLDER`] for the run's ID. Empty if
 /// the workflow has no `run-name`.
-pub(crate) fn run_name(parsed: &Parsed) -> String {
-    let run = Some(RunName::new(RUN_STAND_IN, 1));
-    let submission = steading_pipeline::Submission { run, ..submission(parsed, Site::Nowhere) };
+pub(crate) fn run_name(parsed: &ParsedSubmission) -> String {
+    let run = Some(RunInfo::new(RUN_ID_PLACEHOLDER, 1));
+    let submission =
+        steading_pipeline::Submission { run, ..submission(parsed, ExecutionSite::CheckOnly) };
     let name = steading_pipeline::run_name(&submission).unwrap_or_default();
-    head(&Vec::from_iter(name.split_whitespace()).join(" "), NAME_BYTES_MAX).to_owned()
+    truncate_utf8(&Vec::from_iter(name.split_whitespace()).join(" "), NAME_BYTES_MAX).to_owned()
 }
 
 /// The planner's input for a submission that has not been admitted yet.
 pub(super) fn submission<'a>(
-    parsed: &'a Parsed,
-    site: Site<'a>,
+    parsed: &'a ParsedSubmission,
+    site: ExecutionSite<'a>,
 ) -> steading_pipeline::Submission<'a> {
     steading_pipeline::Submission {
         pipeline: &parsed.pipeline,
@@ -432,7 +442,7 @@ pub(super) fn submission<'a>(
         jobs: 0,
         cancelled: false,
         site,
-        part: &parsed.submission.part,
+        selection: &parsed.submission.part,
     }
 }
 
@@ -444,13 +454,13 @@ fn failed_plan(why: &str) -> Planned {
         // `plan`.
         leg: steading_model::limits::MATRIX_LEGS_MAX as u32,
         decided: Some(outcome(Conclusion::Failure, Some(FailureClass::Config), why)),
-        ..NewJob::alone(PLAN_FAILURE_KEY, no_spec())
+        ..NewJob::standalone(PLAN_FAILURE_KEY, no_spec())
     };
     Planned { jobs: vec![job], complete: true }
 }
 
 /// Splits jobs into chunks of at most `max`, never separating jobs with the same key.
-pub(crate) fn by_keys(jobs: Vec<NewJob>, max: usize) -> Vec<Vec<NewJob>> {
+pub(crate) fn chunk_by_key(jobs: Vec<NewJob>, max: usize) -> Vec<Vec<NewJob>> {
     let mut chunks: Vec<Vec<NewJob>> = Vec::new();
     let mut rest = jobs.into_iter().peekable();
     while let Some(first) = rest.next() {

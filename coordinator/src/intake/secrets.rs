@@ -168,7 +168,7 @@ impl Sealer {
     }
 
     fn value_head(&self) -> Vec<u8> {
-        [VALUE_MAGIC, &self.body_name(&[b"mark of the key"])[..KEY_MARK_LEN]].concat()
+        [VALUE_MAGIC, &self.request_mac(&[b"mark of the key"])[..KEY_MARK_LEN]].concat()
     }
 
     /// Returns `head`, nonce, ciphertext and tag, concatenated. The tag also authenticates `head`
@@ -194,7 +194,7 @@ impl Sealer {
 
     /// Computes an HMAC that identifies a request body, which may contain secrets. The result is
     /// replicated, and a plain hash would allow short secrets to be guessed.
-    pub(crate) fn body_name(&self, parts: &[&[u8]]) -> [u8; 32] {
+    pub(crate) fn request_mac(&self, parts: &[&[u8]]) -> [u8; 32] {
         let mut context = hmac::Context::with_key(&self.mac);
         for part in parts {
             context.update(&(part.len() as u64).to_be_bytes());
@@ -223,7 +223,7 @@ pub(crate) fn store_key(path: &Path, key: &[u8]) -> Result<(), SecretsError> {
     let key: [u8; KEY_LEN] =
         key.try_into().map_err(|_| SecretsError::KeyLength { path: path.into() })?;
     match read_key(path) {
-        Ok(there) if there == key => Ok(()),
+        Ok(existing) if existing == key => Ok(()),
         Ok(_) => Err(SecretsError::KeyDiffers { path: path.into() }),
         Err(SecretsError::Key { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
             write_key(path, &key).map_err(|source| SecretsError::Key { path: path.into(), source })
@@ -278,8 +278,8 @@ mod tests {
     #[test]
     fn the_key_of_the_group_is_stored_once() {
         let dir = tempfile::tempdir().unwrap();
-        let (here, there) = (dir.path().join("here.key"), dir.path().join("there.key"));
-        let sealer = Sealer::open(&there).unwrap();
+        let (here, existing) = (dir.path().join("here.key"), dir.path().join("there.key"));
+        let sealer = Sealer::open(&existing).unwrap();
         for _ in 0..2 {
             store_key(&here, sealer.key()).unwrap();
         }

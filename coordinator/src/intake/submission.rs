@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use steading_model::limits::{CALLED_FILES_MAX, EVENT_BYTES_MAX, PIPELINE_BYTES_MAX};
 use steading_model::{Digest, ProjectName, RequestId, Trust};
-use steading_pipeline::Part;
+use steading_pipeline::JobSelection;
 use steading_proto::v1;
 
 /// Maximum length of a path, ref, repository or other name in a submission, in bytes.
@@ -65,7 +65,7 @@ pub(crate) struct Submission {
     pub(crate) is_protected: bool,
     /// Set for a job that a bridge took from a forge's own CI system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) of_forge: Option<OfForge>,
+    pub(crate) of_forge: Option<ForgeContexts>,
     /// The forge that reported the run's event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) server: Option<Server>,
@@ -83,12 +83,12 @@ pub(crate) struct Submission {
     pub(crate) own_vars: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) order: Option<Ordered>,
-    #[serde(default, skip_serializing_if = "Part::is_whole")]
-    pub(crate) part: Part,
+    #[serde(default, skip_serializing_if = "JobSelection::is_whole")]
+    pub(crate) part: JobSelection,
 }
 
 /// Placeholder for the run's ID in its name, which is evaluated before the ID is assigned.
-pub(crate) const RUN_STAND_IN: &str = "\u{fffc}";
+pub(crate) const RUN_ID_PLACEHOLDER: &str = "\u{fffc}";
 
 /// `github.server_url` and `github.api_url`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -110,7 +110,7 @@ pub(crate) struct Ordered {
 
 /// The expression contexts that a forge supplied for a bridged job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct OfForge {
+pub(crate) struct ForgeContexts {
     pub(crate) github: serde_json::Value,
     pub(crate) inputs: serde_json::Value,
 }
@@ -123,7 +123,7 @@ impl Submission {
 
 /// A submit request that has been parsed and checked against the size limits.
 #[derive(Debug)]
-pub(crate) struct Received {
+pub(crate) struct ValidatedRequest {
     pub(crate) project: ProjectName,
     pub(crate) request_id: RequestId,
     pub(crate) source: Digest,
@@ -167,7 +167,7 @@ pub(crate) enum SubmissionError {
     Input(String),
 }
 
-impl Received {
+impl ValidatedRequest {
     /// Validates and converts a submit request.
     pub(crate) fn from_wire(request: v1::SubmitRequest) -> Result<Self, SubmissionError> {
         let project = match request.project.as_str() {
@@ -271,7 +271,7 @@ fn called(
     Ok(files.into_iter().collect())
 }
 
-fn part(jobs: Vec<String>, pairs: &[String]) -> Result<Part, SubmissionError> {
+fn part(jobs: Vec<String>, pairs: &[String]) -> Result<JobSelection, SubmissionError> {
     if pairs.len() > MATRIX_VALUES_MAX {
         return Err(SubmissionError::MatrixValues(pairs.len()));
     }
@@ -290,7 +290,7 @@ fn part(jobs: Vec<String>, pairs: &[String]) -> Result<Part, SubmissionError> {
             pair.split_once('=').ok_or_else(|| SubmissionError::Matrix(pair.clone()))?;
         matrix.entry(key.to_owned()).or_default().push(value.to_owned());
     }
-    Ok(Part { jobs, matrix })
+    Ok(JobSelection { jobs, matrix })
 }
 
 fn event(payload: &[u8]) -> Result<serde_json::Value, SubmissionError> {
@@ -361,7 +361,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_says_what_is_wrong_with_it() {
+    fn invalid_request_error_names_the_problem() {
         check(|_| (), "ok");
         check(|request| request.project = "no spaces".into(), "character ` ` in project name");
         check(|request| request.request_id.clear(), "the request id is empty");
@@ -416,7 +416,7 @@ mod tests {
             ..Default::default()
         };
         change(&mut request);
-        match Received::from_wire(request) {
+        match ValidatedRequest::from_wire(request) {
             Ok(_) => assert_eq!(want, "ok"),
             Err(error) => {
                 assert!(error.to_string().contains(want), "want `{want}`, got `{error}`");

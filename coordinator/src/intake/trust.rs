@@ -15,13 +15,13 @@ use serde_json::Value;
 use steading_core::{Project, Repository, State, Tenancy, matches};
 use steading_model::Trust;
 use steading_pipeline::event::is_untrusted;
-pub(crate) use steading_pipeline::event::{DEPENDABOT, is_of_no_branch};
+pub(crate) use steading_pipeline::event::{DEPENDABOT, is_agit_pull_request};
 use tonic::Status;
 
-use crate::intake::submission::{Received, Submission};
+use crate::intake::submission::{Submission, ValidatedRequest};
 
 /// Events that pass untrusted input, even if only a user name, to code from a trusted ref.
-pub(crate) const EVENTS_OF_STRANGERS: [&str; 8] = [
+pub(crate) const UNTRUSTED_INPUT_EVENTS: [&str; 8] = [
     "pull_request_target",
     "issue_comment",
     "workflow_run",
@@ -41,18 +41,18 @@ pub(crate) const EVENTS_OF_STRANGERS: [&str; 8] = [
 pub(crate) fn tenancy(
     project: &Project,
     vouches: bool,
-    received: &Received,
+    received: &ValidatedRequest,
 ) -> Result<(Tenancy, Option<String>), Status> {
     let submission = &received.submission;
     let (git_ref, event) = (submission.git_ref.as_str(), submission.event_name.as_str());
-    if received.trust_max == Trust::Foreign || is_of_a_stranger(received) {
-        let told = "this run is untrusted: it gets none of the project's secrets and requires \
+    if received.trust_max == Trust::Foreign || is_from_untrusted_source(received) {
+        let notice = "this run is untrusted: it gets none of the project's secrets and requires \
              an agent started with `--foreign`";
         let tenancy = Tenancy::new(project.id, Trust::Foreign, false, &pull_request(received));
-        return Ok((tenancy, Some(told.to_owned())));
+        return Ok((tenancy, Some(notice.to_owned())));
     }
-    let is_unsaid = submission.event.pointer("/pull_request/head/repo").is_none();
-    let whose = (submission.is_pull_request() && is_unsaid).then(|| {
+    let lacks_head_repository = submission.event.pointer("/pull_request/head/repo").is_none();
+    let source_warning = (submission.is_pull_request() && lacks_head_repository).then(|| {
         "the event does not say which repository the pull request comes from, so the run gets \
          the project's secrets: pass the forge's complete `--event-payload`, or `--trust \
          foreign` for a fork"
@@ -60,23 +60,27 @@ pub(crate) fn tenancy(
     });
     let own = |vouched| Tenancy::new(project.id, Trust::Own, vouched, git_ref);
     if !vouches || received.trust_max == Trust::Own {
-        return Ok((own(false), whose));
+        return Ok((own(false), source_warning));
     }
-    if EVENTS_OF_STRANGERS.contains(&event) {
+    if UNTRUSTED_INPUT_EVENTS.contains(&event) {
         return Err(Status::invalid_argument(format!(
             "`{event}` runs cannot be verified yet, because the event passes untrusted input to \
              trusted code: submit the run with `--trust own` or `--trust foreign`"
         )));
     }
-    if let Some(doubt) = doubt(project, received) {
-        let whose = whose.map(|it| format!("; also, {it}")).unwrap_or_default();
-        let told =
-            format!("this run is not verified despite your `vouch` permission: {doubt}{whose}");
-        return Ok((own(false), Some(told)));
+    if let Some(unverified_reason) = unverified_reason(project, received) {
+        let source_warning = source_warning.map(|it| format!("; also, {it}")).unwrap_or_default();
+        let notice = format!(
+            "this run is not verified despite your `vouch` permission: {unverified_reason}{source_warning}"
+        );
+        return Ok((own(false), Some(notice)));
     }
     // A pull request is never trusted, because its branch can have any name.
     if submission.is_pull_request() {
-        return Ok((Tenancy::new(project.id, Trust::Own, true, &pull_request(received)), whose));
+        return Ok((
+            Tenancy::new(project.id, Trust::Own, true, &pull_request(received)),
+            source_warning,
+        ));
     }
     match trusts(project, git_ref) {
         true => Ok((Tenancy::new(project.id, Trust::Trusted, true, git_ref), None)),
@@ -86,7 +90,7 @@ pub(crate) fn tenancy(
 
 /// Determines the trust level and cache scope of a run whose ref and commit were reported by the
 /// project's own forge.
-pub(crate) fn of_event(project: &Project, received: &Received) -> Tenancy {
+pub(crate) fn of_event(project: &Project, received: &ValidatedRequest) -> Tenancy {
     let Submission { git_ref, event_name, .. } = &received.submission;
     let is_pull_request = received.submission.is_pull_request();
     let scope = if is_pull_request { &pull_request(received) } else { git_ref };
@@ -105,7 +109,7 @@ pub(crate) fn of_event(project: &Project, received: &Received) -> Tenancy {
 
 /// A forge's description of a job in its own CI system.
 #[derive(Debug)]
-pub(crate) struct Origin<'a> {
+pub(crate) struct ForgeJobSource<'a> {
     pub(crate) repository: &'a str,
     /// The repository that the job's commit comes from. `None` if that repository was deleted.
     pub(crate) head: Option<&'a str>,
@@ -126,12 +130,12 @@ pub(crate) struct Origin<'a> {
 /// regardless of its source.
 pub(crate) fn of_forge(
     project: &Project,
-    job: &Origin<'_>,
+    job: &ForgeJobSource<'_>,
     is_foreign: bool,
 ) -> (Trust, Vec<String>) {
     let is_own = job.head.is_some_and(|head| head.eq_ignore_ascii_case(job.repository));
     let is_of_its_ref =
-        !EVENTS_OF_STRANGERS.contains(&job.event) && !job.event.starts_with("pull_request");
+        !UNTRUSTED_INPUT_EVENTS.contains(&job.event) && !job.event.starts_with("pull_request");
     let trust = match () {
         () if is_foreign || !is_own || job.actor == DEPENDABOT => Trust::Foreign,
         () if is_of_its_ref && job.is_confirmed && trusts(project, job.git_ref) => Trust::Trusted,
@@ -142,7 +146,9 @@ pub(crate) fn of_forge(
     // separate scope.
     let apart = match trust {
         Trust::Foreign => Some(format!("of {}", job.head.unwrap_or_default().to_ascii_lowercase())),
-        Trust::Own if EVENTS_OF_STRANGERS.contains(&job.event) => Some(format!("on {}", job.event)),
+        Trust::Own if UNTRUSTED_INPUT_EVENTS.contains(&job.event) => {
+            Some(format!("on {}", job.event))
+        }
         Trust::Own | Trust::Trusted => None,
     };
     let mut refs: Vec<String> =
@@ -156,7 +162,7 @@ pub(crate) fn of_forge(
 
 /// Returns the reason if a verified submission would no longer get the same trust level under the
 /// project's current settings.
-pub(crate) fn withdrawn(
+pub(crate) fn revocation_reason(
     state: &State,
     project: &Project,
     submission: &Submission,
@@ -177,7 +183,7 @@ pub(crate) fn trusts(project: &Project, git_ref: &str) -> bool {
 }
 
 /// Returns the reason if the submitted source cannot be verified as the content of its ref.
-fn doubt(project: &Project, received: &Received) -> Option<String> {
+fn unverified_reason(project: &Project, received: &ValidatedRequest) -> Option<String> {
     let submission = &received.submission;
     if submission.dirty {
         Some("the source has uncommitted changes".to_owned())
@@ -200,14 +206,14 @@ fn of_another_repository(project: &Project, submission: &Submission) -> Option<S
 }
 
 /// Whether the submission's actor or event marks it as untrusted.
-fn is_of_a_stranger(received: &Received) -> bool {
+fn is_from_untrusted_source(received: &ValidatedRequest) -> bool {
     let submission = &received.submission;
     submission.actor == DEPENDABOT || is_untrusted(&submission.event, &submission.repository)
 }
 
 /// The cache scope shared by all runs of one pull request. It is not based on the branch, because
 /// many forks use the same branch names.
-fn pull_request(received: &Received) -> String {
+fn pull_request(received: &ValidatedRequest) -> String {
     let submission = &received.submission;
     let by_ref = || submission.git_ref.strip_prefix("refs/pull/")?.split('/').next()?.parse().ok();
     let number = submission.event.pointer("/pull_request/number").and_then(Value::as_u64);
@@ -227,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_vouches_makes_a_run_trusted_and_anybodys_words_make_it_less() {
+    fn trust_requires_vouch_and_submission_can_only_lower_it() {
         assert_eq!(trust(true, |_| ()), "trusted vouched");
         assert_eq!(trust(false, |_| ()), "own");
         assert_eq!(trust(true, |it| it.r#ref = "refs/heads/main-2".into()), "own vouched");
@@ -248,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pull_request_is_a_strangers_where_its_head_is_elsewhere() {
+    fn pull_request_from_another_repository_is_untrusted() {
         for (head, want) in [
             (json!({"full_name": "Acme/Web", "fork": true}), "own vouched"),
             (json!({"full_name": "eve/web", "fork": true}), "foreign, told"),
@@ -260,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn two_forks_with_one_name_of_a_branch_share_no_scope() {
+    fn forks_with_the_same_branch_name_get_separate_scopes() {
         let scope = |number: u64| {
             let event = json!({"pull_request": {"number": number, "head": {"repo": null}}});
             let received = received(|it| it.event_payload = event.to_string().into());
@@ -273,9 +279,9 @@ mod tests {
     #[test]
     fn a_forges_job_writes_the_caches_of_main_only_where_a_member_pushed_it() {
         let main = "acme/web refs/heads/main";
-        let of = |change: fn(&mut Origin<'_>)| {
+        let of = |change: fn(&mut ForgeJobSource<'_>)| {
             let (repository, git_ref) = ("Acme/web", "refs/heads/main");
-            let mut job = Origin {
+            let mut job = ForgeJobSource {
                 repository,
                 head: Some("acme/Web"),
                 actor: "ann",
@@ -299,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_stands_for_anything() {
+    fn star_in_a_ref_pattern_matches_any_text() {
         for (pattern, text, want) in [
             ("a", "a", true),
             ("a", "ab", false),
@@ -313,14 +319,14 @@ mod tests {
     }
 
     fn trust(vouches: bool, change: impl FnOnce(&mut v1::SubmitRequest)) -> String {
-        let Ok((tenancy, told)) = tenancy(&project(), vouches, &received(change)) else {
+        let Ok((tenancy, notice)) = tenancy(&project(), vouches, &received(change)) else {
             return "refused".to_owned();
         };
         let vouched = if tenancy.vouched { " vouched" } else { "" };
-        format!("{}{vouched}{}", tenancy.trust, if told.is_some() { ", told" } else { "" })
+        format!("{}{vouched}{}", tenancy.trust, if notice.is_some() { ", told" } else { "" })
     }
 
-    fn received(change: impl FnOnce(&mut v1::SubmitRequest)) -> Received {
+    fn received(change: impl FnOnce(&mut v1::SubmitRequest)) -> ValidatedRequest {
         let mut request = v1::SubmitRequest {
             request_id: "1".into(),
             file: "ci.yml".into(),
@@ -332,7 +338,7 @@ mod tests {
             ..Default::default()
         };
         change(&mut request);
-        Received::from_wire(request).unwrap()
+        ValidatedRequest::from_wire(request).unwrap()
     }
 
     fn project() -> Project {
@@ -345,7 +351,7 @@ mod tests {
             limits: Limits::default(),
             created: Timestamp::default(),
             configured: true,
-            own_apart: false,
+            isolates_regular_runs: false,
             removed: false,
         }
     }

@@ -16,29 +16,29 @@ use steading_model::limits::LEASE_MS;
 pub(super) const LEASE: Duration = Duration::from_millis(LEASE_MS);
 
 /// Maximum interval between checks while any deadline exists, so that a stall can be detected.
-const LOOK_PERIOD: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A longer gap between two checks means that this process was stalled (stopped, swapped out or
 /// blocked on its disk). It could not receive renewals, so no agent is at fault.
-const STALL: Duration = Duration::from_secs(4);
+const STALL_THRESHOLD: Duration = Duration::from_secs(4);
 
 /// The deadlines of all leases during one leader's term.
 #[derive(Debug, Default)]
-pub struct LeaseBook {
+pub struct LeaseDeadlines {
     deadlines: BTreeMap<Lease, Duration>,
     by_time: BTreeSet<(Duration, Lease)>,
     /// Leases selected for expiry. The proposal is in flight, and may still be applied even if its
     /// response was lost.
     expiring: BTreeSet<Lease>,
     /// The time of the last check. `None` while there are no deadlines.
-    looked: Option<Duration>,
+    last_check: Option<Duration>,
     /// The term in which this coordinator leads. `None` on a follower, which tracks no deadlines.
     term: Option<u64>,
 }
 
 /// The result of checking the deadlines.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Look {
+pub enum DeadlineCheck {
     /// These leases missed their deadlines in `term`, and the caller must propose their expiry.
     /// They cannot be renewed until the caller calls [`LeaseDeadlines::ended`] or
     /// [`LeaseDeadlines::not_expired`].
@@ -49,7 +49,7 @@ pub enum Look {
     Never,
 }
 
-impl LeaseBook {
+impl LeaseDeadlines {
     /// Starts a new lease's deadline, whether or not its agent accepts the lease.
     ///
     /// Returns true if it is the only deadline, in which case the caller must wake the waiting
@@ -94,7 +94,7 @@ impl LeaseBook {
         self.term = Some(term);
         self.deadlines.clear();
         self.by_time.clear();
-        self.count(now, leases);
+        self.start_deadlines(now, leases);
     }
 
     /// Clears all deadlines when this coordinator stops leading.
@@ -102,7 +102,7 @@ impl LeaseBook {
         self.term = None;
         self.deadlines.clear();
         self.by_time.clear();
-        self.looked = None;
+        self.last_check = None;
     }
 
     /// Reconciles the deadlines with the state's leases after effects were missed. New leases get a
@@ -113,7 +113,7 @@ impl LeaseBook {
         }
         let known: BTreeSet<Lease> = self.deadlines.keys().copied().collect();
         known.difference(leases).for_each(|lease| self.remove(*lease));
-        self.count(now, leases.difference(&known).copied());
+        self.start_deadlines(now, leases.difference(&known).copied());
     }
 
     /// Restarts the deadlines of leases whose expiry has definitely not been applied. They get a
@@ -129,18 +129,20 @@ impl LeaseBook {
     /// Selects up to `max` overdue leases for expiry, or returns when to check again.
     ///
     /// If this process was stalled, all deadlines restart first, as in a new term.
-    pub fn look(&mut self, now: Duration, max: usize) -> Look {
-        self.forgive_stall(now);
+    pub fn check(&mut self, now: Duration, max: usize) -> DeadlineCheck {
+        self.reset_after_stall(now);
         let due = self.take_overdue(now, max);
         if let (Some(term), false) = (self.term, due.is_empty()) {
-            return Look::Overdue { term, leases: due };
+            return DeadlineCheck::Overdue { term, leases: due };
         }
         let first = self.by_time.first().map(|(deadline, _)| *deadline);
-        self.looked = first.map(|_| now);
-        first.map_or(Look::Never, |deadline| Look::At(deadline.min(now + LOOK_PERIOD)))
+        self.last_check = first.map(|_| now);
+        first.map_or(DeadlineCheck::Never, |deadline| {
+            DeadlineCheck::At(deadline.min(now + CHECK_INTERVAL))
+        })
     }
 
-    fn count(&mut self, now: Duration, leases: impl IntoIterator<Item = Lease>) {
+    fn start_deadlines(&mut self, now: Duration, leases: impl IntoIterator<Item = Lease>) {
         for lease in leases {
             if !self.expiring.contains(&lease) {
                 self.set(lease, now + LEASE);
@@ -161,9 +163,9 @@ impl LeaseBook {
         }
     }
 
-    fn forgive_stall(&mut self, now: Duration) {
-        let stood_still = self.looked.map(|looked| now.saturating_sub(looked));
-        if let Some(stood_still) = stood_still.filter(|time| *time > STALL) {
+    fn reset_after_stall(&mut self, now: Duration) {
+        let stood_still = self.last_check.map(|looked| now.saturating_sub(looked));
+        if let Some(stood_still) = stood_still.filter(|time| *time > STALL_THRESHOLD) {
             tracing::warn!(
                 ?stood_still,
                 "this coordinator was stalled, resetting all lease deadlines"
@@ -172,7 +174,7 @@ impl LeaseBook {
                 self.set(lease, now + LEASE);
             }
         }
-        self.looked = Some(now);
+        self.last_check = Some(now);
     }
 
     fn take_overdue(&mut self, now: Duration, max: usize) -> Vec<Lease> {

@@ -11,13 +11,13 @@ use steading_core::Lease;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-pub use book::{LeaseBook, Look};
+pub use book::{DeadlineCheck, LeaseDeadlines};
 
 /// The lease deadlines of the current leader. See [`LeaseDeadlines`] for the meaning of each
 /// method.
 #[derive(Debug)]
 pub(crate) struct Leases {
-    book: Mutex<LeaseBook>,
+    book: Mutex<LeaseDeadlines>,
     /// The zero point of the clock passed to [`LeaseDeadlines`].
     began: Instant,
     /// Notified when the earliest deadline may have changed.
@@ -65,11 +65,11 @@ impl Leases {
     /// stay marked as expiring until the caller calls [`Leases::ended`] or [`Leases::not_expired`].
     pub(crate) async fn overdue(&self, max: usize) -> (u64, Vec<Lease>) {
         loop {
-            let look = self.book.lock().look(self.now(), max);
+            let look = self.book.lock().check(self.now(), max);
             match look {
-                Look::Overdue { term, leases } => return (term, leases),
-                Look::Never => self.changed.notified().await,
-                Look::At(time) => tokio::select! {
+                DeadlineCheck::Overdue { term, leases } => return (term, leases),
+                DeadlineCheck::Never => self.changed.notified().await,
+                DeadlineCheck::At(time) => tokio::select! {
                     () = tokio::time::sleep_until(self.began + time) => (),
                     () = self.changed.notified() => (),
                 },
@@ -77,7 +77,7 @@ impl Leases {
         }
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut LeaseBook, Duration) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut LeaseDeadlines, Duration) -> T) -> T {
         let mut book = self.book.lock();
         // Read the clock under the lock, so that the times passed in never go backwards.
         let done = change(&mut book, self.now());
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_lease_that_could_not_be_expired_begins_anew() {
+    async fn lease_that_could_not_be_expired_gets_a_new_deadline() {
         let leases = leading();
         leases.granted(lease(1));
         let (_, overdue) = leases.overdue(10).await;
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_coordinator_that_stood_still_blames_no_agent() {
+    async fn coordinator_stall_resets_all_deadlines() {
         let leases = leading();
         leases.granted(lease(1));
         let none = tokio::time::timeout(LEASE / 2, leases.overdue(10)).await;
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_does_not_lead_counts_nothing() {
+    async fn follower_tracks_no_deadlines() {
         let leases = leading();
         leases.granted(lease(1));
         leases.granted(lease(2));
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn missed_changes_prolong_no_lease() {
+    async fn resync_does_not_extend_known_leases() {
         let leases = leading();
         leases.granted(lease(1));
         leases.granted(lease(2));

@@ -7,7 +7,7 @@ const RUN: RunId = RunId::from_counter(1);
 const WORK: Work = Work { job: JobId::from_counter(2), attempt: 1 };
 
 #[test]
-fn an_append_is_taken_as_far_as_it_is_new() {
+fn append_writes_only_new_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     // Each case is the offset, the data and the expected acknowledgement.
@@ -23,7 +23,7 @@ fn an_append_is_taken_as_far_as_it_is_new() {
 }
 
 #[test]
-fn after_a_restart_the_stream_goes_on_where_the_file_ends() {
+fn stream_resumes_at_end_of_file_after_restart() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     logs.append(RUN, WORK, 3, 0, b"abc", false).unwrap();
@@ -35,7 +35,7 @@ fn after_a_restart_the_stream_goes_on_where_the_file_ends() {
 }
 
 #[test]
-fn a_follower_hears_of_appends_and_of_the_end() {
+fn follower_is_woken_by_appends_and_by_finish() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     let mut follower = logs.follow(WORK);
@@ -48,7 +48,7 @@ fn a_follower_hears_of_appends_and_of_the_end() {
 }
 
 #[test]
-fn only_a_steps_number_names_a_stream() {
+fn out_of_range_stream_numbers_are_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     for (stream, good) in
@@ -60,7 +60,7 @@ fn only_a_steps_number_names_a_stream() {
 }
 
 #[test]
-fn who_looks_after_logs_is_told_which_there_are() {
+fn attempts_with_logs_can_be_listed_and_removed() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     let next = Work { attempt: 2, ..WORK };
@@ -89,9 +89,9 @@ fn a_runaway_stream_is_truncated_leaves_space_for_others_and_catches_up() {
     // Dropped bytes are acknowledged, so that the agent does not resend them forever.
     assert_eq!(append(&logs, 0, 0, "runaway"), 7);
     assert_eq!(append(&logs, 0, 7, " step"), 12);
-    assert!(!logs.is_crowded());
+    assert!(!logs.is_half_full());
     assert_eq!(append(&logs, 1, 0, "ok"), 2);
-    assert!(logs.is_crowded());
+    assert!(logs.is_half_full());
     assert_eq!(logs.streams(RUN, WORK).unwrap(), [(0, 4), (1, 2)]);
     assert_eq!([0, 1].map(|stream| logs.is_truncated(RUN, WORK, stream)), [true, false]);
 
@@ -107,7 +107,7 @@ fn a_runaway_stream_is_truncated_leaves_space_for_others_and_catches_up() {
 }
 
 #[test]
-fn the_logs_of_a_retired_run_go_with_it() {
+fn removing_a_run_deletes_its_logs() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path(), Disk::unwatched()).unwrap();
     logs.append(RUN, WORK, 0, 0, b"x", false).unwrap();

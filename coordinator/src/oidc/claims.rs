@@ -80,7 +80,7 @@ impl Subject<'_> {
             "runner_environment": "self-hosted",
         });
         if self.tenancy.vouched {
-            for (name, value) in self.vouched_for() {
+            for (name, value) in self.verified_claims() {
                 if let Some(value) = value {
                     claims[name] = value.into();
                 }
@@ -93,22 +93,22 @@ impl Subject<'_> {
     /// `project:`), so a pattern for one form cannot match another.
     fn sub(&self) -> String {
         let Project { name, id, .. } = self.project;
-        let project = format!("{}@{}", part(name.as_str()), id.counter());
+        let project = format!("{}@{}", escape_part(name.as_str()), id.counter());
         if !self.tenancy.vouched {
-            return format!("submit:{project}:by:{}", part(self.submitted_by.as_str()));
+            return format!("submit:{project}:by:{}", escape_part(self.submitted_by.as_str()));
         }
         let whose = match self.repository() {
-            Some(repository) => format!("repo:{}", part(repository)),
+            Some(repository) => format!("repo:{}", escape_part(repository)),
             None => format!("project:{project}"),
         };
         match self.environment() {
-            Some(environment) => format!("{whose}:environment:{}", part(environment)),
+            Some(environment) => format!("{whose}:environment:{}", escape_part(environment)),
             None if self.submission.is_pull_request() => format!("{whose}:pull_request"),
-            None => format!("{whose}:ref:{}", part(&self.submission.git_ref)),
+            None => format!("{whose}:ref:{}", escape_part(&self.submission.git_ref)),
         }
     }
 
-    fn vouched_for(&self) -> [(&'static str, Option<String>); 11] {
+    fn verified_claims(&self) -> [(&'static str, Option<String>); 11] {
         let Submission { event_name, actor, sha, git_ref, file, .. } = self.submission;
         // A pull request's branch can have any name, so only a `refs/pull/` ref is included.
         let is_named = !self.submission.is_pull_request() || git_ref.starts_with("refs/pull/");
@@ -162,7 +162,7 @@ impl Subject<'_> {
 
 /// Escapes `%` and `:`, so that `text` cannot be read as several parts of a subject. GitHub escapes
 /// colons in the same way.
-fn part(text: &str) -> String {
+fn escape_part(text: &str) -> String {
     text.replace('%', "%25").replace(':', "%3A")
 }
 
@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_subject_names_a_branch_or_an_environment_only_where_that_is_established() {
+    fn subject_includes_branch_or_environment_only_if_verified() {
         let sub = |change: fn(&mut Case)| claims(change)["sub"].as_str().unwrap().to_owned();
         assert_eq!(sub(|_| ()), "repo:acme/web:ref:refs/heads/main");
         assert_eq!(sub(|it| it.deploys("live")), "repo:acme/web:environment:live");
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_that_a_submitter_merely_says_is_in_a_token() {
+    fn token_omits_unverified_values() {
         let claims = claims(|it| {
             it.deploys("live");
             (it.tenancy.trust, it.tenancy.vouched) = (Trust::Own, false);
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn files_and_pull_requests_cannot_be_named_like_something_else() {
+    fn file_and_branch_names_cannot_spoof_claims() {
         let of_pull_request = claims(Case::is_a_pull_request);
         assert!(!of_pull_request.to_string().contains("main"), "{of_pull_request}");
         for (file, want) in [
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn discovery_lists_the_claims_that_there_are() {
+    fn discovery_lists_every_claim() {
         let claims = claims(|it| it.deploys("live"));
         assert_eq!(claims.as_object().unwrap().keys().collect::<Vec<_>>(), NAMES);
     }
@@ -258,7 +258,7 @@ mod tests {
                 limits: Limits::default(),
                 created: Timestamp::default(),
                 configured: true,
-                own_apart: false,
+                isolates_regular_runs: false,
                 removed: false,
             },
             tenancy: Tenancy::new(id, Trust::Trusted, true, ""),

@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use anyhow::{bail, ensure};
 use serde_json::Value;
 use steading_core::Issuer;
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 
-use super::jwt::Shown;
+use super::jwt::UnverifiedToken;
 
 /// Claims that distinguish one customer of an issuer from another. The list covers the standard
 /// `sub` claim, GitHub, Forgejo, GitLab, Steading, Buildkite, CircleCI and Bitbucket. It excludes
 /// `job_workflow_ref`, because anyone can call a public workflow.
-const SPECIFIC: [&str; 14] = [
+const IDENTIFYING_CLAIMS: [&str; 14] = [
     "sub",
     "repository_id",
     "repository_owner_id",
@@ -47,9 +47,9 @@ pub(crate) fn check_claims(claims: &BTreeMap<String, String>) -> anyhow::Result<
         bail!("claim `{name}` is empty or contains a wildcard: claims must match exactly");
     }
     ensure!(
-        SPECIFIC.iter().any(|name| claims.contains_key(*name)),
+        IDENTIFYING_CLAIMS.iter().any(|name| claims.contains_key(*name)),
         "any account at the issuer could match these claims: include one of `{}`",
-        SPECIFIC.join("`, `")
+        IDENTIFYING_CLAIMS.join("`, `")
     );
     Ok(())
 }
@@ -66,10 +66,10 @@ pub(crate) fn issuer_of<'a>(
     token: &str,
     now_s: u64,
 ) -> Result<(&'a str, &'a Issuer), String> {
-    let shown = Shown::read(token)?;
+    let shown = UnverifiedToken::read(token)?;
     let said = |name: &str| {
         let value = shown.claims.get(name).unwrap_or(&Value::Null).to_string();
-        format!("claim `{name}` is {}", head(&value, LOGGED_BYTES))
+        format!("claim `{name}` is {}", truncate_utf8(&value, LOGGED_BYTES))
     };
     let has = |name: &str, want: &str| match shown.claims.get(name) {
         Some(Value::String(text)) => text == want,
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_stands_for_a_client_only_if_all_of_it_is_right() {
+    fn token_is_accepted_only_if_every_check_passes() {
         let pair = KeyPair::generate(KeySize::Rsa2048).unwrap();
         let key = keys::public_half(&pair).unwrap();
         let issuer = |claims: &[(&str, &str)]| Issuer {
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_that_strangers_could_meet_are_refused() {
+    fn claims_that_any_account_could_match_are_rejected() {
         for (claims, is_good) in [
             (&[("repository_id", "7"), ("ref", "refs/heads/main")][..], true),
             (&[], false),

@@ -23,14 +23,14 @@ const JWKS_BYTES_MAX: usize = 256 << 10;
 const MODULUS_BYTES: std::ops::RangeInclusive<usize> = 256..=1_024;
 
 /// A parsed but unverified token. Do not trust its claims until `is_signed_by` succeeds.
-pub(super) struct Shown<'a> {
+pub(super) struct UnverifiedToken<'a> {
     pub(super) key_id: Option<String>,
     pub(super) claims: Map<String, Value>,
     signed: &'a str,
     signature: Vec<u8>,
 }
 
-impl<'a> Shown<'a> {
+impl<'a> UnverifiedToken<'a> {
     /// Parses a token without verifying its signature.
     ///
     /// # Errors
@@ -75,7 +75,7 @@ pub(crate) fn sign(key: &KeyPair, key_id: &str, claims: &Value) -> anyhow::Resul
 }
 
 /// Builds a public key whose ID is its RFC 7638 thumbprint.
-pub(super) fn named(modulus: &[u8], exponent: &[u8]) -> PublicKey {
+pub(super) fn key_with_thumbprint(modulus: &[u8], exponent: &[u8]) -> PublicKey {
     let (modulus, exponent) = (unsigned(modulus), unsigned(exponent));
     let (n, e) = (BASE64.encode(&modulus), BASE64.encode(&exponent));
     let id = digest(&SHA256, format!(r#"{{"e":"{e}","kty":"RSA","n":"{n}"}}"#).as_bytes());

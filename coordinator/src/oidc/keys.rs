@@ -59,5 +59,5 @@ pub(super) fn public_half(pair: &KeyPair) -> anyhow::Result<PublicKey> {
     let x509_parser::public_key::PublicKey::RSA(key) = info.parsed()? else {
         bail!("the key is not an RSA key")
     };
-    Ok(jwt::named(key.modulus, key.exponent))
+    Ok(jwt::key_with_thumbprint(key.modulus, key.exponent))
 }

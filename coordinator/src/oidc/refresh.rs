@@ -33,7 +33,7 @@ const ISSUERS_AT_ONCE: usize = 8;
 pub async fn fetch_jwks(url: &str) -> anyhow::Result<String> {
     check_issuer(url)?;
     let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
-    let configuration: Value = forge::ask(forge::request(Method::GET, &at)?).await?;
+    let configuration: Value = forge::send_json(forge::request(Method::GET, &at)?).await?;
     let issuer = &configuration["issuer"];
     ensure!(issuer == url, "the server reports its issuer as {issuer}; use exactly that URL");
     let keys = configuration["jwks_uri"].as_str().and_then(|it| Url::parse(it).ok());
@@ -42,7 +42,8 @@ pub async fn fetch_jwks(url: &str) -> anyhow::Result<String> {
         keys.scheme() == "https" || keys.origin() == Url::parse(url)?.origin(),
         "the OpenID configuration's `jwks_uri` does not use HTTPS"
     );
-    let answer = forge::send(forge::request(Method::GET, keys.as_str())?).await?.good()?;
+    let answer =
+        forge::send(forge::request(Method::GET, keys.as_str())?).await?.error_for_status()?;
     String::from_utf8(answer.body).context("the key set is not valid UTF-8")
 }
 
@@ -52,7 +53,7 @@ pub async fn fetch_jwks(url: &str) -> anyhow::Result<String> {
 ///
 /// Never fails. A failed refresh is logged and retried.
 pub(crate) async fn keep_keys_current(replica: Replica) -> anyhow::Result<()> {
-    let mut standing = replica.standing();
+    let mut standing = replica.raft_status();
     loop {
         if standing.wait_for(|it| it.leads).await.is_err() {
             // The replica has stopped, which another task reports.

@@ -16,14 +16,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use steading_cas::{Origin, OriginError};
+use steading_cas::{DurableStore, DurableStoreError};
 use steading_proto::endpoint::Endpoint;
 
 use super::Peers;
-use super::link::Place;
+use super::link::PeerAddress;
 
 /// Initial delay, which gives peers at unchanged addresses time to respond.
-const FIRST: Duration = Duration::from_secs(2);
+const INITIAL_DELAY: Duration = Duration::from_secs(2);
 
 /// Interval between address lookups.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -31,33 +31,36 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Backoff after an object store error.
 const FAILED_PAUSE: Duration = Duration::from_secs(10);
 
-pub(crate) const FOLDER: &str = "addresses";
+pub(crate) const ADDRESSES_DIR: &str = "addresses";
 
 /// Publishes this replica's address and looks up those of its peers, until the future is dropped.
 ///
 /// # Errors
 ///
 /// Never fails. Object store errors are retried.
-pub(crate) async fn keep(peers: Arc<Peers>, origin: Origin) -> anyhow::Result<()> {
-    let (mut is_written, mut is_told) = (false, false);
-    tokio::time::sleep(FIRST).await;
+pub(crate) async fn exchange_addresses(
+    peers: Arc<Peers>,
+    origin: DurableStore,
+) -> anyhow::Result<()> {
+    let (mut is_written, mut has_warned) = (false, false);
+    tokio::time::sleep(INITIAL_DELAY).await;
     loop {
         tokio::time::sleep(PERIOD).await;
-        if peers.links.lock().values().any(|link| link.knows_a_double()) {
+        if peers.links.lock().values().any(|link| link.reports_duplicate()) {
             continue;
         }
-        let is_lost = peers.replica.standing().borrow().leader.is_none();
+        let is_lost = peers.replica.raft_status().borrow().leader.is_none();
         // Read independently of writing, because a full store can still be read.
-        let mut done = if is_lost { look(&peers, &origin).await } else { Ok(()) };
+        let mut done = if is_lost { look_up_peers(&peers, &origin).await } else { Ok(()) };
         // A single replica has no peers that need its address.
         if !is_written && !peers.replica.membership().is_alone(peers.me.id) {
-            let (name, said) = ([FOLDER, &peers.me.storage_id], peers.me.endpoint.clone());
+            let (name, said) = ([ADDRESSES_DIR, &peers.me.storage_id], peers.me.endpoint.clone());
             let written = origin.put_object(&name, said.into()).await;
             is_written = written.is_ok();
             done = done.and(written);
         }
         if let Err(error) = done {
-            if !std::mem::replace(&mut is_told, true) {
+            if !std::mem::replace(&mut has_warned, true) {
                 let error = format!("{:#}", anyhow::Error::from(error));
                 tracing::warn!(
                     error,
@@ -70,19 +73,24 @@ pub(crate) async fn keep(peers: Arc<Peers>, origin: Origin) -> anyhow::Result<()
     }
 }
 
-async fn look(peers: &Peers, origin: &Origin) -> Result<(), OriginError> {
+async fn look_up_peers(peers: &Peers, origin: &DurableStore) -> Result<(), DurableStoreError> {
     let (me, state) = (peers.me(), peers.replica.view());
     for row in state.replicas().filter(|row| row.id != me.id && !row.removed) {
         let link = peers.link(row.id);
         if link.reached().is_some() {
             continue;
         }
-        let Some(said) = origin.object(&[FOLDER, &row.storage_id]).await? else { continue };
+        let Some(said) = origin.get_object(&[ADDRESSES_DIR, &row.storage_id]).await? else {
+            continue;
+        };
         let said = String::from_utf8_lossy(&said).into_owned();
         // Accept only the same kind of endpoint, so that a connection cannot be downgraded.
         let ways = said.parse::<Endpoint>().ok().zip(row.endpoint.parse().ok());
-        if ways.is_some_and(|(new, old)| new.is_like(&old)) {
-            link.was_heard_from(Place { endpoint: said, storage_id: row.storage_id.clone() });
+        if ways.is_some_and(|(new, old)| new.has_same_transport(&old)) {
+            link.set_reported_address(PeerAddress {
+                endpoint: said,
+                storage_id: row.storage_id.clone(),
+            });
         }
     }
     Ok(())

@@ -24,7 +24,7 @@ pub(crate) fn ahead_ms(sent_ms: u64, peer_ms: u64, received_ms: u64) -> Option<i
 
 /// Returns the replicas, possibly including `me`, whose clock is too far from the median.
 /// `ahead_ms` holds each peer's offset from the local clock.
-pub(crate) fn who_is_off(me: u64, ahead_ms: &BTreeMap<u64, i64>) -> BTreeSet<u64> {
+pub(crate) fn skewed_replicas(me: u64, ahead_ms: &BTreeMap<u64, i64>) -> BTreeSet<u64> {
     let mut clocks = ahead_ms.clone();
     clocks.insert(me, 0);
     let off = |(id, clock): (&u64, &i64)| is_off(*clock, clocks.values()).then_some(*id);
@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_is_off_if_most_others_say_so() {
+    fn clock_is_skewed_if_far_from_the_median() {
         check(&[], &[]);
         check(&[999_999], &[]);
         check(&[0, 999_999], &[3]);
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_quick_ping_tells_of_a_clock() {
+    fn slow_pings_do_not_measure_skew() {
         assert_eq!(ahead_ms(1_000, 1_010, 1_020), Some(0));
         assert_eq!(ahead_ms(1_000, 5_010, 1_020), Some(4_000));
         assert_eq!(ahead_ms(5_000, 1_010, 5_020), Some(-4_000));
@@ -80,6 +80,6 @@ mod tests {
     /// The local replica has ID 1, and the peers have IDs from 2 upwards.
     fn check(ahead_ms: &[i64], want: &[u64]) {
         let ahead = (2..).zip(ahead_ms.iter().copied()).collect();
-        assert_eq!(who_is_off(1, &ahead), want.iter().copied().collect(), "{ahead_ms:?}");
+        assert_eq!(skewed_replicas(1, &ahead), want.iter().copied().collect(), "{ahead_ms:?}");
     }
 }

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use steading_proto::endpoint::{Endpoint, EndpointError, no_address};
-use steading_proto::tls::{self, Windows};
+use steading_proto::endpoint::{Endpoint, EndpointError, placeholder_endpoint};
+use steading_proto::tls::{self, FlowWindows};
 use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::answer::invalid;
-use crate::identity::Secured;
+use crate::identity::SharedCredentials;
 
 /// Connects to other coordinators, using this coordinator's certificate for TLS endpoints.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Dialler {
-    pub(crate) secured: Secured,
+    pub(crate) secured: SharedCredentials,
     /// The identity of a coordinator that is still joining. It takes precedence over `secured`.
     pub(crate) identity: Option<Arc<tls::Identity>>,
 }
@@ -25,7 +25,7 @@ impl Dialler {
     ///
     /// An [`EndpointError`], as `INVALID_ARGUMENT`.
     pub(crate) fn channel(&self, endpoint: &str) -> Result<Channel, Status> {
-        self.channel_with(endpoint, Windows::FAST).map_err(invalid)
+        self.channel_with(endpoint, FlowWindows::FAST).map_err(invalid)
     }
 
     /// Like `channel`, but with the given HTTP/2 flow-control windows.
@@ -36,7 +36,7 @@ impl Dialler {
     pub(crate) fn channel_with(
         &self,
         endpoint: &str,
-        windows: Windows,
+        windows: FlowWindows,
     ) -> Result<Channel, EndpointError> {
         let parsed = endpoint.parse()?;
         if let Endpoint::Tls(_) = parsed {
@@ -46,7 +46,7 @@ impl Dialler {
             return tls::channel_with(endpoint, Arc::clone(identity), windows)
                 .map_err(|_| EndpointError::Form(endpoint.to_owned()));
         }
-        let settings = no_address()
+        let settings = placeholder_endpoint()
             .initial_stream_window_size(windows.stream)
             .initial_connection_window_size(windows.connection);
         Ok(parsed.plain_channel(&settings))

@@ -22,14 +22,14 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use super::outbox::Outbox;
-use super::{MESSAGE_BYTES_MAX, Me, clock};
+use super::{LocalReplica, MESSAGE_BYTES_MAX, clock};
 use crate::replica::Replica;
 
 /// Interval between pings.
 const PING_PERIOD: Duration = Duration::from_millis(500);
 
 /// Ping timeout. It detects a suspended process, whose connections stay open.
-const PING_MAX: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Interval between connection attempts. It is short, so that a returning peer does not miss the
 /// election that its absence caused.
@@ -43,17 +43,17 @@ const REFUSED_PERIOD: Duration = Duration::from_secs(1);
 const ATTEMPTS_MAX: usize = 8;
 
 /// Timeout for a connection attempt, including its first ping.
-const ATTEMPT_MAX: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A longer timeout that one attempt at a time gets, in case the peer is distant or busy.
-const PATIENT_ATTEMPT_MAX: Duration = Duration::from_secs(5);
+const SLOW_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Number of "duplicate replica" rejections after which this process concludes that it is a
 /// duplicate. It exceeds the attempts that fit into the time a peer needs to notice that the
 /// previous process is gone. Attempts are counted instead of time, because the peer's clock may
 /// have been suspended.
-const DOUBLED_AFTER: u128 =
-    (4 * PING_PERIOD.as_millis() + PING_MAX.as_millis()) / ATTEMPT_PERIOD.as_millis();
+const DUPLICATE_REJECTIONS_MAX: u128 =
+    (4 * PING_PERIOD.as_millis() + PING_TIMEOUT.as_millis()) / ATTEMPT_PERIOD.as_millis();
 
 /// Maximum random delay added between connection attempts.
 const JITTER_MS_MAX: u64 = 25;
@@ -66,7 +66,7 @@ const CLOCK_UNKNOWN: i64 = i64::MIN;
 pub(crate) struct Link {
     pub(crate) peer: u64,
     pub(crate) outbox: Outbox,
-    places: Mutex<Places>,
+    addresses: Mutex<PeerAddresses>,
     /// Notified when the peer's addresses change.
     moved: Notify,
     started: Instant,
@@ -77,18 +77,18 @@ pub(crate) struct Link {
     ahead_ms: AtomicI64,
     /// The disk status from the last ping response.
     disk: Mutex<Option<v1::Disk>>,
-    pub(super) origin_error: Mutex<String>,
-    pub(super) signed: Mutex<Signed>,
+    pub(super) store_error: Mutex<String>,
+    pub(super) last_ping: Mutex<PingIdentity>,
     /// The peer's incarnation and endpoint while the connection is up.
     reached: Mutex<Option<(u64, String)>>,
     /// When the peer last reported that another process runs as this replica.
-    doubled: Mutex<Option<Instant>>,
+    duplicate_reported_at: Mutex<Option<Instant>>,
     pub(crate) stop: CancellationToken,
 }
 
 /// The identity of the process that answered the last ping, and its latest object store probe.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Signed {
+pub(super) struct PingIdentity {
     pub(super) storage_id: String,
     pub(super) incarnation: u64,
     pub(super) sign: u64,
@@ -96,16 +96,16 @@ pub(super) struct Signed {
 
 /// The known addresses of the peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Places {
+struct PeerAddresses {
     /// The address in the peer's row in the state.
-    row: Option<Place>,
+    row: Option<PeerAddress>,
     /// The address from the peer's last call, or from the object store.
-    heard: Option<Place>,
+    heard: Option<PeerAddress>,
 }
 
 /// A replica's endpoint and storage ID.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct PeerAddress {
     pub(crate) endpoint: String,
     pub(crate) storage_id: String,
 }
@@ -115,32 +115,32 @@ impl Link {
         Self {
             peer,
             outbox: Outbox::default(),
-            places: Mutex::default(),
+            addresses: Mutex::default(),
             moved: Notify::new(),
             started: Instant::now(),
             answered_ms: AtomicU64::new(0),
             ahead_ms: AtomicI64::new(CLOCK_UNKNOWN),
             disk: Mutex::default(),
-            origin_error: Mutex::default(),
-            signed: Mutex::default(),
+            store_error: Mutex::default(),
+            last_ping: Mutex::default(),
             reached: Mutex::default(),
-            doubled: Mutex::default(),
+            duplicate_reported_at: Mutex::default(),
             stop,
         }
     }
 
     /// Sets the address from the peer's row in the state.
-    pub(crate) fn is_recorded_at(&self, place: Place) {
-        self.move_to(|places| places.row = Some(place));
+    pub(crate) fn set_recorded_address(&self, place: PeerAddress) {
+        self.update_addresses(|places| places.row = Some(place));
     }
 
     /// Sets the address that the peer itself reported.
-    pub(crate) fn was_heard_from(&self, place: Place) {
-        self.move_to(|places| places.heard = Some(place));
+    pub(crate) fn set_reported_address(&self, place: PeerAddress) {
+        self.update_addresses(|places| places.heard = Some(place));
     }
 
-    fn move_to(&self, change: impl FnOnce(&mut Places)) {
-        let mut places = self.places.lock();
+    fn update_addresses(&self, change: impl FnOnce(&mut PeerAddresses)) {
+        let mut places = self.addresses.lock();
         let before = places.clone();
         change(&mut places);
         let moved = *places != before;
@@ -151,15 +151,15 @@ impl Link {
     }
 
     /// Returns the addresses to try, in order.
-    pub(crate) fn candidates(&self) -> Vec<Place> {
-        let places = self.places.lock().clone();
-        let mut all: Vec<Place> = places.heard.into_iter().chain(places.row).collect();
+    pub(crate) fn candidates(&self) -> Vec<PeerAddress> {
+        let places = self.addresses.lock().clone();
+        let mut all: Vec<PeerAddress> = places.heard.into_iter().chain(places.row).collect();
         all.dedup();
         all
     }
 
     /// Returns the time since the last ping response, or `None` if the peer has never responded.
-    pub(crate) fn silent(&self) -> Option<Duration> {
+    pub(crate) fn since_last_response(&self) -> Option<Duration> {
         match self.answered_ms.load(Ordering::Relaxed) {
             0 => None,
             at => Some(self.started.elapsed().saturating_sub(Duration::from_millis(at))),
@@ -167,7 +167,7 @@ impl Link {
     }
 
     pub(crate) fn quiet_for(&self) -> Duration {
-        self.silent().unwrap_or_else(|| self.started.elapsed())
+        self.since_last_response().unwrap_or_else(|| self.started.elapsed())
     }
 
     pub(crate) fn disk(&self) -> Option<v1::Disk> {
@@ -179,15 +179,15 @@ impl Link {
     }
 
     /// Whether the peer recently reported that another process runs as this replica.
-    pub(crate) fn knows_a_double(&self) -> bool {
-        self.doubled.lock().is_some_and(|at| at.elapsed() <= PING_MAX)
+    pub(crate) fn reports_duplicate(&self) -> bool {
+        self.duplicate_reported_at.lock().is_some_and(|at| at.elapsed() <= PING_TIMEOUT)
     }
 
     /// Returns how far the peer's clock is ahead of the local clock, if a recent measurement
     /// exists.
     pub(crate) fn ahead_ms(&self) -> Option<i64> {
         let ahead = self.ahead_ms.load(Ordering::Relaxed);
-        let fresh = self.silent().is_some_and(|silent| silent <= 4 * PING_PERIOD);
+        let fresh = self.since_last_response().is_some_and(|silent| silent <= 4 * PING_PERIOD);
         (fresh && ahead != CLOCK_UNKNOWN).then_some(ahead)
     }
 
@@ -196,27 +196,29 @@ impl Link {
     /// `duplicate_error`.
     pub(crate) async fn run(
         self: Arc<Self>,
-        me: Arc<Me>,
+        me: Arc<LocalReplica>,
         replica: Replica,
-        double: watch::Sender<Option<String>>,
+        duplicate_error: watch::Sender<Option<String>>,
     ) {
         let stop = self.stop.clone();
         let keep = async {
             let mut before = None;
             loop {
-                let is_over = |place: &Place| {
+                let on_refused = |place: &PeerAddress| {
                     if before.as_ref() == Some(place) {
-                        replica.report_over(self.peer);
+                        replica.report_exited(self.peer);
                     }
                 };
-                let (channel, place) = match self.connect(&me, is_over).await {
+                let (channel, place) = match self.connect(&me, on_refused).await {
                     Ok(connected) => connected,
                     Err(doubled) => {
-                        return drop(double.send_replace(Some(doubled.message().to_owned())));
+                        return drop(
+                            duplicate_error.send_replace(Some(doubled.message().to_owned())),
+                        );
                     }
                 };
                 self.outbox.connected();
-                let why = self.talk(&me, channel, &place).await;
+                let why = self.stream_messages(&me, channel, &place).await;
                 self.reached.lock().take();
                 self.outbox.disconnected();
                 replica.report_unreachable(self.peer);
@@ -236,7 +238,11 @@ impl Link {
     /// # Errors
     ///
     /// Another process is running as this replica.
-    async fn connect(&self, me: &Me, is_over: impl Fn(&Place)) -> Result<(Channel, Place), Status> {
+    async fn connect(
+        &self,
+        me: &LocalReplica,
+        on_refused: impl Fn(&PeerAddress),
+    ) -> Result<(Channel, PeerAddress), Status> {
         let mut attempts = FuturesUnordered::new();
         let mut next = 0;
         let mut patient_at = Instant::now();
@@ -250,13 +256,13 @@ impl Link {
                     Err(status) => {
                         if Status::code(&status) == Code::AlreadyExists {
                             doubled += 1;
-                            *self.doubled.lock() = Some(Instant::now());
+                            *self.duplicate_reported_at.lock() = Some(Instant::now());
                         }
-                        if doubled > DOUBLED_AFTER {
+                        if doubled > DUPLICATE_REJECTIONS_MAX {
                             return Err(status);
                         }
                         if is_refused(&status) {
-                            is_over(&place);
+                            on_refused(&place);
                         }
                         refused = matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied);
                         // This replica was removed or denied. Log the error once, because the
@@ -277,9 +283,9 @@ impl Link {
                     } else if attempts.len() < ATTEMPTS_MAX {
                         let place = candidates[next % candidates.len()].clone();
                         next += 1;
-                        let mut bound = ATTEMPT_MAX;
+                        let mut bound = ATTEMPT_TIMEOUT;
                         if patient_at <= Instant::now() {
-                            bound = PATIENT_ATTEMPT_MAX;
+                            bound = SLOW_ATTEMPT_TIMEOUT;
                             patient_at = Instant::now() + bound;
                         }
                         attempts.push(self.attempt(me, place, bound));
@@ -293,10 +299,10 @@ impl Link {
 
     async fn attempt(
         &self,
-        me: &Me,
-        place: Place,
+        me: &LocalReplica,
+        place: PeerAddress,
         bound: Duration,
-    ) -> (Result<Channel, Status>, Place) {
+    ) -> (Result<Channel, Status>, PeerAddress) {
         let attempt = async {
             let channel = me.dialler.channel(&place.endpoint)?;
             let mut client = ReplicationClient::new(channel.clone());
@@ -309,7 +315,12 @@ impl Link {
     }
 
     /// Sends queued messages and pings until the connection breaks, and returns the cause.
-    async fn talk(&self, me: &Me, channel: Channel, place: &Place) -> Status {
+    async fn stream_messages(
+        &self,
+        me: &LocalReplica,
+        channel: Channel,
+        place: &PeerAddress,
+    ) -> Status {
         let mut client =
             ReplicationClient::new(channel.clone()).max_encoding_message_size(MESSAGE_BYTES_MAX);
         let first = v1::ReplicationBatch {
@@ -343,7 +354,7 @@ impl Link {
                 if self.candidates().iter().all(|it| it.endpoint != place.endpoint) {
                     return Status::unavailable("the peer's address changed");
                 }
-                match timeout(PING_MAX, self.ping(me, &mut client, place)).await {
+                match timeout(PING_TIMEOUT, self.ping(me, &mut client, place)).await {
                     Ok(Ok(())) => (),
                     Ok(Err(status)) => return status,
                     Err(_) => return Status::deadline_exceeded("ping timed out"),
@@ -362,9 +373,9 @@ impl Link {
 
     async fn ping(
         &self,
-        me: &Me,
+        me: &LocalReplica,
         client: &mut ReplicationClient<Channel>,
-        place: &Place,
+        place: &PeerAddress,
     ) -> Result<(), Status> {
         let sender = me.sender(self.peer, &place.storage_id);
         let sent_ms = now_ms();
@@ -373,9 +384,9 @@ impl Link {
             self.ahead_ms.store(ahead, Ordering::Relaxed);
         }
         *self.disk.lock() = answer.disk;
-        *self.origin_error.lock() = answer.object_store_error;
+        *self.store_error.lock() = answer.object_store_error;
         let (storage_id, incarnation) = (place.storage_id.clone(), answer.incarnation);
-        *self.signed.lock() = Signed { storage_id, incarnation, sign: answer.sign };
+        *self.last_ping.lock() = PingIdentity { storage_id, incarnation, sign: answer.sign };
         *self.reached.lock() = Some((incarnation, place.endpoint.clone()));
         let at = self.started.elapsed().as_millis() as u64;
         self.answered_ms.store(at.max(1), Ordering::Relaxed);

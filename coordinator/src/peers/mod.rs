@@ -47,9 +47,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use crate::replica::{Replica, is_last_word};
+use crate::replica::{Replica, is_stop_notice};
 pub(crate) use connect::Dialler;
-use link::{Link, Place, Signed};
+use link::{Link, PeerAddress, PingIdentity};
 pub(crate) use service::ReplicationService;
 
 /// Maximum size of a message between replicas. It fits a Raft message with the largest possible
@@ -57,18 +57,18 @@ pub(crate) use service::ReplicationService;
 pub(crate) const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// How long a replica that stops permanently keeps trying to notify its peers.
-const LAST_WORDS_MAX: Duration = Duration::from_secs(8);
+const STOP_NOTICE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long another replica counts as the leader after its last heartbeat or append. A leader sends
 /// several per second.
-const LED_MAX: Duration = Duration::from_secs(2);
+const LEADER_SEEN_TTL: Duration = Duration::from_secs(2);
 
 /// How long the status in a peer's ping response stays valid.
-const HEARD_MAX: Duration = Duration::from_secs(5);
+const PEER_STATUS_TTL: Duration = Duration::from_secs(5);
 
 /// The identity of this replica.
 #[derive(Clone, Debug)]
-pub(crate) struct Me {
+pub(crate) struct LocalReplica {
     pub(crate) cluster_id: String,
     pub(crate) id: u64,
     pub(crate) storage_id: String,
@@ -83,7 +83,7 @@ pub(crate) struct Me {
     pub(crate) incarnation: u64,
 }
 
-impl Me {
+impl LocalReplica {
     fn sender(&self, to: u64, to_storage_id: &str) -> v1::Sender {
         v1::Sender {
             cluster_id: self.cluster_id.clone(),
@@ -100,32 +100,32 @@ impl Me {
 /// The links to all peers.
 #[derive(Debug)]
 pub(crate) struct Peers {
-    me: Arc<Me>,
+    me: Arc<LocalReplica>,
     replica: Replica,
     links: Mutex<BTreeMap<u64, Arc<Link>>>,
     /// Locked while a snapshot is being received.
     receiving: tokio::sync::Mutex<()>,
     /// When another replica last sent a heartbeat or append in the current or a later term.
-    led: Mutex<Option<Instant>>,
+    leader_seen_at: Mutex<Option<Instant>>,
     tasks: TaskTracker,
     stop: CancellationToken,
     /// Set once this replica has announced to its peers that it is stopping permanently.
-    condemned: AtomicBool,
+    is_stopping_permanently: AtomicBool,
     /// A peer's error message, once the peer reports that another process runs as this replica.
-    double: watch::Sender<Option<String>>,
+    duplicate_error: watch::Sender<Option<String>>,
     /// The object store error that this replica reports to its peers. Empty if the store is usable.
-    pub(crate) own_origin_error: Mutex<String>,
+    pub(crate) own_store_error: Mutex<String>,
     /// The value of the last probe that this replica wrote to the object store, or 0 before the
     /// first probe.
-    pub(crate) own_sign: AtomicU64,
-    pub(crate) apart: Mutex<Option<Apart>>,
+    pub(crate) own_probe: AtomicU64,
+    pub(crate) store_mismatch: Mutex<Option<StoreMismatch>>,
     /// The peers whose probes are missing from this replica's object store.
-    pub(crate) elsewhere: Mutex<BTreeSet<u64>>,
+    pub(crate) on_other_store: Mutex<BTreeSet<u64>>,
 }
 
 /// Describes a mismatch between this coordinator's object store and that of other coordinators.
 #[derive(Debug)]
-pub(crate) struct Apart {
+pub(crate) struct StoreMismatch {
     /// A description of the mismatch, for the coordinator's status.
     pub(crate) why: String,
     /// True if the majority of voters uses the other object store.
@@ -133,25 +133,25 @@ pub(crate) struct Apart {
 }
 
 impl Peers {
-    pub(crate) fn new(me: Me, replica: Replica) -> Self {
+    pub(crate) fn new(me: LocalReplica, replica: Replica) -> Self {
         Self {
             me: Arc::new(me),
             replica,
             links: Mutex::default(),
             receiving: tokio::sync::Mutex::default(),
-            led: Mutex::default(),
+            leader_seen_at: Mutex::default(),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
-            condemned: AtomicBool::new(false),
-            double: watch::Sender::default(),
-            own_origin_error: Mutex::default(),
-            own_sign: AtomicU64::new(0),
-            apart: Mutex::default(),
-            elsewhere: Mutex::default(),
+            is_stopping_permanently: AtomicBool::new(false),
+            duplicate_error: watch::Sender::default(),
+            own_store_error: Mutex::default(),
+            own_probe: AtomicU64::new(0),
+            store_mismatch: Mutex::default(),
+            on_other_store: Mutex::default(),
         }
     }
 
-    pub(crate) fn me(&self) -> &Me {
+    pub(crate) fn me(&self) -> &LocalReplica {
         &self.me
     }
 
@@ -166,7 +166,8 @@ impl Peers {
         mut outbound: mpsc::Receiver<Vec<Message>>,
         stop: CancellationToken,
     ) -> anyhow::Result<()> {
-        let (mut changes, mut double) = (self.replica.changes(), self.double.subscribe());
+        let (mut changes, mut duplicate_error) =
+            (self.replica.changes(), self.duplicate_error.subscribe());
         let follow = async {
             self.refresh();
             loop {
@@ -179,17 +180,17 @@ impl Peers {
                         Ok(()) => self.refresh(),
                         Err(_) => return,
                     },
-                    _ = double.wait_for(Option::is_some) => return,
+                    _ = duplicate_error.wait_for(Option::is_some) => return,
                 }
             }
         };
         stop.run_until_cancelled(follow).await;
         self.tasks.close();
-        self.say_last_words(&mut outbound).await;
+        self.flush_stop_notices(&mut outbound).await;
         self.stop.cancel();
         self.tasks.wait().await;
-        if let Some(why) = self.double.borrow().as_ref() {
-            return Err(second::Second(why.clone()).into());
+        if let Some(why) = self.duplicate_error.borrow().as_ref() {
+            return Err(second::DuplicateReplica(why.clone()).into());
         }
         // If the replica failed, its own task reports the error, so wait for shutdown.
         stop.cancelled().await;
@@ -199,14 +200,14 @@ impl Peers {
     /// Flushes the notices of a replica that is stopping permanently, before the process exits.
     /// This checks a flag instead of the channel, which may close slightly later than the rest of
     /// the shutdown.
-    async fn say_last_words(&self, outbound: &mut mpsc::Receiver<Vec<Message>>) {
+    async fn flush_stop_notices(&self, outbound: &mut mpsc::Receiver<Vec<Message>>) {
         let left = std::iter::from_fn(|| outbound.try_recv().ok()).flatten().collect::<Vec<_>>();
         left.into_iter().for_each(|message| self.send(message));
-        if !self.condemned.load(Ordering::Relaxed) {
+        if !self.is_stopping_permanently.load(Ordering::Relaxed) {
             return;
         }
         self.links.lock().values().for_each(|link| link.outbox.finish());
-        if tokio::time::timeout(LAST_WORDS_MAX, self.tasks.wait()).await.is_err() {
+        if tokio::time::timeout(STOP_NOTICE_TIMEOUT, self.tasks.wait()).await.is_err() {
             tracing::warn!(
                 "could not notify all other coordinators that this coordinator is stopping \
                  permanently"
@@ -223,20 +224,20 @@ impl Peers {
 
     /// Returns the replicas, possibly including this one, whose clock skew is too large for them to
     /// lead.
-    pub(crate) fn clocks_off(&self) -> BTreeSet<u64> {
-        clock::who_is_off(self.me.id, &self.clocks_ahead_ms())
+    pub(crate) fn skewed_clocks(&self) -> BTreeSet<u64> {
+        clock::skewed_replicas(self.me.id, &self.clocks_ahead_ms())
     }
 
     /// Whether another replica has recently acted as the leader, even if the local Raft node has
     /// not processed its messages yet.
-    pub(crate) fn others_go_on(&self) -> bool {
-        let led = *self.led.lock();
-        led.is_some_and(|at| at.elapsed() <= LED_MAX)
+    pub(crate) fn has_other_leader(&self) -> bool {
+        let led = *self.leader_seen_at.lock();
+        led.is_some_and(|at| at.elapsed() <= LEADER_SEEN_TTL)
     }
 
     /// Records a heartbeat or append from another replica.
-    fn is_led_now(&self) {
-        *self.led.lock() = Some(Instant::now());
+    fn record_leader_message(&self) {
+        *self.leader_seen_at.lock() = Some(Instant::now());
     }
 
     /// Returns the disk status from the peer's last ping response.
@@ -246,28 +247,30 @@ impl Peers {
 
     /// Returns the object store error of each responsive peer. An empty string means that the peer
     /// can use the store.
-    pub(crate) fn origin_errors(&self) -> BTreeMap<u64, String> {
-        self.of_those_heard(|link| Some(link.origin_error.lock().clone()))
+    pub(crate) fn store_errors(&self) -> BTreeMap<u64, String> {
+        self.map_responsive(|link| Some(link.store_error.lock().clone()))
     }
 
     /// Returns each responsive peer's storage ID and its latest object store probe, or 0 if it has
     /// written none.
-    pub(crate) fn signs(&self) -> BTreeMap<u64, (String, u64)> {
-        self.of_those_heard(|link| {
-            let Signed { storage_id, sign, .. } = link.signed.lock().clone();
+    pub(crate) fn probes(&self) -> BTreeMap<u64, (String, u64)> {
+        self.map_responsive(|link| {
+            let PingIdentity { storage_id, sign, .. } = link.last_ping.lock().clone();
             (!storage_id.is_empty()).then_some((storage_id, sign))
         })
     }
 
-    fn of_those_heard<T>(&self, what: impl Fn(&Link) -> Option<T>) -> BTreeMap<u64, T> {
+    fn map_responsive<T>(&self, what: impl Fn(&Link) -> Option<T>) -> BTreeMap<u64, T> {
         let links = self.links.lock();
-        let heard = links.iter().filter(|(_, it)| it.silent().is_some_and(|it| it <= HEARD_MAX));
+        let heard = links
+            .iter()
+            .filter(|(_, it)| it.since_last_response().is_some_and(|it| it <= PEER_STATUS_TTL));
         heard.filter_map(|(id, link)| Some((*id, what(link)?))).collect()
     }
 
     /// Fails with a description if most voters use a different object store than this replica.
-    pub(crate) fn is_with_most(&self) -> Result<(), String> {
-        let apart = self.apart.lock();
+    pub(crate) fn check_store_matches_majority(&self) -> Result<(), String> {
+        let apart = self.store_mismatch.lock();
         apart.as_ref().filter(|it| it.is_outvoted).map_or(Ok(()), |it| Err(it.why.clone()))
     }
 
@@ -275,13 +278,13 @@ impl Peers {
     /// restarts.
     pub(crate) fn incarnations(&self) -> u64 {
         let links = self.links.lock();
-        links.values().fold(self.me.incarnation, |all, it| all ^ it.signed.lock().incarnation)
+        links.values().fold(self.me.incarnation, |all, it| all ^ it.last_ping.lock().incarnation)
     }
 
     /// Returns the time since the peer's last ping response, or `None` if the peer has never
     /// responded.
-    pub(crate) fn silent(&self, peer: u64) -> Option<Duration> {
-        self.links.lock().get(&peer)?.silent()
+    pub(crate) fn since_last_response(&self, peer: u64) -> Option<Duration> {
+        self.links.lock().get(&peer)?.since_last_response()
     }
 
     /// Returns the time since the peer's last ping response or, if it has never responded, since
@@ -295,7 +298,7 @@ impl Peers {
     /// # Errors
     ///
     /// ALREADY_EXISTS if a different incarnation is running.
-    pub(crate) fn check_is_alone(&self, replica: u64, incarnation: u64) -> Result<(), Status> {
+    pub(crate) fn check_not_duplicate(&self, replica: u64, incarnation: u64) -> Result<(), Status> {
         let known = match replica == self.me.id {
             true => Some((self.me.incarnation, self.me.endpoint.clone())),
             false => self.links.lock().get(&replica).and_then(|link| link.reached()),
@@ -314,8 +317,8 @@ impl Peers {
 
     fn send(&self, message: Message) {
         let link = self.link(message.to);
-        if message.from == self.me.id && is_last_word(&message) {
-            self.condemned.store(true, Ordering::Relaxed);
+        if message.from == self.me.id && is_stop_notice(&message) {
+            self.is_stopping_permanently.store(true, Ordering::Relaxed);
         }
         if message.get_msg_type() == MessageType::MsgSnapshot {
             // Raft sends the peer nothing else until the outcome is reported, so each peer has at
@@ -341,7 +344,7 @@ impl Peers {
         let link = links.entry(peer).or_insert_with(|| {
             let link = Arc::new(Link::new(peer, self.stop.child_token()));
             let (me, replica) = (Arc::clone(&self.me), self.replica.clone());
-            self.tasks.spawn(Arc::clone(&link).run(me, replica, self.double.clone()));
+            self.tasks.spawn(Arc::clone(&link).run(me, replica, self.duplicate_error.clone()));
             link
         });
         Arc::clone(link)
@@ -363,7 +366,7 @@ impl Peers {
                 continue;
             }
             wanted.insert(row.id);
-            self.link(row.id).is_recorded_at(Place {
+            self.link(row.id).set_recorded_address(PeerAddress {
                 endpoint: row.endpoint.clone(),
                 storage_id: row.storage_id.clone(),
             });

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_is_woken_by_a_message() {
+    async fn push_wakes_a_waiting_reader() {
         let outbox = Outbox::default();
         let (batch, ()) = tokio::join!(outbox.batch(), async {
             tokio::task::yield_now().await;
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_there_goes_out_before_the_end() {
+    async fn queued_messages_are_delivered_after_finish() {
         let outbox = Outbox::default();
         outbox.push(Bytes::from_static(b"last words"), false);
         outbox.finish();

@@ -15,11 +15,11 @@ const FILE: &str = "replica/second.txt";
 /// The error from a peer that is connected to another process with this replica's ID.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Second(pub(super) String);
+pub(crate) struct DuplicateReplica(pub(super) String);
 
 /// Writes the marker file if `error` is a `DuplicateReplica`.
-pub(crate) fn note(data_dir: &Path, error: &anyhow::Error) {
-    let Some(Second(why)) = error.downcast_ref() else { return };
+pub(crate) fn mark_if_duplicate(data_dir: &Path, error: &anyhow::Error) {
+    let Some(DuplicateReplica(why)) = error.downcast_ref() else { return };
     if let Err(error) = steading_base::replace_durably(&data_dir.join(FILE), why.as_bytes(), 0o666)
     {
         tracing::error!(%error, "cannot mark this data directory as a duplicate");

@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Peers;
-use super::link::Place;
-use crate::answer::{Answer, stops};
+use super::link::PeerAddress;
+use crate::answer::{RpcResult, shutting_down};
 use crate::auth;
 use crate::disk::Disk;
 
@@ -29,23 +29,23 @@ impl Replication for ReplicationService {
     async fn send(
         &self,
         request: Request<Streaming<v1::ReplicationBatch>>,
-    ) -> Answer<v1::ReplicationSent> {
+    ) -> RpcResult<v1::ReplicationSent> {
         let caller = auth::coordinator(&request)?;
         let mut batches = request.into_inner();
         let mut sender = None;
         loop {
             let batch = tokio::select! {
                 batch = batches.message() => batch?,
-                () = self.stop.cancelled() => return Err(stops()),
+                () = self.stop.cancelled() => return Err(shutting_down()),
             };
             let Some(batch) = batch else { return Ok(Response::new(v1::ReplicationSent {})) };
             if sender.is_none() {
                 sender = batch.sender;
             }
             // Check every batch, because the sender may have been removed since the stream began.
-            let from = self.peers.check(caller.as_deref(), sender.as_ref())?;
+            let from = self.peers.check_sender(caller.as_deref(), sender.as_ref())?;
             for bytes in &batch.messages {
-                self.peers.hear(from, bytes)?;
+                self.peers.receive_message(from, bytes)?;
             }
         }
     }
@@ -53,26 +53,26 @@ impl Replication for ReplicationService {
     async fn snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
-    ) -> Answer<v1::SnapshotTaken> {
+    ) -> RpcResult<v1::SnapshotTaken> {
         let caller = auth::coordinator(&request)?;
-        let taken = self.peers.receive(caller.as_deref(), request.into_inner());
+        let taken = self.peers.receive_snapshot(caller.as_deref(), request.into_inner());
         match self.stop.run_until_cancelled(taken).await {
             Some(taken) => taken.map(|()| Response::new(v1::SnapshotTaken {})),
-            None => Err(stops()),
+            None => Err(shutting_down()),
         }
     }
 
-    async fn ping(&self, request: Request<v1::PingRequest>) -> Answer<v1::PingResponse> {
+    async fn ping(&self, request: Request<v1::PingRequest>) -> RpcResult<v1::PingResponse> {
         let caller = auth::coordinator(&request)?;
-        self.peers.check(caller.as_deref(), request.get_ref().sender.as_ref())?;
-        let (disk, incarnation) = (self.disk.told(), self.peers.me().incarnation);
-        let object_store_error = self.peers.own_origin_error.lock().clone();
+        self.peers.check_sender(caller.as_deref(), request.get_ref().sender.as_ref())?;
+        let (disk, incarnation) = (self.disk.status(), self.peers.me().incarnation);
+        let object_store_error = self.peers.own_store_error.lock().clone();
         Ok(Response::new(v1::PingResponse {
             now_ms: now_ms(),
             disk,
             incarnation,
             object_store_error,
-            sign: self.peers.own_sign.load(std::sync::atomic::Ordering::Relaxed),
+            sign: self.peers.own_probe.load(std::sync::atomic::Ordering::Relaxed),
         }))
     }
 }
@@ -80,7 +80,7 @@ impl Replication for ReplicationService {
 impl Peers {
     /// Validates the sender of a call and returns its replica ID. `caller` is the storage ID in the
     /// sender's certificate.
-    pub(super) fn check(
+    pub(super) fn check_sender(
         &self,
         caller: Option<&str>,
         sender: Option<&v1::Sender>,
@@ -127,15 +127,15 @@ impl Peers {
             }
             None => (),
         }
-        self.check_is_alone(sender.from, sender.incarnation)?;
-        self.link(sender.from).was_heard_from(Place {
+        self.check_not_duplicate(sender.from, sender.incarnation)?;
+        self.link(sender.from).set_reported_address(PeerAddress {
             endpoint: sender.from_endpoint.clone(),
             storage_id: sender.from_storage_id.clone(),
         });
         Ok(sender.from)
     }
 
-    fn hear(&self, from: u64, bytes: &[u8]) -> Result<(), Status> {
+    fn receive_message(&self, from: u64, bytes: &[u8]) -> Result<(), Status> {
         let message = Message::parse_from_bytes(bytes)
             .map_err(|_| Status::invalid_argument("cannot decode a Raft message"))?;
         if message.from != from || message.to != self.me().id {
@@ -145,8 +145,8 @@ impl Peers {
         }
         let leads =
             matches!(message.get_msg_type(), MessageType::MsgHeartbeat | MessageType::MsgAppend);
-        if leads && message.term >= self.replica.standing().borrow().term {
-            self.is_led_now();
+        if leads && message.term >= self.replica.raft_status().borrow().term {
+            self.record_leader_message();
         }
         // If the replica's queue is full, drop the message. Raft resends it.
         let _ = self.replica.step(message);

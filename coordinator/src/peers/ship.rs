@@ -26,10 +26,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status, Streaming};
 
 use super::link::Link;
-use super::{Me, Peers};
+use super::{LocalReplica, Peers};
 use crate::answer::internal;
 use crate::blocking::blocking;
-use crate::replica::{Replica, Shipped};
+use crate::replica::{Replica, SnapshotOutcome};
 
 /// Size of every chunk except the last.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -42,16 +42,16 @@ const SNAPSHOT_BYTES_MAX: u64 = 64 << 30;
 
 /// Maximum pause between two chunks. A stalled transfer must be aborted, because Raft sends the
 /// peer nothing else in the meantime.
-const STALL_MAX: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long the receiver may take to respond after the last chunk. The receiver verifies the whole
 /// snapshot first.
-const ANSWER_MAX: Duration = Duration::from_secs(120);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Sends the snapshot that `message` refers to, and reports the outcome to Raft.
 pub(super) async fn send(
     link: Arc<Link>,
-    me: Arc<Me>,
+    me: Arc<LocalReplica>,
     replica: Replica,
     message: Message,
     stop: CancellationToken,
@@ -65,18 +65,18 @@ pub(super) async fn send(
         None => (),
     }
     let shipped = match sent {
-        Some(Ok(_)) => Shipped::Taken,
+        Some(Ok(_)) => SnapshotOutcome::Accepted,
         Some(Err(status)) if matches!(status.code(), Code::Aborted | Code::DataLoss) => {
-            Shipped::Refused
+            SnapshotOutcome::Refused
         }
-        Some(Err(_)) | None => Shipped::Lost,
+        Some(Err(_)) | None => SnapshotOutcome::Lost,
     };
     replica.report_snapshot(peer, index, shipped).await;
 }
 
 async fn try_send(
     link: &Link,
-    me: &Me,
+    me: &LocalReplica,
     replica: &Replica,
     message: Message,
 ) -> Result<u64, Status> {
@@ -101,7 +101,7 @@ async fn try_send(
     let answer = client.snapshot(ReceiverStream::new(incoming));
     let feed = async {
         feed(parts, manifest, file).await?;
-        tokio::time::sleep(ANSWER_MAX).await;
+        tokio::time::sleep(RESPONSE_TIMEOUT).await;
         Err(Status::deadline_exceeded(
             "timed out waiting for a response to the last snapshot chunk",
         ))
@@ -123,7 +123,7 @@ async fn feed(
     let mut number = 0;
     loop {
         let part = v1::SnapshotPart { part: Some(next) };
-        match timeout(STALL_MAX, parts.send(part)).await {
+        match timeout(STALL_TIMEOUT, parts.send(part)).await {
             Ok(Ok(())) => (),
             // The receiver closed the stream, and its response contains the reason.
             Ok(Err(_)) => return Ok(()),
@@ -151,7 +151,7 @@ async fn feed(
 
 impl Peers {
     /// Receives and installs a snapshot from a peer.
-    pub(super) async fn receive(
+    pub(super) async fn receive_snapshot(
         &self,
         caller: Option<&str>,
         mut parts: Streaming<v1::SnapshotPart>,
@@ -159,7 +159,7 @@ impl Peers {
         let Some(Part::Manifest(manifest)) = next(&mut parts).await? else {
             return Err(Status::invalid_argument("the snapshot must start with a manifest"));
         };
-        let from = self.check(caller, manifest.sender.as_ref())?;
+        let from = self.check_sender(caller, manifest.sender.as_ref())?;
         let message = Message::parse_from_bytes(&manifest.message)
             .map_err(|_| Status::invalid_argument("cannot decode the snapshot's Raft message"))?;
         let fits = message.get_msg_type() == MessageType::MsgSnapshot
@@ -213,7 +213,7 @@ impl Peers {
 }
 
 async fn next(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Part>, Status> {
-    match timeout(STALL_MAX, parts.message()).await {
+    match timeout(STALL_TIMEOUT, parts.message()).await {
         Ok(part) => Ok(part?.and_then(|part| part.part)),
         Err(_) => Err(Status::deadline_exceeded("timed out waiting for a snapshot chunk")),
     }

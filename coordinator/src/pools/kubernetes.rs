@@ -32,13 +32,13 @@ use crate::config::PoolsSetting;
 const ACCOUNT_DEFAULT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
 
 /// Timeout for one API call.
-const CALL_MAX: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for connecting, and the HTTP/2 keep-alive interval and timeout.
-const SILENT_MAX: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of objects requested per page of a list.
 const PAGE_OBJECTS: usize = 500;
 const PAGES_MAX: usize = 100;
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// A client for a Kubernetes API server. Clones share one connection, which is opened on first use.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub struct Kubernetes {
 /// An error response from the API server.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
-pub(super) struct Refusal {
+pub(super) struct ApiError {
     pub(super) code: StatusCode,
     message: String,
 }
@@ -68,9 +68,9 @@ impl Kubernetes {
         let endpoint = Endpoint::from_static("http://kubernetes")
             .origin(format!("https://{authority}").parse()?)
             .user_agent("steading")?
-            .connect_timeout(SILENT_MAX)
-            .http2_keep_alive_interval(SILENT_MAX)
-            .keep_alive_timeout(SILENT_MAX);
+            .connect_timeout(CONNECTION_TIMEOUT)
+            .http2_keep_alive_interval(CONNECTION_TIMEOUT)
+            .keep_alive_timeout(CONNECTION_TIMEOUT);
         let ca = account.join("ca.crt");
         let connector = move || {
             let (authority, ca) = (authority.clone(), ca.clone());
@@ -105,17 +105,17 @@ impl Kubernetes {
             }))?;
         let call = async {
             let (head, body) = self.channel.clone().oneshot(request).await?.into_parts();
-            let body = Limited::new(body, ANSWER_BYTES_MAX).collect().await;
+            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
             anyhow::Ok((head.status, body.map_err(|error| anyhow!(error))?.to_bytes()))
         };
-        let answer = tokio::time::timeout(CALL_MAX, call).await;
+        let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
         let (code, answer) = answer.context("the request to Kubernetes timed out")??;
         if code.is_success() {
             return Ok(answer);
         }
         let status: Value = serde_json::from_slice(&answer).unwrap_or_default();
         let message = status["message"].as_str().map_or_else(|| code.to_string(), str::to_owned);
-        Err(Refusal { code, message }.into())
+        Err(ApiError { code, message }.into())
     }
 
     /// Lists all objects at `path`, which must end in `?` or `&`. The result is a consistent

@@ -14,7 +14,7 @@ use super::template::{POOL_LABEL, REVISION_LABEL, Template, is_pool};
 pub(super) const POOLS_MAX: usize = 64;
 
 /// Maximum length of a pod's status message in reports.
-const SAID_CHARS_MAX: usize = 400;
+const MESSAGE_CHARS_MAX: usize = 400;
 
 #[derive(Debug, Default)]
 pub(super) struct Listing {
@@ -22,16 +22,16 @@ pub(super) struct Listing {
     pub(super) templates: BTreeMap<String, Result<Template, String>>,
     pub(super) pods: Vec<Pod>,
     /// Keyed by pod name.
-    pub(super) details: BTreeMap<String, Details>,
+    pub(super) details: BTreeMap<String, PodDetails>,
 }
 
 /// Facts about a pod that the scaling policy does not need.
 #[derive(Debug)]
-pub(super) struct Details {
+pub(super) struct PodDetails {
     /// The pod's `resourceVersion`, which changes with every update.
     pub(super) version: String,
     /// The reason why the pod is not running, or empty.
-    pub(super) said: String,
+    pub(super) status_message: String,
 }
 
 impl Listing {
@@ -57,7 +57,7 @@ impl Listing {
         }
         ensure!(listing.templates.len() <= POOLS_MAX, "too many pools: the limit is {POOLS_MAX}");
         let path = format!("{namespace}/pods?labelSelector={POOL_LABEL}&");
-        for object in kubernetes.list::<Object>(&path).await.context("cannot list pods")? {
+        for object in kubernetes.list::<PodObject>(&path).await.context("cannot list pods")? {
             let (pod, details) = object.read();
             listing.details.insert(pod.name.clone(), details);
             listing.pods.push(pod);
@@ -81,7 +81,7 @@ impl Listing {
 /// The few fields of a Kubernetes Pod object that pools use.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Object {
+struct PodObject {
     metadata: Metadata,
     spec: Spec,
     status: Value,
@@ -102,8 +102,8 @@ struct Spec {
     node_name: String,
 }
 
-impl Object {
-    fn read(self) -> (Pod, Details) {
+impl PodObject {
+    fn read(self) -> (Pod, PodDetails) {
         let Self { mut metadata, spec, status } = self;
         let phase = match status["phase"].as_str() {
             _ if metadata.deletion_timestamp.is_some() => Phase::Terminating,
@@ -113,13 +113,16 @@ impl Object {
         };
         let mut label = |name| metadata.labels.remove(name).unwrap_or_default();
         let (pool, revision) = (label(POOL_LABEL), label(REVISION_LABEL));
-        let details = Details { version: metadata.resource_version, said: said(&status) };
+        let details = PodDetails {
+            version: metadata.resource_version,
+            status_message: status_message(&status),
+        };
         (Pod { name: metadata.name, pool, revision, phase }, details)
     }
 }
 
 /// Extracts the most informative line from a pod's status.
-fn said(status: &Value) -> String {
+fn status_message(status: &Value) -> String {
     let each = |list: &str| status[list].as_array().into_iter().flatten();
     let containers = each("initContainerStatuses").chain(each("containerStatuses"));
     let of_containers = containers.filter(|it| it["ready"] != true).flat_map(|it| {
@@ -133,7 +136,7 @@ fn said(status: &Value) -> String {
         let mut lines = text.trim().lines();
         lines.clone().rfind(|line| line.starts_with("error")).or(lines.next_back())
     });
-    line.unwrap_or_default().chars().take(SAID_CHARS_MAX).collect()
+    line.unwrap_or_default().chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
 #[cfg(test)]
@@ -143,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_says_where_it_is_and_why() {
+    fn pod_status_maps_to_phase_and_message() {
         let full = json!({"conditions": [{"message": "0/3 nodes are available"}]});
         let pulls =
             json!({"containerStatuses": [{"state": {"waiting": {"reason": "ErrImagePull"}}}]});
@@ -151,7 +154,7 @@ mod tests {
             "state": {"waiting": {"message": "back-off"}},
             "lastState": {"terminated": {"message": "starting\nerror: join the farm\n\nUsage: stead\n"}},
         }]});
-        for (node, deleted, status, phase, said) in [
+        for (node, deleted, status, phase, status_message) in [
             ("", None, full, Phase::Unscheduled, "0/3 nodes are available"),
             ("n", None, pulls, Phase::Scheduled, "ErrImagePull"),
             ("n", None, crashed, Phase::Scheduled, "error: join the farm"),
@@ -162,8 +165,8 @@ mod tests {
             let metadata = json!({"deletionTimestamp": deleted});
             let object =
                 json!({"metadata": metadata, "spec": {"nodeName": node}, "status": status});
-            let (pod, details) = serde_json::from_value::<Object>(object).unwrap().read();
-            assert_eq!((pod.phase, details.said.as_str()), (phase, said));
+            let (pod, details) = serde_json::from_value::<PodObject>(object).unwrap().read();
+            assert_eq!((pod.phase, details.status_message.as_str()), (phase, status_message));
         }
     }
 }

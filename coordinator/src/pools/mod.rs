@@ -21,31 +21,33 @@ use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
 use steading_base::random_bytes;
 use steading_core::Proposal;
-use steading_core::pools::{self, DRAIN_REQUEST, Look, Memory, Phase, Plan, Pod, SUFFIX_DIGITS};
+use steading_core::pools::{
+    self, DRAIN_REQUEST, Memory, Phase, Plan, PlanInput, Pod, SUFFIX_DIGITS,
+};
 use steading_model::Timestamp;
 use steading_proto::v1;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::codegen::http::StatusCode;
 
 use crate::config::PoolsSetting;
-use crate::identity::Secured;
+use crate::identity::SharedCredentials;
 use crate::leadership::Leadership;
 use crate::replica::Replica;
 use crate::sessions::Sessions;
-use kubernetes::Refusal;
+use kubernetes::ApiError;
 use listing::Listing;
 use template::Template;
 
 pub use kubernetes::Kubernetes;
-pub(crate) use told::Told;
+pub(crate) use told::PoolsStatus;
 
 /// Interval between plans. A new leader also waits this long for agents to reconnect.
 const PERIOD: Duration = Duration::from_secs(1);
 /// Maximum age of the cached pod list while idle, and the backoff after a Kubernetes error.
-const LISTED_MAX: Duration = Duration::from_secs(5);
+const RELIST_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a pool creates no pods after Kubernetes rejected a pod, or after a pod exited before
 /// its agent registered.
-const REST: Duration = Duration::from_secs(10);
+const CREATE_BACKOFF: Duration = Duration::from_secs(10);
 /// Maximum number of changes of each kind that one plan executes.
 const CHANGES_MAX: usize = 256;
 const CALLS_MAX: usize = 16;
@@ -56,8 +58,8 @@ pub(crate) struct Pools {
     pub(crate) setting: PoolsSetting,
     pub(crate) replica: Replica,
     pub(crate) sessions: Arc<Sessions>,
-    pub(crate) secured: Secured,
-    pub(crate) told: Told,
+    pub(crate) secured: SharedCredentials,
+    pub(crate) status: PoolsStatus,
 }
 
 impl Pools {
@@ -70,18 +72,18 @@ impl Pools {
         let kubernetes = Kubernetes::new(&self.setting)?;
         let leadership = Leadership::new(self.replica.clone());
         loop {
-            self.told.set(v1::Pools::default(), Vec::new());
+            self.status.set(v1::Pools::default(), Vec::new());
             let term = leadership.next_term().await;
             tokio::select! {
-                _ = term.over() => (),
-                () = Keeper::new(&self, &kubernetes).run() => (),
+                _ = term.ended() => (),
+                () = PoolController::new(&self, &kubernetes).run() => (),
             }
         }
     }
 }
 
 /// Reconciles the pools during one leadership term.
-struct Keeper<'a> {
+struct PoolController<'a> {
     pools: &'a Pools,
     kubernetes: &'a Kubernetes,
     /// The API path of the Kubernetes namespace.
@@ -90,18 +92,18 @@ struct Keeper<'a> {
     /// The deadline for refreshing the pod list.
     list_by: Instant,
     memory: Memory,
-    token: token::Kept,
+    token: token::TokenSecret,
     /// The start of the monotonic clock that the scaling policy uses. A wall clock adjustment would
     /// make pods time out too early or too late.
     began: Instant,
     /// Recent failures to create pods, by pool name.
-    refused: BTreeMap<String, Refused>,
+    refused: BTreeMap<String, CreateFailure>,
     /// The error of the last reconciliation, or empty.
     problem: String,
 }
 
 /// A pool's ongoing failure to create working pods.
-struct Refused {
+struct CreateFailure {
     /// The time of the first failure, on the scaling policy's clock.
     first: Timestamp,
     /// The time of the latest failure, which starts the backoff.
@@ -112,7 +114,7 @@ struct Refused {
     has_ended: bool,
 }
 
-impl<'a> Keeper<'a> {
+impl<'a> PoolController<'a> {
     fn new(pools: &'a Pools, kubernetes: &'a Kubernetes) -> Self {
         Self {
             pools,
@@ -121,7 +123,7 @@ impl<'a> Keeper<'a> {
             listing: Listing::default(),
             list_by: Instant::now(),
             memory: Memory::default(),
-            token: token::Kept::default(),
+            token: token::TokenSecret::default(),
             began: Instant::now(),
             refused: BTreeMap::new(),
             problem: String::new(),
@@ -139,22 +141,23 @@ impl<'a> Keeper<'a> {
                 || plan.drain.len() + plan.delete.len() + plan.retire.len() > 0
                 || self.token.is_due(&self.pools.replica.view());
             if Instant::now() < self.list_by && !(has_work && self.problem.is_empty()) {
-                self.tell(&plan);
+                self.publish_status(&plan);
                 continue;
             }
-            let problem = self.look().await.err().map(|it| format!("{it:#}")).unwrap_or_default();
+            let problem =
+                self.reconcile().await.err().map(|it| format!("{it:#}")).unwrap_or_default();
             if !problem.is_empty() && problem != self.problem {
                 tracing::warn!(problem, "cannot reconcile the pools");
             }
-            (self.problem, self.list_by) = (problem, Instant::now() + LISTED_MAX);
+            (self.problem, self.list_by) = (problem, Instant::now() + RELIST_INTERVAL);
             let plan = self.plan();
-            self.tell(&plan);
+            self.publish_status(&plan);
         }
     }
 
     /// Lists the pods and executes a fresh plan. A failure in one action does not prevent the
     /// others.
-    async fn look(&mut self) -> anyhow::Result<()> {
+    async fn reconcile(&mut self) -> anyhow::Result<()> {
         let Pools { replica, secured, .. } = self.pools;
         self.listing =
             Listing::take(self.kubernetes, &self.namespace, replica.cluster_id()).await?;
@@ -163,7 +166,7 @@ impl<'a> Keeper<'a> {
         // A farm without TLS does not use join tokens.
         if let Some(credentials) = secured.get() {
             let place = (self.kubernetes, self.namespace.as_str());
-            token = self.token.keep(place, (credentials, replica)).await;
+            token = self.token.refresh(place, (credentials, replica)).await;
         }
         let plan = self.plan();
         self.grow(&plan).await;
@@ -189,10 +192,10 @@ impl<'a> Keeper<'a> {
             |agent| unfit.contains_key(&agent) && state.leases_of(agent).next().is_none();
         answering.retain(|(agent, _)| !declined.contains_key(agent) && !is_useless(*agent));
         let refused = self.refused.iter().map(|(pool, it)| (pool.clone(), it.first));
-        let look = Look {
+        let look = PlanInput {
             state: &state,
-            now: self.led(),
-            answering: &answering,
+            now: self.policy_time(),
+            available: &answering,
             pools: &self.listing.pools(),
             unreadable: &self.listing.unreadable(),
             refused: &refused.collect(),
@@ -200,7 +203,7 @@ impl<'a> Keeper<'a> {
         };
         let mut plan = pools::plan(look, &mut self.memory);
         self.refused.retain(|pool, refused| match plan.tallies.get_mut(pool) {
-            Some(tally) if refused.last.elapsed() < REST => {
+            Some(tally) if refused.last.elapsed() < CREATE_BACKOFF => {
                 tally.create = 0;
                 true
             }
@@ -213,7 +216,7 @@ impl<'a> Keeper<'a> {
     }
 
     /// Returns the current time on the scaling policy's clock.
-    fn led(&self) -> Timestamp {
+    fn policy_time(&self) -> Timestamp {
         Timestamp::from_ms(self.began.elapsed().as_millis() as u64)
     }
 
@@ -226,7 +229,7 @@ impl<'a> Keeper<'a> {
                     tracing::info!(pool, pods, "pods created");
                     self.refused.retain(|of, refused| of != pool || refused.has_ended);
                 }
-                Err(error) => self.rest(pool, format!("cannot create a pod: {error:#}"), false),
+                Err(error) => self.back_off(pool, format!("cannot create a pod: {error:#}"), false),
             }
         }
     }
@@ -248,13 +251,13 @@ impl<'a> Keeper<'a> {
         Ok(())
     }
 
-    fn rest(&mut self, pool: &str, why: String, has_ended: bool) {
+    fn back_off(&mut self, pool: &str, why: String, has_ended: bool) {
         let first = self.refused.get(pool).map(|refused| refused.first).unwrap_or_else(|| {
             tracing::warn!(pool, why, "cannot scale up a pool");
-            self.led()
+            self.policy_time()
         });
         self.refused
-            .insert(pool.to_owned(), Refused { first, last: Instant::now(), why, has_ended });
+            .insert(pool.to_owned(), CreateFailure { first, last: Instant::now(), why, has_ended });
     }
 
     async fn propose(&self, plan: &Plan) -> anyhow::Result<()> {
@@ -280,9 +283,10 @@ impl<'a> Keeper<'a> {
         for pod in &pods {
             // Back off, because the next pod would probably fail in the same way.
             if pod.phase == Phase::Ended && state.agent_by_name(&pod.name).is_none() {
-                let said = self.listing.details.get(&pod.name).map_or("", |it| it.said.as_str());
+                let said =
+                    self.listing.details.get(&pod.name).map_or("", |it| it.status_message.as_str());
                 let why = format!("pod `{}` exited before its agent registered: {said}", pod.name);
-                self.rest(&pod.pool, why, true);
+                self.back_off(&pod.pool, why, true);
             }
         }
         for some in pods.chunks(CALLS_MAX) {
@@ -306,21 +310,21 @@ impl<'a> Keeper<'a> {
             tracing::info!(pod = pod.name, "pod deleted");
             return Ok(());
         };
-        match error.downcast_ref::<Refusal>().map(|refusal| refusal.code) {
+        match error.downcast_ref::<ApiError>().map(|refusal| refusal.code) {
             Some(StatusCode::NOT_FOUND | StatusCode::CONFLICT) => Ok(()),
             Some(_) | None => Err(error.context(format!("cannot delete pod `{}`", pod.name))),
         }
     }
 
-    fn tell(&self, plan: &Plan) {
+    fn publish_status(&self, plan: &Plan) {
         let names: BTreeSet<&String> =
             plan.tallies.keys().chain(self.listing.templates.keys()).collect();
         let pools = names.into_iter().map(|name| {
             let tally = plan.tallies.get(name).cloned().unwrap_or_default();
             let refusal = self.refused.get(name).map(|refused| refused.why.as_str());
-            told::of_pool(name, &tally, &self.listing, refusal)
+            told::pool_info(name, &tally, &self.listing, refusal)
         });
         let pools = v1::Pools { pools: pools.collect(), problem: self.problem.clone() };
-        self.pools.told.set(pools, self.listing.pools());
+        self.pools.status.set(pools, self.listing.pools());
     }
 }

@@ -8,8 +8,8 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 use steading_core::pools::{Pool, SUFFIX_DIGITS};
 use steading_model::limits::{AGENTS_MAX, LABELS_MAX};
-use steading_model::{Resources, Takes};
-use steading_pipeline::job::{ACTIONS_LABEL, CONTAINERS_LABEL, OWN_LABELS, host_labels};
+use steading_model::{AcceptedJobs, Resources};
+use steading_pipeline::job::{ACTIONS_LABEL, CAPABILITY_LABELS, CONTAINERS_LABEL, host_labels};
 
 use crate::config::is_label;
 
@@ -45,7 +45,7 @@ const SIGNAL_MS: u64 = 1_000;
 /// The name of the container that runs the agent.
 const CONTAINER: &str = "agent";
 /// Agent flags that the coordinator controls. A template must not set them.
-const TOLD: [&str; 9] = [
+const MANAGED_FLAGS: [&str; 9] = [
     "--name",
     "--pool",
     "--spot",
@@ -89,7 +89,7 @@ impl Template {
             .with_context(|| format!("no container is named `{CONTAINER}`"))?;
         let mut args: Vec<String> =
             serde_json::from_value(agent["args"].clone()).unwrap_or_default();
-        if let Some(flag) = TOLD.iter().find(|flag| argument(&args, flag).is_some()) {
+        if let Some(flag) = MANAGED_FLAGS.iter().find(|flag| argument(&args, flag).is_some()) {
             bail!(
                 "the agent container has the argument {flag}, which the coordinator sets \
                  itself: remove it"
@@ -97,7 +97,7 @@ impl Template {
         }
         let mut pool = pool(object, resources(agent)?)?;
         let labels = setting(object, "labels").unwrap_or_default();
-        pool.labels = announced(labels, &args, &pod["spec"])?;
+        pool.labels = agent_labels(labels, &args, &pod["spec"])?;
 
         let grace_s = pod["spec"]["terminationGracePeriodSeconds"].as_u64().unwrap_or_default();
         let window_ms = grace_s.saturating_mul(1_000).saturating_sub(SIGNAL_MS);
@@ -204,7 +204,7 @@ fn argument<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
 
 /// Returns the labels that the pod's agent will register with. Fails if the template's settings
 /// would prevent the agent from running jobs.
-fn announced(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<String>> {
+fn agent_labels(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<String>> {
     let containers = argument(args, "--containers").unwrap_or("off");
     ensure!(
         containers != "shared" || spec["hostUsers"] != false,
@@ -225,14 +225,14 @@ fn announced(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<Str
         CONTAINERS_LABEL => containers != "off",
         _ => true,
     };
-    let more = own.split(',').chain(OWN_LABELS.into_iter().filter(has));
+    let more = own.split(',').chain(CAPABILITY_LABELS.into_iter().filter(has));
     let labels = host_labels(if is_arm { "aarch64" } else { "x86_64" }, more);
     let surplus = labels.len().saturating_sub(LABELS_MAX);
     ensure!(surplus == 0, "`{PREFIX}labels` exceeds an agent's label limit by {surplus}");
     let takes = match argument(args, "--foreign") {
-        None => Takes::Ordinary,
-        Some("also") => Takes::Both,
-        Some(_) => Takes::Foreign,
+        None => AcceptedJobs::Ordinary,
+        Some("also") => AcceptedJobs::Both,
+        Some(_) => AcceptedJobs::Untrusted,
     };
     Ok(takes.labels(labels))
 }
@@ -275,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_is_told_what_its_pool_is_counted_on_for() {
+    fn agent_arguments_match_the_pool_settings() {
         let template = Template::read(&object(), "f").unwrap();
         let pod = template.pod("00000000aa");
         let args: Vec<String> =
@@ -289,15 +289,21 @@ mod tests {
         assert_eq!(pod["metadata"]["labels"], labels);
         let has = |label: &str| template.pool.labels.iter().any(|it| it == label);
         assert!(
-            ["ubuntu-latest", "gpu", "old", CONTAINERS_LABEL, steading_pipeline::job::HIRED_LABEL]
-                .into_iter()
-                .all(has)
+            [
+                "ubuntu-latest",
+                "gpu",
+                "old",
+                CONTAINERS_LABEL,
+                steading_pipeline::job::EPHEMERAL_RUNNER_LABEL
+            ]
+            .into_iter()
+            .all(has)
         );
         assert!(!has(ACTIONS_LABEL));
     }
 
     #[test]
-    fn pods_are_replaced_for_what_they_are_and_not_for_how_many() {
+    fn revision_depends_on_pod_spec_but_not_on_pool_size() {
         let revision = |object: &Value| Template::read(object, "f").unwrap().pool.revision;
         for (pointer, value, is_same) in [
             ("/metadata/annotations/steading.dev~1max", "7", true),
@@ -313,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_says_what_is_wrong_with_it() {
+    fn invalid_template_reports_the_problem() {
         let (notes, agent) = ("/metadata/annotations", "/template/spec/containers/1");
         let many: Vec<String> = (0..17).map(|number| number.to_string()).collect();
         for (at, key, value, want) in [
@@ -351,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn amounts_follow_a_table() {
+    fn parses_kubernetes_quantities() {
         for (text, want) in [
             ("2", Some(2.0)),
             ("500m", Some(0.5)),

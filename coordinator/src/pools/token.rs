@@ -14,7 +14,7 @@ use steading_model::{Role, Timestamp};
 use steading_proto::tls::JoinToken;
 
 use super::kubernetes::Kubernetes;
-use crate::identity::{Credentials, Wanted, token_time};
+use crate::identity::{Credentials, TokenRequest, token_time};
 use crate::replica::Replica;
 
 const SECRET: &str = "agent-token";
@@ -24,14 +24,14 @@ const TOKEN_MS: u64 = 7 * RENEWED_MS;
 const RENEWED_MS: u64 = 24 * 3_600_000;
 
 #[derive(Default)]
-pub(super) struct Kept {
+pub(super) struct TokenSecret {
     /// The token that the Secret held at the last check.
     written: Option<String>,
     /// The last token that this leader created. It is reused if writing the Secret fails.
     made: Option<String>,
 }
 
-impl Kept {
+impl TokenSecret {
     /// Whether the token last seen in the Secret needs replacing.
     pub(super) fn is_due(&self, state: &State) -> bool {
         self.written.as_ref().is_some_and(|token| !is_fresh(state, token))
@@ -42,7 +42,7 @@ impl Kept {
     /// # Errors
     ///
     /// The Secret cannot be read or written, or this replica is not the leader.
-    pub(super) async fn keep(
+    pub(super) async fn refresh(
         &mut self,
         (kubernetes, namespace): (&Kubernetes, &str),
         (credentials, replica): (&Credentials, &Replica),
@@ -61,7 +61,7 @@ impl Kept {
             return Ok(());
         }
         if !self.made.as_ref().is_some_and(is_fresh) {
-            let wanted = Wanted {
+            let wanted = TokenRequest {
                 role: Role::Agent,
                 pool: String::new(),
                 name: String::new(),

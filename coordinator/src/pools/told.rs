@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use metrics::gauge;
 use parking_lot::Mutex;
-use steading_core::pools::{AWAY_MS, Pool, Tally};
+use steading_core::pools::{AWAY_MS, Pool, PoolCounts};
 use steading_proto::v1;
 
 use super::listing::{Listing, POOLS_MAX};
@@ -13,7 +13,7 @@ use super::listing::{Listing, POOLS_MAX};
 /// The pools' status at the leader's last reconciliation. It is empty on followers. Clones share
 /// the value.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Told(Arc<Mutex<Inner>>);
+pub(crate) struct PoolsStatus(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
 struct Inner {
@@ -24,7 +24,7 @@ struct Inner {
     observed: BTreeSet<String>,
 }
 
-impl Told {
+impl PoolsStatus {
     /// Returns the status, or `None` if this coordinator is not configured to manage pools.
     pub(crate) fn get(&self) -> Option<v1::Pools> {
         self.0.lock().pools.clone()
@@ -37,17 +37,17 @@ impl Told {
 
     /// Returns the number of slots that the pools matching `is_suitable` can still add before
     /// reaching their maximum size.
-    pub(crate) fn growth(&self, would_do: impl Fn(&Pool) -> bool) -> u32 {
+    pub(crate) fn slots_to_grow(&self, is_suitable: impl Fn(&Pool) -> bool) -> u32 {
         let Inner { pools, usable, .. } = &*self.0.lock();
         let more = |it: &v1::PoolInfo| {
-            let pool = usable.iter().find(|pool| pool.name == it.name && would_do(pool))?;
+            let pool = usable.iter().find(|pool| pool.name == it.name && is_suitable(pool))?;
             Some(it.max.saturating_sub(it.ready + it.draining).saturating_mul(pool.slots))
         };
         pools.iter().flat_map(|it| &it.pools).filter_map(more).fold(0, u32::saturating_add)
     }
 
     /// Whether a pool that has queued jobs could also run `job`.
-    pub(crate) fn grow_for(&self, job: &steading_core::Job) -> bool {
+    pub(crate) fn is_scaling_up_for(&self, job: &steading_core::Job) -> bool {
         let Inner { pools, usable, .. } = &*self.0.lock();
         let mut awaited = pools.iter().flat_map(|it| &it.pools).filter(|it| it.queued > 0);
         awaited.any(|it| usable.iter().any(|pool| pool.name == it.name && pool.would_hold(job)))
@@ -78,9 +78,9 @@ impl Told {
 }
 
 /// Builds the status of one pool. `refusal` is the reason why the last pod could not be created.
-pub(super) fn of_pool(
+pub(super) fn pool_info(
     name: &str,
-    tally: &Tally,
+    tally: &PoolCounts,
     listing: &Listing,
     refusal: Option<&str>,
 ) -> v1::PoolInfo {
@@ -89,7 +89,7 @@ pub(super) fn of_pool(
     let refusal = match (listing.templates.get(name), refusal, fallback) {
         (Some(Err(wrong)), ..) => format!("invalid PodTemplate: {wrong}"),
         (_, Some(refusal), _) => refusal.to_owned(),
-        _ if tally.is_unwell => {
+        _ if tally.is_unhealthy => {
             "the pool's agents keep disconnecting, exiting or declining jobs".to_owned()
         }
         (_, _, Some(other)) if !listing.templates.contains_key(other) => {
@@ -98,7 +98,7 @@ pub(super) fn of_pool(
         _ => String::new(),
     };
     let (pod, pending_ms) = tally.pending.clone().unwrap_or_default();
-    let said = listing.details.get(&pod).map_or("", |details| details.said.as_str());
+    let said = listing.details.get(&pod).map_or("", |details| details.status_message.as_str());
     v1::PoolInfo {
         name: name.to_owned(),
         spot: pool.is_some_and(|pool| pool.spot),

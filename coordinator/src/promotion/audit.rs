@@ -13,7 +13,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
-use steading_core::{Promotion, Record, Rejection, State};
+use steading_core::{AuditRecord, Promotion, Rejection, State};
 use steading_model::{ProjectId, Timestamp};
 use steading_proto::v1;
 use tonic::Status;
@@ -22,12 +22,12 @@ use super::signing::sha256;
 use super::{Promoter, now};
 use crate::replica::ProposeError;
 
-const FOLDER: &str = "audit";
+const AUDIT_DIR: &str = "audit";
 const KIND: &str = "application/vnd.steading.audit+json";
 
 /// How often to check for a due segment. A segment is due when more than `DUE_RECORDS` records are
 /// pending or the oldest is `DUE_MS` old.
-const LOOK: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const DUE_RECORDS: usize = 500;
 const DUE_MS: u64 = 600_000;
 
@@ -41,8 +41,8 @@ const READ_MAX: usize = 64;
 const BELOW: &str = "below-";
 
 /// Formats a record as `stead audit` prints it.
-pub(crate) fn record_json(number: u64, record: &Record) -> Value {
-    let mut it = json!({"number": number, "at": rfc_3339(record.at), "at_ms": record.at.as_ms(), "what": record.what, "by": record.by});
+pub(crate) fn record_json(number: u64, record: &AuditRecord) -> Value {
+    let mut it = json!({"number": number, "at": rfc_3339(record.at), "at_ms": record.at.as_ms(), "what": record.action, "by": record.by});
     if let Some((name, id)) = &record.project {
         (it["project"], it["project_number"]) = (name.as_str().into(), id.counter().into());
     }
@@ -55,17 +55,17 @@ pub(crate) fn rfc_3339(at: Timestamp) -> String {
 }
 
 impl Promoter {
-    pub(super) async fn keep_sealing(&self) {
+    pub(super) async fn archive_loop(&self) {
         loop {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(CHECK_INTERVAL).await;
             let is_due = |state: &State| {
-                state.records().nth(DUE_RECORDS).is_some()
+                state.audit_records().nth(DUE_RECORDS).is_some()
                     || state
-                        .records()
+                        .audit_records()
                         .next()
                         .is_some_and(|it| now(state).since_ms(it.1.at) >= DUE_MS)
             };
-            while self.led().is_some_and(|it| is_due(&it)) {
+            while self.state_if_leading().is_some_and(|it| is_due(&it)) {
                 if let Err(status) = self.seal().await {
                     tracing::warn!(
                         why = status.message(),
@@ -81,14 +81,15 @@ impl Promoter {
     pub(crate) async fn seal(&self) -> Result<(), Status> {
         let signer = self.signer().await?;
         let state = self.replica.view();
-        let (before, (records, last)) = (state.ledger().segment, within_bound(state.records()));
+        let (before, (records, last)) =
+            (state.deploy_counters().segment, take_up_to_limit(state.audit_records()));
         let Some(last) = last else { return Ok(()) };
         let envelope = signer
             .sign(KIND, json!({"before": before, "records": records}).to_string().as_bytes())?;
         let segment = format!("{last:012}-{}", sha256(envelope.as_bytes()));
-        self.objects.put_object(&[FOLDER, &segment], envelope.into()).await?;
+        self.objects.put_object(&[AUDIT_DIR, &segment], envelope.into()).await?;
         match self.replica.propose(Promotion::SealAudit { before, last, segment }.into()).await {
-            Ok(_) | Err(ProposeError::Rejected(Rejection::NoNews)) => Ok(()),
+            Ok(_) | Err(ProposeError::Rejected(Rejection::AlreadyRecorded)) => Ok(()),
             Err(error) => Err(error.into()),
         }
     }
@@ -108,14 +109,15 @@ impl Promoter {
         if next.is_empty() || next.starts_with(BELOW) {
             // Records archived since the previous page are found in the segments below.
             below = next.trim_start_matches(BELOW).parse().unwrap_or(u64::MAX);
-            let (mut own, first) = within_bound(state.records().rev().filter(|it| it.0 < below));
+            let (mut own, first) =
+                take_up_to_limit(state.audit_records().rev().filter(|it| it.0 < below));
             own.reverse();
             if next.is_empty() {
                 own.extend(state.refusals().map(|(hour, who, it)| json!({"at": rfc_3339(hour), "at_ms": now(state).as_ms(), "what": "refused", "by": who, "hour": hour.date(), "count": it.count.to_string(), "last": it.why})));
             }
             records.extend(own.iter().filter(is_wanted).map(Value::to_string));
             next = match first
-                .filter(|first| state.records().next().is_some_and(|it| it.0 < *first))
+                .filter(|first| state.audit_records().next().is_some_and(|it| it.0 < *first))
             {
                 Some(first) => {
                     return Ok(v1::AuditPage {
@@ -123,7 +125,7 @@ impl Promoter {
                         next_page_token: format!("{BELOW}{first}"),
                     });
                 }
-                None => state.ledger().segment,
+                None => state.deploy_counters().segment,
             };
         }
         let mut read = 0;
@@ -149,11 +151,14 @@ impl Promoter {
     async fn segment(&self, name: &str) -> Result<Value, Status> {
         let lost = |what: &str| {
             Status::data_loss(format!(
-                "the audit trail is incomplete: `{FOLDER}/{name}` {what} the object store"
+                "the audit trail is incomplete: `{AUDIT_DIR}/{name}` {what} the object store"
             ))
         };
-        let bytes =
-            self.objects.object(&[FOLDER, name]).await?.ok_or_else(|| lost("is missing from"))?;
+        let bytes = self
+            .objects
+            .get_object(&[AUDIT_DIR, name])
+            .await?
+            .ok_or_else(|| lost("is missing from"))?;
         let read = || {
             let envelope: Value =
                 serde_json::from_slice(&bytes).ok().filter(|_| name.ends_with(&sha256(&bytes)))?;
@@ -166,7 +171,9 @@ impl Promoter {
 
 /// Takes records until they exceed `BYTES_MAX`. Returns them as JSON, with the number of the last
 /// record taken.
-fn within_bound<'a>(records: impl Iterator<Item = (u64, &'a Record)>) -> (Vec<Value>, Option<u64>) {
+fn take_up_to_limit<'a>(
+    records: impl Iterator<Item = (u64, &'a AuditRecord)>,
+) -> (Vec<Value>, Option<u64>) {
     let (mut taken, mut last, mut bytes) = (Vec::new(), None, 0);
     for (number, record) in records {
         let it = record_json(number, record);

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use steading_base::now_ms;
-use steading_cas::Origin;
+use steading_cas::DurableStore;
 use steading_core::{Environment, LEVEL_THIRTEENTH, Promotion, State};
 use steading_model::Timestamp;
 use tokio::sync::Semaphore;
@@ -33,7 +33,7 @@ use crate::prices::Prices;
 use crate::replica::Replica;
 
 /// How often to check whether the passage of time has affected a deployment request.
-const LOOK: Duration = Duration::from_millis(500);
+const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Maximum number of releases whose files are hashed concurrently.
 const HASHED_AT_ONCE: usize = 4;
@@ -45,7 +45,7 @@ pub(crate) struct Promoter {
     pub(crate) documents: Arc<Documents>,
     prices: Arc<Prices>,
     /// The store for the cluster's named objects, such as audit segments.
-    objects: Origin,
+    objects: DurableStore,
     hashing: Arc<Semaphore>,
 }
 
@@ -54,7 +54,7 @@ impl Promoter {
         replica: Replica,
         documents: Arc<Documents>,
         prices: Arc<Prices>,
-        objects: Origin,
+        objects: DurableStore,
     ) -> Self {
         Self {
             replica,
@@ -68,17 +68,18 @@ impl Promoter {
     /// Reviews deployment requests and archives audit records, forever. The two loops are separate,
     /// so that a hung object store cannot delay a deployment request.
     pub(crate) async fn run(self) -> anyhow::Result<()> {
-        tokio::join!(self.keep_reviewing(), self.keep_sealing());
+        tokio::join!(self.review_loop(), self.archive_loop());
         Ok(())
     }
 
-    async fn keep_reviewing(&self) {
-        let mut ticks = tokio::time::interval(LOOK);
+    async fn review_loop(&self) {
+        let mut ticks = tokio::time::interval(REVIEW_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let Some(review) =
-                self.led().and_then(|state| review(&state, Timestamp::from_ms(now_ms())))
+            let Some(review) = self
+                .state_if_leading()
+                .and_then(|state| review(&state, Timestamp::from_ms(now_ms())))
             else {
                 continue;
             };
@@ -90,9 +91,9 @@ impl Promoter {
     }
 
     /// Returns the state if this replica is the leader and the farm is not paused after a restore.
-    fn led(&self) -> Option<Arc<State>> {
+    fn state_if_leading(&self) -> Option<Arc<State>> {
         Some(self.replica.view())
-            .filter(|it| self.replica.standing().borrow().leads && !it.is_held())
+            .filter(|it| self.replica.raft_status().borrow().leads && !it.is_paused())
     }
 }
 
@@ -109,14 +110,15 @@ pub(crate) fn now(state: &State) -> Timestamp {
 /// times.
 fn review(state: &State, clock: Timestamp) -> Option<Promotion> {
     let now = clock.max(state.now());
-    let is_closed =
-        |row: &Environment| clock < now && windows::open_until(&row.policy.closed, clock).is_none();
+    let is_closed = |row: &Environment| {
+        clock < now && windows::open_until(&row.policy.freezes, clock).is_none()
+    };
     let soon = state
         .windows_wanted()
         .filter(|it| it.1.open_until.since_ms(now) < windows::AHEAD_MS / 2 && !is_closed(it.1));
     let mut open = Vec::from_iter(soon.filter_map(|(key, row)| {
         let until =
-            windows::open_until(&row.policy.closed, now).filter(|it| *it > row.open_until)?;
+            windows::open_until(&row.policy.freezes, now).filter(|it| *it > row.open_until)?;
         Some(((key, row.revision), until))
     }));
     if clock < now && state.feature_level() >= LEVEL_THIRTEENTH {
@@ -133,9 +135,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_the_logs_time_stands_still_the_leaders_clock_closes_windows_too() {
+    fn leader_clock_applies_freezes_while_log_time_is_ahead() {
         let mut stage = Stage::default();
-        stage.tell(
+        stage.execute(
             "12h project p
              12h grant ci * run vouch
              12h agent A1
@@ -149,7 +151,7 @@ mod tests {
             }
             assert_eq!(review(&stage.state, clock), None, "nothing is proposed twice");
             let queue = if is_open { "job-1" } else { "" };
-            stage.tell(&format!("12h show queue -> {queue}"));
+            stage.execute(&format!("12h show queue -> {queue}"));
         }
     }
 }

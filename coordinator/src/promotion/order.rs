@@ -9,34 +9,34 @@ use std::collections::BTreeMap;
 
 use serde_json::json;
 use steading_cas::tree::{self, Entry};
-use steading_core::{Order, Project, Release, RequestStage, State};
+use steading_core::{DeployOrder, Project, Release, RequestStage, State};
 use steading_model::limits::PIPELINE_BYTES_MAX;
 use steading_model::{DigestFunction, Principal, RunId, Trust};
 use steading_pipeline::import::OVERLAY_FILE;
-use steading_pipeline::{gather, parse_with};
+use steading_pipeline::{gather_called_workflows, parse_with};
 use steading_proto::v1;
 use tonic::Status;
 
 use super::{Promoter, now};
 use crate::answer::{invalid, refused};
 use crate::blocking::blocking;
-use crate::intake::admission::{Sources, admit, answered, check_source};
+use crate::intake::admission::{Sources, admit, check_source, existing_run};
 use crate::intake::documents::ProjectDocuments;
-use crate::intake::submission::{Ordered, Received, Submission};
+use crate::intake::submission::{Ordered, Submission, ValidatedRequest};
 use crate::intake::trust;
 
 const EVENT: &str = "workflow_dispatch";
 
 impl Promoter {
     /// Starts the run for a promotion or rollback. Returns the run and the release number.
-    pub(crate) async fn order(
+    pub(crate) async fn promote(
         &self,
         state: &State,
         project: &Project,
         by: Principal,
         wanted: v1::PromoteRequest,
     ) -> Result<(RunId, u64), Status> {
-        if matches!(self.documents.site(), steading_pipeline::Site::Alone(_)) {
+        if matches!(self.documents.site(), steading_pipeline::ExecutionSite::LocalMachine(_)) {
             return Err(refused(
                 "this command requires a farm; to deploy locally, run `stead run FILE \
                  --environment NAME --input environment=NAME --input release=DIGEST`",
@@ -55,11 +55,13 @@ impl Promoter {
                  definition and apply it"
             )));
         }
-        let (number, release) = meant(state, project, (&name, &wanted)).map_err(refused)?;
+        let (number, release) =
+            resolve_release(state, project, (&name, &wanted)).map_err(refused)?;
         if wanted.rollback {
-            let order = Order { by: by.clone(), is_return: true, supersede: wanted.supersede };
+            let order =
+                DeployOrder { by: by.clone(), is_rollback: true, supersede: wanted.supersede };
             state
-                .check_return(
+                .check_rollback(
                     now(state),
                     (project.name.as_str(), project.id, &name),
                     &order,
@@ -80,7 +82,7 @@ impl Promoter {
             (self.documents.of(project.id.into()), release.clone(), row.policy.workflow.clone());
         let submission = blocking(move || submission(&documents, &own, file, order)).await??;
         if let Some(why) =
-            trust::withdrawn(state, project, &submission).filter(|_| !wanted.rollback)
+            trust::revocation_reason(state, project, &submission).filter(|_| !wanted.rollback)
         {
             return Err(refused(why));
         }
@@ -94,7 +96,7 @@ impl Promoter {
         ]);
         let body =
             steading_cas::hash::digest_of(DigestFunction::Blake3, said.to_string().as_bytes());
-        let received = Received {
+        let received = ValidatedRequest {
             project: project.name.clone(),
             request_id: format!("promote-{:.32}", body.hash_hex()).parse().map_err(invalid)?,
             source: submission.source.parse().map_err(invalid)?,
@@ -107,7 +109,7 @@ impl Promoter {
         // A rollback skips this check, so that a cost limit cannot block it.
         if !wanted.rollback
             && let Some(run) =
-                answered(&self.replica, &self.prices, &received, &Principal::event(), &body)?
+                existing_run(&self.replica, &self.prices, &received, &Principal::event(), &body)?
         {
             return Ok((run, number));
         }
@@ -119,7 +121,7 @@ impl Promoter {
     }
 }
 
-fn meant<'a>(
+fn resolve_release<'a>(
     state: &'a State,
     project: &Project,
     (name, wanted): (&'a str, &v1::PromoteRequest),
@@ -136,12 +138,12 @@ fn meant<'a>(
         Vec::from_iter(state.targets(project.id, name).filter(|it| of.is_empty() || it.0 == of));
     // Use the release that was actually deployed, not a later release with the same digest.
     let stays = Vec::from_iter(targets.iter().filter_map(|(_, it)| match digest {
-        "" => it.way_back(),
-        _ => it.history.iter().rfind(|it| it.digest.starts_with(digest) && !it.returned),
+        "" => it.rollback_target(),
+        _ => it.history.iter().rfind(|it| it.digest.starts_with(digest) && !it.rolled_back),
     }));
     let mut rollouts = targets.iter().filter_map(|it| it.1.rollout.as_ref());
     if let Some(job) = rollouts
-        .find(|it| digest.is_empty() && !it.standing.phase.is_over())
+        .find(|it| digest.is_empty() && !it.status.phase.is_over())
         .and_then(|it| state.job(it.job))
     {
         return Err(format!(
@@ -155,10 +157,10 @@ fn meant<'a>(
         let release = state.release(project.id, it.release).map(|it| &it.definition);
         let target = targets.iter().find(|(of, _)| release.is_some_and(|it| it.name == *of));
         let live = target.and_then(|it| it.1.history.last());
-        (it.stage, &*it.environment, digest) == (RequestStage::Begun, name, "")
+        (it.stage, &*it.environment, digest) == (RequestStage::Started, name, "")
             && live.is_some_and(|live| live.digest != state.subject_of(project.id, it))
             && state.rollout_of(it.job).is_none()
-            && state.deploy(it.job).is_some_and(|it| !it.definition.is_beside)
+            && state.deploy(it.job).is_some_and(|it| !it.definition.is_auxiliary)
     });
     if let Some(job) = deploys.and_then(|it| state.job(it.job)) {
         return Err(format!(
@@ -211,8 +213,10 @@ fn submission(
     };
     let pipeline = text_of(&file)?
         .ok_or_else(|| refused(format!("the release's commit has no workflow `{file}`")))?;
-    let (overlay, called) =
-        (text_of(OVERLAY_FILE)?, gather(&file, pipeline.as_bytes(), &mut text_of)?);
+    let (overlay, called) = (
+        text_of(OVERLAY_FILE)?,
+        gather_called_workflows(&file, pipeline.as_bytes(), &mut text_of)?,
+    );
     let parsed =
         parse_with(&file, pipeline.as_bytes(), overlay.as_ref().map(String::as_bytes), &called);
     let parsed = parsed

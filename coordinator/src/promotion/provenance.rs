@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use serde_json::{Value, json};
-use steading_cas::Front;
+use steading_cas::TieredStore;
 use steading_cas::tree::{self, Entry};
 use steading_core::{Job, Lease, NewRelease, Promotion, Rejection, Release, Run, State};
 use steading_model::{Digest, DigestFunction, ProjectId, Role, Trust};
-use steading_pipeline::Site;
+use steading_pipeline::ExecutionSite;
 use steading_proto::v1;
 use tonic::Status;
 
@@ -24,7 +24,7 @@ use super::signing::{IN_TOTO, PROVENANCE, STATEMENT, sha256};
 use crate::answer::{invalid, refused};
 use crate::blocking::blocking;
 use crate::intake::admission::check_source;
-use crate::intake::documents::{DocumentError, Parsed};
+use crate::intake::documents::{DocumentError, ParsedSubmission};
 use crate::pins;
 use crate::replica::ProposeError;
 
@@ -43,7 +43,7 @@ const SBOMS_MAX: usize = 16;
 const STATEMENT_BYTES_MAX: usize = 2 << 20;
 
 /// File paths with their SHA-256 hashes, sorted bytewise by path.
-type Sums = Vec<(String, String)>;
+type Checksums = Vec<(String, String)>;
 
 impl Promoter {
     /// Creates a release for the job that holds `lease`. Returns the project and the release
@@ -69,7 +69,7 @@ impl Promoter {
         let parsed = blocking(move || own.submission(&submission)).await??;
         // A local run signs with the user's own key, which implies no further guarantees, so these
         // checks apply only on a farm.
-        let is_farm = !matches!(self.documents.site(), Site::Alone(_));
+        let is_farm = !matches!(self.documents.site(), ExecutionSite::LocalMachine(_));
         if is_farm && parsed.submission.dirty {
             return Err(refused(
                 "cannot create a release from a source with uncommitted changes: commit them first",
@@ -105,7 +105,7 @@ impl Promoter {
         let definition = &mut statement["predicate"]["buildDefinition"];
         definition["externalParameters"]["release"] =
             json!({"name": wanted.name, "digest": digest});
-        let mut used = self.used_by(run, &parsed).await?;
+        let mut used = self.resolved_dependencies(run, &parsed).await?;
         if !wanted.from.is_empty() {
             let it = &state
                 .find_release(project, Some(run.id), &wanted.from)
@@ -164,7 +164,11 @@ impl Promoter {
 
     /// Lists the resolved dependencies: the source, and the actions and images that the run has
     /// pinned so far.
-    async fn used_by(&self, run: &Run, parsed: &Parsed) -> Result<Vec<Value>, Status> {
+    async fn resolved_dependencies(
+        &self,
+        run: &Run,
+        parsed: &ParsedSubmission,
+    ) -> Result<Vec<Value>, Status> {
         let it = &parsed.submission;
         let mut source =
             json!({"name": "source", "digest": {"steadingTree": it.source.split('/').next()}});
@@ -203,7 +207,12 @@ fn is_listed(state: &State, run: &Run, repository: &str) -> bool {
 }
 
 /// Builds the parts of the provenance statement that do not depend on the released files.
-fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: &str) -> Value {
+fn statement(
+    state: &State,
+    (run, job): (&Run, &Job),
+    parsed: &ParsedSubmission,
+    cluster: &str,
+) -> Value {
     let (it, definition) = (&parsed.submission, &run.definition);
     let mut workflow = json!({"path": it.file, "sha256": sha256(it.pipeline.as_bytes()), "job": job.definition.key});
     let vouched = definition.tenancy.as_ref().is_some_and(|it| it.vouched);
@@ -245,7 +254,7 @@ fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: 
 /// subjects.
 fn subjects(
     wanted: &v1::MakeReleaseRequest,
-    sums: &Sums,
+    sums: &Checksums,
 ) -> Result<(String, String, Vec<Value>), Status> {
     let is_hash =
         |it: &str| it.len() == 64 && it.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
@@ -279,19 +288,19 @@ fn subjects(
     Ok((image.to_owned(), format!("sha256:{}", named[0].1), descriptors(&named)))
 }
 
-fn descriptors(sums: &Sums) -> Vec<Value> {
+fn descriptors(sums: &Checksums) -> Vec<Value> {
     sums.iter().map(|(name, sum)| json!({"name": name, "digest": {"sha256": sum}})).collect()
 }
 
 /// Computes the SHA-256 of every file in the tree. Each file is also verified against its CAS
 /// digest, so disk corruption cannot enter the provenance. Blocks.
-fn sums(front: &Front, root: Option<Digest>) -> Result<Sums, Status> {
+fn sums(front: &TieredStore, root: Option<Digest>) -> Result<Checksums, Status> {
     let Some(root) = root else { return Ok(Vec::new()) };
     let (_held, mut entries) = (check_source(front, &root)?, Vec::new());
     let walked = tree::walk(front.store(), &root, &mut |path, entry| match entry {
         Entry::File(file) => entries.push((path.to_owned(), Some(file.digest))),
         Entry::Symlink { .. } => entries.push((path.to_owned(), None)),
-        Entry::Folder(_) => (),
+        Entry::Directory(_) => (),
     });
     walked.map_err(invalid)?;
     entries.sort();

@@ -200,7 +200,7 @@ impl Promoter {
 
     async fn propose_key(&self, key: Promotion) -> Result<(), Status> {
         match self.replica.propose(key.into()).await {
-            Err(ProposeError::Rejected(Rejection::NoNews)) => {
+            Err(ProposeError::Rejected(Rejection::AlreadyRecorded)) => {
                 Err(Status::aborted("another key was created at the same time; try again"))
             }
             other => other.map(drop).map_err(Status::from),
@@ -244,7 +244,7 @@ fn internal(error: impl std::fmt::Display) -> Status {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn what_is_signed_is_as_in_the_specification() {
+    fn pae_matches_the_dsse_test_vector() {
         assert_eq!(
             super::pae("http://example.com/HelloWorld", b"hello world"),
             b"DSSEv1 29 http://example.com/HelloWorld 11 hello world"

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use steading_core::{
-    Ballot, DeployRequest, Environment, Phase, Policy, Project, Release, RequestStage, Rollout,
-    Standing, State, Stay, Target, Unmet,
+    Ballot, DeployRequest, DeployTarget, Environment, HistoryEntry, Phase, Policy, Project,
+    Release, RequestStage, Rollout, RolloutStatus, State, Unmet,
 };
 use steading_model::{Conclusion, Principal, ProjectId, Timestamp, Trust};
 use steading_proto::v1;
@@ -29,7 +29,7 @@ const PHASES: [(Phase, Wire); 9] = [
 ];
 
 /// One environment as seen by one caller.
-struct View<'a> {
+struct EnvironmentView<'a> {
     state: &'a State,
     now: Timestamp,
     project: &'a Project,
@@ -43,8 +43,9 @@ pub(crate) fn environments(
     project: &Project,
     caller: &Principal,
 ) -> v1::Environments {
-    let view =
-        |(name, row)| View { state, now: now(state), project, name, row, caller }.environment();
+    let view = |(name, row)| {
+        EnvironmentView { state, now: now(state), project, name, row, caller }.environment()
+    };
     v1::Environments { environments: state.environments(project.id).map(view).collect() }
 }
 
@@ -57,20 +58,28 @@ pub(crate) fn policy_of(it: v1::Policy) -> Policy {
         approvals: it.approvals,
         approvers: it.approvers.into_iter().collect(),
         wait_ms: it.wait_ms,
-        closed: it.closed,
+        freezes: it.closed,
         workflow: it.workflow,
     }
 }
 
-pub(crate) fn standing_of(it: v1::Rollout) -> Standing {
+pub(crate) fn standing_of(it: v1::Rollout) -> RolloutStatus {
     let phase = PHASES.iter().find(|one| one.1 == it.phase()).map_or(Phase::Stuck, |it| it.0);
     let v1::Rollout { step, weight, old, old_handle, new_handle, why, by_hand, .. } = it;
-    Standing { phase, step, weight, old, old_handle, new_handle, why, by_hand }
+    RolloutStatus { phase, step, weight, old, old_handle, new_handle, why, manual_command: by_hand }
 }
 
 pub(crate) fn rollout(state: &State, it: &Rollout) -> v1::Rollout {
-    let Standing { phase, step, weight, old, old_handle, new_handle, why, by_hand } =
-        it.standing.clone();
+    let RolloutStatus {
+        phase,
+        step,
+        weight,
+        old,
+        old_handle,
+        new_handle,
+        why,
+        manual_command: by_hand,
+    } = it.status.clone();
     let phase = PHASES.iter().find(|one| one.0 == phase).map_or(Wire::Stuck, |it| it.1).into();
     let (new, request, run_id) =
         (it.new.digest.clone(), it.new.request, state.job(it.job).map_or(0, |it| it.run.counter()));
@@ -145,7 +154,7 @@ pub(crate) fn release(
     }
 }
 
-impl View<'_> {
+impl EnvironmentView<'_> {
     fn environment(&self) -> v1::Environment {
         let Self { state, now, project, name, row, .. } = *self;
         let own = state.deploy_requests(project.id).filter(|it| it.1.environment == name);
@@ -177,12 +186,12 @@ impl View<'_> {
                 .map(move |(alias, from)| (format!("alias `{alias}` of {person}"), from))
         });
         let new = row
-            .counts_from
+            .approver_active_from
             .iter()
             .map(|(person, from)| (format!("approver {person}"), from))
             .chain(aliases)
             .filter(|it| *it.1 > now);
-        let Policy { refs, after, jobs, approvals, approvers, wait_ms, closed, workflow } =
+        let Policy { refs, after, jobs, approvals, approvers, wait_ms, freezes: closed, workflow } =
             row.policy.clone();
         let (after_ms, approvers) = (after.into_iter().collect(), approvers.into_iter().collect());
         v1::Environment {
@@ -212,7 +221,7 @@ impl View<'_> {
     fn ballot(&self, ballot: &Ballot) -> v1::DeployRequest {
         let place = (self.project.name.as_str(), self.row);
         let (approved_by, voter) = (
-            self.state.counted(self.now, place, ballot),
+            self.state.valid_votes(self.now, place, ballot),
             self.state.voter(self.now, place, ballot, self.caller),
         );
         v1::DeployRequest {
@@ -236,19 +245,19 @@ impl View<'_> {
             .map(|it| std::sync::Arc::clone(&it.definition))
             .unwrap_or_default();
         let own = state.release(project, it.release);
-        let lacks = match state.judge(self.now, project, it) {
-            Err(Unmet::NotYet(lacks)) if it.stage < RequestStage::Begun => lacks,
-            Err(Unmet::Never(why)) if it.stage < RequestStage::Begun => vec![why],
+        let lacks = match state.evaluate_rules(self.now, project, it) {
+            Err(Unmet::NotYet(lacks)) if it.stage < RequestStage::Started => lacks,
+            Err(Unmet::Never(why)) if it.stage < RequestStage::Started => vec![why],
             Ok(()) | Err(_) => Vec::new(),
         };
         let stage = match it.stage {
-            RequestStage::Asks => "asks",
-            RequestStage::Met => "waits",
+            RequestStage::AwaitingRules => "asks",
+            RequestStage::RulesMet => "waits",
             RequestStage::Cleared => "queued",
-            RequestStage::Begun => "deploys",
+            RequestStage::Started => "deploys",
         };
-        let told = v1::DeployRequest {
-            kind: if it.is_return() { "rollback" } else { "deploy" }.to_owned(),
+        let message = v1::DeployRequest {
+            kind: if it.is_rollback() { "rollback" } else { "deploy" }.to_owned(),
             stage: stage.to_owned(),
             subject: state.subject_of(project, it).to_owned(),
             run_id: state.job(it.job).map_or(0, |it| it.run.counter()),
@@ -257,10 +266,10 @@ impl View<'_> {
             commit: deploy.source.commit.clone(),
             title: deploy.source.title.clone(),
             release: own.map(|own| release(state, project, (it.release, own))),
-            one_way: deploy.one_way,
-            given: deploy.given.clone(),
+            one_way: deploy.irreversible,
+            given: deploy.description.clone(),
             lacks,
-            approvals_needed: if it.is_return() { 0 } else { state.votes_needed(project, it).0 },
+            approvals_needed: if it.is_rollback() { 0 } else { state.votes_needed(project, it).0 },
             emergency: it
                 .emergency
                 .as_ref()
@@ -268,22 +277,22 @@ impl View<'_> {
                 .unwrap_or_default(),
             ..self.ballot(&it.ballot)
         };
-        own.map_or(told.clone(), |own| self.since_live((it.release, own), told))
+        own.map_or(message.clone(), |own| self.with_commits_since_live((it.release, own), message))
     }
 
     /// Adds the commits between the live release and the requested release. The farm has no Git
     /// history, so the list contains only commits that were released.
-    fn since_live(
+    fn with_commits_since_live(
         &self,
         (number, own): (u64, &Release),
-        told: v1::DeployRequest,
+        message: v1::DeployRequest,
     ) -> v1::DeployRequest {
         let (state, project, new) = (self.state, self.project.id, &own.definition);
         let live = state.target(project, self.name, &new.name).and_then(|it| it.history.last());
         let Some((from, live)) =
             live.and_then(|it| Some((it.release, &state.release(project, it.release)?.definition)))
         else {
-            return told;
+            return message;
         };
         let between = state
             .releases(project)
@@ -313,17 +322,24 @@ impl View<'_> {
             .filter(|_| repositories.len() == 1)
             .and_then(compare)
             .unwrap_or_default();
-        v1::DeployRequest { live_commit: live.source.commit.clone(), commits, compare_url, ..told }
+        v1::DeployRequest {
+            live_commit: live.source.commit.clone(),
+            commits,
+            compare_url,
+            ..message
+        }
     }
 
-    fn target(&self, (name, it): (&str, &Target)) -> v1::Target {
-        let stay = |it: &Stay| {
+    fn target(&self, (name, it): (&str, &DeployTarget)) -> v1::Target {
+        let stay = |it: &HistoryEntry| {
             let source = self
                 .state
                 .release(self.project.id, it.release)
                 .map(|it| it.definition.source.clone())
                 .unwrap_or_default();
-            let Stay { release, request, returned, one_way, .. } = *it;
+            let HistoryEntry {
+                release, request, rolled_back: returned, irreversible: one_way, ..
+            } = *it;
             v1::Stay {
                 digest: it.digest.clone(),
                 commit: source.commit,

@@ -26,7 +26,7 @@ pub(super) const AHEAD_MS: u64 = 60 * MINUTE_MS;
 
 /// A freeze period, including `from` and excluding `until`. Both count minutes since midnight,
 /// since Monday or since 1970, depending on `kind`.
-pub(crate) struct Window {
+pub(crate) struct FreezeWindow {
     kind: Kind,
     from: i64,
     until: i64,
@@ -40,7 +40,7 @@ enum Kind {
     Once,
 }
 
-impl Window {
+impl FreezeWindow {
     pub(crate) fn read(text: &str) -> Result<Self, String> {
         let wrong = || {
             format!(
@@ -54,7 +54,7 @@ impl Window {
             Some((until, zone)) if !zone.contains(':') => (until, zone::named(zone)?),
             _ => (rest, TimeZone::UTC),
         };
-        match moment(from.trim()).zip(moment(until.trim())).ok_or_else(wrong)? {
+        match parse_time(from.trim()).zip(parse_time(until.trim())).ok_or_else(wrong)? {
             ((kind, from), (other, until))
                 if kind == other && (from < until || from > until && kind != Kind::Once) =>
             {
@@ -64,7 +64,7 @@ impl Window {
         }
     }
 
-    fn holds(&self, ms: u64) -> bool {
+    fn contains(&self, ms: u64) -> bool {
         let local = jiff::Timestamp::from_millisecond(ms as i64).ok().and_then(|now| {
             let ahead_s = i64::from(self.zone.to_offset(now).seconds());
             DateTime::from_timestamp_millis(ms as i64 + ahead_s * 1_000)
@@ -89,16 +89,16 @@ impl Window {
 /// Returns the start of the next freeze, looking at most `AHEAD_MS` ahead. Returns `None` if a
 /// freeze is in effect or cannot be parsed.
 pub(super) fn open_until(closed: &[String], now: Timestamp) -> Option<Timestamp> {
-    let windows: Vec<Window> =
-        closed.iter().map(|it| Window::read(it).ok()).collect::<Option<_>>()?;
+    let windows: Vec<FreezeWindow> =
+        closed.iter().map(|it| FreezeWindow::read(it).ok()).collect::<Option<_>>()?;
     let first = now.as_ms() / MINUTE_MS * MINUTE_MS;
     let mut minutes = (first..first + AHEAD_MS).step_by(MINUTE_MS as usize);
     let until =
-        minutes.find(|ms| windows.iter().any(|it| it.holds(*ms))).unwrap_or(first + AHEAD_MS);
+        minutes.find(|ms| windows.iter().any(|it| it.contains(*ms))).unwrap_or(first + AHEAD_MS);
     (until > first).then(|| Timestamp::from_ms(until))
 }
 
-fn moment(text: &str) -> Option<(Kind, i64)> {
+fn parse_time(text: &str) -> Option<(Kind, i64)> {
     if let Ok(once) = NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M") {
         return Some((Kind::Once, once.and_utc().timestamp() / 60));
     }
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_window_follows_the_wall_clock_of_its_zone() {
+    fn freeze_follows_local_time_in_its_zone() {
         let weekend = "Fri 16:00 - Mon 07:00 Europe/Paris";
         // (freeze, current time, expected start of the next freeze), with times in UTC
         for (closed, now, want) in [
@@ -139,7 +139,7 @@ mod tests {
             ("22:00 - 06:00 Etc/Unknown", "2026-01-01 12:00", None),
             ("22:00 - 06:00 Nowhere/Land", "2026-01-01 12:00", None),
         ] {
-            let now = Timestamp::from_ms(moment(now).unwrap().1 as u64 * MINUTE_MS + 5_000);
+            let now = Timestamp::from_ms(parse_time(now).unwrap().1 as u64 * MINUTE_MS + 5_000);
             let until = open_until(&[closed.to_owned()], now).map(|it| it.date()[..16].to_owned());
             assert_eq!(until.as_deref(), want, "{closed} at {}", now.date());
         }
@@ -149,7 +149,7 @@ mod tests {
             "10:00 - 10:00",
             "2027-01-04 08:00 - 2026-12-23 00:00",
         ] {
-            assert!(Window::read(wrong).is_err(), "{wrong}");
+            assert!(FreezeWindow::read(wrong).is_err(), "{wrong}");
         }
     }
 }

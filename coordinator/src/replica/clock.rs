@@ -13,7 +13,7 @@ const JUMP_MS: u64 = 1_000;
 
 /// How long a jump is ignored. This covers several rounds of clock comparison and a leadership
 /// transfer.
-const DOUBT_MS: u64 = 10_000;
+const JUMP_IGNORED_MS: u64 = 10_000;
 
 /// A simultaneous reading of the wall clock and of `CLOCK_BOOTTIME`, which cannot be set and keeps
 /// running during suspend.
@@ -26,7 +26,7 @@ struct Reading {
 /// A wall clock that delays forward jumps.
 #[derive(Debug, Default)]
 pub(crate) struct Clock {
-    believed: Option<Reading>,
+    accepted: Option<Reading>,
     /// The boot-clock time at which the currently ignored jump was first seen.
     jumped_ms: Option<u64>,
 }
@@ -44,8 +44,8 @@ impl Clock {
     }
 
     fn read(&mut self, new: Reading) -> u64 {
-        let expected = self.believed.map_or(new.wall_ms, |believed| {
-            believed.wall_ms.saturating_add(new.boot_ms.saturating_sub(believed.boot_ms))
+        let expected = self.accepted.map_or(new.wall_ms, |accepted| {
+            accepted.wall_ms.saturating_add(new.boot_ms.saturating_sub(accepted.boot_ms))
         });
         if new.wall_ms > expected.saturating_add(JUMP_MS) {
             let jumped = *self.jumped_ms.get_or_insert_with(|| {
@@ -56,13 +56,13 @@ impl Clock {
                 );
                 new.boot_ms
             });
-            if new.boot_ms.saturating_sub(jumped) < DOUBT_MS {
+            if new.boot_ms.saturating_sub(jumped) < JUMP_IGNORED_MS {
                 return expected;
             }
         }
         // A backward step is accepted at once. The log's time then stands still until the clock
         // catches up.
-        *self = Self { believed: Some(new), jumped_ms: None };
+        *self = Self { accepted: Some(new), jumped_ms: None };
         new.wall_ms
     }
 }
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_jumps_ahead_is_believed_when_nobody_contradicts() {
+    fn forward_jump_is_accepted_after_a_delay() {
         check(&[(0, 1_000_000, 1_000_000), (100, 1_000_100, 1_000_100)]);
         // Repeated adjustments of less than a second are followed.
         check(&[(0, 1_000, 1_000), (100, 2_000, 2_000), (200, 3_000, 3_000)]);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_that_is_taken_back_never_was() {
+    fn reverted_jump_has_no_effect() {
         check(&[
             (0, 1_000, 1_000),
             (100, 90_000_000, 1_100),
@@ -99,15 +99,15 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_is_followed_and_a_machine_that_slept_has_not_jumped() {
+    fn backward_steps_and_suspend_are_followed_at_once() {
         check(&[(0, 100_000, 100_000), (100, 40_000, 40_000), (200, 40_100, 40_100)]);
         check(&[(0, 1_000, 1_000), (30_000_000, 30_001_000, 30_001_000)]);
     }
 
     /// Feeds readings of the form (boot clock, wall clock, expected timestamp) to a clock.
-    fn check(story: &[(u64, u64, u64)]) {
+    fn check(readings: &[(u64, u64, u64)]) {
         let mut clock = Clock::default();
-        for &(boot_ms, wall_ms, want) in story {
+        for &(boot_ms, wall_ms, want) in readings {
             assert_eq!(clock.read(Reading { wall_ms, boot_ms }), want, "at {boot_ms}");
         }
     }

@@ -8,20 +8,20 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
-use steading_base::if_there;
+use steading_base::if_exists;
 use steading_core::{FEATURE_LEVEL, Proposal, State};
 
 use super::identity::{FIRST_REPLICA, Identity};
-use super::image::free_name;
+use super::image::quarantine_path;
 use super::membership::Membership;
 use super::open::{StartError, io_error};
 use super::snapshot::{self, Header};
 use super::vfs::{RealFs, Vfs};
-use super::wal::{self, Position, Promise, Wal, WalOptions};
+use super::wal::{self, Position, SavedHardState, Wal, WalOptions};
 
 /// Describes a newly created cluster.
 #[derive(Clone, Debug)]
-pub struct Founded {
+pub struct NewCluster {
     pub cluster_id: String,
     /// The number of unfinished runs that carry over.
     pub open_runs: usize,
@@ -38,23 +38,24 @@ pub struct Founded {
 /// # Errors
 ///
 /// [`StartError`], in which case `dir` is unchanged.
-pub(crate) fn found(
+pub(crate) fn create_from_state(
     dir: &Path,
     segment_bytes: u64,
     at: Position,
     mut state: State,
     held: bool,
-) -> Result<Founded, StartError> {
+) -> Result<NewCluster, StartError> {
     let vfs: Arc<dyn Vfs> = Arc::new(RealFs);
     let identity = Identity::first(super::random()?);
     let age_ms = steading_base::now_ms().saturating_sub(state.now().as_ms());
-    let proposal = Proposal::FoundAnew { cluster_id: identity.cluster_id.clone(), held, age_ms };
+    let proposal =
+        Proposal::RestoreCluster { cluster_id: identity.cluster_id.clone(), held, age_ms };
     state.apply(state.now(), proposal).map_err(|why| StartError::Unfit { why })?;
     drop(state.take_writes());
 
     let new = dir.with_extension("new");
     // Remove the leftovers of an interrupted attempt.
-    if_there(std::fs::remove_dir_all(&new)).map_err(io_error(&new))?;
+    if_exists(std::fs::remove_dir_all(&new)).map_err(io_error(&new))?;
     let snapshots = new.join("snapshots");
     for dir in [&new, &snapshots] {
         vfs.create_dir(dir).map_err(io_error(dir))?;
@@ -67,8 +68,8 @@ pub(crate) fn found(
         frame_bytes: wal::FRAME_BYTES,
         background: false,
     };
-    let promise = Promise { term: base.term, vote: 0, commit: base.index };
-    drop(Wal::create(Arc::clone(&vfs), options, base, promise)?);
+    let hard_state = SavedHardState { term: base.term, vote: 0, commit: base.index };
+    drop(Wal::create(Arc::clone(&vfs), options, base, hard_state)?);
     let membership = Membership::single(FIRST_REPLICA);
     // Every replica of the new cluster starts from this hash chain, whichever version computed it.
     let (chain, hashed_by) = (state.chain(), FEATURE_LEVEL);
@@ -76,18 +77,18 @@ pub(crate) fn found(
     snapshot::write(&*vfs, &snapshots, &header, &state)?;
     identity.store(&*vfs, &new)?;
 
-    let set_aside = take_place(&*vfs, &new, dir)?;
-    let (open_runs, held) = (state.open_runs().count(), state.is_held());
-    Ok(Founded { cluster_id: identity.cluster_id, open_runs, held, set_aside })
+    let set_aside = swap_into_place(&*vfs, &new, dir)?;
+    let (open_runs, held) = (state.open_runs().count(), state.is_paused());
+    Ok(NewCluster { cluster_id: identity.cluster_id, open_runs, held, set_aside })
 }
 
 /// Moves `new` to `dir`. Returns the path to which the previous `dir` was moved, if it existed.
-fn take_place(vfs: &dyn Vfs, new: &Path, dir: &Path) -> Result<Option<PathBuf>, StartError> {
+fn swap_into_place(vfs: &dyn Vfs, new: &Path, dir: &Path) -> Result<Option<PathBuf>, StartError> {
     let parent = dir.parent().unwrap_or(Path::new("/"));
     let set_aside = if dir.exists() {
         renameat2(AT_FDCWD, new, AT_FDCWD, dir, RenameFlags::RENAME_EXCHANGE)
             .map_err(|error| io_error(dir)(error.into()))?;
-        let old = free_name(dir);
+        let old = quarantine_path(dir);
         std::fs::rename(new, &old).map_err(io_error(new))?;
         Some(old)
     } else {

@@ -13,28 +13,28 @@ use steading_base::{blocking, io_error};
 use tokio::sync::{oneshot, watch};
 
 use super::membership::Membership;
-use super::node::{Bar, GroupStatus, Staged, Standing};
+use super::node::{ClusterView, LeadershipBar, RaftStatus, StagedSnapshot};
 use super::snapshot::{self, SnapshotError};
-use super::thread::{Input, Order};
+use super::thread::{ClusterCommand, Input};
 use super::vfs::RealFs;
 use super::wal::Position;
 use super::{ProposeError, Replica};
 
 /// Timeout for a leadership transfer. Raft itself aborts a transfer after one election timeout.
-const TRANSFER_MAX: Duration = Duration::from_secs(1);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a planned leadership change waits for tasks that still need this leader.
-const NEEDED_MAX: Duration = Duration::from_secs(3);
+const LEADER_WORK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The temporary file of a snapshot that is being received. It is deleted on drop unless the
 /// snapshot was installed.
 #[derive(Debug)]
-pub struct Incoming {
+pub struct IncomingSnapshot {
     file: File,
     path: PathBuf,
 }
 
-impl Write for Incoming {
+impl Write for IncomingSnapshot {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file.write(bytes)
     }
@@ -44,7 +44,7 @@ impl Write for Incoming {
     }
 }
 
-impl Drop for Incoming {
+impl Drop for IncomingSnapshot {
     fn drop(&mut self) {
         // The file is already gone if the snapshot was installed. After any other failure, the next
         // startup removes it.
@@ -68,7 +68,7 @@ impl Replica {
     }
 
     /// Returns a watch on the Raft status, including the current leader.
-    pub fn standing(&self) -> watch::Receiver<Standing> {
+    pub fn raft_status(&self) -> watch::Receiver<RaftStatus> {
         self.standing.clone()
     }
 
@@ -87,9 +87,9 @@ impl Replica {
     /// # Errors
     ///
     /// [`ProposeError::Busy`], [`ProposeError::Stopped`].
-    pub async fn status(&self) -> Result<GroupStatus, ProposeError> {
+    pub async fn status(&self) -> Result<ClusterView, ProposeError> {
         let (asker, answer) = oneshot::channel();
-        self.order(Order::Status(asker))?;
+        self.send_command(ClusterCommand::Status(asker))?;
         answer.await.map_err(|_| ProposeError::Stopped)
     }
 
@@ -106,63 +106,67 @@ impl Replica {
     ///
     /// [`ProposeError::Busy`], [`ProposeError::Stopped`].
     pub fn step(&self, message: Message) -> Result<(), ProposeError> {
-        self.order(Order::Step(message))
+        self.send_command(ClusterCommand::Step(message))
     }
 
     /// Reports that a member is unreachable. Raft then only probes the member until it responds.
     pub fn report_unreachable(&self, member: u64) {
         // If this report is dropped, the next failed message repeats it.
-        let _ = self.order(Order::Unreachable(member));
+        let _ = self.send_command(ClusterCommand::Unreachable(member));
     }
 
     /// Reports that a member's process has exited: its address now refuses connections.
-    pub fn report_over(&self, member: u64) {
+    pub fn report_exited(&self, member: u64) {
         // If this report is dropped, the normal timeout detects the loss.
-        let _ = self.order(Order::Over(member));
+        let _ = self.send_command(ClusterCommand::Exited(member));
     }
 
     /// Reports the outcome of sending the snapshot at `index`.
     ///
     /// Call this for every [`MessageType::MsgSnapshot`], because Raft sends the member nothing else
     /// until then. A rejected snapshot is verified locally, and re-created if it is corrupt.
-    pub async fn report_snapshot(&self, member: u64, index: u64, shipped: Shipped) {
-        if shipped == Shipped::Refused {
+    pub async fn report_snapshot(&self, member: u64, index: u64, shipped: SnapshotOutcome) {
+        if shipped == SnapshotOutcome::Refused {
             let dir = self.names.snapshots.clone();
             let check = move || snapshot::check(&RealFs, &snapshot::find(&RealFs, &dir, index)?);
             if let Ok(Err(error)) = blocking(check).await {
                 tracing::error!(index, %error, "cannot send a corrupt snapshot, creating a new \
                      one");
-                self.insist(|| Order::SnapshotRotten(index)).await;
+                self.send_with_retry(|| ClusterCommand::SnapshotCorrupt(index)).await;
             }
         }
-        self.insist(|| Order::SnapshotSent(member, shipped == Shipped::Taken)).await;
+        self.send_with_retry(|| {
+            ClusterCommand::SnapshotSent(member, shipped == SnapshotOutcome::Accepted)
+        })
+        .await;
     }
 
     /// Sends a command that must not be dropped, retrying while the queue is full.
-    async fn insist(&self, order: impl Fn() -> Order) {
-        while let Err(ProposeError::Busy) = self.order(order()) {
+    async fn send_with_retry(&self, order: impl Fn() -> ClusterCommand) {
+        while let Err(ProposeError::Busy) = self.send_command(order()) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Sets or clears a reason why this replica should not be the leader. If the replica is the
     /// leader, it transfers leadership.
-    pub fn bar(&self, why: Bar, barred: bool) {
+    pub fn set_leadership_bar(&self, why: LeadershipBar, barred: bool) {
         // If this update is dropped, the caller's next periodic check repeats it.
-        let _ = self.order(Order::Bar(why, barred));
+        let _ = self.send_command(ClusterCommand::Bar(why, barred));
     }
 
     /// Returns a guard that delays a leadership transfer or shutdown by up to a few seconds.
     /// Returns `None` if this replica is not the leader.
     pub(crate) async fn keep_leading(&self) -> Option<impl Send> {
-        let held = Arc::clone(&self.needed).read_owned().await;
+        let held = Arc::clone(&self.leadership_in_use).read_owned().await;
         self.standing.borrow().leads.then_some(held)
     }
 
     /// Waits for all `keep_leading` guards before a leadership transfer or shutdown. No new guard
     /// is issued while the returned value is held.
-    pub(crate) async fn until_not_needed(&self) -> impl Send + use<> {
-        tokio::time::timeout(NEEDED_MAX, Arc::clone(&self.needed).write_owned()).await
+    pub(crate) async fn drain_leader_work(&self) -> impl Send + use<> {
+        tokio::time::timeout(LEADER_WORK_TIMEOUT, Arc::clone(&self.leadership_in_use).write_owned())
+            .await
     }
 
     /// Transfers leadership to `to`, or else to the most up-to-date member, and waits until another
@@ -173,14 +177,14 @@ impl Replica {
     /// [`ProposeError::NotLeader`] if this replica is not the leader. [`ProposeError::Busy`] if the
     /// transfer times out.
     pub async fn transfer(&self, to: Option<u64>) -> Result<(), ProposeError> {
-        let mut standing = self.standing.clone();
+        let mut raft_status = self.standing.clone();
         let me = self.id();
-        if standing.borrow_and_update().leader != Some(me) {
+        if raft_status.borrow_and_update().leader != Some(me) {
             return Err(ProposeError::NotLeader);
         }
-        self.order(Order::Transfer(to))?;
-        let other = |now: &Standing| now.leader.is_some_and(|leader| leader != me);
-        match tokio::time::timeout(TRANSFER_MAX, standing.wait_for(other)).await {
+        self.send_command(ClusterCommand::Transfer(to))?;
+        let other = |now: &RaftStatus| now.leader.is_some_and(|leader| leader != me);
+        match tokio::time::timeout(TRANSFER_TIMEOUT, raft_status.wait_for(other)).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) => Err(ProposeError::Stopped),
             Err(_) => Err(ProposeError::Busy),
@@ -195,7 +199,7 @@ impl Replica {
     /// [`ProposeError::Unknown`] if leadership was lost before the outcome was known.
     pub async fn change_membership(&self, change: ConfChangeV2) -> Result<(), ProposeError> {
         let (ended, answer) = oneshot::channel();
-        self.order(Order::Change(change, ended))?;
+        self.send_command(ClusterCommand::Change(change, ended))?;
         answer.await.unwrap_or(Err(ProposeError::Unknown))
     }
 
@@ -215,11 +219,11 @@ impl Replica {
     /// # Errors
     ///
     /// The file cannot be created.
-    pub fn incoming_snapshot(&self) -> io::Result<Incoming> {
+    pub fn incoming_snapshot(&self) -> io::Result<IncomingSnapshot> {
         static COUNT: AtomicU64 = AtomicU64::new(0);
         let number = COUNT.fetch_add(1, Ordering::Relaxed);
         let path = self.names.snapshots.join(format!("{number}{}", snapshot::INCOMING));
-        Ok(Incoming { file: File::create(&path)?, path })
+        Ok(IncomingSnapshot { file: File::create(&path)?, path })
     }
 
     /// Verifies and stages a fully received snapshot, and passes it to Raft with its `message`.
@@ -230,7 +234,7 @@ impl Replica {
     /// [`SnapshotError`] if the file is corrupt or does not match the message.
     pub async fn install_snapshot(
         &self,
-        incoming: Incoming,
+        incoming: IncomingSnapshot,
         message: Message,
     ) -> Result<(), InstallError> {
         let wanted = message.get_snapshot().get_metadata();
@@ -239,18 +243,19 @@ impl Replica {
         let staged = blocking(move || stage(&incoming, &dir, at)).await;
         let staged = staged.map_err(|_| InstallError::Replica(ProposeError::Stopped))??;
         assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "the caller checked");
-        self.order(Order::Install(Box::new(staged), message)).map_err(InstallError::Replica)
+        self.send_command(ClusterCommand::Install(Box::new(staged), message))
+            .map_err(InstallError::Replica)
     }
 
-    fn order(&self, order: Order) -> Result<(), ProposeError> {
+    fn send_command(&self, order: ClusterCommand) -> Result<(), ProposeError> {
         self.send(Input::Group(Box::new(order)))
     }
 }
 
 /// The outcome of sending a snapshot to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Shipped {
-    Taken,
+pub enum SnapshotOutcome {
+    Accepted,
     /// The peer rejected the snapshot, or the local file was unreadable.
     Refused,
     /// The transfer failed in transit.
@@ -267,8 +272,12 @@ pub enum InstallError {
 }
 
 /// Syncs and verifies the received file, and renames it to its staged name. Blocks.
-fn stage(incoming: &Incoming, dir: &Path, at: Position) -> Result<Staged, SnapshotError> {
+fn stage(
+    incoming: &IncomingSnapshot,
+    dir: &Path,
+    at: Position,
+) -> Result<StagedSnapshot, SnapshotError> {
     incoming.file.sync_all().map_err(io_error("keep", dir))?;
     let (header, state) = snapshot::stage(&RealFs, dir, &incoming.path, at)?;
-    Ok(Staged { header, state })
+    Ok(StagedSnapshot { header, state })
 }

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use steading_base::{FileError, if_there, io_error};
+use steading_base::{FileError, if_exists, io_error};
 
 use super::vfs::{RealFs, Vfs, read_all};
 use super::wal::LogId;
@@ -68,7 +68,7 @@ pub(crate) struct Identity {
 
 /// The identity that a cluster assigned to a joining replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Joined {
+pub struct ReplicaIds {
     pub cluster_id: String,
     pub replica_id: u64,
     pub storage_id: String,
@@ -76,15 +76,15 @@ pub struct Joined {
 
 impl Identity {
     /// Creates the identity of a replica that joined an existing cluster.
-    pub(crate) fn joined(joined: &Joined) -> Self {
-        let Joined { cluster_id, replica_id, storage_id } = joined.clone();
+    pub(crate) fn joined(joined: &ReplicaIds) -> Self {
+        let ReplicaIds { cluster_id, replica_id, storage_id } = joined.clone();
         Self { cluster_id, replica_id, storage_id, format: FORMAT }
     }
 
     /// Returns the IDs without the format number.
-    pub(crate) fn names(&self) -> Joined {
+    pub(crate) fn ids(&self) -> ReplicaIds {
         let Self { cluster_id, replica_id, storage_id, .. } = self.clone();
-        Joined { cluster_id, replica_id, storage_id }
+        ReplicaIds { cluster_id, replica_id, storage_id }
     }
 
     /// Creates the identity of a new cluster's first replica from 32 random bytes.
@@ -111,7 +111,7 @@ impl Identity {
     /// [`IdentityError`].
     pub(crate) fn load(vfs: &dyn Vfs, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(FILE);
-        let file = if_there(vfs.open(&path)).map_err(io_error("open", &path))?;
+        let file = if_exists(vfs.open(&path)).map_err(io_error("open", &path))?;
         let Some(file) = file else { return Ok(None) };
         let bytes = read_all(&*file).map_err(io_error("read", &path))?;
         let identity: Self = serde_json::from_slice(&bytes)

@@ -253,7 +253,7 @@ const fn high(sum: u128) -> u64 {
 }
 
 /// Returns an unused path for moving `dir` aside, such as `image.bad.3`.
-pub(crate) fn free_name(dir: &std::path::Path) -> PathBuf {
+pub(crate) fn quarantine_path(dir: &std::path::Path) -> PathBuf {
     let name = dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     let mut number = 1u32;
     loop {

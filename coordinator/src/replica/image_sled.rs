@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
-use steading_base::if_there;
+use steading_base::if_exists;
 
-use super::image::{ImageError, ImageStore, Write, free_name};
+use super::image::{ImageError, ImageStore, Write, quarantine_path};
 
 /// The name of sled's data file within its directory.
 const DATA_FILE: &str = "db";
@@ -24,7 +24,7 @@ const CACHE_BYTES: u64 = 4 << 20;
 
 /// How long to wait for sled's background threads to release the file lock of a dropped handle.
 /// Other processes are already excluded by the directory lock.
-const UNLOCK_MAX: Duration = Duration::from_secs(10);
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval between attempts to take the file lock.
 const UNLOCK_PERIOD: Duration = Duration::from_millis(5);
@@ -82,7 +82,7 @@ impl SledStore {
 impl ImageStore for SledStore {
     fn scan(&self, each: &mut dyn FnMut(&[u8], &[u8])) -> Result<(), ImageError> {
         let Some(Open { db, .. }) = &self.open else { return Ok(()) };
-        guard(|| {
+        catch_panic(|| {
             for row in db.iter() {
                 let (key, value) = row?;
                 each(&key, &value);
@@ -93,7 +93,7 @@ impl ImageStore for SledStore {
 
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ImageError> {
         let Some(Open { db, .. }) = &self.open else { return Ok(None) };
-        Ok(guard(|| db.get(key))?.map(|value| value.to_vec()))
+        Ok(catch_panic(|| db.get(key))?.map(|value| value.to_vec()))
     }
 
     fn write(&mut self, batch: Vec<Write>) -> Result<(), ImageError> {
@@ -115,7 +115,7 @@ impl ImageStore for SledStore {
             }
             none => none.insert(open(&self.dir)?),
         };
-        guard(|| {
+        catch_panic(|| {
             db.apply_batch(sled_batch)?;
             db.flush()
         })?;
@@ -126,10 +126,10 @@ impl ImageStore for SledStore {
         // Drop the handle, because sled keeps returning an error for as long as the handle lives.
         self.open = None;
         if self.dir.exists() {
-            let aside = free_name(&self.dir);
+            let aside = quarantine_path(&self.dir);
             std::fs::rename(&self.dir, &aside)
                 .map_err(|error| ImageError::Store(error.to_string()))?;
-            remove_beyond(&aside);
+            remove_oldest_aside(&aside);
         }
         Ok(())
     }
@@ -137,13 +137,14 @@ impl ImageStore for SledStore {
 
 /// Removes the image that was moved aside `SET_ASIDE_MAX` images before `aside`, so that repeated
 /// failures cannot fill the disk.
-fn remove_beyond(aside: &Path) {
+fn remove_oldest_aside(aside: &Path) {
     let Some(number) = aside.extension().and_then(|number| number.to_str()?.parse::<u32>().ok())
     else {
         return;
     };
     if let Some(old) = number.checked_sub(SET_ASIDE_MAX)
-        && let Err(error) = if_there(std::fs::remove_dir_all(aside.with_extension(old.to_string())))
+        && let Err(error) =
+            if_exists(std::fs::remove_dir_all(aside.with_extension(old.to_string())))
     {
         tracing::warn!(%error, "cannot remove an old state image");
     }
@@ -152,7 +153,7 @@ fn remove_beyond(aside: &Path) {
 /// Waits until the file is unlocked or the timeout expires. Other errors are left for sled to
 /// report.
 fn wait_until_unlocked(path: &Path) {
-    let until = Instant::now() + UNLOCK_MAX;
+    let until = Instant::now() + UNLOCK_TIMEOUT;
     let Ok(mut file) = File::open(path) else { return };
     while let Err((locked, Errno::EWOULDBLOCK)) = Flock::lock(file, FlockArg::LockExclusiveNonblock)
         && Instant::now() < until
@@ -165,7 +166,7 @@ fn wait_until_unlocked(path: &Path) {
 fn open(dir: &Path) -> Result<Open, ImageError> {
     let failed = |error: std::io::Error| ImageError::Store(error.to_string());
     let config = sled::Config::new().path(dir).cache_capacity(CACHE_BYTES).flush_every_ms(None);
-    let db = guard(|| config.open())?;
+    let db = catch_panic(|| config.open())?;
     let file = File::open(dir.join(DATA_FILE)).map_err(failed)?;
     file.sync_all().map_err(failed)?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
@@ -177,7 +178,7 @@ fn open(dir: &Path) -> Result<Open, ImageError> {
 
 /// Runs a sled operation and converts a panic into an error, because sled panics on some kinds of
 /// corruption. The caller then moves the store aside, so its half-updated state is never used.
-fn guard<T>(run: impl FnOnce() -> sled::Result<T>) -> Result<T, ImageError> {
+fn catch_panic<T>(run: impl FnOnce() -> sled::Result<T>) -> Result<T, ImageError> {
     std::panic::catch_unwind(AssertUnwindSafe(run))
         .map_err(|_| ImageError::Store("sled panicked".into()))?
         .map_err(|error| ImageError::Store(error.to_string()))

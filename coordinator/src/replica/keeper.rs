@@ -7,7 +7,7 @@ use std::sync::Arc;
 use steading_core::State;
 
 use super::image::{Image, Write};
-use super::recall::Remembered;
+use super::recall::UnsavedRecords;
 use super::snapshot::{self, Header};
 use super::vfs::Vfs;
 use super::wal::{self, Position};
@@ -19,7 +19,7 @@ pub(crate) enum Job {
         meta: Header,
         writes: Writes,
         /// This replica's records about its peers, which are saved with the checkpoint.
-        remembered: Option<Remembered>,
+        remembered: Option<UnsavedRecords>,
     },
     Snapshot {
         header: Header,
@@ -41,7 +41,7 @@ pub(crate) enum Writes {
 
 /// The result of a job. The checkpointer logs failures, and the node decides how to react.
 #[derive(Debug)]
-pub(crate) enum Kept {
+pub(crate) enum JobOutcome {
     Checkpoint {
         done: bool,
     },
@@ -55,21 +55,21 @@ pub(crate) enum Kept {
 
 /// Owns the state image and the snapshot directory.
 #[derive(Debug)]
-pub(crate) struct Keeper {
+pub(crate) struct Checkpointer {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) snapshots: PathBuf,
     pub(crate) image: Image,
 }
 
-impl Keeper {
+impl Checkpointer {
     /// Runs one job. Failures are not fatal, because the log still holds all data.
-    pub(crate) fn run(&mut self, job: Job) -> Kept {
+    pub(crate) fn run(&mut self, job: Job) -> JobOutcome {
         match job {
             Job::Checkpoint { meta, writes, remembered } => {
                 if let Some(remembered) = remembered {
-                    remembered.keep();
+                    remembered.save();
                 }
-                Kept::Checkpoint { done: self.checkpoint(&meta, writes) }
+                JobOutcome::Checkpoint { done: self.checkpoint(&meta, writes) }
             }
             Job::Snapshot { header, state } => self.snapshot(header, &state),
             Job::Adopt(at) => {
@@ -77,14 +77,14 @@ impl Keeper {
                     tracing::error!(%error, "cannot activate a received snapshot until the next \
                          restart");
                 }
-                Kept::Removed
+                JobOutcome::Removed
             }
             Job::Remove(paths) => {
                 if let Err(error) = wal::remove_segments(&*self.vfs, &paths) {
                     tracing::warn!(%error, "cannot remove old Raft log segments, will retry \
                          after the next snapshot");
                 }
-                Kept::Removed
+                JobOutcome::Removed
             }
         }
     }
@@ -110,12 +110,12 @@ impl Keeper {
         }
     }
 
-    fn snapshot(&self, header: Header, state: &State) -> Kept {
+    fn snapshot(&self, header: Header, state: &State) -> JobOutcome {
         match self.try_snapshot(&header, state) {
-            Ok(covered) => Kept::Snapshot { made: Some(header), covered },
+            Ok(covered) => JobOutcome::Snapshot { made: Some(header), covered },
             Err(error) => {
                 tracing::error!(%error, "snapshot failed, so the Raft log is not truncated");
-                Kept::Snapshot { made: None, covered: None }
+                JobOutcome::Snapshot { made: None, covered: None }
             }
         }
     }

@@ -9,11 +9,11 @@ use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::membership::Membership;
-use super::wal::{Position, Promise, Record, Recovered, Wal, WalError};
+use super::wal::{Position, Record, Recovered, SavedHardState, Wal, WalError};
 
 /// The write-ahead log and its in-memory tail.
 #[derive(Debug)]
-pub(crate) struct Log {
+pub(crate) struct RaftStorage {
     wal: Wal,
     /// The position just before the first entry in memory.
     base: Position,
@@ -22,17 +22,17 @@ pub(crate) struct Log {
     bytes: u64,
     hard_state: HardState,
     /// The part of `hard_state` that has been written to the write-ahead log.
-    written: Promise,
+    written: SavedHardState,
     conf_state: ConfState,
     /// The newest verified snapshot, which can be sent to a follower.
     snapshot: Option<(Position, ConfState)>,
     /// Set when a follower needs a snapshot and no suitable snapshot exists.
-    wanted: Cell<bool>,
+    snapshot_wanted: Cell<bool>,
     /// How many bytes of compacted entries stay in memory for lagging followers.
     lagging_bytes_max: u64,
 }
 
-impl Log {
+impl RaftStorage {
     /// Builds the log from recovered records. `applied` must be a position in the log, and
     /// `snapshot` is the index of the newest snapshot.
     pub(crate) fn new(
@@ -42,16 +42,16 @@ impl Log {
         snapshot: u64,
         conf_state: ConfState,
     ) -> Self {
-        let promise = recovered.promise;
-        let bytes = recovered.entries.iter().map(|record| bytes_behind(record, snapshot)).sum();
+        let saved = recovered.hard_state;
+        let bytes = recovered.entries.iter().map(|record| bytes_after(record, snapshot)).sum();
         let entries: VecDeque<Entry> = recovered.entries.into_iter().filter_map(to_entry).collect();
         let last = entries.back().map_or(recovered.base.index, |entry| entry.index);
         let hard_state = HardState {
-            term: promise.term,
-            vote: promise.vote,
+            term: saved.term,
+            vote: saved.vote,
             // The commit index is written lazily, so it may be behind the applied index. It may
             // also be ahead of the log, if a torn write lost its entries.
-            commit: promise.commit.clamp(applied.index, last),
+            commit: saved.commit.clamp(applied.index, last),
             ..HardState::default()
         };
         let mut log = Self {
@@ -60,13 +60,13 @@ impl Log {
             entries,
             bytes,
             hard_state,
-            written: promise,
+            written: saved,
             conf_state,
             snapshot: None,
-            wanted: Cell::new(false),
+            snapshot_wanted: Cell::new(false),
             lagging_bytes_max: LAGGING_BYTES_MAX,
         };
-        log.forget(applied.index, LAGGING_BYTES_MAX);
+        log.evict_entries(applied.index, LAGGING_BYTES_MAX);
         log
     }
 
@@ -97,8 +97,8 @@ impl Log {
             self.snapshot = Some((at, conf_state));
             self.hard_state.commit = self.hard_state.commit.max(at.index);
             // Write the hard state first, because the log's term must never exceed the stored term.
-            self.written = to_promise(&self.hard_state);
-            records.push(Record::Promise(self.written));
+            self.written = to_saved_hard_state(&self.hard_state);
+            records.push(Record::SavedHardState(self.written));
             records.push(Record::Restart(at));
         }
         if let Some(first) = entries.first()
@@ -113,15 +113,15 @@ impl Log {
             self.bytes += entry.data.len() as u64;
             self.entries.push_back(entry);
         }
-        let promise = to_promise(&self.hard_state);
+        let saved = to_saved_hard_state(&self.hard_state);
         // Write the hard state after the entries, so that a commit index never refers to missing
         // entries. A change of only the commit index waits for the next write, except for
         // membership changes (see `persist_commit`).
         let (term, vote) = (self.written.term, self.written.vote);
-        if !records.is_empty() || (promise.term, promise.vote) != (term, vote) {
-            if promise != self.written {
-                records.push(Record::Promise(promise));
-                self.written = promise;
+        if !records.is_empty() || (saved.term, saved.vote) != (term, vote) {
+            if saved != self.written {
+                records.push(Record::SavedHardState(saved));
+                self.written = saved;
             }
             self.wal.append(&records, sync)?;
         }
@@ -141,13 +141,13 @@ impl Log {
     /// # Errors
     ///
     /// [`WalError`], after which the replica must not acknowledge anything.
-    pub(crate) fn keep_commit(&mut self, index: u64) -> Result<(), WalError> {
+    pub(crate) fn persist_commit(&mut self, index: u64) -> Result<(), WalError> {
         if self.written.commit >= index {
             return Ok(());
         }
         self.hard_state.commit = self.hard_state.commit.max(index);
-        self.written = to_promise(&self.hard_state);
-        self.wal.append(&[Record::Promise(self.written)], true)
+        self.written = to_saved_hard_state(&self.hard_state);
+        self.wal.append(&[Record::SavedHardState(self.written)], true)
     }
 
     /// Whether the last write is unsealed, so that corruption in it would be mistaken for a torn
@@ -163,13 +163,13 @@ impl Log {
     ///
     /// [`WalError`], after which the replica must not acknowledge anything.
     pub(crate) fn seal(&mut self) -> Result<(), WalError> {
-        let promise = to_promise(&self.hard_state);
+        let saved = to_saved_hard_state(&self.hard_state);
         if self.wal.wants_seal() {
-            self.wal.promise(promise);
-        } else if promise != self.written {
-            self.wal.append(&[Record::Promise(promise)], true)?;
+            self.wal.hard_state(saved);
+        } else if saved != self.written {
+            self.wal.append(&[Record::SavedHardState(saved)], true)?;
         }
-        self.written = promise;
+        self.written = saved;
         self.wal.seal()
     }
 
@@ -178,16 +178,16 @@ impl Log {
     pub(crate) fn compact(&mut self, position: Position, conf_state: ConfState, alone: bool) {
         let behind = |entry: &&Entry| entry.index > position.index;
         self.bytes = self.entries.iter().filter(behind).map(bytes_of).sum();
-        self.forget(position.index, if alone { 0 } else { self.lagging_bytes_max });
+        self.evict_entries(position.index, if alone { 0 } else { self.lagging_bytes_max });
         self.snapshot = Some((position, conf_state));
-        self.wanted.set(false);
+        self.snapshot_wanted.set(false);
     }
 
     /// Marks the snapshot at `index` as corrupt. If it is the newest snapshot, a new one is
     /// requested.
     pub(crate) fn forget_snapshot(&mut self, index: u64) {
         if self.snapshot.take_if(|(at, _)| at.index == index).is_some() {
-            self.wanted.set(true);
+            self.snapshot_wanted.set(true);
         }
     }
 
@@ -199,7 +199,7 @@ impl Log {
     }
 
     /// Drops entries up to `index` from memory, except for the last `keep` bytes of them.
-    fn forget(&mut self, index: u64, keep: u64) {
+    fn evict_entries(&mut self, index: u64, keep: u64) {
         let before = self.entries.iter().take_while(|entry| entry.index <= index);
         let mut excess = before.map(size_of).sum::<u64>().saturating_sub(keep);
         while excess > 0
@@ -213,8 +213,8 @@ impl Log {
 
     /// Whether a follower is waiting for a snapshot that does not exist yet. This clears the flag,
     /// which Raft's next request sets again.
-    pub(crate) fn take_wanted(&self) -> bool {
-        self.wanted.take()
+    pub(crate) fn take_snapshot_wanted(&self) -> bool {
+        self.snapshot_wanted.take()
     }
 
     /// Detaches the segment files that hold no entry after `index`, and returns their paths for
@@ -264,7 +264,7 @@ impl Log {
     }
 }
 
-impl Storage for Log {
+impl Storage for RaftStorage {
     fn initial_state(&self) -> raft::Result<RaftState> {
         Ok(RaftState::new(self.hard_state.clone(), self.conf_state.clone()))
     }
@@ -322,7 +322,7 @@ impl Storage for Log {
             position.index >= least && Membership::from(conf_state).contains(to)
         });
         let Some((position, conf_state)) = usable else {
-            self.wanted.set(true);
+            self.snapshot_wanted.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         };
         let mut snapshot = Snapshot::default();
@@ -349,15 +349,15 @@ fn bytes_of(entry: &Entry) -> u64 {
     entry.data.len() as u64
 }
 
-fn bytes_behind(record: &Record, index: u64) -> u64 {
+fn bytes_after(record: &Record, index: u64) -> u64 {
     match record {
         Record::Entry { at, data, .. } if at.index > index => data.len() as u64,
         _ => 0,
     }
 }
 
-fn to_promise(hard_state: &HardState) -> Promise {
-    Promise { term: hard_state.term, vote: hard_state.vote, commit: hard_state.commit }
+fn to_saved_hard_state(hard_state: &HardState) -> SavedHardState {
+    SavedHardState { term: hard_state.term, vote: hard_state.vote, commit: hard_state.commit }
 }
 
 fn to_record(entry: &Entry) -> Record {

@@ -51,23 +51,23 @@ use steading_model::limits::PROPOSAL_BYTES_MAX;
 use tokio::sync::{RwLock, mpsc, oneshot, watch};
 
 pub(crate) use clock::Clock;
-pub use found::Founded;
-pub(crate) use found::found;
-pub use handle::{Incoming, InstallError, Shipped};
+pub use found::NewCluster;
+pub(crate) use found::create_from_state;
+pub use handle::{IncomingSnapshot, InstallError, SnapshotOutcome};
 pub(crate) use identity::node_file;
-pub use identity::{DirLock, FIRST_REPLICA, IdentityError, Joined, is_member};
+pub use identity::{DirLock, FIRST_REPLICA, IdentityError, ReplicaIds, is_member};
 pub use image::ImageError;
-pub(crate) use image::free_name;
+pub(crate) use image::quarantine_path;
 pub use membership::Membership;
-pub(crate) use node::is_last_word;
-pub use node::{Bar, Cadence, GroupStatus, Progress, ReplicaError, Standing};
+pub(crate) use node::is_stop_notice;
+pub use node::{CheckpointPolicy, ClusterView, LeadershipBar, Progress, RaftStatus, ReplicaError};
 pub use open::StartError;
 pub(crate) use salvage::salvage;
 pub use snapshot::SnapshotError;
 pub(crate) use wal::Position;
 
 use image_sled::SledStore;
-use thread::{GroupView, Input, Thread};
+use thread::{ClusterChannels, EventLoop, Input};
 
 /// Maximum number of inputs queued for the replica thread. Further requests fail with
 /// [`ProposeError::Busy`].
@@ -84,10 +84,10 @@ pub struct Options {
     pub dir: PathBuf,
     /// Size of one log segment.
     pub segment_bytes: u64,
-    pub cadence: Cadence,
+    pub cadence: CheckpointPolicy,
     /// The identity that a cluster assigned to this new replica. With `None`, an empty directory
     /// creates a new cluster.
-    pub join: Option<Joined>,
+    pub join: Option<ReplicaIds>,
     /// The highest feature level that this binary supports.
     pub feature_level: u32,
     /// Whether the replica may have peers. If so, it checks with them at every start that its disk
@@ -103,8 +103,11 @@ pub struct Options {
 impl Options {
     /// Returns the options for a standalone coordinator.
     pub const fn server(dir: PathBuf) -> Self {
-        let cadence =
-            Cadence { checkpoint_entries: 10_000, checkpoint_ms: 30_000, snapshot_bytes: 64 << 20 };
+        let cadence = CheckpointPolicy {
+            checkpoint_entries: 10_000,
+            checkpoint_ms: 30_000,
+            snapshot_bytes: 64 << 20,
+        };
         Self {
             dir,
             segment_bytes: 64 << 20,
@@ -124,7 +127,7 @@ impl Options {
     pub fn embedded(dir: PathBuf) -> Self {
         Self {
             segment_bytes: 4 << 20,
-            cadence: Cadence {
+            cadence: CheckpointPolicy {
                 checkpoint_entries: 100,
                 checkpoint_ms: 30_000,
                 snapshot_bytes: 256 << 10,
@@ -184,23 +187,23 @@ pub struct Replica {
     rounds: Arc<AtomicU64>,
     view: Arc<ArcSwap<State>>,
     changes: watch::Receiver<u64>,
-    standing: watch::Receiver<Standing>,
+    standing: watch::Receiver<RaftStatus>,
     membership: watch::Receiver<Arc<Membership>>,
-    names: Arc<Names>,
+    names: Arc<ReplicaInfo>,
     /// Read-locked by tasks whose work would be lost if leadership moved before they propose it.
-    needed: Arc<RwLock<()>>,
+    leadership_in_use: Arc<RwLock<()>>,
 }
 
 /// The replica's IDs and snapshot directory.
 #[derive(Debug)]
-struct Names {
-    joined: Joined,
+struct ReplicaInfo {
+    joined: ReplicaIds,
     snapshots: PathBuf,
 }
 
 /// A running replica with its thread and output channels.
 #[derive(Debug)]
-pub struct Started {
+pub struct StartedReplica {
     pub replica: Replica,
     pub thread: ReplicaThread,
     /// The channel closes when the replica stops.
@@ -232,7 +235,7 @@ impl Replica {
     /// # Errors
     ///
     /// [`StartError`].
-    pub fn start(options: Options) -> Result<Started, StartError> {
+    pub fn start(options: Options) -> Result<StartedReplica, StartError> {
         let lock = DirLock::take(&options.dir)?;
         let image = options.dir.join("image");
         let store = match options.keeps_image {
@@ -240,7 +243,7 @@ impl Replica {
                 .map_err(|source| StartError::Image { path: image.clone(), source })?,
             false => SledStore::unopened(image.clone()),
         };
-        let place = open::Place {
+        let place = open::OpenParams {
             vfs: Arc::new(vfs::RealFs),
             dir: options.dir.clone(),
             segment_bytes: options.segment_bytes,
@@ -257,10 +260,10 @@ impl Replica {
         if !options.keeps_image {
             // Remove an image left by an earlier version, now that startup has succeeded without
             // it.
-            steading_base::if_there(std::fs::remove_dir_all(&image))
+            steading_base::if_exists(std::fs::remove_dir_all(&image))
                 .map_err(open::io_error(&image))?;
         }
-        let names = Names { joined: identity.names(), snapshots: keeper.snapshots.clone() };
+        let names = ReplicaInfo { joined: identity.ids(), snapshots: keeper.snapshots.clone() };
 
         let (input, inputs) = sync_channel(QUEUE_MAX);
         // Only one checkpointer job is outstanding at a time, so sending never blocks the replica.
@@ -274,11 +277,11 @@ impl Replica {
         let view = Arc::new(ArcSwap::from_pointee(node.state().clone()));
         let (changes, watching) = watch::channel(node.state().version());
         let (notices, consumer) = mpsc::channel(NOTICES_MAX);
-        let (stand, standing) = watch::channel(node.standing());
+        let (stand, standing) = watch::channel(node.raft_status());
         let (members, membership) = watch::channel(Arc::new(node.membership()));
         let (outbound, outbox) = mpsc::channel(OUTBOUND_MAX);
         let now = Instant::now();
-        let thread = Thread {
+        let thread = EventLoop {
             node,
             input: inputs,
             stop: Arc::clone(&stop),
@@ -286,9 +289,9 @@ impl Replica {
             view: Arc::clone(&view),
             changes,
             notices,
-            group: GroupView { standing: stand, membership: members, outbound },
+            group: ClusterChannels { standing: stand, membership: members, outbound },
             jobs: Some(jobs),
-            keeper: Some(keeper_thread),
+            checkpointer: Some(keeper_thread),
             resync: false,
             clock: Clock::default(),
             started: now,
@@ -307,10 +310,10 @@ impl Replica {
             standing,
             membership,
             names,
-            needed: Arc::default(),
+            leadership_in_use: Arc::default(),
         };
         let thread = ReplicaThread(thread);
-        Ok(Started { replica, thread, notices: consumer, outbound: outbox })
+        Ok(StartedReplica { replica, thread, notices: consumer, outbound: outbox })
     }
 
     /// Commits and applies a proposal. When this returns, [`Replica::view`] includes the proposal.

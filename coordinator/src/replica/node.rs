@@ -24,22 +24,22 @@ use steading_model::Timestamp;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader};
 use tokio::sync::{mpsc, oneshot};
 
-use super::log::Log;
+use super::log::RaftStorage;
 use super::membership::Membership;
-use super::reads::{Reader_, Reads};
+use super::reads::{PendingReads, ReadWaiter};
 use super::snapshot::Header;
 use super::wal::{Position, WalError};
 use super::{ProposeError, slog_bridge};
 
-pub use bars::Bar;
-use bars::Bars;
-use compare::Chains;
-pub(crate) use group::{Ended, Staged};
-pub use group::{GroupStatus, Progress, Standing};
-pub use keeping::Cadence;
-use keeping::Keeping;
-use patience::Patience;
-pub(crate) use returning::{Memory, is_last_word};
+pub use bars::LeadershipBar;
+use bars::LeadershipBars;
+use compare::RecentChains;
+pub(crate) use group::{ChangeWaiter, StagedSnapshot};
+pub use group::{ClusterView, Progress, RaftStatus};
+pub use keeping::CheckpointPolicy;
+use keeping::CheckpointSchedule;
+use patience::ElectionBackoff;
+pub(crate) use returning::{StartupCheck, is_stop_notice};
 
 /// Duration of one Raft tick.
 pub(crate) const TICK_MS: u64 = 25;
@@ -52,7 +52,7 @@ pub(crate) const ELECTION_TICKS: usize = 10;
 const HEARTBEAT_TICKS: usize = 2;
 
 /// Version of the encoding of a log entry's batch of proposals.
-const WAVE_FORMAT: u64 = 1;
+const BATCH_FORMAT: u64 = 1;
 
 /// Delivers the outcome of a proposal to its caller.
 pub(crate) type Waiter = oneshot::Sender<Result<Vec<Effect>, ProposeError>>;
@@ -116,8 +116,8 @@ pub(crate) struct Output {
     /// The effects of accepted proposals, in order. Only a leader collects effects.
     pub(crate) effects: Vec<Effect>,
     pub(crate) answers: Vec<(Waiter, Result<Vec<Effect>, ProposeError>)>,
-    pub(crate) reads: Vec<(Reader_, Result<(), ProposeError>)>,
-    pub(crate) changes: Vec<(Ended, Result<(), ProposeError>)>,
+    pub(crate) reads: Vec<(ReadWaiter, Result<(), ProposeError>)>,
+    pub(crate) changes: Vec<(ChangeWaiter, Result<(), ProposeError>)>,
     /// True if this replica has just become the leader and has applied all earlier entries.
     pub(crate) leads: bool,
     /// True if any entry was applied.
@@ -131,7 +131,7 @@ pub(crate) struct Output {
     pub(crate) early: Option<mpsc::Sender<Vec<Message>>>,
     /// Every applied batch of proposals, for the simulator's checks.
     #[cfg(feature = "testkit")]
-    pub(crate) waves: Vec<(u64, Timestamp, Vec<Proposal>)>,
+    pub(crate) batches: Vec<(u64, Timestamp, Vec<Proposal>)>,
 }
 
 impl Output {
@@ -154,37 +154,37 @@ impl Output {
 
 /// One member of the Raft cluster, with its log and state.
 pub(crate) struct Node {
-    raw: RawNode<Log>,
+    raw: RawNode<RaftStorage>,
     state: State,
     applied: Position,
     /// The latest entry timestamp. Timestamps in the log never decrease.
     now: Timestamp,
     /// The callers waiting for each log index, with the term in which the entry was proposed.
     waiters: BTreeMap<u64, (u64, Vec<Waiter>)>,
-    reads: Reads,
+    reads: PendingReads,
     /// Number of ticks since startup.
     ticks: u64,
     /// For each member, the tick at which its last message arrived.
-    heard: BTreeMap<u64, u64>,
+    last_heard: BTreeMap<u64, u64>,
     /// The term in which this replica is the leader and has applied all earlier entries, or 0.
     leads: u64,
     /// The caller waiting for each membership change, by log index, with the term of the proposal.
-    changes: BTreeMap<u64, (u64, Ended)>,
+    changes: BTreeMap<u64, (u64, ChangeWaiter)>,
     /// Log index of the last membership change that this process applied.
     changed_at: u64,
     /// A received snapshot, held while Raft processes its message.
-    staged: Option<Staged>,
-    bars: Bars,
-    patience: Patience,
+    staged: Option<StagedSnapshot>,
+    bars: LeadershipBars,
+    election_backoff: ElectionBackoff,
     /// The highest feature level that this binary supports.
-    known: u32,
+    known_level: u32,
     /// The value of `hashed_by` (see [`Header`]) for the applied state.
     hashed_by: u32,
     /// A fatal error that was detected between rounds. The next round returns it.
     failed: Option<ReplicaError>,
-    chains: Chains,
-    keeping: Keeping,
-    memory: Memory,
+    chains: RecentChains,
+    checkpoints: CheckpointSchedule,
+    startup_check: StartupCheck,
 }
 
 impl std::fmt::Debug for Node {
@@ -205,43 +205,43 @@ impl Node {
     /// [`ReplicaError::Raft`].
     pub(crate) fn new(
         replica: u64,
-        log: Log,
+        log: RaftStorage,
         state: State,
         meta: &Header,
-        keeping: (Cadence, bool),
-        (memory, start): (Memory, u64),
+        keeping: (CheckpointPolicy, bool),
+        (memory, start): (StartupCheck, u64),
     ) -> Result<Self, ReplicaError> {
         let (cadence, image_is_current) = keeping;
         let applied = meta.at;
         let single = Membership::from(log.conf_state()).is_single(replica);
         let raw =
             RawNode::new(&group::config(replica, applied.index), log, &slog_bridge::logger())?;
-        let chains = Chains::new(applied.index, state.chain());
+        let chains = RecentChains::new(applied.index, state.chain());
         let mut node = Self {
             raw,
             now: state.now(),
             state,
             applied,
             waiters: BTreeMap::new(),
-            reads: Reads::new(replica, start),
+            reads: PendingReads::new(replica, start),
             ticks: 0,
-            heard: BTreeMap::new(),
+            last_heard: BTreeMap::new(),
             leads: 0,
             changes: BTreeMap::new(),
             changed_at: 0,
             staged: None,
-            bars: Bars::default(),
-            patience: Patience::default(),
-            known: FEATURE_LEVEL,
+            bars: LeadershipBars::default(),
+            election_backoff: ElectionBackoff::default(),
+            known_level: FEATURE_LEVEL,
             hashed_by: meta.hashed_by,
             failed: None,
             chains,
-            keeping: Keeping::new(cadence, image_is_current),
-            memory,
+            checkpoints: CheckpointSchedule::new(cadence, image_is_current),
+            startup_check: memory,
         };
         // The image may show a single voter although later committed entries added members.
         let single = single && node.knows_members();
-        if !node.memory.begin(start, single) && single {
+        if !node.startup_check.begin(start, single) && single {
             node.raw.campaign()?;
         }
         Ok(node)
@@ -257,7 +257,7 @@ impl Node {
     ///
     /// [`ReplicaError::Level`] if the cluster is already at a higher level.
     pub(crate) fn set_known_level(&mut self, known: u32) -> Result<(), ReplicaError> {
-        self.known = known;
+        self.known_level = known;
         self.check_known(self.state.feature_level())
     }
 
@@ -265,39 +265,41 @@ impl Node {
     pub(crate) fn propose(
         &mut self,
         clock: Timestamp,
-        wave: Vec<(Vec<u8>, Waiter)>,
+        batch: Vec<(Vec<u8>, Waiter)>,
         output: &mut Output,
     ) {
-        let refuse = |wave: Vec<(Vec<u8>, Waiter)>, output: &mut Output, error: ProposeError| {
-            output.answers.extend(wave.into_iter().map(|(_, waiter)| (waiter, Err(error.clone()))));
+        let refuse = |batch: Vec<(Vec<u8>, Waiter)>, output: &mut Output, error: ProposeError| {
+            output
+                .answers
+                .extend(batch.into_iter().map(|(_, waiter)| (waiter, Err(error.clone()))));
         };
         // On a follower, Raft would forward the entry to the leader, and its outcome could not be
         // tracked.
         if self.raw.raft.state != StateRole::Leader {
-            return refuse(wave, output, ProposeError::NotLeader);
+            return refuse(batch, output, ProposeError::NotLeader);
         }
         let now = if self.bars.clock() { self.now } else { self.now.max(clock) };
-        let data = encode_wave(now, wave.iter().map(|(bytes, _)| bytes.as_slice()));
+        let data = encode_batch(now, batch.iter().map(|(bytes, _)| bytes.as_slice()));
         match self.raw.propose(Vec::new(), data) {
             Ok(()) => {
                 self.now = now;
                 let index = self.raw.raft.raft_log.last_index();
-                let waiters = wave.into_iter().map(|(_, waiter)| waiter).collect();
+                let waiters = batch.into_iter().map(|(_, waiter)| waiter).collect();
                 self.waiters.insert(index, (self.raw.raft.term, waiters));
             }
             // Too many entries are uncommitted, or a leadership transfer is in progress.
-            Err(_) => refuse(wave, output, ProposeError::Busy),
+            Err(_) => refuse(batch, output, ProposeError::Busy),
         }
     }
 
     /// Queues read barriers that require this replica to be the leader. They share one ReadIndex
     /// request.
-    pub(crate) fn read(&mut self, reads: Vec<Reader_>) {
+    pub(crate) fn read(&mut self, reads: Vec<ReadWaiter>) {
         self.reads.add(reads, true, self.ticks);
     }
 
     /// Queues read barriers that any leader may confirm. They share one ReadIndex request.
-    pub(crate) fn read_anywhere(&mut self, reads: Vec<Reader_>) {
+    pub(crate) fn read_anywhere(&mut self, reads: Vec<ReadWaiter>) {
         self.reads.add(reads, false, self.ticks);
     }
 
@@ -308,16 +310,16 @@ impl Node {
     /// [`ReplicaError`]. The replica must then stop without responding to any caller.
     pub(crate) fn process(&mut self, output: &mut Output) -> Result<(), ReplicaError> {
         if let Some(error) = self.failed.take() {
-            self.condemn(&error, output);
+            self.stop_permanently(&error, output);
             return Err(error);
         }
-        self.watch_role(output);
-        self.ask_reads(output);
+        self.fail_waiters_unless_leader(output);
+        self.request_read_index(output);
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
             output.send_early(ready.take_messages());
             let staged = self.staged_for(ready.snapshot())?;
-            let restart = staged.as_ref().map(Staged::restart);
+            let restart = staged.as_ref().map(StagedSnapshot::restart);
             let must_sync = ready.must_sync() || staged.is_some();
             #[cfg(feature = "testkit")]
             let must_sync = must_sync
@@ -328,11 +330,11 @@ impl Node {
             let hard_state = ready.hs().cloned();
             self.raw.mut_store().append(restart, entries, hard_state.as_ref(), must_sync)?;
             if let Some(staged) = staged {
-                self.go_over_to(staged, output);
+                self.adopt_snapshot(staged, output);
             }
             output.messages.extend(ready.take_persisted_messages());
             for read in ready.take_read_states() {
-                self.reads.answered(&read.request_ctx, read.index);
+                self.reads.record_response(&read.request_ctx, read.index);
             }
             self.apply(ready.take_committed_entries(), output)?;
             let mut light = self.raw.advance_append(ready);
@@ -342,14 +344,14 @@ impl Node {
             output.messages.extend(light.take_messages());
             self.apply(light.take_committed_entries(), output)?;
             self.raw.advance_apply_to(self.applied.index);
-            self.watch_role(output);
-            self.ask_reads(output);
+            self.fail_waiters_unless_leader(output);
+            self.request_read_index(output);
         }
-        self.answer_reads(output);
+        self.complete_reads(output);
         Ok(())
     }
 
-    fn watch_role(&mut self, output: &mut Output) {
+    fn fail_waiters_unless_leader(&mut self, output: &mut Output) {
         if self.raw.raft.state == StateRole::Leader {
             return;
         }
@@ -378,25 +380,25 @@ impl Node {
                         output.leads = true;
                     }
                 }
-                EntryType::EntryNormal => self.apply_wave(&entry, output)?,
+                EntryType::EntryNormal => self.apply_batch(&entry, output)?,
                 EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                     self.change_committed(&entry, output)?;
                 }
             }
             self.applied = Position { index, term };
             self.chains.note(index, self.state.chain());
-            self.keeping.entries += 1;
+            self.checkpoints.entries += 1;
             output.applied = true;
         }
         Ok(())
     }
 
-    fn apply_wave(&mut self, entry: &Entry, output: &mut Output) -> Result<(), ReplicaError> {
+    fn apply_batch(&mut self, entry: &Entry, output: &mut Output) -> Result<(), ReplicaError> {
         let undecodable = |source| ReplicaError::Entry { index: entry.index, source };
-        let (now, proposals) = decode_wave(&entry.data, self.known).map_err(undecodable)?;
+        let (now, proposals) = decode_batch(&entry.data, self.known_level).map_err(undecodable)?;
         self.now = self.now.max(now);
         #[cfg(feature = "testkit")]
-        output.waves.push((entry.index, now, proposals.clone()));
+        output.batches.push((entry.index, now, proposals.clone()));
         let waiting = self.waiters.remove(&entry.index);
         let mut outcomes: Vec<Result<Vec<Effect>, Rejection>> = Vec::new();
         for proposal in proposals {
@@ -404,11 +406,11 @@ impl Node {
             // Do not stop for a level that `apply` will reject because a replica has been
             // downgraded in the meantime.
             if let Proposal::SetFeatureLevel { level } = proposal
-                && self.state.feature_level_known().is_none_or(|known| known >= level)
+                && self.state.supported_feature_level().is_none_or(|known| known >= level)
             {
                 self.check_known(level)?;
             }
-            let outcome = self.hash(|state| state.apply(now, proposal));
+            let outcome = self.with_chain_tracking(|state| state.apply(now, proposal));
             // A new leader derives the effects of earlier entries from the state.
             if self.leads != 0
                 && let Ok(effects) = &outcome
@@ -431,12 +433,12 @@ impl Node {
     }
 
     /// Runs `apply` on the state, and tracks which version computed the state's hash chain.
-    fn hash<T>(&mut self, apply: impl FnOnce(&mut State) -> T) -> T {
+    fn with_chain_tracking<T>(&mut self, apply: impl FnOnce(&mut State) -> T) -> T {
         let (is_empty, from) = (self.state.chain() == [0; 32], self.state.chain_from());
         let applied = apply(&mut self.state);
         if is_empty || self.state.chain_from() != from {
-            self.hashed_by = self.known;
-        } else if self.hashed_by != self.known {
+            self.hashed_by = self.known_level;
+        } else if self.hashed_by != self.known_level {
             self.hashed_by = 0;
         }
         applied
@@ -445,47 +447,49 @@ impl Node {
     /// Fails if `level` is higher than this binary supports, because the replica could not
     /// interpret later entries.
     fn check_known(&self, level: u32) -> Result<(), ReplicaError> {
-        let known = self.known;
+        let known = self.known_level;
         if level > known { Err(ReplicaError::Level { level, known }) } else { Ok(()) }
     }
 
-    fn ask_reads(&mut self, output: &mut Output) {
+    fn request_read_index(&mut self, output: &mut Output) {
         let refused = |reader| (reader, Err(ProposeError::NotLeader));
         let somebody_answers = if self.raw.raft.state == StateRole::Leader {
             // Raft silently drops ReadIndex requests until the leader has committed an entry in its
             // term.
             self.raw.raft.commit_to_current_term()
         } else {
-            output.reads.extend(self.reads.take_lead().into_iter().map(refused));
+            output.reads.extend(self.reads.take_leader_only().into_iter().map(refused));
             self.raw.raft.leader_id != raft::INVALID_ID
         };
-        if somebody_answers && let Some(context) = self.reads.question(self.ticks) {
+        if somebody_answers && let Some(context) = self.reads.next_request(self.ticks) {
             #[cfg(feature = "testkit")]
             if self.raw.raft.state == StateRole::Leader
                 && steading_core::mutation::is_on(
                     steading_core::mutation::Mutation::StaleLeaderRenews,
                 )
             {
-                return self.reads.answered(&context, self.applied.index);
+                return self.reads.record_response(&context, self.applied.index);
             }
             self.raw.read_index(context);
         }
     }
 
-    fn answer_reads(&mut self, output: &mut Output) {
-        output.reads.extend(self.reads.passed(self.applied.index).map(|reader| (reader, Ok(()))));
-        let late = self.reads.take_late(self.ticks).into_iter();
+    fn complete_reads(&mut self, output: &mut Output) {
+        output
+            .reads
+            .extend(self.reads.take_completed(self.applied.index).map(|reader| (reader, Ok(()))));
+        let late = self.reads.take_timed_out(self.ticks).into_iter();
         output.reads.extend(late.map(|reader| (reader, Err(ProposeError::NotLeader))));
     }
 }
 
 /// Encodes a timestamp and a batch of proposals as the data of a log entry.
-pub(super) fn encode_wave<'a>(
+pub(super) fn encode_batch<'a>(
     now: Timestamp,
     proposals: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
 ) -> Vec<u8> {
     let mut data = Vec::with_capacity(16 + proposals.clone().map(<[u8]>::len).sum::<usize>());
-    WAVE_FORMAT.encode(&mut data);
+    BATCH_FORMAT.encode(&mut data);
     now.encode(&mut data);
     (proposals.len() as u64).encode(&mut data);
     proposals.for_each(|proposal| data.extend_from_slice(proposal));
@@ -493,12 +497,12 @@ pub(super) fn encode_wave<'a>(
 }
 
 /// Decodes the data of a log entry. A proposal above the feature level `known` is an error.
-pub(super) fn decode_wave(
+pub(super) fn decode_batch(
     data: &[u8],
     known: u32,
 ) -> Result<(Timestamp, Vec<Proposal>), DecodeError> {
     let mut reader = Reader::new(data);
-    if u64::decode(&mut reader)? != WAVE_FORMAT {
+    if u64::decode(&mut reader)? != BATCH_FORMAT {
         return Err(DecodeError::Invalid("log entry format"));
     }
     let now = Timestamp::decode(&mut reader)?;

@@ -7,16 +7,16 @@ use std::sync::Arc;
 
 use steading_core::State;
 
-use super::identity::{FIRST_REPLICA, Identity, IdentityError, Joined};
+use super::identity::{FIRST_REPLICA, Identity, IdentityError, ReplicaIds};
 use super::image::{Image, ImageStore};
-use super::keeper::Keeper;
-use super::log::Log;
+use super::keeper::Checkpointer;
+use super::log::RaftStorage;
 use super::membership::Membership;
-use super::node::{Cadence, Memory, Node, ReplicaError};
-use super::recall::Recall;
+use super::node::{CheckpointPolicy, Node, ReplicaError, StartupCheck};
+use super::recall::PeerRecordStore;
 use super::snapshot::{self, Header, SnapshotError};
 use super::vfs::Vfs;
-use super::wal::{Position, Promise, Record, Recovered, Wal, WalError, WalOptions};
+use super::wal::{Position, Record, Recovered, SavedHardState, Wal, WalError, WalOptions};
 
 /// The position at which a new cluster's log starts, as if after a snapshot. A new member therefore
 /// always begins with a snapshot, which includes the membership.
@@ -85,17 +85,17 @@ pub enum StartError {
 
 /// The parameters of [`open`].
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct OpenParams {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) dir: PathBuf,
     pub(crate) segment_bytes: u64,
     pub(crate) frame_bytes: usize,
     /// Whether a background thread preallocates log segments.
     pub(crate) background: bool,
-    pub(crate) cadence: Cadence,
+    pub(crate) cadence: CheckpointPolicy,
     /// The identity to give an empty directory. With `None`, an empty directory creates a new
     /// cluster.
-    pub(crate) join: Option<Joined>,
+    pub(crate) join: Option<ReplicaIds>,
     /// Whether the replica may have, or have had, peers with which to run the startup check.
     pub(crate) recalls: bool,
 }
@@ -104,7 +104,7 @@ pub(crate) struct Place {
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) node: Node,
-    pub(crate) keeper: Keeper,
+    pub(crate) keeper: Checkpointer,
     pub(crate) identity: Identity,
 }
 
@@ -115,7 +115,7 @@ pub(crate) struct Opened {
 ///
 /// [`StartError`].
 pub(crate) fn open(
-    place: &Place,
+    place: &OpenParams,
     store: Box<dyn ImageStore>,
     mut random: impl FnMut() -> Result<[u8; 32], StartError>,
 ) -> Result<Opened, StartError> {
@@ -124,13 +124,13 @@ pub(crate) fn open(
     for dir in [&place.dir, &snapshots] {
         vfs.create_dir(dir).map_err(io_error(dir))?;
     }
-    let recall = Recall::new(Arc::clone(vfs), place.dir.clone());
+    let recall = PeerRecordStore::new(Arc::clone(vfs), place.dir.clone());
     if let Some(why) = recall.verdict().map_err(io_error(&place.dir))? {
         return Err(StartError::Condemned { why });
     }
     let (identity, wal, recovered) = open_log(place, &mut random)?;
-    let memory = if place.recalls { remember(recall) } else { Memory::default() };
-    snapshot::settle(&**vfs, &snapshots, recovered.base)?;
+    let memory = if place.recalls { load_startup_check(recall) } else { StartupCheck::default() };
+    snapshot::clean_up_staged(&**vfs, &snapshots, recovered.base)?;
     let mut image = Image::new(store);
     let from_image = read_image(&mut image, &recovered)?;
     let newest = snapshot::list(&**vfs, &snapshots)?.first().map_or(0, |(at, _)| at.index);
@@ -146,16 +146,16 @@ pub(crate) fn open(
         image = current,
         "log.opened"
     );
-    let log = Log::new(wal, recovered, meta.at, newest, (&meta.membership).into());
+    let log = RaftStorage::new(wal, recovered, meta.at, newest, (&meta.membership).into());
     let start = random()?.first_chunk().map_or(0, |start| u64::from_le_bytes(*start));
     let (keeping, memory) = ((place.cadence, current), (memory, start));
     let node = Node::new(identity.replica_id, log, state, &meta, keeping, memory)?;
-    Ok(Opened { node, keeper: Keeper { vfs: Arc::clone(vfs), snapshots, image }, identity })
+    Ok(Opened { node, keeper: Checkpointer { vfs: Arc::clone(vfs), snapshots, image }, identity })
 }
 
 /// Loads the records about peers and rewrites their file, so that any earlier copy of the directory
 /// becomes detectable.
-fn remember(recall: Recall) -> Memory {
+fn load_startup_check(recall: PeerRecordStore) -> StartupCheck {
     let (others, copied) = recall.load();
     if copied {
         tracing::warn!(
@@ -163,16 +163,16 @@ fn remember(recall: Recall) -> Memory {
              acknowledged later"
         );
     }
-    if let Err(error) = recall.keep(&others, copied) {
+    if let Err(error) = recall.save(&others, copied) {
         tracing::warn!(%error, "cannot update the file used to detect restored copies of the \
              data directory");
     }
-    Memory::new(recall, others, copied)
+    StartupCheck::new(recall, others, copied)
 }
 
 /// Opens the log, creating it if necessary.
 pub(super) fn open_log(
-    place: &Place,
+    place: &OpenParams,
     random: impl FnOnce() -> Result<[u8; 32], StartError>,
 ) -> Result<(Identity, Wal, Recovered), StartError> {
     let vfs = &place.vfs;
@@ -185,7 +185,7 @@ pub(super) fn open_log(
     };
     if let Some(identity) = Identity::load(&**vfs, &place.dir)? {
         if let Some(joined) = &place.join
-            && *joined != identity.names()
+            && *joined != identity.ids()
         {
             return Err(StartError::AnotherReplica { dir: place.dir.clone() });
         }
@@ -197,17 +197,17 @@ pub(super) fn open_log(
         None => (Identity::first(random()?), GENESIS),
     };
     clear_unfinished(place)?;
-    let promise = Promise { term: base.term, vote: 0, commit: base.index };
-    let wal = Wal::create(Arc::clone(vfs), options(&identity), base, promise)?;
+    let hard_state = SavedHardState { term: base.term, vote: 0, commit: base.index };
+    let wal = Wal::create(Arc::clone(vfs), options(&identity), base, hard_state)?;
     // Writing the identity completes the replica's creation. From here on, the directory may hold
     // acknowledged data.
     identity.store(&**vfs, &place.dir)?;
-    let recovered = Recovered { base, entries: Vec::new(), promise, torn: false };
+    let recovered = Recovered { base, entries: Vec::new(), hard_state, torn: false };
     Ok((identity, wal, recovered))
 }
 
 /// Removes the files of a first start that was interrupted before it wrote `node.json`.
-fn clear_unfinished(place: &Place) -> Result<(), StartError> {
+fn clear_unfinished(place: &OpenParams) -> Result<(), StartError> {
     let (vfs, wal) = (&place.vfs, place.dir.join("wal"));
     vfs.create_dir(&wal).map_err(io_error(&wal))?;
     let names = vfs.list(&wal).map_err(io_error(&wal))?;

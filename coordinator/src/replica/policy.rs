@@ -14,7 +14,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, Conf
 use steading_core::State;
 
 use super::membership::Membership;
-use super::node::GroupStatus;
+use super::node::ClusterView;
 
 /// How many entries a learner may be behind the commit index and still be promoted. A lagging voter
 /// counts towards the majority and would delay commits.
@@ -26,7 +26,7 @@ pub(crate) const VOTERS_MAX: usize = 7;
 
 /// The leader's view of the cluster.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Group {
+pub(crate) struct LeaderView {
     pub(crate) leader: u64,
     pub(crate) commit: u64,
     pub(crate) membership: Membership,
@@ -71,7 +71,7 @@ pub(crate) enum Change {
 }
 
 /// Returns the next change, if one is needed.
-pub(crate) fn due(group: &Group) -> Option<Change> {
+pub(crate) fn next_change(group: &LeaderView) -> Option<Change> {
     let membership = &group.membership;
     if membership.is_joint() {
         // The old majority may have elected this leader during the change. A leader that is not a
@@ -109,14 +109,14 @@ pub(crate) fn due(group: &Group) -> Option<Change> {
 }
 
 /// Whether `replica` could be removed now without `--force`.
-pub(crate) fn may_leave(group: &Group, replica: u64) -> bool {
+pub(crate) fn may_leave(group: &LeaderView, replica: u64) -> bool {
     let mut group = group.clone();
     group.members.entry(replica).or_default().removed = true;
     let votes = group.membership.voters.contains(&replica);
     !votes || group.voters_wanted().is_some_and(|(_, remove)| remove.contains(&replica))
 }
 
-impl Group {
+impl LeaderView {
     fn member(&self, id: u64) -> Member {
         self.members.get(&id).copied().unwrap_or_default()
     }
@@ -142,11 +142,11 @@ impl Group {
         }
         // A majority of the new voters must be reachable, or the cluster could never commit again.
         let wanted: BTreeSet<u64> = staying.iter().chain(&add).copied().collect();
-        let there = wanted.iter().filter(|id| self.is_there(**id)).count();
+        let there = wanted.iter().filter(|id| self.is_reachable(**id)).count();
         (there > wanted.len() / 2).then_some((add, leaving))
     }
 
-    fn is_there(&self, id: u64) -> bool {
+    fn is_reachable(&self, id: u64) -> bool {
         id == self.leader || self.member(id).active
     }
 
@@ -174,12 +174,12 @@ impl Group {
 }
 
 /// Builds the leader's view of the cluster from the Raft status and the replica rows.
-pub(crate) fn as_seen(
+pub(crate) fn build_view(
     leader: u64,
-    status: GroupStatus,
+    status: ClusterView,
     state: &State,
     clocks_off: &BTreeSet<u64>,
-) -> Group {
+) -> LeaderView {
     let ids: BTreeSet<u64> =
         status.membership.all().chain(state.replicas().map(|row| row.id)).collect();
     let member = |id: u64| {
@@ -196,8 +196,8 @@ pub(crate) fn as_seen(
         }
     };
     let members = ids.into_iter().map(|id| (id, member(id))).collect();
-    let GroupStatus { commit, membership, .. } = status;
-    Group { leader, commit, membership, members }
+    let ClusterView { commit, membership, .. } = status;
+    LeaderView { leader, commit, membership, members }
 }
 
 /// Converts a change to Raft's form. Learners change one at a time. Voters change in a joint
@@ -238,7 +238,7 @@ mod tests {
     // clock, `d` declined a transfer, `?` no row.
 
     #[test]
-    fn a_group_grows_by_learners_and_becomes_odd() {
+    fn learners_are_promoted_to_keep_voter_count_odd() {
         check("V1*", "nothing");
         check("V1*?", "nothing");
         check("V1* -2", "learner 2");
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_a_wrong_clock_does_not_lead() {
+    fn leader_with_skewed_clock_transfers_leadership() {
         check("V1*c V2 V3", "transfer 2");
         check("V1*c V2c V3", "transfer 3");
         check("V1*c", "nothing");
@@ -304,8 +304,8 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_that_would_leave_an_even_number_is_known_before() {
-        for (story, replica, want) in [
+    fn may_leave_rejects_an_even_voter_count() {
+        for (spec, replica, want) in [
             ("V1* V2 V3", 3, false),
             ("V1* V2 V3 L4", 3, true),
             ("V1* V2 V3 L4s", 3, false),
@@ -316,12 +316,12 @@ mod tests {
             ("V1* V2 V3 L4", 1, true),
             ("V1* L2", 1, true),
         ] {
-            assert_eq!(may_leave(&group(story), replica), want, "{replica} of {story}");
+            assert_eq!(may_leave(&group(spec), replica), want, "{replica} of {spec}");
         }
     }
 
-    fn check(story: &str, want: &str) {
-        let got = match due(&group(story)) {
+    fn check(spec: &str, want: &str) {
+        let got = match next_change(&group(spec)) {
             None => "nothing".to_owned(),
             Some(Change::AddLearner(id)) => format!("learner {id}"),
             Some(Change::RemoveLearner(id)) => format!("no learner {id}"),
@@ -333,12 +333,12 @@ mod tests {
                 format!("voters{}", add.chain(remove).collect::<String>())
             }
         };
-        assert_eq!(got, want, "{story}");
+        assert_eq!(got, want, "{spec}");
     }
 
-    fn group(story: &str) -> Group {
-        let mut group = Group { commit: 10_000, ..Group::default() };
-        for word in story.split(' ') {
+    fn group(spec: &str) -> LeaderView {
+        let mut group = LeaderView { commit: 10_000, ..LeaderView::default() };
+        for word in spec.split(' ') {
             let (role, rest) = word.split_at(1);
             let end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
             let (id, flags) = rest.split_at(end);

@@ -12,10 +12,10 @@ use tokio::sync::oneshot;
 use super::ProposeError;
 
 /// Delivers the outcome of a read barrier to its caller.
-pub(crate) type Reader_ = oneshot::Sender<Result<(), ProposeError>>;
+pub(crate) type ReadWaiter = oneshot::Sender<Result<(), ProposeError>>;
 
 /// Interval after which an unanswered request is repeated.
-const ASK_AGAIN_TICKS: u64 = 4;
+const RETRY_TICKS: u64 = 4;
 
 /// Timeout for a read barrier.
 const WAIT_TICKS_MAX: u64 = 80;
@@ -26,7 +26,7 @@ const CONTEXT_BYTES: usize = 24;
 /// A pending read barrier.
 #[derive(Debug)]
 struct Waiting {
-    reader: Reader_,
+    reader: ReadWaiter,
     /// True if the barrier requires this replica to be the leader.
     lead: bool,
     /// The tick at which the barrier was requested.
@@ -35,7 +35,7 @@ struct Waiting {
 
 /// The pending read barriers, grouped by stage.
 #[derive(Debug)]
-pub(crate) struct Reads {
+pub(crate) struct PendingReads {
     replica: u64,
     start: u64,
     /// The sequence number of the last request. `asked_at` is the tick at which it was sent.
@@ -46,10 +46,10 @@ pub(crate) struct Reads {
     /// to any later request confirms them.
     asked: BTreeMap<u64, Vec<Waiting>>,
     /// Confirmed barriers, keyed by the index that must be applied before they complete.
-    ready: BTreeMap<u64, Vec<Reader_>>,
+    ready: BTreeMap<u64, Vec<ReadWaiter>>,
 }
 
-impl Reads {
+impl PendingReads {
     /// `start` must be unique among all processes that have run as this replica.
     pub(crate) const fn new(replica: u64, start: u64) -> Self {
         Self {
@@ -63,13 +63,13 @@ impl Reads {
         }
     }
 
-    pub(crate) fn add(&mut self, reads: Vec<Reader_>, lead: bool, tick: u64) {
+    pub(crate) fn add(&mut self, reads: Vec<ReadWaiter>, lead: bool, tick: u64) {
         self.new.extend(reads.into_iter().map(|reader| Waiting { reader, lead, since: tick }));
     }
 
     /// Returns the context for a new ReadIndex request, if one is due.
-    pub(crate) fn question(&mut self, tick: u64) -> Option<Vec<u8>> {
-        let again = !self.asked.is_empty() && tick >= self.asked_at + ASK_AGAIN_TICKS;
+    pub(crate) fn next_request(&mut self, tick: u64) -> Option<Vec<u8>> {
+        let again = !self.asked.is_empty() && tick >= self.asked_at + RETRY_TICKS;
         if self.new.is_empty() && !again {
             return None;
         }
@@ -83,7 +83,7 @@ impl Reads {
     }
 
     /// Records the leader's response to a ReadIndex request.
-    pub(crate) fn answered(&mut self, context: &[u8], index: u64) {
+    pub(crate) fn record_response(&mut self, context: &[u8], index: u64) {
         let Some(number) = self.number(context) else { return };
         let later = self.asked.split_off(&(number + 1));
         let now = std::mem::replace(&mut self.asked, later).into_values().flatten();
@@ -92,22 +92,25 @@ impl Reads {
     }
 
     /// Removes and returns the barriers whose index has been applied.
-    pub(crate) fn passed(&mut self, applied: u64) -> impl Iterator<Item = Reader_> + use<> {
+    pub(crate) fn take_completed(
+        &mut self,
+        applied: u64,
+    ) -> impl Iterator<Item = ReadWaiter> + use<> {
         let later = self.ready.split_off(&(applied + 1));
         std::mem::replace(&mut self.ready, later).into_values().flatten()
     }
 
     /// Removes and returns the barriers that require this replica to be the leader.
-    pub(crate) fn take_lead(&mut self) -> Vec<Reader_> {
+    pub(crate) fn take_leader_only(&mut self) -> Vec<ReadWaiter> {
         self.take(|waiting| waiting.lead)
     }
 
     /// Removes and returns the barriers that have timed out.
-    pub(crate) fn take_late(&mut self, tick: u64) -> Vec<Reader_> {
+    pub(crate) fn take_timed_out(&mut self, tick: u64) -> Vec<ReadWaiter> {
         self.take(|waiting| tick >= waiting.since + WAIT_TICKS_MAX)
     }
 
-    fn take(&mut self, which: impl Fn(&Waiting) -> bool) -> Vec<Reader_> {
+    fn take(&mut self, which: impl Fn(&Waiting) -> bool) -> Vec<ReadWaiter> {
         let mut taken = Vec::new();
         for list in std::iter::once(&mut self.new).chain(self.asked.values_mut()) {
             if list.iter().any(&which) {

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use steading_base::if_there;
+use steading_base::if_exists;
 
 use super::vfs::{Vfs, read_all};
 
@@ -29,11 +29,11 @@ const FILE: &str = "recall.json";
 const VERDICT: &str = "verdict.txt";
 
 /// The record for each peer, by replica ID.
-pub(crate) type Others = BTreeMap<u64, Known>;
+pub(crate) type PeerRecords = BTreeMap<u64, PeerRecord>;
 
 /// A lower bound on the data that a peer has stored durably.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Known {
+pub(crate) struct PeerRecord {
     /// The highest term in any message from the peer.
     pub(crate) term: u64,
     /// The index of the last committed entry that the peer acknowledged.
@@ -44,28 +44,28 @@ pub(crate) struct Known {
 
 /// The content of `recall.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
-struct Row {
+struct RecordsFile {
     /// The file's own creation stamp, or `None` if the file system does not provide one.
     born: Option<(u64, u64)>,
     /// True if the directory was restored from a copy and has not been confirmed as complete.
     copied: bool,
-    others: Others,
+    others: PeerRecords,
 }
 
 /// Reads and writes `recall.json` and `verdict.txt` in the replica's directory.
 #[derive(Clone, Debug)]
-pub(crate) struct Recall {
+pub(crate) struct PeerRecordStore {
     vfs: Arc<dyn Vfs>,
     dir: PathBuf,
 }
 
-impl Recall {
+impl PeerRecordStore {
     pub(crate) const fn new(vfs: Arc<dyn Vfs>, dir: PathBuf) -> Self {
         Self { vfs, dir }
     }
 
     /// Returns the records about peers, and whether the directory was restored from a copy.
-    pub(crate) fn load(&self) -> (Others, bool) {
+    pub(crate) fn load(&self) -> (PeerRecords, bool) {
         let path = self.dir.join(FILE);
         let bytes = match self.vfs.open(&path).and_then(|file| read_all(&*file)) {
             Ok(bytes) => bytes,
@@ -77,17 +77,17 @@ impl Recall {
                     "cannot read this file, assuming that the data directory was restored from \
                      a copy"
                 );
-                return (Others::new(), true);
+                return (PeerRecords::new(), true);
             }
         };
-        let Ok(row) = serde_json::from_slice::<Row>(&bytes) else {
+        let Ok(row) = serde_json::from_slice::<RecordsFile>(&bytes) else {
             tracing::warn!(
                 path = %path.display(),
                 "this file is corrupt, assuming that the data directory was restored from a copy"
             );
-            return (Others::new(), true);
+            return (PeerRecords::new(), true);
         };
-        let moved = row.born.is_some() && row.born != self.vfs.born(&path);
+        let moved = row.born.is_some() && row.born != self.vfs.creation_stamp(&path);
         (row.others, row.copied || moved)
     }
 
@@ -97,10 +97,11 @@ impl Recall {
     /// # Errors
     ///
     /// An I/O error, in which case the previous file remains.
-    pub(crate) fn keep(&self, others: &Others, copied: bool) -> io::Result<()> {
+    pub(crate) fn save(&self, others: &PeerRecords, copied: bool) -> io::Result<()> {
         let tmp = self.dir.join("recall.tmp");
         let mut file = self.vfs.create(&tmp)?;
-        let row = Row { born: self.vfs.born(&tmp), copied, others: others.clone() };
+        let row =
+            RecordsFile { born: self.vfs.creation_stamp(&tmp), copied, others: others.clone() };
         file.write_at(0, &serde_json::to_vec(&row)?)?;
         file.sync_all()?;
         self.vfs.rename(&tmp, &self.dir.join(FILE))?;
@@ -113,7 +114,7 @@ impl Recall {
     ///
     /// An I/O error.
     pub(crate) fn verdict(&self) -> io::Result<Option<String>> {
-        let Some(file) = if_there(self.vfs.open(&self.verdict_path()))? else { return Ok(None) };
+        let Some(file) = if_exists(self.vfs.open(&self.verdict_path()))? else { return Ok(None) };
         Ok(Some(String::from_utf8_lossy(&read_all(&*file)?).into_owned()))
     }
 
@@ -122,7 +123,7 @@ impl Recall {
     /// # Errors
     ///
     /// An I/O error.
-    pub(crate) fn condemn(&self, why: &str) -> io::Result<()> {
+    pub(crate) fn write_verdict(&self, why: &str) -> io::Result<()> {
         let mut file = self.vfs.create(&self.verdict_path())?;
         file.write_at(0, why.as_bytes())?;
         file.sync_all()?;
@@ -136,17 +137,17 @@ impl Recall {
 
 /// A copy of the records about peers, ready to be saved.
 #[derive(Clone, Debug)]
-pub(crate) struct Remembered {
-    pub(crate) recall: Recall,
-    pub(crate) others: Others,
+pub(crate) struct UnsavedRecords {
+    pub(crate) recall: PeerRecordStore,
+    pub(crate) others: PeerRecords,
     pub(crate) copied: bool,
 }
 
-impl Remembered {
+impl UnsavedRecords {
     /// Saves the records. A failure is only logged, because older records are still valid lower
     /// bounds.
-    pub(crate) fn keep(&self) {
-        if let Err(error) = self.recall.keep(&self.others, self.copied) {
+    pub(crate) fn save(&self) {
+        if let Err(error) = self.recall.save(&self.others, self.copied) {
             tracing::warn!(%error, "cannot save the log positions of the other coordinators");
         }
     }

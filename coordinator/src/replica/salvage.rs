@@ -10,8 +10,8 @@ use steading_core::{FEATURE_LEVEL, State};
 use super::identity::{Identity, IdentityError};
 use super::image::Image;
 use super::image_sled::SledStore;
-use super::node::{Cadence, ReplicaError, decode_wave};
-use super::open::{Place, StartError, open_log, read_image, read_snapshot};
+use super::node::{CheckpointPolicy, ReplicaError, decode_batch};
+use super::open::{OpenParams, StartError, open_log, read_image, read_snapshot};
 use super::vfs::RealFs;
 use super::wal::{self, Position, Record};
 
@@ -41,7 +41,7 @@ pub(crate) fn salvage(dir: &Path, segment_bytes: u64) -> Result<Salvaged, StartE
     let vfs = Arc::new(RealFs);
     let missing = || io_error("read", dir.join("node.json"))(std::io::ErrorKind::NotFound.into());
     Identity::load(&*vfs, dir)?.ok_or_else(|| IdentityError::Io(missing()))?;
-    let place = Place {
+    let place = OpenParams {
         vfs: vfs.clone(),
         dir: dir.to_owned(),
         segment_bytes,
@@ -49,7 +49,7 @@ pub(crate) fn salvage(dir: &Path, segment_bytes: u64) -> Result<Salvaged, StartE
         background: false,
         join: None,
         recalls: false,
-        cadence: Cadence { checkpoint_entries: 0, checkpoint_ms: 0, snapshot_bytes: 0 },
+        cadence: CheckpointPolicy { checkpoint_entries: 0, checkpoint_ms: 0, snapshot_bytes: 0 },
     };
     let (identity, wal, recovered) = open_log(&place, super::random)?;
     drop(wal);
@@ -72,7 +72,7 @@ pub(crate) fn salvage(dir: &Path, segment_bytes: u64) -> Result<Salvaged, StartE
             continue;
         }
         let undecodable = |source| ReplicaError::Entry { index: at.index, source };
-        let (now, proposals) = decode_wave(&data, FEATURE_LEVEL).map_err(undecodable)?;
+        let (now, proposals) = decode_batch(&data, FEATURE_LEVEL).map_err(undecodable)?;
         for proposal in proposals {
             // A rejected proposal leaves the state unchanged.
             let _ = state.apply(now, proposal);

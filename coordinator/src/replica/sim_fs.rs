@@ -188,7 +188,7 @@ impl SimFs {
     }
 
     /// Cancels a scheduled power failure.
-    pub fn calm(&self) {
+    pub fn cancel_power_cut(&self) {
         self.disk().fuse = None;
     }
 
@@ -265,7 +265,7 @@ impl SimFs {
     }
 
     /// Simulates restoring every file with `cp`, which changes the files' creation stamps.
-    pub fn put_back(&self) {
+    pub fn simulate_restore(&self) {
         self.disk().copies += 1;
     }
 
@@ -281,7 +281,7 @@ impl SimFs {
 impl Disk {
     /// Counts a mutating operation. Returns `Ok(true)` if the power fails during the operation,
     /// which then takes effect but reports an error.
-    fn burn(&mut self) -> io::Result<bool> {
+    fn count_operation(&mut self) -> io::Result<bool> {
         if self.dead {
             return Err(power_is_off());
         }
@@ -301,7 +301,7 @@ impl Disk {
     }
 
     fn change_name(&mut self, change: NameChange) -> io::Result<()> {
-        let cut = self.burn()?;
+        let cut = self.count_operation()?;
         change.apply(&mut self.names);
         self.name_changes.push(change);
         if cut { Err(power_is_off()) } else { Ok(()) }
@@ -353,7 +353,7 @@ impl Vfs for SimFs {
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         let mut disk = self.disk();
-        if disk.burn()? {
+        if disk.count_operation()? {
             return Err(power_is_off());
         }
         disk.dirs.insert(dir.to_owned());
@@ -376,7 +376,7 @@ impl Vfs for SimFs {
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         let mut disk = self.disk();
-        if disk.burn()? {
+        if disk.count_operation()? {
             return Err(power_is_off());
         }
         let changes = std::mem::take(&mut disk.name_changes);
@@ -390,7 +390,7 @@ impl Vfs for SimFs {
         Ok(())
     }
 
-    fn born(&self, path: &Path) -> Option<(u64, u64)> {
+    fn creation_stamp(&self, path: &Path) -> Option<(u64, u64)> {
         let disk = self.disk();
         Some((*disk.names.get(path)?, disk.copies))
     }
@@ -430,7 +430,7 @@ impl VfsFile for SimFile {
 
     fn write_at(&mut self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.with(|disk, inode| {
-            let cut = disk.burn()?;
+            let cut = disk.count_operation()?;
             let size = disk.inodes.entry(inode).or_default().bytes.len() as u64;
             let grown = (offset + bytes.len() as u64).saturating_sub(size);
             if disk.faults.capacity.is_some_and(|capacity| disk.used() + grown > capacity) {
@@ -462,7 +462,7 @@ impl VfsFile for SimFile {
 
     fn sync_all(&mut self) -> io::Result<()> {
         self.with(|disk, inode| {
-            if disk.burn()? {
+            if disk.count_operation()? {
                 return Err(power_is_off());
             }
             let inode = disk.inodes.entry(inode).or_default();

@@ -13,14 +13,14 @@ use steading_model::Timestamp;
 use steading_model::codec::Encode;
 use tokio::sync::{mpsc, oneshot};
 
-pub use self::group::Kept;
-pub use super::identity::Joined;
+pub use self::group::MembershipAction;
+pub use super::identity::ReplicaIds;
 
 use super::ProposeError;
 use super::image::ImageStore;
-use super::keeper::{Job, Keeper};
-use super::node::{Bar, ELECTION_TICKS, Node, Output, ReplicaError, Staged};
-use super::open::{Opened, Place, StartError, open};
+use super::keeper::{Checkpointer, Job};
+use super::node::{ELECTION_TICKS, LeadershipBar, Node, Output, ReplicaError, StagedSnapshot};
+use super::open::{OpenParams, Opened, StartError, open};
 use super::sim_fs::Dice;
 use super::snapshot::{self, SnapshotError};
 use super::testkit::{Answer, Layout};
@@ -36,12 +36,12 @@ const LAGGING_BYTES: u64 = 4 << 10;
 
 /// A Raft message in transit, with the snapshot data that it refers to, if any.
 #[derive(Clone, Debug)]
-pub struct Letter {
+pub struct SimMessage {
     message: Message,
     snapshot: Option<Arc<Vec<u8>>>,
 }
 
-impl Letter {
+impl SimMessage {
     /// Returns the ID of the recipient.
     pub const fn to(&self) -> u64 {
         self.message.to
@@ -84,8 +84,8 @@ impl Letter {
 /// The results of one processing round. Proposals and reads are identified by the numbers that the
 /// caller assigned.
 #[derive(Debug, Default)]
-pub struct Happened {
-    pub letters: Vec<Letter>,
+pub struct RoundResult {
+    pub letters: Vec<SimMessage>,
     pub answers: Vec<(u64, Answer)>,
     pub reads: Vec<(u64, Result<(), ProposeError>)>,
     /// The effects of the proposals that were accepted while this member was the leader.
@@ -97,14 +97,14 @@ pub struct Happened {
     /// state.
     pub installed_at_work: bool,
     /// The index, timestamp and proposals of every applied batch.
-    pub waves: Vec<(u64, Timestamp, Vec<Proposal>)>,
+    pub batches: Vec<(u64, Timestamp, Vec<Proposal>)>,
 }
 
 /// A simulated replica. Its methods perform the steps of the real event loop one at a time.
 #[derive(Debug)]
 pub struct Member {
     node: Node,
-    keeper: Keeper,
+    keeper: Checkpointer,
     /// The checkpointer's current job.
     job: Option<Job>,
     output: Output,
@@ -135,10 +135,10 @@ impl Member {
     pub fn open(
         layout: &Layout,
         store: Box<dyn ImageStore>,
-        joined: Option<Joined>,
+        joined: Option<ReplicaIds>,
         seed: u64,
     ) -> Result<Self, StartError> {
-        let place = Place {
+        let place = OpenParams {
             vfs: layout.vfs.clone(),
             dir: layout.dir.clone(),
             segment_bytes: layout.segment_bytes,
@@ -174,7 +174,7 @@ impl Member {
     /// Advances the member by one tick.
     pub fn tick(&mut self) {
         self.ticks += 1;
-        if !self.node.is_timeless() {
+        if !self.node.needs_no_ticks() {
             self.node.tick();
         }
         self.draw_election();
@@ -185,8 +185,8 @@ impl Member {
     /// # Errors
     ///
     /// [`SnapshotError`] if a received snapshot cannot be stored. The message then has no effect.
-    pub fn step(&mut self, letter: Letter) -> Result<(), SnapshotError> {
-        let Letter { message, snapshot } = letter;
+    pub fn step(&mut self, letter: SimMessage) -> Result<(), SnapshotError> {
+        let SimMessage { message, snapshot } = letter;
         match snapshot {
             None => self.node.step(message),
             Some(bytes) => {
@@ -204,7 +204,11 @@ impl Member {
     }
 
     /// Writes, syncs, verifies and stages a received snapshot, as in production.
-    fn take_snapshot(&self, message: &Message, bytes: &[u8]) -> Result<Staged, SnapshotError> {
+    fn take_snapshot(
+        &self,
+        message: &Message,
+        bytes: &[u8],
+    ) -> Result<StagedSnapshot, SnapshotError> {
         let metadata = message.get_snapshot().get_metadata();
         let at = Position { index: metadata.index, term: metadata.term };
         let (vfs, dir) = (&*self.keeper.vfs, &self.keeper.snapshots);
@@ -214,7 +218,7 @@ impl Member {
         file.write_at(0, bytes).map_err(failed("write"))?;
         file.sync_all().map_err(failed("sync"))?;
         let (header, state) = snapshot::stage(vfs, dir, &coming, at)?;
-        Ok(Staged { header, state })
+        Ok(StagedSnapshot { header, state })
     }
 
     /// Reads the snapshot file that `message` refers to.
@@ -231,14 +235,14 @@ impl Member {
     }
 
     /// Reports, possibly falsely, that another member's process has exited.
-    pub fn is_over(&mut self, other: u64) {
-        self.node.is_over(other);
+    pub fn member_exited(&mut self, other: u64) {
+        self.node.member_exited(other);
     }
 
     /// Proposes a batch as one log entry. `clock` is this member's wall clock.
-    pub fn propose(&mut self, clock: Timestamp, wave: Vec<(u64, Proposal)>) {
-        let mut waiting = Vec::with_capacity(wave.len());
-        for (number, proposal) in wave {
+    pub fn propose(&mut self, clock: Timestamp, batch: Vec<(u64, Proposal)>) {
+        let mut waiting = Vec::with_capacity(batch.len());
+        for (number, proposal) in batch {
             let (waiter, answer) = oneshot::channel();
             self.answers.push_back((number, answer));
             waiting.push((proposal.to_bytes(), waiter));
@@ -267,7 +271,7 @@ impl Member {
     /// # Errors
     ///
     /// [`ReplicaError`]. The replica then stops without responding to any caller.
-    pub fn process(&mut self) -> Result<Happened, ReplicaError> {
+    pub fn process(&mut self) -> Result<RoundResult, ReplicaError> {
         if let Some(failed) = self.failed.take() {
             return Err(failed);
         }
@@ -275,14 +279,14 @@ impl Member {
         self.node.process(&mut self.output)?;
         self.draw_election();
         let output = std::mem::take(&mut self.output);
-        let mut happened = Happened {
+        let mut happened = RoundResult {
             letters: self.letters(output.messages),
             effects: output.effects,
             applied: output.applied,
             installed: std::mem::take(&mut self.installed),
             installed_at_work: std::mem::take(&mut self.installed_at_work),
-            waves: output.waves,
-            ..Happened::default()
+            batches: output.batches,
+            ..RoundResult::default()
         };
         if !output.answers.is_empty() {
             output.answers.into_iter().for_each(|(waiter, answer)| drop(waiter.send(answer)));
@@ -301,7 +305,7 @@ impl Member {
 
     /// Returns the messages that were sent before the local write. They are in transit even if the
     /// write failed.
-    pub fn sent_early(&mut self) -> Vec<Letter> {
+    pub fn sent_early(&mut self) -> Vec<SimMessage> {
         let mut messages = Vec::new();
         while let Ok(batch) = self.sent_early.try_recv() {
             messages.extend(batch);
@@ -314,16 +318,16 @@ impl Member {
         self.output.early = (!self.node.is_alone()).then(|| self.early.clone());
     }
 
-    fn letters(&mut self, messages: Vec<Message>) -> Vec<Letter> {
+    fn letters(&mut self, messages: Vec<Message>) -> Vec<SimMessage> {
         let mut letters = Vec::with_capacity(messages.len());
         for message in messages {
             if message.get_msg_type() != MessageType::MsgSnapshot {
-                letters.push(Letter { message, snapshot: None });
+                letters.push(SimMessage { message, snapshot: None });
                 continue;
             }
             match self.snapshot_for(&message) {
                 None => self.node.snapshot_sent(message.to, false),
-                snapshot => letters.push(Letter { message, snapshot }),
+                snapshot => letters.push(SimMessage { message, snapshot }),
             }
         }
         letters
@@ -340,10 +344,10 @@ impl Member {
 
     /// Starts the next checkpointer job, or finishes the current one. Other events may occur in
     /// between, as with the real thread. Returns true if a job is in progress.
-    pub fn keep(&mut self, clock_ms: u64) -> bool {
+    pub fn step_checkpointer(&mut self, clock_ms: u64) -> bool {
         match self.job.take() {
-            Some(job) => self.node.kept(self.keeper.run(job)),
-            None => self.job = self.node.due(clock_ms),
+            Some(job) => self.node.finish_storage_job(self.keeper.run(job)),
+            None => self.job = self.node.next_storage_job(clock_ms),
         }
         self.job.is_some()
     }
@@ -359,14 +363,14 @@ impl Member {
 
     /// Returns the current term and the leader known to this member.
     pub fn standing(&self) -> (u64, Option<u64>) {
-        let standing = self.node.standing();
+        let standing = self.node.raft_status();
         (standing.term, standing.leader)
     }
 
     /// Returns the term in which this member is the leader and has applied all earlier entries. The
     /// member may have been deposed without noticing.
     pub fn leads(&self) -> Option<u64> {
-        let standing = self.node.standing();
+        let standing = self.node.raft_status();
         standing.leads.then_some(standing.term)
     }
 
@@ -377,7 +381,7 @@ impl Member {
 
     /// Sets whether the member's disk is nearly full, which bars it from leading.
     pub fn bar_disk(&mut self, full: bool) {
-        self.node.bar(Bar::Disk, full && !self.node.is_alone());
+        self.node.bar(LeadershipBar::Disk, full && !self.node.is_alone());
     }
 
     /// Replaces Raft's random election timeout with one derived from the seed, so that runs are
@@ -385,7 +389,7 @@ impl Member {
     fn draw_election(&mut self) {
         let mixed = (self.seed
             ^ self.ticks.wrapping_mul(0x9e37_79b9_7f4a_7c15)
-            ^ self.node.standing().term << 32)
+            ^ self.node.raft_status().term << 32)
             .wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let ticks = ELECTION_TICKS + (mixed >> 33) as usize % ELECTION_TICKS;
         self.node.set_election_timeout(ticks);

@@ -28,7 +28,7 @@ const CHUNK_BYTES: usize = 1 << 20;
 const CHUNK_BYTES_MAX: usize = 4 << 20;
 
 /// At this level, compression is still faster than the disk.
-const LEVEL: i32 = 1;
+const ZSTD_LEVEL: i32 = 1;
 
 /// An error in reading or writing a snapshot.
 #[derive(Debug, thiserror::Error)]
@@ -71,7 +71,7 @@ pub(crate) fn write(
 ) -> Result<PathBuf, SnapshotError> {
     let path = dir.join(name_of(header.at));
     let tmp = path.with_extension("tmp");
-    let mut writer = Writer::new(vfs.create(&tmp).map_err(io_error("make", &tmp))?, &tmp)?;
+    let mut writer = ChunkWriter::new(vfs.create(&tmp).map_err(io_error("make", &tmp))?, &tmp)?;
     writer.chunk(&header.to_bytes())?;
     let mut chunk = Vec::new();
     for (key, value) in state.rows() {
@@ -170,7 +170,11 @@ pub(crate) fn adopt(vfs: &dyn Vfs, dir: &Path, at: Position) -> Result<(), Snaps
 /// # Errors
 ///
 /// [`SnapshotError::Io`].
-pub(crate) fn settle(vfs: &dyn Vfs, dir: &Path, base: Position) -> Result<(), SnapshotError> {
+pub(crate) fn clean_up_staged(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    base: Position,
+) -> Result<(), SnapshotError> {
     let names = vfs.list(dir).map_err(io_error("read", dir))?;
     for name in names.iter().filter(|name| name.ends_with(".staged") || name.ends_with(INCOMING)) {
         let path = dir.join(name);
@@ -284,7 +288,7 @@ fn read(
     each: &mut dyn FnMut(&[u8], &[u8]) -> bool,
 ) -> Result<Header, SnapshotError> {
     let file = vfs.open(path).map_err(io_error("open", path))?;
-    let mut source = Source { file: &*file, path, at: 0, digests: blake3::Hasher::new() };
+    let mut source = ChunkReader { file: &*file, path, at: 0, digests: blake3::Hasher::new() };
     if source.take(MAGIC.len())? != MAGIC {
         return Err(SnapshotError::Damaged("the file has an unknown format"));
     }
@@ -305,14 +309,14 @@ fn read(
     Ok(header)
 }
 
-struct Writer<'a> {
+struct ChunkWriter<'a> {
     file: Box<dyn VfsFile>,
     path: &'a Path,
     at: u64,
     digests: blake3::Hasher,
 }
 
-impl<'a> Writer<'a> {
+impl<'a> ChunkWriter<'a> {
     fn new(file: Box<dyn VfsFile>, path: &'a Path) -> Result<Self, SnapshotError> {
         let mut writer = Self { file, path, at: 0, digests: blake3::Hasher::new() };
         writer.put(MAGIC)?;
@@ -323,7 +327,8 @@ impl<'a> Writer<'a> {
         if raw.len() > CHUNK_BYTES_MAX {
             return Err(SnapshotError::ChunkTooLarge(raw.len()));
         }
-        let packed = zstd::bulk::compress(raw, LEVEL).map_err(io_error("compress", self.path))?;
+        let packed =
+            zstd::bulk::compress(raw, ZSTD_LEVEL).map_err(io_error("compress", self.path))?;
         let digest = blake3::hash(&packed);
         self.digests.update(digest.as_bytes());
         let mut bytes = Vec::with_capacity(packed.len() + CHUNK_HEAD_BYTES);
@@ -350,14 +355,14 @@ impl<'a> Writer<'a> {
 /// Size of a chunk's header: its length and digest.
 const CHUNK_HEAD_BYTES: usize = 4 + 32;
 
-struct Source<'a> {
+struct ChunkReader<'a> {
     file: &'a dyn VfsFile,
     path: &'a Path,
     at: u64,
     digests: blake3::Hasher,
 }
 
-impl Source<'_> {
+impl ChunkReader<'_> {
     /// Returns the next decompressed chunk, or `None` after the final chunk.
     fn chunk(&mut self) -> Result<Option<Vec<u8>>, SnapshotError> {
         let head = self.take(CHUNK_HEAD_BYTES)?;

@@ -14,9 +14,9 @@ pub use super::image_memory::MemStore;
 pub use super::image_sled::SledStore;
 
 use super::ProposeError;
-use super::keeper::Keeper;
-use super::node::{Cadence, Node, Output, ReplicaError};
-use super::open::{Opened, Place, StartError, open};
+use super::keeper::Checkpointer;
+use super::node::{CheckpointPolicy, Node, Output, ReplicaError};
+use super::open::{OpenParams, Opened, StartError, open};
 use super::vfs::Vfs;
 
 /// The outcome of a proposal.
@@ -30,14 +30,14 @@ pub struct Layout {
     pub segment_bytes: u64,
     /// The payload size at which a write is split into another frame.
     pub frame_bytes: usize,
-    pub cadence: Cadence,
+    pub cadence: CheckpointPolicy,
 }
 
 /// A replica that runs without threads.
 #[derive(Debug)]
 pub struct StepReplica {
     node: Node,
-    keeper: Keeper,
+    keeper: Checkpointer,
     clock_ms: u64,
 }
 
@@ -48,7 +48,7 @@ impl StepReplica {
     ///
     /// [`StartError`].
     pub fn open(layout: &Layout, store: Box<dyn ImageStore>) -> Result<Self, StartError> {
-        let place = Place {
+        let place = OpenParams {
             vfs: Arc::clone(&layout.vfs),
             dir: layout.dir.clone(),
             segment_bytes: layout.segment_bytes,
@@ -69,13 +69,13 @@ impl StepReplica {
     /// # Errors
     ///
     /// [`ReplicaError`]. The replica is then unusable, and all outcomes are unknown.
-    pub fn propose(&mut self, waves: &[Vec<Proposal>]) -> Result<Vec<Answer>, ReplicaError> {
+    pub fn propose(&mut self, batches: &[Vec<Proposal>]) -> Result<Vec<Answer>, ReplicaError> {
         let mut answers = Vec::new();
         let mut output = Output::default();
-        for wave in waves {
+        for batch in batches {
             self.clock_ms += 1;
             let mut waiting = Vec::new();
-            for proposal in wave {
+            for proposal in batch {
                 let (waiter, answer) = oneshot::channel();
                 waiting.push((proposal.to_bytes(), waiter));
                 answers.push(answer);
@@ -100,10 +100,10 @@ impl StepReplica {
     }
 
     /// Runs all due checkpointer jobs.
-    pub fn keep(&mut self) {
-        while let Some(job) = self.node.due(self.clock_ms) {
+    pub fn run_checkpointer(&mut self) {
+        while let Some(job) = self.node.next_storage_job(self.clock_ms) {
             let kept = self.keeper.run(job);
-            self.node.kept(kept);
+            self.node.finish_storage_job(kept);
         }
     }
 

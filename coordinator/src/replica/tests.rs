@@ -18,15 +18,15 @@ use steading_model::AgentId;
 use super::sim_fs::SimFs;
 use super::testkit::{Layout, MemStore, StepReplica};
 use super::{
-    Cadence, Notice, Options, ProposeError, Replica, ReplicaError, ReplicaThread, StartError,
-    Started,
+    CheckpointPolicy, Notice, Options, ProposeError, Replica, ReplicaError, ReplicaThread,
+    StartError, StartedReplica,
 };
 
 /// A feature level that only a future version supports.
 const NEXT_LEVEL: u32 = FEATURE_LEVEL + 1;
 
 #[tokio::test]
-async fn what_was_acknowledged_is_there_after_a_restart() {
+async fn acknowledged_proposals_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let (replica, thread, _notices) = start(dir.path());
     let one = register(&replica, "one").await;
@@ -44,7 +44,7 @@ async fn what_was_acknowledged_is_there_after_a_restart() {
 }
 
 #[tokio::test]
-async fn one_that_starts_often_has_a_snapshot_of_each_start_in_place_of_an_image() {
+async fn embedded_replica_writes_one_snapshot_per_start_and_no_image() {
     let dir = tempfile::tempdir().unwrap();
     let mut made = std::collections::BTreeSet::new();
     for life in 0..4 {
@@ -52,7 +52,7 @@ async fn one_that_starts_often_has_a_snapshot_of_each_start_in_place_of_an_image
         (options.segment_bytes, options.cadence.checkpoint_entries) = (4 << 10, 5);
         // The first start acts as an earlier version that wrote an image.
         options.keeps_image |= life == 0;
-        let Started { replica, thread, .. } = Replica::start(options).unwrap();
+        let StartedReplica { replica, thread, .. } = Replica::start(options).unwrap();
         replica.read_barrier().await.unwrap();
         assert_eq!(replica.view().agents().count(), 30 * life);
         for number in 0..30 {
@@ -66,7 +66,7 @@ async fn one_that_starts_often_has_a_snapshot_of_each_start_in_place_of_an_image
 }
 
 #[tokio::test]
-async fn an_answer_comes_after_the_view_that_holds_it() {
+async fn view_includes_a_proposal_when_propose_returns() {
     let dir = tempfile::tempdir().unwrap();
     let (replica, thread, mut notices) = start(dir.path());
     let changes = replica.changes();
@@ -82,7 +82,7 @@ async fn an_answer_comes_after_the_view_that_holds_it() {
 }
 
 #[tokio::test]
-async fn a_consumer_that_falls_behind_is_told_so_and_stops_nobody() {
+async fn slow_consumer_gets_resync_and_does_not_block_proposals() {
     let dir = tempfile::tempdir().unwrap();
     let (replica, thread, mut notices) = start(dir.path());
     for number in 0..2 * super::NOTICES_MAX {
@@ -144,17 +144,17 @@ fn a_replica_that_differs_from_the_leader_stops() {
 }
 
 #[test]
-fn a_kind_of_a_later_level_stops_a_replica_instead_of_being_skipped() {
+fn unsupported_proposal_stops_the_replica() {
     let mut replica = on_a_simulated_disk();
     let error = replica.propose(&[vec![Proposal::Probe { note: "new".into() }]]).unwrap_err();
     assert!(matches!(error, ReplicaError::Entry { index: 3, .. }), "{error}");
 }
 
 #[tokio::test]
-async fn an_older_version_does_not_go_on_from_a_later_level() {
+async fn older_version_refuses_a_higher_feature_level() {
     let dir = tempfile::tempdir().unwrap();
     let next = Options { feature_level: NEXT_LEVEL, ..options(dir.path()) };
-    let Started { replica, thread, .. } = Replica::start(next).unwrap();
+    let StartedReplica { replica, thread, .. } = Replica::start(next).unwrap();
     let mut changes = replica.changes();
     changes.wait_for(|_| replica.view().feature_level() == NEXT_LEVEL).await.unwrap();
     replica.propose(Proposal::Probe { note: "new".into() }).await.unwrap();
@@ -162,7 +162,7 @@ async fn an_older_version_does_not_go_on_from_a_later_level() {
 
     let why = match Replica::start(options(dir.path())) {
         // The higher level is only in the log, so the error occurs during replay.
-        Ok(Started { thread, .. }) => {
+        Ok(StartedReplica { thread, .. }) => {
             tokio::task::spawn_blocking(|| thread.join()).await.unwrap().unwrap_err().to_string()
         }
         Err(error) => error.to_string(),
@@ -173,7 +173,7 @@ async fn an_older_version_does_not_go_on_from_a_later_level() {
 /// A newer version that was rolled back may have hashed different bytes. Chain comparisons are
 /// therefore skipped until the chain restarts.
 #[tokio::test]
-async fn a_version_that_was_taken_back_is_not_held_against_the_replica() {
+async fn rolled_back_version_does_not_cause_false_divergence() {
     let dir = tempfile::tempdir().unwrap();
     let wrong = |at: u64| Proposal::CompareChain { index: at, chain: [1; 32] };
     let announced = |replica: &Replica, level| Proposal::UpdateReplica {
@@ -191,8 +191,8 @@ async fn a_version_that_was_taken_back_is_not_held_against_the_replica() {
     // The newer version stops before recording its level, but its image includes the entries that
     // it applied.
     let now = options(dir.path());
-    let cadence = Cadence { checkpoint_entries: 1, ..now.cadence };
-    let Started { replica, thread, .. } =
+    let cadence = CheckpointPolicy { checkpoint_entries: 1, ..now.cadence };
+    let StartedReplica { replica, thread, .. } =
         Replica::start(Options { feature_level: NEXT_LEVEL, cadence, ..now }).unwrap();
     register(&replica, "one").await;
     register(&replica, "two").await;
@@ -212,7 +212,8 @@ async fn a_version_that_was_taken_back_is_not_held_against_the_replica() {
 }
 
 fn on_a_simulated_disk() -> StepReplica {
-    let cadence = Cadence { checkpoint_entries: 50, checkpoint_ms: 1000, snapshot_bytes: 8 << 10 };
+    let cadence =
+        CheckpointPolicy { checkpoint_entries: 50, checkpoint_ms: 1000, snapshot_bytes: 8 << 10 };
     let layout = Layout {
         vfs: Arc::new(SimFs::new()),
         dir: "/replica".into(),
@@ -258,7 +259,7 @@ fn options(dir: &Path) -> Options {
 }
 
 fn start(dir: &Path) -> (Replica, ReplicaThread, tokio::sync::mpsc::Receiver<Notice>) {
-    let Started { replica, thread, notices, .. } = Replica::start(options(dir)).unwrap();
+    let StartedReplica { replica, thread, notices, .. } = Replica::start(options(dir)).unwrap();
     (replica, thread, notices)
 }
 

@@ -10,35 +10,36 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use raft::eraftpb::{ConfChangeV2, Message, MessageType};
-use steading_base::in_one_line;
+use steading_base::format_error_chain;
 use steading_core::State;
 use steading_model::codec::Encode;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::clock::Clock;
 use super::identity::DirLock;
-use super::keeper::{Job, Keeper, Kept};
+use super::keeper::{Checkpointer, Job, JobOutcome};
 use super::membership::Membership;
 use super::node::{
-    Bar, Ended, GroupStatus, Node, Output, ReplicaError, Staged, Standing, TICK_MS, Waiter,
+    ChangeWaiter, ClusterView, LeadershipBar, Node, Output, RaftStatus, ReplicaError,
+    StagedSnapshot, TICK_MS, Waiter,
 };
-use super::reads::Reader_;
+use super::reads::ReadWaiter;
 use super::{Notice, ProposeError};
 
 /// Maximum number of proposals in one log entry.
-const WAVE_PROPOSALS_MAX: usize = 1024;
+const BATCH_PROPOSALS_MAX: usize = 1024;
 
 /// A batch is closed once its proposals reach this size, so the last proposal may exceed it.
-const WAVE_BYTES_MAX: usize = 1 << 20;
+const BATCH_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum number of cluster commands, such as peer messages, in one round.
-const WAVE_ORDERS_MAX: usize = 1024;
+const BATCH_COMMANDS_MAX: usize = 1024;
 
 /// How long the log must be idle before its last write is sealed.
 const SEAL_AFTER: Duration = Duration::from_millis(50);
 
 /// How long a leader that is shutting down waits for its successor.
-const HAND_OVER: Duration = Duration::from_secs(1);
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often to retry a `Resync` notice while the consumer's queue is full.
 const RESYNC_PERIOD: Duration = Duration::from_millis(5);
@@ -55,9 +56,9 @@ const TICKS_CAUGHT_UP_MAX: u32 = 4;
 pub(crate) enum Input {
     Propose(Vec<u8>, Waiter),
     /// A read barrier, and whether it requires this replica to be the leader.
-    Read(Reader_, bool),
-    Kept(Box<Kept>),
-    Group(Box<Order>),
+    Read(ReadWaiter, bool),
+    JobFinished(Box<JobOutcome>),
+    Group(Box<ClusterCommand>),
     /// Wakes the loop so that it checks the stop flag.
     Wake,
 }
@@ -67,23 +68,23 @@ const _: () = assert!(size_of::<Input>() <= 48);
 
 /// A command that concerns the cluster: a peer message, a transport report or an operation.
 #[derive(Debug)]
-pub(crate) enum Order {
+pub(crate) enum ClusterCommand {
     Step(Message),
-    Install(Box<Staged>, Message),
+    Install(Box<StagedSnapshot>, Message),
     Unreachable(u64),
-    Over(u64),
+    Exited(u64),
     SnapshotSent(u64, bool),
-    SnapshotRotten(u64),
+    SnapshotCorrupt(u64),
     Transfer(Option<u64>),
-    Bar(Bar, bool),
-    Change(ConfChangeV2, Ended),
-    Status(oneshot::Sender<GroupStatus>),
+    Bar(LeadershipBar, bool),
+    Change(ConfChangeV2, ChangeWaiter),
+    Status(oneshot::Sender<ClusterView>),
 }
 
 /// The channels through which the event loop publishes cluster information.
 #[derive(Debug)]
-pub(crate) struct GroupView {
-    pub(crate) standing: watch::Sender<Standing>,
+pub(crate) struct ClusterChannels {
+    pub(crate) standing: watch::Sender<RaftStatus>,
     pub(crate) membership: watch::Sender<Arc<Membership>>,
     /// Raft messages for other members, one batch per round.
     pub(crate) outbound: mpsc::Sender<Vec<Message>>,
@@ -91,7 +92,7 @@ pub(crate) struct GroupView {
 
 /// The state of the event loop.
 #[derive(Debug)]
-pub(crate) struct Thread {
+pub(crate) struct EventLoop {
     pub(crate) node: Node,
     pub(crate) input: Receiver<Input>,
     pub(crate) stop: Arc<AtomicBool>,
@@ -100,10 +101,10 @@ pub(crate) struct Thread {
     pub(crate) view: Arc<ArcSwap<State>>,
     pub(crate) changes: watch::Sender<u64>,
     pub(crate) notices: mpsc::Sender<Notice>,
-    pub(crate) group: GroupView,
+    pub(crate) group: ClusterChannels,
     /// The checkpointer's job queue. `None` once the replica is stopping.
     pub(crate) jobs: Option<SyncSender<Job>>,
-    pub(crate) keeper: Option<JoinHandle<()>>,
+    pub(crate) checkpointer: Option<JoinHandle<()>>,
     /// True while a `Resync` notice still has to be delivered.
     pub(crate) resync: bool,
     /// The source of the leader's entry timestamps.
@@ -116,71 +117,71 @@ pub(crate) struct Thread {
 }
 
 #[derive(Default)]
-struct Wave {
+struct InputBatch {
     proposals: Vec<(Vec<u8>, Waiter)>,
-    reads: Vec<Reader_>,
-    reads_anywhere: Vec<Reader_>,
-    kept: Option<Kept>,
-    orders: Vec<Order>,
+    reads: Vec<ReadWaiter>,
+    reads_anywhere: Vec<ReadWaiter>,
+    kept: Option<JobOutcome>,
+    orders: Vec<ClusterCommand>,
 }
 
-impl Thread {
+impl EventLoop {
     /// Runs until the replica is stopped or fails.
     pub(crate) fn run(mut self) -> Result<(), ReplicaError> {
         let outcome = self.serve();
         if let Err(error) = &outcome {
-            tracing::error!(error = %in_one_line(error), "the Raft replica is stopping");
+            tracing::error!(error = %format_error_chain(error), "the Raft replica is stopping");
         }
         // Close the input queue before joining, because the checkpointer may be blocked on sending
         // to it.
         self.jobs = None;
         let (_, closed) = std::sync::mpsc::sync_channel(1);
         drop(std::mem::replace(&mut self.input, closed));
-        if let Some(keeper) = self.keeper.take() {
+        if let Some(keeper) = self.checkpointer.take() {
             let _ = keeper.join();
         }
         if outcome.is_ok() {
-            self.node.remember();
+            self.node.save_peer_records();
         }
         outcome
     }
 
     fn serve(&mut self) -> Result<(), ReplicaError> {
         // The first round elects a sole voter and replays the log.
-        self.round(Wave::default())?;
+        self.round(InputBatch::default())?;
         loop {
             self.rounds.fetch_add(1, Ordering::Relaxed);
-            let wave = self.gather();
+            let batch = self.gather();
             if self.stop.load(Ordering::Acquire) {
-                return self.finish(wave);
+                return self.finish(batch);
             }
-            self.round(wave)?;
+            self.round(batch)?;
         }
     }
 
     /// Shuts down. A leader first transfers leadership, which spares the cluster an election
     /// timeout.
-    fn finish(&mut self, mut wave: Wave) -> Result<(), ReplicaError> {
-        let until = Instant::now() + HAND_OVER;
+    fn finish(&mut self, mut batch: InputBatch) -> Result<(), ReplicaError> {
+        let until = Instant::now() + HAND_OVER_TIMEOUT;
         loop {
-            for (_, waiter) in wave.proposals.drain(..) {
+            for (_, waiter) in batch.proposals.drain(..) {
                 let _ = waiter.send(Err(ProposeError::Stopped));
             }
-            for reader in wave.reads.drain(..).chain(wave.reads_anywhere.drain(..)) {
+            for reader in batch.reads.drain(..).chain(batch.reads_anywhere.drain(..)) {
                 let _ = reader.send(Err(ProposeError::Stopped));
             }
             if !self.node.transfer(None) || Instant::now() >= until {
                 break;
             }
-            self.round(wave)?;
-            wave = self.gather();
+            self.round(batch)?;
+            batch = self.gather();
         }
         self.node.seal()
     }
 
     /// Waits for an input, and then collects further queued inputs up to the batch limits.
-    fn gather(&mut self) -> Wave {
-        let mut wave = Wave::default();
+    fn gather(&mut self) -> InputBatch {
+        let mut batch = InputBatch::default();
         let mut bytes = 0;
         let mut next = match self.input.try_recv() {
             Ok(input) => Some(input),
@@ -190,27 +191,27 @@ impl Thread {
             match input {
                 Input::Propose(proposal, waiter) => {
                     bytes += proposal.len();
-                    wave.proposals.push((proposal, waiter));
+                    batch.proposals.push((proposal, waiter));
                 }
-                Input::Read(reader, true) => wave.reads.push(reader),
-                Input::Read(reader, false) => wave.reads_anywhere.push(reader),
-                Input::Kept(kept) => wave.kept = Some(*kept),
-                Input::Group(order) => wave.orders.push(*order),
+                Input::Read(reader, true) => batch.reads.push(reader),
+                Input::Read(reader, false) => batch.reads_anywhere.push(reader),
+                Input::JobFinished(kept) => batch.kept = Some(*kept),
+                Input::Group(order) => batch.orders.push(*order),
                 Input::Wake => (),
             }
-            let full = wave.proposals.len() >= WAVE_PROPOSALS_MAX
-                || bytes >= WAVE_BYTES_MAX
-                || wave.orders.len() >= WAVE_ORDERS_MAX;
-            if full || wave.kept.is_some() {
+            let full = batch.proposals.len() >= BATCH_PROPOSALS_MAX
+                || bytes >= BATCH_BYTES_MAX
+                || batch.orders.len() >= BATCH_COMMANDS_MAX;
+            if full || batch.kept.is_some() {
                 break;
             }
             next = self.input.try_recv().ok();
         }
-        wave
+        batch
     }
 
     fn wait(&mut self) -> Option<Input> {
-        match self.input.recv_timeout(self.patience()) {
+        match self.input.recv_timeout(self.sleep_duration()) {
             Ok(input) => Some(input),
             Err(RecvTimeoutError::Timeout) => None,
             // All handles were dropped, so no further input can arrive.
@@ -222,9 +223,9 @@ impl Thread {
     }
 
     /// Returns how long the loop may sleep if no input arrives.
-    fn patience(&self) -> Duration {
+    fn sleep_duration(&self) -> Duration {
         let mut patience = SLEEP_MAX;
-        if !self.node.is_timeless() {
+        if !self.node.needs_no_ticks() {
             let next = Duration::from_millis(TICK_MS * (self.ticks + 1));
             patience = patience.min(next.saturating_sub(self.started.elapsed()));
         }
@@ -240,57 +241,65 @@ impl Thread {
         }
     }
 
-    fn round(&mut self, mut wave: Wave) -> Result<(), ReplicaError> {
+    fn round(&mut self, mut batch: InputBatch) -> Result<(), ReplicaError> {
         let early = (!self.node.is_alone()).then(|| self.group.outbound.clone());
         let mut output = Output { early, ..Output::default() };
-        if let Some(kept) = wave.kept {
-            self.node.kept(kept);
+        if let Some(kept) = batch.kept {
+            self.node.finish_storage_job(kept);
         }
         self.tick();
-        for order in wave.orders {
-            self.obey(order, &mut output)?;
+        for order in batch.orders {
+            self.execute_command(order, &mut output)?;
         }
         if let Some(proposal) = self.node.own_proposal() {
             // No caller waits for this proposal's outcome.
-            wave.proposals.push((proposal.to_bytes(), oneshot::channel().0));
+            batch.proposals.push((proposal.to_bytes(), oneshot::channel().0));
         }
-        let wrote = !wave.proposals.is_empty();
+        let wrote = !batch.proposals.is_empty();
         if wrote {
             let now = self.clock.now();
-            metrics::counter!("steading_proposals_total").increment(wave.proposals.len() as u64);
-            self.node.propose(now, wave.proposals, &mut output);
+            metrics::counter!("steading_proposals_total").increment(batch.proposals.len() as u64);
+            self.node.propose(now, batch.proposals, &mut output);
         }
-        if !wave.reads.is_empty() {
-            self.node.read(wave.reads);
+        if !batch.reads.is_empty() {
+            self.node.read(batch.reads);
         }
-        if !wave.reads_anywhere.is_empty() {
-            self.node.read_anywhere(wave.reads_anywhere);
+        if !batch.reads_anywhere.is_empty() {
+            self.node.read_anywhere(batch.reads_anywhere);
         }
         self.node.process(&mut output)?;
         if wrote || output.applied {
             self.wrote = Instant::now();
         }
-        self.tell(output);
+        self.publish(output);
         if self.node.wants_seal() && self.wrote.elapsed() >= SEAL_AFTER {
             self.node.seal()?;
         }
-        self.keep()
+        self.schedule_storage_job()
     }
 
-    fn obey(&mut self, order: Order, output: &mut Output) -> Result<(), ReplicaError> {
+    fn execute_command(
+        &mut self,
+        order: ClusterCommand,
+        output: &mut Output,
+    ) -> Result<(), ReplicaError> {
         match order {
-            Order::Step(message) => self.node.step(message),
-            Order::Install(staged, message) => self.node.install(*staged, message, output)?,
-            Order::Unreachable(member) => self.node.unreachable(member),
-            Order::Over(member) => self.node.is_over(member),
-            Order::SnapshotSent(member, ok) => self.node.snapshot_sent(member, ok),
-            Order::SnapshotRotten(index) => self.node.snapshot_rotten(index),
-            Order::Transfer(to) => {
+            ClusterCommand::Step(message) => self.node.step(message),
+            ClusterCommand::Install(staged, message) => {
+                self.node.install(*staged, message, output)?
+            }
+            ClusterCommand::Unreachable(member) => self.node.unreachable(member),
+            ClusterCommand::Exited(member) => self.node.member_exited(member),
+            ClusterCommand::SnapshotSent(member, ok) => self.node.snapshot_sent(member, ok),
+            ClusterCommand::SnapshotCorrupt(index) => self.node.snapshot_corrupt(index),
+            ClusterCommand::Transfer(to) => {
                 self.node.transfer(to);
             }
-            Order::Bar(why, barred) => self.node.bar(why, barred),
-            Order::Change(change, ended) => self.node.change_members(&change, ended, output),
-            Order::Status(asker) => {
+            ClusterCommand::Bar(why, barred) => self.node.bar(why, barred),
+            ClusterCommand::Change(change, ended) => {
+                self.node.change_members(&change, ended, output)
+            }
+            ClusterCommand::Status(asker) => {
                 // The caller may have stopped waiting.
                 let _ = asker.send(self.node.status());
             }
@@ -299,7 +308,7 @@ impl Thread {
     }
 
     fn tick(&mut self) {
-        if self.node.is_timeless() {
+        if self.node.needs_no_ticks() {
             return;
         }
         let due = self.started.elapsed().as_millis() as u64 / TICK_MS;
@@ -312,7 +321,7 @@ impl Thread {
 
     /// Publishes a round's results. The state is published before any response, so a caller always
     /// finds its own write.
-    fn tell(&mut self, output: Output) {
+    fn publish(&mut self, output: Output) {
         self.send(output.messages);
         // Free the previous state only after all responses have been sent.
         let _before = output.applied.then(|| self.view.swap(Arc::new(self.node.state().clone())));
@@ -333,7 +342,7 @@ impl Thread {
         for (ended, answer) in output.changes {
             let _ = ended.send(answer);
         }
-        let standing = self.node.standing();
+        let standing = self.node.raft_status();
         self.group.standing.send_if_modified(|last| std::mem::replace(last, standing) != standing);
         self.resync |= output.leads;
         if self.resync {
@@ -365,10 +374,10 @@ impl Thread {
         matches!(self.notices.try_send(notice), Err(mpsc::error::TrySendError::Full(_)))
     }
 
-    fn keep(&mut self) -> Result<(), ReplicaError> {
+    fn schedule_storage_job(&mut self) -> Result<(), ReplicaError> {
         let clock_ms = self.clock_ms();
         let Some(jobs) = &self.jobs else { return Ok(()) };
-        let Some(job) = self.node.due(clock_ms) else { return Ok(()) };
+        let Some(job) = self.node.next_storage_job(clock_ms) else { return Ok(()) };
         match jobs.try_send(job) {
             Ok(()) => Ok(()),
             Err(TrySendError::Disconnected(_)) => Err(ReplicaError::NobodyKeeps),
@@ -387,9 +396,9 @@ impl Thread {
 }
 
 /// Runs the checkpointer's jobs until the job queue closes.
-pub(crate) fn keep(mut keeper: Keeper, jobs: &Receiver<Job>, done: &SyncSender<Input>) {
+pub(crate) fn keep(mut keeper: Checkpointer, jobs: &Receiver<Job>, done: &SyncSender<Input>) {
     while let Ok(job) = jobs.recv() {
-        if done.send(Input::Kept(Box::new(keeper.run(job)))).is_err() {
+        if done.send(Input::JobFinished(Box::new(keeper.run(job)))).is_err() {
             return;
         }
     }

@@ -37,7 +37,7 @@ pub trait Vfs: Debug + Send + Sync {
 
     /// Returns the file's inode number and creation time, which distinguish the file from a copy.
     /// `None` if the file system does not provide them.
-    fn born(&self, path: &Path) -> Option<(u64, u64)>;
+    fn creation_stamp(&self, path: &Path) -> Option<(u64, u64)>;
 }
 
 /// An open file. Writes are durable only after a successful sync. A failed sync must not be
@@ -134,7 +134,7 @@ impl Vfs for RealFs {
         File::open(dir)?.sync_all()
     }
 
-    fn born(&self, path: &Path) -> Option<(u64, u64)> {
+    fn creation_stamp(&self, path: &Path) -> Option<(u64, u64)> {
         let metadata = std::fs::metadata(path).ok()?;
         let made = metadata.created().ok()?.duration_since(SystemTime::UNIX_EPOCH).ok()?;
         Some((metadata.ino(), u64::try_from(made.as_nanos()).ok()?))

@@ -2,9 +2,9 @@
 
 use std::future::Future;
 
-use steading_proto::channel::{self, Port};
-use steading_proto::endpoint::no_address;
-use steading_proto::tls::Windows;
+use steading_proto::channel::{self, InMemoryPort};
+use steading_proto::endpoint::placeholder_endpoint;
+use steading_proto::tls::FlowWindows;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -12,7 +12,7 @@ use tonic::transport::Channel;
 
 use super::Coordinator;
 use crate::auth::Trust;
-use crate::http::{Door, HttpCertificate};
+use crate::http::{HttpCertificate, WebServer};
 
 /// Maximum number of in-memory connections waiting to be accepted.
 const CONNECTIONS_MAX: usize = 8;
@@ -31,19 +31,19 @@ impl Coordinator {
         shutdown: impl Future<Output = ()> + Send,
     ) -> anyhow::Result<()> {
         let (connect, accept) = mpsc::channel(CONNECTIONS_MAX);
-        let channels =
-            [Windows::FAST, Windows::PATIENT].map(|windows| channel(connect.clone(), windows));
-        let door = Door::new(self.parts.events.clone(), channels)?;
-        let incoming = crate::readers::in_turn(ReceiverStream::new(accept));
+        let channels = [FlowWindows::FAST, FlowWindows::MANY_STREAMS]
+            .map(|windows| channel(connect.clone(), windows));
+        let web_server = WebServer::new(self.parts.events.clone(), channels)?;
+        let incoming = crate::readers::limit_connections(ReceiverStream::new(accept));
         tokio::select! {
-            served = self.serve_as(Trust::Door, incoming, Box::pin(shutdown)) => served,
-            never = door.serve(listener, certificate) => match never {},
+            served = self.serve_as(Trust::WebServer, incoming, Box::pin(shutdown)) => served,
+            never = web_server.serve(listener, certificate) => match never {},
         }
     }
 }
 
-fn channel(connect: Port, windows: Windows) -> Channel {
-    let endpoint = no_address()
+fn channel(connect: InMemoryPort, windows: FlowWindows) -> Channel {
+    let endpoint = placeholder_endpoint()
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection);
     channel::lazy(&endpoint, move || channel::in_memory(connect.clone()))

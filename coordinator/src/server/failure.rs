@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use crate::watchdog::Hangs;
+use crate::watchdog::ReplicaStalled;
 
 /// The first error of a background task. A coordinator with a dead task would look healthy while
 /// leaving work undone, so any task's exit stops the whole coordinator.
@@ -19,7 +19,7 @@ pub(super) struct Failure {
 
 impl Failure {
     pub(super) fn report(&self, error: anyhow::Error) {
-        self.hangs.fetch_or(error.is::<Hangs>(), Ordering::Relaxed);
+        self.hangs.fetch_or(error.is::<ReplicaStalled>(), Ordering::Relaxed);
         let mut first = self.first.lock();
         first.get_or_insert(error);
         drop(first);

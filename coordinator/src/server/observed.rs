@@ -12,10 +12,10 @@ use crate::observed::observe_certificate;
 use crate::origin;
 
 /// Timeout for the readiness check's read barrier.
-const STATUS_MAX: Duration = Duration::from_secs(3);
+const READINESS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Time without a message after which a voter counts as unresponsive.
-const SILENT: Duration = Duration::from_secs(5);
+const VOTER_SILENCE_THRESHOLD: Duration = Duration::from_secs(5);
 
 impl Coordinator {
     /// Updates the gauges from the current state. Call this before each scrape.
@@ -23,10 +23,10 @@ impl Coordinator {
         gauge!("steading_coordinator_ready")
             .set(f64::from(u8::from(self.is_ready().await.is_ok())));
         let (parts, now) = (&self.parts, Timestamp::from_ms(now_ms()));
-        let leads = parts.replica.standing().borrow().leads;
+        let leads = parts.replica.raft_status().borrow().leads;
         gauge!("steading_leader").set(f64::from(u8::from(leads)));
         gauge!("steading_transfer_free_bytes").set(parts.budget.free() as f64);
-        if let Some(disk) = parts.disk.told() {
+        if let Some(disk) = parts.disk.status() {
             gauge!("steading_disk_free_bytes").set(disk.free_bytes as f64);
             gauge!("steading_disk_low").set(f64::from(u8::from(disk.room() != Room::Enough)));
         }
@@ -43,7 +43,7 @@ impl Coordinator {
             voters = all.len();
             let is_silent = |id: &&u64| {
                 let peers = self.parts.peers.as_ref().filter(|_| **id != self.parts.replica.id());
-                peers.is_some_and(|peers| peers.quiet_for(**id) > SILENT)
+                peers.is_some_and(|peers| peers.quiet_for(**id) > VOTER_SILENCE_THRESHOLD)
             };
             silent = all.iter().filter(is_silent).count();
         }
@@ -64,7 +64,7 @@ impl Coordinator {
         let mut free = state.queued().into_iter().filter(|job| {
             !state.is_at_max_parallel(job)
                 && !state.run(job.run).is_some_and(|run| {
-                    state.is_at_slots(run)
+                    state.is_at_slot_limit(run)
                         || run.definition.trust() == steading_model::Trust::Foreign
                 })
         });
@@ -99,7 +99,8 @@ impl Coordinator {
         let replica = &self.parts.replica;
         // The barrier fails if there is no leader, and otherwise waits until this coordinator has
         // caught up.
-        let current = tokio::time::timeout(STATUS_MAX, replica.read_barrier_anywhere()).await;
+        let current =
+            tokio::time::timeout(READINESS_TIMEOUT, replica.read_barrier_anywhere()).await;
         match current {
             Ok(Ok(())) => (),
             Ok(Err(error)) => {
@@ -121,7 +122,7 @@ impl Coordinator {
         if let Some(old) = old {
             return Err(format!("the coordinator has not yet replaced coordinator {}", old.id));
         }
-        self.parts.peers.as_ref().map_or(Ok(()), |peers| peers.is_with_most())?;
+        self.parts.peers.as_ref().map_or(Ok(()), |peers| peers.check_store_matches_majority())?;
         origin::is_usable(self.parts.documents.front(), replica.cluster_id()).await
     }
 }

@@ -8,46 +8,48 @@ use anyhow::{Context as _, bail};
 use raft::eraftpb::Message;
 use steading_base::blocking;
 use steading_cas::budget::Budget;
-use steading_cas::{ActionCache, Front, Origin, Store, StoreOptions};
+use steading_cas::{ActionCache, DurableStore, Store, StoreOptions, TieredStore};
 use steading_proto::tls::{IdentityFiles, JoinToken};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::auth::Connections;
-use crate::backup::Hourly;
+use crate::backup::AutomaticBackups;
 use crate::bridges::{Bridges, Farm};
 use crate::caches::Caches;
-use crate::claims::Claims;
-use crate::collector::Collector;
+use crate::claims::ClaimWaiters;
+use crate::collector::GarbageCollector;
 use crate::config::{Config, ObjectStore};
 use crate::cost::CostsService;
 use crate::deletion::Deleter;
-use crate::discovery::{self, WayIn};
+use crate::discovery::{self, DiscoveryRecord};
 use crate::disk::Disk;
 use crate::events::Events;
-use crate::identity::{IDENTITY_DIR, Secured, join_cluster};
+use crate::identity::{IDENTITY_DIR, SharedCredentials, join_cluster};
 use crate::insights::Insights;
 use crate::intake::documents::Documents;
 use crate::intake::secrets::Sealer;
 use crate::join;
 use crate::leadership::Leadership;
 use crate::leases::Leases;
-use crate::lines::Lines;
+use crate::lines::LineReader;
 use crate::logs::Logs;
 use crate::needed;
-use crate::peers::{Dialler, Me, Peers};
-use crate::pins::Pins;
-use crate::pools::Told;
+use crate::peers::{Dialler, LocalReplica, Peers};
+use crate::pins::ActionPins;
+use crate::pools::PoolsStatus;
 use crate::progress::Progress;
 use crate::promotion::Promoter;
 use crate::readers::Readers;
-use crate::replica::{Joined, Notice, Options, Replica, ReplicaThread, Started, is_member};
+use crate::replica::{
+    Notice, Options, Replica, ReplicaIds, ReplicaThread, StartedReplica, is_member,
+};
 use crate::run_watch::RunWatch;
 use crate::sessions::Sessions;
-use crate::shares::Shares;
+use crate::shares::TreePeers;
 
 /// The components that several services or background tasks share.
 #[derive(Clone, Debug)]
-pub(super) struct Parts {
+pub(super) struct Components {
     pub(super) replica: Replica,
     pub(super) leadership: Leadership,
     pub(super) documents: Arc<Documents>,
@@ -55,38 +57,38 @@ pub(super) struct Parts {
     pub(super) logs: Arc<Logs>,
     pub(super) sessions: Arc<Sessions>,
     pub(super) leases: Arc<Leases>,
-    pub(super) claims: Arc<Claims>,
+    pub(super) claims: Arc<ClaimWaiters>,
     pub(super) progress: Arc<Progress>,
     pub(super) watch: Arc<RunWatch>,
-    pub(super) pins: Pins,
-    pub(super) pools: Told,
+    pub(super) pins: ActionPins,
+    pub(super) pools: PoolsStatus,
     pub(super) bridges: Bridges,
     pub(super) events: Events,
     pub(super) insights: Insights,
     pub(super) promoter: Promoter,
     pub(super) caches: Caches,
-    pub(super) collector: Collector,
-    pub(super) shares: Arc<Shares>,
+    pub(super) collector: GarbageCollector,
+    pub(super) shares: Arc<TreePeers>,
     pub(super) readers: Readers,
     pub(super) budget: Budget,
     /// Connections to the other coordinators. `None` if this coordinator has no address for them to
     /// reach.
     pub(super) peers: Option<Arc<Peers>>,
-    pub(super) secured: Secured,
+    pub(super) secured: SharedCredentials,
     pub(super) connections: Arc<Connections>,
     pub(super) disk: Disk,
-    pub(super) backups: Option<Hourly>,
+    pub(super) backups: Option<AutomaticBackups>,
     pub(super) costs: CostsService,
 }
 
 pub(super) struct Opened {
-    pub(super) parts: Parts,
+    pub(super) parts: Components,
     pub(super) thread: ReplicaThread,
     pub(super) notices: mpsc::Receiver<Notice>,
     pub(super) outbound: mpsc::Receiver<Vec<Message>>,
 }
 
-impl Parts {
+impl Components {
     pub(super) fn deleter(&self) -> Deleter {
         Deleter { collector: self.collector.clone(), logs: Arc::clone(&self.logs) }
     }
@@ -94,15 +96,16 @@ impl Parts {
     /// Enables eviction of unreferenced blobs if there is no object store. Call it only once the
     /// state is loaded, because the state determines which blobs are referenced.
     pub(super) async fn bound_store(&self, bytes_max: u64) -> anyhow::Result<()> {
-        if self.documents.front().origin().is_some() {
+        if self.documents.front().durable_store().is_some() {
             return Ok(());
         }
         let (store, bytes_max) =
-            (self.documents.front().store().clone(), self.disk.bound_of_store(bytes_max));
+            (self.documents.front().store().clone(), self.disk.store_limit(bytes_max));
         // Use a weak reference to avoid a cycle, because the documents own the store.
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
-        let named = Box::new(move || needed::in_own_store(&replica, &documents, bytes_max));
-        let bounded = blocking(move || store.bound(bytes_max, named));
+        let named =
+            Box::new(move || needed::protected_local_blobs(&replica, &documents, bytes_max));
+        let bounded = blocking(move || store.set_size_limit(bytes_max, named));
         bounded.await.context("cannot apply the store's size limit")
     }
 }
@@ -110,55 +113,57 @@ impl Parts {
 /// Opens the data directory and constructs all components. Blocks on I/O.
 pub(super) fn open(
     config: &Config,
-    joined: Option<Joined>,
+    joined: Option<ReplicaIds>,
     agent: oneshot::Sender<Store>,
 ) -> anyhow::Result<Opened> {
     let dir = &config.data_dir;
     let disk = Disk::new(dir, config.disk_low_bytes, config.ballast_bytes);
-    disk.make_room_to_start();
+    disk.prepare_ballast();
     let origin = config.object_store.as_ref().map(ObjectStore::open).transpose()?;
     // With an object store, the local store is only a cache. It need not be durable, because reads
     // verify their digests.
     let durable = origin.is_none();
     // A store that holds the only copy evicts nothing until `bound_store` supplies the GC roots.
-    let bytes_max = if durable { u64::MAX } else { disk.bound_of_store(config.store_bytes_max) };
+    let bytes_max = if durable { u64::MAX } else { disk.store_limit(config.store_bytes_max) };
     let options = StoreOptions { bytes_max, durable };
     let store = Store::open(&dir.join("cas"), options).context("cannot open the blob store")?;
     // A cache needs no reserve of free space. It evicts blobs itself, and reads from the object
     // store must pass through it.
-    store.leave_free(if durable { disk.left_by_blobs() } else { 0 });
+    store.reserve_free_space(if durable { disk.reserved_bytes() } else { 0 });
     let actions = ActionCache::open(&store).context("cannot open the action cache")?;
     // Only `stead run` has an agent that receives the store.
     let _ = agent.send(store.clone());
-    let front = Front::new(store, actions.clone(), origin);
-    let pins = Pins::open(&front, dir).context("cannot open the store of pinned action commits")?;
+    let front = TieredStore::new(store, actions.clone(), origin);
+    let pins =
+        ActionPins::open(&front, dir).context("cannot open the store of pinned action commits")?;
     let caches = Caches::new(pins.objects(), front.clone());
     let sealer =
         Sealer::open(&dir.join("seal.key")).context("cannot load the secrets encryption key")?;
-    let backups = Hourly::new(config, sealer.key())?;
+    let backups = AutomaticBackups::new(config, sealer.key())?;
     let logs = Arc::new(
         Logs::open(&dir.join("logs"), disk.clone()).context("cannot open the job log directory")?,
     );
-    let of_its_kind = if config.alone.is_some() { Options::embedded } else { Options::server };
+    let default_options = if config.alone.is_some() { Options::embedded } else { Options::server };
     let options = Options {
         segment_bytes: config.segment_bytes,
         join: joined,
         feature_level: config.feature_level,
-        ..of_its_kind(dir.join("replica"))
+        ..default_options(dir.join("replica"))
     };
-    let Started { replica, thread, notices, outbound } =
+    let StartedReplica { replica, thread, notices, outbound } =
         Replica::start(options).context("cannot start the Raft replica")?;
-    let secured = Secured::default();
-    let peers = me(config, &replica, &secured).map(|me| Arc::new(Peers::new(me, replica.clone())));
+    let secured = SharedCredentials::default();
+    let peers = peer_identity(config, &replica, &secured)
+        .map(|peer_identity| Arc::new(Peers::new(peer_identity, replica.clone())));
     let farm = Farm {
         replica: replica.clone(),
         documents: Arc::new(Documents::new(front, sealer, config.alone.clone())),
         sessions: Arc::new(Sessions::new(config.slots_for_short_jobs)),
-        pools: Told::default(),
-        silent: Arc::default(),
+        pools: PoolsStatus::default(),
+        overdue_leases: Arc::default(),
     };
     let leadership = Leadership::new(replica.clone());
-    let collector = Collector {
+    let collector = GarbageCollector {
         replica: replica.clone(),
         leadership: leadership.clone(),
         documents: Arc::clone(&farm.documents),
@@ -170,7 +175,7 @@ pub(super) fn open(
         failed: Arc::default(),
     };
     let costs = CostsService::new(config, replica.clone());
-    let parts = Parts {
+    let parts = Components {
         events: events(config, &farm, &logs, &costs),
         insights: Insights::new(Arc::clone(&farm.documents), dir.join("search")),
         promoter: Promoter::new(
@@ -212,7 +217,11 @@ fn events(config: &Config, farm: &Farm, logs: &Arc<Logs>, costs: &CostsService) 
         replica: farm.replica.clone(),
         documents: Arc::clone(&farm.documents),
         prices: Arc::clone(&costs.prices),
-        lines: Lines::new(Arc::clone(&farm.documents), Arc::clone(logs), farm.replica.cluster_id()),
+        lines: LineReader::new(
+            Arc::clone(&farm.documents),
+            Arc::clone(logs),
+            farm.replica.cluster_id(),
+        ),
         sessions: Arc::clone(&farm.sessions),
         http_url: config.http_url.clone(),
         status_in_doubt: Duration::from_millis(config.status_in_doubt_ms),
@@ -224,14 +233,14 @@ fn events(config: &Config, farm: &Farm, logs: &Arc<Logs>, costs: &CostsService) 
 
 /// Joins a cluster if the data directory is new and the configuration requests it. Returns `None`
 /// for an existing member or a new farm's founder.
-pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
+pub(super) async fn join(config: &Config) -> anyhow::Result<Option<ReplicaIds>> {
     let is_member = is_member(&config.data_dir);
     // Only warn. After a recovery, a surviving coordinator is started with the lost farm's token,
     // whose issuer may be gone.
     if is_member
         && let Some(Ok(token)) = config.join_token.as_deref().map(str::parse::<JoinToken>)
         && IdentityFiles::read(&config.data_dir.join(IDENTITY_DIR))
-            .is_ok_and(|own| !own.knows(token.pin))
+            .is_ok_and(|own| !own.trusts_key(token.pin))
     {
         tracing::warn!(
             "ignoring the join token: it was not issued by the farm that this data directory \
@@ -240,7 +249,7 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
     }
     if !config.discover && (is_member || config.join.is_empty()) {
         if !is_member {
-            crate::origin::may_found(config).await?;
+            crate::origin::check_may_create_farm(config).await?;
         }
         return Ok(None);
     }
@@ -268,28 +277,33 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
         return Ok(None);
     }
     let Some(store) = origin.as_ref().filter(|_| config.discover) else {
-        return enter(config, origin.as_ref()).await.map(Some);
+        return request_membership(config, origin.as_ref()).await.map(Some);
     };
-    let Some(mut way_in) = discovery::look(store, &config.data_dir).await? else { return Ok(None) };
-    for _ in 0..discovery::WAYS_MAX {
-        let WayIn { endpoints: join, token: join_token } = way_in;
+    let Some(mut way_in) = discovery::find_farm(store, &config.data_dir).await? else {
+        return Ok(None);
+    };
+    for _ in 0..discovery::RECORDS_TRIED_MAX {
+        let DiscoveryRecord { endpoints: join, token: join_token } = way_in;
         let config = Config { join, join_token, ..config.clone() };
         // Cancelling a join is safe. The next try resumes it, as after a crash.
         way_in = tokio::select! {
-            joined = Box::pin(enter(&config, Some(store))) => return joined.map(Some),
-            other = discovery::beyond(store, &config.join) => other,
+            joined = Box::pin(request_membership(&config, Some(store))) => return joined.map(Some),
+            other = discovery::wait_for_new_endpoints(store, &config.join) => other,
         };
     }
     bail!(
         "the coordinators listed in `{}` keep changing and none responds: check that they are \
          reachable from this machine",
-        store.place()
+        store.location()
     )
 }
 
 /// Obtains a certificate from the coordinators in `config.join`, if a join token is set, and then
 /// requests membership.
-async fn enter(config: &Config, origin: Option<&Origin>) -> anyhow::Result<Joined> {
+async fn request_membership(
+    config: &Config,
+    origin: Option<&DurableStore>,
+) -> anyhow::Result<ReplicaIds> {
     let Some(advertise) = &config.advertise else {
         bail!(
             "`join` requires `advertise`, so that the other coordinators can reach this coordinator"
@@ -309,20 +323,24 @@ async fn enter(config: &Config, origin: Option<&Origin>) -> anyhow::Result<Joine
             }
             None => None,
         };
-    let dialler = Dialler { secured: Secured::default(), identity };
+    let dialler = Dialler { secured: SharedCredentials::default(), identity };
     join::join(config, advertise, &dialler, origin).await.context("join")
 }
 
 /// This coordinator's identity towards its peers. Its address is `advertise`, or else the address
 /// recorded in the state. `None` if it has neither.
-fn me(config: &Config, replica: &Replica, secured: &Secured) -> Option<Me> {
+fn peer_identity(
+    config: &Config,
+    replica: &Replica,
+    secured: &SharedCredentials,
+) -> Option<LocalReplica> {
     let recorded = || Some(replica.view().replica(replica.id())?.endpoint.clone());
-    Some(Me {
+    Some(LocalReplica {
         endpoint: config.advertise.clone().or_else(recorded)?,
         cluster_id: replica.cluster_id().to_owned(),
         id: replica.id(),
         storage_id: replica.storage_id().to_owned(),
-        own_origin: !config.shares_origin(),
+        own_origin: !config.has_object_store(),
         feature_level: config.feature_level,
         dialler: Dialler { secured: secured.clone(), identity: None },
         incarnation: steading_base::random().max(1),

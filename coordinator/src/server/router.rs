@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use steading_cas::budget::{Payer, Weigh};
-use steading_cas::compression::Offer;
+use steading_cas::budget::{BudgetMiddleware, Payer};
+use steading_cas::compression::CompressionMiddleware;
 use steading_model::Role;
-use steading_proto::layer::InFront;
-use steading_proto::tls::{Peer, Windows};
+use steading_proto::layer::MiddlewareLayer;
+use steading_proto::tls::{FlowWindows, Peer};
 use steading_proto::v1::agents_server::AgentsServer;
 use steading_proto::v1::backups_server::BackupsServer;
 use steading_proto::v1::bridges_server::BridgesServer;
@@ -38,7 +38,7 @@ use crate::api::agents::AgentsService;
 use crate::api::bridges::BridgesService;
 use crate::api::cluster::ClusterService;
 use crate::api::events::EventsService;
-use crate::api::explain::Waits;
+use crate::api::explain::WaitExplainer;
 use crate::api::insights::InsightsService;
 use crate::api::oidc::OidcService;
 use crate::api::operate::FleetService;
@@ -47,9 +47,9 @@ use crate::api::projects::ProjectsService;
 use crate::api::promotion::PromotionService;
 use crate::auth::{Caller, Gate, Trust};
 use crate::backup::BackupsService;
-use crate::forward::Forward;
+use crate::forward::LeaderForwarder;
 use crate::identity::{IdentitiesService, JoinService};
-use crate::mirror::Mirror;
+use crate::mirror::ProgressMirror;
 use crate::offers::Offers;
 use crate::peers::{self, Dialler, ReplicationService};
 use crate::readers::Readers;
@@ -64,15 +64,18 @@ const MESSAGE_BYTES_MAX: usize = 8 << 20;
 const STREAMS_MAX: u32 = 4_096;
 /// Interval and timeout for HTTP/2 keep-alive pings. A preempted machine never closes its
 /// connections, and each would hold a file descriptor until its certificate expires.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(20);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(20);
 
 /// Maximum size of a message to the `Join` service, whose callers may have no certificate, in
 /// bytes.
 const JOIN_BYTES_MAX: usize = 64 << 10;
 
 /// The middleware stack in front of the services, innermost layer first.
-type Layers = After<Forward, After<Offer, After<Weigh, After<Readers, After<Gate, Identity>>>>>;
-type After<M, Before> = Stack<InFront<M>, Before>;
+type Layers = After<
+    LeaderForwarder,
+    After<CompressionMiddleware, After<BudgetMiddleware, After<Readers, After<Gate, Identity>>>>,
+>;
+type After<M, Before> = Stack<MiddlewareLayer<M>, Before>;
 
 /// Determines whose memory budget a request is charged to.
 ///
@@ -81,7 +84,7 @@ type After<M, Before> = Stack<InFront<M>, Before>;
 fn payer(request: &Request<Body>) -> Option<Payer> {
     let peer = request.extensions().get::<Peer>()?;
     let Some(caller) = request.extensions().get::<Caller>() else {
-        return Some(Payer::Stranger(peer.address));
+        return Some(Payer::Unauthenticated(peer.address));
     };
     let is_vital = caller.role == Role::Coordinator
         || request.uri().path().starts_with("/steading.v1.Agents/");
@@ -109,8 +112,8 @@ impl Coordinator {
         let identities =
             IdentitiesService { replica: parts.replica.clone(), secured: parts.secured.clone() };
         let dialler = Dialler { secured: parts.secured.clone(), identity: None };
-        let forward = Forward::new(parts.leadership.clone(), dialler, stop.clone());
-        let mirror = Mirror {
+        let forward = LeaderForwarder::new(parts.leadership.clone(), dialler, stop.clone());
+        let mirror = ProgressMirror {
             replica: parts.replica.clone(),
             leadership: parts.leadership.clone(),
             forward: forward.clone(),
@@ -127,7 +130,7 @@ impl Coordinator {
             watch: Arc::clone(&parts.watch),
             lines: parts.events.lines.clone(),
             deleter: parts.deleter(),
-            waits: Waits::new(&parts.sessions, &parts.leadership, &parts.pools),
+            waits: WaitExplainer::new(&parts.sessions, &parts.leadership, &parts.pools),
             mirror,
             prices: Arc::clone(&parts.costs.prices),
             sources_are_local: self.config.sources_are_local,
@@ -179,12 +182,12 @@ impl Coordinator {
             replica: parts.replica.clone(),
             pools: parts.pools.clone(),
             sessions: Arc::clone(&parts.sessions),
-            origin: parts.documents.front().origin().cloned(),
+            origin: parts.documents.front().durable_store().cloned(),
         });
         let backups = BackupsServer::new(BackupsService {
             replica: parts.replica.clone(),
             data_dir: self.config.data_dir.clone(),
-            shared_origin: parts.documents.front().origin().is_some(),
+            shared_origin: parts.documents.front().durable_store().is_some(),
             tasks: self.streams.clone(),
         });
         let access = Arc::new(CacheAccess(parts.replica.clone(), Arc::clone(&parts.documents)));
@@ -192,7 +195,7 @@ impl Coordinator {
         let (_, health) = tonic_health::server::health_reporter();
         // Skip gRPC reflection for `stead run`, where nothing uses it and building it delays
         // startup.
-        let explored = (!self.config.sources_are_local).then(|| {
+        let reflection = (!self.config.sources_are_local).then(|| {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(steading_proto::FILE_DESCRIPTOR_SET)
                 .build_v1()
@@ -206,21 +209,23 @@ impl Coordinator {
             PipelinesServer::new(pipelines).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let agents = AgentsServer::new(agents).max_decoding_message_size(MESSAGE_BYTES_MAX);
         // Ping only over the network. A local process that is suspended will still resume.
-        let sign_of_life = (trust == Trust::Certificates).then_some(SIGN_OF_LIFE);
+        let keepalive = (trust == Trust::Certificates).then_some(KEEPALIVE_INTERVAL);
         Ok(Server::builder()
-            .http2_keepalive_interval(sign_of_life)
-            .http2_keepalive_timeout(sign_of_life)
+            .http2_keepalive_interval(keepalive)
+            .http2_keepalive_timeout(keepalive)
             .tcp_nodelay(true)
             .max_concurrent_streams(STREAMS_MAX)
-            .initial_stream_window_size(Windows::FAST.stream)
-            .initial_connection_window_size(Windows::FAST.connection)
-            .max_frame_size(Windows::UPLOAD_FRAME_BYTES)
+            .initial_stream_window_size(FlowWindows::FAST.stream)
+            .initial_connection_window_size(FlowWindows::FAST.connection)
+            .max_frame_size(FlowWindows::UPLOAD_FRAME_BYTES)
             // Authentication comes first, so that no other layer can be reached without it.
-            .layer(InFront(gate))
-            .layer(InFront(parts.readers.clone()))
-            .layer(InFront(Weigh { budget: parts.budget.clone(), payer }))
-            .layer(InFront(Offer { is_made: trust == Trust::Certificates }))
-            .layer(InFront(forward))
+            .layer(MiddlewareLayer(gate))
+            .layer(MiddlewareLayer(parts.readers.clone()))
+            .layer(MiddlewareLayer(BudgetMiddleware { budget: parts.budget.clone(), payer }))
+            .layer(MiddlewareLayer(CompressionMiddleware {
+                is_enabled: trust == Trust::Certificates,
+            }))
+            .layer(MiddlewareLayer(forward))
             .add_service(JoinServer::new(join).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(IdentitiesServer::new(identities))
             .add_service(OidcServer::new(OidcService {
@@ -252,6 +257,6 @@ impl Coordinator {
             .add_service(cache.results)
             .add_service(cache.capabilities)
             .add_service(health)
-            .add_optional_service(explored.transpose()?))
+            .add_optional_service(reflection.transpose()?))
     }
 }

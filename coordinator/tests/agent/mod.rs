@@ -96,7 +96,7 @@ impl Agent {
         Ok(message.expect("the session goes on").message.expect("a known message"))
     }
 
-    pub(crate) async fn say(&self, from_agent: FromAgent) {
+    pub(crate) async fn send_message(&self, from_agent: FromAgent) {
         let (sender, _) = self.session.as_ref().expect("connected");
         sender.send(message(from_agent)).await.unwrap();
     }
@@ -113,7 +113,7 @@ impl Agent {
         let lease = offer.lease.unwrap();
         self.sequence += 1;
         let accept = v1::Accept { sequence: self.sequence, lease: Some(lease) };
-        self.say(FromAgent::Accept(accept)).await;
+        self.send_message(FromAgent::Accept(accept)).await;
         let renewed = self.renewed().await;
         assert_eq!((renewed.leases, renewed.refused), (vec![lease], vec![]));
         lease
@@ -122,7 +122,7 @@ impl Agent {
     pub(crate) async fn renew(&mut self, leases: &[v1::Lease]) -> v1::Renewed {
         self.sequence += 1;
         let renew = v1::Renew { sequence: self.sequence, leases: leases.to_vec() };
-        self.say(FromAgent::Renew(renew)).await;
+        self.send_message(FromAgent::Renew(renew)).await;
         self.renewed().await
     }
 
@@ -140,7 +140,7 @@ impl Agent {
     pub(crate) async fn progress(&self, lease: v1::Lease, steps: u32) {
         let steps = (0..steps).map(|index| v1::StepProgress { index, ..Default::default() });
         let progress = v1::Progress { lease: Some(lease), steps: steps.collect() };
-        self.say(FromAgent::Progress(progress)).await;
+        self.send_message(FromAgent::Progress(progress)).await;
     }
 
     pub(crate) async fn complete(

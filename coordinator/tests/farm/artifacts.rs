@@ -3,14 +3,14 @@
 use steading_proto::reapi;
 
 use super::*;
-use crate::farm::support::TWO;
+use crate::farm::support::TWO_JOBS;
 
 #[tokio::test]
 async fn artifacts_are_listed_for_clients_and_for_the_runs_jobs() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", ONE).await;
+    let run = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = Some(agent.accept(&offer).await);
     let root = farm.coordinator.store().put(DigestFunction::Blake3, b"").unwrap();
@@ -28,11 +28,11 @@ async fn artifacts_are_listed_for_clients_and_for_the_runs_jobs() {
 }
 
 #[tokio::test]
-async fn an_artifact_is_not_taken_of_which_a_file_is_gone() {
+async fn artifact_with_a_missing_file_is_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    farm.submit("r1", ONE).await;
+    farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = Some(agent.accept(&offer).await);
     let digest = Some(reapi::Digest { hash: "ab".repeat(32), size_bytes: 7 });
@@ -52,7 +52,7 @@ async fn an_older_agent_replaces_artifacts_as_it_always_did() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", TWO).await;
+    let run = farm.submit("r1", TWO_JOBS).await;
     let [first, second] = agent.accept_two().await;
     let mut record = async |lease, content: &[u8], overwrite| {
         // Recording an artifact with no files deletes the artifact.

@@ -12,11 +12,11 @@ use steading_proto::v1::backups_client::BackupsClient;
 use tokio::task::JoinSet;
 use tonic::Code;
 
-use crate::farm::support::{self, Agent, Farm, ended, soon};
-use crate::farm::{CHAIN, ONE};
+use crate::farm::support::{self, Agent, Farm, conclusions, soon};
+use crate::farm::{CHAIN, ONE_JOB};
 
 #[tokio::test]
-async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_group() {
+async fn backup_under_load_restores_runs_and_rejects_old_agents() {
     let (old, new, origin) = (dir(), dir(), dir());
     let setting = ObjectStore { directory: Some(origin.path().into()), ..<_>::default() };
     let config = |dir: &Path| {
@@ -31,12 +31,12 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     let lease = agent.accept(&offer).await;
     let mut load = JoinSet::new();
     for number in 0..20 {
-        let request = farm.request(&format!("load-{number}"), ONE);
+        let request = farm.request(&format!("load-{number}"), ONE_JOB);
         let mut client = farm.pipelines();
         load.spawn(async move { client.submit(request).await.unwrap() });
     }
     let file = old.path().join("backup");
-    let key = take(&farm, &file).await;
+    let key = take_backup(&farm, &file).await;
     while let Some(submitted) = load.join_next().await {
         submitted.unwrap();
     }
@@ -98,30 +98,30 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     cache.survey(collect).await.unwrap();
     let mut done = 0;
     while !matches!(farm.run(run).await.conclusion(), Success) {
-        agent.work(&farm, &[("answer", "42")]).await;
+        agent.complete_next_job(&farm, &[("answer", "42")]).await;
         done += 1;
         assert!(done <= 30, "the run does not end");
     }
-    let newer = farm.submit("r2", ONE).await;
+    let newer = farm.submit("r2", ONE_JOB).await;
     assert!(newer > run + 1_000_000, "ids of the old group's future are not given again: {newer}");
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn a_survivor_of_a_lost_majority_goes_on_alone() {
+async fn surviving_coordinator_recovers_from_quorum_loss() {
     let dir = dir();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
     let run = farm.submit("r1", CHAIN).await;
-    agent.work(&farm, &[("answer", "42")]).await;
+    agent.complete_next_job(&farm, &[("answer", "42")]).await;
     let running = agent.offer().await;
     let lease = agent.accept(&running).await;
-    let busy = recovery::standpoint(dir.path()).unwrap_err();
+    let busy = recovery::inspect_survivor(dir.path()).unwrap_err();
     assert!(format!("{busy:#}").contains("stop the coordinator first"), "{busy:#}");
     farm.stop().await;
 
-    let before = recovery::standpoint(dir.path()).unwrap();
-    assert_eq!(recovery::standpoint(dir.path()).unwrap(), before, "showing changes nothing");
+    let before = recovery::inspect_survivor(dir.path()).unwrap();
+    assert_eq!(recovery::inspect_survivor(dir.path()).unwrap(), before, "showing changes nothing");
     assert!(before.term > 0 && before.index > 3 && before.open_runs == 1, "{before:?}");
     for of_old in ["ca", "identity"] {
         std::fs::create_dir(dir.path().join(of_old)).unwrap();
@@ -137,11 +137,11 @@ async fn a_survivor_of_a_lost_majority_goes_on_alone() {
     let refused = agent.complete(lease, farm.put_result(&[])).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     let mut agent = Agent::join(&farm, "a").await;
-    assert_eq!(agent.work(&farm, &[]).await.key, "second");
+    assert_eq!(agent.complete_next_job(&farm, &[]).await.key, "second");
     farm.watch(run, 0).await;
-    assert_eq!(ended(&farm.run(run).await).1, Success);
+    assert_eq!(conclusions(&farm.run(run).await).1, Success);
     farm.stop().await;
-    let after = recovery::standpoint(dir.path()).unwrap();
+    let after = recovery::inspect_survivor(dir.path()).unwrap();
     assert!((after.term, after.index) > (before.term, before.index), "{after:?}");
 }
 
@@ -159,7 +159,7 @@ async fn only_a_coordinators_directory_is_recovered() {
 }
 
 /// Writes a backup to `file` and returns the secrets encryption key.
-async fn take(farm: &Farm, file: &PathBuf) -> Vec<u8> {
+async fn take_backup(farm: &Farm, file: &PathBuf) -> Vec<u8> {
     let request = v1::BackupRequest { include_keys: true };
     let mut parts = BackupsClient::new(farm.channel()).backup(request).await.unwrap().into_inner();
     let (mut bytes, mut key) = (Vec::new(), Vec::new());

@@ -8,8 +8,8 @@ async fn an_action_is_executed_once_and_everyone_gets_its_result() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let (mut a, mut b) = (Agent::join(&farm, "a").await, Agent::join(&farm, "b").await);
-    farm.submit("r1", ONE).await;
-    farm.submit("r2", ONE).await;
+    farm.submit("r1", ONE_JOB).await;
+    farm.submit("r2", ONE_JOB).await;
     // The scheduler places one job on each agent.
     let (offer_a, offer_b) = (a.offer().await, b.offer().await);
     let (lease_a, lease_b) = (a.accept(&offer_a).await, b.accept(&offer_b).await);
@@ -55,12 +55,12 @@ async fn an_action_is_executed_once_and_everyone_gets_its_result() {
 }
 
 #[tokio::test]
-async fn who_waits_takes_over_when_the_claimant_is_lost() {
+async fn waiting_job_takes_over_when_the_claimant_is_lost() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let (mut a, mut b) = (Agent::join(&farm, "a").await, Agent::join(&farm, "b").await);
-    farm.submit("r1", ONE).await;
-    farm.submit("r2", ONE).await;
+    farm.submit("r1", ONE_JOB).await;
+    farm.submit("r2", ONE_JOB).await;
     let (offer_a, offer_b) = (a.offer().await, b.offer().await);
     let (lease_a, lease_b) = (a.accept(&offer_a).await, b.accept(&offer_b).await);
     let claim = |lease| v1::ClaimActionRequest {

@@ -13,29 +13,29 @@ use steading_proto::v1::GetClusterStatusRequest;
 use steading_proto::v1::cluster_client::ClusterClient;
 use tonic::Code;
 
-use crate::farm::ONE;
-use crate::farm::support::{Agent, Farm, ended};
+use crate::farm::ONE_JOB;
+use crate::farm::support::{Agent, Farm, conclusions};
 
 /// Low-disk threshold in bytes of free space. Free space below one eighth of this value is
 /// critical.
-const LOW: u64 = 24 << 20;
+const LOW_DISK_BYTES: u64 = 24 << 20;
 
 #[tokio::test]
-async fn a_full_disk_refuses_submissions_and_lets_what_runs_end() {
+async fn full_disk_rejects_submissions_but_lets_running_jobs_finish() {
     let dir = tempfile::tempdir().unwrap();
     let Some(disk) = SmallDisk::mount(dir.path()) else { return };
     let farm = Farm::start_with(config(dir.path())).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", ONE).await;
+    let run = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
 
-    disk.fill_up_to(LOW / 2);
-    let refused = farm.pipelines().submit(farm.request("r2", ONE)).await.unwrap_err();
+    disk.fill_up_to(LOW_DISK_BYTES / 2);
+    let refused = farm.pipelines().submit(farm.request("r2", ONE_JOB)).await.unwrap_err();
     assert_eq!(refused.code(), Code::ResourceExhausted, "{refused}");
     assert!(refused.message().contains("disk is nearly full"), "{refused}");
     agent.complete(lease, farm.put_result(&[])).await.unwrap();
-    assert_eq!(ended(&farm.run(run).await).1, Success);
+    assert_eq!(conclusions(&farm.run(run).await).1, Success);
     farm.stop().await;
 
     // Fill the disk completely, so that deleting the ballast file is the only way to free space.
@@ -43,14 +43,14 @@ async fn a_full_disk_refuses_submissions_and_lets_what_runs_end() {
     assert!(dir.path().join("ballast").exists());
     let farm = Farm::start_with(config(dir.path())).await;
     assert!(!dir.path().join("ballast").exists());
-    assert_eq!(ended(&farm.run(run).await).1, Success);
+    assert_eq!(conclusions(&farm.run(run).await).1, Success);
     disk.free();
-    farm.submit("r2", ONE).await;
+    farm.submit("r2", ONE_JOB).await;
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn blobs_make_room_on_a_disk_that_is_smaller_than_their_bound_and_never_take_the_last() {
+async fn blob_store_evicts_on_a_small_disk_and_keeps_a_reserve() {
     let dir = tempfile::tempdir().unwrap();
     let Some(disk) = SmallDisk::mount(dir.path()) else { return };
     let farm = Farm::start_with(Config { segment_bytes: 1 << 20, ..config(dir.path()) }).await;
@@ -60,7 +60,7 @@ async fn blobs_make_room_on_a_disk_that_is_smaller_than_their_bound_and_never_ta
     for byte in 1..=25 {
         put(byte, 4 << 20).unwrap();
     }
-    disk.fill_up_to(LOW / 3);
+    disk.fill_up_to(LOW_DISK_BYTES / 3);
     let refused = put(26, 2 << 20).unwrap_err();
     assert!(format!("{refused:?}").contains("StorageFull"), "{refused:?}");
     put(26, 1 << 10).unwrap();
@@ -68,7 +68,7 @@ async fn blobs_make_room_on_a_disk_that_is_smaller_than_their_bound_and_never_ta
 }
 
 #[tokio::test]
-async fn an_object_store_that_is_full_is_told_of_before_anything_is_written() {
+async fn full_object_store_is_reported_before_any_write() {
     let (dir, objects) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let Some(disk) = SmallDisk::mount(objects.path()) else { return };
     let mut config = config(dir.path());
@@ -95,7 +95,7 @@ async fn an_object_store_that_is_full_is_told_of_before_anything_is_written() {
 
 fn config(dir: &Path) -> Config {
     let mut config = Config::new(dir);
-    config.disk_low_bytes = Some(LOW);
+    config.disk_low_bytes = Some(LOW_DISK_BYTES);
     config.ballast_bytes = 12 << 20;
     config
 }

@@ -11,22 +11,22 @@ use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use steading_proto::v1::Conclusion::{Failure, Success};
 
-use crate::farm::support::{Agent, Farm, TWO, config, soon};
-use crate::farm::{ONE, append};
+use crate::farm::support::{Agent, Farm, TWO_JOBS, config, soon};
+use crate::farm::{ONE_JOB, append};
 
 #[tokio::test]
-async fn the_log_of_a_job_that_is_over_lies_on_the_disk_once() {
+async fn finished_job_log_is_stored_only_once() {
     for shares in [false, true] {
         let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let farm = start(dir.path(), shares.then_some(origin.path())).await;
         let mut agent = Agent::join(&farm, "a").await;
-        farm.submit("r1", ONE).await;
+        farm.submit("r1", ONE_JOB).await;
         let offer = agent.offer().await;
         let lease = agent.accept(&offer).await;
         append(&mut agent, &[(lease, 0, "all of it")]).await;
         farm.coordinator.store().put(DigestFunction::Blake3, b"all of it").unwrap();
         complete(&farm, &mut agent, lease, Success, "all of it").await;
-        vanished(&dir.path().join("logs/1")).await;
+        wait_until_deleted(&dir.path().join("logs/1")).await;
         assert_eq!(read(&farm, lease).await, "all of it");
         farm.stop().await;
     }
@@ -38,7 +38,7 @@ async fn a_retry_loses_nothing_of_what_the_failed_attempt_printed() {
         let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let farm = start(dir.path(), shares.then_some(origin.path())).await;
         let mut agent = Agent::join(&farm, "a").await;
-        let run_id = farm.submit("r1", TWO).await;
+        let run_id = farm.submit("r1", TWO_JOBS).await;
         let [first, second] = agent.accept_two().await;
         for lease in [first, second] {
             append(&mut agent, &[(lease, 0, "all of")]).await;
@@ -47,7 +47,7 @@ async fn a_retry_loses_nothing_of_what_the_failed_attempt_printed() {
         complete(&farm, &mut agent, first, Failure, "all of it").await;
         complete(&farm, &mut agent, second, Success, "all of it").await;
         // Cleanup processes jobs in order, so waiting for the second job also covers the first.
-        gone(dir.path(), second).await;
+        wait_for_log_deletion(dir.path(), second).await;
         farm.pipelines().retry_run(v1::RetryRunRequest { run_id, ..<_>::default() }).await.unwrap();
         assert_eq!(read(&farm, first).await, "all of it");
         farm.stop().await;
@@ -59,13 +59,13 @@ async fn the_end_of_a_log_is_read_though_another_attempt_follows() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let farm = start(dir.path(), Some(origin.path())).await;
     let mut agent = Agent::join(&farm, "a").await;
-    farm.submit("r1", &ONE.replace("only:", "only:\n    x-steading: {retry: 1}")).await;
+    farm.submit("r1", &ONE_JOB.replace("only:", "only:\n    x-steading: {retry: 1}")).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     append(&mut agent, &[(lease, 0, "all of")]).await;
     farm.coordinator.store().put(DigestFunction::Blake3, b"all of it").unwrap();
     complete(&farm, &mut agent, lease, Failure, "all of it").await;
-    gone(dir.path(), lease).await;
+    wait_for_log_deletion(dir.path(), lease).await;
     assert_eq!(read(&farm, lease).await, "all of it");
     farm.stop().await;
 }
@@ -81,7 +81,7 @@ async fn deleted_run_loses_the_log_of_its_lost_attempt() {
         };
         let farm = start(dir.path(), shares.then_some(origin.path())).await;
         let mut agent = Agent::join(&farm, "a").await;
-        let run_id = farm.submit("r1", ONE).await;
+        let run_id = farm.submit("r1", ONE_JOB).await;
         let offer = agent.offer().await;
         let lost = agent.accept(&offer).await;
         append(&mut agent, &[(lost, 0, "hunter22")]).await;
@@ -89,7 +89,7 @@ async fn deleted_run_loses_the_log_of_its_lost_attempt() {
         let offer = agent.offer().await;
         let lease = agent.accept(&offer).await;
         if shares {
-            gone(dir.path(), lost).await;
+            wait_for_log_deletion(dir.path(), lost).await;
         }
         let request = || v1::DeleteRunRequest { run_id };
         let refusal = farm.pipelines().delete_run(request()).await.unwrap_err();
@@ -105,32 +105,32 @@ async fn deleted_run_loses_the_log_of_its_lost_attempt() {
 }
 
 #[tokio::test]
-async fn a_log_whose_blob_is_nowhere_keeps_its_files() {
+async fn log_files_are_kept_if_the_log_blob_is_missing() {
     let dir = tempfile::tempdir().unwrap();
     let farm = start(dir.path(), None).await;
     let mut agent = Agent::join(&farm, "a").await;
-    farm.submit("r1", TWO).await;
+    farm.submit("r1", TWO_JOBS).await;
     let [first, second] = agent.accept_two().await;
     append(&mut agent, &[(first, 0, "nowhere")]).await;
     append(&mut agent, &[(second, 0, "there")]).await;
     farm.coordinator.store().put(DigestFunction::Blake3, b"there").unwrap();
     complete(&farm, &mut agent, first, Success, "nowhere").await;
     complete(&farm, &mut agent, second, Success, "there").await;
-    gone(dir.path(), second).await;
+    wait_for_log_deletion(dir.path(), second).await;
     assert_eq!(read(&farm, first).await, "nowhere");
     assert_eq!(read(&farm, second).await, "there");
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn who_reads_slowly_gets_all_of_a_log_whose_files_go_meanwhile() {
+async fn slow_reader_gets_the_whole_log_despite_cleanup() {
     let text = "0123456789abcdef".repeat(1 << 14);
     let appends = 32;
     for is_lost in [false, true] {
         let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let farm = start(dir.path(), Some(origin.path())).await;
         let mut agent = Agent::join(&farm, "a").await;
-        farm.submit("r1", ONE).await;
+        farm.submit("r1", ONE_JOB).await;
         let offer = agent.offer().await;
         let lease = agent.accept(&offer).await;
         for count in 0..appends {
@@ -145,7 +145,7 @@ async fn who_reads_slowly_gets_all_of_a_log_whose_files_go_meanwhile() {
             farm.coordinator.store().put(DigestFunction::Blake3, whole.as_bytes()).unwrap();
             complete(&farm, &mut agent, lease, Success, &whole).await;
         }
-        gone(dir.path(), lease).await;
+        wait_for_log_deletion(dir.path(), lease).await;
         while let Some(chunk) = soon("the rest", chunks.message()).await.unwrap() {
             assert_eq!((chunk.offset, chunk.notice.as_str()), (len as u64, ""));
             len += chunk.data.len();
@@ -188,11 +188,11 @@ async fn complete(
 }
 
 /// Waits until the attempt's log file is deleted. Assumes that the attempt belongs to run 1.
-async fn gone(dir: &Path, lease: v1::Lease) {
-    vanished(&dir.join(format!("logs/1/{}/{}-0", lease.job_id, lease.attempt))).await;
+async fn wait_for_log_deletion(dir: &Path, lease: v1::Lease) {
+    wait_until_deleted(&dir.join(format!("logs/1/{}/{}-0", lease.job_id, lease.attempt))).await;
 }
 
-async fn vanished(path: &Path) {
+async fn wait_until_deleted(path: &Path) {
     let mut looks = tokio::time::interval(Duration::from_millis(10));
     soon("the end of the files", async {
         while path.exists() {
@@ -222,7 +222,7 @@ async fn a_log_whose_upload_failed_is_reported_as_truncated() {
     let dir = tempfile::tempdir().unwrap();
     let farm = start(dir.path(), None).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run_id = farm.submit("r1", ONE).await;
+    let run_id = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     append(&mut agent, &[(lease, 0, "head\n")]).await;

@@ -9,14 +9,14 @@ use steading_proto::v1::agents_client::AgentsClient;
 use tonic::Code;
 
 use crate::farm::support::{Agent, Farm, config, soon};
-use crate::farm::{ONE, append};
+use crate::farm::{ONE_JOB, append};
 
 #[tokio::test]
 async fn a_reader_sees_each_byte_once_though_a_new_leader_has_none_of_them() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", ONE).await;
+    let run = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     append(&mut agent, &[(lease, 0, "one ")]).await;
@@ -60,7 +60,7 @@ async fn a_reader_that_comes_back_misses_neither_the_end_of_an_attempt_nor_the_n
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run_id = farm.submit("r1", ONE).await;
+    let run_id = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let first = agent.accept(&offer).await;
     append(&mut agent, &[(first, 0, "one two")]).await;
@@ -89,7 +89,7 @@ async fn a_reader_that_comes_back_misses_neither_the_end_of_an_attempt_nor_the_n
 }
 
 #[tokio::test]
-async fn what_a_lost_attempt_printed_is_found_by_a_coordinator_that_never_had_it() {
+async fn new_leader_reads_a_lost_attempts_log_from_the_object_store() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let start = async || {
         let mut config = config(dir.path());
@@ -99,7 +99,7 @@ async fn what_a_lost_attempt_printed_is_found_by_a_coordinator_that_never_had_it
     };
     let farm = start().await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", ONE).await;
+    let run = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     append(&mut agent, &[(lease, 0, "the last words")]).await;

@@ -20,12 +20,12 @@ use steading_proto::v1::agent_message::Message as FromAgent;
 use steading_proto::v1::claim_action_response::Decision;
 use steading_proto::v1::coordinator_message::Message as ToAgent;
 use steading_proto::v1::resolve_claim_request::Resolution;
-use support::{Agent, Farm, ended, soon, spec};
+use support::{Agent, Farm, conclusions, soon, spec};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-const ONE: &str = "
+const ONE_JOB: &str = "
 on: push
 jobs:
   only:
@@ -59,16 +59,16 @@ async fn a_run_goes_from_its_submission_to_its_end() {
     let mut agent = Agent::join(&farm, "a").await;
     let run = farm.submit("r1", CHAIN).await;
 
-    let first = agent.work(&farm, &[("answer", "42")]).await;
+    let first = agent.complete_next_job(&farm, &[("answer", "42")]).await;
     assert_eq!(first.contexts["github"]["event_name"], "push");
-    let second = agent.work(&farm, &[]).await;
+    let second = agent.complete_next_job(&farm, &[]).await;
     assert_eq!(second.key, "second");
     assert_eq!(second.contexts["needs"]["first"]["outputs"]["answer"], "42");
 
     let events = farm.watch(run, 0).await;
     assert_eq!(events.last().unwrap().run.as_ref().unwrap().conclusion(), Success);
     let run = farm.run(run).await;
-    let (jobs, conclusion) = ended(&run);
+    let (jobs, conclusion) = conclusions(&run);
     let want = [("first", Success), ("second", Success), ("third", v1::Conclusion::Skipped)];
     assert_eq!(jobs, want.map(|(name, how)| (name.to_owned(), how)).into());
     assert_eq!(conclusion, Success);
@@ -78,7 +78,7 @@ async fn a_run_goes_from_its_submission_to_its_end() {
 }
 
 #[tokio::test]
-async fn a_watch_goes_on_from_its_token() {
+async fn watch_resumes_from_its_token() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::register(&farm, "a").await;
@@ -91,7 +91,7 @@ async fn a_watch_goes_on_from_its_token() {
     drop(events);
 
     agent.connect(&farm, &[]).await;
-    agent.work(&farm, &[("answer", "0")]).await;
+    agent.complete_next_job(&farm, &[("answer", "0")]).await;
     let events = farm.watch(run, first.token).await;
     let last = events.last().unwrap();
     assert_eq!(last.run.as_ref().unwrap().conclusion(), Success);
@@ -116,7 +116,7 @@ async fn a_watch_goes_on_from_its_token() {
 async fn a_repeated_submission_is_one_run() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
-    let mut request = farm.request("r1", ONE);
+    let mut request = farm.request("r1", ONE_JOB);
     request.secrets = [("TOKEN".to_owned(), "hunter2".to_owned())].into();
     let mut client = farm.pipelines();
     let first = client.submit(request.clone()).await.unwrap().into_inner().run_id;
@@ -136,7 +136,7 @@ async fn runs_are_listed_newest_first_in_pages() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     for id in ["r1", "r2", "r3"] {
-        farm.submit(id, ONE).await;
+        farm.submit(id, ONE_JOB).await;
     }
     let mut request = v1::ListRunsRequest { page_size: 2, ..Default::default() };
     let mut pages = Vec::new();
@@ -158,7 +158,7 @@ async fn runs_are_listed_newest_first_in_pages() {
 }
 
 #[tokio::test]
-async fn a_wrong_submission_is_refused_with_its_place() {
+async fn invalid_submission_is_rejected_with_its_source_location() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut client = farm.pipelines();
@@ -167,7 +167,7 @@ async fn a_wrong_submission_is_refused_with_its_place() {
     assert_eq!(refused.code(), Code::InvalidArgument);
     assert!(refused.message().contains("ci.yml:5:5"), "{refused}");
 
-    let mut absent = farm.request("r2", ONE);
+    let mut absent = farm.request("r2", ONE_JOB);
     absent.source_digest = format!("{}/7", "a".repeat(64));
     let refused = client.submit(absent).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
@@ -179,7 +179,7 @@ async fn secrets_reach_the_job_that_names_them_and_are_nowhere_on_the_disk() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let mut request = farm.request("r1", &ONE.replace("true", "${{ secrets.TOKEN }}"));
+    let mut request = farm.request("r1", &ONE_JOB.replace("true", "${{ secrets.TOKEN }}"));
     let secrets = ["TOKEN", "OTHER"].map(|name| (name.to_owned(), "correct horse battery".into()));
     request.secrets = secrets.into();
     farm.pipelines().submit(request).await.unwrap();
@@ -197,11 +197,11 @@ async fn secrets_reach_the_job_that_names_them_and_are_nowhere_on_the_disk() {
 }
 
 #[tokio::test]
-async fn a_stale_lease_reports_nothing() {
+async fn stale_lease_cannot_report_results_or_logs() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut old = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", ONE).await;
+    let run = farm.submit("r1", ONE_JOB).await;
     let offer = old.offer().await;
     let stale = old.accept(&offer).await;
 
@@ -245,17 +245,17 @@ async fn an_agent_that_was_replaced_does_not_come_back() {
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
 
     // Neither rejected connection replaced the current agent's session.
-    farm.submit("r1", ONE).await;
+    farm.submit("r1", ONE_JOB).await;
     new.offer().await;
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn a_result_that_is_not_there_is_asked_for_again() {
+async fn completion_with_a_missing_result_blob_can_be_retried() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    farm.submit("r1", ONE).await;
+    farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     let absent = agent.complete(lease, format!("{}/7", "a".repeat(64))).await.unwrap_err();
@@ -269,7 +269,7 @@ async fn a_log_is_followed_while_it_grows_and_has_no_gap_after_a_break() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", ONE).await;
+    let run = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     let request = v1::ReadLogRequest {
@@ -304,7 +304,7 @@ async fn a_log_is_followed_while_it_grows_and_has_no_gap_after_a_break() {
 }
 
 #[tokio::test]
-async fn a_restarted_coordinator_goes_on_with_what_runs() {
+async fn restarted_coordinator_keeps_running_jobs() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
@@ -322,7 +322,7 @@ async fn a_restarted_coordinator_goes_on_with_what_runs() {
     assert_eq!(agent.renew(&[lease]).await.leases, [lease]);
     assert_eq!(append(&mut agent, &[(lease, 7, "after")]).await, [(false, 12)]);
     agent.complete(lease, farm.put_result(&[("answer", "42")])).await.unwrap();
-    assert_eq!(agent.work(&farm, &[]).await.key, "second");
+    assert_eq!(agent.complete_next_job(&farm, &[]).await.key, "second");
 
     let run = farm.watch(run, 0).await.pop().unwrap().run.unwrap();
     assert_eq!(run.conclusion(), Success);
@@ -336,7 +336,7 @@ async fn a_lease_whose_offer_was_lost_is_offered_again() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    farm.submit("r1", ONE).await;
+    farm.submit("r1", ONE_JOB).await;
     let lost = agent.offer().await;
     // Reconnect as if the connection had broken before the agent received the offer.
     let welcome = agent.connect(&farm, &[]).await;
@@ -352,11 +352,11 @@ async fn a_declined_offer_goes_to_another_agent() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut a = Agent::join(&farm, "a").await;
-    farm.submit("r1", ONE).await;
+    farm.submit("r1", ONE_JOB).await;
     let offer = a.offer().await;
     let mut b = Agent::join(&farm, "b").await;
     let decline = v1::Decline { lease: offer.lease, reason: "no disk".into() };
-    a.say(FromAgent::Decline(decline)).await;
+    a.send_message(FromAgent::Decline(decline)).await;
     let taken = b.offer().await;
     assert_eq!(taken.lease.unwrap().job_id, offer.lease.unwrap().job_id);
     assert_ne!(taken.lease, offer.lease);
@@ -364,7 +364,7 @@ async fn a_declined_offer_goes_to_another_agent() {
 }
 
 #[tokio::test]
-async fn a_cancelled_run_tells_its_agent_and_ends_with_the_report() {
+async fn cancelled_run_notifies_its_agent_and_waits_for_the_report() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
@@ -411,22 +411,22 @@ async fn a_large_run_is_admitted_in_chunks_and_planned_whole() {
 }
 
 #[tokio::test]
-async fn a_pipeline_that_asks_for_the_runs_number_is_told_it() {
+async fn run_id_is_available_in_job_names() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let pipeline = ONE.replace("only:", "only:\n    name: 'of ${{ github.run_id }}'");
+    let pipeline = ONE_JOB.replace("only:", "only:\n    name: 'of ${{ github.run_id }}'");
     let run = farm.submit("r1", &pipeline).await;
     assert_eq!(spec(&agent.offer().await).name, format!("of {run}"));
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn progress_is_told_to_those_who_watch() {
+async fn watchers_receive_step_progress() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", ONE).await;
+    let run = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     let request = v1::WatchRunRequest { run_id: run, token: 0 };
@@ -434,7 +434,7 @@ async fn progress_is_told_to_those_who_watch() {
     soon("the first event", events.message()).await.unwrap().unwrap();
     let step = v1::StepProgress { index: 0, name: "build".into(), ..Default::default() };
     let progress = v1::Progress { lease: Some(lease), steps: vec![step.clone()] };
-    agent.say(FromAgent::Progress(progress)).await;
+    agent.send_message(FromAgent::Progress(progress)).await;
     let event = soon("the progress", events.message()).await.unwrap().unwrap();
     assert_eq!(event.jobs[0].steps, [step]);
     farm.stop().await;

@@ -9,15 +9,15 @@ use steading_proto::v1;
 use steading_proto::v1::Conclusion::Success;
 use steading_proto::v1::coordinator_message::Message as ToAgent;
 
-use crate::farm::support::{Agent, Farm, config, ended, soon};
-use crate::farm::{CHAIN, ONE};
+use crate::farm::support::{Agent, Farm, conclusions, config, soon};
+use crate::farm::{CHAIN, ONE_JOB};
 
 #[tokio::test]
-async fn a_job_that_was_cancelled_before_its_offer_arrived_is_cancelled_behind_it() {
+async fn cancellation_follows_a_delayed_offer() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", ONE).await;
+    let run = farm.submit("r1", ONE_JOB).await;
     let lost = agent.offer().await;
     agent.close();
     let request = v1::CancelRunRequest {
@@ -42,12 +42,12 @@ async fn a_job_that_was_cancelled_before_its_offer_arrived_is_cancelled_behind_i
 }
 
 #[tokio::test]
-async fn an_origin_that_is_away_fails_no_job_and_keeps_no_renewal_waiting() {
+async fn object_store_outage_neither_fails_jobs_nor_blocks_renewals() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let place = origin.path().join("origin");
-    let farm = Farm::start_with(at(dir.path(), &place)).await;
+    let farm = Farm::start_with(config_with_object_store(dir.path(), &place)).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let runs = farm.submit("r1", ONE).await;
+    let runs = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     agent.close();
@@ -56,9 +56,9 @@ async fn an_origin_that_is_away_fails_no_job_and_keeps_no_renewal_waiting() {
 
     // Delete the coordinator's local blobs.
     fs::remove_dir_all(dir.path().join("cas")).unwrap();
-    let farm = Farm::start_with(at(dir.path(), &place)).await;
+    let farm = Farm::start_with(config_with_object_store(dir.path(), &place)).await;
     // While the object store is unavailable, reads fail without showing whether a blob is missing.
-    take_away(&place);
+    make_unavailable(&place);
     agent.connect(&farm, &[lease]).await;
     soon("the job to be given away", async {
         while farm.run(waits).await.jobs[0].attempt < 1 {
@@ -69,16 +69,16 @@ async fn an_origin_that_is_away_fails_no_job_and_keeps_no_renewal_waiting() {
     for _ in 0..3 {
         assert_eq!(agent.renew(&[lease]).await.leases, vec![lease]);
     }
-    bring_back(&place);
+    make_available(&place);
     let offer = agent.offer().await;
     let first = agent.accept(&offer).await;
     agent.complete(lease, String::new()).await.unwrap();
     let result = farm.put_result(&[("answer", "42")]);
     agent.complete(first, result).await.unwrap();
-    agent.work(&farm, &[]).await;
+    agent.complete_next_job(&farm, &[]).await;
     for run in [runs, waits] {
         farm.watch(run, 0).await;
-        assert_eq!(ended(&farm.run(run).await).1, Success);
+        assert_eq!(conclusions(&farm.run(run).await).1, Success);
     }
     farm.stop().await;
 }
@@ -91,10 +91,10 @@ jobs:
 ";
 
 #[tokio::test]
-async fn a_plan_waits_for_an_origin_that_is_away() {
+async fn planning_waits_for_an_unavailable_object_store() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let place = origin.path().join("origin");
-    let farm = Farm::start_with(at(dir.path(), &place)).await;
+    let farm = Farm::start_with(config_with_object_store(dir.path(), &place)).await;
     let mut agent = Agent::join(&farm, "a").await;
     let run = farm.submit("r1", TWO).await;
     let offer = agent.offer().await;
@@ -102,7 +102,7 @@ async fn a_plan_waits_for_an_origin_that_is_away() {
     let store = farm.coordinator.store();
     store.wait_scanned();
     let known = store.len();
-    take_away(&place);
+    make_unavailable(&place);
     // Complete the job without a result, because a result would have to be written to the object
     // store first.
     agent.complete(lease, String::new()).await.unwrap();
@@ -122,27 +122,27 @@ async fn a_plan_waits_for_an_origin_that_is_away() {
     })
     .await;
     assert_eq!(farm.run(run).await.jobs.len(), 1, "what comes next needs a spec in the origin");
-    bring_back(&place);
-    agent.work(&farm, &[]).await;
+    make_available(&place);
+    agent.complete_next_job(&farm, &[]).await;
     farm.watch(run, 0).await;
-    let (jobs, conclusion) = ended(&farm.run(run).await);
+    let (jobs, conclusion) = conclusions(&farm.run(run).await);
     assert_eq!(conclusion, Success, "{jobs:?}");
     farm.stop().await;
 }
 
 /// Makes the object store unavailable by replacing its directory with a file. Reads then fail
 /// without showing whether a blob is missing.
-fn take_away(origin: &Path) {
+fn make_unavailable(origin: &Path) {
     fs::rename(origin, origin.with_extension("away")).unwrap();
     fs::write(origin, "").unwrap();
 }
 
-fn bring_back(origin: &Path) {
+fn make_available(origin: &Path) {
     fs::remove_file(origin).unwrap();
     fs::rename(origin.with_extension("away"), origin).unwrap();
 }
 
-fn at(dir: &Path, origin: &Path) -> Config {
+fn config_with_object_store(dir: &Path, origin: &Path) -> Config {
     let mut config = config(dir);
     config.object_store = Some(ObjectStore { directory: Some(origin.into()), ..<_>::default() });
     // Backups go elsewhere, because a write in progress would re-create the moved directory.
@@ -153,7 +153,7 @@ fn at(dir: &Path, origin: &Path) -> Config {
 
 /// The matrix job that finishes last sets the output, regardless of its position in the matrix.
 #[tokio::test]
-async fn of_a_matrix_the_output_counts_that_was_written_last() {
+async fn last_matrix_job_to_finish_sets_the_output() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
@@ -164,6 +164,6 @@ async fn of_a_matrix_the_output_counts_that_was_written_last() {
     let [first, second] = leases;
     agent.complete(second, farm.put_result(&[("answer", "43")])).await.unwrap();
     agent.complete(first, farm.put_result(&[("answer", "42")])).await.unwrap();
-    assert_eq!(agent.work(&farm, &[]).await.key, "second");
+    assert_eq!(agent.complete_next_job(&farm, &[]).await.key, "second");
     farm.stop().await;
 }

@@ -3,78 +3,78 @@
 
 use std::path::Path;
 
-use steading_cas::Front;
+use steading_cas::TieredStore;
 use steading_coordinator::{Config, Coordinator, ObjectStore};
 use steading_model::DigestFunction;
 use steading_proto::v1;
 use steading_proto::v1::Conclusion::Success;
 
 use crate::farm::CHAIN;
-use crate::farm::support::{Agent, Farm, config, ended};
+use crate::farm::support::{Agent, Farm, conclusions, config};
 
 #[tokio::test]
-async fn a_run_goes_on_when_the_coordinators_own_blobs_are_lost() {
+async fn run_continues_after_local_blobs_are_lost() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let farm = Farm::start_with(at(dir.path(), Some(origin.path()))).await;
+    let farm = Farm::start_with(config_with_object_store(dir.path(), Some(origin.path()))).await;
     let mut agent = Agent::join(&farm, "a").await;
     let run = farm.submit("r1", CHAIN).await;
-    agent.work(&farm, &[("answer", "42")]).await;
+    agent.complete_next_job(&farm, &[("answer", "42")]).await;
     farm.stop().await;
 
     std::fs::rename(dir.path().join("cas"), dir.path().join("lost")).unwrap();
-    let farm = Farm::start_with(at(dir.path(), Some(origin.path()))).await;
+    let farm = Farm::start_with(config_with_object_store(dir.path(), Some(origin.path()))).await;
     let mut agent = Agent::join(&farm, "a").await;
-    assert_eq!(agent.work(&farm, &[]).await.key, "second");
+    assert_eq!(agent.complete_next_job(&farm, &[]).await.key, "second");
     farm.watch(run, 0).await;
-    assert_eq!(ended(&farm.run(run).await).1, Success);
+    assert_eq!(conclusions(&farm.run(run).await).1, Success);
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn a_coordinator_that_was_alone_takes_its_blobs_along_to_an_origin() {
+async fn local_blobs_are_copied_to_a_newly_configured_object_store() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let farm = Farm::start_with(at(dir.path(), None)).await;
+    let farm = Farm::start_with(config_with_object_store(dir.path(), None)).await;
     let run = farm.submit("r1", CHAIN).await;
     farm.stop().await;
 
-    Farm::start_with(at(dir.path(), Some(origin.path()))).await.stop().await;
+    Farm::start_with(config_with_object_store(dir.path(), Some(origin.path()))).await.stop().await;
     std::fs::rename(dir.path().join("cas"), dir.path().join("lost")).unwrap();
-    let farm = Farm::start_with(at(dir.path(), Some(origin.path()))).await;
+    let farm = Farm::start_with(config_with_object_store(dir.path(), Some(origin.path()))).await;
     let mut agent = Agent::join(&farm, "a").await;
-    agent.work(&farm, &[("answer", "42")]).await;
-    agent.work(&farm, &[]).await;
+    agent.complete_next_job(&farm, &[("answer", "42")]).await;
+    agent.complete_next_job(&farm, &[]).await;
     farm.watch(run, 0).await;
-    assert_eq!(ended(&farm.run(run).await).1, Success);
+    assert_eq!(conclusions(&farm.run(run).await).1, Success);
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn a_coordinator_starts_with_no_other_origin_than_its_groups() {
+async fn coordinator_refuses_to_start_with_the_wrong_object_store() {
     let (dir, origin) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    Farm::start_with(at(dir.path(), Some(origin.path()))).await.stop().await;
+    Farm::start_with(config_with_object_store(dir.path(), Some(origin.path()))).await.stop().await;
     // An empty directory simulates an object store whose volume is not mounted.
     let other = tempfile::tempdir().unwrap();
-    let refused = Coordinator::start(at(dir.path(), Some(other.path()))).await;
+    let refused =
+        Coordinator::start(config_with_object_store(dir.path(), Some(other.path()))).await;
     let why = format!("{:#}", refused.map(drop).unwrap_err());
     assert!(why.contains("has no record of cluster"), "{why}");
     assert!(why.contains("mounted"), "{why}");
-    Farm::start_with(at(dir.path(), Some(origin.path()))).await.stop().await;
+    Farm::start_with(config_with_object_store(dir.path(), Some(origin.path()))).await.stop().await;
 
     // Follow the runbook's procedure for an object store that is permanently lost.
     let id = why.split("has no record of cluster `").nth(1).and_then(|rest| rest.split('`').next());
     std::fs::create_dir(other.path().join("clusters")).unwrap();
     std::fs::write(other.path().join("clusters").join(id.unwrap()), "").unwrap();
-    Farm::start_with(at(dir.path(), Some(other.path()))).await.stop().await;
+    Farm::start_with(config_with_object_store(dir.path(), Some(other.path()))).await.stop().await;
 }
 
 #[tokio::test]
-async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_what_the_last_ones_came_to()
- {
+async fn eviction_without_an_object_store_keeps_open_runs_and_recent_results() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = at(dir.path(), None);
+    let mut config = config_with_object_store(dir.path(), None);
     config.store_bytes_max = 64 << 20;
     let farm = Farm::start_with(config).await;
-    let store = farm.coordinator.store().of(steading_model::Space::from_number(1));
+    let store = farm.coordinator.store().for_space(steading_model::Space::from_number(1));
     store.wait_scanned();
     let source = tempfile::tempdir().unwrap();
     std::fs::write(source.path().join("main.c"), "int main(void) { return 0; }\n").unwrap();
@@ -84,7 +84,7 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
         v1::SubmitRequest { source_digest: source.to_string(), ..farm.request("r1", CHAIN) };
     let run = farm.pipelines().submit(request).await.unwrap().into_inner().run_id;
     let mut agent = Agent::join(&farm, "a").await;
-    agent.work(&farm, &[("answer", "42")]).await;
+    agent.complete_next_job(&farm, &[("answer", "42")]).await;
 
     // Make the source tree's root blob temporarily unreadable. The store does not follow symlinks.
     let file_of = |blob: &steading_model::Digest| {
@@ -108,16 +108,16 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     assert!(store.bytes() > 96 << 20, "{}", store.bytes());
     std::fs::rename(&aside, &root).unwrap();
     let (evicting, front) =
-        (store.clone(), Front::new(store.clone(), farm.coordinator.actions(), None));
+        (store.clone(), TieredStore::new(store.clone(), farm.coordinator.actions(), None));
     tokio::task::spawn_blocking(move || evicting.evict()).await.unwrap();
     let needed = front.tree_blobs(DigestFunction::Blake3, &source).unwrap();
     assert_eq!(needed.len(), 2);
     assert_eq!(store.missing(DigestFunction::Blake3, &needed), []);
     assert_eq!(store.missing(DigestFunction::Blake3, &[old, young]), [old]);
     // Planning the second job reads the first job's result again.
-    agent.work(&farm, &[]).await;
+    agent.complete_next_job(&farm, &[]).await;
     farm.watch(run, 0).await;
-    assert_eq!(ended(&farm.run(run).await).1, Success);
+    assert_eq!(conclusions(&farm.run(run).await).1, Success);
 
     // A finished run's sources may be evicted because they can be uploaded again. Its results
     // cannot be recreated and must stay.
@@ -132,7 +132,7 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
 
     // A lost blob of an open run is counted as missing, not as evicted.
     let run = farm.submit("r2", CHAIN).await;
-    agent.work(&farm, &[("answer", "43")]).await;
+    agent.complete_next_job(&farm, &[("answer", "43")]).await;
     // Wait until the second job has been planned from the first job's result.
     agent.offer().await;
     let result = farm.run(run).await.jobs[0].result_digest.parse().unwrap();
@@ -143,7 +143,7 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     farm.stop().await;
 }
 
-fn at(dir: &Path, origin: Option<&Path>) -> Config {
+fn config_with_object_store(dir: &Path, origin: Option<&Path>) -> Config {
     let mut config = config(dir);
     config.object_store =
         origin.map(|dir| ObjectStore { directory: Some(dir.into()), ..<_>::default() });

@@ -7,9 +7,9 @@ use steading_proto::v1::Conclusion::{Cancelled, Failure, Success};
 use steading_proto::v1::coordinator_message::Message as ToAgent;
 use tonic::Code;
 
-use crate::farm::support::{Agent, Farm, config, ended, soon};
+use crate::farm::support::{Agent, Farm, conclusions, config, soon};
 
-const IMPOSSIBLE: &str = "
+const UNSCHEDULABLE: &str = "
 on: push
 jobs:
   here: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}
@@ -18,15 +18,15 @@ jobs:
 ";
 
 #[tokio::test]
-async fn a_job_that_no_agent_can_run_is_told_to_who_watches_and_who_asks() {
+async fn unschedulable_job_is_reported_by_watch_and_explain() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
-    let run = farm.submit("r1", IMPOSSIBLE).await;
-    agent.work(&farm, &[]).await;
+    let run = farm.submit("r1", UNSCHEDULABLE).await;
+    agent.complete_next_job(&farm, &[]).await;
     // The second run has no queued job at the time of the first check for waiting jobs. Its watcher
     // must still receive a reason later.
-    let second = farm.submit("r2", &IMPOSSIBLE.replace("gpu],", "gpu], needs: here,")).await;
+    let second = farm.submit("r2", &UNSCHEDULABLE.replace("gpu],", "gpu], needs: here,")).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     let watch = async |run_id| {
@@ -62,7 +62,7 @@ async fn a_job_that_no_agent_can_run_is_told_to_who_watches_and_who_asks() {
 }
 
 #[tokio::test]
-async fn who_reports_a_failed_leg_hears_in_the_answer_which_of_its_others_are_to_end() {
+async fn failed_matrix_job_response_lists_the_leases_to_cancel() {
     const LEGS: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, strategy: {matrix: {n: [1, 2]}}, steps: [run: 'true']}, \
                         b: {runs-on: ubuntu-latest, steps: [run: 'true']}}";
     let dir = tempfile::tempdir().unwrap();
@@ -86,7 +86,7 @@ async fn who_reports_a_failed_leg_hears_in_the_answer_which_of_its_others_are_to
 }
 
 #[tokio::test]
-async fn a_run_of_which_nothing_runs_says_by_one_job_that_the_agents_are_busy() {
+async fn queued_run_reports_busy_agents_on_one_job_only() {
     const FIVE: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, strategy: {matrix: {n: [1, 2, 3, 4, 5]}}, steps: [run: 'true']}}";
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
@@ -134,10 +134,10 @@ async fn a_newer_run_of_a_group_takes_over() {
     );
     assert!(matches!(agent.next().await.unwrap(), ToAgent::Cancel(_)));
     agent.end(lease, Cancelled, v1::FailureClass::Cancelled).await.unwrap();
-    agent.work(&farm, &[]).await;
-    assert_eq!(ended(&farm.run(first).await).1, Cancelled);
+    agent.complete_next_job(&farm, &[]).await;
+    assert_eq!(conclusions(&farm.run(first).await).1, Cancelled);
     farm.watch(second, 0).await;
-    assert_eq!(ended(&farm.run(second).await).1, Success);
+    assert_eq!(conclusions(&farm.run(second).await).1, Success);
     farm.stop().await;
 }
 
@@ -150,7 +150,7 @@ jobs:
 ";
 
 #[tokio::test]
-async fn a_retried_run_goes_on_from_what_failed_and_plans_what_depends_on_it() {
+async fn retry_runs_failed_jobs_and_their_dependents() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
@@ -158,7 +158,7 @@ async fn a_retried_run_goes_on_from_what_failed_and_plans_what_depends_on_it() {
     let retry = v1::RetryRunRequest { run_id: run, request_id: "q1".into(), redeploy: false };
     let early = farm.pipelines().retry_run(retry.clone()).await.unwrap_err();
     assert_eq!(early.code(), Code::FailedPrecondition);
-    agent.work(&farm, &[]).await;
+    agent.complete_next_job(&farm, &[]).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     agent.end(lease, Failure, v1::FailureClass::User).await.unwrap();
@@ -166,8 +166,8 @@ async fn a_retried_run_goes_on_from_what_failed_and_plans_what_depends_on_it() {
     let token = events.last().unwrap().token;
     farm.pipelines().retry_run(retry.clone()).await.unwrap();
     farm.pipelines().retry_run(retry).await.unwrap();
-    assert_eq!(agent.work(&farm, &[]).await.key, "bad");
-    let after = agent.work(&farm, &[]).await;
+    assert_eq!(agent.complete_next_job(&farm, &[]).await.key, "bad");
+    let after = agent.complete_next_job(&farm, &[]).await;
     assert_eq!(after.contexts["needs"]["bad"]["result"], "success");
     // A client that watched the run fail can resume from its token after the retry.
     let events = farm.watch(run, token).await;
@@ -198,7 +198,7 @@ async fn a_run_that_was_cancelled_and_retried_can_be_cancelled_again() {
 }
 
 #[tokio::test]
-async fn ended_runs_beyond_what_is_kept_are_forgotten() {
+async fn finished_runs_beyond_the_retention_limit_are_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start_with(Config {
         finished_runs_kept: 2,
@@ -230,7 +230,7 @@ async fn explain(farm: &Farm, run_id: u64, job: &str) -> Vec<v1::JobExplanation>
 }
 
 #[tokio::test]
-async fn an_agent_that_went_without_a_word_is_retired_and_may_come_back() {
+async fn disconnected_agent_is_retired_and_can_register_again() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.agent_away_ms = 1_000;
@@ -251,7 +251,7 @@ async fn an_agent_that_went_without_a_word_is_retired_and_may_come_back() {
     assert_eq!(refused.code(), Code::FailedPrecondition, "it has to register first");
     drop(agent);
     farm.submit("r1", GROUP).await;
-    stays.work(&farm, &[]).await;
+    stays.complete_next_job(&farm, &[]).await;
     Agent::register(&farm, "a").await;
     farm.stop().await;
 }

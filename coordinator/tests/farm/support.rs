@@ -13,11 +13,11 @@ use steading_proto::v1::pipelines_client::PipelinesClient;
 use tonic::transport::Channel;
 
 pub(crate) use crate::agent::Agent;
-use crate::memory::Served;
+use crate::memory::InMemoryServer;
 pub(crate) use crate::memory::soon;
 
 /// A workflow with two independent jobs.
-pub(crate) const TWO: &str = "
+pub(crate) const TWO_JOBS: &str = "
 on: push
 jobs:
   first: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}
@@ -25,13 +25,13 @@ jobs:
 ";
 
 pub(crate) struct Farm {
-    served: Served,
+    served: InMemoryServer,
 }
 
 impl Deref for Farm {
-    type Target = Served;
+    type Target = InMemoryServer;
 
-    fn deref(&self) -> &Served {
+    fn deref(&self) -> &InMemoryServer {
         &self.served
     }
 }
@@ -50,7 +50,7 @@ impl Farm {
 
     pub(crate) async fn start_with(mut config: Config) -> Self {
         config.segment_bytes = 4 << 20;
-        Self { served: Served::new(Coordinator::start(config).await.unwrap()) }
+        Self { served: InMemoryServer::new(Coordinator::start(config).await.unwrap()) }
     }
 
     /// Shuts the coordinator down gracefully, which closes client connections.
@@ -119,7 +119,11 @@ impl Agent {
     }
 
     /// Accepts the next offer and completes the job successfully with the given outputs.
-    pub(crate) async fn work(&mut self, farm: &Farm, outputs: &[(&str, &str)]) -> JobSpec {
+    pub(crate) async fn complete_next_job(
+        &mut self,
+        farm: &Farm,
+        outputs: &[(&str, &str)],
+    ) -> JobSpec {
         let offer = self.offer().await;
         let lease = self.accept(&offer).await;
         self.complete(lease, farm.put_result(outputs)).await.unwrap();
@@ -132,7 +136,7 @@ pub(crate) fn spec(offer: &v1::Offer) -> JobSpec {
 }
 
 /// Returns the conclusion of each job by name, and the conclusion of the run.
-pub(crate) fn ended(run: &v1::Run) -> (BTreeMap<String, v1::Conclusion>, v1::Conclusion) {
+pub(crate) fn conclusions(run: &v1::Run) -> (BTreeMap<String, v1::Conclusion>, v1::Conclusion) {
     let jobs = run.jobs.iter().map(|job| (job.name.clone(), job.conclusion()));
     (jobs.collect(), run.conclusion())
 }

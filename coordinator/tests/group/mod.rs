@@ -7,7 +7,7 @@ mod watching;
 use steading_proto::v1;
 use steading_proto::v1::cluster_member::Role;
 use steading_proto::v1::replication_client::ReplicationClient;
-use support::{FAR, Member, Place, leader, soon, until};
+use support::{FAR, Member, TestCluster, leader, soon, until};
 use tonic::Code;
 
 /// Maximum number of elections that stopping the leader may cause, provided that no coordinator
@@ -16,8 +16,8 @@ const ELECTIONS_MAX: u64 = 3;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_of_one_becomes_three_and_outlives_its_leader() {
-    let place = Place::new();
-    let a = place.found("a").await;
+    let place = TestCluster::new();
+    let a = place.bootstrap("a").await;
     let first = a.submit("first").await;
     let b = place.join("b", &a).await;
     let status = until("a learner", async || {
@@ -47,8 +47,8 @@ async fn a_group_of_one_becomes_three_and_outlives_its_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_whose_handshake_takes_over_a_second_becomes_a_voter() {
-    let place = Place::new();
-    let a = place.found("a").await;
+    let place = TestCluster::new();
+    let a = place.bootstrap("a").await;
     let (b, far) = (place.join("b", &a).await, place.join(FAR, &a).await);
     a.voters("three voters", &[1, 2, 3]).await;
     stop([vec![far, b, a]]).await;
@@ -56,8 +56,8 @@ async fn a_peer_whose_handshake_takes_over_a_second_becomes_a_voter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_handed_over_on_request_and_at_the_end() {
-    let place = Place::new();
-    let [a, b, c] = place.three().await;
+    let place = TestCluster::new();
+    let [a, b, c] = place.start_three_voters().await;
     let run = a.submit("one").await;
     let request = v1::TransferLeadershipRequest { replica_id: 2 };
     // Retry, because the leader rejects a transfer to a replica that has not responded recently.
@@ -83,8 +83,8 @@ async fn leadership_is_handed_over_on_request_and_at_the_end() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_is_replaced_by_another_under_load() {
-    let place = Place::new();
-    let [a, b, c] = place.three().await;
+    let place = TestCluster::new();
+    let [a, b, c] = place.start_three_voters().await;
     let remove = |force| v1::RemoveReplicaRequest { replica_id: 3, force };
     let refused = a.cluster().remove_replica(remove(false)).await.unwrap_err();
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
@@ -113,15 +113,15 @@ async fn a_replica_is_replaced_by_another_under_load() {
 
     c.kill().await;
     let back = place.restart("c").await;
-    let why = back.ends().await;
+    let why = back.wait_for_failure().await;
     assert!(why.contains("removed from the cluster"), "{why}");
     stop([vec![a, b, d]]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_silent_while_it_advertises_an_address_at_which_it_is_not() {
-    let place = Place::new();
-    let [a, b, c] = place.three().await;
+async fn member_advertising_a_wrong_address_is_reported_as_silent() {
+    let place = TestCluster::new();
+    let [a, b, c] = place.start_three_voters().await;
     c.stop().await;
     let mut rest = [a, b];
     let silent = async |rest: &[Member], what, is: fn(i64) -> bool| {
@@ -142,7 +142,7 @@ async fn a_member_is_silent_while_it_advertises_an_address_at_which_it_is_not() 
         std::fs::rename(socket, format!("{socket}-aside")).unwrap();
         member.endpoint += "-aside";
     }
-    let c = place.restart_astray("c").await;
+    let c = place.restart_with_wrong_address("c").await;
     silent(&rest, "its answer", |ms| (0..1_000).contains(&ms)).await;
     for (member, socket) in rest.iter_mut().zip(&sockets) {
         std::fs::rename(format!("{socket}-aside"), socket).unwrap();
@@ -157,8 +157,8 @@ async fn a_member_is_silent_while_it_advertises_an_address_at_which_it_is_not() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_is_removed_hands_over_first() {
-    let place = Place::new();
-    let [a, b, c] = place.three().await;
+    let place = TestCluster::new();
+    let [a, b, c] = place.start_three_voters().await;
     let d = place.join("d", &a).await;
     let request = v1::RemoveReplicaRequest { replica_id: 1, force: false };
     let asked = until("the removal", async || match a.cluster().remove_replica(request).await {
@@ -179,9 +179,9 @@ async fn a_leader_that_is_removed_hands_over_first() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_disk_is_somebody_new_and_its_old_id_stays_out() {
-    let place = Place::new();
-    let [a, b, c] = place.three().await;
+async fn coordinator_with_a_wiped_disk_joins_as_a_new_member() {
+    let place = TestCluster::new();
+    let [a, b, c] = place.start_three_voters().await;
     let run = a.submit("one").await;
     c.kill().await;
     until("the directory", async || {
@@ -204,9 +204,9 @@ async fn an_empty_disk_is_somebody_new_and_its_old_id_stays_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_sees_another_origin_under_the_same_name_is_not_let_in() {
-    let place = Place::new();
-    let a = place.found("a").await;
+async fn coordinator_with_a_different_object_store_cannot_join() {
+    let place = TestCluster::new();
+    let a = place.bootstrap("a").await;
     let status = a.voters("itself", &[1]).await;
     // Create a separate directory with the cluster's marker, like a copy of the object store or a
     // volume that was mounted late.
@@ -225,9 +225,9 @@ async fn who_sees_another_origin_under_the_same_name_is_not_let_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stranger_is_not_heard() {
-    let place = Place::new();
-    let a = place.found("a").await;
+async fn replication_from_a_mismatched_sender_is_rejected() {
+    let place = TestCluster::new();
+    let a = place.bootstrap("a").await;
     a.submit("one").await;
     let status = a.voters("itself", &[1]).await;
     let sender = v1::Sender {

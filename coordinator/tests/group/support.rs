@@ -21,10 +21,10 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tonic::{Code, Status};
 
 /// A wait that exceeds this timeout is treated as a hang.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between attempts when polling for a condition.
-const POLL: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Name of the member that simulates a distant peer. Connections to this member are delayed by
 /// `FAR_HANDSHAKE`.
@@ -34,7 +34,7 @@ const FAR_HANDSHAKE: Duration = Duration::from_millis(1500);
 /// Awaits `future` and panics if it exceeds `WAIT_TIMEOUT`. `what` describes the awaited event in
 /// the panic message.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, future).await {
+    match tokio::time::timeout(WAIT_TIMEOUT, future).await {
         Ok(value) => value,
         Err(_) => panic!("{what} did not come"),
     }
@@ -42,7 +42,7 @@ pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
 
 /// Polls until the callback returns a value. Panics after `WAIT_TIMEOUT`.
 pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
-    let mut ticks = tokio::time::interval(POLL);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     soon(what, async {
         loop {
             ticks.tick().await;
@@ -56,11 +56,11 @@ pub(crate) async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>
 
 /// Starts the coordinators of a test cluster, and owns the temporary directory with their data,
 /// sockets and object store.
-pub(crate) struct Place {
+pub(crate) struct TestCluster {
     dir: tempfile::TempDir,
 }
 
-impl Place {
+impl TestCluster {
     pub(crate) fn new() -> Self {
         Self { dir: tempfile::tempdir().unwrap() }
     }
@@ -73,7 +73,7 @@ impl Place {
         self.dir.path().join(name)
     }
 
-    pub(crate) async fn found(&self, name: &str) -> Member {
+    pub(crate) async fn bootstrap(&self, name: &str) -> Member {
         self.start(name, &[]).await.unwrap()
     }
 
@@ -87,8 +87,8 @@ impl Place {
     }
 
     /// Starts three coordinators and waits until all of them are voters.
-    pub(crate) async fn three(&self) -> [Member; 3] {
-        let a = self.found("a").await;
+    pub(crate) async fn start_three_voters(&self) -> [Member; 3] {
+        let a = self.bootstrap("a").await;
         let (b, c) = (self.join("b", &a).await, self.join("c", &a).await);
         a.voters("three voters", &[1, 2, 3]).await;
         [a, b, c]
@@ -109,7 +109,7 @@ impl Place {
 
     /// Restarts a coordinator on its usual socket, but makes it advertise an address where nothing
     /// listens.
-    pub(crate) async fn restart_astray(&self, name: &str) -> Member {
+    pub(crate) async fn restart_with_wrong_address(&self, name: &str) -> Member {
         let mut config = self.config(name, &[], &self.dir.path().join("origin"));
         config.advertise = Some(self.endpoint("nowhere"));
         Member::start(self.endpoint(name), config).await.unwrap()
@@ -155,7 +155,7 @@ impl Member {
                 match Coordinator::start(config.clone()).await {
                     Ok(coordinator) => break Arc::new(coordinator),
                     Err(error) if format!("{error:#}").contains("in use by another process") => {
-                        tokio::time::sleep(POLL).await;
+                        tokio::time::sleep(POLL_INTERVAL).await;
                     }
                     Err(error) => {
                         let _ = started.send(Err(error));
@@ -186,7 +186,7 @@ impl Member {
     pub(crate) async fn kill(self) {
         let Self { coordinator, runtime, .. } = self;
         drop(coordinator);
-        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(PATIENCE)).await.unwrap();
+        tokio::task::spawn_blocking(move || runtime.shutdown_timeout(WAIT_TIMEOUT)).await.unwrap();
     }
 
     /// Shuts the coordinator down gracefully.
@@ -200,7 +200,7 @@ impl Member {
     }
 
     /// Waits for the coordinator to exit with an error, and returns the error message.
-    pub(crate) async fn ends(self) -> String {
+    pub(crate) async fn wait_for_failure(self) -> String {
         let ended = soon("its end", self.serving).await.unwrap();
         self.runtime.shutdown_background();
         format!("{:#}", ended.expect_err("it ends by itself"))

@@ -7,69 +7,75 @@ use steading_proto::v1::pipelines_client::PipelinesClient;
 use tonic::Streaming;
 
 use crate::agent::Agent;
-use crate::group::support::{Member, Place, soon, until};
+use crate::group::support::{Member, TestCluster, soon, until};
 
 /// Log size that lets a few stalled readers exceed the buffer of one connection.
 const LOG_BYTES: usize = 8 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_watch_at_a_follower_shows_every_step_whoever_leads() {
-    let place = Place::new();
-    let [a, b, c] = place.three().await;
+    let place = TestCluster::new();
+    let [a, b, c] = place.start_three_voters().await;
     let run_id = a.submit("one").await;
     let mut early = watch(&b, run_id).await;
-    assert_eq!(seen(&mut early, |job| job.status() == v1::job::Status::Queued).await.attempt, 0);
+    assert_eq!(
+        wait_for_job(&mut early, |job| job.status() == v1::job::Status::Queued).await.attempt,
+        0
+    );
     // Only the leader tracks which agents are connected, so this waiting reason must come from the
     // leader.
     let mut agent = Agent::register(a.channel(), "agent").await;
-    seen(&mut early, |job| job.waiting.ends_with("are offline: agent")).await;
+    wait_for_job(&mut early, |job| job.waiting.ends_with("are offline: agent")).await;
 
     connect(&mut agent, &a, &[]).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     agent.progress(lease, 1).await;
-    assert_eq!(seen(&mut early, |job| job.steps.len() == 1).await.attempt, 1);
+    assert_eq!(wait_for_job(&mut early, |job| job.steps.len() == 1).await.attempt, 1);
     // A watcher that connects later also receives the earlier progress.
     let mut late = watch(&b, run_id).await;
-    seen(&mut late, |job| job.steps.len() == 1).await;
+    wait_for_job(&mut late, |job| job.steps.len() == 1).await;
     agent.progress(lease, 2).await;
-    seen(&mut late, |job| job.steps.len() == 2).await;
+    wait_for_job(&mut late, |job| job.steps.len() == 2).await;
     drop(late);
 
     transfer(&a, 3).await;
     connect(&mut agent, &c, &[lease]).await;
     agent.progress(lease, 3).await;
-    seen(&mut early, |job| job.steps.len() == 3).await;
+    wait_for_job(&mut early, |job| job.steps.len() == 3).await;
 
     // Make the watched coordinator the leader, and then a follower again.
     transfer(&c, 2).await;
     connect(&mut agent, &b, &[lease]).await;
     agent.progress(lease, 4).await;
-    seen(&mut early, |job| job.steps.len() == 4).await;
+    wait_for_job(&mut early, |job| job.steps.len() == 4).await;
     transfer(&b, 1).await;
     connect(&mut agent, &a, &[lease]).await;
     agent.progress(lease, 5).await;
-    seen(&mut early, |job| job.steps.len() == 5).await;
+    wait_for_job(&mut early, |job| job.steps.len() == 5).await;
 
     // Restart the agent to end the attempt. The watcher receives both the requeue reason and the
     // next attempt's waiting reason.
     let mut agent = Agent::register(a.channel(), "agent").await;
-    assert_ne!(seen(&mut early, |job| job.waiting.contains("are offline")).await.requeued, "");
+    assert_ne!(
+        wait_for_job(&mut early, |job| job.waiting.contains("are offline")).await.requeued,
+        ""
+    );
     connect(&mut agent, &a, &[]).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
 
     agent.complete(lease, String::new()).await.unwrap();
-    let done = seen(&mut early, |job| job.status() == v1::job::Status::Done).await;
+    let done = wait_for_job(&mut early, |job| job.status() == v1::job::Status::Done).await;
     assert_eq!((done.conclusion(), done.attempt), (v1::Conclusion::Success, 2));
     while soon("the end of the watch", early.message()).await.unwrap().is_some() {}
     crate::group::stop([vec![a, b, c]]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_read_at_a_follower_stalls_nobody_else_there() {
-    let place = Place::new();
-    let [a, b, c] = place.three().await;
+async fn stalled_log_reader_does_not_block_other_follower_clients() {
+    let place = TestCluster::new();
+    let [a, b, c] = place.start_three_voters().await;
     let run_id = a.submit("one").await;
     let mut agent = Agent::register(a.channel(), "agent").await;
     connect(&mut agent, &a, &[]).await;
@@ -124,7 +130,7 @@ async fn watch(member: &Member, run_id: u64) -> Streaming<v1::WatchRunEvent> {
 }
 
 /// Reads watch events until the run's only job satisfies `wanted`.
-async fn seen(
+async fn wait_for_job(
     events: &mut Streaming<v1::WatchRunEvent>,
     wanted: impl Fn(&v1::Job) -> bool,
 ) -> v1::Job {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use steading_proto::tls::{Identity, IdentityFiles, request_for};
+use steading_proto::tls::{Identity, IdentityFiles, create_csr};
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::v1::identities_client::IdentitiesClient;
@@ -13,7 +13,7 @@ use tonic::{Code, Request, Status};
 use super::support::Farm;
 
 #[tokio::test]
-async fn nobody_but_a_coordinator_speaks_for_others() {
+async fn only_coordinators_can_act_on_behalf_of_others() {
     let farm = Farm::start().await;
     for role in [v1::Role::Agent, v1::Role::Client] {
         let member = farm.member(role, "x").await;
@@ -26,7 +26,7 @@ async fn nobody_but_a_coordinator_speaks_for_others() {
 }
 
 #[tokio::test]
-async fn a_coordinator_speaks_for_others_while_it_is_a_member_and_is_not_renewed_after() {
+async fn removed_coordinator_loses_delegation_and_renewal() {
     let farm = Farm::start_group().await;
     let token = farm.token_for(v1::Role::Coordinator).await;
     let (dir, storage_id) = (farm.member_dir("second"), "2".repeat(32));
@@ -46,8 +46,8 @@ async fn a_coordinator_speaks_for_others_while_it_is_a_member_and_is_not_renewed
         let mut client = ClusterClient::new(farm.channel(&second));
         async move { client.admit_replica(request).await.map(|answer| answer.into_inner()) }
     };
-    let origin = steading_cas::Origin::directory(&farm.member_dir("origin")).unwrap();
-    origin.leave_sign(&storage_id).await.unwrap();
+    let origin = steading_cas::DurableStore::directory(&farm.member_dir("origin")).unwrap();
+    origin.write_probe(&storage_id).await.unwrap();
     let replica_id = admit().await.unwrap().replica_id;
     tokens_on_behalf(&farm, &second, "admin/local").await.unwrap();
     let refused = tokens_on_behalf(&farm, &second, "client/ada").await.unwrap_err();
@@ -59,7 +59,7 @@ async fn a_coordinator_speaks_for_others_while_it_is_a_member_and_is_not_renewed
     renew(&farm, &second).await.unwrap();
 
     let request = v1::RemoveReplicaRequest { replica_id, force: true };
-    ClusterClient::new(farm.here()).remove_replica(request).await.unwrap();
+    ClusterClient::new(farm.local_channel()).remove_replica(request).await.unwrap();
     let refused = tokens_on_behalf(&farm, &second, "admin/local").await.unwrap_err();
     assert_eq!(refused.code(), Code::Unavailable, "{refused}");
     let refused = renew(&farm, &second).await.unwrap_err();
@@ -72,7 +72,7 @@ async fn a_coordinator_speaks_for_others_while_it_is_a_member_and_is_not_renewed
 }
 
 #[tokio::test]
-async fn who_was_away_comes_back_with_the_certificate_of_any_coordinator_but_a_denied_one() {
+async fn expired_certificate_is_renewable_unless_its_issuer_is_denied() {
     let farm = Farm::start_group().await;
     let token = farm.token_for(v1::Role::Coordinator).await;
     let (dir, storage_id) = (farm.member_dir("second"), "2".repeat(32));
@@ -96,6 +96,6 @@ async fn tokens_on_behalf(farm: &Farm, who: &Arc<Identity>, name: &str) -> Resul
 
 async fn renew(farm: &Farm, who: &Arc<Identity>) -> Result<(), Status> {
     let key = IdentityFiles::read(who.dir()).unwrap().key;
-    let csr = request_for(&rcgen::KeyPair::from_pem(&key).unwrap()).unwrap();
+    let csr = create_csr(&rcgen::KeyPair::from_pem(&key).unwrap()).unwrap();
     JoinClient::new(farm.channel(who)).renew(v1::RenewRequest { csr: csr.into() }).await.map(|_| ())
 }

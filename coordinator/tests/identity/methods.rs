@@ -85,7 +85,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
 }
 
 /// Asserts that `all` lists every method in the API descriptors, so that no method goes untested.
-pub(crate) fn check_that_all_are_there() {
+pub(crate) fn assert_all_methods_are_listed() {
     let files = FileDescriptorSet::decode(steading_proto::FILE_DESCRIPTOR_SET).unwrap();
     let called: Vec<&str> = all().into_iter().map(|(path, _)| path).collect();
     for file in &files.file {
@@ -108,7 +108,7 @@ pub(crate) async fn call(channel: &Channel, path: &'static str) -> Status {
     }
     let request = Request::new(Bytes::from_static(b"\xff\xff\xff"));
     let path = PathAndQuery::from_static(path);
-    let call = client.unary(request, path, Raw);
+    let call = client.unary(request, path, RawCodec);
     match super::soon("an answer", call).await {
         Ok(_) => Status::ok(""),
         Err(status) => status,
@@ -119,7 +119,7 @@ type Call = Box<dyn Fn(Channel) -> Answer>;
 type Answer = std::pin::Pin<Box<dyn Future<Output = Result<(), Status>>>>;
 
 /// Returns calls to the agent RPCs that operate on `lease`.
-pub(crate) fn about(lease: v1::Lease) -> Vec<Call> {
+pub(crate) fn lease_calls(lease: v1::Lease) -> Vec<Call> {
     let lease = Some(lease);
     macro_rules! calls {
         ($($method:ident($request:expr)),* $(,)?) => {
@@ -170,9 +170,9 @@ pub(crate) fn about(lease: v1::Lease) -> Vec<Call> {
 
 /// A gRPC codec that passes message bytes through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Raw;
+pub(crate) struct RawCodec;
 
-impl Codec for Raw {
+impl Codec for RawCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -187,7 +187,7 @@ impl Codec for Raw {
     }
 }
 
-impl Encoder for Raw {
+impl Encoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -201,7 +201,7 @@ impl Encoder for Raw {
     }
 }
 
-impl Decoder for Raw {
+impl Decoder for RawCodec {
     type Item = Bytes;
     type Error = Status;
 

@@ -18,7 +18,7 @@ use tonic::{Code, Status};
 use support::{Farm, role, soon};
 
 #[tokio::test]
-async fn a_token_lets_one_key_in_and_answers_it_again() {
+async fn single_use_token_admits_one_key_and_allows_retries() {
     let farm = Farm::start().await;
     let token = farm.token_for(v1::Role::Agent).await;
     let first = farm.join(&token, "a", "a").await.unwrap();
@@ -52,7 +52,7 @@ async fn a_token_that_is_wrong_or_revoked_lets_nobody_in() {
 }
 
 #[tokio::test]
-async fn who_guesses_tokens_is_soon_not_heard() {
+async fn token_guessing_is_rate_limited() {
     let farm = Farm::start().await;
     let token = farm.token_for(v1::Role::Client).await;
     let wrong = JoinToken { secret: "0".into(), ..token.clone() };
@@ -68,7 +68,7 @@ async fn who_guesses_tokens_is_soon_not_heard() {
 }
 
 #[tokio::test]
-async fn names_in_a_request_count_for_nothing_and_nobody_takes_anothers() {
+async fn csr_names_are_ignored_and_member_names_cannot_be_stolen() {
     let farm = Farm::start().await;
     let token = farm.token_for(v1::Role::Agent).await;
     let key = rcgen::KeyPair::generate().unwrap();
@@ -86,7 +86,7 @@ async fn names_in_a_request_count_for_nothing_and_nobody_takes_anothers() {
     let stranger = tls::pinned_channel(&farm.endpoint, token.pin).unwrap();
     let answer = JoinClient::new(stranger).join(request).await.unwrap().into_inner();
     let leaf = answer.certificates[0].to_vec().into();
-    let certified = tls::Certified::read(&leaf).unwrap();
+    let certified = tls::CertificateInfo::read(&leaf).unwrap();
     assert_eq!((certified.id.role(), certified.id.id()), (Role::Agent, "a"));
     // A name that is taken can move to a new key only with a token that is bound to the name.
     let token = farm.token_for(v1::Role::Agent).await;
@@ -122,7 +122,7 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
     // Renewal accepts only the key of the certificate that the client presented.
     let other = farm.member(v1::Role::Agent, "b").await;
     let key = IdentityFiles::read(other.dir()).unwrap().key;
-    let csr = tls::request_for(&rcgen::KeyPair::from_pem(&key).unwrap()).unwrap();
+    let csr = tls::create_csr(&rcgen::KeyPair::from_pem(&key).unwrap()).unwrap();
     let mut client = JoinClient::new(farm.channel(&agent));
     let refused = client.renew(v1::RenewRequest { csr: csr.into() }).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
@@ -130,7 +130,7 @@ async fn a_renewed_certificate_is_used_without_a_restart() {
 }
 
 #[tokio::test]
-async fn an_agent_speaks_for_itself_only() {
+async fn agent_cannot_impersonate_another_agent() {
     let farm = Farm::start().await;
     let (one, other) =
         (farm.member(v1::Role::Agent, "one").await, farm.member(v1::Role::Agent, "other").await);
@@ -147,7 +147,7 @@ async fn an_agent_speaks_for_itself_only() {
 }
 
 #[tokio::test]
-async fn an_agent_says_nothing_of_anothers_lease() {
+async fn agent_cannot_use_another_agents_lease() {
     let farm = Farm::start().await;
     let (one, other) =
         (farm.member(v1::Role::Agent, "one").await, farm.member(v1::Role::Agent, "other").await);
@@ -168,7 +168,7 @@ async fn an_agent_says_nothing_of_anothers_lease() {
     };
     let run = PipelinesClient::new(farm.channel(&client)).submit(submit).await.unwrap();
     let lease = offered(&farm, &one, id).await;
-    for denied in methods::about(lease) {
+    for denied in methods::lease_calls(lease) {
         let refused = denied(farm.channel(&other)).await.unwrap_err();
         // The error is the same as for a lease that does not exist.
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
@@ -207,7 +207,7 @@ async fn every_call_needs_a_member_of_the_right_role() {
     let roles = ["coordinator", "agent", "client", "admin"];
     let members = roles.map(|role| (role, farm.channel(&farm.forged(&id(role), (-1, 24)))));
     let unbelieved = [
-        ("another CA", farm.foreign(&id("admin"))),
+        ("another CA", farm.signed_by_other_ca(&id("admin"))),
         ("another cluster", farm.forged("spiffe://beef/admin/x", (-1, 24))),
     ];
     let over = farm.channel(&farm.forged(&id("admin"), (-48, -24)));
@@ -215,7 +215,7 @@ async fn every_call_needs_a_member_of_the_right_role() {
     deny(&farm, &denied.current().certified.id.to_string()).await;
     let serial = farm.forged(&id("admin"), (-1, 24));
     deny(&farm, &format!("serial:{}", serial.current().certified.serial)).await;
-    methods::check_that_all_are_there();
+    methods::assert_all_methods_are_listed();
     for (path, allowed) in methods::all() {
         let code = methods::call(&stranger, path).await.code();
         let want = if allowed == "stranger" { Code::Ok } else { Code::Unauthenticated };
@@ -265,7 +265,7 @@ async fn a_denied_agents_session_ends_and_it_comes_back_when_it_is_allowed() {
 }
 
 #[tokio::test]
-async fn a_denial_that_is_not_meant_so_needs_force() {
+async fn denying_an_unknown_agent_or_a_coordinator_requires_force() {
     let farm = Farm::start_group().await;
     let agent = farm.member(v1::Role::Agent, "a").await.current().certified.id.to_string();
     let leader = farm.coordinator().await;
@@ -296,7 +296,7 @@ async fn a_denial_that_is_not_meant_so_needs_force() {
 }
 
 #[tokio::test]
-async fn a_coordinator_joins_with_a_ca_of_its_own_and_is_believed_through_it() {
+async fn joining_coordinator_adds_its_ca_to_the_trust_bundle() {
     let farm = Farm::start().await;
     let token = farm.token_for(v1::Role::Coordinator).await;
     let (dir, storage_id) = (farm.member_dir("second"), "2".repeat(32));

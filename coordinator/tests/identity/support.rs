@@ -17,19 +17,19 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
 
-use crate::memory::Served;
+use crate::memory::InMemoryServer;
 pub(crate) use crate::memory::soon;
 
 pub(crate) struct Farm {
     pub(crate) dir: TempDir,
-    served: Served,
+    served: InMemoryServer,
     pub(crate) endpoint: String,
 }
 
 impl Deref for Farm {
-    type Target = Served;
+    type Target = InMemoryServer;
 
-    fn deref(&self) -> &Served {
+    fn deref(&self) -> &InMemoryServer {
         &self.served
     }
 }
@@ -67,7 +67,7 @@ impl Farm {
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
         config.segment_bytes = 4 << 20;
         set(&mut config, &endpoint);
-        let mut served = Served::new(Coordinator::start(config).await.unwrap());
+        let mut served = InMemoryServer::new(Coordinator::start(config).await.unwrap());
         served.coordinator.secure().await.unwrap();
         let server = Arc::clone(&served.coordinator);
         let shutdown = served.stop.clone().cancelled_owned();
@@ -86,12 +86,12 @@ impl Farm {
     }
 
     /// Returns an in-memory channel that authenticates as the local admin.
-    pub(crate) fn here(&self) -> Channel {
+    pub(crate) fn local_channel(&self) -> Channel {
         self.served.channel()
     }
 
     pub(crate) fn admin(&self) -> IdentitiesClient<Channel> {
-        IdentitiesClient::new(self.here())
+        IdentitiesClient::new(self.local_channel())
     }
 
     pub(crate) async fn token(&self, request: v1::CreateTokenRequest) -> JoinToken {
@@ -156,7 +156,7 @@ impl Farm {
 
     /// Returns a certificate for `id` from an unrelated CA. The identity's trust bundle still
     /// contains this farm's CA.
-    pub(crate) fn foreign(&self, id: &str) -> Arc<Identity> {
+    pub(crate) fn signed_by_other_ca(&self, id: &str) -> Arc<Identity> {
         let mut params = CertificateParams::default();
         params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint, Uri};
 
 /// A wait that exceeds this timeout is treated as a hang.
-const PATIENCE: Duration = Duration::from_secs(20);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Maximum number of connections waiting to be accepted.
 const CONNECTIONS_MAX: usize = 16;
@@ -25,21 +25,21 @@ const CONNECTION_BYTES: usize = 1 << 20;
 /// Awaits `future` and panics if it exceeds `WAIT_TIMEOUT`. `what` describes the awaited event in
 /// the panic message.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(PATIENCE, future).await {
+    match tokio::time::timeout(WAIT_TIMEOUT, future).await {
         Ok(value) => value,
         Err(_) => panic!("{what} did not come"),
     }
 }
 
 /// A running coordinator that accepts in-memory connections.
-pub(crate) struct Served {
+pub(crate) struct InMemoryServer {
     pub(crate) coordinator: Arc<Coordinator>,
     connect: mpsc::Sender<io::Result<DuplexStream>>,
     pub(crate) serving: JoinSet<anyhow::Result<()>>,
     pub(crate) stop: CancellationToken,
 }
 
-impl Served {
+impl InMemoryServer {
     pub(crate) fn new(coordinator: Coordinator) -> Self {
         let (coordinator, stop) = (Arc::new(coordinator), CancellationToken::new());
         let (connect, accept) = mpsc::channel(CONNECTIONS_MAX);

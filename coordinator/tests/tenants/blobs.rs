@@ -14,12 +14,12 @@ use super::*;
 const SECRET: &[u8] = b"the source of web";
 
 #[tokio::test]
-async fn nothing_that_another_project_is_told_changes_when_a_blob_comes() {
+async fn uploading_a_blob_changes_no_response_to_other_projects() {
     for farm in [Farm::start().await, Farm::start_group().await] {
         let (ada, eve) = (farm.client("ada").await, farm.client("eve").await);
         farm.grant("eve", "shop", v1::Right::Run, false).await;
-        farm.close().await;
-        let mut worker = farm.work(&eve, request("shop"), "a").await;
+        farm.remove_wildcard_grant().await;
+        let mut worker = farm.start_job(&eve, request("shop"), "a").await;
         let result = serde_json::to_vec(&JobResult::default()).unwrap();
         let named = [digest(SECRET), digest(&folder("file")), digest(&result)];
         // Eve uploads a directory that refers to a file from another project.
@@ -29,17 +29,17 @@ async fn nothing_that_another_project_is_told_changes_when_a_blob_comes() {
             for (who, instance) in
                 [(&eve, "shop"), (&eve, "web"), (&eve, "@2"), (&eve, "@0"), (&eve, "")]
             {
-                told.extend(asks(who, instance, named[1]).await);
+                told.extend(probe_blob(who, instance, named[1]).await);
             }
             for instance in ["@1", "@2", "web", "@0", ""] {
-                told.extend(asks(&worker.channel, instance, named[1]).await);
+                told.extend(probe_blob(&worker.channel, instance, named[1]).await);
             }
             for source in [named[1], own] {
                 let request =
                     v1::SubmitRequest { source_digest: source.to_string(), ..request("shop") };
                 told.push(refusal(PipelinesClient::new(eve.clone()).submit(request).await));
             }
-            told.extend(names(&mut worker, named).await);
+            told.extend(refer_to_blobs(&mut worker, named).await);
             told
         };
         let before = told().await;
@@ -48,7 +48,7 @@ async fn nothing_that_another_project_is_told_changes_when_a_blob_comes() {
         let all = vec![SECRET.into(), folder("file"), result.clone().into()];
         assert_eq!(blobs(&ada, "web").put_many(all).await.unwrap(), named);
         let source = v1::SubmitRequest { source_digest: named[1].to_string(), ..request("web") };
-        let mut hers = farm.work(&ada, source, "b").await;
+        let mut hers = farm.start_job(&ada, source, "b").await;
         hers.agent.complete(hers.lease, named[2].to_string()).await.unwrap();
 
         assert_eq!(told().await, before);
@@ -76,25 +76,25 @@ async fn a_reader_puts_no_blob() {
     let farm = Farm::start().await;
     let bob = farm.client("bob").await;
     farm.grant("bob", "web", v1::Right::Read, false).await;
-    farm.close().await;
-    let there = blobs(&farm.here(), "web").put(SECRET.into()).await.unwrap();
+    farm.remove_wildcard_grant().await;
+    let there = blobs(&farm.local_channel(), "web").put(SECRET.into()).await.unwrap();
     assert_eq!(blobs(&bob, "web").get(&there).await.unwrap().unwrap(), SECRET);
     assert_eq!(code(blobs(&bob, "web").put("new".into()).await), Code::PermissionDenied);
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn programs_that_name_no_project_work_on_where_that_opens_nothing() {
+async fn clients_that_name_no_project_keep_working_where_safe() {
     let farm = Farm::start_group().await;
     let ada = farm.client("ada").await;
     // Old clients talk to an upgraded farm, which has this wildcard grant.
     farm.grant("*", "*", v1::Right::Run, false).await;
     let root = blobs(&ada, "").put_many(vec![folder("file"), SECRET.into()]).await.unwrap()[0];
     let source = v1::SubmitRequest { source_digest: root.to_string(), ..request("web") };
-    let mut worker = farm.work(&ada, source, "old").await;
+    let mut worker = farm.start_job(&ada, source, "old").await;
     // The old agent runs jobs from two projects, and its requests do not name a project.
     let cordon = v1::CordonAgentRequest { name: "old".into(), cordoned: false };
-    v1::fleet_client::FleetClient::new(farm.here()).cordon_agent(cordon).await.unwrap();
+    v1::fleet_client::FleetClient::new(farm.local_channel()).cordon_agent(cordon).await.unwrap();
     PipelinesClient::new(ada.clone()).submit(request("shop")).await.unwrap();
     let second = worker.agent.offer().await;
     let old = blobs(&worker.channel, "");
@@ -110,7 +110,7 @@ async fn programs_that_name_no_project_work_on_where_that_opens_nothing() {
     }
 
     farm.grant("ada", "web", v1::Right::Run, false).await;
-    farm.close().await;
+    farm.remove_wildcard_grant().await;
     assert!(blobs(&ada, "").get(&result).await.unwrap().is_some());
     let refused = blobs(&ada, "").put("more".into()).await.unwrap_err();
     assert!(refused.to_string().contains("upgrade `stead`"), "{refused}");
@@ -118,7 +118,7 @@ async fn programs_that_name_no_project_work_on_where_that_opens_nothing() {
 }
 
 #[tokio::test]
-async fn runs_from_before_projects_end_with_the_blobs_they_had_and_leave_nothing_trusted() {
+async fn legacy_runs_keep_their_blobs_and_write_no_trusted_results() {
     let farm = Farm::start_with(|config, _| config.feature_level = 2).await;
     let (ada, eve) =
         (farm.member(v1::Role::Client, "ada").await, farm.member(v1::Role::Client, "eve").await);
@@ -127,15 +127,15 @@ async fn runs_from_before_projects_end_with_the_blobs_they_had_and_leave_nothing
         blobs(&before, "any").put_many(vec![folder("file"), SECRET.into()]).await.unwrap()[0];
     let source =
         |project| v1::SubmitRequest { source_digest: root.to_string(), ..request(project) };
-    let mut old = farm.work(&before, source("a/b"), "old").await;
-    let mut alike = farm.work(&before, source("@1"), "alike").await;
+    let mut old = farm.start_job(&before, source("a/b"), "old").await;
+    let mut alike = farm.start_job(&before, source("@1"), "alike").await;
     assert_eq!((old.offer.project.as_str(), old.offer.project_number), ("a/b", 0));
     for worker in [&mut old, &mut alike] {
         worker.agent.close();
     }
     let farm = farm.restart_with(|config, _| config.upgrade_grace_ms = 0).await;
     let (mut projects, list) =
-        (ProjectsClient::new(farm.here()), v1::OpenProjectRequest { name: "a/b".into() });
+        (ProjectsClient::new(farm.local_channel()), v1::OpenProjectRequest { name: "a/b".into() });
     soon("the level", async { while projects.open_project(list.clone()).await.is_err() {} }).await;
     for worker in [&mut old, &mut alike] {
         let identity = steading_proto::tls::Identity::load(&farm.member_dir(&worker.agent.name));
@@ -145,11 +145,11 @@ async fn runs_from_before_projects_end_with_the_blobs_they_had_and_leave_nothing
     let (ada, eve) = (farm.channel(&ada), farm.channel(&eve));
     farm.grant("ada", "a/b", v1::Right::Run, true).await;
     farm.grant("eve", "shop", v1::Right::Run, false).await;
-    farm.close().await;
+    farm.remove_wildcard_grant().await;
 
     // `a/b` becomes project 1, so its trusted scope `@1` has the same name as the project of a run
     // from before the upgrade.
-    let main = farm.work(&ada, request("a/b"), "new").await;
+    let main = farm.start_job(&ada, request("a/b"), "new").await;
     assert_eq!((main.offer.project.as_str(), alike.offer.project.as_str()), ("@1", "@1"));
     let action = digest(b"an action");
     for worker in [&old, &alike] {
@@ -178,7 +178,7 @@ async fn runs_from_before_projects_end_with_the_blobs_they_had_and_leave_nothing
 
 /// Queries `blob` through the CAS and ByteStream methods without uploading it, and returns the
 /// formatted responses.
-async fn asks(who: &Channel, instance: &str, blob: Digest) -> Vec<String> {
+async fn probe_blob(who: &Channel, instance: &str, blob: Digest) -> Vec<String> {
     let mut cas = ContentAddressableStorageClient::new(who.clone());
     let mut streams = ByteStreamClient::new(who.clone());
     let (instance_name, wire) = (instance.to_owned(), reapi_digest(&blob));
@@ -219,7 +219,7 @@ async fn asks(who: &Channel, instance: &str, blob: Digest) -> Vec<String> {
 
 /// Makes an agent refer to a file, a directory and a job result as its own outputs, and returns the
 /// formatted errors.
-async fn names(worker: &mut Worker, [file, folder, result]: [Digest; 3]) -> Vec<String> {
+async fn refer_to_blobs(worker: &mut Worker, [file, folder, result]: [Digest; 3]) -> Vec<String> {
     let artifact =
         v1::Artifact { name: "a".into(), root_digest: folder.to_string(), files: 1, bytes: 1 };
     let artifact = v1::RecordArtifactRequest {

@@ -6,10 +6,10 @@ use steading_core::{FEATURE_LEVEL, LEVEL_TENTH};
 use super::*;
 
 #[tokio::test]
-async fn no_part_is_admitted_while_a_leader_may_come_that_would_plan_all() {
+async fn partial_runs_are_rejected_below_their_feature_level() {
     let farm = Farm::start_with(|config, _| config.feature_level = LEVEL_TENTH - 1).await;
     let part = v1::SubmitRequest { jobs: vec!["a".into()], ..request("web") };
-    let refused = PipelinesClient::new(farm.here()).submit(part).await.unwrap_err();
+    let refused = PipelinesClient::new(farm.local_channel()).submit(part).await.unwrap_err();
     assert!(refused.message().contains("does not support partial runs yet"), "{refused}");
     farm.stop().await;
 }

@@ -34,7 +34,7 @@ impl Farm {
     }
 
     async fn grant(&self, client: &str, project: &str, right: v1::Right, vouch: bool) {
-        let mut projects = ProjectsClient::new(self.here());
+        let mut projects = ProjectsClient::new(self.local_channel());
         if project != "*" {
             projects.open_project(v1::OpenProjectRequest { name: project.into() }).await.unwrap();
         }
@@ -45,13 +45,13 @@ impl Farm {
 
     /// Removes the wildcard grant, so that each client has only the permissions granted to it by
     /// name.
-    async fn close(&self) {
+    async fn remove_wildcard_grant(&self) {
         self.grant("*", "*", v1::Right::Unspecified, false).await;
     }
 
     /// Submits `request` and starts an agent called `name` that accepts the job. The agent is then
     /// cordoned so that it receives no other jobs.
-    async fn work(&self, by: &Channel, request: v1::SubmitRequest, name: &str) -> Worker {
+    async fn start_job(&self, by: &Channel, request: v1::SubmitRequest, name: &str) -> Worker {
         let channel = self.channel(&self.member(v1::Role::Agent, name).await);
         let mut agent = Agent::join(channel.clone(), name).await;
         let request = v1::SubmitRequest { request_id: name.into(), ..request };
@@ -59,7 +59,10 @@ impl Farm {
         let offer = agent.offer().await;
         let lease = agent.accept(&offer).await;
         let cordon = v1::CordonAgentRequest { name: name.into(), cordoned: true };
-        v1::fleet_client::FleetClient::new(self.here()).cordon_agent(cordon).await.unwrap();
+        v1::fleet_client::FleetClient::new(self.local_channel())
+            .cordon_agent(cordon)
+            .await
+            .unwrap();
         Worker { agent, channel, offer, lease }
     }
 }

@@ -28,18 +28,18 @@ impl Runs {
             own_apart: Some(false),
             ..Default::default()
         };
-        ProjectsClient::new(farm.here()).change_project(shared).await.unwrap();
-        let main = farm.work(&ci, request("web"), "main").await;
-        let own = farm.work(&ada, request("web"), "own").await;
+        ProjectsClient::new(farm.local_channel()).change_project(shared).await.unwrap();
+        let main = farm.start_job(&ci, request("web"), "main").await;
+        let own = farm.start_job(&ada, request("web"), "own").await;
         let foreign = v1::SubmitRequest { trust_max: v1::Trust::Foreign.into(), ..request("web") };
-        let fork = farm.work(&ci, foreign, "foreign").await;
+        let fork = farm.start_job(&ci, foreign, "foreign").await;
         assert_eq!(main.offer.project, "@1");
         Self { farm, ci, main, own, fork }
     }
 
     /// Sets or clears the quarantine of `agent`, and returns the quarantine's effective start time.
     async fn quarantine(&self, agent: &str, since_ms: Option<u64>) -> Option<u64> {
-        let mut fleet = FleetClient::new(self.farm.here());
+        let mut fleet = FleetClient::new(self.farm.local_channel());
         fleet
             .set_quarantine(v1::SetQuarantineRequest { agent: agent.into(), since_ms })
             .await
@@ -77,7 +77,7 @@ async fn a_fork_writes_nothing_trusted_and_neither_delays_nor_fails_main() {
 }
 
 #[tokio::test]
-async fn an_own_run_gives_main_what_was_hermetic_and_nothing_else() {
+async fn regular_run_shares_only_hermetic_results_with_main() {
     let Runs { farm, main, own, .. } = Runs::start().await;
     let unknown = digest(b"an action whose message nobody sent");
     for action in
@@ -99,9 +99,9 @@ async fn an_own_run_gives_main_what_was_hermetic_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_result_is_taken_from_who_holds_the_claim_on_that_very_action() {
+async fn only_the_claim_holder_can_write_an_action_result() {
     let Runs { farm, ci, mut main, .. } = Runs::start().await;
-    let other = farm.work(&ci, request("web"), "other").await;
+    let other = farm.start_job(&ci, request("web"), "other").await;
     let (action, another) = (digest(b"an action"), digest(b"another"));
     assert_eq!(main.write("@1", action).await, DENIED);
     main.claim("", action).await.unwrap();
@@ -123,9 +123,9 @@ async fn a_result_is_taken_from_who_holds_the_claim_on_that_very_action() {
 }
 
 #[tokio::test]
-async fn a_persons_tools_write_for_that_person_and_for_all_only_by_a_word_that_counts() {
+async fn build_tools_need_vouch_to_write_the_shared_cache() {
     let farm = Farm::start().await;
-    farm.close().await;
+    farm.remove_wildcard_grant().await;
     let mut people = Vec::new();
     for (name, right, vouch) in [
         ("reader", v1::Right::Read, false),
@@ -163,9 +163,9 @@ async fn a_persons_tools_write_for_that_person_and_for_all_only_by_a_word_that_c
 }
 
 #[tokio::test]
-async fn who_merely_says_main_saves_no_cache_for_main() {
+async fn unverified_run_cannot_save_caches_for_main() {
     let Runs { farm, main, own, fork, .. } = Runs::start().await;
-    let colleague = farm.work(&farm.client("bob").await, request("web"), "bob").await;
+    let colleague = farm.start_job(&farm.client("bob").await, request("web"), "bob").await;
     for (worker, key) in [(&main, "of main"), (&own, "of own"), (&fork, "of fork")] {
         assert!(saves(worker, key).await.unwrap());
     }
@@ -193,7 +193,7 @@ async fn who_merely_says_main_saves_no_cache_for_main() {
 }
 
 #[tokio::test]
-async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
+async fn quarantine_hides_results_written_since_its_start() {
     let runs = Runs::start().await;
     let (main, own, action) = (&runs.main, &runs.own, digest(b"an action"));
     assert!(saves(main, "key").await.unwrap());
@@ -215,7 +215,9 @@ async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
     runs.quarantine("main", Some(u64::MAX)).await;
     assert!(own.read("@1", action).await.is_none() && !finds(own, "key").await);
     // Another agent can now save an entry under the quarantined entry's key.
-    assert!(saves(&runs.farm.work(&runs.ci, request("web"), "other").await, "key").await.unwrap());
+    assert!(
+        saves(&runs.farm.start_job(&runs.ci, request("web"), "other").await, "key").await.unwrap()
+    );
 
     runs.quarantine("main", None).await;
     assert!(own.read("@1", action).await.is_some());
@@ -223,7 +225,7 @@ async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
 }
 
 #[tokio::test]
-async fn a_project_keeps_own_results_apart_where_it_says_so() {
+async fn project_can_isolate_the_results_of_regular_runs() {
     let Runs { farm, ci, own, main, .. } = Runs::start().await;
     let action = action(&own, "enforced", "none").await;
     assert_eq!(own.claim("@1", action).await.as_deref(), Ok(BUILD));
@@ -240,7 +242,7 @@ async fn a_project_keeps_own_results_apart_where_it_says_so() {
         scope: "@1".into(),
     };
     let meanwhile = async {
-        ProjectsClient::new(farm.here()).change_project(apart).await.unwrap();
+        ProjectsClient::new(farm.local_channel()).change_project(apart).await.unwrap();
         assert_eq!(own.claim("@1", action).await, Err(Code::PermissionDenied));
         own.agent.client.clone().resolve_claim(resolve).await.unwrap();
     };
@@ -250,27 +252,29 @@ async fn a_project_keeps_own_results_apart_where_it_says_so() {
     assert_eq!(decided.as_deref(), Ok(BUILD));
     let of_topic = v1::SubmitRequest { r#ref: "refs/heads/topic".into(), ..request("web") };
     assert!(
-        own.offer.shares_hermetic && !farm.work(&ci, of_topic, "later").await.offer.shares_hermetic
+        own.offer.shares_hermetic
+            && !farm.start_job(&ci, of_topic, "later").await.offer.shares_hermetic
     );
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn who_merely_says_a_tag_leaves_nothing_for_its_release() {
+async fn unverified_tag_run_cannot_save_caches_for_the_release() {
     let Runs { farm, ci, .. } = Runs::start().await;
     let of_tag = || v1::SubmitRequest { r#ref: "refs/tags/v2".into(), ..request("web") };
-    let said = farm.work(&ci, v1::SubmitRequest { dirty: true, ..of_tag() }, "said").await;
+    let said = farm.start_job(&ci, v1::SubmitRequest { dirty: true, ..of_tag() }, "said").await;
     assert!(saves(&said, "key").await.unwrap());
-    let release = farm.work(&ci, of_tag(), "release").await;
+    let release = farm.start_job(&ci, of_tag(), "release").await;
     assert!(!finds(&release, "key").await && finds(&said, "key").await);
     assert_ne!(said.offer.project, release.offer.project);
     farm.stop().await;
 }
 
 #[tokio::test]
-async fn somebodys_try_of_main_does_not_hide_what_main_saved() {
+async fn unverified_cache_entry_does_not_shadow_an_exact_match_from_main() {
     let Runs { farm, ci, main, .. } = Runs::start().await;
-    let tried = farm.work(&ci, v1::SubmitRequest { dirty: true, ..request("web") }, "tried").await;
+    let tried =
+        farm.start_job(&ci, v1::SubmitRequest { dirty: true, ..request("web") }, "tried").await;
     assert!(saves(&tried, "key-old").await.unwrap() && saves(&main, "key").await.unwrap());
     let found = tried.agent.client.clone().find_cache(find(&tried, "key")).await.unwrap();
     assert_eq!(found.into_inner().entry.unwrap().key, "key");

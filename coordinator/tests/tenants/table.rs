@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request};
 
 use super::{BUILD, Farm, blobs, digest, request, soon};
-use crate::identity::methods::Raw;
+use crate::identity::methods::RawCodec;
 
 /// The expected response for each method. The columns are the outsider, the reader, the client that
 /// may run workflows, and another project's agent.
@@ -115,7 +115,7 @@ const TABLE: &str = "
     ServerReflection/ServerReflectionInfo  bad  bad  bad     -";
 
 /// Methods that neither clients nor agents may call.
-const OTHERS: &str = "
+const PRIVILEGED_METHODS: &str = "
     Identities/CreateToken Identities/ListTokens Identities/RevokeToken Identities/Deny Identities/Allow
     Identities/ListDenials Backups/Backup Fleet/CordonAgent Fleet/DrainAgent Fleet/RemoveAgent
     Fleet/Resume Fleet/SetQuarantine Fleet/ListQuarantines Cluster/AdmitReplica Cluster/RemoveReplica
@@ -130,13 +130,13 @@ const BLOB: &[u8] = b"what web built";
 /// The project that a request targets. `number` is also the ID of its run, job and lease: 2 exists
 /// in the test farm and 9 does not.
 #[derive(Clone, Copy)]
-struct About {
+struct RequestTarget {
     project: &'static str,
     number: u64,
 }
 
-const WEB: About = About { project: "web", number: 2 };
-const NOTHING: About = About { project: "wet", number: 9 };
+const WEB: RequestTarget = RequestTarget { project: "web", number: 2 };
+const NOTHING: RequestTarget = RequestTarget { project: "wet", number: 9 };
 
 /// The first response message, or the error's code, message and details.
 type Answer = Result<Bytes, (Code, String, Bytes)>;
@@ -146,10 +146,10 @@ type Answer = Result<Bytes, (Code, String, Bytes)>;
 #[tokio::test]
 async fn what_is_not_yours_is_not_there() {
     let farm = Farm::start_group().await;
-    farm.close().await;
+    farm.remove_wildcard_grant().await;
     farm.grant("stranger", "shop", v1::Right::Manage, false).await;
     let stranger = farm.bound_client("stranger").await;
-    let mut theirs = farm.work(&stranger, request("shop"), "theirs").await;
+    let mut theirs = farm.start_job(&stranger, request("shop"), "theirs").await;
     let outsiders = [(0, stranger.clone()), (3, theirs.channel.clone())];
     let rows = rows();
     let named = rows.iter().map(|(path, _)| *path).filter(|path| body(path, WEB, 0).is_some());
@@ -169,7 +169,7 @@ async fn what_is_not_yours_is_not_there() {
     farm.grant("runner", "web", v1::Right::Run, true).await;
     let (reader, runner) = (farm.bound_client("reader").await, farm.bound_client("runner").await);
     blobs(&runner, "web").put(BLOB.into()).await.unwrap();
-    let mut ours = farm.work(&runner, request("web"), "ours").await;
+    let mut ours = farm.start_job(&runner, request("web"), "ours").await;
     assert_eq!((ours.lease, ours.offer.run_id, ours.offer.project_number), (lease(WEB), 2, 2));
     assert_eq!(ours.claim("", digest(BLOB)).await.unwrap(), BUILD);
     ours.write("@2", digest(BLOB)).await.unwrap();
@@ -178,7 +178,8 @@ async fn what_is_not_yours_is_not_there() {
         assert_eq!(*before, now, "it tells that there is something");
     }
     if let Ok(calls) = std::env::var("STEADING_CALLS") {
-        for (path, who, _) in not_there.iter().filter(|(.., answer)| word(answer) != "-") {
+        for (path, who, _) in not_there.iter().filter(|(.., answer)| response_label(answer) != "-")
+        {
             let channel = if *who == 0 { stranger.clone() } else { theirs.channel.clone() };
             compare_times(&channel, path, *who, calls.parse().unwrap()).await;
             for worker in [&mut theirs, &mut ours] {
@@ -192,7 +193,7 @@ async fn what_is_not_yours_is_not_there() {
         let mut got = Vec::new();
         for (who, channel) in [&stranger, &reader, &runner, &theirs.channel].into_iter().enumerate()
         {
-            got.push(word(&call(channel, path, WEB, who).await));
+            got.push(response_label(&call(channel, path, WEB, who).await));
         }
         println!(
             "{:44}{}",
@@ -237,7 +238,7 @@ fn rows() -> Vec<(&'static str, Vec<&'static str>)> {
         served.extend(service.method.iter().map(|method| path(method.name())));
     }
     let lines = TABLE.lines().filter_map(|line| line.trim().split_once(' '));
-    let lines = lines.chain(OTHERS.split_whitespace().map(|name| (name, "- - - -")));
+    let lines = lines.chain(PRIVILEGED_METHODS.split_whitespace().map(|name| (name, "- - - -")));
     let row = |(name, want): (&str, &'static str)| {
         let path = served.iter().copied().find(|path| short(path) == name);
         (path.unwrap_or_else(|| panic!("`{name}` is no more")), want.split_whitespace().collect())
@@ -253,7 +254,7 @@ fn short(path: &str) -> &str {
     path.rsplit('.').next().unwrap()
 }
 
-fn word(answer: &Answer) -> String {
+fn response_label(answer: &Answer) -> String {
     match answer {
         Ok(_) => "ok".into(),
         Err((Code::PermissionDenied, why, _)) if why.contains("is not allowed to") => "-".into(),
@@ -265,26 +266,26 @@ fn word(answer: &Answer) -> String {
     }
 }
 
-async fn call(channel: &Channel, path: &'static str, about: About, who: usize) -> Answer {
+async fn call(channel: &Channel, path: &'static str, about: RequestTarget, who: usize) -> Answer {
     let mut client = tonic::client::Grpc::new(channel.clone());
     client.ready().await.unwrap();
     let request = Request::new(body(path, about, who).unwrap_or_default().into());
     let first = async {
         let answers =
-            client.server_streaming(request, PathAndQuery::from_static(path), Raw).await?;
+            client.server_streaming(request, PathAndQuery::from_static(path), RawCodec).await?;
         answers.into_inner().message().await
     };
     let first = soon(path, first).await.map(Option::unwrap_or_default);
     first.map_err(|it| (it.code(), it.message().to_owned(), it.details().to_vec().into()))
 }
 
-fn lease(About { number, .. }: About) -> v1::Lease {
+fn lease(RequestTarget { number, .. }: RequestTarget) -> v1::Lease {
     v1::Lease { job_id: number, attempt: 1, epoch: number }
 }
 
 /// Encodes the method's request for the target project. Returns `None` if the method takes no
 /// project.
-fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
+fn body(path: &str, about: RequestTarget, who: usize) -> Option<Vec<u8>> {
     macro_rules! bodies {
         ($($name:literal => $($kind:ident)::+ { $($field:ident $(: $value:expr)?),* },)*) => {
             match short(path).split_once('/')?.1 {

@@ -11,22 +11,22 @@ use tokio_util::sync::CancellationToken;
 use steading_agent::limits;
 use steading_agent::preemption::{Preemption, gce};
 use steading_agent::uids::{self, Uids};
-use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, Sharing, dial};
+use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, PeerSettings, dial};
 use steading_model::labels::ONE_PROJECT_LABEL;
-use steading_model::{Resources, Takes};
+use steading_model::{AcceptedJobs, Resources};
 use steading_proto::tls::{EnrollError, Identity};
 
 use crate::args::{self, Containers, Foreign, JobUser};
 use crate::connect::is_transient;
-use crate::coordinator::{check_token, open_files};
-use crate::doctor::own_engines;
-use crate::exit::{Ended, Failure};
-use crate::guest::variable;
+use crate::coordinator::{check_token, raise_open_file_limit};
+use crate::doctor::check_podman;
+use crate::exit::{Failure, Outcome};
+use crate::guest::non_empty_env_var;
 use crate::host::{cores, images, labels, program, resources};
 use crate::local;
-use crate::observed::{Observed, Observer};
+use crate::observed::{MetricsServer, Monitored};
 use crate::out;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 use crate::signals::Signals;
 use crate::text::count;
 
@@ -40,7 +40,7 @@ const SHARED_DIR_BYTES_MAX: usize = 80;
 
 /// If this sysctl is `0`, any user can create a hard link to any file (see proc_sys_fs(5)). Most
 /// distributions set it to `1`.
-const HARD_LINKS: &str = "/proc/sys/fs/protected_hardlinks";
+const PROTECTED_HARDLINKS_SYSCTL: &str = "/proc/sys/fs/protected_hardlinks";
 
 /// Runs the agent until it receives a signal.
 ///
@@ -53,28 +53,28 @@ const HARD_LINKS: &str = "/proc/sys/fs/protected_hardlinks";
 ///
 /// [`Failure`] if the agent cannot start, or if `--user` requires privileges that the process
 /// lacks.
-pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
-    let args = args.with_environment(variable);
+pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
+    let args = args.with_environment(non_empty_env_var);
     let coordinator = args.coordinator.as_deref().ok_or_else(|| {
         Failure::usage(
             "no coordinator specified\n  hint: pass --coordinator or set STEADING_COORDINATOR; \
              an agent does not read context files",
         )
     })?;
-    let endpoints = Endpoint::read_all(coordinator)?;
+    let endpoints = Endpoint::parse_list(coordinator)?;
     let is_secure = endpoints.iter().any(|one| matches!(one, Endpoint::Tls(_)));
     match &args.join {
         Some(token) if is_secure => check_token(token)?,
         Some(_) => {
-            tell_line!(
+            eprintln_wrapped!(
                 "warning: ignoring the join token, because tokens are only used with https:// \
                  coordinators"
             )
         }
         None => (),
     }
-    for folder in args.sources.iter().filter_map(|it| it.missing_folder()) {
-        tell_line!(
+    for folder in args.sources.iter().filter_map(|it| it.missing_directory()) {
+        eprintln_wrapped!(
             "warning: --actions directory `{folder}` does not exist; jobs that use its actions \
              will move to another agent or fail"
         );
@@ -113,7 +113,9 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
             ));
         }
     };
-    if uids.is_some() && std::fs::read(HARD_LINKS).is_ok_and(|it| it.trim_ascii() == b"0") {
+    if uids.is_some()
+        && std::fs::read(PROTECTED_HARDLINKS_SYSCTL).is_ok_and(|it| it.trim_ascii() == b"0")
+    {
         eprintln!(
             "warning: hard link protection is disabled on this machine, so jobs are not fully \
              isolated from its files\n  \
@@ -129,7 +131,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
         ));
     }
     let takes = takes(args.foreign, uids.is_some() && args.containers != Containers::Trusted)?;
-    let data_dir = local::made(&args.data_dir)?;
+    let data_dir = local::create_agent_dir(&args.data_dir)?;
     steading_agent::check_unused(&data_dir)?;
     crate::host::check_store(&data_dir)?;
     let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
@@ -137,9 +139,9 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let identity =
         steading_agent::identity((&dir, &data_dir), &name, &endpoints, args.join.as_deref())
             .await
-            .map_err(not_joined)?;
+            .map_err(join_failure)?;
     let (listen, endpoint) = (args.cache_listen, args.cache_endpoint);
-    let sharing = identity.clone().map(|identity| Sharing { identity, listen, endpoint });
+    let sharing = identity.clone().map(|identity| PeerSettings { identity, listen, endpoint });
     if listen.is_some() && sharing.is_none() {
         return Err(Failure::usage(
             "`--cache-listen` requires an agent certificate\n  \
@@ -149,11 +151,13 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let dial = dial(identity.clone(), true);
     let cluster = Cluster::new(endpoints, dial).map_err(Failure::usage)?;
     // Background tasks, which are aborted when this function returns.
-    let mut keeping = JoinSet::new();
+    let mut background_tasks = JoinSet::new();
     if let Some(identity) = &identity {
-        keeping.spawn(cluster.remember(&data_dir, identity.current().certified.id.cluster()));
+        background_tasks
+            .spawn(cluster.persist_endpoints(&data_dir, identity.current().certified.id.cluster()));
     }
-    keeping.spawn(steading_agent::keep_identity(identity.clone(), cluster.clone()));
+    background_tasks
+        .spawn(steading_agent::renew_identity_forever(identity.clone(), cluster.clone()));
     let user = match &uids {
         Some(uids) => steading_agent::RunAs::PerSlotUid { base: uids.base() },
         None => steading_agent::RunAs::SelfUser,
@@ -162,7 +166,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     // With an explicit `--user self`, the operator has accepted that jobs are not isolated.
     if args.user.is_none() && !root {
         labels.push(ONE_PROJECT_LABEL.to_owned());
-        tell_line!(
+        eprintln_wrapped!(
             "note: this agent is not root and cannot isolate jobs, so it serves only the project \
              of its first job and does not fetch commits from connected repositories\n  \
              hint: to lift these restrictions, start it as root, or pass --user self"
@@ -204,18 +208,19 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
         },
     };
     if let Some(address) = args.metrics {
-        let observer = Observer::listen(address).await?;
-        keeping.spawn(async move { match observer.serve(Shown { health, identity }).await {} });
+        let observer = MetricsServer::listen(address).await?;
+        background_tasks
+            .spawn(async move { match observer.serve(AgentMonitor { health, identity }).await {} });
     }
-    open_files(OPEN_FILES);
-    let (farm, said) = (
+    raise_open_file_limit(OPEN_FILES);
+    let (farm, message) = (
         cluster.clone(),
         format!("connected as `{}`: {}", config.name, count(slots.into(), "slot")),
     );
-    keeping.spawn(async move {
+    background_tasks.spawn(async move {
         farm.welcome().await;
         // Ignore write errors, because stdout may be closed.
-        let _ = out::line(said);
+        let _ = out::line(message);
     });
     let mut signals = Signals::catch()?.with_hangup()?;
     let (leave, stop) = (CancellationToken::new(), CancellationToken::new());
@@ -223,37 +228,41 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     tokio::pin!(serve);
     for step in [&leave, &stop] {
         tokio::select! {
-            served = &mut serve => return served.map(|()| Ended::Success).map_err(not_served),
+            served = &mut serve => return served.map(|()| Outcome::Success).map_err(serve_failure),
             () = signals.next() => step.cancel(),
         }
     }
     tokio::select! {
         served = serve => served?,
-        () = signals.next() => return Ok(Ended::Interrupted),
+        () = signals.next() => return Ok(Outcome::Interrupted),
     }
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }
 
 /// Classifies a failure to join the farm. A rejected token, name or certificate is a usage error.
-fn not_joined(error: anyhow::Error) -> Failure {
+fn join_failure(error: anyhow::Error) -> Failure {
     match error.downcast_ref() {
         Some(EnrollError::Refused(status)) if !is_transient(status) => Failure::Usage(error),
-        Some(EnrollError::Files(_)) | None => Failure::of_named(error),
+        Some(EnrollError::Files(_)) | None => Failure::from_user_path(error),
         Some(_) => Failure::Farm(error),
     }
 }
 
-fn not_served(error: anyhow::Error) -> Failure {
-    if error.is::<steading_agent::KeptOut>() { Failure::Usage(error) } else { Failure::Farm(error) }
+fn serve_failure(error: anyhow::Error) -> Failure {
+    if error.is::<steading_agent::AgentRejected>() {
+        Failure::Usage(error)
+    } else {
+        Failure::Farm(error)
+    }
 }
 
 /// The source of an agent's metrics and readiness status.
-struct Shown {
+struct AgentMonitor {
     health: Health,
     identity: Option<Arc<Identity>>,
 }
 
-impl Observed for Shown {
+impl Monitored for AgentMonitor {
     async fn observe(&self) {
         self.health.observe();
         if let Some(identity) = &self.identity {
@@ -275,7 +284,7 @@ async fn containers(
 ) -> Result<ContainersSetting, Failure> {
     match wanted {
         Containers::Off => return Ok(ContainersSetting::None),
-        Containers::Trusted => return Ok(ContainersSetting::OfMachine),
+        Containers::Trusted => return Ok(ContainersSetting::HostEngine),
         Containers::Shared => (),
     }
     let refused = |why: &str, hint: &str| {
@@ -285,7 +294,7 @@ async fn containers(
         let why = "each job needs its own user, which acts as root inside containers";
         return refused(why, "start the agent as root, without --user self");
     }
-    if let Err((why, remedy)) = own_engines().await {
+    if let Err((why, remedy)) = check_podman().await {
         return refused(&why, &remedy);
     }
     let path = data_dir.to_string_lossy();
@@ -301,29 +310,29 @@ async fn containers(
             ),
         );
     }
-    Ok(ContainersSetting::OfJob)
+    Ok(ContainersSetting::PrivateEngine)
 }
 
 /// Determines from `--foreign` whether the agent accepts untrusted jobs.
 ///
 /// `isolates_jobs` is true if a job can access neither the agent's private key nor other jobs.
-fn takes(foreign: Option<Foreign>, keeps_apart: bool) -> Result<Takes, Failure> {
-    const CURE: &str = "hint: start the agent as root, with neither --user self nor --containers \
+fn takes(foreign: Option<Foreign>, isolates_jobs: bool) -> Result<AcceptedJobs, Failure> {
+    const HINT: &str = "hint: start the agent as root, with neither --user self nor --containers \
          trusted";
     match foreign {
-        None => Ok(Takes::Ordinary),
-        Some(Foreign::Also) if keeps_apart => Ok(Takes::Both),
+        None => Ok(AcceptedJobs::Ordinary),
+        Some(Foreign::Also) if isolates_jobs => Ok(AcceptedJobs::Both),
         Some(Foreign::Also) => Err(Failure::usage(format!(
             "cannot use `--foreign also`: an untrusted job could read the secrets of later jobs on \
-             this agent\n  {CURE}"
+             this agent\n  {HINT}"
         ))),
         Some(Foreign::Only) => {
-            if !keeps_apart {
-                tell_line!(
-                    "warning: an untrusted job can steal this agent's private key\n  {CURE}"
+            if !isolates_jobs {
+                eprintln_wrapped!(
+                    "warning: an untrusted job can steal this agent's private key\n  {HINT}"
                 );
             }
-            Ok(Takes::Foreign)
+            Ok(AcceptedJobs::Untrusted)
         }
     }
 }

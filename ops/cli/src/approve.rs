@@ -2,8 +2,8 @@
 
 use clap::Args;
 
-use crate::args::Of;
-use crate::exit::{Ended, Failure};
+use crate::args::ProjectArgs;
+use crate::exit::{Failure, Outcome};
 use crate::{events, promotion};
 
 #[derive(Args, Debug)]
@@ -16,9 +16,9 @@ pub struct Approve {
     #[arg(long, value_name = "SHA")]
     pub commit: Option<String>,
     #[command(flatten)]
-    pub word: promotion::Word,
+    pub word: promotion::DecisionArgs,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 /// Approves an event if the argument is a plain number, and otherwise a deployment request.
@@ -26,9 +26,9 @@ pub struct Approve {
 /// # Errors
 ///
 /// [`Failure`] if the farm is unreachable or rejects the request.
-pub(crate) async fn run(Approve { what, commit, word, of }: Approve) -> Result<Ended, Failure> {
+pub(crate) async fn run(Approve { what, commit, word, of }: Approve) -> Result<Outcome, Failure> {
     let Ok(event) = what.parse() else {
-        return promotion::vote(&what, commit, word, of).await.map(|()| Ended::Success);
+        return promotion::vote(&what, commit, word, of).await.map(|()| Outcome::Success);
     };
     if word.withdraw || word.sign_off || word.digest.or(word.reject).or(word.emergency).is_some() {
         return Err(Failure::usage(format!(

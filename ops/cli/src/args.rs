@@ -16,10 +16,10 @@ mod identity;
 mod storage;
 
 pub use agent::{Actions, Agent, Containers, Foreign, JobUser};
-pub use coordinator::{ALIKE, Coordinator};
-pub use fleet::{AgentNamed, AgentOf, AgentVerb, Agents, Drain};
+pub use coordinator::{Coordinator, SAME_OPTIONS_NOTE};
+pub use fleet::{AgentArgs, AgentCommand, AgentTarget, Agents, Drain};
 pub use host::Host;
-pub use identity::{Allow, Deny, Login, Token, TokenCreate, TokenList, TokenRole, TokenVerb};
+pub use identity::{Allow, Deny, Login, Token, TokenCommand, TokenCreate, TokenList, TokenRole};
 pub use storage::{Backup, Recover, Restore};
 
 /// How logs are written.
@@ -95,7 +95,7 @@ pub struct Submission {
 
 impl Submission {
     /// Whether `--job` or `--matrix` selects only part of the workflow.
-    pub fn is_part(&self) -> bool {
+    pub fn is_partial_run(&self) -> bool {
         !self.jobs.is_empty() || !self.matrix.is_empty()
     }
 }
@@ -187,7 +187,7 @@ pub enum Trust {
 
 // Options that select either a farm or the state directory of `stead run`.
 #[derive(Args, Clone, Debug)]
-pub struct Coordinated {
+pub struct FarmOrLocalArgs {
     #[command(flatten)]
     pub farm: Farm,
     /// Use the local state that `stead run` stored in this directory, instead of a farm
@@ -200,7 +200,7 @@ pub struct Coordinated {
 
 // Options shared by the subcommands that operate on one project.
 #[derive(Args, Debug)]
-pub struct Of {
+pub struct ProjectArgs {
     /// Project name
     #[arg(
         long,
@@ -212,7 +212,7 @@ pub struct Of {
     )]
     pub project: String,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
@@ -236,7 +236,7 @@ pub struct Farm {
 
 impl Farm {
     /// Whether `--coordinator` or `--context` was passed.
-    pub const fn is_named(&self) -> bool {
+    pub const fn is_specified(&self) -> bool {
         self.coordinator.is_some() || self.context.is_some()
     }
 }
@@ -281,7 +281,7 @@ pub struct Watch {
     /// Run ID, such as run-7 or 7 [default: the latest run]
     pub run: Option<String>,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Stream the full log of every job
     #[arg(long, short)]
     pub verbose: bool,
@@ -311,7 +311,7 @@ pub struct Logs {
     #[arg(long, short)]
     pub follow: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Open the run in the farm's web UI instead
     #[arg(long, conflicts_with_all = ["data_dir", "step", "attempt"])]
     pub web: bool,
@@ -327,7 +327,7 @@ pub struct Summary {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Open the run in the farm's web UI instead
     #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
@@ -336,7 +336,7 @@ pub struct Summary {
 #[derive(Args, Debug)]
 pub struct Runs {
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Maximum number of runs to list, up to 1000
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20,
           value_parser = clap::value_parser!(u32).range(1..=1000))]
@@ -372,7 +372,7 @@ pub struct Cancel {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
 }
 
 #[derive(Args, Debug)]
@@ -385,7 +385,7 @@ pub struct Explain {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Open the run in the farm's web UI instead
     #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
@@ -406,7 +406,7 @@ pub struct Retry {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     #[command(flatten)]
     pub actions: Actions,
 }
@@ -414,11 +414,11 @@ pub struct Retry {
 #[derive(Args, Debug)]
 pub struct Artifacts {
     #[command(subcommand)]
-    pub verb: ArtifactsVerb,
+    pub verb: ArtifactsCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ArtifactsVerb {
+pub enum ArtifactsCommand {
     /// List a run's artifacts and their sizes
     #[command(after_help = examples!["stead artifacts list", "stead artifacts list run-7"])]
     List(ArtifactsList),
@@ -440,7 +440,7 @@ pub struct ArtifactsList {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
 }
 
 #[derive(Args, Debug)]
@@ -456,7 +456,7 @@ pub struct ArtifactsGet {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
 }
 
 #[derive(Args, Debug)]

@@ -11,24 +11,24 @@ use steading_model::{Digest, RunId, Space};
 use steading_proto::v1;
 
 use crate::args;
-use crate::connect::FIRST_ANSWER_MAX;
-use crate::coordinators::{Coordinators, with_blobs};
-use crate::exit::{Ended, Failure};
-use crate::find::repository_of;
+use crate::connect::FIRST_RESPONSE_TIMEOUT;
+use crate::coordinators::{Coordinators, retry_blob_operation};
+use crate::exit::{Failure, Outcome};
+use crate::find::repository_root;
 use crate::follow::list_artifacts;
 use crate::out;
 use crate::played::git;
-use crate::reach::{Reach, run_before, run_id};
-use crate::runs::or_newest;
+use crate::reach::{FarmHandle, parse_run_and_job, run_id};
+use crate::runs::run_or_latest;
 use crate::signals::Signals;
 use crate::text::{bytes, clean, count, quoted, row};
 
 /// Size limit of the temporary blob store for a download. The store is deleted afterwards, so it is
 /// limited only by free disk space.
-const PASSING_BYTES_MAX: u64 = u64::MAX;
+const STAGING_BYTES_MAX: u64 = u64::MAX;
 
 /// Maximum number of attempts to delete the temporary blob store.
-const REMOVALS_MAX: usize = 1_000;
+const REMOVE_ATTEMPTS_MAX: usize = 1_000;
 
 /// Lists the artifacts of a run.
 ///
@@ -37,20 +37,20 @@ const REMOVALS_MAX: usize = 1_000;
 /// [`Failure`] if the run does not exist or the farm is unreachable.
 pub(crate) async fn list(args: args::ArtifactsList) -> Result<(), Failure> {
     let named = args.run.as_deref().map(run_id).transpose()?;
-    let list = async |reach: &Reach| {
-        let id = or_newest(reach, named).await?;
+    let list = async |farm: &FarmHandle| {
+        let id = run_or_latest(farm, named).await?;
         // Fetch the run first, because this call adds a hint to the error if the run does not
         // exist.
-        reach.run(id).await?;
+        farm.run(id).await?;
         let mut rows = vec![row(["NAME", "FILES", "SIZE"])];
         let v1::ListArtifactsResponse { artifacts, evicted } =
-            list_artifacts(&reach.coordinators, id).await?;
+            list_artifacts(&farm.coordinators, id).await?;
         for name in &evicted {
-            out::tell(format!("note: {}\n", was_evicted(name)));
+            out::eprint_wrapped(format!("note: {}\n", evicted_message(name)));
         }
         for it in artifacts {
             if args.json {
-                let (at, name) = (&reach.arguments, quoted(&it.name));
+                let (at, name) = (&farm.farm_options, quoted(&it.name));
                 let next = [format!("stead artifacts get{at} {id} --dir artifacts -- {name}")];
                 out::line(
                     json!({"run": id.to_string(), "name": it.name, "files": it.files, "bytes": it.bytes, "next": next}),
@@ -60,7 +60,7 @@ pub(crate) async fn list(args: args::ArtifactsList) -> Result<(), Failure> {
         }
         if args.json { Ok(()) } else { out::table(&rows, &[], &format!("{id} has no artifacts")) }
     };
-    Reach::new(&args.coordinated).await?.ask_and_stop(list).await
+    FarmHandle::new(&args.coordinated).await?.run_and_stop(list).await
 }
 
 /// Downloads the named artifact, or all artifacts of the run.
@@ -68,13 +68,13 @@ pub(crate) async fn list(args: args::ArtifactsList) -> Result<(), Failure> {
 /// # Errors
 ///
 /// [`Failure`] if the run or the artifact does not exist, or if the files cannot be written.
-pub(crate) async fn get(mut args: args::ArtifactsGet) -> Result<Ended, Failure> {
-    let named = run_before(args.run.as_deref(), &mut args.name)?;
-    let reach = Reach::new(&args.coordinated).await?;
+pub(crate) async fn get(mut args: args::ArtifactsGet) -> Result<Outcome, Failure> {
+    let named = parse_run_and_job(args.run.as_deref(), &mut args.name)?;
+    let farm = FarmHandle::new(&args.coordinated).await?;
     let fetched = async {
-        let id = or_newest(&reach, named).await?;
-        let (run, name) = (reach.run(id).await?, args.name.as_deref());
-        fetch(&reach.coordinators, &reach.blobs, &run, name, &args.dir).await.map(|all| (id, all))
+        let id = run_or_latest(&farm, named).await?;
+        let (run, name) = (farm.run(id).await?, args.name.as_deref());
+        fetch(&farm.coordinators, &farm.blobs, &run, name, &args.dir).await.map(|all| (id, all))
     };
     // Catch signals, so that the temporary blob store is deleted after an interrupt.
     let mut signals = Signals::catch()?;
@@ -82,21 +82,21 @@ pub(crate) async fn get(mut args: args::ArtifactsGet) -> Result<Ended, Failure> 
         fetched = fetched => Some(fetched),
         () = signals.next() => None,
     };
-    let stopped = reach.stop().await;
-    let Some((id, all)) = fetched.transpose()? else { return Ok(Ended::Interrupted) };
+    let stopped = farm.stop().await;
+    let Some((id, all)) = fetched.transpose()? else { return Ok(Outcome::Interrupted) };
     if all.is_empty() {
-        out::tell(format!("note: {id} has no artifacts\n"));
+        out::eprint_wrapped(format!("note: {id} has no artifacts\n"));
     }
     for one in all {
         if args.json { out::line(json!(one)) } else { out::line(one) }?;
     }
     stopped?;
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }
 
 /// An artifact that was downloaded into a directory.
 #[derive(Debug, serde::Serialize)]
-pub struct Fetched {
+pub struct DownloadedArtifact {
     name: String,
     dir: String,
     files: u32,
@@ -105,7 +105,7 @@ pub struct Fetched {
     other_files: u64,
 }
 
-impl std::fmt::Display for Fetched {
+impl std::fmt::Display for DownloadedArtifact {
     fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let (files, size) = (count(u64::from(self.files), "file"), bytes(self.bytes));
         write!(to, "artifact {}: {files}, {size} in {}", clean(&self.name), clean(&self.dir))?;
@@ -127,9 +127,9 @@ pub(crate) async fn fetch(
     run: &v1::Run,
     name: Option<&str>,
     dir: &Path,
-) -> Result<Vec<Fetched>, Failure> {
+) -> Result<Vec<DownloadedArtifact>, Failure> {
     let apart = coordinators.downloads();
-    let blobs = &apart.as_ref().unwrap_or(blobs).of(Space::from_number(run.project_number));
+    let blobs = &apart.as_ref().unwrap_or(blobs).for_space(Space::from_number(run.project_number));
     let run = RunId::from_counter(run.run_id);
     let v1::ListArtifactsResponse { artifacts: all, evicted } =
         list_artifacts(coordinators, run).await?;
@@ -138,7 +138,7 @@ pub(crate) async fn fetch(
             true => "download the remaining artifacts by name, or run the workflow again",
             false => "run the workflow again",
         };
-        return Err(Failure::Farm(anyhow::anyhow!("{}\n  hint: {hint}", was_evicted(gone))));
+        return Err(Failure::Farm(anyhow::anyhow!("{}\n  hint: {hint}", evicted_message(gone))));
     }
     let wanted: Vec<&v1::Artifact> =
         all.iter().filter(|artifact| name.is_none_or(|name| name == artifact.name)).collect();
@@ -150,40 +150,46 @@ pub(crate) async fn fetch(
         )));
     }
     if !wanted.is_empty() {
-        let made = make(dir)
+        let made = create_download_dir(dir)
             .with_context(|| format!("cannot create the artifact directory `{}`", dir.display()));
-        made.map_err(Failure::of_named)?;
+        made.map_err(Failure::from_user_path)?;
     }
     if name.is_none() {
-        wanted.iter().try_for_each(|it| check_unasked(dir, &it.name))?;
+        wanted.iter().try_for_each(|it| check_unrequested_name(dir, &it.name))?;
     }
     let mut fetched = Vec::new();
     for artifact in wanted {
-        let dest = dir.join(folder_of(&artifact.name)?);
+        let dest = dir.join(artifact_dir_name(&artifact.name)?);
         let what = format!("cannot download artifact `{}`", clean(&artifact.name));
-        let written = write_out(blobs, artifact, dest.clone(), name.is_some()).await;
-        let other_files = written.map_err(|it| not_written(it, what))?;
+        let written = download_tree(blobs, artifact, dest.clone(), name.is_some()).await;
+        let other_files = written.map_err(|it| download_failure(it, what))?;
         let v1::Artifact { name, files, bytes, .. } = artifact.clone();
-        fetched.push(Fetched { name, dir: dest.display().to_string(), files, bytes, other_files });
+        fetched.push(DownloadedArtifact {
+            name,
+            dir: dest.display().to_string(),
+            files,
+            bytes,
+            other_files,
+        });
     }
     Ok(fetched)
 }
 
-fn was_evicted(name: &str) -> String {
+fn evicted_message(name: &str) -> String {
     format!("artifact `{}` is no longer available: it was evicted to free disk space", clean(name))
 }
 
 /// Creates the download directory. A new directory inside a Git checkout gets a `.gitignore`, so
 /// that the artifacts do not become part of the next run's source.
-fn make(dir: &Path) -> std::io::Result<()> {
+fn create_download_dir(dir: &Path) -> std::io::Result<()> {
     let dir = &PathBuf::from_iter(dir.components());
     dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
     if std::fs::create_dir(dir).is_err() {
         return std::fs::create_dir_all(dir);
     }
-    if repository_of(&dir.canonicalize()?).is_some() {
+    if repository_root(&dir.canonicalize()?).is_some() {
         std::fs::write(dir.join(".gitignore"), "*\n")?;
-        out::tell(format!(
+        out::eprint_wrapped(format!(
             "note: created `{}` with a `.gitignore` so that Git ignores it\n",
             dir.display()
         ));
@@ -196,7 +202,7 @@ fn make(dir: &Path) -> std::io::Result<()> {
 ///
 /// The check applies to artifacts that the user did not request by name. The job chooses the name,
 /// and the job may be untrusted.
-fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
+fn check_unrequested_name(dir: &Path, name: &str) -> Result<(), Failure> {
     let Ok(dir) = dir.canonicalize() else { return Ok(()) };
     let home = || std::env::home_dir()?.canonicalize().ok();
     let has_settings = dir.join(".git").exists() || home().as_ref() == Some(&dir);
@@ -215,7 +221,7 @@ fn check_unasked(dir: &Path, name: &str) -> Result<(), Failure> {
 
 /// An existing path prevents a download. A download overwrites only files.
 #[derive(Debug, thiserror::Error)]
-enum InTheWay {
+enum PathConflict {
     #[error("`{}` already exists and cannot be replaced\n  \
          hint: move it, or choose another directory", clean(&.0.to_string_lossy()))]
     Other(PathBuf),
@@ -226,8 +232,8 @@ enum InTheWay {
 }
 
 /// Converts an error from [`download_tree`] into a usage error or a farm error.
-pub(crate) fn not_written(error: anyhow::Error, what: String) -> Failure {
-    let whose = if error.is::<InTheWay>() { Failure::Usage } else { Failure::Farm };
+pub(crate) fn download_failure(error: anyhow::Error, what: String) -> Failure {
+    let whose = if error.is::<PathConflict>() { Failure::Usage } else { Failure::Farm };
     whose(error.context(what))
 }
 
@@ -235,7 +241,7 @@ pub(crate) fn not_written(error: anyhow::Error, what: String) -> Failure {
 ///
 /// Fails if the download would write into a Git repository at or below `dest`, unless the user
 /// requested the artifact by name (`is_named`).
-pub(crate) async fn write_out(
+pub(crate) async fn download_tree(
     blobs: &Blobs,
     artifact: &v1::Artifact,
     dest: PathBuf,
@@ -245,56 +251,58 @@ pub(crate) async fn write_out(
     let (store, _passing) = match blobs {
         Blobs::Local(store) => (store.clone(), None),
         Blobs::Tiered { local, .. } => {
-            with_blobs(FIRST_ANSWER_MAX, || blobs.fetch_tree(&root)).await?;
+            retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || blobs.fetch_tree(&root)).await?;
             (local.clone(), None)
         }
         Blobs::Remote(remote) => {
-            let folder = Passing(tempfile::tempdir_in(room_for(artifact.bytes, &dest))?);
-            let options = StoreOptions { bytes_max: PASSING_BYTES_MAX, durable: false };
+            let folder = StagingDir(tempfile::tempdir_in(staging_location(artifact.bytes, &dest))?);
+            let options = StoreOptions { bytes_max: STAGING_BYTES_MAX, durable: false };
             // Use a subdirectory, because a store re-creates its own directory if that directory is
             // deleted.
             let local = Store::open(&folder.0.path().join("cas"), options)?;
             let tiered = Blobs::Tiered { local: local.clone(), remote: remote.resuming() };
-            with_blobs(FIRST_ANSWER_MAX, || tiered.fetch_tree(&root)).await?;
+            retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || tiered.fetch_tree(&root)).await?;
             (local, Some(folder))
         }
     };
     let write = move || {
         let checkout = |path: PathBuf| {
-            (!is_named && path.join(".git").exists()).then_some(InTheWay::Checkout(path))
+            (!is_named && path.join(".git").exists()).then_some(PathConflict::Checkout(path))
         };
-        let file = dest.is_file().then(|| InTheWay::Other(dest.clone()));
+        let file = dest.is_file().then(|| PathConflict::Other(dest.clone()));
         let (mut own, mut in_the_way) = (0, file.or_else(|| checkout(dest.clone())));
         tree::load(&store, &root)?.visit(&mut |path, entry| {
             let path = dest.join(path);
-            let found = if matches!(entry, Entry::Folder(_)) {
+            let found = if matches!(entry, Entry::Directory(_)) {
                 checkout(path)
             } else {
                 own += 1;
-                path.symlink_metadata().is_ok_and(|it| it.is_dir()).then_some(InTheWay::Other(path))
+                path.symlink_metadata()
+                    .is_ok_and(|it| it.is_dir())
+                    .then_some(PathConflict::Other(path))
             };
             in_the_way = in_the_way.take().or(found);
         });
         in_the_way.map_or(Ok(()), Err)?;
         tree::materialize(&store, &root, &dest, &Materialize::WRITABLE)?;
-        Ok(files_in(&dest)?.saturating_sub(own))
+        Ok(count_files(&dest)?.saturating_sub(own))
     };
     blocking(write).await?
 }
 
 /// A temporary directory whose deletion is retried, because the threads of an aborted transfer may
 /// still be writing to it.
-struct Passing(tempfile::TempDir);
+struct StagingDir(tempfile::TempDir);
 
-impl Drop for Passing {
+impl Drop for StagingDir {
     fn drop(&mut self) {
-        let _ = (0..REMOVALS_MAX).any(|_| std::fs::remove_dir_all(self.0.path()).is_ok());
+        let _ = (0..REMOVE_ATTEMPTS_MAX).any(|_| std::fs::remove_dir_all(self.0.path()).is_ok());
     }
 }
 
 /// Chooses where to stage a download of size `bytes`. Uses the parent of `dest` if the system's
 /// temporary directory is short of space.
-fn room_for(bytes: u64, dest: &Path) -> PathBuf {
+fn staging_location(bytes: u64, dest: &Path) -> PathBuf {
     let free = |dir: &Path| {
         let disk = nix::sys::statvfs::statvfs(dir);
         disk.map_or(0, |disk| disk.blocks_available().saturating_mul(disk.fragment_size()))
@@ -304,11 +312,11 @@ fn room_for(bytes: u64, dest: &Path) -> PathBuf {
     beside.map_or(usual, Path::to_owned)
 }
 
-fn files_in(dir: &Path) -> std::io::Result<u64> {
+fn count_files(dir: &Path) -> std::io::Result<u64> {
     let mut all = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
-        all += if entry.file_type()?.is_dir() { files_in(&entry.path())? } else { 1 };
+        all += if entry.file_type()?.is_dir() { count_files(&entry.path())? } else { 1 };
     }
     Ok(all)
 }
@@ -317,7 +325,7 @@ fn files_in(dir: &Path) -> std::io::Result<u64> {
 ///
 /// A job chooses the name. The name must not escape the download directory, and must not be `.git`,
 /// which would let the job install Git hooks.
-pub fn folder_of(name: &str) -> Result<&Path, Failure> {
+pub fn artifact_dir_name(name: &str) -> Result<&Path, Failure> {
     let path = Path::new(name);
     let mut parts = path.components();
     match (parts.next(), parts.next()) {
@@ -338,19 +346,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_artifacts_name_rings_no_bell() {
+    fn control_characters_in_artifact_name_are_not_printed() {
         let (name, dir) = ("a\x07".to_owned(), "out/a\x07".to_owned());
-        let fetched = Fetched { name, dir, files: 1, bytes: 2, other_files: 0 };
+        let fetched = DownloadedArtifact { name, dir, files: 1, bytes: 2, other_files: 0 };
         assert_eq!(fetched.to_string(), "artifact a : 1 file, 2 B in out/a ");
     }
 
     #[test]
-    fn an_artifacts_name_leads_nowhere() {
+    fn artifact_name_cannot_escape_download_directory() {
         for name in ["dist", "a b", "..x"] {
-            assert!(folder_of(name).is_ok(), "{name}");
+            assert!(artifact_dir_name(name).is_ok(), "{name}");
         }
         for name in ["", ".", "..", "/etc", "a/b", "../x", "a/", ".git", ".Git"] {
-            assert!(folder_of(name).is_err(), "{name}");
+            assert!(artifact_dir_name(name).is_err(), "{name}");
         }
     }
 }

@@ -8,18 +8,18 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use serde_json::json;
-use steading_coordinator::recovery::{self, Founded, Restore, Standpoint};
+use steading_coordinator::recovery::{self, NewCluster, Restore, SurvivorInfo};
 use steading_coordinator::{ObjectStore, backup};
 use steading_proto::v1;
 use steading_proto::v1::backups_client::BackupsClient;
 use steading_proto::v1::fleet_client::FleetClient;
 
 use crate::args;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::{FIRST_RESPONSE_TIMEOUT, rpc_failure};
 use crate::coordinator::make_data_dir;
-use crate::exit::{Ended, Failure};
+use crate::exit::{Failure, Outcome};
 use crate::out;
-use crate::reach::Reach;
+use crate::reach::FarmHandle;
 use crate::text::count;
 
 /// Maximum size of one message in the backup stream, in bytes.
@@ -34,8 +34,8 @@ const FILE_MODE: u32 = 0o600;
 /// # Errors
 ///
 /// [`Failure`] if the farm is unreachable or the file cannot be written.
-pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
-    let keys = args.include_keys.then(|| beside(&args.file, "keys"));
+pub(crate) async fn create_backup(args: args::Backup) -> Result<(), Failure> {
+    let keys = args.include_keys.then(|| append_extension(&args.file, "keys"));
     for path in [Some(&args.file), keys.as_ref()].into_iter().flatten() {
         if path.exists() {
             return Err(Failure::usage(format!(
@@ -51,9 +51,10 @@ pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
             folder.display()
         )));
     }
-    let reach = Reach::farm(&args.coordinated).await?;
-    let manifest =
-        reach.ask_and_stop(async |reach| receive(reach, &args.file, keys.as_deref()).await).await?;
+    let farm = FarmHandle::farm(&args.coordinated).await?;
+    let manifest = farm
+        .run_and_stop(async |farm| download_backup(farm, &args.file, keys.as_deref()).await)
+        .await?;
     let (cluster, file) = (&manifest.cluster_id, args.file.display());
     if args.json {
         return out::line(json!({
@@ -80,28 +81,28 @@ pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
 
 /// Calls [`download_and_verify`], and deletes the partial files on failure. The caller has checked
 /// that neither file existed before.
-async fn receive(
-    reach: &Reach,
+async fn download_backup(
+    farm: &FarmHandle,
     path: &Path,
     keys: Option<&Path>,
 ) -> Result<backup::Manifest, Failure> {
-    let received = receive_into(reach, path, keys).await;
+    let received = download_and_verify(farm, path, keys).await;
     if received.is_err() {
-        for left in [Some(part_of(path)), keys.map(Path::to_owned)].into_iter().flatten() {
+        for left in [Some(temp_path(path)), keys.map(Path::to_owned)].into_iter().flatten() {
             let _ = std::fs::remove_file(left);
         }
     }
     received
 }
 
-async fn receive_into(
-    reach: &Reach,
+async fn download_and_verify(
+    farm: &FarmHandle,
     path: &Path,
     keys: Option<&Path>,
 ) -> Result<backup::Manifest, Failure> {
     // The download restarts from the beginning if the leader changes. Buffering the whole backup is
     // acceptable, because verifying it takes even more memory.
-    let parts = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
+    let parts = farm.coordinators.call_with_channel(FIRST_RESPONSE_TIMEOUT, |channel| async move {
         let mut client = BackupsClient::new(channel).max_decoding_message_size(PART_BYTES_MAX);
         let request = v1::BackupRequest { include_keys: keys.is_some() };
         let (mut stream, mut parts) = (client.backup(request).await?.into_inner(), Vec::new());
@@ -110,9 +111,9 @@ async fn receive_into(
         }
         Ok(tonic::Response::new(parts))
     });
-    let parts = parts.await.map_err(|status| failure("take a backup", status))?;
-    let tmp = part_of(path);
-    let mut file = create(&tmp).map_err(Failure::of_named)?;
+    let parts = parts.await.map_err(|status| rpc_failure("take a backup", status))?;
+    let tmp = temp_path(path);
+    let mut file = create(&tmp).map_err(Failure::from_user_path)?;
     let mut key = Vec::new();
     for part in parts {
         file.write_all(&part.data).with_context(|| format!("cannot write `{}`", tmp.display()))?;
@@ -143,15 +144,15 @@ async fn receive_into(
 /// # Errors
 ///
 /// [`Failure`] if the backup is invalid or the data directory is already in use.
-pub(crate) async fn restore(args: args::Restore) -> Result<Ended, Failure> {
+pub(crate) async fn restore(args: args::Restore) -> Result<Outcome, Failure> {
     // Catch signals, so that the decrypted key is deleted after an interrupt.
     let mut signals = crate::signals::Signals::catch()?.with_hangup()?;
     tokio::select! {
-        ended = Box::pin(fetch_and_restore(args)) => ended.map(|()| Ended::Success),
+        ended = Box::pin(fetch_and_restore(args)) => ended.map(|()| Outcome::Success),
         () = signals.next() => {
-            out::tell("the restore was interrupted, and --data-dir may contain the secrets key; \
+            out::eprint_wrapped("the restore was interrupted, and --data-dir may contain the secrets key; \
                  restore again into an empty directory\n");
-            Ok(Ended::Interrupted)
+            Ok(Outcome::Interrupted)
         }
     }
 }
@@ -172,13 +173,13 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
             // Download to the disk that will store the state and the key anyway.
             let dir = private_dir_in(&restore.data_dir)?;
             let private_key_file = args.private_key_file.as_deref();
-            let backup::Fetched { name, file, keys, later } =
+            let backup::FetchedBackup { name, file, keys, later } =
                 backup::fetch(&store, wanted.as_deref(), private_key_file, dir.path())
                     .await
-                    .map_err(Failure::of_named)?;
-            out::say(json, format_args!("fetched backup {name}"))?;
+                    .map_err(Failure::from_user_path)?;
+            out::message(json, format_args!("fetched backup {name}"))?;
             if let Some(later) = later {
-                out::say(
+                out::message(
                     json,
                     format_args!(
                         "skipped the newer backup {later} because its timestamp is in the future; \
@@ -201,10 +202,10 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
                  hint: pass an older backup as CLUSTER/TIME; the backups are under `backups/` in \
                  the backup store"
             )),
-            _ => Failure::of_named(error),
+            _ => Failure::from_user_path(error),
         }
     })?;
-    out::say(
+    out::message(
         json,
         format_args!(
             "restored cluster {} at log index {}, from a backup taken at {} UTC",
@@ -213,29 +214,29 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
             crate::text::date(manifest.taken_ms)
         ),
     )?;
-    tell_of(&group, (&manifest.cluster_id, manifest.index), json)?;
+    print_new_cluster(&group, (&manifest.cluster_id, manifest.index), json)?;
     if group.held {
-        out::say(
+        out::message(
             json,
             "before you resume, repeat any denials, quarantines and grant removals made since the \
              backup",
         )?;
     } else {
-        out::say(
+        out::message(
             json,
             "jobs start as soon as an agent joins and may deploy, even if this restore is only a \
              drill",
         )?;
     }
     if args.object_store.is_some() && !args.take_over {
-        out::say(
+        out::message(
             json,
             "`stead cluster resume` will stop the old farm permanently; if this is a drill, pass \
              --keep-old-farm to that command",
         )?;
     }
     if without_key {
-        out::say(
+        out::message(
             json,
             format_args!(
                 "secrets cannot be decrypted without --keys or --private-key-file: jobs that were \
@@ -255,18 +256,25 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
 /// # Errors
 ///
 /// [`Failure`] if the farm is unreachable.
-pub(crate) async fn resume(reach: &Reach, keep_old_farm: bool, json: bool) -> Result<(), Failure> {
+pub(crate) async fn resume(
+    farm: &FarmHandle,
+    keep_old_farm: bool,
+    json: bool,
+) -> Result<(), Failure> {
     let request = v1::ResumeRequest { keep_old_farm };
-    let resumed = reach.ask("resume the farm", &request, FleetClient::resume).await?;
+    let resumed = farm.request("resume the farm", &request, FleetClient::resume).await?;
     for cluster in &resumed.stopped_clusters {
-        out::say(json, format_args!("took over from cluster {cluster}, which can no longer run"))?;
+        out::message(
+            json,
+            format_args!("took over from cluster {cluster}, which can no longer run"),
+        )?;
     }
-    let said = if resumed.was_held {
+    let message = if resumed.was_held {
         "resumed the farm; jobs can start now"
     } else {
         "the farm was not paused"
     };
-    out::answer(json, json!({ "was_held": resumed.was_held }), said)
+    out::result(json, json!({ "was_held": resumed.was_held }), message)
 }
 
 /// Creates a new single-coordinator cluster from the state of one stopped coordinator.
@@ -279,8 +287,8 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     let dir = std::path::absolute(&args.data_dir)?;
     let at = dir.clone();
     let standpoint =
-        blocking(move || recovery::standpoint(&at)).await.map_err(Failure::of_named)?;
-    let Standpoint { cluster_id, replica_id, term, index, open_runs } = standpoint;
+        blocking(move || recovery::inspect_survivor(&at)).await.map_err(Failure::from_user_path)?;
+    let SurvivorInfo { cluster_id, replica_id, term, index, open_runs } = standpoint;
     let runs = count(open_runs as u64, "unfinished run");
     let holds = format!(
         "coordinator {replica_id} of cluster {cluster_id}: term {term}, index {index}, {runs}"
@@ -289,9 +297,9 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
         let object = json!({
             "cluster": cluster_id, "id": replica_id, "term": term, "index": index, "open_runs": open_runs,
         });
-        return out::answer(args.json, object, holds);
+        return out::result(args.json, object, holds);
     }
-    out::say(args.json, holds)?;
+    out::message(args.json, holds)?;
     if !args.i_accept_data_loss {
         return Err(Failure::usage(
             "recovery permanently discards changes that only the lost coordinators had\n  \
@@ -301,21 +309,21 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     }
     let at = dir.clone();
     let group = blocking(move || recovery::recover(&at)).await?;
-    recovery::go_on_alone(&dir, &group.cluster_id, &cluster_id).await?;
-    tell_of(&group, (&cluster_id, index), args.json)
+    recovery::link_local_predecessor(&dir, &group.cluster_id, &cluster_id).await?;
+    print_new_cluster(&group, (&cluster_id, index), args.json)
 }
 
 /// Prints the result of a restore or a recovery. `from` is the ID of the original cluster and the
 /// last log index that was taken from it.
-fn tell_of(group: &Founded, from: (&str, u64), json: bool) -> Result<(), Failure> {
+fn print_new_cluster(group: &NewCluster, from: (&str, u64), json: bool) -> Result<(), Failure> {
     let (cluster, runs) = (&group.cluster_id, count(group.open_runs as u64, "run"));
-    let mut said = format!(
+    let mut message = format!(
         "cluster {cluster} now has a single coordinator\n{runs} will continue; agents and \
          additional coordinators must join again"
     );
     let set_aside = group.set_aside.as_ref().map(|dir| dir.display().to_string());
-    said.extend(set_aside.iter().map(|dir| format!("\nthe previous data was moved to `{dir}`")));
-    said.extend(group.held.then_some(
+    message.extend(set_aside.iter().map(|dir| format!("\nthe previous data was moved to `{dir}`")));
+    message.extend(group.held.then_some(
         "\nthe farm is paused, because restored jobs may deploy; run `stead cluster resume` to let \
          jobs start",
     ));
@@ -323,7 +331,7 @@ fn tell_of(group: &Founded, from: (&str, u64), json: bool) -> Result<(), Failure
         "cluster": cluster, "from_cluster": from.0, "index": from.1, "open_runs": group.open_runs,
         "held": group.held, "set_aside": set_aside,
     });
-    out::answer(json, object, said)
+    out::result(json, object, message)
 }
 
 async fn blocking<T: Send + 'static>(
@@ -347,12 +355,12 @@ fn create(path: &Path) -> anyhow::Result<File> {
 }
 
 /// The temporary file to which this process writes the backup before renaming it to `path`.
-fn part_of(path: &Path) -> PathBuf {
-    beside(path, &format!("{}.tmp", std::process::id()))
+fn temp_path(path: &Path) -> PathBuf {
+    append_extension(path, &format!("{}.tmp", std::process::id()))
 }
 
 /// Appends an extension to a path, as in `FILE.keys`.
-fn beside(path: &Path, extension: &str) -> PathBuf {
+fn append_extension(path: &Path, extension: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
     name.push(extension);

@@ -13,34 +13,34 @@ use steading_proto::v1;
 use steading_proto::v1::bridges_client::BridgesClient;
 use tonic::Code;
 
-use crate::args::Coordinated;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::args::FarmOrLocalArgs;
+use crate::connect::{FIRST_RESPONSE_TIMEOUT, rpc_failure};
 use crate::coordinators::Coordinators;
 use crate::examples::examples;
 use crate::exit::Failure;
 use crate::given::duration_ms;
 use crate::out;
-use crate::out::tell_line;
-use crate::reach::Reach;
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
 use crate::text::{clean, count, row};
 
 /// A label with this suffix defaults to spot machines, on which a job may run twice. `LABEL=spot`
 /// and `LABEL=on-demand` override the default.
-const SPOT: &str = "-spot";
+const SPOT_SUFFIX: &str = "-spot";
 
 #[derive(Args, Debug)]
 pub struct Bridge {
     #[command(subcommand)]
-    verb: Verb,
+    verb: BridgeCommand,
     #[command(flatten)]
-    coordinated: Coordinated,
+    coordinated: FarmOrLocalArgs,
     /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum BridgeCommand {
     /// Create or update a runner bridge for GitHub
     ///
     /// A bridge provisions an ephemeral self-hosted runner on the farm for each waiting job that
@@ -155,11 +155,11 @@ struct Set {
 ///
 /// [`Failure`] if a file cannot be read, or if the farm or the forge rejects the request.
 pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<(), Failure> {
-    let work = async |farm: &Reach| match verb {
-        Verb::Github(args) => set(farm, Forge::GitHub, args, json).await,
-        Verb::Forgejo(args) => set(farm, Forge::Forgejo, args, json).await,
-        Verb::Gitea(args) => set(farm, Forge::Gitea, args, json).await,
-        Verb::Runner { name, file } => {
+    let work = async |farm: &FarmHandle| match verb {
+        BridgeCommand::Github(args) => set(farm, Forge::GitHub, args, json).await,
+        BridgeCommand::Forgejo(args) => set(farm, Forge::Forgejo, args, json).await,
+        BridgeCommand::Gitea(args) => set(farm, Forge::Gitea, args, json).await,
+        BridgeCommand::Runner { name, file } => {
             let known = all(farm).await?.into_iter().find(|it| it.name == name);
             let known = known.and_then(|it| it.bridge).ok_or_else(|| {
                 Failure::usage(format!(
@@ -170,18 +170,19 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
             let runner =
                 Some(runner::upload(&farm.coordinators, &known.project, forge, &file).await?);
             let request = v1::SetRunnerRequest { name: name.clone(), runner };
-            let it = farm.ask("set the runner", &request, BridgesClient::set_runner).await?;
+            let it = farm.request("set the runner", &request, BridgesClient::set_runner).await?;
             let version = clean(it.runner.as_ref().map_or("", |it| &it.version));
-            out::answer(
+            out::result(
                 json,
                 as_json(&it),
                 format_args!("bridge `{name}` now uses runner {version}"),
             )
         }
-        Verb::List => list(&all(farm).await?, json),
-        Verb::Remove { name } => {
+        BridgeCommand::List => list(&all(farm).await?, json),
+        BridgeCommand::Remove { name } => {
             let request = v1::RemoveBridgeRequest { name };
-            let it = farm.ask("remove the bridge", &request, BridgesClient::remove_bridge).await?;
+            let it =
+                farm.request("remove the bridge", &request, BridgesClient::remove_bridge).await?;
             let left = match it.queued + it.idle + it.busy {
                 0 => String::new(),
                 left => format!(
@@ -189,20 +190,20 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
                     count(left.into(), "runner")
                 ),
             };
-            out::answer(
+            out::result(
                 json,
                 as_json(&it),
                 format_args!("bridge `{}` no longer accepts jobs{left}", it.name),
             )
         }
     };
-    Reach::farm(&coordinated).await?.ask_and_stop(work).await
+    FarmHandle::farm(&coordinated).await?.run_and_stop(work).await
 }
 
 /// Lists the bridges that are visible to the caller.
-async fn all(farm: &Reach) -> Result<Vec<v1::BridgeInfo>, Failure> {
+async fn all(farm: &FarmHandle) -> Result<Vec<v1::BridgeInfo>, Failure> {
     let request = v1::ListBridgesRequest {};
-    Ok(farm.ask("list the bridges", &request, BridgesClient::list_bridges).await?.bridges)
+    Ok(farm.request("list the bridges", &request, BridgesClient::list_bridges).await?.bridges)
 }
 
 /// Lists the bridges, or returns an empty list if the farm's version predates bridges.
@@ -213,14 +214,16 @@ async fn all(farm: &Reach) -> Result<Vec<v1::BridgeInfo>, Failure> {
 /// # Errors
 ///
 /// [`Failure`] if the farm is unreachable.
-pub(crate) async fn if_any(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
-    match farm.call(FIRST_ANSWER_MAX, &v1::ListBridgesRequest {}, BridgesClient::list_bridges).await
+pub(crate) async fn list_if_supported(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
+    match farm
+        .call(FIRST_RESPONSE_TIMEOUT, &v1::ListBridgesRequest {}, BridgesClient::list_bridges)
+        .await
     {
         Ok(all) => Ok(all.bridges),
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
             Ok(Vec::new())
         }
-        Err(status) => Err(failure("list the bridges", status)),
+        Err(status) => Err(rpc_failure("list the bridges", status)),
     }
 }
 
@@ -231,7 +234,7 @@ pub fn problems(all: &[v1::BridgeInfo]) -> impl Iterator<Item = String> {
     })
 }
 
-async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Failure> {
+async fn set(farm: &FarmHandle, forge: Forge, args: Set, json: bool) -> Result<(), Failure> {
     let url = args.url.trim_end_matches('/').trim_end_matches(".git").to_owned();
     let end = url.rsplit('/').next().and_then(|end| end.split(':').next()).unwrap_or_default();
     let name = args.name.unwrap_or_else(|| end.to_ascii_lowercase());
@@ -280,29 +283,29 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
         idle_ms: idle_ms.unwrap_or(known.idle_ms),
     };
     let request = v1::SetBridgeRequest { name: name.clone(), bridge: Some(bridge), key, runner };
-    let info = farm.ask("configure the bridge", &request, BridgesClient::set_bridge).await?;
+    let info = farm.request("configure the bridge", &request, BridgesClient::set_bridge).await?;
     let bridge = info.bridge.clone().unwrap_or_default();
-    let said = format!(
+    let message = format!(
         "bridge `{name}` runs jobs from {} that use one of these labels:",
         clean(&bridge.url)
     );
-    out::answer(json, as_json(&info), said)?;
+    out::result(json, as_json(&info), message)?;
     for (label, it) in bridge.labels.iter().collect::<BTreeMap<_, _>>() {
         let how = match (it.spot, forge == Forge::GitHub || info.runner.is_none()) {
             (true, true) => "spot machine; re-run if the machine is lost",
             (true, false) => "spot machine; never re-run",
             (false, _) => "on-demand machine; never re-run",
         };
-        out::say(json, format_args!("  runs-on: {label:<24} # {how}"))?;
+        out::message(json, format_args!("  runs-on: {label:<24} # {how}"))?;
     }
     if forge != Forge::GitHub && info.runner.is_some() && !bridge.foreign {
-        tell_line!(
+        eprintln_wrapped!(
             "note: the official runner does not report where a job comes from, so jobs from forks \
              will run on regular agents"
         );
     }
     if forge == Forge::GitHub && info.runner.is_none() {
-        tell_line!(
+        eprintln_wrapped!(
             "next: download a runner archive from github.com/actions/runner/releases and run \
              `stead bridge runner {name} FILE`"
         );
@@ -311,13 +314,13 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
 }
 
 fn labels(name: &str, given: &[String]) -> Result<HashMap<String, v1::bridge::Label>, Failure> {
-    let usual = [name.to_owned(), format!("{name}{SPOT}")];
+    let usual = [name.to_owned(), format!("{name}{SPOT_SUFFIX}")];
     let read = |text: &String| {
         let text = text.trim().to_lowercase();
         let mut parts = text.split('+');
         let first = parts.next().unwrap_or_default();
         let (label, spot) = match first.split_once('=') {
-            None => (first, first.ends_with(SPOT)),
+            None => (first, first.ends_with(SPOT_SUFFIX)),
             Some((label, "spot")) => (label, true),
             Some((label, "on-demand")) => (label, false),
             Some(_) => {

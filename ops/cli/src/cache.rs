@@ -12,7 +12,7 @@ use steading_proto::v1::survey_request::Purpose;
 use tonic::Code;
 
 use crate::args::Farm;
-use crate::connect::{FIRST_ANSWER_MAX, refusal};
+use crate::connect::{FIRST_RESPONSE_TIMEOUT, precondition_failure};
 use crate::context;
 use crate::examples::examples;
 use crate::exit::Failure;
@@ -24,11 +24,11 @@ const HOUR_MS: u64 = 3_600_000;
 #[derive(Args, Debug)]
 pub struct Cache {
     #[command(subcommand)]
-    verb: Verb,
+    verb: CacheCommand,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum CacheCommand {
     /// Show the number and size of blobs (stored files) and the number of cached results, per
     /// project (admin only)
     #[command(after_help = examples!["stead cache stats"])]
@@ -121,30 +121,34 @@ struct Survey {
 /// corrupt blobs.
 pub(crate) async fn run(Cache { verb }: Cache) -> Result<(), Failure> {
     let (args, purpose) = match &verb {
-        Verb::Quarantine(args) => return Box::pin(quarantine::run(args)).await,
-        Verb::Forget(args) => return Box::pin(forget::run(args)).await,
-        Verb::Stats(survey) => (survey, Purpose::Unspecified),
-        Verb::Gc { delete: true, survey } => (survey, Purpose::Collect),
-        Verb::Verify { content: true, survey } => (survey, Purpose::Read),
-        Verb::Gc { survey, .. } | Verb::Verify { survey, .. } => (survey, Purpose::Tell),
+        CacheCommand::Quarantine(args) => return Box::pin(quarantine::run(args)).await,
+        CacheCommand::Forget(args) => return Box::pin(forget::run(args)).await,
+        CacheCommand::Stats(survey) => (survey, Purpose::Unspecified),
+        CacheCommand::Gc { delete: true, survey } => (survey, Purpose::Collect),
+        CacheCommand::Verify { content: true, survey } => (survey, Purpose::Read),
+        CacheCommand::Gc { survey, .. } | CacheCommand::Verify { survey, .. } => {
+            (survey, Purpose::Tell)
+        }
     };
     let coordinators = context::require(&args.farm)?.coordinators;
     let request = v1::SurveyRequest { purpose: purpose.into() };
-    let found = coordinators.call(FIRST_ANSWER_MAX, &request, CacheClient::survey);
+    let found = coordinators.call(FIRST_RESPONSE_TIMEOUT, &request, CacheClient::survey);
     let found = found.await.map_err(|it| match it.code() {
         Code::Unimplemented => Failure::usage(
             "the farm's version does not support this command; upgrade all coordinators first",
         ),
-        _ => refusal("inspect the cache", it),
+        _ => precondition_failure("inspect the cache", it),
     })?;
     match verb {
         _ if args.json => out::line(as_json(&found, purpose))?,
-        Verb::Gc { delete, .. } => out::prose(collected(&found, delete).trim_end())?,
-        Verb::Verify { content, .. } => out::print(verified(&found, content))?,
-        Verb::Stats(_) | Verb::Forget(_) | Verb::Quarantine(_) => out::print(stats(&found))?,
+        CacheCommand::Gc { delete, .. } => out::prose(gc_report(&found, delete).trim_end())?,
+        CacheCommand::Verify { content, .. } => out::print(verify_report(&found, content))?,
+        CacheCommand::Stats(_) | CacheCommand::Forget(_) | CacheCommand::Quarantine(_) => {
+            out::print(stats(&found))?
+        }
     }
     let is_damaged = found.projects.iter().any(|it| it.missing + it.corrupt > 0);
-    if is_damaged && matches!(verb, Verb::Verify { .. }) {
+    if is_damaged && matches!(verb, CacheCommand::Verify { .. }) {
         return Err(Failure::Farm(anyhow::anyhow!(
             "some blobs are missing or corrupt\n  \
              hint: affected steps re-run automatically, but lost logs and artifacts are not \
@@ -158,7 +162,7 @@ fn stats(found: &v1::SurveyResponse) -> String {
     let results = |it: &v1::ProjectSurvey| {
         if found.has_origin { it.results.to_string() } else { "-".to_owned() }
     };
-    let table = of_projects(found, ["PROJECT", "BLOBS", "SIZE", "RESULTS"], |it| {
+    let table = project_table(found, ["PROJECT", "BLOBS", "SIZE", "RESULTS"], |it| {
         let stored = it.stored.unwrap_or_default();
         vec![stored.blobs.to_string(), bytes(stored.bytes), results(it)]
     });
@@ -170,7 +174,7 @@ fn stats(found: &v1::SurveyResponse) -> String {
         }
 }
 
-fn collected(found: &v1::SurveyResponse, deletes: bool) -> String {
+fn gc_report(found: &v1::SurveyResponse, deletes: bool) -> String {
     if !found.has_origin {
         return "this farm has no object store to collect; the coordinator evicts blobs \
              automatically when its cache exceeds `store_bytes_max`\n"
@@ -179,7 +183,7 @@ fn collected(found: &v1::SurveyResponse, deletes: bool) -> String {
     let size = |amount: Option<v1::Amount>| bytes(amount.unwrap_or_default().bytes);
     let heads =
         ["PROJECT", "SIZE", "OLD RESULTS", "UNREFERENCED", if deletes { "DELETED" } else { "DUE" }];
-    let table = of_projects(found, heads, |it| {
+    let table = project_table(found, heads, |it| {
         vec![size(it.stored), it.results_old.to_string(), size(it.unreached), size(it.due)]
     });
     let days = count(found.results_kept_ms / (24 * HOUR_MS), "day");
@@ -215,8 +219,8 @@ fn collected(found: &v1::SurveyResponse, deletes: bool) -> String {
     format!("{table}results unused for {days} {done}\n{next}\n{lost}")
 }
 
-fn verified(found: &v1::SurveyResponse, has_read: bool) -> String {
-    let mut text = of_projects(found, ["PROJECT", "BLOBS", "MISSING", "CORRUPT"], |it| {
+fn verify_report(found: &v1::SurveyResponse, has_read: bool) -> String {
+    let mut text = project_table(found, ["PROJECT", "BLOBS", "MISSING", "CORRUPT"], |it| {
         let corrupt = if has_read { it.corrupt.to_string() } else { "-".to_owned() };
         vec![it.stored.unwrap_or_default().blobs.to_string(), it.missing.to_string(), corrupt]
     });
@@ -234,7 +238,7 @@ fn verified(found: &v1::SurveyResponse, has_read: bool) -> String {
     text
 }
 
-fn of_projects<const N: usize>(
+fn project_table<const N: usize>(
     found: &v1::SurveyResponse,
     heads: [&str; N],
     cells: impl Fn(&v1::ProjectSurvey) -> Vec<String>,

@@ -4,8 +4,8 @@ use crate::args;
 use crate::exit::Failure;
 use crate::follow;
 use crate::out;
-use crate::reach::{Reach, run_id};
-use crate::summary::going;
+use crate::reach::{FarmHandle, run_id};
+use crate::summary::in_progress_json;
 
 /// Requests cancellation and returns without waiting for the jobs to stop. `stead watch` waits for
 /// them.
@@ -15,22 +15,21 @@ use crate::summary::going;
 /// [`Failure`] if the run does not exist or the farm is unreachable.
 pub(crate) async fn run(args: args::Cancel) -> Result<(), Failure> {
     let id = run_id(&args.run)?;
-    let reach = Reach::surely(&args.coordinated).await?;
-    let arguments = reach.arguments.clone();
-    reach
-        .ask_and_stop(async |reach| {
-            // Fetch the run first, which gives a clear error if the run does not exist.
-            let ended = reach.run(id).await?.conclusion().to_model();
-            match (follow::cancel(&reach.coordinators, id, &args.reason, args.force).await, ended) {
-                (Err(Failure::Usage(why)), Some(how)) => {
-                    Err(Failure::usage(format!("{why} ({id}: {how})")))
-                }
-                (answer, _) => answer,
+    let farm = FarmHandle::new_unambiguous(&args.coordinated).await?;
+    let arguments = farm.farm_options.clone();
+    farm.run_and_stop(async |farm| {
+        // Fetch the run first, which gives a clear error if the run does not exist.
+        let ended = farm.run(id).await?.conclusion().to_model();
+        match (follow::cancel(&farm.coordinators, id, &args.reason, args.force).await, ended) {
+            (Err(Failure::Usage(why)), Some(how)) => {
+                Err(Failure::usage(format!("{why} ({id}: {how})")))
             }
-        })
-        .await?;
+            (answer, _) => answer,
+        }
+    })
+    .await?;
     match args.json {
-        true => out::line(going(id, &arguments, &["watch"])),
+        true => out::line(in_progress_json(id, &arguments, &["watch"])),
         false if args.force => out::line(format_args!("{id} is being cancelled")),
         false => out::prose(format!(
             "{id} is being cancelled; jobs and steps with `if: always()` still run unless you \

@@ -5,7 +5,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 
-use crate::find::repository_of;
+use crate::find::repository_root;
 use crate::played::git;
 
 /// Returns the changed files relative to `source`, or `None` if `--changed` was not passed.
@@ -14,12 +14,12 @@ use crate::played::git;
 /// - A path that exists only relative to the working directory `here` is resolved from there.
 /// - A directory expands to all files in it, including deleted files that Git still tracks.
 /// - Paths outside `source` are ignored.
-pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Option<Vec<String>> {
-    said.first()?;
-    let known = LazyCell::new(|| files_in(source));
+pub(crate) fn paths(arguments: &[String], source: &Path, here: &Path) -> Option<Vec<String>> {
+    arguments.first()?;
+    let known = LazyCell::new(|| git_files(source));
     let mut all = Vec::new();
-    for line in said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(unquoted) {
-        let path = resolved(&meant(&line, (source, here), &|| known.contains(&line)));
+    for line in arguments.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(unquote) {
+        let path = normalize(&locate(&line, (source, here), &|| known.contains(&line)));
         // An ancestor of the source directory stands for the whole source directory.
         let path = if source.starts_with(&path) { source.to_owned() } else { path };
         let Some(name) = path.strip_prefix(source).ok().filter(|_| !line.is_empty()) else {
@@ -40,7 +40,7 @@ pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Option<Vec<S
         all.extend(known.range(folder.clone()..).take_while(|it| it.starts_with(&folder)).cloned());
         if all.len() == before && is_folder == Some(true) {
             // The directory is inside a submodule, whose files the outer repository does not list.
-            all.extend(files_in(&path).iter().map(|file| format!("{folder}{file}")));
+            all.extend(git_files(&path).iter().map(|file| format!("{folder}{file}")));
         }
         if all.len() == before {
             // Git lists no files under this path. A directory gets a trailing slash, so that it
@@ -53,7 +53,7 @@ pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Option<Vec<S
 
 /// Lists the tracked and untracked files in `folder`, plus the files of the last commit if there is
 /// one. Excludes ignored files.
-fn files_in(folder: &Path) -> BTreeSet<String> {
+fn git_files(folder: &Path) -> BTreeSet<String> {
     let list = ["ls-files", "-z", "--cached", "--others", "--exclude-standard", "--with-tree=HEAD"];
     let files = git(folder, &list).or_else(|| git(folder, &list[..list.len() - 1]));
     files.unwrap_or_default().split_terminator('\0').map(str::to_owned).collect()
@@ -62,7 +62,7 @@ fn files_in(folder: &Path) -> BTreeSet<String> {
 /// Resolves `line` against the working directory, the repository root or the source directory.
 ///
 /// `is_known` returns whether Git lists a file with that name in the source directory.
-fn meant(line: &str, (source, here): (&Path, &Path), is_known: &dyn Fn() -> bool) -> PathBuf {
+fn locate(line: &str, (source, here): (&Path, &Path), is_known: &dyn Fn() -> bool) -> PathBuf {
     let (there, from_here) = (source.join(line), here.join(line));
     let is_dotted = matches!(line.split('/').next(), Some("." | ".."));
     if is_dotted
@@ -72,7 +72,7 @@ fn meant(line: &str, (source, here): (&Path, &Path), is_known: &dyn Fn() -> bool
     }
     // Git prints paths relative to the repository root, and the source may be a subdirectory of the
     // repository.
-    let from_top = repository_of(source).map(|top| top.join(line));
+    let from_top = repository_root(source).map(|top| top.join(line));
     let is_meant =
         |it: &PathBuf| !there.exists() && (it.starts_with(source) || it.exists() && !is_known());
     from_top.filter(is_meant).unwrap_or(there)
@@ -80,7 +80,7 @@ fn meant(line: &str, (source, here): (&Path, &Path), is_known: &dyn Fn() -> bool
 
 /// Resolves `..` and symlinks, even if the path no longer exists. The last component is not
 /// followed, because the symlink itself may be the changed file.
-fn resolved(path: &Path) -> PathBuf {
+fn normalize(path: &Path) -> PathBuf {
     path.components().fold(PathBuf::new(), |so_far, part| {
         let so_far = so_far.canonicalize().unwrap_or(so_far);
         match part {
@@ -92,7 +92,7 @@ fn resolved(path: &Path) -> PathBuf {
 
 /// Decodes a path that Git has quoted. Git quotes paths with non-ASCII characters and writes those
 /// bytes as octal escapes.
-fn unquoted(line: &str) -> String {
+fn unquote(line: &str) -> String {
     let Some(inner) = line.strip_prefix('"').and_then(|it| it.strip_suffix('"')) else {
         return line.to_owned();
     };

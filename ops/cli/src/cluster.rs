@@ -9,15 +9,15 @@ use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::v1::cluster_member::Role;
 use tonic::Code;
 
-use crate::args::Coordinated;
-use crate::connect::refusal;
-use crate::coordinators::takes_part;
+use crate::args::FarmOrLocalArgs;
+use crate::connect::precondition_failure;
+use crate::coordinators::is_active_member;
 use crate::examples::examples;
 use crate::exit::Failure;
 use crate::out;
-use crate::out::tell_line;
-use crate::reach::Reach;
-use crate::text::{clean, count, duration, table_sparing};
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
+use crate::text::{clean, count, duration, table_with_optional_columns};
 use crate::upgrade;
 
 /// A coordinator counts as unresponsive if the leader has received nothing from it for this many
@@ -28,21 +28,21 @@ const SILENT_MS_MAX: i64 = 10_000;
 const UNKNOWN: &str = "?";
 
 /// Timeout for a membership or leadership change, which has to wait for another replica's disk.
-const CHANGE_MAX: Duration = Duration::from_secs(60);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Args, Debug)]
 pub struct Cluster {
     #[command(subcommand)]
-    verb: Verb,
+    verb: ClusterCommand,
     #[command(flatten)]
-    coordinated: Coordinated,
+    coordinated: FarmOrLocalArgs,
     /// Print the result as one JSON object
     #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum ClusterCommand {
     /// List the coordinators and their health, as seen by the leader
     #[command(after_help = examples!["stead cluster status"])]
     Status,
@@ -97,32 +97,35 @@ enum Verb {
 ///
 /// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<(), Failure> {
-    let work = async |reach: &Reach| match verb {
-        Verb::Status => {
-            let status = of(reach).await?;
+    let work = async |farm: &FarmHandle| match verb {
+        ClusterCommand::Status => {
+            let status = fetch_status(farm).await?;
             if json { out::line(as_json(&status)) } else { out::print(as_text(&status)) }
         }
-        Verb::Add => {
-            let line = line_to_join(&of(reach).await?);
-            tell_line!("{}", crate::args::ALIKE);
+        ClusterCommand::Add => {
+            let line = join_command(&fetch_status(farm).await?);
+            eprintln_wrapped!("{}", crate::args::SAME_OPTIONS_NOTE);
             let lead = "run this command on the new machine, filling in its own data directory and \
                  address:";
-            out::answer(json, json!({ "run": line }), format_args!("{lead}\n{line}"))
+            out::result(json, json!({ "run": line }), format_args!("{lead}\n{line}"))
         }
-        Verb::Remove { replica, force } => remove(reach, replica, force, json).await,
-        Verb::Transfer { replica } => {
-            let moved = ask_to_transfer(reach, replica).await;
-            let leader = moved.map_err(|status| refusal("transfer leadership", status))?;
-            out::answer(
+        ClusterCommand::Remove { replica, force } => remove(farm, replica, force, json).await,
+        ClusterCommand::Transfer { replica } => {
+            let moved = transfer_leadership(farm, replica).await;
+            let leader =
+                moved.map_err(|status| precondition_failure("transfer leadership", status))?;
+            out::result(
                 json,
                 json!({ "leader": leader }),
                 format_args!("coordinator {leader} is now the leader"),
             )
         }
-        Verb::CommitUpgrade => upgrade::commit(reach, json).await,
-        Verb::Resume { keep_old_farm } => crate::backup::resume(reach, keep_old_farm, json).await,
+        ClusterCommand::CommitUpgrade => upgrade::commit(farm, json).await,
+        ClusterCommand::Resume { keep_old_farm } => {
+            crate::backup::resume(farm, keep_old_farm, json).await
+        }
     };
-    Reach::farm(&coordinated).await?.ask_and_stop(work).await
+    FarmHandle::farm(&coordinated).await?.run_and_stop(work).await
 }
 
 /// Fetches the leader's view of the cluster.
@@ -130,18 +133,23 @@ pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<
 /// # Errors
 ///
 /// [`Failure`] if the farm is unreachable.
-pub(crate) async fn of(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
+pub(crate) async fn fetch_status(farm: &FarmHandle) -> Result<v1::ClusterStatus, Failure> {
     let request = v1::GetClusterStatusRequest {};
-    reach.ask("get the cluster status", &request, ClusterClient::get_cluster_status).await
+    farm.request("get the cluster status", &request, ClusterClient::get_cluster_status).await
 }
 
-async fn remove(reach: &Reach, replica_id: u64, force: bool, json: bool) -> Result<(), Failure> {
+async fn remove(
+    farm: &FarmHandle,
+    replica_id: u64,
+    force: bool,
+    json: bool,
+) -> Result<(), Failure> {
     let request = v1::RemoveReplicaRequest { replica_id, force };
-    let removed = reach.coordinators.call(CHANGE_MAX, &request, ClusterClient::remove_replica);
-    removed.await.map_err(|status| not_removed(status, force))?;
-    let said = format!("removed coordinator {replica_id} from the cluster");
-    out::done(json, &replica_id.to_string(), "removed", said)?;
-    tell_line!(
+    let removed = farm.coordinators.call(CHANGE_TIMEOUT, &request, ClusterClient::remove_replica);
+    removed.await.map_err(|status| removal_failure(status, force))?;
+    let message = format!("removed coordinator {replica_id} from the cluster");
+    out::done(json, &replica_id.to_string(), "removed", message)?;
+    eprintln_wrapped!(
         "note: context files that are unused or read-only are not updated with the current \
          coordinator addresses; see ops/runbooks/voter-missing.md"
     );
@@ -150,13 +158,13 @@ async fn remove(reach: &Reach, replica_id: u64, force: bool, json: bool) -> Resu
 
 /// Converts a rejected removal into an error. The hint suggests `--force` only if that option was
 /// not passed.
-fn not_removed(status: tonic::Status, forced: bool) -> Failure {
+fn removal_failure(status: tonic::Status, forced: bool) -> Failure {
     match (status.code(), forced) {
         (Code::FailedPrecondition, false) => Failure::usage(format!(
             "{}\n  hint: add a replacement with `stead cluster add` first, or pass --force",
             status.message()
         )),
-        _ => refusal("remove the coordinator", status),
+        _ => precondition_failure("remove the coordinator", status),
     }
 }
 
@@ -164,7 +172,7 @@ fn not_removed(status: tonic::Status, forced: bool) -> Failure {
 ///
 /// The old leader may step down before its response arrives. Each retry therefore first checks
 /// whether the leader has changed, so that leadership does not move twice.
-async fn ask_to_transfer(reach: &Reach, to: Option<u64>) -> Result<u64, tonic::Status> {
+async fn transfer_leadership(farm: &FarmHandle, to: Option<u64>) -> Result<u64, tonic::Status> {
     let leads = async |channel| {
         let mut cluster = ClusterClient::new(channel);
         let status = cluster.get_cluster_status(v1::GetClusterStatusRequest {}).await?;
@@ -174,12 +182,12 @@ async fn ask_to_transfer(reach: &Reach, to: Option<u64>) -> Result<u64, tonic::S
             .map(|member| member.replica_id)
             .ok_or_else(|| tonic::Status::unavailable("no leader"))
     };
-    let before = reach
-        .coordinators
-        .call_over(CHANGE_MAX, async |channel| Ok(tonic::Response::new(leads(channel).await?)));
+    let before = farm.coordinators.call_with_channel(CHANGE_TIMEOUT, async |channel| {
+        Ok(tonic::Response::new(leads(channel).await?))
+    });
     let before = before.await?;
     let request = v1::TransferLeadershipRequest { replica_id: to.unwrap_or(0) };
-    let moved = reach.coordinators.call_over(CHANGE_MAX, async |channel| {
+    let moved = farm.coordinators.call_with_channel(CHANGE_TIMEOUT, async |channel| {
         let now = leads(channel.clone()).await?;
         if now != before && to.is_none_or(|to| to == now) {
             return Ok(tonic::Response::new(now));
@@ -191,7 +199,7 @@ async fn ask_to_transfer(reach: &Reach, to: Option<u64>) -> Result<u64, tonic::S
 }
 
 /// The command line that adds another coordinator to this cluster.
-fn line_to_join(status: &v1::ClusterStatus) -> String {
+fn join_command(status: &v1::ClusterStatus) -> String {
     let staying = status.members.iter().filter(|member| !member.removed);
     // List the leader first, because endpoints are tried in order.
     let mut members: Vec<&v1::ClusterMember> = staying.collect();
@@ -203,17 +211,17 @@ fn line_to_join(status: &v1::ClusterStatus) -> String {
     let backups = status.backup.as_ref().filter(|_| !status.backups_in_object_store);
     let backups = backups.map_or("", |_| " --backup-store DIR|URL --recovery-key-file FILE");
     if !join.contains("https://") {
-        return line_of_coordinator(&join, None) + backups;
+        return coordinator_command(&join, None) + backups;
     }
     // Print a placeholder. The user creates the token separately, because it is a single-use
     // secret.
-    let line = line_of_coordinator(&join, Some("TOKEN"));
+    let line = coordinator_command(&join, Some("TOKEN"));
     format!("{line}{backups}  # get TOKEN from `stead token create --role coordinator`")
 }
 
 /// The command line that starts a new coordinator and joins the endpoints in `join`. `token` is
 /// required if those endpoints use mTLS.
-pub fn line_of_coordinator(join: &str, token: Option<&str>) -> String {
+pub fn coordinator_command(join: &str, token: Option<&str>) -> String {
     let listen = match (token, join.contains("http://")) {
         (Some(_), _) => "https://HOST:PORT",
         (None, true) => "ADDRESS --insecure-loopback",
@@ -239,7 +247,7 @@ fn as_text(status: &v1::ClusterStatus) -> String {
             role(member).to_owned(),
             clean(&member.endpoint).into_owned(),
             match lag(member) {
-                _ if member.leader || !takes_part(member) => "-".to_owned(),
+                _ if member.leader || !is_active_member(member) => "-".to_owned(),
                 lag => lag.map_or(UNKNOWN.to_owned(), |lag| lag.to_string()),
             },
             match member.silent_ms {
@@ -248,7 +256,7 @@ fn as_text(status: &v1::ClusterStatus) -> String {
                     .map_or("never".to_owned(), |ms| format!("{} ago", duration(ms))),
             },
             match member.clock_ahead_ms {
-                _ if member.leader || !takes_part(member) => "-".to_owned(),
+                _ if member.leader || !is_active_member(member) => "-".to_owned(),
                 ms => ms.map_or(UNKNOWN.to_owned(), |ms| format!("{ms:+}ms")),
             },
             disk(member),
@@ -257,12 +265,13 @@ fn as_text(status: &v1::ClusterStatus) -> String {
     }
     // Report two members with the same endpoint. One of them was started with the other's data
     // directory or has replaced the other.
-    let members = || status.members.iter().filter(|member| takes_part(member) && !member.removed);
+    let members =
+        || status.members.iter().filter(|member| is_active_member(member) && !member.removed);
     let twice = members().find_map(|one| {
         let other = members()
             .find(|other| other.replica_id > one.replica_id && other.endpoint == one.endpoint)?;
         let (old, new) = (one.replica_id, other.replica_id);
-        Some(match answers(one) {
+        Some(match is_responsive(one) {
             false => {
                 format!(
                     "coordinator {new} has replaced coordinator {old}; run `stead cluster remove \
@@ -285,7 +294,7 @@ fn as_text(status: &v1::ClusterStatus) -> String {
         clean(&status.cluster_id),
         count(voters as u64, "voter"),
         status.feature_level,
-        table_sparing(&rows, &["LEVEL", "CLOCK"]),
+        table_with_optional_columns(&rows, &["LEVEL", "CLOCK"]),
         twice.unwrap_or_default()
     )
 }
@@ -309,7 +318,7 @@ fn as_json(status: &v1::ClusterStatus) -> String {
             "stopped": member.stopped,
             "object_store_error": Some(&member.object_store_error).filter(|it| !it.is_empty()),
             "disk": member.disk.map(|disk| json!({
-                "room": room(disk.room()),
+                "room": disk_state(disk.room()),
                 "free_bytes": disk.free_bytes,
             })),
         })
@@ -334,12 +343,12 @@ fn disk(member: &v1::ClusterMember) -> String {
     match member.disk {
         None => UNKNOWN.to_owned(),
         Some(disk) if disk.room() == v1::disk::Room::Enough => "ok".to_owned(),
-        Some(disk) => format!("{}, {} MiB free", room(disk.room()), disk.free_bytes >> 20),
+        Some(disk) => format!("{}, {} MiB free", disk_state(disk.room()), disk.free_bytes >> 20),
     }
 }
 
-fn room(room: v1::disk::Room) -> &'static str {
-    match room {
+fn disk_state(disk_state: v1::disk::Room) -> &'static str {
+    match disk_state {
         v1::disk::Room::Unspecified => UNKNOWN,
         v1::disk::Room::Enough => "ok",
         v1::disk::Room::Low => "nearly full",
@@ -355,7 +364,7 @@ fn lag(member: &v1::ClusterMember) -> Option<u64> {
 }
 
 /// Whether the member is the leader or has recently sent a message to the leader.
-pub fn answers(member: &v1::ClusterMember) -> bool {
+pub fn is_responsive(member: &v1::ClusterMember) -> bool {
     member.leader || (0..=SILENT_MS_MAX).contains(&member.silent_ms)
 }
 

@@ -13,14 +13,14 @@ use steading_proto::tls::Identity;
 use crate::args;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
-use crate::guest::{Guest, PIN, variable};
+use crate::guest::{OidcLogin, PIN_VAR, non_empty_env_var};
 use crate::text::quoted_path;
 
 /// Environment variable with the coordinator endpoints.
-const COORDINATOR: &str = "STEADING_COORDINATOR";
+const COORDINATOR_VAR: &str = "STEADING_COORDINATOR";
 
 /// Environment variable with the path of the context file.
-pub const CONTEXT: &str = "STEADING_CONTEXT";
+pub const CONTEXT_VAR: &str = "STEADING_CONTEXT";
 
 /// The contents of a context file.
 #[derive(Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
@@ -35,7 +35,7 @@ pub struct Context {
 
 /// The farm that the user selected.
 #[derive(Debug)]
-pub struct Named {
+pub struct SelectedFarm {
     pub coordinators: Coordinators,
     /// The farm's endpoints, separated by commas, for use in messages.
     pub name: String,
@@ -46,7 +46,7 @@ pub struct Named {
 
 /// The farm settings from the command line and the environment.
 #[derive(Debug, PartialEq, Eq)]
-struct Said {
+struct FarmSelection {
     coordinator: Option<String>,
     context: Option<PathBuf>,
     /// The options that came from the command line, which suggested commands must repeat.
@@ -89,8 +89,8 @@ impl Context {
 /// # Errors
 ///
 /// [`Failure::Usage`] if the endpoints or the context file are invalid.
-pub fn find(farm: &args::Farm) -> Result<Option<Named>, Failure> {
-    said(farm, variable).map(named).transpose()
+pub fn find(farm: &args::Farm) -> Result<Option<SelectedFarm>, Failure> {
+    selection(farm, non_empty_env_var).map(resolved).transpose()
 }
 
 /// Like [`find`], but falls back to the farm of `stead login`.
@@ -98,15 +98,15 @@ pub fn find(farm: &args::Farm) -> Result<Option<Named>, Failure> {
 /// # Errors
 ///
 /// [`Failure::Usage`] if no farm is selected, or if the endpoints or the context file are invalid.
-pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
-    if let Some(named) = find(farm)? {
-        return Ok(named);
+pub fn require(farm: &args::Farm) -> Result<SelectedFarm, Failure> {
+    if let Some(resolved) = find(farm)? {
+        return Ok(resolved);
     }
-    of_login()?.ok_or_else(|| {
+    logged_in_farm()?.ok_or_else(|| {
         Failure::usage(format!(
             "no farm specified\n  \
-             hint: run `stead login`, pass --coordinator or --context, or set {COORDINATOR} or \
-             {CONTEXT} (`stead dev` prints the value for a trial farm)"
+             hint: run `stead login`, pass --coordinator or --context, or set {COORDINATOR_VAR} or \
+             {CONTEXT_VAR} (`stead dev` prints the value for a trial farm)"
         ))
     })
 }
@@ -116,13 +116,14 @@ pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
 /// # Errors
 ///
 /// [`Failure::Usage`] if the context file or its certificate is unusable.
-pub fn of_login() -> Result<Option<Named>, Failure> {
+pub fn logged_in_farm() -> Result<Option<SelectedFarm>, Failure> {
     default_path().filter(|path| path.exists()).map(|path| load(&path)).transpose()
 }
 
 /// Whether the environment or a login selects a farm for commands that have no farm options.
-pub fn knows_a_farm() -> bool {
-    said(&args::Farm::default(), variable).is_some() || default_path().is_some_and(|it| it.exists())
+pub fn has_default_farm() -> bool {
+    selection(&args::Farm::default(), non_empty_env_var).is_some()
+        || default_path().is_some_and(|it| it.exists())
 }
 
 /// The default location of the context file. `None` if neither `XDG_CONFIG_HOME` nor `HOME` is set.
@@ -138,46 +139,49 @@ pub fn default_path() -> Option<PathBuf> {
 /// # Errors
 ///
 /// [`Failure::Usage`] if the file is unreadable or invalid.
-pub fn load(path: &Path) -> Result<Named, Failure> {
+pub fn load(path: &Path) -> Result<SelectedFarm, Failure> {
     let arguments = format!(" --context {}", quoted_path(path));
-    named(Said { coordinator: None, context: Some(path.to_owned()), arguments })
+    resolved(FarmSelection { coordinator: None, context: Some(path.to_owned()), arguments })
 }
 
 /// Merges the command line with the environment, giving precedence to the command line.
 ///
 /// Explicit endpoints override the endpoints in a context file. The file then provides only the
 /// certificate.
-fn said(farm: &args::Farm, variable: impl Fn(&str) -> Option<String>) -> Option<Said> {
-    let of_environment = || variable(COORDINATOR).filter(|_| farm.context.is_none());
+fn selection(
+    farm: &args::Farm,
+    variable: impl Fn(&str) -> Option<String>,
+) -> Option<FarmSelection> {
+    let of_environment = || variable(COORDINATOR_VAR).filter(|_| farm.context.is_none());
     let coordinator = farm.coordinator.clone().or_else(of_environment);
-    let context = farm.context.clone().or_else(|| variable(CONTEXT).map(PathBuf::from));
+    let context = farm.context.clone().or_else(|| variable(CONTEXT_VAR).map(PathBuf::from));
     let mut arguments = String::new();
     arguments.extend(farm.coordinator.iter().map(|it| format!(" --coordinator {it}")));
     arguments.extend(farm.context.iter().map(|it| format!(" --context {}", quoted_path(it))));
     let some = coordinator.is_some() || context.is_some();
-    some.then_some(Said { coordinator, context, arguments })
+    some.then_some(FarmSelection { coordinator, context, arguments })
 }
 
-fn named(said: Said) -> Result<Named, Failure> {
+fn resolved(selection: FarmSelection) -> Result<SelectedFarm, Failure> {
     let is_secure = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Tls(_));
-    let named = said.coordinator.as_deref().map(Endpoint::read_all).transpose()?;
+    let resolved = selection.coordinator.as_deref().map(Endpoint::parse_list).transpose()?;
     // Load the context's certificate only if an endpoint may use TLS.
-    let wants = named.as_ref().is_none_or(|endpoints| endpoints.iter().any(is_secure));
-    let context = said.context.as_deref().filter(|_| wants).map(Context::load).transpose()?;
+    let wants = resolved.as_ref().is_none_or(|endpoints| endpoints.iter().any(is_secure));
+    let context = selection.context.as_deref().filter(|_| wants).map(Context::load).transpose()?;
     // Use the certificate from `stead login` if an explicit endpoint belongs to that login's farm.
     let context = context.or_else(|| {
         let login =
-            Context::load(&default_path().filter(|_| std::env::var_os(PIN).is_none())?).ok()?;
-        let known = Endpoint::read_all(&login.coordinators.join(",")).ok()?;
-        named?.iter().any(|endpoint| known.contains(endpoint)).then_some(login)
+            Context::load(&default_path().filter(|_| std::env::var_os(PIN_VAR).is_none())?).ok()?;
+        let known = Endpoint::parse_list(&login.coordinators.join(",")).ok()?;
+        resolved?.iter().any(|endpoint| known.contains(endpoint)).then_some(login)
     });
     let (listed, identity) = match context {
         Some(context) => (Some(context.coordinators.join(",")), context.identity),
         None => (None, None),
     };
-    let file = said.context.or_else(default_path);
-    let name = said.coordinator.or(listed).unwrap_or_default();
-    let endpoints = Endpoint::read_all(&name)?;
+    let file = selection.context.or_else(default_path);
+    let name = selection.coordinator.or(listed).unwrap_or_default();
+    let endpoints = Endpoint::parse_list(&name)?;
     let secure = endpoints.iter().any(is_secure);
     let identity = match identity {
         Some(dir) if secure => {
@@ -187,21 +191,21 @@ fn named(said: Said) -> Result<Named, Failure> {
             Some(loaded.map_err(Failure::Usage)?)
         }
         None if secure => {
-            if let Some(guest) = Guest::enter(&endpoints)? {
-                let coordinators = Coordinators::of_guest(endpoints, guest);
-                return Ok(Named { coordinators, name, arguments: said.arguments });
+            if let Some(guest) = OidcLogin::from_environment(&endpoints)? {
+                let coordinators = Coordinators::with_oidc(endpoints, guest);
+                return Ok(SelectedFarm { coordinators, name, arguments: selection.arguments });
             }
             return Err(Failure::usage(format!(
                 "no client certificate for `{name}`\n  \
                  hint: run `stead login` for this farm, or select a context file that has an \
-                 `identity` with --context or {CONTEXT}; in another CI system, set {PIN}; if the \
+                 `identity` with --context or {CONTEXT_VAR}; in another CI system, set {PIN_VAR}; if the \
                  farm's addresses have changed, update `coordinators` in your context file"
             )));
         }
         _ => None,
     };
-    let coordinators = Coordinators::of_context(endpoints, identity, file);
-    Ok(Named { coordinators, name, arguments: said.arguments })
+    let coordinators = Coordinators::from_context(endpoints, identity, file);
+    Ok(SelectedFarm { coordinators, name, arguments: selection.arguments })
 }
 
 #[cfg(test)]
@@ -209,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_stronger_than_the_environment() {
+    fn command_line_overrides_environment() {
         check("", "", "nothing");
         check("", "COORDINATOR=e", "e -");
         check("", "COORDINATOR=e CONTEXT=f", "e f");
@@ -219,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_names_its_folder_beside_itself() {
+    fn identity_path_is_relative_to_the_context_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("context.json");
         std::fs::write(&path, r#"{"coordinators": ["unix:/s"], "identity": "me"}"#).unwrap();
@@ -240,16 +244,16 @@ mod tests {
             context: value(line, "context").map(PathBuf::from),
         };
         let variable = |name: &str| value(environment, name.strip_prefix("STEADING_").unwrap());
-        let got = said(&farm, variable).map_or("nothing".to_owned(), |said| {
-            let context = said.context.map(|path| path.display().to_string());
+        let got = selection(&farm, variable).map_or("nothing".to_owned(), |selection| {
+            let context = selection.context.map(|path| path.display().to_string());
             let or = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
-            format!("{} {}{}", or(said.coordinator), or(context), said.arguments)
+            format!("{} {}{}", or(selection.coordinator), or(context), selection.arguments)
         });
         assert_eq!(got, want, "{line} / {environment}");
     }
 
     #[test]
-    fn who_reads_a_context_while_it_is_written_finds_a_whole_one() {
+    fn context_file_is_written_atomically() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("admin.json");
         let context = Context { coordinators: vec!["unix:/s".into()], identity: None };

@@ -21,14 +21,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Edition;
 use crate::args;
-use crate::exit::{Ended, Failure};
-use crate::observed::{Observed, Observer};
+use crate::exit::{Failure, Outcome};
+use crate::observed::{MetricsServer, Monitored};
 use crate::out;
 use crate::signals::Signals;
 use listen::{Address, Listener, bind};
 
 /// Timeout for deleting the Unix sockets at shutdown. The next start deletes any that remain.
-const REMOVE_MAX: Duration = Duration::from_secs(1);
+const SOCKET_REMOVAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// File name of the admin socket in the data directory.
 pub const ADMIN_SOCKET: &str = "admin.sock";
@@ -41,11 +41,11 @@ const DATA_DIR_MODE: u32 = 0o750;
 /// # Errors
 ///
 /// [`Failure`] if a listen address is not allowed or the coordinator cannot start.
-pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<Outcome, Failure> {
     let addresses: Vec<Address> = args
         .listen
         .iter()
-        .map(|text| Address::read(text, args.insecure_loopback))
+        .map(|text| Address::parse(text, args.insecure_loopback))
         .collect::<Result<_, _>>()?;
     let shown = args.metrics;
     let page = page::bind(&args).await?;
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
         config.http_url = Some(page.url.clone());
     }
     config.feature_level = edition.feature_level;
-    check_others(&config, &addresses)?;
+    check_cluster_options(&config, &addresses)?;
     config.validate().map_err(Failure::Usage)?;
     let data_dir = std::path::absolute(&config.data_dir)?;
     config.data_dir.clone_from(&data_dir);
@@ -69,7 +69,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     // starts.
     make_data_dir(&data_dir)?;
     crate::host::check_store(&data_dir)?;
-    open_files(u64::MAX);
+    raise_open_file_limit(u64::MAX);
     let mut signals = Signals::catch()?;
     // Bind before starting, so that the advertised address contains the actual port even if the
     // user passed port 0.
@@ -80,9 +80,9 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
         listeners.push((endpoint, listener));
     }
     // Serve metrics and health checks during startup, because joining a cluster can take minutes.
-    let (started, mut observing) = (Arc::new(Started::default()), JoinSet::new());
+    let (started, mut observing) = (Arc::new(CoordinatorMonitor::default()), JoinSet::new());
     if let Some(address) = shown {
-        let (observer, started) = (Observer::listen(address).await?, Arc::clone(&started));
+        let (observer, started) = (MetricsServer::listen(address).await?, Arc::clone(&started));
         observing.spawn(async move { match observer.serve(started).await {} });
     }
     let coordinator = tokio::select! {
@@ -91,7 +91,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
         // incomplete join, as it does after a crash.
         () = signals.next() => {
             remove_sockets(&addresses);
-            return Ok(Ended::Interrupted);
+            return Ok(Outcome::Interrupted);
         }
     };
     // Cannot fail, because the value is set only here.
@@ -99,7 +99,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     (edition.started)(&coordinator, &data_dir);
     let stop = CancellationToken::new();
     let mut serving = JoinSet::new();
-    if let Some(page::Page { listener, certificate, url }) = page {
+    if let Some(page::WebListener { listener, certificate, url }) = page {
         let (coordinator, stop) = (coordinator.clone(), stop.clone().cancelled_owned());
         serving.spawn(async move {
             Box::pin(coordinator.serve_http(listener, certificate, stop)).await
@@ -145,7 +145,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     observing.shutdown().await;
     // Use a timeout, because deleting a file blocks if the disk hangs.
     let removed = blocking(move || remove_sockets(&addresses));
-    let _ = tokio::time::timeout(REMOVE_MAX, removed).await;
+    let _ = tokio::time::timeout(SOCKET_REMOVAL_TIMEOUT, removed).await;
     let stopped = match Arc::try_unwrap(coordinator) {
         Ok(coordinator) => coordinator.stop().await,
         Err(_) => Err(anyhow::anyhow!(
@@ -155,14 +155,14 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     // Prefer the coordinator's error. If the replica has failed, a listener's error does not
     // include the cause.
     stopped.and(early)?;
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }
 
 /// Gives the metrics server access to the coordinator once the coordinator has started.
 #[derive(Default)]
-struct Started(OnceLock<Weak<Coordinator>>);
+struct CoordinatorMonitor(OnceLock<Weak<Coordinator>>);
 
-impl Observed for Arc<Started> {
+impl Monitored for Arc<CoordinatorMonitor> {
     async fn observe(&self) {
         match self.0.get().and_then(Weak::upgrade) {
             Some(coordinator) => coordinator.observe().await,
@@ -227,7 +227,7 @@ fn config(args: args::Coordinator) -> Result<Config, Failure> {
 
 /// Validates the join endpoints, the join token and the advertised address before any state is
 /// created.
-fn check_others(config: &Config, addresses: &[Address]) -> Result<(), Failure> {
+fn check_cluster_options(config: &Config, addresses: &[Address]) -> Result<(), Failure> {
     for endpoint in config.join.iter().chain(&config.advertise) {
         endpoint.parse::<Endpoint>().map_err(Failure::usage)?;
     }
@@ -287,7 +287,7 @@ pub(crate) fn make_data_dir(dir: &Path) -> Result<(), Failure> {
 ///
 /// Each connected agent or client uses one or two file descriptors, and a shell's default limit is
 /// about 1,000. Errors are ignored, because a low limit only makes new connections wait.
-pub(crate) fn open_files(wanted: u64) {
+pub(crate) fn raise_open_file_limit(wanted: u64) {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, soft.max(wanted.min(hard)), hard);
     }
@@ -324,10 +324,10 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
-    use crate::verbs::{Cli, Verb};
+    use crate::verbs::{Cli, TopLevelCommand};
 
     #[test]
-    fn other_users_do_not_look_into_the_data_directory() {
+    fn new_data_directory_is_closed_to_other_users() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("a").join("data");
         make_data_dir(&data).unwrap();
@@ -354,7 +354,7 @@ mod tests {
             let words = format!("stead coordinator --listen unix:s {words}");
             let words = words.replace("FILE", &file.display().to_string());
             match Cli::try_parse_from(words.split_whitespace()).unwrap().verb {
-                Verb::Coordinator(args) => config(args),
+                TopLevelCommand::Coordinator(args) => config(args),
                 verb => panic!("{verb:?}"),
             }
         };
@@ -368,7 +368,7 @@ mod tests {
             ..Config::new("/of-file")
         };
         assert_eq!(read("--config FILE").unwrap(), of_file);
-        let said = Config {
+        let overridden = Config {
             data_dir: "d".into(),
             object_store: Some(ObjectStore::from_text("gs://b/p")),
             advertise: Some("unix:/s".to_owned()),
@@ -377,7 +377,7 @@ mod tests {
             ..of_file
         };
         let words = "--data-dir d --object-store gs://b/p --advertise unix:/s --join unix:/b";
-        assert_eq!(read(&format!("--config FILE --token t {words}")).unwrap(), said);
+        assert_eq!(read(&format!("--config FILE --token t {words}")).unwrap(), overridden);
         assert_eq!(read("--data-dir d").unwrap(), Config::new("d"));
         std::fs::write(&file, "{}").unwrap();
         assert_eq!(read("--config FILE --data-dir d").unwrap(), Config::new("d"));

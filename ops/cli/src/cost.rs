@@ -5,10 +5,10 @@ use serde_json::{Value, json};
 use steading_proto::v1;
 use steading_proto::v1::costs_client::CostsClient;
 
-use crate::args::Coordinated;
+use crate::args::FarmOrLocalArgs;
 use crate::exit::Failure;
 use crate::out;
-use crate::reach::Reach;
+use crate::reach::FarmHandle;
 use crate::text::{self, clean, table};
 
 const HOUR_MS: f64 = 3_600_000.0;
@@ -19,7 +19,7 @@ pub struct Cost {
     #[arg(value_name = "YYYY-MM")]
     pub month: Option<String>,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
@@ -31,10 +31,10 @@ pub struct Cost {
 ///
 /// [`Failure`] if the farm is unreachable or the month is invalid.
 pub(crate) async fn run(args: Cost) -> Result<(), Failure> {
-    let reach = Reach::farm(&args.coordinated).await?;
+    let farm = FarmHandle::farm(&args.coordinated).await?;
     let request = v1::GetCostRequest { month: args.month.unwrap_or_default() };
-    let cost = reach.ask("get the monthly cost", &request, CostsClient::get_cost).await;
-    reach.stop().await?;
+    let cost = farm.request("get the monthly cost", &request, CostsClient::get_cost).await;
+    farm.stop().await?;
     let cost = cost?;
     match args.json {
         true => out::line(as_json(&cost)),
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_and_idle_machines_are_summed_apart() {
+    fn job_and_idle_costs_are_summed_separately() {
         let row = |project: &str, pool: &str, cost| v1::CostRow {
             project: project.to_owned(),
             pool: pool.to_owned(),

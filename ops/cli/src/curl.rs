@@ -12,8 +12,8 @@ use tonic::transport::Uri;
 use crate::text::clean;
 
 /// Request timeout in seconds, and maximum response size in bytes.
-const ANSWER_S_MAX: &str = "20";
-const ANSWER_BYTES_MAX: &str = "262144";
+const TIMEOUT_SECONDS: &str = "20";
+const RESPONSE_BYTES_MAX: &str = "262144";
 
 /// Returns the response body of a GET request. Plain HTTP is allowed only for loopback addresses,
 /// and redirects are not followed.
@@ -23,12 +23,12 @@ const ANSWER_BYTES_MAX: &str = "262144";
 /// Fails if `curl` cannot run, the request fails, or the status is not 200.
 pub(crate) async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<String> {
     let uri: Uri = url.parse().unwrap_or_default();
-    let is_here = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
+    let is_loopback = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
     let mut curl = tokio::process::Command::new("curl");
     // `--disable` stops curl from reading `.curlrc`, but only if it is the first argument.
     curl.args(["--disable", "--silent", "--show-error", "--globoff", "--header", "@-"]);
-    curl.args(["--max-time", ANSWER_S_MAX, "--max-filesize", ANSWER_BYTES_MAX]);
-    match is_here {
+    curl.args(["--max-time", TIMEOUT_SECONDS, "--max-filesize", RESPONSE_BYTES_MAX]);
+    match is_loopback {
         true => curl.args(["--proto", "=http,https", "--noproxy", "*"]),
         false => curl.args(["--proto", "=https"]),
     };
@@ -39,14 +39,14 @@ pub(crate) async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<Strin
     if let (Some(mut input), Some(bearer)) = (child.stdin.take(), bearer) {
         input.write_all(format!("Authorization: Bearer {bearer}\n").as_bytes()).await?;
     }
-    let said = child.wait_with_output().await?;
-    ensure!(said.status.success(), "{}", clean(String::from_utf8_lossy(&said.stderr).trim()));
-    let answer = String::from_utf8_lossy(&said.stdout);
+    let output = child.wait_with_output().await?;
+    ensure!(output.status.success(), "{}", clean(String::from_utf8_lossy(&output.stderr).trim()));
+    let answer = String::from_utf8_lossy(&output.stdout);
     let (body, code) = answer.rsplit_once('\n').unwrap_or_default();
     ensure!(
         code == "200",
         "the server returned HTTP {code}: {}",
-        clean(steading_model::limits::head(body, 400))
+        clean(steading_model::limits::truncate_utf8(body, 400))
     );
     Ok(body.to_owned())
 }

@@ -4,10 +4,10 @@ use clap::Args;
 use serde_json::json;
 use steading_proto::v1;
 
-use crate::args::Coordinated;
+use crate::args::FarmOrLocalArgs;
 use crate::exit::Failure;
 use crate::out;
-use crate::reach::{Reach, run_id};
+use crate::reach::{FarmHandle, run_id};
 use crate::services::Pipelines;
 use crate::text::clean;
 
@@ -22,7 +22,7 @@ pub struct Delete {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
 }
 
 /// Deletes the run and waits until its logs are gone from the stores.
@@ -32,21 +32,20 @@ pub struct Delete {
 /// [`Failure`] without `--yes`, or if the farm refuses or does not respond.
 pub(crate) async fn run(args: Delete) -> Result<(), Failure> {
     let id = run_id(&args.run)?;
-    let reach = Reach::surely(&args.coordinated).await?;
-    reach
-        .ask_and_stop(async |reach| {
-            if !args.yes {
-                let project = clean(&reach.run(id).await?.project).into_owned();
-                return Err(Failure::usage(format!(
-                    "this would permanently delete {id} of project `{project}` with its logs, \
+    let farm = FarmHandle::new_unambiguous(&args.coordinated).await?;
+    farm.run_and_stop(async |farm| {
+        if !args.yes {
+            let project = clean(&farm.run(id).await?.project).into_owned();
+            return Err(Failure::usage(format!(
+                "this would permanently delete {id} of project `{project}` with its logs, \
                      artifacts and cached step results; nothing was changed\n  \
                      hint: pass --yes to confirm"
-                )));
-            }
-            let request = v1::DeleteRunRequest { run_id: id.counter() };
-            reach.ask("delete the run", &request, Pipelines::delete_run).await
-        })
-        .await?;
+            )));
+        }
+        let request = v1::DeleteRunRequest { run_id: id.counter() };
+        farm.request("delete the run", &request, Pipelines::delete_run).await
+    })
+    .await?;
     match args.json {
         true => out::line(json!({ "run": id.to_string(), "deleted": true })),
         false => out::line(format_args!("deleted {id}")),

@@ -3,13 +3,13 @@
 use std::fmt::Write as _;
 
 use serde_json::{Value, json};
-use steading_pipeline::{Called, Diagnostic, Parsed};
+use steading_pipeline::{CalledWorkflows, Diagnostic, Parsed};
 
-use crate::find::Found;
+use crate::find::WorkflowFile;
 use crate::text::clean;
 
 /// Maximum number of characters shown from a source line, so that the line fits a terminal.
-const SHOWN_MAX: usize = 160;
+const LINE_CHARS_MAX: usize = 160;
 
 /// Formats a diagnostic for the terminal. Includes the source line if `text` contains that line.
 ///
@@ -54,40 +54,42 @@ pub fn as_json(one: &Diagnostic) -> Value {
 
 /// The diagnostics for one file, together with all source texts that they can refer to.
 #[derive(Clone, Copy, Debug)]
-pub struct Checked<'a> {
+pub struct CheckedFile<'a> {
     /// `Ok` with the warnings if the file is valid, and otherwise `Err` with all diagnostics.
-    pub said: Result<&'a [Diagnostic], &'a [Diagnostic]>,
-    pub found: &'a Found,
+    pub check_result: Result<&'a [Diagnostic], &'a [Diagnostic]>,
+    pub found: &'a WorkflowFile,
     pub text: &'a [u8],
     pub overlay: Option<&'a [u8]>,
-    pub called: &'a Called,
+    pub called: &'a CalledWorkflows,
 }
 
 /// Converts a parse result into the form of [`CheckedFile::check_result`].
-pub fn said(parsed: &Result<Parsed, Vec<Diagnostic>>) -> Result<&[Diagnostic], &[Diagnostic]> {
+pub fn check_result(
+    parsed: &Result<Parsed, Vec<Diagnostic>>,
+) -> Result<&[Diagnostic], &[Diagnostic]> {
     parsed.as_ref().map(|parsed| &parsed.warnings[..]).map_err(Vec::as_slice)
 }
 
-impl<'a> Checked<'a> {
+impl<'a> CheckedFile<'a> {
     /// Returns each diagnostic with the text of the file that it refers to, and whether the checked
     /// file is valid.
-    pub fn all(self) -> (Vec<(Diagnostic, &'a [u8])>, bool) {
+    pub fn with_sources(self) -> (Vec<(Diagnostic, &'a [u8])>, bool) {
         let with_text = |mut one: Diagnostic| {
             if one.file == self.found.name {
-                one.file.clone_from(&self.found.shown);
+                one.file.clone_from(&self.found.display_path);
                 return (one, self.text);
             }
             let text = self.called.get(&one.file).map(String::as_bytes);
             (one, text.or(self.overlay).unwrap_or_default())
         };
-        let (Ok(all) | Err(all)) = self.said;
-        (all.iter().cloned().map(with_text).collect(), self.said.is_ok())
+        let (Ok(all) | Err(all)) = self.check_result;
+        (all.iter().cloned().map(with_text).collect(), self.check_result.is_ok())
     }
 
     /// Formats all errors and up to `warnings_max` warnings. Also returns whether the file is
     /// valid.
-    pub fn told(self, warnings_max: usize) -> (String, bool) {
-        let (diagnostics, good) = self.all();
+    pub fn render_all(self, warnings_max: usize) -> (String, bool) {
+        let (diagnostics, good) = self.with_sources();
         let (mut out, mut warnings) = (String::new(), 0);
         for (one, text) in &diagnostics {
             warnings += usize::from(one.warning);
@@ -103,7 +105,7 @@ impl<'a> Checked<'a> {
             let _ = writeln!(
                 out,
                 "warning: {more} more not shown; run `stead lint {}` to see all warnings",
-                self.found.shown
+                self.found.display_path
             );
         }
         (out, good)
@@ -123,8 +125,8 @@ fn window(source: &str, column: u32) -> (String, usize) {
     let chars: Vec<char> =
         source.chars().map(|c| if c == '\t' || c.is_control() { ' ' } else { c }).collect();
     let at = at.min(chars.len());
-    let from = if at < SHOWN_MAX { 0 } else { at - SHOWN_MAX / 2 };
-    let to = chars.len().min(from + SHOWN_MAX);
+    let from = if at < LINE_CHARS_MAX { 0 } else { at - LINE_CHARS_MAX / 2 };
+    let to = chars.len().min(from + LINE_CHARS_MAX);
     let before = if from > 0 { "…" } else { "" };
     let after = if to < chars.len() { "…" } else { "" };
     let shown: String = chars[from..to].iter().collect();
@@ -147,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_position_outside_the_file_is_still_told() {
+    fn position_outside_the_file_is_still_reported() {
         check((99, 1, None, true), "warning: main.yml:99:1: unknown key\n");
         check((0, 0, None, false), "error: main.yml:1:1: unknown key\n  1 | on: push\n    | ^\n");
         check(
@@ -157,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_shown_as_such() {
+    fn invalid_utf8_is_shown_as_replacement_character() {
         check(
             (5, 8, None, false),
             "error: main.yml:5:8: unknown key\n  5 |   b: {}\u{fffd}\n    |        ^\n",
@@ -168,8 +170,8 @@ mod tests {
     fn a_long_line_is_cut_around_the_caret() {
         let line = "x".repeat(1_000);
         let (shown, caret) = window(&line, 500);
-        assert_eq!(shown.chars().count(), SHOWN_MAX + 2);
-        assert_eq!(caret, SHOWN_MAX / 2 + 1);
+        assert_eq!(shown.chars().count(), LINE_CHARS_MAX + 2);
+        assert_eq!(caret, LINE_CHARS_MAX / 2 + 1);
     }
 
     fn check((line, column, hint, warning): (u32, u32, Option<&str>, bool), want: &str) {

@@ -7,16 +7,16 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use steading_agent::limits::Groups;
+use steading_agent::limits::Cgroups;
 use steading_agent::sandbox::{self, Support};
 
 use crate::exit::Failure;
 use crate::host;
 use crate::out;
-use crate::text::{clean, columns, folded};
+use crate::text::{clean, columns, wrap_lines};
 
 /// Timeout for a tool to print its version.
-const ANSWER_MAX: Duration = Duration::from_secs(10);
+const TOOL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The oldest Podman version that supports per-job container engines, and the first major version
 /// that supports `passt`. Before 4.6, a failed `docker run --rm` is reported as a success (Podman
@@ -29,7 +29,7 @@ const TUN: &str = "/dev/net/tun";
 
 /// Sysctls that can block unprivileged user namespaces, as (name, blocking value, permitting
 /// value).
-const BARS: [(&str, &str, &str); 3] = [
+const NAMESPACE_SYSCTLS: [(&str, &str, &str); 3] = [
     ("kernel.apparmor_restrict_unprivileged_userns", "1", "0"),
     ("kernel.unprivileged_userns_clone", "0", "1"),
     ("user.max_user_namespaces", "0", "15000"),
@@ -83,7 +83,7 @@ pub(crate) async fn run(args: Doctor) -> Result<(), Failure> {
     }
     findings
         .iter()
-        .try_for_each(|finding| out::print(folded(&finding.text(), columns(std::io::stdout()))))
+        .try_for_each(|finding| out::print(wrap_lines(&finding.text(), columns(std::io::stdout()))))
 }
 
 impl Finding {
@@ -102,8 +102,8 @@ impl Finding {
 }
 
 async fn git() -> Finding {
-    let state = match answer("git", &["--version"]).await {
-        Ok(said) => State::Found(said.trim_start_matches("git version ").to_owned()),
+    let state = match first_output_line("git", &["--version"]).await {
+        Ok(output_line) => State::Found(output_line.trim_start_matches("git version ").to_owned()),
         Err(why) => State::Missing { why, remedy: "install git".to_owned() },
     };
     Finding { name: "git", gives: "`.git` in checkouts and third-party actions", state }
@@ -119,7 +119,7 @@ async fn node(scratch: &Path) -> Finding {
 }
 
 async fn docker() -> Finding {
-    let asked = answer("docker", &["version", "--format", "{{.Server.Version}}"]);
+    let asked = first_output_line("docker", &["version", "--format", "{{.Server.Version}}"]);
     let state = match asked.await {
         Ok(version) => State::Found(format!("engine {version}")),
         Err(why) => {
@@ -133,7 +133,7 @@ async fn docker() -> Finding {
 
 /// Checks whether an agent can give each job its own container engine.
 async fn podman() -> Finding {
-    let state = match own_engines().await {
+    let state = match check_podman().await {
         Ok(version) => State::Found(version),
         Err((why, remedy)) => State::Missing { why, remedy },
     };
@@ -143,10 +143,11 @@ async fn podman() -> Finding {
 
 /// Returns Podman's version if Podman can run per-job container engines. Otherwise returns the
 /// problem and a suggested fix.
-pub(crate) async fn own_engines() -> Result<String, (String, String)> {
+pub(crate) async fn check_podman() -> Result<String, (String, String)> {
     let needs = "install Podman 4.6 or later and slirp4netns (with Podman 5, passt also works)";
-    let said = answer("podman", &["--version"]).await.map_err(|why| (why, needs.to_owned()))?;
-    let version = said.trim_start_matches("podman version ").to_owned();
+    let output_line =
+        first_output_line("podman", &["--version"]).await.map_err(|why| (why, needs.to_owned()))?;
+    let version = output_line.trim_start_matches("podman version ").to_owned();
     let mut numbers = version.split('.').map_while(|part| part.parse::<u32>().ok());
     let major = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if major < PODMAN_MIN {
@@ -178,7 +179,7 @@ fn isolation(scratch: &Path) -> Result<Finding, Failure> {
                 let file = Path::new("/proc/sys").join(name.replace('.', "/"));
                 std::fs::read_to_string(file).is_ok_and(|text| text.trim() == value)
             };
-            let bar = BARS.iter().find(|(name, bars, _)| is_so(name, bars));
+            let bar = NAMESPACE_SYSCTLS.iter().find(|(name, bars, _)| is_so(name, bars));
             let remedy = match bar {
                 Some((name, _, lets)) => format!("run `sudo sysctl -w {name}={lets}`"),
                 None => "if this is a container, start it with `--privileged`".to_owned(),
@@ -190,7 +191,7 @@ fn isolation(scratch: &Path) -> Result<Finding, Failure> {
 }
 
 fn control_groups() -> Result<Finding, Failure> {
-    let state = match Groups::take(&host::program()?) {
+    let state = match Cgroups::create(&host::program()?) {
         Ok(groups) => {
             groups.remove();
             match groups.missing() {
@@ -207,13 +208,13 @@ fn control_groups() -> Result<Finding, Failure> {
 }
 
 /// Runs a program and returns the first non-empty line of its output.
-async fn answer(program: &str, words: &[&str]) -> Result<String, String> {
+async fn first_output_line(program: &str, arguments: &[&str]) -> Result<String, String> {
     let mut command = tokio::process::Command::new(program);
-    command.args(words).stdin(Stdio::null()).kill_on_drop(true);
-    let output = match tokio::time::timeout(ANSWER_MAX, command.output()).await {
+    command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
+    let output = match tokio::time::timeout(TOOL_TIMEOUT, command.output()).await {
         Ok(Ok(output)) => output,
         Ok(Err(error)) => return Err(format!("cannot run `{program}`: {error}")),
-        Err(_) => return Err(format!("`{program}` did not respond within {ANSWER_MAX:?}")),
+        Err(_) => return Err(format!("`{program}` did not respond within {TOOL_TIMEOUT:?}")),
     };
     let text = if output.status.success() { output.stdout } else { output.stderr };
     let text = String::from_utf8_lossy(&text);

@@ -12,7 +12,9 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 use steading_base::{replace, try_lock};
 use steading_cas::client::Actions;
-use steading_cas::door::{Door as Served, Fared, Opening, TOKEN_VARIABLE, TOOLS, URL_VARIABLE};
+use steading_cas::door::{
+    CacheProxy as Served, ProxyOptions, ProxyStats, TOKEN_VARIABLE, TOOLS, URL_VARIABLE,
+};
 use steading_cas::hash::digest_of;
 use steading_cas::{Blobs, Store, StoreOptions};
 use steading_model::DigestFunction;
@@ -22,41 +24,41 @@ use tokio::net::TcpListener;
 use tokio::time::timeout;
 
 use crate::args::Farm;
-use crate::connect::{failure, is_transient};
+use crate::connect::{is_transient, rpc_failure};
 use crate::context;
 use crate::coordinators::Coordinators;
-use crate::exit::{Ended, Failure};
+use crate::exit::{Failure, Outcome};
 use crate::out;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 use crate::signals::Signals;
 use crate::text::clean;
 
 /// The default listen address of the cache proxy.
-pub const ADDRESS: &str = "127.0.0.1:7007";
+pub const DEFAULT_ADDRESS: &str = "127.0.0.1:7007";
 
 /// Number of proxy tokens that stay valid. Each login adds a token, and older tokens are kept so
 /// that existing build tool settings continue to work.
 const TOKENS_MAX: usize = 16;
 
 /// Extension of the token file, which is stored next to the context file.
-const TOKENS: &str = "door";
+const TOKENS_EXTENSION: &str = "door";
 
 /// Extension of the file with the secret for `--trusted` proxies.
-const TRUSTED: &str = "trusted-door";
+const TRUSTED_SECRET_EXTENSION: &str = "trusted-door";
 
 /// Timeout for looking up the caller's permissions. The proxy starts even if the lookup times out.
-const ANSWER_MAX: Duration = Duration::from_secs(3);
+const PERMISSION_LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long shutdown waits for pending uploads.
-const DRAIN_MAX: Duration = Duration::from_secs(300);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Minimum interval between warnings about failed transfers.
-const TOLD_EVERY: Duration = Duration::from_secs(30);
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Intervals for refreshing the coordinator endpoints, and for checking that the proxy's directory
 /// still exists.
-const FOLLOW_EVERY: Duration = Duration::from_secs(60);
-const KEEP_EVERY: Duration = Duration::from_secs(2);
+const ENDPOINT_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+const DIRECTORY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Args, Debug)]
 pub struct Door {
@@ -65,7 +67,7 @@ pub struct Door {
     project: String,
     /// Loopback address to listen on; build tools authenticate with a token, which is part of the
     /// settings that --lines prints
-    #[arg(long, value_name = "ADDRESS", default_value = ADDRESS)]
+    #[arg(long, value_name = "ADDRESS", default_value = DEFAULT_ADDRESS)]
     listen: SocketAddr,
     /// Write to the project's trusted cache, which all of its runs and users read [default: write
     /// to a personal cache that only you read]
@@ -98,7 +100,7 @@ pub struct Door {
 /// # Errors
 ///
 /// [`Failure`] if the address cannot be bound or the project does not exist.
-pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Door) -> Result<Outcome, Failure> {
     if !args.listen.ip().is_loopback() {
         return Err(Failure::usage(format!(
             "{} is not a loopback address, and build tools connect without TLS\n  \
@@ -107,14 +109,17 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
         )));
     }
     let tool = TOOLS.iter().find(|tool| Some(tool.name) == args.lines.as_deref());
-    if let Some((tool, (address, token))) = tool.zip(of_job(&args)) {
-        return out::print(tool.lines(address, &token)).map(|()| Ended::Success);
+    if let Some((tool, (address, token))) = tool.zip(job_proxy(&args)) {
+        return out::print(tool.config_text(address, &token)).map(|()| Outcome::Success);
     }
     // Use the token file next to the selected context file only if a login has created it, because
     // that directory may be read-only.
-    let named =
-        args.farm.context.clone().or_else(|| std::env::var_os(context::CONTEXT).map(PathBuf::from));
-    let named = named.filter(|context| context.with_extension(TOKENS).exists());
+    let named = args
+        .farm
+        .context
+        .clone()
+        .or_else(|| std::env::var_os(context::CONTEXT_VAR).map(PathBuf::from));
+    let named = named.filter(|context| context.with_extension(TOKENS_EXTENSION).exists());
     let context = named.or_else(context::default_path).ok_or_else(no_home)?;
     let (tokens, tokens_in) = match args.trusted {
         true => {
@@ -122,16 +127,16 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
                 |failure| trusted_token(&context::default_path().ok_or(failure)?, &args.project);
             (vec![trusted_token(&context, &args.project).or_else(at_home)?], None)
         }
-        false => (tokens(&context, None)?, Some(context.with_extension(TOKENS))),
+        false => (tokens(&context, None)?, Some(context.with_extension(TOKENS_EXTENSION))),
     };
     if let Some(tool) = tool {
         if std::io::stdout().is_terminal() {
-            eprintln!("add these settings to {}:", tool.place());
+            eprintln!("add these settings to {}:", tool.config_location());
         }
-        return out::print(tool.lines(args.listen, &tokens[0])).map(|()| Ended::Success);
+        return out::print(tool.config_text(args.listen, &tokens[0])).map(|()| Outcome::Success);
     }
     let farm = context::require(&args.farm)?;
-    let may = may(&farm.coordinators, &args).await?;
+    let access_description = access_description(&farm.coordinators, &args).await?;
     let listener = TcpListener::bind(args.listen).await.map_err(|error| {
         let hint = "hint: another cache proxy may be running; choose a different port with \
              --listen";
@@ -144,20 +149,30 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
     let blobs = Blobs::Tiered { local, remote: farm.coordinators.uploads(args.project.clone()) };
     let scope = format!("{}/{}", args.project, if args.trusted { "trusted" } else { "own" });
     let pauses = std::sync::Weak::new();
-    let opening = Opening { tokens, tokens_in, scope, reads: true, writes: u64::MAX, pauses };
+    let opening = ProxyOptions {
+        tokens,
+        tokens_file: tokens_in,
+        scope,
+        reads: true,
+        writes: u64::MAX,
+        pauses,
+    };
     let door =
         Served::new(&blobs, &Actions::remote(channel), opening).map_err(anyhow::Error::from)?;
     let mut signals = Signals::catch()?.with_hangup()?;
     out::line(format_args!("listening on http://{address}"))?;
-    let listen =
-        if address.to_string() == ADDRESS { String::new() } else { format!(" --listen {address}") };
+    let listen = if address.to_string() == DEFAULT_ADDRESS {
+        String::new()
+    } else {
+        format!(" --listen {address}")
+    };
     let trusted = if args.trusted {
         format!(" --trusted --project {}", clean(&args.project))
     } else {
         String::new()
     };
     let names: Vec<&str> = TOOLS.iter().map(|tool| tool.name).collect();
-    eprintln!("cache of project `{}`: {may}", clean(&args.project));
+    eprintln!("cache of project `{}`: {access_description}", clean(&args.project));
     eprintln!(
         "to configure a build tool, run `stead door{listen}{trusted} --lines TOOL`, where TOOL is \
          one of:\n  {}",
@@ -172,38 +187,44 @@ pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
             );
         }
         tokio::select! {
-            drained = timeout(DRAIN_MAX, door.drained()) => drained.is_ok(),
+            drained = timeout(DRAIN_TIMEOUT, door.drained()) => drained.is_ok(),
             () = signals.next() => false,
         }
     };
     let is_drained = tokio::select! {
         never = Box::pin(door.clone().serve(listener)) => match never {},
-        never = tell_troubles(&door) => match never {},
-        never = follow(&farm.coordinators) => match never {},
-        failure = keep(&dir, lock) => return Err(failure),
+        never = report_transfer_errors(&door) => match never {},
+        never = refresh_endpoints(&farm.coordinators) => match never {},
+        failure = maintain_directory(&dir, lock) => return Err(failure),
         is_drained = end => is_drained,
     };
-    let Fared { hits, misses, kept, lost, trouble } =
-        door.fared().map(|it| it.borrow().clone()).unwrap_or_default();
+    let ProxyStats { hits, misses, stored: kept, lost, last_error: trouble } =
+        door.stats().map(|it| it.borrow().clone()).unwrap_or_default();
     let why =
         trouble.filter(|_| lost > 0).map(|why| format!(": {}", clean(&why))).unwrap_or_default();
     eprintln!("cache hits: {hits}, misses: {misses}, stored: {kept}, not stored: {lost}{why}");
-    Ok(if is_drained { Ended::Success } else { Ended::Interrupted })
+    Ok(if is_drained { Outcome::Success } else { Outcome::Interrupted })
 }
 
 /// Inside a job, returns the address and token of the job's own cache proxy. Returns `None` if
 /// `--trusted` or `--listen` selects another proxy.
-fn of_job(args: &Door) -> Option<(SocketAddr, String)> {
+fn job_proxy(args: &Door) -> Option<(SocketAddr, String)> {
     let address = std::env::var(URL_VARIABLE).ok()?.strip_prefix("http://")?.parse().ok()?;
     let token = std::env::var(TOKEN_VARIABLE).ok()?;
-    (!args.trusted && args.listen.to_string() == ADDRESS).then_some((address, token))
+    (!args.trusted && args.listen.to_string() == DEFAULT_ADDRESS).then_some((address, token))
 }
 
 /// The settings of all supported build tools, for the user who logs in with `join_token`.
-pub fn lines_for(join_token: &str) -> String {
-    let (address, token) = (ADDRESS.parse().expect("it is an address"), token_of(join_token));
+pub fn tool_settings(join_token: &str) -> String {
+    let (address, token) =
+        (DEFAULT_ADDRESS.parse().expect("it is an address"), derive_token(join_token));
     let lines = |it: &steading_cas::door::Tool| {
-        format!("\n# {}: add to {}\n{}", it.name, it.place(), it.lines(address, &token))
+        format!(
+            "\n# {}: add to {}\n{}",
+            it.name,
+            it.config_location(),
+            it.config_text(address, &token)
+        )
     };
     TOOLS.iter().map(lines).collect()
 }
@@ -215,13 +236,13 @@ pub fn lines_for(join_token: &str) -> String {
 ///
 /// [`Failure`] if the token file cannot be written.
 pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, Failure> {
-    let path = context.with_extension(TOKENS);
+    let path = context.with_extension(TOKENS_EXTENSION);
     let known = std::fs::read_to_string(&path).unwrap_or_default();
     let mut tokens: Vec<String> = known.split_whitespace().map(str::to_owned).collect();
     let new = match join_token {
-        Some(join_token) => token_of(join_token),
+        Some(join_token) => derive_token(join_token),
         None if tokens.is_empty() => {
-            token_of(&format!("{:?}", steading_base::random_bytes::<32>()?))
+            derive_token(&format!("{:?}", steading_base::random_bytes::<32>()?))
         }
         None => return Ok(tokens),
     };
@@ -243,7 +264,7 @@ pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, F
 /// The secret is created atomically, because the proxy and `stead door --lines` may start at the
 /// same time.
 fn trusted_token(context: &Path, project: &str) -> Result<String, Failure> {
-    let path = context.with_extension(TRUSTED);
+    let path = context.with_extension(TRUSTED_SECRET_EXTENSION);
     let make = |folder: &Path| {
         std::fs::create_dir_all(folder)?;
         let file = tempfile::NamedTempFile::new_in(folder)?;
@@ -265,11 +286,11 @@ fn trusted_token(context: &Path, project: &str) -> Result<String, Failure> {
             path.display()
         )));
     }
-    Ok(token_of(&format!("{project}\n{secret:?}")))
+    Ok(derive_token(&format!("{project}\n{secret:?}")))
 }
 
 /// Derives a proxy token with a one-way hash, so that the token does not reveal `secret`.
-fn token_of(secret: &str) -> String {
+fn derive_token(secret: &str) -> String {
     short_hash(&format!("opens a door\n{}", secret.trim()))
 }
 
@@ -279,7 +300,10 @@ fn short_hash(text: &str) -> String {
 
 /// Looks up the caller's permissions in the project, and returns a description of the caller's
 /// cache access.
-async fn may(coordinators: &Coordinators, args: &Door) -> Result<&'static str, Failure> {
+async fn access_description(
+    coordinators: &Coordinators,
+    args: &Door,
+) -> Result<&'static str, Failure> {
     let request = v1::ListProjectsRequest { name: args.project.clone(), ..Default::default() };
     let mut client = ProjectsClient::new(coordinators.channel());
     let ask = async {
@@ -293,10 +317,10 @@ async fn may(coordinators: &Coordinators, args: &Door) -> Result<&'static str, F
             listed => listed.map(|it| it.into_inner().projects.pop().unwrap_or_default()),
         }
     };
-    let project = match timeout(ANSWER_MAX, ask).await {
+    let project = match timeout(PERMISSION_LOOKUP_TIMEOUT, ask).await {
         Ok(Ok(project)) => project,
         Ok(Err(status)) if !is_transient(&status) => {
-            return Err(failure("start the cache proxy", status));
+            return Err(rpc_failure("start the cache proxy", status));
         }
         Ok(Err(_)) | Err(_) => {
             return Ok("the farm is not responding; build tools get cache misses until it is \
@@ -317,15 +341,15 @@ async fn may(coordinators: &Coordinators, args: &Door) -> Result<&'static str, F
     }
 }
 
-async fn tell_troubles(door: &Served) -> std::convert::Infallible {
-    if let Some(mut fared) = door.fared() {
+async fn report_transfer_errors(door: &Served) -> std::convert::Infallible {
+    if let Some(mut fared) = door.stats() {
         while fared.changed().await.is_ok() {
-            let why = fared.borrow_and_update().trouble.clone().unwrap_or_default();
-            tell_line!(
+            let why = fared.borrow_and_update().last_error.clone().unwrap_or_default();
+            eprintln_wrapped!(
                 "warning: a cache download or upload failed (builds continue): {}",
                 clean(&why)
             );
-            tokio::time::sleep(TOLD_EVERY).await;
+            tokio::time::sleep(WARNING_INTERVAL).await;
         }
     }
     std::future::pending().await
@@ -333,18 +357,19 @@ async fn tell_troubles(door: &Served) -> std::convert::Infallible {
 
 /// Periodically refreshes the coordinator endpoints, because a proxy may outlive the coordinators
 /// in the context file.
-async fn follow(coordinators: &Coordinators) -> std::convert::Infallible {
+async fn refresh_endpoints(coordinators: &Coordinators) -> std::convert::Infallible {
     loop {
-        coordinators.learn(&crate::coordinators::addresses(coordinators, true).await);
-        tokio::time::sleep(FOLLOW_EVERY).await;
+        coordinators
+            .learn_endpoints(&crate::coordinators::discover_endpoints(coordinators, true).await);
+        tokio::time::sleep(ENDPOINT_REFRESH_INTERVAL).await;
     }
 }
 
 /// Re-creates and locks the proxy's directory if it is deleted, for example when the user clears
 /// `~/.cache`. Returns only if that fails.
-async fn keep(dir: &Path, mut held: std::fs::File) -> Failure {
+async fn maintain_directory(dir: &Path, mut held: std::fs::File) -> Failure {
     loop {
-        tokio::time::sleep(KEEP_EVERY).await;
+        tokio::time::sleep(DIRECTORY_CHECK_INTERVAL).await;
         if held.metadata().is_ok_and(|it| it.nlink() == 0) {
             match lock(dir) {
                 Ok(new) => held = new,

@@ -5,18 +5,18 @@ use std::io::ErrorKind;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use steading_cas::OriginError;
+use steading_cas::DurableStoreError;
 use steading_pipeline::Diagnostic;
 use steading_proto::endpoint::EndpointError;
 use steading_proto::tls::JoinToken;
 
 use crate::find::FindError;
-use crate::text::{columns, folded};
+use crate::text::{columns, wrap_lines};
 use crate::{diagnostics, offered};
 
 /// The outcome of a command that finished without an error of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ended {
+pub enum Outcome {
     /// The command succeeded, and so did its run, if it had one.
     Success,
     /// The run failed, or another user or run cancelled it.
@@ -77,17 +77,17 @@ impl Failure {
 
     /// Classifies an error from a file or object store that the user specified. The result is a
     /// usage error unless the disk or the store itself failed.
-    pub fn of_named(error: anyhow::Error) -> Self {
-        if error.chain().any(is_breakdown) { Self::Farm(error) } else { Self::Usage(error) }
+    pub fn from_user_path(error: anyhow::Error) -> Self {
+        if error.chain().any(is_storage_failure) { Self::Farm(error) } else { Self::Usage(error) }
     }
 
     /// Formats the error for `--json` output.
     pub fn as_json(&self, code: u8) -> Value {
         let all = if let Self::Pipeline(all) = self { &all[..] } else { &[] };
-        let text = without_secrets(&self.to_string());
+        let text = redact_secrets(&self.to_string());
         // Do not add farm options to commands in a workflow diagnostic, which only quotes the
         // workflow.
-        as_json(&if all.is_empty() { offered::within(&text) } else { text }, all, code)
+        as_json(&if all.is_empty() { offered::rewrite_commands(&text) } else { text }, all, code)
     }
 }
 
@@ -95,12 +95,12 @@ impl Failure {
 /// join token secrets, and misplaced `--secret` values.
 ///
 /// Error messages quote invalid arguments, and many people can read CI logs.
-pub fn without_secrets(text: &str) -> String {
+pub fn redact_secrets(text: &str) -> String {
     let ours = std::env::vars_os().filter(|it| it.0.as_encoded_bytes().starts_with(b"STEADING_"));
     let words = std::env::args_os().chain(ours.map(|it| it.1));
     let words = Vec::from_iter(words.filter_map(|it| it.into_string().ok()));
     let quoted = |value| [("`", value, "`"), ("/", value, "`"), ("'", value, "'")];
-    let strays = stray_values(&words).flat_map(quoted);
+    let strays = misplaced_secret_values(&words).flat_map(quoted);
     let all = words.iter().flat_map(|word| secrets_in(word)).chain(strays);
     all.fold(text.to_owned(), |text, (before, secret, behind)| {
         text.replace(&format!("{before}{secret}{behind}"), &format!("{before}***{behind}"))
@@ -109,7 +109,7 @@ pub fn without_secrets(text: &str) -> String {
 
 /// Finds arguments that follow `--secret NAME` and are neither options nor files. The user may have
 /// typed a space instead of `=`.
-fn stray_values(words: &[String]) -> impl Iterator<Item = &str> {
+fn misplaced_secret_values(words: &[String]) -> impl Iterator<Item = &str> {
     words.windows(3).filter_map(|it| {
         let named = it[1].strip_prefix("--secret=").or((it[0] == "--secret").then_some(&it[1]))?;
         let lacks_value = named.split_once('=').is_none_or(|(_, value)| value.is_empty());
@@ -121,7 +121,8 @@ fn stray_values(words: &[String]) -> impl Iterator<Item = &str> {
 /// (preceding text, secret, following text).
 fn secrets_in(word: &str) -> Vec<(&str, &str, &str)> {
     let parts = Vec::from_iter(word.split("://"));
-    let users = parts.windows(2).filter_map(|it| user_of(it[0], it[1])).map(|it| ("//", it, "@"));
+    let users =
+        parts.windows(2).filter_map(|it| url_credentials(it[0], it[1])).map(|it| ("//", it, "@"));
     let bare = parts[0].rsplit_once('@').and_then(|(who, _)| password_of(who));
     let is_secret = |it: &&str| {
         it.len() == 2 * JoinToken::SECRET_BYTES && it.bytes().all(|it| it.is_ascii_hexdigit())
@@ -132,7 +133,7 @@ fn secrets_in(word: &str) -> Vec<(&str, &str, &str)> {
 
 /// Returns the credentials in a URL: `USER:PASSWORD`, or a lone user name, which may be a token.
 /// The password may contain `/` or `@`.
-fn user_of<'a>(scheme: &str, rest: &'a str) -> Option<&'a str> {
+fn url_credentials<'a>(scheme: &str, rest: &'a str) -> Option<&'a str> {
     let rest = rest.split_once("@sha256:").map_or(rest, |(image, _)| image);
     let (who, _) = rest.rsplit_once('@')?;
     let alone = || Some(rest.split('/').next()?.rsplit_once('@')?.0);
@@ -146,20 +147,23 @@ fn password_of(who: &str) -> Option<&str> {
 }
 
 /// Splits an error message into the error and its optional hint.
-pub fn without_hint(text: &str) -> (&str, Option<&str>) {
-    text.split_once("\n  hint: ").map_or((text, None), |(said, hint)| (said, Some(hint)))
+pub fn split_hint(text: &str) -> (&str, Option<&str>) {
+    text.split_once("\n  hint: ").map_or((text, None), |(message, hint)| (message, Some(hint)))
 }
 
 /// Builds the error object for `--json` output from the human-readable message `text`.
 pub fn as_json(text: &str, of_pipeline: &[Diagnostic], code: u8) -> Value {
-    let (error, hint) = without_hint(text);
+    let (error, hint) = split_hint(text);
     let all = Value::from_iter(of_pipeline.iter().map(diagnostics::as_json));
     json!({ "error": error, "hint": hint, "diagnostics": all, "exit_code": code })
 }
 
-fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {
-    if let Some(error) = cause.downcast_ref::<OriginError>() {
-        return !matches!(error, OriginError::Setting { .. } | OriginError::NotShared { .. });
+fn is_storage_failure(cause: &(dyn std::error::Error + 'static)) -> bool {
+    if let Some(error) = cause.downcast_ref::<DurableStoreError>() {
+        return !matches!(
+            error,
+            DurableStoreError::Setting { .. } | DurableStoreError::NotShared { .. }
+        );
     }
     cause.downcast_ref::<std::io::Error>().is_some_and(|error| {
         !matches!(
@@ -175,9 +179,9 @@ fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 /// Prints the error to stderr, with secrets redacted.
-pub fn tell(failure: &Failure) {
-    let text = offered::within(&without_secrets(&format!("error: {failure}\n")));
-    eprint!("{}", folded(&text, columns(std::io::stderr())));
+pub fn print_error(failure: &Failure) {
+    let text = offered::rewrite_commands(&redact_secrets(&format!("error: {failure}\n")));
+    eprint!("{}", wrap_lines(&text, columns(std::io::stderr())));
 }
 
 /// Prints the error, if any, and returns the exit code.
@@ -189,15 +193,15 @@ pub fn tell(failure: &Failure) {
 /// | 2 | Usage error or invalid workflow |
 /// | 3 | Farm failure |
 /// | 130 | Interrupted |
-pub fn code(outcome: &Result<Ended, Failure>) -> u8 {
+pub fn code(outcome: &Result<Outcome, Failure>) -> u8 {
     match outcome {
-        Ok(Ended::Success) => 0,
-        Ok(Ended::RunFailed) => 1,
-        Ok(Ended::FarmFailed) => 3,
-        Ok(Ended::Interrupted) => INTERRUPTED,
+        Ok(Outcome::Success) => 0,
+        Ok(Outcome::RunFailed) => 1,
+        Ok(Outcome::FarmFailed) => 3,
+        Ok(Outcome::Interrupted) => INTERRUPTED,
         Err(Failure::Printed(_) | Failure::Pipeline(_)) => 2,
         Err(failure) => {
-            tell(failure);
+            print_error(failure);
             if matches!(failure, Failure::Usage(_)) { 2 } else { 3 }
         }
     }

@@ -7,15 +7,15 @@ use steading_model::{Conclusion, FailureClass, JobId, RunId};
 use steading_proto::v1;
 
 use crate::args;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::{FIRST_RESPONSE_TIMEOUT, rpc_failure};
 use crate::exit::Failure;
 use crate::host::AGENT_NAME;
 use crate::out;
-use crate::reach::{Reach, run_before};
-use crate::screen::render::{cached_line, called, executed_again, under_way, waits};
+use crate::reach::{FarmHandle, parse_run_and_job};
+use crate::screen::render::{cache_miss_lines, cached_line, current_step, step_title, wait_reason};
 use crate::services::Pipelines;
 use crate::summary;
-use crate::text::{clean, columns, count, date, duration, folded};
+use crate::text::{clean, columns, count, date, duration, wrap_lines};
 
 /// A running job is reported as stalled if no step has run for this many milliseconds.
 const BETWEEN_STEPS_MS_MAX: u64 = 5_000;
@@ -27,39 +27,37 @@ const BETWEEN_STEPS_MS_MAX: u64 = 5_000;
 ///
 /// [`Failure`] if the run or job does not exist, or if the farm is unreachable.
 pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
-    let id = run_before(args.run.as_deref(), &mut args.job)?;
-    let reach = Reach::new(&args.coordinated).await?;
-    reach
-        .ask_and_stop(async |reach| {
-            let id = crate::runs::or_newest(reach, id).await?;
-            let run = reach.run(id).await?;
-            let mut explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
-            let rows = BTreeMap::from_iter(run.jobs.iter().map(|row| (row.job_id, row)));
-            for job in &mut explained {
-                let row = rows.get(&job.job_id).copied();
-                job.state = without_this_machine(&job.state);
-                job.state += &row.map_or_else(String::new, |row| doing(row, now_ms()));
-                let result = match row.filter(|row| row.cacheable_executed + row.steps_cached > 0) {
-                    Some(job) => reach.result(&run, job).await.unwrap_or_default(),
-                    None => Default::default(),
-                };
-                let again: Vec<String> = executed_again(&result).collect();
-                out::line(if args.json {
-                    json((id, &reach.arguments), (job, row), &again).to_string()
-                } else {
-                    let notes = Vec::from_iter(cached_line(&result).into_iter().chain(again));
-                    folded(&lines(job, &notes), columns(std::io::stdout()))
-                })?;
-            }
-            let cancelled =
-                explained.iter().map(|job| &job.cancel_reason).find(|it| !it.is_empty());
-            if let Some(why) = cancelled.filter(|_| !args.json) {
-                let line = format!("the run was cancelled: {}", clean(why));
-                out::line(folded(&line, columns(std::io::stdout())))?;
-            }
-            Ok(())
-        })
-        .await
+    let id = parse_run_and_job(args.run.as_deref(), &mut args.job)?;
+    let farm = FarmHandle::new(&args.coordinated).await?;
+    farm.run_and_stop(async |farm| {
+        let id = crate::runs::run_or_latest(farm, id).await?;
+        let run = farm.run(id).await?;
+        let mut explained = jobs(farm, id, args.job.unwrap_or_default()).await?;
+        let rows = BTreeMap::from_iter(run.jobs.iter().map(|row| (row.job_id, row)));
+        for job in &mut explained {
+            let row = rows.get(&job.job_id).copied();
+            job.state = strip_local_agent(&job.state);
+            job.state += &row.map_or_else(String::new, |row| activity_suffix(row, now_ms()));
+            let result = match row.filter(|row| row.cacheable_executed + row.steps_cached > 0) {
+                Some(job) => farm.result(&run, job).await.unwrap_or_default(),
+                None => Default::default(),
+            };
+            let again: Vec<String> = cache_miss_lines(&result).collect();
+            out::line(if args.json {
+                json((id, &farm.farm_options), (job, row), &again).to_string()
+            } else {
+                let notes = Vec::from_iter(cached_line(&result).into_iter().chain(again));
+                wrap_lines(&format_job(job, &notes), columns(std::io::stdout()))
+            })?;
+        }
+        let cancelled = explained.iter().map(|job| &job.cancel_reason).find(|it| !it.is_empty());
+        if let Some(why) = cancelled.filter(|_| !args.json) {
+            let line = format!("the run was cancelled: {}", clean(why));
+            out::line(wrap_lines(&line, columns(std::io::stdout())))?;
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Fetches the farm's explanations for the jobs that match `job`, or for all jobs if `job` is
@@ -69,39 +67,40 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
 ///
 /// As for [`run`].
 pub(crate) async fn jobs(
-    reach: &Reach,
+    farm: &FarmHandle,
     id: RunId,
     job: String,
 ) -> Result<Vec<v1::JobExplanation>, Failure> {
     let request = v1::ExplainJobRequest { run_id: id.counter(), job };
-    let explained = reach.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::explain_job);
+    let explained =
+        farm.coordinators.call(FIRST_RESPONSE_TIMEOUT, &request, Pipelines::explain_job);
     explained.await.map(|answer| answer.jobs).map_err(|status| match status.code() {
         tonic::Code::NotFound => Failure::usage(format!(
             "{}\n  hint: run `stead explain{} {id}` to list the run's jobs",
             status.message(),
-            reach.arguments
+            farm.farm_options
         )),
-        _ => failure("explain the run", status),
+        _ => rpc_failure("explain the run", status),
     })
 }
 
 /// Removes the local agent's name from a job's state, because `stead run` has only one agent. The
 /// text after the first colon is the job's own message and stays unchanged.
-fn without_this_machine(state: &str) -> String {
+fn strip_local_agent(state: &str) -> String {
     let (head, message) = state.split_at(state.find(':').unwrap_or(state.len()));
     head.strip_suffix(&format!(" on {AGENT_NAME}")).unwrap_or(head).to_owned() + message
 }
 
 /// Describes the job's current activity, as a suffix for the farm's explanation. Step times come
 /// from the agent's clock.
-fn doing(row: &v1::Job, now_ms: u64) -> String {
-    if let Some(step) = under_way(row) {
+fn activity_suffix(row: &v1::Job, now_ms: u64) -> String {
+    if let Some(step) = current_step(row) {
         let is_first = step.status() == v1::step_progress::Status::ReadsTools;
-        let why =
-            waits(step).or(is_first.then_some("scanning the machine's tools for the first time"));
+        let why = wait_reason(step)
+            .or(is_first.then_some("scanning the machine's tools for the first time"));
         let why = why.map_or_else(String::new, |why| format!(" ({why})"));
         let since = duration(now_ms.saturating_sub(step.started_ms));
-        return format!(": {}{why}, {since} elapsed", called(step.index, &step.name));
+        return format!(": {}{why}, {since} elapsed", step_title(step.index, &step.name));
     }
     if row.status() != v1::job::Status::Running {
         let allowed = summary::is_allowed(row).then_some(" (allowed by `continue-on-error`)");
@@ -118,10 +117,12 @@ fn doing(row: &v1::Job, now_ms: u64) -> String {
     }
 }
 
-fn lines(job: &v1::JobExplanation, notes: &[String]) -> String {
+fn format_job(job: &v1::JobExplanation, notes: &[String]) -> String {
     let mut text = format!("{}  {}", clean(&job.name), clean(&job.state));
     let is_alike = |one: &v1::EndedAttempt, next: &v1::EndedAttempt| {
-        one.attempt + 1 == next.attempt && one.agent == next.agent && how(one) == how(next)
+        one.attempt + 1 == next.attempt
+            && one.agent == next.agent
+            && attempt_outcome(one) == attempt_outcome(next)
     };
     for alike in job.attempts.chunk_by(is_alike) {
         let (which, ended) = match alike {
@@ -133,7 +134,7 @@ fn lines(job: &v1::JobExplanation, notes: &[String]) -> String {
             AGENT_NAME => String::new(),
             agent => format!(" on {}", clean(agent)),
         };
-        text += &format!("\n  {which}{at}: {}", how(ended));
+        text += &format!("\n  {which}{at}: {}", attempt_outcome(ended));
     }
     text.extend(notes.iter().map(|line| format!("\n  {line}")));
     if job.stale_results > 0 {
@@ -147,14 +148,14 @@ fn lines(job: &v1::JobExplanation, notes: &[String]) -> String {
     text
 }
 
-fn how(ended: &v1::EndedAttempt) -> String {
+fn attempt_outcome(ended: &v1::EndedAttempt) -> String {
     let class = ended.failure_class().to_model().map(|class| match class {
         FailureClass::User => "failed",
-        class => class.in_words(),
+        class => class.description(),
     });
     match (class, &*clean(&ended.message)) {
         (None, "") => "returned by the agent".to_owned(),
-        (None, said) | (Some(said), "") => said.to_owned(),
+        (None, text) | (Some(text), "") => text.to_owned(),
         (Some(class), message) => format!("{class} ({message})"),
     }
 }
@@ -211,7 +212,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_that_runs_is_told_with_what_it_is_at_and_since_when() {
+    fn running_job_shows_current_step_and_elapsed_time() {
         use v1::step_progress::Status::{Done, Running};
         let step = |status: v1::step_progress::Status, ms| v1::StepProgress {
             name: "Build".into(),
@@ -220,18 +221,18 @@ mod tests {
             finished_ms: if status == Done { ms } else { 0 },
             ..Default::default()
         };
-        let told = |steps| {
+        let rendered = |steps| {
             let status = v1::job::Status::Running.into();
-            doing(&v1::Job { status, steps, ..Default::default() }, 60_000)
+            activity_suffix(&v1::Job { status, steps, ..Default::default() }, 60_000)
         };
-        assert_eq!(told(vec![]), "; no step has been reported as started");
-        assert_eq!(told(vec![step(Running, 55_000)]), ": step 1 Build, 5.0s elapsed");
-        assert_eq!(told(vec![step(Done, 0), step(Done, 59_000)]), "");
-        assert!(told(vec![step(Done, 30_000)]).starts_with("; no step has run for 30.0s: "));
+        assert_eq!(rendered(vec![]), "; no step has been reported as started");
+        assert_eq!(rendered(vec![step(Running, 55_000)]), ": step 1 Build, 5.0s elapsed");
+        assert_eq!(rendered(vec![step(Done, 0), step(Done, 59_000)]), "");
+        assert!(rendered(vec![step(Done, 30_000)]).starts_with("; no step has run for 30.0s: "));
     }
 
     #[test]
-    fn a_job_is_told_with_its_earlier_attempts() {
+    fn explanation_lists_earlier_attempts() {
         let job = v1::JobExplanation {
             job_id: 3,
             name: "test (a)".into(),
@@ -248,7 +249,7 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            lines(&job, &[]),
+            format_job(&job, &[]),
             "test (a)  attempt 2 is running on b\n  \
              attempt 1 on a removed agent: preempted (the agent shut down)\n  \
              1 late result rejected because the attempt had already ended \
@@ -264,9 +265,9 @@ mod tests {
             ..<_>::default()
         };
         let attempts = vec![at(1, "a"), at(2, "a"), at(3, "a"), at(4, "b")];
-        let told = lines(&v1::JobExplanation { attempts, ..<_>::default() }, &[]);
+        let rendered = format_job(&v1::JobExplanation { attempts, ..<_>::default() }, &[]);
         assert_eq!(
-            told.trim(),
+            rendered.trim(),
             "attempts 1 to 3 on a: returned by the agent\n  attempt 4 on b: returned by the agent"
         );
     }

@@ -1,10 +1,10 @@
 //! `stead expr`: evaluates a workflow expression and prints its type and value.
 
 use serde_json::{Map, Value as Json};
-use steading_pipeline::expression::{self, Contexts, Status, Value, World};
+use steading_pipeline::expression::{self, Contexts, ExpressionHost, Status, Value};
 
 use crate::args;
-use crate::exit::{Ended, Failure};
+use crate::exit::{Failure, Outcome};
 use crate::{given, out};
 
 /// Evaluates the expression and prints a JSON object with the keys `kind` and `value`.
@@ -13,7 +13,7 @@ use crate::{given, out};
 ///
 /// [`Failure::Usage`] if the contexts file is not a JSON object, or if the expression is invalid or
 /// cannot be evaluated.
-pub fn run(args: &args::Expr) -> Result<Ended, Failure> {
+pub fn run(args: &args::Expr) -> Result<Outcome, Failure> {
     let contexts = match &args.contexts {
         None => Map::new(),
         Some(path) => {
@@ -25,7 +25,7 @@ pub fn run(args: &args::Expr) -> Result<Ended, Failure> {
     };
     let answer = evaluate(&args.expression, &contexts)?;
     out::line(answer)?;
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }
 
 fn evaluate(text: &str, contexts: &Map<String, Json>) -> Result<String, Failure> {
@@ -33,7 +33,7 @@ fn evaluate(text: &str, contexts: &Map<String, Json>) -> Result<String, Failure>
     for (name, value) in contexts {
         known.set(name, Value::from_json(value));
     }
-    let value = expression::evaluate(text, &known, &Here).map_err(Failure::usage)?;
+    let value = expression::evaluate(text, &known, &OutsideJob).map_err(Failure::usage)?;
     let kind = match &value {
         Value::Null => "Null",
         Value::Bool(_) => "Boolean",
@@ -48,9 +48,9 @@ fn evaluate(text: &str, contexts: &Map<String, Json>) -> Result<String, Failure>
 /// The environment for evaluating an expression outside a job. The status is always success, and
 /// there is no workspace.
 #[derive(Debug)]
-struct Here;
+struct OutsideJob;
 
-impl World for Here {
+impl ExpressionHost for OutsideJob {
     fn status(&self) -> Status {
         Status::Success
     }

@@ -4,18 +4,19 @@ use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
 use steading_model::limits::PIPELINE_BYTES_MAX;
-use steading_pipeline::import::{FOLDERS, OVERLAY_FILE};
+use steading_pipeline::import::{OVERLAY_FILE, WORKFLOW_DIRECTORIES};
 use steading_pipeline::{
-    Called, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, is_event, parse_here,
+    CalledWorkflows, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, is_event,
+    parse_local_only,
 };
 
 /// File stems that select the default workflow in a directory with several workflows, in order of
 /// preference.
-const PREFERRED: [&str; 2] = ["main", "ci"];
+const DEFAULT_WORKFLOW_STEMS: [&str; 2] = ["main", "ci"];
 
 /// A workflow file and its source directory.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct WorkflowFile {
     /// The canonical path of the file.
     pub file: PathBuf,
     /// The name used in messages and in `github.workflow_ref`. It is relative to `source` if the
@@ -23,7 +24,7 @@ pub struct Found {
     pub name: String,
     /// The path used in diagnostics. It is relative to the working directory if the file is inside
     /// that directory, so that editors can open it.
-    pub shown: String,
+    pub display_path: String,
     /// The absolute path of the source directory.
     pub source: PathBuf,
 }
@@ -77,7 +78,7 @@ pub fn pipeline(
     named: Option<&Path>,
     source: Option<&Path>,
     here: &Path,
-) -> Result<Found, FindError> {
+) -> Result<WorkflowFile, FindError> {
     let file = match named {
         None => search_upwards(here)?,
         Some(named) => {
@@ -86,7 +87,9 @@ pub fn pipeline(
                 Ok(meta) if meta.is_dir() => {
                     // A name such as `docs` can be both a directory without workflows and the name
                     // of a workflow.
-                    one_of(&path)?.or_else(|| by_name(named, here)).ok_or(FindError::None(path))?
+                    default_workflow_in(&path)?
+                        .or_else(|| by_name(named, here))
+                        .ok_or(FindError::None(path))?
                 }
                 Ok(meta) if meta.is_file() => path,
                 Ok(_) => return Err(FindError::NoFile(path)),
@@ -105,12 +108,12 @@ pub fn pipeline(
             }
             canonical(&source)?
         }
-        None => source_of(&file),
+        None => default_source_dir(&file),
     };
     let name = file.strip_prefix(&source).unwrap_or(&file).to_string_lossy().into_owned();
     let shown = canonical(here)?;
     let shown = file.strip_prefix(shown).unwrap_or(&file).to_string_lossy().into_owned();
-    Ok(Found { file, name, shown, source })
+    Ok(WorkflowFile { file, name, display_path: shown, source })
 }
 
 /// Lists all files in the standard workflow directories under `folder`.
@@ -120,7 +123,7 @@ pub fn pipeline(
 /// [`FindError::Read`] if a directory exists but cannot be listed.
 pub fn all(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     let mut files = Vec::new();
-    for pipelines in FOLDERS {
+    for pipelines in WORKFLOW_DIRECTORIES {
         files.extend(yaml_files(&folder.join(pipelines))?);
     }
     Ok(files)
@@ -165,7 +168,7 @@ pub fn check_sections(source: &Path, overlay: &[u8]) -> Result<Vec<Diagnostic>, 
 ///
 /// They go first because only the first few warnings are shown, and nothing else would reveal that
 /// the workflow's steps are not being cached.
-pub fn warn_of_sections(
+pub fn add_overlay_warnings(
     parsed: Option<&mut steading_pipeline::Parsed>,
     source: &Path,
     overlay: Option<&[u8]>,
@@ -183,8 +186,8 @@ pub fn warn_of_sections(
 pub fn overlay(source: &Path) -> Result<Option<Vec<u8>>, FindError> {
     let path = source.join(OVERLAY_FILE);
     if path.with_extension("yaml").exists() {
-        static TOLD: std::sync::Once = std::sync::Once::new();
-        TOLD.call_once(|| {
+        static WARNED: std::sync::Once = std::sync::Once::new();
+        WARNED.call_once(|| {
             eprintln!("warning: `overlay.yaml` is ignored; rename it to `{OVERLAY_FILE}`")
         });
     }
@@ -203,8 +206,12 @@ pub type Fetch<'a> = dyn Fn(&str) -> Option<Result<String, String>> + 'a;
 /// # Errors
 ///
 /// As for [`read`], and [`FindError::Fetch`].
-pub fn called(found: &Found, pipeline: &[u8], fetch: &Fetch<'_>) -> Result<Called, FindError> {
-    steading_pipeline::gather(&found.name, pipeline, &mut |name| {
+pub fn called(
+    found: &WorkflowFile,
+    pipeline: &[u8],
+    fetch: &Fetch<'_>,
+) -> Result<CalledWorkflows, FindError> {
+    steading_pipeline::gather_called_workflows(&found.name, pipeline, &mut |name| {
         if name.contains('@') {
             return fetch(name).transpose().map_err(FindError::Fetch);
         }
@@ -218,50 +225,53 @@ pub fn called(found: &Found, pipeline: &[u8], fetch: &Fetch<'_>) -> Result<Calle
 
 /// Whether `folder` is a standard workflow directory, in which every YAML file counts as a
 /// workflow.
-pub fn holds_pipelines(folder: &Path) -> bool {
-    FOLDERS.iter().any(|pipelines| folder.ends_with(pipelines))
+pub fn is_workflow_dir(folder: &Path) -> bool {
+    WORKFLOW_DIRECTORIES.iter().any(|pipelines| folder.ends_with(pipelines))
 }
 
 /// Parses all workflows that are visible from `here`, and skips the invalid ones.
-pub fn parsed(here: &Path) -> impl Iterator<Item = (Found, Pipeline)> {
-    around(here).filter_map(|file| parse(&file, here))
+pub fn parsed(here: &Path) -> impl Iterator<Item = (WorkflowFile, Pipeline)> {
+    visible_workflows(here).filter_map(|file| parse(&file, here))
 }
 
 /// Returns the first invalid workflow whose text satisfies `predicate`.
-pub fn broken(here: &Path, is_it: impl Fn(&str) -> bool) -> Option<PathBuf> {
-    let is_it = |text: Vec<u8>| is_it(&String::from_utf8_lossy(&text));
-    around(here).find(|file| read(file).is_ok_and(is_it) && parse(file, here).is_none())
+pub fn find_invalid(here: &Path, predicate: impl Fn(&str) -> bool) -> Option<PathBuf> {
+    let predicate = |text: Vec<u8>| predicate(&String::from_utf8_lossy(&text));
+    visible_workflows(here)
+        .find(|file| read(file).is_ok_and(predicate) && parse(file, here).is_none())
 }
 
 /// Parses a workflow file. Returns `None` if the file is unreadable or invalid.
-pub fn parse(file: &Path, here: &Path) -> Option<(Found, Pipeline)> {
+pub fn parse(file: &Path, here: &Path) -> Option<(WorkflowFile, Pipeline)> {
     let found = pipeline(Some(file), None, here).ok()?;
     let text = read(file).ok()?;
     let called = called(&found, &text, &|_| None).ok()?;
-    let pipeline = parse_here(&found.name, &text, None, &called).ok()?.pipeline;
+    let pipeline = parse_local_only(&found.name, &text, None, &called).ok()?.pipeline;
     Some((found, pipeline))
 }
 
 /// The root of the Git repository that contains `path`.
-pub fn repository_of(path: &Path) -> Option<&Path> {
+pub fn repository_root(path: &Path) -> Option<&Path> {
     path.ancestors().find(|folder| folder.join(".git").exists())
 }
 
 /// Iterates over `here` and its ancestors, up to the repository root.
-pub fn upwards(here: &Path) -> impl Iterator<Item = &Path> {
-    let top = repository_of(here).unwrap_or(here);
+pub fn ancestors_in_repository(here: &Path) -> impl Iterator<Item = &Path> {
+    let top = repository_root(here).unwrap_or(here);
     here.ancestors().take_while(move |folder| folder.starts_with(top))
 }
 
 /// Finds a workflow in the standard directories by its file name, with or without the extension.
 fn by_name(name: &Path, here: &Path) -> Option<PathBuf> {
-    around(here).find(|file| [file.file_name(), file.file_stem()].contains(&Some(name.as_os_str())))
+    visible_workflows(here)
+        .find(|file| [file.file_name(), file.file_stem()].contains(&Some(name.as_os_str())))
 }
 
 /// Builds an error with a hint if `name` resembles a workflow's name or is a plain word. The hint
 /// also detects names of jobs and events.
 fn misspelt(name: &Path, here: &Path) -> Option<FindError> {
-    let stems = around(here).filter_map(|file| Some(file.file_stem()?.to_str()?.to_owned()));
+    let stems =
+        visible_workflows(here).filter_map(|file| Some(file.file_stem()?.to_str()?.to_owned()));
     let stems = Vec::from_iter(stems);
     let is_word = name.file_stem() == Some(name.as_os_str()) && !stems.is_empty();
     let all = || is_word.then(|| format!("available workflows: {}", stems.join(", ")));
@@ -279,29 +289,30 @@ fn misspelt(name: &Path, here: &Path) -> Option<FindError> {
 
 /// Lists the files in the standard workflow directories of `here` and its ancestors, up to the
 /// repository root.
-fn around(here: &Path) -> impl Iterator<Item = PathBuf> {
-    let folders = upwards(here).flat_map(|folder| FOLDERS.map(|pipelines| folder.join(pipelines)));
+fn visible_workflows(here: &Path) -> impl Iterator<Item = PathBuf> {
+    let folders = ancestors_in_repository(here)
+        .flat_map(|folder| WORKFLOW_DIRECTORIES.map(|pipelines| folder.join(pipelines)));
     folders.flat_map(|folder| yaml_files(&folder).unwrap_or_default())
 }
 
 fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
-    for folder in upwards(here) {
-        if let Some(file) = one_of(folder)? {
+    for folder in ancestors_in_repository(here) {
+        if let Some(file) = default_workflow_in(folder)? {
             return Ok(file);
         }
     }
     Err(FindError::None(here.to_owned()))
 }
 
-fn one_of(folder: &Path) -> Result<Option<PathBuf>, FindError> {
+fn default_workflow_in(folder: &Path) -> Result<Option<PathBuf>, FindError> {
     // `folder` may itself be a workflow directory.
-    let itself = holds_pipelines(folder).then_some("");
-    for pipelines in itself.into_iter().chain(FOLDERS) {
+    let itself = is_workflow_dir(folder).then_some("");
+    for pipelines in itself.into_iter().chain(WORKFLOW_DIRECTORIES) {
         let files = yaml_files(&folder.join(pipelines))?;
         if let [file] = files.as_slice() {
             return Ok(Some(file.clone()));
         }
-        let preferred = PREFERRED.iter().find_map(|stem| {
+        let preferred = DEFAULT_WORKFLOW_STEMS.iter().find_map(|stem| {
             files.iter().find(|file| file.file_stem().is_some_and(|name| name == *stem))
         });
         if let Some(file) = preferred {
@@ -349,16 +360,16 @@ pub fn yaml_files(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
 ///
 /// For a file in one of [`FOLDERS`], this is the directory that contains that folder. For any other
 /// file, this is the repository root, or the file's own directory outside a repository.
-fn source_of(file: &Path) -> PathBuf {
+fn default_source_dir(file: &Path) -> PathBuf {
     let folder = file.parent().unwrap_or(Path::new("/"));
-    for pipelines in FOLDERS {
+    for pipelines in WORKFLOW_DIRECTORIES {
         if folder.ends_with(pipelines)
             && let Some(root) = folder.ancestors().nth(2)
         {
             return root.to_owned();
         }
     }
-    repository_of(folder).unwrap_or(folder).to_owned()
+    repository_root(folder).unwrap_or(folder).to_owned()
 }
 
 fn canonical(path: &Path) -> Result<PathBuf, FindError> {
@@ -377,7 +388,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_one_pipeline_of_a_folder_is_meant() {
+    fn only_workflow_in_a_directory_is_selected() {
         check(
             &[".steading/pipelines/a.yml", ".github/workflows/b.yml"],
             None,
@@ -398,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_no_file_here_is_looked_for_where_pipelines_are() {
+    fn bare_name_is_looked_up_in_workflow_directories() {
         let files = [".github/workflows/b.yml", ".github/workflows/ci.yml", ".git/HEAD", "src/x"];
         for (name, here) in [("b.yml", ""), ("b", ""), ("b.yml", "src")] {
             check(&files, Some(name), here, ".github/workflows/b.yml in .");
@@ -416,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn of_several_main_is_meant_then_ci_and_else_the_caller_has_to_say() {
+    fn main_then_ci_is_preferred_and_other_choices_are_ambiguous() {
         let three = [
             ".steading/pipelines/ci.yml",
             ".steading/pipelines/main.yml",
@@ -446,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_called_comes_along_and_nothing_from_elsewhere() {
+    fn called_workflows_are_collected_except_outside_the_source() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().canonicalize().unwrap();
         let source = root.join("source");
@@ -456,10 +467,10 @@ mod tests {
         std::fs::write(source.join("c.yml"), uses("secret.yml")).unwrap();
         std::fs::write(root.join("secret"), "mine").unwrap();
         std::os::unix::fs::symlink("../secret", source.join("secret.yml")).unwrap();
-        let found = Found {
+        let found = WorkflowFile {
             file: source.join("a.yml"),
             name: "a.yml".to_owned(),
-            shown: "a.yml".to_owned(),
+            display_path: "a.yml".to_owned(),
             source,
         };
         let called = called(&found, uses("b.yml").as_bytes(), &|_| None).unwrap();
@@ -467,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_an_error_that_names_it() {
+    fn missing_workflow_is_an_error() {
         check(&["x"], None, "", "none");
         check(&["x"], Some("y.yml"), "", "not there");
     }

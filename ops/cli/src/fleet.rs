@@ -8,16 +8,16 @@ use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::fleet_client::FleetClient;
 
-use crate::args::{self, AgentVerb};
-use crate::connect::{AWAY_MAX, failure};
-use crate::context::{self, Named};
+use crate::args::{self, AgentCommand};
+use crate::connect::{OUTAGE_TIMEOUT, rpc_failure};
+use crate::context::{self, SelectedFarm};
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::out;
-use crate::text::{clean, date, row, table_sparing};
+use crate::text::{clean, date, row, table_with_optional_columns};
 
 /// Polling interval for `stead agent drain --monitor`.
-const LOOK_PERIOD: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of agents per list request.
 const PAGE_SIZE: u32 = 1_000;
@@ -27,12 +27,12 @@ const PAGE_SIZE: u32 = 1_000;
 /// # Errors
 ///
 /// [`Failure`] if the agent does not exist or the farm is unreachable.
-pub(crate) async fn run(verb: AgentVerb) -> Result<(), Failure> {
+pub(crate) async fn run(verb: AgentCommand) -> Result<(), Failure> {
     match verb {
-        AgentVerb::Drain(args) => drain(args).await,
-        AgentVerb::Cordon(args) => cordon(args, true).await,
-        AgentVerb::Uncordon(args) => cordon(args, false).await,
-        AgentVerb::Remove(args) => remove(args).await,
+        AgentCommand::Drain(args) => drain(args).await,
+        AgentCommand::Cordon(args) => cordon(args, true).await,
+        AgentCommand::Uncordon(args) => cordon(args, false).await,
+        AgentCommand::Remove(args) => remove(args).await,
     }
 }
 
@@ -42,7 +42,7 @@ pub(crate) async fn run(verb: AgentVerb) -> Result<(), Failure> {
 ///
 /// [`Failure`] if the farm is unreachable.
 pub(crate) async fn list(args: args::Agents) -> Result<(), Failure> {
-    let Named { coordinators, .. } = context::require(&args.farm)?;
+    let SelectedFarm { coordinators, .. } = context::require(&args.farm)?;
     let (mut agents, pools) = all(&coordinators).await?;
     if args.json {
         for agent in &agents {
@@ -60,7 +60,7 @@ pub(crate) async fn list(args: args::Agents) -> Result<(), Failure> {
     } else {
         out::print(as_table(&agents))?;
     }
-    agents.iter().filter(|_| !args.json).filter_map(trouble).try_for_each(out::prose)
+    agents.iter().filter(|_| !args.json).filter_map(agent_problem).try_for_each(out::prose)
 }
 
 /// Fetches all agents of the farm, and the autoscaled pools if the farm has any.
@@ -76,7 +76,8 @@ pub(crate) async fn all(
     loop {
         let request =
             v1::ListAgentsRequest { page_size: PAGE_SIZE, page_token, name: String::new() };
-        let page = coordinators.ask("list the agents", &request, FleetClient::list_agents).await?;
+        let page =
+            coordinators.request("list the agents", &request, FleetClient::list_agents).await?;
         agents.extend(page.agents);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -85,11 +86,11 @@ pub(crate) async fn all(
     }
 }
 
-async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<(), Failure> {
-    let Named { coordinators, .. } = context::require(&args.farm)?;
+async fn cordon(args: args::AgentTarget, cordoned: bool) -> Result<(), Failure> {
+    let SelectedFarm { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::CordonAgentRequest { name: args.name.clone(), cordoned };
     let what = if cordoned { "cordon the agent" } else { "uncordon the agent" };
-    coordinators.ask(what, &request, FleetClient::cordon_agent).await?;
+    coordinators.request(what, &request, FleetClient::cordon_agent).await?;
     let (done, now) =
         if cordoned { ("cordoned", "no new jobs") } else { ("uncordoned", "jobs again") };
     let is_away = |it: &v1::AgentInfo| it.name == args.name && !it.connected;
@@ -106,13 +107,13 @@ async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<(), Failure> {
     )
 }
 
-async fn remove(args: args::AgentNamed) -> Result<(), Failure> {
-    let Named { coordinators, .. } = context::require(&args.farm)?;
+async fn remove(args: args::AgentTarget) -> Result<(), Failure> {
+    let SelectedFarm { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::RemoveAgentRequest { name: args.name.clone() };
-    coordinators.ask("remove the agent", &request, FleetClient::remove_agent).await?;
-    let said =
+    coordinators.request("remove the agent", &request, FleetClient::remove_agent).await?;
+    let message =
         format!("removed agent `{}`; its running jobs will be stopped and rescheduled", args.name);
-    out::done(args.json, &args.name, "removed", said)
+    out::done(args.json, &args.name, "removed", message)
 }
 
 async fn drain(args: args::Drain) -> Result<(), Failure> {
@@ -126,21 +127,21 @@ async fn drain(args: args::Drain) -> Result<(), Failure> {
             ))
         })?),
     };
-    let args::AgentNamed { name, farm, json } = args.agent;
-    let Named { coordinators, .. } = context::require(&farm)?;
+    let args::AgentTarget { name, farm, json } = args.agent;
+    let SelectedFarm { coordinators, .. } = context::require(&farm)?;
     let request = v1::DrainAgentRequest {
         name: name.clone(),
         request_id: steading_base::uuid(),
         deadline_ms,
     };
-    coordinators.ask("drain the agent", &request, FleetClient::drain_agent).await?;
-    let said = format!(
+    coordinators.request("drain the agent", &request, FleetClient::drain_agent).await?;
+    let message = format!(
         "draining agent `{name}`; `stead agents` shows it as `drained` once it has no jobs left"
     );
     if !args.monitor {
-        return out::done(json, &name, "draining", said);
+        return out::done(json, &name, "draining", message);
     }
-    out::say(json, said)?;
+    out::message(json, message)?;
     monitor(&coordinators, &name, json).await?;
     out::done(json, &name, "drained", format!("agent `{name}` is drained"))
 }
@@ -150,22 +151,22 @@ async fn drain(args: args::Drain) -> Result<(), Failure> {
 async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<(), Failure> {
     // `had_jobs` holds the agent's incarnation from when the agent was first seen with jobs, to
     // detect a restart.
-    let (mut told, mut had_jobs) = (None, None);
+    let (mut printed_count, mut had_jobs) = (None, None);
     loop {
         let request =
             v1::ListAgentsRequest { name: name.to_owned(), ..v1::ListAgentsRequest::default() };
-        let page = coordinators.call(AWAY_MAX, &request, FleetClient::list_agents).await;
-        let page = page.map_err(|it| failure("monitor the drain (which continues)", it))?;
+        let page = coordinators.call(OUTAGE_TIMEOUT, &request, FleetClient::list_agents).await;
+        let page = page.map_err(|it| rpc_failure("monitor the drain (which continues)", it))?;
         let Some(agent) = page.agents.first() else {
             return Ok(());
         };
         match agent.state() {
             State::Draining | State::Removed if agent.slots_used > 0 => {
                 had_jobs.get_or_insert(agent.incarnation);
-                if told != Some(agent.slots_used) {
-                    told = Some(agent.slots_used);
+                if printed_count != Some(agent.slots_used) {
+                    printed_count = Some(agent.slots_used);
                     let left = crate::text::count(u64::from(agent.slots_used), "job");
-                    out::say(json, format_args!("`{name}`: {left} left"))?;
+                    out::message(json, format_args!("`{name}`: {left} left"))?;
                 }
             }
             State::Draining | State::Drained | State::Removed
@@ -186,16 +187,16 @@ async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<
                 )));
             }
         }
-        tokio::time::sleep(LOOK_PERIOD).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Parses a duration such as `90s`, `30m` or `2h` into milliseconds.
 fn duration_ms(text: &str) -> Option<u64> {
-    steading_model::duration_s(text)?.checked_mul(1_000)
+    steading_model::parse_duration_s(text)?.checked_mul(1_000)
 }
 
-fn word(state: State) -> &'static str {
+fn state_name(state: State) -> &'static str {
     match state {
         State::Unspecified => "unknown",
         State::Ready => "ready",
@@ -246,7 +247,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         let state = match agent.state() {
             State::Ready if !agent.connected => "offline",
             State::Ready if !agent.declines.is_empty() => "unhealthy",
-            state => word(state),
+            state => state_name(state),
         };
         rows.push(row([
             &agent.name,
@@ -259,11 +260,11 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             &date(agent.registered_ms),
         ]));
     }
-    table_sparing(&rows, &["REGISTERED (UTC)", "KIND"])
+    table_with_optional_columns(&rows, &["REGISTERED (UTC)", "KIND"])
 }
 
 /// Describes the agent's problem, if the agent is declining or repeatedly losing jobs.
-pub(crate) fn trouble(agent: &v1::AgentInfo) -> Option<String> {
+pub(crate) fn agent_problem(agent: &v1::AgentInfo) -> Option<String> {
     let all = [("is not accepting jobs", &agent.declines), ("keeps losing jobs", &agent.loses)];
     let (what, why) = all.into_iter().find(|(_, why)| !why.is_empty())?;
     Some(format!("`{}` {what}: {}", clean(&agent.name), clean(why)))
@@ -276,7 +277,7 @@ fn kind(agent: &v1::AgentInfo) -> &'static str {
 fn as_json(agent: &v1::AgentInfo) -> String {
     serde_json::json!({
         "name": agent.name,
-        "state": word(agent.state()),
+        "state": state_name(agent.state()),
         "connected": agent.connected,
         "slots": agent.slots,
         "slots_used": agent.slots_used,
@@ -298,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn agents_are_a_table_for_people_and_objects_for_programs() {
+    fn agents_render_as_table_and_json() {
         let agent = v1::AgentInfo {
             name: "a1".to_owned(),
             pool: "p".to_owned(),
@@ -319,7 +320,7 @@ mod tests {
              a1     draining  yes        1/4   p     spot  gpu,linux,x64  2000-02-29 00:00:00\n"
         );
         let full = v1::AgentInfo { declines: "its disk is full".to_owned(), ..agent.clone() };
-        assert_eq!(trouble(&full).unwrap(), "`a1` is not accepting jobs: its disk is full");
+        assert_eq!(agent_problem(&full).unwrap(), "`a1` is not accepting jobs: its disk is full");
         assert!(
             as_table(&[v1::AgentInfo { state: State::Ready.into(), ..full }]).contains("unhealthy")
         );
@@ -330,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn times_follow_a_table() {
+    fn deadline_requires_a_number_and_a_unit() {
         let table = [
             ("90s", Some(90_000)),
             ("30m", Some(1_800_000)),

@@ -1,7 +1,7 @@
 //! Parsers for option values that several commands accept: durations and JSON files.
 
 use serde_json::{Map, Value};
-use steading_model::duration_s;
+use steading_model::parse_duration_s;
 
 use crate::exit::Failure;
 
@@ -11,10 +11,10 @@ use crate::exit::Failure;
 /// # Errors
 ///
 /// [`Failure::Usage`] if the text is invalid or the duration is shorter than `min_seconds`.
-pub fn duration_ms(text: &str, least_s: u64, examples: &str) -> Result<u64, Failure> {
-    let what = match duration_s(text) {
-        Some(seconds) if seconds >= least_s => return Ok(seconds.saturating_mul(1_000)),
-        Some(_) => format!("is shorter than the minimum of {least_s}s"),
+pub fn duration_ms(text: &str, min_seconds: u64, examples: &str) -> Result<u64, Failure> {
+    let what = match parse_duration_s(text) {
+        Some(seconds) if seconds >= min_seconds => return Ok(seconds.saturating_mul(1_000)),
+        Some(_) => format!("is shorter than the minimum of {min_seconds}s"),
         None => "is not a valid duration".to_owned(),
     };
     Err(Failure::usage(format!("`{text}` {what}\n  hint: use a value such as {examples}")))
@@ -25,11 +25,11 @@ pub fn duration_ms(text: &str, least_s: u64, examples: &str) -> Result<u64, Fail
 /// # Errors
 ///
 /// [`Failure::Usage`] if the contents are not a JSON object.
-pub fn json_object(shown: &str, bytes: &[u8]) -> Result<Map<String, Value>, Failure> {
+pub fn json_object(description: &str, bytes: &[u8]) -> Result<Map<String, Value>, Failure> {
     match serde_json::from_slice(bytes) {
         Ok(Value::Object(object)) => Ok(object),
-        Ok(_) => Err(Failure::usage(format!("{shown} is not a JSON object"))),
-        Err(error) => Err(Failure::usage(format!("{shown} is not valid JSON: {error}"))),
+        Ok(_) => Err(Failure::usage(format!("{description} is not a JSON object"))),
+        Err(error) => Err(Failure::usage(format!("{description} is not valid JSON: {error}"))),
     }
 }
 

@@ -12,29 +12,29 @@ use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, EnrollError, Identity, SpkiHash};
 use tokio::sync::Mutex;
 
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::{FIRST_RESPONSE_TIMEOUT, rpc_failure};
 use crate::curl;
 use crate::exit::Failure;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 
 /// Environment variable with the hash of the farm's public key. Setting the variable enables OIDC
 /// authentication.
-pub const PIN: &str = "STEADING_PIN";
+pub const PIN_VAR: &str = "STEADING_PIN";
 
 /// Maximum time for which a certificate is used for new connections. This limit applies even if the
 /// local clock is wrong.
-const FRESH_MAX: Duration = Duration::from_secs(300);
+const CERTIFICATE_REUSE_MAX: Duration = Duration::from_secs(300);
 
 /// Provides short-lived client certificates in exchange for OIDC tokens.
 #[derive(Debug)]
-pub struct Guest {
+pub struct OidcLogin {
     endpoints: Vec<String>,
     pin: SpkiHash,
     /// The current certificate and the time at which to replace it.
-    held: Mutex<(Arc<Identity>, Instant)>,
+    current: Mutex<(Arc<Identity>, Instant)>,
 }
 
-impl Guest {
+impl OidcLogin {
     /// Gets the first certificate, or returns `None` if `STEADING_PIN` is not set.
     ///
     /// This call blocks, so that a rejected token is reported immediately instead of being retried
@@ -43,18 +43,18 @@ impl Guest {
     /// # Errors
     ///
     /// [`Failure`] if no token is available or the farm rejects the token.
-    pub fn enter(endpoints: &[Endpoint]) -> Result<Option<Self>, Failure> {
-        let Some(pin) = variable(PIN) else { return Ok(None) };
+    pub fn from_environment(endpoints: &[Endpoint]) -> Result<Option<Self>, Failure> {
+        let Some(pin) = non_empty_env_var(PIN_VAR) else { return Ok(None) };
         let pin = pin.parse().map_err(|_| {
             Failure::usage(format!(
-                "{PIN} is not a valid pin\n  hint: `stead issuer list` prints the farm's pin"
+                "{PIN_VAR} is not a valid pin\n  hint: `stead issuer list` prints the farm's pin"
             ))
         })?;
         let endpoints = endpoints.iter().filter(|endpoint| matches!(endpoint, Endpoint::Tls(_)));
         let endpoints: Vec<String> = endpoints.map(ToString::to_string).collect();
         let first = || tokio::runtime::Handle::current().block_on(exchange(&endpoints, pin));
         let held = Mutex::new(tokio::task::block_in_place(first)?);
-        Ok(Some(Self { endpoints, pin, held }))
+        Ok(Some(Self { endpoints, pin, current: held }))
     }
 
     /// Returns the client certificate for a new connection, and renews the certificate if
@@ -63,11 +63,11 @@ impl Guest {
     /// A connection closes when its certificate expires, and its requests then resume on a new
     /// connection.
     pub async fn identity(&self) -> Arc<Identity> {
-        let mut held = self.held.lock().await;
+        let mut held = self.current.lock().await;
         if held.1 <= Instant::now() {
             match exchange(&self.endpoints, self.pin).await {
                 Ok(new) => *held = new,
-                Err(why) => tell_line!("warning: cannot renew the certificate: {why:#}"),
+                Err(why) => eprintln_wrapped!("warning: cannot renew the certificate: {why:#}"),
             }
         }
         Arc::clone(&held.0)
@@ -79,37 +79,39 @@ async fn exchange(
     pin: SpkiHash,
 ) -> Result<(Arc<Identity>, Instant), Failure> {
     let token = token(pin).await.context("cannot get an OIDC token").map_err(Failure::Usage)?;
-    let exchanged = tokio::time::timeout(FIRST_ANSWER_MAX, tls::exchange(endpoints, pin, token));
+    let exchanged =
+        tokio::time::timeout(FIRST_RESPONSE_TIMEOUT, tls::exchange(endpoints, pin, token));
     let silent = || EnrollError::Refused(tonic::Status::unavailable("timed out"));
     let identity =
         exchanged.await.unwrap_or_else(|_| Err(silent())).map_err(|error| match error {
-            EnrollError::Refused(status) => failure("authenticate with the OIDC token", status),
+            EnrollError::Refused(status) => rpc_failure("authenticate with the OIDC token", status),
             error => Failure::Farm(error.into()),
         })?;
     let left_ms = identity.current().certified.not_after.as_ms().saturating_sub(now_ms());
-    Ok((identity, Instant::now() + FRESH_MAX.min(Duration::from_millis(left_ms / 2))))
+    Ok((identity, Instant::now() + CERTIFICATE_REUSE_MAX.min(Duration::from_millis(left_ms / 2))))
 }
 
 /// Gets a current OIDC token from an environment variable, a file or the GitHub Actions token
 /// endpoint.
 async fn token(pin: SpkiHash) -> anyhow::Result<String> {
-    if let Some(token) = variable("STEADING_ID_TOKEN") {
+    if let Some(token) = non_empty_env_var("STEADING_ID_TOKEN") {
         return Ok(token.trim().to_owned());
     }
-    if let Some(file) = variable("STEADING_ID_TOKEN_FILE").map(PathBuf::from) {
+    if let Some(file) = non_empty_env_var("STEADING_ID_TOKEN_FILE").map(PathBuf::from) {
         let read = steading_base::read_text_file(&file);
         return Ok(read
             .with_context(|| format!("cannot read `{}`", file.display()))?
             .trim()
             .to_owned());
     }
-    let asks =
-        variable("ACTIONS_ID_TOKEN_REQUEST_URL").zip(variable("ACTIONS_ID_TOKEN_REQUEST_TOKEN"));
+    let asks = non_empty_env_var("ACTIONS_ID_TOKEN_REQUEST_URL")
+        .zip(non_empty_env_var("ACTIONS_ID_TOKEN_REQUEST_TOKEN"));
     let (url, bearer) = asks.context(
         "no token source found; give the job `permissions: {id-token: write}`, or set \
          STEADING_ID_TOKEN or STEADING_ID_TOKEN_FILE",
     )?;
-    let audience = variable("STEADING_AUDIENCE").unwrap_or_else(|| tls::audience_of(pin));
+    let audience =
+        non_empty_env_var("STEADING_AUDIENCE").unwrap_or_else(|| tls::default_audience(pin));
     let audience: String = audience.bytes().map(|byte| format!("%{byte:02X}")).collect();
     let answer = curl::get(&format!("{url}&audience={audience}"), Some(&bearer)).await?;
     let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
@@ -117,6 +119,6 @@ async fn token(pin: SpkiHash) -> anyhow::Result<String> {
 }
 
 /// Returns the value of an environment variable, or `None` if the variable is unset or empty.
-pub fn variable(name: &str) -> Option<String> {
+pub fn non_empty_env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

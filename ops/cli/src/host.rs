@@ -64,7 +64,7 @@ pub fn program() -> anyhow::Result<Vec<String>> {
 pub fn resources() -> Resources {
     let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let memory_mib = memory_mib(&read("/proc/meminfo")).unwrap_or(MEMORY_MIB_UNKNOWN);
-    let limits = GROUP_LIMITS.map(|path| limit_mib(&read(path)).unwrap_or(u32::MAX));
+    let limits = CGROUP_MEMORY_LIMIT_FILES.map(|path| limit_mib(&read(path)).unwrap_or(u32::MAX));
     let memory_mib = limits.into_iter().fold(memory_mib, u32::min);
     Resources { cpu_milli: cores().saturating_mul(1000), memory_mib }
 }
@@ -78,7 +78,9 @@ pub fn resources() -> Resources {
 ///
 /// [`Failure::Usage`] with the first unwritable directory.
 pub fn check_store(data_dir: &Path) -> Result<(), Failure> {
-    let Some(closed) = steading_cas::closed_folder(&data_dir.join("cas")) else { return Ok(()) };
+    let Some(closed) = steading_cas::find_unwritable_directory(&data_dir.join("cas")) else {
+        return Ok(());
+    };
     Err(Failure::usage(format!(
         "cannot write to `{}`: permission denied\n  \
          hint: if `stead` previously ran here as another user, run: chown -R {} {}",
@@ -90,7 +92,7 @@ pub fn check_store(data_dir: &Path) -> Result<(), Failure> {
 
 /// The cgroup v2 and v1 memory limit files. In a container, the limit may be lower than the
 /// machine's memory.
-const GROUP_LIMITS: [&str; 2] =
+const CGROUP_MEMORY_LIMIT_FILES: [&str; 2] =
     ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
 
 /// Parses a cgroup memory limit into MiB. Returns `None` if there is no limit.
@@ -118,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_says_how_much_memory_it_has() {
+    fn memory_size_is_parsed_from_meminfo_and_cgroup_files() {
         assert_eq!(memory_mib("MemTotal:       24606712 kB\nMemFree: 1 kB\n"), Some(24_029));
         assert_eq!(memory_mib("MemTotal: much\n"), None);
         assert_eq!(limit_mib("11811160064\n"), Some(11_264));

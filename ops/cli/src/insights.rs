@@ -6,20 +6,20 @@ use steading_base::now_ms;
 use steading_proto::v1;
 use steading_proto::v1::insights_client::InsightsClient;
 
-use crate::args::Of;
-use crate::exit::{Ended, Failure};
+use crate::args::ProjectArgs;
+use crate::exit::{Failure, Outcome};
 use crate::given::duration_ms;
 use crate::out;
-use crate::out::tell_line;
-use crate::reach::{Reach, run_id};
-use crate::screen::plain;
+use crate::out::eprintln_wrapped;
+use crate::reach::{FarmHandle, run_id};
+use crate::screen::strip_escape_sequences;
 use crate::text::{clean, count, duration};
 
 /// Number of slowest tests to print.
 const SLOWEST_SHOWN: usize = 10;
 
 /// Lines of a failure message are joined until the excerpt has at least this many bytes.
-const GIST_BYTES_MIN: usize = 24;
+const EXCERPT_BYTES_MIN: usize = 24;
 
 #[derive(Args, Debug)]
 pub struct Search {
@@ -45,7 +45,7 @@ pub struct Search {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..))]
     limit: u32,
     #[command(flatten)]
-    of: Of,
+    of: ProjectArgs,
 }
 
 #[derive(Args, Debug)]
@@ -62,7 +62,7 @@ pub struct Tests {
     #[arg(long = "ref", value_name = "REF", conflicts_with = "run")]
     git_ref: Option<String>,
     #[command(flatten)]
-    of: Of,
+    of: ProjectArgs,
 }
 
 /// Prints matching log lines, newest run first. Like `grep`, exits with code 1 if nothing matches.
@@ -72,7 +72,7 @@ pub struct Tests {
 /// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn search(
     Search { words, job, git_ref, since, until, limit, of }: Search,
-) -> Result<Ended, Failure> {
+) -> Result<Outcome, Failure> {
     let ago = |text: Option<String>| match text {
         None => Ok(0),
         Some(it) => duration_ms(&it, 0, "2h or 7d").map(|ms| now_ms().saturating_sub(ms).max(1)),
@@ -87,11 +87,12 @@ pub(crate) async fn search(
         page_size: limit,
         page_token: String::new(),
     };
-    let search = async |reach: &Reach| {
+    let search = async |farm: &FarmHandle| {
         let (mut request, mut left, mut lost) = (request.clone(), limit as usize, false);
-        let at = &reach.arguments;
+        let at = &farm.farm_options;
         loop {
-            let found = reach.ask("search the logs", &request, InsightsClient::search_logs).await?;
+            let found =
+                farm.request("search the logs", &request, InsightsClient::search_logs).await?;
             for it in found.hits.iter().take(left) {
                 let v1::GetAttemptRequest { run_id, job_id, attempt } = it.of.unwrap_or_default();
                 let step = u16::try_from(u64::from(it.stream) + 1)
@@ -107,9 +108,9 @@ pub(crate) async fn search(
                         "run-{run_id}  {}{}  {}:{}  {}",
                         clean(&it.job),
                         if attempt > 1 { format!(" (attempt {attempt})") } else { String::new() },
-                        clean(steading_model::limits::head(&it.step, 30)),
+                        clean(steading_model::limits::truncate_utf8(&it.step, 30)),
                         it.line,
-                        plain(&it.text)
+                        strip_escape_sequences(&it.text)
                     ))?,
                 }
             }
@@ -126,18 +127,22 @@ pub(crate) async fn search(
                     )
                     .into());
                 } else if lost {
-                    tell_line!("warning: {LOST}");
+                    eprintln_wrapped!("warning: {LOST}");
                 }
                 if left == limit as usize {
                     eprintln!("no matching lines (the search matches whole words only)");
                 } else if !request.page_token.is_empty() {
                     eprintln!("there may be more matches; raise --limit to see them");
                 }
-                return Ok(if left < limit as usize { Ended::Success } else { Ended::RunFailed });
+                return Ok(if left < limit as usize {
+                    Outcome::Success
+                } else {
+                    Outcome::RunFailed
+                });
             }
         }
     };
-    Reach::new(&of.coordinated).await?.ask_and_stop(search).await
+    FarmHandle::new(&of.coordinated).await?.run_and_stop(search).await
 }
 
 /// Prints the failing, flaky and slowest tests.
@@ -148,11 +153,12 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
         r#ref: git_ref.unwrap_or_default(),
         run_id,
     };
-    let list =
-        async |it: &Reach| it.ask("list the tests", &request, InsightsClient::list_tests).await;
-    let reach = Reach::new(&of.coordinated).await?;
-    let at = reach.arguments.clone();
-    let it = reach.ask_and_stop(list).await?;
+    let list = async |it: &FarmHandle| {
+        it.request("list the tests", &request, InsightsClient::list_tests).await
+    };
+    let farm = FarmHandle::new(&of.coordinated).await?;
+    let at = farm.farm_options.clone();
+    let it = farm.run_and_stop(list).await?;
     let last = (it.last_run_id > 0).then(|| format!("run-{}", it.last_run_id));
     if of.json {
         let [failed, flaky, slowest] = [&it.failed, &it.flaky, &it.slowest]
@@ -184,7 +190,7 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
     ] {
         for test in all {
             let more = match title {
-                "failed" => format!("since run-{}: {}", test.since_run_id, gist(&test.message)),
+                "failed" => format!("since run-{}: {}", test.since_run_id, excerpt(&test.message)),
                 "flaky" => test.flaky.clone(),
                 _ => duration(test.us / 1_000),
             };
@@ -193,7 +199,7 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
                 "{title:8} {}  {}  {}",
                 test.history,
                 clean(format!("{suite} {}", test.name).trim()),
-                plain(&more)
+                strip_escape_sequences(&more)
             ))?;
         }
     }
@@ -202,15 +208,15 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
 
 /// Joins the first lines of a failure message into one line. With many test frameworks, the first
 /// line is only a source location or `Failed`.
-fn gist(message: &str) -> String {
-    let mut gist = String::new();
+fn excerpt(message: &str) -> String {
+    let mut excerpt = String::new();
     for line in message.lines().map(str::trim).filter(|it| !it.is_empty()) {
-        if gist.len() >= GIST_BYTES_MIN {
+        if excerpt.len() >= EXCERPT_BYTES_MIN {
             break;
         }
-        gist.extend([if gist.is_empty() { "" } else { " " }, line]);
+        excerpt.extend([if excerpt.is_empty() { "" } else { " " }, line]);
     }
-    gist
+    excerpt
 }
 
 /// Formats one test for `--json` output. `at` is [`FarmHandle::farm_options`].
@@ -229,13 +235,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_is_told_by_as_many_lines_as_say_something() {
+    fn excerpt_joins_lines_until_it_is_long_enough() {
         assert_eq!(
-            gist("a.cc:2\n\n  Expected equality of these values:\n1"),
+            excerpt("a.cc:2\n\n  Expected equality of these values:\n1"),
             "a.cc:2 Expected equality of these values:"
         );
         assert_eq!(
-            gist("AssertionError: one is not two\ndef test():"),
+            excerpt("AssertionError: one is not two\ndef test():"),
             "AssertionError: one is not two"
         );
     }

@@ -11,28 +11,28 @@ use tokio::io::{AsyncRead, Join, ReadBuf, ReadHalf, WriteHalf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// A connection that can be closed with a cancellation token.
-pub type Leaving = Join<Reading, WriteHalf<Stream>>;
+pub type ClosableStream = Join<ClosableReader, WriteHalf<Stream>>;
 
 /// Wraps `stream` so that reads fail after `close` is cancelled.
-pub fn leaving(stream: Stream, leave: CancellationToken) -> Leaving {
+pub fn close_on_cancel(stream: Stream, close: CancellationToken) -> ClosableStream {
     let (stream, writing) = tokio::io::split(stream);
-    tokio::io::join(Reading { stream, left: Box::pin(leave.cancelled_owned()) }, writing)
+    tokio::io::join(ClosableReader { stream, closed: Box::pin(close.cancelled_owned()) }, writing)
 }
 
 /// The read half of a [`ClosableStream`]. Failing only the reads is sufficient, because an HTTP/2
 /// client always has a read pending.
-pub struct Reading {
+pub struct ClosableReader {
     stream: ReadHalf<Stream>,
-    left: Pin<Box<WaitForCancellationFutureOwned>>,
+    closed: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-impl AsyncRead for Reading {
+impl AsyncRead for ClosableReader {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if self.left.as_mut().poll(context).is_ready() {
+        if self.closed.as_mut().poll(context).is_ready() {
             return Poll::Ready(Err(io::ErrorKind::ConnectionAborted.into()));
         }
         Pin::new(&mut self.stream).poll_read(context, buffer)

@@ -99,9 +99,9 @@ use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use steading_coordinator::Coordinator;
 use steading_core::FEATURE_LEVEL;
 
-use crate::args::{AgentOf, ArtifactsVerb};
-use crate::exit::{Ended, Failure};
-use crate::verbs::{Cli, Verb};
+use crate::args::{AgentArgs, ArtifactsCommand};
+use crate::exit::{Failure, Outcome};
+use crate::verbs::{Cli, TopLevelCommand};
 
 /// Number of Tokio worker threads. CPU-bound work and disk I/O run on separate threads.
 const RUNTIME_THREADS: usize = 2;
@@ -126,20 +126,20 @@ impl Edition {
 
 /// Runs `stead` with [`Edition::CURRENT`].
 pub fn main() -> ExitCode {
-    main_of(Edition::CURRENT)
+    main_with_edition(Edition::CURRENT)
 }
 
 /// Runs a subcommand, or one of the hidden entry points for the supervisor and the sandbox.
-pub fn main_of(edition: Edition) -> ExitCode {
+pub fn main_with_edition(edition: Edition) -> ExitCode {
     // The hidden entry points require a single-threaded process, so check for them first.
     if let Some(code) = steading_agent::hidden_main(std::env::args_os()) {
         return code;
     }
     // clap exits with code 2 on a parse error, which matches this program's code for usage errors.
     steading_proto::tls::install_crypto_provider();
-    let mut words = verbs::command().try_get_matches().unwrap_or_else(|error| {
-        let error = verbs::explained(error, &std::env::args_os().nth(1).unwrap_or_default());
-        let text = exit::without_secrets(&error.to_string());
+    let mut matches = verbs::command().try_get_matches().unwrap_or_else(|error| {
+        let error = verbs::add_usage_hints(error, &std::env::args_os().nth(1).unwrap_or_default());
+        let text = exit::redact_secrets(&error.to_string());
         if error.use_stderr() && std::env::args_os().any(|word| word == "--json") {
             let first = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
             let sentence = Vec::from_iter(first.split_whitespace()).join(" ");
@@ -150,32 +150,32 @@ pub fn main_of(edition: Edition) -> ExitCode {
         }
         error.exit()
     });
-    offered::note(Cli::command, &words);
-    let json = wants_json(&words);
-    let cli = Cli::from_arg_matches_mut(&mut words)
+    offered::record_invocation(Cli::command, &matches);
+    let json = wants_json(&matches);
+    let cli = Cli::from_arg_matches_mut(&mut matches)
         .unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
     warnings::start(match &cli.verb {
-        Verb::Coordinator(args) => Some(args.log_format),
-        Verb::Agent(AgentOf { serve: Some(args), .. }) => Some(args.log_format),
+        TopLevelCommand::Coordinator(args) => Some(args.log_format),
+        TopLevelCommand::Agent(AgentArgs { serve: Some(args), .. }) => Some(args.log_format),
         _ => None,
     });
     let outcome = match cli.verb {
-        Verb::Lint(args) => lint::run(&args),
-        Verb::Expr(args) => expr::run(&args),
-        Verb::Completions(args) => reference::completions(&args),
-        Verb::Man(args) => reference::man(&args),
-        verb => in_runtime(verb, edition),
+        TopLevelCommand::Lint(args) => lint::run(&args),
+        TopLevelCommand::Expr(args) => expr::run(&args),
+        TopLevelCommand::Completions(args) => reference::completions(&args),
+        TopLevelCommand::Man(args) => reference::man(&args),
+        verb => run_async_command(verb, edition),
     };
     let code = exit::code(&outcome);
     let error = match &outcome {
         Ok(ended) => {
-            (*ended == Ended::Interrupted).then(|| exit::as_json("interrupted", &[], code))
+            (*ended == Outcome::Interrupted).then(|| exit::as_json("interrupted", &[], code))
         }
         Err(failure) => Some(failure.as_json(code)),
     };
     if let Some(error) = error
         && json
-        && !out::has_answered()
+        && !out::has_written_stdout()
     {
         // Ignore write errors, because the error has already been printed to stderr.
         let _ = out::line(error);
@@ -190,99 +190,103 @@ fn wants_json(words: &ArgMatches) -> bool {
 }
 
 /// Maximum time that a stopping coordinator's tasks may delay the process exit.
-const EXIT_MAX: Duration = Duration::from_secs(1);
+const COORDINATOR_EXIT_GRACE: Duration = Duration::from_secs(1);
 
-fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
+fn run_async_command(verb: TopLevelCommand, edition: Edition) -> Result<Outcome, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(RUNTIME_THREADS)
         .enable_all()
         .build()?;
-    let serves = matches!(verb, Verb::Coordinator(_));
+    let serves = matches!(verb, TopLevelCommand::Coordinator(_));
     let ended = runtime.block_on(async {
         // Box the futures, because they are too large for the stack. Subcommands with several
         // possible outcomes return early.
         match verb {
-            Verb::Watch(args::Watch { web: true, run, coordinated, .. }) => {
+            TopLevelCommand::Watch(args::Watch { web: true, run, coordinated, .. }) => {
                 Box::pin(web::show_run(&coordinated, run.as_deref(), None)).await?
             }
-            Verb::Logs(args::Logs { web: true, run, job, coordinated, .. })
-            | Verb::Summary(args::Summary { web: true, run, job, coordinated, .. })
-            | Verb::Explain(args::Explain { web: true, run, job, coordinated, .. }) => {
-                Box::pin(web::show_run(&coordinated, run.as_deref(), job)).await?
-            }
-            Verb::Runs(args::Runs { web: true, project, coordinated, .. }) => {
+            TopLevelCommand::Logs(args::Logs { web: true, run, job, coordinated, .. })
+            | TopLevelCommand::Summary(args::Summary {
+                web: true, run, job, coordinated, ..
+            })
+            | TopLevelCommand::Explain(args::Explain {
+                web: true, run, job, coordinated, ..
+            }) => Box::pin(web::show_run(&coordinated, run.as_deref(), job)).await?,
+            TopLevelCommand::Runs(args::Runs { web: true, project, coordinated, .. }) => {
                 let path = project
                     .filter(|it| !it.is_empty())
                     .map_or("/".to_owned(), |it| format!("/projects/{it}"));
                 Box::pin(web::show(&coordinated, &path)).await?
             }
-            Verb::Run(args) => return Box::pin(run::run(args)).await,
-            Verb::Coordinator(args) => return Box::pin(coordinator::run(args, edition)).await,
-            Verb::Agent(args) => match (args.verb, args.serve) {
+            TopLevelCommand::Run(args) => return Box::pin(run::run(args)).await,
+            TopLevelCommand::Coordinator(args) => {
+                return Box::pin(coordinator::run(args, edition)).await;
+            }
+            TopLevelCommand::Agent(args) => match (args.verb, args.serve) {
                 (Some(verb), _) => Box::pin(fleet::run(verb)).await?,
                 (None, Some(serve)) => return Box::pin(agent::run(serve)).await,
                 (None, None) => return Err(Failure::usage("`stead agent` requires --data-dir")),
             },
-            Verb::Cache(args) => Box::pin(cache::run(args)).await?,
-            Verb::Door(args) => return Box::pin(door::run(args)).await,
-            Verb::Agents(args) => Box::pin(fleet::list(args)).await?,
-            Verb::Submit(args) => return Box::pin(submit::run(args)).await,
-            Verb::Watch(args) => return Box::pin(watch::run(args)).await,
-            Verb::Logs(args) => return Box::pin(logs::run(args)).await,
-            Verb::Summary(args) => Box::pin(summaries::run(args)).await?,
-            Verb::Runs(args) => Box::pin(runs::run(args)).await?,
-            Verb::Cancel(args) => Box::pin(cancel::run(args)).await?,
-            Verb::Delete(args) => Box::pin(delete::run(args)).await?,
-            Verb::Explain(args) => Box::pin(explain::run(args)).await?,
-            Verb::Retry(args) => return Box::pin(retry::run(args)).await,
-            Verb::Dev(args) => return Box::pin(dev::run(args)).await,
-            Verb::Doctor(args) => Box::pin(doctor::run(args)).await?,
-            Verb::Status(args) => return Box::pin(status::run(args)).await,
-            Verb::Cost(args) => Box::pin(cost::run(args)).await?,
-            Verb::Cluster(args) => Box::pin(cluster::run(args)).await?,
-            Verb::Artifacts(args) => match args.verb {
-                ArtifactsVerb::List(args) => Box::pin(artifacts::list(args)).await?,
-                ArtifactsVerb::Get(args) => return Box::pin(artifacts::get(args)).await,
+            TopLevelCommand::Cache(args) => Box::pin(cache::run(args)).await?,
+            TopLevelCommand::Door(args) => return Box::pin(door::run(args)).await,
+            TopLevelCommand::Agents(args) => Box::pin(fleet::list(args)).await?,
+            TopLevelCommand::Submit(args) => return Box::pin(submit::run(args)).await,
+            TopLevelCommand::Watch(args) => return Box::pin(watch::run(args)).await,
+            TopLevelCommand::Logs(args) => return Box::pin(logs::run(args)).await,
+            TopLevelCommand::Summary(args) => Box::pin(summaries::run(args)).await?,
+            TopLevelCommand::Runs(args) => Box::pin(runs::run(args)).await?,
+            TopLevelCommand::Cancel(args) => Box::pin(cancel::run(args)).await?,
+            TopLevelCommand::Delete(args) => Box::pin(delete::run(args)).await?,
+            TopLevelCommand::Explain(args) => Box::pin(explain::run(args)).await?,
+            TopLevelCommand::Retry(args) => return Box::pin(retry::run(args)).await,
+            TopLevelCommand::Dev(args) => return Box::pin(dev::run(args)).await,
+            TopLevelCommand::Doctor(args) => Box::pin(doctor::run(args)).await?,
+            TopLevelCommand::Status(args) => return Box::pin(status::run(args)).await,
+            TopLevelCommand::Cost(args) => Box::pin(cost::run(args)).await?,
+            TopLevelCommand::Cluster(args) => Box::pin(cluster::run(args)).await?,
+            TopLevelCommand::Artifacts(args) => match args.verb {
+                ArtifactsCommand::List(args) => Box::pin(artifacts::list(args)).await?,
+                ArtifactsCommand::Get(args) => return Box::pin(artifacts::get(args)).await,
             },
-            Verb::Backup(args) => Box::pin(backup::take(args)).await?,
-            Verb::Restore(args) => return Box::pin(backup::restore(args)).await,
-            Verb::Recover(args) => Box::pin(backup::recover(args)).await?,
-            Verb::Project(args) => return Box::pin(projects::project(args)).await,
-            Verb::Grant(args) => Box::pin(projects::grant(args)).await?,
-            Verb::Secret(args) => return Box::pin(projects::secret(args)).await,
-            Verb::Variable(args) => Box::pin(projects::variable(args)).await?,
-            Verb::Forge(args) => Box::pin(events::forge(args)).await?,
-            Verb::Events(args) => Box::pin(events::list(args)).await?,
-            Verb::Approve(args) => return Box::pin(approve::run(args)).await,
-            Verb::Dispatch(args) => return Box::pin(events::dispatch(args)).await,
-            Verb::Environment(args) => Box::pin(promotion::environment(args)).await?,
-            Verb::Person(args) => Box::pin(promotion::person(args)).await?,
-            Verb::Promote(args) => return Box::pin(promotion::promote(args)).await,
-            Verb::Rollback(args) => return Box::pin(promotion::rollback(args)).await,
-            Verb::Release(args) => Box::pin(promotion::release(args)).await?,
-            Verb::Verify(args) => return Box::pin(promotion::verify(args)).await,
-            Verb::Audit(args) => Box::pin(promotion::audit(args)).await?,
-            Verb::Web(args) => Box::pin(web::run(args)).await?,
-            Verb::Notify(args) => Box::pin(events::notify(args)).await?,
-            Verb::Search(args) => return Box::pin(insights::search(args)).await,
-            Verb::Tests(args) => Box::pin(insights::tests(args)).await?,
-            Verb::Bridge(args) => Box::pin(bridge::run(args)).await?,
-            Verb::Token(args) => Box::pin(token::run(args)).await?,
-            Verb::Deny(args) => Box::pin(token::deny(args)).await?,
-            Verb::Allow(args) => Box::pin(token::allow(args)).await?,
-            Verb::Keys(args) => Box::pin(oidc::keys::run(args)).await?,
-            Verb::Issuer(args) => Box::pin(oidc::issuer::run(args)).await?,
-            Verb::Login(args) => Box::pin(login::run(args)).await?,
-            Verb::Lint(args) => return lint::run(&args),
-            Verb::Expr(args) => return expr::run(&args),
-            Verb::Completions(args) => return reference::completions(&args),
-            Verb::Man(args) => return reference::man(&args),
+            TopLevelCommand::Backup(args) => Box::pin(backup::create_backup(args)).await?,
+            TopLevelCommand::Restore(args) => return Box::pin(backup::restore(args)).await,
+            TopLevelCommand::Recover(args) => Box::pin(backup::recover(args)).await?,
+            TopLevelCommand::Project(args) => return Box::pin(projects::project(args)).await,
+            TopLevelCommand::Grant(args) => Box::pin(projects::grant(args)).await?,
+            TopLevelCommand::Secret(args) => return Box::pin(projects::secret(args)).await,
+            TopLevelCommand::Variable(args) => Box::pin(projects::variable(args)).await?,
+            TopLevelCommand::Forge(args) => Box::pin(events::forge(args)).await?,
+            TopLevelCommand::Events(args) => Box::pin(events::list(args)).await?,
+            TopLevelCommand::Approve(args) => return Box::pin(approve::run(args)).await,
+            TopLevelCommand::Dispatch(args) => return Box::pin(events::dispatch(args)).await,
+            TopLevelCommand::Environment(args) => Box::pin(promotion::environment(args)).await?,
+            TopLevelCommand::Person(args) => Box::pin(promotion::person(args)).await?,
+            TopLevelCommand::Promote(args) => return Box::pin(promotion::promote(args)).await,
+            TopLevelCommand::Rollback(args) => return Box::pin(promotion::rollback(args)).await,
+            TopLevelCommand::Release(args) => Box::pin(promotion::release(args)).await?,
+            TopLevelCommand::Verify(args) => return Box::pin(promotion::verify(args)).await,
+            TopLevelCommand::Audit(args) => Box::pin(promotion::audit(args)).await?,
+            TopLevelCommand::Web(args) => Box::pin(web::run(args)).await?,
+            TopLevelCommand::Notify(args) => Box::pin(events::notify(args)).await?,
+            TopLevelCommand::Search(args) => return Box::pin(insights::search(args)).await,
+            TopLevelCommand::Tests(args) => Box::pin(insights::tests(args)).await?,
+            TopLevelCommand::Bridge(args) => Box::pin(bridge::run(args)).await?,
+            TopLevelCommand::Token(args) => Box::pin(token::run(args)).await?,
+            TopLevelCommand::Deny(args) => Box::pin(token::deny(args)).await?,
+            TopLevelCommand::Allow(args) => Box::pin(token::allow(args)).await?,
+            TopLevelCommand::Keys(args) => Box::pin(oidc::keys::run(args)).await?,
+            TopLevelCommand::Issuer(args) => Box::pin(oidc::issuer::run(args)).await?,
+            TopLevelCommand::Login(args) => Box::pin(login::run(args)).await?,
+            TopLevelCommand::Lint(args) => return lint::run(&args),
+            TopLevelCommand::Expr(args) => return expr::run(&args),
+            TopLevelCommand::Completions(args) => return reference::completions(&args),
+            TopLevelCommand::Man(args) => return reference::man(&args),
         }
-        Ok(Ended::Success)
+        Ok(Outcome::Success)
     });
     // All remaining tasks have been cancelled, and a blocking call must not delay the exit. A
     // coordinator gets a short grace period so that its clients see the shutdown, even if its last
     // disk write hangs.
-    runtime.shutdown_timeout(if serves { EXIT_MAX } else { Duration::ZERO });
+    runtime.shutdown_timeout(if serves { COORDINATOR_EXIT_GRACE } else { Duration::ZERO });
     ended
 }

@@ -7,25 +7,25 @@ use serde_json::{Value, json};
 use steading_pipeline::action::check_action;
 use steading_pipeline::import::OVERLAY_FILE;
 use steading_pipeline::job::StepKind;
-use steading_pipeline::{Diagnostic, parse_here};
+use steading_pipeline::{Diagnostic, parse_local_only};
 
 use crate::args::{self, LintFormat};
-use crate::diagnostics::{Checked, as_json, level, said};
-use crate::exit::{Ended, Failure, without_hint};
+use crate::diagnostics::{CheckedFile, as_json, check_result, level};
+use crate::exit::{Failure, Outcome, split_hint};
 use crate::find::{self, FindError};
 use crate::out;
-use crate::text::{columns, count, folded};
+use crate::text::{columns, count, wrap_lines};
 
 /// File names of action metadata.
-const ACTIONS: [&str; 2] = ["action.yml", "action.yaml"];
+const ACTION_FILE_NAMES: [&str; 2] = ["action.yml", "action.yaml"];
 
 /// The conventional directory for a repository's local actions, with one subdirectory per action.
-const ACTIONS_FOLDER: &str = ".github/actions";
+const LOCAL_ACTIONS_DIR: &str = ".github/actions";
 
 /// The diagnostics that have been reported, as (file, line, column, message). The set removes
 /// duplicates, because the overlay and reusable workflows are checked once for each workflow that
 /// uses them.
-type Known = BTreeSet<(PathBuf, u32, u32, String)>;
+type ReportedDiagnostics = BTreeSet<(PathBuf, u32, u32, String)>;
 
 /// Checks the given files and directories, or all workflows of the current project, and prints the
 /// diagnostics. Also checks the local actions that the workflows use.
@@ -33,16 +33,16 @@ type Known = BTreeSet<(PathBuf, u32, u32, String)>;
 /// # Errors
 ///
 /// [`Failure::Printed`] if any file has an error. Warnings do not cause a failure.
-pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
+pub fn run(args: &args::Lint) -> Result<Outcome, Failure> {
     let here = std::env::current_dir()?;
     let files = files(&args.files, &here)?;
     let format = if args.json { LintFormat::Json } else { args.format };
-    let (mut all, mut is_good, known) = (Vec::new(), true, &mut Known::new());
+    let (mut all, mut is_good, known) = (Vec::new(), true, &mut ReportedDiagnostics::new());
     for file in &files {
-        let told = match format {
+        let report = match format {
             LintFormat::Text => check(file, &here, known).map(|(text, good)| {
                 is_good &= good;
-                out::print(folded(&text, columns(std::io::stdout())))
+                out::print(wrap_lines(&text, columns(std::io::stdout())))
             }),
             LintFormat::Json | LintFormat::Sarif => {
                 diagnose(file, &here, known, format == LintFormat::Sarif).map(|(found, good)| {
@@ -52,7 +52,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
                 })
             }
         };
-        match told {
+        match report {
             Ok(printed) => printed?,
             Err(error) => {
                 is_good = false;
@@ -61,7 +61,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
                     out::line(format_args!("error: {message}"))?;
                 }
                 let file = file.display().to_string();
-                let (message, hint) = without_hint(&message);
+                let (message, hint) = split_hint(&message);
                 let (message, hint) = (message.to_owned(), hint.map(str::to_owned));
                 let (line, column, warning) = (0, 0, false);
                 all.push(Diagnostic { file, line, column, message, hint, warning });
@@ -77,14 +77,14 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
         LintFormat::Json => out::line(Value::from_iter(all.iter().map(as_json)))?,
         LintFormat::Sarif => out::line(to_sarif(&all))?,
     }
-    if is_good { Ok(Ended::Success) } else { Err(Failure::Printed("lint found errors".into())) }
+    if is_good { Ok(Outcome::Success) } else { Err(Failure::Printed("lint found errors".into())) }
 }
 
 fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
     let mut files = Vec::new();
     for path in named {
         match here.join(path).is_dir() {
-            true => files.extend(in_folder(path)?),
+            true => files.extend(files_to_check_in(path)?),
             // For an overlay file, also check all workflows, because the overlay's settings are
             // validated against each workflow.
             false => match source_of_overlay(&here.join(path)) {
@@ -97,12 +97,13 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
         // Like `stead run`, search the parent directories, so that the command works from a
         // subdirectory of the project.
         let has_some = |folder: &&Path| find::all(folder).is_ok_and(|files| !files.is_empty());
-        let own = in_folder(here);
+        let own = files_to_check_in(here);
         let has_pipelines = own
             .as_ref()
             .is_ok_and(|files| !files.iter().all(|it| is_action(it) || it.ends_with(OVERLAY_FILE)));
-        files = match find::upwards(here).find(has_some).filter(|_| !has_pipelines) {
-            Some(top) => [in_folder(top)?, own.unwrap_or_default()].concat(),
+        files = match find::ancestors_in_repository(here).find(has_some).filter(|_| !has_pipelines)
+        {
+            Some(top) => [files_to_check_in(top)?, own.unwrap_or_default()].concat(),
             None => own?,
         };
     }
@@ -118,10 +119,10 @@ fn source_of_overlay(file: &Path) -> Option<&Path> {
 
 /// Finds action metadata files in `folder`, in its direct subdirectories and in `.github/actions`.
 fn actions_in(folder: &Path) -> Vec<PathBuf> {
-    let holders = [folder.to_owned(), folder.join(ACTIONS_FOLDER)];
+    let holders = [folder.to_owned(), folder.join(LOCAL_ACTIONS_DIR)];
     let inside = holders.iter().flat_map(std::fs::read_dir).flatten().flatten().map(|it| it.path());
     let folders = BTreeSet::from_iter(inside.chain([folder.to_owned()]));
-    let files = folders.iter().flat_map(|folder| ACTIONS.map(|name| folder.join(name)));
+    let files = folders.iter().flat_map(|folder| ACTION_FILE_NAMES.map(|name| folder.join(name)));
     files.filter(|file| is_action(file) && file.is_file()).collect()
 }
 
@@ -134,7 +135,7 @@ fn actions_used(workflow: &Path) -> Vec<PathBuf> {
         _ => None,
     });
     let files = folders.flat_map(|folder| {
-        ACTIONS.map(|name| folder.join(name)).into_iter().find(|it| it.is_file())
+        ACTION_FILE_NAMES.map(|name| folder.join(name)).into_iter().find(|it| it.is_file())
     });
     let is_own = |file: &PathBuf| file.canonicalize().is_ok_and(|it| it.starts_with(&found.source));
     files.filter(|file| is_action(file) && is_own(file)).collect()
@@ -143,8 +144,8 @@ fn actions_used(workflow: &Path) -> Vec<PathBuf> {
 /// Whether `file` is action metadata. In a workflow directory, a file named `action.yml` is a
 /// workflow.
 fn is_action(file: &Path) -> bool {
-    ACTIONS.iter().any(|name| file.ends_with(name))
-        && !file.parent().is_some_and(find::holds_pipelines)
+    ACTION_FILE_NAMES.iter().any(|name| file.ends_with(name))
+        && !file.parent().is_some_and(find::is_workflow_dir)
 }
 
 /// Lists the workflows, actions and overlay in a directory.
@@ -152,14 +153,14 @@ fn is_action(file: &Path) -> bool {
 /// If the standard workflow directories are empty, this function tries `workflows/` and then the
 /// directory itself. Outside a standard directory, a YAML file in the directory itself counts only
 /// if it has a `jobs:` key.
-fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
+fn files_to_check_in(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     let mut files = find::all(folder)?;
     if files.is_empty() {
         files = find::yaml_files(&folder.join("workflows"))?;
     }
     if files.is_empty() {
         files = find::yaml_files(folder)?;
-        let are_all = folder.canonicalize().is_ok_and(|it| find::holds_pipelines(&it));
+        let are_all = folder.canonicalize().is_ok_and(|it| find::is_workflow_dir(&it));
         files.retain(|file| {
             // Keep unreadable files, so that the read error is reported.
             are_all
@@ -176,8 +177,12 @@ fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
 }
 
 /// Returns the formatted diagnostics for a file, and whether the file is valid.
-fn check(file: &Path, here: &Path, known: &mut Known) -> Result<(String, bool), FindError> {
-    with(file, here, known, |checked| checked.told(usize::MAX))
+fn check(
+    file: &Path,
+    here: &Path,
+    known: &mut ReportedDiagnostics,
+) -> Result<(String, bool), FindError> {
+    with_checked_file(file, here, known, |checked| checked.render_all(usize::MAX))
 }
 
 /// Returns the diagnostics for a file, and whether the file is valid. With `from_source`, paths are
@@ -185,12 +190,13 @@ fn check(file: &Path, here: &Path, known: &mut Known) -> Result<(String, bool), 
 fn diagnose(
     file: &Path,
     here: &Path,
-    known: &mut Known,
+    known: &mut ReportedDiagnostics,
     from_source: bool,
 ) -> Result<(Vec<Diagnostic>, bool), FindError> {
-    with(file, here, known, |checked| {
-        let (found, (all, good)) = (checked.found, checked.all());
-        let named = |(one, _): (Diagnostic, _)| match from_source && one.file == found.shown {
+    with_checked_file(file, here, known, |checked| {
+        let (found, (all, good)) = (checked.found, checked.with_sources());
+        let named = |(one, _): (Diagnostic, _)| match from_source && one.file == found.display_path
+        {
             true => Diagnostic { file: found.name.clone(), ..one },
             false => one,
         };
@@ -198,37 +204,53 @@ fn diagnose(
     })
 }
 
-fn with<T>(
+fn with_checked_file<T>(
     file: &Path,
     here: &Path,
-    known: &mut Known,
-    check: impl FnOnce(Checked<'_>) -> T,
+    known: &mut ReportedDiagnostics,
+    check: impl FnOnce(CheckedFile<'_>) -> T,
 ) -> Result<T, FindError> {
     let found = find::pipeline(Some(file), None, here)?;
-    let check = |checked: Checked<'_>| {
-        let (Ok(all) | Err(all)) = checked.said;
+    let check = |checked: CheckedFile<'_>| {
+        let (Ok(all) | Err(all)) = checked.check_result;
         let is_new = |one: &&Diagnostic| {
             known.insert((found.source.join(&one.file), one.line, one.column, one.message.clone()))
         };
         let new = &*Vec::from_iter(all.iter().filter(is_new).cloned());
-        check(Checked { said: checked.said.and(Ok(new)).or(Err(new)), ..checked })
+        check(CheckedFile {
+            check_result: checked.check_result.and(Ok(new)).or(Err(new)),
+            ..checked
+        })
     };
     let text = &find::read(&found.file)?;
     let alone = match source_of_overlay(&found.file) {
         Some(source) => Some(find::check_sections(source, text)),
         None => is_action(&found.file).then(|| check_action(&found.name, text)),
     };
-    if let Some(said) = alone {
-        let (said, called) = (said.as_deref().map_err(Vec::as_slice), &<_>::default());
-        return Ok(check(Checked { said, found: &found, text, overlay: Some(text), called }));
+    if let Some(check_result) = alone {
+        let (check_result, called) =
+            (check_result.as_deref().map_err(Vec::as_slice), &<_>::default());
+        return Ok(check(CheckedFile {
+            check_result,
+            found: &found,
+            text,
+            overlay: Some(text),
+            called,
+        }));
     }
     // Parse the workflow under its source-relative name, which the overlay uses to refer to it.
     let (overlay, called) =
         (find::overlay(&found.source)?, &find::called(&found, text, &|_| None)?);
     let overlay = overlay.as_deref();
-    let mut parsed = parse_here(&found.name, text, overlay, called);
-    find::warn_of_sections(parsed.as_mut().ok(), &found.source, overlay);
-    Ok(check(Checked { said: said(&parsed), found: &found, text, overlay, called }))
+    let mut parsed = parse_local_only(&found.name, text, overlay, called);
+    find::add_overlay_warnings(parsed.as_mut().ok(), &found.source, overlay);
+    Ok(check(CheckedFile {
+        check_result: check_result(&parsed),
+        found: &found,
+        text,
+        overlay,
+        called,
+    }))
 }
 
 /// Percent-encodes a path for use in a URI (RFC 3986).
@@ -285,7 +307,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_projects_pipelines_are_found_from_within_it() {
+    fn workflows_are_found_from_a_subdirectory() {
         let dir = tempfile::tempdir().unwrap();
         for folder in [".git", ".github/workflows", "src/deep"] {
             std::fs::create_dir_all(dir.path().join(folder)).unwrap();
@@ -296,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn all_in_a_folder_of_workflows_is_checked_and_the_actions_that_these_use() {
+    fn all_workflows_and_their_local_actions_are_checked() {
         let dir = tempfile::tempdir().unwrap();
         let top = dir.path().canonicalize().unwrap();
         let using = "on: push\njobs: {a: {runs-on: x, steps: [uses: ./tools/ci/node]}}";
@@ -319,16 +341,17 @@ mod tests {
     }
 
     #[test]
-    fn a_good_pipeline_is_quiet_and_a_bad_one_is_told_with_its_position() {
+    fn invalid_workflow_is_reported_with_its_position() {
         let dir = tempfile::tempdir().unwrap();
         let good =
             "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      - run: true\n";
         for (text, want) in [(good, ""), ("on: push\njobz: {}\n", "error: p.yml:2:1: ")] {
             let file = dir.path().join("p.yml");
             std::fs::write(&file, text).unwrap();
-            let (told, is_good) = check(&file, dir.path(), &mut Known::new()).unwrap();
+            let (report, is_good) =
+                check(&file, dir.path(), &mut ReportedDiagnostics::new()).unwrap();
             assert_eq!(is_good, want.is_empty());
-            assert!(told.contains(want), "{told}");
+            assert!(report.contains(want), "{report}");
         }
     }
 }

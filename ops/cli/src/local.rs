@@ -18,9 +18,9 @@ use steading_agent::{ActionSettings, Cluster, Health, RunAs};
 use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
 use steading_model::Resources;
-use steading_pipeline::Alone;
-use steading_proto::channel::{self, Port};
-use steading_proto::endpoint::no_address;
+use steading_pipeline::LocalMachine;
+use steading_proto::channel::{self, InMemoryPort};
+use steading_proto::endpoint::placeholder_endpoint;
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
@@ -33,20 +33,20 @@ use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::follow;
 use crate::host::{program, resources};
-use crate::visitors::Visitors;
+use crate::visitors::SocketClients;
 
 /// File in the state directory that records which farm received the last `stead submit`.
-pub const SUBMITTED_TO: &str = "submitted-to";
+pub const SUBMITTED_TO_FILE: &str = "submitted-to";
 
 /// The agent's subdirectory of the state directory.
 const AGENT_DIR: &str = "agent";
 
 /// The lock file of the state directory.
-pub const LOCK: &str = "LOCK";
+pub const LOCK_FILE_NAME: &str = "LOCK";
 
 /// How long to wait for the lock if the process that holds it does not serve the state directory's
 /// socket.
-pub const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
+pub const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of in-memory connections that wait to be accepted.
 const CONNECTIONS_MAX: usize = 8;
@@ -72,11 +72,11 @@ const LEASES_FOR_SHORT_JOBS: u32 = 24;
 const PID_BYTES_MAX: u64 = 20;
 
 /// Timeout for shutting down the whole farm.
-const STOP_MAX: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The part of `SHUTDOWN_TIMEOUT` that the agent may spend on deleting job files. The next agent
 /// deletes any remaining files.
-const AGENT_STOP_MAX: Duration = Duration::from_secs(5);
+const AGENT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings for the in-process agent.
 #[derive(Clone, Debug)]
@@ -102,7 +102,7 @@ impl AgentOptions {
             pool: crate::host::AGENT_NAME.to_owned(),
             spot: false,
             labels: self.labels,
-            takes: steading_model::Takes::Ordinary,
+            takes: steading_model::AcceptedJobs::Ordinary,
             slots: self.slots,
             limits: None,
             leases_ahead: self
@@ -114,7 +114,7 @@ impl AgentOptions {
             user: self.user,
             sharing: None,
             keeps_failed: self.keeps_failed,
-            containers: steading_agent::ContainersSetting::OfMachine,
+            containers: steading_agent::ContainersSetting::HostEngine,
             images: self.images,
             properties: Default::default(),
             preemption: Default::default(),
@@ -129,7 +129,7 @@ impl AgentOptions {
 
 /// An in-process coordinator and its optional agent.
 #[derive(Debug)]
-pub struct Farm {
+pub struct LocalFarm {
     coordinator: Arc<Coordinator>,
     serving: JoinSet<anyhow::Result<()>>,
     stop_serving: CancellationToken,
@@ -138,16 +138,16 @@ pub struct Farm {
     health: Health,
     /// The agent's connection blocks until this token is cancelled. The agent initializes itself in
     /// the meantime.
-    agent_may_ask: CancellationToken,
-    visitors: Visitors,
-    connect: Port,
+    agent_gate: CancellationToken,
+    socket_clients: SocketClients,
+    connect: InMemoryPort,
     channel: OnceLock<Channel>,
     data_dir: PathBuf,
     /// The lock on the state directory, which is held until shutdown is complete.
     _lock: Flock<File>,
 }
 
-impl Farm {
+impl LocalFarm {
     /// Starts the coordinator, and an agent if `options` is set. Creates `data_dir` if necessary.
     /// The agent registers only after [`LocalFarm::open`] is called.
     ///
@@ -157,12 +157,12 @@ impl Farm {
     /// directory.
     pub async fn start(
         data_dir: &Path,
-        alone: Alone,
+        alone: LocalMachine,
         options: Option<AgentOptions>,
     ) -> Result<Self, Failure> {
         // Use an absolute path, because jobs receive the path and run in other directories.
         let data_dir = &std::path::absolute(data_dir).map_err(anyhow::Error::from)?;
-        make_state(data_dir).with_context(|| {
+        create_state_dir(data_dir).with_context(|| {
             format!("cannot create the state directory `{}`", data_dir.display())
         })?;
         // Resolve `..`, which path patterns cannot match.
@@ -173,7 +173,7 @@ impl Farm {
         config.store_bytes_max = STORE_BYTES_MAX;
         config.sources_are_local = true;
         let resources = resources();
-        config.alone = Some(Alone { resources: Some(resources), ..alone });
+        config.alone = Some(LocalMachine { resources: Some(resources), ..alone });
         config.slots_for_short_jobs = LEASES_FOR_SHORT_JOBS;
         config.finished_runs_kept = FINISHED_RUNS_KEPT;
         // Old runs need no grace period before deletion, because only the newest run can have a
@@ -182,11 +182,11 @@ impl Farm {
         // Do not reserve disk space or enforce a minimum of free space on the user's own machine.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
         let (connect, accept) = mpsc::channel(CONNECTIONS_MAX);
-        let [stop_serving, stop_agent, agent_may_ask] = [(); 3].map(|()| CancellationToken::new());
+        let [stop_serving, stop_agent, agent_gate] = [(); 3].map(|()| CancellationToken::new());
         let (mut agent, (share, store)) = (JoinSet::new(), oneshot::channel());
         let health = Health::default();
         if let Some(options) = options {
-            let cluster = Cluster::single(channel(&connect, Some(agent_may_ask.clone())));
+            let cluster = Cluster::single(channel(&connect, Some(agent_gate.clone())));
             let (dir, stop, health) =
                 (data_dir.join(AGENT_DIR), stop_agent.clone(), health.clone());
             agent.spawn(async move {
@@ -199,7 +199,7 @@ impl Farm {
             // Stop the agent cleanly, so that the next agent does not treat this one as crashed.
             // Ignore the agent's error, which is a consequence of the coordinator's error.
             stop_agent.cancel();
-            let _ = tokio::time::timeout(AGENT_STOP_MAX, join(&mut agent)).await;
+            let _ = tokio::time::timeout(AGENT_SHUTDOWN_TIMEOUT, join(&mut agent)).await;
         }
         let coordinator = Arc::new(started.map_err(|error| {
             let dir = data_dir.display();
@@ -218,8 +218,8 @@ impl Farm {
             agent,
             stop_agent,
             health,
-            agent_may_ask,
-            visitors: Visitors::default(),
+            agent_gate,
+            socket_clients: SocketClients::default(),
             connect,
             channel: OnceLock::new(),
             data_dir: data_dir.to_owned(),
@@ -246,8 +246,8 @@ impl Farm {
     /// # Errors
     ///
     /// [`Failure::Farm`] if the state cannot be written.
-    pub async fn end_earlier_runs(&self) -> Result<(), Failure> {
-        let at = Coordinators::here(self.channel());
+    pub async fn cancel_orphaned_runs(&self) -> Result<(), Failure> {
+        let at = Coordinators::in_process(self.channel());
         for run in self.coordinator.open_runs() {
             let cancel =
                 |force| follow::cancel(&at, run, "the `stead run` process was killed", force);
@@ -280,7 +280,7 @@ impl Farm {
     /// If the socket cannot be bound, for example because its path is too long, those commands have
     /// to wait for the lock.
     pub fn open(&mut self) {
-        self.agent_may_ask.cancel();
+        self.agent_gate.cancel();
         let path = socket(&self.data_dir);
         // Delete a socket left by a killed process. This process holds the lock, so the socket is
         // not in use.
@@ -289,8 +289,8 @@ impl Farm {
             Ok(listener) => {
                 let server = self.coordinator.clone();
                 let stop = self.stop_serving.clone();
-                let visitors = self.visitors.clone();
-                let note = move |new: std::io::Result<_>| new.inspect(|it| visitors.note(it));
+                let visitors = self.socket_clients.clone();
+                let note = move |new: std::io::Result<_>| new.inspect(|it| visitors.record(it));
                 let mut incoming = UnixListenerStream::new(listener).map(note).peekable();
                 self.serving.spawn(async move {
                     // Build the gRPC services only after the first connection, because most runs
@@ -309,7 +309,7 @@ impl Farm {
 
     /// Resolves with an error if the agent or the coordinator stops unexpectedly.
     /// [`LocalFarm::stop`] returns the cause of a coordinator failure.
-    pub async fn broken(&mut self) -> anyhow::Error {
+    pub async fn wait_for_failure(&mut self) -> anyhow::Error {
         tokio::select! {
             () = self.coordinator.failed() => anyhow::anyhow!("the run cannot continue"),
             Some(ended) = self.agent.join_next() => match ended {
@@ -331,7 +331,7 @@ impl Farm {
         let has_ended = CancellationToken::new();
         let agent = async {
             let _ended = has_ended.clone().drop_guard();
-            let agent = tokio::time::timeout(AGENT_STOP_MAX, join(&mut self.agent)).await;
+            let agent = tokio::time::timeout(AGENT_SHUTDOWN_TIMEOUT, join(&mut self.agent)).await;
             agent.unwrap_or_else(|_| {
                 tracing::debug!("timed out removing job files; the next agent will remove them");
                 self.agent.abort_all();
@@ -340,7 +340,7 @@ impl Farm {
         };
         let coordinator = Box::pin(async {
             has_ended.run_until_cancelled(self.health.signed_off()).await;
-            self.visitors.gone().await;
+            self.socket_clients.wait_for_exit().await;
             self.stop_serving.cancel();
             let serving = join(&mut self.serving).await;
             // Ignore errors, because the next start also deletes the socket.
@@ -357,19 +357,21 @@ impl Farm {
             let (agent, coordinator) = tokio::join!(agent, coordinator);
             agent.and(coordinator)
         };
-        tokio::time::timeout(STOP_MAX, stop).await.context("shutdown timed out after 10s")?
+        tokio::time::timeout(SHUTDOWN_TIMEOUT, stop)
+            .await
+            .context("shutdown timed out after 10s")?
     }
 }
 
 /// Creates an in-memory channel that connects on first use. If `gate` is set, the channel connects
 /// only after that token is cancelled.
-fn channel(connect: &Port, sign: Option<CancellationToken>) -> Channel {
+fn channel(connect: &InMemoryPort, gate: Option<CancellationToken>) -> Channel {
     let connect = connect.clone();
-    channel::lazy(&no_address(), move || {
-        let (connect, sign) = (connect.clone(), sign.clone());
+    channel::lazy(&placeholder_endpoint(), move || {
+        let (connect, gate) = (connect.clone(), gate.clone());
         async move {
-            if let Some(sign) = sign {
-                sign.cancelled().await;
+            if let Some(gate) = gate {
+                gate.cancelled().await;
             }
             channel::in_memory(connect).await
         }
@@ -393,7 +395,7 @@ async fn join(set: &mut JoinSet<anyhow::Result<()>>) -> anyhow::Result<()> {
 /// ignores all of its contents.
 ///
 /// Parent directories get the default permissions, because other users may keep files in them.
-pub fn make_state(data_dir: &Path) -> std::io::Result<()> {
+pub fn create_state_dir(data_dir: &Path) -> std::io::Result<()> {
     if data_dir.join(".git").exists() {
         let why = "it is the root of a Git repository; use a dedicated directory";
         return Err(std::io::Error::other(why));
@@ -411,7 +413,7 @@ pub fn make_state(data_dir: &Path) -> std::io::Result<()> {
 
 /// Creates an agent's data directory if necessary. Returns the canonical path, because path
 /// patterns cannot match `..`.
-pub fn made(data_dir: &Path) -> anyhow::Result<PathBuf> {
+pub fn create_agent_dir(data_dir: &Path) -> anyhow::Result<PathBuf> {
     let make = || {
         std::fs::DirBuilder::new().recursive(true).mode(0o755).create(data_dir)?;
         data_dir.canonicalize()
@@ -424,12 +426,12 @@ pub fn made(data_dir: &Path) -> anyhow::Result<PathBuf> {
     "the state directory `{0}` is in use by process {1}\n  \
      hint: wait for that process to exit, or pass a different --data-dir"
 )]
-pub struct InUse(PathBuf, String);
+pub struct StateDirInUse(PathBuf, String);
 
 /// Locks the state directory. The operating system releases the lock when the process exits, even
 /// after a crash.
 pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
-    let path = data_dir.join(LOCK);
+    let path = data_dir.join(LOCK_FILE_NAME);
     let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
     let file = file.with_context(|| format!("cannot open `{}`", path.display()))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
@@ -446,7 +448,7 @@ pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
             // Ignore read errors, because the process ID is needed only for the error message.
             let _ = Read::by_ref(&mut file).take(PID_BYTES_MAX).read_to_string(&mut holder);
             let holder = if holder.is_empty() { "?" } else { holder.trim() };
-            Err(Failure::Farm(InUse(data_dir.to_owned(), holder.to_owned()).into()))
+            Err(Failure::Farm(StateDirInUse(data_dir.to_owned(), holder.to_owned()).into()))
         }
         Err((_, errno)) => Err(Failure::Farm(
             anyhow::Error::from(errno).context(format!("cannot lock `{}`", path.display())),
@@ -461,12 +463,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_state_is_ignored_by_git_and_taken_once() {
+    fn state_directory_is_private_ignored_by_git_and_locked_exclusively() {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("a/b");
-        make_state(&state).unwrap();
+        create_state_dir(&state).unwrap();
         std::fs::create_dir(dir.path().join(".git")).unwrap();
-        assert!(make_state(dir.path()).is_err() && !dir.path().join(".gitignore").exists());
+        assert!(create_state_dir(dir.path()).is_err() && !dir.path().join(".gitignore").exists());
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         std::fs::create_dir(dir.path().join("other")).unwrap();
         assert_eq!(mode(&state), 0o700, "of this user alone");

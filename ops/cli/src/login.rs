@@ -8,12 +8,12 @@ use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, EnrollError, JoinToken};
 
 use crate::args;
-use crate::context::{self, CONTEXT, Context};
-use crate::coordinators::{Coordinators, addresses};
+use crate::context::{self, CONTEXT_VAR, Context};
+use crate::coordinators::{Coordinators, discover_endpoints};
 use crate::exit::Failure;
-use crate::guest::variable;
+use crate::guest::non_empty_env_var;
 use crate::out;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 use crate::text::{count, quoted_path};
 
 /// Redeems the join token and writes the context file. The file lists the endpoints from the
@@ -27,7 +27,7 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
         .token
         .parse()
         .map_err(|error| Failure::usage(format!("`--token` is not a valid join token: {error}")))?;
-    let named = Endpoint::read_all(&args.coordinator)?;
+    let named = Endpoint::parse_list(&args.coordinator)?;
     let mut endpoints: Vec<String> = named.iter().map(ToString::to_string).collect();
     if endpoints.iter().any(|endpoint| !endpoint.starts_with("https://")) {
         return Err(Failure::usage(
@@ -35,16 +35,18 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
              hint: local unix: and http:// addresses work without logging in",
         ));
     }
-    let in_force = variable(CONTEXT).map(std::path::absolute).transpose()?;
-    if let Some(there) = in_force.as_ref().filter(|it| args.context.is_none() && it.is_file()) {
+    let from_environment = non_empty_env_var(CONTEXT_VAR).map(std::path::absolute).transpose()?;
+    if let Some(there) =
+        from_environment.as_ref().filter(|it| args.context.is_none() && it.is_file())
+    {
         return Err(Failure::usage(format!(
-            "{CONTEXT} points to an existing context file\n  \
+            "{CONTEXT_VAR} points to an existing context file\n  \
              hint: pass --context {} to replace that file, or choose another file",
             quoted_path(there)
         )));
     }
-    let is_named = args.context.is_some() || in_force.is_some();
-    let path = match args.context.or_else(|| in_force.clone()) {
+    let is_named = args.context.is_some() || from_environment.is_some();
+    let path = match args.context.or_else(|| from_environment.clone()) {
         Some(path) => std::path::absolute(path)?,
         None => context::default_path().ok_or_else(|| {
             Failure::usage(
@@ -60,7 +62,7 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
             "`{file}` is a directory\n  hint: pass --context {file}/context.json"
         )));
     }
-    let identity = identity_of(&path);
+    let identity = identity_dir(&path);
     // The context files `farm` and `farm.json` would share the same certificate directory.
     let twins = ["", "json"].map(|ending| identity.with_extension(ending));
     if !path.exists() && twins.iter().any(|it| it.is_file()) && tls::IdentityFiles::exist(&identity)
@@ -97,19 +99,23 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
             Failure::usage("the token does not specify a name\n  hint: choose a name with --name")
         }
         EnrollError::Refused(status) => Failure::usage(status.message()),
-        EnrollError::Files(error) => Failure::of_named(error.into()),
+        EnrollError::Files(error) => Failure::from_user_path(error.into()),
         error => Failure::Farm(error.into()),
     })?;
     let id = joined.identity.current().certified.id.to_string();
-    let mut others = addresses(&Coordinators::new(named, Some(joined.identity)), true).await;
+    let mut others =
+        discover_endpoints(&Coordinators::new(named, Some(joined.identity)), true).await;
     // Count the endpoints that the farm reported, because the user may have specified a coordinator
     // under another name.
     let known = if others.is_empty() { endpoints.len() } else { others.len() };
     let known = count(known as u64, "coordinator");
     others.retain(|other| !endpoints.contains(other));
     endpoints.extend(others);
-    let context = Context { coordinators: endpoints, identity: Some(beside(&path, &identity)) };
-    context::store(&path, &context).map_err(Failure::of_named)?;
+    let context = Context {
+        coordinators: endpoints,
+        identity: Some(relative_identity_path(&path, &identity)),
+    };
+    context::store(&path, &context).map_err(Failure::from_user_path)?;
     crate::door::tokens(&path, Some(&args.token))?;
     let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
     // Write to stdout only for scripts. The message for interactive users goes to stderr below.
@@ -119,24 +125,24 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     } else if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
         out::line(&id)?;
     }
-    out::tell(format!(
+    out::eprint_wrapped(format!(
         "logged in as `{name}` to a farm with {known}; saved the context to `{file}`\n"
     ));
     if let Some(before) = before {
         let before = before.id();
-        out::tell(format!(
+        out::eprint_wrapped(format!(
             "note: replaced the login of `{before}` but reused its private key; if that key has \
              leaked, delete `{}` and log in with a new token for this name\n",
             identity.display()
         ));
     }
-    if in_force.or_else(context::default_path).as_ref() != Some(&path) {
+    if from_environment.or_else(context::default_path).as_ref() != Some(&path) {
         eprintln!(
             "to use this context file, run:\n  export STEADING_CONTEXT={}",
             quoted_path(&path)
         );
     }
-    tell_line!(
+    eprintln_wrapped!(
         "next: check the farm with `stead status`, or run a workflow with `stead submit --wait`"
     );
     Ok(())
@@ -146,7 +152,7 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
 ///
 /// The path depends only on the file's name, because the `identity` field of a copied file would
 /// still point to the original's directory. `farm.admin` and `farm.ci` get separate directories.
-fn identity_of(context: &Path) -> PathBuf {
+fn identity_dir(context: &Path) -> PathBuf {
     let mut longer = context.as_os_str().to_owned();
     longer.push(".identity");
     match context.extension().is_some_and(|it| it == "json") {
@@ -157,7 +163,7 @@ fn identity_of(context: &Path) -> PathBuf {
 
 /// Makes the certificate directory relative to the context file if both have the same parent, so
 /// that they can be moved together.
-fn beside(context: &Path, identity: &Path) -> PathBuf {
+fn relative_identity_path(context: &Path, identity: &Path) -> PathBuf {
     let name = identity.file_name().filter(|_| identity.parent() == context.parent());
     name.map_or_else(|| identity.to_owned(), PathBuf::from)
 }

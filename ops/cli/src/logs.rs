@@ -7,25 +7,25 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 use steading_model::RunId;
-use steading_model::limits::{FIRST_STAGES_FROM, JOB_LOG_STREAM, STAGES_FROM};
+use steading_model::limits::{JOB_LOG_STREAM, PRE_STAGES_FROM, STAGES_FROM};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tokio::sync::mpsc;
 
 use crate::args;
-use crate::connect::failure;
-use crate::exit::{Ended, Failure};
+use crate::connect::rpc_failure;
+use crate::exit::{Failure, Outcome};
 use crate::explain;
-use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
+use crate::follow::feed::{INPUTS_MAX, LogPosition, LogSelector, read_log, stream_sizes};
 use crate::out;
-use crate::reach::{Reach, jobs, run_before};
-use crate::screen::Harmless;
-use crate::screen::render::{called, whence};
+use crate::reach::{FarmHandle, jobs, parse_run_and_job};
+use crate::screen::TerminalFilter;
+use crate::screen::render::{cache_suffix, step_title};
 use crate::services::Pipelines;
 use crate::text::{clean, count};
 
 /// Polling interval while `--follow` waits for more jobs to be planned or started.
-const PLAN_POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Prints the logs one job at a time, with a heading for each step unless `--step` is passed. A log
 /// that the store has lost counts as a farm failure.
@@ -33,43 +33,42 @@ const PLAN_POLL: Duration = Duration::from_millis(250);
 /// # Errors
 ///
 /// [`Failure`] if the run or job does not exist, or if the farm is unreachable.
-pub(crate) async fn run(mut args: args::Logs) -> Result<Ended, Failure> {
-    let id = run_before(args.run.as_deref(), &mut args.job)?;
-    let reach = Reach::new(&args.coordinated).await?;
-    reach
-        .ask_and_stop(async |reach| {
-            let id = crate::runs::or_newest(reach, id).await?;
-            let lost = Cell::new(false);
-            print_run(reach, id, &args, &lost).await?;
-            Ok(if lost.get() { Ended::FarmFailed } else { Ended::Success })
-        })
-        .await
+pub(crate) async fn run(mut args: args::Logs) -> Result<Outcome, Failure> {
+    let id = parse_run_and_job(args.run.as_deref(), &mut args.job)?;
+    let farm = FarmHandle::new(&args.coordinated).await?;
+    farm.run_and_stop(async |farm| {
+        let id = crate::runs::run_or_latest(farm, id).await?;
+        let lost = Cell::new(false);
+        print_run(farm, id, &args, &lost).await?;
+        Ok(if lost.get() { Outcome::FarmFailed } else { Outcome::Success })
+    })
+    .await
 }
 
 async fn print_run(
-    reach: &Reach,
+    farm: &FarmHandle,
     id: RunId,
     args: &args::Logs,
     lost: &Cell<bool>,
 ) -> Result<(), Failure> {
     let (named, mut printed) = (args.job.as_deref(), HashSet::new());
-    let mut told = HashSet::new();
+    let mut printed_notes = HashSet::new();
     loop {
-        let run = reach.run(id).await?;
+        let run = farm.run(id).await?;
         // An unfinished run can gain jobs, because a job is planned only after the jobs in its
         // `needs` have finished.
-        let goes_on = run.conclusion() == v1::Conclusion::Unspecified;
-        let may_grow = args.follow && goes_on;
+        let is_in_progress = run.conclusion() == v1::Conclusion::Unspecified;
+        let may_grow = args.follow && is_in_progress;
         let wanted = match jobs(&run, named) {
             // The job was expected earlier, but its calling job has been planned since. Keep
             // waiting.
-            Err(_) if may_grow && !told.is_empty() => Vec::new(),
-            Err(error) if goes_on => {
-                let to_come = explain::jobs(reach, id, named.unwrap_or_default().to_owned()).await;
+            Err(_) if may_grow && !printed_notes.is_empty() => Vec::new(),
+            Err(error) if is_in_progress => {
+                let to_come = explain::jobs(farm, id, named.unwrap_or_default().to_owned()).await;
                 let to_come = to_come.ok().and_then(|it| it.into_iter().next()).ok_or(error)?;
-                if told.insert(to_come.state.clone()) && to_come.job_id == 0 {
+                if printed_notes.insert(to_come.state.clone()) && to_come.job_id == 0 {
                     let (name, why) = (clean(&to_come.name), clean(&to_come.state));
-                    out::tell(format!("note: `{name}` has no log yet: {why}\n"));
+                    out::eprint_wrapped(format!("note: `{name}` has no log yet: {why}\n"));
                 }
                 if !args.follow {
                     return Ok(());
@@ -102,7 +101,7 @@ async fn print_run(
         {
             let name = named.filter(|_| several).unwrap_or(&job.name);
             let (name, attempt) = (clean(name), job.attempt);
-            out::tell(format!(
+            out::eprint_wrapped(format!(
                 "note: `{name}` was skipped in the retry; for its earlier log, pass \
                  `--attempt {attempt}`\n"
             ));
@@ -112,8 +111,8 @@ async fn print_run(
         let (waiting, begun): (Vec<&v1::Job>, Vec<_>) = (wanted.iter().copied())
             .filter(|job| has_run(job) && has_it(job) && !printed.contains(&job.job_id))
             .partition(|job| may_grow && args.attempt.is_none() && !job.waiting.is_empty());
-        if let Some(job) = waiting.first().filter(|job| told.insert(job.name.clone())) {
-            out::tell(format!(
+        if let Some(job) = waiting.first().filter(|job| printed_notes.insert(job.name.clone())) {
+            out::eprint_wrapped(format!(
                 "note: `{}` is waiting: {}\n",
                 clean(&job.name),
                 clean(&job.waiting)
@@ -134,7 +133,7 @@ async fn print_run(
             && may_grow
             && named.is_none()
             && !new.is_empty()
-            && explain::jobs(reach, id, String::new()).await.is_ok_and(|all| all.len() > 1);
+            && explain::jobs(farm, id, String::new()).await.is_ok_and(|all| all.len() > 1);
         for job in &new {
             let heading = if several || is_call || is_first_of_several {
                 format!("=== {}\n", clean(&job.name))
@@ -142,20 +141,20 @@ async fn print_run(
                 String::new()
             };
             // Stop if the reader has closed the pipe, as `head` does.
-            if !out::bytes(heading.as_bytes())? || !print_job(reach, &run, job, args, lost).await? {
+            if !out::bytes(heading.as_bytes())? || !print_job(farm, &run, job, args, lost).await? {
                 return Ok(());
             }
         }
         if !may_grow && printed.is_empty() {
-            let arguments = &reach.arguments;
+            let arguments = &farm.farm_options;
             let what = if named.is_some() { "the job has no log" } else { "the run has no logs" };
-            out::tell(format!(
+            out::eprint_wrapped(format!(
                 "note: {what} because no step has run; see `stead explain{arguments} {id}`\n"
             ));
-        } else if !may_grow && !out::has_answered() && !lost.get() {
+        } else if !may_grow && !out::has_written_stdout() && !lost.get() {
             // A new leader has only the log output that it received itself. The rest becomes
             // available when the job finishes.
-            out::tell(match new.iter().all(|job| args.follow || is_done(job)) {
+            out::eprint_wrapped(match new.iter().all(|job| args.follow || is_done(job)) {
                 true => "note: the log is empty\n",
                 false => "note: no log output is available yet; pass `--follow` to wait for it\n",
             });
@@ -163,7 +162,8 @@ async fn print_run(
         if !may_grow {
             return Ok(());
         }
-        if new.is_empty() && tokio::time::timeout(PLAN_POLL, out::unread()).await.is_ok() {
+        if new.is_empty() && tokio::time::timeout(POLL_INTERVAL, out::stdout_closed()).await.is_ok()
+        {
             return Ok(());
         }
     }
@@ -175,13 +175,13 @@ fn is_done(job: &v1::Job) -> bool {
 
 /// Prints one job's log. Returns `false` if stdout has been closed.
 async fn print_job(
-    reach: &Reach,
+    farm: &FarmHandle,
     run: &v1::Run,
     job: &v1::Job,
     args: &args::Logs,
     lost: &Cell<bool>,
 ) -> Result<bool, Failure> {
-    let of = LogOf {
+    let of = LogSelector {
         run: run.run_id,
         job: job.job_id,
         attempt: args.attempt.unwrap_or(0),
@@ -190,91 +190,94 @@ async fn print_job(
     };
     if job.started_ms == 0 && job.attempt > 0 && args.attempt.is_none() && !args.follow {
         let (name, attempt) = (clean(&job.name), job.attempt);
-        out::tell(format!(
+        out::eprint_wrapped(format!(
             "note: `{name}` has not run since the retry; showing attempt {attempt}\n"
         ));
     }
     let result = match args.attempt.is_none() && !job.result_digest.is_empty() {
-        true => reach.result(run, job).await,
-        false => result_of(reach, of).await,
+        true => farm.result(run, job).await,
+        false => attempt_result(farm, of).await,
     };
     // When following a job that is waiting to be retried, ignore the previous attempt's result.
     let is_of_it = job.started_ms > 0 || args.attempt.is_some() || !args.follow;
     let result = result.filter(|_| is_of_it).unwrap_or_default();
-    let mut log = Log {
+    let mut log = LogPrinter {
         job: clean(&job.name),
         names: names(job, &result),
         has_headings: args.step.is_none(),
-        current: None,
+        current_stream: None,
         attempt: None,
-        is_in_line: false,
-        on_terminal: std::io::stdout().is_terminal().then(Harmless::new),
+        is_mid_line: false,
+        terminal_filter: std::io::stdout().is_terminal().then(TerminalFilter::new),
         lost,
     };
     let is_whole = !result.steps.is_empty();
     if let Some(step) = args.step.filter(|step| is_whole && !log.names.contains_key(&(step - 1))) {
         let steps = result.steps.iter().filter(|step| step.index < STAGES_FROM).count();
         let steps = count(steps as u64, "step");
-        out::tell(format!("note: step {step} not found; `{}` has {steps}\n", log.job));
+        out::eprint_wrapped(format!("note: step {step} not found; `{}` has {steps}\n", log.job));
     }
-    let mut place = Place::default();
+    let mut position = LogPosition::default();
     if of.stream.is_none() {
         // Print the pre-steps of actions first. Older agents and coordinators send those logs after
         // the logs of all other steps.
         let first = result.steps.iter().map(|step| step.index);
         let first: Vec<u32> = first.take_while(|index| *index >= STAGES_FROM).collect();
         if !first.is_empty() {
-            place = Place { attempt: args.attempt.unwrap_or(job.attempt), offsets: ends(&result) };
-            place.offsets.retain(|stream, _| !first.contains(stream));
-            if !log.print(reach, LogOf { follow: false, ..of }, &mut place).await? {
+            position = LogPosition {
+                attempt: args.attempt.unwrap_or(job.attempt),
+                offsets: stream_sizes(&result),
+            };
+            position.offsets.retain(|stream, _| !first.contains(stream));
+            if !log.print(farm, LogSelector { follow: false, ..of }, &mut position).await? {
                 return Ok(false);
             }
-            place.offsets.retain(|stream, _| first.contains(stream));
+            position.offsets.retain(|stream, _| first.contains(stream));
         }
     }
-    Ok(log.print(reach, of, &mut place).await? && log.end_line()?)
+    Ok(log.print(farm, of, &mut position).await? && log.end_line()?)
 }
 
 /// Fetches the result of a specific attempt, which the job's row does not reference. Without a
 /// result, headings show only step numbers.
-async fn result_of(reach: &Reach, of: LogOf) -> Option<JobResult> {
+async fn attempt_result(farm: &FarmHandle, of: LogSelector) -> Option<JobResult> {
     let request = v1::GetAttemptRequest { run_id: of.run, job_id: of.job, attempt: of.attempt };
-    let attempt = reach.ask("read the attempt", &request, Pipelines::get_attempt).await.ok()?;
+    let attempt = farm.request("read the attempt", &request, Pipelines::get_attempt).await.ok()?;
     serde_json::from_slice(&attempt.result).ok()
 }
 
 /// The state for printing one job's log.
-struct Log<'a> {
+struct LogPrinter<'a> {
     job: Cow<'a, str>,
     /// The names of the steps, including pre- and post-steps, by log stream.
     names: HashMap<u32, String>,
     has_headings: bool,
     /// The log stream that was printed last.
-    current: Option<u32>,
+    current_stream: Option<u32>,
     /// The attempt that was printed last.
     attempt: Option<u32>,
     /// True if the last printed byte was not a newline.
-    is_in_line: bool,
+    is_mid_line: bool,
     /// Filters control sequences if stdout is a terminal. Files and pipes receive the log
     /// unchanged.
-    on_terminal: Option<Harmless>,
+    terminal_filter: Option<TerminalFilter>,
     /// Set if the store has lost any log of the run.
     lost: &'a Cell<bool>,
 }
 
-impl Log<'_> {
+impl LogPrinter<'_> {
     /// Prints the log from `position` onwards. Returns `false` if stdout has been closed.
     async fn print(
         &mut self,
-        reach: &Reach,
-        of: LogOf,
-        place: &mut Place,
+        farm: &FarmHandle,
+        of: LogSelector,
+        position: &mut LogPosition,
     ) -> Result<bool, Failure> {
         let (to, mut chunks) = mpsc::channel::<v1::LogChunk>(INPUTS_MAX);
         let print = async {
             while let Some(chunk) = chunks.recv().await {
                 if of.follow && self.has_headings && !self.names.contains_key(&chunk.stream) {
-                    self.ask_for_names(reach, of).await;
+                    self.refresh_step_names(farm, of).await;
                     self.names.entry(chunk.stream).or_default();
                 }
                 if !self.chunk(&chunk)? {
@@ -287,21 +290,21 @@ impl Log<'_> {
         // channel, or on a job that prints nothing.
         let mut print = std::pin::pin!(print);
         let read = tokio::select! {
-            read = read_log(reach.coordinators.clone(), of, place, to) => read,
+            read = read_log(farm.coordinators.clone(), of, position, to) => read,
             printed = &mut print => return printed,
-            () = out::unread() => return Ok(false),
+            () = out::stdout_closed() => return Ok(false),
         };
         let printed = print.await?;
-        read.map_err(|status| failure("read the log", status))?;
+        read.map_err(|status| rpc_failure("read the log", status))?;
         Ok(printed)
     }
 
     /// Fetches the names of steps that have started since the last lookup. If the request fails,
     /// headings show only step numbers.
-    async fn ask_for_names(&mut self, reach: &Reach, of: LogOf) {
-        let Ok(run) = reach.run(RunId::from_counter(of.run)).await else { return };
+    async fn refresh_step_names(&mut self, farm: &FarmHandle, of: LogSelector) {
+        let Ok(run) = farm.run(RunId::from_counter(of.run)).await else { return };
         if let Some(job) = run.jobs.iter().find(|job| job.job_id == of.job) {
-            self.names.extend(names(job, &reach.result(&run, job).await.unwrap_or_default()));
+            self.names.extend(names(job, &farm.result(&run, job).await.unwrap_or_default()));
         }
     }
 
@@ -312,28 +315,28 @@ impl Log<'_> {
             return Ok(true);
         }
         if self.attempt.replace(chunk.attempt).is_some_and(|before| before != chunk.attempt) {
-            self.current = None;
+            self.current_stream = None;
             self.end_line()?;
             eprintln!("{}: the job restarted as attempt {}", self.job, chunk.attempt);
         }
-        if self.has_headings && self.current != Some(chunk.stream) {
-            self.current = Some(chunk.stream);
+        if self.has_headings && self.current_stream != Some(chunk.stream) {
+            self.current_stream = Some(chunk.stream);
             self.end_line()?;
             out::bytes(heading(chunk.stream, &self.names).as_bytes())?;
         }
-        self.is_in_line = chunk.data.last().map_or(self.is_in_line, |it| *it != b'\n');
-        match &mut self.on_terminal {
-            Some(harmless) => out::bytes(&harmless.pass(&chunk.data)),
+        self.is_mid_line = chunk.data.last().map_or(self.is_mid_line, |it| *it != b'\n');
+        match &mut self.terminal_filter {
+            Some(filter) => out::bytes(&filter.filter_chunk(&chunk.data)),
             None => out::bytes(&chunk.data),
         }
     }
 
     /// Ends an unfinished line. The log of a single step is printed without an added newline.
     fn end_line(&mut self) -> Result<bool, Failure> {
-        if let Some(harmless) = &mut self.on_terminal {
-            out::bytes(&harmless.end())?;
+        if let Some(filter) = &mut self.terminal_filter {
+            out::bytes(&filter.end())?;
         }
-        let lacks = std::mem::take(&mut self.is_in_line) && self.has_headings;
+        let lacks = std::mem::take(&mut self.is_mid_line) && self.has_headings;
         if lacks { out::bytes(b"\n") } else { Ok(true) }
     }
 }
@@ -344,7 +347,7 @@ fn names(job: &v1::Job, result: &JobResult) -> HashMap<u32, String> {
     let ended = result
         .steps
         .iter()
-        .map(|it| (it.index, &it.name, whence(it.cached, it.outcome == "failure")));
+        .map(|it| (it.index, &it.name, cache_suffix(it.cached, it.outcome == "failure")));
     let name = |name, whence| format!("{} {whence}", clean(name)).trim_end().to_owned();
     steps.chain(ended).map(|(index, it, whence)| (index, name(it, whence))).collect()
 }
@@ -357,12 +360,12 @@ fn heading(stream: u32, names: &HashMap<u32, String>) -> String {
     let name = names.get(&stream).filter(|it| !it.is_empty()).map_or_else(
         || match stream {
             ..STAGES_FROM => "",
-            FIRST_STAGES_FROM.. => "before the steps",
+            PRE_STAGES_FROM.. => "before the steps",
             _ => "after the steps",
         },
         String::as_str,
     );
-    format!("--- {}\n", called(stream, name).trim_end())
+    format!("--- {}\n", step_title(stream, name).trim_end())
 }
 
 #[cfg(test)]

@@ -29,14 +29,14 @@ use crate::exit::Failure;
 const CONNECTIONS_MAX: usize = 32;
 
 /// Timeout for reading the request headers.
-const HEAD_MAX: Duration = Duration::from_secs(1);
+const HEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum lifetime of a connection. Each connection serves one request.
-const CONNECTION_MAX: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval for aggregating histogram samples, which would otherwise accumulate in memory until the
 /// next scrape.
-const SUM_PERIOD: Duration = Duration::from_secs(5);
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Histogram buckets for disk syncs, in seconds. A sync of 0.5 seconds or more is considered slow.
 const SYNC_BUCKETS: [f64; 9] = [0.0005, 0.002, 0.008, 0.03, 0.1, 0.25, 0.5, 1.0, 2.0];
@@ -45,7 +45,7 @@ const SYNC_BUCKETS: [f64; 9] = [0.0005, 0.002, 0.008, 0.03, 0.1, 0.25, 0.5, 1.0,
 const JOB_BUCKETS: [f64; 9] = [1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 10_800.0, 21_600.0];
 
 /// A coordinator or agent that provides metrics and a readiness status.
-pub trait Observed: Sync {
+pub trait Monitored: Sync {
     /// Updates the metrics that are computed at scrape time.
     fn observe(&self) -> impl Future<Output = ()> + Send;
 
@@ -54,12 +54,12 @@ pub trait Observed: Sync {
 }
 
 /// The HTTP listener and the handle to the Prometheus recorder.
-pub struct Observer {
+pub struct MetricsServer {
     listener: TcpListener,
-    known: PrometheusHandle,
+    recorder: PrometheusHandle,
 }
 
-impl Observer {
+impl MetricsServer {
     /// Binds `address` and installs the global metrics recorder. Call this before recording any
     /// metric.
     ///
@@ -71,7 +71,7 @@ impl Observer {
         let listener = listener.with_context(|| format!("cannot serve metrics on {address}"))?;
         let sync = Matcher::Full("steading_log_sync_seconds".into());
         let others = Matcher::Suffix("_seconds".into());
-        let known = PrometheusBuilder::new()
+        let recorder = PrometheusBuilder::new()
             .set_buckets_for_metric(sync, &SYNC_BUCKETS)
             .and_then(|it| it.set_buckets_for_metric(others, &JOB_BUCKETS))
             .and_then(PrometheusBuilder::install_recorder)
@@ -80,12 +80,12 @@ impl Observer {
         steading_agent::describe();
         let bound = listener.local_addr()?;
         eprintln!("metrics on http://{bound}/metrics");
-        Ok(Self { listener, known })
+        Ok(Self { listener, recorder })
     }
 
     /// Serves requests until the future is dropped.
-    pub async fn serve(self, observed: impl Observed) -> Infallible {
-        let (mut connections, mut sums) = (FuturesUnordered::new(), interval(SUM_PERIOD));
+    pub async fn serve(self, observed: impl Monitored) -> Infallible {
+        let (mut connections, mut sums) = (FuturesUnordered::new(), interval(UPKEEP_INTERVAL));
         // The open connections, oldest first. Dropping a sender closes its connection.
         let mut open: VecDeque<oneshot::Sender<Infallible>> = VecDeque::new();
         loop {
@@ -98,40 +98,40 @@ impl Observer {
                         }
                         let (keep, dropped) = oneshot::channel();
                         open.push_back(keep);
-                        connections.push(timeout(CONNECTION_MAX, async {
+                        connections.push(timeout(CONNECTION_TIMEOUT, async {
                             tokio::select! {
-                                () = self.answer(stream, &observed) => (),
+                                () = self.http_handler(stream, &observed) => (),
                                 _ = dropped => (),
                             }
                         }));
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a metrics connection");
-                        tokio::time::sleep(HEAD_MAX).await;
+                        tokio::time::sleep(HEADER_TIMEOUT).await;
                     }
                 },
                 // Ignore connection timeouts, because the client will retry.
                 Some(_) = connections.next() => (),
-                _ = sums.tick() => self.known.run_upkeep(),
+                _ = sums.tick() => self.recorder.run_upkeep(),
             }
         }
     }
 
-    async fn answer(&self, stream: TcpStream, observed: &impl Observed) {
-        let answer = service_fn(|request| async move {
-            Ok::<_, Infallible>(self.answer_to(&request, observed).await)
+    async fn http_handler(&self, stream: TcpStream, observed: &impl Monitored) {
+        let http_handler = service_fn(|request| async move {
+            Ok::<_, Infallible>(self.respond(&request, observed).await)
         });
         let mut server = http1::Builder::new();
-        server.timer(TokioTimer::new()).header_read_timeout(HEAD_MAX).keep_alive(false);
-        if let Err(error) = server.serve_connection(TokioIo::new(stream), answer).await {
+        server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).keep_alive(false);
+        if let Err(error) = server.serve_connection(TokioIo::new(stream), http_handler).await {
             tracing::debug!(%error, "metrics connection failed");
         }
     }
 
-    async fn answer_to(
+    async fn respond(
         &self,
         request: &Request<Incoming>,
-        observed: &impl Observed,
+        observed: &impl Monitored,
     ) -> Response<Full<Bytes>> {
         let (status, text) = match request.uri().path() {
             // The liveness check only shows that the process responds. It ignores the cluster's
@@ -143,7 +143,7 @@ impl Observer {
             },
             "/metrics" => {
                 observed.observe().await;
-                (StatusCode::OK, self.known.render())
+                (StatusCode::OK, self.recorder.render())
             }
             _ => {
                 (StatusCode::NOT_FOUND, "not found; use /metrics, /healthz or /readyz\n".to_owned())

@@ -14,54 +14,58 @@ use crate::text::quoted;
 
 /// Options that select a farm, and options that select a project. A command uses one option from
 /// each group.
-const PLACES: [&[&str]; 2] = [&["context", "coordinator", "data-dir"], &["project"]];
+const SELECTOR_OPTIONS: [&[&str]; 2] = [&["context", "coordinator", "data-dir"], &["project"]];
 
 /// A line that names one of these roles suggests a command for another person to run.
-const OTHERS: [&str; 2] = ["an admin", "a project manager"];
+const OTHER_ROLES: [&str; 2] = ["an admin", "a project manager"];
 
-static GIVEN: OnceLock<Given> = OnceLock::new();
+static INVOCATION: OnceLock<Invocation> = OnceLock::new();
 
-struct Given {
+struct Invocation {
     /// Builds the clap definition of all subcommands. It is called lazily, because few invocations
     /// suggest a command.
-    verbs: fn() -> Command,
+    cli_definition: fn() -> Command,
     /// The subcommand path of this invocation, such as `release list `.
-    verb: String,
+    subcommand: String,
     options: Vec<(&'static str, String)>,
 }
 
 /// Records this invocation's farm and project options. Values from environment variables are
 /// skipped, because a suggested command inherits the environment.
-pub fn note(verbs: fn() -> Command, words: &ArgMatches) {
-    let _ = GIVEN.set(Given::of(verbs, words));
+pub fn record_invocation(cli_definition: fn() -> Command, words: &ArgMatches) {
+    let _ = INVOCATION.set(Invocation::new(cli_definition, words));
 }
 
 /// Appends the recorded options to `command`, which starts with `stead`.
 pub fn command(command: &str) -> String {
-    GIVEN.get().map_or_else(|| command.to_owned(), |given| given.command(command, command))
+    INVOCATION.get().map_or_else(|| command.to_owned(), |given| given.command(command, command))
 }
 
 /// Applies [`command`] to every `stead` command in backticks in `text`.
-pub fn within(text: &str) -> String {
-    GIVEN.get().map_or_else(|| text.to_owned(), |given| given.within(text))
+pub fn rewrite_commands(text: &str) -> String {
+    INVOCATION.get().map_or_else(|| text.to_owned(), |given| given.rewrite_commands(text))
 }
 
-impl Given {
-    fn of(verbs: fn() -> Command, mut words: &ArgMatches) -> Self {
-        let mut verb = String::new();
+impl Invocation {
+    fn new(cli_definition: fn() -> Command, mut words: &ArgMatches) -> Self {
+        let mut subcommand = String::new();
         while let Some((name, below)) = words.subcommand() {
-            (verb, words) = (verb + name + " ", below);
+            (subcommand, words) = (subcommand + name + " ", below);
         }
-        let said = |name: &'static str| {
+        let passed_option = |name: &'static str| {
             let id = name.replace('-', "_");
             let values = words.try_get_raw(&id).ok()??;
             let value = Vec::from_iter(values.map(OsStr::to_string_lossy)).join(",");
             (words.value_source(&id) == Some(ValueSource::CommandLine)).then_some((name, value))
         };
-        Self { verbs, verb, options: PLACES.concat().into_iter().filter_map(said).collect() }
+        Self {
+            cli_definition,
+            subcommand,
+            options: SELECTOR_OPTIONS.concat().into_iter().filter_map(passed_option).collect(),
+        }
     }
 
-    fn within(&self, text: &str) -> String {
+    fn rewrite_commands(&self, text: &str) -> String {
         let lines = text.split_inclusive('\n').map(|line| {
             let last = line.matches('`').count();
             let prose = String::from_iter(line.split('`').filter(|it| !it.starts_with("stead ")));
@@ -81,19 +85,19 @@ impl Given {
         let words = command
             .strip_prefix("stead ")
             .filter(|it| !it.ends_with("--help") && !it.starts_with("login"));
-        let words = words.filter(|_| !OTHERS.iter().any(|who| around.contains(who)));
+        let words = words.filter(|_| !OTHER_ROLES.iter().any(|who| around.contains(who)));
         let Some(words) = words.filter(|_| !self.options.is_empty()) else { return whole };
-        let mut all = (self.verbs)();
+        let mut all = (self.cli_definition)();
         // Build only the two relevant subcommands, because building all of them takes as long as
         // running a typical command.
-        for first in [words, &self.verb].iter().filter_map(|it| it.split(' ').next()) {
+        for first in [words, &self.subcommand].iter().filter_map(|it| it.split(' ').next()) {
             all.find_subcommand_mut(first).into_iter().for_each(Command::build);
         }
         let takes = |name| has_option(&all, words, name);
         // Only subcommands that contact a farm accept `--context`. `stead login` is excluded,
         // because the user has no context yet and its hints are commands for other people.
-        let asks = has_option(&all, &self.verb, "context") && self.verb != "login ";
-        for group in PLACES.iter().filter(|_| asks && takes("context")) {
+        let asks = has_option(&all, &self.subcommand, "context") && self.subcommand != "login ";
+        for group in SELECTOR_OPTIONS.iter().filter(|_| asks && takes("context")) {
             if group.iter().any(|name| around.contains(&format!("--{name}"))) {
                 continue;
             }
@@ -106,12 +110,12 @@ impl Given {
 
 /// Whether the subcommand at the start of `words` accepts the option `name`.
 fn has_option(all: &Command, words: &str, name: &str) -> bool {
-    let mut verb = all;
+    let mut subcommand = all;
     for word in words.split(' ') {
-        let Some(below) = verb.find_subcommand(word) else { break };
-        verb = below;
+        let Some(below) = subcommand.find_subcommand(word) else { break };
+        subcommand = below;
     }
-    verb.get_arguments().any(|it| it.get_long() == Some(name))
+    subcommand.get_arguments().any(|it| it.get_long() == Some(name))
 }
 
 #[cfg(test)]
@@ -121,8 +125,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offered_command_gets_what_it_takes_and_lacks_of_the_places_that_were_named() {
-        let words = verbs().get_matches_from([
+    fn suggested_command_gets_missing_farm_and_project_options() {
+        let words = cli_definition().get_matches_from([
             "stead",
             "release",
             "--context",
@@ -131,7 +135,7 @@ mod tests {
             "web",
             "list",
         ]);
-        let given = Given::of(verbs, &words);
+        let given = Invocation::new(cli_definition, &words);
         for (text, want) in [
             (
                 "see `stead release list`.",
@@ -144,7 +148,7 @@ mod tests {
             ),
             ("`stead release --project p`", "`stead release --project p --context 'a b'`"),
         ] {
-            assert_eq!(given.within(text), want);
+            assert_eq!(given.rewrite_commands(text), want);
         }
         for stays in [
             "the state of `stead run`",
@@ -154,14 +158,16 @@ mod tests {
             "`stead login` again",
             "half of a `stead cancel",
         ] {
-            assert_eq!(given.within(stays), stays);
+            assert_eq!(given.rewrite_commands(stays), stays);
         }
-        let of_run =
-            Given::of(verbs, &verbs().get_matches_from(["stead", "run", "--project", "p"]));
-        assert_eq!(of_run.within("`stead release list`"), "`stead release list`");
+        let of_run = Invocation::new(
+            cli_definition,
+            &cli_definition().get_matches_from(["stead", "run", "--project", "p"]),
+        );
+        assert_eq!(of_run.rewrite_commands("`stead release list`"), "`stead release list`");
     }
 
-    fn verbs() -> Command {
+    fn cli_definition() -> Command {
         let (farm, project) =
             (arg!(--context <FILE>).global(true), arg!(--project <NAME>).global(true));
         Command::new("stead")

@@ -14,25 +14,25 @@ use tokio::sync::watch;
 
 use crate::exit::Failure;
 use crate::offered;
-use crate::text::{columns, folded, table_sparing};
+use crate::text::{columns, table_with_optional_columns, wrap_lines};
 
-static HAS_ANSWERED: AtomicBool = AtomicBool::new(false);
+static HAS_WRITTEN_STDOUT: AtomicBool = AtomicBool::new(false);
 
 /// Whether this module has written any output to stdout.
-pub fn has_answered() -> bool {
-    HAS_ANSWERED.load(Ordering::Relaxed)
+pub fn has_written_stdout() -> bool {
+    HAS_WRITTEN_STDOUT.load(Ordering::Relaxed)
 }
 
 /// Writes text to stderr, wrapped to the terminal's width.
-pub fn tell(lines: impl AsRef<str>) {
-    eprint!("{}", folded(lines.as_ref(), columns(std::io::stderr())));
+pub fn eprint_wrapped(lines: impl AsRef<str>) {
+    eprint!("{}", wrap_lines(lines.as_ref(), columns(std::io::stderr())));
 }
 
 /// Like `eprintln!`, but wraps the line with [`eprint_wrapped`].
-macro_rules! tell_line {
-    ($($words:tt)*) => { $crate::out::tell(format!($($words)*) + "\n") };
+macro_rules! eprintln_wrapped {
+    ($($words:tt)*) => { $crate::out::eprint_wrapped(format!($($words)*) + "\n") };
 }
-pub(crate) use tell_line;
+pub(crate) use eprintln_wrapped;
 
 /// Writes text to stdout, and ignores a closed pipe.
 ///
@@ -50,7 +50,7 @@ pub fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
 ///
 /// As for [`print`].
 pub fn bytes(bytes: &[u8]) -> Result<bool, Failure> {
-    HAS_ANSWERED.fetch_or(!bytes.is_empty(), Ordering::Relaxed);
+    HAS_WRITTEN_STDOUT.fetch_or(!bytes.is_empty(), Ordering::Relaxed);
     let mut out = stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
@@ -61,9 +61,9 @@ pub fn bytes(bytes: &[u8]) -> Result<bool, Failure> {
 
 /// Resolves when the reader closes the stdout pipe, so that a command can stop waiting for more
 /// output. Never resolves if stdout is a file or a terminal.
-pub(crate) async fn unread() {
+pub(crate) async fn stdout_closed() {
     static GONE: LazyLock<watch::Receiver<bool>> = LazyLock::new(|| {
-        let (gone, heard) = watch::channel(false);
+        let (gone, receiver) = watch::channel(false);
         // Use a dedicated thread, because the poll may block until the process exits. If the thread
         // cannot start, a closed pipe is not detected.
         let _ = std::thread::Builder::new().name("reader".to_owned()).spawn(move || {
@@ -74,7 +74,7 @@ pub(crate) async fn unread() {
                 gone.send_replace(true);
             }
         });
-        heard
+        receiver
     });
     if GONE.clone().wait_for(|gone| *gone).await.is_err() {
         std::future::pending().await
@@ -88,7 +88,7 @@ pub(crate) async fn unread() {
 ///
 /// As for [`print`].
 pub fn prose(text: impl AsRef<str>) -> Result<(), Failure> {
-    line(folded(&offered::within(text.as_ref()), columns(stdout())))
+    line(wrap_lines(&offered::rewrite_commands(text.as_ref()), columns(stdout())))
 }
 
 /// Writes a table laid out by [`table_with_optional_columns`], or `empty_message` if `rows`
@@ -97,8 +97,16 @@ pub fn prose(text: impl AsRef<str>) -> Result<(), Failure> {
 /// # Errors
 ///
 /// As for [`print`].
-pub fn table(rows: &[Vec<String>], spare: &[&str], without: &str) -> Result<(), Failure> {
-    if rows.len() > 1 { print(table_sparing(rows, spare)) } else { line(without) }
+pub fn table(
+    rows: &[Vec<String>],
+    optional_columns: &[&str],
+    empty_message: &str,
+) -> Result<(), Failure> {
+    if rows.len() > 1 {
+        print(table_with_optional_columns(rows, optional_columns))
+    } else {
+        line(empty_message)
+    }
 }
 
 /// Writes a line to stdout.
@@ -115,7 +123,7 @@ pub fn line(text: impl std::fmt::Display) -> Result<(), Failure> {
 /// # Errors
 ///
 /// As for [`print`].
-pub fn say(as_json: bool, text: impl std::fmt::Display) -> Result<(), Failure> {
+pub fn message(as_json: bool, text: impl std::fmt::Display) -> Result<(), Failure> {
     if !as_json {
         return line(text);
     }
@@ -128,8 +136,8 @@ pub fn say(as_json: bool, text: impl std::fmt::Display) -> Result<(), Failure> {
 /// # Errors
 ///
 /// As for [`print`].
-pub fn answer(as_json: bool, object: Value, text: impl std::fmt::Display) -> Result<(), Failure> {
-    say(as_json, text)?;
+pub fn result(as_json: bool, object: Value, text: impl std::fmt::Display) -> Result<(), Failure> {
+    message(as_json, text)?;
     if as_json { line(object) } else { Ok(()) }
 }
 
@@ -140,5 +148,5 @@ pub fn answer(as_json: bool, object: Value, text: impl std::fmt::Display) -> Res
 ///
 /// As for [`print`].
 pub fn done(as_json: bool, name: &str, done: &str, text: String) -> Result<(), Failure> {
-    answer(as_json, json!({ "name": name, "done": done }), folded(&text, columns(stdout())))
+    result(as_json, json!({ "name": name, "done": done }), wrap_lines(&text, columns(stdout())))
 }

@@ -10,7 +10,7 @@ use crate::exit::Failure;
 /// # Errors
 ///
 /// [`Failure::Usage`] if an argument has no `=` or an empty key.
-pub fn read(flag: &str, texts: &[String]) -> Result<HashMap<String, String>, Failure> {
+pub fn parse_pairs(flag: &str, texts: &[String]) -> Result<HashMap<String, String>, Failure> {
     texts.iter().map(|text| pair(flag, text)).collect()
 }
 
@@ -19,7 +19,10 @@ pub fn read(flag: &str, texts: &[String]) -> Result<HashMap<String, String>, Fai
 /// # Errors
 ///
 /// As for [`parse_pairs`].
-pub fn names(flag: &str, texts: &[String]) -> Result<HashMap<String, String>, Failure> {
+pub fn parse_case_insensitive(
+    flag: &str,
+    texts: &[String],
+) -> Result<HashMap<String, String>, Failure> {
     last_of_each(texts.iter().map(|text| pair(flag, text)))
 }
 
@@ -81,16 +84,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pair_is_split_at_its_first_sign() {
+    fn pair_is_split_at_the_first_equals_sign() {
         let texts = ["A=1", "B=x=y", "C=", "A=2"].map(str::to_owned);
-        let pairs = read("env", &texts).unwrap();
+        let pairs = parse_pairs("env", &texts).unwrap();
         assert_eq!(pairs["A"], "2");
         assert_eq!(pairs["B"], "x=y");
         assert_eq!(pairs["C"], "");
-        let pairs = names("var", &["a=1", "A=2", "B=3", "b=4"].map(str::to_owned)).unwrap();
+        let pairs = parse_case_insensitive("var", &["a=1", "A=2", "B=3", "b=4"].map(str::to_owned))
+            .unwrap();
         assert_eq!(pairs, [("A".into(), "2".into()), ("b".into(), "4".into())].into());
         for bad in ["A", "=1", ""] {
-            assert!(read("env", &[bad.to_owned()]).is_err(), "{bad}");
+            assert!(parse_pairs("env", &[bad.to_owned()]).is_err(), "{bad}");
         }
     }
 

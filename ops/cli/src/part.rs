@@ -15,8 +15,8 @@ use crate::text::clean;
 ///
 /// `stead submit` never selects a workflow by the event alone, because a CI system passes on
 /// whichever event triggered it.
-pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<PathBuf>, Failure> {
-    let (is_played, event) = (event.is_played, event.name.as_deref());
+pub(crate) fn select_workflow(jobs: &[String], event: &Event) -> Result<Option<PathBuf>, Failure> {
+    let (is_played, event) = (event.is_simulated, event.name.as_deref());
     if jobs.is_empty() && !(is_played && event.is_some()) {
         return Ok(None);
     }
@@ -46,9 +46,9 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
     let is_unknown = |key: &&String| !lack.iter().any(|(_, it)| has(it, key));
     let unknown = jobs.iter().find(is_unknown).filter(|_| have.is_empty());
     let broken = match (unknown, event) {
-        (Some(key), _) => find::broken(&here, |text| may_have_job(text, key)),
+        (Some(key), _) => find::find_invalid(&here, |text| may_have_job(text, key)),
         (None, Some(name)) if jobs.is_empty() && have.is_empty() => {
-            find::broken(&here, |text| may_run_on(text, name))
+            find::find_invalid(&here, |text| may_run_on(text, name))
         }
         _ => None,
     };
@@ -84,7 +84,7 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
         _ => Err(Failure::usage(format!(
             "multiple workflows {}: {}\n  hint: pass one of them as an argument",
             if jobs.is_empty() { "run on this event" } else { "have this job" },
-            names(&have)
+            workflow_list(&have)
         ))),
     }
 }
@@ -103,7 +103,7 @@ fn may_run_on(text: &str, event: &str) -> bool {
 
 /// Returns the lines of the `on:` section if `in_on_section` is true, and otherwise all other
 /// lines. Strips comments.
-fn lines(text: &str, of_on: bool) -> impl Iterator<Item = &str> {
+fn lines(text: &str, in_on_section: bool) -> impl Iterator<Item = &str> {
     let (mut is_on, mut is_in_jobs) = (false, false);
     text.lines().filter_map(|line| line.split('#').next()).filter(move |line| {
         let is_top = !line.starts_with([' ', '\t', '-']);
@@ -113,7 +113,7 @@ fn lines(text: &str, of_on: bool) -> impl Iterator<Item = &str> {
             Some(_) if is_top => is_on = false,
             _ => (),
         }
-        is_on == of_on
+        is_on == in_on_section
     })
 }
 
@@ -122,8 +122,8 @@ fn words(line: &str) -> impl Iterator<Item = &str> {
 }
 
 /// Joins the workflows' paths with commas, for use in a message.
-pub(crate) fn names(pipelines: &[find::Found]) -> String {
-    clean(&Vec::from_iter(pipelines.iter().map(|it| &*it.shown)).join(", ")).into_owned()
+pub(crate) fn workflow_list(pipelines: &[find::WorkflowFile]) -> String {
+    clean(&Vec::from_iter(pipelines.iter().map(|it| &*it.display_path)).join(", ")).into_owned()
 }
 
 #[cfg(test)]
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_and_an_event_are_seen_in_a_workflow_that_is_broken() {
+    fn jobs_and_events_are_detected_in_invalid_workflows() {
         for (text, job, event) in [
             ("on: release\njobs:\nb:\n  runs-on: x", true, true),
             ("  on: [push, release]\n  job:\n    \"b\": {}", true, true),

@@ -26,10 +26,10 @@ use crate::exit::Failure;
 use crate::{args, find, out};
 
 /// The all-zero SHA that GitHub uses when there is no previous commit.
-const SHA_NONE: &str = "0000000000000000000000000000000000000000";
+const NULL_SHA: &str = "0000000000000000000000000000000000000000";
 
 /// The `git log` format for the commit fields in a payload.
-const COMMIT: &str = "--format=%H%x00%T%x00%cI%x00%an%x00%ae%x00%cn%x00%ce%x00%B";
+const COMMIT_FORMAT: &str = "--format=%H%x00%T%x00%cI%x00%an%x00%ae%x00%cn%x00%ce%x00%B";
 const COMMIT_FIELDS: usize = 8;
 
 /// Limits on the commits in a push payload. Workflows often put the whole event into an environment
@@ -39,7 +39,7 @@ const COMMITS_BYTES_MAX: usize = 32 << 10;
 
 /// The `git for-each-ref` format: the ref's name, its symbolic target, and the fields of
 /// [`COMMIT_FORMAT`].
-const REF: &str = "--format=%(refname)%00%(symref)%00%(objectname)%00%(tree)%00\
+const REF_FORMAT: &str = "--format=%(refname)%00%(symref)%00%(objectname)%00%(tree)%00\
     %(committerdate:iso-strict)%00%(authorname)%00%(authoremail:trim)%00%(committername)%00\
     %(committeremail:trim)%00%(contents)%00";
 const REF_FIELDS: usize = 10;
@@ -53,7 +53,7 @@ const CALL: &str = "workflow_call";
 
 /// Events for which a useful payload can be synthesized, in order of preference for the default
 /// event.
-const MADE_UP: [&str; 7] =
+const SYNTHESIZED_EVENTS: [&str; 7] =
     ["push", "pull_request", DISPATCH, "schedule", "release", "pull_request_target", CALL];
 
 /// The event that the user specified for a run.
@@ -64,7 +64,7 @@ pub struct Event {
     pub payload: Option<PathBuf>,
     /// True for `stead run`, which simulates the event. False for `stead submit`, which usually
     /// passes on a real event from a CI system.
-    pub is_played: bool,
+    pub is_simulated: bool,
 }
 
 pub fn event_name(
@@ -75,11 +75,11 @@ pub fn event_name(
     let has = |name: &str| on.iter().any(|it| it.event == name);
     // A manually triggered workflow relies on its inputs. Under `push`, an input such as `dry-run`
     // would be empty regardless of its default.
-    let is_by_hand = on.iter().all(|it| [DISPATCH, CALL].contains(&&*it.event));
-    let default = match is_by_hand || !args.inputs.is_empty() {
+    let is_manual = on.iter().all(|it| [DISPATCH, CALL].contains(&&*it.event));
+    let default = match is_manual || !args.inputs.is_empty() {
         true if has(CALL) && !has(DISPATCH) => {
             if args.pipeline.is_none() && !args.jobs.is_empty() && args.inputs.is_empty() {
-                out::tell(
+                out::eprint_wrapped(
                     "note: running the reusable workflow on its own, with default inputs; to use \
                      the inputs of a calling job, pass that job to `--job`\n",
                 );
@@ -90,13 +90,15 @@ pub fn event_name(
         // Simulate one of the workflow's own events. Under `push`, the payload would lack the
         // fields that the steps read, and checks on those fields would pass without checking
         // anything.
-        false if event.is_played && payload.is_empty() && event.name.is_none() && !has("push") => {
+        false
+            if event.is_simulated && payload.is_empty() && event.name.is_none() && !has("push") =>
+        {
             let asks =
                 |it: &Trigger| it.inputs.iter().any(|it| it.required && it.default.is_none());
-            let rank = |it: &&Trigger| MADE_UP.iter().position(|name| *name == it.event);
+            let rank = |it: &&Trigger| SYNTHESIZED_EVENTS.iter().position(|name| *name == it.event);
             let first = on.iter().min_by_key(|it| (asks(it), rank(it).unwrap_or(usize::MAX)));
             let name = first.map_or("push", |it| &it.event);
-            out::tell(format!(
+            out::eprint_wrapped(format!(
                 "note: the workflow does not run on `push`; simulating `{name}` instead\n"
             ));
             name
@@ -124,7 +126,8 @@ pub fn event_name(
              hint: --event expects a name such as `push`; pass a payload file with --event-payload"
         )));
     }
-    if let Some(form) = on.iter().find(|it| event.is_played && name == DISPATCH && it.event == name)
+    if let Some(form) =
+        on.iter().find(|it| event.is_simulated && name == DISPATCH && it.event == name)
     {
         partial::check_inputs(payload, form)?;
     }
@@ -133,7 +136,7 @@ pub fn event_name(
 
 /// The information from the source's Git repository that is needed to synthesize a payload.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct GitInfo {
     /// The ref prefix of the forge's branches, usually `refs/remotes/origin/`.
     remote: String,
     default_branch: Option<String>,
@@ -145,11 +148,11 @@ pub struct Known {
     /// The commit that is being built, in the format of a push payload.
     head: Option<Value>,
     /// The name of the default branch, if that branch points to the commit that is being built.
-    at_default: Option<String>,
+    default_branch_at_head: Option<String>,
     /// The base branch of a pull request, if it is not the default branch.
-    target: Option<String>,
+    base_branch: Option<String>,
     /// The commit of the base branch. The remote's branch is preferred over the local branch.
-    base: Option<String>,
+    base_commit: Option<String>,
     /// The ref of the checked-out branch, and the older commit to which that branch points on the
     /// remote.
     pushed: Option<(String, String)>,
@@ -157,7 +160,7 @@ pub struct Known {
     commits: Vec<Value>,
 }
 
-impl Known {
+impl GitInfo {
     /// The email address of the commit's author, or an empty string if there is no commit.
     pub fn author(&self) -> String {
         self.head
@@ -171,7 +174,7 @@ impl Known {
     ///
     /// If a branch is checked out, this usually needs only one `git` process. Each process adds
     /// about 2 ms to every run.
-    pub fn of(source: &Path, commit: &str, remote: &str) -> Self {
+    pub fn read(source: &Path, commit: &str, remote: &str) -> Self {
         let there = format!("refs/remotes/{remote}/");
         let [head_there, main, master] = ["HEAD", "main", "master"].map(|it| there.clone() + it);
         // Refs that indicate the default branch, most reliable first.
@@ -180,7 +183,7 @@ impl Known {
         let branch = head.trim_end().strip_prefix("ref: ");
         let remote = branch.map(|it| it.replacen("refs/heads/", &there, 1));
         let own = Vec::from_iter(branch.into_iter().chain(remote.as_deref()));
-        let ask = [&["for-each-ref", REF, "--"], &defaults[..], &own].concat();
+        let ask = [&["for-each-ref", REF_FORMAT, "--"], &defaults[..], &own].concat();
         let found = git(source, &ask).unwrap_or_default();
         let fields: Vec<&str> = found.split('\0').collect();
         let row = |name: &str| {
@@ -196,8 +199,15 @@ impl Known {
         let own = branch.and_then(row).filter(|_| !found.contains(char::REPLACEMENT_CHARACTER));
         let head = own.and_then(|row| commit_of(&row[2..])).or_else(|| {
             let commit = if commit.is_empty() { "HEAD" } else { commit };
-            let ask =
-                ["log", "-1", "--no-show-signature", "--encoding=UTF-8", COMMIT, commit, "--"];
+            let ask = [
+                "log",
+                "-1",
+                "--no-show-signature",
+                "--encoding=UTF-8",
+                COMMIT_FORMAT,
+                commit,
+                "--",
+            ];
             commit_of(&git(source, &ask)?.split('\0').collect::<Vec<_>>())
         });
         let is_at =
@@ -227,9 +237,9 @@ impl Known {
             branch,
             checked_out,
             head,
-            at_default,
-            target,
-            base,
+            default_branch_at_head: at_default,
+            base_branch: target,
+            base_commit: base,
             pushed,
             commits,
         }
@@ -241,7 +251,12 @@ impl Known {
     /// The new base is the first existing branch that the filter names literally and accepts. If
     /// there is no such branch, the base stays unchanged and the function returns a note for the
     /// user.
-    pub fn aim(&mut self, source: &Path, name: &str, on: &[Trigger]) -> Option<String> {
+    pub fn choose_base_branch(
+        &mut self,
+        source: &Path,
+        name: &str,
+        on: &[Trigger],
+    ) -> Option<String> {
         let takes = |git_ref: &str| {
             event::matches(&event::Event { name, git_ref, ..Default::default() }, on).is_ok()
         };
@@ -259,13 +274,14 @@ impl Known {
                  excludes; set a different base with --event-payload"
             ));
         };
-        (self.target, self.base) = (Some(target), Some(commit));
+        (self.base_branch, self.base_commit) = (Some(target), Some(commit));
         None
     }
 
     /// Sets the pull request's base branch, even if that branch does not exist.
-    pub fn aim_at(&mut self, source: &Path, branch: &str) {
-        (self.target, self.base) = (Some(branch.to_owned()), self.commit_of(source, branch));
+    pub fn set_base_branch(&mut self, source: &Path, branch: &str) {
+        (self.base_branch, self.base_commit) =
+            (Some(branch.to_owned()), self.commit_of(source, branch));
     }
 
     fn commit_of(&self, source: &Path, branch: &str) -> Option<String> {
@@ -282,7 +298,7 @@ impl Known {
     /// changes.
     pub fn is_in_base(&self, source: &Path, commit: &str) -> bool {
         let has = |base: &String| git(source, &["merge-base", "--is-ancestor", "--", commit, base]);
-        self.base.as_ref().and_then(has).is_some()
+        self.base_commit.as_ref().and_then(has).is_some()
     }
 
     /// The ref to use for a detached `HEAD`, which is common in CI systems.
@@ -290,7 +306,7 @@ impl Known {
     /// The default branch is used only if it points to the same commit, because jobs often deploy
     /// based on the ref.
     pub fn detached_ref(&self) -> String {
-        format!("refs/heads/{}", self.at_default.as_deref().unwrap_or("detached"))
+        format!("refs/heads/{}", self.default_branch_at_head.as_deref().unwrap_or("detached"))
     }
 }
 
@@ -298,7 +314,16 @@ impl Known {
 /// payload.
 fn commits_since(source: &Path, before: &str) -> Vec<Value> {
     let (most, range) = (format!("-{COMMITS_MAX}"), format!("{before}..HEAD"));
-    let ask = ["log", "-z", &most, "--no-show-signature", "--encoding=UTF-8", COMMIT, &range, "--"];
+    let ask = [
+        "log",
+        "-z",
+        &most,
+        "--no-show-signature",
+        "--encoding=UTF-8",
+        COMMIT_FORMAT,
+        &range,
+        "--",
+    ];
     let said = git(source, &ask).unwrap_or_default();
     let (fields, mut bytes) = (Vec::from_iter(said.split('\0')), 0);
     let commits = fields.chunks(COMMIT_FIELDS).filter_map(commit_of).take_while(|it| {
@@ -328,10 +353,10 @@ fn commit_of(fields: &[&str]) -> Option<Value> {
 /// Returns the ref for a synthetic pull request or release whose payload has no ref.
 ///
 /// These events must not use the checked-out branch, because jobs often deploy based on the ref.
-pub fn own_ref(request: &v1::SubmitRequest, source: &Path) -> Option<String> {
+pub fn synthetic_ref(request: &v1::SubmitRequest, source: &Path) -> Option<String> {
     let payload = serde_json::from_slice(&request.event_payload).unwrap_or_default();
     match &*request.event_name {
-        name if ref_of(name, &request.event_payload).is_some() => None,
+        name if payload_ref(name, &request.event_payload).is_some() => None,
         "pull_request" if !is_merged(&payload) => Some(PULL_REQUEST_REF.to_owned()),
         "release" => tag_at(source, &request.sha),
         _ => None,
@@ -361,7 +386,7 @@ fn has_remotes(source: &Path) -> bool {
 
 /// Returns the value of `HEAD` in the format of Git's `HEAD` file.
 fn head(source: &Path) -> Option<String> {
-    let file = GitDirs::of(find::repository_of(source)?).own.join("HEAD");
+    let file = GitDirs::of(find::repository_root(source)?).own.join("HEAD");
     let text = std::fs::read_to_string(file).ok()?;
     // In a repository that uses reftable, the file always contains this placeholder, so query Git
     // instead.
@@ -375,7 +400,7 @@ fn head(source: &Path) -> Option<String> {
 /// Runs `git` in `folder` and returns its stdout. Returns `None` if `folder` is not in a repository
 /// or the command fails.
 pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
-    find::repository_of(folder)?;
+    find::repository_root(folder)?;
     let mut command = Command::new("git");
     command.arg("-C").arg(folder).args(arguments).stdin(Stdio::null()).stderr(Stdio::null());
     let output = command.output().ok().filter(|output| output.status.success())?;
@@ -383,13 +408,13 @@ pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
 }
 
 /// Synthesizes an event payload in GitHub's format from the request and the Git repository.
-pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Value {
+pub fn payload(request: &v1::SubmitRequest, known: GitInfo, on: &[Trigger]) -> Value {
     let default_branch = known.default_name();
     let detached = known.head.as_ref().map(|_| known.detached_ref());
     // For a merged pull request and for `pull_request_target`, the run's ref is the base branch
     // instead of the head branch.
     let is_base =
-        ref_of(&request.event_name, &request.event_payload).as_ref() == Some(&request.r#ref);
+        payload_ref(&request.event_name, &request.event_payload).as_ref() == Some(&request.r#ref);
     let said = request.r#ref.strip_prefix("refs/heads/").filter(|_| !is_base);
     let branch = (said.or(known.checked_out.as_deref()))
         .or_else(|| detached.as_ref()?.strip_prefix("refs/heads/"));
@@ -410,7 +435,7 @@ pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Val
     let more = match request.event_name.as_str() {
         "push" => json!({
             "ref": request.r#ref,
-            "before": before.as_deref().unwrap_or(SHA_NONE),
+            "before": before.as_deref().unwrap_or(NULL_SHA),
             "after": request.sha,
             "created": false,
             "deleted": false,
@@ -426,7 +451,7 @@ pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Val
             "head": { "ref": branch.unwrap_or("main"), "sha": request.sha },
             // Include the base commit. Without it, `git diff BASE...HEAD` would find no changes,
             // and checks of the changed files would always pass.
-            "base": { "ref": known.target.unwrap_or(default_branch), "sha": known.base.as_deref().unwrap_or(SHA_NONE) },
+            "base": { "ref": known.base_branch.unwrap_or(default_branch), "sha": known.base_commit.as_deref().unwrap_or(NULL_SHA) },
         } }),
         "release" if tag.is_some() => json!({ "release": { "tag_name": tag } }),
         "schedule" => {
@@ -443,14 +468,19 @@ pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Val
 
 /// Returns a note for the user if the event needs details that neither [`payload`] nor the request
 /// provides.
-pub fn lack(request: &v1::SubmitRequest) -> Option<String> {
+pub fn missing_details_note(request: &v1::SubmitRequest) -> Option<String> {
     let (name, has_payload) = (&*request.event_name, !request.event_payload.is_empty());
     match name {
-        _ if ref_of(name, &request.event_payload).is_some() => None,
+        _ if payload_ref(name, &request.event_payload).is_some() => None,
         "release" if !request.r#ref.starts_with("refs/tags/") => {
             Some("the `release` event has no tag; pass `--ref refs/tags/NAME`".to_owned())
         }
-        _ if has_payload || MADE_UP.contains(&name) || !steading_pipeline::is_event(name) => None,
+        _ if has_payload
+            || SYNTHESIZED_EVENTS.contains(&name)
+            || !steading_pipeline::is_event(name) =>
+        {
+            None
+        }
         _ => Some(format!(
             "`github.event` has no details of the `{name}` event; pass them with --event-payload"
         )),
@@ -459,7 +489,7 @@ pub fn lack(request: &v1::SubmitRequest) -> Option<String> {
 
 /// Returns the ref that an event's payload specifies, if any. For an open pull request this is the
 /// merge ref, as on GitHub.
-pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
+pub fn payload_ref(event_name: &str, payload: &[u8]) -> Option<String> {
     let payload: Value = serde_json::from_slice(payload).ok()?;
     match event_name {
         "push" | DISPATCH => {
@@ -490,7 +520,7 @@ pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
 ///
 /// `given` is the payload that the user provided, which may be empty. Values synthesized by
 /// [`payload`] never prevent a run.
-pub fn not_started(
+pub fn trigger_mismatch(
     request: &v1::SubmitRequest,
     given: &[u8],
     triggers: &[Trigger],

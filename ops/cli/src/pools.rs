@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pool_says_why_it_does_not_grow() {
+    fn table_explains_why_a_pool_cannot_grow() {
         let pool = v1::PoolInfo {
             name: "p".into(),
             spot: true,

@@ -13,68 +13,68 @@ use anyhow::Context as _;
 use steading_cas::{Blobs, BlobsError};
 use steading_model::{JobId, RunId, Space};
 use steading_pipeline::job::JobResult;
-use steading_pipeline::{Alone, meant};
+use steading_pipeline::{LocalMachine, select_jobs};
 use steading_proto::{Reason, v1};
 
-use crate::args::Coordinated;
-use crate::connect::{Backoff, FIRST_ANSWER_MAX, failure};
-use crate::context::{self, Named};
-use crate::coordinators::{Coordinators, with_blobs};
+use crate::args::FarmOrLocalArgs;
+use crate::connect::{Backoff, FIRST_RESPONSE_TIMEOUT, rpc_failure};
+use crate::context::{self, SelectedFarm};
+use crate::coordinators::{Coordinators, retry_blob_operation};
 use crate::exit::Failure;
-use crate::local::{self, Farm};
+use crate::local::{self, LocalFarm};
 use crate::services::{Pipelines, Service};
-use crate::spool::Spool;
-use crate::states::{STATE, state_above, states_above};
+use crate::spool::PagerBuffer;
+use crate::states::{STATE_DIR, candidate_state_dirs, find_state_dir};
 use crate::text::{clean, quoted_path};
 
 /// A connection to a remote or local farm.
 #[derive(Debug)]
-pub struct Reach {
+pub struct FarmHandle {
     pub coordinators: Coordinators,
     pub blobs: Blobs,
     /// Options that a suggested command needs to select the same farm, such as
     /// ` --coordinator ENDPOINT`.
-    pub arguments: String,
-    farm: Option<Farm>,
+    pub farm_options: String,
+    farm: Option<LocalFarm>,
 }
 
-impl From<Named> for Reach {
-    fn from(farm: Named) -> Self {
+impl From<SelectedFarm> for FarmHandle {
+    fn from(farm: SelectedFarm) -> Self {
         Self::remote(farm.coordinators, farm.arguments)
     }
 }
 
 /// Prevents callers from moving a field out of the handle, which would drop the in-process
 /// coordinator while the field is still in use.
-impl Drop for Reach {
+impl Drop for FarmHandle {
     fn drop(&mut self) {}
 }
 
-impl Reach {
+impl FarmHandle {
     /// Connects to the selected farm, or otherwise to the local state of `stead run`. If both are
     /// possible, uses the one that received the latest run.
     ///
     /// # Errors
     ///
     /// [`Failure`] if there is neither a farm nor a local state, or if the target is unusable.
-    pub async fn new(coordinated: &Coordinated) -> Result<Self, Failure> {
+    pub async fn new(coordinated: &FarmOrLocalArgs) -> Result<Self, Failure> {
         Self::find(coordinated, true).await
     }
 
     /// If both a farm and a local state are possible, `allow_guess` decides between picking one and
     /// failing.
-    async fn find(coordinated: &Coordinated, guesses: bool) -> Result<Self, Failure> {
+    async fn find(coordinated: &FarmOrLocalArgs, allow_guess: bool) -> Result<Self, Failure> {
         // `--data-dir` takes precedence over a farm that is selected by environment variables.
-        let named = coordinated.data_dir.is_none() || coordinated.farm.is_named();
+        let named = coordinated.data_dir.is_none() || coordinated.farm.is_specified();
         if let Some(farm) = named.then(|| context::find(&coordinated.farm)).transpose()?.flatten() {
             let here = std::env::current_dir().unwrap_or_default();
             let ran_last =
                 |it: &PathBuf| it.join("coordinator").is_dir() && last_submitted_to(it).is_none();
-            if !coordinated.farm.is_named()
-                && let Some(state) = state_above(&here).filter(ran_last)
+            if !coordinated.farm.is_specified()
+                && let Some(state) = find_state_dir(&here).filter(ran_last)
             {
                 let dir = quoted_path(state.strip_prefix(&here).unwrap_or(&state));
-                crate::out::tell(format!(
+                crate::out::eprint_wrapped(format!(
                     "note: using the farm from your environment variables; for local runs, pass \
                      `--data-dir {dir}`\n"
                 ));
@@ -86,11 +86,12 @@ impl Reach {
             Some(dir) => (dir.clone(), naming(dir)),
             None => {
                 let here = std::env::current_dir()?;
-                let Some(state) = state_above(&here) else {
-                    if let Some(farm) = context::of_login()? {
-                        let last = states_above(&here).find_map(|it| last_submitted_to(&it));
-                        if let Some(other) = last.filter(|name| !is_one_farm(name, &farm.name)) {
-                            crate::out::tell(format!(
+                let Some(state) = find_state_dir(&here) else {
+                    if let Some(farm) = context::logged_in_farm()? {
+                        let last =
+                            candidate_state_dirs(&here).find_map(|it| last_submitted_to(&it));
+                        if let Some(other) = last.filter(|name| !is_same_farm(name, &farm.name)) {
+                            crate::out::eprint_wrapped(format!(
                                 "note: using the farm that you logged in to; the latest run was \
                                  submitted to {}, which needs `--context` or `--coordinator`\n",
                                 clean(&other)
@@ -102,7 +103,7 @@ impl Reach {
                         let found = state.join("coordinator").try_exists();
                         found.is_err_and(|it| it.kind() == std::io::ErrorKind::PermissionDenied)
                     };
-                    if let Some(state) = states_above(&here).find(is_closed) {
+                    if let Some(state) = candidate_state_dirs(&here).find(is_closed) {
                         return Err(Failure::usage(format!(
                             "cannot read `{}`: permission denied\n  \
                              hint: run this command as the user who ran `stead run`",
@@ -114,19 +115,19 @@ impl Reach {
                          hint: start a run with `stead run`, select a farm with --coordinator or \
                          STEADING_COORDINATOR, or select another directory's runs with \
                          --data-dir DIR/{0}",
-                        STATE,
+                        STATE_DIR,
                         here.display()
                     )));
                 };
                 let shown = state.strip_prefix(&here).unwrap_or(&state);
                 if let Some(name) = last_submitted_to(&state)
                     && let Some(farm) =
-                        context::of_login()?.filter(|farm| is_one_farm(&name, &farm.name))
+                        context::logged_in_farm()?.filter(|farm| is_same_farm(&name, &farm.name))
                 {
                     // The farm and the local state both number their runs from 1, so a run ID can
                     // be ambiguous.
                     let dir = quoted_path(shown);
-                    if !guesses && state.join("coordinator").is_dir() {
+                    if !allow_guess && state.join("coordinator").is_dir() {
                         let login = context::default_path().unwrap_or_default();
                         return Err(Failure::usage(format!(
                             "ambiguous run: this directory has both local runs and farm runs, whose \
@@ -136,24 +137,24 @@ impl Reach {
                             quoted_path(&login)
                         )));
                     }
-                    crate::out::tell(format!(
+                    crate::out::eprint_wrapped(format!(
                         "note: using the farm, because the latest run was submitted there; for \
                          local runs, pass `--data-dir {dir}`\n"
                     ));
                     return Ok(farm.into());
                 }
                 // Ignore an unreadable login, which must not block access to local runs.
-                if let Ok(name) = std::fs::read_to_string(state.join(local::SUBMITTED_TO))
-                    && let Ok(Some(farm)) = context::of_login()
-                    && is_one_farm(&name, &farm.name)
+                if let Ok(name) = std::fs::read_to_string(state.join(local::SUBMITTED_TO_FILE))
+                    && let Ok(Some(farm)) = context::logged_in_farm()
+                    && is_same_farm(&name, &farm.name)
                 {
                     let say = farm.arguments.trim_start();
-                    crate::out::tell(format!(
+                    crate::out::eprint_wrapped(format!(
                         "note: using local runs, because the latest run was local; for the farm, \
                          pass `{say}`\n"
                     ));
                 } else if let Some(name) = last_submitted_to(&state) {
-                    crate::out::tell(format!(
+                    crate::out::eprint_wrapped(format!(
                         "note: using local runs; the latest run was submitted to {}, which needs \
                          `--context` or `--coordinator`\n",
                         clean(&name)
@@ -161,13 +162,14 @@ impl Reach {
                 }
                 // Include `--data-dir` in suggested commands if a farm is configured. The farm uses
                 // the same run IDs, and becomes the default after the next `stead submit`.
-                let arguments = if context::knows_a_farm() { naming(shown) } else { String::new() };
+                let arguments =
+                    if context::has_default_farm() { naming(shown) } else { String::new() };
                 (state, arguments)
             }
         };
         // Also require the lock file. A real farm's directory may have a `coordinator` subdirectory
         // too, and its runs must not be cancelled.
-        if !state.join("coordinator").is_dir() || !state.join(local::LOCK).exists() {
+        if !state.join("coordinator").is_dir() || !state.join(local::LOCK_FILE_NAME).exists() {
             return Err(Failure::usage(format!(
                 "`{}` is not a state directory of `stead run`",
                 state.display()
@@ -176,19 +178,20 @@ impl Reach {
         let (socket, mut pause) = (local::socket(&state), Backoff::default());
         let farm = loop {
             if tokio::net::UnixStream::connect(&socket).await.is_ok() {
-                return Ok(Self::remote(Coordinators::of_local_run(socket), arguments));
+                return Ok(Self::remote(Coordinators::for_local_run(socket), arguments));
             }
-            match Farm::start(&state, Alone::default(), None).await {
+            match LocalFarm::start(&state, LocalMachine::default(), None).await {
                 // Wait for the lock. Another command is reading the state, or a run is starting or
                 // stopping.
                 Err(Failure::Farm(why))
-                    if why.is::<local::InUse>() && pause.wait(local::LOCK_WAIT_MAX).await => {}
+                    if why.is::<local::StateDirInUse>()
+                        && pause.wait(local::LOCK_TIMEOUT).await => {}
                 started => break started?,
             }
         };
-        farm.end_earlier_runs().await?;
-        let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
-        Ok(Self { coordinators, blobs, arguments, farm: Some(farm) })
+        farm.cancel_orphaned_runs().await?;
+        let (coordinators, blobs) = (Coordinators::in_process(farm.channel()), farm.blobs());
+        Ok(Self { coordinators, blobs, farm_options: arguments, farm: Some(farm) })
     }
 
     /// Like [`Self::new`], but never guesses the target. Commands that change a run use this
@@ -197,7 +200,7 @@ impl Reach {
     /// # Errors
     ///
     /// As for [`Self::new`], and if both a farm and the local state are possible.
-    pub async fn surely(coordinated: &Coordinated) -> Result<Self, Failure> {
+    pub async fn new_unambiguous(coordinated: &FarmOrLocalArgs) -> Result<Self, Failure> {
         Self::find(coordinated, false).await
     }
 
@@ -207,7 +210,7 @@ impl Reach {
     /// # Errors
     ///
     /// [`Failure`] if no farm is selected or the target is unusable.
-    pub async fn farm(coordinated: &Coordinated) -> Result<Self, Failure> {
+    pub async fn farm(coordinated: &FarmOrLocalArgs) -> Result<Self, Failure> {
         match coordinated.data_dir {
             None => context::require(&coordinated.farm).map(Self::from),
             Some(_) => Self::new(coordinated).await,
@@ -217,17 +220,17 @@ impl Reach {
     /// Creates a handle for coordinators in other processes.
     fn remote(coordinators: Coordinators, arguments: String) -> Self {
         let blobs = coordinators.blobs();
-        Self { coordinators, blobs, arguments, farm: None }
+        Self { coordinators, blobs, farm_options: arguments, farm: None }
     }
 
     /// See [`Coordinators::request`].
-    pub async fn ask<S: Service, R: Clone, T>(
+    pub async fn request<S: Service, R: Clone, T>(
         &self,
         what: &str,
         request: &R,
         method: impl AsyncFn(&mut S, R) -> Result<tonic::Response<T>, tonic::Status>,
     ) -> Result<T, Failure> {
-        self.coordinators.ask(what, request, method).await
+        self.coordinators.request(what, request, method).await
     }
 
     /// Fetches a run with all of its jobs.
@@ -237,21 +240,21 @@ impl Reach {
     /// [`Failure`] if the run does not exist or the farm is unreachable.
     pub async fn run(&self, id: RunId) -> Result<v1::Run, Failure> {
         let request = v1::GetRunRequest { run_id: id.counter() };
-        let run = self.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::get_run);
+        let run = self.coordinators.call(FIRST_RESPONSE_TIMEOUT, &request, Pipelines::get_run);
         run.await.map_err(|status| match status.code() {
             tonic::Code::NotFound => Failure::usage(format!(
                 "{id} not found\n  hint: list the retained runs with `stead runs{}`{}",
-                self.arguments,
-                self.elsewhere().unwrap_or_default()
+                self.farm_options,
+                self.local_runs_hint().unwrap_or_default()
             )),
-            _ => failure("read the run", status),
+            _ => rpc_failure("read the run", status),
         })
     }
 
     /// Returns a hint about `--data-dir` if this handle points to a remote farm and the working
     /// directory also has local runs.
-    fn elsewhere(&self) -> Option<String> {
-        let state = state_above(&std::env::current_dir().ok()?)?;
+    fn local_runs_hint(&self) -> Option<String> {
+        let state = find_state_dir(&std::env::current_dir().ok()?)?;
         let is_other = self.farm.is_none() && !local::socket(&state).exists();
         let dir = quoted_path(&state);
         is_other.then(|| format!("; for local runs, pass `--data-dir {dir}`"))
@@ -260,7 +263,7 @@ impl Reach {
     /// Fetches a job's result. Returns `None` if the job has not finished or the result is
     /// unavailable.
     pub async fn result(&self, run: &v1::Run, job: &v1::Job) -> Option<JobResult> {
-        self.sure_result(run, job).await.ok()?
+        self.try_result(run, job).await.ok()?
     }
 
     /// Like [`Self::result`], but distinguishes a missing result from a failure to read it.
@@ -268,18 +271,18 @@ impl Reach {
     /// # Errors
     ///
     /// [`Failure::Farm`] if the blob store cannot be read.
-    pub async fn sure_result(
+    pub async fn try_result(
         &self,
         run: &v1::Run,
         job: &v1::Job,
     ) -> Result<Option<JobResult>, Failure> {
-        let blobs = self.blobs.of(Space::from_number(run.project_number));
+        let blobs = self.blobs.for_space(Space::from_number(run.project_number));
         let Ok(digest) = job.result_digest.parse() else { return Ok(None) };
         let got = match blobs.get(&digest).await {
             // Retry only this error, after which the coordinator closes the connection. Retrying
             // other errors would be too slow for a run with many jobs.
             Err(BlobsError::Remote(status)) if Reason::TryAnotherCoordinator.explains(&status) => {
-                with_blobs(FIRST_ANSWER_MAX, || blobs.get(&digest)).await
+                retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || blobs.get(&digest)).await
             }
             got => got,
         };
@@ -289,13 +292,13 @@ impl Reach {
 
     /// The state directory, if this handle has opened the state of a finished `stead run`. Such a
     /// farm has no agent.
-    pub fn left_in(&self) -> Option<&Path> {
-        self.farm.as_ref().map(Farm::data_dir)
+    pub fn local_state_dir(&self) -> Option<&Path> {
+        self.farm.as_ref().map(LocalFarm::data_dir)
     }
 
     /// Whether the handle points to local runs, regardless of whether a `stead run` is in progress.
     pub fn is_local(&self) -> bool {
-        self.farm.is_some() || self.coordinators.is_of_local_run()
+        self.farm.is_some() || self.coordinators.is_local_run()
     }
 
     /// Runs `operation`, and then stops the in-process coordinator, if any, even if the operation
@@ -304,14 +307,14 @@ impl Reach {
     /// # Errors
     ///
     /// The operation's error, or [`Failure::Farm`] if the shutdown fails.
-    pub async fn ask_and_stop<T>(
+    pub async fn run_and_stop<T>(
         self,
-        question: impl AsyncFnOnce(&Self) -> Result<T, Failure>,
+        operation: impl AsyncFnOnce(&Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         // The buffer is dropped last, so that the state directory is unlocked before waiting for a
         // slow reader.
-        let _spool = self.is_local().then(Spool::begin);
-        let answer = question(&self).await;
+        let _spool = self.is_local().then(PagerBuffer::begin);
+        let answer = operation(&self).await;
         let stopped = self.stop().await;
         answer.and_then(|answer| stopped.map(|()| answer))
     }
@@ -349,7 +352,10 @@ pub fn run_id(text: &str) -> Result<RunId, Failure> {
 /// # Errors
 ///
 /// As for [`run_id`].
-pub fn run_before(run: Option<&str>, job: &mut Option<String>) -> Result<Option<RunId>, Failure> {
+pub fn parse_run_and_job(
+    run: Option<&str>,
+    job: &mut Option<String>,
+) -> Result<Option<RunId>, Failure> {
     let Some(word) = run else { return Ok(None) };
     if job.is_none() && word.trim_start_matches("run-").starts_with(char::is_alphabetic) {
         *job = Some(word.to_owned());
@@ -373,7 +379,7 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
         return Ok(vec![job]);
     }
     let all = Vec::from_iter(run.jobs.iter().map(|job| (&*job.key, &*job.name)));
-    let found = meant(named, &all, run.conclusion() == v1::Conclusion::Unspecified);
+    let found = select_jobs(named, &all, run.conclusion() == v1::Conclusion::Unspecified);
     if found.is_empty() {
         let names = Vec::from_iter(run.jobs.iter().map(|job| clean(&job.name))).join(", ");
         return Err(Failure::usage(format!(
@@ -388,13 +394,13 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
 /// `stead run`.
 fn last_submitted_to(state: &Path) -> Option<String> {
     let written = |path| std::fs::metadata(state.join(path)).and_then(|it| it.modified()).ok();
-    let name = std::fs::read_to_string(state.join(local::SUBMITTED_TO)).ok();
-    name.filter(|_| written(local::SUBMITTED_TO) > written("agent/work"))
+    let name = std::fs::read_to_string(state.join(local::SUBMITTED_TO_FILE)).ok();
+    name.filter(|_| written(local::SUBMITTED_TO_FILE) > written("agent/work"))
 }
 
 /// Whether two comma-separated endpoint lists share an endpoint. Lists for the same farm can
 /// differ, because coordinators change and each login has its own order.
-fn is_one_farm(one: &str, other: &str) -> bool {
+fn is_same_farm(one: &str, other: &str) -> bool {
     one.split(',').any(|address| other.split(',').any(|it| it == address))
 }
 
@@ -405,13 +411,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_farm_is_known_by_any_of_its_coordinators() {
-        assert!(is_one_farm("https://a:7,https://b:7", "https://c:7,https://a:7"));
-        assert!(!is_one_farm("https://a:7,https://b:7", "https://a:70"));
+    fn endpoint_lists_match_if_they_share_an_endpoint() {
+        assert!(is_same_farm("https://a:7,https://b:7", "https://c:7,https://a:7"));
+        assert!(!is_same_farm("https://a:7,https://b:7", "https://a:70"));
     }
 
     #[test]
-    fn a_job_is_meant_by_id_name_or_key() {
+    fn jobs_are_selected_by_id_name_or_key() {
         check(Some("job-2"), "2");
         check(Some("test (a)"), "2");
         check(Some("test"), "2 3");
@@ -428,15 +434,15 @@ mod tests {
     }
 
     #[test]
-    fn the_farm_is_meant_where_it_got_the_last_run() {
+    fn farm_is_selected_if_it_received_the_latest_run() {
         let state = tempfile::tempdir().unwrap();
         std::fs::create_dir_all(state.path().join("agent/work")).unwrap();
         assert_eq!(last_submitted_to(state.path()), None);
-        std::fs::write(state.path().join(local::SUBMITTED_TO), "a farm").unwrap();
+        std::fs::write(state.path().join(local::SUBMITTED_TO_FILE), "a farm").unwrap();
         for (path, at_s, want) in [
             ("agent/work", 1, Some("a farm")),
-            (local::SUBMITTED_TO, 0, None),
-            (local::SUBMITTED_TO, 2, Some("a farm")),
+            (local::SUBMITTED_TO_FILE, 0, None),
+            (local::SUBMITTED_TO_FILE, 2, Some("a farm")),
         ] {
             let path = state.path().join(path);
             let at = std::time::UNIX_EPOCH + Duration::from_secs(at_s);

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use clap::CommandFactory as _;
 
 use crate::args::{Completions, Man};
-use crate::exit::{Ended, Failure};
+use crate::exit::{Failure, Outcome};
 use crate::out;
 use crate::verbs::Cli;
 
@@ -14,11 +14,11 @@ use crate::verbs::Cli;
 /// # Errors
 ///
 /// [`Failure`] if stdout cannot be written.
-pub fn completions(args: &Completions) -> Result<Ended, Failure> {
+pub fn completions(args: &Completions) -> Result<Outcome, Failure> {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut Cli::command(), "stead", &mut script);
     out::print(String::from_utf8_lossy(&script).into_owned())?;
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }
 
 /// Writes one man page for each subcommand.
@@ -26,12 +26,12 @@ pub fn completions(args: &Completions) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] if the directory cannot be written.
-pub fn man(args: &Man) -> Result<Ended, Failure> {
+pub fn man(args: &Man) -> Result<Outcome, Failure> {
     let dir = args.dir.join("man1");
     std::fs::create_dir_all(&dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))
         .with_context(|| format!("write pages into `{}`", dir.display()))?;
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }
 
 #[cfg(test)]
@@ -77,7 +77,7 @@ This page has the same text as `stead COMMAND --help`. For exit codes and enviro
         );
         write_options(&mut page, &shared);
         for name in GROUPS.iter().flat_map(|(_, names)| *names) {
-            write_verb(&mut page, "stead", cli.find_subcommand(name).unwrap(), &shared);
+            write_command(&mut page, "stead", cli.find_subcommand(name).unwrap(), &shared);
         }
         write_settings(&mut page);
         page
@@ -120,7 +120,7 @@ This page has the same text as `stead COMMAND --help`. For exit codes and enviro
 
     /// Writes one section for `verb` and one for each of its subcommands. Omits the `shared`
     /// options.
-    fn write_verb(page: &mut String, above: &str, verb: &Command, shared: &[&Arg]) {
+    fn write_command(page: &mut String, above: &str, verb: &Command, shared: &[&Arg]) {
         let name = format!("{above} {}", verb.get_name());
         let level = "#".repeat(name.split(' ').count());
         let about = verb.get_long_about().or(verb.get_about()).unwrap_or_default().to_string();
@@ -141,7 +141,7 @@ This page has the same text as `stead COMMAND --help`. For exit codes and enviro
             );
         }
         for inner in verb.get_subcommands().filter(|it| it.get_name() != "help") {
-            write_verb(page, &name, inner, shared);
+            write_command(page, &name, inner, shared);
         }
     }
 
@@ -174,7 +174,7 @@ This page has the same text as `stead COMMAND --help`. For exit codes and enviro
     }
 
     #[test]
-    fn the_page_of_options_is_as_the_program() {
+    fn page_of_options_is_up_to_date() {
         let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/options.md");
         let page = markdown();
         if std::env::var_os("STEADING_WRITE").is_some() {
@@ -189,7 +189,7 @@ This page has the same text as `stead COMMAND --help`. For exit codes and enviro
     }
 
     #[test]
-    fn shells_and_man_know_every_verb() {
+    fn completions_and_man_pages_cover_every_subcommand() {
         let mut script = Vec::new();
         clap_complete::generate(Shell::Bash, &mut Cli::command(), "stead", &mut script);
         let script = String::from_utf8(script).unwrap();

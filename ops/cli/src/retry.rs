@@ -1,11 +1,11 @@
 //! `stead retry`: re-runs the unsuccessful jobs of a finished run.
 
 use crate::args;
-use crate::exit::{Ended, Failure};
+use crate::exit::{Failure, Outcome};
 use crate::out;
-use crate::reach::{Reach, run_id};
-use crate::run::{again, retry};
-use crate::summary::going;
+use crate::reach::{FarmHandle, run_id};
+use crate::run::{request_retry, retry_locally};
+use crate::summary::in_progress_json;
 
 /// Retries a run. On a farm, the command returns immediately, and `stead watch` can follow the run.
 /// A local run has no agent left, so it is retried in this process.
@@ -14,10 +14,10 @@ use crate::summary::going;
 ///
 /// [`Failure`] if the run does not exist, is still in progress or has no failed jobs, or if the
 /// farm is unreachable.
-pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Retry) -> Result<Outcome, Failure> {
     let id = args.run.as_deref().map(run_id).transpose()?;
-    let reach = Reach::surely(&args.coordinated).await?;
-    if reach.coordinators.is_of_local_run() {
+    let farm = FarmHandle::new_unambiguous(&args.coordinated).await?;
+    if farm.coordinators.is_local_run() {
         // The agent of the active run would give the retried jobs that run's privileges: its
         // environments, `sudo` and the user's home directory.
         return Err(Failure::usage(
@@ -26,32 +26,33 @@ pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
              `stead run` to repeat an earlier one",
         ));
     }
-    let (state, arguments) = (reach.left_in().map(ToOwned::to_owned), reach.arguments.clone());
+    let (state, arguments) =
+        (farm.local_state_dir().map(ToOwned::to_owned), farm.farm_options.clone());
     if id.is_none() && state.is_none() {
         return Err(Failure::usage(format!(
             "a run ID is required, because the farm's latest run may not be yours\n  \
              hint: list runs with `stead runs{arguments}`"
         )));
     }
-    let id = reach
-        .ask_and_stop(async |reach| {
-            let id = crate::runs::or_newest(reach, id).await?;
+    let id = farm
+        .run_and_stop(async |farm| {
+            let id = crate::runs::run_or_latest(farm, id).await?;
             // Fetch the run first, which gives a clear error if the run does not exist.
-            reach.run(id).await?;
+            farm.run(id).await?;
             if state.is_none() {
-                retry(&reach.coordinators, id, args.redeploy).await?;
+                request_retry(&farm.coordinators, id, args.redeploy).await?;
             }
             Ok(id)
         })
         .await?;
     if let Some(state) = state {
-        return again(&state, id, &args, &arguments).await;
+        return retry_locally(&state, id, &args, &arguments).await;
     }
     match args.json {
-        true => out::line(going(id, &arguments, &["watch", "cancel"]))?,
+        true => out::line(in_progress_json(id, &arguments, &["watch", "cancel"]))?,
         false => {
             out::line(format_args!("retrying {id}; follow it with `stead watch {id}{arguments}`"))?
         }
     }
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }

@@ -5,64 +5,65 @@ use std::time::{Duration, Instant};
 
 use steading_agent::{ActionSource, RunAs};
 use steading_model::RunId;
-use steading_pipeline::Alone;
+use steading_pipeline::LocalMachine;
 use steading_pipeline::event::NoMatch;
 use steading_proto::v1;
 
 use crate::args;
-use crate::connect::{Backoff, FIRST_ANSWER_MAX, refusal};
+use crate::connect::{Backoff, FIRST_RESPONSE_TIMEOUT, precondition_failure};
 use crate::context;
 use crate::coordinators::Coordinators;
-use crate::exit::{Ended, Failure};
+use crate::exit::{Failure, Outcome};
 use crate::find;
-use crate::follow::{self, Options, Over};
+use crate::follow::{self, FollowOptions, FollowResult};
 use crate::host::{cores, images, labels};
-use crate::local::{self, AgentOptions, Farm};
-use crate::out::tell_line;
-use crate::part::names;
+use crate::local::{self, AgentOptions, LocalFarm};
+use crate::out::eprintln_wrapped;
+use crate::part::workflow_list;
 use crate::played;
 use crate::played::Event;
 use crate::screen::{Screen, Stream};
 use crate::services::Pipelines;
 use crate::signals::Signals;
-use crate::states::{STATE, states_above};
-use crate::submission::{self, Prepared};
+use crate::states::{STATE_DIR, candidate_state_dirs};
+use crate::submission::{self, PreparedSubmission};
 use crate::summary::Summary;
 use crate::text::{clean, quoted_path};
-use crate::watch::{fetch_and_conclude, ms_since};
+use crate::watch::{download_and_print_summary, ms_since};
 
 /// How long the in-process farm may take to stop after a second signal. Job processes are killed
 /// when this process exits.
-const ABANDON_MAX: Duration = Duration::from_secs(1);
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// File in the state directory with the last run's number, its [`args::Host`] options and its
 /// `--artifacts` directory, for `stead retry`.
 ///
 /// Older versions stored the job selection of a partial run in this file instead of the submission.
 /// Their files are not read, because a retry would run the whole workflow.
-const LAST_RUN: &str = "last-run.json";
+const LAST_RUN_FILE: &str = "last-run.json";
 
-const SAY_A_TAG: &str = "  hint: pass `--ref refs/tags/NAME`, or check out a tag";
+const TAG_HINT: &str = "  hint: pass `--ref refs/tags/NAME`, or check out a tag";
 
 /// Runs the workflow on an in-process farm.
 ///
 /// # Errors
 ///
 /// [`Failure`] if the workflow is invalid, the state directory is in use, or the farm fails.
-pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Run) -> Result<Outcome, Failure> {
     let started = Instant::now();
     let event =
-        Event { name: args.event.clone(), payload: args.event_payload.clone(), is_played: true };
+        Event { name: args.event.clone(), payload: args.event_payload.clone(), is_simulated: true };
     let mut sources = args.actions.sources.clone();
     sources.push(ActionSource::github());
     let prepared = submission::prepare(&args.submission, &event, &sources)?;
     let mut signals = Signals::catch()?.with_hangup()?;
-    let data_dir = args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(STATE));
+    let data_dir = args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(STATE_DIR));
     let agent = agent(&args.host, &args.actions, prepared.uses_actions)?;
     let Some(mut farm) = start(&data_dir, &args.host, agent, &mut signals).await? else {
-        return Ok(Ended::Interrupted);
+        return Ok(Outcome::Interrupted);
     };
-    let outcome = on_farm(&mut farm, &args, prepared, &data_dir, &mut signals, started).await;
+    let outcome =
+        submit_and_follow(&mut farm, &args, prepared, &data_dir, &mut signals, started).await;
     stop(farm, outcome).await
 }
 
@@ -72,14 +73,14 @@ pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] if `id` is not the latest run, no job of the run failed, or the farm fails.
-pub(crate) async fn again(
+pub(crate) async fn retry_locally(
     data_dir: &Path,
     id: RunId,
     args: &args::Retry,
     arguments: &str,
-) -> Result<Ended, Failure> {
+) -> Result<Outcome, Failure> {
     let started = Instant::now();
-    let last = std::fs::read(data_dir.join(LAST_RUN)).unwrap_or_default();
+    let last = std::fs::read(data_dir.join(LAST_RUN_FILE)).unwrap_or_default();
     let last = serde_json::from_slice::<(u64, args::Host, Option<PathBuf>)>(&last).ok();
     let Some((_, host, artifacts)) = last.filter(|(last, ..)| *last == id.counter()) else {
         return Err(Failure::usage(format!(
@@ -91,19 +92,19 @@ pub(crate) async fn again(
     let mut signals = Signals::catch()?.with_hangup()?;
     let agent = agent(&host, &args.actions, false)?;
     let Some(mut farm) = start(data_dir, &host, agent, &mut signals).await? else {
-        return Ok(Ended::Interrupted);
+        return Ok(Outcome::Interrupted);
     };
     let outcome = async {
-        retry(&Coordinators::here(farm.channel()), id, args.redeploy).await?;
+        request_retry(&Coordinators::in_process(farm.channel()), id, args.redeploy).await?;
         farm.open();
         let json = args.json;
         let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
         screen.prose(&format!(
             "retrying {id} with its original files; to pick up your changes, use `stead run`"
         ));
-        let asked = format!("{arguments} {id}");
-        let options = Options { verbose: false, cancel_on_signal: true, json, asked };
-        let over = to_its_end(
+        let run_args = format!("{arguments} {id}");
+        let options = FollowOptions { verbose: false, cancel_on_signal: true, json, run_args };
+        let over = follow_to_completion(
             &mut farm,
             id,
             (artifacts.as_deref(), host.keep),
@@ -113,7 +114,7 @@ pub(crate) async fn again(
             started,
         )
         .await?;
-        Ok((over.ended(), over.abandoned))
+        Ok((over.outcome(), over.abandoned))
     };
     let outcome = outcome.await;
     stop(farm, outcome).await
@@ -125,15 +126,15 @@ pub(crate) async fn again(
 ///
 /// [`Failure`] if the run is in progress, has no failed jobs or requires `--redeploy`, or if the
 /// farm is unreachable.
-pub(crate) async fn retry(
+pub(crate) async fn request_retry(
     coordinators: &Coordinators,
     id: RunId,
     redeploy: bool,
 ) -> Result<(), Failure> {
     let request =
         v1::RetryRunRequest { run_id: id.counter(), request_id: steading_base::uuid(), redeploy };
-    let retried = coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::retry_run);
-    let answer = retried.await.map_err(|status| refusal("retry the run", status))?;
+    let retried = coordinators.call(FIRST_RESPONSE_TIMEOUT, &request, Pipelines::retry_run);
+    let answer = retried.await.map_err(|status| precondition_failure("retry the run", status))?;
     if !answer.repeated_names.is_empty() {
         let names = answer.repeated_names.join("`, `");
         let more = match (answer.repeated as usize).saturating_sub(answer.repeated_names.len()) {
@@ -141,7 +142,7 @@ pub(crate) async fn retry(
             more => format!(" and {more} more"),
         };
         let names = clean(&names);
-        crate::out::tell(format!(
+        crate::out::eprint_wrapped(format!(
             "note: jobs that already succeeded may run again: `{names}`{more}\n"
         ));
     }
@@ -157,26 +158,36 @@ async fn start(
     host: &args::Host,
     agent: AgentOptions,
     signals: &mut Signals,
-) -> Result<Option<Farm>, Failure> {
+) -> Result<Option<LocalFarm>, Failure> {
     let mut pause = Backoff::default();
     loop {
-        let in_use = match Farm::start(data_dir, alone(host), Some(agent.clone())).await {
+        let in_use = match LocalFarm::start(
+            data_dir,
+            standalone_settings(host),
+            Some(agent.clone()),
+        )
+        .await
+        {
             Err(Failure::Farm(why))
-                if why.is::<local::InUse>() && !local::socket(data_dir).exists() =>
+                if why.is::<local::StateDirInUse>() && !local::socket(data_dir).exists() =>
             {
                 why
             }
             started => return started.map(Some),
         };
         tokio::select! {
-            goes_on = pause.wait(local::LOCK_WAIT_MAX) => if !goes_on { return Err(Failure::Farm(in_use)) },
+            should_retry = pause.wait(local::LOCK_TIMEOUT) => if !should_retry { return Err(Failure::Farm(in_use)) },
             () = signals.next() => return Ok(None),
         }
     }
 }
 
-fn alone(host: &args::Host) -> Alone {
-    Alone { environments: host.environments.clone(), labels: labels(&host.labels), resources: None }
+fn standalone_settings(host: &args::Host) -> LocalMachine {
+    LocalMachine {
+        environments: host.environments.clone(),
+        labels: labels(&host.labels),
+        resources: None,
+    }
 }
 
 /// Builds the options for the in-process agent. `expected` is true if the workflow uses third-party
@@ -204,18 +215,24 @@ fn agent(
 
 /// Stops the in-process farm. `outcome` contains the run's outcome and whether the run was
 /// abandoned.
-async fn stop(farm: Farm, outcome: Result<(Ended, bool), Failure>) -> Result<Ended, Failure> {
+async fn stop(
+    farm: LocalFarm,
+    outcome: Result<(Outcome, bool), Failure>,
+) -> Result<Outcome, Failure> {
     if let Ok((_, true)) = outcome {
         // The user sent a second signal, so wait only briefly. When this process exits, each
         // supervisor's pipe closes and the supervisor kills its job's processes.
-        let _ = tokio::time::timeout(ABANDON_MAX, farm.stop()).await;
-        return Ok(Ended::Interrupted);
+        let _ = tokio::time::timeout(ABANDON_TIMEOUT, farm.stop()).await;
+        return Ok(Outcome::Interrupted);
     }
     over(outcome.map(|(ended, _)| ended), farm.stop().await)
 }
 
 /// Combines the run's outcome with the result of the farm's shutdown.
-fn over(outcome: Result<Ended, Failure>, stopped: anyhow::Result<()>) -> Result<Ended, Failure> {
+fn over(
+    outcome: Result<Outcome, Failure>,
+    stopped: anyhow::Result<()>,
+) -> Result<Outcome, Failure> {
     match (outcome, stopped) {
         // The request failed because the coordinator had stopped, and the shutdown error contains
         // the cause.
@@ -224,7 +241,7 @@ fn over(outcome: Result<Ended, Failure>, stopped: anyhow::Result<()>) -> Result<
         }
         (Ok(ended), Err(error)) => {
             // Only warn, because the run's result has already been saved.
-            tell_line!("warning: the run finished, but shutdown failed: {error:#}");
+            eprintln_wrapped!("warning: the run finished, but shutdown failed: {error:#}");
             Ok(ended)
         }
         (outcome, _) => outcome,
@@ -233,42 +250,43 @@ fn over(outcome: Result<Ended, Failure>, stopped: anyhow::Result<()>) -> Result<
 
 /// Submits the run and follows it until it finishes. Returns the outcome and whether the run was
 /// abandoned.
-async fn on_farm(
-    farm: &mut Farm,
+async fn submit_and_follow(
+    farm: &mut LocalFarm,
     args: &args::Run,
-    mut prepared: Prepared,
+    mut prepared: PreparedSubmission,
     data_dir: &Path,
     signals: &mut Signals,
     started: Instant,
-) -> Result<(Ended, bool), Failure> {
-    let coordinators = Coordinators::here(farm.channel());
-    farm.end_earlier_runs().await?;
+) -> Result<(Outcome, bool), Failure> {
+    let coordinators = Coordinators::in_process(farm.channel());
+    farm.cancel_orphaned_runs().await?;
     farm.open();
     let space = crate::projects::open(&coordinators, &args.submission.project, None).await?;
 
     let tree = tokio::select! {
-        tree = prepared.take(farm.store().of(space), data_dir) => tree?,
-        () = signals.next() => return Ok((Ended::Interrupted, false)),
+        tree = prepared.snapshot_source(farm.store().for_space(space), data_dir) => tree?,
+        () = signals.next() => return Ok((Outcome::Interrupted, false)),
     };
     let (source, triggers) = (prepared.found.source.clone(), prepared.triggers.clone());
     let given = prepared.payload();
     let request = prepared.with_source(&tree);
     let here = std::env::current_dir()?;
     let changed = crate::changed::paths(&args.changed, &source, &here);
-    let not_started = |on: &[_]| played::not_started(&request, &given, on, changed.as_deref());
+    let not_started = |on: &[_]| played::trigger_mismatch(&request, &given, on, changed.as_deref());
     let others = || {
-        let is_other = |it: &find::Found| it.source == source && it.name != request.file;
+        let is_other = |it: &find::WorkflowFile| it.source == source && it.name != request.file;
         let all = find::parsed(&here)
             .filter(|(found, it)| is_other(found) && not_started(&it.on).is_none());
-        Some(names(&Vec::from_iter(all.map(|(found, _)| found)))).filter(|it| !it.is_empty())
+        Some(workflow_list(&Vec::from_iter(all.map(|(found, _)| found))))
+            .filter(|it| !it.is_empty())
     };
     let heeds_filters = args.event.is_some() || changed.is_some();
     let why_not = not_started(&triggers);
-    let for_a_tag = matches!(why_not, Some(NoMatch::NoTag(_))).then_some(SAY_A_TAG);
+    let for_a_tag = matches!(why_not, Some(NoMatch::NoTag(_))).then_some(TAG_HINT);
     if let Some((why, hint)) = why_not.as_ref().zip(for_a_tag).filter(|_| !heeds_filters) {
         // Warn if a workflow for tags runs on a branch, because its steps would use the branch name
         // as a version.
-        tell_line!(
+        eprintln_wrapped!(
             "warning: running the workflow although this event would not trigger it: {}\n{hint}",
             clean(&why.to_string())
         );
@@ -276,76 +294,88 @@ async fn on_farm(
     if let Some(why) = why_not.filter(|_| heeds_filters) {
         if !steading_pipeline::is_event(&request.event_name) {
             let events = Vec::from_iter(triggers.iter().map(|it| &*it.event)).join("`, `");
-            let said = &request.event_name;
+            let event_name = &request.event_name;
             return Err(Failure::usage(format!(
-                "unknown event `{said}`; the workflow runs on `{events}`"
+                "unknown event `{event_name}`; the workflow runs on `{events}`"
             )));
         }
-        tell_line!("{} was not triggered: {}", clean(&request.file), clean(&why.to_string()));
+        eprintln_wrapped!(
+            "{} was not triggered: {}",
+            clean(&request.file),
+            clean(&why.to_string())
+        );
         if let Some(hint) = for_a_tag {
             eprintln!("{hint}");
         } else if let Some(others) = others() {
-            tell_line!("  hint: this event triggers {others}; run one with `stead run FILE`");
+            eprintln_wrapped!(
+                "  hint: this event triggers {others}; run one with `stead run FILE`"
+            );
         }
         if args.submission.json {
             let conclusion = v1::Conclusion::Skipped.into();
             let none = v1::Run { conclusion, ..Default::default() };
             crate::out::line(Summary::new(&none, std::iter::empty(), ms_since(started)).json())?;
         }
-        return Ok((Ended::Success, false));
+        return Ok((Outcome::Success, false));
     }
     let is_all_meant = args.submission.pipeline.is_none() && args.submission.jobs.is_empty();
     if heeds_filters
         && is_all_meant
         && let Some(others) = others()
     {
-        tell_line!("note: this event also triggers {others}; run one with `stead run FILE`");
+        eprintln_wrapped!("note: this event also triggers {others}; run one with `stead run FILE`");
     }
-    let id = submission::submit(&coordinators, &request, FIRST_ANSWER_MAX).await?;
+    let id = submission::submit(&coordinators, &request, FIRST_RESPONSE_TIMEOUT).await?;
     // Ignore write errors. Without this file, `stead retry` suggests running the workflow again.
     let last = (id.counter(), &args.host, args.artifacts.as_ref().map(|it| here.join(it)));
-    let _ = std::fs::write(data_dir.join(LAST_RUN), serde_json::to_vec(&last).unwrap_or_default());
+    let _ =
+        std::fs::write(data_dir.join(LAST_RUN_FILE), serde_json::to_vec(&last).unwrap_or_default());
 
     let json = args.submission.json;
     let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
     screen.prose(&heading(id, &request, &source));
-    let options = Options {
+    let options = FollowOptions {
         verbose: args.submission.verbose,
         cancel_on_signal: true,
         json,
-        asked: asked(id, args.data_dir.as_deref(), data_dir),
+        run_args: run_args(id, args.data_dir.as_deref(), data_dir),
     };
     let left = (args.artifacts.as_deref(), args.host.keep);
-    let over = to_its_end(farm, id, left, options, &mut screen, signals, started).await?;
-    Ok((over.ended(), over.abandoned))
+    let over = follow_to_completion(farm, id, left, options, &mut screen, signals, started).await?;
+    Ok((over.outcome(), over.abandoned))
 }
 
 /// Follows the run, downloads its artifacts if requested, and prints the summary. With `--keep`,
 /// also prints how to enter the workspaces of failed jobs.
-async fn to_its_end(
-    farm: &mut Farm,
+async fn follow_to_completion(
+    farm: &mut LocalFarm,
     id: RunId,
     (artifacts, keep): (Option<&Path>, bool),
-    options: Options,
+    options: FollowOptions,
     screen: &mut Screen,
     signals: &mut Signals,
     started: Instant,
-) -> Result<Over, Failure> {
-    let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
+) -> Result<FollowResult, Failure> {
+    let (coordinators, blobs) = (Coordinators::in_process(farm.channel()), farm.blobs());
     let mut over = tokio::select! {
         over = follow::follow(coordinators.clone(), blobs.clone(), id, options, screen, signals) => over?,
-        error = farm.broken() => return Err(Failure::Farm(error)),
+        error = farm.wait_for_failure() => return Err(Failure::Farm(error)),
     };
     match over.abandoned {
         true => screen
             .line("exiting without waiting for the jobs; the next `stead run` here will clean up"),
         false => {
-            fetch_and_conclude((&coordinators, &blobs), artifacts, (screen, &mut over), started)
-                .await?
+            download_and_print_summary(
+                (&coordinators, &blobs),
+                artifacts,
+                (screen, &mut over),
+                started,
+            )
+            .await?
         }
     }
     for job in over.view.jobs().filter(|_| keep) {
-        let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
+        let way_in = steading_agent::enter_script_path(&farm.agent_dir(), job.job_id);
         if way_in.exists() {
             screen.line(format!(
                 "to open a shell in the workspace of `{}`, run: {}",
@@ -366,11 +396,14 @@ fn heading(id: RunId, request: &v1::SubmitRequest, source: &Path) -> String {
 }
 
 /// Returns the arguments that select this run in commands that are run from the working directory.
-fn asked(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
+fn run_args(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
-    let found = states_above(&here).find(|dir| dir.is_dir());
+    let found = candidate_state_dirs(&here).find(|dir| dir.is_dir());
     // Omit `--data-dir` only if no farm is configured, because a farm uses the same run IDs.
-    if given.is_none() && found.is_some_and(|found| found == data_dir) && !context::knows_a_farm() {
+    if given.is_none()
+        && found.is_some_and(|found| found == data_dir)
+        && !context::has_default_farm()
+    {
         return format!(" {id}");
     }
     let shown = data_dir.strip_prefix(&here).unwrap_or(data_dir);
@@ -382,7 +415,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_that_nobody_answers_says_why_its_coordinator_ended() {
+    fn failed_request_reports_why_the_coordinator_stopped() {
         let (silence, reason) =
             ("submit the run: nobody answers", "the state is of a later version");
         let failed = || Err(Failure::Farm(anyhow::anyhow!(silence)));
@@ -390,8 +423,8 @@ mod tests {
         assert_eq!(why, format!("{silence}: {reason}"));
         assert_eq!(over(failed(), Ok(())).unwrap_err().to_string(), silence);
         assert!(matches!(
-            over(Ok(Ended::Success), Err(anyhow::anyhow!(reason))),
-            Ok(Ended::Success)
+            over(Ok(Outcome::Success), Err(anyhow::anyhow!(reason))),
+            Ok(Outcome::Success)
         ));
     }
 

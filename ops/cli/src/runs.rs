@@ -5,11 +5,11 @@ use steading_proto::v1;
 
 use crate::args;
 use crate::exit::Failure;
-use crate::guest::variable;
+use crate::guest::non_empty_env_var;
 use crate::out;
-use crate::reach::Reach;
+use crate::reach::FarmHandle;
 use crate::services::Pipelines;
-use crate::text::{clean, date, duration, row, table_sparing};
+use crate::text::{clean, date, duration, row, table_with_optional_columns};
 
 /// Prints the runs as a table or as JSON.
 ///
@@ -17,34 +17,34 @@ use crate::text::{clean, date, duration, row, table_sparing};
 ///
 /// [`Failure`] if the farm is unreachable.
 pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
-    let reach = Reach::new(&args.coordinated).await?;
+    let farm = FarmHandle::new(&args.coordinated).await?;
     let project = args.project.unwrap_or_else(|| {
-        let project = project_in_force(&reach);
+        let project = project_from_environment(&farm);
         if !project.is_empty() {
             let name = clean(&project);
-            out::tell(format!(
+            out::eprint_wrapped(format!(
                 "note: showing project `{name}`; for all projects, pass `--project ''`\n"
             ));
         }
         project
     });
-    let arguments = reach.arguments.clone();
-    let (runs, newest) = reach
-        .ask_and_stop(async |reach| {
-            let runs = list(reach, &project, args.limit).await?;
+    let arguments = farm.farm_options.clone();
+    let (runs, newest) = farm
+        .run_and_stop(async |farm| {
+            let runs = list(farm, &project, args.limit).await?;
             if runs.is_empty() && !["", "default"].contains(&&*project) {
                 // Report an unknown project as an error, as other commands do.
-                crate::projects::one(reach, &project).await?;
+                crate::projects::get_project(farm, &project).await?;
             }
-            let newest = if reach.is_local() { list(reach, "", 1).await?.pop() } else { None };
+            let newest = if farm.is_local() { list(farm, "", 1).await?.pop() } else { None };
             Ok((runs, newest))
         })
         .await?;
     if args.json {
         runs.iter().try_for_each(|run| {
             // Among local runs, only the latest can be retried.
-            let may_go_on = newest.as_ref().is_none_or(|it| it.run_id == run.run_id);
-            out::line(as_json(run, &arguments, may_go_on))
+            let can_retry = newest.as_ref().is_none_or(|it| it.run_id == run.run_id);
+            out::line(as_json(run, &arguments, can_retry))
         })
     } else if runs.is_empty() {
         let of = if project.is_empty() { "" } else { " in this project" };
@@ -60,20 +60,20 @@ pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
 /// # Errors
 ///
 /// [`Failure`] if the farm is unreachable.
-async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1::Run>, Failure> {
+async fn list(farm: &FarmHandle, project: &str, page_size: u32) -> Result<Vec<v1::Run>, Failure> {
     let project = project.to_owned();
-    listed(reach, v1::ListRunsRequest { project, page_size, ..Default::default() }).await
+    fetch_runs(farm, v1::ListRunsRequest { project, page_size, ..Default::default() }).await
 }
 
 /// Fetches up to `request.page_size` runs, using several requests if necessary.
-pub(crate) async fn listed(
-    reach: &Reach,
+pub(crate) async fn fetch_runs(
+    farm: &FarmHandle,
     mut request: v1::ListRunsRequest,
 ) -> Result<Vec<v1::Run>, Failure> {
     let limit = usize::try_from(request.page_size).unwrap_or(usize::MAX);
     let mut runs = Vec::new();
     loop {
-        let page = reach.ask("list the runs", &request, Pipelines::list_runs).await?;
+        let page = farm.request("list the runs", &request, Pipelines::list_runs).await?;
         runs.extend(page.runs);
         if runs.len() >= limit || page.next_page_token.is_empty() {
             runs.truncate(limit);
@@ -88,27 +88,30 @@ pub(crate) async fn listed(
 /// # Errors
 ///
 /// [`Failure`] if there are no runs or the farm is unreachable.
-pub(crate) async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<RunId, Failure> {
+pub(crate) async fn run_or_latest(
+    farm: &FarmHandle,
+    named: Option<RunId>,
+) -> Result<RunId, Failure> {
     if let Some(id) = named {
         return Ok(id);
     }
-    let project = project_in_force(reach);
+    let project = project_from_environment(farm);
     let of = if project.is_empty() {
         String::new()
     } else {
         format!(" in project `{}`", clean(&project))
     };
-    let run = list(reach, &project, 1).await?.pop();
+    let run = list(farm, &project, 1).await?.pop();
     let run = run.ok_or_else(|| Failure::usage(format!("there are no runs{of} yet")))?;
     let id = RunId::from_counter(run.run_id);
-    let on = if reach.is_local() { "" } else { " on the farm" };
-    out::tell(format!("note: using {id}, the latest run{of}{on}\n"));
+    let on = if farm.is_local() { "" } else { " on the farm" };
+    out::eprint_wrapped(format!("note: using {id}, the latest run{of}{on}\n"));
     Ok(id)
 }
 
 /// The value of `STEADING_PROJECT`. Empty if the variable is unset or the runs are local.
-fn project_in_force(reach: &Reach) -> String {
-    variable("STEADING_PROJECT").filter(|_| !reach.is_local()).unwrap_or_default()
+fn project_from_environment(farm: &FarmHandle) -> String {
+    non_empty_env_var("STEADING_PROJECT").filter(|_| !farm.is_local()).unwrap_or_default()
 }
 
 fn state(run: &v1::Run) -> &'static str {
@@ -166,11 +169,11 @@ fn as_table(runs: &[v1::Run]) -> String {
     }
     // On a narrow terminal, first drop the columns that have the same value in every row, unless
     // that value marks untrusted runs.
-    let is_dull = |head: &&str| {
+    let is_uniform = |head: &&str| {
         let at = rows[0].iter().position(|it| it == head).unwrap_or_default();
         rows[1..].iter().all(|row| row[at] == rows[1][at] && !row[at].starts_with("foreign"))
     };
-    let mut spare = Vec::from_iter(["STARTED BY", "TRUST", "EVENT"].into_iter().filter(is_dull));
+    let mut spare = Vec::from_iter(["STARTED BY", "TRUST", "EVENT"].into_iter().filter(is_uniform));
     spare.extend([
         "TITLE",
         "EVENT",
@@ -182,15 +185,15 @@ fn as_table(runs: &[v1::Run]) -> String {
         "TRUST",
         "LINK",
     ]);
-    table_sparing(&rows, &spare)
+    table_with_optional_columns(&rows, &spare)
 }
 
 /// Formats one run for `--json` output. `arguments` is [`FarmHandle::farm_options`].
-fn as_json(run: &v1::Run, arguments: &str, may_go_on: bool) -> String {
+fn as_json(run: &v1::Run, arguments: &str, can_retry: bool) -> String {
     let verbs = match run.conclusion() {
         v1::Conclusion::Unspecified if run.cancelling => ["watch", "cancel --force"],
         v1::Conclusion::Unspecified => ["watch", "cancel"],
-        v1::Conclusion::Failure | v1::Conclusion::Cancelled if may_go_on => ["watch", "retry"],
+        v1::Conclusion::Failure | v1::Conclusion::Cancelled if can_retry => ["watch", "retry"],
         _ => ["logs", "explain"],
     };
     serde_json::json!({
@@ -221,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn runs_are_a_table_for_people_and_objects_for_programs() {
+    fn runs_render_as_table_and_json() {
         let run = v1::Run {
             run_id: 7,
             project: "default".to_owned(),
@@ -244,13 +247,13 @@ mod tests {
         let json: serde_json::Value = serde_json::from_str(&as_json(&run, "", true)).unwrap();
         assert_eq!(json["run"], "run-7");
         assert_eq!((&json["state"], &json["trust"]), (&"failure".into(), &"own".into()));
-        let strangers = v1::Run {
+        let untrusted = v1::Run {
             project: "shop".to_owned(),
             principal: "client:ada".to_owned(),
             trust: v1::Trust::Foreign.into(),
             ..run
         };
         let want = "run-7  failure  shop     ci        push   main  client:ada  foreign  2000";
-        assert!(as_table(&[strangers]).contains(want));
+        assert!(as_table(&[untrusted]).contains(want));
     }
 }

@@ -8,7 +8,7 @@ use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::connect::{failure, refusal};
+use crate::connect::{precondition_failure, rpc_failure};
 use crate::exit::Failure;
 
 /// Maximum size of a response, in bytes. The largest response is a run with all of its jobs.
@@ -25,7 +25,7 @@ pub trait Service {
     /// Converts an error from this service into a message for the user. `what` describes the failed
     /// operation.
     fn failure(what: &str, status: Status) -> Failure {
-        failure(what, status)
+        rpc_failure(what, status)
     }
 }
 
@@ -52,17 +52,17 @@ macro_rules! services {
 }
 
 services! {
-    v1::bridges_client::BridgesClient<Channel> => failure,
-    v1::cache_client::CacheClient<Channel> => failure,
-    v1::cluster_client::ClusterClient<Channel> => failure,
-    v1::costs_client::CostsClient<Channel> => failure,
-    v1::events_client::EventsClient<Channel> => refused,
-    v1::fleet_client::FleetClient<Channel> => failure,
-    v1::identities_client::IdentitiesClient<Channel> => failure,
-    v1::insights_client::InsightsClient<Channel> => refused,
-    v1::oidc_client::OidcClient<Channel> => refused,
-    v1::projects_client::ProjectsClient<Channel> => of_projects,
-    v1::visits_client::VisitsClient<Channel> => refused,
+    v1::bridges_client::BridgesClient<Channel> => rpc_failure,
+    v1::cache_client::CacheClient<Channel> => rpc_failure,
+    v1::cluster_client::ClusterClient<Channel> => rpc_failure,
+    v1::costs_client::CostsClient<Channel> => rpc_failure,
+    v1::events_client::EventsClient<Channel> => newer_service_failure,
+    v1::fleet_client::FleetClient<Channel> => rpc_failure,
+    v1::identities_client::IdentitiesClient<Channel> => rpc_failure,
+    v1::insights_client::InsightsClient<Channel> => newer_service_failure,
+    v1::oidc_client::OidcClient<Channel> => newer_service_failure,
+    v1::projects_client::ProjectsClient<Channel> => projects_failure,
+    v1::visits_client::VisitsClient<Channel> => newer_service_failure,
 }
 
 impl Service for PromotionClient<Channel> {
@@ -72,28 +72,28 @@ impl Service for PromotionClient<Channel> {
 
     fn failure(what: &str, status: Status) -> Failure {
         match status.code() {
-            Code::Unimplemented => refused(what, status),
-            _ => refusal(what, status),
+            Code::Unimplemented => newer_service_failure(what, status),
+            _ => precondition_failure(what, status),
         }
     }
 }
 
 /// Like [`rpc_failure`], but suggests an upgrade if the farm does not implement the method.
-fn refused(what: &str, status: Status) -> Failure {
+fn newer_service_failure(what: &str, status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => {
             Failure::Farm(anyhow::anyhow!("cannot {what}: upgrade all coordinators first"))
         }
-        _ => failure(what, status),
+        _ => rpc_failure(what, status),
     }
 }
 
 /// Like [`rpc_failure`], but suggests an upgrade if the farm predates projects.
-fn of_projects(what: &str, status: Status) -> Failure {
+fn projects_failure(what: &str, status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => Failure::Farm(anyhow::anyhow!(
             "cannot {what}: the farm does not support projects yet; upgrade all coordinators first"
         )),
-        _ => failure(what, status),
+        _ => rpc_failure(what, status),
     }
 }

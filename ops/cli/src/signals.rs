@@ -10,18 +10,18 @@ use tokio::sync::oneshot;
 
 /// If this environment variable is set, end of file on stdin counts as a signal. A parent process
 /// keeps the child's stdin open for as long as the parent lives.
-pub const END_WITH_STDIN: &str = "STEADING_END_WITH_STDIN";
+pub const END_WITH_STDIN_VAR: &str = "STEADING_END_WITH_STDIN";
 
 /// A repeat of the same signal within this time is ignored. Wrappers such as `timeout` forward a
 /// signal that the terminal has already sent to both processes.
-const ECHO_MAX: Duration = Duration::from_millis(250);
+const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A stream of shutdown signals. Once this value has been created, the signals no longer terminate
 /// the process.
 #[derive(Debug)]
 pub struct Signals {
-    interrupt: Counted,
-    terminate: Counted,
+    interrupt: DebouncedSignal,
+    terminate: DebouncedSignal,
     /// SIGHUP counts only once, because both the shell and the kernel send it when a terminal
     /// closes.
     hangup: Option<Signal>,
@@ -36,10 +36,10 @@ impl Signals {
     ///
     /// Fails if a handler cannot be installed.
     pub fn catch() -> std::io::Result<Self> {
-        let parent = std::env::var_os(END_WITH_STDIN).map(|_| watch_stdin()).transpose()?;
+        let parent = std::env::var_os(END_WITH_STDIN_VAR).map(|_| watch_stdin()).transpose()?;
         Ok(Self {
-            interrupt: Counted::new(SignalKind::interrupt())?,
-            terminate: Counted::new(SignalKind::terminate())?,
+            interrupt: DebouncedSignal::new(SignalKind::interrupt())?,
+            terminate: DebouncedSignal::new(SignalKind::terminate())?,
             hangup: None,
             parent,
         })
@@ -72,24 +72,24 @@ impl Signals {
 
 /// A signal stream and the time at which it last delivered a signal.
 #[derive(Debug)]
-struct Counted(Signal, Option<Instant>);
+struct DebouncedSignal(Signal, Option<Instant>);
 
-impl Counted {
+impl DebouncedSignal {
     fn new(kind: SignalKind) -> std::io::Result<Self> {
         Ok(Self(signal(kind)?, None))
     }
 
     async fn next(&mut self) {
-        while self.0.recv().await.is_some() && !counts(&mut self.1, Instant::now()) {}
+        while self.0.recv().await.is_some() && !is_new_signal(&mut self.1, Instant::now()) {}
     }
 }
 
-fn counts(last: &mut Option<Instant>, now: Instant) -> bool {
-    let counts = last.is_none_or(|last| now - last > ECHO_MAX);
-    if counts {
+fn is_new_signal(last: &mut Option<Instant>, now: Instant) -> bool {
+    let is_new_signal = last.is_none_or(|last| now - last > DEBOUNCE_INTERVAL);
+    if is_new_signal {
         *last = Some(now);
     }
-    counts
+    is_new_signal
 }
 
 /// Waits for end of file on stdin. Uses a dedicated thread, because the read may block until the
@@ -118,10 +118,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_that_is_passed_on_counts_once_and_a_key_that_is_held_down_again() {
+    fn repeated_signal_counts_again_only_after_the_debounce_interval() {
         let (mut last, began) = (None, Instant::now());
         let counted =
-            [0, 2, 200, 300].map(|ms| counts(&mut last, began + Duration::from_millis(ms)));
+            [0, 2, 200, 300].map(|ms| is_new_signal(&mut last, began + Duration::from_millis(ms)));
         assert_eq!(counted, [true, false, false, true]);
     }
 }

@@ -21,12 +21,12 @@ use nix::unistd::{dup2_stderr, dup2_stdout};
 
 /// Maximum number of buffered bytes. When the buffer is full, the command blocks until the reader
 /// catches up.
-const HELD_BYTES_MAX: usize = 128 << 20;
+const BUFFER_BYTES_MAX: usize = 128 << 20;
 
 /// Redirects stdout through an in-memory buffer. Dropping this value blocks until the reader has
 /// read everything or has closed the pipe.
 #[derive(Debug)]
-pub(crate) struct Spool {
+pub(crate) struct PagerBuffer {
     reader: File,
     /// True if stderr goes to the same pipe as stdout, as with `2>&1`. Both streams then share the
     /// buffer.
@@ -36,7 +36,7 @@ pub(crate) struct Spool {
     thread: Option<(PipeWriter, JoinHandle<io::Result<()>>)>,
 }
 
-impl Spool {
+impl PagerBuffer {
     /// Starts buffering. Returns `None` if stdout is not a pipe or the redirection fails.
     pub(crate) fn begin() -> Option<Self> {
         let open = |it: &dyn AsFd| it.as_fd().try_clone_to_owned().ok().map(File::from);
@@ -48,19 +48,19 @@ impl Spool {
         let ((from, ours), (ended, end)) = io::pipe().ok().zip(io::pipe().ok())?;
         let to = reader.try_clone().ok()?;
         let thread = std::thread::Builder::new().name("spool".to_owned());
-        let thread = thread.spawn(move || pass_on(from, to, &ended)).ok()?;
+        let thread = thread.spawn(move || copy_buffered(from, to, &ended)).ok()?;
         let spool = Self { reader, has_stderr, thread: Some((end, thread)) };
-        spool.lead_to(&ours).ok()?;
+        spool.redirect_to(&ours).ok()?;
         Some(spool)
     }
 
-    fn lead_to(&self, pipe: &impl AsFd) -> nix::Result<()> {
+    fn redirect_to(&self, pipe: &impl AsFd) -> nix::Result<()> {
         dup2_stdout(pipe)?;
         if self.has_stderr { dup2_stderr(pipe) } else { Ok(()) }
     }
 }
 
-impl Drop for Spool {
+impl Drop for PagerBuffer {
     fn drop(&mut self) {
         if let Some((end, thread)) = self.thread.take() {
             drop(end);
@@ -68,23 +68,23 @@ impl Drop for Spool {
             // exited.
             let _ = thread.join();
         }
-        let _ = self.lead_to(&self.reader);
+        let _ = self.redirect_to(&self.reader);
     }
 }
 
 /// Copies `from` to `to` through the buffer, until `ended` is closed and the buffer is empty.
 ///
 /// Returns early if the reader closes `to`. Dropping `from` then gives the writer a broken pipe.
-fn pass_on(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result<()> {
-    let (mut held, mut part, mut is_over) = (VecDeque::new(), vec![0; 64 << 10], false);
+fn copy_buffered(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result<()> {
+    let (mut buffer, mut part, mut is_over) = (VecDeque::new(), vec![0; 64 << 10], false);
     loop {
         let when = |is_so: bool, flags| if is_so { flags } else { PollFlags::empty() };
         let mut waits = [
-            PollFd::new(from.as_fd(), when(held.len() < HELD_BYTES_MAX, PollFlags::POLLIN)),
-            PollFd::new(to.as_fd(), when(!held.is_empty(), PollFlags::POLLOUT)),
+            PollFd::new(from.as_fd(), when(buffer.len() < BUFFER_BYTES_MAX, PollFlags::POLLIN)),
+            PollFd::new(to.as_fd(), when(!buffer.is_empty(), PollFlags::POLLOUT)),
             PollFd::new(ended.as_fd(), PollFlags::empty()),
         ];
-        let is_done = is_over && held.is_empty();
+        let is_done = is_over && buffer.is_empty();
         let timeout = if is_done { PollTimeout::ZERO } else { PollTimeout::NONE };
         match poll(&mut waits[..3 - usize::from(is_over)], timeout) {
             Err(nix::Error::EINTR) => continue,
@@ -98,14 +98,14 @@ fn pass_on(mut from: PipeReader, mut to: File, ended: &PipeReader) -> io::Result
         // Prefer writing to reading, so that the buffer stays small if the reader keeps up.
         if output.contains(PollFlags::POLLOUT) {
             // A writable pipe accepts `PIPE_BUF` bytes without blocking.
-            let (first, _) = held.as_slices();
+            let (first, _) = buffer.as_slices();
             match to.write(&first[..first.len().min(PIPE_BUF)]) {
                 Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => (),
-                written => drop(held.drain(..written?)),
+                written => drop(buffer.drain(..written?)),
             }
         } else if input.contains(PollFlags::POLLIN) {
             let read = from.read(&mut part)?;
-            held.extend(&part[..read]);
+            buffer.extend(&part[..read]);
         }
     }
 }

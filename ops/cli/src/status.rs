@@ -12,34 +12,34 @@ use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::v1::cluster_member::Role;
 use tokio::time::{Instant, timeout_at};
 
-use crate::args::Coordinated;
+use crate::args::FarmOrLocalArgs;
 use crate::bridge;
-use crate::cluster::{self, answers};
-use crate::connect::{failure, nobody_listens};
-use crate::coordinators::takes_part;
-use crate::exit::{Ended, Failure};
+use crate::cluster::{self, is_responsive};
+use crate::connect::{is_connection_refused, rpc_failure};
+use crate::coordinators::is_active_member;
+use crate::exit::{Failure, Outcome};
 use crate::fleet;
 use crate::out;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 use crate::pools;
-use crate::reach::Reach;
+use crate::reach::FarmHandle;
 use crate::text::{clean, count, duration};
 use crate::upgrade;
-use stuck::{LOOK_MAX, of_stuck, stuck};
+use stuck::{CHECK_TIMEOUT, stuck, stuck_jobs_problem};
 
 /// Maximum tolerated clock skew between coordinators, in milliseconds.
-const CLOCK_MS_MAX: u64 = 1_000;
+const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 
 /// How far the time in the Raft log may be ahead of the leader's clock, in milliseconds. A previous
 /// leader's clock may have been faster.
 const LOG_AHEAD_MS_MAX: u64 = 60_000;
 
 /// How long connections must be refused before the farm is reported as down.
-const DOWN_MAX: Duration = Duration::from_secs(2);
+const CONNECTION_REFUSED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Total timeout if the coordinators do not respond or have no leader. Monitoring systems typically
 /// wait for ten seconds.
-const LEADERLESS_MAX: Duration = Duration::from_secs(8);
+const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Maximum number of agents or projects that are listed for one kind of problem.
 const NAMES_MAX: usize = 5;
@@ -47,7 +47,7 @@ const NAMES_MAX: usize = 5;
 #[derive(Args, Debug)]
 pub struct Status {
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Print the result as one JSON object
     #[arg(long)]
     pub json: bool,
@@ -59,60 +59,60 @@ pub struct Status {
 /// # Errors
 ///
 /// [`Failure`] if the farm is unreachable.
-pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
-    if args.coordinated.data_dir.is_some() && !args.coordinated.farm.is_named() {
+pub(crate) async fn run(args: Status) -> Result<Outcome, Failure> {
+    if args.coordinated.data_dir.is_some() && !args.coordinated.farm.is_specified() {
         let hint = "for local runs, use `stead runs` or `stead doctor`";
         return Err(Failure::usage(format!(
             "--data-dir selects the local state of `stead run`, not a farm\n  hint: {hint}"
         )));
     }
-    let reach = Reach::farm(&args.coordinated).await?;
-    let arguments = reach.arguments.clone();
-    let (group, agents, pools, stuck, bridges, others, warnings) = reach
-        .ask_and_stop(async |reach| {
-            let group = group(reach).await?;
+    let farm = FarmHandle::farm(&args.coordinated).await?;
+    let arguments = farm.farm_options.clone();
+    let (cluster_status, agents, pools, stuck, bridges, others, warnings) = farm
+        .run_and_stop(async |farm| {
+            let cluster_status = cluster_status(farm).await?;
             // Update the context file, so that a monitor keeps working after its original
             // coordinator is replaced.
-            reach.coordinators.note_members(&group.members);
-            let (agents, pools) = fleet::all(&reach.coordinators).await?;
+            farm.coordinators.update_context_file(&cluster_status.members);
+            let (agents, pools) = fleet::all(&farm.coordinators).await?;
             // Reading runs requires the object store. Report the rest of the status even if the
             // runs are unavailable.
-            let look = tokio::time::timeout(LOOK_MAX, stuck(reach));
+            let look = tokio::time::timeout(CHECK_TIMEOUT, stuck(farm));
             let stuck = look.await.ok().and_then(Result::ok).unwrap_or_else(|| {
-                tell_line!("warning: cannot read the runs, so stuck jobs are not reported");
+                eprintln_wrapped!("warning: cannot read the runs, so stuck jobs are not reported");
                 Vec::new()
             });
-            let mut others = crate::events::problems(reach).await;
-            match tokio::time::timeout(LOOK_MAX, crate::promotion::problems(reach)).await {
+            let mut others = crate::events::problems(farm).await;
+            match tokio::time::timeout(CHECK_TIMEOUT, crate::promotion::problems(farm)).await {
                 // Ignore errors, because an older farm does not support rollouts.
                 Ok(rollouts) => others.extend(rollouts.unwrap_or_default()),
-                Err(_) => tell_line!(
+                Err(_) => eprintln_wrapped!(
                     "warning: timed out reading the environments, so stuck rollouts are not \
                      reported"
                 ),
             }
-            let bridges = bridge::if_any(&reach.coordinators).await?;
+            let bridges = bridge::list_if_supported(&farm.coordinators).await?;
             // A warning does not change the exit code, so it does not alert a monitor.
-            let mut warnings = Vec::from_iter(crate::projects::wildcard_warning(reach).await);
-            warnings.extend(crate::projects::sharing_warning(reach).await);
-            Ok((group, agents, pools, stuck, bridges, others, warnings))
+            let mut warnings = Vec::from_iter(crate::projects::wildcard_warning(farm).await);
+            warnings.extend(crate::projects::sharing_warning(farm).await);
+            Ok((cluster_status, agents, pools, stuck, bridges, others, warnings))
         })
         .await?;
     let agents: Vec<&v1::AgentInfo> = agents.iter().collect();
-    let mut problems = problems(&group, &agents, pools.as_ref());
-    let agents: Vec<_> = agents.into_iter().filter(|agent| is_meant(agent)).collect();
+    let mut problems = problems(&cluster_status, &agents, pools.as_ref());
+    let agents: Vec<_> = agents.into_iter().filter(|agent| is_expected(agent)).collect();
     let pools = pools.unwrap_or_default().pools;
-    problems.extend(of_stuck(&stuck, &arguments));
+    problems.extend(stuck_jobs_problem(&stuck, &arguments));
     problems
         .extend(bridge::problems(&bridges).map(|it| format!("{it}; see ops/runbooks/bridge.md")));
     problems.extend(others);
     if args.json {
         let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
-        let (coordinators, (used, slots)) = (members(&group), slots(&agents));
+        let (coordinators, (used, slots)) = (members(&cluster_status), slots(&agents));
         out::line(json!({
             "well": problems.is_empty(),
-            "problems": Vec::from_iter(problems.iter().map(|it| crate::offered::within(it))),
-            "warnings": Vec::from_iter(warnings.iter().map(|it| crate::offered::within(it))),
+            "problems": Vec::from_iter(problems.iter().map(|it| crate::offered::rewrite_commands(it))),
+            "warnings": Vec::from_iter(warnings.iter().map(|it| crate::offered::rewrite_commands(it))),
             "coordinators": coordinators,
             "agents": agents.iter().filter(|it| it.connected).count(),
             "slots": slots,
@@ -120,44 +120,48 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
             "pools": pools,
         }))?;
     } else {
-        out::prose(overview(&group, &agents))?;
+        out::prose(overview(&cluster_status, &agents))?;
         for v1::PoolInfo { name, ready, wanted, max, .. } in &pools {
             out::line(format!(
                 "pool `{}`: {ready} ready, {wanted} desired, {max} max",
                 clean(name)
             ))?;
         }
-        group.upgrade.iter().map(upgrade::describe).try_for_each(out::prose)?;
+        cluster_status.upgrade.iter().map(upgrade::describe).try_for_each(out::prose)?;
         warnings.iter().try_for_each(|warning| out::prose(format!("warning: {warning}")))?;
         match problems.is_empty() {
             true => out::line("no problems found")?,
             false => problems.iter().try_for_each(|problem| out::prose(format!("- {problem}")))?,
         }
     }
-    Ok(if problems.is_empty() { Ended::Success } else { Ended::FarmFailed })
+    Ok(if problems.is_empty() { Outcome::Success } else { Outcome::FarmFailed })
 }
 
 /// Fetches the cluster status. Uses shorter timeouts than other commands, because this command
 /// should report an outage instead of waiting for a restart.
-async fn group(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
-    let (request, until) = (v1::GetClusterStatusRequest {}, Instant::now() + LEADERLESS_MAX);
-    let failed = |status| Err(failure("get the cluster status", status));
-    match reach.coordinators.call(DOWN_MAX, &request, ClusterClient::get_cluster_status).await {
-        Ok(group) => Ok(group),
-        Err(status) if nobody_listens(&status) => failed(status),
+async fn cluster_status(farm: &FarmHandle) -> Result<v1::ClusterStatus, Failure> {
+    let (request, until) = (v1::GetClusterStatusRequest {}, Instant::now() + NO_LEADER_TIMEOUT);
+    let failed = |status| Err(rpc_failure("get the cluster status", status));
+    match farm
+        .coordinators
+        .call(CONNECTION_REFUSED_TIMEOUT, &request, ClusterClient::get_cluster_status)
+        .await
+    {
+        Ok(cluster_status) => Ok(cluster_status),
+        Err(status) if is_connection_refused(&status) => failed(status),
         Err(status) => {
-            timeout_at(until, cluster::of(reach)).await.unwrap_or_else(|_| failed(status))
+            timeout_at(until, cluster::fetch_status(farm)).await.unwrap_or_else(|_| failed(status))
         }
     }
 }
 
 /// Whether the agent is expected to be connected.
-fn is_meant(agent: &v1::AgentInfo) -> bool {
+fn is_expected(agent: &v1::AgentInfo) -> bool {
     !matches!(agent.state(), State::Gone | State::Removed | State::Leaving)
 }
 
-fn members(group: &v1::ClusterStatus) -> usize {
-    group.members.iter().filter(|member| takes_part(member)).count()
+fn members(cluster_status: &v1::ClusterStatus) -> usize {
+    cluster_status.members.iter().filter(|member| is_active_member(member)).count()
 }
 
 /// Returns the numbers of used and total slots. An agent that accepts no new jobs contributes only
@@ -171,9 +175,9 @@ fn slots(agents: &[&v1::AgentInfo]) -> (u32, u32) {
     })
 }
 
-fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
-    let (members, (used, slots)) = (members(group), slots(agents));
-    let leader = group.members.iter().find(|member| member.leader);
+fn overview(cluster_status: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
+    let (members, (used, slots)) = (members(cluster_status), slots(agents));
+    let leader = cluster_status.members.iter().find(|member| member.leader);
     let leads = leader.filter(|_| members > 1).map(|it| format!(" (leader: {})", it.replica_id));
     let connected = || agents.iter().filter(|agent| agent.connected);
     let resting =
@@ -183,11 +187,12 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
             0 => String::new(),
             number => format!(" ({number} {word})"),
         });
-    let backup = group.backup.as_ref().map_or(String::new(), |backup| match backup.exists {
-        true => format!("; last backup {} ago", duration(backup.age_ms)),
-        false if backup.error.is_empty() => "; no backup yet".to_owned(),
-        false => "; no known backup".to_owned(),
-    });
+    let backup =
+        cluster_status.backup.as_ref().map_or(String::new(), |backup| match backup.exists {
+            true => format!("; last backup {} ago", duration(backup.age_ms)),
+            false if backup.error.is_empty() => "; no backup yet".to_owned(),
+            false => "; no known backup".to_owned(),
+        });
     format!(
         "{}{}; {}{}, {used} of {} in use{backup}",
         count(members as u64, "coordinator"),
@@ -200,19 +205,19 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
 
 /// Lists the farm's problems, most severe first, each with a suggested fix.
 fn problems(
-    group: &v1::ClusterStatus,
+    cluster_status: &v1::ClusterStatus,
     agents: &[&v1::AgentInfo],
     pools: Option<&v1::Pools>,
 ) -> Vec<String> {
-    let (agents, left): (Vec<&v1::AgentInfo>, _) = agents.iter().partition(|it| is_meant(it));
+    let (agents, left): (Vec<&v1::AgentInfo>, _) = agents.iter().partition(|it| is_expected(it));
     let mut found = Vec::new();
-    if group.held {
+    if cluster_status.held {
         found.push(
             "the farm is paused after a restore; run `stead cluster resume` to let jobs start"
                 .to_owned(),
         );
     }
-    found.extend(group.projects_with_lost_secrets.iter().take(NAMES_MAX).map(|it| {
+    found.extend(cluster_status.projects_with_lost_secrets.iter().take(NAMES_MAX).map(|it| {
         let name = clean(it);
         format!(
             "project `{name}` has secrets whose encryption key is lost, so jobs that use them \
@@ -220,22 +225,22 @@ fn problems(
              `--environment`), then set them again or remove them"
         )
     }));
-    if group.log_ahead_ms > LOG_AHEAD_MS_MAX {
+    if cluster_status.log_ahead_ms > LOG_AHEAD_MS_MAX {
         found.push(format!(
             "the farm's time is frozen {} ahead of the leader's clock, which may delay deployments \
              that wait at an environment; see ops/runbooks/certificate.md",
-            duration(group.log_ahead_ms)
+            duration(cluster_status.log_ahead_ms)
         ));
     }
-    if !group.object_store_error.is_empty() {
+    if !cluster_status.object_store_error.is_empty() {
         found.push(format!(
             "the leader may be unable to accept runs: {}; see ops/runbooks/not-ready.md",
-            clean(&group.object_store_error)
+            clean(&cluster_status.object_store_error)
         ));
     }
-    let members = || group.members.iter().filter(|member| takes_part(member));
+    let members = || cluster_status.members.iter().filter(|member| is_active_member(member));
     let voters = || members().filter(|member| member.role() == Role::Voter);
-    let is_there = |member: &v1::ClusterMember| answers(member) && !member.stopped;
+    let is_there = |member: &v1::ClusterMember| is_responsive(member) && !member.stopped;
     let (all, there) = (voters().count(), voters().filter(|member| is_there(member)).count());
     if all > 2 && there == all / 2 + 1 {
         found.push("the farm will lose quorum if one more coordinator fails".to_owned());
@@ -278,7 +283,7 @@ fn problems(
             continue;
         }
         let disk = member.disk.filter(|disk| disk.room() != v1::disk::Room::Enough);
-        if !answers(member) {
+        if !is_responsive(member) {
             let since = u64::try_from(member.silent_ms)
                 .map_or(String::new(), |ms| format!(" (last seen {} ago)", duration(ms)));
             let why = match disk {
@@ -304,23 +309,23 @@ fn problems(
         }
         // If the leader cannot use the object store either, the problem has already been reported
         // above.
-        if !member.object_store_error.is_empty() && group.object_store_error.is_empty() {
+        if !member.object_store_error.is_empty() && cluster_status.object_store_error.is_empty() {
             let why = clean(&member.object_store_error);
             found.push(format!(
                 "{who} should not become the leader: {why}; see ops/runbooks/not-ready.md"
             ));
         }
         let ahead_ms = member.clock_ahead_ms.unwrap_or_default().unsigned_abs();
-        if ahead_ms > CLOCK_MS_MAX {
+        if ahead_ms > CLOCK_SKEW_MS_MAX {
             found.push(format!(
                 "the clock of {who} is off by {}; synchronize the clock",
                 duration(ahead_ms)
             ));
         }
     }
-    found.extend(group.backup.as_ref().and_then(of_backups));
-    if !group.collector_error.is_empty() && group.object_store_error.is_empty() {
-        let why = clean(&group.collector_error);
+    found.extend(cluster_status.backup.as_ref().and_then(backup_problem));
+    if !cluster_status.collector_error.is_empty() && cluster_status.object_store_error.is_empty() {
+        let why = clean(&cluster_status.collector_error);
         found.push(format!(
             "the object store keeps growing because the last garbage collection failed: {why}; \
              retry with `stead cache gc --delete`"
@@ -387,13 +392,13 @@ fn problems(
     let working = agents
         .iter()
         .filter(|it| it.connected && (it.state() == State::Ready || !it.declines.is_empty()));
-    let troubles = working.filter_map(|it| fleet::trouble(it));
+    let troubles = working.filter_map(|it| fleet::agent_problem(it));
     found.extend(troubles.map(|it| format!("agent {it}; see ops/runbooks/agent.md")));
     found
 }
 
 /// Describes the problem if the last backup failed or a backup is overdue.
-fn of_backups(backup: &v1::BackupStatus) -> Option<String> {
+fn backup_problem(backup: &v1::BackupStatus) -> Option<String> {
     let what = match (backup.overdue, backup.error.is_empty()) {
         (false, true) => return None,
         (false, false) => "the last backup failed".to_owned(),
@@ -408,7 +413,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn backups_are_told_of_when_one_fails_or_the_newest_is_old() {
+    fn failed_or_overdue_backup_is_a_problem() {
         for (overdue, error, want) in [
             (false, "", None),
             (false, "full", Some("the last backup failed: full; see")),
@@ -418,7 +423,7 @@ mod tests {
             let error = error.to_owned();
             let backup = v1::BackupStatus { exists: true, age_ms: 3 * 3_600_000, overdue, error };
             assert_eq!(
-                of_backups(&backup),
+                backup_problem(&backup),
                 want.map(|it| format!("{it} ops/runbooks/backup-old.md"))
             );
         }
@@ -428,16 +433,16 @@ mod tests {
     fn a_pool_that_is_full_of_cordoned_agents_is_a_problem_once_jobs_wait() {
         let (state, pool) = (State::Cordoned.into(), "p".to_owned());
         let held = v1::AgentInfo { state, pool, connected: true, ..Default::default() };
-        let told = |queued| {
+        let reported = |queued| {
             let pool = v1::PoolInfo { name: "p".into(), max: 1, queued, ..Default::default() };
             let pools = v1::Pools { pools: vec![pool], problem: String::new() };
             problems(&v1::ClusterStatus::default(), &[&held], Some(&pools)).concat()
         };
-        assert!(told(1).contains("full of cordoned") && !told(0).contains("cordoned"));
+        assert!(reported(1).contains("full of cordoned") && !reported(0).contains("cordoned"));
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_what_to_do() {
+    fn each_problem_suggests_a_fix() {
         let member = |replica_id, silent_ms| v1::ClusterMember {
             replica_id,
             endpoint: format!("https://c{replica_id}:7"),
@@ -456,10 +461,10 @@ mod tests {
             ..Default::default()
         };
         let members = vec![member(1, 0), member(2, 12), member(3, 90_000)];
-        let mut group = v1::ClusterStatus { members, ..Default::default() };
+        let mut cluster_status = v1::ClusterStatus { members, ..Default::default() };
         let (one, two) = (agent("one", true), agent("two", false));
         assert_eq!(
-            problems(&group, &[&one, &two], None),
+            problems(&cluster_status, &[&one, &two], None),
             [
                 "the farm will lose quorum if one more coordinator fails",
                 "coordinator 3 at https://c3:7 is not responding (last seen 1m30s ago); check its \
@@ -471,35 +476,37 @@ mod tests {
         );
         let mut new = member(4, 5);
         new.endpoint = "https://c3:7".to_owned();
-        group.members.push(new);
-        let told = problems(&group, &[&one], None);
+        cluster_status.members.push(new);
+        let reported = problems(&cluster_status, &[&one], None);
         let wanted =
             "coordinator 4 has replaced coordinator 3; run `stead cluster remove 3`, unless \
              coordinator 3 is still running with a wrong --advertise address"
                 .to_owned();
-        assert!(told.contains(&wanted), "{told:?}");
-        let mut since = group.clone();
+        assert!(reported.contains(&wanted), "{reported:?}");
+        let mut since = cluster_status.clone();
         (since.members[2].stopped, since.members[2].silent_ms) = (true, 5);
-        assert_eq!(problems(&since, &[&one], None), told, "one that has just stopped for good");
+        assert_eq!(problems(&since, &[&one], None), reported, "one that has just stopped for good");
         since.members[2].stopped = false;
         assert!(
             problems(&since, &[&one], None)
                 .concat()
                 .contains("has the same address as coordinator 4")
         );
-        group.members.pop();
-        let mut full = group.clone();
+        cluster_status.members.pop();
+        let mut full = cluster_status.clone();
         full.members[2].disk.as_mut().unwrap().room = v1::disk::Room::Unwritable.into();
         assert!(problems(&full, &[&one], None)[1].ends_with("runbooks/full-disk.md"));
         let cordoned = v1::AgentInfo { state: State::Cordoned.into(), ..one.clone() };
-        assert!(problems(&group, &[&cordoned], None)[2].contains("every agent is cordoned"));
-        group.members[2].silent_ms = 5;
-        assert_eq!(problems(&group, &[&one], None), [""; 0]);
+        assert!(
+            problems(&cluster_status, &[&cordoned], None)[2].contains("every agent is cordoned")
+        );
+        cluster_status.members[2].silent_ms = 5;
+        assert_eq!(problems(&cluster_status, &[&one], None), [""; 0]);
         assert_eq!(
-            overview(&group, &[&one]),
+            overview(&cluster_status, &[&one]),
             "3 coordinators (leader: 1); 1 agent, 1 of 4 slots in use"
         );
-        let ahead = v1::ClusterStatus { log_ahead_ms: 7_200_000, ..group.clone() };
+        let ahead = v1::ClusterStatus { log_ahead_ms: 7_200_000, ..cluster_status.clone() };
         assert!(problems(&ahead, &[&one], None).concat().contains("frozen 2h00m ahead"));
         let second = v1::ClusterMember { role: Role::Learner.into(), ..member(2, 5) };
         let pair = v1::ClusterStatus { members: vec![member(1, 0), second], ..Default::default() };
@@ -509,16 +516,19 @@ mod tests {
                 .starts_with("a cluster of two coordinators cannot tolerate")
         );
         let drained = v1::AgentInfo { state: State::Drained.into(), slots_used: 0, ..one.clone() };
-        assert!(overview(&group, &[&one, &drained]).contains("2 agents (1 drained), 1 of 4 slots"));
-        assert_eq!(problems(&group, &[], None).len(), 1);
+        assert!(
+            overview(&cluster_status, &[&one, &drained])
+                .contains("2 agents (1 drained), 1 of 4 slots")
+        );
+        assert_eq!(problems(&cluster_status, &[], None).len(), 1);
         for (state, want) in
             [(State::Leaving, "the machine of `two`"), (State::Removed, "no agents")]
         {
             let left = v1::AgentInfo { state: state.into(), ..two.clone() };
-            assert!(problems(&group, &[&left], None).concat().contains(want), "{state:?}");
-            assert_eq!(problems(&group, &[&one, &left], None), [""; 0]);
+            assert!(problems(&cluster_status, &[&left], None).concat().contains(want), "{state:?}");
+            assert_eq!(problems(&cluster_status, &[&one, &left], None), [""; 0]);
         }
         let pools = v1::Pools { pools: vec![v1::PoolInfo::default()], problem: String::new() };
-        assert_eq!(problems(&group, &[], Some(&pools)), [""; 0]);
+        assert_eq!(problems(&cluster_status, &[], Some(&pools)), [""; 0]);
     }
 }

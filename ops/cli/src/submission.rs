@@ -19,32 +19,32 @@ use steading_pipeline::{NOT_FOR_GITHUB, Trigger, parse_with};
 use steading_proto::v1;
 
 use crate::args;
-use crate::connect::failure;
+use crate::connect::rpc_failure;
 use crate::coordinators::Coordinators;
-use crate::diagnostics::{Checked, said};
+use crate::diagnostics::{CheckedFile, check_result};
 use crate::exit::Failure;
-use crate::find::{self, Found};
+use crate::find::{self, WorkflowFile};
 use crate::given::json_object;
 use crate::out;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 use crate::pairs;
 use crate::part;
-use crate::played::{self, Event, Known};
+use crate::played::{self, Event, GitInfo};
 use crate::services::Pipelines;
 use crate::text::{clean, count, full_ref};
-pub(crate) use remote::{name_of, url_of};
+pub(crate) use remote::{clone_url, owner_and_name};
 use remote::{remote, repository};
 
 /// Maximum number of warnings shown before a run. `stead lint` shows all warnings.
 const WARNINGS_MAX: usize = 3;
 
 /// The ref for a source tree that is not a Git checkout.
-const REF_DEFAULT: &str = "refs/heads/main";
+const DEFAULT_REF: &str = "refs/heads/main";
 
 /// A submission that is complete except for the snapshot of its source tree.
 #[derive(Debug)]
-pub struct Prepared {
-    pub found: Found,
+pub struct PreparedSubmission {
+    pub found: WorkflowFile,
     /// The Git history to include in the snapshot.
     history: History,
     /// Whether any step uses an action that is not built in.
@@ -53,9 +53,9 @@ pub struct Prepared {
     pub triggers: Vec<Trigger>,
     request: v1::SubmitRequest,
     /// See [`Event::is_simulated`].
-    is_played: bool,
+    is_simulated: bool,
     /// A background thread that reads the Git information for the event payload.
-    known: JoinHandle<Known>,
+    git_info: JoinHandle<GitInfo>,
     /// A background thread that lists the source files.
     files: Option<JoinHandle<Result<Files, SourceError>>>,
 }
@@ -70,21 +70,21 @@ pub fn prepare(
     args: &args::Submission,
     event: &Event,
     sources: &[ActionSource],
-) -> Result<Prepared, Failure> {
+) -> Result<PreparedSubmission, Failure> {
     // Parse the secrets first. With `--secret NAME VALUE`, a later error would print the value as
     // the name of a missing workflow file.
     let secrets = pairs::secrets(&args.secrets, |name| std::env::var_os(name))?;
     let here = std::env::current_dir()?;
     let file = match &args.pipeline {
-        None => part::pipeline_with(&args.jobs, event)?,
+        None => part::select_workflow(&args.jobs, event)?,
         named => named.clone(),
     };
     let found = find::pipeline(file.as_deref(), args.source.as_deref(), &here)?;
-    pairs::read("matrix", &args.matrix)?;
+    pairs::parse_pairs("matrix", &args.matrix)?;
     let (source, commit) = (found.source.clone(), args.sha.clone().unwrap_or_default());
     let forge = remote::name(&source);
     let named = forge.clone();
-    let known = std::thread::spawn(move || Known::of(&source, &commit, &named));
+    let known = std::thread::spawn(move || GitInfo::read(&source, &commit, &named));
     let pipeline = find::read(&found.file)?;
     let overlay = find::overlay(&found.source)?;
     let commits = Commits::default();
@@ -99,7 +99,7 @@ pub fn prepare(
         (Err(_), _) => parse(&pipeline)?,
         alone => alone,
     };
-    find::warn_of_sections(parsed.as_mut().ok(), &found.source, overlay.as_deref());
+    find::add_overlay_warnings(parsed.as_mut().ok(), &found.source, overlay.as_deref());
     let remote = remote(&found.source);
     // Show the GitHub compatibility warning only for repositories on GitHub, because other users
     // would see it on every run. `stead lint` always shows the warning.
@@ -108,19 +108,19 @@ pub fn prepare(
     {
         parsed.warnings.retain(|it| it.message != NOT_FOR_GITHUB);
     }
-    let checked = Checked {
-        said: said(&parsed),
+    let checked = CheckedFile {
+        check_result: check_result(&parsed),
         found: &found,
         text: &pipeline,
         overlay: overlay.as_deref(),
         called: &called,
     };
-    out::tell(checked.told(WARNINGS_MAX).0);
-    let all = Vec::from_iter(checked.all().0.into_iter().map(|(one, _)| one));
+    out::eprint_wrapped(checked.render_all(WARNINGS_MAX).0);
+    let all = Vec::from_iter(checked.with_sources().0.into_iter().map(|(one, _)| one));
     let parsed = parsed.map_err(|_| Failure::Pipeline(all))?.pipeline;
     let text_of = |path: &str| find::read(&found.source.join(path)).ok();
     let mut steps = parsed.all_jobs().into_iter().flat_map(|job| &job.steps);
-    let uses_actions = steps.any(|step| step.label() == Some(ACTIONS_LABEL));
+    let uses_actions = steps.any(|step| step.required_label() == Some(ACTIONS_LABEL));
     let payload = event.payload.as_deref().map_or_else(|| Ok(Vec::new()), read_payload)?;
     let mut request = v1::SubmitRequest {
         project: args.project.clone(),
@@ -139,39 +139,39 @@ pub fn prepare(
             .unwrap_or_default(),
         sha: args.sha.clone().unwrap_or_default(),
         repository: repository(&found.source, remote.as_deref()),
-        repository_url: remote.as_deref().map(url_of).unwrap_or_default(),
+        repository_url: remote.as_deref().map(clone_url).unwrap_or_default(),
         actor: actor(),
-        inputs: pairs::names("input", &args.inputs)?,
-        vars: pairs::names("var", &args.vars)?,
-        env: pairs::read("env", &args.env)?,
+        inputs: pairs::parse_case_insensitive("input", &args.inputs)?,
+        vars: pairs::parse_case_insensitive("var", &args.vars)?,
+        env: pairs::parse_pairs("env", &args.env)?,
         secrets,
         jobs: args.jobs.clone(),
         matrix: args.matrix.clone(),
         ..Default::default()
     };
-    tell_of_variables(&request);
-    if event.is_played && request.r#ref.is_empty() {
-        request.r#ref = played::own_ref(&request, &found.source).unwrap_or_default();
+    warn_ignored_env_overrides(&request);
+    if event.is_simulated && request.r#ref.is_empty() {
+        request.r#ref = played::synthetic_ref(&request, &found.source).unwrap_or_default();
     }
-    name_ref(&mut request, &found.source);
-    args.git_ref.iter().for_each(|said| tell_of_doubts(said, &found.source));
+    infer_ref(&mut request, &found.source);
+    args.git_ref.iter().for_each(|said| warn_ambiguous_ref(said, &found.source));
     let given = |text: &String| (!text.is_empty()).then(|| text.clone());
     let history = History {
         commit: given(&request.sha),
         git_ref: given(&request.r#ref),
         remote: Some(forge),
-        ..steading_agent::asked_history(&parsed, &text_of)
+        ..steading_agent::required_history(&parsed, &text_of)
     };
     let (source, wanted) = (found.source.clone(), history.clone());
-    let files = Some(std::thread::spawn(move || Files::of(&source, &wanted)));
-    Ok(Prepared {
+    let files = Some(std::thread::spawn(move || Files::list(&source, &wanted)));
+    Ok(PreparedSubmission {
         found,
         history,
         uses_actions,
         triggers: parsed.on,
         request,
-        is_played: event.is_played,
-        known,
+        is_simulated: event.is_simulated,
+        git_info: known,
         files,
     })
 }
@@ -192,10 +192,10 @@ fn fetch(sources: &[ActionSource], name: &str, commits: &Commits) -> Result<Stri
 ///
 /// Such a ref does not count as verified. The exception is a pull request's ref, which is never a
 /// trusted ref.
-fn name_ref(request: &mut v1::SubmitRequest, source: &Path) {
+fn infer_ref(request: &mut v1::SubmitRequest, source: &Path) {
     request.ref_is_known = !request.r#ref.is_empty();
     if request.r#ref.is_empty() {
-        let of_event = played::ref_of(&request.event_name, &request.event_payload);
+        let of_event = played::payload_ref(&request.event_name, &request.event_payload);
         request.ref_is_known = of_event.is_some() && request.event_name.starts_with("pull_request");
         request.r#ref = of_event.or_else(|| played::tag(source, &request.sha)).unwrap_or_default();
     }
@@ -203,7 +203,7 @@ fn name_ref(request: &mut v1::SubmitRequest, source: &Path) {
 
 /// Prints a note for each `--env` value that tries to override a runner variable. As on GitHub,
 /// such values have no effect.
-fn tell_of_variables(request: &v1::SubmitRequest) {
+fn warn_ignored_env_overrides(request: &v1::SubmitRequest) {
     for (name, instead) in [
         ("GITHUB_REF", "`--ref`"),
         ("GITHUB_REF_NAME", "`--ref`"),
@@ -212,7 +212,7 @@ fn tell_of_variables(request: &v1::SubmitRequest) {
         ("GITHUB_REPOSITORY", "the Git remote"),
     ] {
         if request.env.contains_key(name) {
-            out::tell(format!(
+            out::eprint_wrapped(format!(
                 "note: `--env` cannot override {name}, which is set from {instead}\n"
             ));
         }
@@ -223,10 +223,10 @@ fn tell_of_variables(request: &v1::SubmitRequest) {
 ///
 /// A short name always means a branch. Otherwise a user who can create a branch could obtain the
 /// trust level of a tag.
-fn tell_of_doubts(said: &str, source: &Path) {
+fn warn_ambiguous_ref(said: &str, source: &Path) {
     // Jenkins uses this form in `GIT_BRANCH`.
     if let Some(branch) = said.strip_prefix("origin/") {
-        out::tell(format!(
+        out::eprint_wrapped(format!(
             "note: treating `{said}` as a literal branch name; for the remote's branch, pass \
              `--ref {branch}`\n"
         ));
@@ -234,18 +234,19 @@ fn tell_of_doubts(said: &str, source: &Path) {
     let tag = format!("refs/tags/{said}");
     if !said.starts_with("refs/") && played::git(source, &["show-ref", "--verify", &tag]).is_some()
     {
-        out::tell(format!(
+        out::eprint_wrapped(format!(
             "note: treating `{said}` as a branch; for the tag, pass `--ref {tag}`\n"
         ));
     }
 }
 
-impl Prepared {
+impl PreparedSubmission {
     /// Uses the CI system's actor as the run's actor, because the local user name is meaningless on
     /// a CI machine.
-    pub fn take_actor_of_ci(&mut self) {
-        if let Some(actor) =
-            ["GITHUB_ACTOR", "GITLAB_USER_LOGIN"].into_iter().find_map(crate::guest::variable)
+    pub fn use_ci_actor(&mut self) {
+        if let Some(actor) = ["GITHUB_ACTOR", "GITLAB_USER_LOGIN"]
+            .into_iter()
+            .find_map(crate::guest::non_empty_env_var)
         {
             self.request.actor = actor;
         }
@@ -262,14 +263,17 @@ impl Prepared {
     /// # Errors
     ///
     /// See [`snapshot_failure`].
-    pub async fn take(&mut self, store: Store, dir: &Path) -> Result<Source, Failure> {
+    pub async fn snapshot_source(&mut self, store: Store, dir: &Path) -> Result<Source, Failure> {
         let files = self.files.take().expect("a source is taken once");
         let (history, memo) = (self.history.clone(), dir.join("source-memo"));
         let taken = blocking(move || {
             let files = files.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
             source::snapshot_with(&store, files, &memo, &history)
         });
-        taken.await.map_err(anyhow::Error::from)?.map_err(|it| not_taken(&self.found.source, it))
+        taken
+            .await
+            .map_err(anyhow::Error::from)?
+            .map_err(|it| snapshot_failure(&self.found.source, it))
     }
 
     /// Completes the request with the source snapshot, and fills in the ref, the commit and the
@@ -280,23 +284,23 @@ impl Prepared {
         request.dirty = source.dirty;
         request.repository_digest =
             source.repository.map(|digest| digest.to_string()).unwrap_or_default();
-        if let Some(why) = &source.without {
-            tell_line!("warning: jobs will have no `.git` directory: {}", clean(why));
+        if let Some(why) = &source.no_history_reason {
+            eprintln_wrapped!("warning: jobs will have no `.git` directory: {}", clean(why));
         }
-        if source.left_out > 0 {
-            let files = count(source.left_out as u64, "file");
-            out::tell(format!(
+        if source.sparse_omitted > 0 {
+            let files = count(source.sparse_omitted as u64, "file");
+            out::eprint_wrapped(format!(
                 "warning: this is a sparse checkout, so jobs will be missing {files}; run \
                  `git sparse-checkout disable` to include all files\n"
             ));
         }
-        let known = self.known.join().unwrap_or_default();
+        let known = self.git_info.join().unwrap_or_default();
         if request.r#ref.is_empty() {
-            request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
+            request.r#ref = source.git_ref.clone().unwrap_or_else(|| DEFAULT_REF.to_owned());
             if source.git_ref.is_none() && source.head.is_some() {
                 request.r#ref = known.detached_ref();
                 let git_ref = clean(&request.r#ref);
-                out::tell(format!(
+                out::eprint_wrapped(format!(
                     "note: HEAD is detached, so the run uses {git_ref}; pass `--ref` to change it\n"
                 ));
             }
@@ -308,33 +312,41 @@ impl Prepared {
         request.dirty |=
             !source.head.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&request.sha));
         request.author = known.author();
-        if request.event_payload.is_empty() || self.is_played {
-            make_up_event(&mut request, known, &self.found.source, &self.triggers);
+        if request.event_payload.is_empty() || self.is_simulated {
+            synthesize_payload(&mut request, known, &self.found.source, &self.triggers);
         }
         request
     }
 }
 
 /// Synthesizes the event payload, or adds the missing fields to the payload that the user provided.
-fn make_up_event(request: &mut v1::SubmitRequest, mut known: Known, source: &Path, on: &[Trigger]) {
+fn synthesize_payload(
+    request: &mut v1::SubmitRequest,
+    mut known: GitInfo,
+    source: &Path,
+    on: &[Trigger],
+) {
     let mut given: Value = serde_json::from_slice(&request.event_payload).unwrap_or(json!({}));
     let base = &given["pull_request"]["base"];
     if request.event_name.starts_with("pull_request") && base.get("sha").is_none() {
         match base["ref"].as_str() {
-            Some(branch) => known.aim_at(source, branch),
+            Some(branch) => known.set_base_branch(source, branch),
             None => {
-                let note = known.aim(source, &request.event_name, on);
-                note.iter().for_each(|note| out::tell(format!("note: {}\n", clean(note))));
+                let note = known.choose_base_branch(source, &request.event_name, on);
+                note.iter()
+                    .for_each(|note| out::eprint_wrapped(format!("note: {}\n", clean(note))));
             }
         }
         if known.is_in_base(source, &request.sha) {
-            out::tell(
+            out::eprint_wrapped(
                 "note: this commit is already on the base branch, so the simulated pull request \
                  has no changes to check\n",
             );
         }
     }
-    played::lack(request).iter().for_each(|lack| out::tell(format!("note: {lack}\n")));
+    played::missing_details_note(request)
+        .iter()
+        .for_each(|lack| out::eprint_wrapped(format!("note: {lack}\n")));
     if played::partial::complete(&mut given, played::payload(request, known, on)) {
         request.event_payload = given.to_string().into();
     }
@@ -342,14 +354,14 @@ fn make_up_event(request: &mut v1::SubmitRequest, mut known: Known, source: &Pat
 
 /// Classifies a snapshot error. A problem with the source files is a usage error, and a disk
 /// failure is a farm failure.
-fn not_taken(dir: &Path, error: SourceError) -> Failure {
+fn snapshot_failure(dir: &Path, error: SourceError) -> Failure {
     let cause = match &error {
         SourceError::Tree(TreeError::Io(error)) => Some(&error.source),
         SourceError::Walk(error) => error.io_error(),
         _ => None,
     };
     let is_closed = cause.is_some_and(|it| it.kind() == std::io::ErrorKind::PermissionDenied);
-    let theirs = match &error {
+    let is_user_error = match &error {
         SourceError::Git { .. } => true,
         SourceError::Tree(error) => matches!(
             error,
@@ -363,7 +375,7 @@ fn not_taken(dir: &Path, error: SourceError) -> Failure {
         let hint = "make the file readable, or add it to `.gitignore` if Git does not track it";
         return Failure::usage(format!("{error:#}\n  hint: {hint}"));
     }
-    if theirs { Failure::Usage(error) } else { Failure::Farm(error) }
+    if is_user_error { Failure::Usage(error) } else { Failure::Farm(error) }
 }
 
 /// Submits the request, and retries until the farm has recorded it. Retries reuse the request ID,
@@ -375,29 +387,29 @@ fn not_taken(dir: &Path, error: SourceError) -> Failure {
 pub(crate) async fn submit(
     coordinators: &Coordinators,
     request: &v1::SubmitRequest,
-    bound: Duration,
+    timeout: Duration,
 ) -> Result<RunId, Failure> {
-    let submitted = coordinators.call(bound, request, Pipelines::submit);
+    let submitted = coordinators.call(timeout, request, Pipelines::submit);
     match submitted.await {
         Ok(response) => {
             if !response.notice.is_empty() {
-                tell_line!("note: {}", clean(&response.notice));
+                eprintln_wrapped!("note: {}", clean(&response.notice));
             }
             Ok(RunId::from_counter(response.run_id))
         }
         Err(status) if status.code() == tonic::Code::InvalidArgument => {
-            Err(refused(status.message()))
+            Err(print_rejection(status.message()))
         }
-        Err(status) => Err(failure("submit the workflow", status)),
+        Err(status) => Err(rpc_failure("submit the workflow", status)),
     }
 }
 
 /// Prints the diagnostics with which the coordinator rejected a workflow. `message` has one
 /// diagnostic per line.
-fn refused(message: &str) -> Failure {
+fn print_rejection(message: &str) -> Failure {
     for line in message.lines() {
         let level = if line.starts_with(' ') { "" } else { "error: " };
-        out::tell(format!("{level}{}\n", clean(line)));
+        out::eprint_wrapped(format!("{level}{}\n", clean(line)));
     }
     Failure::Printed(message.lines().next().unwrap_or_default().to_owned())
 }
@@ -429,25 +441,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_closed_to_its_submitter_is_no_fault_of_the_farm() {
-        let told = |errno: nix::errno::Errno| {
+    fn unreadable_source_file_is_a_usage_error() {
+        let failure_for = |errno: nix::errno::Errno| {
             let error = TreeError::Io(steading_base::io_error("open", "db")(errno.into()));
-            not_taken(Path::new("."), error.into())
+            snapshot_failure(Path::new("."), error.into())
         };
-        let closed = told(nix::errno::Errno::EACCES);
+        let closed = failure_for(nix::errno::Errno::EACCES);
         assert!(matches!(closed, Failure::Usage(_)) && closed.to_string().contains(".gitignore"));
-        assert!(matches!(told(nix::errno::Errno::EIO), Failure::Farm(_)));
+        assert!(matches!(failure_for(nix::errno::Errno::EIO), Failure::Farm(_)));
     }
 
     #[test]
-    fn nobody_vouches_for_a_ref_that_only_a_payload_or_a_tag_names() {
+    fn ref_inferred_from_payload_or_tag_is_not_verified() {
         let dir = played::tests::repository();
-        played::tests::gits(dir.path(), "tag v1; checkout v1");
+        played::tests::run_git_commands(dir.path(), "tag v1; checkout v1");
         for (payload, want) in [("", "refs/tags/v1"), (r#"{"ref":"refs/heads/a"}"#, "refs/heads/a")]
         {
             let (event_name, event_payload) = ("push".into(), payload.into());
             let mut request = v1::SubmitRequest { event_name, event_payload, ..Default::default() };
-            name_ref(&mut request, dir.path());
+            infer_ref(&mut request, dir.path());
             assert_eq!((&*request.r#ref, request.ref_is_known), (want, false));
         }
     }
@@ -459,7 +471,7 @@ mod tests {
     }
 
     #[test]
-    fn an_event_that_is_no_object_is_bad_usage() {
+    fn payload_must_be_a_json_object() {
         let dir = tempfile::tempdir().unwrap();
         for (text, good) in [("{\"a\":1}", true), ("\u{feff}{}", true), ("[]", false), ("{", false)]
         {

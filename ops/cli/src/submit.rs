@@ -15,34 +15,36 @@ use steading_pipeline::event::NoMatch;
 use steading_proto::v1;
 
 use crate::args;
-use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure, is_hopeless};
+use crate::connect::{
+    FIRST_RESPONSE_TIMEOUT, OUTAGE_TIMEOUT, is_permanent_connect_error, rpc_failure,
+};
 use crate::context;
-use crate::coordinators::{Coordinators, with_blobs};
-use crate::exit::{Ended, Failure};
-use crate::follow::{self, Options};
+use crate::coordinators::{Coordinators, retry_blob_operation};
+use crate::exit::{Failure, Outcome};
+use crate::follow::{self, FollowOptions};
 use crate::out;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 use crate::played;
 use crate::played::Event;
-use crate::projects::Wanted;
+use crate::projects::RequiredFeatures;
 use crate::screen::{Screen, Stream};
 use crate::signals::Signals;
-use crate::states::STATE;
-use crate::submission::{self, Prepared};
+use crate::states::STATE_DIR;
+use crate::submission::{self, PreparedSubmission};
 use crate::text::clean;
-use crate::watch::fetch_and_conclude;
+use crate::watch::download_and_print_summary;
 
 /// After an interrupt, how long to wait for the response to a pending submission, so that the new
 /// run can be cancelled.
-const LEAVE_MAX: Duration = Duration::from_secs(10);
+const INTERRUPTED_SUBMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A progress message is printed if an operation takes longer than this.
-const SILENT_MAX: Duration = Duration::from_secs(10);
+const SLOW_NOTICE_DELAY: Duration = Duration::from_secs(10);
 
-const UNANSWERED: &str = "still waiting for the farm: it may have no leader, or its object store \
+const SLOW_FARM_NOTICE: &str = "still waiting for the farm: it may have no leader, or its object store \
     may be unavailable; check `stead cluster status` and the coordinator logs";
-const UNREAD: &str = "still reading the source directory";
-const UNSENT: &str = "still uploading the source; if it is small, the farm is busy with other \
+const SLOW_SNAPSHOT_NOTICE: &str = "still reading the source directory";
+const SLOW_UPLOAD_NOTICE: &str = "still uploading the source; if it is small, the farm is busy with other \
     transfers or its object store is unavailable; check `stead status`";
 
 /// Size limit of the local snapshot cache, in bytes. The cache lets the next submission read only
@@ -54,35 +56,38 @@ const STORE_BYTES_MAX: u64 = 10 << 30;
 /// # Errors
 ///
 /// [`Failure`] if the workflow is invalid, or if the farm is unreachable or rejects the request.
-pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Submit) -> Result<Outcome, Failure> {
     let started = Instant::now();
     let farm = context::require(&args.farm)?;
     if !matches!(args.trust, Some(args::Trust::Foreign))
-        && let Some(reason) = forks::distrust(args.trust)
+        && let Some(reason) = forks::untrusted_reason(args.trust)
     {
-        tell_line!("note: submitting with `--trust foreign`: {reason}");
+        eprintln_wrapped!("note: submitting with `--trust foreign`: {reason}");
         args.trust = Some(args::Trust::Foreign);
     }
-    let event =
-        Event { name: args.event.clone(), payload: args.event_payload.clone(), is_played: false };
+    let event = Event {
+        name: args.event.clone(),
+        payload: args.event_payload.clone(),
+        is_simulated: false,
+    };
     let mut prepared = submission::prepare(&args.submission, &event, &[ActionSource::github()])?;
-    prepared.take_actor_of_ci();
+    prepared.use_ci_actor();
     let mut signals = Signals::catch()?;
     let coordinators = &farm.coordinators;
-    let note = prepared.found.source.join(STATE).join(crate::local::SUBMITTED_TO);
+    let note = prepared.found.source.join(STATE_DIR).join(crate::local::SUBMITTED_TO_FILE);
 
     let (triggers, given) = (prepared.triggers.clone(), prepared.payload());
     let request = tokio::select! {
         tree = upload(&mut prepared, coordinators, &args) => prepared.with_source(&tree?),
-        () = signals.next() => return Ok(Ended::Interrupted),
+        () = signals.next() => return Ok(Outcome::Interrupted),
     };
     // Submitting from any branch is normal. Warn only about a wrong event or a missing tag, because
     // steps would then lack data that they read.
-    if let Some(why) = played::not_started(&request, &given, &triggers, None)
+    if let Some(why) = played::trigger_mismatch(&request, &given, &triggers, None)
         && (args.event.is_some() || matches!(why, NoMatch::Event(_) | NoMatch::NoTag(_)))
     {
         let (file, why) = (clean(&request.file), why.to_string());
-        tell_line!(
+        eprintln_wrapped!(
             "warning: submitting {file} although this event would not trigger it: {}",
             clean(&why)
         );
@@ -93,29 +98,32 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
         Some(args::Trust::Foreign) => v1::Trust::Foreign,
     };
     let request = v1::SubmitRequest { trust_max: trust_max.into(), ..request };
-    let submitted =
-        told(coordinators, UNANSWERED, submission::submit(coordinators, &request, AWAY_MAX));
+    let submitted = with_slow_notice(
+        coordinators,
+        SLOW_FARM_NOTICE,
+        submission::submit(coordinators, &request, OUTAGE_TIMEOUT),
+    );
     tokio::pin!(submitted);
     // After a signal, wait for the response and cancel the run. Exiting immediately could leave a
     // run that the user does not know about.
     let id = tokio::select! {
         id = &mut submitted => id?,
         () = signals.next() => {
-            tell_line!(
+            eprintln_wrapped!(
                 "waiting for the farm to respond before cancelling the run; \
                  press Ctrl-C again to exit now"
             );
             let left = async {
                 tokio::select! {
                     () = signals.next() => (),
-                    () = tokio::time::sleep(LEAVE_MAX) => (),
+                    () = tokio::time::sleep(INTERRUPTED_SUBMIT_TIMEOUT) => (),
                 }
             };
             tokio::select! {
                 id = &mut submitted => follow::cancel(coordinators, id?, "interrupted", false).await?,
                 () = left => eprintln!("the farm did not respond; the run may have started"),
             }
-            return Ok(Ended::Interrupted);
+            return Ok(Outcome::Interrupted);
         }
     };
     // Record the farm, so that later commands without farm options use this farm instead of the
@@ -124,37 +132,37 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Ended, Failure> {
     let json = args.submission.json;
     if !args.wait {
         if json {
-            out::line(crate::summary::going(id, &farm.arguments, &["watch", "cancel"]))?;
+            out::line(crate::summary::in_progress_json(id, &farm.arguments, &["watch", "cancel"]))?;
         } else {
             out::line(id)?;
         }
-        return Ok(Ended::Success);
+        return Ok(Outcome::Success);
     }
     let mut screen = Screen::plain(if json { Stream::Stderr } else { Stream::Stdout });
     screen.line(format!("{id} on {}", farm.name));
-    let options = Options {
+    let options = FollowOptions {
         // Stream the full logs, because users read them in the calling CI system.
         verbose: true,
         cancel_on_signal: true,
         json: args.submission.json,
-        asked: format!("{} {id}", farm.arguments),
+        run_args: format!("{} {id}", farm.arguments),
     };
     let blobs = coordinators.blobs();
     let followed = coordinators.clone();
     let mut over =
         follow::follow(followed, blobs.clone(), id, options, &mut screen, &mut signals).await?;
     let dir = args.artifacts.as_deref();
-    fetch_and_conclude((coordinators, &blobs), dir, (&screen, &mut over), started).await?;
-    Ok(over.ended())
+    download_and_print_summary((coordinators, &blobs), dir, (&screen, &mut over), started).await?;
+    Ok(over.outcome())
 }
 
 /// Awaits `work`, and prints `what` if the work is slow. Prints nothing if the client has never
 /// connected or has already reported an outage.
-async fn told<T>(farm: &Coordinators, what: &str, work: impl Future<Output = T>) -> T {
+async fn with_slow_notice<T>(farm: &Coordinators, what: &str, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
-    match tokio::time::timeout(SILENT_MAX, &mut work).await {
+    match tokio::time::timeout(SLOW_NOTICE_DELAY, &mut work).await {
         Ok(done) => done,
-        Err(_) if farm.connection() == 0 || crate::connect::has_said_why() => work.await,
+        Err(_) if farm.connection() == 0 || crate::connect::has_reported_outage() => work.await,
         Err(_) => {
             eprintln!("{what}");
             work.await
@@ -164,37 +172,44 @@ async fn told<T>(farm: &Coordinators, what: &str, work: impl Future<Output = T>)
 
 /// Snapshots the source tree and uploads the blobs that the farm does not have yet.
 async fn upload(
-    prepared: &mut Prepared,
+    prepared: &mut PreparedSubmission,
     coordinators: &Coordinators,
     args: &args::Submit,
 ) -> Result<Source, Failure> {
     let is_foreign = matches!(args.trust, Some(args::Trust::Foreign));
-    let wanted = Wanted { is_foreign, is_part: args.submission.is_part() };
+    let wanted =
+        RequiredFeatures { is_untrusted: is_foreign, is_partial: args.submission.is_partial_run() };
     let opened = crate::projects::open(coordinators, &args.submission.project, Some(wanted));
-    let space = told(coordinators, UNANSWERED, opened).await?;
+    let space = with_slow_notice(coordinators, SLOW_FARM_NOTICE, opened).await?;
     let dir = &prepared.found.source;
     // Use a subdirectory of `--cache-dir`, because the state directory gets a `.gitignore` and
     // `--cache-dir` may contain other files.
-    let named = args.cache_dir.as_ref().map(|dir| dir.join(STATE));
+    let named = args.cache_dir.as_ref().map(|dir| dir.join(STATE_DIR));
     if let Some(named) = &named {
-        let made = crate::local::make_state(named);
+        let made = crate::local::create_state_dir(named);
         made.with_context(|| format!("cannot use `{}`", named.display()))
-            .map_err(Failure::of_named)?;
+            .map_err(Failure::from_user_path)?;
     }
-    let place = Place::new(&named.unwrap_or_else(|| dir.join(STATE)))?;
-    let store = place.store().map_err(anyhow::Error::from)?;
-    let taken = told(coordinators, UNREAD, prepared.take(store.clone(), place.path())).await?;
+    let cache = SnapshotCache::new(&named.unwrap_or_else(|| dir.join(STATE_DIR)))?;
+    let store = cache.store().map_err(anyhow::Error::from)?;
+    let taken = with_slow_notice(
+        coordinators,
+        SLOW_SNAPSHOT_NOTICE,
+        prepared.snapshot_source(store.clone(), cache.path()),
+    )
+    .await?;
     // The local store has no namespaces. It belongs to this user and is shared by all farms and
     // projects.
     let remote = coordinators.uploads(space.to_string()).resuming();
     let blobs = Blobs::Tiered { local: store, remote };
     for root in [Some(taken.root), taken.repository].into_iter().flatten() {
-        let uploaded = with_blobs(FIRST_ANSWER_MAX, || blobs.upload_tree(&root));
-        match told(coordinators, UNSENT, uploaded).await {
+        let uploaded = retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || blobs.upload_tree(&root));
+        match with_slow_notice(coordinators, SLOW_UPLOAD_NOTICE, uploaded).await {
             Err(BlobsError::Remote(status))
-                if status.code() == tonic::Code::Unavailable || is_hopeless(&status) =>
+                if status.code() == tonic::Code::Unavailable
+                    || is_permanent_connect_error(&status) =>
             {
-                return Err(failure("upload the source to the farm", *status));
+                return Err(rpc_failure("upload the source to the farm", *status));
             }
             uploaded => uploaded.context("cannot upload the source to the farm")?,
         };
@@ -205,25 +220,25 @@ async fn upload(
 /// The directory of the local snapshot cache. This is normally inside the state directory. If that
 /// directory is locked or read-only, a temporary directory is used instead.
 #[derive(Debug)]
-enum Place {
-    Kept { path: std::path::PathBuf, _lock: Flock<std::fs::File> },
-    Passing(tempfile::TempDir),
+enum SnapshotCache {
+    Persistent { path: std::path::PathBuf, _lock: Flock<std::fs::File> },
+    Temporary(tempfile::TempDir),
 }
 
-impl Place {
+impl SnapshotCache {
     fn new(state: &Path) -> Result<Self, Failure> {
         let path = state.join("submit");
-        match Self::kept(&path) {
-            Ok(lock) => Ok(Self::Kept { path, _lock: lock }),
+        match Self::lock_persistent(&path) {
+            Ok(lock) => Ok(Self::Persistent { path, _lock: lock }),
             Err(error) => {
                 tracing::debug!(path = %path.display(), %error, "cannot use the upload cache");
-                Ok(Self::Passing(tempfile::tempdir()?))
+                Ok(Self::Temporary(tempfile::tempdir()?))
             }
         }
     }
 
-    fn kept(path: &Path) -> std::io::Result<Flock<std::fs::File>> {
-        crate::local::make_state(path.parent().unwrap_or(path))?;
+    fn lock_persistent(path: &Path) -> std::io::Result<Flock<std::fs::File>> {
+        crate::local::create_state_dir(path.parent().unwrap_or(path))?;
         std::fs::create_dir_all(path)?;
         let file = std::fs::File::create(path.join("LOCK"))?;
         Flock::lock(file, FlockArg::LockExclusiveNonblock)
@@ -234,13 +249,13 @@ impl Place {
     /// available until it is uploaded. The snapshot fails if the disk is too small.
     fn store(&self) -> Result<Store, StoreError> {
         let options = StoreOptions { bytes_max: STORE_BYTES_MAX, durable: false };
-        Ok(Store::open(&self.path().join("cas"), options)?.keeping())
+        Ok(Store::open(&self.path().join("cas"), options)?.pinning())
     }
 
     fn path(&self) -> &Path {
         match self {
-            Self::Kept { path, .. } => path,
-            Self::Passing(dir) => dir.path(),
+            Self::Persistent { path, .. } => path,
+            Self::Temporary(dir) => dir.path(),
         }
     }
 }
@@ -252,23 +267,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_process_takes_the_tree_elsewhere() {
+    fn concurrent_submission_uses_a_temporary_cache() {
         let dir = tempfile::tempdir().unwrap();
-        let first = Place::new(dir.path()).unwrap();
-        let second = Place::new(dir.path()).unwrap();
+        let first = SnapshotCache::new(dir.path()).unwrap();
+        let second = SnapshotCache::new(dir.path()).unwrap();
         assert!(first.path().starts_with(dir.path()));
         assert!(!second.path().starts_with(dir.path()));
         drop(first);
-        assert!(Place::new(dir.path()).unwrap().path().starts_with(dir.path()));
+        assert!(SnapshotCache::new(dir.path()).unwrap().path().starts_with(dir.path()));
     }
 
     #[test]
-    fn no_file_takes_the_place_of_another_one_of_the_same_tree() {
+    fn snapshot_blobs_are_not_evicted_before_upload() {
         let dir = tempfile::tempdir().unwrap();
-        let store = Place::new(dir.path()).unwrap().store().unwrap();
+        let store = SnapshotCache::new(dir.path()).unwrap().store().unwrap();
         store.wait_scanned();
         let first = store.put(DigestFunction::Blake3, b"first").unwrap();
-        store.make_room(u64::MAX);
+        store.free_space(u64::MAX);
         assert!(store.contains(DigestFunction::Blake3, &first));
     }
 }

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::args;
 use crate::exit::Failure;
 use crate::out;
-use crate::reach::{Reach, jobs, run_before};
+use crate::reach::{FarmHandle, jobs, parse_run_and_job};
 use crate::text::{clean, clean_lines, count};
 
 /// Prints the summaries of the finished jobs in job order. If there are several summaries, each
@@ -16,45 +16,42 @@ use crate::text::{clean, clean_lines, count};
 /// [`Failure`] if the run or job does not exist, the farm is unreachable, or a job's result is no
 /// longer stored.
 pub(crate) async fn run(mut args: args::Summary) -> Result<(), Failure> {
-    let id = run_before(args.run.as_deref(), &mut args.job)?;
-    let reach = Reach::new(&args.coordinated).await?;
-    reach
-        .ask_and_stop(async |reach| {
-            let run = reach.run(crate::runs::or_newest(reach, id).await?).await?;
-            let (mut found, mut unread) = (Vec::new(), Vec::new());
-            for job in jobs(&run, args.job.as_deref())? {
-                let result = reach.sure_result(&run, job).await?;
-                if result.is_none() && !job.result_digest.is_empty() {
-                    unread.push(format!("`{}`", clean(&job.name)));
-                }
-                let summary = result.unwrap_or_default().summary;
-                if summary.is_empty() {
-                    continue;
-                }
-                if args.json {
-                    let (run, id) = (format!("run-{}", run.run_id), format!("job-{}", job.job_id));
-                    out::line(
-                        json!({ "run": run, "job": id, "name": job.name, "markdown": summary }),
-                    )?;
-                }
-                found.push((clean(&job.name).into_owned(), summary));
+    let id = parse_run_and_job(args.run.as_deref(), &mut args.job)?;
+    let farm = FarmHandle::new(&args.coordinated).await?;
+    farm.run_and_stop(async |farm| {
+        let run = farm.run(crate::runs::run_or_latest(farm, id).await?).await?;
+        let (mut found, mut unread) = (Vec::new(), Vec::new());
+        for job in jobs(&run, args.job.as_deref())? {
+            let result = farm.try_result(&run, job).await?;
+            if result.is_none() && !job.result_digest.is_empty() {
+                unread.push(format!("`{}`", clean(&job.name)));
             }
-            if found.is_empty() && unread.is_empty() {
-                out::tell("note: no finished job wrote a summary to $GITHUB_STEP_SUMMARY\n");
+            let summary = result.unwrap_or_default().summary;
+            if summary.is_empty() {
+                continue;
             }
-            if !args.json {
-                out::print(document(&found))?;
+            if args.json {
+                let (run, id) = (format!("run-{}", run.run_id), format!("job-{}", job.job_id));
+                out::line(json!({ "run": run, "job": id, "name": job.name, "markdown": summary }))?;
             }
-            match unread.first() {
-                None => Ok(()),
-                Some(first) => Err(Failure::Farm(anyhow::anyhow!(
-                    "summaries may be missing: the results of {} are no longer stored (first: \
+            found.push((clean(&job.name).into_owned(), summary));
+        }
+        if found.is_empty() && unread.is_empty() {
+            out::eprint_wrapped("note: no finished job wrote a summary to $GITHUB_STEP_SUMMARY\n");
+        }
+        if !args.json {
+            out::print(document(&found))?;
+        }
+        match unread.first() {
+            None => Ok(()),
+            Some(first) => Err(Failure::Farm(anyhow::anyhow!(
+                "summaries may be missing: the results of {} are no longer stored (first: \
                      {first})\n  hint: run the workflow again",
-                    count(unread.len() as u64, "job")
-                ))),
-            }
-        })
-        .await
+                count(unread.len() as u64, "job")
+            ))),
+        }
+    })
+    .await
 }
 
 /// Joins (job name, summary) pairs into one Markdown document.
@@ -72,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_is_named_where_there_are_several() {
+    fn job_headings_appear_only_with_several_summaries() {
         let of = |job: &str, text: &str| (job.to_owned(), text.to_owned());
         let one = of("build", "| a |\r\n\tb\x1b[2J\n\n");
         assert_eq!(document(&[]), "");

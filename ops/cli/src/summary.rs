@@ -36,13 +36,13 @@ pub struct Summary {
     pub cancel_reason: Option<String>,
     /// Elapsed time since the command started, in milliseconds.
     pub wall_ms: u64,
-    pub jobs: Jobs,
-    pub steps: Steps,
-    pub cacheable: Cacheable,
+    pub jobs: JobCounts,
+    pub steps: StepCounts,
+    pub cacheable: CacheableCounts,
     /// The failed jobs, ordered by ID.
-    pub failures: Vec<Failed>,
+    pub failures: Vec<FailedJob>,
     /// Annotations from steps and from the farm, in the order in which their jobs finished.
-    pub annotations: Vec<Remark>,
+    pub annotations: Vec<JobAnnotation>,
     /// IDs of the jobs whose results could not be read. The summary omits their steps and
     /// annotations.
     pub unread: Vec<String>,
@@ -56,7 +56,7 @@ pub struct Summary {
 
 /// A failed job in the JSON summary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Failed {
+pub struct FailedJob {
     pub job: String,
     pub name: String,
     /// The failure class, such as `user`, `timeout` or `agent_lost`.
@@ -83,7 +83,7 @@ pub struct FailedStep {
 
 /// An annotation in the JSON summary.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Remark {
+pub struct JobAnnotation {
     pub job: String,
     pub level: String,
     pub message: String,
@@ -96,7 +96,7 @@ pub struct Remark {
 /// Details of a run that are not part of its job rows, collected from job results and the artifact
 /// list.
 #[derive(Clone, Debug, Default)]
-pub struct Left {
+pub struct RunDetails {
     /// The names of the run's artifacts, or `None` if they have not been listed.
     pub artifacts: Option<Vec<String>>,
     /// True if the artifacts have been downloaded to the `--artifacts` directory.
@@ -106,11 +106,11 @@ pub struct Left {
     /// IDs of the jobs whose results could not be read.
     pub unread: Vec<String>,
     steps: BTreeMap<String, Vec<FailedStep>>,
-    annotations: Vec<Remark>,
+    annotations: Vec<JobAnnotation>,
     urls: BTreeMap<String, String>,
 }
 
-impl Left {
+impl RunDetails {
     /// Records the annotations, failed steps and environment URL of a finished job.
     pub fn add(&mut self, job: u64, result: &JobResult) {
         let job = JobId::from_counter(job).to_string();
@@ -120,7 +120,8 @@ impl Left {
         }
         for it in &result.annotations {
             let Annotation { level, message, title, file, line, column, .. } = it.clone();
-            let remark = Remark { job: job.clone(), level, message, title, file, line, column };
+            let remark =
+                JobAnnotation { job: job.clone(), level, message, title, file, line, column };
             add_annotation(&mut self.annotations, remark, ANNOTATIONS_MAX, |it| &it.level);
         }
         let hung = cancelled_steps(result).filter(|_| failed_steps(result).count() == 0);
@@ -135,7 +136,7 @@ impl Left {
 
 /// Job counts by conclusion.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Jobs {
+pub struct JobCounts {
     pub total: u64,
     pub succeeded: u64,
     pub failed: u64,
@@ -147,7 +148,7 @@ pub struct Jobs {
 
 /// Step counts across all jobs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Steps {
+pub struct StepCounts {
     /// Steps that were executed, whether or not they are cacheable.
     pub executed: u64,
     /// Steps whose result came from the cache.
@@ -157,12 +158,12 @@ pub struct Steps {
 
 /// Counts of the steps that declare a cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct Cacheable {
+pub struct CacheableCounts {
     pub hit: u64,
     pub executed: u64,
 }
 
-impl Left {
+impl RunDetails {
     /// The number of artifacts that have not been downloaded, or `None` if there are none.
     pub fn unfetched(&self) -> Option<u64> {
         let all = self.artifacts.as_ref().filter(|all| !all.is_empty() && !self.is_fetched);
@@ -171,8 +172,8 @@ impl Left {
 }
 
 /// The command that downloads the run's artifacts. For `run_args`, see [`Summary::with_details`].
-pub fn get_artifacts(asked: &str) -> String {
-    format!("stead artifacts get{asked} --dir artifacts")
+pub fn download_command(run_args: &str) -> String {
+    format!("stead artifacts get{run_args} --dir artifacts")
 }
 
 impl Summary {
@@ -196,7 +197,7 @@ impl Summary {
                 None => summary.jobs.unfinished += 1,
             }
             if has_failed(job) {
-                summary.failures.push(Failed {
+                summary.failures.push(FailedJob {
                     job: JobId::from_counter(job.job_id).to_string(),
                     name: job.name.clone(),
                     class: class(job),
@@ -217,10 +218,17 @@ impl Summary {
 
     /// Adds the run's details and the suggested commands. `run_args` are the arguments that select
     /// the run in those commands, such as ` run-7`.
-    pub fn with(mut self, left: Left, asked: &str) -> Self {
+    pub fn with_details(mut self, left: RunDetails, run_args: &str) -> Self {
         let has_unfetched = left.unfetched().is_some();
-        let Left { artifacts, is_fetched: _, has_summary, unread, mut steps, annotations, urls } =
-            left;
+        let RunDetails {
+            artifacts,
+            is_fetched: _,
+            has_summary,
+            unread,
+            mut steps,
+            annotations,
+            urls,
+        } = left;
         for failed in &mut self.failures {
             failed.steps = steps.remove(&failed.job).unwrap_or_default();
         }
@@ -228,21 +236,21 @@ impl Summary {
             .failures
             .iter()
             .filter(|it| it.has_begun)
-            .map(|it| format!("stead logs{asked} {}", it.job));
+            .map(|it| format!("stead logs{run_args} {}", it.job));
         let others = [
-            (has_unfetched, get_artifacts(asked)),
-            (has_summary, format!("stead summary{asked}")),
-            (matches!(self.result, "failure" | "cancelled"), format!("stead explain{asked}")),
+            (has_unfetched, download_command(run_args)),
+            (has_summary, format!("stead summary{run_args}")),
+            (matches!(self.result, "failure" | "cancelled"), format!("stead explain{run_args}")),
         ];
         let others = others.into_iter().filter_map(|(fits, command)| fits.then_some(command));
-        let next = logs.chain(others).chain(self.going_on(asked)).collect();
+        let next = logs.chain(others).chain(self.in_progress_commands(run_args)).collect();
         Self { next, artifacts, annotations, unread, urls, ..self }
     }
 
     /// The commands that watch and cancel the run. Empty if the run has finished.
-    pub fn going_on(&self, asked: &str) -> Vec<String> {
+    pub fn in_progress_commands(&self, run_args: &str) -> Vec<String> {
         let force = if self.cancel_reason.is_some() { " --force" } else { "" };
-        let all = [format!("stead watch{asked}"), format!("stead cancel{asked}{force}")];
+        let all = [format!("stead watch{run_args}"), format!("stead cancel{run_args}{force}")];
         all.into_iter().filter(|_| self.result == UNKNOWN).collect()
     }
 
@@ -254,14 +262,14 @@ impl Summary {
     /// Formats the summary for the terminal. If the run has several jobs, the text repeats the
     /// names of the failed jobs, because their result lines may have scrolled out of view.
     pub fn text(&self) -> String {
-        let told = |counts: &[(u64, &str)]| {
+        let format_counts = |counts: &[(u64, &str)]| {
             let some = counts.iter().filter(|(number, _)| *number > 0);
             let some: Vec<String> = some.map(|(number, word)| format!("{number} {word}")).collect();
             if some.is_empty() { "none".to_owned() } else { some.join(", ") }
         };
-        let Jobs { total, succeeded, failed, cancelled, skipped, unfinished } = self.jobs;
+        let JobCounts { total, succeeded, failed, cancelled, skipped, unfinished } = self.jobs;
         let allowed = self.failures.iter().filter(|it| it.allowed).count() as u64;
-        let jobs = told(&[
+        let jobs = format_counts(&[
             (succeeded, "succeeded"),
             (failed - allowed, "failed"),
             (allowed, "failed (allowed)"),
@@ -269,8 +277,9 @@ impl Summary {
             (skipped, "skipped"),
             (unfinished, "unfinished"),
         ]);
-        let Steps { executed, cached, skipped } = self.steps;
-        let steps = told(&[(executed, "executed"), (cached, "cached"), (skipped, "skipped")]);
+        let StepCounts { executed, cached, skipped } = self.steps;
+        let steps =
+            format_counts(&[(executed, "executed"), (cached, "cached"), (skipped, "skipped")]);
         let (run, result, wall) =
             (self.run.as_deref().unwrap_or("no run"), self.result, duration(self.wall_ms));
         let result = if result == UNKNOWN {
@@ -329,13 +338,14 @@ pub fn failed_steps(result: &JobResult) -> impl Iterator<Item = &StepResult> {
 
 /// The `--json` output for a run that was started or cancelled without waiting. `run_args` are the
 /// options that select the farm, such as ` --data-dir state`.
-pub fn going(run: RunId, asked: &str, verbs: &[&str]) -> serde_json::Value {
-    let next = Vec::from_iter(verbs.iter().map(|verb| format!("stead {verb}{asked} {run}")));
+pub fn in_progress_json(run: RunId, run_args: &str, subcommands: &[&str]) -> serde_json::Value {
+    let next =
+        Vec::from_iter(subcommands.iter().map(|verb| format!("stead {verb}{run_args} {run}")));
     serde_json::json!({ "run": run.to_string(), "next": next })
 }
 
 /// The status symbol for a conclusion.
-pub fn mark(conclusion: Option<Conclusion>) -> &'static str {
+pub fn status_symbol(conclusion: Option<Conclusion>) -> &'static str {
     match conclusion {
         Some(Conclusion::Success) => "✓",
         Some(Conclusion::Failure) => "✗",
@@ -354,14 +364,17 @@ mod tests {
         let want = r#"{"run":"run-3","result":"failure","part":null,"cancel_reason":null,"wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"unread":[],"artifacts":["dist"],"urls":{},"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts","stead explain run-3"]}"#;
         let artifacts = || Some(vec!["dist".into()]);
         let left = |is_fetched| {
-            summary().with(Left { artifacts: artifacts(), is_fetched, ..Left::default() }, " run-3")
+            summary().with_details(
+                RunDetails { artifacts: artifacts(), is_fetched, ..RunDetails::default() },
+                " run-3",
+            )
         };
         assert_eq!(left(false).json(), want);
         assert_eq!(left(true).next, ["stead logs run-3 job-2", "stead explain run-3"]);
     }
 
     #[test]
-    fn the_text_leaves_out_what_did_not_happen() {
+    fn text_omits_zero_counts() {
         assert_eq!(
             summary().text(),
             "run-3: failure in 1.2s; jobs: 1 succeeded, 1 failed, 1 cancelled, 1 skipped\n  \
@@ -376,14 +389,14 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_was_left_is_not_said_to_be_cancelled() {
+    fn unfinished_run_is_not_reported_as_cancelled() {
         let run = v1::Run { run_id: 1, ..Default::default() };
         let left = Summary::new(&run, [v1::Job::default()].iter(), 40);
         assert_eq!(
             left.text(),
             "run-1: not finished after 40ms; jobs: 1 unfinished; steps: none\n"
         );
-        let next = left.with(Left::default(), " run-1").next;
+        let next = left.with_details(RunDetails::default(), " run-1").next;
         assert_eq!(next, ["stead watch run-1", "stead cancel run-1"]);
     }
 

@@ -6,17 +6,17 @@ use std::path::Path;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime};
 use steading_base::now_ms;
-use steading_model::duration_s;
+use steading_model::parse_duration_s;
 
 use steading_model::Timestamp;
 pub use steading_model::counted as count;
 
 /// A table drops optional columns before it truncates cells to fewer characters than this. The
 /// value is the width of a timestamp.
-const CUT_CHARS_FAIR: usize = 19;
+const PREFERRED_CELL_CHARS_MIN: usize = 19;
 
 /// Cells are never truncated to fewer characters than this.
-const CUT_CHARS_MIN: usize = 8;
+const CELL_CHARS_MIN: usize = 8;
 
 /// Replaces control characters with spaces, so that a job or step name cannot move the cursor, ring
 /// the bell or start a new line.
@@ -50,7 +50,7 @@ pub fn columns(stream: impl std::os::fd::AsFd) -> usize {
 ///
 /// Text in backticks is never split, so that users can copy it. Source excerpts of the form `3 | …`
 /// are not wrapped either.
-pub fn folded(lines: &str, columns: usize) -> String {
+pub fn wrap_lines(lines: &str, columns: usize) -> String {
     let mut text = String::new();
     for line in lines.split_inclusive('\n') {
         let margin = line.len() - line.trim_start_matches(' ').len() + 2;
@@ -74,12 +74,12 @@ pub fn folded(lines: &str, columns: usize) -> String {
     text
 }
 
-pub use steading_model::duration_text as duration;
+pub use steading_model::format_duration_ms as duration;
 
 /// Parses a `--since` value into milliseconds since the Unix epoch. The value is a date, a
 /// timestamp or a duration before now.
 pub fn since_ms(text: &str) -> Result<u64, String> {
-    if let Some(seconds) = duration_s(text) {
+    if let Some(seconds) = parse_duration_s(text) {
         return Ok(now_ms().saturating_sub(seconds.saturating_mul(1_000)));
     }
     let time = DateTime::parse_from_rfc3339(text).map(|time| time.naive_utc()).ok();
@@ -117,17 +117,17 @@ pub fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
 /// Lays out rows in aligned columns. The first row is the header. If stdout is a narrow terminal,
 /// the longest cells are truncated, except in the first column.
 pub fn table(rows: &[Vec<String>]) -> String {
-    table_sparing(rows, &[])
+    table_with_optional_columns(rows, &[])
 }
 
 /// Like [`table`], but may omit the columns whose headers are in `optional`. Such a column is
 /// omitted if it is empty. If truncation is not enough to fit the terminal, further columns are
 /// omitted in the given order.
-pub fn table_sparing(rows: &[Vec<String>], spare: &[&str]) -> String {
-    fitted(rows, spare, columns(std::io::stdout()))
+pub fn table_with_optional_columns(rows: &[Vec<String>], optional: &[&str]) -> String {
+    fit_table(rows, optional, columns(std::io::stdout()))
 }
 
-fn fitted(rows: &[Vec<String>], spare: &[&str], room: usize) -> String {
+fn fit_table(rows: &[Vec<String>], optional: &[&str], terminal_width: usize) -> String {
     let Some((head, body)) = rows.split_first() else { return String::new() };
     let widest = |rows: &[Vec<String>], at: usize| {
         rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max().unwrap_or(0)
@@ -135,21 +135,23 @@ fn fitted(rows: &[Vec<String>], spare: &[&str], room: usize) -> String {
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
     // The index and width of each column.
     let mut columns: Vec<(usize, usize)> = (0..count).map(|at| (at, widest(rows, at))).collect();
-    let spare = spare.iter().filter_map(|name| head.iter().position(|cell| cell == name));
-    let (empty, spare): (Vec<usize>, Vec<usize>) = spare.partition(|at| widest(body, *at) == 0);
+    let optional = optional.iter().filter_map(|name| head.iter().position(|cell| cell == name));
+    let (empty, optional): (Vec<usize>, Vec<usize>) =
+        optional.partition(|at| widest(body, *at) == 0);
     columns.retain(|(at, _)| !empty.contains(at));
     let cut = |(at, wide): (usize, usize), most: usize| if at == 0 { wide } else { wide.min(most) };
     let fits = |columns: &[(usize, usize)], most: usize| {
-        columns.iter().map(|column| cut(*column, most) + 2).sum::<usize>().saturating_sub(2) <= room
+        columns.iter().map(|column| cut(*column, most) + 2).sum::<usize>().saturating_sub(2)
+            <= terminal_width
     };
-    for spared in spare {
-        if !fits(&columns, CUT_CHARS_FAIR) {
+    for spared in optional {
+        if !fits(&columns, PREFERRED_CELL_CHARS_MIN) {
             columns.retain(|(at, _)| *at != spared);
         }
     }
     let longest = columns.iter().map(|(_, wide)| *wide).max().unwrap_or(0);
-    let most = (CUT_CHARS_MIN..=longest).rev().find(|most| fits(&columns, *most));
-    let most = most.unwrap_or(CUT_CHARS_MIN);
+    let most = (CELL_CHARS_MIN..=longest).rev().find(|most| fits(&columns, *most));
+    let most = most.unwrap_or(CELL_CHARS_MIN);
     let line = |row: &Vec<String>| {
         let cells = columns.iter().map(|column| {
             let (cell, wide) = (row.get(column.0).map_or("", String::as_str), cut(*column, most));
@@ -193,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_is_quoted_where_a_shell_would_take_it_apart() {
+    fn words_with_shell_metacharacters_are_quoted() {
         for (word, want) in [
             ("build", "build"),
             ("test (linux, 8)", "'test (linux, 8)'"),
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn long_lines_go_on_between_words() {
+    fn long_lines_wrap_between_words() {
         for (lines, want) in [
             ("fits in ten\n", "fits in ten\n"),
             ("one two three four five", "one two\n  three\n  four five"),
@@ -220,8 +222,8 @@ mod tests {
             (" 3 | a line of a source\n", " 3 | a line of a source\n"),
             ("unbreakable-and-long a", "unbreakable-and-long\n  a"),
         ] {
-            assert_eq!(folded(lines, 11), want);
-            assert_eq!(folded(lines, usize::MAX), lines);
+            assert_eq!(wrap_lines(lines, 11), want);
+            assert_eq!(wrap_lines(lines, usize::MAX), lines);
         }
     }
 
@@ -267,7 +269,7 @@ mod tests {
     fn a_narrow_terminal_gets_cut_cells_and_then_fewer_columns() {
         let (id, long) = ("i".repeat(22), "é".repeat(30));
         let rows = [row(["ID", "NONE", "KIND", "LONG"]), row([&id, "", "spot", &long])];
-        for (room, want) in [
+        for (terminal_width, want) in [
             (60, format!("{id}  spot  {long}")),
             (50, format!("{id}  spot  {}…", "é".repeat(19))),
             (48, format!("{id}  {}…", "é".repeat(23))),
@@ -275,9 +277,9 @@ mod tests {
             (0, format!("{id}  {}…", "é".repeat(7))),
         ] {
             assert_eq!(
-                fitted(&rows, &["KIND", "NONE"], room).lines().nth(1),
+                fit_table(&rows, &["KIND", "NONE"], terminal_width).lines().nth(1),
                 Some(&*want),
-                "{room}"
+                "{terminal_width}"
             );
         }
     }

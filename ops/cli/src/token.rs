@@ -6,16 +6,16 @@ use steading_proto::v1;
 use steading_proto::v1::identities_client::IdentitiesClient;
 use tonic::{Code, Status};
 
-use crate::args::{self, TokenRole, TokenVerb};
-use crate::cluster::line_of_coordinator;
-use crate::connect::{FIRST_ANSWER_MAX, refusal};
+use crate::args::{self, TokenCommand, TokenRole};
+use crate::cluster::coordinator_command;
+use crate::connect::{FIRST_RESPONSE_TIMEOUT, precondition_failure};
 use crate::context;
-use crate::coordinators::{Coordinators, addresses};
+use crate::coordinators::{Coordinators, discover_endpoints};
 use crate::door;
 use crate::exit::Failure;
 use crate::given::duration_ms;
 use crate::out;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 use crate::text::{self, count, date, row};
 
 /// Creates, lists or revokes join tokens.
@@ -25,20 +25,22 @@ use crate::text::{self, count, date, row};
 /// [`Failure`] if no farm is selected or the farm rejects the request.
 pub(crate) async fn run(args: args::Token) -> Result<(), Failure> {
     match args.verb {
-        TokenVerb::Create(args) => create(args).await,
-        TokenVerb::List(args) => list(args).await,
-        TokenVerb::Revoke(mut args) => {
+        TokenCommand::Create(args) => create(args).await,
+        TokenCommand::List(args) => list(args).await,
+        TokenCommand::Revoke(mut args) => {
             // Accept a whole token, which is what a user who finds a leaked token has. Strip the
             // secret, so that only the ID is sent and printed.
             args.id.truncate(args.id.find('.').unwrap_or(args.id.len()));
             let request = v1::RevokeTokenRequest { id: args.id.clone() };
-            let (farm, what) = (reach(&args.farm)?, "revoke the token");
-            let all =
-                farm.ask(what, &v1::ListTokensRequest {}, IdentitiesClient::list_tokens).await?;
-            let revoked = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::revoke_token);
-            gone(what, all.tokens.iter().any(|it| it.id == args.id), revoked.await)?;
-            let said = format!("revoked token {}", args.id);
-            out::done(args.json, &args.id, "revoked", said)
+            let (farm, what) = (connect_to_farm(&args.farm)?, "revoke the token");
+            let all = farm
+                .request(what, &v1::ListTokensRequest {}, IdentitiesClient::list_tokens)
+                .await?;
+            let revoked =
+                farm.call(FIRST_RESPONSE_TIMEOUT, &request, IdentitiesClient::revoke_token);
+            removal_result(what, all.tokens.iter().any(|it| it.id == args.id), revoked.await)?;
+            let message = format!("revoked token {}", args.id);
+            out::done(args.json, &args.id, "revoked", message)
         }
     }
 }
@@ -67,33 +69,33 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
     };
     // Retrying is safe. If a response is lost, nobody has the secret of the token that it
     // contained.
-    let farm = reach(&args.farm)?;
-    let made = farm.ask("create a token", &request, IdentitiesClient::create_token).await?;
+    let farm = connect_to_farm(&args.farm)?;
+    let made = farm.request("create a token", &request, IdentitiesClient::create_token).await?;
     if !args.json {
         out::line(&made.token)?;
     }
     // List all coordinators, so that the new member can fail over. If the lookup fails, print a
     // placeholder, because the token is valid anyway.
     let is_person = matches!(args.role, TokenRole::Client | TokenRole::Admin);
-    let all = addresses(&farm, is_person).await;
+    let all = discover_endpoints(&farm, is_person).await;
     let farm = if all.is_empty() { "https://HOST:PORT".to_owned() } else { all.join(",") };
-    let mut line = line_to_join(args.role, args.name.as_deref(), &made.token, &farm);
+    let mut line = join_command(args.role, args.name.as_deref(), &made.token, &farm);
     if let Some(pool) = args.pool {
-        let foreign = if steading_model::is_foreign_pool(&pool) { " --foreign" } else { "" };
+        let foreign = if steading_model::is_untrusted_pool(&pool) { " --foreign" } else { "" };
         line = format!("{line} --pool {pool}{foreign}");
     }
     if args.json {
         let id = made.token.parse().ok().map(|token: JoinToken| token.id);
         let mut object = serde_json::json!({ "token": made.token, "id": id, "expires_ms": made.expires_ms, "join": line.replace(&made.token, "TOKEN") });
         if args.for_cache.is_some() {
-            object["lines"] = door::lines_for(&made.token).into();
+            object["lines"] = door::tool_settings(&made.token).into();
         }
         return out::line(object);
     }
     if args.for_cache.is_some() {
         // Print the build tool settings first, because they would push the instructions off the
         // screen.
-        eprintln!("{}", door::lines_for(&made.token));
+        eprintln!("{}", door::tool_settings(&made.token));
     }
     eprintln!(
         "the token allows {} and expires in {}; to join, run:\n  {line}",
@@ -106,7 +108,7 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
                 "to run jobs that use third-party actions, add: --actions '*=https://github.com'"
             )
         }
-        TokenRole::Coordinator => tell_line!("{}", args::ALIKE),
+        TokenRole::Coordinator => eprintln_wrapped!("{}", args::SAME_OPTIONS_NOTE),
         TokenRole::Client | TokenRole::Admin => (),
     }
     if let Some(project) = &args.for_cache {
@@ -122,7 +124,7 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
 }
 
 /// The command with which the token's recipient joins the farm.
-fn line_to_join(role: TokenRole, name: Option<&str>, token: &str, farm: &str) -> String {
+fn join_command(role: TokenRole, name: Option<&str>, token: &str, farm: &str) -> String {
     let name = name.map(|name| format!(" --name {name}")).unwrap_or_default();
     match role {
         TokenRole::Agent => {
@@ -132,13 +134,13 @@ fn line_to_join(role: TokenRole, name: Option<&str>, token: &str, farm: &str) ->
             let name = if name.is_empty() { " --name NAME" } else { &name };
             format!("stead login --token {token}{name} --coordinator {farm}")
         }
-        TokenRole::Coordinator => line_of_coordinator(farm, Some(token)),
+        TokenRole::Coordinator => coordinator_command(farm, Some(token)),
     }
 }
 
 async fn list(args: args::TokenList) -> Result<(), Failure> {
-    let (farm, request) = (reach(&args.farm)?, v1::ListTokensRequest {});
-    let listed = farm.ask("list the tokens", &request, IdentitiesClient::list_tokens).await?;
+    let (farm, request) = (connect_to_farm(&args.farm)?, v1::ListTokensRequest {});
+    let listed = farm.request("list the tokens", &request, IdentitiesClient::list_tokens).await?;
     let mut rows =
         vec![row(["TOKEN", "ROLE", "USES LEFT", "EXPIRES IN", "POOL", "NAME", "BY", "JOINED"])];
     for token in listed.tokens {
@@ -180,11 +182,13 @@ pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
     };
     let request =
         v1::DenyRequest { subject: subject.clone(), reason: args.reason, force: args.force };
-    let denied = reach(&args.farm)?.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::deny).await;
-    denied.map_err(|status| refusal("deny access", status))?;
+    let denied = connect_to_farm(&args.farm)?
+        .call(FIRST_RESPONSE_TIMEOUT, &request, IdentitiesClient::deny)
+        .await;
+    denied.map_err(|status| precondition_failure("deny access", status))?;
     out::done(args.json, &subject, "denied", format!("denied access for {subject}"))?;
     if subject.starts_with("serial:") {
-        tell_line!(
+        eprintln_wrapped!(
             "hint: only this certificate is denied, and an older certificate for the same key \
              still works; to block the key, deny the identity by name (ROLE/NAME)"
         );
@@ -193,9 +197,10 @@ pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
 }
 
 async fn list_denials(farm: &args::Farm, json: bool) -> Result<(), Failure> {
-    let (farm, request) = (reach(farm)?, v1::ListDenialsRequest {});
-    let listed =
-        farm.ask("list the denied identities", &request, IdentitiesClient::list_denials).await?;
+    let (farm, request) = (connect_to_farm(farm)?, v1::ListDenialsRequest {});
+    let listed = farm
+        .request("list the denied identities", &request, IdentitiesClient::list_denials)
+        .await?;
     if json {
         return listed.denials.iter().try_for_each(|v1::Denial { subject, by, at_ms, reason }| {
             out::line(serde_json::json!({ "subject": subject, "by": by, "at_ms": at_ms, "reason": reason }))
@@ -214,12 +219,13 @@ async fn list_denials(farm: &args::Farm, json: bool) -> Result<(), Failure> {
 /// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn allow(args: args::Allow) -> Result<(), Failure> {
     let request = v1::AllowRequest { subject: args.subject.clone() };
-    let (farm, what) = (reach(&args.farm)?, "restore access");
-    let all = farm.ask(what, &v1::ListDenialsRequest {}, IdentitiesClient::list_denials).await?;
+    let (farm, what) = (connect_to_farm(&args.farm)?, "restore access");
+    let all =
+        farm.request(what, &v1::ListDenialsRequest {}, IdentitiesClient::list_denials).await?;
     let short = format!("/{}", args.subject);
     let is_meant = |it: &v1::Denial| it.subject == args.subject || it.subject.ends_with(&short);
-    let allowed = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::allow);
-    gone(what, all.denials.iter().any(is_meant), allowed.await)?;
+    let allowed = farm.call(FIRST_RESPONSE_TIMEOUT, &request, IdentitiesClient::allow);
+    removal_result(what, all.denials.iter().any(is_meant), allowed.await)?;
     let is_agent = args.subject.rsplit('/').nth(1) == Some("agent");
     let next = if is_agent { "; restart the agent if it has exited" } else { "" };
     out::done(
@@ -230,16 +236,20 @@ pub(crate) async fn allow(args: args::Allow) -> Result<(), Failure> {
     )
 }
 
-fn reach(farm: &args::Farm) -> Result<Coordinators, Failure> {
+fn connect_to_farm(farm: &args::Farm) -> Result<Coordinators, Failure> {
     Ok(context::require(farm)?.coordinators)
 }
 
 /// Interprets the response to a removal. `NotFound` counts as success if the entry existed
 /// beforehand, because the request may have been retried after it succeeded.
-fn gone<T>(what: &str, was_there: bool, answer: Result<T, Status>) -> Result<(), Failure> {
+fn removal_result<T>(
+    what: &str,
+    existed_before: bool,
+    answer: Result<T, Status>,
+) -> Result<(), Failure> {
     match answer {
-        Err(status) if was_there && status.code() == Code::NotFound => Ok(()),
-        answer => answer.map(drop).map_err(|status| refusal(what, status)),
+        Err(status) if existed_before && status.code() == Code::NotFound => Ok(()),
+        answer => answer.map(drop).map_err(|status| precondition_failure(what, status)),
     }
 }
 
@@ -248,7 +258,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_to_join_has_all_that_is_wanted_of_the_role() {
+    fn join_command_matches_the_role() {
         for (role, name, want) in [
             (
                 TokenRole::Agent,
@@ -267,13 +277,15 @@ mod tests {
                  --object-store DIR|URL --join https://c:7 --token T",
             ),
         ] {
-            assert_eq!(line_to_join(role, name, "T", "https://c:7"), want);
+            assert_eq!(join_command(role, name, "T", "https://c:7"), want);
         }
     }
 
     #[test]
-    fn a_removal_may_find_nothing_only_of_what_was_there() {
-        let check = |was_there, code| gone::<()>("", was_there, Err(Status::new(code, ""))).is_ok();
+    fn not_found_is_success_only_if_the_entry_existed() {
+        let check = |existed_before, code| {
+            removal_result::<()>("", existed_before, Err(Status::new(code, ""))).is_ok()
+        };
         assert!(check(true, Code::NotFound));
         assert!(!check(false, Code::NotFound) && !check(true, Code::Unavailable));
     }

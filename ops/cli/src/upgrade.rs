@@ -4,10 +4,10 @@
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
 
-use crate::connect::{FIRST_ANSWER_MAX, refusal};
+use crate::connect::{FIRST_RESPONSE_TIMEOUT, precondition_failure};
 use crate::exit::Failure;
 use crate::out;
-use crate::reach::Reach;
+use crate::reach::FarmHandle;
 use crate::text::date;
 
 /// Raises the feature level to the highest level that all coordinators support.
@@ -15,16 +15,20 @@ use crate::text::date;
 /// # Errors
 ///
 /// [`Failure`] if the farm is unreachable or a coordinator still runs the older version.
-pub(crate) async fn commit(reach: &Reach, json: bool) -> Result<(), Failure> {
+pub(crate) async fn commit(farm: &FarmHandle, json: bool) -> Result<(), Failure> {
     let request = v1::CommitUpgradeRequest {};
-    let committed =
-        reach.coordinators.call(FIRST_ANSWER_MAX, &request, ClusterClient::commit_upgrade).await;
-    let level = committed.map_err(|status| refusal("commit the upgrade", status))?.feature_level;
-    let said = format!(
+    let committed = farm
+        .coordinators
+        .call(FIRST_RESPONSE_TIMEOUT, &request, ClusterClient::commit_upgrade)
+        .await;
+    let level = committed
+        .map_err(|status| precondition_failure("commit the upgrade", status))?
+        .feature_level;
+    let message = format!(
         "the farm is at feature level {level}; versions that do not support this level can no \
          longer start"
     );
-    out::answer(json, serde_json::json!({ "feature_level": level }), said)
+    out::result(json, serde_json::json!({ "feature_level": level }), message)
 }
 
 /// Describes a pending upgrade in one line, without a trailing newline.

@@ -12,7 +12,7 @@ use clap::{Command, CommandFactory as _, Parser, Subcommand};
 
 #[cfg(test)]
 pub use help::GROUPS;
-pub use slips::explained;
+pub use slips::add_usage_hints;
 
 use crate::args;
 use crate::examples::examples;
@@ -37,7 +37,7 @@ pub fn command() -> Command {
 #[command(name = "stead", version, about, max_term_width = 100, after_help = AFTER_HELP)]
 pub struct Cli {
     #[command(subcommand)]
-    pub verb: Verb,
+    pub verb: TopLevelCommand,
 }
 
 // To keep startup fast, clap builds only the options of the invoked subcommand. A doc comment on an
@@ -45,7 +45,7 @@ pub struct Cli {
 // plain comments.
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
-pub enum Verb {
+pub enum TopLevelCommand {
     /// Run a workflow on this machine
     ///
     /// Needs no farm (a Steading installation with coordinators and agents). Jobs run as your user
@@ -111,7 +111,7 @@ pub enum Verb {
         "# Take an agent out of service and wait until it has no jobs",
         "stead agent drain build-3 --monitor",
     ])]
-    Agent(args::AgentOf),
+    Agent(args::AgentArgs),
     /// Check a farm's health
     ///
     /// Lists each problem and how to fix it. Exits with 3 if the farm has a problem.

@@ -18,15 +18,15 @@ use crate::text::clean;
 /// `STEADING_LOG` overrides the default filter `warn`, and switches other commands to the text log
 /// format.
 pub fn start(format: Option<LogFormat>) {
-    let asked = std::env::var("STEADING_LOG").ok();
+    let filter = std::env::var("STEADING_LOG").ok();
     let logs = tracing_subscriber::fmt()
-        .with_env_filter(EnvFilter::new(asked.as_deref().unwrap_or("warn")))
+        .with_env_filter(EnvFilter::new(filter.as_deref().unwrap_or("warn")))
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
         // Otherwise a failed write to stderr would be reported on stderr, which panics.
         .log_internal_errors(false)
         .with_writer(std::io::stderr);
-    match format.or(asked.map(|_| LogFormat::Text)) {
-        None => logs.event_format(ForPeople).init(),
+    match format.or(filter.map(|_| LogFormat::Text)) {
+        None => logs.event_format(PlainWarnings).init(),
         Some(LogFormat::Text) => logs.init(),
         Some(LogFormat::Json) => logs.json().flatten_event(true).init(),
     }
@@ -34,9 +34,9 @@ pub fn start(format: Option<LogFormat>) {
 
 /// Formats an event like a command's own warnings, such as `warning: cannot read the step's log:
 /// permission denied (job 7)`.
-struct ForPeople;
+struct PlainWarnings;
 
-impl<S, N> FormatEvent<S, N> for ForPeople
+impl<S, N> FormatEvent<S, N> for PlainWarnings
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -47,22 +47,22 @@ where
         mut to: Writer<'_>,
         event: &Event<'_>,
     ) -> fmt::Result {
-        let (mut said, mut about) = (String::new(), Vec::new());
+        let (mut message, mut about) = (String::new(), Vec::new());
         event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
             let value = format!("{value:?}");
             let value =
                 value.strip_prefix('"').and_then(|it| it.strip_suffix('"')).unwrap_or(&value);
             match field.name() {
-                "message" => said.insert_str(0, value),
-                "error" | "why" => said += &format!(": {value}"),
+                "message" => message.insert_str(0, value),
+                "error" | "why" => message += &format!(": {value}"),
                 name => about.push(format!("{name} {value}")),
             }
         });
         if !about.is_empty() {
-            said += &format!(" ({})", about.join(", "));
+            message += &format!(" ({})", about.join(", "));
         }
         let level = if *event.metadata().level() == Level::ERROR { "error" } else { "warning" };
-        writeln!(to, "{level}: {}", clean(&said))
+        writeln!(to, "{level}: {}", clean(&message))
     }
 }
 
@@ -71,10 +71,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_reads_like_those_of_the_verbs() {
+    fn log_events_are_formatted_like_command_warnings() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let logs =
-            tracing_subscriber::fmt().event_format(ForPeople).with_writer(file.reopen().unwrap());
+        let logs = tracing_subscriber::fmt()
+            .event_format(PlainWarnings)
+            .with_writer(file.reopen().unwrap());
         tracing::subscriber::with_default(logs.finish(), || {
             tracing::warn!(job = 7, error = "you are denied", "cannot read the log");
             tracing::error!(why = %"a\nb", "it stops");

@@ -9,14 +9,14 @@ use steading_model::RunId;
 use crate::args;
 use crate::artifacts;
 use crate::coordinators::Coordinators;
-use crate::exit::{Ended, Failure};
-use crate::follow::{self, Options, Over};
+use crate::exit::{Failure, Outcome};
+use crate::follow::{self, FollowOptions, FollowResult};
 use crate::out;
-use crate::reach::{Reach, run_id};
-use crate::runs::or_newest;
+use crate::reach::{FarmHandle, run_id};
+use crate::runs::run_or_latest;
 use crate::screen::{Screen, Stream};
 use crate::signals::Signals;
-use crate::summary::{Summary, get_artifacts};
+use crate::summary::{Summary, download_command};
 use crate::text::{clean, count};
 
 /// Follows the run. SIGINT and SIGTERM stop the command without cancelling the run.
@@ -24,16 +24,16 @@ use crate::text::{clean, count};
 /// # Errors
 ///
 /// [`Failure`] if the run does not exist or the farm stays unreachable.
-pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Watch) -> Result<Outcome, Failure> {
     let started = Instant::now();
     let named = args.run.as_deref().map(run_id).transpose()?;
-    let reach = Reach::new(&args.coordinated).await?;
+    let farm = FarmHandle::new(&args.coordinated).await?;
     let mut signals = Signals::catch()?;
     let mut screen = Screen::new(if args.json { Stream::Stderr } else { Stream::Stdout });
-    let over = reach
-        .ask_and_stop(async |reach| {
+    let followed = farm
+        .run_and_stop(async |farm| {
             let run = tokio::select! {
-                run = async { reach.run(or_newest(reach, named).await?).await } => run?,
+                run = async { farm.run(run_or_latest(farm, named).await?).await } => run?,
                 () = signals.next() => return Ok(None),
             };
             let id = RunId::from_counter(run.run_id);
@@ -41,35 +41,35 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
             let only = if run.part.is_empty() { "" } else { " with " };
             let so_far = if run.conclusion().to_model().is_none() { " so far" } else { "" };
             screen.prose(&clean(&format!("{id}: {}{only}{}, {jobs}{so_far}", run.name, run.part)));
-            let options = Options {
+            let options = FollowOptions {
                 verbose: args.verbose,
                 cancel_on_signal: false,
                 json: args.json,
-                asked: format!("{} {id}", reach.arguments),
+                run_args: format!("{} {id}", farm.farm_options),
             };
-            let (coordinators, blobs) = (reach.coordinators.clone(), reach.blobs.clone());
+            let (coordinators, blobs) = (farm.coordinators.clone(), farm.blobs.clone());
             follow::follow(coordinators, blobs, id, options, &mut screen, &mut signals)
                 .await
                 .map(Some)
         })
         .await?;
-    let Some(over) = over else { return Ok(Ended::Interrupted) };
-    if over.interrupted && over.view.run().conclusion().to_model().is_none() {
-        out::tell(format!(
+    let Some(followed) = followed else { return Ok(Outcome::Interrupted) };
+    if followed.interrupted && followed.view.run().conclusion().to_model().is_none() {
+        out::eprint_wrapped(format!(
             "note: stopped watching; to cancel the run: stead cancel{}\n",
-            over.options.asked
+            followed.options.run_args
         ));
     }
-    if !over.interrupted {
+    if !followed.interrupted {
         // Report the run's own duration, because the run may have finished long before this command
         // started.
-        let run = over.view.run();
+        let run = followed.view.run();
         let took_ms = run.finished_ms.checked_sub(run.began_ms()).filter(|_| run.created_ms > 0);
-        conclude(&screen, &over, took_ms.unwrap_or_else(|| ms_since(started)))?;
+        print_summary(&screen, &followed, took_ms.unwrap_or_else(|| ms_since(started)))?;
     } else if args.json {
-        conclude(&screen, &over, ms_since(started))?;
+        print_summary(&screen, &followed, ms_since(started))?;
     }
-    Ok(over.ended())
+    Ok(followed.outcome())
 }
 
 /// Downloads the artifacts into `dir`, if set, and prints the run's summary even if the download
@@ -78,19 +78,19 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] if the download fails, or as for [`print_summary`].
-pub(crate) async fn fetch_and_conclude(
+pub(crate) async fn download_and_print_summary(
     (coordinators, blobs): (&Coordinators, &Blobs),
     dir: Option<&Path>,
-    (screen, over): (&Screen, &mut Over),
+    (screen, followed): (&Screen, &mut FollowResult),
     started: Instant,
 ) -> Result<(), Failure> {
     let mut fetched = Ok(Vec::new());
-    if let Some(dir) = dir.filter(|_| !over.abandoned) {
-        fetched = artifacts::fetch(coordinators, blobs, over.view.run(), None, dir).await;
+    if let Some(dir) = dir.filter(|_| !followed.abandoned) {
+        fetched = artifacts::fetch(coordinators, blobs, followed.view.run(), None, dir).await;
         fetched.iter().flatten().for_each(|one| screen.line(one.to_string()));
-        over.left.is_fetched = fetched.is_ok();
+        followed.details.is_fetched = fetched.is_ok();
     }
-    conclude(screen, over, ms_since(started))?;
+    print_summary(screen, followed, ms_since(started))?;
     fetched.map(drop)
 }
 
@@ -103,18 +103,18 @@ pub fn ms_since(started: Instant) -> u64 {
 /// # Errors
 ///
 /// [`Failure::Farm`] if the JSON summary cannot be written to stdout.
-fn conclude(screen: &Screen, over: &Over, wall_ms: u64) -> Result<(), Failure> {
-    let Options { json, asked, .. } = &over.options;
-    if let Some(all) = over.left.unfetched() {
-        screen.line(format!("download {}: {}", count(all, "artifact"), get_artifacts(asked)));
+fn print_summary(screen: &Screen, followed: &FollowResult, wall_ms: u64) -> Result<(), Failure> {
+    let FollowOptions { json, run_args: asked, .. } = &followed.options;
+    if let Some(all) = followed.details.unfetched() {
+        screen.line(format!("download {}: {}", count(all, "artifact"), download_command(asked)));
     }
-    let summary = Summary::new(over.view.run(), over.view.jobs(), wall_ms);
+    let summary = Summary::new(followed.view.run(), followed.view.jobs(), wall_ms);
     screen.prose(summary.text().trim_end());
-    for command in summary.going_on(asked) {
+    for command in summary.in_progress_commands(asked) {
         screen.line(format!("  the run may still be in progress: {command}"));
     }
     if *json {
-        out::line(summary.with(over.left.clone(), asked).json())?;
+        out::line(summary.with_details(followed.details.clone(), asked).json())?;
     }
     Ok(())
 }

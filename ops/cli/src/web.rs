@@ -7,10 +7,10 @@ use clap::Args;
 use steading_proto::v1;
 use steading_proto::v1::visits_client::VisitsClient;
 
-use crate::args::Coordinated;
+use crate::args::FarmOrLocalArgs;
 use crate::exit::Failure;
 use crate::out;
-use crate::reach::{Reach, jobs, run_before, run_id};
+use crate::reach::{FarmHandle, jobs, parse_run_and_job, run_id};
 use crate::text::clean;
 
 #[derive(Args, Debug)]
@@ -28,7 +28,7 @@ pub struct Web {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
 }
 
 /// Prints a sign-in link for the web UI, or an API token with `--token`.
@@ -38,7 +38,7 @@ pub(crate) async fn run(Web { to, token, json, coordinated }: Web) -> Result<(),
         Some(run) => format!("?to=/runs/{}", run_id(&run)?.counter()),
         None => String::new(),
     };
-    let invited = invite(&Reach::farm(&coordinated).await?, token).await?;
+    let invited = create_sign_in_link(&FarmHandle::farm(&coordinated).await?, token).await?;
     if json {
         let (link, token) = (invited.link + &to, token.then_some(invited.token));
         return out::line(serde_json::json!({ "link": link, "token": token }));
@@ -53,8 +53,8 @@ pub(crate) async fn run(Web { to, token, json, coordinated }: Web) -> Result<(),
 
 /// Implements `--web`: prints a sign-in link to `path` in the web UI, and opens the link if a
 /// browser is available.
-pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<(), Failure> {
-    let invited = invite(&Reach::farm(coordinated).await?, false).await?;
+pub(crate) async fn show(coordinated: &FarmOrLocalArgs, path: &str) -> Result<(), Failure> {
+    let invited = create_sign_in_link(&FarmHandle::farm(coordinated).await?, false).await?;
     let link = format!("{}?to={path}", clean(&invited.link));
     let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
     if let Some(browser) = std::env::var_os("BROWSER")
@@ -71,19 +71,26 @@ pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<(), Fa
 
 /// Like [`show`], for the page of a run or of the first job that matches `job`.
 pub(crate) async fn show_run(
-    coordinated: &Coordinated,
+    coordinated: &FarmOrLocalArgs,
     run: Option<&str>,
     mut job: Option<String>,
 ) -> Result<(), Failure> {
-    let id = run_before(run, &mut job)?;
-    let reach = Reach::farm(coordinated).await?;
-    let run = reach.run(crate::runs::or_newest(&reach, id).await?).await?;
+    let id = parse_run_and_job(run, &mut job)?;
+    let farm = FarmHandle::farm(coordinated).await?;
+    let run = farm.run(crate::runs::run_or_latest(&farm, id).await?).await?;
     let job = job.map(|named| jobs(&run, Some(&named))).transpose()?;
     let job = job.iter().flatten().next().map(|it| format!("/jobs/{}", it.job_id));
     show(coordinated, &format!("/runs/{}{}", run.run_id, job.unwrap_or_default())).await
 }
 
-async fn invite(farm: &Reach, for_a_program: bool) -> Result<v1::InviteResponse, Failure> {
-    farm.ask("create a sign-in link", &v1::InviteRequest { for_a_program }, VisitsClient::invite)
-        .await
+async fn create_sign_in_link(
+    farm: &FarmHandle,
+    for_a_program: bool,
+) -> Result<v1::InviteResponse, Failure> {
+    farm.request(
+        "create a sign-in link",
+        &v1::InviteRequest { for_a_program },
+        VisitsClient::invite,
+    )
+    .await
 }

@@ -4,7 +4,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 
 use crate::support::forge::{Forge, check_order};
-use crate::support::{Place, Said, kept_port};
+use crate::support::{CommandOutput, TestDir, reserve_port};
 
 /// A Node.js action that prints its identity and inputs from its `pre`, `main` and `post` scripts.
 const GREET: &[(&str, &str)] = &[
@@ -29,7 +29,7 @@ const GREET: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn an_action_has_its_say_before_the_first_step_and_after_the_last_one() {
+fn pre_and_post_scripts_run_around_the_steps() {
     let Some(forge) = Forge::new() else { return };
     forge.publish("me/greet", "v1", GREET);
     let said = forge
@@ -38,27 +38,27 @@ fn an_action_has_its_say_before_the_first_step_and_after_the_last_one() {
              - {uses: Me/Greet@v1, with: {who to greet: them, volume: 11}}\n      \
              - run: echo \"said ${{ steps.g.outputs.said }}\"\n",
         )
-        .ended(0)
-        .said("said hello you loud=false")
-        .said("main of me/greet@v1")
-        .said("in the workspace: true")
-        .said("path: undefined")
-        .said("Unexpected input(s) 'volume'");
+        .assert_exit(0)
+        .assert_contains("said hello you loud=false")
+        .assert_contains("main of me/greet@v1")
+        .assert_contains("in the workspace: true")
+        .assert_contains("path: undefined")
+        .assert_contains("Unexpected input(s) 'volume'");
     let order =
         ["pre for you", "pre for them", "first", "said hello", "post for them", "post for you"];
     check_order(&said, &order);
     assert!(!said.out.contains("step 1001") && !said.out.contains("step 2001"), "{said}");
     for late in [&["logs"][..], &["watch", "--verbose"]] {
         let said = forge.place.run(&[late, &["run-1", "--data-dir", "data"]].concat());
-        check_order(&said.ended(0), &order);
+        check_order(&said.assert_exit(0), &order);
     }
     // The `post` script has `post-if: success()`, so a failed job skips it.
-    let said = forge.run("      - uses: me/greet@v1\n      - run: exit 3\n").ended(1);
+    let said = forge.run("      - uses: me/greet@v1\n      - run: exit 3\n").assert_exit(1);
     assert!(!said.out.contains("post for"), "{said}");
 }
 
 #[test]
-fn an_action_that_is_made_of_steps_is_a_list_of_its_own() {
+fn composite_action_has_its_own_step_state() {
     let Some(forge) = Forge::new() else { return };
     forge.publish("me/greet", "v1", GREET);
     forge.publish(
@@ -90,23 +90,24 @@ fn an_action_that_is_made_of_steps_is_a_list_of_its_own() {
          - run: echo \"outcome ${{ steps.o.outcome }}, inner ${{ steps.o.outputs.inner }}, later $LATER\"\n",
     );
     let said = said
-        .ended(0)
-        .said("outcome failure, inner file-yes-step, later 1")
-        .said("after a failure, LAYER=job");
+        .assert_exit(0)
+        .assert_contains("outcome failure, inner file-yes-step, later 1")
+        .assert_contains("after a failure, LAYER=job");
     assert!(!said.out.contains("not reached\n"), "{said}");
-    let said = forge.place.run(&["logs", "run-1", "--data-dir", "data"]).ended(0);
+    let said = forge.place.run(&["logs", "run-1", "--data-dir", "data"]).assert_exit(0);
     check_order(&said, &["pre for nested", "main of me/greet@v1", "outcome failure"]);
 }
 
 #[test]
-fn an_action_of_the_source_is_read_when_its_step_runs() {
+fn local_action_is_read_when_its_step_runs() {
     let Some(forge) = Forge::new() else { return };
     let local = "name: Local\nruns:\n  using: composite\n  steps:\n    - {run: 'echo \"here: ${{ github.action_path }}\"', shell: sh}\n";
     forge.place.write("src/.github/actions/here/action.yaml", local);
-    let said = forge.run("      - uses: ./.github/actions/here\n").ended(1);
-    said.said("cannot find `action.yml`").said("did you forget to run actions/checkout first?");
+    let said = forge.run("      - uses: ./.github/actions/here\n").assert_exit(1);
+    said.assert_contains("cannot find `action.yml`")
+        .assert_contains("did you forget to run actions/checkout first?");
     let steps = "      - uses: actions/checkout@v4\n      - uses: ./.github/actions/here\n";
-    forge.run(steps).ended(0).said("/.github/actions/here");
+    forge.run(steps).assert_exit(0).assert_contains("/.github/actions/here");
 }
 
 #[test]
@@ -128,10 +129,14 @@ fn links_lead_to_an_action_within_its_repository_and_never_out_of_it() {
         std::os::unix::fs::symlink(target, link).unwrap();
     }
     forge.publish("me/linked", "v1", &[("deep/er/real.yml", action), ("round/Dockerfile", "")]);
-    let said = forge.run("      - uses: me/linked@v1\n      - uses: me/linked/short@v1\n").ended(0);
+    let said =
+        forge.run("      - uses: me/linked@v1\n      - uses: me/linked/short@v1\n").assert_exit(0);
     assert_eq!(said.out.matches("| found-it").count(), 2, "{said}");
     for path in ["up", "top", "round", "behind"] {
-        forge.run(&format!("      - uses: me/linked/{path}@v1\n")).ended(1).said("action.yml");
+        forge
+            .run(&format!("      - uses: me/linked/{path}@v1\n"))
+            .assert_exit(1)
+            .assert_contains("action.yml");
     }
 }
 
@@ -153,9 +158,9 @@ fn a_tag_that_moves_is_one_commit_for_the_whole_run() {
          b:\n    needs: a\n    runs-on: ubuntu-latest\n    steps: [{{uses: me/say@v1}}]\n",
         repository.display()
     );
-    let said = forge.run_beside(&pipeline).ended(0);
+    let said = forge.run_with_host_env(&pipeline).assert_exit(0);
     assert_eq!(said.out.matches("| it is old\n").count(), 2, "{said}");
-    forge.run("      - uses: me/say@v1\n").ended(0).said("it is new");
+    forge.run("      - uses: me/say@v1\n").assert_exit(0).assert_contains("it is new");
 }
 
 #[test]
@@ -183,19 +188,25 @@ fn a_lock_file_decides_which_commit_an_action_is() {
         let head = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{uses: ";
         forge.run_file(file, &format!("{head}{uses}}}]}}}}\n"))
     };
-    run("me/say@v1").ended(0).said("it is old");
-    run("me/say@v3").ended(2).said("`me/say@v3` is not in .github/workflows/actions.lock");
+    run("me/say@v1").assert_exit(0).assert_contains("it is old");
+    run("me/say@v3")
+        .assert_exit(2)
+        .assert_contains("`me/say@v3` is not in .github/workflows/actions.lock");
     // Nested actions must also be in the lock file, even if the file lists no dependencies.
-    run("me/outer@v1").ended(1).said("`me/say@v2` is missing from .github/workflows/actions.lock");
+    run("me/outer@v1")
+        .assert_exit(1)
+        .assert_contains("`me/say@v2` is missing from .github/workflows/actions.lock");
     let (head, _) = lock.split_once("dependencies").unwrap();
     forge.place.write("src/.github/workflows/actions.lock", format!("{head}dependencies: {{}}\n"));
     forge.place.write("src/here/action.yml", inner);
     let steps = "actions/checkout@v4}, {uses: ./here";
-    run(steps).ended(1).said("`me/say@v2` is missing from .github/workflows/actions.lock");
+    run(steps)
+        .assert_exit(1)
+        .assert_contains("`me/say@v2` is missing from .github/workflows/actions.lock");
 }
 
 #[test]
-fn what_cannot_be_had_is_told_before_the_first_step() {
+fn missing_action_fails_before_the_first_step() {
     let Some(forge) = Forge::new() else { return };
     forge.publish("me/greet", "v1", GREET);
     for (uses, why) in [
@@ -207,13 +218,13 @@ fn what_cannot_be_had_is_told_before_the_first_step() {
         ),
     ] {
         let said = forge.run(&format!("      - run: echo begun\n      - uses: {uses}\n"));
-        let said = said.ended(1).said(why);
+        let said = said.assert_exit(1).assert_contains(why);
         assert!(!said.out.contains("begun\n"), "{said}");
     }
 }
 
 #[test]
-fn what_an_action_knows_of_errors_holds_for_the_steps_after_it() {
+fn problem_matcher_from_an_action_applies_to_later_steps() {
     let Some(forge) = Forge::new() else { return };
     let matcher = r#"{"problemMatcher": [{"owner": "cc", "pattern": [
         {"regexp": "^(.+):(\\d+): (?!note)(.+)$", "file": 1, "line": 2, "message": 3}]}]}"#;
@@ -224,8 +235,10 @@ fn what_an_action_knows_of_errors_holds_for_the_steps_after_it() {
     let print = "mkdir src && touch src/a.c b.c; printf '%s\\n' \"$PWD/src/a.c:7: no such thing\" 'b.c:8: note'; \
                  printf '50%%\\rsrc/a.c:9: long, and last %03000d' 0";
     let said = forge.run(&format!("      - uses: me/cc@v1\n      - run: |\n          {print}\n"));
-    let said = said.ended(0);
-    let said = said.said("a: error: src/a.c:7: no such thing").said("error: src/a.c:9: long");
+    let said = said.assert_exit(0);
+    let said = said
+        .assert_contains("a: error: src/a.c:7: no such thing")
+        .assert_contains("error: src/a.c:9: long");
     assert!(!said.out.contains("error: b.c"), "{said}");
 }
 
@@ -255,8 +268,8 @@ fn a_forge_that_does_not_answer_keeps_no_run_from_being_cancelled() {
 }
 
 #[test]
-fn a_workflow_of_another_repository_is_called_with_what_it_calls() {
-    let forge = Forge { place: Place::empty() };
+fn remote_reusable_workflow_resolves_its_nested_calls() {
+    let forge = Forge { place: TestDir::empty() };
     let inner = "on: {workflow_call: {outputs: {said: {value: '${{ jobs.b.outputs.said }}'}}}}
 jobs:
   b:
@@ -281,19 +294,20 @@ jobs:
         forge.run_pipeline(&format!("on: push\njobs:\n  a:\n    {uses}\n    with: {{who: you}}\n"))
     };
     call("v1")
-        .ended(0)
-        .said("| you and inner")
-        .said("| .github/workflows/outer.yml of me/shared at v1");
+        .assert_exit(0)
+        .assert_contains("| you and inner")
+        .assert_contains("| .github/workflows/outer.yml of me/shared at v1");
     let own = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [run: 'echo ${{ job.workflow_ref == github.workflow_ref }}']}}";
-    forge.run_pipeline(own).ended(0).said("| true");
-    call("v2").ended(2).said("no tag or branch `v2` found");
+    forge.run_pipeline(own).assert_exit(0).assert_contains("| true");
+    call("v2").assert_exit(2).assert_contains("no tag or branch `v2` found");
     // `stead lint` does not fetch remote workflows, so it needs no network.
     let lint = forge.place.run(&["lint", "src/p.yml"]);
-    lint.ended(0).said("`me/shared/.github/workflows/outer.yml@v2` was not checked");
+    lint.assert_exit(0)
+        .assert_contains("`me/shared/.github/workflows/outer.yml@v2` was not checked");
 }
 
 #[test]
-fn who_names_an_action_wrongly_is_told_what_would_be_right() {
+fn invalid_action_reference_suggests_a_fix() {
     let Some(forge) = Forge::new() else { return };
     let action = "runs: {using: composite, steps: [{shell: sh, run: 'true'}]}";
     for tag in ["v1.9.0", "v1.10.0", "v1.10.0-rc1"] {
@@ -310,7 +324,8 @@ fn who_names_an_action_wrongly_is_told_what_would_be_right() {
         ("./tool@v1", 1, "cannot have an `@version`"),
         (".github/actions/tool", 2, "must start with `./`"),
     ] {
-        let said = forge.run(&format!("      - uses: {uses}\n")).ended(code).said(says);
+        let said =
+            forge.run(&format!("      - uses: {uses}\n")).assert_exit(code).assert_contains(says);
         assert_eq!(said.out.contains("--actions"), uses == "me/other@v1", "{said}");
     }
     for (reference, is_odd) in [("mian", true), ("4", true), ("v4.1.7", false), ("main", false)] {
@@ -322,7 +337,7 @@ fn who_names_an_action_wrongly_is_told_what_would_be_right() {
 }
 
 #[test]
-fn without_a_network_an_action_is_what_it_was_last_time_and_that_is_said() {
+fn offline_run_uses_the_last_known_commit_and_warns() {
     let Some(forge) = Forge::new() else { return };
     let action = "runs: {using: composite, steps: [{shell: sh, run: echo it has run}]}";
     forge.publish("me/tool", "v1", &[("action.yml", action)]);
@@ -335,27 +350,35 @@ fn without_a_network_an_action_is_what_it_was_last_time_and_that_is_said() {
         stead
             .env("GIT_CONFIG_COUNT", "1")
             .env("GIT_CONFIG_KEY_0", format!("url.{leads_to}.insteadOf"));
-        Said::of(stead.env("GIT_CONFIG_VALUE_0", "https://forge.example").output().unwrap())
+        CommandOutput::of(
+            stead.env("GIT_CONFIG_VALUE_0", "https://forge.example").output().unwrap(),
+        )
     };
     let (there, away) =
-        (forge.place.path().join("forge"), format!("git://127.0.0.1:{}", kept_port()));
-    run(&away).ended(3).said("cannot fetch `me/tool@v1`");
-    let explained = forge.place.run(&["explain", "--data-dir", "src/.steading/state"]).ended(0);
-    explained.said("failure (fetch or upload error)").said(": fetch or upload error (");
-    let said = run(there.to_str().unwrap()).ended(0);
+        (forge.place.path().join("forge"), format!("git://127.0.0.1:{}", reserve_port()));
+    run(&away).assert_exit(3).assert_contains("cannot fetch `me/tool@v1`");
+    let explained =
+        forge.place.run(&["explain", "--data-dir", "src/.steading/state"]).assert_exit(0);
+    explained
+        .assert_contains("failure (fetch or upload error)")
+        .assert_contains(": fetch or upload error (");
+    let said = run(there.to_str().unwrap()).assert_exit(0);
     assert!(!said.to_string().contains("last known commit"), "{said}");
     let commit = forge.commit_of("me/tool", "v1");
-    run(&away).ended(0).said("it has run").said(&format!("using the last known commit {commit}"));
+    run(&away)
+        .assert_exit(0)
+        .assert_contains("it has run")
+        .assert_contains(&format!("using the last known commit {commit}"));
     // A commit that could not be fetched does not become the offline fallback.
     let tag = there.join("me/tool/.git/refs/tags/v1");
     forge.publish("me/tool", "v1", &[("more", "")]);
     let tree = forge.commit_of("me/tool", "v1^{tree}");
     std::fs::remove_file(there.join(format!("me/tool/.git/objects/{}/{}", &tree[..2], &tree[2..])))
         .unwrap();
-    run(there.to_str().unwrap()).said("cannot fetch `https://forge.example/me/tool`");
-    run(&away).ended(0).said(&commit);
+    run(there.to_str().unwrap()).assert_contains("cannot fetch `https://forge.example/me/tool`");
+    run(&away).assert_exit(0).assert_contains(&commit);
     // A tag that was deleted from the forge loses its offline fallback.
     std::fs::remove_file(tag).unwrap();
-    run(there.to_str().unwrap()).ended(1).said("no tag or branch");
-    run(&away).ended(3);
+    run(there.to_str().unwrap()).assert_exit(1).assert_contains("no tag or branch");
+    run(&away).assert_exit(3);
 }

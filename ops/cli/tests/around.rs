@@ -1,11 +1,11 @@
 //! Tests that caching a step does not change how the step reads and writes files outside the
 //! workspace.
 
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 
 /// Named scenarios with three scripts each: the setup, the step under test, and a final step that
 /// prints the outcome.
-const STORIES: [(&str, [&str; 3]); 62] = [
+const SCENARIOS: [(&str, [&str; 3]); 62] = [
     ("closed", ["mkdir d; echo a > d/a; chmod 555 d", "chmod 755 d; rm d/a", "ls d; echo end"]),
     (
         "path",
@@ -318,9 +318,9 @@ const STORIES: [(&str, [&str; 3]); 62] = [
 ];
 
 #[test]
-fn a_cached_step_finds_and_leaves_what_it_would_without_a_cache() {
+fn cached_step_behaves_like_an_uncached_step() {
     let says = |cache: &str| {
-        let place = Place::empty();
+        let place = TestDir::empty();
         place.write(
             "src/Makefile",
             "all:\n\t@test -f /tmp/stamp && echo stamped || echo none\n\
@@ -340,7 +340,7 @@ fn a_cached_step_finds_and_leaves_what_it_would_without_a_cache() {
         place.write("src/.github/workflows/name.sh", "echo on ${GITHUB_REF_NAME-none}\n");
         place.write("src/tools/one", "echo on ${GITHUB_REF_NAME-none}\n");
         let mut jobs = String::new();
-        for (name, [before, step, after]) in STORIES {
+        for (name, [before, step, after]) in SCENARIOS {
             jobs.push_str(&format!(
                 "  {name}:\n    runs-on: ubuntu-latest\n    steps:\n      - uses: actions/checkout@v6\n"
             ));
@@ -362,14 +362,14 @@ fn a_cached_step_finds_and_leaves_what_it_would_without_a_cache() {
         git(&["-c", "user.name=a", "-c", "user.email=a@b", "commit", "-qm", "first"]);
         [(); 2].map(|()| {
             let run = ["run", "ci.yml", "--source", "src", "--data-dir", "data", "--verbose"];
-            let said = Said::of(place.stead(&run).output().unwrap()).ended(0);
+            let said = CommandOutput::of(place.stead(&run).output().unwrap()).assert_exit(0);
             let lines = |name: &str| {
                 let (begin, told) = (format!("{name} | "), format!("{name} | [steading]"));
                 let of_job = said.out.lines().filter(|line| line.starts_with(&begin));
                 let own = of_job.filter(|line| !line.starts_with(&told));
                 own.map(str::to_owned).collect::<Vec<_>>()
             };
-            STORIES.map(|(name, _)| (name, lines(name)))
+            SCENARIOS.map(|(name, _)| (name, lines(name)))
         })
     };
     let [wanted, _] = says("{}");
@@ -381,24 +381,24 @@ fn a_cached_step_finds_and_leaves_what_it_would_without_a_cache() {
 }
 
 #[test]
-fn who_is_never_cached_because_pnpm_reads_the_event_is_told_the_way_out() {
-    let place = Place::empty();
+fn pnpm_reading_the_event_file_gets_a_caching_hint() {
+    let place = TestDir::empty();
     place.write("src/node_modules/pnpm", "cat ${GITHUB_EVENT_PATH-/dev/null}");
     let run = |first: &str| {
         let cache = "x-steading: {cache: {inputs: ['**'], outputs: ['?out'], isolation: optional}}";
         let steps = format!("{{uses: actions/checkout@v6}}, {{run: '{first}sh */pnpm', {cache}}}");
         place
             .write("ci.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
-        place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data"]).ended(0)
+        place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data"]).assert_exit(0)
     };
-    run("").said("pnpm 9 and Yarn 4 read it at startup");
+    run("").assert_contains("pnpm 9 and Yarn 4 read it at startup");
     run("unset GITHUB_EVENT_PATH; ");
-    run("unset GITHUB_EVENT_PATH; ").said("1 cached");
+    run("unset GITHUB_EVENT_PATH; ").assert_contains("1 cached");
 }
 
 #[test]
 fn a_step_that_names_the_event_or_its_outputs_by_an_expression_finds_them() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     for cache in ["true", "{inputs: [none], outputs: ['?out']}"] {
         let job = format!(
             "on: push
@@ -412,8 +412,11 @@ jobs:
         x-steading: {{cache: {cache}}}"
         );
         place.write("ci.yml", job);
-        place.run(&["run", "ci.yml"]).ended(0).said("use `$GITHUB_OUTPUT` instead");
-        place.run(&["run", "ci.yml", "--ref", "bad"]).ended(1).said("exit code 7");
+        place
+            .run(&["run", "ci.yml"])
+            .assert_exit(0)
+            .assert_contains("use `$GITHUB_OUTPUT` instead");
+        place.run(&["run", "ci.yml", "--ref", "bad"]).assert_exit(1).assert_contains("exit code 7");
     }
     // A variable that changes on every run does not affect the cache key of a step that never
     // refers to it.
@@ -422,15 +425,15 @@ jobs:
         "ci.yml",
         format!("on: push\nenv: {{ALL: '${{{{ toJSON(github) }}}}'}}\njobs: {{a: {job}}}"),
     );
-    place.run(&["run", "ci.yml"]).ended(0);
-    place.run(&["run", "ci.yml"]).ended(0).said("1 cached");
+    place.run(&["run", "ci.yml"]).assert_exit(0);
+    place.run(&["run", "ci.yml"]).assert_exit(0).assert_contains("1 cached");
 }
 
 /// Tools such as mypy and `cmake --install` would treat two versions written within one second as
 /// the same file.
 #[test]
-fn a_hit_writes_a_file_again_no_sooner_than_a_second_later_if_its_command_could_not() {
-    let place = Place::empty();
+fn cache_hit_keeps_a_one_second_gap_between_rewrites() {
+    let place = TestDir::empty();
     place.write("src/a", "");
     let cache = "x-steading: {cache: {inputs: [a], outputs: [out], isolation: optional}}";
     let steps = [
@@ -443,7 +446,8 @@ fn a_hit_writes_a_file_again_no_sooner_than_a_second_later_if_its_command_could_
     ]
     .join(", ");
     place.write("ci.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
-    let run = || place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data"]).ended(0);
+    let run =
+        || place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data"]).assert_exit(0);
     run();
-    run().said("2 cached");
+    run().assert_contains("2 cached");
 }

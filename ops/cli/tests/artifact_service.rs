@@ -32,7 +32,7 @@ console.log(`again: ${await fetched('gone', 'in-4')}`);
 ";
 
 #[test]
-fn what_githubs_client_uploads_we_download_and_the_other_way_round() {
+fn artifacts_interoperate_with_githubs_client() {
     let Some(toolkit) = crate::support::tool("STEADING_TOOLKIT", "toolkit") else { return };
     let Some(forge) = Forge::new() else { return };
     let metadata = "name: x\nruns: {using: node24, main: main.mjs}\n";
@@ -50,7 +50,7 @@ fn what_githubs_client_uploads_we_download_and_the_other_way_round() {
         toolkit.display()
     ));
     check_order(
-        &said.ended(0),
+        &said.assert_exit(0),
         &[
             "refused: ",
             "there: a gone ours theirs",
@@ -66,8 +66,8 @@ fn what_githubs_client_uploads_we_download_and_the_other_way_round() {
 }
 
 #[test]
-fn several_artifacts_become_one_and_a_file_stays_alone() {
-    let place = crate::support::Place::empty();
+fn artifacts_can_be_merged_or_uploaded_without_an_archive() {
+    let place = crate::support::TestDir::empty();
     place.write(
         "ci.yml",
         "on: push
@@ -93,9 +93,9 @@ jobs:
     );
     place
         .run(&["run", "ci.yml", "--verbose"])
-        .ended(1)
-        .said("| ./all/x ./all/y ./apart/part-a/x ./apart/part-b/y ./x/x")
-        .said("| ./all/all.zip ./apart/apart.zip ./x/x")
-        .said("| PK")
-        .said("No artifacts found matching pattern 'none-*'");
+        .assert_exit(1)
+        .assert_contains("| ./all/x ./all/y ./apart/part-a/x ./apart/part-b/y ./x/x")
+        .assert_contains("| ./all/all.zip ./apart/apart.zip ./x/x")
+        .assert_contains("| PK")
+        .assert_contains("No artifacts found matching pattern 'none-*'");
 }

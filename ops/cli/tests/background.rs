@@ -2,28 +2,28 @@
 //! them.
 
 use crate::support::forge::Forge;
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 
 /// Creates a project whose only job has the given YAML list of steps.
-fn job(steps: &str) -> Place {
-    let place = Place::empty();
+fn job(steps: &str) -> TestDir {
+    let place = TestDir::empty();
     let head = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n";
     place.write("ci.yml", format!("{head}{steps}"));
     place.write("src/a.c", "");
     place
 }
 
-fn run_in(place: &Place) -> Said {
+fn run_in(place: &TestDir) -> CommandOutput {
     place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data", "--verbose"])
 }
 
-fn run(steps: &str) -> Said {
+fn run(steps: &str) -> CommandOutput {
     run_in(&job(steps))
 }
 
 /// The background step blocks on a FIFO until the next step runs, so the two must overlap.
 #[test]
-fn what_a_step_in_the_background_tells_counts_once_it_was_waited_for() {
+fn background_outputs_become_visible_after_wait() {
     let said = run("
       - run: mkfifo ../pipe
       - id: server
@@ -36,8 +36,9 @@ fn what_a_step_in_the_background_tells_counts_once_it_was_waited_for() {
       - wait: server
       - run: echo \"late [${{ steps.server.outputs.port }}${FROM}${{ steps.server.outcome }}]\"
 ");
-    let said = said.ended(0).said("a | heard a word").said("a | early []");
-    said.said("a | late [12serversuccess]");
+    let said =
+        said.assert_exit(0).assert_contains("a | heard a word").assert_contains("a | early []");
+    said.assert_contains("a | late [12serversuccess]");
 }
 
 /// Each step in the group blocks until the other step has run.
@@ -50,11 +51,11 @@ fn steps_of_a_group_run_at_the_same_time() {
           - run: cat ../one; echo y > ../two
       - run: echo both are done
 ");
-    said.ended(0).said("a | both are done");
+    said.assert_exit(0).assert_contains("a | both are done");
 }
 
 #[test]
-fn a_step_that_is_ended_does_not_fail_its_job() {
+fn cancelled_step_does_not_fail_its_job() {
     let said = run("
       - run: mkfifo ../up ../never
       - id: server
@@ -66,7 +67,7 @@ fn a_step_that_is_ended_does_not_fail_its_job() {
       - cancel: server
       - run: echo goes on
 ");
-    said.ended(0).said("a | it leaves").said("a | goes on");
+    said.assert_exit(0).assert_contains("a | it leaves").assert_contains("a | goes on");
 }
 
 #[test]
@@ -79,7 +80,10 @@ fn a_failure_counts_where_it_is_waited_for() {
       - if: failure()
         run: echo \"then ${{ steps.bad.outcome }}\"
 ");
-    let said = said.ended(1).said("a | nobody asked yet").said("a | then failure");
+    let said = said
+        .assert_exit(1)
+        .assert_contains("a | nobody asked yet")
+        .assert_contains("a | then failure");
     assert!(!said.out.contains("a | never"), "{said}");
 }
 
@@ -89,7 +93,7 @@ fn the_end_of_a_job_waits_for_the_rest() {
       - {background: true, run: sleep 0.1; echo the last word; exit 4}
       - run: 'true'
 ");
-    said.ended(1).said("a | the last word").said("exit code 4");
+    said.assert_exit(1).assert_contains("a | the last word").assert_contains("exit code 4");
 }
 
 /// A step's outputs could depend on what a concurrent step does, so the step cannot be cached.
@@ -106,13 +110,15 @@ fn no_step_is_cached_beside_another_one() {
         x-steading: {cache: true}
 ";
     let place = job(steps);
-    run_in(&place).ended(0).said("not cached: the step runs concurrently with another step");
-    run_in(&place).ended(0).said("1 cached");
+    run_in(&place)
+        .assert_exit(0)
+        .assert_contains("not cached: the step runs concurrently with another step");
+    run_in(&place).assert_exit(0).assert_contains("1 cached");
 }
 
 #[test]
-fn an_action_finds_what_it_kept_though_another_step_ran_beside_it() {
-    let forge = Forge { place: Place::empty() };
+fn action_state_survives_concurrent_steps() {
+    let forge = Forge { place: TestDir::empty() };
     let files = [
         ("action.yml", "name: x\nruns: {using: node20, pre: pre, main: main, post: post}\n"),
         ("pre", "echo first=1 >> $GITHUB_STATE\n"),
@@ -129,13 +135,13 @@ fn an_action_finds_what_it_kept_though_another_step_ran_beside_it() {
       - wait-all:
       - parallel: [{uses: me/keeps@v1}, {uses: me/keeps@v1}]",
     );
-    let said = said.ended(0);
+    let said = said.assert_exit(0);
     assert_eq!(said.out.matches("a | kept 1 and 2").count(), 3, "{said}");
 }
 
 /// The two runs execute the same commands and write the same files, but in a different order.
 #[test]
-fn what_ran_beside_a_step_keeps_its_order_for_cached_ones() {
+fn write_order_during_a_background_step_affects_cached_steps() {
     let place = job("
       - uses: actions/checkout@v6
       - run: mkfifo ../pipe
@@ -148,13 +154,13 @@ fn what_ran_beside_a_step_keeps_its_order_for_cached_ones() {
       - run: if [ source -nt app ]; then echo build it; else echo it is new; fi
         x-steading: {cache: true}
 ");
-    run_in(&place).ended(0).said("a | it is new");
+    run_in(&place).assert_exit(0).assert_contains("a | it is new");
     place.write("src/late", "");
-    run_in(&place).ended(0).said("a | build it");
+    run_in(&place).assert_exit(0).assert_contains("a | build it");
 }
 
 #[test]
-fn the_lines_of_steps_side_by_side_make_problems_of_their_own() {
+fn concurrent_steps_have_separate_problem_matcher_state() {
     let said = run("
       - run: |
           mkfifo ../one ../two
@@ -167,11 +173,11 @@ fn the_lines_of_steps_side_by_side_make_problems_of_their_own() {
         run: echo in a.c; echo > ../one; cat ../two > null; echo ' a bad thing'
       - run: cat ../one; echo in b.c; sleep 0.3; echo > ../two
 ");
-    said.ended(0).said("error: a.c: a bad thing");
+    said.assert_exit(0).assert_contains("error: a.c: a bad thing");
 }
 
 #[test]
-fn who_ends_a_step_that_had_failed_goes_on_until_the_job_is_over() {
+fn cancelling_a_failed_step_defers_the_failure_to_job_end() {
     let said = run("
       - run: mkfifo ../pipe
       - {id: server, background: true, run: echo $$ > ../pipe; exit 3}
@@ -179,12 +185,12 @@ fn who_ends_a_step_that_had_failed_goes_on_until_the_job_is_over() {
       - cancel: server
       - run: echo goes on
 ");
-    said.ended(1).said("a | goes on").said("exit code 3");
+    said.assert_exit(1).assert_contains("a | goes on").assert_contains("exit code 3");
 }
 
 #[test]
-fn actions_end_in_the_other_order_than_they_began() {
-    let forge = Forge { place: Place::empty() };
+fn post_scripts_run_in_reverse_start_order() {
+    let forge = Forge { place: TestDir::empty() };
     let files = [
         ("action.yml", "inputs: {who: {}}\nruns: {using: node20, main: main, post: post}\n"),
         ("main", "[ $INPUT_WHO = push ] || cat ../pipe\n"),
@@ -199,23 +205,23 @@ fn actions_end_in_the_other_order_than_they_began() {
       - run: echo > ../pipe
       - wait: login",
     );
-    let said = said.ended(0);
+    let said = said.assert_exit(0);
     let end = |who: &str| said.out.find(&format!("a | {who} ends")).unwrap();
     assert!(end("push") < end("login"), "{said}");
 }
 
 #[test]
-fn the_end_of_a_step_may_be_wanted_before_it_begins() {
+fn step_can_be_cancelled_before_it_starts() {
     let said = run("
       - {id: never, background: true, run: sleep 1000}
       - cancel: never
       - run: echo it was ${{ steps.never.outcome }}
 ");
-    said.ended(0).said("a | it was cancelled");
+    said.assert_exit(0).assert_contains("a | it was cancelled");
 }
 
 #[test]
-fn a_step_that_does_not_begin_has_its_end_before_the_next_one() {
+fn unstarted_background_step_concludes_before_the_next_step() {
     let said = run("
       - {id: idle, if: false, background: true, run: exec tail -f /dev/null}
       - cancel: idle
@@ -223,13 +229,15 @@ fn a_step_that_does_not_begin_has_its_end_before_the_next_one() {
       - {background: true, env: {A: \"${{ fromJSON('{') }}\"}, run: exec tail -f /dev/null}
       - {name: Deploy, run: 'true'}
 ");
-    said.ended(1).said("a | it was skipped").said("step 5 Deploy … skipped");
+    said.assert_exit(1)
+        .assert_contains("a | it was skipped")
+        .assert_contains("step 5 Deploy … skipped");
 }
 
 /// The step cannot start until ten other background steps finish, which happens only after the file
 /// `f` exists.
 #[test]
-fn a_step_runs_by_what_its_if_said_before_the_next_one() {
+fn background_condition_is_evaluated_before_the_next_step() {
     let others = "      - {background: true, run: 'flock ../gate true'}\n".repeat(10);
     let said = run(&format!(
         "      - run: mkfifo ../held ../open; flock ../gate sh -c 'echo >../held; cat ../open' >/dev/null 2>&1 & cat ../held
@@ -237,17 +245,17 @@ fn a_step_runs_by_what_its_if_said_before_the_next_one() {
       - run: echo 1 >f; echo >../open
 "
     ));
-    said.ended(0).said("a | it runs");
+    said.assert_exit(0).assert_contains("a | it runs");
 }
 
 #[test]
-fn what_one_step_masks_and_hands_on_at_once_the_other_does_not_show() {
+fn mask_applies_immediately_to_concurrent_steps() {
     let said = run("
       - run: mkfifo ../pipe
       - background: true
         run: while read value; do echo has $value; done < ../pipe
       - run: for i in $(seq 100 400); do echo ::add-mask::hush$i; echo hush$i >&3; done 3> ../pipe
 ");
-    let said = said.ended(0);
+    let said = said.assert_exit(0);
     assert_eq!(said.out.matches("| has ***").count(), 301, "{said}");
 }

@@ -1,10 +1,10 @@
 //! Tests that invalid user input produces exit code 2, a source location and a hint, and never a
 //! panic.
 
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 
 #[test]
-fn a_bad_pipeline_is_refused_with_its_place() {
+fn invalid_workflow_is_rejected_with_its_source_location() {
     let steps = "    runs-on: ubuntu-latest\n    steps:\n      - run: true\n";
     let jobs = |jobs: &str| format!("on: push\njobs:\n{jobs}");
     check(
@@ -28,31 +28,43 @@ fn a_bad_pipeline_is_refused_with_its_place() {
 
 #[test]
 fn files_that_users_write_may_start_with_a_byte_order_mark() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("contexts.json", "\u{feff}{\"vars\": {\"A\": \"found\"}}");
-    place.run(&["expr", "vars.A", "--contexts", "contexts.json"]).ended(0).said("found");
+    place
+        .run(&["expr", "vars.A", "--contexts", "contexts.json"])
+        .assert_exit(0)
+        .assert_contains("found");
     // The error is about a setting's value, which shows that the file was parsed.
     place.write("config.json", "\u{feff}{\"segment_bytes\": 1}");
     let words = ["coordinator", "--config", "config.json", "--data-dir", "d", "--listen", "unix:s"];
-    place.run(&words).said("invalid `segment_bytes`");
+    place.run(&words).assert_contains("invalid `segment_bytes`");
 }
 
 #[test]
 fn a_pipeline_that_is_too_large_or_not_there_is_refused() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("big.yml", vec![b'#'; 2 << 20]);
-    place.run(&["run", "big.yml"]).ended(2).said("big.yml").said("1048576").said("hint: ");
-    place.run(&["run", "none.yml"]).ended(2).said("none.yml");
-    place.run(&["run"]).ended(2).said(".steading/pipelines").said("hint: ");
-    place.run(&["lint", "none.yml"]).ended(2).said("none.yml");
+    place
+        .run(&["run", "big.yml"])
+        .assert_exit(2)
+        .assert_contains("big.yml")
+        .assert_contains("1048576")
+        .assert_contains("hint: ");
+    place.run(&["run", "none.yml"]).assert_exit(2).assert_contains("none.yml");
+    place
+        .run(&["run"])
+        .assert_exit(2)
+        .assert_contains(".steading/pipelines")
+        .assert_contains("hint: ");
+    place.run(&["lint", "none.yml"]).assert_exit(2).assert_contains("none.yml");
     place.write(".steading/pipelines/a.yml", "");
     place.write(".steading/pipelines/b.yml", "");
-    place.run(&["run"]).ended(2).said("a.yml, .steading/pipelines/b.yml");
+    place.run(&["run"]).assert_exit(2).assert_contains("a.yml, .steading/pipelines/b.yml");
 }
 
 #[test]
 fn a_run_that_cannot_be_planned_further_ends_and_says_why() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // The planning error quotes a very large output from another job.
     let large = "head -c 600000 /dev/zero | tr '\\\\0' x";
     place.write(
@@ -65,18 +77,21 @@ fn a_run_that_cannot_be_planned_further_ends_and_says_why() {
              continue-on-error: ${{{{ needs.a.outputs.x }}}}\n    steps: [{{run: 'true'}}]\n"
         ),
     );
-    place.run(&["run", "p.yml"]).ended(1).said("continue-on-error");
+    place.run(&["run", "p.yml"]).assert_exit(1).assert_contains("continue-on-error");
     // These labels exceed the size limit for a job in the replicated state.
     let labels: Vec<String> = (0..6).map(|n| format!("l{n:0100}")).collect();
     let labels = labels.join(",");
     let job = format!("{{runs-on: [{labels}], steps: [{{run: 'true'}}]}}");
     place.write("q.yml", format!("on: push\njobs: {{a: {job}}}\n"));
-    place.run(&["run", "q.yml", "--labels", &labels]).ended(1).said("the job's name, labels");
+    place
+        .run(&["run", "q.yml", "--labels", &labels])
+        .assert_exit(1)
+        .assert_contains("the job's name, labels");
 }
 
 #[test]
 fn a_bad_command_line_is_refused() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("p.yml", GOOD);
     for words in [
         &["run", "p.yml", "--env", "A"][..],
@@ -95,13 +110,13 @@ fn a_bad_command_line_is_refused() {
         &["unknown"],
         &[],
     ] {
-        place.run(words).ended(2);
+        place.run(words).assert_exit(2);
     }
 }
 
 #[test]
-fn what_is_said_of_a_farm_is_looked_at_first() {
-    let place = Place::empty();
+fn farm_options_are_validated_before_use() {
+    let place = TestDir::empty();
     place.write("empty.json", r#"{"coordinators": []}"#);
     place.write("broken.json", "{");
     place.write("nobody.json", r#"{"coordinators": ["https://127.0.0.1:1"]}"#);
@@ -133,15 +148,15 @@ fn what_is_said_of_a_farm_is_looked_at_first() {
             "stead token create",
         ),
     ] {
-        let said = place.run(&[words, more].concat()).ended(2).said(want);
+        let said = place.run(&[words, more].concat()).assert_exit(2).assert_contains(want);
         assert!(!format!("{}{}", said.out, said.err).contains("secret"), "{more:?}");
     }
     assert!(!place.path().join("d").exists(), "what is wrong leaves nothing behind");
 }
 
 #[test]
-fn what_is_for_a_farm_is_not_done_to_the_state_that_happens_to_be_here() {
-    let place = Place::empty();
+fn farm_commands_do_not_fall_back_to_local_state() {
+    let place = TestDir::empty();
     place.write(".steading/state/coordinator/replica/node.json", "{}");
     for words in [
         &["backup", "f"][..],
@@ -150,38 +165,42 @@ fn what_is_for_a_farm_is_not_done_to_the_state_that_happens_to_be_here() {
         &["cluster", "remove", "1"],
         &["cluster", "transfer"],
     ] {
-        place.run(words).ended(2).said("no farm specified").said("--coordinator");
+        place
+            .run(words)
+            .assert_exit(2)
+            .assert_contains("no farm specified")
+            .assert_contains("--coordinator");
     }
     assert!(!place.path().join("f").exists());
 }
 
 #[test]
-fn the_environment_of_an_agent_does_not_make_one_of_who_looks_after_agents() {
-    let place = Place::empty();
+fn agent_environment_does_not_affect_agent_admin_commands() {
+    let place = TestDir::empty();
     for variable in ["STEADING_COORDINATOR", "STEADING_TOKEN", "GCE_METADATA_HOST"] {
         for verb in ["drain", "cordon", "uncordon", "remove"] {
             let mut stead = place.stead(&["agent", verb, "a1", "--context", "none.json"]);
-            let said = Said::of(stead.env(variable, "unix:/s").output().unwrap());
-            said.ended(2).said("cannot read context file `none.json`");
+            let said = CommandOutput::of(stead.env(variable, "unix:/s").output().unwrap());
+            said.assert_exit(2).assert_contains("cannot read context file `none.json`");
         }
     }
-    place.run(&["agent", "--data-dir", "d"]).ended(2).said("--coordinator");
+    place.run(&["agent", "--data-dir", "d"]).assert_exit(2).assert_contains("--coordinator");
 }
 
 #[test]
-fn a_good_pipeline_has_nothing_said_of_it() {
-    let place = Place::empty();
+fn lint_prints_nothing_for_a_valid_workflow() {
+    let place = TestDir::empty();
     place.write(".github/workflows/ci.yml", GOOD);
-    let said = place.run(&["lint"]).ended(0);
+    let said = place.run(&["lint"]).assert_exit(0);
     assert_eq!(said.out, "");
     for example in ["hello", "failing", "c-program", "real-project"] {
-        Place::example(example).run(&["lint"]).ended(0);
+        TestDir::example(example).run(&["lint"]).assert_exit(0);
     }
 }
 
 #[test]
-fn an_action_is_checked_as_one() {
-    let place = Place::empty();
+fn lint_checks_action_metadata() {
+    let place = TestDir::empty();
     let action = "runs:\n  using: composite\n  steps:\n    - run: make\n      shell: bash\n";
     place.write("action.yml", action);
     place.write(".github/actions/setup/action.yaml", action);
@@ -190,33 +209,36 @@ fn an_action_is_checked_as_one() {
     for words in
         [&["lint"][..], &["lint", "action.yml", ".github/workflows", ".github/actions/setup"]]
     {
-        assert_eq!(place.run(words).ended(0).out, "");
+        assert_eq!(place.run(words).assert_exit(0).out, "");
     }
     place.write(
         "action.yml",
         format!("inputs: {{a: {{description: 'as ${{{{ secrets.A }}}}'}}}}\n{action}"),
     );
-    place.run(&["lint"]).ended(0).said("warning: action.yml:1:27: GitHub rejects an action");
+    place
+        .run(&["lint"])
+        .assert_exit(0)
+        .assert_contains("warning: action.yml:1:27: GitHub rejects an action");
     place.write("loose/action.yml", action);
     place.write("loose/bad.yml", GOOD.replace("steps", "stepz"));
-    place.run(&["lint", "loose"]).ended(2).said("stepz");
-    place.run(&["lint", ".github/actions"]).ended(0);
+    place.run(&["lint", "loose"]).assert_exit(2).assert_contains("stepz");
+    place.run(&["lint", ".github/actions"]).assert_exit(0);
     place.replace(".github/actions/setup/action.yaml", "      shell: bash\n", "");
     place
         .run(&["lint"])
-        .ended(2)
-        .said("error: .github/actions/setup/action.yaml:4:")
-        .said("`shell`");
+        .assert_exit(2)
+        .assert_contains("error: .github/actions/setup/action.yaml:4:")
+        .assert_contains("`shell`");
 }
 
 #[test]
-fn what_is_wrong_is_told_to_programs_too() {
-    let place = Place::empty();
+fn lint_reports_problems_as_json_and_sarif() {
+    let place = TestDir::empty();
     place.write("a/.github/workflows/ci.yml", GOOD);
     place.write("b/ci.yml", GOOD.replace("jobs:", "permissions: write-all\njobs:"));
     place.write("b/bad.yml", GOOD.replace("steps", "stepz"));
-    place.run(&["lint", "a", "--format", "json"]).ended(0).said("[]");
-    let told = place.run(&["lint", "a", "b", "--format", "json"]).ended(2).json();
+    place.run(&["lint", "a", "--format", "json"]).assert_exit(0).assert_contains("[]");
+    let told = place.run(&["lint", "a", "b", "--format", "json"]).assert_exit(2).json();
     let told = told.as_array().unwrap();
     let of = |name: &str| told.iter().filter(|one| one["file"] == name).collect::<Vec<_>>();
     assert_eq!(
@@ -224,39 +246,39 @@ fn what_is_wrong_is_told_to_programs_too() {
         (&"warning".into(), &2.into())
     );
     assert!(of("b/bad.yml").iter().any(|one| one["level"] == "error" && one["line"] == 5));
-    let sarif = place.run(&["lint", "b", "--format", "sarif"]).ended(2).json();
+    let sarif = place.run(&["lint", "b", "--format", "sarif"]).assert_exit(2).json();
     let results = sarif["runs"][0]["results"].as_array().unwrap();
     assert_eq!((sarif["version"].as_str(), results.len()), (Some("2.1.0"), told.len()));
     assert_eq!(results[0]["locations"][0]["physicalLocation"]["region"]["startLine"], 5);
     place.write("none/x", "");
-    place.run(&["lint", "none"]).ended(2).said("no workflow found in `none`");
+    place.run(&["lint", "none"]).assert_exit(2).assert_contains("no workflow found in `none`");
 }
 
 #[test]
 fn an_expression_has_a_kind_and_a_value_or_is_refused() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("c.json", r#"{"github": {"ref": "main", "n": [1, 2]}}"#);
-    let said = place.run(&["expr", "--contexts", "c.json", "github.ref == 'MAIN'"]).ended(0);
+    let said = place.run(&["expr", "--contexts", "c.json", "github.ref == 'MAIN'"]).assert_exit(0);
     assert_eq!(said.out, "{\"kind\":\"Boolean\",\"value\":true}\n");
-    let said = place.run(&["expr", "--contexts", "c.json", "github.n[1]"]).ended(0);
+    let said = place.run(&["expr", "--contexts", "c.json", "github.n[1]"]).assert_exit(0);
     assert_eq!(said.json(), serde_json::json!({"kind": "Number", "value": 2}));
     for bad in ["1 <", "unknown.name", "'", "toJSON("] {
-        place.run(&["expr", "--contexts", "c.json", bad]).ended(2).said("error: ");
+        place.run(&["expr", "--contexts", "c.json", bad]).assert_exit(2).assert_contains("error: ");
     }
     place.write("bad.json", "[]");
-    place.run(&["expr", "--contexts", "bad.json", "1"]).ended(2).said("bad.json");
+    place.run(&["expr", "--contexts", "bad.json", "1"]).assert_exit(2).assert_contains("bad.json");
 }
 
 const GOOD: &str =
     "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      - run: true\n";
 
 fn check(pipeline: impl AsRef<[u8]>, want: &[&str]) {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("p.yml", pipeline);
     for verb in ["run", "lint"] {
-        let mut said = place.run(&[verb, "p.yml"]).ended(2);
+        let mut said = place.run(&[verb, "p.yml"]).assert_exit(2);
         for text in want {
-            said = said.said(text);
+            said = said.assert_contains(text);
         }
     }
     assert!(!place.path().join(".steading").exists(), "a bad pipeline leaves no state");
@@ -274,8 +296,8 @@ fn bomb() -> String {
 }
 
 #[test]
-fn a_secret_in_the_wrong_place_is_not_said_again() {
-    let place = Place::empty();
+fn misplaced_secret_is_not_echoed() {
+    let place = TestDir::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [run: 'true']}}");
     let token = format!("7f3a.{}.{}", "c0ffee".repeat(8), "ab".repeat(32));
     for (words, says) in [
@@ -314,7 +336,8 @@ fn a_secret_in_the_wrong_place_is_not_said_again() {
         (&format!("runs --coordinator {token}"), ""),
     ] {
         for json in [None, Some("--json")] {
-            let said = place.run(&Vec::from_iter(words.split(' ').chain(json))).said(says);
+            let said =
+                place.run(&Vec::from_iter(words.split(' ').chain(json))).assert_contains(says);
             assert!(
                 said.code != Some(0)
                     && !["hunter2", "c0ffee"].iter().any(|it| said.to_string().contains(it)),
@@ -322,7 +345,8 @@ fn a_secret_in_the_wrong_place_is_not_said_again() {
             );
         }
     }
-    let said =
-        Said::of(place.stead(&["runs"]).env("STEADING_COORDINATOR", token).output().unwrap());
-    said.ended(2).said("7f3a.***.");
+    let said = CommandOutput::of(
+        place.stead(&["runs"]).env("STEADING_COORDINATOR", token).output().unwrap(),
+    );
+    said.assert_exit(2).assert_contains("7f3a.***.");
 }

@@ -33,7 +33,7 @@ chmod 750 deps/a.c deps/empty; find . ~/.story -exec touch -hd @1000000000.5 {} 
 
 /// A script that writes a listing of all files, with metadata and checksums, to `$1` and then
 /// deletes the files. Timestamps that were not restored from an archive appear as `new`.
-const LOOK: &str = r#"mkdir -p ~/.story
+const LIST_AND_CLEAR: &str = r#"mkdir -p ~/.story
 { find . ~/.story -mindepth 1 -printf '%P %y %m %n %T@ %l\n'; find . ~/.story -type f -exec md5sum {} +; } |
   sed -E 's/ 1[5-9][0-9]{8}[.][0-9]+ / new /' | sort > "$1"
 chmod -R u+w . 2>/dev/null; find . -mindepth 1 -delete; rm -rf ~/.story"#;
@@ -69,7 +69,7 @@ fn our_cache_and_githubs_client_keep_the_same_files() {
             "      - uses: me/client@v1\n        with: {{paths: {paths}{with}}}\n        env:\n          \
              TOOLKIT: '{}'\n          LOOK: |\n            {}\n",
             toolkit.display(),
-            indented(LOOK).replace("\n          ", "\n            ")
+            indented(LIST_AND_CLEAR).replace("\n          ", "\n            ")
         )
     };
     let mut steps = format!("      - run: |\n          {}\n", indented(FILES));
@@ -83,24 +83,24 @@ fn our_cache_and_githubs_client_keep_the_same_files() {
     }
     steps.push_str(&format!(
         "      - run: |\n          set -- /dev/null\n          {}\n",
-        indented(LOOK)
+        indented(LIST_AND_CLEAR)
     ));
     for at in 0..PATHS.len() {
         steps.push_str(&format!(
             "      - uses: actions/cache/restore@v5\n        {}\n      - run: |\n          \
              set -- $RUNNER_TEMP/ours-{at}\n          {}\n",
             with(at, "theirs"),
-            indented(LOOK)
+            indented(LIST_AND_CLEAR)
         ));
     }
     steps.push_str(&client(""));
-    let said = forge.run(&steps).ended(0);
+    let said = forge.run(&steps).assert_exit(0);
     let wanted: Vec<String> = (0..PATHS.len()).map(|at| format!("| {at} is the same")).collect();
     check_order(&said, &wanted.iter().map(String::as_str).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_step_saves_at_the_end_what_it_did_not_find() {
+fn cache_is_saved_after_a_miss() {
     let Some(forge) = Forge::new() else { return };
     let run = |key: &str, more: &str| {
         forge.run(&format!(
@@ -109,20 +109,20 @@ fn a_step_saves_at_the_end_what_it_did_not_find() {
              - run: mkdir -p deps; echo for {key} > deps/made\n"
         ))
     };
-    let first = run("deps-1", "").ended(0);
+    let first = run("deps-1", "").assert_exit(0);
     check_order(&first, &["hit , none", "Cache saved with key: deps-1"]);
-    let other = run("deps-2", "").ended(0);
+    let other = run("deps-2", "").assert_exit(0);
     check_order(&other, &["hit false, for deps-1", "Cache saved with key: deps-2"]);
-    let again = run("deps-2", "").ended(0);
+    let again = run("deps-2", "").assert_exit(0);
     check_order(&again, &["hit true, for deps-2", "not saving cache"]);
-    let only_looked = run("Deps-2", ", lookup-only: true").ended(0);
+    let only_looked = run("Deps-2", ", lookup-only: true").assert_exit(0);
     check_order(&only_looked, &["can be restored from key: deps-2", "hit true, none"]);
     let missing = "      - uses: actions/cache/restore@v5\n        with: {path: deps, key: none, fail-on-cache-miss: true}\n";
-    forge.run(missing).ended(1).said("fail-on-cache-miss is set. Input key: none");
+    forge.run(missing).assert_exit(1).assert_contains("fail-on-cache-miss is set. Input key: none");
 }
 
 #[test]
-fn who_may_only_read_caches_saves_none() {
+fn read_only_cache_mode_saves_nothing() {
     let Some(forge) = Forge::new() else { return };
     let run = |mode: &str, key: &str| {
         forge.run_pipeline(&format!(
@@ -131,14 +131,17 @@ fn who_may_only_read_caches_saves_none() {
              - run: mkdir -p deps; echo made > deps/made\n"
         ))
     };
-    run("write", "deps-1").ended(0).said("Cache saved with key: deps-1");
-    let said = run("read", "deps-2").ended(0).said("Cache restored from key: deps-1");
-    said.said("cache write denied: the workflow's `cache-mode` is `read`");
-    run("none", "deps-1").ended(0).said("Cache not found for input keys: deps-1, deps-");
+    run("write", "deps-1").assert_exit(0).assert_contains("Cache saved with key: deps-1");
+    let said =
+        run("read", "deps-2").assert_exit(0).assert_contains("Cache restored from key: deps-1");
+    said.assert_contains("cache write denied: the workflow's `cache-mode` is `read`");
+    run("none", "deps-1")
+        .assert_exit(0)
+        .assert_contains("Cache not found for input keys: deps-1, deps-");
 }
 
 #[test]
-fn a_virtual_environment_names_the_folders_of_the_job_that_restores_it() {
+fn restored_virtualenv_is_relocated_to_the_current_job() {
     let Some(forge) = Forge::new() else { return };
     // A job whose script mentions `sudo` sees the host's real paths, so the saving and restoring
     // jobs have different paths.
@@ -162,7 +165,7 @@ fn a_virtual_environment_names_the_folders_of_the_job_that_restores_it() {
         ))
     };
     for (key, saves, restores) in [("a", "sudo", ""), ("b", "", "sudo")] {
-        run(key, saves).ended(0).said("Cache saved");
-        run(key, restores).ended(0).said("Cache restored");
+        run(key, saves).assert_exit(0).assert_contains("Cache saved");
+        run(key, restores).assert_exit(0).assert_contains("Cache restored");
     }
 }

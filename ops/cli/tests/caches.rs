@@ -25,7 +25,7 @@ if (found !== key) {
 ";
 
 /// A script that sends invalid, duplicate and aborted requests to the cache API.
-const ODD: &str = r"
+const MISBEHAVING_CLIENT: &str = r"
 const {ACTIONS_RESULTS_URL: origin, ACTIONS_RUNTIME_TOKEN: token, NO_PROXY} = process.env;
 const call = async (method, message, signal) => {
   const headers = {authorization: `Bearer ${token}`, 'content-type': 'application/json'};
@@ -87,7 +87,7 @@ run('--stop-server');
 ";
 
 #[test]
-fn what_githubs_client_saves_a_later_run_finds() {
+fn cache_saved_by_githubs_client_is_restored_by_a_later_run() {
     let Some(toolkit) = tool("STEADING_TOOLKIT", "toolkit") else { return };
     let Some(forge) = Forge::new() else { return };
     let metadata =
@@ -120,7 +120,7 @@ fn what_githubs_client_saves_a_later_run_finds() {
 fn an_odd_client_gets_what_it_saved_and_nothing_more() {
     let Some(forge) = Forge::new() else { return };
     let metadata = "name: x\nruns: {using: node24, main: main.mjs}\n";
-    forge.publish("me/odd", "v1", &[("action.yml", metadata), ("main.mjs", ODD)]);
+    forge.publish("me/odd", "v1", &[("action.yml", metadata), ("main.mjs", MISBEHAVING_CLIENT)]);
     let proxy = "{HTTPS_PROXY: 'http://127.0.0.1:9', NO_PROXY: corp.example}";
     let said = forge.run(&format!("      - uses: me/odd@v1\n        env: {proxy}\n"));
     check_order(

@@ -4,12 +4,12 @@ use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::support::Place;
+use crate::support::TestDir;
 
 mod origin;
 
 #[test]
-fn a_job_can_ask_git_what_it_builds() {
+fn git_commands_work_in_the_checkout() {
     let place = repository();
     place.write(
         "ci.yml",
@@ -25,46 +25,58 @@ fn a_job_can_ask_git_what_it_builds() {
         ),
     );
     commit(&place, "with a pipeline");
-    let said = place.run(&["run", "ci.yml", "--verbose"]).ended(1);
-    let said = said.said("On branch main").said("described=v1.0-1-g").said("commits=1");
+    let said = place.run(&["run", "ci.yml", "--verbose"]).assert_exit(1);
+    let said = said
+        .assert_contains("On branch main")
+        .assert_contains("described=v1.0-1-g")
+        .assert_contains("commits=1");
     assert_eq!(said.out.matches("git diff --exit-code: exit code 1").count(), 1, "{said}");
     assert!(!said.out.contains("step `"), "it is told once: {said}");
-    said.said("+more");
+    said.assert_contains("+more");
 }
 
 #[test]
-fn a_cached_step_that_asks_git_behind_the_scenes_is_told_the_truth() {
+fn cached_step_that_runs_git_indirectly_sees_the_repository() {
     let place = repository();
     place.write("tools/lint", "for file in $(git ls-files); do echo \"looks at $file\"; done\n");
     let steps = "- uses: actions/checkout@v6
              - {run: sh tools/lint, x-steading: {cache: true}}";
     place.write("ci.yml", pipeline(steps));
     commit(&place, "a linter");
-    let run = || place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("looks at tools/lint");
-    run().said("the step uses Git, but");
+    let run = || {
+        place
+            .run(&["run", "ci.yml", "--verbose"])
+            .assert_exit(0)
+            .assert_contains("looks at tools/lint")
+    };
+    run().assert_contains("the step uses Git, but");
     // The step still sees the repository after the sources change, without another attempt to cache
     // it.
     place.write("b", "");
     commit(&place, "another file");
-    run().said("looks at b");
+    run().assert_contains("looks at b");
 }
 
 #[test]
-fn what_was_not_committed_is_no_change_of_the_job() {
+fn uncommitted_changes_appear_as_a_clean_checkout() {
     let place = repository();
     let steps = "- uses: actions/checkout@v6\n- run: git diff --exit-code && cat a new";
     place.write("ci.yml", pipeline(steps));
     place.write("a", "changed\n");
     place.write("new", "untracked\n");
     for _ in 0..2 {
-        place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("changed").said("untracked");
+        place
+            .run(&["run", "ci.yml", "--verbose"])
+            .assert_exit(0)
+            .assert_contains("changed")
+            .assert_contains("untracked");
     }
     // Inside a Git hook, environment variables point every child process at the user's repository
     // and index.
     let mut run = place.stead(&["run", "ci.yml", "--verbose"]);
     run.env("GIT_DIR", ".git").env("GIT_INDEX_FILE", place.path().join(".git/index"));
     let output = run.env("GIT_PREFIX", "").output().unwrap();
-    crate::support::Said::of(output).ended(0).said("untracked");
+    crate::support::CommandOutput::of(output).assert_exit(0).assert_contains("untracked");
     assert_eq!(git(&place, &["diff", "--cached", "--name-only"]), "");
 }
 
@@ -80,15 +92,15 @@ fn a_checkout_that_does_not_clean_keeps_what_its_repository_made() {
 - {run: test ! -e built}";
     place.write("ci.yml", pipeline(steps));
     commit(&place, "with a pipeline");
-    place.run(&["run", "ci.yml", "--verbose"]).ended(0);
+    place.run(&["run", "ci.yml", "--verbose"]).assert_exit(0);
 }
 
 #[test]
-fn a_source_without_a_remote_is_not_fetched_from_whoever_has_its_made_up_name() {
+fn source_without_a_remote_gets_an_unresolvable_url() {
     let place = repository();
     place.write("ci.yml", pipeline("- uses: actions/checkout@v6\n- run: git ls-remote --get-url"));
-    let said = place.run(&["run", "ci.yml", "--verbose"]).ended(0);
-    said.said("| https://the-source-has-no-remote.invalid/");
+    let said = place.run(&["run", "ci.yml", "--verbose"]).assert_exit(0);
+    said.assert_contains("| https://the-source-has-no-remote.invalid/");
 }
 
 #[test]
@@ -104,7 +116,10 @@ fn pointers_to_large_files_stay_pointers() {
         ),
     );
     commit(&place, "with a pointer");
-    place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("version https://git-lfs");
+    place
+        .run(&["run", "ci.yml", "--verbose"])
+        .assert_exit(0)
+        .assert_contains("version https://git-lfs");
 }
 
 #[test]
@@ -121,8 +136,8 @@ fn a_commit_is_no_reason_to_execute_cached_steps_again() {
         ),
     );
     commit(&place, "with a pipeline");
-    let cacheable = |place: &Place| {
-        place.run(&["run", "ci.yml", "--json"]).ended(0).json()["cacheable"].clone()
+    let cacheable = |place: &TestDir| {
+        place.run(&["run", "ci.yml", "--json"]).assert_exit(0).json()["cacheable"].clone()
     };
     assert_eq!(cacheable(&place), serde_json::json!({"hit": 0, "executed": 3}));
     place.write("README", "what no step reads\n");
@@ -132,7 +147,7 @@ fn a_commit_is_no_reason_to_execute_cached_steps_again() {
 
 #[test]
 fn other_repositories_and_refs_come_from_the_forge() {
-    let forge = Place::empty();
+    let forge = TestDir::empty();
     let library = repository();
     library.write("in/lib.c", "int lib;\n");
     commit(&library, "with a library");
@@ -168,15 +183,19 @@ fn other_repositories_and_refs_come_from_the_forge() {
     place.write("deep/b", "b\n");
     place.write("ci.yml", pipeline(&steps));
     commit(&place, "with a pipeline");
-    let said = place.run(&["run", "ci.yml", "--verbose", "--host-env"]).ended(1);
-    let said = said.said("ref=refs/heads/main subject=with a library").said("pages\n");
-    said.said("On branch pages").said("v2-1-g").said("no branch or tag named `gone`");
+    let said = place.run(&["run", "ci.yml", "--verbose", "--host-env"]).assert_exit(1);
+    let said = said
+        .assert_contains("ref=refs/heads/main subject=with a library")
+        .assert_contains("pages\n");
+    said.assert_contains("On branch pages")
+        .assert_contains("v2-1-g")
+        .assert_contains("no branch or tag named `gone`");
 }
 
 #[test]
 fn git_repacks_no_checkout_behind_the_steps_backs() {
     let (place, library) = (repository(), repository());
-    let forge = Place::empty();
+    let forge = TestDir::empty();
     let at = forge.path().join("farm/library");
     git(&library, &["clone", "-q", "--bare", ".", at.to_str().unwrap()]);
     let server = format!("github-server-url: 'file://{}'", forge.path().display());
@@ -188,7 +207,7 @@ fn git_repacks_no_checkout_behind_the_steps_backs() {
          - run: test $(grep -c 'built-in. git commit' trace) = 2 && ! grep maintenance trace"
     );
     place.write("ci.yml", pipeline(&steps));
-    place.run(&["run", "ci.yml", "--verbose", "--host-env"]).ended(0);
+    place.run(&["run", "ci.yml", "--verbose", "--host-env"]).assert_exit(0);
 }
 
 #[test]
@@ -198,17 +217,17 @@ fn a_source_without_a_remote_asks_no_forge_for_its_refs() {
                  - {run: 'echo \"token: ${#T}\"', env: {T: '${{ github.token }}'}, if: always()}";
     place.write("ci.yml", pipeline(steps));
     let said = place.run(&["run", "ci.yml", "--verbose", "--secret", "github_token=abcdef"]);
-    said.ended(1)
-        .said("cannot fetch `v1.0` because the source repository has no remote")
-        .said("token: 6");
+    said.assert_exit(1)
+        .assert_contains("cannot fetch `v1.0` because the source repository has no remote")
+        .assert_contains("token: 6");
     place.write("ci.yml", pipeline("- uses: actions/checkout@v6\n- uses: ./ci.yml"));
-    let said = place.run(&["run", "ci.yml", "--ref", "v1.0"]).ended(1);
-    said.said("for the tag, pass `--ref refs/tags/v1.0`")
-        .said("a reusable workflow must be called from a job's `uses`");
+    let said = place.run(&["run", "ci.yml", "--ref", "v1.0"]).assert_exit(1);
+    said.assert_contains("for the tag, pass `--ref refs/tags/v1.0`")
+        .assert_contains("a reusable workflow must be called from a job's `uses`");
 }
 
 #[test]
-fn the_runs_source_is_on_the_branch_that_was_asked_for_and_without_worktrees_of_others() {
+fn checkout_uses_the_requested_branch_and_omits_nested_worktrees() {
     let place = repository();
     git(&place, &["worktree", "add", "-q", ".trees/old"]);
     place.write("pr.json", r#"{"number": 7, "pull_request": {"head": {"ref": "topic"}}}"#);
@@ -216,15 +235,15 @@ fn the_runs_source_is_on_the_branch_that_was_asked_for_and_without_worktrees_of_
                  - run: test ! -e .trees && echo \"on [$(git branch --show-current)]\"";
     place.write("ci.yml", pipeline(steps).replace("on: push", "on: pull_request"));
     let run = ["run", "ci.yml", "-v", "--event", "pull_request", "--event-payload", "pr.json"];
-    place.run(&run).ended(0).said("on [topic]");
+    place.run(&run).assert_exit(0).assert_contains("on [topic]");
     // The event's head is a different commit, so the source stands for the pull request's merge
     // commit and `HEAD` is detached.
     place.replace("pr.json", r#""topic""#, &format!(r#""topic", "sha": "{}""#, "1".repeat(40)));
-    place.run(&run).ended(0).said("on []");
+    place.run(&run).assert_exit(0).assert_contains("on []");
 }
 
 #[test]
-fn a_branch_is_the_runs_source_only_where_it_cannot_be_anything_else() {
+fn branch_ref_uses_the_run_source_only_when_unambiguous() {
     let place = repository();
     let pull = |from: u32| {
         let head = serde_json::json!({"ref": "topic", "repo": {"id": from}});
@@ -253,7 +272,7 @@ fn a_branch_is_the_runs_source_only_where_it_cannot_be_anything_else() {
             &secret,
         ]);
         // The repository has no remote, so any case that needs a fetch fails.
-        let said = said.ended(i32::from(is_fetched));
+        let said = said.assert_exit(i32::from(is_fetched));
         assert_eq!(
             said.to_string()
                 .contains("cannot fetch `topic` because the source repository has no remote"),
@@ -264,7 +283,7 @@ fn a_branch_is_the_runs_source_only_where_it_cannot_be_anything_else() {
 }
 
 #[test]
-fn a_token_is_where_git_finds_it_and_artifacts_do_not() {
+fn persisted_token_is_visible_to_git_but_not_to_artifacts() {
     let place = repository();
     place.write(
         "ci.yml",
@@ -278,7 +297,7 @@ fn a_token_is_where_git_finds_it_and_artifacts_do_not() {
     );
     let mut run = place.stead(&["run", "ci.yml", "--verbose", "--secret", "GITHUB_TOKEN"]);
     let output = run.env("GITHUB_TOKEN", "not-a-real-token").output().unwrap();
-    crate::support::Said::of(output).ended(0);
+    crate::support::CommandOutput::of(output).assert_exit(0);
 }
 
 #[test]
@@ -315,13 +334,14 @@ fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
     // Delete the upstream repositories to show that the checkout fetches nothing.
     drop((inner, library));
     let mut run = place.stead(&["run", "ci.yml", "--verbose", "--secret", "GITHUB_TOKEN"]);
-    let said =
-        crate::support::Said::of(run.env("GITHUB_TOKEN", "not-a-real-token").output().unwrap())
-            .ended(0);
-    said.said("one level has only here, changed, []")
-        .said("| v1.0-2-g")
-        .said("| v1.0\n")
-        .said(&from);
+    let said = crate::support::CommandOutput::of(
+        run.env("GITHUB_TOKEN", "not-a-real-token").output().unwrap(),
+    )
+    .assert_exit(0);
+    said.assert_contains("one level has only here, changed, []")
+        .assert_contains("| v1.0-2-g")
+        .assert_contains("| v1.0\n")
+        .assert_contains(&from);
 }
 
 #[test]
@@ -338,8 +358,11 @@ fn a_step_can_fetch_submodules_for_itself() {
     // The runs need `--host-env`, because the library repository is in the host's `/tmp`.
     library.write("newer", "");
     commit(&library, "newer");
-    let run =
-        || place.run(&["run", "ci.yml", "--host-env", "--env", "GIT_ALLOW_PROTOCOL=file"]).ended(0);
+    let run = || {
+        place
+            .run(&["run", "ci.yml", "--host-env", "--env", "GIT_ALLOW_PROTOCOL=file"])
+            .assert_exit(0)
+    };
     assert!(!run().out.contains("warning"));
     // An action that a step creates at run time is not scanned when the source snapshot is made, so
     // the snapshot lacks the submodule.
@@ -347,7 +370,7 @@ fn a_step_can_fetch_submodules_for_itself() {
     place.write("later.yml", format!("runs: {{using: composite, steps: [{step}]}}"));
     let steps = "- uses: actions/checkout@v6\n- run: mv later.yml action.yml\n- uses: ./\n- run: test -f lib/a";
     place.write("ci.yml", pipeline(steps));
-    run().said("fetching `lib` from the remote, without local changes");
+    run().assert_contains("fetching `lib` from the remote, without local changes");
     // A submodule that Git fetched from its remote survives a later checkout with `clean: false`.
     git(&place, &["submodule", "--quiet", "deinit", "--force", "lib"]);
     let steps = "- {uses: actions/checkout@v6, with: {submodules: true}}
@@ -370,11 +393,11 @@ fn a_checkout_that_does_not_clean_takes_over_a_submodule_that_a_step_cloned() {
         library.path().display()
     );
     place.write("ci.yml", pipeline(&steps));
-    place.run(&["run", "ci.yml", "--host-env", "--env", "GIT_ALLOW_PROTOCOL=file"]).ended(0);
+    place.run(&["run", "ci.yml", "--host-env", "--env", "GIT_ALLOW_PROTOCOL=file"]).assert_exit(0);
 }
 
 #[test]
-fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
+fn sparse_checkout_accepts_files_and_a_sparse_source_warns() {
     let place = repository();
     for path in ["in/b", "in/c", "out/d"] {
         place.write(path, "");
@@ -383,16 +406,16 @@ fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
          - run: test -f a && test -f in/c && test ! -e out";
     place.write("ci.yml", pipeline(steps));
     commit(&place, "with folders");
-    assert_eq!(place.run(&["run", "ci.yml"]).ended(0).err, "");
+    assert_eq!(place.run(&["run", "ci.yml"]).assert_exit(0).err, "");
     git(&place, &["sparse-checkout", "set", "in"]);
     place
         .run(&["run", "ci.yml"])
-        .ended(0)
-        .said("this is a sparse checkout, so jobs will be missing 1 file");
+        .assert_exit(0)
+        .assert_contains("this is a sparse checkout, so jobs will be missing 1 file");
 }
 
 #[test]
-fn what_a_checkouts_git_starts_finds_the_token_once_and_a_job_that_is_kept_has_none() {
+fn git_lfs_sees_one_token_and_a_kept_workspace_has_none() {
     let place = repository();
     // A fake `git-lfs` that counts authorization headers. The real `git-lfs` sends every header
     // that it finds.
@@ -402,15 +425,15 @@ fn what_a_checkouts_git_starts_finds_the_token_once_and_a_job_that_is_kept_has_n
                  - {uses: actions/checkout@v6, with: {lfs: true, token: one-token}}
                  - run: git lfs push && false";
     place.write("ci.yml", pipeline(steps));
-    let said = place.run(&["run", "ci.yml", "--verbose", "--keep"]).ended(1);
-    said.said("pull finds 1").said("push finds 1");
+    let said = place.run(&["run", "ci.yml", "--verbose", "--keep"]).assert_exit(1);
+    said.assert_contains("pull finds 1").assert_contains("push finds 1");
     let kept = place.path().join(".steading/state/agent/kept/job-1");
     let found = Command::new("grep").args(["-r", "AUTHORIZATION: basic"]).arg(kept).status();
     assert_eq!(found.unwrap().code(), Some(1));
 }
 
 #[test]
-fn a_private_repository_gets_one_token_from_the_checkout_from_steps_and_from_who_has_its_own() {
+fn private_repository_always_receives_exactly_one_token() {
     let (mirror, place) = (repository(), repository());
     mirror.write("a", "mirror\n");
     commit(&mirror, "ahead");
@@ -433,12 +456,15 @@ fn a_private_repository_gets_one_token_from_the_checkout_from_steps_and_from_who
     place.write("ci.yml", pipeline(&steps));
     place
         .run(&["run", "ci.yml", "--verbose"])
-        .ended(0)
-        .said("Waiting 3 seconds before trying again")
-        .said("403");
+        .assert_exit(0)
+        .assert_contains("Waiting 3 seconds before trying again")
+        .assert_contains("403");
     let with = format!("ref: other, github-server-url: '{server}'");
     place.write("ci.yml", pipeline(&format!("- {{uses: actions/checkout@v4, with: {{{with}}}}}")));
-    place.run(&["run", "ci.yml"]).ended(1).said("a private repository requires the `token` input");
+    place
+        .run(&["run", "ci.yml"])
+        .assert_exit(1)
+        .assert_contains("a private repository requires the `token` input");
 }
 
 /// Serves `git_dir` as the private repository `o/r` over Git's dumb HTTP protocol, and returns the
@@ -474,7 +500,7 @@ fn serve_privately(git_dir: PathBuf) -> String {
     address
 }
 
-pub(crate) fn add_submodule(to: &Place, which: &Place, path: &str) {
+pub(crate) fn add_submodule(to: &TestDir, which: &TestDir, path: &str) {
     let submodule = ["-c", "protocol.file.allow=always", "submodule", "--quiet"];
     git(to, &[&submodule[..], &["add", &which.path().to_string_lossy(), path]].concat());
     git(to, &[&submodule[..], &["update", "--init", "--recursive"]].concat());
@@ -487,8 +513,8 @@ pub(crate) fn pipeline(steps: &str) -> String {
 }
 
 /// Creates a repository with one commit on `main`, tagged `v1.0`.
-pub(crate) fn repository() -> Place {
-    let place = Place::empty();
+pub(crate) fn repository() -> TestDir {
+    let place = TestDir::empty();
     git(&place, &["init", "-q", "-b", "main"]);
     place.write("a", "a\n");
     commit(&place, "one");
@@ -496,12 +522,12 @@ pub(crate) fn repository() -> Place {
     place
 }
 
-pub(crate) fn commit(place: &Place, subject: &str) {
+pub(crate) fn commit(place: &TestDir, subject: &str) {
     git(place, &["add", "."]);
     git(place, &["commit", "-q", "-m", subject]);
 }
 
-pub(crate) fn git(place: &Place, words: &[&str]) -> String {
+pub(crate) fn git(place: &TestDir, words: &[&str]) -> String {
     let path: &Path = place.path();
     let output = Command::new("git")
         .current_dir(path)

@@ -16,15 +16,15 @@ use nix::unistd::Pid;
 use steading_capabilities::skip;
 
 use crate::containers::{Engine, IMAGE, engine};
-use crate::lost::ELSEWHERE;
-use crate::support::{Place, Said};
+use crate::lost::FAILOVER_TIMEOUT;
+use crate::support::{CommandOutput, TestDir};
 
 const MATCHER: &str = r#"{"problemMatcher": [{"owner": "OWNER", "pattern": [{"regexp": "^OWNER (.+) (.+)$", "file": 1, "message": 2}]}]}"#;
 
 #[test]
-fn a_service_mounts_the_folders_that_the_steps_know_and_is_told_that_it_is_in_ci() {
+fn service_mounts_workspace_paths_and_gets_ci_variables() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("src/serve", "");
     let with = format!(
         "services:
@@ -35,7 +35,7 @@ fn a_service_mounts_the_folders_that_the_steps_know_and_is_told_that_it_is_in_ci
         command: sh -c \"echo $CI $GITHUB_ACTIONS > /pages/new; busybox mv /pages/new /pages/index; sleep 1000\""
     );
     let run = engine.run_with(&place, &with, "- run: echo it says $(cat pages/index)").output();
-    Said::of(run.unwrap()).ended(0).said("a | it says true true");
+    CommandOutput::of(run.unwrap()).assert_exit(0).assert_contains("a | it says true true");
 }
 
 #[test]
@@ -53,15 +53,15 @@ fn a_service_whose_check_passes_before_it_has_its_port_is_not_ready() {
     );
     let steps =
         "- run: test -f data/filled; cat </dev/tcp/127.0.0.1/${{ job.services.db.ports['80'] }}";
-    let place = Place::empty();
+    let place = TestDir::empty();
     let run = engine.run_with(&place, &with, steps).output();
-    Said::of(run.unwrap()).ended(0).said("a | served");
+    CommandOutput::of(run.unwrap()).assert_exit(0).assert_contains("a | served");
 }
 
 #[test]
-fn a_checkouts_settings_lead_an_image_to_the_token() {
+fn docker_action_finds_the_checkout_token() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     // The image has no `git`, so this script follows the include in `.git/config` itself.
     let follow = r#"named=$(busybox grep -A1 "gitdir:$PWD/.git" .git/config | busybox grep -o '/github/file[^"]*')"#;
     place.write("src/follow", format!("{follow}; busybox grep extraheader $named"));
@@ -73,13 +73,15 @@ fn a_checkouts_settings_lead_an_image_to_the_token() {
     for words in [&["init"][..], &["add", "."], &["commit", "-m", "one"]] {
         crate::checkout::git(&place, &[&["-C", "src"], words].concat());
     }
-    Said::of(run.output().unwrap()).ended(0).said("AUTHORIZATION: basic ***");
+    CommandOutput::of(run.output().unwrap())
+        .assert_exit(0)
+        .assert_contains("AUTHORIZATION: basic ***");
 }
 
 #[test]
-fn an_action_may_name_an_image_that_is_here_and_gets_the_lines_of_its_arguments() {
+fn docker_action_uses_a_local_image_and_multiline_arguments() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let name = format!("steading-test/lines:{}", std::process::id());
     place.write(
         "src/Dockerfile",
@@ -93,24 +95,24 @@ fn an_action_may_name_an_image_that_is_here_and_gets_the_lines_of_its_arguments(
       - run: docker build --quiet --tag {name} .
       - {{uses: ./act, with: {{args: \"echo in CI: $CI.\\nexit 7\\n\"}}}}"
     );
-    let said = Said::of(engine.run_with(&place, "env: {}", &steps).output().unwrap());
+    let said = CommandOutput::of(engine.run_with(&place, "env: {}", &steps).output().unwrap());
     engine.command(&["rmi", &name]).output().unwrap();
-    said.ended(1).said("a | in CI: true.").said("exit code 7");
+    said.assert_exit(1).assert_contains("a | in CI: true.").assert_contains("exit code 7");
 }
 
 #[test]
 fn a_container_that_asks_for_an_init_has_ours() {
     let Some(engine) = engine() else { return };
     let with = format!("container: {{image: '{IMAGE}', options: --init}}");
-    let place = Place::empty();
+    let place = TestDir::empty();
     let run = engine.run_with(&place, &with, "- run: test $PPID = 1").output();
-    Said::of(run.unwrap()).ended(0);
+    CommandOutput::of(run.unwrap()).assert_exit(0);
 }
 
 #[test]
-fn an_image_has_a_home_of_its_own_and_tells_of_files_by_its_own_paths() {
+fn docker_action_has_its_own_home_and_its_paths_are_translated() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     // This action has only a `Dockerfile` and no `action.yml`.
     place.write(
         "src/lint/Dockerfile",
@@ -132,30 +134,33 @@ echo ::warning file=$PWD/a.c::said-so
     let steps = "- uses: actions/checkout@v6
       - {uses: ./lint, with: {args: a b}, env: {DIR: '${{ github.workspace }}/'}}
       - run: test ! -e ~/two && test -f $RUNNER_TEMP/_github_home/two";
-    let mut said = Said::of(engine.run_with(&place, "env: {}", steps).output().unwrap()).ended(0);
-    said = said.said("a | given 2 words, and /github/workspace/a.c");
+    let mut said = CommandOutput::of(engine.run_with(&place, "env: {}", steps).output().unwrap())
+        .assert_exit(0);
+    said = said.assert_contains("a | given 2 words, and /github/workspace/a.c");
     for message in ["found-by-one", "found-by-two", "found-by-three", "said-so"] {
-        said = said.said(&format!(" a.c: {message}"));
+        said = said.assert_contains(&format!(" a.c: {message}"));
     }
 }
 
 #[test]
 fn steps_in_a_container_have_its_name_and_a_tool_cache_and_need_no_capabilities() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let with = format!("container: {{image: '{IMAGE}', options: --user app --cap-drop=ALL}}");
     let steps = "- run: |
           touch $RUNNER_TOOL_CACHE/tool; sleep 1000 &
           case ${{ job.container.id }} in ${HOSTNAME:?}*) echo it knows its id;; esac
           echo $(id -u) has $(busybox grep CapEff /proc/self/status)";
-    let said = Said::of(engine.run_with(&place, &with, steps).output().unwrap()).ended(0);
-    said.said("a | it knows its id").said("a | 1234 has CapEff: 0000000000000000");
+    let said =
+        CommandOutput::of(engine.run_with(&place, &with, steps).output().unwrap()).assert_exit(0);
+    said.assert_contains("a | it knows its id")
+        .assert_contains("a | 1234 has CapEff: 0000000000000000");
 }
 
 #[test]
 fn a_checkout_takes_the_containers_git_where_the_machines_cannot_be_started() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let with = format!("container: {{image: '{IMAGE}', options: --user app}}");
     // Create a fake `git` that runs only inside the container, and make it the only `git` on the
     // step's `PATH`.
@@ -164,14 +169,15 @@ fn a_checkout_takes_the_containers_git_where_the_machines_cannot_be_started() {
       - {{uses: actions/checkout@v6, with: {{repository: o/r, ref: {}}}, env: {{PATH: '${{{{ runner.temp }}}}'}}}}",
         "a".repeat(40)
     );
-    let said = Said::of(engine.run_with(&place, &with, &steps).output().unwrap()).ended(0);
-    said.said("a | Checked out o/r at the image");
+    let said =
+        CommandOutput::of(engine.run_with(&place, &with, &steps).output().unwrap()).assert_exit(0);
+    said.assert_contains("a | Checked out o/r at the image");
 }
 
 #[test]
-fn who_is_not_root_can_remove_what_a_service_wrote_into_the_workspace() {
+fn non_root_run_cleans_up_files_written_by_a_service() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let with = format!(
         "services:
       db:
@@ -184,19 +190,19 @@ fn who_is_not_root_can_remove_what_a_service_wrote_into_the_workspace() {
 }
 
 #[test]
-fn who_is_not_root_has_steps_that_write_without_capabilities_and_share_their_home_with_images() {
+fn non_root_run_writes_without_capabilities_and_shares_its_home() {
     let Some(engine) = engine() else { return };
     let with = format!("container: {{image: '{IMAGE}', options: --cap-drop ALL}}");
     let steps = format!(
         "- run: touch made $RUNNER_TEMP/_github_home/key; mkdir $RUNNER_TEMP/_github_workflow
       - {{uses: 'docker://{IMAGE}', with: {{args: 'sh -ec \"cat $HOME/key $RUNNER_TEMP/_github_home/key $GITHUB_EVENT_PATH\"'}}}}"
     );
-    run_as_nobody(&engine, &Place::empty(), &with, &steps);
+    run_as_nobody(&engine, &TestDir::empty(), &with, &steps);
 }
 
 /// Runs the job as the user `nobody`. Asserts that the job succeeds and leaves no files owned by
 /// other users.
-fn run_as_nobody(engine: &Engine, place: &Place, with: &str, steps: &str) {
+fn run_as_nobody(engine: &Engine, place: &TestDir, with: &str, steps: &str) {
     let mut stead = engine.run_with(place, with, steps);
     let socket = engine.host.trim_start_matches("unix://");
     if !nix::unistd::geteuid().is_root() {
@@ -210,7 +216,7 @@ fn run_as_nobody(engine: &Engine, place: &Place, with: &str, steps: &str) {
     }
     std::fs::set_permissions(place.path(), Permissions::from_mode(0o777)).unwrap();
     stead.uid(65_534).gid(std::fs::metadata(socket).unwrap().gid()).env("HOME", place.path());
-    Said::of(stead.output().unwrap()).ended(0);
+    CommandOutput::of(stead.output().unwrap()).assert_exit(0);
     let mut find = Command::new("find");
     let left = find.arg(place.path().join("data")).args(["!", "-user", "65534"]).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&left.stdout), "");
@@ -223,9 +229,9 @@ fn is_hidden(path: &str) -> bool {
 }
 
 #[test]
-fn a_job_that_is_ended_while_its_service_is_waited_for_cleans_up_and_tells_what_that_said() {
+fn cancel_during_service_startup_runs_cleanup_and_shows_service_logs() {
     let Some(engine) = engine() else { return };
-    let (place, name) = (Place::empty(), format!("hangs-{}", std::process::id()));
+    let (place, name) = (TestDir::empty(), format!("hangs-{}", std::process::id()));
     let with = format!(
         "services:
       db:
@@ -238,20 +244,20 @@ fn a_job_that_is_ended_while_its_service_is_waited_for_cleans_up_and_tells_what_
       - {if: cancelled(), run: 'echo cleans up, ${{ job.status }}'}";
     let mut run = engine.run_with(&place, &with, steps);
     let child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let until = Instant::now() + ELSEWHERE;
+    let until = Instant::now() + FAILOVER_TIMEOUT;
     while engine.command(&["logs", &name]).output().unwrap().stdout.is_empty() {
         assert!(Instant::now() < until, "the service does not start");
     }
     kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGINT).unwrap();
-    let said =
-        Said::of(child.wait_with_output().unwrap()).ended(130).said("| cleans up, cancelled");
+    let said = CommandOutput::of(child.wait_with_output().unwrap())
+        .assert_exit(130)
+        .assert_contains("| cleans up, cancelled");
     assert!(!said.out.contains("| ordinary") && !said.out.contains("| for-failures"), "{said}");
-    place.run(&["logs", "--data-dir", "data"]).ended(0).said("it-hangs");
+    place.run(&["logs", "--data-dir", "data"]).assert_exit(0).assert_contains("it-hangs");
 }
 
 #[test]
-fn a_job_whose_time_is_over_before_its_service_is_ready_is_cancelled_and_one_that_passes_tells_what_that_said()
- {
+fn service_startup_can_time_out_and_service_logs_are_kept() {
     let Some(engine) = engine() else { return };
     let service = |check: &str| {
         format!(
@@ -263,15 +269,19 @@ fn a_job_whose_time_is_over_before_its_service_is_ready_is_cancelled_and_one_tha
         )
     };
     let (place, with) =
-        (Place::empty(), format!("timeout-minutes: 0.05\n    {}", service("never")));
+        (TestDir::empty(), format!("timeout-minutes: 0.05\n    {}", service("never")));
     let run = engine.run_with(&place, &with, "- run: 'true'").output();
-    Said::of(run.unwrap())
-        .ended(1)
-        .said("while waiting for its containers to become ready")
-        .said("1 cancelled");
+    CommandOutput::of(run.unwrap())
+        .assert_exit(1)
+        .assert_contains("while waiting for its containers to become ready")
+        .assert_contains("1 cancelled");
     let run = engine.run_with(&place, &service("up"), "- run: 'true'").output();
-    Said::of(run.unwrap()).ended(0);
-    place.run(&["logs", "--data-dir", "data"]).ended(0).said("omitted)\n1003\n").said("it-serves");
+    CommandOutput::of(run.unwrap()).assert_exit(0);
+    place
+        .run(&["logs", "--data-dir", "data"])
+        .assert_exit(0)
+        .assert_contains("omitted)\n1003\n")
+        .assert_contains("it-serves");
 }
 
 #[test]
@@ -285,11 +295,13 @@ fn no_part_of_a_secret_shows_where_a_services_log_is_cut() {
         options: --health-cmd \"test -f /up\"
         command: sh -c \"busybox yes $K$K$K$K | busybox head -n 4500; touch /up; sleep 1000\""
     );
-    let (place, secret) = (Place::empty(), format!("K={}", "not-for-logs-".repeat(11)));
+    let (place, secret) = (TestDir::empty(), format!("K={}", "not-for-logs-".repeat(11)));
     let run = engine.run_with(&place, &with, "- run: 'true'").args(["--secret", &secret]).output();
-    Said::of(run.unwrap()).ended(0);
-    let said = place.run(&["logs", "--data-dir", "data"]).ended(0);
-    assert!(said.said("omitted)\n***").out.lines().all(|line| !line.contains("for-logs")));
+    CommandOutput::of(run.unwrap()).assert_exit(0);
+    let said = place.run(&["logs", "--data-dir", "data"]).assert_exit(0);
+    assert!(
+        said.assert_contains("omitted)\n***").out.lines().all(|line| !line.contains("for-logs"))
+    );
 }
 
 #[test]
@@ -298,21 +310,23 @@ fn a_job_that_is_cancelled_while_an_image_does_not_come_cleans_up() {
     // This registry accepts connections but never responds.
     let registry = TcpListener::bind("127.0.0.1:0").unwrap();
     let image = format!("{}/slow", registry.local_addr().unwrap());
-    let (place, with) = (Place::empty(), format!("services: {{db: {{image: '{image}'}}}}"));
+    let (place, with) = (TestDir::empty(), format!("services: {{db: {{image: '{image}'}}}}"));
     let mut run = engine.run_with(&place, &with, "- {if: always(), run: 'echo ${{ job.status }}'}");
     let child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let (tell, asked) = std::sync::mpsc::sync_channel(1);
     std::thread::spawn(move || tell.send((registry.accept(), registry)));
-    let _asked = asked.recv_timeout(ELSEWHERE).expect("the engine asks for the image");
+    let _asked = asked.recv_timeout(FAILOVER_TIMEOUT).expect("the engine asks for the image");
     kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGINT).unwrap();
-    Said::of(child.wait_with_output().unwrap()).ended(130).said("a | cancelled");
+    CommandOutput::of(child.wait_with_output().unwrap())
+        .assert_exit(130)
+        .assert_contains("a | cancelled");
 }
 
 #[test]
-fn steps_for_failures_find_no_other_jobs_service_where_their_own_could_not_be_read() {
+fn job_with_invalid_service_options_still_waits_for_its_port() {
     let Some(engine) = engine() else { return };
-    let (gate, port) = (TcpListener::bind("0.0.0.0:0").unwrap(), crate::support::kept_port());
-    let run = |place: &Place, options: &str, steps: &str| {
+    let (gate, port) = (TcpListener::bind("0.0.0.0:0").unwrap(), crate::support::reserve_port());
+    let run = |place: &TestDir, options: &str, steps: &str| {
         let with = format!(
             "services:
       db:
@@ -324,7 +338,7 @@ fn steps_for_failures_find_no_other_jobs_service_where_their_own_could_not_be_re
         let mut run = engine.run_with(place, &with, steps);
         run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
     };
-    let (first, second) = (Place::empty(), Place::empty());
+    let (first, second) = (TestDir::empty(), TestDir::empty());
     let waits = format!("- run: cat </dev/tcp/127.0.0.1/{}", gate.local_addr().unwrap().port());
     let has_it = run(&first, "--health-cmd true --health-interval 1s", &waits);
     let held = gate.accept().unwrap();
@@ -336,5 +350,5 @@ fn steps_for_failures_find_no_other_jobs_service_where_their_own_could_not_be_re
     assert!(lines.any(|line| line.contains("no-such-option")));
     lines.for_each(drop);
     assert_eq!(broken.wait().unwrap().code(), Some(1));
-    Said::of(has_it.wait_with_output().unwrap()).ended(0);
+    CommandOutput::of(has_it.wait_with_output().unwrap()).assert_exit(0);
 }

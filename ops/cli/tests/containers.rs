@@ -13,14 +13,14 @@ use nix::unistd::Pid;
 use steading_capabilities::skip;
 
 use crate::support::forge::Forge;
-use crate::support::{Place, Said, tool, wait_for};
+use crate::support::{CommandOutput, TestDir, tool, wait_for};
 
 /// Name of the test image. The image contains busybox and a marker file, `/etc/where`, that shows
 /// whether a step runs inside the image.
 pub(crate) const IMAGE: &str = "steading-test/busybox:1";
 
 /// Timeout for a container engine operation, such as removing a container.
-pub(crate) const WAIT: Duration = Duration::from_secs(30);
+pub(crate) const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the shared container engine with the test image imported, or `None` if no engine is
 /// available.
@@ -30,8 +30,8 @@ pub(crate) fn engine() -> Option<Engine> {
 }
 
 /// Builds the root file system of the test image.
-pub(crate) fn root() -> Place {
-    let root = Place::empty();
+pub(crate) fn root() -> TestDir {
+    let root = TestDir::empty();
     let path = std::env::var_os("PATH").unwrap();
     let busybox =
         std::env::split_paths(&path).map(|folder| folder.join("busybox")).find(|it| it.exists());
@@ -74,13 +74,13 @@ impl Engine {
     }
 
     /// Builds a `stead run` command for a job that runs `steps` in a container.
-    pub(crate) fn run(&self, place: &Place, steps: &str) -> Command {
+    pub(crate) fn run(&self, place: &TestDir, steps: &str) -> Command {
         let container = format!("container: {{image: '{IMAGE}', env: {{GREETING: hello}}}}");
         self.run_with(place, &container, steps)
     }
 
     /// Builds a `stead run` command for a job with `steps` and the additional YAML keys in `with`.
-    pub(crate) fn run_with(&self, place: &Place, with: &str, steps: &str) -> Command {
+    pub(crate) fn run_with(&self, place: &TestDir, with: &str, steps: &str) -> Command {
         place.write("src/a.c", "the source\n");
         let job = format!("runs-on: ubuntu-latest\n    {with}\n    steps:\n      {steps}\n");
         place.write("ci.yml", format!("on: push\njobs:\n  a:\n    {job}"));
@@ -91,21 +91,21 @@ impl Engine {
     }
 
     /// Lists the IDs of the containers created by runs in `place`.
-    fn left(&self, place: &Place) -> String {
+    fn left(&self, place: &TestDir) -> String {
         self.listed(place, &["ps", "-aq"])
     }
 
     /// Asserts that runs in `place` left no containers, and waits for their networks to be removed.
     /// Networks may be removed after `stead` has exited.
-    fn has_nothing_of(&self, place: &Place) {
+    fn assert_cleaned_up(&self, place: &TestDir) {
         assert_eq!(self.left(place), "");
-        let until = Instant::now() + WAIT;
+        let until = Instant::now() + ENGINE_TIMEOUT;
         while !self.listed(place, &["network", "ls", "-q"]).is_empty() {
             assert!(Instant::now() < until, "a network stays");
         }
     }
 
-    fn listed(&self, place: &Place, list: &[&str]) -> String {
+    fn listed(&self, place: &TestDir, list: &[&str]) -> String {
         let data = place.path().join("data/agent").canonicalize().unwrap();
         let label = format!("label=steading.agent={}", data.display());
         let listed = self.command(&[list, &["--filter", &label]].concat()).output().unwrap();
@@ -116,7 +116,7 @@ impl Engine {
 #[test]
 fn the_steps_of_a_job_run_in_its_container() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let steps = "- uses: actions/checkout@v6
       - id: made
         run: |
@@ -128,8 +128,9 @@ fn the_steps_of_a_job_run_in_its_container() {
         with: {name: it, path: out}
       - if: always()
         run: exit 3";
-    let said = Said::of(engine.run(&place, steps).output().unwrap()).ended(1);
-    said.said("a | hello from the image, yes, the source").said("exit code 3");
+    let said = CommandOutput::of(engine.run(&place, steps).output().unwrap()).assert_exit(1);
+    said.assert_contains("a | hello from the image, yes, the source")
+        .assert_contains("exit code 3");
     assert_eq!(engine.left(&place), "");
 }
 
@@ -137,7 +138,7 @@ fn the_steps_of_a_job_run_in_its_container() {
 fn a_container_ends_with_its_job() {
     let Some(engine) = engine() else { return };
     for signal in [Signal::SIGINT, Signal::SIGKILL] {
-        let place = Place::empty();
+        let place = TestDir::empty();
         let mut stead = engine.run(&place, "- run: echo begun; sleep 1000");
         let child = stead.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
@@ -146,7 +147,7 @@ fn a_container_ends_with_its_job() {
             kill(pid, signal).unwrap();
         });
         // Poll, because a killed `stead` process cannot wait for the container to be removed.
-        let until = Instant::now() + WAIT;
+        let until = Instant::now() + ENGINE_TIMEOUT;
         while !engine.left(&place).is_empty() {
             assert!(Instant::now() < until, "the container stays after {signal}");
         }
@@ -159,12 +160,14 @@ fn an_image_that_nobody_has_is_the_pipelines_fault() {
     let registry = TcpListener::bind("127.0.0.1:0").unwrap();
     let image = format!("127.0.0.1:{}/none:1", registry.local_addr().unwrap().port());
     // This thread runs until the test process exits.
-    std::thread::spawn(move || registry.incoming().for_each(|asked| lack(asked.unwrap())));
-    let place = Place::empty();
+    std::thread::spawn(move || {
+        registry.incoming().for_each(|asked| serve_empty_registry(asked.unwrap()))
+    });
+    let place = TestDir::empty();
     let mut stead = engine.run(&place, "- run: 'true'");
     place.replace("ci.yml", IMAGE, &image);
-    let said = Said::of(stead.output().unwrap()).ended(1);
-    said.said(&format!("cannot pull image `{image}`"));
+    let said = CommandOutput::of(stead.output().unwrap()).assert_exit(1);
+    said.assert_contains(&format!("cannot pull image `{image}`"));
 }
 
 #[test]
@@ -181,28 +184,29 @@ fn services_are_ports_of_the_machine_or_names_in_the_jobs_network() {
         command: sh -c \"sleep 1; touch /ready; while true; do echo $SAYS | nc -l -p 80; done\""
         )
     };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let steps = "- run: exec 3<>/dev/tcp/127.0.0.1/${{ job.services.db.ports['80'] }}; cat <&3";
-    let said = Said::of(engine.run_with(&place, &service("80"), steps).output().unwrap());
-    said.ended(0).said("a | hello");
-    engine.has_nothing_of(&place);
+    let said = CommandOutput::of(engine.run_with(&place, &service("80"), steps).output().unwrap());
+    said.assert_exit(0).assert_contains("a | hello");
+    engine.assert_cleaned_up(&place);
 
     // Occupy the host port. A container job does not publish service ports, so only the job on the
     // host fails.
     let taken = TcpListener::bind("0.0.0.0:0").unwrap();
     let port = format!("{}:80", taken.local_addr().unwrap().port());
     let with = format!("container: '{IMAGE}'\n    {}", service(&port));
-    let said = Said::of(engine.run_with(&place, &with, "- run: nc db 80").output().unwrap());
-    said.ended(0).said("a | hello");
-    let said = Said::of(engine.run_with(&place, &service(&port), steps).output().unwrap());
-    said.ended(1).said("service `db`: cannot start a container from image");
-    engine.has_nothing_of(&place);
+    let said =
+        CommandOutput::of(engine.run_with(&place, &with, "- run: nc db 80").output().unwrap());
+    said.assert_exit(0).assert_contains("a | hello");
+    let said = CommandOutput::of(engine.run_with(&place, &service(&port), steps).output().unwrap());
+    said.assert_exit(1).assert_contains("service `db`: cannot start a container from image");
+    engine.assert_cleaned_up(&place);
 }
 
 #[test]
-fn an_image_may_stand_for_a_machine() {
+fn runner_label_can_map_to_an_image() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let with = format!(
         "services:
       db:
@@ -216,8 +220,10 @@ fn an_image_may_stand_for_a_machine() {
           test -S /var/run/docker.sock";
     let label = format!("ubuntu-latest=docker://{IMAGE}");
     let mut stead = engine.run_with(&place, &with, steps);
-    let said = Said::of(stead.args(["--labels", &label]).output().unwrap()).ended(0);
-    said.said("a | the image").said("a | db").said("a | as root: 1");
+    let said = CommandOutput::of(stead.args(["--labels", &label]).output().unwrap()).assert_exit(0);
+    said.assert_contains("a | the image")
+        .assert_contains("a | db")
+        .assert_contains("a | as root: 1");
 }
 
 /// Set `STEADING_CONTAINER_JOBS` to change the number of jobs, which defaults to 4.
@@ -225,7 +231,7 @@ fn an_image_may_stand_for_a_machine() {
 fn jobs_that_want_one_port_take_turns_at_it_unless_each_has_a_machine_of_its_own() {
     let Some(engine) = engine() else { return };
     let jobs = std::env::var("STEADING_CONTAINER_JOBS").map_or(4, |jobs| jobs.parse().unwrap());
-    let port = crate::support::kept_port();
+    let port = crate::support::reserve_port();
     let legs = (0..jobs).map(|leg| leg.to_string()).collect::<Vec<_>>().join(", ");
     let with = format!(
         "strategy: {{matrix: {{n: [{legs}]}}}}
@@ -236,14 +242,16 @@ fn jobs_that_want_one_port_take_turns_at_it_unless_each_has_a_machine_of_its_own
         options: --health-cmd true
         command: sh -c \"while true; do echo db | nc -l -p 80; done\""
     );
-    let place = Place::empty();
+    let place = TestDir::empty();
     let run = |steps: &str, more: &[&str]| {
         let mut stead = engine.run_with(&place, &with, steps);
         let slots = jobs.to_string();
-        Said::of(stead.args(["--slots", &slots]).args(more).output().unwrap()).ended(0)
+        CommandOutput::of(stead.args(["--slots", &slots]).args(more).output().unwrap())
+            .assert_exit(0)
     };
     let ask = format!("- run: exec 3<>/dev/tcp/127.0.0.1/{port}; cat <&3");
-    let said = run(&ask, &[]).said(&format!("Waiting for port {port}, which is in use by job"));
+    let said =
+        run(&ask, &[]).assert_contains(&format!("Waiting for port {port}, which is in use by job"));
     assert_eq!(said.out.matches(" | db\n").count(), jobs, "{said}");
 
     // This listener is a barrier that responds only after all jobs have connected.
@@ -266,7 +274,7 @@ fn jobs_that_want_one_port_take_turns_at_it_unless_each_has_a_machine_of_its_own
 #[test]
 fn a_service_that_ends_fails_its_job_and_shows_why() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let db = format!(
         r#"{{"db":{{"image":"{IMAGE}","options":"--health-cmd false","command":"cat /none"}}}}"#
     );
@@ -274,13 +282,13 @@ fn a_service_that_ends_fails_its_job_and_shows_why() {
     // service.
     let with = format!("services: ${{{{ fromJSON('{db}') }}}}");
     let steps = "- run: echo it never runs\n      - {if: failure(), run: echo it is told}";
-    let said = Said::of(engine.run_with(&place, &with, steps).output().unwrap());
+    let said = CommandOutput::of(engine.run_with(&place, &with, steps).output().unwrap());
     let said = said
-        .ended(1)
-        .said("Initialize containers … failed")
-        .said("service `db` is not ready: the container exited with code 1")
-        .said("can't open '/none'")
-        .said("a | it is told");
+        .assert_exit(1)
+        .assert_contains("Initialize containers … failed")
+        .assert_contains("service `db` is not ready: the container exited with code 1")
+        .assert_contains("can't open '/none'")
+        .assert_contains("a | it is told");
     assert!(!said.out.contains("a | it never runs"), "{said}");
 }
 
@@ -288,7 +296,7 @@ fn a_service_that_ends_fails_its_job_and_shows_why() {
 #[test]
 fn steps_may_do_with_a_service_what_they_like() {
     let Some(engine) = engine() else { return };
-    let (place, name) = (Place::empty(), format!("db-{}", std::process::id()));
+    let (place, name) = (TestDir::empty(), format!("db-{}", std::process::id()));
     let with = format!(
         "services:
       db:
@@ -303,12 +311,13 @@ fn steps_may_do_with_a_service_what_they_like() {
           docker logs ${{{{ job.services.db.id }}}}
           docker run -d --name {name}-too --network ${{{{ job.container.network }}}} {IMAGE} sleep 1000 >/dev/null"
     );
-    let said = Said::of(engine.run_with(&place, &with, &steps).output().unwrap()).ended(0);
+    let said =
+        CommandOutput::of(engine.run_with(&place, &with, &steps).output().unwrap()).assert_exit(0);
     // The service starts twice. Each start appears in the step's `docker logs` output and in the
     // service log after the job.
     assert_eq!(said.out.matches("a | as process 1").count(), 4, "{said}");
-    said.said("a | the image");
-    engine.has_nothing_of(&place);
+    said.assert_contains("a | the image");
+    engine.assert_cleaned_up(&place);
     let left = engine.command(&["ps", "-aq", "--filter", &format!("name={name}")]).output();
     assert_eq!(String::from_utf8(left.unwrap().stdout).unwrap(), "");
 }
@@ -323,14 +332,17 @@ fn a_container_s_steps_run_side_by_side_and_may_write_to_its_first_process() {
       - run: touch /go
       - {wait: one}
       - {if: failure(), run: echo it knows}";
-    let said = Said::of(engine.run(&Place::empty(), steps).output().unwrap()).ended(1);
-    said.said("a | one sees it").said("a | it knows").said("killed by SIGKILL");
+    let said =
+        CommandOutput::of(engine.run(&TestDir::empty(), steps).output().unwrap()).assert_exit(1);
+    said.assert_contains("a | one sees it")
+        .assert_contains("a | it knows")
+        .assert_contains("killed by SIGKILL");
 }
 
 #[test]
 fn actions_may_be_images() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write(
         "src/act/action.yml",
         "inputs: {who: {default: me}}
@@ -359,18 +371,21 @@ echo kept=it >> \"$GITHUB_STATE\"
       - run: echo 'it said ${{{{ steps.act.outputs.said }}}}'
       - {{uses: 'docker://{IMAGE}', with: {{entrypoint: /bin/cat, args: /etc/where a.c}}}}"
     );
-    let said = Said::of(engine.run_with(&place, "env: {}", &steps).output().unwrap()).ended(0);
-    said.said("a | 3 of you and a  b, you! step you in /github/workspace and /github/home")
-        .said("a | the source")
-        .said("a | it said you")
-        .said("a | the image")
-        .said("a | at the end it");
+    let said = CommandOutput::of(engine.run_with(&place, "env: {}", &steps).output().unwrap())
+        .assert_exit(0);
+    said.assert_contains(
+        "a | 3 of you and a  b, you! step you in /github/workspace and /github/home",
+    )
+    .assert_contains("a | the source")
+    .assert_contains("a | it said you")
+    .assert_contains("a | the image")
+    .assert_contains("a | at the end it");
 }
 
 #[test]
 fn actions_in_javascript_run_in_containers_that_have_no_node() {
     let (Some(engine), Some(_)) = (engine(), Forge::new()) else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("src/js/action.yml", "runs: {using: node24, main: main.js}\n");
     let main = "const {execFileSync} = require('child_process');
 console.log(require('fs').readFileSync('/etc/where', 'utf8').trim(), 'has no node');
@@ -381,29 +396,30 @@ console.log(execFileSync(process.execPath, ['-p', '40 + 2']).toString());
       - uses: ./js
       - {uses: actions/cache@v4, with: {path: /kept, key: k}}
       - run: test -f /kept/it && echo it was kept; mkdir -p /kept; touch /kept/it";
-    let run = || Said::of(engine.run(&place, steps).output().unwrap()).ended(0);
-    run().said("a | the image has no node").said("a | 42");
-    run().said("a | it was kept");
+    let run = || CommandOutput::of(engine.run(&place, steps).output().unwrap()).assert_exit(0);
+    run().assert_contains("a | the image has no node").assert_contains("a | 42");
+    run().assert_contains("a | it was kept");
 }
 
 #[test]
-fn steps_are_who_the_container_is() {
+fn steps_run_as_the_container_user() {
     let Some(engine) = engine() else { return };
     if !nix::unistd::geteuid().is_root() {
         return skip("root", "only root can change the owner of a file");
     }
-    let place = Place::empty();
+    let place = TestDir::empty();
     let with = format!("container: {{image: '{IMAGE}', options: --user app --group-add 999}}");
     let steps =
         "- uses: actions/checkout@v6\n      - run: id; touch made; echo of app >> a.c; cat a.c";
-    let said = Said::of(engine.run_with(&place, &with, steps).output().unwrap()).ended(0);
-    said.said("uid=1234(app) gid=1235 groups=10(wheel),999").said("of app");
+    let said =
+        CommandOutput::of(engine.run_with(&place, &with, steps).output().unwrap()).assert_exit(0);
+    said.assert_contains("uid=1234(app) gid=1235 groups=10(wheel),999").assert_contains("of app");
 }
 
 #[test]
-fn what_a_killed_agent_left_goes_with_the_next_one() {
+fn next_agent_cleans_up_after_a_killed_agent() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let kill_when_begun = |mut stead: Command| {
         let child = stead.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
@@ -420,22 +436,22 @@ fn what_a_killed_agent_left_goes_with_the_next_one() {
         "- run: while docker network ls -q --filter label=steading.agent={} | grep .; do :; done",
         label.display()
     );
-    Said::of(engine.run_with(&place, "env: {}", &wait).output().unwrap()).ended(0);
+    CommandOutput::of(engine.run_with(&place, "env: {}", &wait).output().unwrap()).assert_exit(0);
     assert_eq!(networks(), "");
     kill_when_begun(engine.run(&place, steps));
     assert_ne!(networks(), "", "nobody was there to remove it");
-    let other = Place::empty();
-    Said::of(engine.run(&other, "- run: 'true'").output().unwrap()).ended(0);
-    engine.has_nothing_of(&place);
+    let other = TestDir::empty();
+    CommandOutput::of(engine.run(&other, "- run: 'true'").output().unwrap()).assert_exit(0);
+    engine.assert_cleaned_up(&place);
 }
 
 /// The step labels its container with the Compose project name, as `docker compose` does.
 #[test]
-fn what_steps_start_beside_their_job_lives_as_long_as_that() {
+fn compose_containers_are_removed_with_their_job() {
     let Some(engine) = engine() else { return };
     let other = engine.command(&["run", "-d", "--rm", IMAGE, "sleep", "1000"]).output().unwrap();
     let other = String::from_utf8(other.stdout).unwrap().trim().to_owned();
-    let place = Place::empty();
+    let place = TestDir::empty();
     let with = format!(
         "services:
       flaky:
@@ -451,12 +467,13 @@ fn what_steps_start_beside_their_job_lives_as_long_as_that() {
       - {{uses: 'docker://{IMAGE}', with: {{entrypoint: /bin/sh, args: -c \"echo of $COMPOSE_PROJECT_NAME\"}}}}
       - run: docker exec $COMPOSE_PROJECT_NAME-db cat /etc/where; echo it was $COMPOSE_PROJECT_NAME"
     );
-    let said = Said::of(engine.run_with(&place, &with, &steps).output().unwrap()).ended(0);
-    let said = said.said("a | the image").said("a | of job-");
+    let said =
+        CommandOutput::of(engine.run_with(&place, &with, &steps).output().unwrap()).assert_exit(0);
+    let said = said.assert_contains("a | the image").assert_contains("a | of job-");
     let name = said.out.split("it was ").nth(1).unwrap().split_whitespace().next().unwrap();
     let listed = engine.command(&["ps", "-aq", "--filter", &format!("name={name}")]).output();
     assert_eq!(String::from_utf8(listed.unwrap().stdout).unwrap(), "");
-    engine.has_nothing_of(&place);
+    engine.assert_cleaned_up(&place);
     let ended = engine.command(&["rm", "-f", &other]).output().unwrap();
     assert_eq!(String::from_utf8(ended.stdout).unwrap().trim(), other, "it was somebody else's");
 }
@@ -468,24 +485,26 @@ fn a_job_may_mount_the_engine_s_socket_itself() {
     let with =
         format!("container: {{image: '{IMAGE}', volumes: ['{socket}:/var/run/docker.sock']}}");
     let steps = "- run: test -S /var/run/docker.sock && echo it is there";
-    let said = Said::of(engine.run_with(&Place::empty(), &with, steps).output().unwrap());
-    said.ended(0).said("a | it is there");
+    let said =
+        CommandOutput::of(engine.run_with(&TestDir::empty(), &with, steps).output().unwrap());
+    said.assert_exit(0).assert_contains("a | it is there");
 }
 
 #[test]
-fn an_action_is_who_its_image_says() {
+fn docker_action_runs_as_the_image_user() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("src/act/action.yml", "runs: {using: docker, image: Dockerfile}\n");
     let command = r#"["sh", "-c", "id; test -s $GITHUB_EVENT_PATH && cat a.c"]"#;
     place.write("src/act/Dockerfile", format!("FROM {IMAGE}\nUSER app\nENTRYPOINT {command}\n"));
     let steps = "- uses: actions/checkout@v6\n      - uses: ./act";
-    let said = Said::of(engine.run_with(&place, "env: {}", steps).output().unwrap()).ended(0);
-    said.said("uid=1234(app) gid=1235").said("a | the source");
+    let said = CommandOutput::of(engine.run_with(&place, "env: {}", steps).output().unwrap())
+        .assert_exit(0);
+    said.assert_contains("uid=1234(app) gid=1235").assert_contains("a | the source");
 }
 
 /// Responds to one request as a registry that has no images.
-fn lack(mut asked: TcpStream) {
+fn serve_empty_registry(mut asked: TcpStream) {
     let mut request = String::new();
     if BufReader::new(&asked).read_line(&mut request).is_err() {
         // The engine tries TLS first, and the handshake is not valid UTF-8.

@@ -8,66 +8,71 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, Uid};
 use rcgen::{CertificateParams, KeyPair, SanType};
-use steading_proto::tls::{Identity, is_over};
+use steading_proto::tls::{Identity, has_expired};
 
 /// Timeout for the farm to start or stop.
-const PATIENCE: Duration = Duration::from_secs(120);
+const START_STOP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Interval between attempts when polling for a condition.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The default data directory of `stead dev`.
 const FARM: &str = ".steading/dev";
 
 #[test]
-fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
-    let place = Place::empty();
+fn dev_farm_survives_kills_and_resumes_from_its_directory() {
+    let place = TestDir::empty();
     // When the test runs as root, jobs run as separate users that need access to this directory.
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o711)).unwrap();
     place.write(
         "ci.yml",
         "on: push\njobs:\n  a:\n    runs-on: self-hosted\n    steps:\n      - run: echo it ran\n",
     );
-    place.run(&["run", "ci.yml"]).ended(0);
+    place.run(&["run", "ci.yml"]).assert_exit(0);
     let mut farm = Dev::start(&place, 4);
     farm.submit(1);
     // Both the local state and the farm have a run 1, so the CLI notes which of them it uses.
-    place.run(&["logs", "1"]).ended(0).said("note: using local runs");
-    farm.asked(&["cluster", "status"]).said("3 voters").said("https://127.0.0.1:");
-    farm.has_agents(&["agent-1", "agent-4"]);
+    place.run(&["logs", "1"]).assert_exit(0).assert_contains("note: using local runs");
+    farm.run_command(&["cluster", "status"])
+        .assert_contains("3 voters")
+        .assert_contains("https://127.0.0.1:");
+    farm.wait_for_agents(&["agent-1", "agent-4"]);
     let address = farm.address("coordinator-1");
-    place.run(&["runs", "--coordinator", &address]).ended(2).said("no client certificate for");
+    place
+        .run(&["runs", "--coordinator", &address])
+        .assert_exit(2)
+        .assert_contains("no client certificate for");
 
     // Killed processes are restarted, and runs keep succeeding.
     for (run, name) in [(2, "coordinator-1"), (3, "coordinator-2"), (4, "agent-1")] {
         kill(farm.pid(name), Signal::SIGKILL).unwrap();
         farm.submit(run);
-        farm.hear(&format!("{name} restarted"));
+        farm.wait_for_line(&format!("{name} restarted"));
     }
     farm.stop();
 
     // Expire the certificates, as if the farm had been off for days.
     for name in ["identity", "agent-1/identity", "agent-2/identity", "coordinator-1/identity"] {
-        let_end(&place.path().join(FARM).join(name));
+        expire_certificate(&place.path().join(FARM).join(name));
     }
     let mut farm = Dev::start(&place, 5);
     assert_eq!(farm.address("coordinator-1"), address);
     farm.submit(5);
     place.write("gpu.yml", "on: push\njobs: {a: {runs-on: gpu, steps: [run: ':']}}");
-    farm.asked(&["submit", "gpu.yml"]);
-    farm.asked(&["runs"]).said("run-1  success").said("run-6  waiting");
-    farm.has_agents(&["agent-5"]);
+    farm.run_command(&["submit", "gpu.yml"]);
+    farm.run_command(&["runs"]).assert_contains("run-1  success").assert_contains("run-6  waiting");
+    farm.wait_for_agents(&["agent-5"]);
     farm.stop();
-    place.run(&["dev", "--coordinators", "1"]).ended(2).said("--coordinators 3");
+    place.run(&["dev", "--coordinators", "1"]).assert_exit(2).assert_contains("--coordinators 3");
 }
 
 #[test]
 fn a_farm_that_is_told_to_stop_while_its_agents_start_stops() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // When the test runs as root, jobs run as separate users that need access to this directory.
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o711)).unwrap();
     let words = ["dev", "--coordinators", "1", "--slots", "1", "--agents", "6"];
@@ -81,9 +86,9 @@ fn a_farm_that_is_told_to_stop_while_its_agents_start_stops() {
         let _ = heard.send(first);
         let _ = heard.send(lines.map_while(Result::ok).count() > 0);
     });
-    let started = hears.recv_timeout(PATIENCE);
+    let started = hears.recv_timeout(START_STOP_TIMEOUT);
     kill(Pid::from_raw(i32::try_from(process.id()).unwrap()), Signal::SIGINT).unwrap();
-    let ended = hears.recv_timeout(PATIENCE);
+    let ended = hears.recv_timeout(START_STOP_TIMEOUT);
     if ended.is_err() {
         // Kill the farm even if the test fails. Its child processes exit with it.
         let _ = process.kill();
@@ -95,24 +100,24 @@ fn a_farm_that_is_told_to_stop_while_its_agents_start_stops() {
 }
 
 #[test]
-fn a_farm_of_root_is_not_kept_where_its_jobs_cannot_get_to() {
+fn root_farm_rejects_a_directory_that_jobs_cannot_access() {
     if !Uid::effective().is_root() {
         // Jobs run as separate users only when the agent runs as root.
         return;
     }
-    let place = Place::empty();
+    let place = TestDir::empty();
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o700)).unwrap();
-    let said = place.run(&["dev"]).ended(2);
-    said.said(&format!("chmod o+x {}", place.path().canonicalize().unwrap().display()));
+    let said = place.run(&["dev"]).assert_exit(2);
+    said.assert_contains(&format!("chmod o+x {}", place.path().canonicalize().unwrap().display()));
     assert!(!place.path().join(".steading").exists(), "nothing was made of it");
     let words = "agent --coordinator unix:/nowhere --data-dir agent --name a";
-    let said = place.run(&words.split(' ').collect::<Vec<_>>()).ended(3);
-    said.said("--user self").said("chmod o+x");
+    let said = place.run(&words.split(' ').collect::<Vec<_>>()).assert_exit(3);
+    said.assert_contains("--user self").assert_contains("chmod o+x");
 }
 
 /// A running `stead dev` process.
 struct Dev<'a> {
-    place: &'a Place,
+    place: &'a TestDir,
     process: Child,
     lines: Lines<BufReader<ChildStdout>>,
     /// The startup line that `stead dev` printed for each process, keyed by process name.
@@ -122,7 +127,7 @@ struct Dev<'a> {
 }
 
 impl<'a> Dev<'a> {
-    fn start(place: &'a Place, agents: u32) -> Self {
+    fn start(place: &'a TestDir, agents: u32) -> Self {
         let words = ["dev", "--coordinators", "3", "--slots", "1", "--agents"];
         let agents = agents.to_string();
         let words = [&words[..], &[&agents]].concat();
@@ -144,26 +149,26 @@ impl<'a> Dev<'a> {
     /// Submits a run with the printed command and asserts that the run succeeds with the ID `run`.
     fn submit(&self, run: u32) {
         let words: Vec<&str> = self.submit.iter().map(String::as_str).collect();
-        let said = self.place.run(&[&words[..], &["ci.yml"]].concat()).ended(0);
-        said.said("a | it ran").said(&format!("run-{run}"));
+        let said = self.place.run(&[&words[..], &["ci.yml"]].concat()).assert_exit(0);
+        said.assert_contains("a | it ran").assert_contains(&format!("run-{run}"));
     }
 
-    fn asked(&self, words: &[&str]) -> Said {
+    fn run_command(&self, words: &[&str]) -> CommandOutput {
         let context = format!("{FARM}/context.json");
-        self.place.run(&[words, &["--context", &context]].concat()).ended(0)
+        self.place.run(&[words, &["--context", &context]].concat()).assert_exit(0)
     }
 
     /// Waits until the named agents have registered. Agents start after the submit command is
     /// printed.
-    fn has_agents(&self, names: &[&str]) {
+    fn wait_for_agents(&self, names: &[&str]) {
         let begun = Instant::now();
         loop {
-            let said = self.asked(&["agents"]);
+            let said = self.run_command(&["agents"]);
             if names.iter().all(|name| said.out.contains(name)) {
                 return;
             }
-            assert!(begun.elapsed() < PATIENCE, "no {names:?} in\n{}", said.out);
-            std::thread::park_timeout(LOOK_PERIOD);
+            assert!(begun.elapsed() < START_STOP_TIMEOUT, "no {names:?} in\n{}", said.out);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
     }
 
@@ -177,7 +182,7 @@ impl<'a> Dev<'a> {
         Pid::from_raw(pid.parse().unwrap())
     }
 
-    fn hear(&mut self, text: &str) {
+    fn wait_for_line(&mut self, text: &str) {
         let heard = self.lines.by_ref().map_while(Result::ok).find(|line| line.contains(text));
         assert!(heard.is_some(), "it ended without saying `{text}`");
     }
@@ -197,7 +202,7 @@ impl Drop for Dev<'_> {
 }
 
 /// Replaces the certificate in `dir` with an expired certificate.
-fn let_end(dir: &Path) {
+fn expire_certificate(dir: &Path) {
     let id = Identity::load(dir).unwrap().current().certified.id.to_string();
     let key = KeyPair::from_pem(&std::fs::read_to_string(dir.join("key.pem")).unwrap()).unwrap();
     let mut params = CertificateParams::default();
@@ -207,5 +212,5 @@ fn let_end(dir: &Path) {
     params.not_after = (SystemTime::now() - 2 * day).into();
     let certificate = params.self_signed(&key).unwrap();
     std::fs::write(dir.join("cert.pem"), certificate.pem()).unwrap();
-    assert!(is_over(&Identity::load(dir).unwrap()));
+    assert!(has_expired(&Identity::load(dir).unwrap()));
 }

@@ -1,20 +1,24 @@
 //! Tests the report that `stead doctor` prints about the machine.
 
-use crate::support::Place;
+use crate::support::TestDir;
 
 #[test]
-fn it_says_what_a_machine_has_and_how_to_get_the_rest() {
-    let place = Place::empty();
+fn doctor_lists_found_tools_and_fixes_for_missing_tools() {
+    let place = TestDir::empty();
     let tools = place.path().join("tools");
     std::fs::create_dir(&tools).unwrap();
     let git = which("git");
     std::os::unix::fs::symlink(git, tools.join("git")).unwrap();
     let mut doctor = place.stead(&["doctor"]);
-    let said = crate::support::Said::of(doctor.env("PATH", &tools).output().unwrap()).ended(0);
-    let said = said.said("found    git ").said("missing  node ").said("fix: install Node.js");
-    let said = said.said("missing  docker ").said("steps that run `docker`");
+    let said = crate::support::CommandOutput::of(doctor.env("PATH", &tools).output().unwrap())
+        .assert_exit(0);
+    let said = said
+        .assert_contains("found    git ")
+        .assert_contains("missing  node ")
+        .assert_contains("fix: install Node.js");
+    let said = said.assert_contains("missing  docker ").assert_contains("steps that run `docker`");
     assert!(said.err.is_empty(), "{said}");
-    let json = place.run(&["doctor", "--json"]).ended(0).json();
+    let json = place.run(&["doctor", "--json"]).assert_exit(0).json();
     let findings = json["findings"].as_array().unwrap();
     for finding in findings {
         let is_found = finding["found"].is_string();

@@ -11,25 +11,25 @@ use std::time::Instant;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::containers::{Engine, IMAGE, WAIT};
-use crate::lost::{ELSEWHERE, Farm, Others};
-use crate::support::{Place, tool, wait_for};
+use crate::containers::{ENGINE_TIMEOUT, Engine, IMAGE};
+use crate::lost::{FAILOVER_TIMEOUT, Farm, UnrelatedResources};
+use crate::support::{TestDir, tool, wait_for};
 
 #[test]
 fn the_engine_is_killed() {
     let Some(mut daemon) = Daemon::start() else { return };
     let engine = Engine::with_image(&daemon.socket());
-    let others = Others::make(&engine);
+    let others = UnrelatedResources::make(&engine);
     let mut farm = Farm::new(&engine);
     daemon.die();
     // The agents stop accepting jobs while the engine is down, so no attempt is wasted.
-    let until = Instant::now() + ELSEWHERE;
+    let until = Instant::now() + FAILOVER_TIMEOUT;
     while !farm.status().contains("not accepting jobs: no container engine is reachable") {
         assert!(Instant::now() < until, "{}", farm.status());
     }
-    daemon.come_back();
-    farm.ends(2);
-    farm.is_swept();
+    daemon.restart();
+    farm.finish_job(2);
+    farm.wait_for_cleanup();
     others.are_kept();
 }
 
@@ -37,7 +37,7 @@ fn the_engine_is_killed() {
 fn the_machine_is_rebooted() {
     let Some(mut daemon) = Daemon::start() else { return };
     let engine = Engine::with_image(&daemon.socket());
-    let others = Others::make(&engine);
+    let others = UnrelatedResources::make(&engine);
     let mut farm = Farm::new(&engine);
     let containers = engine.command(&["ps", "-q", "--no-trunc"]).output().unwrap().stdout;
     let containers = String::from_utf8(containers).unwrap();
@@ -48,17 +48,17 @@ fn the_machine_is_rebooted() {
     daemon.die();
     kill_all("cmdline", &daemon.place.path().display().to_string());
     containers.lines().for_each(|id| kill_all("cgroup", id));
-    daemon.come_back();
+    daemon.restart();
     (0..farm.agents.len()).for_each(|agent| farm.start(agent));
-    farm.ends(2);
-    farm.is_swept();
+    farm.finish_job(2);
+    farm.wait_for_cleanup();
     others.are_kept();
 }
 
 #[test]
-fn a_job_on_the_machine_that_fails_is_told_that_its_services_went_with_their_engine() {
+fn failed_host_job_reports_that_its_service_engine_restarted() {
     let Some(mut daemon) = Daemon::start() else { return };
-    let (engine, place) = (Engine::with_image(&daemon.socket()), Place::empty());
+    let (engine, place) = (Engine::with_image(&daemon.socket()), TestDir::empty());
     let services = format!(
         "services: {{db: {{image: '{IMAGE}', command: sleep 1000}}}}\n    timeout-minutes: 1.5"
     );
@@ -72,16 +72,17 @@ fn a_job_on_the_machine_that_fails_is_told_that_its_services_went_with_their_eng
     let child = stead.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let said = wait_for(child, &["a | begun"], || {
         daemon.die();
-        daemon.come_back();
+        daemon.restart();
         fs::write(&go, "").unwrap();
     });
-    said.ended(1).said("the container engine that runs the job's services was restarted");
+    said.assert_exit(1)
+        .assert_contains("the container engine that runs the job's services was restarted");
 }
 
 /// A container engine in its own network namespace, because two engines in one namespace interfere
 /// with each other.
 struct Daemon {
-    place: Place,
+    place: TestDir,
     program: PathBuf,
     process: Child,
 }
@@ -89,10 +90,10 @@ struct Daemon {
 impl Daemon {
     fn start() -> Option<Self> {
         let program = tool("STEADING_START_ENGINE", "engine")?;
-        let place = Place::empty();
+        let place = TestDir::empty();
         let process = begin(&program, &place);
         let daemon = Self { place, program, process };
-        daemon.answers();
+        daemon.wait_until_ready();
         Some(daemon)
     }
 
@@ -108,14 +109,14 @@ impl Daemon {
         let _ = fs::remove_file(self.place.path().join("exec/containerd/containerd.pid"));
     }
 
-    fn come_back(&mut self) {
+    fn restart(&mut self) {
         self.process = begin(&self.program, &self.place);
-        self.answers();
+        self.wait_until_ready();
     }
 
-    fn answers(&self) {
+    fn wait_until_ready(&self) {
         let engine = Engine { host: format!("unix://{}", self.socket().display()) };
-        let until = Instant::now() + WAIT;
+        let until = Instant::now() + ENGINE_TIMEOUT;
         while !engine.command(&["version"]).output().unwrap().status.success() {
             let said = fs::read_to_string(self.place.path().join("log")).unwrap();
             assert!(Instant::now() < until, "the engine does not begin: {said}");
@@ -132,7 +133,7 @@ impl Drop for Daemon {
     }
 }
 
-fn begin(program: &Path, place: &Place) -> Child {
+fn begin(program: &Path, place: &TestDir) -> Child {
     let log = File::create(place.path().join("log")).unwrap();
     let mut daemon = Command::new("unshare");
     daemon.args(["--net", "sh", "-c", "ip link set lo up; exec \"$0\" \"$1\""]);

@@ -17,7 +17,7 @@ use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag, TagEnd};
 
 use steading_capabilities::skip;
 
-use crate::support::{Place, kept_port};
+use crate::support::{TestDir, reserve_port};
 
 /// The pages to test, in order. The second page continues in the repository that the first page
 /// creates.
@@ -37,7 +37,7 @@ const END_OF_BLOCK: &str = "end of block, exit code";
 
 #[test]
 fn the_getting_started_pages_work_as_written() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     if !place.run(&["doctor"]).out.contains("found    isolation") {
         return skip("namespaces", "the pages cache a step, which needs user namespaces");
     }
@@ -45,7 +45,7 @@ fn the_getting_started_pages_work_as_written() {
     fs::set_permissions(place.path(), Permissions::from_mode(0o755)).unwrap();
     let text = PORTS
         .iter()
-        .fold(PAGES.join("\n"), |text, port| text.replace(port, &format!(":{}", kept_port())));
+        .fold(PAGES.join("\n"), |text, port| text.replace(port, &format!(":{}", reserve_port())));
 
     let blocks = blocks(&text);
     let compared = blocks.iter().filter(|block| !block.expected.is_empty()).count();
@@ -151,7 +151,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    fn open(place: &Place, directory: &Path, number: usize) -> Self {
+    fn open(place: &TestDir, directory: &Path, number: usize) -> Self {
         let log = place.path().join(format!("terminal-{number}.log"));
         let output = File::create(&log).unwrap();
         let binaries = Path::new(env!("CARGO_BIN_EXE_stead")).parent().unwrap();

@@ -2,7 +2,7 @@
 //! request is recognized by the error that tokens are not enabled.
 
 use crate::containers::engine;
-use crate::support::{Place, Said, tool};
+use crate::support::{CommandOutput, TestDir, tool};
 
 const NO_ISSUER: &str =
     "identity tokens are not enabled on this farm: start the coordinators with `--issuer URL`";
@@ -27,19 +27,19 @@ jobs:
 "#;
 
 #[test]
-fn a_job_with_the_permission_can_ask_and_neither_its_cached_steps_nor_other_jobs() {
-    let place = Place::empty();
+fn only_uncached_steps_with_the_permission_can_request_tokens() {
+    let place = TestDir::empty();
     place.write("ci.yml", PIPELINE);
-    let said = place.run(&["run", "ci.yml", "--verbose"]).ended(0).said(NO_ISSUER);
-    said.said("does not belong to a job that is running on this agent")
-        .said("cached has []")
-        .said("other has []");
+    let said = place.run(&["run", "ci.yml", "--verbose"]).assert_exit(0).assert_contains(NO_ISSUER);
+    said.assert_contains("does not belong to a job that is running on this agent")
+        .assert_contains("cached has []")
+        .assert_contains("other has []");
 }
 
 #[test]
 fn the_toolkit_gets_through_with_its_audience() {
     let Some(toolkit) = tool("STEADING_TOOLKIT", "toolkit") else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let core = toolkit.join("@actions/core/lib/core.js");
     let script = format!("await (await import('{}')).getIDToken('a b')", core.display());
     place.write("it/main.mjs", script);
@@ -47,18 +47,18 @@ fn the_toolkit_gets_through_with_its_audience() {
     let steps = "[uses: actions/checkout@v6, uses: ./it]";
     let job = format!("{{runs-on: linux, permissions: write-all, steps: {steps}}}");
     place.write("ci.yml", format!("on: push\njobs: {{a: {job}}}"));
-    place.run(&["run", "ci.yml", "--verbose"]).ended(1).said(NO_ISSUER);
+    place.run(&["run", "ci.yml", "--verbose"]).assert_exit(1).assert_contains(NO_ISSUER);
 }
 
 #[test]
 fn a_script_in_a_container_gets_through() {
     let Some(engine) = engine() else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let steps = r#"- run: |
           at=${ACTIONS_ID_TOKEN_REQUEST_URL#http://127.0.0.1:}
           printf 'GET /%s HTTP/1.0\r\nAuthorization: bearer %s\r\n\r\n' "${at#*/}" "$ACTIONS_ID_TOKEN_REQUEST_TOKEN" > asks
           busybox nc 127.0.0.1 "${at%%/*}" -e sh -c 'cat asks; cat > answer'; cat answer"#;
     let mut stead = engine.run(&place, steps);
     place.replace("ci.yml", "\njobs:", "\npermissions: {id-token: write}\njobs:");
-    Said::of(stead.output().unwrap()).ended(0).said(NO_ISSUER);
+    CommandOutput::of(stead.output().unwrap()).assert_exit(0).assert_contains(NO_ISSUER);
 }

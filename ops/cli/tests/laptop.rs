@@ -8,39 +8,40 @@ use nix::sys::signal::{SigSet, Signal};
 
 use steading_capabilities::skip;
 
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 
 #[test]
-fn jobs_have_that_persons_home_and_variables_only_if_told() {
-    let place = Place::empty();
+fn jobs_get_the_users_home_and_variables_only_with_host_env() {
+    let place = TestDir::empty();
     write(&place, "echo \"$HOME has ${MINE-nothing}\"; echo x > ~/left");
     let home = place.write("home/.keep", "").parent().unwrap().to_owned();
     let run = |words: &[&str]| {
         let mut command = place.stead(&[&["run", "p.yml", "--verbose"], words].concat());
-        Said::of(command.env("HOME", &home).env("MINE", "a variable").output().unwrap())
+        CommandOutput::of(command.env("HOME", &home).env("MINE", "a variable").output().unwrap())
     };
-    let said = run(&[]).said(" has nothing");
+    let said = run(&[]).assert_contains(" has nothing");
     assert!(!said.out.contains(&format!("| {} has", home.display())), "{said}");
     assert!(!home.join("left").exists(), "{said}");
-    run(&["--host-env"]).said(&format!("| {} has a variable", home.display()));
+    run(&["--host-env"]).assert_contains(&format!("| {} has a variable", home.display()));
     assert!(home.join("left").exists());
 }
 
 #[test]
-fn what_was_left_open_for_the_program_is_not_open_in_its_jobs() {
-    let place = Place::empty();
+fn jobs_do_not_inherit_file_descriptors() {
+    let place = TestDir::empty();
     write(&place, "ls -l /proc/self/fd/");
     place.write("a-lock", "");
     let script = "exec \"$0\" run p.yml --verbose 7<a-lock";
     let mut shell = Command::new("sh");
     shell.args(["-c", script, env!("CARGO_BIN_EXE_stead")]).current_dir(place.path());
-    let said = Said::of(shell.output().unwrap()).ended(0).said(" 0 -> pipe:");
+    let said =
+        CommandOutput::of(shell.output().unwrap()).assert_exit(0).assert_contains(" 0 -> pipe:");
     assert!(!said.out.contains("a-lock"), "{said}");
 }
 
 #[test]
-fn neither_blocked_signals_nor_the_jobserver_of_who_starts_it_reach_a_job() {
-    let place = Place::empty();
+fn jobs_inherit_neither_blocked_signals_nor_the_jobserver() {
+    let place = TestDir::empty();
     write(
         &place,
         "grep SigBlk /proc/self/status; echo \"make has [$MAKEFLAGS], cc has [$CFLAGS]\"",
@@ -48,37 +49,40 @@ fn neither_blocked_signals_nor_the_jobserver_of_who_starts_it_reach_a_job() {
     SigSet::from(Signal::SIGUSR1).thread_block().unwrap();
     let mut run = place.stead(&["run", "p.yml", "--verbose", "--host-env"]);
     run.env("MAKEFLAGS", "-j3 --jobserver-auth=3,4").env("CFLAGS", "-O2");
-    let said = Said::of(run.output().unwrap()).ended(0);
-    said.said("0000000000000000").said("| make has [], cc has [-O2]");
+    let said = CommandOutput::of(run.output().unwrap()).assert_exit(0);
+    said.assert_contains("0000000000000000").assert_contains("| make has [], cc has [-O2]");
 }
 
 #[test]
 fn a_step_that_a_real_time_signal_ends_has_failed() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     write(&place, "kill -35 $$");
-    place.run(&["run", "p.yml"]).ended(1).said("killed by signal 35");
+    place.run(&["run", "p.yml"]).assert_exit(1).assert_contains("killed by signal 35");
     // The sandbox reports a signal as a shell does (128 + signal). A signal that kills an orphaned
     // process is ignored.
     let script = "(sh -c 'kill -35 $$' &) | cat; kill -35 $$";
     write(&place, &format!("{script}\n        x-steading: {{cache: {{inputs: [p.yml]}}}}"));
-    let said = place.run(&["run", "p.yml"]).ended(1);
+    let said = place.run(&["run", "p.yml"]).assert_exit(1);
     assert!(["exit code 163", "signal 35"].iter().any(|it| said.out.contains(it)), "{said}");
 }
 
 #[test]
-fn the_folders_of_a_job_that_failed_are_kept_for_who_asks() {
-    let place = Place::empty();
+fn keep_option_preserves_the_directories_of_a_failed_job() {
+    let place = TestDir::empty();
     let set = "echo PLACE=$PWD/made >> $GITHUB_ENV; echo $PWD >> $GITHUB_PATH; exit 1";
     let tool = "echo '#!/bin/sh' > own; echo cat '$PLACE' >> own; chmod +x own";
     write(&place, &format!("echo made here > made; echo at home > ~/.settings; {tool}; {set}"));
-    place.run(&["run", "p.yml"]).ended(1);
+    place.run(&["run", "p.yml"]).assert_exit(1);
     assert!(!place.path().join(".steading/state/agent/kept").exists());
-    let said = place.run(&["run", "p.yml", "--keep"]).ended(1);
-    place.run(&["retry"]).ended(1).said("to open a shell in the workspace of `a`, run: ");
+    let said = place.run(&["run", "p.yml", "--keep"]).assert_exit(1);
+    place
+        .run(&["retry"])
+        .assert_exit(1)
+        .assert_contains("to open a shell in the workspace of `a`, run: ");
     let (_, enter) =
         said.out.split_once("to open a shell in the workspace of `a`, run: ").expect("it says so");
     // A later run in the same directory does not reuse the kept directories.
-    place.run(&["run", "p.yml"]).ended(1);
+    place.run(&["run", "p.yml"]).assert_exit(1);
     let mut shell = Command::new(enter.lines().next().unwrap());
     shell.env("SHELL", "/bin/sh").stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut shell = shell.spawn().unwrap();
@@ -88,13 +92,16 @@ fn the_folders_of_a_job_that_failed_are_kept_for_who_asks() {
 
 #[test]
 fn the_folders_that_are_kept_have_no_script_with_a_secret_in_it() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let step = "\n      - run: test -n '${{ secrets.S }}' -a";
     write(&place, &format!("sleep 600 >/dev/null 2>&1 &{step} true{step} ''"));
-    place.run(&["run", "p.yml", "--keep", "--secret", "S=hunter2-kept"]).ended(1).said("3 steps");
+    place
+        .run(&["run", "p.yml", "--keep", "--secret", "S=hunter2-kept"])
+        .assert_exit(1)
+        .assert_contains("3 steps");
     let kept = place.path().join(".steading/state/agent/kept");
     let found = Command::new("grep").args(["-rl", "hunter2-kept"]).arg(kept).output().unwrap();
-    Said::of(found).ended(1);
+    CommandOutput::of(found).assert_exit(1);
 }
 
 #[test]
@@ -103,7 +110,7 @@ fn a_step_changes_the_machine_only_if_it_may() {
         return skip("root", "only root can run a command as another user");
     }
     // Copy the binary to a directory that every user can access.
-    let place = Place::empty();
+    let place = TestDir::empty();
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o777)).unwrap();
     let program = place.path().join("stead");
     // Copy with `cp`. If this process wrote the file, a child forked by another test could inherit
@@ -119,18 +126,18 @@ fn a_step_changes_the_machine_only_if_it_may() {
         let mut command = Command::new(&program);
         command.args(["run", "p.yml", "--verbose", "--data-dir", data]).args(more);
         command.env("PATH", path).env("HOME", place.path()).current_dir(place.path());
-        Said::of(command.uid(65534).gid(65534).output().unwrap())
+        CommandOutput::of(command.uid(65534).gid(65534).output().unwrap())
     };
-    run("one", &[]).ended(1).said("pass --sudo to allow it");
-    run("two", &["--sudo"]).ended(0).said("| did it");
+    run("one", &[]).assert_exit(1).assert_contains("pass --sudo to allow it");
+    run("two", &["--sudo"]).assert_exit(0).assert_contains("| did it");
     // ssh and Java read the home directory from the user database, not from `HOME`.
     write(&place, "eval \"[ ~$(id -un) = $HOME ]\" && echo at home");
-    run("three", &[]).ended(0).said("| at home");
+    run("three", &[]).assert_exit(0).assert_contains("| at home");
 }
 
 #[test]
 fn a_job_that_fills_the_disk_runs_once_and_says_so() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let disk = place.path().join("disk");
     std::fs::create_dir(&disk).unwrap();
     let mount = ["-t", "tmpfs", "-o", "size=256m", "none"];
@@ -142,20 +149,23 @@ fn a_job_that_fills_the_disk_runs_once_and_says_so() {
     let said = place.run(&["run", "p.yml", "--verbose", "--data-dir", "disk/state"]);
     let logged = place.run(&["logs", "1", "--data-dir", "disk/state"]);
     Command::new("umount").arg(&disk).status().unwrap();
-    let said = said.ended(1).said("No space left on device").said("this job was using");
+    let said = said
+        .assert_exit(1)
+        .assert_contains("No space left on device")
+        .assert_contains("this job was using");
     assert_eq!(said.out.matches("| it begins").count(), 1, "{said}");
-    logged.said("No space left on device");
+    logged.assert_contains("No space left on device");
 }
 
 #[test]
 fn jobs_begin_in_the_order_in_which_they_are_written() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let steps = "strategy: {matrix: {n: [1, 2, 3, 4, 5, 6]}}\n    steps: [{run: 'echo leg $(date +%s%N) ${{ matrix.n }}'}]";
     place.write(
         "p.yml",
         format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    {steps}\n"),
     );
-    let said = place.run(&["run", "p.yml", "--verbose", "--slots", "1"]).ended(0);
+    let said = place.run(&["run", "p.yml", "--verbose", "--slots", "1"]).assert_exit(0);
     let legs = said.out.lines().filter_map(|line| line.split_once("| leg ")?.1.split_once(' '));
     let mut legs: Vec<(&str, &str)> = legs.collect();
     // Sort by timestamp, because job logs may be printed out of order.
@@ -166,7 +176,7 @@ fn jobs_begin_in_the_order_in_which_they_are_written() {
 
 #[test]
 fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let own = place.path().canonicalize().unwrap().join(".steading/state/agent/work/0");
     // The second job restricts the permissions of the parent directory.
     let run = format!(
@@ -182,12 +192,12 @@ fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before
             "the test needs a directory in /tmp, and jobs with their own /tmp",
         );
     }
-    place.run(&["run", "p.yml", "--verbose", "--slots", "1"]).ended(0);
+    place.run(&["run", "p.yml", "--verbose", "--slots", "1"]).assert_exit(0);
 }
 
 #[test]
 fn a_cache_is_restored_where_the_job_has_its_home() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let mut jobs = String::new();
     // A job whose script mentions `sudo` sees the host's real paths.
     for (job, saver, other) in
@@ -206,13 +216,16 @@ fn a_cache_is_restored_where_the_job_has_its_home() {
         );
     }
     place.write("p.yml", format!("on: push\njobs:\n{jobs}"));
-    let said = place.run(&["run", "p.yml", "--verbose"]).ended(0);
-    said.said("b | home a").said("b | out a").said("d | home c").said("d | out c");
+    let said = place.run(&["run", "p.yml", "--verbose"]).assert_exit(0);
+    said.assert_contains("b | home a")
+        .assert_contains("b | out a")
+        .assert_contains("d | home c")
+        .assert_contains("d | out c");
 }
 
 #[test]
 fn jobs_find_the_same_paths_and_nothing_of_each_other() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // Jobs must not see the user's files next to the state directory.
     place.write("src/node_modules/left", "");
     let save = "{uses: actions/cache/save@v5, with: {key: k, path: '${{ github.workspace }}/dep'}}";
@@ -238,7 +251,7 @@ jobs:
           until [ $PWD = / ]; do cd ..; test ! -e node_modules; done\n"
         ),
     );
-    place.run(&["run", "src/ci.yml", "--source", "src", "--slots", "2"]).ended(0);
+    place.run(&["run", "src/ci.yml", "--source", "src", "--slots", "2"]).assert_exit(0);
 }
 
 /// Returns a command that runs its arguments in new user and mount namespaces, or `None` if the
@@ -252,7 +265,7 @@ fn with_own_mounts() -> Option<Command> {
     unshare().arg("true").status().is_ok_and(|it| it.success()).then(unshare)
 }
 
-fn write(place: &Place, script: &str) {
+fn write(place: &TestDir, script: &str) {
     let steps = format!("steps:\n      - run: |\n          {script}\n");
     place.write("p.yml", format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    {steps}"));
 }
@@ -260,7 +273,7 @@ fn write(place: &Place, script: &str) {
 /// A job may reuse the previous job's namespaces only if the previous job created no files in them.
 #[test]
 fn a_job_finds_nothing_of_the_one_before_beside_its_own_folders() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let pipeline = "on: push
 jobs:
   a:
@@ -271,15 +284,15 @@ jobs:
 ";
     place.write("ci.yml", pipeline);
     // Keep the data directory outside `/tmp`, because each job has a private `/tmp`.
-    let data = crate::support::seen_by_jobs();
+    let data = crate::support::job_visible_dir();
     let data = data.path().to_str().unwrap();
-    let said = place.run(&["run", "ci.yml", "--verbose", "--data-dir", data]).ended(0);
+    let said = place.run(&["run", "ci.yml", "--verbose", "--data-dir", data]).assert_exit(0);
     assert!(!said.out.contains("| mine"), "{said}");
 }
 
 #[test]
 fn the_tools_are_read_while_the_steps_before_a_cached_one_run() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // The job fails before it reaches the cached step.
     let pipeline = r#"on: push
 jobs:
@@ -292,17 +305,20 @@ jobs:
 "#;
     place.write("source/p.yml", pipeline);
     let mut run = place.stead(&["run", "source/p.yml", "--source", "source", "--host-env"]);
-    let said = Said::of(run.env("XDG_CACHE_HOME", place.path().join("cache")).output().unwrap());
-    said.ended(1).said("exit code 7");
+    let said =
+        CommandOutput::of(run.env("XDG_CACHE_HOME", place.path().join("cache")).output().unwrap());
+    said.assert_exit(1).assert_contains("exit code 7");
 }
 
 #[test]
 fn a_state_that_cannot_be_opened_leaves_no_agent_behind() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     write(&place, "true");
     place.write("data/coordinator/seal.key", "no key");
-    let said =
-        place.run(&["run", "p.yml", "--data-dir", "data"]).ended(3).said("secrets encryption key");
+    let said = place
+        .run(&["run", "p.yml", "--data-dir", "data"])
+        .assert_exit(3)
+        .assert_contains("secrets encryption key");
     assert!(place.path().join("data/agent/work").is_dir(), "it had begun: {said}");
     assert!(!place.path().join("data/agent/work/RUNNING").exists(), "{said}");
 }
@@ -310,22 +326,25 @@ fn a_state_that_cannot_be_opened_leaves_no_agent_behind() {
 /// The test only lists the directory. If the host's root were mounted there, emptying the directory
 /// would wipe the machine.
 #[test]
-fn the_machine_is_not_below_a_jobs_tmp_nor_below_its_state() {
-    let place = Place::empty();
+fn host_root_is_not_mounted_under_job_directories() {
+    let place = TestDir::empty();
     for above in [place.path(), env!("CARGO_TARGET_TMPDIR").as_ref()] {
         let data = tempfile::tempdir_in(above).unwrap();
         let data = data.path().to_str().unwrap();
         write(&place, &format!("cd {data}/agent/work/0; echo \"[$(ls -A r 2>/dev/null)]\""));
-        place.run(&["run", "p.yml", "--verbose", "--data-dir", data]).ended(0).said("| []");
+        place
+            .run(&["run", "p.yml", "--verbose", "--data-dir", data])
+            .assert_exit(0)
+            .assert_contains("| []");
     }
 }
 
 #[test]
-fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
+fn workspace_cleanup_leaves_mounted_directories_intact() {
     let Some(mut command) = with_own_mounts() else {
         return skip("namespaces", "cannot create a mount namespace");
     };
-    let (place, beside) = (Place::empty(), crate::support::seen_by_jobs());
+    let (place, beside) = (TestDir::empty(), crate::support::job_visible_dir());
     let step = format!(
         "[ $N = 1 ] || {{ echo > {0}/runs; read < {0}/mounted; }}",
         beside.path().display()
@@ -337,8 +356,8 @@ fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
         (read it < runs; mount --bind precious state/agent/work/0/w/w; echo > mounted) >&- 2>&- &
         $0 run $1 --data-dir state --slots 1 >&2; kill $! 2>&-; cat precious/file";
     command.args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]).arg(pipeline);
-    let said = Said::of(command.current_dir(beside.path()).output().unwrap());
-    said.said("2 succeeded").said("kept");
+    let said = CommandOutput::of(command.current_dir(beside.path()).output().unwrap());
+    said.assert_contains("2 succeeded").assert_contains("kept");
 }
 
 #[test]
@@ -346,7 +365,7 @@ fn a_job_has_its_own_var_tmp_where_the_machines_is_a_link() {
     let Some(mut command) = with_own_mounts() else {
         return skip("namespaces", "cannot create a mount namespace");
     };
-    let place = Place::empty();
+    let place = TestDir::empty();
     if [place.path(), env!("CARGO_BIN_EXE_stead").as_ref()].iter().any(|it| it.starts_with("/var"))
     {
         return skip("open-checkout", "the test hides /var, which holds its files");
@@ -355,12 +374,14 @@ fn a_job_has_its_own_var_tmp_where_the_machines_is_a_link() {
     let story = "mount -t tmpfs tmpfs /var && mkdir /var/real && touch /var/real/machines &&
         ln -s /var/real /var/tmp && $0 run p.yml --verbose";
     command.args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]);
-    Said::of(command.current_dir(place.path()).output().unwrap()).ended(0).said("| []");
+    CommandOutput::of(command.current_dir(place.path()).output().unwrap())
+        .assert_exit(0)
+        .assert_contains("| []");
 }
 
 #[test]
-fn a_commit_without_a_branch_is_not_taken_for_the_default_branch_unless_that_is_there() {
-    let place = Place::empty();
+fn detached_head_is_the_default_branch_only_at_its_tip() {
+    let place = TestDir::empty();
     write(&place, "echo of $GITHUB_REF. ${{ github.event.repository.default_branch }}");
     let git = |words: &str| {
         let mut git = Command::new("git");
@@ -370,25 +391,25 @@ fn a_commit_without_a_branch_is_not_taken_for_the_default_branch_unless_that_is_
     ["init -q -b master", "add p.yml", "commit -qm one", "checkout -q --detach"]
         .into_iter()
         .for_each(git);
-    let run = || place.run(&["run", "p.yml", "--verbose", "--ref", ""]).ended(0);
-    run().said("of refs/heads/master.");
+    let run = || place.run(&["run", "p.yml", "--verbose", "--ref", ""]).assert_exit(0);
+    run().assert_contains("of refs/heads/master.");
     git("commit -q --allow-empty -m of-a-topic");
-    run().said("of refs/heads/detached. master");
+    run().assert_contains("of refs/heads/detached. master");
     git("branch -q -D master");
-    run().said("of refs/heads/detached. main");
+    run().assert_contains("of refs/heads/detached. main");
     git("checkout -q -b topic");
-    run().said("of refs/heads/topic. topic");
+    run().assert_contains("of refs/heads/topic. topic");
     git("remote add origin https://example.org/ada/web");
-    run().said("of refs/heads/topic. main");
+    run().assert_contains("of refs/heads/topic. main");
     ["remote rename origin one", "remote add other https://example.org/bob/web"]
         .into_iter()
         .for_each(git);
-    run().said("of refs/heads/topic. main");
+    run().assert_contains("of refs/heads/topic. main");
 }
 
 #[test]
 fn one_job_more_runs_at_once_than_there_are_cores() {
-    let (place, met) = (Place::empty(), crate::support::seen_by_jobs());
+    let (place, met) = (TestDir::empty(), crate::support::job_visible_dir());
     let legs = std::thread::available_parallelism().unwrap().get() + 1;
     let meet = format!(
         "cd {}; : >$LEG; until [ $(ls | wc -l) = {legs} ]; do sleep 0.02; done",
@@ -401,5 +422,5 @@ fn one_job_more_runs_at_once_than_there_are_cores() {
         "steps": [{"run": meet, "env": {"LEG": "${{ matrix.leg }}"}}],
     });
     place.write("src/p.yml", format!("on: push\njobs: {{it: {job}}}"));
-    place.run(&["run", "src/p.yml", "--data-dir", "data"]).ended(0);
+    place.run(&["run", "src/p.yml", "--data-dir", "data"]).assert_exit(0);
 }

@@ -8,51 +8,51 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::containers::{Engine, IMAGE, WAIT, engine, root};
-use crate::support::{Place, registry};
+use crate::containers::{ENGINE_TIMEOUT, Engine, IMAGE, engine, root};
+use crate::support::{TestDir, registry};
 
 /// Timeout for a lease to expire and its job to start on another agent.
-pub(crate) const ELSEWHERE: Duration = Duration::from_secs(90);
+pub(crate) const FAILOVER_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
-fn its_agent_is_killed() {
-    tell(|farm| {
-        let lost = farm.at_work();
+fn job_survives_a_killed_agent() {
+    run_with_failure(|farm| {
+        let lost = farm.busy_agent();
         farm.signal(lost, Signal::SIGKILL);
         farm.agents[lost].1.wait().unwrap();
-        farm.ends(2);
+        farm.finish_job(2);
         // Restart the agent, because only that agent removes its leftover service containers.
         farm.start(lost);
     });
 }
 
 #[test]
-fn its_agent_is_cut_off() {
-    tell(|farm| {
-        let lost = farm.at_work();
+fn job_survives_an_unresponsive_agent() {
+    run_with_failure(|farm| {
+        let lost = farm.busy_agent();
         farm.signal(lost, Signal::SIGSTOP);
-        farm.ends(2);
+        farm.finish_job(2);
         farm.signal(lost, Signal::SIGCONT);
     });
 }
 
 #[test]
-fn its_machine_is_taken_away() {
-    tell(|farm| {
-        let lost = farm.at_work();
+fn job_survives_agent_shutdown() {
+    run_with_failure(|farm| {
+        let lost = farm.busy_agent();
         farm.signal(lost, Signal::SIGTERM);
-        farm.ends(2);
+        farm.finish_job(2);
         farm.agents[lost].1.wait().unwrap();
     });
 }
 
 #[test]
-fn the_coordinator_is_killed() {
-    tell(|farm| {
+fn job_survives_a_killed_coordinator() {
+    run_with_failure(|farm| {
         farm.coordinator.kill().unwrap();
         farm.coordinator.wait().unwrap();
         farm.coordinator = coordinator(&farm.place, &farm.endpoint);
-        farm.ends(1);
+        farm.finish_job(1);
     });
 }
 
@@ -64,7 +64,7 @@ fn a_farm_does_not_use_a_stale_image_when_the_registry_refuses() {
     let (served, stale) = (format!("{name}:1"), format!("{name}:stale"));
     said(&engine, &["pull", &served]);
     said(&engine, &["tag", &served, &stale]);
-    let place = Place::empty();
+    let place = TestDir::empty();
     let endpoint = format!("unix:{}/s", place.path().display());
     let farm = [coordinator(&place, &endpoint), agent(&engine, &place, &endpoint, "one")];
     let container = format!("container: '{stale}'");
@@ -76,25 +76,25 @@ fn a_farm_does_not_use_a_stale_image_when_the_registry_refuses() {
         child.wait().unwrap();
     }
     said(&engine, &["rmi", &served, &stale]);
-    submitted.ended(1).said(&format!("cannot pull image `{stale}`"));
-    crate::support::Said::of(local).ended(0).said("Using the local copy");
+    submitted.assert_exit(1).assert_contains(&format!("cannot pull image `{stale}`"));
+    crate::support::CommandOutput::of(local).assert_exit(0).assert_contains("Using the local copy");
 }
 
 /// Injects a failure while the job runs. Then asserts that the job's resources are removed and
 /// unrelated resources are kept.
-fn tell(lose: impl FnOnce(&mut Farm)) {
+fn run_with_failure(lose: impl FnOnce(&mut Farm)) {
     let Some(engine) = engine() else { return };
-    let others = Others::make(&engine);
+    let others = UnrelatedResources::make(&engine);
     let mut farm = Farm::new(&engine);
     lose(&mut farm);
-    farm.is_swept();
+    farm.wait_for_cleanup();
     others.are_there();
 }
 
 /// A coordinator and two agents, one of which is running the test job.
 pub(crate) struct Farm<'e> {
     engine: &'e Engine,
-    place: Place,
+    place: TestDir,
     endpoint: String,
     coordinator: Child,
     pub(crate) agents: Vec<(&'static str, Child)>,
@@ -104,7 +104,7 @@ pub(crate) struct Farm<'e> {
 
 impl<'e> Farm<'e> {
     pub(crate) fn new(engine: &'e Engine) -> Self {
-        let place = Place::empty();
+        let place = TestDir::empty();
         let endpoint = format!("unix:{}/s", place.path().display());
         let coordinator = coordinator(&place, &endpoint);
         let agents = ["one", "two"].map(|name| (name, agent(engine, &place, &endpoint, name)));
@@ -125,11 +125,11 @@ impl<'e> Farm<'e> {
         let lines = BufReader::new(submit.stdout.take().unwrap()).lines();
         let agents = agents.into();
         let mut farm = Self { engine, place, endpoint, coordinator, agents, submit, lines };
-        farm.hear("a | it runs");
+        farm.wait_for_line("a | it runs");
         farm
     }
 
-    fn hear(&mut self, wanted: &str) {
+    fn wait_for_line(&mut self, wanted: &str) {
         let mut seen = Vec::new();
         for line in self.lines.by_ref().map_while(Result::ok) {
             seen.push(line);
@@ -145,7 +145,7 @@ impl<'e> Farm<'e> {
     }
 
     /// Returns the index of the agent that is running the job.
-    fn at_work(&self) -> usize {
+    fn busy_agent(&self) -> usize {
         let has = |name: &str| !self.of(name, &["ps", "-q"]).is_empty();
         self.agents.iter().position(|(name, _)| has(name)).unwrap()
     }
@@ -161,12 +161,12 @@ impl<'e> Farm<'e> {
 
     /// Lets the job finish and asserts that it succeeds. `attempts` is the expected number of
     /// attempts.
-    pub(crate) fn ends(&mut self, attempts: usize) {
+    pub(crate) fn finish_job(&mut self, attempts: usize) {
         if attempts > 1 {
-            self.hear("a | it runs");
+            self.wait_for_line("a | it runs");
         }
         // Signal every container, because only the current attempt is waiting for the `go` file.
-        let until = Instant::now() + ELSEWHERE;
+        let until = Instant::now() + FAILOVER_TIMEOUT;
         while self.submit.try_wait().unwrap().is_none() {
             assert!(Instant::now() < until, "the job goes on");
             for (name, _) in &self.agents {
@@ -184,7 +184,7 @@ impl<'e> Farm<'e> {
                 }
             }
         }
-        self.hear("a | it ends");
+        self.wait_for_line("a | it ends");
         assert_eq!(self.submit.wait().unwrap().code(), Some(0));
     }
 
@@ -197,8 +197,8 @@ impl<'e> Farm<'e> {
     }
 
     /// Waits until the engine has no containers, networks or volumes from the farm's jobs.
-    pub(crate) fn is_swept(&self) {
-        let until = Instant::now() + WAIT;
+    pub(crate) fn wait_for_cleanup(&self) {
+        let until = Instant::now() + ENGINE_TIMEOUT;
         while !self.left().is_empty() {
             assert!(Instant::now() < until, "this stays: {}", self.left());
         }
@@ -231,7 +231,7 @@ impl Drop for Farm<'_> {
     }
 }
 
-pub(crate) fn coordinator(place: &Place, endpoint: &str) -> Child {
+pub(crate) fn coordinator(place: &TestDir, endpoint: &str) -> Child {
     let words = ["coordinator", "--data-dir", "coordinator", "--listen", endpoint];
     let mut child = place.stead(&words).stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
@@ -240,21 +240,21 @@ pub(crate) fn coordinator(place: &Place, endpoint: &str) -> Child {
     child
 }
 
-fn agent(engine: &Engine, place: &Place, endpoint: &str, name: &str) -> Child {
+fn agent(engine: &Engine, place: &TestDir, endpoint: &str, name: &str) -> Child {
     let mut agent = place.stead(&["agent", "--coordinator", endpoint, "--data-dir", name]);
     agent.args(["--name", name, "--slots", "1", "--containers", "trusted"]);
     agent.env("DOCKER_HOST", &engine.host).spawn().unwrap()
 }
 
 /// A container, a network and a volume that do not belong to Steading and must survive its cleanup.
-pub(crate) struct Others<'e> {
+pub(crate) struct UnrelatedResources<'e> {
     engine: &'e Engine,
     container: String,
     network: String,
     volume: String,
 }
 
-impl<'e> Others<'e> {
+impl<'e> UnrelatedResources<'e> {
     pub(crate) fn make(engine: &'e Engine) -> Self {
         let says = |words: &[&str]| said(engine, words);
         let volume = says(&["volume", "create"]);
@@ -281,7 +281,7 @@ impl<'e> Others<'e> {
     }
 }
 
-impl Drop for Others<'_> {
+impl Drop for UnrelatedResources<'_> {
     fn drop(&mut self) {
         said(self.engine, &["rm", "-f", &self.container]);
         said(self.engine, &["network", "rm", &self.network]);

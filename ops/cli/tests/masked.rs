@@ -2,18 +2,18 @@
 
 use std::process::Stdio;
 
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 
-fn run(place: &Place) -> Said {
+fn run(place: &TestDir) -> CommandOutput {
     let words = ["run", "ci.yml", "--source", "src", "--data-dir", "data", "--verbose"];
-    Said::of(place.stead(&words).output().unwrap())
+    CommandOutput::of(place.stead(&words).output().unwrap())
 }
 
 /// These unusual steps must finish promptly and be cached. They print no secrets, and no step reads
 /// the files that they leave outside their outputs.
 #[test]
-fn odd_steps_end_and_say_the_same_each_time() {
-    let place = Place::empty();
+fn unusual_steps_finish_and_replay_the_same_output() {
+    let place = TestDir::empty();
     place.write("src/a.c", "");
     place.write(
         "ci.yml",
@@ -58,9 +58,11 @@ jobs:
 "#,
     );
     for cached in [false, true] {
-        let said = run(&place).ended(0);
-        let said = said.said("a | it has 10 letters").said("error: made.c:3: a bad thing");
-        let said = said.said("error: another one");
+        let said = run(&place).assert_exit(0);
+        let said = said
+            .assert_contains("a | it has 10 letters")
+            .assert_contains("error: made.c:3: a bad thing");
+        let said = said.assert_contains("error: another one");
         for step in ["pipe", "deep", "stopped", "finds"] {
             let line = said
                 .out
@@ -74,8 +76,8 @@ jobs:
 }
 
 #[test]
-fn why_a_step_is_not_kept_is_told_without_the_secrets_of_that_run() {
-    let place = Place::empty();
+fn uncacheable_reason_does_not_leak_masked_values() {
+    let place = TestDir::empty();
     place.write("src/a.c", "");
     place.write(
         "ci.yml",
@@ -91,14 +93,14 @@ jobs:
         x-steading: {cache: true}
 ",
     );
-    run(&place).ended(0).said("the step writes outside the workspace");
-    let said = run(&place).ended(0).said("the step writes outside the workspace");
+    run(&place).assert_exit(0).assert_contains("the step writes outside the workspace");
+    let said = run(&place).assert_exit(0).assert_contains("the step writes outside the workspace");
     assert!(!format!("{}{}", said.out, said.err).contains("at-tok-"), "{said}");
 }
 
 #[test]
-fn a_script_in_the_home_is_told_what_differs_from_run_to_run() {
-    let place = Place::empty();
+fn script_in_home_receives_per_run_variables() {
+    let place = TestDir::empty();
     place.write("src/a.c", "");
     place.write(
         "ci.yml",
@@ -114,14 +116,14 @@ jobs:
 ",
     );
     for number in 1..=2 {
-        run(&place).ended(0).said(&format!("a | of number {number}."));
+        run(&place).assert_exit(0).assert_contains(&format!("a | of number {number}."));
     }
 }
 
 /// The step summary is a sparse file with an apparent size of 40 GiB.
 #[test]
-fn a_summary_that_is_a_hole_holds_up_nobody() {
-    let place = Place::empty();
+fn huge_sparse_step_summary_fails_quickly() {
+    let place = TestDir::empty();
     place.write("src/a.c", "");
     place.write(
         "ci.yml",
@@ -135,7 +137,7 @@ jobs:
         x-steading: {cache: {inputs: [], outputs: [out]}}
 ",
     );
-    run(&place).ended(1).said("42949672960 bytes, the limit is");
+    run(&place).assert_exit(1).assert_contains("42949672960 bytes, the limit is");
 }
 
 #[test]
@@ -150,16 +152,16 @@ jobs:
         x-steading: {cache: {inputs: [], outputs: [t, '!**/data*/**']}}
 ";
     for (more, again) in [("1", "1 cached"), ("2", "steps: 2 executed")] {
-        let place = Place::empty();
+        let place = TestDir::empty();
         place.write("p.yml", job.replace("MORE", more));
-        place.run(&["run", "p.yml"]).ended(0);
-        place.run(&["run", "p.yml"]).ended(0).said(again);
+        place.run(&["run", "p.yml"]).assert_exit(0);
+        place.run(&["run", "p.yml"]).assert_exit(0).assert_contains(again);
     }
 }
 
 #[test]
 fn large_secrets_are_masked_in_little_memory() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let lines = (0..3_000_u64).map(|it| format!("{:016x}", it.wrapping_mul(0x9e37_79b9_7f4a_7c15)));
     let lines = Vec::from_iter(lines.map(|it| format!("{it}+{it}/{it}")));
     let peak_kib = |lines: &[String]| {
@@ -169,7 +171,7 @@ fn large_secrets_are_masked_in_little_memory() {
             "ci.yml",
             format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}, {wait}]}}}}"),
         );
-        let shared = crate::support::seen_by_jobs();
+        let shared = crate::support::job_visible_dir();
         let go = shared.path().join("go");
         let (a, b) = lines.split_at(lines.len() / 2);
         let mut stead =
@@ -185,7 +187,7 @@ fn large_secrets_are_masked_in_little_memory() {
                 status = std::fs::read_to_string(path).unwrap();
                 std::fs::write(&go, "").unwrap();
             });
-        said.ended(0);
+        said.assert_exit(0);
         let peak = status.lines().find_map(|it| it.strip_prefix("VmHWM:")).unwrap();
         peak.trim_end_matches("kB").trim().parse::<u64>().unwrap()
     };

@@ -10,11 +10,11 @@ use nix::unistd::Pid;
 
 use steading_capabilities::skip;
 
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 
 #[test]
 fn a_socket_that_one_may_not_use_is_not_tried_again() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
     let socket = place.path().join("s");
     let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
@@ -29,14 +29,16 @@ fn a_socket_that_one_may_not_use_is_not_tried_again() {
         let Ok(output) = command.output() else {
             return skip("open-checkout", "other users cannot run the binary");
         };
-        let said = Said::of(output).ended(2).said("the coordinator's user and group");
+        let said = CommandOutput::of(output)
+            .assert_exit(2)
+            .assert_contains("the coordinator's user and group");
         assert!(!said.err.contains("still trying"), "{said}");
     }
 }
 
 #[test]
-fn what_one_may_not_read_of_a_source_is_named() {
-    let place = Place::empty();
+fn unreadable_source_files_are_named() {
+    let place = TestDir::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
     place.write("volume/rows", "");
     assert!(Command::new("git").args(["init", "-q"]).arg(place.path()).status().unwrap().success());
@@ -56,23 +58,29 @@ fn what_one_may_not_read_of_a_source_is_named() {
     set("volume", 0);
     let folder = command.output().unwrap();
     set("volume", 0o755);
-    Said::of(file).ended(2).said("volume/rows").said(".gitignore");
-    Said::of(folder)
-        .ended(0)
-        .said("omitted from the source snapshot: cannot open directory 'volume/'");
+    CommandOutput::of(file)
+        .assert_exit(2)
+        .assert_contains("volume/rows")
+        .assert_contains(".gitignore");
+    CommandOutput::of(folder)
+        .assert_exit(0)
+        .assert_contains("omitted from the source snapshot: cannot open directory 'volume/'");
 }
 
 #[test]
 fn a_variable_that_is_too_long_for_linux_is_named() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let steps = "{run: 'printf CHANGED=%0200000d 0 >> $GITHUB_ENV'}, {run: 'true'}";
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
-    place.run(&["run", "p.yml"]).ended(1).said("variable `CHANGED` exceeds the Linux limit");
+    place
+        .run(&["run", "p.yml"])
+        .assert_exit(1)
+        .assert_contains("variable `CHANGED` exceeds the Linux limit");
 }
 
 #[test]
-fn who_asks_for_json_gets_it_when_the_verb_fails_too() {
-    let place = Place::empty();
+fn failing_command_still_prints_json() {
+    let place = TestDir::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
     place.write("bad.yml", "on: push\njobs: {a: {steps: 7}}");
     for (words, code, want) in [
@@ -80,16 +88,16 @@ fn who_asks_for_json_gets_it_when_the_verb_fails_too() {
         (&["run", "bad.yml"], 2, "bad.yml:2:11: `runs-on` is missing"),
         (&["run", "p.yml", "--data-dir", "p.yml/state"], 3, "cannot create the state directory"),
     ] {
-        let said = place.run(&[words, &["--json"]].concat()).ended(code).json();
+        let said = place.run(&[words, &["--json"]].concat()).assert_exit(code).json();
         assert!(said["error"].as_str().unwrap().contains(want), "{said}");
         assert_eq!(said["exit_code"], code);
     }
-    assert_eq!(place.run(&["run", "bad.yml"]).ended(2).out, "");
+    assert_eq!(place.run(&["run", "bad.yml"]).assert_exit(2).out, "");
 }
 
 #[test]
-fn the_last_run_here_goes_on_with_the_options_that_it_had() {
-    let place = Place::empty();
+fn retry_of_the_latest_local_run_reuses_its_options() {
+    let place = TestDir::empty();
     place.write(
         ".github/workflows/release.yml",
         "on: push
@@ -100,21 +108,28 @@ jobs:
 ",
     );
     let run = ["run", "release", "--labels", "gpu", "--job", "flaky"];
-    let said = place.run(&run).ended(1).said("failed: flaky");
+    let said = place.run(&run).assert_exit(1).assert_contains("failed: flaky");
     assert_eq!(said.out.matches('✓').count(), 1, "one line a job: {said}");
-    place.run(&["explain", "1", "flaky"]).ended(0).said("flaky  failure, attempt 1");
-    place.run(&run).ended(1);
-    place.run(&["retry", "1"]).ended(2).said("it is not the latest local run");
+    place
+        .run(&["explain", "1", "flaky"])
+        .assert_exit(0)
+        .assert_contains("flaky  failure, attempt 1");
+    place.run(&run).assert_exit(1);
+    place.run(&["retry", "1"]).assert_exit(2).assert_contains("it is not the latest local run");
     let before_ms = steading_base::now_ms();
-    place.run(&["retry", "2"]).ended(0).said("✓ flaky").said("run-2: success");
+    place
+        .run(&["retry", "2"])
+        .assert_exit(0)
+        .assert_contains("✓ flaky")
+        .assert_contains("run-2: success");
     let first = &place.run(&["explain", "2", "flaky", "--json"]).json()["attempts"][0];
     assert!((1..=before_ms).contains(&first["ended_ms"].as_u64().unwrap()), "{first}");
-    place.run(&["retry", "2"]).ended(2);
+    place.run(&["retry", "2"]).assert_exit(2);
 }
 
 #[test]
 fn a_cached_step_says_why_it_ran_again_and_what_it_could_not_see() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("src/a.c", "one");
     place.write("Makefile", "");
     place.write(
@@ -131,41 +146,44 @@ jobs:
     );
     let said = place
         .run(&["run", "p.yml"])
-        .ended(1)
-        .said("a cached step can read only its `inputs`: [src]");
+        .assert_exit(1)
+        .assert_contains("a cached step can read only its `inputs`: [src]");
     assert!(!said.out.contains("cache miss"), "{said}");
     place.write("src/a.c", "two");
     let why = "step 2 Copy: cache miss: the input `src/a.c` changed";
-    place.run(&["run", "p.yml"]).ended(1).said(why);
-    place.run(&["explain", "2"]).ended(0).said(why);
+    place.run(&["run", "p.yml"]).assert_exit(1).assert_contains(why);
+    place.run(&["explain", "2"]).assert_exit(0).assert_contains(why);
     assert_eq!(place.run(&["explain", "2", "--json"]).json()["executed_again"][0], why);
     // The miss reason compares with the previous run, even if the step was a cache hit in that run.
     place.write("src/a.c", "one");
-    place.run(&["run", "p.yml"]).ended(1);
-    place.run(&["logs"]).said("--- step 2 Copy (cached)");
-    place.run(&["explain"]).said("\n  cached: Copy");
+    place.run(&["run", "p.yml"]).assert_exit(1);
+    place.run(&["logs"]).assert_contains("--- step 2 Copy (cached)");
+    place.run(&["explain"]).assert_contains("\n  cached: Copy");
     place.write("src/b.c", "");
-    place.run(&["run", "p.yml"]).ended(1).said("cache miss: the input `src/b.c` changed");
+    place
+        .run(&["run", "p.yml"])
+        .assert_exit(1)
+        .assert_contains("cache miss: the input `src/b.c` changed");
 }
 
 #[test]
 fn a_cached_step_names_the_file_of_its_home_that_made_it_run_again() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let run = |setting: u8| {
         let steps = format!(
             "[{{run: 'echo {setting} > ~/.toolrc; touch ~/.same'}}, \
               {{run: 'cat ~/.toolrc ~/.same', x-steading: {{cache: true}}}}]"
         );
         place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
-        place.run(&["run", "p.yml"]).ended(0)
+        place.run(&["run", "p.yml"]).assert_exit(0)
     };
     run(1);
-    run(2).said("(`.toolrc`) changed");
+    run(2).assert_contains("(`.toolrc`) changed");
 }
 
 #[test]
-fn who_excludes_folders_from_a_cached_step_keeps_the_files_that_are_called_alike() {
-    let place = Place::empty();
+fn directory_exclusion_keeps_files_with_matching_names() {
+    let place = TestDir::empty();
     place.write(
         "p.yml",
         "on: push
@@ -180,14 +198,14 @@ jobs:
 ",
     );
     for told in ["no files match `none` in `inputs`", "1 cached"] {
-        let said = place.run(&["run", "p.yml", "-v"]).ended(0);
-        said.said(told).said("| left t/data.out t/data.same t/data/x\n");
+        let said = place.run(&["run", "p.yml", "-v"]).assert_exit(0);
+        said.assert_contains(told).assert_contains("| left t/data.out t/data.same t/data/x\n");
     }
 }
 
 #[test]
-fn who_excludes_folders_from_a_cached_step_loses_neither_these_nor_links() {
-    let place = Place::empty();
+fn directory_exclusion_preserves_excluded_directories_and_symlinks() {
+    let place = TestDir::empty();
     place.write(
         "p.yml",
         "on: push
@@ -204,26 +222,30 @@ jobs:
 ",
     );
     for told in ["is a symlink to `real`", "1 cached"] {
-        let said = place.run(&["run", "p.yml", "-v"]).ended(0);
-        said.said(told).said("| left a:f data.o:f data.py:l data.so:l p/data/x:f\n");
+        let said = place.run(&["run", "p.yml", "-v"]).assert_exit(0);
+        said.assert_contains(told)
+            .assert_contains("| left a:f data.o:f data.py:l data.so:l p/data/x:f\n");
     }
 }
 
 #[test]
-fn an_overlay_that_is_not_read_and_a_branch_as_jenkins_names_it_are_told_of() {
-    let place = Place::empty();
+fn misnamed_overlay_and_jenkins_style_ref_get_hints() {
+    let place = TestDir::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
     place.write(".steading/overlay.yaml", "");
-    place.run(&["lint", "p.yml"]).ended(0).said("rename it to `.steading/overlay.yml`");
-    let said = place.run(&["run", "p.yml", "--ref", "origin/main"]).ended(0);
-    said.said("rename it to `.steading/overlay.yml`").said("`--ref main`");
+    place
+        .run(&["lint", "p.yml"])
+        .assert_exit(0)
+        .assert_contains("rename it to `.steading/overlay.yml`");
+    let said = place.run(&["run", "p.yml", "--ref", "origin/main"]).assert_exit(0);
+    said.assert_contains("rename it to `.steading/overlay.yml`").assert_contains("`--ref main`");
     place.write(".steading/overlay.yml", "p.yaml: {retry: 1}");
-    place.run(&["run", "p.yml"]).ended(0).said("workflow `p.yaml` not found");
+    place.run(&["run", "p.yml"]).assert_exit(0).assert_contains("workflow `p.yaml` not found");
 }
 
 #[test]
-fn who_misses_a_tag_is_told_how_to_get_it() {
-    let place = Place::empty();
+fn missing_tag_suggests_fetch_tags() {
+    let place = TestDir::empty();
     let steps =
         "[{uses: actions/checkout@v6, with: {fetch-tags: false}}, {run: git describe --tags}]";
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
@@ -232,41 +254,48 @@ fn who_misses_a_tag_is_told_how_to_get_it() {
         git.current_dir(place.path()).args(["-c", "user.name=a", "-c", "user.email=a@b"]);
         assert!(git.args(words.split(' ')).status().unwrap().success());
     }
-    place.run(&["run", "p.yml"]).ended(1).said("`fetch-tags: true`");
+    place.run(&["run", "p.yml"]).assert_exit(1).assert_contains("`fetch-tags: true`");
     place.replace("p.yml", "false", "true");
-    let said = place.run(&["run", "p.yml", "--verbose"]).ended(0).said("a | v1.0\n");
-    said.said("a | Checked out 1 file with the latest commit");
+    let said =
+        place.run(&["run", "p.yml", "--verbose"]).assert_exit(0).assert_contains("a | v1.0\n");
+    said.assert_contains("a | Checked out 1 file with the latest commit");
 }
 
 #[test]
-fn who_cannot_reach_an_action_is_told_where_else_it_may_be() {
-    let place = Place::empty();
+fn unreachable_action_suggests_the_actions_option() {
+    let place = TestDir::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{uses: some/one@v1}]}}");
     let nowhere = format!("*={}", place.path().join("nowhere").display());
-    let said = Said::of(place.stead(&["run", "p.yml", "--actions", &nowhere]).output().unwrap());
-    said.said("hint: pass `--actions PATTERN=SOURCE`").said("full log: stead logs run-1 a");
+    let said =
+        CommandOutput::of(place.stead(&["run", "p.yml", "--actions", &nowhere]).output().unwrap());
+    said.assert_contains("hint: pass `--actions PATTERN=SOURCE`")
+        .assert_contains("full log: stead logs run-1 a");
 }
 
 #[test]
-fn a_reason_that_was_cut_shows_that_and_explain_means_the_newest_run() {
-    let place = Place::empty();
+fn explain_defaults_to_the_latest_run_and_marks_truncated_reasons() {
+    let place = TestDir::empty();
     let step = format!("{{name: {}, run: exit 1}}", "long".repeat(40));
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
-    place.run(&["run", "p.yml"]).ended(1);
-    place.run(&["retry", "1"]).ended(1);
-    place.run(&["explain"]).ended(0).said("using run-1, the latest run").said("…)\n");
+    place.run(&["run", "p.yml"]).assert_exit(1);
+    place.run(&["retry", "1"]).assert_exit(1);
+    place
+        .run(&["explain"])
+        .assert_exit(0)
+        .assert_contains("using run-1, the latest run")
+        .assert_contains("…)\n");
 }
 
 #[test]
 fn a_pipeline_in_a_pipe_is_not_said_to_be_missing() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let said = place.stead(&["run", "/dev/stdin"]).stdin(Stdio::piped()).output().unwrap();
-    Said::of(said).ended(2).said("cannot be read from a pipe");
+    CommandOutput::of(said).assert_exit(2).assert_contains("cannot be read from a pipe");
 }
 
 #[test]
-fn who_reads_through_a_pipe_hears_why_the_first_cached_step_is_slow() {
-    let place = Place::empty();
+fn tool_scan_notice_is_printed_without_a_terminal() {
+    let place = TestDir::empty();
     let step = "{run: 'true', x-steading: {cache: true}}";
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
     let mut run = place.stead(&["run", "p.yml"]);
@@ -281,7 +310,7 @@ fn who_reads_through_a_pipe_hears_why_the_first_cached_step_is_slow() {
 
 #[test]
 fn a_job_that_is_skipped_says_why() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job = |key: &str, more: &str, script: &str| {
         format!("  {key}: {{runs-on: host, {more} steps: [{{run: '{script}'}}]}}\n")
     };
@@ -290,8 +319,8 @@ fn a_job_that_is_skipped_says_why() {
     // The workflow's own condition skips the job. This is not a usage error, so the run succeeds.
     place
         .run(&["run", "p.yml"])
-        .ended(0)
-        .said("- nightly  skipped: its `if` is false: `github.event_name` is `push`");
+        .assert_exit(0)
+        .assert_contains("- nightly  skipped: its `if` is false: `github.event_name` is `push`");
     let jobs = [
         job("build", "", "false"),
         job("test", "needs: build,", "true"),
@@ -304,19 +333,21 @@ fn a_job_that_is_skipped_says_why() {
         job("asks", "needs: [lint, test], if: \"always() && needs.test.outputs.x\",", "true"),
     ];
     place.write("p.yml", format!("on: push\njobs:\n{}", jobs.concat()));
-    let said = place.run(&["run", "p.yml"]).ended(1);
-    said.said("- test  skipped: it needs `build`, which failed")
-        .said("- lint  skipped: it needs `build`, which failed")
-        .said("- tell  skipped: it indirectly needs `build`, which failed")
-        .said("- both  skipped: it needs `build`, which failed")
-        .said("- asks  skipped: its `if` is false: `needs.test.outputs.x`")
-        .said("- mend  skipped: it needs `build`, which failed; to run it anyway, add `always()`")
-        .said("- last  skipped: its `if` is false: `github.job` is");
+    let said = place.run(&["run", "p.yml"]).assert_exit(1);
+    said.assert_contains("- test  skipped: it needs `build`, which failed")
+        .assert_contains("- lint  skipped: it needs `build`, which failed")
+        .assert_contains("- tell  skipped: it indirectly needs `build`, which failed")
+        .assert_contains("- both  skipped: it needs `build`, which failed")
+        .assert_contains("- asks  skipped: its `if` is false: `needs.test.outputs.x`")
+        .assert_contains(
+            "- mend  skipped: it needs `build`, which failed; to run it anyway, add `always()`",
+        )
+        .assert_contains("- last  skipped: its `if` is false: `github.job` is");
 }
 
 #[test]
 fn what_a_job_does_to_its_parent_does_not_reach_the_next_one() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let tell = "echo \"$GITHUB_JOB has $(nice) $(ulimit -n) $(cut -d\" \" -f41 /proc/self/stat)\"";
     for harm in ["renice -n 19 -p $PPID", "prlimit --pid $PPID --nofile=99:", "chrt -b -p 0 $PPID"]
     {
@@ -327,89 +358,99 @@ fn what_a_job_does_to_its_parent_does_not_reach_the_next_one() {
         let a = format!("a: {{runs-on: host, steps: [{{run: '{tell}'}}, {{run: '{harm}'}}]}}");
         let b = format!("b: {{runs-on: host, needs: a, steps: [{{run: '{tell}'}}]}}");
         place.write("p.yml", format!("on: push\njobs: {{{a}, {b}}}"));
-        let said = place.run(&["run", "p.yml", "--slots", "1", "--verbose"]).ended(0);
+        let said = place.run(&["run", "p.yml", "--slots", "1", "--verbose"]).assert_exit(0);
         let had =
             said.out.lines().find_map(|line| line.strip_prefix("a | a has ")).unwrap().to_owned();
-        said.said(&format!("b | b has {had}\n"));
+        said.assert_contains(&format!("b | b has {had}\n"));
     }
 }
 
 #[test]
 fn an_overlay_that_names_no_workflow_is_not_passed_over_in_silence() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job = "jobs: {a: {runs-on: ubuntu-latest, steps: [{id: one, run: 'true'}]}}";
     place.write(".github/workflows/ci.yml", format!("on: push\n{job}\n"));
     let (overlay, cached) = (".steading/overlay.yml", "jobs: {a: {steps: {one: {cache: true}}}}");
     place.write("ci/own.yml", format!("on: push\n{job}\n"));
     place.write(overlay, format!("x-all: &all {{{cached}}}\nci.yml: *all\nci/own.yml: *all\n"));
-    assert_eq!(place.run(&["lint", overlay]).ended(0).out, "");
+    assert_eq!(place.run(&["lint", overlay]).assert_exit(0).out, "");
     place.write(overlay, format!("{cached}\n"));
-    place.run(&["run", "a"]).ended(2).said("`stead run --job a`");
+    place.run(&["run", "a"]).assert_exit(2).assert_contains("`stead run --job a`");
     for verb in
         [&["run", "-j", "a"][..], &["run"], &["lint"], &["lint", "ci.yml"], &["lint", overlay]]
     {
-        place.run(verb).ended(0).said("overlay.yml:1:1: `jobs` is not a workflow file");
+        place
+            .run(verb)
+            .assert_exit(0)
+            .assert_contains("overlay.yml:1:1: `jobs` is not a workflow file");
     }
     place.write(".github/workflows/other.yml", format!("on: push\n{job}\n"));
-    assert_eq!(place.run(&["lint"]).ended(0).out.matches("warning:").count(), 1);
+    assert_eq!(place.run(&["lint"]).assert_exit(0).out.matches("warning:").count(), 1);
     place.write(overlay, format!(".github/workflows/cii.yml: {{{cached}}}\n"));
-    place.run(&["lint"]).ended(0).said("did you mean `.github/workflows/ci.yml`?");
+    place.run(&["lint"]).assert_exit(0).assert_contains("did you mean `.github/workflows/ci.yml`?");
 }
 
 #[test]
 fn a_monitor_does_not_wait_for_the_restart_of_a_farm_that_is_down() {
-    let (place, begun) = (Place::empty(), std::time::Instant::now());
+    let (place, begun) = (TestDir::empty(), std::time::Instant::now());
     place
         .run(&["status", "--coordinator", "unix:/nowhere"])
-        .ended(3)
-        .said("check that the coordinator is running");
+        .assert_exit(3)
+        .assert_contains("check that the coordinator is running");
     assert!(begun.elapsed().as_secs() < 20, "as long as other verbs");
 }
 
 #[test]
 fn a_job_that_fails_says_which_of_its_secrets_were_empty() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let env =
         "{A: '${{ secrets.KEY }}', B: '${{ secrets.given }}', C: '${{ secrets.GITHUB_TOKEN }}'}";
     let step = format!("{{env: {env}, run: 'test -n \"$A$PASS\"'}}");
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
     let run = ["run", "p.yml", "--secret", "GIVEN=something"];
-    place.run(&run).ended(1).said("that were empty: KEY (pass `--secret NAME`");
-    let said = place.run(&[&run[..], &["--env", "PASS=1"]].concat()).ended(0);
+    place.run(&run).assert_exit(1).assert_contains("that were empty: KEY (pass `--secret NAME`");
+    let said = place.run(&[&run[..], &["--env", "PASS=1"]].concat()).assert_exit(0);
     assert!(!said.out.contains("empty"), "{said}");
 }
 
 #[test]
-fn commands_that_are_offered_mean_this_run_though_a_farm_is_named() {
-    let place = Place::empty();
+fn suggestions_target_the_local_run_despite_a_configured_farm() {
+    let place = TestDir::empty();
     let job = "jobs: {a: {runs-on: host, steps: [{run: echo said-here; exit 1}]}}";
     place.write(".github/workflows/ci.yml", format!("on: push\n{job}"));
     let run = |words: &[&str]| {
-        Said::of(place.stead(words).env("STEADING_COORDINATOR", "unix:/nowhere").output().unwrap())
+        CommandOutput::of(
+            place.stead(words).env("STEADING_COORDINATOR", "unix:/nowhere").output().unwrap(),
+        )
     };
-    let next = run(&["run", "--json"]).ended(1).json()["next"][0].to_string();
-    run(&Vec::from_iter(next.trim_matches('"').split(' ').skip(1))).ended(0).said("said-here");
-    place.run(&["artifacts", "get", "1", "--dir", "out"]).ended(0).said("run-1 has no artifacts");
+    let next = run(&["run", "--json"]).assert_exit(1).json()["next"][0].to_string();
+    run(&Vec::from_iter(next.trim_matches('"').split(' ').skip(1)))
+        .assert_exit(0)
+        .assert_contains("said-here");
+    place
+        .run(&["artifacts", "get", "1", "--dir", "out"])
+        .assert_exit(0)
+        .assert_contains("run-1 has no artifacts");
     let farm = crate::farm::Farm::start();
     let asked = place.run(&["logs", "1", "--coordinator", &farm.endpoint]);
-    asked.ended(2).said("for local runs, pass `--data-dir");
+    asked.assert_exit(2).assert_contains("for local runs, pass `--data-dir");
 }
 
 #[test]
 fn why_the_farm_could_not_run_a_step_is_said_once() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     for job in ["container: alpine, steps: [{run: 'true'}]", "steps: [{uses: 'docker://alpine:3'}]"]
     {
         place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, {job}}}}}"));
         let run = place.stead(&["run", "p.yml"]).env("DOCKER_HOST", "unix:///nowhere").output();
-        let said = Said::of(run.unwrap()).ended(1);
+        let said = CommandOutput::of(run.unwrap()).assert_exit(1);
         assert_eq!(said.out.matches("cannot start the job's containers").count(), 1, "{said}");
     }
 }
 
 #[test]
-fn a_job_whose_time_is_over_shows_what_it_said_last_and_a_retry_what_it_keeps() {
-    let place = Place::empty();
+fn timeout_shows_the_last_output_and_retry_shows_kept_jobs() {
+    let place = TestDir::empty();
     let hangs = "printf 'waits for db'; test $GITHUB_RUN_ATTEMPT = 2 || sleep 600";
     let text = format!(
         "on: push
@@ -420,45 +461,52 @@ jobs:
     place.write("p.yml", text);
     place
         .run(&["run", "p.yml"])
-        .ended(1)
-        .said("\n    beside\n    waits for db\n")
-        .said("\n    own\n    waits for db\n")
-        .said("full log: stead logs");
+        .assert_exit(1)
+        .assert_contains("\n    beside\n    waits for db\n")
+        .assert_contains("\n    own\n    waits for db\n")
+        .assert_contains("full log: stead logs");
     let failed = &place.run(&["watch", "1", "--json"]).json()["failures"][0];
     assert_eq!([&failed["class"], &failed["steps"][1]["name"]], ["timeout", "Ask"]);
-    place.run(&["logs", "1", "first"]).ended(0).said("\none\n--- step 2 ").said("\ntwo\n");
-    let again = place.run(&["retry"]).said("2 steps (from before the retry)\n");
+    place
+        .run(&["logs", "1", "first"])
+        .assert_exit(0)
+        .assert_contains("\none\n--- step 2 ")
+        .assert_contains("\ntwo\n");
+    let again = place.run(&["retry"]).assert_contains("2 steps (from before the retry)\n");
     assert!(!again.out.contains("first  step") && again.out.contains("hangs  step"), "{again}");
 }
 
 #[test]
 fn the_payload_of_a_pull_request_is_not_played_as_a_push() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("p.yml", "on: [push, pull_request]\njobs: {a: {runs-on: host, steps: [run: ':']}}");
     place.write("pr.json", r#"{"number": 1, "pull_request": {}}"#);
     let run = ["run", "p.yml", "--event-payload", "pr.json", "--event", "pull_request"];
-    place.run(&run[..4]).ended(2).said("with `--event pull_request`");
-    place.run(&run).ended(0);
+    place.run(&run[..4]).assert_exit(2).assert_contains("with `--event pull_request`");
+    place.run(&run).assert_exit(0);
 }
 
 #[test]
 fn a_run_is_listed_by_its_run_name() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let on = "on: {workflow_dispatch: {inputs: {to: {default: here}}}}";
     let name = "run-name: |\n  Ship ${{ github.run_number }}\n  to ${{ inputs.to }}";
     place
         .write("p.yml", format!("{on}\n{name}\njobs: {{a: {{runs-on: host, steps: [run: ':']}}}}"));
-    place.run(&["run", "p.yml", "--input", "to=north"]).ended(0);
-    place.run(&["runs"]).ended(0).said("  Ship 1 to north\n");
+    place.run(&["run", "p.yml", "--input", "to=north"]).assert_exit(0);
+    place.run(&["runs"]).assert_exit(0).assert_contains("  Ship 1 to north\n");
 }
 
 #[test]
 fn a_log_that_is_streamed_gets_the_hint_for_missing_tags_too() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write(
         "p.yml",
         "on: push\njobs: {a: {runs-on: host, steps: [run: git init -q; git describe]}}",
     );
-    let said = place.run(&["run", "p.yml", "--verbose"]).ended(1).said("`fetch-depth: 0`");
+    let said = place
+        .run(&["run", "p.yml", "--verbose"])
+        .assert_exit(1)
+        .assert_contains("`fetch-depth: 0`");
     assert_eq!(said.out.matches("No names found").count(), 1, "{said}");
 }

@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use serde_json::json;
 
 use crate::checkout::{git, pipeline, repository};
-use crate::support::Place;
+use crate::support::TestDir;
 
 #[test]
-fn legs_on_the_newest_ubuntu_run_and_have_numbers_of_their_own() {
-    let place = Place::empty();
+fn newest_ubuntu_labels_run_and_check_run_ids_are_distinct() {
+    let place = TestDir::empty();
     place.write(
         "p.yml",
         "on: push
@@ -20,14 +20,14 @@ jobs:
     snapshot: {image-name: mine, if: \"success() && steps.say.outcome == 'success'\"}
     steps: [{id: say, run: 'echo number ${{ job.check_run_id }}'}]",
     );
-    let said = place.run(&["run", "p.yml", "--verbose"]).ended(0);
+    let said = place.run(&["run", "p.yml", "--verbose"]).assert_exit(0);
     let numbers =
         said.out.lines().filter_map(|it| it.split_once("| number ")?.1.parse::<u64>().ok());
     assert_eq!(BTreeSet::from_iter(numbers).len(), 2, "{said}");
 }
 
 #[test]
-fn a_checkouts_settings_are_plain_and_have_no_token_where_that_wish_comes_to_nothing() {
+fn empty_persist_credentials_leaves_no_token_in_git_config() {
     let place = repository();
     git(&place, &["remote", "add", "origin", "https://forge.example/acme/web"]);
     for (with, has_token) in [("", true), ("persist-credentials: '${{ vars.NONE }}'", false)] {
@@ -35,18 +35,20 @@ fn a_checkouts_settings_are_plain_and_have_no_token_where_that_wish_comes_to_not
             "- {{uses: actions/checkout@v7, with: {{{with}}}}}\n- run: cat .git/config; git config --list"
         );
         place.write("p.yml", pipeline(&steps));
-        let said =
-            place.run(&["run", "p.yml", "--verbose", "--secret", "GITHUB_TOKEN=a-token"]).ended(0);
-        let said =
-            said.said("url = https://forge.example/acme/web\n").said("merge = refs/heads/main\n");
+        let said = place
+            .run(&["run", "p.yml", "--verbose", "--secret", "GITHUB_TOKEN=a-token"])
+            .assert_exit(0);
+        let said = said
+            .assert_contains("url = https://forge.example/acme/web\n")
+            .assert_contains("merge = refs/heads/main\n");
         assert_eq!(said.out.contains(".extraheader="), has_token, "{said}");
     }
 }
 
 #[test]
-fn a_forks_code_is_checked_out_beside_the_secrets_of_its_target_only_where_that_is_said() {
+fn privileged_fork_checkout_requires_allow_unsafe_pr_checkout() {
     const REFUSED: &str = "refusing to check out fork pull request code";
-    let (place, commit) = (Place::empty(), "a".repeat(40));
+    let (place, commit) = (TestDir::empty(), "a".repeat(40));
     for (event, from, with, is_refused) in [
         ("pull_request_target", 2, "repository: Eve/web".to_owned(), true),
         ("pull_request_target", 2, format!("ref: {commit}"), true),
@@ -68,7 +70,7 @@ fn a_forks_code_is_checked_out_beside_the_secrets_of_its_target_only_where_that_
         place
             .write("p.yml", format!("on: {event}\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
         let said = place.run(&["run", "p.yml", "--event", event, "--event-payload", "event.json"]);
-        let said = said.said("step 1 Run actions/checkout");
+        let said = said.assert_contains("step 1 Run actions/checkout");
         assert_eq!(said.out.contains(REFUSED), is_refused, "{event} {with}: {said}");
     }
 }

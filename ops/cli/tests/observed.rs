@@ -9,41 +9,41 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::support::{Place, tool};
+use crate::support::{TestDir, tool};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum number of metric series per process, regardless of how many jobs have run.
 const SERIES_MAX: usize = 2_000;
 
 #[test]
 fn an_agent_is_ready_while_a_coordinator_knows_it() {
-    let place = Place::empty();
-    let mut coordinator = Served::coordinator(&place);
-    coordinator.is_ready(true, "ok");
-    let mut agent = Served::agent(&place);
-    agent.is_ready(true, "ok");
+    let place = TestDir::empty();
+    let mut coordinator = MonitoredProcess::coordinator(&place);
+    coordinator.wait_for_readiness(true, "ok");
+    let mut agent = MonitoredProcess::agent(&place);
+    agent.wait_for_readiness(true, "ok");
     coordinator.child.kill().unwrap();
     coordinator.child.wait().unwrap();
-    agent.is_ready(false, "not connected to a coordinator");
+    agent.wait_for_readiness(false, "not connected to a coordinator");
     // The liveness check still passes, because restarting the agent would not help.
     assert_eq!(agent.get("/healthz"), (200, "ok\n".to_owned()));
-    let coordinator = Served::coordinator(&place);
-    agent.is_ready(true, "ok");
+    let coordinator = MonitoredProcess::coordinator(&place);
+    agent.wait_for_readiness(true, "ok");
     drop((agent, coordinator));
 }
 
 #[test]
 fn a_coordinator_without_its_object_store_is_not_ready_and_one_without_its_folder_ends() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let at = format!("unix:{}/s", place.path().display());
     let words = ["coordinator", "--data-dir", "data", "--object-store", "store", "--listen", &at];
     // Backups go elsewhere, because a write in progress would re-create the moved directory.
     let words = [&words[..], &["--backup-store", "."]].concat();
-    let mut coordinator = Served::start(&place, &words);
-    coordinator.is_ready(true, "ok");
+    let mut coordinator = MonitoredProcess::start(&place, &words);
+    coordinator.wait_for_readiness(true, "ok");
     fs::rename(place.path().join("store"), place.path().join("away")).unwrap();
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + WAIT_TIMEOUT;
     while coordinator.get("/readyz").0 != 503 {
         assert!(Instant::now() < until);
     }
@@ -55,16 +55,17 @@ fn a_coordinator_without_its_object_store_is_not_ready_and_one_without_its_folde
         status()
     );
     fs::rename(place.path().join("away"), place.path().join("store")).unwrap();
-    coordinator.is_ready(true, "ok");
+    coordinator.wait_for_readiness(true, "ok");
     assert!(!status().contains("object store"), "{}", status());
     fs::remove_dir_all(place.path().join("data")).unwrap();
     assert_eq!(coordinator.child.wait().unwrap().code(), Some(3));
 }
 
 #[test]
-fn what_alerts_and_the_dashboard_ask_for_is_shown_and_names_no_job() {
-    let place = Place::empty();
-    let (coordinator, agent) = (Served::coordinator(&place), Served::agent(&place));
+fn metrics_cover_alerts_and_dashboard_without_job_names() {
+    let place = TestDir::empty();
+    let (coordinator, agent) =
+        (MonitoredProcess::coordinator(&place), MonitoredProcess::agent(&place));
     let step = "steps: [{run: 'true'}]";
     place.write(
         "p/p.yml",
@@ -72,7 +73,7 @@ fn what_alerts_and_the_dashboard_ask_for_is_shown_and_names_no_job() {
     );
     let at = format!("unix:{}/s", place.path().display());
     let submit = ["submit", "p/p.yml", "--source", "p", "--project", "hidden", "--wait"];
-    place.run(&[&submit[..], &["--coordinator", &at]].concat()).ended(0);
+    place.run(&[&submit[..], &["--coordinator", &at]].concat()).assert_exit(0);
     let shown = [&coordinator, &agent].map(|served| served.get("/metrics").1);
     for text in &shown {
         let series = text.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
@@ -104,15 +105,18 @@ fn what_alerts_and_the_dashboard_ask_for_is_shown_and_names_no_job() {
 
 #[test]
 fn a_job_that_a_retry_keeps_is_counted_once() {
-    let place = Place::empty();
-    let (coordinator, _agent) = (Served::coordinator(&place), Served::agent(&place));
+    let place = TestDir::empty();
+    let (coordinator, _agent) =
+        (MonitoredProcess::coordinator(&place), MonitoredProcess::agent(&place));
     let job = |script| format!("{{runs-on: ubuntu-latest, steps: [run: {script}]}}");
     let (kept, again) = (job("pwd"), job("test $GITHUB_RUN_ATTEMPT = 2"));
     place.write("p/p.yml", format!("on: push\njobs: {{kept: {kept}, again: {again}}}"));
     let at = format!("unix:{}/s", place.path().display());
-    place.run(&["submit", "p/p.yml", "--source", "p", "--wait", "--coordinator", &at]).ended(1);
-    place.run(&["retry", "1", "--coordinator", &at]).ended(0);
-    let (until, all) = (Instant::now() + PATIENCE, || coordinator.get("/metrics").1);
+    place
+        .run(&["submit", "p/p.yml", "--source", "p", "--wait", "--coordinator", &at])
+        .assert_exit(1);
+    place.run(&["retry", "1", "--coordinator", &at]).assert_exit(0);
+    let (until, all) = (Instant::now() + WAIT_TIMEOUT, || coordinator.get("/metrics").1);
     let passed = "steading_job_seconds_count{result=\"success\"} ";
     // Wait for the second successful job, which finishes the run.
     while !all().contains("steading_runs_total{result=\"success\"} 1")
@@ -124,8 +128,8 @@ fn a_job_that_a_retry_keeps_is_counted_once() {
 }
 
 #[test]
-fn a_coordinator_sweeps_what_one_that_was_killed_left_in_their_directory() {
-    let place = Place::empty();
+fn coordinator_removes_stale_partial_uploads() {
+    let place = TestDir::empty();
     let left = ["store/cas/blake3/ab/ab12-3#1", "store/logs/c.1/job-1#2"];
     for name in left {
         place.write(name, "hal");
@@ -134,17 +138,17 @@ fn a_coordinator_sweeps_what_one_that_was_killed_left_in_their_directory() {
     }
     let words =
         ["coordinator", "--data-dir", "data", "--object-store", "store", "--listen", "unix:s"];
-    let mut coordinator = Served::start(&place, &words);
-    let until = Instant::now() + PATIENCE;
+    let mut coordinator = MonitoredProcess::start(&place, &words);
+    let until = Instant::now() + WAIT_TIMEOUT;
     while left.iter().any(|name| place.path().join(name).exists()) {
-        coordinator.is_ready(true, "ok");
+        coordinator.wait_for_readiness(true, "ok");
         assert!(Instant::now() < until);
     }
 }
 
 #[test]
 fn a_coordinator_starts_with_no_recovery_key_but_a_public_one() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let words =
         "coordinator --data-dir data --listen unix:s --backup-store b --recovery-key-file key";
     for (label, why) in [("PRIVATE", "must be stored elsewhere"), ("PUBLIC", "expected an RSA key")]
@@ -153,13 +157,13 @@ fn a_coordinator_starts_with_no_recovery_key_but_a_public_one() {
             "key",
             format!("-----BEGIN {label} KEY-----\nAAAA\n-----END {label} KEY-----\n"),
         );
-        let said = place.run(&words.split(' ').collect::<Vec<_>>()).ended(3).err;
+        let said = place.run(&words.split(' ').collect::<Vec<_>>()).assert_exit(3).err;
         assert!(said.contains(why), "{said}");
     }
 }
 
 #[test]
-fn each_alert_is_heard_falls_silent_and_has_a_page_that_says_what_to_do() {
+fn each_alert_fires_resolves_and_has_a_runbook() {
     let rules = fs::read_to_string(monitoring().join("alerts.yml")).unwrap();
     let pages: Vec<&str> =
         rules.lines().filter_map(|it| it.trim().strip_prefix("runbook: ")).collect();
@@ -190,26 +194,26 @@ fn names(text: &str) -> BTreeSet<String> {
 }
 
 /// A coordinator or agent process with its metrics endpoint enabled.
-struct Served {
+struct MonitoredProcess {
     child: Child,
     address: String,
 }
 
-impl Served {
-    fn coordinator(place: &Place) -> Self {
+impl MonitoredProcess {
+    fn coordinator(place: &TestDir) -> Self {
         let at = format!("unix:{}/s", place.path().display());
         fs::create_dir_all(place.path().join("backups")).unwrap();
         let words = ["coordinator", "--data-dir", "coordinator", "--backup-store", "backups"];
         Self::start(place, &[&words[..], &["--listen", &at]].concat())
     }
 
-    fn agent(place: &Place) -> Self {
+    fn agent(place: &TestDir) -> Self {
         let at = format!("unix:{}/s", place.path().display());
         let words = ["agent", "--data-dir", "agent", "--user", "self", "--coordinator", &at];
         Self::start(place, &words)
     }
 
-    fn start(place: &Place, words: &[&str]) -> Self {
+    fn start(place: &TestDir, words: &[&str]) -> Self {
         let mut command = place.stead(words);
         command.args(["--metrics", "127.0.0.1:0"]).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut child = command.spawn().unwrap();
@@ -232,8 +236,8 @@ impl Served {
     }
 
     /// Waits until `/readyz` reports the expected readiness with the body `why`.
-    fn is_ready(&mut self, is: bool, why: &str) {
-        let (until, wanted) = (Instant::now() + PATIENCE, if is { 200 } else { 503 });
+    fn wait_for_readiness(&mut self, is: bool, why: &str) {
+        let (until, wanted) = (Instant::now() + WAIT_TIMEOUT, if is { 200 } else { 503 });
         loop {
             let answer = self.get("/readyz");
             if answer == (wanted, format!("{why}\n")) {
@@ -244,7 +248,7 @@ impl Served {
     }
 }
 
-impl Drop for Served {
+impl Drop for MonitoredProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -256,7 +260,7 @@ impl Drop for Served {
 #[test]
 fn no_job_reaches_a_cloud_s_metadata_server() {
     let Some(with_podman) = tool("STEADING_PODMAN", "podman") else { return };
-    let place = Place::empty();
+    let place = TestDir::empty();
     let rules = monitoring().join("../systemd/metadata.nft");
     let script = r#"
         ip link set lo up && ip addr add 169.254.169.254/32 dev lo && ip addr add 10.1.1.1/32 dev lo || exit

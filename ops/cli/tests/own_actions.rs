@@ -5,12 +5,12 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 
 use crate::checkout::git;
-use crate::support::Place;
+use crate::support::TestDir;
 use crate::support::forge::{Forge, check_order};
 
 #[test]
-fn it_needs_no_checkout_and_is_not_what_a_step_has_put_into_the_workspace() {
-    let forge = Forge { place: Place::empty() };
+fn self_reference_needs_no_checkout_and_ignores_workspace_edits() {
+    let forge = Forge { place: TestDir::empty() };
     forge.place.write("src/greet/action.yml", says("the source", ", uses: $/early"));
     forge.place.write("src/early/action.yml", "runs: {using: node20, pre: pre, main: main}");
     forge.place.write("src/early/pre", "echo before all");
@@ -34,19 +34,19 @@ fn it_needs_no_checkout_and_is_not_what_a_step_has_put_into_the_workspace() {
         "I am a stranger",
         "I am outer",
     ];
-    let said = said.ended(0);
+    let said = said.assert_exit(0);
     check_order(&said, &lines.map(|it| format!("| {it}\n")).each_ref().map(String::as_str));
     assert_eq!(said.out.matches("| I am the source\n").count(), 2, "{said}");
 
     forge
         .run_job("steps: [uses: $/greeet]")
-        .ended(1)
-        .said("cannot find `action.yml`, `action.yaml` or `Dockerfile` in `$/greeet`");
+        .assert_exit(1)
+        .assert_contains("cannot find `action.yml`, `action.yaml` or `Dockerfile` in `$/greeet`");
 }
 
 #[test]
-fn in_a_workflow_of_another_repository_it_is_that_ones() {
-    let forge = Forge { place: Place::empty() };
+fn self_reference_in_a_remote_workflow_uses_that_repository() {
+    let forge = Forge { place: TestDir::empty() };
     let steps = "[uses: actions/checkout@v6, uses: $/greet, uses: ./greet]";
     let called = format!("on: workflow_call\njobs: {{b: {{runs-on: host, steps: {steps}}}}}");
     let files = [
@@ -57,14 +57,14 @@ fn in_a_workflow_of_another_repository_it_is_that_ones() {
     forge.place.write("src/greet/action.yml", says("the caller", ""));
     let calling = "on: push\njobs: {a: {uses: me/library/.github/workflows/shared.yml@v1}}";
     check_order(
-        &forge.run_pipeline(calling).ended(0),
+        &forge.run_pipeline(calling).assert_exit(0),
         &["| I am the library\n", "| I am the caller\n"],
     );
 }
 
 #[test]
-fn it_lies_in_one_folder_whatever_the_commit_and_is_not_what_names_that_commit() {
-    let forge = Forge { place: Place::empty() };
+fn self_reference_has_a_stable_path_distinct_from_pinned_commits() {
+    let forge = Forge { place: TestDir::empty() };
     let path = ", {shell: sh, run: 'echo in $GITHUB_ACTION_PATH'}";
     forge.publish("me/web", "v1", &[("greet/action.yml", &says("committed", ""))]);
     let commit = forge.commit_of("me/web", "v1");
@@ -89,12 +89,15 @@ fn it_lies_in_one_folder_whatever_the_commit_and_is_not_what_names_that_commit()
         "--actions",
         &actions,
     ]);
-    check_order(&said.ended(0), &["| I am the source\n", "/_source/greet\n", "| I am committed\n"]);
+    check_order(
+        &said.assert_exit(0),
+        &["| I am the source\n", "/_source/greet\n", "| I am committed\n"],
+    );
 }
 
 #[test]
-fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
-    let forge = Forge { place: Place::empty() };
+fn export_subst_gives_an_action_its_release_tag() {
+    let forge = Forge { place: TestDir::empty() };
     let action = says("here", ", {shell: sh, run: 'cat $GITHUB_ACTION_PATH/release'}");
     let files = [
         ("action.yml", &*action),
@@ -106,29 +109,35 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     let later = forge.commit_of("me/lint", "later");
     git(&forge.place, &["-C", "forge/me/lint", "tag", "--delete", "later"]);
     let said = forge.run_job(&format!("steps: [uses: me/lint@26.5.1, uses: me/lint@{later}]"));
-    check_order(&said.ended(0), &["| of 26.5.1.\n", "| of 26.5.1-1-g"]);
+    check_order(&said.assert_exit(0), &["| of 26.5.1.\n", "| of 26.5.1-1-g"]);
     // Tag a commit that has already run. Then add a second tag, `26,7`, whose name is unsafe to
     // substitute into an action's files.
     let tag = |name| git(&forge.place, &["-C", "forge/me/lint", "tag", name]);
     tag("26.6.0");
-    forge.run_job("steps: [uses: me/lint@26.6.0]").ended(0).said("| of 26.6.0.\n");
-    forge.run_job(&format!("steps: [uses: me/lint@{later}]")).ended(0).said("| of 26.6.0.\n");
+    forge.run_job("steps: [uses: me/lint@26.6.0]").assert_exit(0).assert_contains("| of 26.6.0.\n");
+    forge
+        .run_job(&format!("steps: [uses: me/lint@{later}]"))
+        .assert_exit(0)
+        .assert_contains("| of 26.6.0.\n");
     let _ = ["26,7", "26.7.0"].map(tag);
     // Git picks the first tag by name, which would be the unsafe tag.
     forge
         .run_job("steps: [uses: me/lint@26.7.0]")
-        .ended(0)
-        .said(", downloaded")
-        .said("| of 26.6.0.\n");
+        .assert_exit(0)
+        .assert_contains(", downloaded")
+        .assert_contains("| of 26.6.0.\n");
     // A tag name that is not valid UTF-8 is also ignored, and does not affect other tags.
     let tags = forge.place.path().join("forge/me/lint/.git/refs/tags");
     std::fs::write(tags.join(OsStr::from_bytes(b"26\xff8")), format!("{later}\n")).unwrap();
     tag("26.8.0");
-    forge.run_job("steps: [uses: me/lint@26.8.0]").ended(0).said("| of 26.6.0.\n");
+    forge.run_job("steps: [uses: me/lint@26.8.0]").assert_exit(0).assert_contains("| of 26.6.0.\n");
     // An action that was fetched by tag can later run by commit without access to the forge.
     let first = forge.commit_of("me/lint", "26.5.1").to_uppercase();
     std::fs::remove_dir_all(forge.place.path().join("forge/me/lint")).unwrap();
-    forge.run_job(&format!("steps: [uses: me/lint@{first}]")).ended(0).said("| of 26.5.1.\n");
+    forge
+        .run_job(&format!("steps: [uses: me/lint@{first}]"))
+        .assert_exit(0)
+        .assert_contains("| of 26.5.1.\n");
 }
 
 #[test]
@@ -152,7 +161,10 @@ fn actions_are_pointed_at_the_forge_that_origin_is_on() {
     ] {
         place.write(file, &workflow);
         git(&place, &["config", "remote.origin.url", origin]);
-        place.run(&["run", file, "--verbose"]).ended(0).said(&format!("| {want}\n"));
+        place
+            .run(&["run", file, "--verbose"])
+            .assert_exit(0)
+            .assert_contains(&format!("| {want}\n"));
     }
 
     place.write("bin/ssh", "#!/bin/sh\necho hostname github.com\n");
@@ -162,12 +174,14 @@ fn actions_are_pointed_at_the_forge_that_origin_is_on() {
     git(&place, &["config", "remote.origin.url", "git@github.example:o/r"]);
     let mut run = place.stead(&["run", "ci.yml", "--verbose"]);
     run.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
-    crate::support::Said::of(run.output().unwrap()).ended(0).said("| https://github.com ");
+    crate::support::CommandOutput::of(run.output().unwrap())
+        .assert_exit(0)
+        .assert_contains("| https://github.com ");
 }
 
 #[test]
-fn no_tag_brings_words_of_another_commit_into_a_pinned_action() {
-    let forge = Forge { place: Place::empty() };
+fn tag_cannot_inject_content_into_a_pinned_action() {
+    let forge = Forge { place: TestDir::empty() };
     let action = says("here", ", {shell: sh, run: 'cat $GITHUB_ACTION_PATH/by'}");
     let files = [
         ("action.yml", &*action),
@@ -181,12 +195,12 @@ fn no_tag_brings_words_of_another_commit_into_a_pinned_action() {
     forge.publish("me/lint", "v2", &[(".mailmap", &format!("Another <{address}>\n"))]);
     git(&["update-ref", "refs/tags/HEAD", "v2"]);
     let pinned = format!("steps: [uses: me/lint@{}]", forge.commit_of("me/lint", "v1"));
-    forge.run_job(&pinned).ended(0).said(&format!("| by {name}.\n"));
+    forge.run_job(&pinned).assert_exit(0).assert_contains(&format!("| by {name}.\n"));
 }
 
 #[test]
-fn a_workflow_of_another_repository_runs_what_that_ones_lock_file_says() {
-    let forge = Forge { place: Place::empty() };
+fn remote_workflow_uses_its_own_lock_file() {
+    let forge = Forge { place: TestDir::empty() };
     let [tool, own] = ["tool", "library"].map(|name| {
         let repository = format!("me/{name}");
         forge.publish(
@@ -216,14 +230,15 @@ fn a_workflow_of_another_repository_runs_what_that_ones_lock_file_says() {
         );
         forge.run_pipeline(calling)
     };
-    let said = run(&format!("workflows: {{{file}: []}}\ndependencies: {{{tool}, {own}}}")).ended(0);
+    let said =
+        run(&format!("workflows: {{{file}: []}}\ndependencies: {{{tool}, {own}}}")).assert_exit(0);
     check_order(
         &said,
         &["| I am the locked tool\n", "| I am the locked library\n", "| I am the moved library\n"],
     );
     // Git returns the target path as the content of a symlink, so this simulates a symlinked lock
     // file.
-    run("../../elsewhere.lock").ended(2).said("the lock file must be a mapping");
+    run("../../elsewhere.lock").assert_exit(2).assert_contains("the lock file must be a mapping");
 }
 
 fn says(who: &str, more: &str) -> String {

@@ -12,13 +12,13 @@ use nix::unistd::Pid;
 
 use steading_capabilities::skip;
 
-use crate::containers::{WAIT, root};
+use crate::containers::{ENGINE_TIMEOUT, root};
 use crate::lost::coordinator;
-use crate::support::{Place, Said, registry, tool, wait_for};
+use crate::support::{CommandOutput, TestDir, registry, tool, wait_for};
 
 /// A farm whose agent has Podman, plus a registry that serves the test image.
 struct Farm {
-    place: Place,
+    place: TestDir,
     endpoint: String,
     image: String,
     coordinator: Child,
@@ -28,7 +28,7 @@ struct Farm {
 impl Farm {
     fn new() -> Option<Self> {
         let with_podman = tool("STEADING_PODMAN", "podman")?;
-        let place = Place::empty();
+        let place = TestDir::empty();
         let registry = registry::serve(root().path());
         let settings = format!("[[registry]]\nlocation = \"{registry}\"\ninsecure = true\n");
         let settings = place.write("registries.conf", settings);
@@ -110,14 +110,17 @@ fn containers_services_and_images_are_the_job_s_alone() {
 ";
     let serve = "'sh -c \"while true; do nc -l -p 8080 < /etc/where; done\"'";
     let said = farm.submit(&jobs.replace("SERVE", serve)).output().unwrap();
-    let said = Said::of(said).ended(0);
-    let said = said.said("a | uid=1234(app) gid=1235").said("a | the source").said("a | built");
+    let said = CommandOutput::of(said).assert_exit(0);
     let said = said
-        .said("a | served from the image")
-        .said("b | the image")
-        .said("b | it ended with 3")
-        .said("`it`: 1 file,")
-        .said("a | Cache saved with key: it");
+        .assert_contains("a | uid=1234(app) gid=1235")
+        .assert_contains("a | the source")
+        .assert_contains("a | built");
+    let said = said
+        .assert_contains("a | served from the image")
+        .assert_contains("b | the image")
+        .assert_contains("b | it ended with 3")
+        .assert_contains("`it`: 1 file,")
+        .assert_contains("a | Cache saved with key: it");
     // The container must not have the host's identity UID mapping, so root in the container is not
     // root on the host.
     assert!(!said.out.contains("4294967295"), "{said}");
@@ -125,7 +128,7 @@ fn containers_services_and_images_are_the_job_s_alone() {
 }
 
 #[test]
-fn with_its_engine_a_job_can_do_what_its_steps_can() {
+fn private_engine_grants_no_extra_privileges() {
     let Some(farm) = Farm::new() else { return };
     farm.place.write("src/a", "");
     let work = farm.place.path().join("agent/work");
@@ -142,7 +145,7 @@ fn with_its_engine_a_job_can_do_what_its_steps_can() {
           rm mine; test -S /var/run/docker.sock
 "
     );
-    let said = Said::of(farm.submit(&jobs).output().unwrap()).ended(0);
+    let said = CommandOutput::of(farm.submit(&jobs).output().unwrap()).assert_exit(0);
     assert!(!said.out.contains("root:") && !Path::new("/root/mine").exists(), "{said}");
     let denied = said.out.lines().filter(|line| {
         let line = line.to_lowercase();
@@ -166,7 +169,7 @@ fn an_engine_ends_with_its_agent() {
     wait_for(submit, &["a | begun"], || {
         assert!(!farm.left().is_empty());
         farm.agent.kill().unwrap();
-        let until = Instant::now() + WAIT;
+        let until = Instant::now() + ENGINE_TIMEOUT;
         while !farm.left().is_empty() {
             assert!(Instant::now() < until, "this stays: {:?}", farm.left());
         }
@@ -190,6 +193,6 @@ fn a_container_has_the_memory_of_its_job() {
     steps:
       - run: busybox tail /dev/zero
 ";
-    let said = Said::of(farm.submit(jobs).output().unwrap()).ended(1);
-    said.said("out of memory: the job exceeded its limit of 512 MiB");
+    let said = CommandOutput::of(farm.submit(jobs).output().unwrap()).assert_exit(1);
+    said.assert_contains("out of memory: the job exceeded its limit of 512 MiB");
 }

@@ -1,7 +1,7 @@
 //! Tests partial runs, which select jobs with `--job` and `--matrix`.
 
 use crate::farm::Farm;
-use crate::support::Place;
+use crate::support::TestDir;
 
 const PIPELINE: &str = r#"
 on: push
@@ -25,7 +25,7 @@ jobs:
 
 #[test]
 fn one_job_runs_with_what_it_needs_and_no_other() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("ci.yml", PIPELINE);
     let run = |more: &[&str]| {
         let said = place.run(&[&["run", "ci.yml", "--verbose"], more].concat());
@@ -34,37 +34,43 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
         (said, did.join(", "))
     };
     let (said, did) = run(&["--job", "test", "--matrix", "os=a"]);
-    assert_eq!(did, "builds a1, builds a2, tests", "{}", said.ended(0));
+    assert_eq!(did, "builds a1, builds a2, tests", "{}", said.assert_exit(0));
     assert_eq!(run(&["--job", "build", "--matrix", "os=b", "--matrix", "n=2"]).1, "builds b2");
     assert_eq!(run(&["--matrix", "os=b", "--matrix", "n=2"]).1, "builds b2, deploys, tests");
     let (said, did) = run(&["--job", "test", "--matrix", "os=c"]);
     assert_eq!(did, "");
-    said.ended(2).said("no matrix job has `os=c`; available: `os=a`, `os=b`");
-    run(&["--job", "tests"]).0.ended(2).said(
+    said.assert_exit(2).assert_contains("no matrix job has `os=c`; available: `os=a`, `os=b`");
+    run(&["--job", "tests"]).0.assert_exit(2).assert_contains(
         "job `tests` not found (did you mean `test`?); the workflow has `build`, `test`, `deploy`",
     );
-    run(&["--matrix", "os"]).0.ended(2).said("use --matrix KEY=VALUE");
+    run(&["--matrix", "os"]).0.assert_exit(2).assert_contains("use --matrix KEY=VALUE");
     place.replace("ci.yml", "needs: build", "needs: build\n    strategy: {matrix: {p: [v: 1]}}");
     let (said, did) = run(&["--matrix", "p.v=2"]);
-    assert_eq!(did, "", "{}", said.ended(2).said("available: `p.v=1`"));
+    assert_eq!(did, "", "{}", said.assert_exit(2).assert_contains("available: `p.v=1`"));
     // This matrix value is known only after `build` has finished.
     place.replace("ci.yml", "[v: 1]", "[v: '${{ needs.build.result }}']");
-    run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(1).said("available: `p.v=success`");
+    run(&["--job", "test", "--matrix", "p.v=2"])
+        .0
+        .assert_exit(1)
+        .assert_contains("available: `p.v=success`");
     for slip in [&["p.v=2"][..], &["p.v=success", "--matrix", "p.v=2"]] {
         let (said, did) = run(&[&["--matrix"], slip].concat());
         assert!(!did.contains("tests") && !did.contains("deploys"), "{said}");
-        said.ended(1);
+        said.assert_exit(1);
     }
     assert_eq!(
         run(&["--matrix", "p.v=success", "--matrix", "os=b", "--matrix", "n=2"]).1,
         "builds b2, deploys, tests"
     );
-    run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("no matrix has the key `so`");
+    run(&["--job", "build", "--matrix", "so=a"])
+        .0
+        .assert_exit(2)
+        .assert_contains("no matrix has the key `so`");
 }
 
 #[test]
-fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
-    let place = Place::empty();
+fn job_and_event_options_select_the_matching_workflow() {
+    let place = TestDir::empty();
     let write = |name: &str, on: &str, key: &str| {
         let jobs = format!("{{{key}: {{runs-on: host, steps: [{{run: 'true'}}]}}}}");
         place.write(&format!(".github/workflows/{name}.yml"), format!("on: {on}\njobs: {jobs}"));
@@ -72,60 +78,81 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     write("ci", "push", "test");
     write("docs", "pull_request", "links");
     write("more", "push", "test");
-    place.run(&["run", "--job", "links"]).ended(0).said("docs.yml in ").said("✓ links");
-    place.run(&["run", "--job", "test"]).ended(0).said("ci.yml in ");
+    place
+        .run(&["run", "--job", "links"])
+        .assert_exit(0)
+        .assert_contains("docs.yml in ")
+        .assert_contains("✓ links");
+    place.run(&["run", "--job", "test"]).assert_exit(0).assert_contains("ci.yml in ");
     place
         .run(&["run", "--job", "none"])
-        .ended(2)
-        .said("job `none` not found; the workflow has `test`");
-    place.run(&["run", "--job", "lnks"]).ended(2).said("did you mean `links`?");
+        .assert_exit(2)
+        .assert_contains("job `none` not found; the workflow has `test`");
+    place.run(&["run", "--job", "lnks"]).assert_exit(2).assert_contains("did you mean `links`?");
     place
         .run(&["run", "--job", "links", "--job", "test"])
-        .ended(2)
-        .said("belong to different workflows");
-    place.run(&["run", "--event", "pull_request"]).ended(0).said("docs.yml in ").said("✓ links");
-    let said = place.run(&["run", "--event", "push"]).ended(0).said("ci.yml in ");
-    said.said("this event also triggers .github/workflows/more.yml; run one");
+        .assert_exit(2)
+        .assert_contains("belong to different workflows");
+    place
+        .run(&["run", "--event", "pull_request"])
+        .assert_exit(0)
+        .assert_contains("docs.yml in ")
+        .assert_contains("✓ links");
+    let said = place.run(&["run", "--event", "push"]).assert_exit(0).assert_contains("ci.yml in ");
+    said.assert_contains("this event also triggers .github/workflows/more.yml; run one");
     place
         .run(&["run", "pull_request"])
-        .ended(2)
-        .said("simulate it with `stead run --event pull_request`");
-    let said = place.run(&["run", "ci", "--event", "pull_request", "--json"]).ended(0);
+        .assert_exit(2)
+        .assert_contains("simulate it with `stead run --event pull_request`");
+    let said = place.run(&["run", "ci", "--event", "pull_request", "--json"]).assert_exit(0);
     assert!(said.json()["run"].is_null(), "{said}");
-    said.said("ci.yml was not triggered")
-        .said("this event triggers .github/workflows/docs.yml; run one");
+    said.assert_contains("ci.yml was not triggered")
+        .assert_contains("this event triggers .github/workflows/docs.yml; run one");
     let twin = place.path().join(".github/workflows/docs.yaml");
     std::fs::copy(twin.with_extension("yml"), &twin).unwrap();
-    place.run(&["run", "--job", "links"]).ended(2).said("multiple workflows have this job");
+    place
+        .run(&["run", "--job", "links"])
+        .assert_exit(2)
+        .assert_contains("multiple workflows have this job");
     std::fs::remove_file(twin).unwrap();
     write("more", "pull_request", "test");
     place
         .run(&["run", "--event", "pull_request"])
-        .ended(2)
-        .said("multiple workflows run on this event");
+        .assert_exit(2)
+        .assert_contains("multiple workflows run on this event");
     write("more", "pusj", "new");
-    place.run(&["run", "--job", "new"]).ended(2).said("more.yml:1:");
-    place.run(&["run", "--job", "ew"]).ended(2).said("job `ew`");
+    place.run(&["run", "--job", "new"]).assert_exit(2).assert_contains("more.yml:1:");
+    place.run(&["run", "--job", "ew"]).assert_exit(2).assert_contains("job `ew`");
     write("more", "pusj", "release");
-    place.run(&["run", "--event", "release"]).ended(0).said("has no `release` trigger");
+    place
+        .run(&["run", "--event", "release"])
+        .assert_exit(0)
+        .assert_contains("has no `release` trigger");
     write("more", "[pusj, release]", "new");
-    place.run(&["run", "--event", "release"]).ended(2).said("more.yml:1:");
+    place.run(&["run", "--event", "release"]).assert_exit(2).assert_contains("more.yml:1:");
     place.write(".github/workflows/more.yml", "jobs:\n  a: {}\n'on':\n  release:\n");
-    place.run(&["run", "--event", "release"]).ended(2).said("more.yml:2:");
+    place.run(&["run", "--event", "release"]).assert_exit(2).assert_contains("more.yml:2:");
     write("more", "push", "links");
-    place.run(&["run", "--job", "links"]).ended(2).said("docs.yml, .github/workflows/more.yml");
-    place.run(&["run", "--job", "links", "--event", "push"]).ended(0).said("more.yml in ");
+    place
+        .run(&["run", "--job", "links"])
+        .assert_exit(2)
+        .assert_contains("docs.yml, .github/workflows/more.yml");
+    place
+        .run(&["run", "--job", "links", "--event", "push"])
+        .assert_exit(0)
+        .assert_contains("more.yml in ");
     // The invalid workflow might also define the job, so its parse error is reported.
     write("ci", "pusj", "test");
-    place.run(&["run", "--job", "links"]).ended(2).said("ci.yml:1:");
+    place.run(&["run", "--job", "links"]).assert_exit(2).assert_contains("ci.yml:1:");
     std::fs::remove_file(place.path().join(".github/workflows/ci.yml")).unwrap();
-    let said = place.run(&["run", "--job", "lnks"]).ended(2);
-    said.said("job `lnks` not found in any workflow").said("did you mean `links`?");
+    let said = place.run(&["run", "--job", "lnks"]).assert_exit(2);
+    said.assert_contains("job `lnks` not found in any workflow")
+        .assert_contains("did you mean `links`?");
 }
 
 #[test]
-fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
-    let (farm, place) = (Farm::start(), Place::empty());
+fn partial_run_on_a_farm_can_exclude_windows_jobs() {
+    let (farm, place) = (Farm::start(), TestDir::empty());
     let by_os = "runs-on: ${{ matrix.os }}\n    strategy: {matrix: {os: [ubuntu-latest, windows-latest], n: [1]}}";
     let text = PIPELINE.replacen(
         "runs-on: ubuntu-latest\n    strategy: {matrix: {os: [a, b], n: [1, 2]}}",
@@ -142,18 +169,18 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
             &[Vec::from_iter(words.split(' ')), vec!["--coordinator", &farm.endpoint]].concat(),
         )
     };
-    let said = ask("submit --wait --job test --matrix os=ubuntu-latest").ended(0);
+    let said = ask("submit --wait --job test --matrix os=ubuntu-latest").assert_exit(0);
     assert_eq!(
         Vec::from_iter(said.out.lines().filter_map(did)),
         ["builds ubuntu-latest1", "tests"]
     );
-    ask("runs").said("all.yml (partial)");
+    ask("runs").assert_contains("all.yml (partial)");
     assert_eq!(ask("runs --json").json()["part"], "--job test --matrix os=ubuntu-latest");
-    ask("watch 1").said("all.yml with --job test --matrix os=ubuntu-latest, 2 jobs\n");
-    ask("submit all --job tests").ended(2).said("job `tests` not found");
+    ask("watch 1").assert_contains("all.yml with --job test --matrix os=ubuntu-latest, 2 jobs\n");
+    ask("submit all --job tests").assert_exit(2).assert_contains("job `tests` not found");
     ask("submit all --matrix os=mac")
-        .ended(2)
-        .said("available: `os=ubuntu-latest`, `os=windows-latest`");
+        .assert_exit(2)
+        .assert_contains("available: `os=ubuntu-latest`, `os=windows-latest`");
 
     // A retry keeps the original job selection.
     let gate = place.path().join("gate");
@@ -162,20 +189,20 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
         "echo \"tests\"",
         &format!("test -e {}", gate.display()),
     );
-    ask("submit --wait --job test --matrix os=ubuntu-latest").ended(1);
+    ask("submit --wait --job test --matrix os=ubuntu-latest").assert_exit(1);
     std::fs::write(gate, "").unwrap();
-    ask("retry 2").ended(0);
-    assert_eq!(ask("watch 2 --json").ended(0).json()["jobs"]["total"], 2);
+    ask("retry 2").assert_exit(0);
+    assert_eq!(ask("watch 2 --json").assert_exit(0).json()["jobs"]["total"], 2);
 
     // The mismatch is found only after `build` has finished, and then fails the run.
     let late = "needs: build\n    strategy: {matrix: {v: ['${{ needs.build.result }}']}}";
     place.replace(".github/workflows/all.yml", "needs: build", late);
-    ask("submit --job test --matrix os=ubuntu-latest --matrix v=2").ended(0);
-    ask("watch 3").ended(1).said("available: `v=success`");
+    ask("submit --job test --matrix os=ubuntu-latest --matrix v=2").assert_exit(0);
+    ask("watch 3").assert_exit(1).assert_contains("available: `v=success`");
 
     // Excluded jobs are not listed as pending.
-    ask("submit --job test --matrix os=windows-latest").ended(0);
-    let told = ask("explain 4").said("test");
+    ask("submit --job test --matrix os=windows-latest").assert_exit(0);
+    let told = ask("explain 4").assert_contains("test");
     assert!(!told.out.contains("deploy"), "{told}");
 
     // A partial run does not cancel a full run in the same concurrency group, because it does not
@@ -183,14 +210,14 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
     let group = "on: push\nconcurrency: {group: one, cancel-in-progress: true}";
     place.replace(".github/workflows/ci.yml", "on: push", group);
     for words in ["submit ci", "submit ci --job lint"] {
-        ask(words).ended(0);
+        ask(words).assert_exit(0);
     }
-    ask("explain 5").said("no agent has label `none`");
+    ask("explain 5").assert_contains("no agent has label `none`");
 }
 
 #[test]
-fn a_part_of_which_nothing_ran_is_a_failure_to_everybody_who_asks_the_farm() {
-    let (farm, place) = (Farm::start(), Place::empty());
+fn partial_run_fails_if_no_requested_job_ran() {
+    let (farm, place) = (Farm::start(), TestDir::empty());
     let lib = format!("on: workflow_call\njobs: {{win: {}}}", job("{os: [w]}"));
     place.write(".github/workflows/lib.yml", lib);
     let (build, call) = (
@@ -204,15 +231,17 @@ fn a_part_of_which_nothing_ran_is_a_failure_to_everybody_who_asks_the_farm() {
     let ask = |words: &str| {
         place.run(&Vec::from_iter(words.split(' ').chain(["--coordinator", &farm.endpoint])))
     };
-    ask("submit two --wait --job call --matrix os=l").ended(1).said("`call/win` is excluded");
+    ask("submit two --wait --job call --matrix os=l")
+        .assert_exit(1)
+        .assert_contains("`call/win` is excluded");
     assert_eq!(ask("runs --json").json()["state"], "failure");
-    ask("retry 1").ended(0);
-    ask("watch 1").ended(1).said("`call` cannot run");
+    ask("retry 1").assert_exit(0);
+    ask("watch 1").assert_exit(1).assert_contains("`call` cannot run");
 }
 
 #[test]
-fn a_value_means_the_legs_that_have_it_and_a_slip_leaves_no_run_that_succeeds() {
-    let place = Place::empty();
+fn matrix_values_select_jobs_and_typos_fail_the_run() {
+    let place = TestDir::empty();
     let (both, win) = (job("{os: [l, w]}"), job("{os: [w], v: ['${{ github.event_name }}']}"));
     place.write(
         ".github/workflows/lib.yml",
@@ -249,12 +278,15 @@ fn a_value_means_the_legs_that_have_it_and_a_slip_leaves_no_run_that_succeeds() 
         "matches all `--matrix` values at once",
     );
     check(&place, "--job gate --matrix os=l", 1, "both0", "available: `os=w`");
-    place.run(&["run", "--job", "All is well"]).ended(2).said("use the job's id, `gate`");
+    place
+        .run(&["run", "--job", "All is well"])
+        .assert_exit(2)
+        .assert_contains("use the job's id, `gate`");
 }
 
 #[test]
-fn a_slip_that_only_an_expression_could_show_lets_nothing_deploy() {
-    let place = Place::empty();
+fn typo_against_a_computed_matrix_blocks_deployment() {
+    let place = TestDir::empty();
     let (build, test) = (job("{os: [a, b]}"), job(r#"'${{ fromJSON(''{"os": ["a", "c"]}'') }}'"#));
     let test = test.replacen('{', "{needs: build, ", 1);
     let ship = job("{n: [1]}").replacen('{', "{needs: test, if: '!failure()', ", 1);
@@ -277,8 +309,8 @@ fn a_slip_that_only_an_expression_could_show_lets_nothing_deploy() {
 }
 
 #[test]
-fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests() {
-    let place = Place::empty();
+fn run_fails_if_a_requested_job_has_excluded_dependencies() {
+    let place = TestDir::empty();
     let write = |name: &str, jobs: String| {
         let text =
             format!("on: [push, workflow_call]\njobs: {{lint: {}, {jobs}}}", job("{n: [1]}"));
@@ -295,7 +327,7 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
         "lint0",
         "no matrix job with `os=w` can run: `linux` is excluded",
     );
-    place.run(&["retry"]).ended(1).said("no matrix job with `os=w` can run");
+    place.run(&["retry"]).assert_exit(1).assert_contains("no matrix job with `os=w` can run");
     check(&place, "--matrix os=l", 0, "lint0 linux0", "");
     write("ci", format!("test: {}", job("{os: [l, w], exclude: [os: w]}")));
     check(&place, "--matrix os=w", 1, "lint0", "available: `os=l`");
@@ -340,8 +372,8 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
 }
 
 #[test]
-fn a_job_that_this_machine_leaves_out_is_not_excused_by_others() {
-    let place = Place::empty();
+fn excluded_requested_job_fails_the_run_even_if_others_pass() {
+    let place = TestDir::empty();
     let job = |more: &str| format!("{{{more}, steps: [run: 'true']}}");
     let (off, build) = (job("runs-on: host, if: false"), job("runs-on: host"));
     let win = job("runs-on: windows-latest, if: always(), needs: off");
@@ -351,7 +383,7 @@ fn a_job_that_this_machine_leaves_out_is_not_excused_by_others() {
     write(format!("off: {off}, win: {win}, build: {build}, gated: {gated}"));
     check(&place, "--job win", 2, "", "`win` is excluded (it runs on");
     check(&place, "--job build --job win", 1, "", "`win` is excluded");
-    place.run(&["retry"]).ended(1);
+    place.run(&["retry"]).assert_exit(1);
     check(&place, "--job gated --job off", 0, "", "");
     let both = job("runs-on: '${{ matrix.os }}', strategy: {matrix: {os: [host, windows-latest]}}");
     write(format!("off: {off}, gated: {gated}, both: {both}"));
@@ -364,12 +396,15 @@ fn a_job_that_this_machine_leaves_out_is_not_excused_by_others() {
         "no matrix job with `os=windows-latest` can run",
     );
     write(format!("off: {off}, win: {win}"));
-    place.run(&["run"]).ended(2).said("no job can run here: `win` is excluded (it runs on");
+    place
+        .run(&["run"])
+        .assert_exit(2)
+        .assert_contains("no job can run here: `win` is excluded (it runs on");
 }
 
 #[test]
-fn only_what_would_have_run_is_missed_and_no_other_job_stands_in_for_it() {
-    let place = Place::empty();
+fn only_jobs_that_would_have_run_count_as_missing() {
+    let place = TestDir::empty();
     let with = |more: &str, job: &str| job.replacen('{', &format!("{{{more}, "), 1);
     let (linux, win, plain) = (job("{os: [l]}"), job("{os: [w]}"), job("{n: [1]}"));
     let write = |jobs: String| {
@@ -394,17 +429,17 @@ fn only_what_would_have_run_is_missed_and_no_other_job_stands_in_for_it() {
     let gate = place.path().join("gate");
     let first = format!("{{runs-on: host, steps: [run: test -e {}]}}", gate.display());
     write(format!("first: {first}, win: {}", with("needs: [linux, first]", &win)));
-    let said = place.run(&["run", "--matrix", "os=w", "--host-env"]).ended(1);
+    let said = place.run(&["run", "--matrix", "os=w", "--host-env"]).assert_exit(1);
     assert!(!said.out.contains("Check requested jobs"), "{said}");
     std::fs::write(gate, "").unwrap();
-    let said = place.run(&["retry", "--json"]).ended(1).json();
+    let said = place.run(&["retry", "--json"]).assert_exit(1).json();
     assert_eq!(said["failures"][0]["name"], "Check requested jobs");
     assert!(!said["next"].to_string().contains("logs"), "{said}");
 }
 
 #[test]
-fn a_job_is_missed_just_where_it_would_run_had_nothing_been_left_out() {
-    let place = Place::empty();
+fn job_conditions_decide_whether_an_exclusion_fails_the_run() {
+    let place = TestDir::empty();
     let job = |more: &str| format!("{{runs-on: host, {more}, steps: [run: 'true']}}");
     let (off, after) = (job("if: false"), job("needs: off"));
     let lib = format!("on: workflow_call\njobs: {{off: {off}, after: {after}}}");
@@ -452,7 +487,7 @@ fn a_job_is_missed_just_where_it_would_run_had_nothing_been_left_out() {
 
 #[test]
 fn a_computed_matrix_counts_for_the_values_that_it_came_to() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let with = |more: &str, job: &str| job.replacen('{', &format!("{{{more}, "), 1);
     let on_os = |job: String| job.replace("runs-on: host", "runs-on: '${{ matrix.os }}'");
     let computed = job(r#"'${{ fromJSON(''{"os": ["host", "windows-latest"]}'') }}'"#);
@@ -480,12 +515,12 @@ fn job(matrix: &str) -> String {
 }
 
 #[track_caller]
-fn check(place: &Place, words: &str, code: i32, legs: &str, says: &str) {
+fn check(place: &TestDir, words: &str, code: i32, legs: &str, says: &str) {
     let said = place.run(&Vec::from_iter(["run", "-v"].into_iter().chain(words.split(' '))));
     let mut did = Vec::from_iter(said.out.lines().filter_map(did));
     did.sort();
     assert_eq!((said.code, &*did.join(" ")), (Some(code), legs), "{said}");
-    said.said(says);
+    said.assert_contains(says);
 }
 
 fn did(line: &str) -> Option<String> {

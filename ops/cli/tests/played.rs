@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use crate::checkout::{commit, git, pipeline, repository};
 use crate::farm::Farm;
-use crate::support::{Place, Said, wait_for};
+use crate::support::{CommandOutput, TestDir, wait_for};
 
 #[test]
 fn a_workflow_that_no_push_starts_gets_an_event_of_its_own() {
@@ -21,21 +21,27 @@ fn a_workflow_that_no_push_starts_gets_an_event_of_its_own() {
         (format!("push: , {by_hand}"), "push refs/heads/main"),
     ] {
         let of_event = "inputs.dry || github.event.schedule || github.event.release.tag_name";
-        let said = echoed(&place, &on, &["github.event_name", "github.ref", of_event], "");
+        let said =
+            echo_expressions(&place, &on, &["github.event_name", "github.ref", of_event], "");
         assert_eq!(said.err.contains("; simulating `"), !on.contains("push"), "{said}");
-        said.said(&format!("| [{want}"));
+        said.assert_contains(&format!("| [{want}"));
     }
-    let said = echoed(&place, "push: {tags: ['v*']}", &[], "");
-    said.said("`push` trigger only matches tags").said("pass `--ref refs/tags/NAME`");
-    assert!(echoed(&place, "push: {tags: ['v*']}", &[], "--ref refs/tags/v1").err.is_empty());
-    echoed(&place, "issues: ", &[], "").said("has no details of the `issues` event");
+    let said = echo_expressions(&place, "push: {tags: ['v*']}", &[], "");
+    said.assert_contains("`push` trigger only matches tags")
+        .assert_contains("pass `--ref refs/tags/NAME`");
+    assert!(
+        echo_expressions(&place, "push: {tags: ['v*']}", &[], "--ref refs/tags/v1").err.is_empty()
+    );
+    echo_expressions(&place, "issues: ", &[], "")
+        .assert_contains("has no details of the `issues` event");
     place.write("b", "");
     commit(&place, "two");
-    echoed(&place, "release: ", &[], "").said("the `release` event has no tag");
+    echo_expressions(&place, "release: ", &[], "")
+        .assert_contains("the `release` event has no tag");
 }
 
 #[test]
-fn a_pull_request_is_of_the_branch_that_is_checked_out_and_goes_where_its_filter_wants() {
+fn pull_request_uses_the_current_branch_and_a_matching_base() {
     let place = repository();
     git(&place, &["checkout", "-q", "-b", "develop"]);
     place.write("b", "");
@@ -49,17 +55,17 @@ fn a_pull_request_is_of_the_branch_that_is_checked_out_and_goes_where_its_filter
         ("{branches: ['v*', gone, develop]}", "", format!("topic develop {develop}")),
         ("{branches: [develop, main]}", "", format!("topic main {main}")),
     ] {
-        let said = echoed(&place, &format!("pull_request: {filter}"), &told, more);
-        said.said(&format!("| [{}]", want.trim_end()));
+        let said = echo_expressions(&place, &format!("pull_request: {filter}"), &told, more);
+        said.assert_contains(&format!("| [{}]", want.trim_end()));
     }
-    echoed(&place, "pull_request: {branches: ['v*']}", &told, "")
-        .said("the workflow's branch filter excludes");
+    echo_expressions(&place, "pull_request: {branches: ['v*']}", &told, "")
+        .assert_contains("the workflow's branch filter excludes");
     git(&place, &["checkout", "-q", "--detach"]);
-    echoed(&place, "pull_request: ", &told, "").said("| [detached main");
+    echo_expressions(&place, "pull_request: ", &told, "").assert_contains("| [detached main");
 }
 
 #[test]
-fn what_a_payload_written_by_hand_lacks_is_made_up() {
+fn missing_payload_fields_are_synthesized() {
     let place = repository();
     git(&place, &["checkout", "-q", "-b", "develop"]);
     place.write("b", "");
@@ -77,46 +83,54 @@ fn what_a_payload_written_by_hand_lacks_is_made_up() {
         ),
     ] {
         place.write("e.json", payload);
-        echoed(&place, "pull_request: ", &told, "--event pull_request --event-payload e.json")
-            .said(&format!("| [refs/pull/{}", want.trim_end()));
+        echo_expressions(
+            &place,
+            "pull_request: ",
+            &told,
+            "--event pull_request --event-payload e.json",
+        )
+        .assert_contains(&format!("| [refs/pull/{}", want.trim_end()));
     }
     place.write("e.json", r#"{"action": "closed", "pull_request": {"merged": true}}"#);
-    echoed(
+    echo_expressions(
         &place,
         "pull_request: {types: closed}",
         &told[..1],
         "--event pull_request --event-payload e.json",
     )
-    .said("| [refs/heads/develop]");
+    .assert_contains("| [refs/heads/develop]");
     let merged =
         r#"{"action": "closed", "pull_request": {"merged": true, "base": {"ref": "main"}}}"#;
     place.write("e.json", merged);
     for event in ["pull_request", "pull_request_target"] {
         let on = format!("{event}: {{types: closed}}");
-        echoed(
+        echo_expressions(
             &place,
             &on,
             &["github.ref", "github.head_ref"],
             &format!("--event {event} --event-payload e.json"),
         )
-        .said("| [refs/heads/main develop]");
+        .assert_contains("| [refs/heads/main develop]");
     }
     place.write("e.json", r#"{"inputs": {"DRY": true}}"#);
     let form = "workflow_dispatch: {inputs: {dry: {type: boolean}}}";
-    echoed(&place, form, &["inputs.dry"], "--event-payload e.json").said("| [true]");
+    echo_expressions(&place, form, &["inputs.dry"], "--event-payload e.json")
+        .assert_contains("| [true]");
     place.write("e.json", r#"{"inputs": {"dyr": true}}"#);
     place
         .run(&["run", "p.yml", "--event-payload", "e.json"])
-        .ended(2)
-        .said("`dyr`")
-        .said("the workflow declares: dry");
+        .assert_exit(2)
+        .assert_contains("`dyr`")
+        .assert_contains("the workflow declares: dry");
     place.write("e.json", "{}");
-    let release =
-        || echoed(&place, "release: ", &told[..1], "--event release --event-payload e.json");
-    release().said("the `release` event has no tag");
+    let release = || {
+        echo_expressions(&place, "release: ", &told[..1], "--event release --event-payload e.json")
+    };
+    release().assert_contains("the `release` event has no tag");
     git(&place, &["tag", "v2"]);
-    release().said("| [refs/tags/v2]");
-    echoed(&place, "push: ", &told[..1], "--env GITHUB_REF=x").said("which is set from `--ref`");
+    release().assert_contains("| [refs/tags/v2]");
+    echo_expressions(&place, "push: ", &told[..1], "--env GITHUB_REF=x")
+        .assert_contains("which is set from `--ref`");
 }
 
 #[test]
@@ -134,11 +148,11 @@ fn the_only_remote_stands_for_the_forge_whatever_its_name() {
         "p.yml",
         format!("on: pull_request\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"),
     );
-    place.run(&["run", "p.yml", "-v"]).ended(0).said(&format!("| {base} {base}"));
+    place.run(&["run", "p.yml", "-v"]).assert_exit(0).assert_contains(&format!("| {base} {base}"));
 }
 
 #[test]
-fn the_branch_of_a_played_pull_request_has_what_is_not_pushed() {
+fn synthetic_pull_request_includes_unpushed_commits() {
     let place = repository();
     git(&place, &["checkout", "-q", "-b", "topic"]);
     git(&place, &["update-ref", "refs/remotes/origin/topic", "HEAD"]);
@@ -156,17 +170,17 @@ jobs:
     git(&place, &["update-ref", "refs/remotes/origin/main", "main"]);
     for words in [&["checkout", "-q", "topic"], &["checkout", "-q", "--detach"]] {
         git(&place, words);
-        place.run(&["run", "p.yml", "-v"]).ended(0).said("a | p.yml");
+        place.run(&["run", "p.yml", "-v"]).assert_exit(0).assert_contains("a | p.yml");
     }
     // When the base branch itself is checked out, its remote-tracking ref stays at the pushed
     // commit.
     git(&place, &["checkout", "-q", "-B", "main"]);
     place.replace("p.yml", "origin/$GITHUB_HEAD_REF", "HEAD");
-    place.run(&["run", "p.yml", "-v"]).ended(0).said("a | p.yml");
+    place.run(&["run", "p.yml", "-v"]).assert_exit(0).assert_contains("a | p.yml");
 }
 
 #[test]
-fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
+fn changed_option_accepts_relative_paths_directories_and_git_output() {
     let place = repository();
     let file = place.write("src/a.c", "");
     place.write("docs/a.md", "");
@@ -205,13 +219,14 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
         ("src", "docs/gone.md", false),
     ] {
         let mut run = place.stead(&["run", "--changed", changed]);
-        let said = Said::of(run.current_dir(place.path().join(here)).output().unwrap()).ended(0);
+        let said = CommandOutput::of(run.current_dir(place.path().join(here)).output().unwrap())
+            .assert_exit(0);
         assert_eq!(!said.err.contains("was not triggered"), starts, "{changed}: {said}");
     }
 }
 
 #[test]
-fn what_has_changed_outside_a_source_that_is_a_folder_of_its_repository_starts_nothing() {
+fn changes_outside_the_source_directory_trigger_nothing() {
     let place = repository();
     for file in ["api/a.c", "LICENSE", "README", "web/README", "web/lib/a", "web/docs/a.md"] {
         place.write(file, "");
@@ -240,25 +255,32 @@ fn what_has_changed_outside_a_source_that_is_a_folder_of_its_repository_starts_n
     ] {
         let source = place.path().join("web");
         let mut run = place.stead(&["run", source.to_str().unwrap(), "--changed", changed]);
-        let said = Said::of(run.current_dir(place.path().join(here)).output().unwrap()).ended(0);
+        let said = CommandOutput::of(run.current_dir(place.path().join(here)).output().unwrap())
+            .assert_exit(0);
         assert_eq!(!said.err.contains("was not triggered"), starts, "{changed}: {said}");
     }
 }
 
 #[test]
-fn what_is_submitted_is_a_push_with_a_warning_and_a_later_run_here_is_not_overlooked() {
-    let (farm, place) = (Farm::start(), Place::empty());
+fn submit_defaults_to_push_and_logs_mention_newer_local_runs() {
+    let (farm, place) = (Farm::start(), TestDir::empty());
     let job = "{runs-on: ubuntu-latest, steps: [run: 'echo [$GITHUB_EVENT_NAME]']}";
     place.write("p.yml", format!("on: pull_request\njobs: {{a: {job}}}"));
     let ask = |words: &[&str]| {
-        Said::of(place.stead(words).env("STEADING_COORDINATOR", &farm.endpoint).output().unwrap())
-            .ended(0)
+        CommandOutput::of(
+            place.stead(words).env("STEADING_COORDINATOR", &farm.endpoint).output().unwrap(),
+        )
+        .assert_exit(0)
     };
     let said = ask(&["submit", "p.yml", "--wait"]);
-    said.said("although this event would not trigger it: the workflow has no `push` trigger");
-    assert!(!ask(&["logs"]).said("[push]").err.contains("--data-dir"));
+    said.assert_contains(
+        "although this event would not trigger it: the workflow has no `push` trigger",
+    );
+    assert!(!ask(&["logs"]).assert_contains("[push]").err.contains("--data-dir"));
     ask(&["run", "p.yml"]);
-    ask(&["logs"]).said("[push]").said("for local runs, pass `--data-dir .steading/state`");
+    ask(&["logs"])
+        .assert_contains("[push]")
+        .assert_contains("for local runs, pass `--data-dir .steading/state`");
 }
 
 #[test]
@@ -294,7 +316,7 @@ fn a_fork_that_another_ci_system_submits_is_untrusted() {
         submit
             .args(more.split_whitespace())
             .envs(env.split(' ').filter_map(|it| it.split_once('=')));
-        let said = Said::of(submit.output().unwrap()).ended(0);
+        let said = CommandOutput::of(submit.output().unwrap()).assert_exit(0);
         assert_eq!(
             said.err.contains("this run is untrusted"),
             is_untrusted,
@@ -305,7 +327,7 @@ fn a_fork_that_another_ci_system_submits_is_untrusted() {
 
 #[test]
 fn a_run_ends_when_its_state_is_removed() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let step = "echo it waits; sleep 600";
     place.write(
         "p.yml",
@@ -319,15 +341,15 @@ fn a_run_ends_when_its_state_is_removed() {
         // Recreate the state directory, as the next run would.
         std::fs::create_dir_all(state.join("coordinator")).unwrap();
     });
-    said.ended(3).said("was removed or replaced while in use");
+    said.assert_exit(3).assert_contains("was removed or replaced while in use");
 }
 
 /// Runs a workflow that prints the values of `expressions` in square brackets.
-fn echoed(place: &Place, on: &str, expressions: &[&str], more: &str) -> Said {
+fn echo_expressions(place: &TestDir, on: &str, expressions: &[&str], more: &str) -> CommandOutput {
     let words = Vec::from_iter(expressions.iter().map(|it| format!("${{{{ {it} }}}}"))).join(" ");
     let job = format!("runs-on: host\n    steps:\n      - run: echo '[{words}]'");
     place.write("p.yml", format!("on: {{{on}}}\njobs:\n  a:\n    {job}\n"));
     place
         .run(&Vec::from_iter(["run", "p.yml", "-v"].into_iter().chain(more.split_whitespace())))
-        .ended(0)
+        .assert_exit(0)
 }

@@ -6,7 +6,7 @@ use std::process::Command;
 use steading_capabilities::skip;
 
 use crate::support::forge::{Forge, check_order};
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 
 #[test]
 fn a_commit_is_built_once_promoted_and_gets_traffic() {
@@ -14,7 +14,7 @@ fn a_commit_is_built_once_promoted_and_gets_traffic() {
         skip("curl", "Node.js or curl is missing");
         return;
     }
-    let place = Place::example("procureflow");
+    let place = TestDir::example("procureflow");
     let run = |program: &str, words: &[&str]| {
         let mut command = Command::new(program);
         let said = command.args(words).current_dir(place.path()).output().unwrap();
@@ -28,9 +28,9 @@ fn a_commit_is_built_once_promoted_and_gets_traffic() {
     let more = ["--host-env", "--secret", "PULUMI_ACCESS_TOKEN=none", "--actions", &forge];
     let mut stead = place.stead(&[&words[..], &more].concat());
     // The example stores its images, tags and traffic settings under `HOME`.
-    let said = Said::of(stead.env("HOME", place.path()).output().unwrap());
+    let said = CommandOutput::of(stead.env("HOME", place.path()).output().unwrap());
     check_order(
-        &said.ended(0),
+        &said.assert_exit(0),
         &["main-latest is sha256:", "dev-latest is sha256:", "/api/items?limit=1", "LATEST=100"],
     );
 }

@@ -4,16 +4,19 @@
 use std::io::{BufRead as _, BufReader, Lines};
 use std::process::{Child, ChildStdout, Stdio};
 
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 #[test]
 fn hello_runs_its_matrix_and_passes_outputs_on() {
-    let place = Place::example("hello");
-    let said = place.run(&["run", "--verbose"]).ended(0);
-    let said = said.said("Hello, world").said("Hello, farm!!!").said("planned: world, farm");
-    let said = said.said("run-1: success");
+    let place = TestDir::example("hello");
+    let said = place.run(&["run", "--verbose"]).assert_exit(0);
+    let said = said
+        .assert_contains("Hello, world")
+        .assert_contains("Hello, farm!!!")
+        .assert_contains("planned: world, farm");
+    let said = said.assert_contains("run-1: success");
     assert!(!said.out.contains("Hello, world!!!"), "{said}");
     let ignore = std::fs::read_to_string(place.path().join(".steading/state/.gitignore"));
     assert_eq!(ignore.unwrap(), "*\n");
@@ -21,7 +24,7 @@ fn hello_runs_its_matrix_and_passes_outputs_on() {
 
 #[test]
 fn a_summary_is_one_json_object_and_nothing_else_is_on_stdout() {
-    let said = Place::example("hello").run(&["run", "--json"]).ended(0);
+    let said = TestDir::example("hello").run(&["run", "--json"]).assert_exit(0);
     let summary = said.json();
     assert_eq!(summary["run"], "run-1");
     assert_eq!(summary["result"], "success");
@@ -34,59 +37,59 @@ fn a_summary_is_one_json_object_and_nothing_else_is_on_stdout() {
 }
 
 #[test]
-fn an_answer_that_nobody_reads_is_no_panic() {
-    let place = Place::empty();
+fn closed_or_full_stdout_does_not_panic() {
+    let place = TestDir::empty();
     place.write("p.yml", QUICK);
     for words in [&["expr", "1"][..], &["runs", "--json"], &["run", "p.yml", "--json"]] {
-        place.run(&["run", "p.yml"]).ended(0);
+        place.run(&["run", "p.yml"]).assert_exit(0);
         let (reader, writer) = std::io::pipe().unwrap();
         drop(reader);
         let status = place.stead(words).stdout(writer).status().unwrap();
         assert_eq!(status.code(), Some(0), "{words:?}");
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let output = place.stead(words).stdout(full).output().unwrap();
-        Said::of(output).ended(3).said("cannot write to stdout");
+        CommandOutput::of(output).assert_exit(3).assert_contains("cannot write to stdout");
     }
 }
 
 #[test]
 fn a_log_ends_with_its_reader_however_long_it_is() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // Each step's log is a separate chunk, so 300 steps overflow the queue of pending chunks.
     let steps = "      - run: echo y\n".repeat(300);
     let job = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n";
     place.write("p.yml", format!("{job}{steps}"));
-    place.run(&["run", "p.yml"]).ended(0);
+    place.run(&["run", "p.yml"]).assert_exit(0);
     assert_eq!(first_line(&place, &["logs", "run-1"]), "--- step 1 Run echo y\n");
     let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
     let output = place.stead(&["logs", "run-1"]).stdout(full).output().unwrap();
-    Said::of(output).ended(3).said("cannot write to stdout");
+    CommandOutput::of(output).assert_exit(3).assert_contains("cannot write to stdout");
 }
 
 #[test]
 fn a_log_that_is_followed_ends_with_its_reader_though_the_job_goes_on() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let (mut child, lines, _) = start_slow(&place);
     let line = first_line(&place, &["logs", "run-1", "--follow", "--step", "1"]);
     assert!(line.starts_with("pid "), "{line}");
-    place.run(&["cancel", "run-1"]).ended(0);
+    place.run(&["cancel", "run-1"]).assert_exit(0);
     drop(lines.map_while(Result::ok).last());
     child.wait().unwrap();
 }
 
 /// Starts [`SLOW`] and waits for its step to begin. Returns the process, its remaining output lines
 /// and the step's PID.
-fn start_slow(place: &Place) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
+fn start_slow(place: &TestDir) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
     start(place, SLOW)
 }
 
-fn start_and_kill(place: &Place, pipeline: &str) {
+fn start_and_kill(place: &TestDir, pipeline: &str) {
     let (mut child, _lines, _) = start(place, pipeline);
     child.kill().unwrap();
     child.wait().unwrap();
 }
 
-fn start(place: &Place, pipeline: &str) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
+fn start(place: &TestDir, pipeline: &str) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
     place.write("p.yml", pipeline);
     let mut run = place.stead(&["run", "p.yml", "--verbose"]);
     let mut child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
@@ -98,7 +101,7 @@ fn start(place: &Place, pipeline: &str) -> (Child, Lines<BufReader<ChildStdout>>
 
 /// Reads one line of a command's output and closes the pipe, like `head -n 1`. Asserts that the
 /// command still exits with 0.
-fn first_line(place: &Place, words: &[&str]) -> String {
+fn first_line(place: &TestDir, words: &[&str]) -> String {
     let mut child = place.stead(words).stdout(Stdio::piped()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(child.stdout.take().unwrap()).read_line(&mut line).unwrap();
@@ -108,7 +111,7 @@ fn first_line(place: &Place, words: &[&str]) -> String {
 
 #[test]
 fn a_job_knows_which_run_it_is() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write(
         "p.yml",
         "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      \
@@ -116,13 +119,13 @@ fn a_job_knows_which_run_it_is() {
     );
     for run in ["1", "2"] {
         let want = format!("run={run} number={run} attempt=1");
-        place.run(&["run", "p.yml", "--verbose"]).ended(0).said(&want);
+        place.run(&["run", "p.yml", "--verbose"]).assert_exit(0).assert_contains(&want);
     }
 }
 
 #[test]
 fn a_called_workflow_sees_what_its_caller_gives_and_no_more() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write(
         ".github/workflows/ci.yml",
         "on: push
@@ -160,49 +163,59 @@ jobs:
 ",
     );
     let run = ["run", "--verbose", "--secret", "DEPLOY=12345", "--secret", "OTHER=678"];
-    let said = place.run(&run).ended(0);
-    let said = said.said("push has 5 and 0").said("one went south");
-    let said = said.said("deploy (north) / push").said("--environment live");
+    let said = place.run(&run).assert_exit(0);
+    let said = said.assert_contains("push has 5 and 0").assert_contains("one went south");
+    let said = said.assert_contains("deploy (north) / push").assert_contains("--environment live");
     assert!(!said.out.contains("it is live\n"), "{said}");
-    place.run(&[&run[..], &["--environment", "live"]].concat()).ended(0).said("it is live");
-    place.run(&["explain", "run-1", "deploy:1/push"]).ended(0).said("success");
+    place
+        .run(&[&run[..], &["--environment", "live"]].concat())
+        .assert_exit(0)
+        .assert_contains("it is live");
+    place.run(&["explain", "run-1", "deploy:1/push"]).assert_exit(0).assert_contains("success");
 }
 
 #[test]
 fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
-    let place = Place::example("failing");
-    let said = place.run(&["run"]).ended(1);
+    let place = TestDir::example("failing");
+    let said = place.run(&["run"]).assert_exit(1);
     let said = said
-        .said("exit code 7")
-        .said("case 4: want 4, got 5")
-        .said("test: error: check.sh:9: case 4: want 4, got 5")
-        .said("SIGSEGV")
-        .said("failure (allowed)")
-        .said("1 failed, 1 failed (allowed)")
-        .said("clean-up")
-        .said("full log: stead logs run-1 test --step 3");
+        .assert_contains("exit code 7")
+        .assert_contains("case 4: want 4, got 5")
+        .assert_contains("test: error: check.sh:9: case 4: want 4, got 5")
+        .assert_contains("SIGSEGV")
+        .assert_contains("failure (allowed)")
+        .assert_contains("1 failed, 1 failed (allowed)")
+        .assert_contains("clean-up")
+        .assert_contains("full log: stead logs run-1 test --step 3");
     assert!(!said.out.contains("not printed"), "{said}");
 
     // The suggested command works after the run has finished.
-    let log = place.run(&["logs", "run-1", "test", "--step", "3"]).ended(0);
+    let log = place.run(&["logs", "run-1", "test", "--step", "3"]).assert_exit(0);
     assert!(log.out.starts_with("case 1: ok\n"), "{log}");
     let end = "case 4: want 4, got 5\n##[error]Process completed with exit code 7.\n";
     assert!(log.out.ends_with(end), "{log}");
-    assert_eq!(place.run(&["logs", "test", "--step", "3"]).ended(0).out, log.out);
-    place.run(&["explain", "test"]).ended(0).said("test  failure");
-    place.run(&["logs", "seven"]).ended(2).said("job `seven` not found");
-    place.run(&["logs", "run-1"]).ended(0).said("=== test").said("--- step 3 Fails");
-    place.run(&["runs"]).ended(0).said("run-1").said("failure");
-    place.run(&["watch", "run-1"]).ended(1).said("run-1: failure");
-    place.run(&["logs", "run-1", "deploy"]).ended(2).said("clean-up");
+    assert_eq!(place.run(&["logs", "test", "--step", "3"]).assert_exit(0).out, log.out);
+    place.run(&["explain", "test"]).assert_exit(0).assert_contains("test  failure");
+    place.run(&["logs", "seven"]).assert_exit(2).assert_contains("job `seven` not found");
+    place
+        .run(&["logs", "run-1"])
+        .assert_exit(0)
+        .assert_contains("=== test")
+        .assert_contains("--- step 3 Fails");
+    place.run(&["runs"]).assert_exit(0).assert_contains("run-1").assert_contains("failure");
+    place.run(&["watch", "run-1"]).assert_exit(1).assert_contains("run-1: failure");
+    place.run(&["logs", "run-1", "deploy"]).assert_exit(2).assert_contains("clean-up");
     place
         .run(&["logs", "run-1", "test", "--step", "9"])
-        .ended(0)
-        .said("step 9 not found; `test` has");
-    place.run(&["summary", "run-1"]).ended(0).said("wrote a summary to $GITHUB_STEP_SUMMARY");
-    place.run(&["logs", "run-9"]).ended(2).said("run-9");
+        .assert_exit(0)
+        .assert_contains("step 9 not found; `test` has");
+    place
+        .run(&["summary", "run-1"])
+        .assert_exit(0)
+        .assert_contains("wrote a summary to $GITHUB_STEP_SUMMARY");
+    place.run(&["logs", "run-9"]).assert_exit(2).assert_contains("run-9");
 
-    let summary = place.run(&["run", "--json"]).ended(1).json();
+    let summary = place.run(&["run", "--json"]).assert_exit(1).json();
     assert_eq!(summary["result"], "failure");
     assert_eq!(summary["jobs"]["failed"], 2);
     assert_eq!(summary["jobs"]["skipped"], 1);
@@ -210,30 +223,33 @@ fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
 
 #[test]
 fn the_second_run_of_the_c_program_executes_no_cacheable_step() {
-    let place = Place::example("c-program");
-    let first = place.run(&["run", "--json"]).ended(0).json();
+    let place = TestDir::example("c-program");
+    let first = place.run(&["run", "--json"]).assert_exit(0).json();
     assert_eq!(first["cacheable"], serde_json::json!({"hit": 0, "executed": 9}));
-    let second = place.run(&["run", "--json", "--artifacts", "out"]).ended(0);
+    let second = place.run(&["run", "--json", "--artifacts", "out"]).assert_exit(0);
     let summary = second.json();
     assert_eq!(summary["cacheable"], serde_json::json!({"hit": 9, "executed": 0}), "{second}");
     // The step whose `if` reads a cached step's outputs ran in both.
     assert_eq!(first["steps"]["executed"].as_u64().unwrap() - 9, summary["steps"]["executed"]);
     assert!(place.path().join("out/dist/ini.tar.gz").is_file());
     place.write("got/program/older", "");
-    let got = place.run(&["artifacts", "get", "run-2", "program", "--dir", "got"]).ended(0);
-    got.said("got/program (the directory also has 1 older file)");
+    let got = place.run(&["artifacts", "get", "run-2", "program", "--dir", "got"]).assert_exit(0);
+    got.assert_contains("got/program (the directory also has 1 older file)");
     let ini =
         std::process::Command::new(place.path().join("got/program/ini")).arg("--help").output();
     assert!(ini.unwrap().stdout.starts_with(b"ini 1.0"));
-    place.run(&["artifacts", "get", "run-2", "none", "--dir", "got"]).ended(2).said("objects");
+    place
+        .run(&["artifacts", "get", "run-2", "none", "--dir", "got"])
+        .assert_exit(2)
+        .assert_contains("objects");
 }
 
 #[test]
 fn a_change_executes_what_depends_on_it_and_nothing_else() {
-    let place = Place::example("c-program");
-    place.run(&["run"]).ended(0);
-    let executed = |place: &Place| {
-        let said = place.run(&["run", "--json"]).ended(0);
+    let place = TestDir::example("c-program");
+    place.run(&["run"]).assert_exit(0);
+    let executed = |place: &TestDir| {
+        let said = place.run(&["run", "--json"]).assert_exit(0);
         said.json()["cacheable"]["executed"].as_u64().unwrap()
     };
     // Adding a comment changes the input of one object file but not the object file itself.
@@ -260,17 +276,20 @@ fn an_interrupt_cancels_the_run_and_leaves_no_process_and_a_clean_state() {
     let hung_up = std::process::Command::new("sh").args(["-c", "kill -HUP $$"]).status().unwrap();
     let hangup = (!hung_up.success()).then_some(Signal::SIGHUP);
     for signal in [Signal::SIGINT, Signal::SIGTERM].into_iter().chain(hangup) {
-        let place = Place::empty();
+        let place = TestDir::empty();
         let (child, lines, pid) = start_slow(&place);
         kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), signal).unwrap();
         let rest: Vec<String> = lines.map_while(Result::ok).collect();
-        let said = Said::of(child.wait_with_output().unwrap());
+        let said = CommandOutput::of(child.wait_with_output().unwrap());
         assert_eq!(said.code, Some(130), "{rest:?} {said}");
         assert!(kill(Pid::from_raw(pid), None).is_err(), "the step's process is gone");
         assert!(rest.iter().any(|line| line.contains("cancelled")), "{rest:?}");
         // The local state is still usable and records the run as cancelled.
-        place.run(&["runs", "--data-dir", ".steading/state"]).ended(0).said("cancelled");
-        let later = place.run(&["watch", "1"]).ended(1);
+        place
+            .run(&["runs", "--data-dir", ".steading/state"])
+            .assert_exit(0)
+            .assert_contains("cancelled");
+        let later = place.run(&["watch", "1"]).assert_exit(1);
         assert!(
             !later.out.contains("is being cancelled") && !later.out.contains("so far"),
             "{later}"
@@ -280,65 +299,72 @@ fn an_interrupt_cancels_the_run_and_leaves_no_process_and_a_clean_state() {
 
 #[test]
 fn an_interrupt_cancels_the_run_while_a_pager_does_not_read() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job = "{runs-on: ubuntu-latest, steps: [{run: 'seq -f line%0100g 5000; sleep 60'}]}";
     place.write("p.yml", format!("on: push\njobs:\n  a: {job}\n"));
     let mut child = place.stead(&["run", "p.yml", "-v"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
     lines.find(|line| line.contains("line000")).unwrap();
-    place.run(&["runs"]).ended(0).said("running");
+    place.run(&["runs"]).assert_exit(0).assert_contains("running");
     kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGINT).unwrap();
-    place.run(&["watch", "run-1"]).said("run-1: cancelled");
+    place.run(&["watch", "run-1"]).assert_contains("run-1: cancelled");
     drop(lines);
     assert_eq!(child.wait().unwrap().code(), Some(130));
 }
 
 #[test]
-fn the_exit_code_is_the_same_where_nobody_reads_what_is_told() {
-    let place = Place::example("hello");
+fn closed_stderr_does_not_change_the_exit_code() {
+    let place = TestDir::example("hello");
     for (words, want) in [(&["run"][..], 0), (&["run", "nothing"], 2)] {
         let (_, unread) = std::io::pipe().unwrap();
         let said = place.stead(words).env("STEADING_LOG", "info").stderr(unread).output();
-        Said::of(said.unwrap()).ended(want);
+        CommandOutput::of(said.unwrap()).assert_exit(want);
     }
 }
 
 #[test]
 fn two_runs_do_not_share_one_state() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let (mut child, lines, _) = start_slow(&place);
-    place.run(&["run", "p.yml"]).ended(3).said(&format!("process {}", child.id()));
+    place.run(&["run", "p.yml"]).assert_exit(3).assert_contains(&format!("process {}", child.id()));
     // Queries and cancellation still work while the first run holds the state.
-    place.run(&["runs"]).ended(0).said("running");
-    place.run(&["logs", "run-1", "a"]).ended(0).said("pid ");
-    place.run(&["logs"]).ended(0).said("pid ").said("using run-1, the latest run");
-    place.run(&["cancel", "run-1", "--reason", "too slow"]).ended(0);
+    place.run(&["runs"]).assert_exit(0).assert_contains("running");
+    place.run(&["logs", "run-1", "a"]).assert_exit(0).assert_contains("pid ");
+    place
+        .run(&["logs"])
+        .assert_exit(0)
+        .assert_contains("pid ")
+        .assert_contains("using run-1, the latest run");
+    place.run(&["cancel", "run-1", "--reason", "too slow"]).assert_exit(0);
     let rest: Vec<String> = lines.map_while(Result::ok).collect();
     assert_eq!(child.wait().unwrap().code(), Some(1), "{rest:?}");
-    place.run(&["explain"]).ended(0).said("the run was cancelled: too slow");
+    place.run(&["explain"]).assert_exit(0).assert_contains("the run was cancelled: too slow");
     place
         .run(&["cancel", "run-1"])
-        .ended(2)
-        .said("the run has already finished (run-1: cancelled)");
+        .assert_exit(2)
+        .assert_contains("the run has already finished (run-1: cancelled)");
 }
 
 #[test]
 fn what_a_killed_run_left_does_not_run_again() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     start_and_kill(&place, SLOW);
     place.write("q.yml", QUICK);
-    place.run(&["run", "q.yml"]).ended(0).said("run-2: success");
+    place.run(&["run", "q.yml"]).assert_exit(0).assert_contains("run-2: success");
     // The killed run is also not resumed when the next run belongs to another project.
     start_and_kill(&place, SLOW);
-    place.run(&["run", "q.yml", "--project", "other"]).ended(0).said("run-4: success");
-    let runs = place.run(&["runs"]).ended(0);
+    place
+        .run(&["run", "q.yml", "--project", "other"])
+        .assert_exit(0)
+        .assert_contains("run-4: success");
+    let runs = place.run(&["runs"]).assert_exit(0);
     for killed in ["run-1", "run-3"] {
         let is_told = |line: &str| line.starts_with(killed) && line.contains("cancelled");
         assert!(runs.out.lines().any(is_told), "{killed}: {runs}");
     }
     // `stead runs` would also cancel the killed runs, so use timestamps to check that the next run
     // cancelled them first.
-    let runs = place.run(&["runs", "--json"]).ended(0);
+    let runs = place.run(&["runs", "--json"]).assert_exit(0);
     let all = runs.out.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
     for pair in Vec::from_iter(all).chunks(2) {
         let (next, killed) = (&pair[0]["created_ms"], &pair[1]["finished_ms"]);
@@ -347,35 +373,38 @@ fn what_a_killed_run_left_does_not_run_again() {
 }
 
 #[test]
-fn what_a_killed_run_would_always_do_is_not_done_under_the_next() {
-    let place = Place::empty();
+fn always_jobs_of_a_killed_run_do_not_run_later() {
+    let place = TestDir::empty();
     let after =
         "  after: {runs-on: ubuntu-latest, needs: a, if: always(), steps: [{run: 'true'}]}\n";
     start_and_kill(&place, &format!("{SLOW}{after}"));
     place.write("q.yml", QUICK);
-    place.run(&["run", "q.yml"]).ended(0);
-    let told = place.run(&["explain", "1"]).ended(0).said("the `stead run` process was killed");
+    place.run(&["run", "q.yml"]).assert_exit(0);
+    let told = place
+        .run(&["explain", "1"])
+        .assert_exit(0)
+        .assert_contains("the `stead run` process was killed");
     assert!(!told.out.contains("after"), "{told}");
 }
 
 #[test]
-fn who_asks_for_a_killed_run_hears_of_its_end() {
-    let place = Place::empty();
+fn killed_run_is_reported_as_cancelled() {
+    let place = TestDir::empty();
     start_and_kill(&place, SLOW);
-    place.run(&["runs"]).ended(0).said("cancelled");
-    place.run(&["watch", "1"]).ended(1).said("run-1: cancelled");
+    place.run(&["runs"]).assert_exit(0).assert_contains("cancelled");
+    place.run(&["watch", "1"]).assert_exit(1).assert_contains("run-1: cancelled");
 }
 
 #[test]
-fn who_follows_the_logs_of_a_stead_run_reads_its_last_job_too() {
-    let place = Place::empty();
+fn following_local_logs_includes_the_last_job() {
+    let place = TestDir::empty();
     let after =
         "  after: {runs-on: ubuntu-latest, needs: a, if: always(), steps: [{run: echo last}]}\n";
     let (mut child, _lines, _) = start(&place, &format!("{SLOW}{after}"));
     let mut logs = place.stead(&["logs", "-f", "1"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(logs.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.starts_with("pid ")));
-    place.run(&["cancel", "1"]).ended(0);
+    place.run(&["cancel", "1"]).assert_exit(0);
     assert!(Vec::from_iter(lines).contains(&"last".to_owned()));
     assert!(logs.wait().unwrap().success());
     child.wait().unwrap();
@@ -383,7 +412,7 @@ fn who_follows_the_logs_of_a_stead_run_reads_its_last_job_too() {
 
 #[test]
 fn secrets_are_masked_and_variables_arrive() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write(
         "p.yml",
         "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      \
@@ -391,7 +420,7 @@ fn secrets_are_masked_and_variables_arrive() {
     );
     let words =
         ["run", "p.yml", "--verbose", "--secret", "TOKEN=hunter2hunter2", "--env", "COLOUR=green"];
-    let said = place.run(&words).ended(0).said("green *** push");
+    let said = place.run(&words).assert_exit(0).assert_contains("green *** push");
     assert!(!said.out.contains("hunter2"), "{said}");
     assert!(!said.err.contains("hunter2"), "{said}");
 }
@@ -404,8 +433,8 @@ const SLOW: &str = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps
     - run: |\n          echo \"pid $$\"\n          sleep 1000 &\n          wait\n";
 
 #[test]
-fn a_dry_run_by_hand_is_one_in_called_workflows_too_and_no_input_gets_a_value_by_mistake() {
-    let place = Place::empty();
+fn dispatch_inputs_reach_called_workflows_and_are_type_checked() {
+    let place = TestDir::empty();
     let write =
         |name: &str, text: &str| place.write(&format!(".github/workflows/{name}.yml"), text);
     write("ci", "on: {push: , workflow_dispatch: {inputs: {dry: {type: boolean, default: true}, to: {default: all}}}}
@@ -422,15 +451,17 @@ jobs: {c: {runs-on: ubuntu-latest, steps: [{run: 'echo dry=${{ inputs.dry }} to=
     let run = |event, days, loud| {
         place.run(&["run", "ci.yml", "--verbose", "--event", event, "--var", days, "--var", loud])
     };
-    run("workflow_dispatch", "DAYS=3", "LOUD=true").ended(0).said("dry=true to=few");
-    run("push", "DAYS=3", "LOUD=true").ended(0).said("dry= to=few");
-    run("push", "DAYS=null", "LOUD=true").ended(1).said("`days` must be a number");
-    run("push", "DAYS=3", "LOUD=1").ended(1).said("the default of input `loud`");
+    run("workflow_dispatch", "DAYS=3", "LOUD=true")
+        .assert_exit(0)
+        .assert_contains("dry=true to=few");
+    run("push", "DAYS=3", "LOUD=true").assert_exit(0).assert_contains("dry= to=few");
+    run("push", "DAYS=null", "LOUD=true").assert_exit(1).assert_contains("`days` must be a number");
+    run("push", "DAYS=3", "LOUD=1").assert_exit(1).assert_contains("the default of input `loud`");
 }
 
 #[test]
 fn a_mapping_is_no_output_of_a_call() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write(".github/workflows/ci.yml", "on: push
 jobs: {a: {uses: ./.github/workflows/c.yml}, b: {needs: a, runs-on: ubuntu-latest, steps: [{run: 'true'}]}}");
     place.write(
@@ -438,5 +469,5 @@ jobs: {a: {uses: ./.github/workflows/c.yml}, b: {needs: a, runs-on: ubuntu-lates
         "on: {workflow_call: {outputs: {all: {value: '${{ jobs.c.outputs }}'}}}}
 jobs: {c: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}",
     );
-    place.run(&["run"]).ended(1).said("`all` must be a string");
+    place.run(&["run"]).assert_exit(1).assert_contains("`all` must be a string");
 }

@@ -6,13 +6,13 @@ use std::process::Stdio;
 use steading_capabilities::skip;
 
 use crate::support::forge::{Forge, check_order};
-use crate::support::{Place, wait_for};
+use crate::support::{TestDir, wait_for};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
 #[test]
 fn a_step_decides_on_its_action_and_not_on_what_comes_before_and_after() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     // `pre-if` and `post-if` get no implicit `success()`, even though the conditions have no status
     // function.
     let action = |pre: &str| {
@@ -41,7 +41,7 @@ fn a_step_decides_on_its_action_and_not_on_what_comes_before_and_after() {
     // Record the order in a file, because the log is ordered within a step but not across steps.
     let said = forge.place.write("said", "");
     let job = format!("env: {{SAID: '{}'}}\n    {steps}", said.display());
-    forge.run_job(&job).ended(1).said("INPUT_WITH-HYPHEN.DOT=here");
+    forge.run_job(&job).assert_exit(1).assert_contains("INPUT_WITH-HYPHEN.DOT=here");
     let said = std::fs::read_to_string(said).unwrap();
     let wanted = [
         "pre of nobody",
@@ -57,7 +57,7 @@ fn a_step_decides_on_its_action_and_not_on_what_comes_before_and_after() {
 
 #[test]
 fn steps_of_an_action_have_its_inputs_as_texts_and_no_defaults_of_the_job() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let action = "name: x\ninputs: {flag: {default: 'false'}}\nruns:\n  using: composite\n  steps:
     - {shell: sh, run: 'test \"$PWD\" = \"$GITHUB_WORKSPACE\" && echo \"variable [$INPUT_FLAG]\"'}
     - {shell: sh, run: echo false is a text, if: inputs.flag}\n";
@@ -69,12 +69,15 @@ fn steps_of_an_action_have_its_inputs_as_texts_and_no_defaults_of_the_job() {
       - uses: me/texts@v1
       - run: echo \"mine in ${PWD##*/}\"",
     );
-    said.ended(0).said("variable []").said("a | false is a text").said("mine in sub");
+    said.assert_exit(0)
+        .assert_contains("variable []")
+        .assert_contains("a | false is a text")
+        .assert_contains("mine in sub");
 }
 
 #[test]
 fn defaults_are_evaluated_once_and_names_keep_their_spelling_and_order() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let action =
         "name: x\ninputs: {zLast: {default: z}, imageTag: {}}\nruns:\n  using: composite\n  steps:
     - {shell: sh, run: 'echo $ALL', env: {ALL: '${{ toJSON(inputs) }}'}}\n";
@@ -88,12 +91,14 @@ fn defaults_are_evaluated_once_and_names_keep_their_spelling_and_order() {
       - run: echo \"${{ join(steps.s.outputs.*, '.') }} in ${PWD##*/}\"
       - {uses: me/names@v1, with: {imageTag: a}}",
     );
-    said.ended(0).said("1.2.3 in one").said(r#"{ "imageTag": "a", "zLast": "z" }"#);
+    said.assert_exit(0)
+        .assert_contains("1.2.3 in one")
+        .assert_contains(r#"{ "imageTag": "a", "zLast": "z" }"#);
 }
 
 #[test]
 fn a_step_may_forgive_itself_by_its_outputs_and_never_by_a_text() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let fails = |forgiven: &str| {
         forge.run_job(&format!(
             "steps:
@@ -102,16 +107,16 @@ fn a_step_may_forgive_itself_by_its_outputs_and_never_by_a_text() {
         continue-on-error: ${{{{ {forgiven} }}}}"
         ))
     };
-    fails("steps.t.outputs.flaky == 'true'").ended(0);
-    fails("fromJSON(steps.t.outputs.flaky)").ended(0);
+    fails("steps.t.outputs.flaky == 'true'").assert_exit(0);
+    fails("fromJSON(steps.t.outputs.flaky)").assert_exit(0);
     fails("steps.t.outputs.flaky")
-        .ended(1)
-        .said("found the string `true`, which GitHub also rejects");
+        .assert_exit(1)
+        .assert_contains("found the string `true`, which GitHub also rejects");
 }
 
 #[test]
 fn actions_lead_to_each_other_as_far_as_on_github() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let head = "name: x\nruns:\n  using: composite\n  steps:\n    -";
     let mut files =
         vec![("1/action.yml".to_owned(), format!("{head} {{run: echo last, shell: sh}}\n"))];
@@ -121,16 +126,16 @@ fn actions_lead_to_each_other_as_far_as_on_github() {
     }
     let files: Vec<(&str, &str)> = files.iter().map(|(name, text)| (&**name, &**text)).collect();
     forge.publish("me/deep", "v1", &files);
-    forge.run_job("steps: [{uses: me/deep/9@v1}]").ended(0).said("a | last");
+    forge.run_job("steps: [{uses: me/deep/9@v1}]").assert_exit(0).assert_contains("a | last");
     forge
         .run_job("steps: [{uses: me/deep/10@v1}]")
-        .ended(1)
-        .said("nesting reached the depth limit of 10");
+        .assert_exit(1)
+        .assert_contains("nesting reached the depth limit of 10");
 }
 
 #[test]
 fn steps_have_names_files_and_failures_of_their_own() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let said = forge.run_job(
         "steps:
       - run: echo o=1 >> $GITHUB_OUTPUT && test $GITHUB_ACTION = __run
@@ -138,12 +143,12 @@ fn steps_have_names_files_and_failures_of_their_own() {
       - run: echo \"$GITHUB_ACTION found [${{ join(steps.*.outputs.o) }}]\"
       - run: printf '::stop-commands::%s\\n' abcdefgh && echo it was abcdefgh",
     );
-    said.ended(0).said("__run_2 found [2]").said("it was ***");
+    said.assert_exit(0).assert_contains("__run_2 found [2]").assert_contains("it was ***");
 }
 
 #[test]
 fn what_has_no_value_fails_a_job_that_forgives_what_its_steps_do() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let steps = "name: x\nruns:\n  using: composite\n  steps:
     - {run: 'true', shell: sh, if: \"fromJSON('')\"}
     - {run: echo after it, shell: sh, if: always()}\n";
@@ -156,7 +161,7 @@ fn what_has_no_value_fails_a_job_that_forgives_what_its_steps_do() {
         ("outputs: {o: NOTHING}\n    steps: [{run: 'true'}]", "cannot evaluate the job's outputs"),
     ] {
         let job = job.replace("NOTHING", &format!("\"{nothing}\""));
-        let ended = forge.run_job(&job).ended(1).said(said);
+        let ended = forge.run_job(&job).assert_exit(1).assert_contains(said);
         assert!(!ended.out.contains("after it"), "{ended}");
     }
 }
@@ -164,7 +169,7 @@ fn what_has_no_value_fails_a_job_that_forgives_what_its_steps_do() {
 /// Each of these cases was also run on GitHub's runner 2.324.0.
 #[test]
 fn what_githubs_runner_lets_pass_passes() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let lax = r#"inputs:
   own: {default: "${{ github.action_repository }}@${{ github.action_ref }}"}
   shell: {}
@@ -197,7 +202,7 @@ runs:
       - if: hashFiles('app//**/lock') == hashFiles('app/lock') && hashFiles('.//app/lock')
         run: echo one hash"#,
     );
-    let said = said.ended(0);
+    let said = said.assert_exit(0);
     let lines =
         ["| I am me/lax@v1", "| [] true", "| a list of a,b", "| without a path", "| one hash"];
     check_order(&said, &[&lines[..], &["| second ends", "| first"]].concat());
@@ -206,7 +211,7 @@ runs:
 /// Each of these cases was also run on GitHub's runner 2.324.0.
 #[test]
 fn steps_and_actions_find_what_they_find_under_githubs_runner() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let outer = r#"outputs: {job: {value: "${{ env.JOB }}"}}
 runs:
   using: composite
@@ -250,8 +255,10 @@ jobs:
     let source = format!("*={}", forge.place.path().join("forge").display());
     let node = forge.fake_node();
     let words = ["run", "src/p.yml", "-v", "--actions", &source, "--node", &node];
-    let said =
-        forge.place.run(&[&words[..], &["--var", "actions_step_debug=true"]].concat()).ended(0);
+    let said = forge
+        .place
+        .run(&[&words[..], &["--var", "actions_step_debug=true"]].concat())
+        .assert_exit(0);
     let lines = ["| behind a link", "| of the job", "| cached", "| tool of venv", "| a, debug 1 1"];
     check_order(&said, &[&lines[..], &["error: matched"]].concat());
     assert!(!said.out.contains("error: passed over"), "{said}");
@@ -259,16 +266,16 @@ jobs:
 
 #[test]
 fn an_action_is_not_taken_from_outside_the_jobs_folders() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let outside = forge.place.write("outside/action.yml", "runs: {using: composite, steps: []}");
     let steps =
         format!("steps: [run: ln -s {} it, uses: ./it]", outside.parent().unwrap().display());
-    forge.run_job(&steps).ended(1).said("cannot find `action.yml`");
+    forge.run_job(&steps).assert_exit(1).assert_contains("cannot find `action.yml`");
 }
 
 #[test]
 fn a_step_that_was_ended_is_no_cancel_of_the_job_to_what_its_actions_do_in_the_end() {
-    let forge = Forge { place: Place::empty() };
+    let forge = Forge { place: TestDir::empty() };
     let action = |steps: &str| format!("runs: {{using: composite, steps: [{steps}]}}");
     let files = [
         (
@@ -282,13 +289,13 @@ fn a_step_that_was_ended_is_no_cancel_of_the_job_to_what_its_actions_do_in_the_e
     forge.publish("me/ended", "v1", &files);
     let steps = "steps: [{uses: me/ended@v1, background: true, id: w}, \
                  run: until test -e begun; do sleep 0.1; done, cancel: w]";
-    let said = forge.run_job(steps).ended(0);
+    let said = forge.run_job(steps).assert_exit(0);
     assert!(!said.out.contains("| it ran"), "{said}");
 }
 
 #[test]
 fn an_action_that_cleans_up_after_a_cancel_does_all_its_steps() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let action = |steps: &str| format!("runs: {{using: composite, steps: [{steps}]}}");
     let work = "{run: echo begun && sleep 1000, shell: sh}, {run: echo went on, shell: sh}";
     place.write("work/action.yml", action(work));
@@ -304,19 +311,20 @@ fn an_action_that_cleans_up_after_a_cancel_does_all_its_steps() {
     let mut command = place.stead(&["run", "p.yml", "--verbose"]);
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
-    let said = wait_for(child, &["a | begun"], || kill(pid, Signal::SIGINT).unwrap()).ended(130);
+    let said =
+        wait_for(child, &["a | begun"], || kill(pid, Signal::SIGINT).unwrap()).assert_exit(130);
     check_order(&said, &["| plain, cancelled", "| knows it", "| it was a success"]);
     assert!(!said.out.contains("| went on"), "{said}");
 }
 
 #[test]
 fn what_a_step_said_before_it_broke_its_file_counts() {
-    let said = Forge { place: Place::empty() }.run_job(
+    let said = Forge { place: TestDir::empty() }.run_job(
         "steps:
       - {id: a, run: 'printf \"url=there\\nnotes<<EOF\\nline\\n\" >> $GITHUB_OUTPUT', continue-on-error: true}
       - run: echo \"${{ steps.a.outcome }}, but ${{ steps.a.outputs.url }}\"",
     );
-    said.ended(0).said("| failure, but there");
+    said.assert_exit(0).assert_contains("| failure, but there");
 }
 
 #[test]
@@ -326,10 +334,15 @@ fn a_step_that_may_fail_says_that_it_did() {
       - {name: slow, run: sleep 1000, timeout-minutes: 0.01, continue-on-error: true}
       - {name: killed, run: kill -9 $$, continue-on-error: true}
       - run: echo deployed";
-    let said = Forge { place: Place::empty() }.run_job(steps).ended(0).said("| deployed");
-    let said = said.said("tests … failed (allowed)").said("slow … failed (allowed)");
-    let said = said.said("| error: Process completed with exit code 7.");
-    said.said("| error: timed out after 0.01 minutes").said("| error: killed by SIGKILL");
+    let said = Forge { place: TestDir::empty() }
+        .run_job(steps)
+        .assert_exit(0)
+        .assert_contains("| deployed");
+    let said =
+        said.assert_contains("tests … failed (allowed)").assert_contains("slow … failed (allowed)");
+    let said = said.assert_contains("| error: Process completed with exit code 7.");
+    said.assert_contains("| error: timed out after 0.01 minutes")
+        .assert_contains("| error: killed by SIGKILL");
 }
 
 #[test]
@@ -341,14 +354,19 @@ fn artifacts_have_names_that_every_system_takes_and_patterns_say_what_they_find(
       - {uses: actions/download-artifact@v4, with: {pattern: '@(wheel|sdist)-*', path: found}}
       - {uses: actions/download-artifact@v4, with: {pattern: 'docs-*', path: none}}
       - run: ls found";
-    let said = Forge { place: Place::empty() }.run_job(steps).ended(0).said("| wheel-linux");
-    let said = said.said("the path `12:30.log` contains ':'");
-    said.said("no artifacts matching `docs-*` found in this run; nothing was downloaded");
+    let said = Forge { place: TestDir::empty() }
+        .run_job(steps)
+        .assert_exit(0)
+        .assert_contains("| wheel-linux");
+    let said = said.assert_contains("the path `12:30.log` contains ':'");
+    said.assert_contains(
+        "no artifacts matching `docs-*` found in this run; nothing was downloaded",
+    );
 }
 
 #[test]
 fn a_step_that_always_runs_is_not_stopped_by_a_cancel() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write(
         "p.yml",
         "on: push
@@ -370,12 +388,12 @@ jobs:
     let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
     let said = wait_for(child, &["a | begun", "b | begun"], || kill(pid, Signal::SIGINT).unwrap());
-    said.ended(130).said("a | whole");
+    said.assert_exit(130).assert_contains("a | whole");
 }
 
 #[test]
 fn a_script_does_not_go_on_behind_a_command_that_caught_its_cancel() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("test.sh", "trap 'exit 0' INT; echo begun; while :; do sleep 0.1; done");
     let steps = "[uses: actions/checkout@v4, {run: 'sh test.sh; echo published $?', shell: SHELL}]";
     let job = |name, shell| {
@@ -390,25 +408,25 @@ fn a_script_does_not_go_on_behind_a_command_that_caught_its_cancel() {
     let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
     let said =
         wait_for(child, &["bash | begun", "dash | begun"], || kill(pid, Signal::SIGINT).unwrap());
-    assert!(!said.ended(130).out.contains("published 0"));
+    assert!(!said.assert_exit(130).out.contains("published 0"));
 }
 
 #[test]
 fn what_a_job_leaves_running_ends_with_it_and_the_log_says_so() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // On GitHub's runner, an empty `RUNNER_TRACKING_ID` would let the process survive the job.
     let leaves = "RUNNER_TRACKING_ID= nohup sleep 1000 > /dev/null 2>&1 &";
     // Wait for the exec, because the background process has the shell's name until then.
     let leaves = format!("{leaves} until grep -q sleep /proc/$!/comm; do :; done");
     let job = format!("{{runs-on: ubuntu-latest, steps: [{{run: '{leaves}'}}]}}");
     place.write("p.yml", format!("on: push\njobs: {{a: {job}}}\n"));
-    let said = place.run(&["run", "p.yml", "--verbose"]).ended(0);
-    said.said("Terminate orphan process: pid (").said("(sleep)");
+    let said = place.run(&["run", "p.yml", "--verbose"]).assert_exit(0);
+    said.assert_contains("Terminate orphan process: pid (").assert_contains("(sleep)");
 }
 
 #[test]
 fn a_script_ignores_sigpipe_and_reads_an_empty_pipe() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // Like `nm`, this writer ignores write errors.
     let run = "{ while echo line; do :; done; } 2>&- | grep -q line\n\
                test $LINENO = 2 -a -p /dev/stdin -a -z \"$(cat /dev/stdin)\"";
@@ -416,12 +434,12 @@ fn a_script_ignores_sigpipe_and_reads_an_empty_pipe() {
         .map(|more| format!("{{shell: bash, run: {run:?}{more}}}"));
     let job = format!("{{runs-on: ubuntu-latest, steps: [{}]}}", steps.join(", "));
     place.write("p.yml", format!("on: push\njobs: {{a: {job}}}\n"));
-    place.run(&["run", "p.yml"]).ended(0);
+    place.run(&["run", "p.yml"]).assert_exit(0);
 }
 
 #[test]
 fn a_cancelled_job_has_the_time_that_it_asks_for() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    cancel-timeout-minutes: 0.01\n    \
                steps:\n      - run: test \"$RUNNER_WORKSPACE\" = \"$(dirname \"$GITHUB_WORKSPACE\")\"\n      \
                - run: touch \"$MARK\"; sleep 1000\n      - {run: sleep 1000, if: always()}\n";
@@ -444,7 +462,7 @@ fn a_cancelled_job_has_the_time_that_it_asks_for() {
 /// The expected results match those of GitHub's runner 2.324.0.
 #[test]
 fn a_path_a_quoted_condition_a_shell_with_braces_and_earlier_summaries_are_as_on_github() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job = r#"on: push
 jobs:
   a:
@@ -461,7 +479,7 @@ jobs:
       - run: grep -q hunter "$F"; grep -qxF 'hi ***' "$F-scrubbed"
 "#;
     place.write("p.yml", job);
-    place.run(&["run", "p.yml", "-v"]).ended(0);
+    place.run(&["run", "p.yml", "-v"]).assert_exit(0);
 }
 
 #[test]
@@ -469,7 +487,7 @@ fn a_step_in_python_hides_no_module_of_the_project() {
     if !std::path::Path::new("/usr/bin/python3").exists() {
         return skip("python", "/usr/bin has no Python");
     }
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("src/script/__init__.py", "WHOSE = 'of the project'");
     place.write(
         "src/p.yml",
@@ -488,5 +506,7 @@ jobs:
         run: import script; print('plain', script.WHOSE)",
     );
     let said = place.run(&["run", "src/p.yml", "--source=src", "--data-dir=data", "--verbose"]);
-    said.ended(0).said("a | cached of the project").said("a | plain of the project");
+    said.assert_exit(0)
+        .assert_contains("a | cached of the project")
+        .assert_contains("a | plain of the project");
 }

@@ -7,7 +7,7 @@ use std::process::Command;
 use steading_capabilities::skip;
 
 use crate::checkout::{add_submodule, commit, git, pipeline, repository};
-use crate::support::{Place, Said, seen_by_jobs};
+use crate::support::{CommandOutput, TestDir, job_visible_dir};
 
 /// A wrapper that shadows `ssh` on `PATH`. Its last two arguments are `USER@HOST` and the remote
 /// command.
@@ -40,7 +40,7 @@ fn a_job_pushes_by_the_key_of_its_checkout_and_by_no_key_that_was_not_to_stay() 
          - run: \"! grep -rl 'PRIVATE KE[Y]' $(dirname $GITHUB_EVENT_PATH) && ! git config core.sshCommand\"";
     place.write(".gitignore", "ci.yml\n");
     commit(&place, "without its pipeline");
-    server.run(&place, steps).ended(0).said("| git@github.com:o/r.git\n");
+    server.run(&place, steps).assert_exit(0).assert_contains("| git@github.com:o/r.git\n");
     assert_eq!(
         git(&place, &["-C", &bare, "rev-parse", "pushed"]),
         git(&place, &["rev-parse", "HEAD"])
@@ -67,15 +67,15 @@ fn another_repository_and_its_submodule_come_by_ssh_from_a_server_that_is_known(
          - run: test -e part/a && ! git config core.sshCommand && ! git -C part fetch && ! grep -rl 'PRIVATE KE[Y]' \"$(dirname $GITHUB_EVENT_PATH)\"
          - {{uses: actions/checkout@v6, with: {{{with}}}, name: Unknown}}"
     );
-    let said = server.run(&place, &steps).ended(1).said("Unknown: git ls-remote");
-    said.said("Host key verification failed").said("`ssh-known-hosts`");
+    let said = server.run(&place, &steps).assert_exit(1).assert_contains("Unknown: git ls-remote");
+    said.assert_contains("Host key verification failed").assert_contains("`ssh-known-hosts`");
 }
 
 struct Server(tempfile::TempDir);
 
 impl Server {
     fn start() -> Option<Self> {
-        let folder = seen_by_jobs();
+        let folder = job_visible_dir();
         let mut keygen = Command::new("ssh-keygen");
         keygen.args(["-q", "-t", "ed25519", "-N", "", "-C", "deploy", "-f", "key"]);
         if !keygen.current_dir(&folder).status().is_ok_and(|it| it.success()) {
@@ -93,16 +93,16 @@ impl Server {
     }
 
     /// Publishes a bare clone of `repository` on the fake server and returns the clone's path.
-    fn serve(&self, at: &str, repository: &Place) -> String {
+    fn serve(&self, at: &str, repository: &TestDir) -> String {
         let bare = self.0.path().join(at).display().to_string();
         git(repository, &["clone", "--quiet", "--bare", ".", &bare]);
         bare
     }
 
-    fn run(&self, place: &Place, steps: &str) -> Said {
+    fn run(&self, place: &TestDir, steps: &str) -> CommandOutput {
         let first = format!("- run: echo {} >>$GITHUB_PATH", self.0.path().display());
         place.write("ci.yml", pipeline(&format!("{first}\n{steps}")));
         let mut run = place.stead(&["run", "ci.yml", "--verbose", "--secret", "KEY"]);
-        Said::of(run.env("KEY", self.read("key")).output().unwrap())
+        CommandOutput::of(run.env("KEY", self.read("key")).output().unwrap())
     }
 }

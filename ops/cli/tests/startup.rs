@@ -22,7 +22,7 @@ fn no_start_measures_the_jitter_of_the_cpu() {
 
 /// Full RELRO comes from the linker flags in `.cargo/config.toml`, not from rustc.
 #[test]
-fn what_the_loader_relocates_is_bound_at_the_start_and_read_only_from_then_on() {
+fn binary_is_linked_with_full_relro() {
     const DF_BIND_NOW: u64 = 8;
     const PT_GNU_RELRO: u32 = 0x6474_e552;
     let mut program = std::fs::File::open(env!("CARGO_BIN_EXE_stead")).unwrap();

@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-use crate::support::Place;
+use crate::support::TestDir;
 
 /// A step that writes a JUnit report in which the test `x` fails if `$OS` is `a`. If `$OS` equals
 /// `$DOWN`, the step fails without a report.
@@ -17,31 +17,31 @@ const SUITE: &str = r#"
 const CALLED: &str =
     "on: {workflow_call: {inputs: {os: {type: string}}}}\njobs:\n  t:\n    runs-on: host\n";
 
-fn report(place: &Place) -> Value {
+fn report(place: &TestDir) -> Value {
     serde_json::from_str(&place.run(&["tests", "--json"]).out).unwrap()
 }
 
 #[test]
 fn a_test_is_not_flaky_for_a_run_in_which_its_broken_leg_left_no_report() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job = "runs-on: host\n    strategy: {fail-fast: false, matrix: {os: [a, b]}}";
     place.write("p.yml", format!("on: push\njobs:\n  t:\n    {job}\n    steps:{SUITE}"));
     for (down, code) in [("DOWN=", 0), ("DOWN=a", 1), ("DOWN=", 0)] {
-        place.run(&["run", "p.yml", "--var", down]).ended(code);
+        place.run(&["run", "p.yml", "--var", down]).assert_exit(code);
     }
     let test = &report(&place)["failed"][0];
     assert_eq!([&test["history"], &test["flaky"], &test["since"]], ["F.F", "", "run-1"], "{test}");
 }
 
 #[test]
-fn a_test_is_one_in_all_legs_of_its_caller_whatever_their_order() {
-    let place = Place::empty();
+fn test_history_merges_caller_matrix_jobs_in_any_order() {
+    let place = TestDir::empty();
     place.write(".github/workflows/lib.yml", format!("{CALLED}    steps:{SUITE}"));
     let call = "uses: ./.github/workflows/lib.yml\n    with: {os: '${{ matrix.os }}'}\n    \
                 strategy: {matrix: {os: '${{ fromJSON(vars.ALL) }}'}}";
     place.write(".github/workflows/ci.yml", format!("on: push\njobs:\n  c:\n    {call}\n"));
     for all in [r#"ALL=["a","b"]"#, r#"ALL=["b","a"]"#] {
-        place.run(&["run", "--var", all]).ended(0);
+        place.run(&["run", "--var", all]).assert_exit(0);
     }
     let report = report(&place);
     let test = &report["failed"][0];
@@ -51,7 +51,7 @@ fn a_test_is_one_in_all_legs_of_its_caller_whatever_their_order() {
 
 #[test]
 fn a_report_that_was_written_a_moment_before_the_job_is_not_its_own() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let cache = "with: {path: junit.xml, key: k}";
     let write = "echo '<testsuite><testcase name=\"x\"/></testsuite>' >junit.xml";
     place.write(
@@ -62,15 +62,15 @@ fn a_report_that_was_written_a_moment_before_the_job_is_not_its_own() {
              - {{uses: actions/cache/restore@v4, {cache}}}\n      - run: |\n          test -f junit.xml; sed s/x/own/ junit.xml >own.xml\n"
         ),
     );
-    place.run(&["run", "p.yml"]).ended(0);
+    place.run(&["run", "p.yml"]).assert_exit(0);
     let report = report(&place);
     let of_u = report["slowest"].as_array().unwrap().iter().filter(|it| it["job"] == "u");
     assert_eq!(Vec::from_iter(of_u.map(|it| &it["name"])), ["own"], "{report}");
 }
 
 #[test]
-fn each_caller_has_its_own_deal_and_its_own_last_run() {
-    let place = Place::empty();
+fn each_caller_has_its_own_test_split_and_cache_history() {
+    let place = TestDir::empty();
     let steps = "    strategy: {matrix: {leg: [1, 2]}}\n    steps:\n      \
                  - {uses: steading/split@v1, with: {names: '${{ inputs.os }}'}}\n      \
                  - {run: echo $OS >out, env: {OS: '${{ inputs.os }}'}, x-steading: {cache: {inputs: [], outputs: [out]}}}\n";
@@ -80,7 +80,7 @@ fn each_caller_has_its_own_deal_and_its_own_last_run() {
         ".github/workflows/ci.yml",
         format!("on: push\njobs:\n  one: {{{call}, with: {{os: a}}}}\n  two: {{{call}, name: Two, with: {{os: b}}, needs: one}}\n"),
     );
-    let said = place.run(&["run", "-v"]).ended(0).to_string();
+    let said = place.run(&["run", "-v"]).assert_exit(0).to_string();
     assert!(!said.contains("cache miss"), "{said}");
 }
 
@@ -97,7 +97,7 @@ const BY_SHARD: &str = "index: '${{ matrix.shard }}', total: 2";
 
 #[test]
 fn a_split_that_would_leave_tests_out_fails() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let two_axes = ", matrix: {db: [x, y], shard: [0, 1]}";
     let by_job = "index: '${{ strategy.job-index }}', total: 4";
     let cases = [
@@ -116,13 +116,13 @@ fn a_split_that_would_leave_tests_out_fails() {
     ];
     for (matrix, with, why) in cases {
         place.write("p.yml", format!("on: push\njobs:\n  t:\n    {}", split_job(matrix, with)));
-        place.run(&["run", "p.yml", "-v"]).ended(1).said(why);
+        place.run(&["run", "p.yml", "-v"]).assert_exit(1).assert_contains(why);
     }
 }
 
 #[test]
 fn every_group_of_shards_runs_each_test_once() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let by_caller = split_job(", matrix: {db: [called]}", "index: '${{ inputs.os }}', total: 2");
     let (head, _) = CALLED.split_once("runs-on").unwrap();
     place.write(".github/workflows/lib.yml", format!("{head}{by_caller}"));
@@ -136,7 +136,7 @@ fn every_group_of_shards_runs_each_test_once() {
             split_job(matrix, BY_SHARD)
         ),
     );
-    let said = place.run(&["run", "-v"]).ended(0).to_string();
+    let said = place.run(&["run", "-v"]).assert_exit(0).to_string();
     let mut ran = Vec::from_iter(said.lines().filter_map(|it| Some(it.split_once("| ran ")?.1)));
     ran.sort_unstable();
     let all = "called:a called:b called:c called:d x:a x:b x:c x:d y:a y:b y:c y:d2";
@@ -145,7 +145,7 @@ fn every_group_of_shards_runs_each_test_once() {
 
 #[test]
 fn reports_in_utf16_are_read_and_an_oversized_report_is_named() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let script = r#"|
           report() { echo "<?xml version='1.0' encoding='UTF-16'?><testsuite><testcase name='é$1'><failure/></testcase></testsuite>"; }
           for it in UTF-16 UTF-16LE UTF-16BE; do report $it | iconv -f UTF-8 -t $it >$it.xml; done
@@ -154,9 +154,9 @@ fn reports_in_utf16_are_read_and_an_oversized_report_is_named() {
         "p.yml",
         format!("on: push\njobs:\n  t:\n    runs-on: host\n    steps:\n      - run: {script}\n"),
     );
-    let said = place.run(&["run", "p.yml", "-v"]).ended(0);
+    let said = place.run(&["run", "p.yml", "-v"]).assert_exit(0);
     let report = report(&place);
     assert_eq!([&report["passed"], &report["failures"]], [1, 3], "{report}");
     assert_eq!(report["failed"][0]["name"], "éUTF-16");
-    said.said("`./0.xml`: the job's reports exceed the limit of 256 MiB");
+    said.assert_contains("`./0.xml`: the job's reports exceed the limit of 256 MiB");
 }

@@ -1,7 +1,7 @@
 //! Tests local runs of matrices that span several operating systems, of which only one matches this
 //! machine.
 
-use crate::support::Place;
+use crate::support::TestDir;
 
 const PIPELINE: &str = "on: push
 jobs:
@@ -16,55 +16,66 @@ jobs:
 ";
 
 #[test]
-fn legs_of_other_systems_are_left_out_and_nothing_is_made_of_the_rest() {
-    let place = Place::empty();
+fn jobs_for_other_systems_and_their_dependents_are_excluded() {
+    let place = TestDir::empty();
     place.write("p.yml", PIPELINE);
-    let said = place.run(&["run", "p.yml", "--verbose"]).ended(0);
+    let said = place.run(&["run", "p.yml", "--verbose"]).assert_exit(0);
     let said = said
-        .said("| tested on ubuntu-latest")
-        .said("`macos-latest`, which does not match this machine");
+        .assert_contains("| tested on ubuntu-latest")
+        .assert_contains("`macos-latest`, which does not match this machine");
     assert_eq!(said.out.matches("`macos-latest`, which").count(), 1, "one warning: {said}");
     assert!(!said.out.contains("tested on macos") && !said.out.contains("| released"), "{said}");
     let claimed = ["run", "p.yml", "--verbose", "--labels", "macos-latest,windows-latest"];
-    place.run(&claimed).ended(0).said("| tested on macos-latest").said("| released");
+    place
+        .run(&claimed)
+        .assert_exit(0)
+        .assert_contains("| tested on macos-latest")
+        .assert_contains("| released");
 }
 
 #[test]
 fn a_job_for_a_label_that_this_machine_lacks_keeps_no_other_from_running() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let gpu = "  gpu: {runs-on: [self-hosted, GPU], steps: [{run: echo on a gpu}]}\n";
     place.write("p.yml", format!("on: push\njobs:\n{gpu}"));
-    let said =
-        place.run(&["run", "p.yml"]).ended(2).said("no job can run here").said("--labels gpu");
+    let said = place
+        .run(&["run", "p.yml"])
+        .assert_exit(2)
+        .assert_contains("no job can run here")
+        .assert_contains("--labels gpu");
     assert!(!said.out.contains("success"), "{said}");
-    place.run(&["run", "p.yml", "--labels", "gpu"]).ended(0);
+    place.run(&["run", "p.yml", "--labels", "gpu"]).assert_exit(0);
     let own = "  own: {runs-on: [self-hosted, Linux], steps: [{run: echo on my own}]}\n";
     place.write("p.yml", format!("on: push\njobs:\n{gpu}{own}"));
-    let said = place.run(&["run", "p.yml", "--verbose"]).ended(0).said("--labels gpu");
-    said.said("| on my own");
+    let said =
+        place.run(&["run", "p.yml", "--verbose"]).assert_exit(0).assert_contains("--labels gpu");
+    said.assert_contains("| on my own");
 }
 
 #[test]
-fn a_run_is_not_green_for_what_the_job_needs_that_was_asked_for() {
-    let place = Place::empty();
+fn run_fails_if_only_the_requested_jobs_dependencies_ran() {
+    let place = TestDir::empty();
     place.write("p.yml", PIPELINE);
-    place.run(&["run", "p.yml", "--job", "test"]).ended(0);
+    place.run(&["run", "p.yml", "--job", "test"]).assert_exit(0);
     place
         .run(&["run", "p.yml", "--job", "release"])
-        .ended(1)
-        .said("`release` cannot run: `test` is excluded");
+        .assert_exit(1)
+        .assert_contains("`release` cannot run: `test` is excluded");
     assert_eq!(place.run(&["runs", "-n", "1", "--json"]).json()["state"], "failure");
     let offered = "--matrix os=ubuntu-latest";
-    place.run(&["run", "p.yml"]).ended(0).said(&format!("`{offered}` to run it after"));
+    place
+        .run(&["run", "p.yml"])
+        .assert_exit(0)
+        .assert_contains(&format!("`{offered}` to run it after"));
     let words = Vec::from_iter(["run", "p.yml", "-v"].into_iter().chain(offered.split(' ')));
-    place.run(&words).ended(0).said("| released");
+    place.run(&words).assert_exit(0).assert_contains("| released");
     place.replace("p.yml", "  test:\n", "  test:\n    if: false\n");
-    place.run(&["run", "p.yml", "--job", "release"]).ended(0);
+    place.run(&["run", "p.yml", "--job", "release"]).assert_exit(0);
 }
 
 #[test]
-fn the_legs_that_are_offered_are_those_of_all_that_a_job_needs_and_cost_no_other_job_its_own() {
-    let place = Place::empty();
+fn suggested_matrix_options_cover_dependencies_and_other_jobs() {
+    let place = TestDir::empty();
     let job = |on: &str, matrix: &str| {
         format!("{{runs-on: '{on}', strategy: {{matrix: {{{matrix}}}}}, steps: [run: 'true']}}")
     };
@@ -77,15 +88,17 @@ fn the_legs_that_are_offered_are_those_of_all_that_a_job_needs_and_cost_no_other
     let offered = "--matrix os=ubuntu-22.04 --matrix os=ubuntu-latest --matrix system=ubuntu";
     let run = |more: &str| {
         let words = ["run", "p.yml", "-v"].into_iter().chain(more.split_whitespace());
-        place.run(&Vec::from_iter(words)).ended(0)
+        place.run(&Vec::from_iter(words)).assert_exit(0)
     };
-    run("").said(&format!("`{offered}` to run it after"));
+    run("").assert_contains(&format!("`{offered}` to run it after"));
     run("--matrix os=ubuntu-latest")
-        .said("`--matrix os=ubuntu-latest --matrix system=ubuntu` to run it");
-    assert!(!run(offered).said("| released").out.contains("skipped"));
+        .assert_contains("`--matrix os=ubuntu-latest --matrix system=ubuntu` to run it");
+    assert!(!run(offered).assert_contains("| released").out.contains("skipped"));
 
     place.replace("p.yml", &lint, &job("host", "os: [plan9]"));
-    run("").said("`--matrix os=plan9 --matrix os=ubuntu-latest --matrix system=ubuntu` to run it");
+    run("").assert_contains(
+        "`--matrix os=plan9 --matrix os=ubuntu-latest --matrix system=ubuntu` to run it",
+    );
     // No `--matrix` option is suggested if it would be truncated or would not let the job run.
     place.replace("p.yml", "plan9", &"plan9".repeat(20));
     assert!(!run("").out.contains("--matrix"));
@@ -96,16 +109,16 @@ fn the_legs_that_are_offered_are_those_of_all_that_a_job_needs_and_cost_no_other
 
 #[test]
 fn a_mistyped_label_lets_no_run_succeed() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("p.yml", PIPELINE.replace("runs-on: ubuntu-latest", "runs-on: ubuntu-lastest"));
     let run = ["run", "p.yml", "--labels", "macos-latest,windows-latest"];
-    place.run(&run).ended(1).said("did you mean `ubuntu-latest`?");
-    place.run(&[&run[..], &["--labels", "ubuntu-lastest"]].concat()).ended(0);
+    place.run(&run).assert_exit(1).assert_contains("did you mean `ubuntu-latest`?");
+    place.run(&[&run[..], &["--labels", "ubuntu-lastest"]].concat()).assert_exit(0);
 }
 
 #[test]
 fn a_leg_that_is_cancelled_while_it_runs_says_that_another_has_failed() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let begun = place.path().join("begun");
     nix::unistd::mkfifo(&begun, nix::sys::stat::Mode::S_IRWXU).unwrap();
     let legs = format!("['cat {0}; false', 'echo >{0}; exec tail -f /dev/null']", begun.display());
@@ -115,6 +128,6 @@ fn a_leg_that_is_cancelled_while_it_runs_says_that_another_has_failed() {
         format!("on: push\njobs: {{a: {{{job}, steps: [run: '${{{{ matrix.do }}}}']}}}}"),
     );
     let why = "another matrix job failed and `fail-fast` is on";
-    place.run(&["run", "p.yml", "--slots", "2", "--host-env"]).ended(1).said(why);
-    place.run(&["explain"]).ended(0).said(&format!("attempt 1: {why}"));
+    place.run(&["run", "p.yml", "--slots", "2", "--host-env"]).assert_exit(1).assert_contains(why);
+    place.run(&["explain"]).assert_exit(0).assert_contains(&format!("attempt 1: {why}"));
 }

@@ -5,11 +5,11 @@ use std::process::Command;
 
 use serde_json::json;
 
-use crate::support::Place;
+use crate::support::TestDir;
 
 #[test]
 fn the_log_that_is_offered_is_that_of_the_job_that_failed() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job =
         |name: &str, run: &str| format!("{{name: {name}, runs-on: host, steps: [run: '{run}']}}");
     let jobs = [
@@ -20,9 +20,9 @@ fn the_log_that_is_offered_is_that_of_the_job_that_failed() {
     ];
     let jobs = Vec::from_iter(jobs.map(|(key, job)| format!("{key}: {job}"))).join(", ");
     place.write("p.yml", format!("on: push\njobs: {{{jobs}}}"));
-    let said = place.run(&["run", "p.yml"]).ended(1).said("run-1 Alone --step 1");
+    let said = place.run(&["run", "p.yml"]).assert_exit(1).assert_contains("run-1 Alone --step 1");
     let offered = said.out.lines().filter_map(|it| it.strip_prefix("  full log: stead "));
-    let logs = offered.map(|it| place.run(&Vec::from_iter(it.split(' '))).ended(0).out);
+    let logs = offered.map(|it| place.run(&Vec::from_iter(it.split(' '))).assert_exit(0).out);
     let mut first = Vec::from_iter(logs.map(|log| log.lines().next().unwrap().to_owned()));
     first.sort();
     assert_eq!(first, ["b", "c", "d"]);
@@ -30,19 +30,19 @@ fn the_log_that_is_offered_is_that_of_the_job_that_failed() {
 
 #[test]
 fn the_last_lines_of_an_action_are_those_of_its_step_that_failed() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let steps =
         "[{shell: sh, run: 'echo the cause; exit 9'}, {if: always(), shell: sh, run: seq 60}]";
     place.write("tool/action.yml", format!("name: x\nruns: {{using: composite, steps: {steps}}}"));
     let steps = "[uses: actions/checkout@v6, uses: ./tool]";
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
-    let said = place.run(&["run", "p.yml"]).ended(1).said("    the cause\n");
+    let said = place.run(&["run", "p.yml"]).assert_exit(1).assert_contains("    the cause\n");
     assert!(!said.out.contains("    60\n"), "{said}");
 }
 
 #[test]
 fn logs_and_explanations_tell_of_a_time_out_a_skip_and_a_failure_that_is_allowed() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write(
         "p.yml",
         "on: push
@@ -51,23 +51,26 @@ jobs:
   soft: {runs-on: host, continue-on-error: true, steps: [run: 'false']}
   idle: {runs-on: host, if: false, steps: [run: 'true']}",
     );
-    place.run(&["run", "p.yml"]).ended(1);
+    place.run(&["run", "p.yml"]).assert_exit(1);
     place
         .run(&["logs", "late"])
-        .ended(0)
-        .said("job timed out after 600ms (`timeout-minutes: 0.01`)");
-    place.run(&["logs", "idle"]).ended(0).said("the job has no log");
-    place.run(&["explain", "soft"]).ended(0).said("allowed by `continue-on-error`");
+        .assert_exit(0)
+        .assert_contains("job timed out after 600ms (`timeout-minutes: 0.01`)");
+    place.run(&["logs", "idle"]).assert_exit(0).assert_contains("the job has no log");
+    place
+        .run(&["explain", "soft"])
+        .assert_exit(0)
+        .assert_contains("allowed by `continue-on-error`");
     assert_eq!(place.run(&["explain", "soft", "--json"]).json()["allowed"], true);
 }
 
 #[test]
-fn a_leg_that_never_had_its_turn_has_lost_no_log() {
-    let place = Place::empty();
+fn unstarted_matrix_job_is_not_reported_as_a_lost_log() {
+    let place = TestDir::empty();
     let job = "runs-on: host, strategy: {matrix: {n: [1, 2, 3]}}, steps: [run: 'false']";
     place.write("p.yml", format!("on: push\njobs: {{a: {{{job}}}}}"));
-    let said = place.run(&["run", "p.yml", "--slots", "1"]).ended(1);
-    let logs = place.run(&["logs"]).ended(0);
+    let said = place.run(&["run", "p.yml", "--slots", "1"]).assert_exit(1);
+    let logs = place.run(&["logs"]).assert_exit(0);
     for loss in ["no longer available", "ended without a result"] {
         assert!(!logs.err.contains(loss), "{logs}\n{said}");
     }
@@ -75,28 +78,29 @@ fn a_leg_that_never_had_its_turn_has_lost_no_log() {
 
 #[test]
 fn a_log_without_a_line_is_said_to_be_empty() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     for (script, is_empty) in [("true", true), ("echo", false)] {
         place.write(
             "p.yml",
             format!("on: push\njobs: {{a: {{runs-on: host, steps: [run: '{script}']}}}}"),
         );
-        place.run(&["run", "p.yml"]).ended(0);
-        let said = place.run(&["logs"]).ended(0);
+        place.run(&["run", "p.yml"]).assert_exit(0);
+        let said = place.run(&["logs"]).assert_exit(0);
         assert_eq!(said.err.contains("the log is empty"), is_empty, "{said}");
     }
 }
 
 #[test]
-fn the_last_lines_have_the_runners_marks_in_words_and_say_nothing_twice() {
-    let place = Place::empty();
+fn failure_excerpt_renders_workflow_commands_without_duplicates() {
+    let place = TestDir::empty();
     let script = "echo ::notice::far above; seq 40; echo ::group::Schema; echo ::error::it is old; \
                   echo ::endgroup::; echo '::warning file=a.c,line=3::unused'; exit 4";
     place.write("p.yml", format!("on: push\njobs:\n  a:\n    runs-on: host\n    steps:\n      - {{name: Check, run: \"{script}\"}}"));
-    let said = place.run(&["run", "p.yml"]).ended(1);
-    let said = said.said("a: notice: far above\na: warning: a.c:3: unused\n");
-    let said =
-        said.said("    40\n    ▸ Schema\n    error: it is old\n    warning: unused\n  full log:");
+    let said = place.run(&["run", "p.yml"]).assert_exit(1);
+    let said = said.assert_contains("a: notice: far above\na: warning: a.c:3: unused\n");
+    let said = said.assert_contains(
+        "    40\n    ▸ Schema\n    error: it is old\n    warning: unused\n  full log:",
+    );
     for once in ["it is old", "exit code 4"] {
         assert_eq!(said.out.matches(once).count(), 1, "{said}");
     }
@@ -104,7 +108,7 @@ fn the_last_lines_have_the_runners_marks_in_words_and_say_nothing_twice() {
 
 #[test]
 fn a_job_that_has_deployed_says_where_unless_that_is_secret() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job = |url: &str, end: &str| {
         let step = format!("{{id: up, run: 'echo host=v7.example.com >>$GITHUB_OUTPUT; {end}'}}");
         format!("{{runs-on: host, environment: {{name: dev, url: \"{url}\"}}, steps: [{step}]}}")
@@ -133,14 +137,14 @@ fn a_job_that_has_deployed_says_where_unless_that_is_secret() {
     ] {
         place.write("p.yml", format!("on: push\njobs: {{a: {job}}}"));
         let said = place.run(&["run", "p.yml", "--environment", "dev", "--json"]);
-        assert_eq!(said.ended(code).said(told).json()["urls"], urls, "{job}");
+        assert_eq!(said.assert_exit(code).assert_contains(told).json()["urls"], urls, "{job}");
     }
 }
 
 #[test]
 fn only_a_run_of_a_clone_of_githubs_is_warned_of_keys_that_github_refuses() {
     const WARNING: &str = "GitHub rejects a workflow that contains `x-steading`";
-    let place = Place::empty();
+    let place = TestDir::empty();
     let job = "runs-on: host, x-steading: {retry: 1}, steps: [run: 'true']";
     place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{a: {{{job}}}}}"));
     let git = |words: &[&str]| {
@@ -153,8 +157,8 @@ fn only_a_run_of_a_clone_of_githubs_is_warned_of_keys_that_github_refuses() {
         [("git@github.com:acme/web", true), ("git@forge.example:acme/web", false)]
     {
         git(&["config", "remote.origin.url", remote]);
-        let said = place.run(&["run"]).ended(0);
+        let said = place.run(&["run"]).assert_exit(0);
         assert_eq!(said.err.contains(WARNING), is_warned, "{said}");
-        place.run(&["lint"]).ended(0).said(WARNING);
+        place.run(&["lint"]).assert_exit(0).assert_contains(WARNING);
     }
 }

@@ -60,17 +60,17 @@ fn the_toolkit_finds_a_runner_as_it_knows_it() {
          echo \"made $(echo \"$MADE\" | wc -l) lines, path ${{PATH%%:*}}\"\n",
         toolkit.display()
     ));
-    let said = said.ended(1);
+    let said = said.assert_exit(1);
     let said = said
-        .said("name=Ada flag=true")
-        .said("lines=one+two debug=false")
-        .said("the token is ***")
-        .said("warning: a.c:3: odd")
-        .said("node is there")
-        .said("thing: true")
-        .said("answer 42")
-        .said("made 2 lines, path /")
-        .said("it began before");
+        .assert_contains("name=Ada flag=true")
+        .assert_contains("lines=one+two debug=false")
+        .assert_contains("the token is ***")
+        .assert_contains("warning: a.c:3: odd")
+        .assert_contains("node is there")
+        .assert_contains("thing: true")
+        .assert_contains("answer 42")
+        .assert_contains("made 2 lines, path /")
+        .assert_contains("it began before");
     assert!(!said.out.contains("tok-4f2a77c1"), "{said}");
-    said.said("an end that fails the job");
+    said.assert_contains("an end that fails the job");
 }

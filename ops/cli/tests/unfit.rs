@@ -8,13 +8,13 @@ use nix::unistd::Pid;
 
 use steading_capabilities::skip;
 
-use crate::support::{Place, Said, wait_for};
+use crate::support::{CommandOutput, TestDir, wait_for};
 
 /// Each execution of the first three steps prints `works`. An uncacheable step is tried in the
 /// sandbox only once, and not again when the sources change.
 #[test]
 fn what_a_step_leaves_outside_of_the_workspace_later_steps_find() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // The step starts its server only inside the sandbox, so it never takes a host port from other
     // tests.
     write(
@@ -36,11 +36,16 @@ fn what_a_step_leaves_outside_of_the_workspace_later_steps_find() {
     );
     for (source, times, cached) in [("one", 6, false), ("one", 3, true), ("two", 3, false)] {
         place.write("src/a.c", source);
-        let said = run(&place).ended(0).said("a | installed").said("a | written");
+        let said = run(&place)
+            .assert_exit(0)
+            .assert_contains("a | installed")
+            .assert_contains("a | written");
         let said = said
-            .said("the step writes outside the workspace (`~/.local/bin/tool`)")
-            .said("the step writes outside the workspace (`$RUNNER_TEMP/a`)")
-            .said("the step leaves a server running (listening on 8080) that later steps may use");
+            .assert_contains("the step writes outside the workspace (`~/.local/bin/tool`)")
+            .assert_contains("the step writes outside the workspace (`$RUNNER_TEMP/a`)")
+            .assert_contains(
+                "the step leaves a server running (listening on 8080) that later steps may use",
+            );
         let all = format!("{}{}", said.out, said.err);
         assert_eq!(all.matches("a | works").count(), times, "{said}");
         let tidy = all.lines().find(|line| line.contains("tidy …")).unwrap();
@@ -51,8 +56,8 @@ fn what_a_step_leaves_outside_of_the_workspace_later_steps_find() {
 /// These steps behave differently inside the sandbox, so the test can see whether a discarded
 /// sandbox attempt had any effect.
 #[test]
-fn what_a_step_told_that_was_tried_with_a_cache_does_not_count() {
-    let place = Place::empty();
+fn discarded_sandbox_attempt_has_no_effect() {
+    let place = TestDir::empty();
     write(
         &place,
         "- id: told
@@ -79,18 +84,27 @@ fn what_a_step_told_that_was_tried_with_a_cache_does_not_count() {
         x-steading: {cache: {network: true}}
       - run: cat $RUNNER_TEMP/fetched || true",
     );
-    let said = run(&place).ended(0).said("told yes.").said("it failed").said("at home");
+    let said = run(&place)
+        .assert_exit(0)
+        .assert_contains("told yes.")
+        .assert_contains("it failed")
+        .assert_contains("at home");
     let said = said
-        .said("| warning: not cached: the step writes")
-        .said("from the step. Later steps may be missing");
-    let counted = |said: &Said| said.out.lines().filter(|line| line.contains("it is none")).count();
+        .assert_contains("| warning: not cached: the step writes")
+        .assert_contains("from the step. Later steps may be missing");
+    let counted =
+        |said: &CommandOutput| said.out.lines().filter(|line| line.contains("it is none")).count();
     assert_eq!(counted(&said), 1, "the log has it, the list of errors does not: {said}");
-    run(&place).ended(0).said("told yes.").said("at home").said("| found");
+    run(&place)
+        .assert_exit(0)
+        .assert_contains("told yes.")
+        .assert_contains("at home")
+        .assert_contains("| found");
 }
 
 #[test]
 fn a_step_may_be_written_in_the_python_of_pyenv() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let python = place.write(".pyenv/versions/3.9/bin/python", "#!/bin/sh\nexec sh \"$@\"\n");
     let shim = format!("#!/bin/sh\nexec {} \"$@\"\n", python.display());
     let shim = place.write(".pyenv/shims/python", shim);
@@ -103,12 +117,12 @@ fn a_step_may_be_written_in_the_python_of_pyenv() {
     let path = format!("{}:{}", shim.parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut command = command(&place);
     command.env("PATH", path).env("PYENV_ROOT", place.path().join(".pyenv"));
-    Said::of(command.output().unwrap()).ended(0).said("a | hello");
+    CommandOutput::of(command.output().unwrap()).assert_exit(0).assert_contains("a | hello");
 }
 
 #[test]
 fn a_step_runs_the_python_that_pyenv_would_choose_or_is_not_cached() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let program = |path: &str, text: &str| {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(place.write(path, format!("#!/bin/sh\n{text}\n")), mode).unwrap();
@@ -148,9 +162,9 @@ fn a_step_runs_the_python_that_pyenv_would_choose_or_is_not_cached() {
     let path = format!("{}/.pyenv/shims:/usr/bin:/bin", place.path().display());
     let mut command = command(&place);
     command.env("PATH", path).env("PYENV_ROOT", place.path().join(".pyenv"));
-    let said = Said::of(command.output().unwrap())
-        .ended(0)
-        .said("pyenv has no installed version that matches `3.8`");
+    let said = CommandOutput::of(command.output().unwrap())
+        .assert_exit(0)
+        .assert_contains("pyenv has no installed version that matches `3.8`");
     let lines = said.out.lines().filter_map(|line| line.strip_prefix("a | "));
     let says: Vec<&str> =
         lines.filter(|it| it.starts_with("is ") || it.starts_with("asks ")).collect();
@@ -159,7 +173,7 @@ fn a_step_runs_the_python_that_pyenv_would_choose_or_is_not_cached() {
 
 #[test]
 fn a_step_that_waits_for_its_own_server_is_cached_and_one_that_sees_nothing_is_warned() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     // The script connects to its own server before and after the server listens, and then to the
     // port given as an argument.
     let serves = "use IO::Socket::INET;
@@ -172,9 +186,9 @@ print ask($ARGV[0]) ? qq(found $ARGV[0]\n) : qq(skipped\n);";
     let port = database.local_addr().unwrap().port();
     write(&place, &format!("- {{run: perl serves.pl {port}, x-steading: {{cache: true}}}}"));
     run(&place)
-        .ended(0)
-        .said("the step tried to use the network, which `cache: true` does not allow")
-        .said(&format!("a | found {port}"));
+        .assert_exit(0)
+        .assert_contains("the step tried to use the network, which `cache: true` does not allow")
+        .assert_contains(&format!("a | found {port}"));
     // Make the step's own server use the same port as the listener outside the sandbox.
     place.write(
         "src/serves.pl",
@@ -191,13 +205,17 @@ print ask($ARGV[0]) ? qq(found $ARGV[0]\n) : qq(skipped\n);";
     );
     let warning =
         "| warning: the step ran without input files because `inputs` matched nothing: `web/src`";
-    run(&place).ended(0).said(warning).said("a | mode 700 of 2");
-    run(&place).ended(0).said(warning).said("a | mode 700 of 2").said("2 cached");
+    run(&place).assert_exit(0).assert_contains(warning).assert_contains("a | mode 700 of 2");
+    run(&place)
+        .assert_exit(0)
+        .assert_contains(warning)
+        .assert_contains("a | mode 700 of 2")
+        .assert_contains("2 cached");
 }
 
 #[test]
-fn later_steps_are_told_of_no_place_that_only_a_sandbox_has_and_a_persons_home_is_not_missed() {
-    let place = Place::empty();
+fn sandbox_paths_do_not_leak_and_host_home_is_visible() {
+    let place = TestDir::empty();
     let rustc = place.write(".cargo/bin/rustc", "#!/bin/sh\n");
     std::fs::set_permissions(&rustc, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     place.write("home/.toolrc", "strict\n");
@@ -212,10 +230,10 @@ fn later_steps_are_told_of_no_place_that_only_a_sandbox_has_and_a_persons_home_i
     let path = format!("{}:/usr/bin:/bin", rustc.parent().unwrap().display());
     let mut command = command(&place);
     command.arg("--host-env").env("PATH", path).env("HOME", place.path().join("home"));
-    Said::of(command.output().unwrap())
-        .ended(0)
-        .said("passes the path of a rustup toolchain")
-        .said("a | strict");
+    CommandOutput::of(command.output().unwrap())
+        .assert_exit(0)
+        .assert_contains("passes the path of a rustup toolchain")
+        .assert_contains("a | strict");
 }
 
 /// A setup script that creates files, mostly outside the workspace. Each entry of `FINDS` is a
@@ -254,7 +272,7 @@ const FINDS: [(&str, &str, &str); 16] = [
 #[test]
 fn a_step_finds_what_it_would_without_a_cache() {
     let says = |cache: &str, outputs: &str| {
-        let place = Place::empty();
+        let place = TestDir::empty();
         place.write("src/app.config", "echo built for ${GITHUB_REF_NAME-dev}\n");
         place.write("src/lib/CMakeLists.txt", "echo lib for ${GITHUB_REF_NAME-dev}\n");
         let mut steps = format!("- run: |\n          {PREPARED}\n");
@@ -277,7 +295,7 @@ fn a_step_finds_what_it_would_without_a_cache() {
         }
         write(&place, &steps.replace("{made}", "made"));
         [run(&place), run(&place)].map(|said| {
-            let said = said.ended(0);
+            let said = said.assert_exit(0);
             let says = said.out.lines().filter(|line| line.starts_with("a | says "));
             (says.map(str::to_owned).collect::<Vec<_>>(), said)
         })
@@ -292,7 +310,7 @@ fn a_step_finds_what_it_would_without_a_cache() {
 
 #[test]
 fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     place.write("env/lib/a", "");
     for path in ["env/bin/linter", "env/bin/uniq", "env/bin/both", "first/both", "npm/lib/x.js"] {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
@@ -323,8 +341,8 @@ fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
         let test = format!("! command -v {name} || {name} || c=$?; echo ends ${{c-0}}");
         write(&place, &format!("- run: \"{test}\"\n        x-steading: {{cache: {cache}}}"));
         let path = format!("{root}/first:{root}/env/bin:/usr/bin:/bin");
-        let said = Said::of(command(&place).env("PATH", path).output().unwrap());
-        let said = said.ended(0).said(&format!("a | ends {code}")).to_string();
+        let said = CommandOutput::of(command(&place).env("PATH", path).output().unwrap());
+        let said = said.assert_exit(0).assert_contains(&format!("a | ends {code}")).to_string();
         assert_eq!(said.contains("looks for the program"), is_missed, "{said}");
     }
 }
@@ -332,8 +350,8 @@ fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
 /// Earlier steps leave browsers, toolchains and keys in the home directory. The cached steps
 /// neither receive nor request those files.
 #[test]
-fn a_full_home_costs_no_hits() {
-    let place = Place::empty();
+fn unrelated_files_in_home_do_not_cause_cache_misses() {
+    let place = TestDir::empty();
     write(
         &place,
         "- run: |
@@ -348,13 +366,13 @@ fn a_full_home_costs_no_hits() {
         x-steading: {cache: {network: true}}",
     );
     let Some(first) = run_where_nothing_else_serves(&place) else { return };
-    first.ended(0).said(" executed\n");
-    run_where_nothing_else_serves(&place).unwrap().ended(0).said("2 cached");
+    first.assert_exit(0).assert_contains(" executed\n");
+    run_where_nothing_else_serves(&place).unwrap().assert_exit(0).assert_contains("2 cached");
 }
 
 #[test]
 fn a_step_finds_which_yarn_was_chosen() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     write(
         &place,
         "- run: mkdir -p ~/.cache/node/corepack; echo 4.5.0 > ~/.cache/node/corepack/lastKnownGood.json
@@ -362,15 +380,15 @@ fn a_step_finds_which_yarn_was_chosen() {
         x-steading: {cache: {network: true}}",
     );
     let Some(first) = run_where_nothing_else_serves(&place) else { return };
-    first.ended(0).said("yarn 4.5.0");
-    run_where_nothing_else_serves(&place).unwrap().ended(0).said("1 cached");
+    first.assert_exit(0).assert_contains("yarn 4.5.0");
+    run_where_nothing_else_serves(&place).unwrap().assert_exit(0).assert_contains("1 cached");
 }
 
 /// Network effects cannot be undone, so the step receives every path that it names up front and is
 /// never run a second time.
 #[test]
 fn a_step_with_the_network_runs_once() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     write(
         &place,
         "- run: mkdir ../sdk; truncate -s 200M ../sdk/it; echo 1.2 > ../sdk/version
@@ -381,7 +399,7 @@ fn a_step_with_the_network_runs_once() {
         run: echo published; echo 1.2 > ~/.published; exit 1
         x-steading: {cache: {network: true}}",
     );
-    let said = run(&place).ended(0).said("a | of 1.2");
+    let said = run(&place).assert_exit(0).assert_contains("a | of 1.2");
     assert_eq!(said.out.matches("a | published").count(), 1, "{said}");
 }
 
@@ -395,11 +413,11 @@ fn a_result_with_something_that_a_later_step_masks_is_not_kept() {
     for (((step, before), mask), is_kept) in steps.iter().flat_map(|step| {
         [((step, "true"), true), ((step, "echo \"::add-mask::token-$((12345678 * 91))\""), false)]
     }) {
-        let place = Place::empty();
+        let place = TestDir::empty();
         // Run a trivial cached step first, so that the store already holds the files that every
         // cached step writes.
         write(&place, "- {run: 'true', x-steading: {cache: true}}");
-        run(&place).ended(0);
+        run(&place).assert_exit(0);
         let steps = format!(
             "- run: echo token-$((12345678 * 91)) > a.env; {before}
       - run: {step}
@@ -407,7 +425,7 @@ fn a_result_with_something_that_a_later_step_masks_is_not_kept() {
       - run: {mask}"
         );
         write(&place, &steps);
-        run(&place).ended(0);
+        run(&place).assert_exit(0);
         let mut search = Command::new("grep");
         search.args(["-rqF", "token-1123456698", "data"]).current_dir(place.path());
         assert_eq!(search.status().unwrap().success(), is_kept, "{step}: {mask}");
@@ -416,7 +434,7 @@ fn a_result_with_something_that_a_later_step_masks_is_not_kept() {
 
 #[test]
 fn what_the_source_has_may_be_masked() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     write(
         &place,
         "- run: wc -c a.c > out
@@ -424,13 +442,13 @@ fn what_the_source_has_may_be_masked() {
       - run: echo ::add-mask::us-east-1",
     );
     place.write("src/conf.txt", "region: us-east-1\n");
-    run(&place).ended(0).said(" executed\n");
-    run(&place).ended(0).said("1 cached");
+    run(&place).assert_exit(0).assert_contains(" executed\n");
+    run(&place).assert_exit(0).assert_contains("1 cached");
 }
 
 #[test]
-fn nor_is_one_that_other_jobs_use() {
-    let place = Place::empty();
+fn masked_result_shared_by_other_jobs_is_not_kept() {
+    let place = TestDir::empty();
     place.write(
         "src/ci.yml",
         "on: push
@@ -451,8 +469,8 @@ jobs:
 }
 
 #[test]
-fn nor_is_one_that_an_artifact_has_a_part_of() {
-    let place = Place::empty();
+fn masked_result_shared_with_an_artifact_is_not_kept() {
+    let place = TestDir::empty();
     write(
         &place,
         "- run: echo token-$((12345678 * 91)) > out.env
@@ -461,13 +479,13 @@ fn nor_is_one_that_an_artifact_has_a_part_of() {
         with: {name: it, path: out.env}
       - run: echo \"::add-mask::token-$((12345678 * 91))\"",
     );
-    run(&place).ended(0);
-    run(&place).ended(0).said(" executed\n");
+    run(&place).assert_exit(0);
+    run(&place).assert_exit(0).assert_contains(" executed\n");
 }
 
 #[test]
 fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let first = "- {name: first, run: echo made, x-steading: {cache: true}}";
     // Use a long mask. `it` is `6974` in hex, which appears in the timestamp of one result in a
     // thousand.
@@ -476,9 +494,9 @@ fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
     let child = command(&place).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
     let cancelled =
-        wait_for(child, &["a | begun"], || kill(pid, Signal::SIGINT).unwrap()).ended(130);
+        wait_for(child, &["a | begun"], || kill(pid, Signal::SIGINT).unwrap()).assert_exit(130);
     write(&place, first);
-    let said = run(&place).ended(0);
+    let said = run(&place).assert_exit(0);
     let all = format!("{}{}", said.out, said.err);
     assert!(
         all.lines().any(|it| it.contains("first") && it.ends_with("(cached)")),
@@ -486,7 +504,7 @@ fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
     );
 }
 
-fn write(place: &Place, steps: &str) {
+fn write(place: &TestDir, steps: &str) {
     place.write("src/a.c", "");
     let job = format!(
         "runs-on: ubuntu-latest\n    steps:\n      - uses: actions/checkout@v6\n      {steps}\n"
@@ -494,17 +512,17 @@ fn write(place: &Place, steps: &str) {
     place.write("ci.yml", format!("on: push\njobs:\n  a:\n    {job}"));
 }
 
-fn run(place: &Place) -> Said {
-    Said::of(command(place).output().unwrap())
+fn run(place: &TestDir) -> CommandOutput {
+    CommandOutput::of(command(place).output().unwrap())
 }
 
 /// Runs the workflow in a private network namespace. A step with network access is not cached if a
 /// server starts while the step runs, and other tests start servers.
-fn run_where_nothing_else_serves(place: &Place) -> Option<Said> {
+fn run_where_nothing_else_serves(place: &TestDir) -> Option<CommandOutput> {
     let ran = command(place);
     let mut alone = Command::new("unshare");
     alone.arg("--net").arg(ran.get_program()).args(ran.get_args()).current_dir(place.path());
-    let said = Said::of(alone.output().unwrap());
+    let said = CommandOutput::of(alone.output().unwrap());
     let is_refused = said.err.starts_with("unshare: ");
     if is_refused {
         skip("netns", said.err.trim_end());
@@ -512,6 +530,6 @@ fn run_where_nothing_else_serves(place: &Place) -> Option<Said> {
     (!is_refused).then_some(said)
 }
 
-fn command(place: &Place) -> Command {
+fn command(place: &TestDir) -> Command {
     place.stead(&["run", "ci.yml", "--source", "src", "--data-dir", "data", "--verbose"])
 }

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn work_gives_its_result_or_is_said_to_have_panicked() {
+    async fn blocking_work_returns_its_result_or_reports_a_panic() {
         assert_eq!(blocking(|| 7).await.unwrap(), 7);
         assert_eq!(off_thread(|| "seven").await, "seven");
         assert_eq!(in_place(|| 7).await, 7, "in a runtime of one thread");
@@ -89,11 +89,12 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn work_in_place_keeps_its_thread_while_other_tasks_go_on() {
         let task = async {
-            let (here, (say, hear)) =
+            let (here, (sender, receiver)) =
                 (std::thread::current().id(), std::sync::mpsc::sync_channel(1));
-            let _other = JoinSet::from_iter([async move { say.send(()) }]);
-            let work =
-                move || (hear.recv_timeout(Duration::from_secs(60)), std::thread::current().id());
+            let _other = JoinSet::from_iter([async move { sender.send(()) }]);
+            let work = move || {
+                (receiver.recv_timeout(Duration::from_secs(60)), std::thread::current().id())
+            };
             assert_eq!(in_place(work).await, (Ok(()), here));
         };
         JoinSet::from_iter([task]).join_all().await;
@@ -101,7 +102,7 @@ mod tests {
 
     #[tokio::test]
     #[should_panic(expected = "on purpose")]
-    async fn a_panic_off_thread_is_the_callers() {
+    async fn off_thread_propagates_a_panic() {
         off_thread::<()>(|| panic!("on purpose")).await;
     }
 }

@@ -10,6 +10,6 @@ pub fn causes<'a>(
 }
 
 /// Formats an error and its sources on one line, separated by `: `.
-pub fn in_one_line(error: &(dyn Error + 'static)) -> String {
+pub fn format_error_chain(error: &(dyn Error + 'static)) -> String {
     causes(error).map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }

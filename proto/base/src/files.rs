@@ -27,7 +27,7 @@ pub fn io_error(
 /// # Errors
 ///
 /// Passes all other errors through.
-pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),
@@ -79,7 +79,7 @@ pub fn read_at(file: &impl FileExt, buffer: &mut [u8], offset: u64) -> io::Resul
 ///
 /// Returns any I/O error.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = tempfile::NamedTempFile::new_in(folder_of(path))?;
+    let mut file = tempfile::NamedTempFile::new_in(parent_directory(path))?;
     file.write_all(bytes)?;
     file.persist(path)?;
     Ok(())
@@ -92,7 +92,7 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
 ///
 /// Returns any I/O error.
 pub fn check_writable(dir: &Path) -> io::Result<()> {
-    if_there(tempfile::tempfile_in(dir)).map(drop)
+    if_exists(tempfile::tempfile_in(dir)).map(drop)
 }
 
 /// Whether `path` has been deleted or now refers to a different inode than `open`. The comparison
@@ -115,12 +115,12 @@ pub fn replace_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut new = path.as_os_str().to_owned();
     new.push(".tmp");
     // Remove any temporary file left by a crash, because it may have different permissions.
-    if_there(fs::remove_file(&new))?;
+    if_exists(fs::remove_file(&new))?;
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
     file.write_all(bytes)?;
     file.sync_all()?;
     fs::rename(&new, path)?;
-    File::open(folder_of(path))?.sync_all()
+    File::open(parent_directory(path))?.sync_all()
 }
 
 /// Takes an exclusive lock on a file, creating it with `mode` if needed. The lock is released when
@@ -138,7 +138,7 @@ pub fn try_lock(path: &Path, mode: u32) -> io::Result<Option<File>> {
     }
 }
 
-fn folder_of(path: &Path) -> &Path {
+fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_power_cut_left_does_not_open_a_secret_to_others() {
+    fn a_leftover_temporary_file_does_not_widen_permissions() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         fs::write(dir.path().join("key.tmp"), "half").unwrap();

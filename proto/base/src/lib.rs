@@ -9,11 +9,11 @@ mod random;
 mod wait;
 
 pub use blocking::{Panicked, blocking, in_place, off_thread};
-pub use causes::{causes, in_one_line};
+pub use causes::{causes, format_error_chain};
 pub use clock::{now_ms, since_epoch};
 pub use files::{
-    FileError, check_writable, if_there, io_error, is_replaced, read_at, read_text, read_text_file,
-    replace, replace_durably, try_lock,
+    FileError, check_writable, if_exists, io_error, is_replaced, read_at, read_text,
+    read_text_file, replace, replace_durably, try_lock,
 };
 pub use random::{jittered, random, random_bytes, uuid};
-pub use wait::if_any;
+pub use wait::await_or_pending;

@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_uuid_is_random_and_says_so() {
+    fn a_uuid_is_random_and_has_version_four() {
         let (one, other) = (uuid(), uuid());
         assert_ne!(one, other);
         assert_eq!(one.len(), 36);

@@ -56,7 +56,7 @@ pub enum ParseDigestError {
 impl Digest {
     /// The total size of the blobs in bytes. The sum saturates, because a client can claim any
     /// size.
-    pub fn size_of_all(all: &[Self]) -> u64 {
+    pub fn total_size(all: &[Self]) -> u64 {
         all.iter().fold(0, |sum, it| sum.saturating_add(it.size))
     }
 
@@ -156,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_digest_has_one_spelling() {
+    fn only_the_canonical_form_parses() {
         let digest = Digest { hash: [0xab; 32], size: 7 };
         let text = digest.to_string();
         assert_eq!(text.parse(), Ok(digest));

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_reads_back_what_it_prints_and_the_bare_number() {
+    fn an_id_parses_with_or_without_its_prefix() {
         let id = RunId::from_counter(7);
         assert_eq!(id.to_string(), "run-7");
         assert_eq!("run-7".parse(), Ok(id));

@@ -22,9 +22,11 @@ pub use forge::{Forge, ParseForgeError};
 pub use ids::{AgentId, Epoch, Incarnation, JobId, ParseIdError, ProjectId, ReplicaId, RunId};
 pub use name::{ParseNameError, Principal, ProjectName, RequestId};
 pub use spiffe::{ParseSpiffeError, Role, SpiffeId};
-pub use tenancy::{FOREIGN_PREFIX, Right, Space, Takes, Trust, is_foreign_pool, plain_label};
+pub use tenancy::{
+    AcceptedJobs, Right, Space, Trust, UNTRUSTED_LABEL_PREFIX, is_untrusted_pool, plain_label,
+};
 pub use text::counted;
-pub use time::{Timestamp, duration_s, duration_text};
+pub use time::{Timestamp, format_duration_ms, parse_duration_s};
 pub use work::{
     Conclusion, FailureClass, ParseConclusionError, Provisioning, Resources, Spot, StepCounts, Work,
 };

@@ -173,7 +173,7 @@ pub const STAGES_FROM: u32 = STEPS_PER_JOB_MAX as u32;
 
 /// The first step index for pre stages, which run before the job's first step. Older agents number
 /// pre and post stages together.
-pub const FIRST_STAGES_FROM: u32 = 2 * STAGES_FROM;
+pub const PRE_STAGES_FROM: u32 = 2 * STAGES_FROM;
 
 /// Maximum number of stages in a job: one pre and one post stage per step, plus one for the job's
 /// containers.
@@ -181,8 +181,8 @@ pub const STAGES_PER_JOB_MAX: usize = 2 * STEPS_PER_JOB_MAX + 1;
 
 /// Returns a key that sorts step indexes and log streams in execution order: pre stages, steps,
 /// post stages, and finally the job's own stream.
-pub fn turn_of(index: u32) -> impl Ord {
-    (!(FIRST_STAGES_FROM..JOB_LOG_STREAM).contains(&index), index)
+pub fn execution_order(index: u32) -> impl Ord {
+    (!(PRE_STAGES_FROM..JOB_LOG_STREAM).contains(&index), index)
 }
 
 /// The log stream for output that belongs to no step, such as job setup and teardown.
@@ -201,7 +201,7 @@ pub const GUEST_MS_MAX: u64 = 15 * 60_000;
 
 /// How long after its last certificate expired a key can still be renewed. With the one-day
 /// certificate lifetime, this is 30 days after the last renewal.
-pub const RETURN_MS: u64 = 29 * 24 * 3_600_000;
+pub const RENEWAL_GRACE_MS: u64 = 29 * 24 * 3_600_000;
 
 /// Maximum lifetime of a join token.
 pub const TOKEN_MS_MAX: u64 = 30 * 24 * 3_600_000;
@@ -257,19 +257,19 @@ pub const HEADS_PER_PROPOSAL_MAX: usize = 1_000;
 pub const REPORTS_PER_PROPOSAL_MAX: usize = 256;
 
 /// Truncates `text` to at most `bytes_max` bytes at a character boundary.
-pub fn head(text: &str, bytes_max: usize) -> &str {
+pub fn truncate_utf8(text: &str, bytes_max: usize) -> &str {
     let end = (0..=bytes_max.min(text.len())).rfind(|&end| text.is_char_boundary(end));
     &text[..end.unwrap_or(0)]
 }
 
 /// Shortens a message to `bytes_max` bytes, which must be at least 6. The middle is removed,
 /// because the end usually holds the cause or the remedy.
-pub fn shortened(text: &str, bytes_max: usize) -> String {
+pub fn truncate_middle(text: &str, bytes_max: usize) -> String {
     if text.len() <= bytes_max {
         return text.to_owned();
     }
     let end = (text.len() - bytes_max / 3..).find_map(|at| text.get(at..)).unwrap_or_default();
-    format!("{}…{end}", head(text, bytes_max - end.len() - '…'.len_utf8()))
+    format!("{}…{end}", truncate_utf8(text, bytes_max - end.len() - '…'.len_utf8()))
 }
 
 #[cfg(test)]
@@ -279,7 +279,7 @@ mod tests {
         for (text, want) in
             [("123456789", "123456789"), ("1234567890", "123…890"), ("äöüäöü", "äö…ü")]
         {
-            assert_eq!(super::shortened(text, 9), want);
+            assert_eq!(super::truncate_middle(text, 9), want);
         }
     }
 }

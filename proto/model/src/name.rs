@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::codec::{Decode, DecodeError, Encode, Reader};
 use crate::ids::ProjectId;
-use crate::limits::{NAME_BYTES_MAX, head};
+use crate::limits::{NAME_BYTES_MAX, truncate_utf8};
 use crate::tenancy::Trust;
 
 /// The reason why a string is not a valid name. This is always a client error.
@@ -83,7 +83,7 @@ impl ProjectName {
         let mut name = format!("@{}", project.counter());
         if let Some((trust, branch)) = below {
             name.push_str(&format!("/{trust}-"));
-            name.extend(head(branch, 64).chars().filter(char::is_ascii_alphanumeric));
+            name.extend(truncate_utf8(branch, 64).chars().filter(char::is_ascii_alphanumeric));
         }
         Self(name.into())
     }

@@ -159,14 +159,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_spelling_names_one_member() {
+    fn a_spiffe_id_round_trips() {
         let id: SpiffeId = "spiffe://c0ffee/agent/Host-7.example".parse().unwrap();
         assert_eq!((id.cluster(), id.role(), id.id()), ("c0ffee", Role::Agent, "Host-7.example"));
         assert_eq!(id.to_string().parse(), Ok(id));
     }
 
     #[test]
-    fn what_could_be_read_in_two_ways_is_refused() {
+    fn ambiguous_ids_are_rejected() {
         use ParseSpiffeError::{Cluster, Form, Id};
         let role = |text: &str| ParseSpiffeError::Role(text.to_owned());
         check("", Form);

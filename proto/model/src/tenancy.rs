@@ -7,36 +7,36 @@ use crate::ids::ProjectId;
 
 /// Prefix added to every label of an untrusted run's jobs, and to the labels of agents that accept
 /// such jobs.
-pub const FOREIGN_PREFIX: &str = "foreign/";
+pub const UNTRUSTED_LABEL_PREFIX: &str = "foreign/";
 
 /// Strips the untrusted prefix, giving the label as it is written in workflows.
 pub fn plain_label(label: &str) -> &str {
-    label.strip_prefix(FOREIGN_PREFIX).unwrap_or(label)
+    label.strip_prefix(UNTRUSTED_LABEL_PREFIX).unwrap_or(label)
 }
 
 /// Whether a pool's agents accept only untrusted jobs. Such pools are named `foreign` or
 /// `NAME-foreign`.
-pub fn is_foreign_pool(pool: &str) -> bool {
+pub fn is_untrusted_pool(pool: &str) -> bool {
     pool.rsplit('-').next() == Some("foreign")
 }
 
 /// The trust levels of the jobs that an agent accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Takes {
+pub enum AcceptedJobs {
     /// Jobs of trusted and regular runs.
     Ordinary,
     /// Jobs of untrusted runs.
-    Foreign,
+    Untrusted,
     Both,
 }
 
-impl Takes {
+impl AcceptedJobs {
     /// The labels that an agent advertises, given its unprefixed labels.
     pub fn labels(self, plain: Vec<String>) -> Vec<String> {
-        let foreign = plain.iter().map(|label| format!("{FOREIGN_PREFIX}{label}"));
+        let foreign = plain.iter().map(|label| format!("{UNTRUSTED_LABEL_PREFIX}{label}"));
         match self {
             Self::Ordinary => plain,
-            Self::Foreign => foreign.collect(),
+            Self::Untrusted => foreign.collect(),
             Self::Both => plain.iter().cloned().chain(foreign).collect(),
         }
     }

@@ -52,7 +52,7 @@ impl Timestamp {
 
 /// Parses a duration such as `90s`, `15m`, `12h` or `7d` into seconds. Returns `None` for invalid
 /// input or on overflow.
-pub fn duration_s(text: &str) -> Option<u64> {
+pub fn parse_duration_s(text: &str) -> Option<u64> {
     let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
     let (count, seconds) =
         units.into_iter().find_map(|(unit, seconds)| Some((text.strip_suffix(unit)?, seconds)))?;
@@ -60,7 +60,7 @@ pub fn duration_s(text: &str) -> Option<u64> {
 }
 
 /// Formats a duration for display, as in `8ms`, `1.2s`, `3m04s` or `2h05m`.
-pub fn duration_text(ms: u64) -> String {
+pub fn format_duration_ms(ms: u64) -> String {
     let seconds = ms / 1000;
     match ms {
         0..1_000 => format!("{ms}ms"),

@@ -110,13 +110,13 @@ impl FailureClass {
     }
 
     /// Whether the failure may be the agent's fault.
-    pub fn is_loss(self) -> bool {
+    pub fn may_be_agent_fault(self) -> bool {
         self.is_infrastructure() && self != Self::Preempted
     }
 
     /// A description for users. `Cache` gets a broader wording, because the class also covers an
     /// unreachable server for an action.
-    pub const fn in_words(self) -> &'static str {
+    pub const fn description(self) -> &'static str {
         match self {
             Self::Cache => "fetch or upload error",
             other => other.as_str(),
@@ -202,8 +202,8 @@ record! { Resources { cpu_milli, memory_mib } }
 
 impl Resources {
     /// Whether `self` fits within `capacity` in every dimension.
-    pub const fn fits(self, room: Self) -> bool {
-        self.cpu_milli <= room.cpu_milli && self.memory_mib <= room.memory_mib
+    pub const fn fits(self, capacity: Self) -> bool {
+        self.cpu_milli <= capacity.cpu_milli && self.memory_mib <= capacity.memory_mib
     }
 
     /// Adds each dimension, saturating on overflow.
@@ -217,7 +217,7 @@ impl Resources {
 
     /// The maximum of each dimension.
     #[must_use]
-    pub fn or_more(self, other: Self) -> Self {
+    pub fn max_each(self, other: Self) -> Self {
         Self {
             cpu_milli: self.cpu_milli.max(other.cpu_milli),
             memory_mib: self.memory_mib.max(other.memory_mib),

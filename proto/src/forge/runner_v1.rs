@@ -125,9 +125,9 @@ impl Runner {
         let body = json!({
             "name": name, "token": token, "version": version, "labels": [label], "ephemeral": true,
         });
-        let nobody = Self { server: server.to_owned(), ..Self::default() };
-        let Registered { runner } = nobody.call("Register", &body).await?;
-        Ok(Self { server: nobody.server, ..runner })
+        let unregistered = Self { server: server.to_owned(), ..Self::default() };
+        let Registered { runner } = unregistered.call("Register", &body).await?;
+        Ok(Self { server: unregistered.server, ..runner })
     }
 
     /// Fetches a waiting task, if any. If the response is lost, Forgejo returns the same task on a
@@ -203,12 +203,14 @@ impl Runner {
         // as an outage. Statuses that reject the request itself, such as a 403 for log rows, are
         // real errors.
         let has_rows = body["rows"].as_array().is_some_and(|it| !it.is_empty());
-        let is_about_it =
+        let rejects_request =
             matches!(answer.status, 400 | 413 | 429) || answer.status == 403 && has_rows;
-        if !self.uuid.is_empty() && !is_about_it && !is_of_the_protocol(answer.status, &answer.body)
+        if !self.uuid.is_empty()
+            && !rejects_request
+            && !is_protocol_response(answer.status, &answer.body)
         {
             let (server, status) = (&self.server, answer.status);
-            return Err(ForgeError::Away(format!(
+            return Err(ForgeError::Unreachable(format!(
                 "{server}: received HTTP {status} from something other than the forge, such as a \
                  proxy"
             )));
@@ -217,7 +219,7 @@ impl Runner {
     }
 }
 
-fn is_of_the_protocol(status: u16, body: &[u8]) -> bool {
+fn is_protocol_response(status: u16, body: &[u8]) -> bool {
     let Ok(Value::Object(said)) = serde_json::from_slice(body) else { return false };
     let code = said.get("code").and_then(Value::as_str);
     match status {

@@ -14,16 +14,16 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::certificate::{first, now};
+use super::certificate::{now, parse_leaf};
 use super::connection::{Connection, Peer};
 use super::identity::Identity;
-use crate::crowd::{Crowd, block};
+use crate::crowd::{FairSlots, address_block};
 
 /// How long a handshake is protected from eviction by newer handshakes from the same address.
-const HANDSHAKE_TURN: Duration = Duration::from_secs(1);
+const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
 /// How long a connection is protected from eviction by newer connections of the same owner.
-const TURN: Duration = Duration::from_secs(5);
-const HANDSHAKE_MAX: Duration = Duration::from_secs(5);
+const CONNECTION_GRACE: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait after `accept` fails, typically because the process has run out of file
 /// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -33,25 +33,25 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// At a limit, a new connection evicts the oldest connection of the owner with the most, or is
 /// rejected. Agents, admins and other coordinators are limited only by file descriptors.
 #[derive(Clone, Copy, Debug)]
-pub struct Room {
+pub struct ConnectionLimits {
     /// Maximum number of handshakes in progress, shared fairly among addresses.
     pub handshakes: usize,
     /// Maximum number of connections without a valid certificate, shared fairly among addresses.
     /// Each serves one join or renewal.
-    pub strangers: usize,
+    pub anonymous: usize,
     /// Maximum number of client connections, shared fairly among certificate names.
     pub clients: usize,
 }
 
 type Accepted = Connection<TlsStream<TcpStream>>;
 
-struct Accepting {
+struct Acceptor {
     listener: TcpListener,
     identity: Arc<Identity>,
     handshakes: JoinSet<io::Result<Accepted>>,
-    shaking: Crowd<IpAddr, AbortHandle>,
-    strangers: Crowd<IpAddr, CancellationToken>,
-    clients: Crowd<String, CancellationToken>,
+    handshake_slots: FairSlots<IpAddr, AbortHandle>,
+    anonymous: FairSlots<IpAddr, CancellationToken>,
+    clients: FairSlots<String, CancellationToken>,
 }
 
 /// Returns the stream of TLS connections accepted on `listener` with `identity`. The stream never
@@ -59,15 +59,15 @@ struct Accepting {
 pub fn accept(
     listener: TcpListener,
     identity: Arc<Identity>,
-    room: Room,
+    limits: ConnectionLimits,
 ) -> impl Stream<Item = io::Result<Accepted>> + Send {
-    let accepting = Accepting {
+    let accepting = Acceptor {
         listener,
         identity,
         handshakes: JoinSet::new(),
-        shaking: Crowd::new(room.handshakes, HANDSHAKE_TURN),
-        strangers: Crowd::new(room.strangers, TURN),
-        clients: Crowd::new(room.clients, TURN),
+        handshake_slots: FairSlots::new(limits.handshakes, HANDSHAKE_GRACE),
+        anonymous: FairSlots::new(limits.anonymous, CONNECTION_GRACE),
+        clients: FairSlots::new(limits.clients, CONNECTION_GRACE),
     };
     stream::unfold(accepting, |mut accepting| async move {
         let accepted = accepting.next().await;
@@ -75,7 +75,7 @@ pub fn accept(
     })
 }
 
-impl Accepting {
+impl Acceptor {
     async fn next(&mut self) -> Accepted {
         loop {
             tokio::select! {
@@ -83,7 +83,7 @@ impl Accepting {
                 biased;
                 Some(shaken) = self.handshakes.join_next() => match shaken {
                     Ok(Ok(connection)) => {
-                        self.make_room_for(connection.peer());
+                        self.enforce_limits(connection.peer());
                         return connection;
                     }
                     Ok(Err(error)) => tracing::debug!(%error, "TLS handshake failed"),
@@ -91,7 +91,7 @@ impl Accepting {
                     Err(error) => tracing::warn!(%error, "TLS handshake task panicked"),
                 },
                 accepted = self.listener.accept() => match accepted {
-                    Ok((stream, address)) => self.shake(stream, address),
+                    Ok((stream, address)) => self.start_handshake(stream, address),
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a connection");
                         tokio::time::sleep(ACCEPT_PAUSE).await;
@@ -101,24 +101,24 @@ impl Accepting {
         }
     }
 
-    fn shake(&mut self, stream: TcpStream, address: SocketAddr) {
+    fn start_handshake(&mut self, stream: TcpStream, address: SocketAddr) {
         let acceptor = TlsAcceptor::from(Arc::clone(&self.identity.current().server));
-        let handshake = self.handshakes.spawn(shake_hands(acceptor, stream, address));
-        self.shaking.retain(|handshake| !handshake.is_finished());
-        if let Some(oldest) = self.shaking.push(block(address.ip()), handshake) {
+        let handshake = self.handshakes.spawn(perform_handshake(acceptor, stream, address));
+        self.handshake_slots.retain(|handshake| !handshake.is_finished());
+        if let Some(oldest) = self.handshake_slots.push(address_block(address.ip()), handshake) {
             oldest.abort();
         }
     }
 
-    fn make_room_for(&mut self, peer: &Peer) {
+    fn enforce_limits(&mut self, peer: &Peer) {
         let close = peer.close.clone();
         // Treat an expired certificate like no certificate, because it is only good for one renewal
         // call.
         let certified = peer.certified.as_ref().filter(|certified| certified.not_after > now());
         let oldest = match certified.map(|certified| &certified.id) {
             None => {
-                self.strangers.retain(|close| !close.is_cancelled());
-                self.strangers.push(block(peer.address.ip()), close)
+                self.anonymous.retain(|close| !close.is_cancelled());
+                self.anonymous.push(address_block(peer.address.ip()), close)
             }
             Some(id) if id.role() == Role::Client => {
                 self.clients.retain(|close| !close.is_cancelled());
@@ -133,7 +133,7 @@ impl Accepting {
     }
 }
 
-async fn shake_hands(
+async fn perform_handshake(
     acceptor: TlsAcceptor,
     stream: TcpStream,
     address: SocketAddr,
@@ -141,10 +141,10 @@ async fn shake_hands(
     // Disable Nagle's algorithm so that small responses are sent immediately. Failure is harmless.
     let _ = stream.set_nodelay(true);
     let began = now();
-    let mut stream = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(stream)).await??;
+    let mut stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
     let mut certified = match stream.get_ref().1.peer_certificates() {
         None => None,
-        Some(chain) => Some(first(chain)?),
+        Some(chain) => Some(parse_leaf(chain)?),
     };
     if let Some(over) = certified.as_mut().filter(|it| it.not_after <= began) {
         // Keep the certificate expired even if the clock is set back, because its CA may be trusted
@@ -153,7 +153,7 @@ async fn shake_hands(
     }
     if certified.as_ref().is_some_and(|it| it.id.role() == Role::Agent) {
         // Agents download a lot, so let a whole HTTP/2 frame go out in one system call.
-        stream.get_mut().1.set_buffer_limit(Some(super::Windows::FRAME_BYTES as usize));
+        stream.get_mut().1.set_buffer_limit(Some(super::FlowWindows::FRAME_BYTES as usize));
     } else {
         let socket = socket2::SockRef::from(stream.get_ref().0);
         let _ = socket.set_tcp_notsent_lowat(super::UNSENT_BYTES_MAX);

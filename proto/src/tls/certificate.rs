@@ -34,7 +34,7 @@ pub enum CertificateError {
 
 /// The identity, key and validity period stated in a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Certified {
+pub struct CertificateInfo {
     pub id: SpiffeId,
     /// The hash of the certificate's public key.
     pub key: SpkiHash,
@@ -49,7 +49,7 @@ pub struct Certified {
     issuer: Vec<u8>,
 }
 
-impl Certified {
+impl CertificateInfo {
     /// Parses a certificate without verifying its signature.
     ///
     /// # Errors
@@ -92,7 +92,7 @@ impl Certified {
     }
 
     /// Whether the certificate's issuer name equals the subject of the DER certificate `authority`.
-    pub fn is_by(&self, authority: &[u8]) -> bool {
+    pub fn is_issued_by(&self, authority: &[u8]) -> bool {
         parse(&authority.into()).is_ok_and(|it| it.subject().as_raw() == self.issuer)
     }
 
@@ -147,9 +147,9 @@ impl FromStr for SpkiHash {
 }
 
 /// Parses the first certificate of a chain, which is the peer's own.
-pub(super) fn first(chain: &[CertificateDer<'_>]) -> io::Result<Certified> {
+pub(super) fn parse_leaf(chain: &[CertificateDer<'_>]) -> io::Result<CertificateInfo> {
     let leaf = chain.first().ok_or_else(|| io::Error::other("the certificate chain is empty"))?;
-    Certified::read(leaf).map_err(io::Error::other)
+    CertificateInfo::read(leaf).map_err(io::Error::other)
 }
 
 /// The current wall-clock time.
@@ -173,7 +173,7 @@ pub fn organisation_of(cluster: &str) -> String {
 }
 
 /// Whether the certificate's subject claims that it is a CA created by this cluster.
-pub(super) fn is_made_in(certificate: &CertificateDer<'_>, cluster: &str) -> bool {
+pub(super) fn is_cluster_ca(certificate: &CertificateDer<'_>, cluster: &str) -> bool {
     let own = organisation_of(cluster);
     parse(certificate)
         .is_ok_and(|it| it.subject().iter_organization().any(|it| it.as_str() == Ok(&own)))

@@ -13,21 +13,21 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use super::certificate::{SpkiHash, first};
+use super::certificate::{SpkiHash, parse_leaf};
 use super::connection::Connection;
 use super::identity::Identity;
-use super::verify::Servers;
+use super::verify::ServerVerifier;
 use super::{AGENT_NAME, ALPN, SERVER_NAME, UNSENT_BYTES_MAX, provider};
 
 /// Timeout for establishing a connection, including the TLS handshake.
-const CONNECT_MAX: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between HTTP/2 keepalive pings, which detect a peer that has disappeared without
 /// closing the connection.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
-const KEEP_ALIVE_ANSWER_MAX: Duration = Duration::from_secs(5);
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Ping timeout for bulk channels, where a ping may queue behind a lot of data. hyper does not
 /// count other incoming data as a reply.
-const BULK_ANSWER_MAX: Duration = Duration::from_secs(30);
+const BULK_KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The size of the socket read buffer. Without the buffer, rustls reads only 4 KiB per system call.
 const READ_BYTES: usize = 64 << 10;
 
@@ -35,14 +35,14 @@ type Dialled = Connection<TlsStream<BufReader<TcpStream>>>;
 
 /// HTTP/2 flow control window sizes, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub struct Windows {
+pub struct FlowWindows {
     /// The window of each stream.
     pub stream: u32,
     /// The window shared by all streams of a connection.
     pub connection: u32,
 }
 
-impl Windows {
+impl FlowWindows {
     /// Maximum size of a received frame. With HTTP/2's default of 16 KiB, each frame costs a system
     /// call and two TLS records.
     pub const FRAME_BYTES: u32 = 256 << 10;
@@ -53,14 +53,14 @@ impl Windows {
     pub const FAST: Self = Self { stream: 4 << 20, connection: 16 << 20 };
     /// For thousands of streams with slow readers on one connection. A stalled stream buffers
     /// little and does not block the others.
-    pub const PATIENT: Self = Self { stream: 64 << 10, connection: 1 << 30 };
+    pub const MANY_STREAMS: Self = Self { stream: 64 << 10, connection: 1 << 30 };
 }
 
 /// The reason why a channel to an endpoint cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum ChannelError {
     #[error("invalid endpoint `{0}`: expected https://HOST:PORT")]
-    Spelling(String),
+    InvalidEndpoint(String),
     #[error("cannot configure TLS for the connection")]
     Tls(#[from] rustls::Error),
 }
@@ -71,7 +71,7 @@ pub enum ChannelError {
 ///
 /// Returns [`ChannelError::InvalidEndpoint`] for any other form, including a URL with a path.
 pub fn authority(endpoint: &str) -> Result<String, ChannelError> {
-    let spelling = || ChannelError::Spelling(endpoint.to_owned());
+    let spelling = || ChannelError::InvalidEndpoint(endpoint.to_owned());
     let text = endpoint.strip_prefix("https://").ok_or_else(spelling)?;
     let text = text.strip_suffix('/').unwrap_or(text);
     let (host, port) = text.rsplit_once(':').ok_or_else(spelling)?;
@@ -96,7 +96,7 @@ pub fn authority(endpoint: &str) -> Result<String, ChannelError> {
 ///
 /// Returns [`ChannelError::InvalidEndpoint`] if the endpoint is malformed.
 pub fn channel(endpoint: &str, identity: Arc<Identity>) -> Result<Channel, ChannelError> {
-    channel_with(endpoint, identity, Windows::FAST)
+    channel_with(endpoint, identity, FlowWindows::FAST)
 }
 
 /// Like [`channel`], but with custom flow control windows.
@@ -107,7 +107,7 @@ pub fn channel(endpoint: &str, identity: Arc<Identity>) -> Result<Channel, Chann
 pub fn channel_with(
     endpoint: &str,
     identity: Arc<Identity>,
-    windows: Windows,
+    windows: FlowWindows,
 ) -> Result<Channel, ChannelError> {
     dial(endpoint, windows, None, move || Arc::clone(&identity.current().client))
 }
@@ -125,7 +125,7 @@ pub fn bulk_channel(
     identity: Arc<Identity>,
     cut: CancellationToken,
 ) -> Result<Channel, ChannelError> {
-    dial(endpoint, Windows::FAST, Some(cut), move || Arc::clone(&identity.current().client))
+    dial(endpoint, FlowWindows::FAST, Some(cut), move || Arc::clone(&identity.current().client))
 }
 
 /// Connects to the agent at `endpoint`, and verifies that it is the agent called `name`. The caller
@@ -158,14 +158,14 @@ pub async fn dial_stream(endpoint: &str, identity: &Identity) -> io::Result<Dial
 /// Fails if the endpoint is malformed or TLS cannot be configured.
 pub fn pinned_channel(endpoint: &str, pin: SpkiHash) -> Result<Channel, ChannelError> {
     let config = pinned_config(pin)?;
-    dial(endpoint, Windows::FAST, None, move || Arc::clone(&config))
+    dial(endpoint, FlowWindows::FAST, None, move || Arc::clone(&config))
 }
 
 pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::Error> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Servers::Pinned(pin)))
+        .with_custom_certificate_verifier(Arc::new(ServerVerifier::Pinned(pin)))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();
@@ -174,25 +174,25 @@ pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::
 
 fn dial(
     endpoint: &str,
-    windows: Windows,
+    windows: FlowWindows,
     bulk: Option<CancellationToken>,
     config: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
 ) -> Result<Channel, ChannelError> {
     let authority = authority(endpoint)?;
-    let answer_max = if bulk.is_some() { BULK_ANSWER_MAX } else { KEEP_ALIVE_ANSWER_MAX };
+    let answer_max = if bulk.is_some() { BULK_KEEP_ALIVE_TIMEOUT } else { KEEP_ALIVE_TIMEOUT };
     let connector = move || {
         let (authority, config, cut) =
             (authority.clone(), config(), bulk.clone().unwrap_or_default());
         async move {
-            let connected = tokio::time::timeout(CONNECT_MAX, connect(&authority, config));
-            connected.await?.map(|it| it.until(&cut))
+            let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect(&authority, config));
+            connected.await?.map(|it| it.close_on(&cut))
         }
     };
     // This URI only appears in requests. The connector has the real address.
     let endpoint = Endpoint::from_static("http://coordinator.steading.internal")
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
-        .max_frame_size(Windows::FRAME_BYTES)
+        .max_frame_size(FlowWindows::FRAME_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(answer_max)
         .keep_alive_while_idle(true);
@@ -219,7 +219,7 @@ async fn connect_to(
     let stream = BufReader::with_capacity(READ_BYTES, stream);
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
-    let certified = first(chain)?;
+    let certified = parse_leaf(chain)?;
     if agent.is_some_and(|agent| agent != certified.id.id()) {
         return Err(io::Error::other("a different agent is listening at this address"));
     }

@@ -13,8 +13,8 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-use super::certificate::{Certified, now};
-use super::pace::Pace;
+use super::certificate::{CertificateInfo, now};
+use super::pace::ThroughputMeter;
 
 /// The remote end of a connection. It is attached to the extensions of every request received on
 /// the connection.
@@ -22,12 +22,12 @@ use super::pace::Pace;
 pub struct Peer {
     pub address: SocketAddr,
     /// The peer's certificate. A peer without one may only join.
-    pub certified: Option<Arc<Certified>>,
+    pub certified: Option<Arc<CertificateInfo>>,
     /// Cancelling this token closes the connection and all of its streams. The token is also
     /// cancelled when the connection ends.
     pub close: CancellationToken,
     /// The measured throughput towards the peer.
-    pub pace: Pace,
+    pub pace: ThroughputMeter,
 }
 
 /// A connection whose reads and writes fail once the peer's certificate expires or [`Peer::close`]
@@ -37,41 +37,45 @@ pub struct Connection<S> {
     stream: S,
     peer: Peer,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
-    over: Pin<Box<Sleep>>,
+    expiry: Pin<Box<Sleep>>,
     /// The number of bytes that may still be read from the peer.
     bytes_left: u64,
 }
 
 /// Maximum lifetime of a connection without a certificate, which is enough for one join.
-const STRANGER: Duration = Duration::from_secs(60);
+const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(60);
 
 /// Maximum lifetime of a connection with an expired certificate. The peer can only renew the
 /// certificate, and must then reconnect.
-const RETURNING: Duration = Duration::from_secs(10);
+const EXPIRED_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Maximum total bytes read from a peer without a valid certificate. Received data uses memory even
 /// before it forms a request.
-const STRANGER_BYTES_MAX: u64 = 256 << 10;
+const ANONYMOUS_BYTES_MAX: u64 = 256 << 10;
 
 impl<S> Connection<S> {
-    pub(super) fn new(stream: S, address: SocketAddr, certified: Option<Certified>) -> Self {
+    pub(super) fn new(stream: S, address: SocketAddr, certified: Option<CertificateInfo>) -> Self {
         let (left, bytes_left) = match &certified {
             Some(certified) if certified.not_after > now() => {
                 (Duration::from_millis(certified.not_after.since_ms(now())), u64::MAX)
             }
-            Some(_) => (RETURNING, STRANGER_BYTES_MAX),
-            None => (STRANGER, STRANGER_BYTES_MAX),
+            Some(_) => (EXPIRED_LIFETIME, ANONYMOUS_BYTES_MAX),
+            None => (ANONYMOUS_LIFETIME, ANONYMOUS_BYTES_MAX),
         };
         let close = CancellationToken::new();
         let closed = Box::pin(close.clone().cancelled_owned());
         let over = Box::pin(tokio::time::sleep_until(Instant::now() + left));
-        let peer =
-            Peer { address, certified: certified.map(Arc::new), close, pace: Pace::default() };
-        Self { stream, peer, closed, over, bytes_left }
+        let peer = Peer {
+            address,
+            certified: certified.map(Arc::new),
+            close,
+            pace: ThroughputMeter::default(),
+        };
+        Self { stream, peer, closed, expiry: over, bytes_left }
     }
 
     /// Makes the connection also close when `cut` is cancelled.
-    pub(super) fn until(mut self, cut: &CancellationToken) -> Self {
+    pub(super) fn close_on(mut self, cut: &CancellationToken) -> Self {
         self.peer.close = cut.child_token();
         self.closed = Box::pin(self.peer.close.clone().cancelled_owned());
         self
@@ -95,7 +99,7 @@ impl<S> Connection<S> {
                 "the peer exceeded the data limit for connections without a valid certificate";
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
         }
-        if self.over.as_mut().poll(context).is_ready() {
+        if self.expiry.as_mut().poll(context).is_ready() {
             let over = "the peer's certificate has expired";
             return Err(io::Error::new(io::ErrorKind::TimedOut, over));
         }
@@ -174,9 +178,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_has_no_certificate_is_heard_for_so_many_bytes() {
-        let mut stranger = Connection::new(tokio::io::repeat(0), ([127, 0, 0, 1], 0).into(), None);
-        stranger.read_exact(&mut vec![0; STRANGER_BYTES_MAX as usize]).await.unwrap();
-        assert_eq!(stranger.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
+    async fn a_peer_without_a_certificate_has_a_read_limit() {
+        let mut anonymous = Connection::new(tokio::io::repeat(0), ([127, 0, 0, 1], 0).into(), None);
+        anonymous.read_exact(&mut vec![0; ANONYMOUS_BYTES_MAX as usize]).await.unwrap();
+        assert_eq!(anonymous.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }
 }

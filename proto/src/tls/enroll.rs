@@ -18,25 +18,25 @@ use tonic::{Code, Status};
 use super::certificate::{SpkiHash, now};
 use super::connect::{ChannelError, channel, pinned_channel};
 use super::files::{FilesError, IdentityFiles};
-use super::identity::{Current, Identity, IdentityError};
+use super::identity::{ActiveCredentials, Identity, IdentityError};
 use super::token::JoinToken;
 use crate::leader::leader_of;
 use crate::v1;
 use crate::v1::join_client::JoinClient;
 
 /// How long a join or renewal keeps retrying while no coordinator is available.
-const PATIENCE: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long to retry before logging a warning that no coordinator has responded.
-const SILENT_MAX: Duration = Duration::from_secs(5);
+const WARN_AFTER: Duration = Duration::from_secs(5);
 /// The delay between two attempts to reach a coordinator.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The interval at which the CA bundle is refreshed.
-const CHECK: Duration = Duration::from_secs(600);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 /// The interval for checking whether the certificate is due for renewal. It is short because a
 /// machine can wake from sleep with an expired certificate.
-const LOOK: Duration = Duration::from_secs(5);
+const DUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay before retrying a failed renewal or refresh.
-const CHECK_AGAIN: Duration = Duration::from_secs(60);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 /// Metadata key that marks a status created by [`expired_status`].
 const EXPIRED: &str = "steading-expired";
 /// The line length of PEM data, in characters.
@@ -57,25 +57,25 @@ pub enum EnrollError {
     #[error("{}", .0.message())]
     Refused(Status),
     #[error("the coordinator returned invalid credentials")]
-    Answer(#[source] IdentityError),
+    InvalidCredentials(#[source] IdentityError),
 }
 
 impl EnrollError {
     /// Whether a coordinator responded with [`expired_status`], whose message includes instructions
     /// for the user.
     pub fn is_expired(&self) -> bool {
-        matches!(self, Self::Refused(status) if says_expired(status))
+        matches!(self, Self::Refused(status) if is_expired_status(status))
     }
 }
 
 /// Whether the status was created by [`expired_status`]. Its message has the form
 /// `PROBLEM: REMEDY`.
-pub fn says_expired(status: &Status) -> bool {
+pub fn is_expired_status(status: &Status) -> bool {
     status.metadata().contains_key(EXPIRED)
 }
 
 /// Builds the status that a coordinator returns for an expired certificate that it will not renew.
-pub fn expired(role: Role, id: &str) -> Status {
+pub fn expired_status(role: Role, id: &str) -> Status {
     let is_person = matches!(role, Role::Client | Role::Admin);
     let verb = if is_person { "run `stead login`" } else { "join the farm" };
     let alone = match role {
@@ -162,17 +162,19 @@ async fn enroll(
     who: v1::JoinRequest,
 ) -> Result<Joined, EnrollError> {
     let made = KeyPair::generate()?;
-    let key = IdentityFiles::key_or(dir, || made.serialize_pem())?;
+    let key = IdentityFiles::load_or_create_key(dir, || made.serialize_pem())?;
     let request = v1::JoinRequest {
         token_id: token.id.clone(),
         secret: token.secret.clone(),
-        csr: request_for(&KeyPair::from_pem(&key)?)?.into(),
+        csr: create_csr(&KeyPair::from_pem(&key)?)?.into(),
         ..who
     };
-    let answer = ask(endpoints, As::Joiner(token.pin), request, JoinClient::join).await?;
+    let answer =
+        call_any_coordinator(endpoints, JoinAuth::Pinned(token.pin), request, JoinClient::join)
+            .await?;
     let authority = answer.authority.iter().map(|der| der.to_vec()).collect();
     store(dir, key, answer)?;
-    let identity = Identity::load(dir).map_err(EnrollError::Answer)?;
+    let identity = Identity::load(dir).map_err(EnrollError::InvalidCredentials)?;
     Ok(Joined { identity, authority })
 }
 
@@ -182,7 +184,7 @@ async fn enroll(
 /// # Errors
 ///
 /// Returns [`EnrollError::Key`].
-pub fn request_for(key: &KeyPair) -> Result<Vec<u8>, EnrollError> {
+pub fn create_csr(key: &KeyPair) -> Result<Vec<u8>, EnrollError> {
     Ok(CertificateParams::default().serialize_request(key)?.der().to_vec())
 }
 
@@ -200,13 +202,17 @@ pub async fn renew(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(),
         return Ok(());
     }
     let key = IdentityFiles::read(identity.dir())?.key;
-    let request = v1::RenewRequest { csr: request_for(&KeyPair::from_pem(&key)?)?.into() };
-    let answer = ask(endpoints, As::Member(identity), request, JoinClient::renew).await?;
+    let request = v1::RenewRequest { csr: create_csr(&KeyPair::from_pem(&key)?)?.into() };
+    let answer =
+        call_any_coordinator(endpoints, JoinAuth::Member(identity), request, JoinClient::renew)
+            .await?;
     match store(identity.dir(), key.clone(), answer.clone()) {
-        Ok(()) => identity.reload().map_err(EnrollError::Answer),
+        Ok(()) => identity.reload().map_err(EnrollError::InvalidCredentials),
         Err(EnrollError::Files(error)) => {
             tracing::debug!(%error, "cannot save the renewed certificate; keeping it in memory");
-            identity.hold(&files_of(key, answer)).map_err(EnrollError::Answer)
+            identity
+                .set_credentials(&files_of(key, answer))
+                .map_err(EnrollError::InvalidCredentials)
         }
         Err(error) => Err(error),
     }
@@ -214,57 +220,65 @@ pub async fn renew(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(),
 
 /// Whether the certificate is due for renewal. This includes a certificate that is not valid yet,
 /// which was issued by a clock that ran ahead and which peers would reject.
-pub fn is_due(identity: &Identity) -> bool {
-    let Current { certified, .. } = &*identity.current();
+pub fn is_renewal_due(identity: &Identity) -> bool {
+    let ActiveCredentials { certified, .. } = &*identity.current();
     certified.renewal_due() <= now() || certified.not_before > now()
 }
 
 /// Whether the certificate has expired. An expired certificate can only be used for renewal.
-pub fn is_over(identity: &Identity) -> bool {
-    identity.current().is_over(now())
+pub fn has_expired(identity: &Identity) -> bool {
+    identity.current().has_expired(now())
 }
 
 /// Renews the certificate whenever it is due, and refreshes the CA bundle in between. Runs until
 /// the future is dropped.
-pub async fn keep(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) {
+pub async fn keep_renewed(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) {
     loop {
-        let (was_due, endpoints) = (is_due(&identity), endpoints());
+        let (was_due, endpoints) = (is_renewal_due(&identity), endpoints());
         let kept = match was_due {
             true => renew(&identity, &endpoints).await,
             false => refresh(&identity, &endpoints).await,
         };
         let pause = match kept {
-            Ok(()) => CHECK,
+            Ok(()) => REFRESH_INTERVAL,
             Err(error) => {
                 let until = identity.current().certified.not_after;
                 tracing::warn!(%error, %until, "cannot renew the certificate");
-                pause_after(&error, is_over(&identity))
+                pause_after(&error, has_expired(&identity))
             }
         };
         // Cut the pause short only if renewal has newly become due or the certificate has expired.
         // If the local clock is hours ahead, every new certificate is due immediately.
         let began = Instant::now();
-        let is_new =
-            |elapsed| !was_due && is_due(&identity) || elapsed > CHECK_AGAIN && is_over(&identity);
+        let is_new = |elapsed| {
+            !was_due && is_renewal_due(&identity)
+                || elapsed > FAILURE_BACKOFF && has_expired(&identity)
+        };
         while began.elapsed() < pause && !is_new(began.elapsed()) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(DUE_CHECK_INTERVAL).await;
         }
     }
 }
 
 /// The delay before the next attempt. A member with an expired certificate can do nothing else, so
 /// it retries quickly while no coordinator is reachable.
-fn pause_after(error: &EnrollError, is_over: bool) -> Duration {
+fn pause_after(error: &EnrollError, has_expired: bool) -> Duration {
     let is_away = matches!(error, EnrollError::Refused(it) if it.code() == Code::Unavailable);
-    if is_over && is_away { LOOK } else { CHECK_AGAIN }
+    if has_expired && is_away { DUE_CHECK_INTERVAL } else { FAILURE_BACKOFF }
 }
 
 /// Fetches the current trusted and retired CAs, and stores them if they have changed.
 async fn refresh(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(), EnrollError> {
     let request = v1::GetBundleRequest {};
-    let bundle = ask(endpoints, As::Member(identity), request, JoinClient::get_bundle).await?;
+    let bundle = call_any_coordinator(
+        endpoints,
+        JoinAuth::Member(identity),
+        request,
+        JoinClient::get_bundle,
+    )
+    .await?;
     let files = IdentityFiles::read(identity.dir())?;
-    let stored = Current::new(&files).map_err(EnrollError::Answer)?;
+    let stored = ActiveCredentials::new(&files).map_err(EnrollError::InvalidCredentials)?;
     if stored.certified != identity.current().certified {
         // The certificate in use could not be saved to disk. Its next renewal will bring the CAs
         // too.
@@ -275,15 +289,15 @@ async fn refresh(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(), E
         return Ok(());
     }
     let new = IdentityFiles { bundle: anchors, retired, ..files };
-    Current::new(&new).map_err(EnrollError::Answer)?;
+    ActiveCredentials::new(&new).map_err(EnrollError::InvalidCredentials)?;
     IdentityFiles::replace_bundle(identity.dir(), &new.bundle, &new.retired)?;
-    identity.reload().map_err(EnrollError::Answer)
+    identity.reload().map_err(EnrollError::InvalidCredentials)
 }
 
 /// Stores the issued credentials, after checking that they form a valid identity with `key`.
 fn store(dir: &Path, key: String, answer: v1::Credentials) -> Result<(), EnrollError> {
     let files = files_of(key, answer);
-    Current::new(&files).map_err(EnrollError::Answer)?;
+    ActiveCredentials::new(&files).map_err(EnrollError::InvalidCredentials)?;
     Ok(IdentityFiles::replace(dir, &files.certificates, &files.bundle, &files.retired)?)
 }
 
@@ -298,31 +312,31 @@ pub(super) fn files_of(key: String, answer: v1::Credentials) -> IdentityFiles {
 }
 
 /// How the caller authenticates to the Join service.
-pub(super) enum As<'a> {
+pub(super) enum JoinAuth<'a> {
     /// A caller without a certificate, which recognizes the farm by the hash of a CA key.
-    Joiner(SpkiHash),
+    Pinned(SpkiHash),
     Member(&'a Arc<Identity>),
 }
 
-impl As<'_> {
+impl JoinAuth<'_> {
     fn dial(&self, endpoint: &str) -> Result<Channel, ChannelError> {
         match self {
-            Self::Joiner(pin) => pinned_channel(endpoint, *pin),
+            Self::Pinned(pin) => pinned_channel(endpoint, *pin),
             Self::Member(identity) => channel(endpoint, Arc::clone(identity)),
         }
     }
 }
 
 /// Calls the Join service on each coordinator in turn, following leader hints, until one responds.
-pub(super) async fn ask<R: Clone, T>(
+pub(super) async fn call_any_coordinator<R: Clone, T>(
     endpoints: &[String],
-    who: As<'_>,
+    who: JoinAuth<'_>,
     request: R,
     method: impl AsyncFn(&mut JoinClient<Channel>, R) -> Result<tonic::Response<T>, Status>,
 ) -> Result<T, EnrollError> {
     let began = Instant::now();
-    let (mut next, mut told) = (0, false);
-    let (mut hint, mut stranger, mut asked) = (None, None, 0);
+    let (mut next, mut has_warned) = (0, false);
+    let (mut hint, mut issuer_error, mut asked) = (None, None, 0);
     loop {
         let endpoint = match hint.take() {
             Some(endpoint) => endpoint,
@@ -341,27 +355,29 @@ pub(super) async fn ask<R: Clone, T>(
         // retrying would not help.
         let transient = match status.code() {
             Code::Unavailable | Code::DeadlineExceeded => true,
-            Code::Unknown | Code::Cancelled | Code::Internal => crate::leader::is_broken(&status),
+            Code::Unknown | Code::Cancelled | Code::Internal => {
+                crate::leader::is_transport_error(&status)
+            }
             _ => false,
         };
-        if is_stranger(&status) {
-            stranger = Some(explain(status.clone()));
-        } else if !transient || began.elapsed() > PATIENCE {
+        if is_unknown_issuer(&status) {
+            issuer_error = Some(explain(status.clone()));
+        } else if !transient || began.elapsed() > RETRY_TIMEOUT {
             return Err(EnrollError::Refused(explain(status)));
         }
         hint = secure_leader(&status);
         // Another farm may have taken over one address, so try every other endpoint once before
         // giving up.
-        if let Some(why) = stranger.take_if(|_| hint.is_none() && asked >= endpoints.len()) {
+        if let Some(why) = issuer_error.take_if(|_| hint.is_none() && asked >= endpoints.len()) {
             return Err(EnrollError::Refused(why));
         }
-        if began.elapsed() > SILENT_MAX && !std::mem::replace(&mut told, true) {
+        if began.elapsed() > WARN_AFTER && !std::mem::replace(&mut has_warned, true) {
             let why = explain(status);
             let why = why.message();
             tracing::warn!(%endpoint, why, "no coordinator has responded yet; retrying");
         }
         if hint.is_none() {
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -373,18 +389,20 @@ fn secure_leader(status: &Status) -> Option<String> {
 
 /// Whether a connection failed because the peer's certificate does not chain to a known CA. The
 /// peer belongs to another farm, or the farm was recreated.
-pub fn is_stranger(error: &(dyn std::error::Error + 'static)) -> bool {
-    disbelief(error).is_some_and(|why| !is_about_time(why))
+pub fn is_unknown_issuer(error: &(dyn std::error::Error + 'static)) -> bool {
+    certificate_rejection(error).is_some_and(|why| !is_validity_error(why))
 }
 
 /// Whether a connection failed because the peer's certificate is expired or not yet valid according
 /// to the local clock.
-pub fn is_untimely(error: &(dyn std::error::Error + 'static)) -> bool {
-    disbelief(error).is_some_and(is_about_time)
+pub fn is_outside_validity(error: &(dyn std::error::Error + 'static)) -> bool {
+    certificate_rejection(error).is_some_and(is_validity_error)
 }
 
 /// If the error was caused by rejecting the peer's certificate, returns the reason.
-fn disbelief<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a CertificateError> {
+fn certificate_rejection<'a>(
+    error: &'a (dyn std::error::Error + 'static),
+) -> Option<&'a CertificateError> {
     causes(error).find_map(|error| {
         match error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref()? {
             rustls::Error::InvalidCertificate(why) => Some(why),
@@ -393,14 +411,14 @@ fn disbelief<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a Cer
     })
 }
 
-const fn is_about_time(why: &CertificateError) -> bool {
+const fn is_validity_error(why: &CertificateError) -> bool {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext};
     matches!(why, Expired | ExpiredContext { .. } | NotValidYet | NotValidYetContext { .. })
 }
 
 pub(super) fn explain(status: Status) -> Status {
-    match disbelief(&status) {
-        Some(why) if is_about_time(why) => Status::unavailable(format!(
+    match certificate_rejection(&status) {
+        Some(why) if is_validity_error(why) => Status::unavailable(format!(
             "the coordinator's certificate is not valid according to this machine's clock \
              ({why}); check the clocks of both machines"
         )),
@@ -435,11 +453,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_is_locked_out_and_was_not_refused_asks_again_soon() {
-        let pause =
-            |code, is_over| pause_after(&EnrollError::Refused(Status::new(code, "")), is_over);
+    fn only_an_expired_member_retries_an_outage_quickly() {
+        let pause = |code, has_expired| {
+            pause_after(&EnrollError::Refused(Status::new(code, "")), has_expired)
+        };
         assert!(pause(Code::Unavailable, true) <= Duration::from_secs(5));
-        assert_eq!(pause(Code::Unavailable, false), CHECK_AGAIN);
-        assert_eq!(pause(Code::PermissionDenied, true), CHECK_AGAIN);
+        assert_eq!(pause(Code::Unavailable, false), FAILURE_BACKOFF);
+        assert_eq!(pause(Code::PermissionDenied, true), FAILURE_BACKOFF);
     }
 }

@@ -70,7 +70,7 @@ impl IdentityFiles {
     }
 
     /// Whether `key` belongs to one of the trusted CAs.
-    pub fn knows(&self, key: SpkiHash) -> bool {
+    pub fn trusts_key(&self, key: SpkiHash) -> bool {
         let certificates = CertificateDer::pem_slice_iter(self.bundle.as_bytes()).flatten();
         certificates.into_iter().any(|found| SpkiHash::of(&found) == Ok(key))
     }
@@ -100,7 +100,10 @@ impl IdentityFiles {
     /// # Errors
     ///
     /// Returns [`FilesError`].
-    pub fn key_or(dir: &Path, make: impl FnOnce() -> String) -> Result<String, FilesError> {
+    pub fn load_or_create_key(
+        dir: &Path,
+        make: impl FnOnce() -> String,
+    ) -> Result<String, FilesError> {
         match read_key(dir) {
             Err(FilesError::Io(error)) if error.source.kind() == io::ErrorKind::NotFound => (),
             read => return read,

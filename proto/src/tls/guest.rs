@@ -6,14 +6,14 @@ use std::sync::Arc;
 use rcgen::KeyPair;
 
 use super::certificate::SpkiHash;
-use super::enroll::{As, EnrollError, ask, files_of, request_for};
+use super::enroll::{EnrollError, JoinAuth, call_any_coordinator, create_csr, files_of};
 use super::identity::Identity;
 use crate::v1;
 use crate::v1::join_client::JoinClient;
 
 /// The default audience that an identity token must have. It includes the farm's pin, so no other
 /// farm accepts the token.
-pub fn audience_of(pin: SpkiHash) -> String {
+pub fn default_audience(pin: SpkiHash) -> String {
     format!("steading:{pin}")
 }
 
@@ -29,7 +29,10 @@ pub async fn exchange(
     token: String,
 ) -> Result<Arc<Identity>, EnrollError> {
     let key = KeyPair::generate()?;
-    let request = v1::ExchangeRequest { token, csr: request_for(&key)?.into() };
-    let answer = ask(endpoints, As::Joiner(pin), request, JoinClient::exchange).await?;
-    Identity::held(&files_of(key.serialize_pem(), answer)).map_err(EnrollError::Answer)
+    let request = v1::ExchangeRequest { token, csr: create_csr(&key)?.into() };
+    let answer =
+        call_any_coordinator(endpoints, JoinAuth::Pinned(pin), request, JoinClient::exchange)
+            .await?;
+    Identity::in_memory(&files_of(key.serialize_pem(), answer))
+        .map_err(EnrollError::InvalidCredentials)
 }

@@ -11,9 +11,9 @@ use rustls::{ClientConfig, ServerConfig};
 use steading_model::{Role, Timestamp};
 use tokio::sync::Mutex;
 
-use super::certificate::{CertificateError, Certified, SpkiHash};
+use super::certificate::{CertificateError, CertificateInfo, SpkiHash};
 use super::files::{FilesError, IdentityFiles};
-use super::verify::{Members, Servers, anchors};
+use super::verify::{ClientVerifier, ServerVerifier, anchors};
 use super::{AGENT_ALPN, ALPN, provider};
 
 /// The reason why an identity cannot be loaded.
@@ -40,16 +40,16 @@ pub enum IdentityError {
 #[derive(Debug)]
 pub struct Identity {
     dir: PathBuf,
-    current: ArcSwap<Current>,
+    current: ArcSwap<ActiveCredentials>,
     /// Held during a renewal, because concurrent renewals would overwrite each other's files.
     pub(super) renewing: Mutex<()>,
 }
 
 /// The certificate and TLS configurations in use. A reload replaces them all at once.
 #[derive(Debug)]
-pub struct Current {
+pub struct ActiveCredentials {
     /// The member's own certificate.
-    pub certified: Certified,
+    pub certified: CertificateInfo,
     pub(super) server: Arc<ServerConfig>,
     /// The TLS configuration for connecting to coordinators. `to_agents` is the one for agents.
     pub(super) client: Arc<ClientConfig>,
@@ -64,13 +64,13 @@ impl Identity {
     /// Returns [`IdentityError`]. An expired certificate loads without error, although peers will
     /// reject it.
     pub fn load(dir: &Path) -> Result<Arc<Self>, IdentityError> {
-        let current = ArcSwap::from_pointee(Current::new(&IdentityFiles::read(dir)?)?);
+        let current = ArcSwap::from_pointee(ActiveCredentials::new(&IdentityFiles::read(dir)?)?);
         Ok(Arc::new(Self { dir: dir.to_owned(), current, renewing: Mutex::default() }))
     }
 
     /// Creates an identity that exists only in memory and is never renewed.
-    pub(super) fn held(files: &IdentityFiles) -> Result<Arc<Self>, IdentityError> {
-        let current = ArcSwap::from_pointee(Current::new(files)?);
+    pub(super) fn in_memory(files: &IdentityFiles) -> Result<Arc<Self>, IdentityError> {
+        let current = ArcSwap::from_pointee(ActiveCredentials::new(files)?);
         Ok(Arc::new(Self { dir: PathBuf::new(), current, renewing: Mutex::default() }))
     }
 
@@ -80,17 +80,17 @@ impl Identity {
     ///
     /// Returns [`IdentityError`], and the previous credentials stay in use.
     pub fn reload(&self) -> Result<(), IdentityError> {
-        self.hold(&IdentityFiles::read(&self.dir)?)
+        self.set_credentials(&IdentityFiles::read(&self.dir)?)
     }
 
     /// Uses these credentials for new connections without writing them to disk.
-    pub(super) fn hold(&self, files: &IdentityFiles) -> Result<(), IdentityError> {
-        self.current.store(Arc::new(Current::new(files)?));
+    pub(super) fn set_credentials(&self, files: &IdentityFiles) -> Result<(), IdentityError> {
+        self.current.store(Arc::new(ActiveCredentials::new(files)?));
         Ok(())
     }
 
     /// The credentials currently in use.
-    pub fn current(&self) -> Arc<Current> {
+    pub fn current(&self) -> Arc<ActiveCredentials> {
         self.current.load_full()
     }
 
@@ -100,24 +100,24 @@ impl Identity {
     }
 }
 
-impl Current {
+impl ActiveCredentials {
     pub(super) fn new(files: &IdentityFiles) -> Result<Self, IdentityError> {
         let chain = certificates("certificates", &files.certificates)?;
         let bundle = certificates("CA certificates", &files.bundle)?;
         let (Some(leaf), false) = (chain.first(), bundle.is_empty()) else {
             return Err(IdentityError::Empty("certificates"));
         };
-        let certified = Certified::read(leaf)?;
+        let certified = CertificateInfo::read(leaf)?;
         let retired = certificates("retired CA certificates", &files.retired)?;
         let roots = anchors(&bundle, UnixTime::now())?;
         let key = PrivateKeyDer::from_pem_slice(files.key.as_bytes())
             .map_err(|source| IdentityError::Pem { what: "private key", source })?;
         let cluster = certified.id.cluster();
-        let mut members = Members::new(Arc::clone(&roots), cluster)?;
+        let mut members = ClientVerifier::new(Arc::clone(&roots), cluster)?;
         // Only coordinators need the extra rules for renewals. Agents serve each other but issue no
         // certificates.
         if certified.id.role() == Role::Coordinator {
-            members = members.of_coordinator(&bundle, &retired)?;
+            members = members.for_coordinator(&bundle, &retired)?;
         }
         let retired = retired.iter().map(SpkiHash::of).collect::<Result<Vec<_>, _>>()?;
 
@@ -135,7 +135,8 @@ impl Current {
         server.session_storage = Arc::new(NoServerSessionStorage {});
 
         let towards = |role| {
-            let servers = Servers::known(Arc::clone(&roots), (cluster, role), retired.clone())?;
+            let servers =
+                ServerVerifier::known(Arc::clone(&roots), (cluster, role), retired.clone())?;
             let mut client = ClientConfig::builder_with_provider(provider())
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .dangerous()
@@ -150,7 +151,7 @@ impl Current {
     }
 
     /// Whether the certificate has expired at `now`.
-    pub fn is_over(&self, now: Timestamp) -> bool {
+    pub fn has_expired(&self, now: Timestamp) -> bool {
         self.certified.not_after <= now
     }
 }

@@ -21,21 +21,22 @@ mod pace;
 mod token;
 mod verify;
 
-pub use accept::{Room, accept};
-pub use certificate::{CertificateError, Certified, GUEST_UNIT, SpkiHash, organisation_of};
+pub use accept::{ConnectionLimits, accept};
+pub use certificate::{CertificateError, CertificateInfo, GUEST_UNIT, SpkiHash, organisation_of};
 pub use connect::{
-    ChannelError, Windows, authority, bulk_channel, channel, channel_with, dial_agent, dial_stream,
-    pinned_channel,
+    ChannelError, FlowWindows, authority, bulk_channel, channel, channel_with, dial_agent,
+    dial_stream, pinned_channel,
 };
 pub use connection::{Connection, Peer};
 pub use enroll::{
-    EnrollError, Joined, expired, is_due, is_over, is_stranger, is_untimely, join, join_as_agent,
-    keep, log_in, renew, request_for, says_expired, to_pem,
+    EnrollError, Joined, create_csr, expired_status, has_expired, is_expired_status,
+    is_outside_validity, is_renewal_due, is_unknown_issuer, join, join_as_agent, keep_renewed,
+    log_in, renew, to_pem,
 };
 pub use files::{FilesError, IdentityFiles};
-pub use guest::{audience_of, exchange};
-pub use identity::{Current, Identity, IdentityError};
-pub use pace::{Pace, Unsent};
+pub use guest::{default_audience, exchange};
+pub use identity::{ActiveCredentials, Identity, IdentityError};
+pub use pace::{PendingSend, ThroughputMeter};
 pub use token::{JoinToken, ParseTokenError};
 
 /// The DNS name in every coordinator's certificate. It is constant, so that coordinators' addresses

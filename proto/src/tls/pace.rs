@@ -18,7 +18,7 @@ const KNOWN_BYTES_MAX: u64 = 16 << 20;
 
 /// Measures the throughput of one link in one direction. Clones share the measurements.
 #[derive(Clone, Debug, Default)]
-pub struct Pace(Arc<Mutex<Sent>>);
+pub struct ThroughputMeter(Arc<Mutex<Sent>>);
 
 #[derive(Debug, Default)]
 struct Sent {
@@ -32,15 +32,15 @@ struct Sent {
 
 /// A guard for a message that is waiting to be sent. Drop the guard when the message has been sent.
 #[derive(Debug)]
-pub struct Unsent(Pace, u64);
+pub struct PendingSend(ThroughputMeter, u64);
 
-impl Pace {
+impl ThroughputMeter {
     /// Starts measuring a message of `bytes` bytes. Returns `None` if the message is too small to
     /// measure.
-    pub fn begin(&self, bytes: u64) -> Option<Unsent> {
+    pub fn begin(&self, bytes: u64) -> Option<PendingSend> {
         (bytes >= MESSAGE_BYTES_MIN).then(|| {
             self.now().waiting += 1;
-            Unsent(self.clone(), bytes)
+            PendingSend(self.clone(), bytes)
         })
     }
 
@@ -60,7 +60,7 @@ impl Pace {
     }
 }
 
-impl Drop for Unsent {
+impl Drop for PendingSend {
     fn drop(&mut self) {
         let mut sent = self.0.now();
         sent.waiting -= 1;
@@ -78,8 +78,8 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn messages_share_their_wait_and_neither_short_ones_nor_pauses_count() {
-        let pace = Pace::default();
+    async fn throughput_ignores_small_messages_and_idle_time() {
+        let pace = ThroughputMeter::default();
         (0..100).for_each(|_| drop(pace.begin(MESSAGE_BYTES_MIN - 1)));
         assert!(!pace.is_above(1.0));
         let four = [1_000_000; 4].map(|bytes| pace.begin(bytes));

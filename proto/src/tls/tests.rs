@@ -24,19 +24,19 @@ mod away;
 
 const CLUSTER: &str = "c0ffee";
 
-const ROOM: Room = Room { handshakes: 8, strangers: 3, clients: 3 };
+const LIMITS: ConnectionLimits = ConnectionLimits { handshakes: 8, anonymous: 3, clients: 3 };
 
 #[tokio::test]
 async fn each_end_knows_the_other() {
     let farm = Farm::new();
     let server = farm.member("spiffe://c0ffee/coordinator/1");
     let client = farm.member("spiffe://c0ffee/agent/a");
-    let peer = meet(&server, &client).await.unwrap();
+    let peer = handshake(&server, &client).await.unwrap();
     assert_eq!(peer.certified.unwrap().id.to_string(), "spiffe://c0ffee/agent/a");
 }
 
 #[tokio::test]
-async fn who_is_no_member_is_turned_away() {
+async fn a_non_member_is_rejected() {
     let (farm, other) = (Farm::new(), Farm::new());
     let server = farm.member("spiffe://c0ffee/coordinator/1");
     let agent = "spiffe://c0ffee/agent/a";
@@ -50,17 +50,17 @@ async fn who_is_no_member_is_turned_away() {
 }
 
 #[tokio::test]
-async fn who_was_away_is_known_to_coordinators() {
+async fn coordinators_accept_an_expired_certificate_for_renewal() {
     let (farm, other) = (Farm::new(), Farm::new());
     let server = farm.member("spiffe://c0ffee/coordinator/1");
     let agent = "spiffe://c0ffee/agent/a";
-    let peer = meet(&server, &farm.identity(farm.leaf(agent, (-48, -24)))).await.unwrap();
+    let peer = handshake(&server, &farm.identity(farm.leaf(agent, (-48, -24)))).await.unwrap();
     assert!(peer.certified.unwrap().not_after < certificate::now());
     refused(&server, &farm.identity(other.leaf(agent, (-48, -24)))).await;
 }
 
 #[tokio::test]
-async fn only_a_coordinator_of_the_cluster_is_believed_to_be_one() {
+async fn clients_accept_only_coordinators_of_their_cluster() {
     let (farm, other) = (Farm::new(), Farm::new());
     let client = farm.member("spiffe://c0ffee/agent/a");
     refused(&farm.member("spiffe://c0ffee/agent/b"), &client).await;
@@ -71,7 +71,7 @@ async fn only_a_coordinator_of_the_cluster_is_believed_to_be_one() {
 }
 
 #[tokio::test]
-async fn a_clock_that_is_wrong_is_told_from_another_farm() {
+async fn a_wrong_clock_is_distinguished_from_another_farm() {
     let (farm, other) = (Farm::new(), Farm::new());
     let coordinator = "spiffe://c0ffee/coordinator/1";
     for (server, is_another, want) in [
@@ -81,24 +81,24 @@ async fn a_clock_that_is_wrong_is_told_from_another_farm() {
     ] {
         let client = farm.member("spiffe://c0ffee/agent/a");
         let (listener, endpoint) = listen().await;
-        let mut accepted = pin!(accept(listener, server, ROOM));
+        let mut accepted = pin!(accept(listener, server, LIMITS));
         let channel = channel(&format!("https://{endpoint}"), client).unwrap();
         let mut asked = crate::v1::join_client::JoinClient::new(channel);
         let failed = tokio::select! {
             answer = asked.get_bundle(crate::v1::GetBundleRequest {}) => answer.unwrap_err(),
             _ = accepted.next() => unreachable!("nobody believes it"),
         };
-        assert_eq!(is_stranger(&failed), is_another, "{failed:?}");
+        assert_eq!(is_unknown_issuer(&failed), is_another, "{failed:?}");
         let said = enroll::explain(failed);
         assert!(said.message().contains(want), "{said}");
     }
 }
 
 #[tokio::test]
-async fn bulk_outlasts_a_late_answer_to_a_ping_until_it_is_cut() {
+async fn a_bulk_channel_tolerates_late_pings_until_cancelled() {
     let farm = Farm::new();
     let (listener, endpoint) = listen().await;
-    let mut accepted = pin!(accept(listener, farm.member("spiffe://c0ffee/coordinator/1"), ROOM));
+    let mut accepted = pin!(accept(listener, farm.member("spiffe://c0ffee/coordinator/1"), LIMITS));
     let (agent, cut) =
         (farm.member("spiffe://c0ffee/agent/a"), tokio_util::sync::CancellationToken::new());
     let channel = bulk_channel(&format!("https://{endpoint}"), agent, cut.clone()).unwrap();
@@ -116,7 +116,7 @@ async fn bulk_outlasts_a_late_answer_to_a_ping_until_it_is_cut() {
 }
 
 #[tokio::test]
-async fn a_client_follows_a_chain_and_a_server_none_for_an_agent() {
+async fn clients_follow_chains_but_servers_do_not_for_agents() {
     let farm = Farm::new();
     let second = farm.second_ca();
     let coordinator = "spiffe://c0ffee/coordinator/2";
@@ -125,7 +125,7 @@ async fn a_client_follows_a_chain_and_a_server_none_for_an_agent() {
     server.bundle = farm.ca.pem();
     let server = stored(&server);
     let client = farm.member("spiffe://c0ffee/agent/a");
-    meet(&server, &client).await.unwrap();
+    handshake(&server, &client).await.unwrap();
 
     let mut agent = second.files(second.leaf("spiffe://c0ffee/agent/b", DAY));
     agent.certificates += &second.ca.pem();
@@ -139,7 +139,7 @@ async fn a_client_follows_a_chain_and_a_server_none_for_an_agent() {
 }
 
 #[tokio::test]
-async fn coordinators_are_believed_when_the_founder_that_signed_their_ca_is_gone() {
+async fn coordinators_stay_trusted_after_the_founding_ca_is_retired() {
     let farm = Farm::new();
     let second = farm.second_ca();
     let mut server = second.files(second.leaf("spiffe://c0ffee/coordinator/2", DAY));
@@ -147,14 +147,14 @@ async fn coordinators_are_believed_when_the_founder_that_signed_their_ca_is_gone
     server.certificates += &farm.ca.pem();
     let mut agent = second.files(second.leaf("spiffe://c0ffee/agent/a", DAY));
     agent.retired = farm.ca.pem();
-    meet(&stored(&server), &stored(&agent)).await.unwrap();
+    handshake(&stored(&server), &stored(&agent)).await.unwrap();
     // The retired founding CA does not block a coordinator that joined after all CAs that the agent
     // knows.
     let later = second.second_ca();
     let mut new = later.files(later.leaf("spiffe://c0ffee/coordinator/4", DAY));
     new.certificates += &[&later, &second, &farm].map(|it| it.ca.pem()).concat();
     new.bundle = second.ca.pem();
-    meet(&stored(&new), &stored(&agent)).await.unwrap();
+    handshake(&stored(&new), &stored(&agent)).await.unwrap();
     // A new CA that only the retired founding key has signed is rejected.
     let third = farm.second_ca();
     let mut stranger = third.files(third.leaf("spiffe://c0ffee/coordinator/3", DAY));
@@ -165,18 +165,18 @@ async fn coordinators_are_believed_when_the_founder_that_signed_their_ca_is_gone
 }
 
 #[tokio::test]
-async fn a_reload_takes_effect_at_the_next_connection_and_a_broken_one_never() {
+async fn a_reload_affects_new_connections_unless_the_files_are_invalid() {
     let farm = Farm::new();
     let server = farm.member("spiffe://c0ffee/coordinator/1");
     let files = farm.files(farm.leaf("spiffe://c0ffee/agent/a", DAY));
     let client = stored(&files);
-    let first = meet(&server, &client).await.unwrap().certified.unwrap();
+    let first = handshake(&server, &client).await.unwrap().certified.unwrap();
 
     let renewed = farm.sign("spiffe://c0ffee/agent/a", DAY, &key(&files)).pem();
     IdentityFiles::replace(client.dir(), &renewed, &files.bundle, "").unwrap();
-    assert_eq!(meet(&server, &client).await.unwrap().certified.unwrap().serial, first.serial);
+    assert_eq!(handshake(&server, &client).await.unwrap().certified.unwrap().serial, first.serial);
     client.reload().unwrap();
-    let second = meet(&server, &client).await.unwrap().certified.unwrap();
+    let second = handshake(&server, &client).await.unwrap().certified.unwrap();
     assert_ne!(second.serial, first.serial);
 
     let others = farm.leaf("spiffe://c0ffee/agent/b", DAY).0.pem();
@@ -186,11 +186,11 @@ async fn a_reload_takes_effect_at_the_next_connection_and_a_broken_one_never() {
     }
     IdentityFiles::replace(client.dir(), &renewed, "", "").unwrap();
     client.reload().unwrap_err();
-    assert_eq!(meet(&server, &client).await.unwrap().certified.unwrap().serial, second.serial);
+    assert_eq!(handshake(&server, &client).await.unwrap().certified.unwrap().serial, second.serial);
 }
 
 #[tokio::test]
-async fn who_joins_knows_the_farm_by_the_key_of_its_ca() {
+async fn a_joining_member_verifies_the_farm_by_its_pinned_ca_key() {
     let (farm, other) = (Farm::new(), Farm::new());
     let mut files = farm.files(farm.leaf("spiffe://c0ffee/coordinator/1", DAY));
     files.certificates += &farm.ca.pem();
@@ -214,7 +214,7 @@ async fn a_connection_ends_when_its_peer_is_cut_off() {
     let server = farm.member("spiffe://c0ffee/coordinator/1");
     let client = farm.member("spiffe://c0ffee/agent/a");
     let (listener, endpoint) = listen().await;
-    let mut accepted = pin!(accept(listener, server, ROOM));
+    let mut accepted = pin!(accept(listener, server, LIMITS));
     let config = Arc::clone(&client.current().client);
     let (connection, dialled) = tokio::join!(accepted.next(), connect(&endpoint, config));
     let (mut connection, _dialled) = (connection.unwrap().unwrap(), dialled.unwrap());
@@ -224,12 +224,12 @@ async fn a_connection_ends_when_its_peer_is_cut_off() {
 }
 
 #[tokio::test]
-async fn strangers_and_clients_leave_room_for_each_other_and_for_agents() {
+async fn connection_limits_are_separate_for_anonymous_peers_and_clients() {
     let farm = Farm::new();
     let mut files = farm.files(farm.leaf("spiffe://c0ffee/coordinator/1", DAY));
     files.certificates += &farm.ca.pem();
     let (listener, endpoint) = listen().await;
-    let mut accepted = pin!(accept(listener, stored(&files), ROOM));
+    let mut accepted = pin!(accept(listener, stored(&files), LIMITS));
     let stranger = connect::pinned_config(SpkiHash::of(farm.ca.der()).unwrap()).unwrap();
     let member = |id: &str| Arc::clone(&farm.member(id).current().client);
     let [agent, ci, person, other] = ["agent/a", "client/ci", "client/person", "client/other"]
@@ -260,7 +260,7 @@ async fn strangers_and_clients_leave_room_for_each_other_and_for_agents() {
 }
 
 #[test]
-fn a_key_that_others_can_read_is_none() {
+fn a_world_readable_key_is_rejected() {
     use std::os::unix::fs::PermissionsExt as _;
     let farm = Farm::new();
     let client = farm.member("spiffe://c0ffee/agent/a");
@@ -273,7 +273,7 @@ fn a_key_that_others_can_read_is_none() {
 }
 
 #[test]
-fn a_certificate_with_two_names_is_nobodys() {
+fn a_certificate_must_have_exactly_one_uri() {
     let farm = Farm::new();
     let key = KeyPair::generate().unwrap();
     let uri = |text: &str| SanType::URI(text.try_into().unwrap());
@@ -286,12 +286,12 @@ fn a_certificate_with_two_names_is_nobodys() {
         let mut params = CertificateParams::default();
         params.subject_alt_names = names;
         let leaf = params.signed_by(&key, &farm.ca).unwrap();
-        assert_eq!(Certified::read(leaf.der()), Err(want));
+        assert_eq!(CertificateInfo::read(leaf.der()), Err(want));
     }
 }
 
 #[test]
-fn an_endpoint_has_one_spelling() {
+fn an_endpoint_must_be_https_host_and_port() {
     for (endpoint, want) in [
         ("https://farm.example:7000", Some("farm.example:7000")),
         ("https://10.0.0.7:7000/", Some("10.0.0.7:7000")),
@@ -410,26 +410,34 @@ async fn listen() -> (TcpListener, String) {
 }
 
 async fn refused(server: &Arc<Identity>, client: &Arc<Identity>) {
-    meet(server, client).await.unwrap_err();
+    handshake(server, client).await.unwrap_err();
 }
 
 /// Connects `client` to `server` and transfers one byte. Returns the peer as the server sees it.
-async fn meet(server: &Arc<Identity>, client: &Arc<Identity>) -> std::io::Result<Peer> {
+async fn handshake(server: &Arc<Identity>, client: &Arc<Identity>) -> std::io::Result<Peer> {
     let config = Arc::clone(&client.current().client);
-    met(server, |endpoint| async move { connect(&endpoint, config).await?.read_u8().await }).await
+    serve_one_client(
+        server,
+        |endpoint| async move { connect(&endpoint, config).await?.read_u8().await },
+    )
+    .await
 }
 
 async fn pinned(server: &Arc<Identity>, pin: SpkiHash) -> std::io::Result<Peer> {
     let config = connect::pinned_config(pin).unwrap();
-    met(server, |endpoint| async move { connect(&endpoint, config).await?.read_u8().await }).await
+    serve_one_client(
+        server,
+        |endpoint| async move { connect(&endpoint, config).await?.read_u8().await },
+    )
+    .await
 }
 
-async fn met<F: Future<Output = std::io::Result<u8>>>(
+async fn serve_one_client<F: Future<Output = std::io::Result<u8>>>(
     server: &Arc<Identity>,
     client: impl FnOnce(String) -> F,
 ) -> std::io::Result<Peer> {
     let (listener, endpoint) = listen().await;
-    let mut accepted = pin!(accept(listener, Arc::clone(server), ROOM));
+    let mut accepted = pin!(accept(listener, Arc::clone(server), LIMITS));
     let mut seen = None;
     let serve = async {
         loop {

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_read_as_it_is_printed_and_its_secret_is_never_logged() {
+    fn a_token_round_trips_and_debug_hides_its_secret() {
         let text = format!("7f3a.c0ffee.{}", "ab".repeat(32));
         let token: JoinToken = text.parse().unwrap();
         assert_eq!(token.to_string(), text);

@@ -42,7 +42,7 @@ use rustls::{
 };
 use steading_model::{Role, Timestamp};
 
-use super::certificate::{Certified, SpkiHash, is_made_in, not_after, not_before, now};
+use super::certificate::{CertificateInfo, SpkiHash, is_cluster_ca, not_after, not_before, now};
 use super::provider;
 
 /// Builds a trust store from the unexpired certificates in `bundle`. The filter is needed because
@@ -63,7 +63,7 @@ pub(super) fn anchors(
 
 /// Verifies a server's certificate on behalf of a client.
 #[derive(Debug)]
-pub(super) enum Servers {
+pub(super) enum ServerVerifier {
     /// Trusts the cluster's members that have this role.
     Known { inner: Arc<WebPkiServerVerifier>, role: Role, cluster: String, retired: Vec<SpkiHash> },
     /// Trusts a coordinator whose chain includes a CA with this key. A join token provides nothing
@@ -71,7 +71,7 @@ pub(super) enum Servers {
     Pinned(SpkiHash),
 }
 
-impl Servers {
+impl ServerVerifier {
     pub(super) fn known(
         roots: Arc<RootCertStore>,
         (cluster, role): (&str, Role),
@@ -85,16 +85,16 @@ impl Servers {
 /// Verifies a client's certificate on behalf of a server. The certificate is optional, and each RPC
 /// method determines whether callers without one are allowed.
 #[derive(Debug)]
-pub(super) struct Members {
+pub(super) struct ClientVerifier {
     inner: Arc<dyn ClientCertVerifier>,
     cluster: String,
     /// The additional rules that apply if the server is a coordinator.
-    more: Option<More>,
+    coordinator_rules: Option<CoordinatorRules>,
 }
 
 /// The data that a coordinator needs for the exceptions described in the module documentation.
 #[derive(Debug)]
-struct More {
+struct CoordinatorRules {
     /// Verifies certificates from retired CAs. `None` if no CA is retired.
     by_retired: Option<Arc<dyn ClientCertVerifier>>,
     retired: Vec<SpkiHash>,
@@ -103,32 +103,36 @@ struct More {
 }
 
 /// The tolerated clock skew between two coordinators that created CAs.
-const CLOCKS_APART_MS: u64 = 3_600_000;
+const CLOCK_SKEW_MS: u64 = 3_600_000;
 
 /// How long a retired CA's certificate must have been expired. This ensures that it was already
 /// expired when the handshake began, which determines how the connection is treated.
-const OVER_FOR_MS: u64 = 60_000;
+const EXPIRED_MARGIN_MS: u64 = 60_000;
 
-impl Members {
+impl ClientVerifier {
     pub(super) fn new(roots: Arc<RootCertStore>, cluster: &str) -> Result<Self, Error> {
-        Ok(Self { inner: client_verifier(roots)?, cluster: cluster.to_owned(), more: None })
+        Ok(Self {
+            inner: client_verifier(roots)?,
+            cluster: cluster.to_owned(),
+            coordinator_rules: None,
+        })
     }
 
     /// Enables the exceptions for a coordinator with these trusted and retired CAs.
-    pub(super) fn of_coordinator(
+    pub(super) fn for_coordinator(
         self,
         bundle: &[CertificateDer<'static>],
         retired: &[CertificateDer<'static>],
     ) -> Result<Self, Error> {
         let roots = anchors(retired, UnixTime::now())?;
         let begins = bundle.iter().chain(retired).filter_map(|it| not_before(it).ok());
-        let more = More {
+        let more = CoordinatorRules {
             by_retired: (!roots.is_empty()).then(|| client_verifier(roots)).transpose()?,
             retired: retired.iter().filter_map(|it| SpkiHash::of(it).ok()).collect(),
             // Ignore start times in the future, which come from a clock that ran ahead.
             newest: begins.filter(|it| *it <= now()).max().unwrap_or_default(),
         };
-        Ok(Self { more: Some(more), ..self })
+        Ok(Self { coordinator_rules: Some(more), ..self })
     }
 }
 
@@ -154,8 +158,8 @@ fn server_verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier
         .map_err(|error| Error::General(error.to_string()))
 }
 
-fn certified(certificate: &CertificateDer<'_>) -> Result<Certified, Error> {
-    Certified::read(certificate).map_err(|_| bad_encoding())
+fn certified(certificate: &CertificateDer<'_>) -> Result<CertificateInfo, Error> {
+    CertificateInfo::read(certificate).map_err(|_| bad_encoding())
 }
 
 const fn bad_encoding() -> Error {
@@ -166,7 +170,7 @@ const fn refused() -> Error {
     Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -223,7 +227,7 @@ impl ServerCertVerifier for Servers {
     }
 }
 
-impl ClientCertVerifier for Members {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -241,22 +245,25 @@ impl ClientCertVerifier for Members {
         let shown = certified(end_entity)?;
         let last = UnixTime::since_unix_epoch(Duration::from_millis(shown.not_after.as_ms()));
         let verify = |chain, at| self.inner.verify_client_cert(end_entity, chain, at);
-        let verified = match &self.more {
-            Some(More { by_retired, .. }) if last < now => {
+        let verified = match &self.coordinator_rules {
+            Some(CoordinatorRules { by_retired, .. }) if last < now => {
                 verify(&[], last).or_else(|error| match by_retired {
                     Some(retired)
-                        if shown.not_after.plus_ms(OVER_FOR_MS).as_ms() / 1_000 < now.as_secs() =>
+                        if shown.not_after.plus_ms(EXPIRED_MARGIN_MS).as_ms() / 1_000
+                            < now.as_secs() =>
                     {
                         retired.verify_client_cert(end_entity, &[], last)
                     }
                     Some(_) | None => Err(error),
                 })?
             }
-            Some(More { retired, newest, .. }) if shown.id.role() == Role::Coordinator => {
+            Some(CoordinatorRules { retired, newest, .. })
+                if shown.id.role() == Role::Coordinator =>
+            {
                 let mut chain = not_retired(intermediates, retired);
-                chain.retain(|it| is_made_in(it, &self.cluster));
+                chain.retain(|it| is_cluster_ca(it, &self.cluster));
                 chain.retain(|it| {
-                    not_before(it).is_ok_and(|it| it.plus_ms(CLOCKS_APART_MS) >= *newest)
+                    not_before(it).is_ok_and(|it| it.plus_ms(CLOCK_SKEW_MS) >= *newest)
                 });
                 self.inner.verify_client_cert(end_entity, &chain, now)?
             }

@@ -16,12 +16,12 @@ use steading_core::{Effect, Lease, NewAgent, Proposal, Rejection};
 use steading_model::limits::{LEASE_AGENT_MS, RENEW_PERIOD_MS};
 use steading_model::{AgentId, Incarnation, Provisioning, Resources};
 
-use super::calls::{Answered, Call, Purpose};
+use super::calls::{Call, CallResult, Purpose};
 use super::net::Peer;
 use super::queue::{MS, S, Us};
-use super::shell::{End, Hear, Say};
+use super::shell::{AgentMessage, CoordinatorMessage, End};
 use super::tally::Seen;
-use super::world::{AgentEvent, Event, Flow, World};
+use super::world::{AgentEvent, Event, SessionMessage, World};
 
 const LEASE: Us = LEASE_AGENT_MS * MS;
 
@@ -29,10 +29,10 @@ const LEASE: Us = LEASE_AGENT_MS * MS;
 const LARGE: [&str; 3] = ["large", "foreign/large", "foreign/self-hosted"];
 
 /// How long an agent retries releasing a lease.
-const RELEASE_WAIT: Us = 5 * S;
+const RELEASE_TIMEOUT: Us = 5 * S;
 
 /// How long a preempted agent retries returning the leases of jobs that it has not started.
-const HAND_BACK_WAIT: Us = 10 * S;
+const HAND_BACK_TIMEOUT: Us = 10 * S;
 
 /// How long a job may stay frozen before the agent releases its lease. Shorter than in production,
 /// so that simulations reach the limit.
@@ -44,13 +44,13 @@ const FENCE_MAX: Us = 900 * MS;
 
 /// Number of consecutive renewal periods with unanswered pings that an agent tolerates before it
 /// drops the connection.
-const SILENT_MAX: u32 = 4;
+const MISSED_PINGS_MAX: u32 = 4;
 
 /// Time from a preemption notice until the machine is shut down.
-const NOTICE: Us = 15 * S;
+const PREEMPTION_NOTICE: Us = 15 * S;
 
 /// The final part of the preemption notice period, reserved for stopping unfinished jobs.
-const RESERVE: Us = 5 * S;
+const SHUTDOWN_RESERVE: Us = 5 * S;
 
 /// The state of a leased job on its agent.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,9 +106,9 @@ pub(crate) struct Agent {
     sequence: u64,
     unanswered: BTreeMap<u64, Us>,
     /// Number of consecutive renewal periods in which the coordinator did not answer pings.
-    silent: u32,
+    missed_pings: u32,
     draining: bool,
-    back_after: Us,
+    restart_delay: Us,
 }
 
 impl Agent {
@@ -130,9 +130,9 @@ impl Agent {
             held: BTreeMap::new(),
             sequence: 0,
             unanswered: BTreeMap::new(),
-            silent: 0,
+            missed_pings: 0,
             draining: false,
-            back_after: S,
+            restart_delay: S,
         }
     }
 
@@ -149,12 +149,12 @@ impl Agent {
     }
 
     /// Converts simulation time to the agent's drifting clock.
-    const fn local(&self, now: Us) -> Us {
+    const fn to_local_time(&self, now: Us) -> Us {
         (now as i64 + now as i64 * self.rate_ppm / 1_000_000) as u64
     }
 
     /// Converts a time on the agent's clock to simulation time, rounding up.
-    const fn global(&self, local: Us) -> Us {
+    const fn to_global_time(&self, local: Us) -> Us {
         (local as i64 * 1_000_000 / (1_000_000 + self.rate_ppm)) as u64 + 2
     }
 
@@ -202,22 +202,22 @@ impl World {
             AgentEvent::Renew { conn } => {
                 if self.agents[agent].conn == Some(conn) {
                     let period = RENEW_PERIOD_MS * MS;
-                    self.later(agent, period, AgentEvent::Renew { conn });
+                    self.schedule_agent_event(agent, period, AgentEvent::Renew { conn });
                     self.renew(agent);
                 }
             }
             AgentEvent::Supervise(lease) => self.supervise(agent, lease),
             AgentEvent::JobEnd { lease, turn } => self.job_end(agent, lease, turn),
             AgentEvent::Gone { lease } => {
-                self.rests(agent, lease);
-                self.let_go(agent, lease);
+                self.mark_not_running(agent, lease);
+                self.forget_lease(agent, lease);
             }
             AgentEvent::Stop => self.stop_jobs(agent),
             AgentEvent::Taken => self.leave(agent),
         }
     }
 
-    fn later(&mut self, agent: usize, after: Us, what: AgentEvent) {
+    fn schedule_agent_event(&mut self, agent: usize, after: Us, what: AgentEvent) {
         let life = self.agents[agent].life;
         self.queue.push(self.now + after, Event::Agent { agent, life, what });
     }
@@ -225,14 +225,14 @@ impl World {
     /// Starts the agent process, after killing any jobs left by the previous process.
     fn start_agent(&mut self, agent: usize) {
         for lease in std::mem::take(&mut self.agents[agent].held).into_keys() {
-            self.rests(agent, lease);
+            self.mark_not_running(agent, lease);
         }
         let this = &mut self.agents[agent];
         this.up = true;
         this.draining = false;
         this.identity = None;
         this.unanswered.clear();
-        self.trace.tell(self.now, || format!("agent {agent} starts"));
+        self.trace.log(self.now, || format!("agent {agent} starts"));
         self.register(agent);
     }
 
@@ -240,7 +240,7 @@ impl World {
         let start = self.dice.roll() | 1;
         let definition = self.agents[agent].definition(start);
         let proposal = Proposal::RegisterAgent { agent: definition };
-        self.ask(Peer::Agent(agent), Purpose::Register, proposal, Us::MAX);
+        self.start_call(Peer::Agent(agent), Purpose::Register, proposal, Us::MAX);
     }
 
     fn connect_agent(&mut self, agent: usize) {
@@ -256,19 +256,19 @@ impl World {
         };
         let this = &mut self.agents[agent];
         this.conn = Some(conn);
-        this.silent = 0;
+        this.missed_pings = 0;
         this.unanswered.clear();
-        let hello = Say::Hello { agent: id, incarnation, running };
-        self.flow(conn, false, Flow::Say(hello), 0);
-        self.later(agent, RENEW_PERIOD_MS * MS, AgentEvent::Renew { conn });
+        let hello = AgentMessage::Hello { agent: id, incarnation, running };
+        self.send_on_connection(conn, false, SessionMessage::Say(hello), 0);
+        self.schedule_agent_event(agent, RENEW_PERIOD_MS * MS, AgentEvent::Renew { conn });
         if self.agents[agent].draining {
-            self.flow(conn, false, Flow::Say(Say::Drain), 0);
+            self.send_on_connection(conn, false, SessionMessage::Say(AgentMessage::Drain), 0);
         }
     }
 
     fn connect_later(&mut self, agent: usize) {
         let pause = 50 * MS + self.dice.below(500 * MS);
-        self.later(agent, pause, AgentEvent::Connect);
+        self.schedule_agent_event(agent, pause, AgentEvent::Connect);
     }
 
     /// Handles a closed session: the agent reconnects, or restarts if its registration is stale.
@@ -280,7 +280,7 @@ impl World {
         this.conn = None;
         let replicas = self.hosts.len();
         match end {
-            End::Stale => self.begin_anew(agent),
+            End::Stale => self.restart_stale_agent(agent),
             End::Broken | End::NotLeader => {
                 this.target = hint.unwrap_or((this.target + 1) % replicas);
                 self.connect_later(agent);
@@ -290,102 +290,111 @@ impl World {
 
     /// Restarts an agent after another process has registered under its name. The agent kills all
     /// of its jobs before it registers again.
-    fn begin_anew(&mut self, agent: usize) {
-        self.trace.tell(self.now, || format!("agent {agent} is stale"));
+    fn restart_stale_agent(&mut self, agent: usize) {
+        self.trace.log(self.now, || format!("agent {agent} is stale"));
         let this = &mut self.agents[agent];
         this.life += 1;
         this.up = false;
         this.calls.clear();
         let leases: Vec<Lease> = this.held.keys().copied().collect();
         leases.into_iter().for_each(|lease| self.kill(agent, lease));
-        self.later(agent, S, AgentEvent::Start);
+        self.schedule_agent_event(agent, S, AgentEvent::Start);
     }
 
-    fn say(&mut self, agent: usize, say: Say) {
+    fn send_to_coordinator(&mut self, agent: usize, say: AgentMessage) {
         if let Some(conn) = self.agents[agent].conn {
-            self.flow(conn, false, Flow::Say(say), 0);
+            self.send_on_connection(conn, false, SessionMessage::Say(say), 0);
         }
     }
 
     /// Allocates the next sequence number and records the send time, from which the lease deadline
     /// is measured.
-    fn count(&mut self, agent: usize) -> u64 {
+    fn next_sequence(&mut self, agent: usize) -> u64 {
         let now = self.now;
         let this = &mut self.agents[agent];
         this.sequence += 1;
-        let local = this.local(now);
+        let local = this.to_local_time(now);
         this.unanswered.insert(this.sequence, local);
         this.sequence
     }
 
     fn renew(&mut self, agent: usize) {
         let this = &self.agents[agent];
-        let local = this.local(self.now);
+        let local = this.to_local_time(self.now);
         let Some(conn) = this.conn else { return };
         // Model the connection's keepalive pings.
-        let answers = self.answers(conn);
+        let answers = self.answers_pings(conn);
         let this = &mut self.agents[agent];
-        this.silent = if answers { 0 } else { this.silent + 1 };
-        let silent = this.silent > SILENT_MAX;
+        this.missed_pings = if answers { 0 } else { this.missed_pings + 1 };
+        let silent = this.missed_pings > MISSED_PINGS_MAX;
         if silent || this.unanswered.values().next().is_some_and(|sent| local > sent + LEASE) {
             self.hang_up(conn);
             return self.disconnected(agent, conn, End::Broken, None);
         }
         let leases: Vec<Lease> = this.held.keys().copied().collect();
         if !leases.is_empty() {
-            let sequence = self.count(agent);
-            self.say(agent, Say::Renew { sequence, leases });
+            let sequence = self.next_sequence(agent);
+            self.send_to_coordinator(agent, AgentMessage::Renew { sequence, leases });
         }
     }
 
     /// Handles a session message from the coordinator.
-    pub(crate) fn hear(&mut self, agent: usize, conn: u64, hear: Hear) {
+    pub(crate) fn handle_coordinator_message(
+        &mut self,
+        agent: usize,
+        conn: u64,
+        hear: CoordinatorMessage,
+    ) {
         let this = &mut self.agents[agent];
         if this.is_paused(self.now) {
-            this.inbox.push(Event::Flow { conn, down: true, flow: Flow::Hear(hear) });
+            this.inbox.push(Event::SessionMessage {
+                conn,
+                down: true,
+                flow: SessionMessage::Hear(hear),
+            });
             return;
         }
         if this.conn != Some(conn) || !this.up {
             return;
         }
         match hear {
-            Hear::Welcome { leases, cancelling } => {
+            CoordinatorMessage::Welcome { leases, cancelling } => {
                 let gone: Vec<Lease> =
                     this.held.keys().filter(|lease| !leases.contains(lease)).copied().collect();
-                gone.into_iter().for_each(|lease| self.refuse(agent, lease));
+                gone.into_iter().for_each(|lease| self.handle_refused_lease(agent, lease));
                 cancelling.into_iter().for_each(|lease| self.cancel(agent, lease));
                 self.renew(agent);
             }
-            Hear::Offer(lease) => self.offered(agent, lease),
-            Hear::Renewed { sequence, leases, refused } => {
+            CoordinatorMessage::Offer(lease) => self.handle_offer(agent, lease),
+            CoordinatorMessage::Renewed { sequence, leases, refused } => {
                 if let Some(sent) = self.agents[agent].unanswered.remove(&sequence) {
-                    self.audit.tally.saw_many(Seen::Renewed, leases.len() as u64);
+                    self.audit.tally.record_many(Seen::Renewed, leases.len() as u64);
                     leases.into_iter().for_each(|lease| self.extend(agent, lease, sent + LEASE));
                 }
-                refused.into_iter().for_each(|lease| self.refuse(agent, lease));
+                refused.into_iter().for_each(|lease| self.handle_refused_lease(agent, lease));
             }
-            Hear::Revoke(lease) => self.refuse(agent, lease),
-            Hear::Cancel(lease) => self.cancel(agent, lease),
+            CoordinatorMessage::Revoke(lease) => self.handle_refused_lease(agent, lease),
+            CoordinatorMessage::Cancel(lease) => self.cancel(agent, lease),
         }
     }
 
-    fn offered(&mut self, agent: usize, lease: Lease) {
+    fn handle_offer(&mut self, agent: usize, lease: Lease) {
         let declines = self.dice.chance(1, 25);
         let this = &mut self.agents[agent];
         if this.draining || (declines && !this.held.contains_key(&lease)) {
-            return self.say(agent, Say::Decline(lease));
+            return self.send_to_coordinator(agent, AgentMessage::Decline(lease));
         }
         let phase = Phase::Waiting;
         let new = Held { deadline: 0, phase, cancel: false, stop: false, turn: 0 };
         this.held.entry(lease).or_insert(new);
-        let sequence = self.count(agent);
-        self.say(agent, Say::Accept { sequence, lease });
+        let sequence = self.next_sequence(agent);
+        self.send_to_coordinator(agent, AgentMessage::Accept { sequence, lease });
     }
 
     fn extend(&mut self, agent: usize, lease: Lease, deadline: Us) {
         let now = self.now;
         let this = &mut self.agents[agent];
-        let local = this.local(now);
+        let local = this.to_local_time(now);
         let Some(held) = this.held.get_mut(&lease) else { return };
         if deadline <= held.deadline {
             return;
@@ -393,15 +402,15 @@ impl World {
         held.deadline = deadline;
         match held.phase {
             Phase::Frozen { left, .. } if deadline > local => {
-                self.saw(Seen::Thawed);
-                self.go_on(agent, lease, left);
+                self.count_event(Seen::Thawed);
+                self.run_or_thaw_job(agent, lease, left);
             }
             Phase::Running { .. } => self.supervise_later(agent, lease),
             _ => self.start_jobs(agent),
         }
     }
 
-    pub(crate) fn agent_answered(&mut self, agent: usize, call: Call, answer: Answered) {
+    pub(crate) fn agent_answered(&mut self, agent: usize, call: Call, answer: CallResult) {
         if !self.agents[agent].up {
             return;
         }
@@ -416,7 +425,9 @@ impl World {
             }
             // A delayed registration from an earlier process arrived after this process's first
             // attempt.
-            (Purpose::Register, Err(Rejection::IncarnationStale)) => self.begin_anew(agent),
+            (Purpose::Register, Err(Rejection::IncarnationStale)) => {
+                self.restart_stale_agent(agent)
+            }
             (Purpose::Register, Err(rejection)) => {
                 self.ensure(Err(format!("agent {agent} may not register: {rejection}")));
             }
@@ -424,9 +435,9 @@ impl World {
                 if success && answer.is_ok() {
                     self.audit.reported(lease);
                 }
-                self.let_go(agent, lease);
+                self.forget_lease(agent, lease);
             }
-            (Purpose::Release(lease), _) => self.let_go(agent, lease),
+            (Purpose::Release(lease), _) => self.forget_lease(agent, lease),
             (Purpose::HandBack(leases), _) => self.handed_back(agent, leases),
             _ => (),
         }

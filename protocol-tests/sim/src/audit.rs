@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_core::{Effect, Job, JobStatus, Lease, Member, Proposal, Rejection, State};
 use steading_model::{AgentId, Conclusion, Incarnation, JobId, RunId, Timestamp, Work};
 
-use super::promotion::Notary;
+use super::promotion::ApprovalAudit;
 use super::tally::{Seen, Tally};
 
 /// Key of the row that holds the state's counters. This is the only row that a rejected proposal
@@ -41,7 +41,7 @@ pub(crate) struct Audit {
     retired: BTreeSet<RunId>,
     run: u64,
     job: u64,
-    notary: Notary,
+    promotion_audit: ApprovalAudit,
     pub(crate) tally: Tally,
 }
 
@@ -64,13 +64,13 @@ impl Audit {
             retired: BTreeSet::new(),
             run: 0,
             job: 0,
-            notary: Notary::default(),
+            promotion_audit: ApprovalAudit::default(),
             tally: Tally::default(),
         }
     }
 
     /// Applies a batch to the reference state, unless another replica has already applied `index`.
-    pub(crate) fn wave(
+    pub(crate) fn apply_batch(
         &mut self,
         index: u64,
         now: Timestamp,
@@ -89,7 +89,7 @@ impl Audit {
     }
 
     /// Checks that a replica's hash chain at `index` matches the reference history.
-    pub(crate) fn compare(&mut self, index: u64, chain: [u8; 32]) -> Result<(), String> {
+    pub(crate) fn check_chain(&mut self, index: u64, chain: [u8; 32]) -> Result<(), String> {
         self.last = self.last.max(index);
         // Index 0 is a replica with an empty data directory, which has no history to compare.
         if index == 0 || self.at(index).chain() == chain {
@@ -100,7 +100,7 @@ impl Audit {
 
     /// Checks that a replica's state at `index` equals the reference state. Called after a replica
     /// starts or installs a snapshot.
-    pub(crate) fn same(&self, index: u64, state: &State) -> Result<(), String> {
+    pub(crate) fn check_state(&self, index: u64, state: &State) -> Result<(), String> {
         ensure(index == 0 || self.at(index) == state, || {
             format!("a replica has the history up to entry {index}, but not its state")
         })
@@ -129,10 +129,10 @@ impl Audit {
         proposal: &Proposal,
         rejection: &Rejection,
     ) -> Result<(), String> {
-        self.tally.saw(Seen::Refused);
-        Notary::refused(rejection, &mut self.tally);
+        self.tally.record(Seen::Refused);
+        ApprovalAudit::refused(rejection, &mut self.tally);
         if matches!(proposal, Proposal::CompleteAttempt { .. }) {
-            self.tally.saw(Seen::StaleReports);
+            self.tally.record(Seen::StaleReports);
         }
         let rows = |state: &State| state.rows().filter(|(key, _)| key != META_KEY).collect();
         let (was, is): (Vec<_>, Vec<_>) = (rows(before), rows(&self.state));
@@ -147,7 +147,7 @@ impl Audit {
         proposal: &Proposal,
         effects: &[Effect],
     ) -> Result<(), String> {
-        self.tally.saw(Seen::Accepted);
+        self.tally.record(Seen::Accepted);
         ensure(self.state.version() == before.version() + 1, || "versions do not count".into())?;
         let held = |lease: &Lease| {
             ensure(before.leased_job(*lease).is_some(), || {
@@ -159,7 +159,7 @@ impl Audit {
                 self.admit(run.request.id.as_str(), effects)?;
             }
             Proposal::ExtendRun { run, revision, .. } => {
-                self.tally.saw(Seen::Replans);
+                self.tally.record(Seen::Replans);
                 let current = before.run(*run).map(|run| run.revision);
                 ensure(current == Some(*revision), || {
                     format!("{run} is at {current:?} and was planned at {revision}")
@@ -168,7 +168,7 @@ impl Audit {
                 ensure(first, || format!("{run} was planned twice at {revision}"))?;
             }
             Proposal::CompleteAttempt { lease, .. } => {
-                self.tally.saw(Seen::Completed);
+                self.tally.record(Seen::Completed);
                 held(lease)?;
                 let first = self.completed.insert(lease.work);
                 ensure(first, || format!("{} was completed twice", lease.work))?;
@@ -183,20 +183,20 @@ impl Audit {
                 }
             }
             Proposal::RegisterAgent { .. } => {
-                self.tally.saw(Seen::Registered);
+                self.tally.record(Seen::Registered);
                 self.register(effects)?;
             }
             Proposal::ExpireLeases { leases } => {
                 let live = leases.iter().filter(|lease| before.leased_job(**lease).is_some());
-                self.tally.saw_many(Seen::Expired, live.count() as u64);
+                self.tally.record_many(Seen::Expired, live.count() as u64);
             }
-            Proposal::CancelRun { .. } => self.tally.saw(Seen::Cancels),
+            Proposal::CancelRun { .. } => self.tally.record(Seen::Cancels),
             Proposal::RetryRun { run, again, .. } => self.retried(before, *run, again)?,
             Proposal::RetireRuns { runs } => {
                 let gone = runs.iter().filter(|run| self.state.run(**run).is_none());
                 let before = self.retired.len();
                 self.retired.extend(gone);
-                self.tally.saw_many(Seen::Retired, (self.retired.len() - before) as u64);
+                self.tally.record_many(Seen::Retired, (self.retired.len() - before) as u64);
             }
             _ => (),
         }
@@ -205,7 +205,7 @@ impl Audit {
                 self.run_changed(before, *run)?;
             }
         }
-        self.notary.accepted((before, &self.state), (proposal, effects), &mut self.tally)
+        self.promotion_audit.accepted((before, &self.state), (proposal, effects), &mut self.tally)
     }
 
     fn admit(&mut self, id: &str, effects: &[Effect]) -> Result<(), String> {
@@ -215,7 +215,7 @@ impl Audit {
                 let known = self.admitted.get(id);
                 ensure(known == Some(run), || format!("`{id}` made {known:?}, and now {run}"))?;
             } else {
-                self.tally.saw(Seen::Runs);
+                self.tally.record(Seen::Runs);
                 ensure(run.counter() > self.run, || format!("{run} was there already"))?;
                 self.run = run.counter();
                 let first = self.admitted.insert(id.to_owned(), *run).is_none();
@@ -243,7 +243,7 @@ impl Audit {
                 format!("{id} was handed back by another than its holder")
             });
         }
-        self.tally.saw(Seen::HandedBack);
+        self.tally.record(Seen::HandedBack);
         let retries = |job: &Job| (job.user_retries, job.infrastructure_retries);
         ensure(retries(is) == retries(was), || format!("the way back of {id} was counted"))?;
         let cancelled =
@@ -276,13 +276,14 @@ impl Audit {
             let was = before.job(job.id);
             let outcome = was.and_then(Job::outcome);
             if goes_on && outcome.is_some() && outcome != job.outcome() {
-                self.tried_again(before, &job)?;
+                self.check_retried_job(before, &job)?;
             } else {
                 self.job_changed(was, &job)?;
             }
         }
         let lost = |state: &State| state.jobs_of(run).filter(|it| state.is_lost_lock(it)).count();
-        self.tally.saw_many(Seen::LockLost, lost(&self.state).saturating_sub(lost(before)) as u64);
+        self.tally
+            .record_many(Seen::LockLost, lost(&self.state).saturating_sub(lost(before)) as u64);
         let ended = before.run(run).and_then(|run| run.conclusion);
         let now = self.state.run(run).and_then(|run| run.conclusion);
         let may = ended.is_none() || self.state.run(run).is_none() || ended == now || goes_on;
@@ -295,7 +296,7 @@ impl Audit {
         let gone: Vec<&Job> =
             before.jobs_of(run).filter(|job| self.state.job(job.id).is_none()).collect();
         if before.run(run).map(|run| run.retries) != self.state.run(run).map(|run| run.retries) {
-            self.tally.saw(Seen::Retried);
+            self.tally.record(Seen::Retried);
         }
         for job in gone {
             let outcome = job.outcome().map(|outcome| outcome.conclusion);
@@ -312,7 +313,7 @@ impl Audit {
 
     /// Checks a job that a retry reopened. The job must have failed or been cancelled, and must now
     /// be queued, or cancelled by its concurrency group.
-    fn tried_again(&self, before: &State, job: &Job) -> Result<(), String> {
+    fn check_retried_job(&self, before: &State, job: &Job) -> Result<(), String> {
         let was = before.job(job.id).and_then(Job::outcome).map(|outcome| outcome.conclusion);
         let failed = matches!(was, Some(Conclusion::Failure | Conclusion::Cancelled));
         let is = job.outcome().map(|outcome| outcome.conclusion);
@@ -322,7 +323,7 @@ impl Audit {
     }
 
     /// Checks that at most one member of each concurrency group has leased jobs.
-    fn alone_in_groups(state: &State) -> Result<(), String> {
+    fn check_concurrency_groups(state: &State) -> Result<(), String> {
         let mut holders = BTreeMap::new();
         for job in state.leased() {
             let run = Member::Run { run: job.run };
@@ -360,8 +361,8 @@ impl Audit {
                 ensure(known, || format!("{epoch} was never granted"))
             }
             JobStatus::Leased { epoch, .. } => {
-                self.tally.saw(Seen::Assigned);
-                self.tally.saw_many(Seen::BehindLock, job.definition.key.contains('/').into());
+                self.tally.record(Seen::Assigned);
+                self.tally.record_many(Seen::BehindLock, job.definition.key.contains('/').into());
                 // Within one proposal, epochs follow the order of the assignments, so compare with
                 // the last epoch before the proposal.
                 let new = epoch.counter() > self.epoch && self.epochs.insert(epoch.counter());
@@ -397,7 +398,7 @@ impl Audit {
     /// to log index `index`.
     pub(crate) fn check(&self, state: &State, index: u64) -> Result<(), String> {
         state.check_invariants()?;
-        Self::alone_in_groups(state)?;
+        Self::check_concurrency_groups(state)?;
         for (id, (run, at)) in self.acknowledged.iter().filter(|(_, (_, at))| *at <= index) {
             let known = self.admitted.get(id);
             ensure(known == Some(run), || format!("`{id}` was answered with {run} at {at}"))?;

@@ -5,7 +5,7 @@ use steading_core::{Effect, Lease, Proposal, Rejection};
 
 use super::net::Peer;
 use super::queue::{MS, S, Us};
-use super::shell::Told;
+use super::shell::CallResponse;
 use super::world::{Event, Packet, World};
 
 /// The kind of a call, which determines how the caller handles the response.
@@ -50,11 +50,17 @@ pub(crate) struct Call {
 }
 
 /// The result of a call.
-pub(crate) type Answered = Result<Vec<Effect>, Rejection>;
+pub(crate) type CallResult = Result<Vec<Effect>, Rejection>;
 
 impl World {
     /// Starts a call to the replica that the caller currently targets.
-    pub(crate) fn ask(&mut self, who: Peer, purpose: Purpose, proposal: Proposal, until: Us) {
+    pub(crate) fn start_call(
+        &mut self,
+        who: Peer,
+        purpose: Purpose,
+        proposal: Proposal,
+        until: Us,
+    ) {
         let target = match who {
             Peer::Agent(agent) => self.agents[agent].target,
             Peer::Client(client) => self.clients[client].target,
@@ -83,7 +89,13 @@ impl World {
     }
 
     /// Handles the response to call `number`.
-    pub(crate) fn told(&mut self, who: Peer, number: u64, told: Told, hint: Option<usize>) {
+    pub(crate) fn handle_response(
+        &mut self,
+        who: Peer,
+        number: u64,
+        told: CallResponse,
+        hint: Option<usize>,
+    ) {
         if let Peer::Agent(agent) = who
             && self.agents[agent].is_paused(self.now)
         {
@@ -94,14 +106,14 @@ impl World {
         }
         let Some(call) = self.calls(who).remove(&number) else { return };
         match told {
-            Told::Done(effects) => self.call_done(who, call, Ok(effects)),
-            Told::Rejected(rejection) => self.call_done(who, call, Err(rejection)),
-            Told::NotLeader => {
+            CallResponse::Done(effects) => self.call_done(who, call, Ok(effects)),
+            CallResponse::Rejected(rejection) => self.call_done(who, call, Err(rejection)),
+            CallResponse::NotLeader => {
                 let target = hint.unwrap_or((call.target + 1) % self.hosts.len());
                 self.set_target(who, target);
                 self.call_later(who, Call { target, ..call });
             }
-            Told::Unknown => self.call_later(who, call),
+            CallResponse::Unknown => self.call_later(who, call),
         }
     }
 
@@ -141,13 +153,13 @@ impl World {
             return self.call(who, call);
         }
         match (who, call.purpose) {
-            (Peer::Agent(agent), Purpose::Release(lease)) => self.let_go(agent, lease),
+            (Peer::Agent(agent), Purpose::Release(lease)) => self.forget_lease(agent, lease),
             (Peer::Agent(agent), Purpose::HandBack(leases)) => self.handed_back(agent, leases),
             _ => (),
         }
     }
 
-    fn call_done(&mut self, who: Peer, call: Call, answer: Answered) {
+    fn call_done(&mut self, who: Peer, call: Call, answer: CallResult) {
         match who {
             Peer::Agent(agent) => self.agent_answered(agent, call, answer),
             Peer::Client(client) => self.client_answered(client, call, answer),

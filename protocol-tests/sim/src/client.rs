@@ -7,14 +7,14 @@ use steading_core::{Effect, Proposal, Rejection, State};
 use steading_model::{Conclusion, Digest, JobId, RunId};
 
 use super::audit::ensure;
-use super::calls::{Answered, Call, Purpose};
+use super::calls::{Call, CallResult, Purpose};
 use super::dag;
 use super::net::Peer;
 use super::queue::{MS, S, Us};
 use super::world::{Event, World};
 
 /// A deadline that never passes.
-const NO_END: Us = Us::MAX;
+const NO_DEADLINE: Us = Us::MAX;
 
 /// A simulated user who submits workflows.
 #[derive(Debug, Default)]
@@ -23,12 +23,12 @@ pub(crate) struct Client {
     pub(crate) calls: BTreeMap<u64, Call>,
     submitted: u64,
     runs: Vec<RunId>,
-    seen: BTreeMap<RunId, Seen>,
+    seen: BTreeMap<RunId, ObservedRun>,
 }
 
 /// The latest state of a run that a client has observed on any replica.
 #[derive(Debug, Default)]
-struct Seen {
+struct ObservedRun {
     version: u64,
     /// Number of times the run was retried.
     retries: u32,
@@ -43,10 +43,10 @@ impl Client {
     }
 }
 
-impl Seen {
+impl ObservedRun {
     /// Applies changes newer than the last observed version, as a watch does. Fails if a conclusion
     /// changed without a retry.
-    fn look(&mut self, state: &State, id: RunId) -> Result<(), String> {
+    fn observe(&mut self, state: &State, id: RunId) -> Result<(), String> {
         let Some(run) = state.run(id).filter(|run| run.version > self.version) else {
             return Ok(());
         };
@@ -74,8 +74,8 @@ impl Seen {
 impl World {
     /// Performs the client's next random action and schedules the one after it.
     pub(crate) fn client(&mut self, client: usize) {
-        if !self.stormy {
-            return self.give_up_requests(client);
+        if !self.injecting_faults {
+            return self.cancel_unapproved_runs(client);
         }
         let next = 50 * MS + self.dice.below(2 * S);
         self.queue.push(self.now + next, Event::Client { client });
@@ -103,7 +103,7 @@ impl World {
         if self.options.focus == Some(super::Focus::Calls) {
             run.submission.hash = dag::WITH_CALLS;
         }
-        let run = self.owned(run);
+        let run = self.with_random_trust(run);
         let mut planned = dag::first_plan(&run.submission);
         let good = !self.dice.chance(1, 12);
         if !good && let Some(job) = planned.jobs.first().cloned() {
@@ -118,7 +118,7 @@ impl World {
         let times = if self.dice.chance(1, 6) { 2 } else { 1 };
         for _ in 0..times {
             let purpose = Purpose::Submit { id: id.clone(), good };
-            self.ask(who, purpose, proposal.clone(), NO_END);
+            self.start_call(who, purpose, proposal.clone(), NO_DEADLINE);
             self.clients[client].target = self.dice.below(self.hosts.len() as u64) as usize;
         }
     }
@@ -132,7 +132,7 @@ impl World {
         let mut looked = Ok(());
         for run in &this.runs {
             let seen = this.seen.entry(*run).or_default();
-            looked = looked.and(seen.look(member.state(), *run));
+            looked = looked.and(seen.observe(member.state(), *run));
         }
         this.seen.retain(|run, _| this.runs.contains(run));
         self.ensure(looked);
@@ -148,7 +148,7 @@ impl World {
         let body = Digest { hash: [2; 32], size: run.counter() };
         let request = dag::request(&format!("x{client}-{}", self.number), body);
         let proposal = Proposal::CancelRun { run, request, reason: "no more".into() };
-        self.ask(Peer::Client(client), Purpose::Cancel, proposal, NO_END);
+        self.start_call(Peer::Client(client), Purpose::Cancel, proposal, NO_DEADLINE);
     }
 
     /// Retries an unsuccessful run. The client builds the proposal as a leader would, from the
@@ -167,11 +167,11 @@ impl World {
         let proposal = Proposal::RetryRun { run, request, revision, again, concurrency: None };
         let times = if self.dice.chance(1, 4) { 2 } else { 1 };
         for _ in 0..times {
-            self.ask(Peer::Client(client), Purpose::Retry, proposal.clone(), NO_END);
+            self.start_call(Peer::Client(client), Purpose::Retry, proposal.clone(), NO_DEADLINE);
         }
     }
 
-    pub(crate) fn client_answered(&mut self, client: usize, call: Call, answer: Answered) {
+    pub(crate) fn client_answered(&mut self, client: usize, call: Call, answer: CallResult) {
         match (call.purpose, answer) {
             (Purpose::Submit { id, good }, Ok(effects)) => {
                 let admitted = effects.iter().find_map(|effect| match effect {
@@ -195,7 +195,7 @@ impl World {
                 let fine = matches!(
                     rejection,
                     // Another request already retried the run, or retention removed it.
-                    Rejection::RunGoesOn
+                    Rejection::RunInProgress
                         | Rejection::PlanRevision { .. }
                         | Rejection::NothingToRetry
                         | Rejection::RunUnknown
@@ -228,7 +228,7 @@ impl World {
         if let Proposal::AdmitRun { run: new, sealed: false, .. } = proposal {
             let jobs = dag::first_plan(&new.submission).jobs;
             let append = Proposal::AppendJobs { run, offset: 0, jobs, sealed: true };
-            self.ask(Peer::Client(client), Purpose::Append { id }, append, NO_END);
+            self.start_call(Peer::Client(client), Purpose::Append { id }, append, NO_DEADLINE);
         }
     }
 }

@@ -26,7 +26,7 @@ const CALLS: [&str; KEYS_MAX as usize] = ["", "a/", "a/", "b/", ""];
 
 /// One job definition, corresponding to a key under `jobs:`.
 #[derive(Clone, Debug)]
-struct Key {
+struct JobDefinition {
     name: String,
     needs: Vec<usize>,
     legs: u32,
@@ -49,14 +49,14 @@ pub(crate) struct Planned {
 }
 
 /// Generates the workflow's job definitions, using the size of `submission` as the seed.
-fn keys(submission: &Digest) -> Vec<Key> {
+fn keys(submission: &Digest) -> Vec<JobDefinition> {
     let mut dice = Dice::new(submission.size);
     let count = 1 + dice.below(KEYS_MAX);
-    let mut keys: Vec<Key> = (0..count)
+    let mut keys: Vec<JobDefinition> = (0..count)
         .map(|number| {
             let legs = [1, 1, 1, 2, 4][dice.below(5) as usize];
             let needs = (0..number as usize).filter(|_| dice.chance(2, 5)).collect();
-            Key {
+            JobDefinition {
                 name: format!("k{number}"),
                 needs,
                 legs,
@@ -85,10 +85,14 @@ fn keys(submission: &Digest) -> Vec<Key> {
             needed: true,
             fail_fast: true,
             concurrency: some_group(&mut dice, 1),
-            ..NewJob::alone(call, Digest { hash: [0; 32], size: 0 })
+            ..NewJob::standalone(call, Digest { hash: [0; 32], size: 0 })
         });
-        keys[number] =
-            Key { name: format!("{call}{}", key.name), needs, lock: Some(lock), ..key.clone() };
+        keys[number] = JobDefinition {
+            name: format!("{call}{}", key.name),
+            needs,
+            lock: Some(lock),
+            ..key.clone()
+        };
     }
     keys
 }
@@ -164,7 +168,7 @@ fn plan(
     Planned { jobs, complete }
 }
 
-fn new_job(key: &Key, leg: u32, needed: bool, decided: Option<Outcome>) -> NewJob {
+fn new_job(key: &JobDefinition, leg: u32, needed: bool, decided: Option<Outcome>) -> NewJob {
     // A job that will never run needs no specification.
     let spec_bytes = if decided.is_some() { 0 } else { 1 + u64::from(leg) };
     NewJob {
@@ -185,7 +189,7 @@ fn new_job(key: &Key, leg: u32, needed: bool, decided: Option<Outcome>) -> NewJo
         user_retries: 0,
         deploy: None,
         outlives_cancel: false,
-        goes_back: false,
+        is_rollback: false,
         credentials: None,
         concurrency: key.concurrency.clone(),
     }

@@ -12,24 +12,24 @@ use super::world::{AgentEvent, Event, Heal, World};
 impl World {
     /// Injects the fault at index `place` of the schedule.
     pub(crate) fn fault(&mut self, place: usize) {
-        if !self.stormy {
+        if !self.injecting_faults {
             return;
         }
         self.happened.push(place);
         let there: Vec<usize> =
             (0..self.hosts.len()).filter(|replica| !self.hosts[*replica].is_gone).collect();
-        let Some(fault) = self.plan.faults[place].1.clone().at(&there) else { return };
-        self.trace.tell(self.now, || format!("FAULT {place}: {fault:?}"));
+        let Some(fault) = self.plan.faults[place].1.clone().resolve_hosts(&there) else { return };
+        self.trace.log(self.now, || format!("FAULT {place}: {fault:?}"));
         let up = |replica: usize| self.hosts[replica].member.is_some();
         match fault {
             Fault::Kill { replica, .. } | Fault::Pause { replica, .. } if !up(replica) => (),
             Fault::Kill { replica, down } => {
-                self.saw(Seen::Killed);
+                self.count_event(Seen::Killed);
                 self.crash(replica, down);
             }
             Fault::KillLeader { down } => {
                 if let Some(leader) = self.leader() {
-                    self.saw(Seen::LeaderKilled);
+                    self.count_event(Seen::LeaderKilled);
                     self.crash(leader, down);
                 }
             }
@@ -40,7 +40,7 @@ impl World {
                 self.queue.push(self.now + S, Event::Heal(heal));
             }
             Fault::KillAll { power, down } => {
-                self.saw(if power { Seen::AllPower } else { Seen::AllKilled });
+                self.count_event(if power { Seen::AllPower } else { Seen::AllKilled });
                 for replica in there {
                     // A power cut also discards the page cache of a machine whose process is
                     // already down.
@@ -53,14 +53,14 @@ impl World {
             }
             Fault::Pause { replica, lasts } => {
                 if self.stop_until(replica, self.now + lasts) {
-                    self.saw(Seen::Paused);
+                    self.count_event(Seen::Paused);
                 }
             }
             Fault::PauseLeader { lasts } => {
                 if let Some(leader) = self.leader()
                     && self.stop_until(leader, self.now + lasts)
                 {
-                    self.saw(Seen::LeaderPaused);
+                    self.count_event(Seen::LeaderPaused);
                 }
             }
             Fault::Transfer { to } => {
@@ -69,7 +69,7 @@ impl World {
                 let (to, known) = (self.hosts[to].id, !self.hosts[to].is_empty);
                 let leader = self.leader().filter(|leader| self.hosts[*leader].id != to);
                 if let Some(leader) = leader.filter(|_| known) {
-                    self.saw(Seen::Transferred);
+                    self.count_event(Seen::Transferred);
                     self.input(leader, Input::Transfer { to });
                 }
             }
@@ -78,12 +78,12 @@ impl World {
                 if both {
                     cuts.push((b, a));
                 }
-                self.saw(if both { Seen::CutBoth } else { Seen::CutOneWay });
+                self.count_event(if both { Seen::CutBoth } else { Seen::CutOneWay });
                 self.cut(cuts, lasts);
             }
             Fault::Strand { agent, lasts } => {
                 if let Some(leader) = self.leader() {
-                    self.saw(Seen::Stranded);
+                    self.count_event(Seen::Stranded);
                     // Prefer an agent that holds a lease.
                     let agents = self.agents.len();
                     let mut candidates = (agent..agents).chain(0..agent);
@@ -102,7 +102,7 @@ impl World {
                 }
             }
             Fault::AgentAlone { agent, lasts } => {
-                self.saw(Seen::AgentAlone);
+                self.count_event(Seen::AgentAlone);
                 let here = Peer::Agent(agent);
                 let all = (0..self.hosts.len()).map(Peer::Replica);
                 let cuts = all.flat_map(|there| [(here, there), (there, here)]).collect();
@@ -110,27 +110,27 @@ impl World {
             }
             Fault::Isolate { replica, lasts } => {
                 if self.isolate(replica, lasts) {
-                    self.saw(Seen::Isolated);
+                    self.count_event(Seen::Isolated);
                 }
             }
             Fault::IsolateLeader { lasts } => {
                 if let Some(leader) = self.leader()
                     && self.isolate(leader, lasts)
                 {
-                    self.saw(Seen::LeaderIsolated);
+                    self.count_event(Seen::LeaderIsolated);
                 }
             }
             Fault::Storm { weather, lasts } => {
-                self.saw(Seen::Storm);
-                self.net.weather = weather;
+                self.count_event(Seen::Storm);
+                self.net.conditions = weather;
                 self.queue.push(self.now + lasts, Event::Heal(Heal::Weather));
             }
             Fault::ClockJump { replica, ms } => {
-                self.saw(Seen::ClockJumped);
+                self.count_event(Seen::ClockJumped);
                 self.hosts[replica].offset_ms += ms;
             }
             Fault::SlowDisk { replica, sync_us, lasts } => {
-                self.saw(Seen::DiskSlow);
+                self.count_event(Seen::DiskSlow);
                 self.hosts[replica].sync_us = sync_us;
                 self.queue.push(self.now + lasts, Event::Heal(Heal::Disk(replica)));
             }
@@ -148,15 +148,15 @@ impl World {
                 self.queue.push(self.now + lasts, Event::Heal(Heal::Disk(replica)));
             }
             Fault::LowDisk { replica, all, lasts } => {
-                self.saw(if all { Seen::AllLow } else { Seen::DiskLow });
+                self.count_event(if all { Seen::AllLow } else { Seen::DiskLow });
                 let low = if all { there } else { vec![replica] };
-                low.iter().for_each(|replica| self.hosts[*replica].is_low = true);
+                low.iter().for_each(|replica| self.hosts[*replica].is_disk_low = true);
                 if let Some(lasts) = lasts {
                     self.queue.push(self.now + lasts, Event::Heal(Heal::Room(low)));
                 }
             }
             Fault::LoseImage { replica } => {
-                self.saw(Seen::ImageLost);
+                self.count_event(Seen::ImageLost);
                 self.crash(replica, S);
                 self.hosts[replica].store.with(std::collections::BTreeMap::clear);
             }
@@ -176,8 +176,8 @@ impl World {
     }
 
     /// Increments the coverage counter for `what`.
-    pub(crate) const fn saw(&mut self, what: Seen) {
-        self.audit.tally.saw(what);
+    pub(crate) const fn count_event(&mut self, what: Seen) {
+        self.audit.tally.record(what);
     }
 
     /// Returns the replica that considers itself the leader, choosing the highest term if there are
@@ -220,21 +220,21 @@ impl World {
                 }
                 self.release_held();
             }
-            Heal::Weather => self.net.weather = self.net.fair,
+            Heal::Weather => self.net.conditions = self.net.baseline,
             Heal::Disk(replica) => {
                 self.hosts[replica].sync_us = self.plan.disk_us;
                 self.hosts[replica].fs.set_faults(Faults::default());
             }
-            Heal::PutBack(copy) => self.put_back(*copy),
+            Heal::PutBack(copy) => self.roll_back_disk(*copy),
             Heal::Room(low) => {
-                low.into_iter().for_each(|replica| self.hosts[replica].is_low = false);
+                low.into_iter().for_each(|replica| self.hosts[replica].is_disk_low = false);
             }
             Heal::PowerOff { replica, life, down } => {
                 let host = &self.hosts[replica];
                 // The write that the power cut was meant to interrupt never happened, so cut the
                 // power now. Skip this if the process has restarted since the fault was scheduled.
-                if self.stormy && host.member.is_some() && host.life == life {
-                    self.saw(Seen::PowerAtRest);
+                if self.injecting_faults && host.member.is_some() && host.life == life {
+                    self.count_event(Seen::PowerAtRest);
                     self.hosts[replica].fs.power_cycle(&mut self.dice);
                     self.crash(replica, down);
                 }
@@ -243,15 +243,15 @@ impl World {
     }
 
     /// Ends all disk faults and resumes all paused replicas and agents.
-    pub(crate) fn calm_faults(&mut self) {
+    pub(crate) fn end_all_faults(&mut self) {
         for replica in 0..self.hosts.len() {
             let host = &mut self.hosts[replica];
             host.sync_us = self.plan.disk_us;
             if !host.fs.is_off() {
                 host.fs.set_faults(Faults::default());
             }
-            host.fs.calm();
-            host.kept_at = 0;
+            host.fs.cancel_power_cut();
+            host.checkpoint_done_tick = 0;
             if host.busy_until > self.now {
                 host.busy_until = self.now;
                 let life = host.life;
@@ -265,6 +265,6 @@ impl World {
                 self.queue.push(self.now, Event::Agent { agent, life, what: AgentEvent::Wake });
             }
         }
-        self.trace.note(self.now / MS);
+        self.trace.hash_in(self.now / MS);
     }
 }

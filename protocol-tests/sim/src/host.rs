@@ -8,18 +8,20 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use steading_coordinator::replica::sim_fs::SimFs;
-use steading_coordinator::replica::sim_member::{Happened, Joined, Kept, Letter, Member};
+use steading_coordinator::replica::sim_member::{
+    Member, MembershipAction, ReplicaIds, RoundResult, SimMessage,
+};
 use steading_coordinator::replica::testkit::{Layout, MemStore};
-use steading_coordinator::replica::{Cadence, ReplicaError};
+use steading_coordinator::replica::{CheckpointPolicy, ReplicaError};
 use steading_core::{FEATURE_LEVEL, Proposal};
 use steading_model::Timestamp;
 
 use super::calls::Call;
 use super::net::Peer;
 use super::queue::{MS, S, Us};
-use super::shell::{Out, Say, Shell, View};
+use super::shell::{AgentMessage, CoordinatorModel, Out, View};
 use super::tally::Seen;
-use super::world::{Event, Flow, Packet, World};
+use super::world::{Event, Packet, SessionMessage, World};
 
 /// Maximum processing rounds per event. A proposal's effects can trigger further proposals, each of
 /// which needs another round.
@@ -33,7 +35,7 @@ const DISK_TICKS: u32 = 20;
 
 /// Upper bounds for the duration of a checkpointer task, in ticks. One bound is chosen at random
 /// per task.
-const KEEPER_TICKS: [u64; 3] = [1, 20, 600];
+const CHECKPOINT_TASK_TICKS: [u64; 3] = [1, 20, 600];
 
 /// Maximum number of missed ticks replayed after a pause. Mirrors the limit in the real replica
 /// thread.
@@ -46,9 +48,9 @@ const WALL_MS: i64 = 1_700_000_000_000;
 #[derive(Debug)]
 pub(crate) enum Input {
     Tick,
-    Letter(Letter),
+    Letter(SimMessage),
     Ask { from: Peer, call: u64, proposal: Proposal },
-    Say { conn: u64, say: Say },
+    Say { conn: u64, say: AgentMessage },
     Closed { conn: u64 },
     Transfer { to: u64 },
     SnapshotSent { to: u64, arrived: bool },
@@ -62,13 +64,13 @@ pub(crate) struct Host {
     /// Unique ID of the replica's data directory.
     pub(crate) storage_id: String,
     /// The identity assigned when the replica joined the cluster. `None` for a founding replica.
-    pub(crate) joined: Option<Joined>,
+    pub(crate) joined: Option<ReplicaIds>,
     /// Whether the data directory is empty, so that the replica must request admission.
     pub(crate) is_empty: bool,
     /// Whether the machine has left the cluster permanently.
     pub(crate) is_gone: bool,
     /// Whether the machine rejoins with an empty data directory after its replica is removed.
-    pub(crate) comes_back: bool,
+    pub(crate) rejoins: bool,
     /// Whether the replica is to be removed as soon as a replacement is ready.
     pub(crate) leaves: bool,
     /// The last log index before a bit flip was injected. Cleared once a restart has encountered
@@ -76,16 +78,16 @@ pub(crate) struct Host {
     pub(crate) flipped: Option<u64>,
     /// The snapshot file with a flipped bit. The corruption may go undetected for a long time if
     /// nothing reads the file.
-    pub(crate) rotten: Option<PathBuf>,
+    pub(crate) corrupt_snapshot: Option<PathBuf>,
     /// Set after the disk was rolled back to an older copy. Log entries up to this index may be
     /// missing.
-    pub(crate) lacks: Option<u64>,
+    pub(crate) may_lack_through: Option<u64>,
     /// Whether the disk is nearly full.
-    pub(crate) is_low: bool,
+    pub(crate) is_disk_low: bool,
     /// The highest feature level that the replica's binary supports.
-    pub(crate) knows: u32,
+    pub(crate) supported_level: u32,
     /// Whether the replica was downgraded from a newer version.
-    pub(crate) went_back: bool,
+    pub(crate) downgraded: bool,
     /// The replica's pending calls to the leader.
     pub(crate) calls: BTreeMap<u64, Call>,
     pub(crate) target: usize,
@@ -104,8 +106,8 @@ pub(crate) struct Host {
     ticks_missed: u32,
     ticks: u32,
     /// The tick at which the checkpointer finishes its current task.
-    pub(crate) kept_at: u32,
-    pub(crate) shell: Shell,
+    pub(crate) checkpoint_done_tick: u32,
+    pub(crate) shell: CoordinatorModel,
     pub(crate) sync_us: Us,
     operations: u64,
     quiet_ticks: u32,
@@ -123,14 +125,14 @@ impl Host {
             joined: None,
             is_empty: false,
             is_gone: false,
-            comes_back: false,
+            rejoins: false,
             leaves: false,
             flipped: None,
-            rotten: None,
-            lacks: None,
-            is_low: false,
-            knows: FEATURE_LEVEL,
-            went_back: false,
+            corrupt_snapshot: None,
+            may_lack_through: None,
+            is_disk_low: false,
+            supported_level: FEATURE_LEVEL,
+            downgraded: false,
             calls: BTreeMap::new(),
             target: 0,
             fs: SimFs::new(),
@@ -143,8 +145,8 @@ impl Host {
             inbox: VecDeque::new(),
             ticks_missed: 0,
             ticks: 0,
-            kept_at: 0,
-            shell: Shell::default(),
+            checkpoint_done_tick: 0,
+            shell: CoordinatorModel::default(),
             sync_us,
             operations: 0,
             quiet_ticks: 0,
@@ -155,12 +157,14 @@ impl Host {
 
     /// Whether the disk is corrupted or rolled back, so that the next start may require replacing
     /// it.
-    pub(crate) fn is_doomed(&self) -> bool {
+    pub(crate) fn may_need_new_disk(&self) -> bool {
         let is_there = |path: &PathBuf| self.fs.bytes(path).is_some();
-        self.flipped.is_some() || self.lacks.is_some() || self.rotten.as_ref().is_some_and(is_there)
+        self.flipped.is_some()
+            || self.may_lack_through.is_some()
+            || self.corrupt_snapshot.as_ref().is_some_and(is_there)
     }
 
-    pub(crate) fn layout(&self, cadence: Cadence) -> Layout {
+    pub(crate) fn layout(&self, cadence: CheckpointPolicy) -> Layout {
         Layout {
             vfs: Arc::new(self.fs.clone()),
             dir: PathBuf::from("/replica"),
@@ -239,7 +243,7 @@ impl World {
         // have sent them.
         let delay = self.disk_delay(replica);
         for letter in letters {
-            self.send_letter(replica, letter, delay);
+            self.send_raft_message(replica, letter, delay);
         }
         for out in out {
             self.send_out(replica, out, delay);
@@ -257,18 +261,18 @@ impl World {
         &mut self,
         replica: usize,
         inputs: impl Iterator<Item = Input>,
-        letters: &mut Vec<Letter>,
+        letters: &mut Vec<SimMessage>,
         out: &mut Vec<Out>,
     ) -> Result<(), ReplicaError> {
         for input in inputs {
-            self.take_in(replica, input, out)?;
+            self.handle_input(replica, input, out)?;
         }
         for _ in 0..ROUNDS_MAX {
             let host = &mut self.hosts[replica];
             let clock = host.wall(self.now);
             let Some(member) = &mut host.member else { break };
             member.propose_own(clock);
-            let wave = std::mem::take(&mut host.shell.wave);
+            let wave = std::mem::take(&mut host.shell.proposals);
             if !wave.is_empty() {
                 member.propose(clock, wave);
                 host.quiet_ticks = 0;
@@ -282,12 +286,13 @@ impl World {
             // fails.
             let early = member.sent_early();
             if processed.is_err() {
-                self.audit.tally.saw_many(Seen::SentUnwritten, early.len() as u64);
+                self.audit.tally.record_many(Seen::SentUnwritten, early.len() as u64);
             }
-            early.into_iter().for_each(|letter| self.send_letter(replica, letter, 0));
+            early.into_iter().for_each(|letter| self.send_raft_message(replica, letter, 0));
             self.happened(replica, processed?, letters, out);
             let host = &self.hosts[replica];
-            if host.member.is_none() || (host.shell.wave.is_empty() && host.shell.reads.is_empty())
+            if host.member.is_none()
+                || (host.shell.proposals.is_empty() && host.shell.reads.is_empty())
             {
                 break;
             }
@@ -295,7 +300,7 @@ impl World {
         Ok(())
     }
 
-    fn take_in(
+    fn handle_input(
         &mut self,
         replica: usize,
         input: Input,
@@ -316,32 +321,32 @@ impl World {
                 host.ticks += 1;
                 // Checkpointing also runs under load, and spans several ticks so that other inputs
                 // interleave with it.
-                if host.ticks >= host.kept_at && member.keep(now / MS) {
-                    let ticks_max = KEEPER_TICKS[self.dice.below(3) as usize];
-                    let ticks_max = if self.stormy { ticks_max } else { 1 };
-                    host.kept_at = host.ticks + 1 + self.dice.below(ticks_max) as u32;
+                if host.ticks >= host.checkpoint_done_tick && member.step_checkpointer(now / MS) {
+                    let ticks_max = CHECKPOINT_TASK_TICKS[self.dice.below(3) as usize];
+                    let ticks_max = if self.injecting_faults { ticks_max } else { 1 };
+                    host.checkpoint_done_tick = host.ticks + 1 + self.dice.below(ticks_max) as u32;
                 }
                 if host.ticks.is_multiple_of(DISK_TICKS) {
-                    member.bar_disk(host.is_low);
+                    member.bar_disk(host.is_disk_low);
                 }
                 if host.ticks.is_multiple_of(GROUP_TICKS)
-                    && let Some(kept) = member.keep_group()
+                    && let Some(kept) = member.reconcile_membership()
                 {
-                    self.audit.tally.saw(seen(kept));
+                    self.audit.tally.record(seen(kept));
                 }
             }
             Input::Letter(letter) => {
                 // A snapshot that could not be stored is sent again later.
                 if let Err(error) = member.step(letter) {
-                    self.trace.note(78);
+                    self.trace.hash_in(78);
                     let untaken = || format!("replica {replica} takes no snapshot: {error:?}");
-                    self.trace.tell(self.now, untaken);
+                    self.trace.log(self.now, untaken);
                 }
             }
             Input::SnapshotSent { to, arrived } => member.snapshot_sent(to, arrived),
-            Input::Ask { from, call, proposal } => shell.called(from, call, proposal),
+            Input::Ask { from, call, proposal } => shell.handle_call(from, call, proposal),
             Input::Say { conn, say } => {
-                shell.heard(View { state: member.state(), now }, conn, say, out);
+                shell.handle_agent_message(View { state: member.state(), now }, conn, say, out);
             }
             Input::Closed { conn } => shell.closed(conn),
             Input::Transfer { to } => member.transfer(to),
@@ -352,13 +357,13 @@ impl World {
     fn happened(
         &mut self,
         replica: usize,
-        happened: Happened,
-        letters: &mut Vec<Letter>,
+        happened: RoundResult,
+        letters: &mut Vec<SimMessage>,
         out: &mut Vec<Out>,
     ) {
         letters.extend(happened.letters);
-        for (index, now, proposals) in happened.waves {
-            let audited = self.audit.wave(index, now, proposals);
+        for (index, now, proposals) in happened.batches {
+            let audited = self.audit.apply_batch(index, now, proposals);
             self.ensure(audited);
         }
         let host = &mut self.hosts[replica];
@@ -367,16 +372,16 @@ impl World {
         if happened.applied {
             host.quiet_ticks = 0;
             let (index, chain) = (member.applied(), member.state().chain());
-            self.trace.note(index);
-            self.trace.note(u64::from(chain[0]) << 8 | u64::from(chain[1]));
-            let of = (member.state(), host.knows);
+            self.trace.hash_in(index);
+            self.trace.hash_in(u64::from(chain[0]) << 8 | u64::from(chain[1]));
+            let of = (member.state(), host.supported_level);
             let mut compared = super::upgrade::check(of, &happened.effects, &mut self.audit.tally)
-                .and(self.audit.compare(index, chain));
+                .and(self.audit.check_chain(index, chain));
             if happened.installed {
-                self.audit.tally.saw(Seen::SnapshotInstalled);
+                self.audit.tally.record(Seen::SnapshotInstalled);
                 let at_work = u64::from(happened.installed_at_work);
-                self.audit.tally.saw_many(Seen::InstalledAtWork, at_work);
-                compared = compared.and_then(|()| self.audit.same(index, member.state()));
+                self.audit.tally.record_many(Seen::InstalledAtWork, at_work);
+                compared = compared.and_then(|()| self.audit.check_state(index, member.state()));
             }
             if let Err(what) = compared {
                 let what = format!("replica {}: {what}", host.id);
@@ -395,7 +400,7 @@ impl World {
         // Occasionally drop the effects, as a full queue would. The coordinator must then derive
         // them again from the state.
         let missed = !happened.effects.is_empty() && self.dice.chance(1, 300);
-        let begun = shell.stand(view, leads, out);
+        let begun = shell.update_leadership(view, leads, out);
         if missed {
             shell.resync(view, out);
         } else {
@@ -408,9 +413,9 @@ impl World {
         }
         shell.work(view, leads, &mut self.dice);
         let broken = shell.broken.take();
-        let low = host.is_low;
+        let low = host.is_disk_low;
         if begun {
-            self.saw(if low { Seen::LedLow } else { Seen::Led });
+            self.count_event(if low { Seen::LedLow } else { Seen::Led });
         }
         if let Some(broken) = broken {
             self.ensure(Err(broken));
@@ -432,14 +437,14 @@ impl World {
         delay
     }
 
-    fn send_letter(&mut self, replica: usize, letter: Letter, delay: Us) {
+    fn send_raft_message(&mut self, replica: usize, letter: SimMessage, delay: Us) {
         let Some(to) = self.hosts.iter().position(|host| host.id == letter.to()) else { return };
         let (from, to) = (Peer::Replica(replica), Peer::Replica(to));
         let mut letter = letter;
         if letter.is_snapshot() {
-            self.saw(Seen::SnapshotSent);
-            if self.stormy && self.dice.chance(1, 4) {
-                self.saw(Seen::SnapshotDamaged);
+            self.count_event(Seen::SnapshotSent);
+            if self.injecting_faults && self.dice.chance(1, 4) {
+                self.count_event(Seen::SnapshotDamaged);
                 letter = letter.damaged(&mut self.dice);
             }
             let (to, life) = (letter.to(), self.hosts[replica].life);
@@ -451,12 +456,14 @@ impl World {
 
     fn send_out(&mut self, replica: usize, out: Out, delay: Us) {
         match out {
-            Out::Hear { conn, hear } => self.flow(conn, true, Flow::Hear(hear), delay),
+            Out::CoordinatorMessage { conn, hear } => {
+                self.send_on_connection(conn, true, SessionMessage::Hear(hear), delay)
+            }
             Out::Close { conn, end } => {
                 let hint = self.leader_hint(replica);
-                self.flow(conn, true, Flow::End(end, hint), delay);
+                self.send_on_connection(conn, true, SessionMessage::End(end, hint), delay);
             }
-            Out::Told { to, call, told } => {
+            Out::CallResponse { to, call, told } => {
                 let hint = self.leader_hint(replica);
                 let packet = Packet::Told { call, told, hint };
                 self.send(Peer::Replica(replica), to, packet, delay);
@@ -472,12 +479,12 @@ impl World {
     }
 }
 
-const fn seen(kept: Kept) -> Seen {
+const fn seen(kept: MembershipAction) -> Seen {
     match kept {
-        Kept::Learner => Seen::LearnerAdded,
-        Kept::LearnerLeft => Seen::LearnerLeft,
-        Kept::Voters => Seen::VotersChanged,
-        Kept::JointLeft => Seen::JointLeft,
-        Kept::HandedOver => Seen::HandedOver,
+        MembershipAction::Learner => Seen::LearnerAdded,
+        MembershipAction::LearnerLeft => Seen::LearnerLeft,
+        MembershipAction::Voters => Seen::VotersChanged,
+        MembershipAction::JointLeft => Seen::JointLeft,
+        MembershipAction::HandedOver => Seen::HandedOver,
     }
 }

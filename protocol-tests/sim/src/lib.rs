@@ -58,13 +58,13 @@ pub struct Violation {
     /// The faults injected before the violation, each with its index in the seed's fault schedule.
     pub faults: Vec<(usize, String)>,
     /// The last lines of the trace, if tracing was enabled.
-    pub story: Vec<String>,
+    pub trace: Vec<String>,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "seed {}, step {}: {}", self.seed, self.steps, self.what)?;
-        for line in &self.story {
+        for line in &self.trace {
             writeln!(f, "  {line}")?;
         }
         for (place, fault) in &self.faults {
@@ -80,7 +80,7 @@ impl fmt::Display for Violation {
 ///
 /// Returns the [`Violation`] if an invariant was violated.
 pub fn run(options: &Options) -> Result<Report, Box<Violation>> {
-    World::new(options.clone()).play()
+    World::new(options.clone()).run_to_completion()
 }
 
 /// Shrinks a failure by removing each fault that is not needed to cause a violation, then replays
@@ -91,17 +91,17 @@ pub fn minimise(options: &Options, found: Box<Violation>, tries: usize) -> Box<V
     let mut left: Vec<usize> = best.faults.iter().map(|(place, _)| *place).collect();
     for _ in 0..tries {
         let Some(place) = left.pop() else { break };
-        options.without.push(place);
+        options.skipped_faults.push(place);
         match run(&options) {
             Err(violation) => {
                 left.retain(|place| violation.faults.iter().any(|(other, _)| other == place));
                 best = violation;
             }
             Ok(_) => {
-                options.without.pop();
+                options.skipped_faults.pop();
             }
         }
     }
-    options.tell = true;
+    options.keep_trace = true;
     run(&options).err().unwrap_or(best)
 }

@@ -13,7 +13,7 @@ use steading_coordinator::replica::sim_fs::SimFs;
 use steading_coordinator::replica::sim_member::Member;
 use steading_core::{Proposal, Rejection};
 
-use super::calls::{Answered, Call, Purpose};
+use super::calls::{Call, CallResult, Purpose};
 use super::host::Host;
 use super::net::Peer;
 use super::queue::{MS, S, Us};
@@ -46,7 +46,7 @@ impl World {
             self.dead.iter().any(|id| group.contains(*id))
         };
         let all_there = !self.hosts.iter().filter_map(|host| host.member.as_ref()).any(is_missed)
-            && !self.hosts.iter().any(Host::is_doomed);
+            && !self.hosts.iter().any(Host::may_need_new_disk);
         let enough = !group.votes(host.id) || group.voters.len() >= 3;
         let settled = member.leads().is_some() && !group.is_joint();
         settled && all_there && enough && group.contains(host.id) && !host.is_gone
@@ -55,7 +55,7 @@ impl World {
     /// Replaces the replica's disk with an empty one. The machine rejoins as a new replica.
     pub(crate) fn wipe(&mut self, replica: usize, down: Us) {
         if self.may_lose(replica) {
-            self.saw(Seen::Wiped);
+            self.count_event(Seen::Wiped);
             let old = self.hosts[replica].id;
             self.crash(replica, down);
             self.put_new_disk(replica);
@@ -66,10 +66,10 @@ impl World {
     /// Forcibly removes the replica, as an operator would. Its machine rejoins as a new replica.
     pub(crate) fn remove(&mut self, replica: usize) {
         if self.may_lose(replica) {
-            self.saw(Seen::Removed);
+            self.count_event(Seen::Removed);
             let id = self.hosts[replica].id;
             self.dead.insert(id);
-            self.hosts[replica].comes_back = true;
+            self.hosts[replica].rejoins = true;
             self.operate(Proposal::RemoveReplica { replica: id, force: true });
         }
     }
@@ -77,7 +77,7 @@ impl World {
     /// Adds a new machine, and marks this replica for removal once the replacement is ready.
     pub(crate) fn replace(&mut self, replica: usize) {
         if self.may_lose(replica) && self.grow() {
-            self.saw(Seen::Replaced);
+            self.count_event(Seen::Replaced);
             self.dead.insert(self.hosts[replica].id);
             self.hosts[replica].leaves = true;
         }
@@ -90,7 +90,7 @@ impl World {
         if machines >= MACHINES_MAX {
             return false;
         }
-        self.saw(Seen::Grown);
+        self.count_event(Seen::Grown);
         let replica = self.hosts.len();
         let mut host = Host::new(0, self.plan.disk_us, 0, 0);
         host.storage_id = self.new_storage();
@@ -110,7 +110,7 @@ impl World {
         swap: bool,
     ) {
         let host = &self.hosts[replica];
-        if host.is_empty || host.fs.is_off() || host.is_doomed() {
+        if host.is_empty || host.fs.is_off() || host.may_need_new_disk() {
             return;
         }
         let image = host.store.with(|rows| rows.clone());
@@ -128,7 +128,7 @@ impl World {
     /// A rollback that leaves no trace in the file system is undetectable while the only replicas
     /// with the lost entries are down. That kind is therefore injected only when all other replicas
     /// have every entry.
-    pub(crate) fn put_back(&mut self, copy: DiskCopy) {
+    pub(crate) fn roll_back_disk(&mut self, copy: DiskCopy) {
         let Some(replica) = self.hosts.iter().position(|host| host.id == copy.id) else { return };
         let last = self.audit.last;
         let has_all = |host: &mut Host| {
@@ -136,23 +136,23 @@ impl World {
             host.is_gone || host.id == copy.id || there
         };
         let whole = copy.whole && self.hosts.iter_mut().all(has_all);
-        if !self.stormy || !self.may_lose(replica) || self.hosts[replica].is_empty {
+        if !self.injecting_faults || !self.may_lose(replica) || self.hosts[replica].is_empty {
             return;
         }
-        self.saw(if whole { Seen::PutBackWhole } else { Seen::PutBack });
-        self.trace.tell(self.now, || format!("the disk of replica {replica} goes back"));
+        self.count_event(if whole { Seen::PutBackWhole } else { Seen::PutBack });
+        self.trace.log(self.now, || format!("the disk of replica {replica} goes back"));
         let leader = self.leader().filter(|leader| *leader != replica);
         self.crash(replica, copy.down);
         let host = &mut self.hosts[replica];
-        self.audit.tally.saw_losses(&host.fs.losses());
+        self.audit.tally.record_disk_losses(&host.fs.losses());
         host.fs = copy.fs;
         if whole {
             host.fs.power_cycle(&mut self.dice);
         } else {
-            host.fs.put_back();
+            host.fs.simulate_restore();
         }
         host.store.with(|rows| *rows = copy.image);
-        host.lacks = Some(last);
+        host.may_lack_through = Some(last);
         if let Some(leader) = leader.filter(|_| copy.swap) {
             self.crash(leader, 2 * copy.down + S);
         }
@@ -160,19 +160,19 @@ impl World {
 
     /// Clears the rollback marker once the replica has recovered all entries that the rollback may
     /// have lost.
-    pub(crate) fn look_after_copy(&mut self, replica: usize) {
+    pub(crate) fn check_rollback_recovery(&mut self, replica: usize) {
         let host = &mut self.hosts[replica];
-        let (Some(lacks), Some(member)) = (host.lacks, &mut host.member) else { return };
+        let (Some(lacks), Some(member)) = (host.may_lack_through, &mut host.member) else { return };
         if member.is_back() && member.last_index() >= lacks && member.applied() >= lacks {
-            host.lacks = None;
-            self.saw(Seen::PutBackHarmless);
+            host.may_lack_through = None;
+            self.count_event(Seen::PutBackHarmless);
         }
     }
 
     /// Replaces the disk of a replica that detected a rollback and refuses to start. The machine
     /// rejoins as a new replica.
-    pub(crate) fn give_up(&mut self, replica: usize) {
-        self.saw(Seen::PutBackFound);
+    pub(crate) fn replace_rolled_back_disk(&mut self, replica: usize) {
+        self.count_event(Seen::PutBackFound);
         let old = self.hosts[replica].id;
         self.put_new_disk(replica);
         self.operate(Proposal::RemoveReplica { replica: old, force: false });
@@ -218,16 +218,16 @@ impl World {
             host.store.with(BTreeMap::clear);
         }
         host.flipped = Some(last);
-        host.rotten = snapshot.then(|| path.clone());
-        self.saw(if snapshot { Seen::SnapshotRotten } else { Seen::LogRotten });
+        host.corrupt_snapshot = snapshot.then(|| path.clone());
+        self.count_event(if snapshot { Seen::SnapshotRotten } else { Seen::LogRotten });
         self.crash(replica, S);
     }
 
     /// Checks the restart after a bit flip. A replica that refused to start gets a new disk. A
     /// replica that started must still have all entries up to `last`.
-    pub(crate) fn flip_met(&mut self, replica: usize, last: u64) {
+    pub(crate) fn check_restart_after_bit_flip(&mut self, replica: usize, last: u64) {
         let Some(member) = &mut self.hosts[replica].member else {
-            self.saw(Seen::RotFound);
+            self.count_event(Seen::RotFound);
             let old = self.hosts[replica].id;
             self.put_new_disk(replica);
             return self.operate(Proposal::RemoveReplica { replica: old, force: false });
@@ -242,7 +242,7 @@ impl World {
     fn put_new_disk(&mut self, replica: usize) {
         let storage_id = self.new_storage();
         let host = &mut self.hosts[replica];
-        self.audit.tally.saw_losses(&host.fs.losses());
+        self.audit.tally.record_disk_losses(&host.fs.losses());
         self.dead.insert(host.id);
         let old = std::mem::replace(host, Host::new(0, self.plan.disk_us, host.rate_ppm, 0));
         (host.storage_id, host.is_empty, host.life) = (storage_id, true, old.life);
@@ -254,15 +254,15 @@ impl World {
     }
 
     pub(crate) fn operate(&mut self, proposal: Proposal) {
-        self.ask(Peer::Client(0), Purpose::Operate, proposal, Us::MAX);
+        self.start_call(Peer::Client(0), Purpose::Operate, proposal, Us::MAX);
     }
 
     /// Requests admission to the cluster for a replica with an empty data directory.
-    pub(crate) fn ask_admission(&mut self, replica: usize) {
+    pub(crate) fn request_admission(&mut self, replica: usize) {
         let host = &self.hosts[replica];
         if host.calls.is_empty() {
-            let admission = Member::admission(host.storage_id.clone(), host.knows);
-            self.ask(Peer::Replica(replica), Purpose::Admit, admission, Us::MAX);
+            let admission = Member::admission(host.storage_id.clone(), host.supported_level);
+            self.start_call(Peer::Replica(replica), Purpose::Admit, admission, Us::MAX);
         }
     }
 
@@ -270,11 +270,12 @@ impl World {
     /// member.
     pub(crate) fn announce(&mut self, replica: usize) {
         let host = &self.hosts[replica];
-        let announcement = Member::announcement(host.id, host.storage_id.clone(), host.knows);
-        self.ask(Peer::Replica(replica), Purpose::Announce, announcement, Us::MAX);
+        let announcement =
+            Member::announcement(host.id, host.storage_id.clone(), host.supported_level);
+        self.start_call(Peer::Replica(replica), Purpose::Announce, announcement, Us::MAX);
     }
 
-    pub(crate) fn replica_answered(&mut self, replica: usize, call: Call, answer: Answered) {
+    pub(crate) fn replica_answered(&mut self, replica: usize, call: Call, answer: CallResult) {
         match (call.purpose, answer) {
             (Purpose::Admit, Ok(_)) => {
                 let host = &mut self.hosts[replica];
@@ -284,11 +285,13 @@ impl World {
                 };
                 (host.id, host.is_empty) = (row.id, false);
                 host.joined = Some(Member::joined(row.id, host.storage_id.clone()));
-                self.saw(Seen::Admitted);
+                self.count_event(Seen::Admitted);
                 self.restart(replica);
             }
             (Purpose::Announce, Err(Rejection::ReplicaRemoved)) => self.stop_removed(replica),
-            (Purpose::Announce, Err(Rejection::FeatureLevel { .. })) => self.is_too_old(replica),
+            (Purpose::Announce, Err(Rejection::FeatureLevel { .. })) => {
+                self.upgrade_outdated_replica(replica)
+            }
             (purpose, Err(rejection)) => {
                 let what = format!("replica {replica}: {purpose:?} was refused: {rejection}");
                 self.ensure(Err(what));
@@ -299,7 +302,7 @@ impl World {
 
     /// Performs the operator's duties: removes replaced replicas, and stops the processes of
     /// removed replicas.
-    pub(crate) fn look_after_machines(&mut self) {
+    pub(crate) fn retire_machines(&mut self) {
         let Some(leader) = self.leader() else { return };
         let Some(member) = self.hosts[leader].member.as_ref().filter(|it| it.leads().is_some())
         else {
@@ -324,10 +327,10 @@ impl World {
     }
 
     fn stop_removed(&mut self, replica: usize) {
-        self.saw(Seen::Left);
+        self.count_event(Seen::Left);
         let down = 100 * MS + self.dice.below(3 * S);
         self.crash(replica, down);
-        if self.hosts[replica].comes_back {
+        if self.hosts[replica].rejoins {
             self.put_new_disk(replica);
         } else {
             self.hosts[replica].is_gone = true;

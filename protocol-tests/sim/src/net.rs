@@ -16,7 +16,7 @@ pub(crate) enum Peer {
 
 /// Packet loss, duplication and latency settings.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkConditions {
     /// Packets dropped, per 10,000.
     pub(crate) lost: u64,
     /// Packets duplicated, per 10,000.
@@ -28,7 +28,7 @@ pub(crate) struct Weather {
     pub(crate) usual_us: Us,
 }
 
-impl Weather {
+impl NetworkConditions {
     /// Picks a random latency for the next packet.
     pub(crate) const fn delay(&self, dice: &mut Dice) -> Us {
         if dice.chance(self.slow, 10_000) {
@@ -41,15 +41,15 @@ impl Weather {
 /// The network's current partitions and conditions.
 #[derive(Debug)]
 pub(crate) struct Net {
-    pub(crate) weather: Weather,
-    pub(crate) fair: Weather,
+    pub(crate) conditions: NetworkConditions,
+    pub(crate) baseline: NetworkConditions,
     /// One-way partitions, each with the number of active faults that impose it.
     cuts: BTreeMap<(Peer, Peer), u32>,
 }
 
 impl Net {
-    pub(crate) const fn new(weather: Weather) -> Self {
-        Self { weather, fair: weather, cuts: BTreeMap::new() }
+    pub(crate) const fn new(weather: NetworkConditions) -> Self {
+        Self { conditions: weather, baseline: weather, cuts: BTreeMap::new() }
     }
 
     pub(crate) fn is_cut(&self, from: Peer, to: Peer) -> bool {
@@ -72,7 +72,8 @@ impl Net {
     /// Heals all partitions and turns off packet loss, duplication and long delays.
     pub(crate) fn calm(&mut self) {
         self.cuts.clear();
-        self.weather = Weather { lost: 0, doubled: 0, slow: 0, slow_us: MS, usual_us: MS };
-        self.fair = self.weather;
+        self.conditions =
+            NetworkConditions { lost: 0, doubled: 0, slow: 0, slow_us: MS, usual_us: MS };
+        self.baseline = self.conditions;
     }
 }

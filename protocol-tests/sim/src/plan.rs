@@ -3,11 +3,11 @@
 //! Faults are scheduled in advance, so that the schedule can be printed and shrunk independently of
 //! the rest of the simulation.
 
-use steading_coordinator::replica::Cadence;
+use steading_coordinator::replica::CheckpointPolicy;
 use steading_coordinator::replica::sim_fs::Dice;
 use steading_core::{FEATURE_LEVEL, LEVEL_SECOND};
 
-use super::net::{Peer, Weather};
+use super::net::{NetworkConditions, Peer};
 use super::queue::{MS, S, Us};
 
 /// Settings for one simulation.
@@ -17,9 +17,9 @@ pub struct Options {
     /// Number of events after which fault injection and new submissions stop.
     pub steps: u64,
     /// Indexes of scheduled faults to skip.
-    pub without: Vec<usize>,
+    pub skipped_faults: Vec<usize>,
     /// Whether to keep the last lines of the trace for the failure report.
-    pub tell: bool,
+    pub keep_trace: bool,
     /// Number of replicas. If `None`, the number is derived from the seed.
     pub replicas: Option<usize>,
     /// Concentrates the simulation on one scenario.
@@ -46,7 +46,14 @@ pub enum Focus {
 impl Options {
     /// Creates options in which the seed determines everything except the number of steps.
     pub const fn new(seed: u64, steps: u64) -> Self {
-        Self { seed, steps, without: Vec::new(), tell: false, replicas: None, focus: None }
+        Self {
+            seed,
+            steps,
+            skipped_faults: Vec::new(),
+            keep_trace: false,
+            replicas: None,
+            focus: None,
+        }
     }
 
     /// The highest feature level that the founding replicas support.
@@ -62,8 +69,8 @@ pub(crate) struct Plan {
     pub(crate) agents: usize,
     pub(crate) clients: usize,
     pub(crate) tick_us: Us,
-    pub(crate) weather: Weather,
-    pub(crate) cadence: Cadence,
+    pub(crate) weather: NetworkConditions,
+    pub(crate) cadence: CheckpointPolicy,
     /// Latency of an fdatasync.
     pub(crate) disk_us: Us,
     /// Upper bound of the random time that each job takes in addition to `job_us_min`.
@@ -138,7 +145,7 @@ pub(crate) enum Fault {
         lasts: Us,
     },
     Storm {
-        weather: Weather,
+        weather: NetworkConditions,
         lasts: Us,
     },
     ClockJump {
@@ -243,7 +250,7 @@ const LATE_AGENTS: [u64; 2] = [19, 20];
 impl Fault {
     /// Resolves the fault's replica numbers to host indexes. `there` lists the hosts that still
     /// exist, in order. Returns `None` if there are too few hosts for the fault.
-    pub(crate) fn at(mut self, there: &[usize]) -> Option<Self> {
+    pub(crate) fn resolve_hosts(mut self, there: &[usize]) -> Option<Self> {
         let place = |pick: usize| there.get(pick % there.len().max(1)).copied();
         match &mut self {
             Self::Cut { a: Peer::Replica(a), b: Peer::Replica(b), .. } => {
@@ -294,7 +301,7 @@ impl Plan {
         let agents = 2 + dice.below(4) as usize;
         let clients = 1 + dice.below(3) as usize;
         let tick_us = [25, 50, 100, 100][dice.below(4) as usize] * MS;
-        let weather = Weather {
+        let weather = NetworkConditions {
             lost: [0, 0, 50, 300][dice.below(4) as usize],
             doubled: [0, 50, 200][dice.below(3) as usize],
             slow: [0, 20, 200][dice.below(3) as usize],
@@ -302,11 +309,21 @@ impl Plan {
             usual_us: [MS, 5 * MS, 30 * MS][dice.below(3) as usize],
         };
         let cadence = match dice.below(3) {
-            0 => Cadence { checkpoint_entries: 5, checkpoint_ms: 2_000, snapshot_bytes: 3 << 10 },
-            1 => Cadence { checkpoint_entries: 40, checkpoint_ms: 9_000, snapshot_bytes: 20 << 10 },
-            _ => {
-                Cadence { checkpoint_entries: 900, checkpoint_ms: 60_000, snapshot_bytes: 1 << 20 }
-            }
+            0 => CheckpointPolicy {
+                checkpoint_entries: 5,
+                checkpoint_ms: 2_000,
+                snapshot_bytes: 3 << 10,
+            },
+            1 => CheckpointPolicy {
+                checkpoint_entries: 40,
+                checkpoint_ms: 9_000,
+                snapshot_bytes: 20 << 10,
+            },
+            _ => CheckpointPolicy {
+                checkpoint_entries: 900,
+                checkpoint_ms: 60_000,
+                snapshot_bytes: 1 << 20,
+            },
         };
         let disk_us = [100, 300, 2 * MS][dice.below(3) as usize];
         let job_us_max = [2 * S, 10 * S, 40 * S][dice.below(3) as usize];
@@ -384,7 +401,7 @@ impl Plan {
             11 => Fault::Isolate { replica, lasts },
             12 => Fault::IsolateLeader { lasts },
             13 => {
-                let weather = Weather {
+                let weather = NetworkConditions {
                     lost: dice.below(3_000),
                     doubled: dice.below(2_000),
                     slow: dice.below(5_000),

@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use steading_core::{
-    ANY, Effect, NewDeploy, NewRun, PROJECT_DEFAULT, Policy, Project, Promotion, Proposal,
-    Rejection, RequestStage, Rights, Source, State, Tenancy, Word,
+    ANY, CommitSource, Effect, NewDeploy, NewRun, PROJECT_DEFAULT, Policy, Project, Promotion,
+    Proposal, Rejection, RequestStage, Rights, State, Tenancy, Word,
 };
 use steading_model::{Digest, Principal, Right, Trust};
 
@@ -23,7 +23,7 @@ use super::queue::{MS, S};
 use super::tally::{Seen, Tally};
 use super::world::{Event, World};
 
-const PLACE: &str = "production";
+const ENVIRONMENT: &str = "production";
 
 /// Names of the approvers and of their certificates. The first approver may also acquire the
 /// identity of the submitter, `u`.
@@ -38,10 +38,12 @@ impl World {
         }
         let state = self.audit.state.clone();
         for _ in 0..8_usize.saturating_sub(self.clients[0].calls.len()) {
-            let lacking = lacking(&state);
+            let missing_setup = missing_setup(&state);
             let next = match state.project(&dag::project()) {
-                Some(project) if lacking.is_empty() => self.mischief(&state, project),
-                _ => lacking[self.dice.below(lacking.len() as u64) as usize].clone(),
+                Some(project) if missing_setup.is_empty() => {
+                    self.random_promotion_proposal(&state, project)
+                }
+                _ => missing_setup[self.dice.below(missing_setup.len() as u64) as usize].clone(),
             };
             self.operate(next);
         }
@@ -49,7 +51,7 @@ impl World {
     }
 
     /// Cancels the remaining runs after faults have stopped, because nobody votes any more.
-    pub(crate) fn give_up_requests(&mut self, client: usize) {
+    pub(crate) fn cancel_unapproved_runs(&mut self, client: usize) {
         if self.options.focus != Some(Focus::Promotion) || client > 0 {
             return;
         }
@@ -62,9 +64,9 @@ impl World {
         }
     }
 
-    fn mischief(&mut self, state: &State, project: &Project) -> Proposal {
+    fn random_promotion_proposal(&mut self, state: &State, project: &Project) -> Proposal {
         let (who, by) = (APPROVERS[self.dice.below(4) as usize], Principal::farm());
-        let row = state.environment(project.id, PLACE);
+        let row = state.environment(project.id, ENVIRONMENT);
         let change = row.and_then(|it| it.change.as_ref()).map(|it| it.0.number);
         let open = Vec::from_iter(state.deploy_requests(project.id).map(|it| it.0).chain(change));
         match self.dice.below(40) {
@@ -74,7 +76,7 @@ impl World {
                     (row.map_or(0, |it| it.revision), Some(policy(1 + self.dice.below(3) as u32)));
                 Promotion::SetEnvironment {
                     project: project.key(),
-                    name: PLACE.into(),
+                    name: ENVIRONMENT.into(),
                     revision,
                     policy,
                     by,
@@ -107,10 +109,14 @@ impl World {
     fn deploy(&mut self, project: &Project) -> Proposal {
         self.number += 1;
         let run = dag::new_run(self.dice.below(1 << 40), &format!("d-{}", self.number), 0);
-        let source = Source { author: "mail:writer".into(), ..Source::default() };
+        let source = CommitSource { author: "mail:writer".into(), ..CommitSource::default() };
         let mut job = dag::first_plan(&run.submission).jobs.remove(0);
         (job.deploy, job.needed) = (
-            Some(Arc::new(NewDeploy { environment: PLACE.into(), source, ..NewDeploy::default() })),
+            Some(Arc::new(NewDeploy {
+                environment: ENVIRONMENT.into(),
+                source,
+                ..NewDeploy::default()
+            })),
             false,
         );
         let run =
@@ -120,11 +126,11 @@ impl World {
 }
 
 /// Returns the setup proposals that are still needed to create the environment.
-fn lacking(state: &State) -> Vec<Proposal> {
+fn missing_setup(state: &State) -> Vec<Proposal> {
     let Some(project) = state.project(&dag::project()) else {
         return vec![Proposal::OpenProject { name: dag::project() }];
     };
-    if state.environment(project.id, PLACE).is_some() {
+    if state.environment(project.id, ENVIRONMENT).is_some() {
         return Vec::new();
     }
     let names = APPROVERS.into_iter().chain(["writer"]);
@@ -143,7 +149,7 @@ fn lacking(state: &State) -> Vec<Proposal> {
             .filter(|it| state.rights(it, PROJECT_DEFAULT).is_none())
             .map(|it| grant(it, Some(Right::Read))),
     );
-    let (project, name, by) = (project.key(), PLACE.into(), Principal::farm());
+    let (project, name, by) = (project.key(), ENVIRONMENT.into(), Principal::farm());
     all.extend(all.is_empty().then(|| {
         Promotion::SetEnvironment { project, name, revision: 0, policy: Some(policy(2)), by }.into()
     }));
@@ -167,7 +173,7 @@ fn policy(approvals: u32) -> Policy {
 
 /// An independent record of accepted votes and permissions, used to check approvals.
 #[derive(Debug, Default)]
-pub(crate) struct Notary {
+pub(crate) struct ApprovalAudit {
     /// Current approvals, as pairs of request number and approver.
     votes: BTreeSet<(u64, String)>,
     may_read: BTreeSet<String>,
@@ -177,11 +183,14 @@ pub(crate) struct Notary {
     opened: BTreeMap<u64, u64>,
 }
 
-impl Notary {
+impl ApprovalAudit {
     pub(crate) fn refused(rejection: &Rejection, tally: &mut Tally) {
         let said = rejection.to_string();
-        tally.saw_many(Seen::OwnVotes, said.contains("another approver must approve it").into());
-        tally.saw_many(Seen::VotesWithoutRight, said.contains("no longer has read access").into());
+        tally.record_many(Seen::OwnVotes, said.contains("another approver must approve it").into());
+        tally.record_many(
+            Seen::VotesWithoutRight,
+            said.contains("no longer has read access").into(),
+        );
     }
 
     pub(crate) fn accepted(
@@ -193,7 +202,7 @@ impl Notary {
         self.note(proposal)?;
         let Some(project) = after.project(&dag::project()).map(|it| it.id) else { return Ok(()) };
         let Some((was, is)) =
-            before.environment(project, PLACE).zip(after.environment(project, PLACE))
+            before.environment(project, ENVIRONMENT).zip(after.environment(project, ENVIRONMENT))
         else {
             return Ok(());
         };
@@ -209,10 +218,10 @@ impl Notary {
             ensure(has >= needed, || format!("rules were changed with {has} of {needed} votes"))?;
             let voided = before
                 .deploy_requests(project)
-                .filter(|it| it.1.stage < RequestStage::Begun && votes(it.0, true) > 0);
-            tally.saw_many(Seen::VotesVoided, voided.count() as u64);
+                .filter(|it| it.1.stage < RequestStage::Started && votes(it.0, true) > 0);
+            tally.record_many(Seen::VotesVoided, voided.count() as u64);
         } else if is.change != was.change {
-            tally.saw_many(
+            tally.record_many(
                 Seen::LoweringHeld,
                 is.change
                     .as_ref()
@@ -225,7 +234,7 @@ impl Notary {
         for effect in effects {
             let Effect::Offer { lease, .. } = effect else { continue };
             let Some((_, request)) =
-                before.request_of(lease.work.job).filter(|it| it.1.stage < RequestStage::Begun)
+                before.request_of(lease.work.job).filter(|it| it.1.stage < RequestStage::Started)
             else {
                 continue;
             };
@@ -236,7 +245,7 @@ impl Notary {
             ensure(self.opened[&number] == was.revision, || {
                 format!("request-{number} begins under other rules than it asked under")
             })?;
-            tally.saw(Seen::Deployed);
+            tally.record(Seen::Deployed);
         }
         for (number, _) in after.deploy_requests(project) {
             self.opened.entry(number).or_insert(is.revision);

@@ -9,7 +9,7 @@ mod work;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use steading_coordinator::LeaseBook;
+use steading_coordinator::LeaseDeadlines;
 use steading_coordinator::replica::ProposeError;
 use steading_coordinator::replica::testkit::Answer;
 use steading_core::{Effect, JobStatus, Lease, Proposal, Rejection, State};
@@ -19,7 +19,7 @@ use super::net::Peer;
 use super::queue::{S, Us};
 
 /// How long an agent gets no offers after declining one.
-const REST: Us = S;
+const DECLINE_BACKOFF: Us = S;
 
 /// Maximum number of runs being planned concurrently.
 const PLANS_MAX: usize = 2;
@@ -29,7 +29,7 @@ const FINISHED_KEPT: usize = 8;
 
 /// A session message from an agent to the coordinator.
 #[derive(Clone, Debug)]
-pub(crate) enum Say {
+pub(crate) enum AgentMessage {
     Hello { agent: AgentId, incarnation: Incarnation, running: Vec<Lease> },
     Renew { sequence: u64, leases: Vec<Lease> },
     Accept { sequence: u64, lease: Lease },
@@ -39,7 +39,7 @@ pub(crate) enum Say {
 
 /// A session message from the coordinator to an agent.
 #[derive(Clone, Debug)]
-pub(crate) enum Hear {
+pub(crate) enum CoordinatorMessage {
     Welcome { leases: Vec<Lease>, cancelling: Vec<Lease> },
     Offer(Lease),
     Renewed { sequence: u64, leases: Vec<Lease>, refused: Vec<Lease> },
@@ -58,7 +58,7 @@ pub(crate) enum End {
 
 /// The response to a unary call.
 #[derive(Clone, Debug)]
-pub(crate) enum Told {
+pub(crate) enum CallResponse {
     Done(Vec<Effect>),
     Rejected(Rejection),
     NotLeader,
@@ -68,9 +68,9 @@ pub(crate) enum Told {
 /// An outgoing message or connection close, for the host to deliver.
 #[derive(Debug)]
 pub(crate) enum Out {
-    Hear { conn: u64, hear: Hear },
+    CoordinatorMessage { conn: u64, hear: CoordinatorMessage },
     Close { conn: u64, end: End },
-    Told { to: Peer, call: u64, told: Told },
+    CallResponse { to: Peer, call: u64, told: CallResponse },
 }
 
 /// The replica's applied state and the current time on the host's monotonic clock.
@@ -93,10 +93,10 @@ struct Session {
     incarnation: Incarnation,
     welcomed: bool,
     draining: bool,
-    rests_until: Us,
+    backoff_until: Us,
     waiting: Vec<(u64, Vec<Lease>)>,
     /// Whether a read barrier for this session's renewals is in flight.
-    asked: bool,
+    barrier_in_flight: bool,
     known: BTreeSet<Lease>,
 }
 
@@ -106,11 +106,17 @@ impl Session {
         if !self.known.insert(lease) {
             return;
         }
-        out.push(Out::Hear { conn: self.conn, hear: Hear::Offer(lease) });
+        out.push(Out::CoordinatorMessage {
+            conn: self.conn,
+            hear: CoordinatorMessage::Offer(lease),
+        });
         // Repeat the cancellation, because the agent ignores cancellations of leases that it does
         // not know yet.
         if state.is_cancelling(lease) {
-            out.push(Out::Hear { conn: self.conn, hear: Hear::Cancel(lease) });
+            out.push(Out::CoordinatorMessage {
+                conn: self.conn,
+                hear: CoordinatorMessage::Cancel(lease),
+            });
         }
     }
 }
@@ -145,14 +151,14 @@ enum Pending {
 
 /// The in-memory state of one coordinator process.
 #[derive(Debug, Default)]
-pub(crate) struct Shell {
+pub(crate) struct CoordinatorModel {
     sessions: BTreeMap<AgentId, Session>,
-    book: LeaseBook,
+    lease_tracker: LeaseDeadlines,
     /// The Raft term in which this replica has taken over as leader, if any.
-    begun: Option<u64>,
+    leader_term: Option<u64>,
     pending: BTreeMap<u64, Pending>,
     number: u64,
-    pub(crate) wave: Vec<(u64, Proposal)>,
+    pub(crate) proposals: Vec<(u64, Proposal)>,
     pub(crate) reads: Vec<u64>,
     dispatch: bool,
     memory: steading_core::placement::Memory,
@@ -167,11 +173,11 @@ pub(crate) struct Shell {
     pub(crate) broken: Option<String>,
 }
 
-impl Shell {
+impl CoordinatorModel {
     fn propose(&mut self, proposal: Proposal, pending: Pending) {
         self.number += 1;
         self.pending.insert(self.number, pending);
-        self.wave.push((self.number, proposal));
+        self.proposals.push((self.number, proposal));
     }
 
     fn read(&mut self, pending: Pending) {
@@ -181,31 +187,39 @@ impl Shell {
     }
 
     /// Handles a unary call by proposing its request.
-    pub(crate) fn called(&mut self, from: Peer, call: u64, proposal: Proposal) {
+    pub(crate) fn handle_call(&mut self, from: Peer, call: u64, proposal: Proposal) {
         self.propose(proposal.clone(), Pending::Call { from, call, proposal: Box::new(proposal) });
     }
 
     /// Handles a session message from an agent.
-    pub(crate) fn heard(&mut self, view: View<'_>, conn: u64, say: Say, out: &mut Vec<Out>) {
-        if let Say::Hello { agent, incarnation, running } = say {
+    pub(crate) fn handle_agent_message(
+        &mut self,
+        view: View<'_>,
+        conn: u64,
+        say: AgentMessage,
+        out: &mut Vec<Out>,
+    ) {
+        if let AgentMessage::Hello { agent, incarnation, running } = say {
             return self.hello(view, conn, agent, incarnation, running, out);
         }
         let found = self.sessions.iter().find(|(_, session)| session.conn == conn);
         let Some((&agent, _)) = found else { return };
         let Some(session) = self.sessions.get_mut(&agent) else { return };
         match say {
-            Say::Hello { .. } => (),
-            Say::Renew { sequence, leases } => session.waiting.push((sequence, leases)),
-            Say::Accept { sequence, lease } => session.waiting.push((sequence, vec![lease])),
-            Say::Decline(lease) => {
-                session.rests_until = view.now + REST;
+            AgentMessage::Hello { .. } => (),
+            AgentMessage::Renew { sequence, leases } => session.waiting.push((sequence, leases)),
+            AgentMessage::Accept { sequence, lease } => {
+                session.waiting.push((sequence, vec![lease]))
+            }
+            AgentMessage::Decline(lease) => {
+                session.backoff_until = view.now + DECLINE_BACKOFF;
                 let (class, started) = (FailureClass::Preempted, false);
                 let release = Proposal::ReleaseLease { lease, class, started };
                 self.propose(release, Pending::Decline(lease));
             }
-            Say::Drain => session.draining = true,
+            AgentMessage::Drain => session.draining = true,
         }
-        self.ask(agent);
+        self.start_renewal_barrier(agent);
     }
 
     fn hello(
@@ -226,9 +240,9 @@ impl Shell {
             incarnation,
             welcomed: false,
             draining: false,
-            rests_until: 0,
+            backoff_until: 0,
             waiting: Vec::new(),
-            asked: false,
+            barrier_in_flight: false,
             known: running.into_iter().collect(),
         };
         if let Some(before) = self.sessions.insert(agent, session) {
@@ -239,14 +253,14 @@ impl Shell {
 
     /// Starts one read barrier for all of the agent's waiting renewals, unless a barrier is already
     /// in flight.
-    fn ask(&mut self, agent: AgentId) {
+    fn start_renewal_barrier(&mut self, agent: AgentId) {
         let Some(session) = self.sessions.get_mut(&agent) else { return };
-        if session.waiting.is_empty() || session.asked || !session.welcomed {
+        if session.waiting.is_empty() || session.barrier_in_flight || !session.welcomed {
             return;
         }
         let conn = session.conn;
         let asked = std::mem::take(&mut session.waiting);
-        session.asked = true;
+        session.barrier_in_flight = true;
         self.read(Pending::Renew { conn, agent, asked });
     }
 
@@ -289,7 +303,7 @@ impl Shell {
             Some(Pending::Renew { conn, agent, asked }) => match passed {
                 Ok(()) => {
                     self.renew(view, agent, conn, asked, out);
-                    self.ask(agent);
+                    self.start_renewal_barrier(agent);
                 }
                 Err(_) => self.close(agent, conn, End::NotLeader, out),
             },
@@ -299,7 +313,7 @@ impl Shell {
                 }
                 Ok(()) | Err(_) => {
                     self.expiring = false;
-                    self.book.not_expired(view.time(), &leases);
+                    self.lease_tracker.not_expired(view.time(), &leases);
                 }
             },
             _ => (),
@@ -321,11 +335,11 @@ impl Shell {
         let leases: Vec<Lease> = held().filter_map(|job| job.lease()).collect();
         let cancelling =
             leases.iter().copied().filter(|lease| view.state.is_cancelling(*lease)).collect();
-        let hear = Hear::Welcome { leases: leases.clone(), cancelling };
-        out.push(Out::Hear { conn, hear });
+        let hear = CoordinatorMessage::Welcome { leases: leases.clone(), cancelling };
+        out.push(Out::CoordinatorMessage { conn, hear });
         leases.into_iter().for_each(|lease| session.offer(view.state, lease, out));
         self.dispatch = true;
-        self.ask(agent);
+        self.start_renewal_barrier(agent);
     }
 
     fn renew(
@@ -339,45 +353,50 @@ impl Shell {
         let Some(session) = self.sessions.get_mut(&agent).filter(|it| it.conn == conn) else {
             return;
         };
-        session.asked = false;
+        session.barrier_in_flight = false;
         for (sequence, leases) in asked {
             let holds = |lease: &Lease| {
                 let status = view.state.leased_job(*lease).map(|job| &job.status);
                 matches!(status, Some(JobStatus::Leased { agent: holder, .. }) if *holder == agent)
             };
             let (held, refused): (Vec<Lease>, Vec<Lease>) = leases.into_iter().partition(holds);
-            let renewed = self.book.renew(view.time(), &held);
-            let hear = Hear::Renewed { sequence, leases: renewed, refused };
-            out.push(Out::Hear { conn, hear });
+            let renewed = self.lease_tracker.renew(view.time(), &held);
+            let hear = CoordinatorMessage::Renewed { sequence, leases: renewed, refused };
+            out.push(Out::CoordinatorMessage { conn, hear });
         }
         session.known.retain(|lease| view.state.leased_job(*lease).is_some());
     }
 
     /// Handles a change of leadership. `leads` is the term in which this replica leads, if any.
     /// Returns true if a new term as leader began.
-    pub(crate) fn stand(&mut self, view: View<'_>, leads: Option<u64>, out: &mut Vec<Out>) -> bool {
-        if self.begun == leads {
+    pub(crate) fn update_leadership(
+        &mut self,
+        view: View<'_>,
+        leads: Option<u64>,
+        out: &mut Vec<Out>,
+    ) -> bool {
+        if self.leader_term == leads {
             return false;
         }
-        if self.begun.is_some() {
-            self.book.end_term();
+        if self.leader_term.is_some() {
+            self.lease_tracker.end_term();
             self.stepped_down(out);
         }
         if let Some(term) = leads {
             let leases = view.state.leased().filter_map(|job| job.lease());
-            self.book.begin_term(view.time(), term, leases);
+            self.lease_tracker.begin_term(view.time(), term, leases);
             self.derive(view, out);
         }
-        self.begun = leads;
+        self.leader_term = leads;
         leads.is_some()
     }
 
     /// Recovers from dropped effects by deriving them from the state again. Does nothing on a
     /// follower.
     pub(crate) fn resync(&mut self, view: View<'_>, out: &mut Vec<Out>) {
-        if self.begun.is_some() {
+        if self.leader_term.is_some() {
             let leases = view.state.leased().filter_map(|job| job.lease()).collect();
-            self.book.resync(view.time(), &leases);
+            self.lease_tracker.resync(view.time(), &leases);
             self.derive(view, out);
         }
     }
@@ -400,7 +419,7 @@ impl Shell {
             }
             Effect::Dispatch => self.dispatch = true,
             Effect::Offer { agent, incarnation, lease } => {
-                self.book.granted(view.time(), lease);
+                self.lease_tracker.granted(view.time(), lease);
                 let session = self.sessions.get_mut(&agent);
                 if let Some(session) = session.filter(|it| it.incarnation == incarnation)
                     && session.welcomed
@@ -409,11 +428,11 @@ impl Shell {
                 }
             }
             Effect::Revoke { agent, incarnation, lease } => {
-                self.book.ended(lease);
-                self.tell(agent, incarnation, Hear::Revoke(lease), out);
+                self.lease_tracker.ended(lease);
+                self.send_to_agent(agent, incarnation, CoordinatorMessage::Revoke(lease), out);
             }
             Effect::Cancel { agent, incarnation, lease } => {
-                self.tell(agent, incarnation, Hear::Cancel(lease), out);
+                self.send_to_agent(agent, incarnation, CoordinatorMessage::Cancel(lease), out);
             }
             Effect::PlanRun { run, .. } => {
                 self.due.insert(run);
@@ -423,10 +442,16 @@ impl Shell {
         }
     }
 
-    fn tell(&self, agent: AgentId, incarnation: Incarnation, hear: Hear, out: &mut Vec<Out>) {
+    fn send_to_agent(
+        &self,
+        agent: AgentId,
+        incarnation: Incarnation,
+        hear: CoordinatorMessage,
+        out: &mut Vec<Out>,
+    ) {
         let session = self.sessions.get(&agent).filter(|it| it.incarnation == incarnation);
         if let Some(session) = session.filter(|it| it.welcomed) {
-            out.push(Out::Hear { conn: session.conn, hear });
+            out.push(Out::CoordinatorMessage { conn: session.conn, hear });
         }
     }
 
@@ -442,12 +467,12 @@ impl Shell {
             Some(Pending::Call { from, call, proposal }) => {
                 self.call_answered(view.state, &proposal, &answer);
                 let told = match answer {
-                    Ok(effects) => Told::Done(effects),
-                    Err(ProposeError::Rejected(rejection)) => Told::Rejected(rejection),
-                    Err(ProposeError::NotLeader) => Told::NotLeader,
-                    Err(_) => Told::Unknown,
+                    Ok(effects) => CallResponse::Done(effects),
+                    Err(ProposeError::Rejected(rejection)) => CallResponse::Rejected(rejection),
+                    Err(ProposeError::NotLeader) => CallResponse::NotLeader,
+                    Err(_) => CallResponse::Unknown,
                 };
-                out.push(Out::Told { to: from, call, told });
+                out.push(Out::CallResponse { to: from, call, told });
             }
             Some(Pending::Assign) => {
                 self.assigning = false;
@@ -462,15 +487,15 @@ impl Shell {
             Some(Pending::Expire(leases)) => match answer {
                 Ok(_) => {
                     self.expiring = false;
-                    leases.iter().for_each(|lease| self.book.ended(*lease));
+                    leases.iter().for_each(|lease| self.lease_tracker.ended(*lease));
                 }
                 Err(ProposeError::Unknown) => self.read(Pending::Settle(leases)),
                 Err(_) => {
                     self.expiring = false;
-                    self.book.not_expired(view.time(), &leases);
+                    self.lease_tracker.not_expired(view.time(), &leases);
                 }
             },
-            Some(Pending::Decline(lease)) if answer.is_ok() => self.book.ended(lease),
+            Some(Pending::Decline(lease)) if answer.is_ok() => self.lease_tracker.ended(lease),
             _ => (),
         }
     }
@@ -480,10 +505,10 @@ impl Shell {
             (
                 Proposal::CompleteAttempt { lease, .. } | Proposal::ReleaseLease { lease, .. },
                 Ok(_),
-            ) => self.book.ended(*lease),
+            ) => self.lease_tracker.ended(*lease),
             (Proposal::HandBack { leases, .. }, Ok(_)) => {
                 let ended = leases.iter().filter(|lease| state.leased_job(**lease).is_none());
-                ended.for_each(|lease| self.book.ended(*lease));
+                ended.for_each(|lease| self.lease_tracker.ended(*lease));
             }
             (
                 Proposal::CompleteAttempt { lease, outcome },

@@ -130,23 +130,23 @@ impl Default for Tally {
 }
 
 impl Tally {
-    pub(crate) const fn saw(&mut self, what: Seen) {
+    pub(crate) const fn record(&mut self, what: Seen) {
         self.0[what as usize] += 1;
     }
 
-    pub(crate) const fn saw_many(&mut self, what: Seen, count: u64) {
+    pub(crate) const fn record_many(&mut self, what: Seen, count: u64) {
         self.0[what as usize] += count;
     }
 
-    pub(crate) const fn saw_losses(&mut self, losses: &Losses) {
-        self.saw_many(Seen::SectorsLost, losses.sectors_lost);
-        self.saw_many(Seen::SectorsKept, losses.sectors_kept);
-        self.saw_many(Seen::SectorsOlder, losses.sectors_older);
-        self.saw_many(Seen::NamesLost, losses.names_lost);
-        self.saw_many(Seen::PowerInWrite, losses.cut_short);
-        self.saw_many(Seen::SyncFailed, losses.syncs_failed);
-        self.saw_many(Seen::WriteFailed, losses.writes_failed);
-        self.saw_many(Seen::DiskFull, losses.writes_refused);
+    pub(crate) const fn record_disk_losses(&mut self, losses: &Losses) {
+        self.record_many(Seen::SectorsLost, losses.sectors_lost);
+        self.record_many(Seen::SectorsKept, losses.sectors_kept);
+        self.record_many(Seen::SectorsOlder, losses.sectors_older);
+        self.record_many(Seen::NamesLost, losses.names_lost);
+        self.record_many(Seen::PowerInWrite, losses.cut_short);
+        self.record_many(Seen::SyncFailed, losses.syncs_failed);
+        self.record_many(Seen::WriteFailed, losses.writes_failed);
+        self.record_many(Seen::DiskFull, losses.writes_refused);
     }
 
     /// Returns how often `what` occurred.

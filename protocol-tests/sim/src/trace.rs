@@ -15,23 +15,23 @@ const LINE_BYTES_MAX: usize = 220;
 #[derive(Debug)]
 pub(crate) struct Trace {
     hash: u64,
-    told: Option<VecDeque<String>>,
+    recent_lines: Option<VecDeque<String>>,
 }
 
 impl Trace {
     /// Creates an empty trace. Text lines are kept only if `tell` is true.
     pub(crate) fn new(tell: bool) -> Self {
-        Self { hash: 0xcbf2_9ce4_8422_2325, told: tell.then(VecDeque::new) }
+        Self { hash: 0xcbf2_9ce4_8422_2325, recent_lines: tell.then(VecDeque::new) }
     }
 
     /// Mixes `number` into the hash.
-    pub(crate) const fn note(&mut self, number: u64) {
+    pub(crate) const fn hash_in(&mut self, number: u64) {
         self.hash = (self.hash.rotate_left(5) ^ number).wrapping_mul(0x0100_0000_01b3);
     }
 
     /// Appends a text line to the trace. `line` is not called if text tracing is off.
-    pub(crate) fn tell(&mut self, now: Us, line: impl FnOnce() -> String) {
-        if let Some(told) = &mut self.told {
+    pub(crate) fn log(&mut self, now: Us, line: impl FnOnce() -> String) {
+        if let Some(told) = &mut self.recent_lines {
             if told.len() == LINES_MAX {
                 told.pop_front();
             }
@@ -47,6 +47,6 @@ impl Trace {
     }
 
     pub(crate) fn lines(self) -> Vec<String> {
-        self.told.map(Vec::from).unwrap_or_default()
+        self.recent_lines.map(Vec::from).unwrap_or_default()
     }
 }

@@ -11,7 +11,7 @@ use steading_core::{
     Effect, LEVEL_SECOND, LEVEL_THIRD, NewRun, NewValue, PROJECT_DEFAULT, Proposal, State, Tenancy,
     ValueKind,
 };
-use steading_model::{FOREIGN_PREFIX, Trust};
+use steading_model::{Trust, UNTRUSTED_LABEL_PREFIX};
 
 use super::audit::ensure;
 use super::dag;
@@ -32,11 +32,11 @@ impl World {
         let replica = self.dice.below(self.hosts.len() as u64) as usize;
         let goes_back = self.dice.chance(1, 8);
         let host = &mut self.hosts[replica];
-        if host.knows < LEVEL_THIRD {
+        if host.supported_level < LEVEL_THIRD {
             self.start_new_version(replica);
         } else if goes_back && !host.is_empty {
-            (host.knows, host.went_back) = (LEVEL_SECOND, true);
-            self.saw(Seen::WentBack);
+            (host.supported_level, host.downgraded) = (LEVEL_SECOND, true);
+            self.count_event(Seen::WentBack);
             self.crash(replica, 200 * MS);
         }
         if self.clients[0].calls.len() < 2 {
@@ -46,17 +46,17 @@ impl World {
 
     /// Upgrades a replica that stopped because it does not support the cluster's feature level.
     /// This is a violation unless the replica was downgraded or removed.
-    pub(crate) fn is_too_old(&mut self, replica: usize) {
+    pub(crate) fn upgrade_outdated_replica(&mut self, replica: usize) {
         let host = &self.hosts[replica];
         let has_left = self.audit.state.replica(host.id).is_none_or(|row| row.removed);
-        let (id, excused) = (host.id, host.went_back || has_left);
+        let (id, excused) = (host.id, host.downgraded || has_left);
         self.ensure(ensure(excused, || format!("the level was raised above replica {id}")));
         self.start_new_version(replica);
     }
 
     /// Assigns a new run to the project with a random trust level, once the upgrade scenario has
     /// created the project.
-    pub(crate) fn owned(&mut self, run: NewRun) -> NewRun {
+    pub(crate) fn with_random_trust(&mut self, run: NewRun) -> NewRun {
         let project = self.audit.state.project(&dag::project()).map(|project| project.id);
         let Some(project) = project.filter(|_| self.options.focus == Some(Focus::Upgrade)) else {
             return run;
@@ -66,8 +66,8 @@ impl World {
     }
 
     fn start_new_version(&mut self, replica: usize) {
-        self.saw(Seen::Upgraded);
-        self.hosts[replica].knows = LEVEL_THIRD;
+        self.count_event(Seen::Upgraded);
+        self.hosts[replica].supported_level = LEVEL_THIRD;
         let down = 50 * MS + self.dice.below(S);
         self.crash(replica, down);
     }
@@ -107,11 +107,11 @@ pub(crate) fn check(
             continue;
         };
         let (id, has_secrets) = (run.id, state.secrets_of(run).next().is_some());
-        tally.saw_many(Seen::SecretsGiven, has_secrets.into());
+        tally.record_many(Seen::SecretsGiven, has_secrets.into());
         if run.definition.trust() == Trust::Foreign {
-            tally.saw(Seen::ForeignOffered);
+            tally.record(Seen::ForeignOffered);
             let mut labels = state.agent(*agent).into_iter().flat_map(|it| &it.definition.labels);
-            let is_for_strangers = labels.any(|label| label.starts_with(FOREIGN_PREFIX));
+            let is_for_strangers = labels.any(|label| label.starts_with(UNTRUSTED_LABEL_PREFIX));
             ensure(is_for_strangers, || format!("a job of the foreign {id} is on {agent}"))?;
         }
         let may = run.definition.tenancy.as_ref().is_some_and(|it| it.trust != Trust::Foreign);

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use steading_coordinator::replica::sim_fs::Dice;
-use steading_coordinator::replica::sim_member::{Letter, Member};
+use steading_coordinator::replica::sim_member::{Member, SimMessage};
 use steading_core::{Lease, Proposal};
 use steading_model::JobId;
 
@@ -19,7 +19,7 @@ use super::members::DiskCopy;
 use super::net::{Net, Peer};
 use super::plan::{Options, Plan};
 use super::queue::{MS, Queue, S, Us};
-use super::shell::{End, Hear, Say, Told};
+use super::shell::{AgentMessage, CallResponse, CoordinatorMessage, End};
 use super::tally::Seen;
 use super::trace::Trace;
 use super::{Report, Violation};
@@ -31,10 +31,10 @@ const HORIZON: Us = 600 * S;
 const CHECK_PERIOD: u64 = 1_000;
 
 /// Virtual time within which all work must finish after faults stop.
-const CALM_MAX: Us = 600 * S;
+const RECOVERY_TIMEOUT: Us = 600 * S;
 
 /// Number of steps within which all work must finish after faults stop.
-const CALM_STEPS_MAX: u64 = 400_000;
+const RECOVERY_STEPS_MAX: u64 = 400_000;
 
 /// An event scheduled in virtual time.
 #[derive(Debug)]
@@ -63,10 +63,10 @@ pub(crate) enum Event {
         to: Peer,
         packet: Packet,
     },
-    Flow {
+    SessionMessage {
         conn: u64,
         down: bool,
-        flow: Flow,
+        flow: SessionMessage,
     },
     Fault(usize),
     Heal(Heal),
@@ -134,16 +134,16 @@ pub(crate) enum Heal {
 /// A connectionless message, which may be lost or reordered.
 #[derive(Debug)]
 pub(crate) enum Packet {
-    Letter(Letter),
+    Letter(SimMessage),
     Ask { call: u64, proposal: Proposal },
-    Told { call: u64, told: Told, hint: Option<usize> },
+    Told { call: u64, told: CallResponse, hint: Option<usize> },
 }
 
 /// A message on an agent's session connection.
 #[derive(Debug)]
-pub(crate) enum Flow {
-    Say(Say),
-    Hear(Hear),
+pub(crate) enum SessionMessage {
+    Say(AgentMessage),
+    Hear(CoordinatorMessage),
     /// The coordinator closes the session, with a reason and an optional leader hint.
     End(End, Option<usize>),
 }
@@ -157,7 +157,7 @@ pub(crate) struct Conn {
     /// Arrival time of the last message sent in each direction.
     arrives: [Us; 2],
     /// Messages held back by a partition, for each direction.
-    held: [VecDeque<Flow>; 2],
+    held: [VecDeque<SessionMessage>; 2],
 }
 
 #[derive(Debug)]
@@ -183,7 +183,7 @@ pub(crate) struct World {
     running: BTreeMap<JobId, BTreeSet<(usize, Lease)>>,
     /// True during the first phase of the simulation, in which faults are injected and new runs are
     /// submitted.
-    pub(crate) stormy: bool,
+    pub(crate) injecting_faults: bool,
     pub(crate) happened: Vec<usize>,
     broken: Option<String>,
     steps: u64,
@@ -199,7 +199,7 @@ impl World {
                 let rate_ppm = dice.below(100_000) as i64 - 50_000;
                 let offset_ms = dice.below(2_000) as i64 - 1_000;
                 let mut host = Host::new(number as u64 + 1, plan.disk_us, rate_ppm, offset_ms);
-                host.knows = level;
+                host.supported_level = level;
                 host
             })
             .collect();
@@ -207,7 +207,7 @@ impl World {
         let clients = (0..plan.clients).map(|_| Client::default()).collect();
         Self {
             net: Net::new(plan.weather),
-            trace: Trace::new(options.tell),
+            trace: Trace::new(options.keep_trace),
             options,
             plan,
             now: 0,
@@ -221,25 +221,26 @@ impl World {
             number: 0,
             audit: Audit::new(Member::genesis(&voters, level)),
             running: BTreeMap::new(),
-            stormy: true,
+            injecting_faults: true,
             happened: Vec::new(),
             broken: None,
             steps: 0,
         }
     }
 
-    pub(crate) fn play(mut self) -> Result<Report, Box<Violation>> {
+    pub(crate) fn run_to_completion(mut self) -> Result<Report, Box<Violation>> {
         self.begin();
-        while self.broken.is_none() && self.stormy {
+        while self.broken.is_none() && self.injecting_faults {
             self.step();
             if self.steps >= self.options.steps || self.now > HORIZON {
-                self.calm();
+                self.start_recovery();
             }
         }
         let (from, steps) = (self.now, self.steps);
         while self.broken.is_none() && !self.is_quiet() {
             self.step();
-            let over = self.now > from + CALM_MAX || self.steps > steps + CALM_STEPS_MAX;
+            let over =
+                self.now > from + RECOVERY_TIMEOUT || self.steps > steps + RECOVERY_STEPS_MAX;
             if over && self.broken.is_none() {
                 self.broken = Some(self.unfinished());
             }
@@ -257,7 +258,7 @@ impl World {
             let (steps, virtual_ms) = (self.steps, self.now / MS);
             let mut tally = self.audit.tally;
             for host in &self.hosts {
-                tally.saw_losses(&host.fs.losses());
+                tally.record_disk_losses(&host.fs.losses());
             }
             return Ok(Report { hash, steps, virtual_ms, tally });
         };
@@ -271,7 +272,7 @@ impl World {
             steps: self.steps,
             hash,
             faults: self.happened.iter().map(fault).collect(),
-            story: self.trace.lines(),
+            trace: self.trace.lines(),
         }))
     }
 
@@ -279,8 +280,12 @@ impl World {
         let voters: Vec<u64> = self.hosts.iter().map(|host| host.id).collect();
         for replica in 0..self.hosts.len() {
             let host = &self.hosts[replica];
-            let founded =
-                Member::found(&host.layout(self.plan.cadence), host.id, &voters, host.knows);
+            let founded = Member::found(
+                &host.layout(self.plan.cadence),
+                host.id,
+                &voters,
+                host.supported_level,
+            );
             self.ensure(founded.map_err(|error| format!("no group can be founded: {error:?}")));
             self.restart(replica);
         }
@@ -293,7 +298,7 @@ impl World {
             self.queue.push(at, Event::Client { client });
         }
         for place in 0..self.plan.faults.len() {
-            if !self.options.without.contains(&place) {
+            if !self.options.skipped_faults.contains(&place) {
                 self.queue.push(self.plan.faults[place].0, Event::Fault(place));
             }
         }
@@ -305,9 +310,9 @@ impl World {
         };
         self.now = at;
         self.steps += 1;
-        self.trace.note(at);
+        self.trace.hash_in(at);
         // The Raft library reports violated invariants by panicking.
-        let happened = catch_unwind(AssertUnwindSafe(|| self.happen(event)));
+        let happened = catch_unwind(AssertUnwindSafe(|| self.handle_event(event)));
         if let Err(panic) = happened {
             let text = panic.downcast_ref::<String>().cloned();
             self.ensure(Err(format!("panicked: {}", text.unwrap_or_default())));
@@ -318,7 +323,7 @@ impl World {
         }
     }
 
-    pub(crate) fn happen(&mut self, event: Event) {
+    pub(crate) fn handle_event(&mut self, event: Event) {
         match event {
             Event::Tick { replica, life } => {
                 if self.hosts[replica].life == life {
@@ -326,9 +331,9 @@ impl World {
                     let tick = (self.plan.tick_us as i64 * 1_000_000 / (1_000_000 + rate)) as u64;
                     self.queue.push(self.now + tick, Event::Tick { replica, life });
                     self.input(replica, Input::Tick);
-                    self.look_after_copy(replica);
+                    self.check_rollback_recovery(replica);
                     if !self.dead.is_empty() {
-                        self.look_after_machines();
+                        self.retire_machines();
                     }
                 }
             }
@@ -345,7 +350,9 @@ impl World {
             }
             Event::Wake { .. } | Event::Restart { .. } | Event::SnapshotSent { .. } => (),
             Event::Arrive { from, to, packet } => self.arrive(from, to, packet),
-            Event::Flow { conn, down, flow } => self.flowed(conn, down, flow),
+            Event::SessionMessage { conn, down, flow } => {
+                self.receive_on_connection(conn, down, flow)
+            }
             Event::Fault(place) => self.fault(place),
             Event::Heal(heal) => self.heal(heal),
             Event::Client { client } => self.client(client),
@@ -357,22 +364,22 @@ impl World {
 
     /// Sends a packet over the simulated network, which may drop, duplicate or reorder it.
     pub(crate) fn send(&mut self, from: Peer, to: Peer, packet: Packet, delay: Us) {
-        let weather = self.net.weather;
+        let weather = self.net.conditions;
         if self.net.is_cut(from, to) {
-            return self.saw(Seen::Cut);
+            return self.count_event(Seen::Cut);
         }
         if self.dice.chance(weather.lost, 10_000) {
-            return self.saw(Seen::Lost);
+            return self.count_event(Seen::Lost);
         }
         let takes = weather.delay(&mut self.dice);
         if takes > weather.usual_us + 50 {
-            self.saw(Seen::Overtaken);
+            self.count_event(Seen::Overtaken);
         }
         let at = self.now + delay + takes;
         if let Packet::Letter(letter) = &packet
             && self.dice.chance(weather.doubled, 10_000)
         {
-            self.saw(Seen::Doubled);
+            self.count_event(Seen::Doubled);
             let again = at + weather.delay(&mut self.dice);
             let packet = Packet::Letter(letter.clone());
             self.queue.push(again, Event::Arrive { from, to, packet });
@@ -382,20 +389,20 @@ impl World {
 
     fn arrive(&mut self, from: Peer, to: Peer, packet: Packet) {
         if self.net.is_cut(from, to) {
-            return self.saw(Seen::Cut);
+            return self.count_event(Seen::Cut);
         }
         match (to, packet) {
             (Peer::Replica(replica), Packet::Letter(letter)) => {
-                self.trace.tell(self.now, || format!("{from:?} to {to:?}: {}", letter.kind()));
+                self.trace.log(self.now, || format!("{from:?} to {to:?}: {}", letter.kind()));
                 self.input(replica, Input::Letter(letter));
             }
             (Peer::Replica(replica), Packet::Ask { call, proposal }) => {
-                self.trace.tell(self.now, || format!("{from:?} asks {to:?} {call}: {proposal:?}"));
+                self.trace.log(self.now, || format!("{from:?} asks {to:?} {call}: {proposal:?}"));
                 self.input(replica, Input::Ask { from, call, proposal });
             }
             (_, Packet::Told { call, told, hint }) => {
-                self.trace.tell(self.now, || format!("{from:?} tells {to:?} {call}: {told:?}"));
-                self.told(to, call, told, hint);
+                self.trace.log(self.now, || format!("{from:?} tells {to:?} {call}: {told:?}"));
+                self.handle_response(to, call, told, hint);
             }
             _ => (),
         }
@@ -403,7 +410,7 @@ impl World {
 
     /// Records that a job started or thawed on `agent`. Reports a violation if the job is already
     /// running elsewhere.
-    pub(crate) fn runs(&mut self, agent: usize, lease: Lease) {
+    pub(crate) fn mark_running(&mut self, agent: usize, lease: Lease) {
         let running = self.running.entry(lease.work.job).or_default();
         running.insert((agent, lease));
         if running.len() > 1 {
@@ -413,7 +420,7 @@ impl World {
     }
 
     /// Records that a job's processes on `agent` were frozen or have exited.
-    pub(crate) fn rests(&mut self, agent: usize, lease: Lease) {
+    pub(crate) fn mark_not_running(&mut self, agent: usize, lease: Lease) {
         if let Some(running) = self.running.get_mut(&lease.work.job) {
             running.remove(&(agent, lease));
             if running.is_empty() {
@@ -426,7 +433,7 @@ impl World {
         if let Err(what) = outcome
             && self.broken.is_none()
         {
-            self.trace.tell(self.now, || format!("VIOLATION: {what}"));
+            self.trace.log(self.now, || format!("VIOLATION: {what}"));
             self.broken = Some(what);
         }
     }
@@ -441,12 +448,12 @@ impl World {
     }
 
     /// Starts the recovery phase, in which no new faults or runs occur and all nodes come back.
-    fn calm(&mut self) {
-        self.stormy = false;
+    fn start_recovery(&mut self) {
+        self.injecting_faults = false;
         self.net.calm();
-        self.trace.tell(self.now, || "faults stop".to_owned());
+        self.trace.log(self.now, || "faults stop".to_owned());
         self.release_held();
-        self.calm_faults();
+        self.end_all_faults();
     }
 
     /// Whether all work has finished and all replicas have caught up.

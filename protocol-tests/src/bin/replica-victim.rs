@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use steading_coordinator::replica::{Options, Replica, Started};
+use steading_coordinator::replica::{Options, Replica, StartedReplica};
 use steading_protocol_tests::replica_kit::{register, registered};
 use tokio::task::JoinSet;
 
@@ -30,14 +30,14 @@ async fn serve(dir: PathBuf, life: u64) -> anyhow::Result<()> {
     options.cadence.checkpoint_entries = 20;
     options.cadence.snapshot_bytes = 24 << 10;
     // Drop the notice receiver. The replica must keep working when nothing reads its notices.
-    let Started { replica, .. } = Replica::start(options)?;
+    let StartedReplica { replica, .. } = Replica::start(options)?;
     replica.read_barrier().await?;
     let mut lines = String::new();
     for agent in replica.view().agents() {
         lines.push_str(&format!("have {} {}\n", agent.definition.name, agent.id));
     }
     lines.push_str("go\n");
-    say(&lines)?;
+    print_atomically(&lines)?;
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
         clients.spawn(propose(replica.clone(), life, client));
@@ -54,13 +54,13 @@ async fn propose(replica: Replica, life: u64, client: u64) -> anyhow::Result<()>
         let effects = replica.propose(register(&name, 100)).await?;
         let id = registered(&effects).context("a registration answers with the agent")?;
         ensure!(replica.view().agent(id).is_some(), "an answer came before its view");
-        say(&format!("ack {name} {id}\n"))?;
+        print_atomically(&format!("ack {name} {id}\n"))?;
     }
     Ok(())
 }
 
 /// Prints `text` in a single write, so that a kill cannot leave a partial line.
-fn say(text: &str) -> anyhow::Result<()> {
+fn print_atomically(text: &str) -> anyhow::Result<()> {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(text.as_bytes())?;
     Ok(stdout.flush()?)

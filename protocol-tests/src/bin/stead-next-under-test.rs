@@ -13,7 +13,7 @@ use std::path::Path;
 
 use steading_coordinator::Coordinator;
 use steading_core::{FEATURE_LEVEL, LEVEL_SECOND, LEVEL_TENTH, Proposal};
-use steading_protocol_tests::cluster::PROBES;
+use steading_protocol_tests::cluster::PROBE_SOCKET;
 
 fn main() -> std::process::ExitCode {
     let feature_level = match std::env::args().next().unwrap_or_default() {
@@ -21,13 +21,13 @@ fn main() -> std::process::ExitCode {
         name if name.ends_with("stead-before-parts") => LEVEL_TENTH - 1,
         _ => FEATURE_LEVEL + 1,
     };
-    stead::main_of(stead::Edition { feature_level, started })
+    stead::main_with_edition(stead::Edition { feature_level, started })
 }
 
 /// Serves the probe socket on a thread that runs until the process exits.
 fn started(coordinator: &Coordinator, data_dir: &Path) {
     let replica = coordinator.replica();
-    let path = data_dir.join(PROBES);
+    let path = data_dir.join(PROBE_SOCKET);
     // Remove the socket left by a previous start.
     let _ = std::fs::remove_file(&path);
     let listener = UnixListener::bind(&path).expect("listen for probes");

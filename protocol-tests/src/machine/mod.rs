@@ -17,9 +17,9 @@ use serde_json::Value;
 
 use steading_capabilities::skip;
 
-use crate::small_disk::own_mounts;
+use crate::small_disk::enter_mount_namespace;
 
-pub use story::{Story, Then, cached, pipeline, without_cache};
+pub use story::{CacheScenario, Then, cached, pipeline, without_cache};
 
 /// Script that lists the host's programs to copy, with their dependencies.
 const USR: &str = include_str!("usr.sh");
@@ -29,11 +29,11 @@ const USR: &str = include_str!("usr.sh");
 static LISTS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
 /// The private directories, as pairs of a name in the test's directory and a mount point.
-const OWN: [(&str, &str); 5] =
+const PRIVATE_DIRS: [(&str, &str); 5] =
     [("dpkg", "/var/lib/dpkg"), ("etc", "/etc"), ("opt", "/opt"), ("srv", "/srv"), ("usr", "/usr")];
 
 /// Script, run as root, that fills the private directories with files from the host.
-const FURNISH: &str = "tar -c -C / --exclude='python3*/test' --exclude=__pycache__ --exclude='config-*' --exclude=idlelib \
+const POPULATE_SCRIPT: &str = "tar -c -C / --exclude='python3*/test' --exclude=__pycache__ --exclude='config-*' --exclude=idlelib \
     --exclude=ensurepip --exclude=tkinter --exclude=lib2to3 -T - < list | tar -x
 for it in bin lib lib64 sbin share; do mkdir -p usr/$it usr/local/$it; done
 rm list
@@ -58,10 +58,10 @@ pub struct Machine {
 
 /// The result of one `stead run`.
 #[derive(Debug)]
-pub struct Ran {
+pub struct RunResult {
     pub code: Option<i32>,
     /// The lines that steps printed with the prefix `= `, without that prefix.
-    pub said: String,
+    pub step_output: String,
     pub executed: u64,
     pub hit: u64,
     /// The complete log of the run.
@@ -84,18 +84,18 @@ impl Machine {
             skip("root", "only root can make a machine of mounts");
             return None;
         }
-        if let Err(why) = own_mounts() {
+        if let Err(why) = enter_mount_namespace() {
             skip("root", why);
             return None;
         }
         let mut machine =
             Self { dir: tempfile::tempdir().expect("make a folder"), stead: program(stead) };
-        OWN.iter().for_each(|(name, _)| {
+        PRIVATE_DIRS.iter().for_each(|(name, _)| {
             std::fs::create_dir(machine.dir().join(name)).expect("make a folder");
         });
         let list = machine.list(parts);
         std::fs::write(machine.dir().join("list"), list).expect("write a file");
-        if !machine.shell(FURNISH, &[]).status.success()
+        if !machine.shell(POPULATE_SCRIPT, &[]).status.success()
             || parts.iter().any(|part| !machine.has(part))
         {
             skip("machine-tools", format!("the machine lacks one of {parts:?}"));
@@ -104,10 +104,10 @@ impl Machine {
         // Mount the binary at a path that every user can access.
         let program = machine.dir().join("stead");
         std::fs::write(&program, "").expect("make a file");
-        show(&machine.stead, &program);
+        bind_mount(&machine.stead, &program);
         machine.stead = program;
-        for (name, at) in OWN.iter().filter(|(_, at)| Path::new(at).is_dir()) {
-            show(&machine.dir().join(name), Path::new(at));
+        for (name, at) in PRIVATE_DIRS.iter().filter(|(_, at)| Path::new(at).is_dir()) {
+            bind_mount(&machine.dir().join(name), Path::new(at));
         }
         Some(machine)
     }
@@ -132,7 +132,7 @@ impl Machine {
     }
 
     /// Runs a workflow with `data` as the data directory, which is created if needed.
-    pub fn run(&self, data: &str, pipeline: &str) -> Ran {
+    pub fn run(&self, data: &str, pipeline: &str) -> RunResult {
         let path = self.dir().join(format!("{data}.yml"));
         std::fs::write(&path, pipeline).expect("write the pipeline");
         let mut command = self.command(START, &[]);
@@ -145,7 +145,7 @@ impl Machine {
         let said = log.lines().filter_map(|line| line.split_once(" | = "));
         let said = said.map(|(_, text)| format!("{text}\n")).collect();
         let (executed, hit) = (count("executed"), count("hit"));
-        Ran { code: out.status.code(), said, executed, hit, log }
+        RunResult { code: out.status.code(), step_output: said, executed, hit, log }
     }
 
     /// Sets a shell script that is sourced before each later run. The script may set variables and
@@ -182,13 +182,13 @@ impl Drop for Machine {
         // Unmount explicitly, because the thread may create another `Machine` from the host's
         // directories.
         let _ = umount2(&self.stead, MntFlags::MNT_DETACH);
-        for (_, at) in OWN.iter().rev() {
+        for (_, at) in PRIVATE_DIRS.iter().rev() {
             let _ = umount2(*at, MntFlags::MNT_DETACH);
         }
     }
 }
 
-fn show(source: &Path, at: &Path) {
+fn bind_mount(source: &Path, at: &Path) {
     mount(Some(source), at, None::<&str>, MsFlags::MS_BIND, None::<&str>)
         .unwrap_or_else(|error| panic!("show {} at {}: {error}", source.display(), at.display()));
 }

@@ -1,7 +1,7 @@
 //! Scenario tests for the step cache. A workflow runs before and after a change, and each result is
 //! compared with an uncached run.
 
-use super::{Machine, Ran};
+use super::{Machine, RunResult};
 
 /// The expected cache behaviour of the second run. Its output must always match an uncached run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,12 +12,12 @@ pub enum Then {
     /// The change is irrelevant, so every cacheable step must be a hit.
     Hit,
     /// The steps must not be cached, so there must be no hits.
-    NeverKept,
+    NeverCached,
 }
 
 /// A step cache scenario, run by [`Machine::run_scenario`].
 #[derive(Clone, Copy, Debug)]
-pub struct Story<'a> {
+pub struct CacheScenario<'a> {
     /// Script that prepares the system and the `src` directory for the first run.
     pub before: &'a str,
     /// The job's steps after the checkout, as YAML. Each `x-steading` key must be on its own line.
@@ -30,7 +30,7 @@ pub struct Story<'a> {
 impl Machine {
     /// Runs the scenario's workflow before and after its `between` script. Asserts that each run's
     /// output and exit code match those of an uncached run.
-    pub fn tell(&self, story: &Story<'_>) {
+    pub fn run_scenario(&self, story: &CacheScenario<'_>) {
         self.sh("echo x > src/in.txt");
         self.sh(story.before);
         self.compare("the first run", story);
@@ -44,18 +44,18 @@ impl Machine {
             Then::Hit => {
                 assert!(second.executed == 0 && second.hit > 0, "no hit: {}", second.log);
             }
-            Then::NeverKept => assert_eq!(second.hit, 0, "it was kept: {}", second.log),
+            Then::NeverCached => assert_eq!(second.hit, 0, "it was kept: {}", second.log),
         }
     }
 
-    fn compare(&self, when: &str, story: &Story<'_>) -> Ran {
+    fn compare(&self, when: &str, story: &CacheScenario<'_>) -> RunResult {
         let pipeline = pipeline(story.steps);
         let cached = self.run("cached", &pipeline);
         let plain = self.run("plain", &without_cache(&pipeline));
-        assert!(!plain.said.is_empty(), "{when} says nothing: {}", plain.log);
+        assert!(!plain.step_output.is_empty(), "{when} says nothing: {}", plain.log);
         assert_eq!(
-            (cached.code, &cached.said),
-            (plain.code, &plain.said),
+            (cached.code, &cached.step_output),
+            (plain.code, &plain.step_output),
             "{when} says on the left what it does not say without a cache\n{}\n{}",
             cached.log,
             plain.log

@@ -5,23 +5,23 @@ use nix::sys::signal::Signal;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{process_state, wait_for};
 
-use super::hub::{Hub, Job};
-use super::{bridge_when, ends, objects, replace_leader};
+use super::hub::{FakeGitHub, Job};
+use super::{bridge_when, final_run_states, objects, replace_leader};
 use crate::STEAD;
 
 /// Returns a job that reports its PID in a mark and then waits at the gate `name`.
 fn waiting(name: &str) -> Job {
-    Job::of_main(&format!("mark {name}-$$; gate {name}; mark done-{name}"))
+    Job::on_main(&format!("mark {name}-$$; gate {name}; mark done-{name}"))
 }
 
 /// Returns the output of `stead explain` for a run.
-fn story(farm: &Cluster, run: usize) -> String {
+fn explain_run(farm: &Cluster, run: usize) -> String {
     farm.stead(&["explain", &format!("run-{run}")])
 }
 
 #[test]
-fn jobs_notice_no_leaders_end_and_without_any_coordinator_only_those_freeze_that_may_run_twice() {
-    let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 3, 1, 3));
+fn jobs_survive_failover_and_only_spot_jobs_freeze_without_coordinators() {
+    let (hub, mut farm) = (FakeGitHub::start(), Cluster::start(STEAD, 3, 1, 3));
     hub.bridge(&farm, &[]);
     let [once, spot] = [("org", "once"), ("org-spot", "spot")]
         .map(|(label, name)| hub.queue(label, waiting(name)));
@@ -29,10 +29,10 @@ fn jobs_notice_no_leaders_end_and_without_any_coordinator_only_those_freeze_that
         ["once-", "spot-"].map(|name| hub.server.marked(name, 1).parse().unwrap());
     let leader = farm.leader();
     replace_leader(&mut farm, leader);
-    assert_eq!(hub.result(hub.queue("org", Job::of_main(":"))), "succeeded");
+    assert_eq!(hub.result(hub.queue("org", Job::on_main(":"))), "succeeded");
 
     (0..3).for_each(|number| farm.kill_9(number));
-    let new = hub.queue("org", Job::of_main(":"));
+    let new = hub.queue("org", Job::on_main(":"));
     wait_for("the spot job to freeze", || process_state(freezes) == Some('T'));
     assert_eq!(process_state(goes_on), Some('S'));
     hub.server.open("once");
@@ -42,27 +42,30 @@ fn jobs_notice_no_leaders_end_and_without_any_coordinator_only_those_freeze_that
 
     (0..3).for_each(|number| farm.start_coordinator(number));
     assert_eq!([spot, new].map(|job| hub.result(job)), ["succeeded"; 2]);
-    assert_eq!(ends(&farm, 4), ["success"; 4]);
+    assert_eq!(final_run_states(&farm, 4), ["success"; 4]);
 }
 
 #[test]
-fn a_runner_that_dies_without_a_job_is_hired_anew_elsewhere() {
-    let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+fn idle_runner_that_dies_is_provisioned_on_another_agent() {
+    let (hub, mut farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     hub.bridge(&farm, &[]);
     *hub.front.holds_jobs.lock() = true;
-    let job = hub.queue("org", Job::of_main(":"));
+    let job = hub.queue("org", Job::on_main(":"));
     hub.server.marked("listening-", 1);
     let _other = farm.start_agent("other", 1, &[]);
     farm.agents().remove(0).kill_9();
     hub.server.marked("listening-", 2);
     assert_eq!(hub.runners(), 1, "the dead one's registration is gone");
     *hub.front.holds_jobs.lock() = false;
-    assert_eq!((hub.result(job), ends(&farm, 1)), ("succeeded".into(), vec!["success".into()]));
+    assert_eq!(
+        (hub.result(job), final_run_states(&farm, 1)),
+        ("succeeded".into(), vec!["success".into()])
+    );
 }
 
 #[test]
-fn a_job_that_never_runs_twice_goes_on_while_its_agent_is_cut_off_and_ends_when_github_says_so() {
-    let (hub, farm) = (Hub::start(), Cluster::without_agents(STEAD, 1));
+fn unrepeatable_job_outlives_its_lease_until_github_ends_it() {
+    let (hub, farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
     hub.bridge(&farm, &[]);
     let agent = |name| farm.start_agent(name, 1, &[]);
     let (cut_off, first) = (agent("cut-off"), hub.queue("org", waiting("first")));
@@ -85,7 +88,7 @@ fn a_job_that_never_runs_twice_goes_on_while_its_agent_is_cut_off_and_ends_when_
     assert_eq!(hub.result(first), "succeeded");
     bridge_when(&farm, |it| it["busy"] == 1);
     hub.give_up(second);
-    assert_eq!(ends(&farm, 3), ["success", "failure", "failure"]);
+    assert_eq!(final_run_states(&farm, 3), ["success", "failure", "failure"]);
     assert_eq!(hub.server.marks("second-").len(), 1);
     assert!(hub.front.reruns.lock().is_empty());
     assert!(
@@ -95,9 +98,8 @@ fn a_job_that_never_runs_twice_goes_on_while_its_agent_is_cut_off_and_ends_when_
 }
 
 #[test]
-fn a_spot_job_that_lost_its_machine_runs_again_on_demand_once_its_workflow_has_ended_and_nothing_else_failed()
- {
-    let (hub, mut farm) = (Hub::start(), Cluster::without_agents(STEAD, 1));
+fn lost_spot_job_reruns_on_demand_unless_a_sibling_failed() {
+    let (hub, mut farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
     hub.bridge(&farm, &[]);
     let lost = farm.start_agent("lost", 2, &["--spot", "--pool", "cheap"]);
     let job = hub.queue("org-spot", waiting("job"));
@@ -108,7 +110,7 @@ fn a_spot_job_that_lost_its_machine_runs_again_on_demand_once_its_workflow_has_e
         farm.start_agent("sure", 1, &[]),
     ];
     lost.kill_9();
-    assert_eq!(ends(&farm, 2), ["failure"; 2]);
+    assert_eq!(final_run_states(&farm, 2), ["failure"; 2]);
     assert!(hub.front.reruns.lock().is_empty(), "GitHub has not given them up yet");
 
     // The pending re-run survives a leader restart.
@@ -120,18 +122,18 @@ fn a_spot_job_that_lost_its_machine_runs_again_on_demand_once_its_workflow_has_e
     hub.give_up(among_failures);
     hub.give_up(job);
     wait_for("the job to be run again", || !hub.front.reruns.lock().is_empty());
-    assert_eq!(hub.result(hub.queue("org-spot", Job::of_main(":"))), "succeeded");
-    assert!(story(&farm, 3).contains("sure"), "{}", story(&farm, 3));
-    assert_eq!(hub.result(hub.queue("org-spot", Job::of_main(":"))), "succeeded");
-    assert!(story(&farm, 4).contains("spare"), "{}", story(&farm, 4));
+    assert_eq!(hub.result(hub.queue("org-spot", Job::on_main(":"))), "succeeded");
+    assert!(explain_run(&farm, 3).contains("sure"), "{}", explain_run(&farm, 3));
+    assert_eq!(hub.result(hub.queue("org-spot", Job::on_main(":"))), "succeeded");
+    assert!(explain_run(&farm, 4).contains("spare"), "{}", explain_run(&farm, 4));
     farm.stead(&["bridge", "remove", "org"]);
     bridge_when(&farm, serde_json::Value::is_null);
     assert_eq!(*hub.front.reruns.lock(), [job]);
 }
 
 #[test]
-fn at_a_spot_notice_what_ends_in_time_ends_and_the_rest_is_red_at_once_and_runs_again() {
-    let (hub, farm) = (Hub::start(), Cluster::without_agents(STEAD, 1));
+fn spot_notice_lets_short_jobs_finish_and_reruns_the_rest() {
+    let (hub, farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
     hub.bridge(&farm, &[]);
     let agent = farm.start_agent("leaves", 2, &["--spot", "--leave-window-ms", "15000"]);
     let long = hub.queue("org-spot", Job { always: "mark always".to_owned(), ..waiting("long") });
@@ -143,23 +145,23 @@ fn at_a_spot_notice_what_ends_in_time_ends_and_the_rest_is_red_at_once_and_runs_
     hub.server.open("short");
     assert_eq!([short, long].map(|job| hub.result(job)), ["succeeded", "failed"]);
     wait_for("the job to be run again", || *hub.front.reruns.lock() == [long]);
-    assert_eq!(ends(&farm, 2), ["failure", "success"]);
+    assert_eq!(final_run_states(&farm, 2), ["failure", "success"]);
     assert!(hub.server.marks("always").is_empty());
 }
 
 #[test]
-fn while_github_is_away_jobs_go_on_and_the_farm_says_so() {
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 2));
+fn jobs_continue_during_a_github_outage_and_the_bridge_reports_it() {
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 2));
     hub.bridge(&farm, &["--labels", "org"]);
     let job = hub.queue("org", waiting("job"));
     hub.server.marked("job-", 1);
     let mut new = 0;
-    hub.server.away(3, || {
-        new = hub.queue("org", Job::of_main(":"));
+    hub.server.simulate_outage(3, || {
+        new = hub.queue("org", Job::on_main(":"));
         hub.server.open("job");
         hub.server.marked("done-job", 1);
         bridge_when(&farm, |it| it["problems"].to_string().contains("503"));
     });
     assert_eq!([job, new].map(|job| hub.result(job)), ["succeeded"; 2]);
-    assert_eq!(ends(&farm, 2), ["success"; 2]);
+    assert_eq!(final_run_states(&farm, 2), ["success"; 2]);
 }

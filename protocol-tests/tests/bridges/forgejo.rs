@@ -9,7 +9,7 @@ use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::holds_in_time;
+use steading_protocol_tests::farm::poll_until;
 
 use super::ok;
 use super::server::{self, Answer, Call, Forge, Server};
@@ -86,8 +86,8 @@ impl Forgejo {
     }
 
     /// Waits until the task satisfies `predicate`, and returns a copy.
-    pub(super) fn task(&self, task: usize, is_so: impl Fn(&Task) -> bool) -> Task {
-        let holds = holds_in_time(|| is_so(&self.state.lock().tasks[task]));
+    pub(super) fn task(&self, task: usize, predicate: impl Fn(&Task) -> bool) -> Task {
+        let holds = poll_until(|| predicate(&self.state.lock().tasks[task]));
         let task = self.state.lock().tasks[task].clone();
         assert!(holds, "{task:#?}");
         task
@@ -111,7 +111,7 @@ impl State {
         self.tasks[task].runner.iter().for_each(|(uuid, _)| drop(self.runners.remove(uuid)));
     }
 
-    fn of_runner(&mut self, method: &str, call: &Call) -> Answer {
+    fn serve_runner_rpc(&mut self, method: &str, call: &Call) -> Answer {
         let (body, header) =
             (call.json(), |name| call.headers.get(name).map_or("", |it| it.to_str().unwrap()));
         let uuid = header("x-runner-uuid").to_owned();
@@ -181,7 +181,7 @@ impl State {
         (200, answer.to_string())
     }
 
-    fn of_api(&mut self, below: &[&str], call: &Call) -> Answer {
+    fn serve_rest_api(&mut self, below: &[&str], call: &Call) -> Answer {
         let answer = match below {
             ["jobs"] => {
                 let open = self.tasks.iter().enumerate().filter(|(_, task)| task.result.is_none());
@@ -217,13 +217,13 @@ impl Forge for Mutex<State> {
         let has_token = call.headers.get("authorization").is_some_and(|it| it == "token the-token");
         match call.parts()[..] {
             ["git", "api", "actions", "runner.v1.RunnerService", method] => {
-                self.lock().of_runner(method, &call)
+                self.lock().serve_runner_rpc(method, &call)
             }
             ["git", "api", "v1", "version"] => (200, json!({"version": "15.0.0"}).to_string()),
             ["git", "api", "v1", "orgs", "org", "actions", "runners", ref below @ ..]
                 if has_token =>
             {
-                self.lock().of_api(below, &call)
+                self.lock().serve_rest_api(below, &call)
             }
             _ => (404, "404 page not found".to_owned()),
         }

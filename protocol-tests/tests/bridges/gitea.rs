@@ -9,11 +9,11 @@ use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{holds_in_time, wait_for};
+use steading_protocol_tests::farm::{poll_until, wait_for};
 use steading_protocol_tests::gitea;
 
 use super::server::{self, Server};
-use super::{bridge_when, ends, objects, ok, tool};
+use super::{bridge_when, final_run_states, objects, ok, tool};
 use crate::STEAD;
 
 struct Gitea {
@@ -32,7 +32,7 @@ impl Gitea {
     }
 
     fn ask(&self, path: &str, body: Option<Value>) -> Option<String> {
-        self.it.ask(path, body)
+        self.it.api(path, body)
     }
 
     fn push(&self, file: &str, text: &str) {
@@ -48,7 +48,7 @@ impl Gitea {
     /// string, with the job's log.
     fn jobs(&self, count: usize, farm: &Cluster) -> Vec<(String, String)> {
         let mut jobs = Vec::new();
-        let holds = holds_in_time(|| {
+        let holds = poll_until(|| {
             let all: Value =
                 serde_json::from_str(&self.ask("repos/boss/web/actions/jobs", None).unwrap())
                     .unwrap();
@@ -209,11 +209,11 @@ fn a_real_gitea_shows_one_job_that_lost_its_agent_and_its_cancel_ends_a_run() {
     gitea.server.marked("began", began + 1);
     gitea.server.open("end-3");
     gitea.push("two", "");
-    assert_eq!(ends(&farm, 3), ["success", "cancelled", "success"]);
+    assert_eq!(final_run_states(&farm, 3), ["success", "cancelled", "success"]);
 }
 
 #[test]
-fn giteas_own_runner_is_hired_and_a_job_that_it_loses_is_red() {
+fn gitea_runner_is_provisioned_and_its_interrupted_job_fails() {
     let Some((program, runner)) =
         tool("STEADING_GITEA", "gitea").zip(tool("STEADING_GITEA_RUNNER", "gitea-runner"))
     else {
@@ -251,5 +251,5 @@ fn giteas_own_runner_is_hired_and_a_job_that_it_loses_is_red() {
         jobs[3].0 == "last failure" && jobs[3].1.contains("the machine is shutting down"),
         "{jobs:#?}"
     );
-    assert_eq!(ends(&farm, 4), ["success", "success", "success", "failure"]);
+    assert_eq!(final_run_states(&farm, 4), ["success", "success", "success", "failure"]);
 }

@@ -9,10 +9,13 @@ use scaleset::testing::{Endpoint, Fault};
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{wait_for, within_budget};
 
-use super::hub::{Hub, Job};
+use super::hub::{FakeGitHub, Job};
 use super::server::Trap;
 use super::server::When::{After, Before};
-use super::{bridge_when, caching, ends, objects, ok, put_node, refused, replace_leader, tool};
+use super::{
+    bridge_when, cache_action_script, final_run_states, install_node, objects, ok, refused,
+    replace_leader, tool,
+};
 use crate::STEAD;
 
 /// The API calls between GitHub's job message and a working runner. The test kills the leader at
@@ -39,21 +42,21 @@ const TAKEOVER: [Trap; 3] = [
 ];
 
 #[test]
-fn a_runner_that_no_job_has_used_yet_outlives_collections() {
-    let (hub, mut farm) = (Hub::start(), Cluster::without_agents(STEAD, 1));
+fn unused_runner_package_survives_garbage_collection() {
+    let (hub, mut farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
     hub.bridge(&farm, &["--labels", "org"]);
     crate::one_cache::collector::collect(&farm);
     farm.add_agents(1, 1);
-    assert_eq!(hub.result(hub.queue("org", Job::of_main("true"))), "succeeded");
+    assert_eq!(hub.result(hub.queue("org", Job::on_main("true"))), "succeeded");
 }
 
 #[test]
-fn five_hundred_jobs_get_a_runner_each_whatever_happens_to_leader_tokens_session_and_scale_set() {
-    let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 3, 2, 4));
+fn each_of_500_jobs_gets_one_runner_despite_faults() {
+    let (hub, mut farm) = (FakeGitHub::start(), Cluster::start(STEAD, 3, 2, 4));
     hub.bridge(&farm, &["--labels", "org", "--most", "40"]);
     let queue = |count| {
         (0..count)
-            .map(|_| hub.queue("org", Job::of_main("mark ran-$GITHUB_RUN_ID")))
+            .map(|_| hub.queue("org", Job::on_main("mark ran-$GITHUB_RUN_ID")))
             .collect::<Vec<_>>()
     };
     let all_succeed =
@@ -62,7 +65,7 @@ fn five_hundred_jobs_get_a_runner_each_whatever_happens_to_leader_tokens_session
         let leader = farm.leader();
         hub.server.set(step);
         let jobs = queue(25);
-        hub.server.wait_until_sprung();
+        hub.server.wait_for_trap();
         replace_leader(&mut farm, leader);
         all_succeed(jobs);
     }
@@ -73,7 +76,7 @@ fn five_hundred_jobs_get_a_runner_each_whatever_happens_to_leader_tokens_session
             hub.front.emulator.expire_session(hub.set("org"));
         }
         replace_leader(&mut farm, leader);
-        hub.server.wait_until_sprung();
+        hub.server.wait_for_trap();
         let leader = farm.leader();
         replace_leader(&mut farm, leader);
         all_succeed(jobs);
@@ -100,7 +103,7 @@ fn five_hundred_jobs_get_a_runner_each_whatever_happens_to_leader_tokens_session
     assert_ne!(hub.set("org"), set);
     all_succeed(queue(25));
 
-    assert_eq!(ends(&farm, 500), vec!["success"; 500], "none hired twice");
+    assert_eq!(final_run_states(&farm, 500), vec!["success"; 500], "none hired twice");
     let ran = hub.server.marks("ran-");
     assert_eq!((ran.len(), ran.iter().map(|it| &it.0).collect::<BTreeSet<_>>().len()), (500, 500));
     let bridge = bridge_when(&farm, |it| it["problems"] == serde_json::json!([]));
@@ -109,8 +112,8 @@ fn five_hundred_jobs_get_a_runner_each_whatever_happens_to_leader_tokens_session
 }
 
 #[test]
-fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 2));
+fn github_app_bridge_is_added_runs_a_job_and_is_removed() {
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 2));
     let (url, dir) = (format!("{}/org", hub.server.url), farm.farm().dir());
     std::fs::write(dir.join("wrong"), "ghp_wrong").unwrap();
     let said = refused(&farm, &["bridge", "github", &url, "--key", "wrong"]);
@@ -146,7 +149,7 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
     assert!(
         tar.current_dir(dir)
             .args(["-cf", archive, "-C"])
-            .arg(Hub::runner(&farm))
+            .arg(FakeGitHub::runner(&farm))
             .arg(".")
             .status()
             .unwrap()
@@ -157,7 +160,7 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
             .contains("cannot unpack the archive")
     );
     ok(&farm, &["bridge", "runner", "org", archive]);
-    let job = hub.queue("org", Job::of_main("mark began; gate end"));
+    let job = hub.queue("org", Job::on_main("mark began; gate end"));
     hub.server.marked("began", 1);
     let run = objects(&farm, &["runs", "--json"]).remove(0);
     assert_eq!((&run["name"], &run["project"]), (&"org/repo: CI / build".into(), &"web".into()));
@@ -178,7 +181,10 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
             .contains("removed when no runners remain (currently 1 runner)")
     );
     hub.server.open("end");
-    assert_eq!((hub.result(job), ends(&farm, 1)), ("succeeded".into(), vec!["success".into()]));
+    assert_eq!(
+        (hub.result(job), final_run_states(&farm, 1)),
+        ("succeeded".into(), vec!["success".into()])
+    );
     bridge_when(&farm, serde_json::Value::is_null);
     assert!(hub.front.emulator.state().scale_sets.is_empty());
     let log = ok(&farm, &["logs", run["run"].as_str().unwrap()]);
@@ -187,7 +193,7 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
     assert_eq!(
         grep.arg("-rqF")
             .arg(key.lines().nth(2).unwrap())
-            .arg(farm.folder(0))
+            .arg(farm.data_dir(0))
             .status()
             .unwrap()
             .code(),
@@ -196,14 +202,14 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
 }
 
 #[test]
-fn a_forks_job_runs_nothing_on_an_ordinary_agent_and_all_on_one_for_strangers() {
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 2));
+fn fork_job_runs_only_on_an_agent_for_untrusted_jobs() {
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 2));
     let _foreign = farm.start_agent("outside", 1, &["--foreign"]);
     hub.bridge(&farm, &["--labels", "org"]);
     hub.bridge(&farm, &["--name", "forks", "--labels", "forks", "--foreign"]);
-    let fork = Job { always: "mark always".to_owned(), ..Job::of_fork("mark step") };
+    let fork = Job { always: "mark always".to_owned(), ..Job::from_fork("mark step") };
     assert_eq!(hub.result(hub.queue("org", fork.clone())), "failed");
-    assert_eq!(ends(&farm, 1), ["failure"]);
+    assert_eq!(final_run_states(&farm, 1), ["failure"]);
     assert!(hub.server.marks("step").is_empty() && hub.server.marks("always").is_empty());
     let log = farm.stead(&["logs", "run-1"]);
     assert!(
@@ -213,34 +219,34 @@ fn a_forks_job_runs_nothing_on_an_ordinary_agent_and_all_on_one_for_strangers() 
 
     assert_eq!(hub.result(hub.queue("forks", fork)), "succeeded");
     assert_eq!((hub.server.marks("step").len(), hub.server.marks("always").len()), (1, 1));
-    assert_eq!(ends(&farm, 2)[1], "success");
+    assert_eq!(final_run_states(&farm, 2)[1], "success");
     assert!(farm.stead(&["logs", "run-2"]).contains("Agent `outside`"));
 
     // A job cannot change its trust level by calling the job-started hook again.
     let asks_again = "GITHUB_RUN_ID=1 \"${ACTIONS_RUNNER_HOOK_JOB_STARTED%/*}/stead\" __job-started || mark refused";
-    assert_eq!(hub.result(hub.queue("org", Job::of_main(asks_again))), "succeeded");
+    assert_eq!(hub.result(hub.queue("org", Job::on_main(asks_again))), "succeeded");
     assert_eq!(hub.server.marks("refused").len(), 1);
 }
 
 #[test]
-fn githubs_own_client_saves_and_restores_caches_here_by_whose_job_it_is_and_artifacts_go_on() {
+fn caches_are_scoped_by_ref_and_artifacts_go_to_github() {
     let Some(toolkit) = tool("STEADING_TOOLKIT", "toolkit") else { return };
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     let _foreign = farm.start_agent("outside", 1, &["--foreign"]);
-    put_node(&Hub::runner(&farm));
+    install_node(&FakeGitHub::runner(&farm));
     hub.bridge(&farm, &["--labels", "org"]);
     hub.bridge(&farm, &["--name", "forks", "--labels", "forks", "--foreign"]);
-    let (main, topic) = (Job::of_main(":"), Job { branch: "topic", ..Job::of_main(":") });
+    let (main, topic) = (Job::on_main(":"), Job { branch: "topic", ..Job::on_main(":") });
     for (label, job, who, found) in [
-        ("forks", Job::of_fork(":"), "fork", "nothing"),
+        ("forks", Job::from_fork(":"), "fork", "nothing"),
         ("org", topic.clone(), "topic", "nothing"),
         ("org", main.clone(), "main", "nothing"),
         ("org", main.clone(), "later", "main"),
         ("org", topic, "again", "topic"),
         ("org", Job { branch: "other", ..main.clone() }, "other", "main"),
-        ("forks", Job::of_fork(":"), "pushed", "fork"),
+        ("forks", Job::from_fork(":"), "pushed", "fork"),
     ] {
-        let action = caching(&toolkit, &hub.server.url, who);
+        let action = cache_action_script(&toolkit, &hub.server.url, who);
         assert_eq!(hub.result(hub.queue(label, Job { action, ..job })), "succeeded", "{who}");
         assert_eq!(hub.server.marked(&format!("cache-{who}-"), 1), found, "{who}");
     }
@@ -256,43 +262,43 @@ fn githubs_own_client_saves_and_restores_caches_here_by_whose_job_it_is_and_arti
 }
 
 #[test]
-fn a_runner_that_gets_no_job_leaves_and_one_that_cannot_start_is_not_hired_without_end() {
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+fn idle_runner_exits_and_failing_runner_is_retried_with_backoff() {
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     hub.bridge(&farm, &["--labels", "org", "--idle", "1s"]);
     *hub.front.holds_jobs.lock() = true;
     // GitHub deletes the first runner's registration, but the farm never receives the response.
     hub.server.set(Trap("DELETE", "/agents/", After));
-    let jobs = [(); 3].map(|()| hub.queue("org", Job::of_main(":")));
+    let jobs = [(); 3].map(|()| hub.queue("org", Job::on_main(":")));
     hub.server.marked("listening-", 1);
     jobs.into_iter().for_each(|job| hub.give_up(job));
-    hub.server.wait_until_sprung();
-    assert!(ends(&farm, 1).iter().all(|end| end != "failure"), "{}", farm.logs());
+    hub.server.wait_for_trap();
+    assert!(final_run_states(&farm, 1).iter().all(|end| end != "failure"), "{}", farm.logs());
     wait_for("registrations to go", || hub.runners() == 0);
 
     *hub.front.holds_jobs.lock() = false;
-    let runner = Hub::runner(&farm);
+    let runner = FakeGitHub::runner(&farm);
     std::fs::write(runner.join("bin/Runner.Listener"), "#!/bin/sh\necho 'no libicu' >&2; exit 1\n")
         .unwrap();
     ok(&farm, &["bridge", "runner", "org", runner.to_str().unwrap()]);
     let (before, began) = (bridge_when(&farm, |_| true)["hired"].as_u64().unwrap(), Instant::now());
-    let job = hub.queue("org", Job::of_main(":"));
+    let job = hub.queue("org", Job::on_main(":"));
     let bridge = bridge_when(&farm, |it| it["hired"].as_u64().unwrap() >= before + 3);
     assert!(began.elapsed() >= Duration::from_secs(3), "it rests a second, then two");
     assert!(bridge["problems"].to_string().contains("exited with code 1: no libicu"), "{bridge}");
-    ok(&farm, &["bridge", "runner", "org", Hub::runner(&farm).to_str().unwrap()]);
+    ok(&farm, &["bridge", "runner", "org", FakeGitHub::runner(&farm).to_str().unwrap()]);
     assert_eq!(hub.result(job), "succeeded");
     bridge_when(&farm, |it| it["problems"] == serde_json::json!([]));
     wait_for("registrations to go", || hub.runners() == 0);
 }
 
 #[test]
-fn a_session_that_no_leader_noted_is_waited_out() {
-    let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+fn bridge_waits_for_an_unrecorded_session_to_expire() {
+    let (hub, mut farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     hub.server.set(Trap("POST", "/sessions", After));
     hub.bridge(&farm, &["--labels", "org"]);
-    hub.server.wait_until_sprung();
+    hub.server.wait_for_trap();
     replace_leader(&mut farm, 0);
-    let job = hub.queue("org", Job::of_main(":"));
+    let job = hub.queue("org", Job::on_main(":"));
     bridge_when(&farm, |it| {
         it["problems"].to_string().contains("another listener holds the session for `org`")
     });
@@ -301,14 +307,14 @@ fn a_session_that_no_leader_noted_is_waited_out() {
 }
 
 #[test]
-fn agents_on_which_runners_do_not_come_up_stop_no_other_and_none_outstays_its_job() {
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+fn broken_agents_do_not_block_jobs_and_lingering_runners_are_stopped() {
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     let _larger = ["broken", "broken-too"].map(|name| farm.start_agent(name, 3, &[]));
     wait_for("all agents", || {
         objects(&farm, &["agents", "--json"]).iter().filter(|it| it["connected"] == true).count()
             == 3
     });
-    let listener = Hub::runner(&farm).join("bin/Runner.Listener");
+    let listener = FakeGitHub::runner(&farm).join("bin/Runner.Listener");
     let text = std::fs::read_to_string(&listener).unwrap();
     // The runner fails on the first two agents that start it. Those are the agents with the most
     // free slots.
@@ -324,14 +330,14 @@ fn agents_on_which_runners_do_not_come_up_stop_no_other_and_none_outstays_its_jo
     std::fs::write(&listener, text.replace("  exit 0\n", "  exec sleep 600\n")).unwrap();
     std::fs::copy(listener, own.join("Runner.Listener")).unwrap();
     hub.bridge(&farm, &["--labels", "org", "--idle", "8s", "--runner", "own"]);
-    assert_eq!(hub.result(hub.queue("org", Job::of_main(":"))), "succeeded");
-    assert_eq!(ends(&farm, 2), ["failure", "success"]);
+    assert_eq!(hub.result(hub.queue("org", Job::on_main(":"))), "succeeded");
+    assert_eq!(final_run_states(&farm, 2), ["failure", "success"]);
     assert!(farm.stead(&["explain", "2"]).contains("attempt 1 on broken"));
 }
 
 #[test]
 fn the_jobs_of_another_controller_are_left_to_it_and_a_bridge_stays_in_its_group() {
-    let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    let (hub, mut farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     hub.bridge(&farm, &["--labels", "org"]);
     let (set, emulator) = (hub.set("org"), &hub.front.emulator);
     let url = format!("{}/org", hub.server.url);
@@ -341,7 +347,7 @@ fn the_jobs_of_another_controller_are_left_to_it_and_a_bridge_stays_in_its_group
     farm.kill_9(0);
     emulator.expire_session(set);
     let other = hub.server.runtime.block_on(emulator.client().create_message_session(set, "other"));
-    let job = hub.queue("org", Job::of_main(":"));
+    let job = hub.queue("org", Job::on_main(":"));
     hub.server.runtime.block_on(other.unwrap().acquire_jobs(&[JobRequestId(job)])).unwrap();
     farm.start_coordinator(0);
     let asked =
@@ -354,12 +360,12 @@ fn the_jobs_of_another_controller_are_left_to_it_and_a_bridge_stays_in_its_group
 }
 
 #[test]
-fn a_limit_of_calls_is_kept_and_told_of_where_agents_meet_it() {
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+fn rate_limit_is_respected_and_reported() {
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     hub.bridge(&farm, &["--labels", "org"]);
     let (emulator, rest) = (&hub.front.emulator, Duration::from_secs(2));
     emulator.inject(Fault::too_many_requests(Endpoint::GenerateJitConfig, None).times(1));
-    let (began, job) = (Instant::now(), hub.queue("org", Job::of_main(":")));
+    let (began, job) = (Instant::now(), hub.queue("org", Job::on_main(":")));
     assert_eq!(hub.result(job), "succeeded");
     assert!(began.elapsed() >= rest);
     assert!(farm.logs().contains("bridge has a problem"));
@@ -367,25 +373,25 @@ fn a_limit_of_calls_is_kept_and_told_of_where_agents_meet_it() {
 
 #[test]
 fn a_job_that_was_offered_to_a_lost_session_is_found_by_the_next() {
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     hub.bridge(&farm, &["--labels", "org"]);
-    assert_eq!(hub.result(hub.queue("org", Job::of_main(":"))), "succeeded");
+    assert_eq!(hub.result(hub.queue("org", Job::on_main(":"))), "succeeded");
     *hub.front.hides_offers.lock() = true;
-    let job = hub.queue("org", Job::of_main(":"));
+    let job = hub.queue("org", Job::on_main(":"));
     hub.front.emulator.expire_session(hub.set("org"));
     assert_eq!(hub.result(job), "succeeded");
 }
 
 #[test]
 fn on_an_idle_farm_a_runner_listens_soon_after_its_job_was_offered() {
-    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 3, 1, 2));
+    let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 3, 1, 2));
     hub.bridge(&farm, &["--labels", "org"]);
     hub.set("org");
     let mut times: Vec<Duration> = (0..11)
         .map(|round| {
-            let (offered, job) = (Instant::now(), hub.queue("org", Job::of_main(":")));
+            let (offered, job) = (Instant::now(), hub.queue("org", Job::on_main(":")));
             assert_eq!(hub.result(job), "succeeded");
-            ends(&farm, round + 1);
+            final_run_states(&farm, round + 1);
             hub.server.marks("listening-")[round].1 - offered
         })
         .collect();

@@ -15,10 +15,10 @@ use scaleset::{JobRequestId, ScaleSetId};
 use serde_json::{Value, json};
 use steading_proto::forge::{request, send};
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{holds_in_time, wait_for};
+use steading_protocol_tests::farm::{poll_until, wait_for};
 
 use super::ok;
-use super::server::{self, Answer, Call, Forge, LOOK, Server};
+use super::server::{self, Answer, Call, Forge, POLL_INTERVAL, Server};
 
 const INSTALLATION: i64 = 77;
 
@@ -39,7 +39,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    pub(super) fn of_main(step: &str) -> Self {
+    pub(super) fn on_main(step: &str) -> Self {
         let (head, event, branch, step) = ("org/repo", "push", "main", step.to_owned());
         Self {
             head,
@@ -52,12 +52,12 @@ impl Job {
         }
     }
 
-    pub(super) fn of_fork(step: &str) -> Self {
-        Self { head: "eve/repo", event: "pull_request", ..Self::of_main(step) }
+    pub(super) fn from_fork(step: &str) -> Self {
+        Self { head: "eve/repo", event: "pull_request", ..Self::on_main(step) }
     }
 }
 
-pub(super) struct Front {
+pub(super) struct EmulatorProxy {
     pub(super) emulator: Emulator,
     /// Jobs by ID, each with the name of the runner that took the job.
     jobs: Mutex<BTreeMap<i64, (Job, String)>>,
@@ -74,19 +74,19 @@ pub(super) struct Front {
     functions: Mutex<String>,
 }
 
-pub(super) struct Hub {
-    pub(super) front: Arc<Front>,
+pub(super) struct FakeGitHub {
+    pub(super) front: Arc<EmulatorProxy>,
     pub(super) server: Server,
 }
 
-impl Hub {
+impl FakeGitHub {
     pub(super) fn start() -> Self {
         steading_proto::tls::install_crypto_provider();
         let runtime = server::runtime();
         let emulator = runtime.block_on(Emulator::builder().github_app(INSTALLATION).start());
         let (jobs, reruns, artifacts, holds_jobs, hides_offers, service, functions) =
             Default::default();
-        let front = Arc::new(Front {
+        let front = Arc::new(EmulatorProxy {
             emulator,
             jobs,
             reruns,
@@ -145,7 +145,7 @@ impl Hub {
 
     /// Waits until the job has finished, and returns `succeeded` or `failed`.
     pub(super) fn result(&self, job: i64) -> String {
-        holds_in_time(|| self.front.result(job).is_some());
+        poll_until(|| self.front.result(job).is_some());
         let result = self.front.result(job);
         result
             .unwrap_or_else(|| panic!("job {job} does not end: {:?}", self.front.emulator.state()))
@@ -161,7 +161,7 @@ impl Hub {
     }
 }
 
-impl Front {
+impl EmulatorProxy {
     pub(super) fn result(&self, job: i64) -> Option<String> {
         self.emulator.state().jobs.into_iter().find(|it| it.id.get() == job)?.result
     }
@@ -193,7 +193,7 @@ impl Front {
                      GITHUB_REF={git_ref} GITHUB_BASE_REF=main\nstep='{step}' always='{always}' action='{action}' results={url}/\n"
                 );
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -202,7 +202,7 @@ impl Front {
         send(request(Method::POST, &url).unwrap().json(&body)).await.unwrap().status
     }
 
-    fn of_run(&self, id: i64, below: &[&str]) -> Answer {
+    fn serve_run_api(&self, id: i64, below: &[&str]) -> Answer {
         let Some((job, runner)) = self.jobs.lock().get(&id).cloned() else {
             return (404, String::new());
         };
@@ -229,7 +229,7 @@ impl Front {
 
     /// Forwards the request to the emulator, and replaces the emulator's address in the response
     /// with `url`.
-    async fn pass_on(&self, call: &Call, url: &str) -> Answer {
+    async fn forward(&self, call: &Call, url: &str) -> Answer {
         let mut asked = request(call.method.clone(), &(self.emulator.uri() + &call.path)).unwrap();
         asked = asked.headers(call.headers.clone()).body(call.body.clone());
         let answer = send(asked.timeout(std::time::Duration::from_secs(60))).await.unwrap();
@@ -242,7 +242,7 @@ impl Front {
                 Some(service) => {
                     let asked = request(Method::POST, &format!("{service}/_test/config")).unwrap();
                     let answer: Value =
-                        steading_proto::forge::ask(asked.json(&json!({"name": name})))
+                        steading_proto::forge::send_json(asked.json(&json!({"name": name})))
                             .await
                             .unwrap();
                     answer["config"].clone()
@@ -258,7 +258,7 @@ impl Front {
     }
 }
 
-impl Forge for Front {
+impl Forge for EmulatorProxy {
     async fn answer(&self, call: Call, url: &str) -> Answer {
         match call.parts()[..] {
             ["runner", "next", name] => (200, self.next(name, url).await),
@@ -270,7 +270,7 @@ impl Forge for Front {
                 (200, json!({"id": INSTALLATION}).to_string())
             }
             ["api", "v3", "repos", "org", "repo", "actions", "runs", id, ref below @ ..] => {
-                self.of_run(id.parse().unwrap(), below)
+                self.serve_run_api(id.parse().unwrap(), below)
             }
             // The emulator does not implement this endpoint.
             [.., set, "acquirablejobs"] => {
@@ -284,7 +284,7 @@ impl Forge for Front {
                 self.artifacts.lock().push(format!("{method} {:?}", call.headers["authorization"]));
                 (200, json!({"ok": true}).to_string())
             }
-            _ => self.pass_on(&call, url).await,
+            _ => self.forward(&call, url).await,
         }
     }
 }

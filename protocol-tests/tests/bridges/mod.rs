@@ -21,7 +21,7 @@ use std::path::PathBuf;
 use serde_json::Value;
 pub(crate) use steading_capabilities::tool;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::holds_in_time;
+use steading_protocol_tests::farm::poll_until;
 
 /// Runs `stead`, asserts that it succeeds, and returns its stdout.
 pub(crate) fn ok(farm: &Cluster, words: &[&str]) -> String {
@@ -42,12 +42,12 @@ pub(crate) fn objects(farm: &Cluster, words: &[&str]) -> Vec<Value> {
 }
 
 /// Waits until the first listed bridge satisfies `predicate`, and returns its JSON.
-fn bridge_when(farm: &Cluster, is_so: impl Fn(&Value) -> bool) -> Value {
+fn bridge_when(farm: &Cluster, predicate: impl Fn(&Value) -> bool) -> Value {
     let mut bridge = Value::Null;
-    let holds = holds_in_time(|| {
+    let holds = poll_until(|| {
         bridge =
             objects(farm, &["bridge", "list", "--json"]).into_iter().next().unwrap_or_default();
-        is_so(&bridge)
+        predicate(&bridge)
     });
     assert!(holds, "{bridge}\n{}", farm.logs());
     bridge
@@ -55,9 +55,9 @@ fn bridge_when(farm: &Cluster, is_so: impl Fn(&Value) -> bool) -> Value {
 
 /// Waits until at least `count` runs exist and all have finished. Returns their final states,
 /// oldest first.
-fn ends(farm: &Cluster, count: usize) -> Vec<String> {
+fn final_run_states(farm: &Cluster, count: usize) -> Vec<String> {
     let mut states = Vec::new();
-    let holds = holds_in_time(|| {
+    let holds = poll_until(|| {
         let runs = objects(farm, &["runs", "--json", "--limit", "1000"]);
         states = runs.iter().rev().map(|run| run["state"].as_str().unwrap().to_owned()).collect();
         states.len() >= count
@@ -74,7 +74,7 @@ fn replace_leader(farm: &mut Cluster, leader: usize) {
 }
 
 /// Copies the first `node` binary on PATH to the location where GitHub's runner expects it.
-fn put_node(runner: &std::path::Path) {
+fn install_node(runner: &std::path::Path) {
     let path = std::env::var_os("PATH").unwrap();
     let node =
         std::env::split_paths(&path).map(|it| it.join("node")).find(|it| it.exists()).unwrap();
@@ -85,7 +85,7 @@ fn put_node(runner: &std::path::Path) {
 /// Returns a JavaScript module that restores a cache with GitHub's `@actions/cache` client and
 /// saves the cache on a miss. The module reports the restored content with the mark
 /// `cache-WHO-FOUND`.
-fn caching(toolkit: &std::path::Path, url: &str, who: &str) -> String {
+fn cache_action_script(toolkit: &std::path::Path, url: &str, who: &str) -> String {
     format!(
         "const cache = await import('{}/@actions/cache/lib/cache.js');
          const fs = await import('node:fs');

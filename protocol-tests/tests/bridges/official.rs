@@ -7,28 +7,28 @@ use std::process::{Child, Command, Stdio};
 use hyper::Method;
 use scaleset::JobRequestId;
 use serde_json::{Value, json};
-use steading_proto::forge::{ask, request};
+use steading_proto::forge::{request, send_json};
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{Process, wait_for};
 
-use super::hub::{Hub, Job};
-use super::{caching, ends, put_node, tool};
+use super::hub::{FakeGitHub, Job};
+use super::{cache_action_script, final_run_states, install_node, tool};
 use crate::STEAD;
 
 const IMAGE: &str = "steading-test/for-runner:1";
 
-struct Official {
-    hub: Hub,
+struct OfficialRunner {
+    hub: FakeGitHub,
     farm: Cluster,
     service: String,
     /// The `service.mjs` process, which exits when its stdin closes.
     _process: Child,
 }
 
-impl Official {
+impl OfficialRunner {
     fn start() -> Option<Self> {
         let installed = tool("STEADING_GITHUB_RUNNER", "github-runner")?;
-        let (hub, farm) = (Hub::start(), Cluster::without_agents(STEAD, 1));
+        let (hub, farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
         let runner = farm.farm().dir().join("official");
         std::fs::create_dir(&runner).unwrap();
         assert!(
@@ -40,7 +40,7 @@ impl Official {
                 .unwrap()
                 .success()
         );
-        put_node(&runner);
+        install_node(&runner);
         let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/bridges/service.mjs");
         let mut process = Command::new("node")
             .arg(script)
@@ -60,7 +60,7 @@ impl Official {
         let asked = request(method, &format!("{}/_test/{path}", self.service)).unwrap();
         let asked = asked.timeout(std::time::Duration::from_secs(90));
         let answer = self.hub.server.runtime.block_on(async {
-            ask(if let Some(body) = body { asked.json(&body) } else { asked }).await
+            send_json(if let Some(body) = body { asked.json(&body) } else { asked }).await
         });
         answer.unwrap_or_else(|error| {
             panic!("{error}\n{}\n{}", self.farm.stead(&["logs", "run-1"]), self.farm.logs())
@@ -102,7 +102,8 @@ impl Official {
 
 #[test]
 fn the_official_runner_finds_our_cache_keeps_artifacts_at_github_and_runs_nothing_of_a_fork() {
-    let Some((it, toolkit)) = Official::start().zip(tool("STEADING_TOOLKIT", "toolkit")) else {
+    let Some((it, toolkit)) = OfficialRunner::start().zip(tool("STEADING_TOOLKIT", "toolkit"))
+    else {
         return;
     };
     let (_agent, server) = (it.agent(&[]), &it.hub.server);
@@ -110,11 +111,11 @@ fn the_official_runner_finds_our_cache_keeps_artifacts_at_github_and_runs_nothin
         "await (await import('{}/@actions/artifact/lib/artifact.js')).default.uploadArtifact('it', ['made'], '.');",
         toolkit.display()
     );
-    it.publish("me/first@v1", &(caching(&toolkit, &server.url, "first") + &upload));
-    it.publish("me/second@v1", &caching(&toolkit, &server.url, "second"));
+    it.publish("me/first@v1", &(cache_action_script(&toolkit, &server.url, "first") + &upload));
+    it.publish("me/second@v1", &cache_action_script(&toolkit, &server.url, "second"));
     for (action, found) in [("first", "nothing"), ("second", "first")] {
         let steps = json!({"steps": [{"run": "echo hello from $RUNNER_NAME"}, {"uses": format!("me/{action}@v1")}]});
-        let (conclusion, log) = it.run(Job::of_main(""), steps);
+        let (conclusion, log) = it.run(Job::on_main(""), steps);
         assert!(
             conclusion == "succeeded"
                 && log.contains("hello from steading-")
@@ -130,21 +131,21 @@ fn the_official_runner_finds_our_cache_keeps_artifacts_at_github_and_runs_nothin
 
     let steps = ["success()", "always()", "failure()", "cancelled()"]
         .map(|when| json!({"run": server.script("mark fork"), "if": when}));
-    let (conclusion, log) = it.run(Job::of_fork(""), json!({"steps": steps}));
+    let (conclusion, log) = it.run(Job::from_fork(""), json!({"steps": steps}));
     assert!(conclusion == "failed" && log.contains("this job comes from a fork"), "{log}");
     // Confirm two behaviours that Steading's own runner must match: SIGPIPE is ignored, and stdin
     // is a pipe.
     let run = "{ while echo line; do :; done; } 2>&- | grep -q line; test -p /dev/stdin; exit 3";
     let (conclusion, log) =
-        it.run(Job::of_main(""), json!({"steps": [{"run": run, "shell": "bash"}]}));
+        it.run(Job::on_main(""), json!({"steps": [{"run": run, "shell": "bash"}]}));
     assert!(conclusion == "failed" && log.contains("with exit code 3"), "{log}");
-    assert_eq!(ends(&it.farm, 4), ["success", "success", "failure", "failure"]);
+    assert_eq!(final_run_states(&it.farm, 4), ["success", "success", "failure", "failure"]);
     assert!(server.marks("fork").is_empty());
 }
 
 #[test]
-fn the_official_runners_containers_are_the_agents() {
-    let Some((it, engine)) = Official::start().zip(tool("STEADING_ENGINE", "engine")) else {
+fn official_runner_uses_the_agents_container_engine() {
+    let Some((it, engine)) = OfficialRunner::start().zip(tool("STEADING_ENGINE", "engine")) else {
         return;
     };
     let (host, dir) = (format!("unix://{}", engine.display()), it.farm.farm().dir());
@@ -203,7 +204,7 @@ fn the_official_runners_containers_are_the_agents() {
     it.publish("me/asks@v1", asks);
     let files = json!({"action.yml": "runs: {using: docker, image: Dockerfile}", "Dockerfile": format!("FROM {IMAGE}\nCMD [\"cat\", \"left\"]\n")});
     it.ask("actions", Some(json!({"name": "me/built@v1", "files": files})));
-    let (conclusion, log) = it.run(Job::of_main(""), json!({
+    let (conclusion, log) = it.run(Job::on_main(""), json!({
         "container": {"image": IMAGE, "env": {"OF_JOB": "yes"}},
         "services": {"store": {"image": "steading-test/serves:1"}},
         "steps": [
@@ -228,7 +229,10 @@ fn the_official_runners_containers_are_the_agents() {
     ] {
         assert!(log.contains(line), "no `{line}` in {log}");
     }
-    assert_eq!((&*conclusion, ends(&it.farm, 1)), ("failed", vec!["failure".to_owned()]));
+    assert_eq!(
+        (&*conclusion, final_run_states(&it.farm, 1)),
+        ("failed", vec!["failure".to_owned()])
+    );
     let label = format!("label=steading.agent={}", dir.join("a").display());
     let left = Command::new("docker")
         .args(["ps", "-aq", "--filter", &label])

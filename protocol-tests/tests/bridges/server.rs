@@ -22,7 +22,7 @@ use steading_protocol_tests::farm::wait_for;
 use tokio::runtime::Runtime;
 
 /// Polling interval of a request handler that waits for a condition.
-pub(super) const LOOK: Duration = Duration::from_millis(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Defines the shell functions `ask PATH`, `mark NAME` and `gate NAME`. They require only bash and
 /// sed.
@@ -66,7 +66,7 @@ pub(super) enum When {
 }
 
 #[derive(Default)]
-struct Stage {
+struct ServerState {
     marks: Vec<(String, Instant)>,
     gates: BTreeSet<String>,
     trap: Option<Trap>,
@@ -76,7 +76,7 @@ struct Stage {
 
 pub(super) struct Server {
     pub(super) url: String,
-    stage: Arc<Mutex<Stage>>,
+    stage: Arc<Mutex<ServerState>>,
     pub(super) runtime: Runtime,
 }
 
@@ -131,14 +131,14 @@ impl Server {
         self.stage.lock().trap = Some(trap);
     }
 
-    pub(super) fn wait_until_sprung(&self) {
+    pub(super) fn wait_for_trap(&self) {
         let trap = self.stage.lock().trap;
         wait_for(&format!("{trap:?}"), || self.stage.lock().trap.is_none());
     }
 
     /// Simulates a forge outage by returning proxy errors. The outage lasts until `meanwhile` has
     /// returned and `calls` further requests have been refused.
-    pub(super) fn away(&self, calls: usize, meanwhile: impl FnOnce()) {
+    pub(super) fn simulate_outage(&self, calls: usize, meanwhile: impl FnOnce()) {
         self.stage.lock().is_away = true;
         meanwhile();
         let before = self.stage.lock().refused;
@@ -148,7 +148,7 @@ impl Server {
 }
 
 async fn answer(
-    (stage, forge, url): (Arc<Mutex<Stage>>, Arc<impl Forge>, String),
+    (stage, forge, url): (Arc<Mutex<ServerState>>, Arc<impl Forge>, String),
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, hyper::Error> {
     let (head, body) = request.into_parts();
@@ -164,7 +164,7 @@ async fn answer(
         (200, String::new())
     } else if let Some(gate) = path.strip_prefix("/gate/") {
         while !stage.lock().gates.contains(gate) {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         (200, String::new())
     } else if stage.lock().is_away {

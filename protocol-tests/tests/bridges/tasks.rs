@@ -12,11 +12,11 @@ use steading_protocol_tests::farm::{process_state, wait_for};
 use super::forgejo::Forgejo;
 use super::server::Trap;
 use super::server::When::{After, Before};
-use super::{bridge_when, ends, ok, replace_leader};
+use super::{bridge_when, final_run_states, ok, replace_leader};
 use crate::STEAD;
 
 #[test]
-fn a_job_gets_what_its_forge_gives_and_nothing_of_the_projects_and_the_forge_hears_of_each_step() {
+fn job_gets_only_forge_secrets_and_reports_each_step() {
     let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 2));
     forge.bridge(&farm, &[]);
     std::fs::write(farm.farm().dir().join("secret"), "of-the-project").unwrap();
@@ -70,8 +70,7 @@ fn a_job_gets_what_its_forge_gives_and_nothing_of_the_projects_and_the_forge_hea
 }
 
 #[test]
-fn a_strangers_job_waits_for_an_agent_for_strangers_and_is_in_nobodys_way_and_a_cancel_is_heard_both_ways()
- {
+fn fork_job_waits_without_blocking_others_and_cancellation_propagates_both_ways() {
     let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 1));
     forge.bridge(&farm, &["--most", "1"]);
     let of_fork = |head: serde_json::Value| {
@@ -97,11 +96,14 @@ fn a_strangers_job_waits_for_an_agent_for_strangers_and_is_in_nobodys_way_and_a_
     forge.server.marked("here", 1);
     ok(&farm, &["cancel", "run-5"]);
     assert_eq!(forge.ended(here).0, "cancelled");
-    assert_eq!(ends(&farm, 5), ["success", "cancelled", "success", "cancelled", "cancelled"]);
+    assert_eq!(
+        final_run_states(&farm, 5),
+        ["success", "cancelled", "success", "cancelled", "cancelled"]
+    );
 }
 
 #[test]
-fn what_a_projects_queue_has_no_room_for_waits_at_the_forge() {
+fn jobs_beyond_the_project_queue_limit_wait_at_the_forge() {
     let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 4));
     forge.bridge(&farm, &["--labels", "org"]);
     ok(&farm, &["project", "set", "default", "--slots", "1", "--queued", "1"]);
@@ -128,25 +130,25 @@ fn no_job_is_lost_or_doubled_where_the_leader_dies_while_it_takes_one() {
         forge.server.set(step);
         // Queue two jobs, because the leader may have registered one runner in advance.
         let tasks = [(); 2].map(|()| forge.queue("org", &["mark ran"]));
-        forge.server.wait_until_sprung();
+        forge.server.wait_for_trap();
         replace_leader(&mut farm, leader);
         assert_eq!(tasks.map(|task| forge.ended(task).0), ["success"; 2], "{step:?}");
     }
     forge.server.open("end");
     assert_eq!(
-        (forge.ended(running).0, ends(&farm, 7)),
+        (forge.ended(running).0, final_run_states(&farm, 7)),
         ("success".into(), vec!["success".into(); 7])
     );
     assert_eq!((forge.server.marks("ran").len(), forge.server.marks("running").len()), (6, 1));
 }
 
 #[test]
-fn the_lead_is_not_handed_on_while_a_job_is_being_taken_unless_the_forge_hangs() {
+fn leadership_transfer_waits_for_a_job_fetch_until_a_timeout() {
     let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 3, 1, 2));
     forge.bridge(&farm, &["--labels", "org"]);
     forge.server.set(Trap("POST", "/FetchTask", After));
     let (leader, task) = (farm.leader(), forge.queue("org", &[":"]));
-    forge.server.wait_until_sprung();
+    forge.server.wait_for_trap();
     // If the host stalled, leadership may have moved already, and the transfer then has nothing to
     // wait for.
     let (has_moved, asked) = (farm.leader() != leader, Instant::now());
@@ -157,7 +159,7 @@ fn the_lead_is_not_handed_on_while_a_job_is_being_taken_unless_the_forge_hangs()
 }
 
 #[test]
-fn a_spot_job_whose_agent_dies_begins_again_and_the_forge_shows_one_job_but_another_one_ends_red() {
+fn agent_crash_restarts_a_spot_job_and_fails_a_regular_job() {
     let (forge, mut farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 2));
     forge.bridge(&farm, &[]);
     let spot = forge
@@ -189,7 +191,7 @@ fn a_spot_job_whose_agent_dies_begins_again_and_the_forge_shows_one_job_but_anot
     bridge_when(&farm, |it| it["busy"] == 1);
     assert_eq!(forge.task(once, |_| true).updates, updates);
     forge.stop(once, "failure");
-    let mut ends = ends(&farm, 2);
+    let mut ends = final_run_states(&farm, 2);
     ends.sort();
     assert_eq!(
         (ends, forge.server.marks("once").len()),
@@ -198,7 +200,7 @@ fn a_spot_job_whose_agent_dies_begins_again_and_the_forge_shows_one_job_but_anot
 }
 
 #[test]
-fn at_a_spot_notice_a_job_is_handed_on_at_once_and_prefers_a_machine_that_stays() {
+fn spot_notice_moves_a_job_to_an_on_demand_agent() {
     let (forge, farm) = (Forgejo::start(), Cluster::without_agents(STEAD, 1));
     forge.bridge(&farm, &[]);
     let leaves =
@@ -224,8 +226,7 @@ fn at_a_spot_notice_a_job_is_handed_on_at_once_and_prefers_a_machine_that_stays(
 }
 
 #[test]
-fn without_coordinators_a_job_goes_on_or_freezes_by_its_label_and_without_its_forge_its_result_is_kept()
- {
+fn jobs_survive_coordinator_and_forge_outages() {
     let (forge, mut farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 2));
     forge.bridge(&farm, &[]);
     let once = forge.queue("org", &["mark once; gate once", "echo to its end"]);
@@ -240,7 +241,7 @@ fn without_coordinators_a_job_goes_on_or_freezes_by_its_label_and_without_its_fo
 
     farm.start_coordinator(0);
     assert_eq!(forge.ended(new).0, "success");
-    forge.server.away(8, || {
+    forge.server.simulate_outage(8, || {
         forge.server.open("spot");
         forge.server.marked("done", 1);
     });
@@ -250,11 +251,11 @@ fn without_coordinators_a_job_goes_on_or_freezes_by_its_label_and_without_its_fo
         log.ends_with("s because its agent could not reach a coordinator\nJob succeeded"),
         "{log}"
     );
-    assert_eq!(ends(&farm, 3), ["success"; 3]);
+    assert_eq!(final_run_states(&farm, 3), ["success"; 3]);
 }
 
 #[test]
-fn forgejos_own_runner_is_hired_for_each_job_and_the_forge_hears_of_one_that_is_ended() {
+fn forgejo_runner_is_provisioned_per_job_and_cancellation_is_reported() {
     let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 2));
     // A script that imitates `forgejo-runner one-job` and takes its credentials from its arguments.
     let runner = format!(
@@ -291,6 +292,6 @@ call UpdateTask '{{"state":{{"result":"RESULT_SUCCESS"}}}}' >/dev/null
     (2..=6).for_each(|id| forge.server.open(&format!("end-{id}")));
     let tasks = [(); 5].map(|()| forge.queue("org", &[]));
     assert_eq!(tasks.map(|task| forge.ended(task).0), ["success"; 5]);
-    assert_eq!(ends(&farm, 6)[1..], ["success"; 5]);
+    assert_eq!(final_run_states(&farm, 6)[1..], ["success"; 5]);
     assert_eq!((forge.state.lock().registered, forge.server.marks("has-").len()), (6, 6));
 }

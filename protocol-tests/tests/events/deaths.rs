@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use super::hub::Hub;
+use super::hub::FakeGitHub;
 use super::{Site, size, workflow};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum At {
+enum KillPoint {
     /// A random time after the webhook is sent, without waiting for the response.
     Hook,
     /// While the forge blocks the request that contains this text. The flag is true to block after
@@ -23,34 +23,34 @@ enum At {
     Overtaken,
 }
 
-const STEPS: [At; 10] = [
-    At::Hook,
-    At::Call("GET /api/v3/repositories/", false),
-    At::Call("info/refs", false),
-    At::Admission,
-    At::Call("\"pending\"", false),
-    At::Call("\"pending\"", true),
-    At::Overtaken,
-    At::Admission,
-    At::Call("\"success\"", false),
-    At::Call("\"success\"", true),
+const STEPS: [KillPoint; 10] = [
+    KillPoint::Hook,
+    KillPoint::Call("GET /api/v3/repositories/", false),
+    KillPoint::Call("info/refs", false),
+    KillPoint::Admission,
+    KillPoint::Call("\"pending\"", false),
+    KillPoint::Call("\"pending\"", true),
+    KillPoint::Overtaken,
+    KillPoint::Admission,
+    KillPoint::Call("\"success\"", false),
+    KillPoint::Call("\"success\"", true),
 ];
 
 #[test]
-fn wherever_the_leader_dies_a_push_gets_one_run_for_each_workflow_and_its_end_as_the_last_status() {
+fn push_runs_once_and_gets_its_final_status_despite_leader_crashes() {
     let (kills, seed) =
         (size("STEADING_KILLS", 10), size("STEADING_SEED", u64::from(std::process::id())));
     println!("STEADING_SEED={seed}");
     // The delayed status must arrive within this time, even on a busy machine.
-    let mut site = Site::in_doubt_for(3, 10_000);
+    let mut site = Site::with_status_in_doubt_ms(3, 10_000);
     let it = workflow("push", &site.gate("$GITHUB_SHA"));
-    let hub = Hub::start(&site, &[("one.yml", &it), ("two.yml", &it)], "");
+    let hub = FakeGitHub::start(&site, &[("one.yml", &it), ("two.yml", &it)], "");
     let mut commits = Vec::new();
     for (round, at) in (0..kills).zip(STEPS.iter().cycle()) {
         let share = (seed + round).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 54;
         let payload = hub.commit("main", &format!("{round} {at:?}"), &[]);
         let commit = payload["after"].as_str().unwrap().to_owned();
-        round_of(&mut site, &hub, (*at, share as u32), &payload, &commit);
+        run_round(&mut site, &hub, (*at, share as u32), &payload, &commit);
         commits.push(commit);
     }
     let last = hub.push("main", "The last one", &[]);
@@ -76,9 +76,9 @@ fn wherever_the_leader_dies_a_push_gets_one_run_for_each_workflow_and_its_end_as
 }
 
 #[test]
-fn an_event_that_waits_outlives_collections() {
+fn pending_event_survives_garbage_collection() {
     let mut site = Site::start(1);
-    let hub = Hub::start(&site, &[("one.yml", &workflow("push", "true"))], "");
+    let hub = FakeGitHub::start(&site, &[("one.yml", &workflow("push", "true"))], "");
     let payload = hub.commit("main", "One", &[]);
     let commit = payload["after"].as_str().unwrap();
     hub.state.lock().trap = Some(("GET /api/v3/repositories/", false));
@@ -92,29 +92,35 @@ fn an_event_that_waits_outlives_collections() {
 
 /// Delivers one push and kills the leader at `at`. `share` is the delay before the kill, in
 /// 1,024ths of the step's time window.
-fn round_of(site: &mut Site, hub: &Hub, (at, share): (At, u32), payload: &Value, commit: &str) {
+fn run_round(
+    site: &mut Site,
+    hub: &FakeGitHub,
+    (at, share): (KillPoint, u32),
+    payload: &Value,
+    commit: &str,
+) {
     // Restrict the trap to this commit, because a new leader may resend the previous round's
     // statuses.
     hub.state.lock().trap = match at {
-        At::Hook => None,
-        At::Call(words, after) => Some((words, after)),
-        At::Admission => Some(("command=fetch", true)),
-        At::Overtaken => Some(("\"pending\"", false)),
+        KillPoint::Hook => None,
+        KillPoint::Call(words, after) => Some((words, after)),
+        KillPoint::Admission => Some(("command=fetch", true)),
+        KillPoint::Overtaken => Some(("\"pending\"", false)),
     };
-    commit.clone_into(&mut hub.state.lock().trapped);
-    if matches!(at, At::Call("\"success\"", _)) {
+    commit.clone_into(&mut hub.state.lock().trapped_commit);
+    if matches!(at, KillPoint::Call("\"success\"", _)) {
         site.open(commit);
     }
     let leader = site.farm.leader();
     let answer = std::thread::scope(|scope| {
         let answer = scope.spawn(|| hub.deliver("push", payload));
-        if at != At::Hook {
+        if at != KillPoint::Hook {
             site.until(&format!("{at:?}"), || *hub.holds.borrow());
         }
-        hub.holds.send_modify(|holds| *holds &= at != At::Admission);
-        let span_ms = if at == At::Hook {
+        hub.holds.send_modify(|holds| *holds &= at != KillPoint::Admission);
+        let span_ms = if at == KillPoint::Hook {
             30
-        } else if at == At::Admission {
+        } else if at == KillPoint::Admission {
             400
         } else {
             0
@@ -127,12 +133,12 @@ fn round_of(site: &mut Site, hub: &Hub, (at, share): (At, u32), payload: &Value,
     site.until("the hook to be taken", || {
         answer.starts_with("202") || hub.deliver("push", payload).starts_with("202")
     });
-    hub.holds.send_modify(|holds| *holds &= at == At::Overtaken);
+    hub.holds.send_modify(|holds| *holds &= at == KillPoint::Overtaken);
     site.open(commit);
     let ended =
         || ["one.yml", "two.yml"].map(|context| hub.status(site, commit, context, "success"));
     ended();
-    if at == At::Overtaken {
+    if at == KillPoint::Overtaken {
         let before = hub.statuses(commit, "").len();
         hub.holds.send_replace(false);
         site.until("the late one", || {
@@ -140,5 +146,5 @@ fn round_of(site: &mut Site, hub: &Hub, (at, share): (At, u32), payload: &Value,
         });
         ended();
     }
-    site.farm.wait_until_whole();
+    site.farm.wait_until_healthy();
 }

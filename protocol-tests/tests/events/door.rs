@@ -6,17 +6,17 @@ use hyper::Response;
 use steading_capabilities::skip;
 
 use super::front::fetch;
-use super::hub::Hub;
+use super::hub::FakeGitHub;
 use super::{Site, workflow};
 
 #[test]
-fn a_session_shows_what_its_visitor_may_read_changes_only_from_the_page_and_ends_with_a_logout_or_a_denial()
- {
+fn web_session_enforces_grants_same_origin_and_revocation() {
     let site = Site::start(1);
-    let hub = Hub::start(&site, &[("ci.yml", &workflow("push", "echo its own words; false"))], "");
+    let hub =
+        FakeGitHub::start(&site, &[("ci.yml", &workflow("push", "echo its own words; false"))], "");
     hub.status(&site, &hub.push("main", "Its title", &[]), "ci.yml", "failure");
     let (url, farm) = (&site.front.url, site.farm.farm());
-    site.say("grant remove * --project * --yes");
+    site.stead("grant remove * --project * --yes");
     let token = site.farm.token(&["--role", "client", "--name", "ada"]);
     assert!(
         farm.stead(&[
@@ -78,7 +78,7 @@ fn a_session_shows_what_its_visitor_may_read_changes_only_from_the_page_and_ends
     assert_eq!(get("/runs/3").body(), &get("/runs/9").body().replace("run-9", "run-3"));
     assert!(!get("/").body().contains("Its title"));
 
-    site.say("grant add ada read --project web");
+    site.stead("grant add ada read --project web");
     views.iter().for_each(|path| assert_eq!(get(path).status(), 200, "{path}"));
     assert!(
         get("/runs/3/jobs/3/steps/2?raw").body().starts_with("its own words\n")
@@ -88,7 +88,7 @@ fn a_session_shows_what_its_visitor_may_read_changes_only_from_the_page_and_ends
     let retry =
         |origin: &str| post("/runs/3/retry", &[("cookie", &cookie), ("origin", origin)]).status();
     assert_eq!(retry(url), 403);
-    site.say("grant add ada run --project web");
+    site.stead("grant add ada run --project web");
     assert!(get("/runs/3").body().contains("Re-run"));
     assert_eq!(
         [
@@ -104,15 +104,15 @@ fn a_session_shows_what_its_visitor_may_read_changes_only_from_the_page_and_ends
     post("/logout", &[("cookie", &cookie), ("origin", url)]);
     assert_eq!(get("/").status(), 401);
     let other = cookie_of(&enter(&link("/")));
-    site.say("deny client/ada");
-    site.say("allow client/ada");
+    site.stead("deny client/ada");
+    site.stead("allow client/ada");
     assert_eq!(fetch(url, "GET /", &[("cookie", &other)], "").status(), 401);
 }
 
 #[test]
-fn a_hook_is_taken_at_any_replica_without_its_commits_if_it_is_large_and_not_without_a_leader() {
+fn follower_accepts_and_trims_a_large_webhook_but_needs_a_leader() {
     let mut site = Site::start(3);
-    let hub = Hub::start(
+    let hub = FakeGitHub::start(
         &site,
         &[("ci.yml", &workflow("push", "echo commits: ${{ toJSON(github.event.commits) }}"))],
         "",
@@ -134,7 +134,7 @@ fn a_hook_is_taken_at_any_replica_without_its_commits_if_it_is_large_and_not_wit
 }
 
 #[test]
-fn beyond_loopback_the_page_wants_a_certificate_and_then_its_cookie_is_the_hosts_alone() {
+fn public_web_ui_requires_tls_and_sets_a_host_cookie() {
     let farm = steading_protocol_tests::farm::Farm::new(crate::STEAD);
     let words = ["coordinator", "--data-dir", "c", "--listen", "unix:s", "--http"];
     let refused = farm.stead(&[&words[..], &["0.0.0.0:0"]].concat());

@@ -4,8 +4,8 @@ use serde_json::json;
 use steading_protocol_tests::browser::Browser;
 
 use super::Site;
-use super::hub::Hub;
-use super::page::{check, sign_in};
+use super::hub::FakeGitHub;
+use super::page::{check_page, sign_in};
 
 const SHIP: &str = "
 name: Ship
@@ -30,15 +30,15 @@ jobs:
     steps: [{uses: steading/rollout, with: {shift: 'true'}}]";
 
 #[test]
-fn an_approver_sees_what_would_go_live_and_says_yes_with_a_button() {
+fn approver_reviews_and_approves_a_deployment_in_the_web_ui() {
     let Some(mut browser) = Browser::start() else { return };
     let site = Site::start(1);
-    let hub = Hub::start(&site, &[("ship.yml", SHIP), ("version", "0")], "");
+    let hub = FakeGitHub::start(&site, &[("ship.yml", SHIP), ("version", "0")], "");
     let rules = "[{name: staging}, {name: production, refs: [main], after: {staging: 0s}, approvals: {of: [ada]}}]";
     std::fs::write(site.farm.farm().dir().join("rules.yml"), rules).unwrap();
-    site.say("person add ada --cert admin:root");
-    site.say("person add dev --mail a@example.com");
-    site.say("environment apply rules.yml --project web");
+    site.stead("person add ada --cert admin:root");
+    site.stead("person add dev --mail a@example.com");
+    site.stead("environment apply rules.yml --project web");
     sign_in(&site, &mut browser);
     browser.call("Emulation.setScriptExecutionDisabled", json!({"value": true}));
     let (page, get) = (format!("{}/projects/web/environments", site.front.url), site.json());
@@ -54,13 +54,13 @@ fn an_approver_sees_what_would_go_live_and_says_yes_with_a_button() {
         browser.follow("Review deployment");
         assert_eq!(browser.value("location.href"), page);
         browser.wait_for_text(title);
-        check(&mut browser, "environments", &["web", "Environments", "production", "staging"]);
+        check_page(&mut browser, "environments", &["web", "Environments", "production", "staging"]);
         browser.follow(&format!("Approve request-{request}"));
         hub.status(&site, &commit, "ship.yml", "success");
     }
     browser.follow("Releases");
     browser.wait_for_text("Live in production, staging");
-    check(&mut browser, "releases", &["web", "Releases"]);
+    check_page(&mut browser, "releases", &["web", "Releases"]);
 
     // An environment's URL is rendered as a link only if it is a web address.
     let run = get("/")["list"]["runs"][0]["run_id"].take();

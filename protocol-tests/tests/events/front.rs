@@ -20,13 +20,13 @@ pub(super) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 });
 
-pub(crate) trait Serves: Send + Sync + 'static {
+pub(crate) trait HttpHandler: Send + Sync + 'static {
     fn answer(&self, call: Request<Bytes>) -> impl Future<Output = Response<Bytes>> + Send;
 }
 
 /// Starts an HTTP server on loopback. `make` receives the server's URL and returns the request
 /// handler.
-pub(crate) fn serve<T: Serves>(make: impl FnOnce(String) -> T) -> Arc<T> {
+pub(crate) fn serve<T: HttpHandler>(make: impl FnOnce(String) -> T) -> Arc<T> {
     steading_proto::tls::install_crypto_provider();
     let listener = RUNTIME.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let it = Arc::new(make(format!("http://{}", listener.local_addr().unwrap())));
@@ -89,7 +89,7 @@ pub(crate) fn fetch(
 }
 
 #[derive(Default)]
-pub(super) struct Front {
+pub(super) struct LoadBalancer {
     pub(super) url: String,
     /// The coordinators' URLs. Each request goes to the first coordinator that responds.
     pub(super) replicas: Mutex<BTreeMap<usize, String>>,
@@ -103,13 +103,13 @@ pub(super) struct Front {
     pub(super) bare: Mutex<String>,
 }
 
-impl Front {
+impl LoadBalancer {
     pub(super) fn start() -> Arc<Self> {
         serve(|url| Self { url, ..Self::default() })
     }
 }
 
-impl Serves for Front {
+impl HttpHandler for LoadBalancer {
     async fn answer(&self, call: Request<Bytes>) -> Response<Bytes> {
         if let Some(mark) = call.uri().path().strip_prefix("/mark/") {
             self.marks.lock().insert(mark.to_owned());

@@ -17,7 +17,7 @@ use crate::bridges::tool;
 const CI: &str = "steading/ci.yml";
 
 #[test]
-fn from_project_add_to_a_green_check_whatever_is_sent_again_or_forged_and_though_gitea_is_away() {
+fn pushes_get_statuses_despite_replayed_or_forged_webhooks_and_outages() {
     let Some((site, mut gitea)) = start() else { return };
     let began = Instant::now();
     let said = connect(&site, &gitea);
@@ -33,18 +33,18 @@ fn from_project_add_to_a_green_check_whatever_is_sent_again_or_forged_and_though
     status(&site, &gitea, &first, CI, "success");
     println!("from `stead forge add` to a green check: {:?}", began.elapsed());
     assert!(
-        site.say("project check web").ends_with(
+        site.stead("project check web").ends_with(
             "setup is complete: the next push will get a commit status, and you can follow its run with `stead web`\n"
         )
     );
 
     let narrow = gitea.run("admin user generate-access-token -u boss -t narrow --scopes read:repository,read:user --raw");
     std::fs::write(site.farm.farm().dir().join("narrow"), narrow).unwrap();
-    site.say("forge add home --token-file narrow");
-    assert!(site.attempt("project check web").1.contains(
+    site.stead("forge add home --token-file narrow");
+    assert!(site.try_stead("project check web").1.contains(
         "MISSING  cannot report commit statuses for boss/web: give the token and its user write"
     ));
-    site.say("forge add home --token-file token");
+    site.stead("forge add home --token-file token");
 
     let second = put(&gitea, &gitea.token, "boss", "main", ("second", ""));
     status(&site, &gitea, &second, CI, "success");
@@ -87,7 +87,7 @@ fn from_project_add_to_a_green_check_whatever_is_sent_again_or_forged_and_though
         false,
     );
     site.until("the farm to say so", || {
-        let (code, said) = site.attempt("status");
+        let (code, said) = site.try_stead("status");
         code == 3
             && said.contains("boss/web: cannot report commit statuses: cannot reach")
             && said.contains("boss/web: cannot process events")
@@ -102,7 +102,7 @@ fn from_project_add_to_a_green_check_whatever_is_sent_again_or_forged_and_though
     status(&site, &gitea, &third, "ci.yml (push)", "success");
     status(&site, &gitea, &third, "ci.yml (workflow_dispatch)", "success");
     println!("away for {away:?}; all was told {:?} after", back.elapsed());
-    site.until("all to be well", || !site.attempt("status").1.contains("boss/web"));
+    site.until("all to be well", || !site.try_stead("status").1.contains("boss/web"));
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
     let (eve, _apart) =
         (gitea.add_user("eve", ""), site.farm.start_agent("apart", 1, &["--foreign"]));
     let ask = |token: &str, method, path: &str, body: Value| {
-        gitea.ask_as(token, method, &format!("repos/boss/web{path}"), Some(body))
+        gitea.api_as(token, method, &format!("repos/boss/web{path}"), Some(body))
     };
     let docs = workflow("{pull_request: {paths: ['docs/**']}}", "false");
     put(
@@ -141,10 +141,10 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
     site.until("the merge to be refused", || merge().unwrap_err().contains("status checks"));
     assert!(
         site.runs().is_empty()
-            && site.say("events --project web").contains("`stead approve 2 --project web --co")
+            && site.stead("events --project web").contains("`stead approve 2 --project web --co")
     );
 
-    site.say("approve 2 --project web");
+    site.stead("approve 2 --project web");
     assert_eq!(
         status(&site, &gitea, &commit, "docs.yml", "success")["description"],
         "skipped: no changed file matches the path filter"
@@ -175,7 +175,7 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
 fn a_checkout_of_the_runs_branch_gets_the_commit_and_tag_that_an_earlier_job_pushed() {
     let Some((site, gitea)) = start() else { return };
     connect(&site, &gitea);
-    site.say("secret set GITHUB_TOKEN --project web --from-file token");
+    site.stead("secret set GITHUB_TOKEN --project web --from-file token");
     let bump = "git -c user.name=a -c user.email=a@b commit --allow-empty -m 'Bump [skip ci]' \
         && git tag v2 && git push origin main v2";
     let release = workflow("{push: {branches: [main]}}", bump)
@@ -194,7 +194,7 @@ fn a_checkout_of_the_runs_branch_gets_the_commit_and_tag_that_an_earlier_job_pus
 fn a_draft_that_is_ready_a_deleted_branch_and_a_checkout_of_the_head_are_as_on_github() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
-        gitea.ask_as(&gitea.token, method, &format!("repos/boss/web{path}"), body).unwrap()
+        gitea.api_as(&gitea.token, method, &format!("repos/boss/web{path}"), body).unwrap()
     };
     let ready = workflow(
         "{pull_request: {types: [ready_for_review]}}",
@@ -210,7 +210,7 @@ fn a_draft_that_is_ready_a_deleted_branch_and_a_checkout_of_the_head_are_as_on_g
         (".gitea/workflows/end.yml", &workflow("{pull_request: {types: [closed]}}", ":")),
     );
     connect(&site, &gitea);
-    site.say("secret set GITHUB_TOKEN --project web --from-file token");
+    site.stead("secret set GITHUB_TOKEN --project web --from-file token");
     ask(Method::POST, "/branches", Some(json!({"new_branch_name": "topic"})));
     let commit = put(&gitea, &gitea.token, "boss", "topic", ("code", ""));
     ask(
@@ -236,10 +236,10 @@ fn a_draft_that_is_ready_a_deleted_branch_and_a_checkout_of_the_head_are_as_on_g
 }
 
 #[test]
-fn what_gitea_changes_without_a_hook_is_found_and_a_merge_in_haste_is_tested_all_the_same() {
+fn polls_find_unannounced_changes_and_quickly_merged_pulls_are_tested() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
-        gitea.ask_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body))
+        gitea.api_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body))
     };
     let put = |branch, file, text: &str| put(&gitea, &gitea.token, "boss", branch, (file, text));
     put(
@@ -248,8 +248,8 @@ fn what_gitea_changes_without_a_hook_is_found_and_a_merge_in_haste_is_tested_all
         &workflow("{pull_request: {paths: ['src/**']}}", "false"),
     );
     put("main", ".gitea/workflows/title.yml", &workflow("{pull_request: {types: [edited]}}", ":"));
-    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
-    site.say("project add web --repository home:boss/web --poll 10s");
+    site.stead(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    site.stead("project add web --repository home:boss/web --poll 10s");
     site.event(|it| it["state"] == "done");
     let open = |head, base, file| {
         ask(Method::POST, "/branches", json!({"new_branch_name": head, "old_ref_name": base}))
@@ -274,11 +274,11 @@ fn what_gitea_changes_without_a_hook_is_found_and_a_merge_in_haste_is_tested_all
     merge(1, "squash");
     status(&site, &gitea, &above, CI, "failure");
 
-    site.say("agent cordon a0");
+    site.stead("agent cordon a0");
     let hasty = open("c", "main", "src/c");
     site.event(|it| it["pull"] == 3);
     merge(3, "merge");
-    site.say("agent uncordon a0");
+    site.stead("agent uncordon a0");
     status(&site, &gitea, &hasty, CI, "failure");
 
     let last = put("b", ".gitea/workflows/nightly.yml", &workflow("workflow_dispatch", "false"));
@@ -286,18 +286,18 @@ fn what_gitea_changes_without_a_hook_is_found_and_a_merge_in_haste_is_tested_all
     status(&site, &gitea, &last, CI, "failure");
     site.until("all to be done", || site.events().iter().all(|it| it["state"] == "done"));
     ask(Method::PATCH, "", json!({"default_branch": "b", "name": "shop"})).unwrap();
-    site.until("the new default", || site.attempt("project check web").1.contains("nightly.yml"));
-    site.say("dispatch nightly --project web");
+    site.until("the new default", || site.try_stead("project check web").1.contains("nightly.yml"));
+    site.stead("dispatch nightly --project web");
     let run = site.event(|it| it["kind"] == "workflow_dispatch" && it["state"] == "done");
     site.log_of(&run);
-    site.say(&format!("retry {}", run["runs"][0].as_str().unwrap()));
+    site.stead(&format!("retry {}", run["runs"][0].as_str().unwrap()));
 }
 
 #[test]
 fn polls_find_gitea_releases_of_new_tags_existing_tags_and_drafts() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
-        gitea.ask_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body)).unwrap()
+        gitea.api_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body)).unwrap()
     };
     let ci = workflow("{release: {types: [published]}}", ":");
     let commit = put(&gitea, &gitea.token, "boss", "main", (".gitea/workflows/ci.yml", &ci));
@@ -315,8 +315,8 @@ fn polls_find_gitea_releases_of_new_tags_existing_tags_and_drafts() {
     let draft = ask(Method::POST, "/releases", json!({"tag_name": "draft", "draft": true}));
     let draft: Value = serde_json::from_str(&draft).unwrap();
     next_second();
-    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
-    site.say("project add web --repository home:boss/web --no-hook --poll 1s");
+    site.stead(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    site.stead("project add web --repository home:boss/web --no-hook --poll 1s");
 
     let found = |tag: &str| {
         site.event(|it| it["kind"] == "release" && it["ref"] == format!("refs/tags/{tag}"));
@@ -335,7 +335,7 @@ fn polls_find_gitea_releases_of_new_tags_existing_tags_and_drafts() {
 fn turning_on_gitea_releases_starts_no_runs_for_old_releases() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
-        gitea.ask_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body)).unwrap()
+        gitea.api_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body)).unwrap()
     };
     let ci = workflow("{release: {types: [published]}}", ":");
     put(&gitea, &gitea.token, "boss", "main", (".gitea/workflows/ci.yml", &ci));
@@ -345,8 +345,8 @@ fn turning_on_gitea_releases_starts_no_runs_for_old_releases() {
     let second = || std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     let began = second();
     site.until("the next second", || second() > began);
-    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
-    site.say("project add web --repository home:boss/web --no-hook --poll 1s");
+    site.stead(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    site.stead("project add web --repository home:boss/web --no-hook --poll 1s");
     // Once these pushes are processed, a complete poll has run since the farm read the workflow's
     // trigger.
     for file in ["a", "b", "c"] {
@@ -362,16 +362,16 @@ fn turning_on_gitea_releases_starts_no_runs_for_old_releases() {
 #[test]
 fn a_poll_runs_gitea_tags_on_many_recent_commits() {
     let Some((mut site, gitea)) = start() else { return };
-    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    site.stead(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
     put(&gitea, &gitea.token, "boss", "main", ("first", ""));
-    site.say("project add web --repository home:boss/web --no-hook --poll 1s");
+    site.stead("project add web --repository home:boss/web --no-hook --poll 1s");
     // One poll must find all tags.
     site.farm.kill_9(0);
     let tags = ["v1", "v2", "v3", "v4"];
     for tag in tags {
         put(&gitea, &gitea.token, "boss", "main", (tag, ""));
         let body = json!({"tag_name": tag, "target": "main"});
-        gitea.ask_as(&gitea.token, Method::POST, "repos/boss/web/tags", Some(body)).unwrap();
+        gitea.api_as(&gitea.token, Method::POST, "repos/boss/web/tags", Some(body)).unwrap();
     }
     site.farm.start_coordinator(0);
     for tag in tags {
@@ -383,15 +383,15 @@ fn start() -> Option<(Site, Gitea)> {
     let (program, site) = tool("STEADING_GITEA", "gitea").map(|it| (it, Site::start(1)))?;
     let gitea = Gitea::start(&program, site.farm.farm().dir());
     gitea
-        .ask_as(&gitea.token, Method::PATCH, "repos/boss/web", Some(json!({"has_actions": false})))
+        .api_as(&gitea.token, Method::PATCH, "repos/boss/web", Some(json!({"has_actions": false})))
         .unwrap();
     Some((site, gitea))
 }
 
 /// Runs `stead forge add` and `stead project add`, and returns the second command's output.
 fn connect(site: &Site, gitea: &Gitea) -> String {
-    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
-    site.say("project add web --repository home:boss/web")
+    site.stead(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    site.stead("project add web --repository home:boss/web")
 }
 
 /// Commits a file and returns the commit's SHA.
@@ -404,7 +404,7 @@ fn put(
 ) -> String {
     let body = json!({"content": BASE64_STANDARD.encode(text), "branch": branch});
     let made = gitea
-        .ask_as(token, Method::POST, &format!("repos/{owner}/web/contents/{file}"), Some(body))
+        .api_as(token, Method::POST, &format!("repos/{owner}/web/contents/{file}"), Some(body))
         .unwrap();
     serde_json::from_str::<Value>(&made).unwrap()["commit"]["sha"].as_str().unwrap().to_owned()
 }
@@ -414,7 +414,7 @@ fn put(
 fn status(site: &Site, gitea: &Gitea, commit: &str, context: &str, state: &str) -> Value {
     let mut found = None;
     site.until(&format!("{state} for {context} of {commit}"), || {
-        let all = gitea.ask(&format!("repos/boss/web/commits/{commit}/status"), None).unwrap();
+        let all = gitea.api(&format!("repos/boss/web/commits/{commit}/status"), None).unwrap();
         let all = serde_json::from_str::<Value>(&all).unwrap()["statuses"]
             .as_array()
             .cloned()

@@ -4,16 +4,19 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::hub::{Hub, ID};
+use super::hub::{FakeGitHub, ID};
 use super::{Site, workflow};
 
 #[test]
-fn a_pull_request_is_tested_as_its_merge_and_a_strangers_only_once_that_commit_was_approved() {
+fn pull_request_runs_its_merge_and_fork_commits_need_approval() {
     let site = Site::start(1);
     let script = "echo \"$GITHUB_REF has\" *.txt \"and key-${{ secrets.KEY != '' }} at $GITHUB_API_URL\"; env; cat $GITHUB_EVENT_PATH";
-    let hub =
-        Hub::start(&site, &[("ci.yml", &workflow("pull_request", script)), ("main.txt", "")], "");
-    site.say("secret set KEY --project web --from-file config.json");
+    let hub = FakeGitHub::start(
+        &site,
+        &[("ci.yml", &workflow("pull_request", script)), ("main.txt", "")],
+        "",
+    );
+    site.stead("secret set KEY --project web --from-file config.json");
     let commit_of = |payload: &serde_json::Value| {
         payload["pull_request"]["head"]["sha"].as_str().unwrap().to_owned()
     };
@@ -45,31 +48,33 @@ fn a_pull_request_is_tested_as_its_merge_and_a_strangers_only_once_that_commit_w
     let second = hub.pull(2, 5, "A stranger's", &[("two.txt", "")]);
     hub.deliver("pull_request", &second);
     hub.status(&site, &commit_of(&first), "steading (", "error");
-    assert!(site.attempt("approve 4 --project web").1.contains("the event is finished"));
+    assert!(site.try_stead("approve 4 --project web").1.contains("the event is finished"));
     assert!(
-        site.attempt(&format!("approve 5 --project web --commit {}", commit_of(&first)))
+        site.try_stead(&format!("approve 5 --project web --commit {}", commit_of(&first)))
             .1
             .contains("a different commit")
     );
     assert_eq!(site.runs().len(), 1, "nothing was even imported");
 
-    site.say(&format!("approve 5 --project web --commit {:.8}", commit_of(&second)));
+    site.stead(&format!("approve 5 --project web --commit {:.8}", commit_of(&second)));
     let event = site.event_of(&commit_of(&second), "done");
     assert!(site.log_of(&event).contains("one.txt two.txt and key-false"), "{event}");
-    assert!(site.say(&format!("explain {}", event["runs"][0].as_str().unwrap())).contains("apart"));
+    assert!(
+        site.stead(&format!("explain {}", event["runs"][0].as_str().unwrap())).contains("apart")
+    );
     hub.status(&site, &commit_of(&second), "steading (", "success");
 
     // The forge's merge ref contains a newer commit that the approver has not seen.
     let third = hub.pull(2, 5, "A stranger's", &[("three.txt", "")]);
     hub.deliver("pull_request", &third);
     hub.pull(2, 5, "A stranger's", &[("four.txt", "")]);
-    let (code, said) = site.attempt("approve 6 --project web");
+    let (code, said) = site.try_stead("approve 6 --project web");
     assert!(code == 1 && said.contains("superseded by a newer commit"), "{said}");
     assert!(hub.statuses(&commit_of(&third), "ci.yml").is_empty());
 }
 
 #[test]
-fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
+fn push_starts_matching_workflows_and_explains_skipped_ones() {
     let site = Site::start(1);
     let deep = workflow("{push: {tags: ['v*']}}", "git describe; git rev-list --count HEAD")
         .replace("checkout@v4", "checkout@v4\n        with: {fetch-depth: 0}");
@@ -89,9 +94,9 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
             "on: {push: {branches: [calls]}}\njobs: {it: {uses: ./.github/workflows/part.yml}}",
         ),
     ];
-    let hub = Hub::start(&site, &files, "");
+    let hub = FakeGitHub::start(&site, &files, "");
     assert!(site.runs().is_empty(), "nothing runs for what was there");
-    site.say("secret set KEY --project web --from-file config.json --trusted-only");
+    site.stead("secret set KEY --project web --from-file config.json --trusted-only");
     let ran = |commit: &str| {
         let event = site.event_of(commit, "done");
         let runs = site
@@ -169,7 +174,7 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
     );
     hub.status(&site, &broken, "all.yml", "success");
     hub.commit("main", "Its hook is lost", &[]);
-    let said = site.attempt("project check web").1;
+    let said = site.try_stead("project check web").1;
     assert!(
         said.contains("MISSING  .github/workflows/docs.yml:2:")
             && said.contains("no webhook was received for the last push"),
@@ -178,7 +183,7 @@ fn a_push_starts_the_workflows_that_listen_and_says_why_others_do_not_run() {
 }
 
 #[test]
-fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_start_runs() {
+fn polls_dispatches_and_schedules_start_runs_without_webhooks() {
     let site = Site::start(1);
     let by_hand =
         "{workflow_dispatch: {inputs: {size: {type: choice, options: [s, m], default: s}}}}";
@@ -202,7 +207,7 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
             ),
         ),
     ];
-    let hub = Hub::start(&site, &files, "--no-hook --poll 1s");
+    let hub = FakeGitHub::start(&site, &files, "--no-hook --poll 1s");
     assert!(hub.state.lock().hook.is_null());
     // Rename the repository. Anyone could then register the old name.
     hub.state.lock().name = "acme/shop".to_owned();
@@ -213,7 +218,7 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
         log.contains("Found\n") && log.contains("acme/shop") && !log.contains("token-that-clones"),
         "{log}"
     );
-    let said = site.say("project add web --repository hub:acme/web --no-hook");
+    let said = site.stead("project add web --repository hub:acme/web --no-hook");
     assert!(said.contains("acme/web was renamed to acme/shop"), "{said}");
 
     let asks = hub.pull(1, 5, "A stranger's", &[])["pull_request"]["head"]["sha"]
@@ -228,7 +233,7 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
     );
 
     hub.git(&["branch", "refs/tags/v9", "topic"]);
-    let run = site.say("dispatch hand --project web --ref topic -i size=m");
+    let run = site.stead("dispatch hand --project web --ref topic -i size=m");
     assert!(site.log_of(&json!({"runs": [run.trim()]})).contains("size m on topic by admin:root"));
     for (words, want) in [
         ("hand -i size=l", "expected one of s, m"),
@@ -238,7 +243,7 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
         ("hand --ref nowhere", "acme/shop has no ref `refs/heads/nowhere`"),
         ("hand --ref refs/tags/v9", "has no ref `refs/tags/v9`"),
     ] {
-        let (code, said) = site.attempt(&format!("dispatch {words} --project web"));
+        let (code, said) = site.try_stead(&format!("dispatch {words} --project web"));
         assert!(code > 0 && said.contains(want), "{words}: {said}");
     }
     let fired = site.event(|it| it["kind"] == "schedule" && it["state"] == "done");
@@ -253,15 +258,18 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
 }
 
 #[test]
-fn a_forge_that_falters_is_asked_again_when_it_says_and_a_retry_is_told_anew() {
+fn statuses_respect_retry_after_and_reflect_retried_runs() {
     let site = Site::start(1);
-    let hub =
-        Hub::start(&site, &[("ci.yml", &workflow("push", "test $GITHUB_RUN_ATTEMPT = 2"))], "");
+    let hub = FakeGitHub::start(
+        &site,
+        &[("ci.yml", &workflow("push", "test $GITHUB_RUN_ATTEMPT = 2"))],
+        "",
+    );
     hub.state.lock().git_fails = 1;
-    hub.state.lock().limited = 2;
+    hub.state.lock().rate_limited_requests = 2;
     let commit = hub.push("main", "Once more", &[]);
     let status = hub.status(&site, &commit, "ci.yml", "failure");
-    let asked = hub.state.lock().asked.clone();
+    let asked = hub.state.lock().status_request_times.clone();
     assert!(asked[..3].windows(2).all(|it| it[1] - it[0] >= Duration::from_secs(1)), "{asked:?}");
     let [run] = &site.runs()[..] else { panic!("imports are not kept") };
     // A run of the same commit on a new branch does not replace the status from the default branch.
@@ -278,53 +286,53 @@ fn a_forge_that_falters_is_asked_again_when_it_says_and_a_retry_is_told_anew() {
     let run = run["run"].as_str().unwrap();
     assert_eq!(status["target_url"], format!("{}/runs/{}/failure", site.front.url, &run[4..]));
 
-    site.say(&format!("retry {run}"));
+    site.stead(&format!("retry {run}"));
     assert_eq!(
         hub.status(&site, &commit, "ci.yml", "success")["description"],
         format!("Successful after a retry ({run})")
     );
 
-    assert!(site.attempt("forge remove hub").1.contains("`acme/web` still uses this forge"));
-    site.say("project set web --repository=");
+    assert!(site.try_stead("forge remove hub").1.contains("`acme/web` still uses this forge"));
+    site.stead("project set web --repository=");
     assert!(hub.deliver("push", &hub.commit("main", "Nobody's", &[])).starts_with("404"));
-    site.say("forge remove hub");
+    site.stead("forge remove hub");
 }
 
 #[test]
-fn while_git_is_away_or_refuses_the_token_a_push_waits_and_nothing_is_added_by_halves() {
+fn git_errors_delay_a_push_and_abort_project_add_cleanly() {
     let site = Site::start(1);
-    let hub = Hub::start(&site, &[("ci.yml", &workflow("push", "true"))], "");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &workflow("push", "true"))], "");
     for status in [502, 403] {
-        hub.state.lock().git_says = Some(status);
-        let (code, said) = site.attempt("project check web");
+        hub.state.lock().git_error_status = Some(status);
+        let (code, said) = site.try_stead("project check web");
         assert!(code == 3 && said.contains("cannot list the branches of acme/web"), "{said}");
         let commit = hub.push("main", "Meanwhile", &[]);
         site.until("status to tell", || {
-            site.attempt("status").1.contains("cannot fetch the commit")
+            site.try_stead("status").1.contains("cannot fetch the commit")
         });
-        hub.state.lock().git_says = None;
+        hub.state.lock().git_error_status = None;
         hub.status(&site, &commit, "ci.yml", "success");
         assert!(hub.statuses(&commit, "").iter().all(|it| it["state"] != "failure"));
     }
 
-    site.say(
+    site.stead(
         "project set web --repository= --trusted-ref refs/heads/old --trusted-ref refs/tags/v*",
     );
-    hub.state.lock().git_says = Some(502);
-    let (_, said) = site.attempt("project add web --repository hub:acme/web");
+    hub.state.lock().git_error_status = Some(502);
+    let (_, said) = site.try_stead("project add web --repository hub:acme/web");
     assert!(said.contains("the repository was not added"), "{said}");
-    assert!(!site.say("forge list").contains("acme/web"));
-    hub.state.lock().git_says = None;
-    let said = site.say("project add web --repository hub:acme/web");
+    assert!(!site.stead("forge list").contains("acme/web"));
+    hub.state.lock().git_error_status = None;
+    let said = site.stead("project add web --repository hub:acme/web");
     let all = "'refs/heads/main' --trusted-ref 'refs/heads/old' --trusted-ref 'refs/tags/v*'";
     assert!(said.contains(all), "{said}");
 }
 
 #[test]
-fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_the_required_name() {
+fn pull_requests_use_the_current_base_and_queues_report_required_checks() {
     let site = Site::start(1);
     let ci = workflow("[pull_request, merge_group]", "test ! -e bad");
-    let hub = Hub::start(&site, &[("ci.yml", &ci)], "");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &ci)], "");
     let base = hub.push("release", "Breaks it", &[("bad", "")]);
     site.event_of(&base, "done");
     let tell = |payload: &serde_json::Value| {
@@ -372,7 +380,7 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
     hub.state.lock().pulls[1] = pulls[1]["pull_request"].clone();
     tell(&pulls[1]);
     hub.status(&site, &never, "ci.yml (pull_request)", "success");
-    site.attempt("approve 5 --project web");
+    site.try_stead("approve 5 --project web");
     site.until("the move to be given up", || {
         hub.statuses(&never, "steading (").last().unwrap()["description"]
             == "the pull request's base branch has changed"
@@ -387,7 +395,7 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
 }
 
 #[test]
-fn no_status_outlives_the_base_that_it_is_of_whatever_becomes_of_the_move() {
+fn retargeting_a_pull_request_always_invalidates_its_statuses() {
     let site = Site::start(1);
     let ci = workflow(
         "{pull_request: {types: [opened, synchronize]}}",
@@ -396,7 +404,7 @@ fn no_status_outlives_the_base_that_it_is_of_whatever_becomes_of_the_move() {
     let docs = workflow("{pull_request: {paths: ['docs/**']}}", "true");
     let hello = workflow("{pull_request: {types: [opened]}}", "true");
     let files = [("ci.yml", &*ci), ("docs.yml", &docs), ("hello.yml", &hello)];
-    let hub = Hub::start(&site, &files, "");
+    let hub = FakeGitHub::start(&site, &files, "");
     let mut pull = hub.pull(1, ID, "Moved", &[("code", "")]);
     pull["pull_request"]["base"]["sha"] = hub.git(&["rev-parse", "refs/heads/main"]).into();
     let commit = pull["pull_request"]["head"]["sha"].as_str().unwrap().to_owned();
@@ -430,23 +438,23 @@ fn no_status_outlives_the_base_that_it_is_of_whatever_becomes_of_the_move() {
     assert_eq!(runs_of(tell("edited", "helper")), 1, "also where the farm's own user moves it");
 
     // The pull request is closed before its retargeting event is processed.
-    hub.state.lock().git_says = Some(502);
+    hub.state.lock().git_error_status = Some(502);
     let moved = tell("edited", "ada");
     site.event(|it| it["number"] == moved && it["state"] != "waits");
     tell("closed", "ada");
     let moved = site.event(|it| it["number"] == moved && it["state"] == "done");
     assert_eq!(moved["notes"][0], "the pull request was closed before its workflows ran");
-    hub.state.lock().git_says = None;
+    hub.state.lock().git_error_status = None;
     assert_eq!(runs_of(tell("reopened", "ada")), 1);
 
-    hub.state.lock().git_says = Some(404);
+    hub.state.lock().git_error_status = Some(404);
     tell("edited", "ada");
     assert!(
         both("failure")
             .iter()
             .all(|it| it["description"] == "Not tested against the new base branch")
     );
-    hub.state.lock().git_says = None;
+    hub.state.lock().git_error_status = None;
     tell("closed", "ada");
     assert_eq!(runs_of(tell("reopened", "ada")), 1);
     both("success");
@@ -456,8 +464,8 @@ fn no_status_outlives_the_base_that_it_is_of_whatever_becomes_of_the_move() {
 #[test]
 fn a_pull_request_that_is_closed_before_its_turn_is_not_waited_for() {
     let site = Site::start(1);
-    let hub = Hub::start(&site, &[("ci.yml", &workflow("pull_request", "true"))], "");
-    hub.state.lock().git_says = Some(502);
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &workflow("pull_request", "true"))], "");
+    hub.state.lock().git_error_status = Some(502);
     let mut pull = hub.pull(1, ID, "Short-lived", &[("a", "")]);
     hub.deliver("pull_request", &pull);
     (pull["action"], pull["pull_request"]["state"]) = ("closed".into(), "closed".into());
@@ -472,10 +480,10 @@ fn a_pull_request_that_is_closed_before_its_turn_is_not_waited_for() {
 }
 
 #[test]
-fn no_check_is_green_by_another_pull_request_or_an_earlier_base_and_a_project_can_begin_anew() {
+fn statuses_are_not_inherited_across_pull_requests_bases_or_projects() {
     let site = Site::start(1);
     let only_a = workflow("{pull_request: {paths: ['a/**']}}", "false");
-    let hub = Hub::start(&site, &[("ci.yml", &only_a)], "");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &only_a)], "");
     let mut first = hub.pull(1, ID, "Elsewhere", &[("b", "")]);
     let commit = first["pull_request"]["head"]["sha"].as_str().unwrap().to_owned();
     hub.deliver("pull_request", &first);
@@ -492,9 +500,9 @@ fn no_check_is_green_by_another_pull_request_or_an_earlier_base_and_a_project_ca
     assert!(second["notes"].to_string().contains("the workflow's path filter"), "{second}");
 
     for _ in 0..2 {
-        site.say("project remove web --yes");
+        site.stead("project remove web --yes");
         site.until("its name to be free", || {
-            site.attempt("project add web --repository hub:acme/web").1.contains("ci.yml")
+            site.try_stead("project add web --repository hub:acme/web").1.contains("ci.yml")
         });
         let pull = hub.pull(3, ID, "In a", &[("a/1", "")]);
         hub.deliver("pull_request", &pull);

@@ -17,13 +17,13 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use super::Site;
-use super::front::{Serves, answer, fetch, serve};
+use super::front::{HttpHandler, answer, fetch, serve};
 
 pub(super) const ID: u64 = 77;
 const TOKEN: &str = "token-of-the-forge";
 const NO_COMMIT: &str = "0000000000000000000000000000000000000000";
 
-pub(super) struct Hub {
+pub(super) struct FakeGitHub {
     pub(super) url: String,
     dir: PathBuf,
     pub(super) state: Mutex<State>,
@@ -46,17 +46,17 @@ pub(super) struct State {
     /// block after handling the request, and false to block before.
     pub(super) trap: Option<(&'static str, bool)>,
     /// A commit SHA. Status requests for any other commit do not trigger `trap`.
-    pub(super) trapped: String,
+    pub(super) trapped_commit: String,
     /// Number of upcoming status requests to reject with `Retry-After: 1`.
-    pub(super) limited: u32,
-    pub(super) asked: Vec<std::time::Instant>,
+    pub(super) rate_limited_requests: u32,
+    pub(super) status_request_times: Vec<std::time::Instant>,
     /// Number of upcoming Git fetches that fail.
     pub(super) git_fails: u32,
     /// If set, every Git protocol request gets this HTTP status.
-    pub(super) git_says: Option<u16>,
+    pub(super) git_error_status: Option<u16>,
 }
 
-impl Hub {
+impl FakeGitHub {
     /// Starts the server, commits `files` to `main`, and adds the repository to the farm as the
     /// project `web`. `more` holds extra arguments for `stead project add`.
     pub(super) fn start(site: &Site, files: &[(&str, &str)], more: &str) -> Arc<Self> {
@@ -68,11 +68,11 @@ impl Hub {
         it.git(&["config", "uploadpack.allowAnySHA1InWant", "true"]);
         it.commit("main", "The first commit", files);
         std::fs::write(site.farm.farm().dir().join("token"), TOKEN).unwrap();
-        site.say(&format!(
+        site.stead(&format!(
             "forge add hub --kind github --url {} --token-file token --bot helper",
             it.url
         ));
-        site.say(format!("project add web --repository hub:acme/web {more}").trim_end());
+        site.stead(format!("project add web --repository hub:acme/web {more}").trim_end());
         it
     }
 
@@ -249,9 +249,9 @@ impl Hub {
                 return answer(422, "application/json", r#"{"message": "No commit found"}"#);
             }
             ("POST", ["statuses", sha]) => {
-                state.asked.push(std::time::Instant::now());
-                if let Some(left) = state.limited.checked_sub(1) {
-                    state.limited = left;
+                state.status_request_times.push(std::time::Instant::now());
+                if let Some(left) = state.rate_limited_requests.checked_sub(1) {
+                    state.rate_limited_requests = left;
                     return Response::builder()
                         .status(403)
                         .header("retry-after", "1")
@@ -270,7 +270,7 @@ impl Hub {
 
     /// Serves a fetch with version 2 of Git's HTTP protocol.
     fn upload_pack(&self, call: &Request<Bytes>) -> Response<Bytes> {
-        if let Some(status) = self.state.lock().git_says {
+        if let Some(status) = self.state.lock().git_error_status {
             return answer(status, "text/plain", "");
         }
         let is_first = call.method() == "GET";
@@ -303,7 +303,8 @@ impl Hub {
     async fn hold(&self, call: &Request<Bytes>, is_done: bool) {
         let said =
             format!("{} {} {}", call.method(), call.uri(), String::from_utf8_lossy(call.body()));
-        let is_other = said.contains("/statuses/") && !said.contains(&self.state.lock().trapped);
+        let is_other =
+            said.contains("/statuses/") && !said.contains(&self.state.lock().trapped_commit);
         if !is_other
             && self
                 .state
@@ -318,7 +319,7 @@ impl Hub {
     }
 }
 
-impl Serves for Hub {
+impl HttpHandler for FakeGitHub {
     async fn answer(&self, call: Request<Bytes>) -> Response<Bytes> {
         let path: Vec<&str> = call.uri().path().split('/').skip(1).collect();
         let who = call.headers().get("authorization").map_or("", |it| it.to_str().unwrap());

@@ -30,7 +30,7 @@ jobs:
 "#;
 
 #[test]
-fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_through_each_lens() {
+fn log_search_filters_work_and_large_runs_render_quickly() {
     let Some(mut browser) = Browser::start() else { return };
     let (mut site, runs, jobs) =
         (Site::start(1), size("STEADING_RUNS", 4), size("STEADING_JOBS", 70));
@@ -42,13 +42,13 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
                 // Leave one place within the run retention limit for the large run.
                 while next.fetch_add(1, Ordering::Relaxed) < runs - 1 {
                     let run =
-                        site.say(&format!("submit --project web --ref other {}", dir.display()));
-                    site.say(&format!("watch {}", run.trim()));
+                        site.stead(&format!("submit --project web --ref other {}", dir.display()));
+                    site.stead(&format!("watch {}", run.trim()));
                 }
             });
         }
     });
-    let indexes = site.farm.folder(0).join("search");
+    let indexes = site.farm.data_dir(0).join("search");
     while std::fs::read_dir(&indexes).map_or(0, Iterator::count) < runs as usize - 1 {
         let before = std::fs::read_dir(&indexes).map_or(0, Iterator::count);
         site.until("more indexes", || {
@@ -70,7 +70,7 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
     assert_eq!(found(&site, "module_007 -n 7").len(), 7);
     for words in ["run1 --job other", "run1 --until 1d", "run1 --ref other", "run1-rare", "arning"]
     {
-        assert_eq!(site.attempt(&format!("search --project web {words}")).0, 1, "{words}");
+        assert_eq!(site.try_stead(&format!("search --project web {words}")).0, 1, "{words}");
     }
 
     let on = site.json()("/projects/web/search?q=case_12599&from=1.1.1.0.7.1000");
@@ -143,7 +143,7 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
     println!(
         "{runs} runs, {jobs} jobs: indexes of {} MB; the coordinator had {} MB at most",
         bytes >> 20,
-        site.farm.most_memory(0) >> 20
+        site.farm.peak_memory(0) >> 20
     );
 
     // A leader without search indexes returns the same results.

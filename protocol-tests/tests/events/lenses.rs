@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 use steading_protocol_tests::browser::Browser;
 
 use super::front::fetch;
-use super::hub::Hub;
-use super::page::{check, sign_in};
+use super::hub::FakeGitHub;
+use super::page::{check_page, sign_in};
 use super::{Site, workflow};
 
 const CI: &str = r#"
@@ -55,8 +55,8 @@ echo "connection to db-$1 was reset, trying again"
 const TOTAL: &str = "import math\n\ndef total(prices):\n    return sum(round(p) for p in prices)\n";
 
 #[test]
-fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_one_selection() {
-    let Some(mut browser) = Browser::start().filter(|_| crate::one_cache::isolates()) else {
+fn tree_waterfall_and_graph_show_waits_and_cache_reuse() {
+    let Some(mut browser) = Browser::start().filter(|_| crate::one_cache::can_sandbox()) else {
         return;
     };
     let (site, nap) = (Site::start(1), format!("900.{}", std::process::id()));
@@ -67,7 +67,7 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
     ]);
     let sarif =
         json!({"runs": [{"tool": {"driver": {"name": "ruff"}}, "results": results, "originalUriBaseIds": {"SRC": {"uri": "src/"}}}]}).to_string();
-    let hub = Hub::start(
+    let hub = FakeGitHub::start(
         &site,
         &[
             ("ci.yml", &CI.replace("NAP", &nap)),
@@ -97,7 +97,7 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
     });
     browser.follow("Agents");
     browser.wait_for_text("no agent has label large");
-    check(&mut browser, "farm", &["Agents", "Queue", "Registered agents"]);
+    check_page(&mut browser, "farm", &["Agents", "Queue", "Registered agents"]);
     let _large = site.farm.start_agent("big", 2, &["--labels", "large"]);
     hub.status(&site, &first, "ci.yml", "failure");
     let all = json("/runs/3")["timeline"].take();
@@ -127,11 +127,11 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
 
     browser.open(&format!("{}/runs/3", site.front.url));
     let headings = ["Round prices", "Jobs", "Tests", "Annotations", "Artifacts"];
-    check(&mut browser, "tree", &headings);
+    check_page(&mut browser, "tree", &headings);
     assert_eq!(browser.value("document.querySelector('.meant samp').innerText"), "import math");
     assert!(browser.text().contains("19.98 != 20.00") && !browser.text().contains("hushed"));
     browser.value("document.querySelector('#annotations').scrollIntoView()");
-    check(&mut browser, "annotations", &headings);
+    check_page(&mut browser, "annotations", &headings);
     browser.click("Waterfall", 0);
     browser.wait_until(
         "document.querySelector('rect.shared') && document.querySelector('.falls line')",
@@ -143,7 +143,7 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
     browser.click(shared, 0);
     browser.wait_for_text("Reused from another job in run-3");
     browser.value("scrollTo(0, 0)");
-    check(&mut browser, "waterfall", &headings);
+    check_page(&mut browser, "waterfall", &headings);
     browser.click("Graph", 0);
     browser.wait_until(
         "document.querySelector('.graph [aria-current]')?.textContent.includes('2 × build')",
@@ -151,7 +151,7 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
     browser.click("2 × test", 0);
     browser.wait_until("document.querySelector('aside').innerText.includes('test (checkout)') && document.querySelectorAll('.graph a').length == 3");
     browser.value("scrollTo(0, 0)");
-    check(&mut browser, "graph", &headings);
+    check_page(&mut browser, "graph", &headings);
     browser.value("document.querySelector('[name=q]').value = 'TEST'");
     browser.follow("Filter");
     browser.click("Waterfall", 0);
@@ -174,20 +174,20 @@ fn a_run_shows_what_was_waited_for_shared_and_saved_through_three_lenses_with_on
         site.front.url, again["jobs"][1]["job_id"]
     ));
     browser.wait_for_text("Cache hit from run-3");
-    check(&mut browser, "hit", &["Add before", "Jobs", "Tests", "Annotations", "Artifacts"]);
+    check_page(&mut browser, "hit", &["Add before", "Jobs", "Tests", "Annotations", "Artifacts"]);
     browser.follow("web");
     browser.follow("Cache");
     browser.wait_for_text("3 hits");
-    check(&mut browser, "cache", &["web", "Cache"]);
+    check_page(&mut browser, "cache", &["web", "Cache"]);
     browser.follow("Tests");
     browser.wait_for_text("Failing since run-3");
-    check(&mut browser, "tests", &["web", "Tests", "Failed", "Flaky", "Slowest"]);
+    check_page(&mut browser, "tests", &["web", "Tests", "Failed", "Flaky", "Slowest"]);
     browser.follow("Search");
     // The browser applies `autofocus` on its next paint, which may come after the page has loaded.
     browser.wait_until("document.activeElement.name == 'q'");
     browser.value("document.querySelector('[name=q]').value = 'connection reset'");
     browser.leave(|it| it.press("Enter"));
-    check(&mut browser, "search", &["web", "Search"]);
+    check_page(&mut browser, "search", &["web", "Search"]);
     browser.value("document.querySelector('.hits .number').innerText = 'there'");
     browser.follow("there");
     browser.wait_until("document.querySelector('.marked').innerText.includes('was reset')");
@@ -206,12 +206,12 @@ fn end(nap: &str) -> bool {
 }
 
 #[test]
-fn every_address_is_json_too_and_an_artifact_is_only_ever_saved() {
+fn every_page_has_json_and_artifacts_are_served_as_downloads() {
     let site = Site::start(1);
     let script = "mkdir -p out/deep; yes '<p>' 2>&- | head -c 2500000 >out/deep/a.html; echo '::error file=ci,line=1::wrong'; false";
     let upload =
         "      - {if: always(), uses: actions/upload-artifact@v4, with: {name: all, path: out}}\n";
-    let hub = Hub::start(
+    let hub = FakeGitHub::start(
         &site,
         &[("ci.yml", &(workflow("push", script) + upload)), ("ci", "the line\n")],
         "",
@@ -243,7 +243,7 @@ fn every_address_is_json_too_and_an_artifact_is_only_ever_saved() {
     ] {
         assert_eq!(json(path).pointer(pointer), Some(&want), "{path}: {}", json(path));
     }
-    let (url, token) = (&site.front.url, format!("Bearer {}", site.say("web --token").trim()));
+    let (url, token) = (&site.front.url, format!("Bearer {}", site.stead("web --token").trim()));
     let file = fetch(
         url,
         "GET /runs/3/artifact?name=all&path=deep/a.html",

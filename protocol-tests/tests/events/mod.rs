@@ -26,11 +26,11 @@ use std::sync::Arc;
 
 use serde_json::Value;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{Farm, holds_in_time};
+use steading_protocol_tests::farm::{Farm, poll_until};
 
 use crate::STEAD;
 use crate::bridges::{objects, ok};
-use front::Front;
+use front::LoadBalancer;
 
 /// Returns a workflow with one job, which checks out the source and runs `script`.
 fn workflow(on: &str, script: &str) -> String {
@@ -48,19 +48,19 @@ fn size(variable: &str, usual: u64) -> u64 {
 /// A farm with one agent, and a load balancer in front of the coordinators' web servers.
 struct Site {
     farm: Cluster,
-    front: Arc<Front>,
+    front: Arc<LoadBalancer>,
 }
 
 impl Site {
     fn start(coordinators: usize) -> Self {
-        Self::in_doubt_for(coordinators, 0)
+        Self::with_status_in_doubt_ms(coordinators, 0)
     }
 
     /// Starts a farm whose `status_in_doubt_ms` setting is `ms`.
-    fn in_doubt_for(coordinators: usize, ms: u64) -> Self {
+    fn with_status_in_doubt_ms(coordinators: usize, ms: u64) -> Self {
         // `STEADING_PROGRAM` selects another binary, such as a release build for measurements.
         let program = std::env::var("STEADING_PROGRAM").unwrap_or_else(|_| STEAD.to_owned());
-        let (farm, front) = (Farm::new(&program), Front::start());
+        let (farm, front) = (Farm::new(&program), LoadBalancer::start());
         std::fs::write(
             farm.dir().join("config.json"),
             format!(r#"{{"data_dir": "x", "status_in_doubt_ms": {ms}, "notify_hosts": ["chat.example"]}}"#),
@@ -71,7 +71,7 @@ impl Site {
         let mut farm = Cluster::with_arguments(farm, coordinators, &arguments);
         farm.add_agents(1, 3);
         let it = Self { farm, front };
-        (0..coordinators).for_each(|number| it.learn(number));
+        (0..coordinators).for_each(|number| it.register_replica(number));
         it.until("the agent", || {
             objects(&it.farm, &["agents", "--json"]).iter().any(|it| it["connected"] == true)
         });
@@ -79,7 +79,7 @@ impl Site {
     }
 
     /// Registers a coordinator's current web address, read from its log, with the load balancer.
-    fn learn(&self, number: usize) {
+    fn register_replica(&self, number: usize) {
         let log = self.farm.farm().log(&format!("c{number}"));
         let url = log.lines().rev().find_map(|line| line.strip_prefix("web UI on ")).unwrap();
         self.front.replicas.lock().insert(number, url.to_owned());
@@ -88,17 +88,17 @@ impl Site {
     fn restart(&mut self, number: usize) {
         self.farm.kill_9(number);
         self.farm.start_coordinator(number);
-        self.learn(number);
+        self.register_replica(number);
     }
 
     /// Runs `stead` with space-separated arguments, asserts that it succeeds, and returns its
     /// stdout.
-    fn say(&self, words: &str) -> String {
+    fn stead(&self, words: &str) -> String {
         ok(&self.farm, &words.split(' ').collect::<Vec<_>>())
     }
 
     /// Runs `stead` and returns its exit code and its combined stdout and stderr.
-    fn attempt(&self, words: &str) -> (i32, String) {
+    fn try_stead(&self, words: &str) -> (i32, String) {
         let out = self.farm.output(&words.split(' ').collect::<Vec<_>>());
         (out.status.code().unwrap(), String::from_utf8([out.stdout, out.stderr].concat()).unwrap())
     }
@@ -109,10 +109,10 @@ impl Site {
     }
 
     /// Waits for an event that satisfies `predicate`, and returns the newest match.
-    fn event(&self, is_so: impl Fn(&Value) -> bool) -> Value {
+    fn event(&self, predicate: impl Fn(&Value) -> bool) -> Value {
         let mut found = None;
         self.until("an event", || {
-            found = self.events().into_iter().find(&is_so);
+            found = self.events().into_iter().find(&predicate);
             found.is_some()
         });
         found.unwrap()
@@ -130,14 +130,14 @@ impl Site {
     /// Waits until the event's first run has finished, and returns that run's log.
     fn log_of(&self, event: &Value) -> String {
         let run = event["runs"][0].as_str().unwrap_or_else(|| panic!("{event}"));
-        self.attempt(&format!("watch {run}"));
-        self.say(&format!("logs {run}"))
+        self.try_stead(&format!("watch {run}"));
+        self.stead(&format!("logs {run}"))
     }
 
     /// Returns a function that fetches a web UI path as JSON.
     fn json(&self) -> impl Fn(&str) -> Value + use<> {
         let (url, token) =
-            (self.front.url.clone(), format!("Bearer {}", self.say("web --token").trim()));
+            (self.front.url.clone(), format!("Bearer {}", self.stead("web --token").trim()));
         move |path| {
             let got = front::fetch(
                 &url,
@@ -153,7 +153,7 @@ impl Site {
     /// finish and returns its number.
     fn run(&self, workflow: &str, files: &[(&str, &str)], more: &str) -> u64 {
         let dir = self.farm.farm().project("source", workflow, files);
-        let (_, said) = self.attempt(
+        let (_, said) = self.try_stead(
             format!("submit --wait --json --project web --ref main {} {more}", dir.display())
                 .trim_end(),
         );
@@ -164,9 +164,9 @@ impl Site {
 
     fn until(&self, what: &str, holds: impl FnMut() -> bool) {
         assert!(
-            holds_in_time(holds),
+            poll_until(holds),
             "never {what}\n{}\n{}",
-            self.attempt("events --project web").1,
+            self.try_stead("events --project web").1,
             self.farm.logs()
         );
     }

@@ -8,7 +8,7 @@ use hyper::{Request, Response};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
-use super::front::{Serves, answer, serve};
+use super::front::{HttpHandler, answer, serve};
 use super::{Site, workflow};
 
 struct Receiver {
@@ -18,7 +18,7 @@ struct Receiver {
     got: Mutex<Vec<(Request<Bytes>, u16)>>,
 }
 
-impl Serves for Receiver {
+impl HttpHandler for Receiver {
     async fn answer(&self, call: Request<Bytes>) -> Response<Bytes> {
         let status = if call.uri().path() == "/gone" { 410 } else { *self.status.lock() };
         self.got.lock().push((call, status));
@@ -27,14 +27,14 @@ impl Serves for Receiver {
 }
 
 #[test]
-fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_leader_fail() {
+fn notifications_are_signed_and_ordered_despite_receiver_and_leader_failures() {
     let (mut site, it) = (
         Site::start(3),
         serve(|url| Receiver { url, status: Mutex::new(503), got: Mutex::default() }),
     );
-    site.say("project add web");
-    let secret = site.say(&format!("notify add chat {}/hush --project web --ref ma*", it.url));
-    site.say(&format!(r#"notify add pager {}/gone --project web --on failure --body {{"summary":["{{{{end}}}}:{{{{job}}}}{{{{no}}}}"]}}"#, it.url));
+    site.stead("project add web");
+    let secret = site.stead(&format!("notify add chat {}/hush --project web --ref ma*", it.url));
+    site.stead(&format!(r#"notify add pager {}/gone --project web --on failure --body {{"summary":["{{{{end}}}}:{{{{job}}}}{{{{no}}}}"]}}"#, it.url));
     // A run in which no job ran does not count as a recovery.
     let idle = |it: String| if it.contains("idle") { it + "    if: false\n" } else { it };
     let runs = ["true", "false", "idle", "true", "true"]
@@ -42,10 +42,10 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
     // A successful retry of an older run does not count as a recovery either.
     let old = site.run(&workflow("push", "test $GITHUB_RUN_ATTEMPT = 2"), &[], "");
     let last = site.run(&workflow("push", "false"), &[], "");
-    site.say(&format!("retry {old}"));
-    site.say(&format!("watch {old}"));
+    site.stead(&format!("retry {old}"));
+    site.stead(&format!("watch {old}"));
     site.until("the farm to say so", || {
-        site.say("notify list --project web")
+        site.stead("notify list --project web")
             .contains("- chat: the webhook responded with status 503")
     });
     site.restart(site.farm.leader());
@@ -112,7 +112,7 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
             .status
             .success()
     );
-    site.say("grant add ada manage --project web");
+    site.stead("grant add ada manage --project web");
     let add = |url: &str| as_ada(&format!("notify add own {url} --project web")).status.success();
     assert_eq!(
         [
@@ -124,16 +124,16 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
         .map(add),
         [false, false, false, true]
     );
-    site.say("notify remove chat --project web");
-    assert!(!site.say("notify list --project web").contains("hush"));
+    site.stead("notify remove chat --project web");
+    assert!(!site.stead("notify list --project web").contains("hush"));
 }
 
 #[test]
-fn a_part_that_passes_puts_nothing_right_and_makes_no_broken_test_flaky() {
+fn passing_partial_run_is_neither_a_recovery_nor_flakiness() {
     let site = Site::start(1);
     let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });
-    site.say("project add web");
-    site.say(&format!("notify add chat {} --project web", it.url));
+    site.stead("project add web");
+    site.stead(&format!("notify add chat {} --project web", it.url));
     let script = r#"echo "<testsuite><testcase name='t'>$(test $ON = a || echo '<failure/>')</testcase></testsuite>" >junit.xml; test $ON = a"#;
     let job = json!({
         "runs-on": "ubuntu-latest", "strategy": {"fail-fast": false, "matrix": {"on": ["a", "b"]}},
@@ -146,7 +146,7 @@ fn a_part_that_passes_puts_nothing_right_and_makes_no_broken_test_flaky() {
         site.farm.output(&[&words[..], more].concat()).status.code()
     };
     assert_eq!([submit(&[]), submit(&["--matrix", "on=a"])], [Some(1), Some(0)]);
-    let report: Value = serde_json::from_str(&site.say("tests --project web --json")).unwrap();
+    let report: Value = serde_json::from_str(&site.stead("tests --project web --json")).unwrap();
     assert_eq!((&report["flaky"], &report["failed"][0]["history"]), (&json!([]), &json!("F")));
 
     site.farm.farm().project("parts", &text.replace("test $ON = a", "true"), &[]);
@@ -160,11 +160,11 @@ fn a_part_that_passes_puts_nothing_right_and_makes_no_broken_test_flaky() {
 }
 
 #[test]
-fn one_schedule_does_not_put_right_what_another_of_its_workflow_broke() {
+fn each_schedule_of_a_workflow_recovers_separately() {
     let site = Site::start(1);
     let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });
-    site.say("project add web");
-    site.say(&format!("notify add chat {} --project web", it.url));
+    site.stead("project add web");
+    site.stead(&format!("notify add chat {} --project web", it.url));
     let (daily, weekly) = ("0 3 * * *", "0 4 * * 0");
     let on = format!("{{schedule: [cron: '{daily}', cron: '{weekly}']}}");
     let runs = [(weekly, "false"), (daily, "true"), (weekly, "true")].map(|(cron, script)| {
@@ -181,11 +181,11 @@ fn one_schedule_does_not_put_right_what_another_of_its_workflow_broke() {
 fn chat_markup_in_a_branch_name_stays_text() {
     let site = Site::start(1);
     let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });
-    site.say("project add web");
+    site.stead("project add web");
     let body = r#"{"text":"{{text}}","ref":"{{ref|raw}}"}"#;
-    site.say(&format!("notify add chat {} --project web --body {body}", it.url));
+    site.stead(&format!("notify add chat {} --project web --body {body}", it.url));
     let source = site.farm.farm().project("source", &workflow("push", "false"), &[]);
-    site.say(&format!("submit --project web --ref fix<!channel>@everyone {}", source.display()));
+    site.stead(&format!("submit --project web --ref fix<!channel>@everyone {}", source.display()));
     site.until("the notification", || !it.got.lock().is_empty());
     let body: Value = serde_json::from_slice(it.got.lock()[0].0.body()).unwrap();
     assert!(body["text"].as_str().unwrap().contains(" on fix＜!channel＞＠everyone ("), "{body}");
@@ -196,14 +196,17 @@ fn chat_markup_in_a_branch_name_stays_text() {
 fn a_recovery_is_sent_however_many_runs_of_other_branches_came_between() {
     let site = Site::start(1);
     let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });
-    site.say("project add web");
-    site.say(&format!("notify add chat {} --project web --ref main --on recovery,success", it.url));
+    site.stead("project add web");
+    site.stead(&format!(
+        "notify add chat {} --project web --ref main --on recovery,success",
+        it.url
+    ));
     // Planning this job fails, so its run ends at admission.
     let failing = workflow("push", ":") + "    if: fromJSON(github.ref)\n";
     site.run(&failing, &[], "");
     let source = site.farm.farm().project("source", &failing, &[]);
     for _ in 0..200 {
-        site.attempt(&format!("submit --project web --ref topic {}", source.display()));
+        site.try_stead(&format!("submit --project web --ref topic {}", source.display()));
     }
     site.run(&workflow("push", ":"), &[], "");
     site.until("the notification", || !it.got.lock().is_empty());

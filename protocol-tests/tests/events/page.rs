@@ -8,7 +8,7 @@ use serde_json::json;
 use steading_protocol_tests::browser::Browser;
 use steading_protocol_tests::farm::wait_until_idle;
 
-use super::hub::Hub;
+use super::hub::FakeGitHub;
 use super::{Site, size, workflow};
 
 const CI: &str = r#"
@@ -46,7 +46,7 @@ const DEPLOY: &str = "{workflow_dispatch: {inputs: {region: {description: Target
 
 /// Signs in as the admin with the link that `stead web` prints.
 pub(super) fn sign_in(site: &Site, browser: &mut Browser) {
-    browser.open(site.say("web").trim());
+    browser.open(site.stead("web").trim());
     browser.follow("Sign in as root");
 }
 
@@ -58,7 +58,11 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
         "name: Deploy\n{}    if: always()\n",
         workflow(DEPLOY, &format!("echo to ${{{{ inputs.region }}}}; {}", site.gate("never")))
     );
-    let hub = Hub::start(&site, &[("ci.yml", CI), ("deploy.yml", &deploy), ("test.sh", TESTS)], "");
+    let hub = FakeGitHub::start(
+        &site,
+        &[("ci.yml", CI), ("deploy.yml", &deploy), ("test.sh", TESTS)],
+        "",
+    );
     let _apart = site.farm.start_agent("apart", 2, &["--foreign"]);
     hub.status(&site, &hub.push("main", "Show the cart's total", &[]), "ci.yml", "success");
     let broken = hub.push("rounding", "Round prices before they are added", &[("broken", "")]);
@@ -69,14 +73,14 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
 
     browser.open(&link);
     browser.wait_for_text("stead web /runs/5/failure");
-    check(&mut browser, "", &["Sign in"]);
-    browser.open(site.say("web /runs/5/failure").trim());
-    check(&mut browser, "sign-in", &["Sign in"]);
+    check_page(&mut browser, "", &["Sign in"]);
+    browser.open(site.stead("web /runs/5/failure").trim());
+    check_page(&mut browser, "sign-in", &["Sign in"]);
     // Sign in with the keyboard only.
     browser.wait_until("document.activeElement.matches('button')");
     browser.leave(|it| it.press("Enter"));
     browser.wait_until(ON_SCREEN);
-    check(
+    check_page(
         &mut browser,
         "failure",
         &["test (checkout)", "Steps", "Test", "Annotations", "Summary", "Tests"],
@@ -84,7 +88,7 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     browser.follow("401");
     let permalink = browser.value("location.href");
     browser.follow("All jobs in run-5");
-    check(&mut browser, "run", &["Round prices", "Jobs", "Annotations", "Summaries"]);
+    check_page(&mut browser, "run", &["Round prices", "Jobs", "Annotations", "Summaries"]);
     browser.follow("Re-run failed jobs");
     hub.status(&site, &broken, "ci.yml", "success");
     browser.open(permalink.as_str().unwrap());
@@ -96,12 +100,12 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
             .contains("come to 19.98")
     );
 
-    picture(&mut browser, "permalink");
+    screenshot(&mut browser, "permalink");
     browser.follow("web");
     browser.follow("Triggers");
-    check(&mut browser, "events", &["web", "Triggers"]);
+    check_page(&mut browser, "events", &["web", "Triggers"]);
     browser.follow("Fix a typo");
-    check(&mut browser, "event", &["Fix a typo", "Runs"]);
+    check_page(&mut browser, "event", &["Fix a typo", "Runs"]);
     browser.follow("Approve and run");
     site.log_of(&site.event(|it| {
         it["pull"] == 12 && it["approved_by"] == "admin:root" && it["state"] == "done"
@@ -109,15 +113,15 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
 
     browser.follow("web");
     browser.follow("Workflows");
-    check(&mut browser, "workflows", &["web", "Workflows", "CI", "Deploy"]);
+    check_page(&mut browser, "workflows", &["web", "Workflows", "CI", "Deploy"]);
     browser.value("document.querySelector('select').focus()");
     ["s", "Tab", "Tab"].iter().for_each(|key| browser.press(key));
     browser.leave(|it| it.press("Enter"));
     let asked = site.event(|it| it["kind"] == "workflow_dispatch" && it["state"] == "done");
     let run = asked["runs"][0].as_str().unwrap();
-    site.until("its log", || site.say(&format!("logs {run}")).contains("to south"));
+    site.until("its log", || site.stead(&format!("logs {run}")).contains("to south"));
     browser.follow("web");
-    check(&mut browser, "runs", &["web", "Runs"]);
+    check_page(&mut browser, "runs", &["web", "Runs"]);
     browser.follow("Deploy");
     browser.follow("Cancel run");
     // The `always()` job keeps running. The force-cancel button must stay hidden, so that a double
@@ -130,9 +134,9 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     browser.open(&format!("{}/runs/{}", site.front.url, run.trim_start_matches("run-")));
     assert_eq!(browser.value("document.querySelector('#retry button').checkVisibility()"), false);
     browser.follow("Steading");
-    check(&mut browser, "", &["Projects", "Runs"]);
+    check_page(&mut browser, "", &["Projects", "Runs"]);
     browser.open(&format!("{}/runs/99", site.front.url));
-    check(&mut browser, "", &["Not found"]);
+    check_page(&mut browser, "", &["Not found"]);
     browser.follow("Sign out");
     browser.wait_for_text("stead web");
 }
@@ -150,7 +154,7 @@ const ON_SCREEN: &str = "(it => it && it.top >= 0 && it.bottom <= innerHeight)(d
 
 /// Checks the current page's accessibility tree and headings, and its layout on a wide and a narrow
 /// screen. Also takes screenshots unless `name` is empty.
-pub(super) fn check(browser: &mut Browser, name: &str, headings: &[&str]) {
+pub(super) fn check_page(browser: &mut Browser, name: &str, headings: &[&str]) {
     const NAMED: [&str; 9] = [
         "link",
         "button",
@@ -189,14 +193,14 @@ pub(super) fn check(browser: &mut Browser, name: &str, headings: &[&str]) {
         assert_eq!(ground, scheme == "dark", "{view}");
         if !name.is_empty() && (end.is_empty() || ["failure", "runs"].contains(&name)) {
             browser.value("document.querySelector('#failure.number')?.scrollIntoView()");
-            picture(browser, &format!("{name}{end}"));
+            screenshot(browser, &format!("{name}{end}"));
         }
     }
 }
 
-fn picture(browser: &mut Browser, name: &str) {
+fn screenshot(browser: &mut Browser, name: &str) {
     if std::env::var_os("STEADING_WRITE").is_some() {
-        browser.picture(
+        browser.screenshot(
             &Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../ops/docs/images/{name}.png")),
         );
     }
@@ -211,7 +215,7 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
         megabytes * 500_000
     );
     let script = format!("{half}; echo; echo 'main.c:7:3: error: this is the one'; {half}; false");
-    let hub = Hub::start(&site, &[("ci.yml", &workflow("push", &script))], "");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &workflow("push", &script))], "");
     let follower = (site.farm.leader() + 1) % 3;
     site.front.replicas.lock().retain(|number, _| *number == follower);
     sign_in(&site, &mut browser);
@@ -285,7 +289,7 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
     let mut site = Site::start(3);
     let script = format!("echo before; {}; echo after; {}", site.gate("one"), site.gate("two"));
     let ci = workflow("push", &script) + "        name: Test\n    name: test\n";
-    let hub = Hub::start(&site, &[("ci.yml", &ci)], "");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &ci)], "");
     // Order the replicas so that the leader serves the page until the leader is killed.
     let leader = site.farm.leader();
     let all = std::mem::take(&mut *site.front.replicas.lock());
@@ -336,7 +340,7 @@ fn a_log_that_is_followed_goes_to_its_failure_and_an_annotation_leads_to_its_lin
         "seq 500\necho '::warning title=Odd::a & b'; seq 500; echo '::error::why'; seq 900; {}; false",
         site.gate("one")
     );
-    let hub = Hub::start(&site, &[("ci.yml", &workflow("push", &script))], "");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &workflow("push", &script))], "");
     sign_in(&site, &mut browser);
     hub.push("main", "Fails late", &[]);
     browser.follow("Fails late");

@@ -3,16 +3,16 @@
 
 use serde_json::{Value, json};
 
-use super::hub::{Hub, ID};
+use super::hub::{FakeGitHub, ID};
 use super::{Site, workflow};
 
-fn start(site: &Site) -> std::sync::Arc<Hub> {
+fn start(site: &Site) -> std::sync::Arc<FakeGitHub> {
     let on = |folder| {
         let paths = format!("paths: ['{folder}/**']");
         let push = format!("push: {{branches: [topic], {paths}}}");
         workflow(&format!("{{{push}, pull_request: {{types: [closed], {paths}}}}}"), ":")
     };
-    Hub::start(site, &[("a.yml", &on("a")), ("b.yml", &on("b"))], "")
+    FakeGitHub::start(site, &[("a.yml", &on("a")), ("b.yml", &on("b"))], "")
 }
 
 fn only_a_ran(site: &Site, commit: &Value) {
@@ -23,7 +23,7 @@ fn only_a_ran(site: &Site, commit: &Value) {
 }
 
 #[test]
-fn a_new_branch_has_changed_what_its_own_commits_have() {
+fn new_branch_changes_only_the_files_of_its_own_commits() {
     let site = Site::start(1);
     let hub = start(&site);
     let develop = hub.commit("develop", "Long since", &[("b/old", "")]);
@@ -62,17 +62,17 @@ fn a_branch_whose_first_hook_is_lost_may_have_changed_anything() {
 }
 
 #[test]
-fn so_may_a_push_behind_one_that_was_not_started() {
+fn push_after_a_failed_import_matches_every_path_filter() {
     let site = Site::start(1);
     let hub = start(&site);
-    site.say("agent cordon a0");
+    site.stead("agent cordon a0");
     let first = hub.push("topic", "First", &[("a/new", "")]);
     let event = site.event_of(&first, "imports");
     assert!(event["runs"][0].is_null() && !event["next"].to_string().contains("watch"), "{event}");
     let import = &event["import"];
-    site.say(&format!("cancel {}", import.as_str().unwrap()));
+    site.stead(&format!("cancel {}", import.as_str().unwrap()));
     site.event_of(&first, "failed");
-    site.say("agent uncordon a0");
+    site.stead("agent uncordon a0");
     let event = site.event_of(&hub.push("topic", "Second", &[("other", "")]), "done");
     assert_eq!(event["runs"].as_array().unwrap().len(), 2, "{event}");
 }
@@ -80,8 +80,11 @@ fn so_may_a_push_behind_one_that_was_not_started() {
 #[test]
 fn a_pull_request_whose_first_hook_is_lost_is_opened_by_its_next() {
     let site = Site::start(1);
-    let hub =
-        Hub::start(&site, &[("a.yml", &workflow("{pull_request: {types: [opened]}}", ":"))], "");
+    let hub = FakeGitHub::start(
+        &site,
+        &[("a.yml", &workflow("{pull_request: {types: [opened]}}", ":"))],
+        "",
+    );
     hub.pull(1, ID, "First", &[("a", "")]);
     let runs = ["Second", "Third"].map(|title| {
         let pushed = hub.pull(1, ID, title, &[("a", title)]);
@@ -93,18 +96,18 @@ fn a_pull_request_whose_first_hook_is_lost_is_opened_by_its_next() {
 }
 
 #[test]
-fn a_branch_that_is_pushed_with_main_does_not_put_right_what_fails_there() {
+fn branch_at_the_same_commit_does_not_overwrite_a_main_failure() {
     let site = Site::start(1);
     let script = format!("test $GITHUB_REF = refs/heads/topic && {}", site.gate("topic"));
-    let hub = Hub::start(&site, &[("a.yml", &workflow("push", &script))], "");
-    site.say("agent cordon a0");
+    let hub = FakeGitHub::start(&site, &[("a.yml", &workflow("push", &script))], "");
+    site.stead("agent cordon a0");
     let main = hub.commit("main", "Both", &[("a", "")]);
     let (mut topic, commit) = (main.clone(), main["after"].as_str().unwrap());
     hub.git(&["update-ref", "refs/heads/topic", commit]);
     (topic["ref"], topic["before"]) = ("refs/heads/topic".into(), "0".repeat(40).into());
     hub.deliver("push", &topic);
     hub.deliver("push", &main);
-    site.say("agent uncordon a0");
+    site.stead("agent uncordon a0");
     hub.status(&site, commit, "a.yml", "failure");
     site.open("topic");
     site.log_of(&site.event(|it| it["ref"] == "refs/heads/topic" && it["state"] == "done"));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde_json::Value;
 
-use super::hub::{Hub, ID};
+use super::hub::{FakeGitHub, ID};
 use super::{Site, workflow};
 use crate::bridges::tool;
 
@@ -15,7 +15,7 @@ use crate::bridges::tool;
 const KINDS: [&str; 4] = ["push", "pull_request", "release", "merge_group"];
 
 /// The event types that are rejected with an explanation, because they carry untrusted input.
-const OF_STRANGERS: [&str; 7] = [
+const UNTRUSTED_KINDS: [&str; 7] = [
     "issue_comment",
     "workflow_run",
     "issues",
@@ -26,11 +26,11 @@ const OF_STRANGERS: [&str; 7] = [
 ];
 
 #[test]
-fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_another() {
+fn example_payloads_are_handled_by_type_and_never_confused() {
     let Some(file) = tool("STEADING_WEBHOOKS", "webhooks") else { return };
     let kinds: Vec<Value> = serde_json::from_slice(&std::fs::read(file).unwrap()).unwrap();
     let mut site = Site::start(1);
-    let hub = Hub::start(
+    let hub = FakeGitHub::start(
         &site,
         &[(
             "ci.yml",
@@ -51,7 +51,7 @@ fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_an
             "{kind}"
         );
         let (ours, action) =
-            (as_ours(example, number, false), example["action"].as_str().unwrap_or_default());
+            (adapt_example(example, number, false), example["action"].as_str().unwrap_or_default());
         let want = match (kind, action) {
             _ if !example["repository"].is_object() => {
                 "the payload is for a different repository than the project's"
@@ -62,7 +62,7 @@ fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_an
             ("pull_request", "opened" | "synchronize" | "reopened" | "labeled") => "event",
             ("release", _) if example["release"]["draft"] == true => "the payload is not a",
             ("pull_request" | "release", _) => "no workflow on the default branch is triggered",
-            _ if OF_STRANGERS.contains(&kind) => {
+            _ if UNTRUSTED_KINDS.contains(&kind) => {
                 &format!("`{kind}` events are not supported, because they pass untrusted input")
             }
             ("ping", _) => "ping received",
@@ -75,7 +75,7 @@ fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_an
                 "{kind} {action}"
             );
         }
-        let fresh = as_ours(example, number, true);
+        let fresh = adapt_example(example, number, true);
         for other in KINDS.iter().filter(|other| **other != kind) {
             let said = hub.deliver(other, &fresh);
             assert!(
@@ -125,7 +125,7 @@ fn check(event: &Value, kind: &str, payload: &Value) {
 
 /// Rewrites an example so that it refers to the project's repository and to a unique ref or pull
 /// request. If `is_new` is true, its timestamps are set to the current time.
-fn as_ours(example: &Value, number: u64, is_new: bool) -> Value {
+fn adapt_example(example: &Value, number: u64, is_new: bool) -> Value {
     let id = format!("\"id\":{},", example["repository"]["id"]);
     let mut it: Value =
         serde_json::from_str(&example.to_string().replace(&id, &format!("\"id\":{ID},"))).unwrap();
@@ -158,11 +158,11 @@ fn a_pull_request_that_is_closed_without_a_merge_keeps_its_ref() {
     let site = Site::start(1);
     let script = format!("test $GITHUB_REF = refs/pull/1/merge -a $GITHUB_REPOSITORY_ID = {ID}");
     let text = workflow("{pull_request: {types: [closed]}}", &script);
-    let hub = Hub::start(&site, &[("ci.yml", &text)], "");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &text)], "");
     let mut pull = hub.pull(1, ID, "Not wanted", &[("a", "")]);
     (pull["action"], pull["pull_request"]["state"]) = ("closed".into(), "closed".into());
     hub.state.lock().pulls.clear();
     hub.deliver("pull_request", &pull);
     let runs = site.event(|it| it["pull"] == 1 && it["state"] == "done")["runs"].clone();
-    site.say(&format!("watch {}", runs[0].as_str().unwrap()));
+    site.stead(&format!("watch {}", runs[0].as_str().unwrap()));
 }

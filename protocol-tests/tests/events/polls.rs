@@ -2,21 +2,21 @@
 
 use serde_json::{Value, json};
 
-use super::hub::{Hub, ID};
+use super::hub::{FakeGitHub, ID};
 use super::{Site, workflow};
 
 #[test]
 fn a_pull_request_that_is_retargeted_after_its_events_are_gone_is_tested_again() {
     let site = Site::start(1);
     let ci = workflow("pull_request", "test $GITHUB_BASE_REF = main");
-    let hub = Hub::start(&site, &[("ci.yml", &ci)], "--poll 1s");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &ci)], "--poll 1s");
     hub.git(&["branch", "stable", "main"]);
     let mut pull = hub.pull(1, ID, "Long-lived", &[("a", "")]);
     let commit = pull["pull_request"]["head"]["sha"].as_str().unwrap().to_owned();
     hub.status(&site, &commit, "ci.yml", "success");
 
     // A project keeps 500 events. Events from forks end at once if the project does not run them.
-    site.say("project set web --forks off");
+    site.stead("project set web --forks off");
     (pull["action"], pull["number"]) = ("reopened".into(), 2.into());
     pull["pull_request"]["head"]["repo"]["id"] = 5.into();
     pull["before"] = commit.as_str().into();
@@ -37,7 +37,7 @@ fn a_pull_request_that_is_retargeted_after_its_events_are_gone_is_tested_again()
 fn a_release_starts_its_workflows_once_whether_its_webhook_is_lost_late_or_on_time() {
     let site = Site::start(1);
     let on = "{release: {types: [published, created]}}";
-    let hub = Hub::start(&site, &[("ci.yml", &workflow(on, ":"))], "--poll 1s");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &workflow(on, ":"))], "--poll 1s");
     let now = || hub.repository()["pushed_at"].clone();
     let release = |id: u64, at: Value| {
         let tag = format!("v{id}");
@@ -76,7 +76,7 @@ fn a_merge_queue_entry_is_tested_once_although_its_webhook_is_lost_or_late() {
     let site = Site::start(1);
     let script = "git cat-file -t $GITHUB_SHA; test -n '${{ github.event.merge_group.base_sha }}'";
     let ci = workflow("{merge_group: {branches: [main]}}", script);
-    let hub = Hub::start(&site, &[("ci.yml", &ci)], "--poll 1s");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &ci)], "--poll 1s");
     let branch = format!("gh-readonly-queue/main/pr-3-{}", hub.git(&["rev-parse", "main"]));
     let pushed = hub.commit(&branch, "Queued", &[]);
     hub.status(&site, pushed["after"].as_str().unwrap(), "ci.yml (pull_request)", "success");
@@ -92,13 +92,13 @@ fn a_merge_queue_entry_is_tested_once_although_its_webhook_is_lost_or_late() {
 fn every_tag_that_one_poll_finds_starts_a_run() {
     let site = Site::start(1);
     let ci = workflow("{push: {tags: ['v*']}}", ":");
-    let hub = Hub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
     // No poll can list the refs until all tags exist.
-    hub.state.lock().git_says = Some(502);
+    hub.state.lock().git_error_status = Some(502);
     for tag in ["v1", "v2", "v3", "v4"] {
         hub.git(&["tag", tag, "refs/heads/main"]);
     }
-    hub.state.lock().git_says = None;
+    hub.state.lock().git_error_status = None;
     site.until("four runs", || {
         site.events()
             .iter()
@@ -112,17 +112,17 @@ fn every_tag_that_one_poll_finds_starts_a_run() {
 fn pushing_the_tags_of_past_versions_starts_no_runs() {
     let site = Site::start(1);
     let ci = workflow("{push: {tags: ['v*']}}", ":");
-    let hub = Hub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
     let tags = || {
         let refs = site.events().into_iter().map(|it| it["ref"].as_str().unwrap().to_owned());
         Vec::from_iter(refs.filter(|it| it.starts_with("refs/tags/")))
     };
     // No poll can list the refs until all tags exist.
-    hub.state.lock().git_says = Some(502);
+    hub.state.lock().git_error_status = Some(502);
     for (tag, days) in [("v1", 300), ("v2", 30), ("v3", 2), ("v4", 0)] {
         hub.tag_commit_of_age(tag, days);
     }
-    hub.state.lock().git_says = None;
+    hub.state.lock().git_error_status = None;
     site.event(|it| it["ref"] == "refs/tags/v4");
     assert_eq!(tags(), ["refs/tags/v4"]);
 
@@ -136,21 +136,21 @@ fn pushing_the_tags_of_past_versions_starts_no_runs() {
 fn a_restored_farm_does_not_run_the_tags_that_its_backup_lacks() {
     let mut site = Site::start(1);
     let ci = workflow("{push: {tags: ['v*']}}", ":");
-    let hub = Hub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
-    site.say("backup old --include-keys");
+    let hub = FakeGitHub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
+    site.stead("backup old --include-keys");
     site.farm.terminate(0);
     hub.tag_commit_of_age("v1", 0);
     hub.git(&["branch", "topic", "main"]);
 
     site.farm.wipe(0);
-    let (dir, store) = (site.farm.folder(0), site.farm.origin.clone());
+    let (dir, store) = (site.farm.data_dir(0), site.farm.object_store.clone());
     let (dir, store) = (dir.to_str().unwrap(), store.to_str().unwrap());
     let restore = ["restore", "old", "--keys", "old.keys", "--data-dir", dir];
     let restored = site.farm.farm().stead(&[&restore[..], &["--object-store", store]].concat());
     assert!(restored.status.success(), "{restored:?}");
     site.farm.start_coordinator(0);
     site.farm.log_in();
-    site.say("cluster resume --keep-old-farm");
+    site.stead("cluster resume --keep-old-farm");
 
     site.event(|it| it["ref"] == "refs/heads/topic");
     hub.tag_commit_of_age("v2", 0);

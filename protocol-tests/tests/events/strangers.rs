@@ -5,15 +5,15 @@ use std::sync::atomic::Ordering;
 
 use serde_json::{Value, json};
 use steading_protocol_tests::browser::Browser;
-use steading_protocol_tests::farm::holds_in_time;
+use steading_protocol_tests::farm::poll_until;
 
 use super::Site;
-use super::front::Front;
-use super::hub::Hub;
+use super::front::LoadBalancer;
+use super::hub::FakeGitHub;
 use super::page::sign_in;
 
 /// HTML snippets that each request the URL `M` if a browser interprets them as markup.
-const MARKING: [&str; 10] = [
+const XSS_SNIPPETS: [&str; 10] = [
     "<script>fetch('M')</script>",
     "<script src=M></script>",
     "<img src=M>",
@@ -27,7 +27,7 @@ const MARKING: [&str; 10] = [
 ];
 
 /// HTML contexts in which text can appear, each with the sequence that breaks out of that context.
-const PLACES: [(&str, &str); 5] = [
+const HTML_CONTEXTS: [(&str, &str); 5] = [
     ("<p>{}</p>", ""),
     ("<p title=\"{}\"></p>", "\">"),
     ("<p title='{}'></p>", "'>"),
@@ -42,11 +42,13 @@ const ACTIVE: &str = "[...document.querySelectorAll('*')].filter(it => !it.match
     || it.href && !new URL(it.getAttribute('href'), location).href.startsWith('http://127.0.0.1'))).map(it => it.outerHTML)";
 
 #[test]
-fn fifty_texts_that_would_leave_a_mark_leave_none_in_any_place_of_the_page() {
+fn fifty_xss_payloads_are_inert_on_every_page() {
     let Some(mut browser) = Browser::start() else { return };
     let site = Site::start(1);
-    let all =
-        PLACES.iter().flat_map(|place| MARKING.iter().map(move |text| (place, text))).enumerate();
+    let all = HTML_CONTEXTS
+        .iter()
+        .flat_map(|place| XSS_SNIPPETS.iter().map(move |text| (place, text)))
+        .enumerate();
     let all = all.map(|(at, ((place, end), text))| {
         (*place, format!("{end}{}", text.replace('M', &format!("/mark/{at}"))))
     });
@@ -54,15 +56,15 @@ fn fifty_texts_that_would_leave_a_mark_leave_none_in_any_place_of_the_page() {
 
     // Control: unescaped, every snippet fires. A separate server keeps these requests from counting
     // in the checks below.
-    let bare = Front::start();
+    let bare = LoadBalancer::start();
     *bare.bare.lock() =
         places.iter().zip(&texts).map(|(place, text)| place.replace("{}", text)).collect();
     browser.open(&format!("{}/bare", bare.url));
-    let all_mark = holds_in_time(|| bare.marks.lock().len() == 50);
+    let all_mark = poll_until(|| bare.marks.lock().len() == 50);
     assert!(all_mark, "where nothing is escaped only these leave a mark: {:?}", bare.marks.lock());
     browser.open("about:blank");
 
-    let hub = Hub::start(
+    let hub = FakeGitHub::start(
         &site,
         &[("ci.yml", &workflow(&texts).to_string()), ("texts", &(texts.join("\n") + "\n"))],
         "",

@@ -29,7 +29,7 @@ jobs:
 "#;
 
 #[test]
-fn two_thousand_tests_are_dealt_to_four_legs_evenly_and_each_to_one_whatever_ends_meanwhile() {
+fn tests_are_split_evenly_and_a_retry_keeps_the_split() {
     let site = Site::start(1);
     // A few tests take most of the time. Every fourth test is slow, so a round-robin split is
     // unbalanced.
@@ -44,7 +44,7 @@ fn two_thousand_tests_are_dealt_to_four_legs_evenly_and_each_to_one_whatever_end
             .collect::<String>()
     };
     let legs = |run: u64| {
-        let log = site.say(&format!("logs {run}"));
+        let log = site.stead(&format!("logs {run}"));
         let has = Vec::from_iter(log.lines().filter_map(|it| it.strip_prefix("has ")));
         assert_eq!((has.len(), BTreeSet::from_iter(&has).len()), (2_001, 2_001));
         let sums = Vec::from_iter(
@@ -61,8 +61,8 @@ fn two_thousand_tests_are_dealt_to_four_legs_evenly_and_each_to_one_whatever_end
     for _ in 0..2 {
         site.run(SPLIT, &[("times", &times(1))], "");
     }
-    site.say(&format!("retry {run}"));
-    site.say(&format!("watch {run}"));
+    site.stead(&format!("retry {run}"));
+    site.stead(&format!("watch {run}"));
     assert!((legs(run) - second).abs() < 1e-9);
     let spans = site.json()(&format!("/runs/{run}"))["timeline"]["jobs"][3]["spans"].take();
     assert!(
@@ -87,7 +87,7 @@ fn a_test_that_fails_one_time_in_five_is_flaky_after_ten_runs_and_one_that_a_com
             "",
         );
     }
-    let report: Value = serde_json::from_str(&site.say("tests --project web --json")).unwrap();
+    let report: Value = serde_json::from_str(&site.stead("tests --project web --json")).unwrap();
     let names = |list: &str| {
         Vec::from_iter(report[list].as_array().unwrap().iter().map(|it| {
             format!("{} {}", it["name"].as_str().unwrap(), it["history"].as_str().unwrap())
@@ -102,8 +102,8 @@ fn a_test_that_fails_one_time_in_five_is_flaky_after_ten_runs_and_one_that_a_com
         (names("slowest")[0].as_str(), &report["failed"][0]["since"]),
         ("mended ...FF.....", &"run-7".into())
     );
-    assert!(site.say("tests run-4").contains("failed   ...F  shop mended  since run-4: no\n"));
-    assert!(site.say("tests --project web --ref other").starts_with("no test results found"));
+    assert!(site.stead("tests run-4").contains("failed   ...F  shop mended  since run-4: no\n"));
+    assert!(site.stead("tests --project web --ref other").starts_with("no test results found"));
 }
 
 /// A job with unusual reports and file locations. Its first attempt cannot load a test file.
@@ -128,7 +128,7 @@ jobs:
 "#;
 
 #[test]
-fn odd_reports_and_places_come_out_as_they_are_meant() {
+fn unusual_reports_and_file_locations_are_interpreted_correctly() {
     let site = Site::start(1);
     let sarif = r#"{"runs": [{"results": [{"message": {"text": "found"}, "locations": [{"physicalLocation":
         {"artifactLocation": {"uri": "a.c"}, "region": {"startLine": 1}}}]}]}]}"#;
@@ -147,7 +147,7 @@ fn odd_reports_and_places_come_out_as_they_are_meant() {
     let first = tests();
     assert_eq!((&first["passed"], &first["failures"]), (&2.into(), &1.into()), "{first}");
     assert_eq!(first["slowest"][0]["us"], 1_000_000);
-    site.say(&format!("retry {run}"));
-    site.say(&format!("watch {run}"));
+    site.stead(&format!("retry {run}"));
+    site.stead(&format!("watch {run}"));
     assert_eq!(tests()["failures"].as_u64().unwrap_or(0), 0, "{}", tests());
 }

@@ -21,7 +21,7 @@ const ISSUER: &str = "https://farm.example/ci";
 
 /// A workflow that requests a token as GitHub documents, saves the response for the test, and
 /// prints both tokens to check that they are masked.
-const ASKS: &str = r#"on: [push, pull_request]
+const TOKEN_WORKFLOW: &str = r#"on: [push, pull_request]
 permissions: {id-token: write}
 jobs:
   deploy:
@@ -35,17 +35,17 @@ jobs:
 "#;
 
 #[test]
-fn only_a_run_that_is_vouched_for_gets_a_token_that_a_cloud_takes_for_mains() {
+fn only_verified_runs_get_tokens_with_repository_and_ref_claims() {
     let farm = with_issuer(Cluster::without_agents(STEAD, 1));
     let _agent = farm.start_agent("a", 1, &["--foreign", "also"]);
-    well(&farm.output(&["keys", "publish", "site"]));
+    expect_success(&farm.output(&["keys", "publish", "site"]));
     let source = source(&farm);
     let ask = |more: &[&str]| ask(&farm, &source, more);
 
     // An unverified run gets no ref or repository claims, because any submitter can choose `--ref`
     // and the remote's name.
     let (answer, log) = ask(&["--ref", "main"]);
-    well(&farm.output(&["project", "set", "default", "--repository", "acme/web"]));
+    expect_success(&farm.output(&["project", "set", "default", "--repository", "acme/web"]));
     for answer in [&answer, &ask(&["--ref", "main"]).0] {
         let (_, claims) = verified(&farm, answer);
         assert_eq!(claims["sub"], "submit:default@1:by:admin%3Aroot");
@@ -62,8 +62,16 @@ fn only_a_run_that_is_vouched_for_gets_a_token_that_a_cloud_takes_for_mains() {
 
     let token = farm.token(&["--role", "client", "--name", "bridge"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoints()];
-    well(&farm.farm().stead(&[&login[..], &["--context", "bridge.json"]].concat()));
-    well(&farm.output(&["grant", "add", "bridge", "run", "--vouch", "--project", "default"]));
+    expect_success(&farm.farm().stead(&[&login[..], &["--context", "bridge.json"]].concat()));
+    expect_success(&farm.output(&[
+        "grant",
+        "add",
+        "bridge",
+        "run",
+        "--vouch",
+        "--project",
+        "default",
+    ]));
     let vouched = |more: &[&str]| ask(&[&["--context", "bridge.json"], more].concat()).0;
     let (_, claims) = verified(&farm, &vouched(&["--ref", "main"]));
     for (claim, want) in [
@@ -96,10 +104,10 @@ fn only_a_run_that_is_vouched_for_gets_a_token_that_a_cloud_takes_for_mains() {
 #[test]
 fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore() {
     let mut farm = with_issuer(Cluster::without_agents(STEAD, 1));
-    well(&farm.output(&["keys", "publish", "site"]));
+    expect_success(&farm.output(&["keys", "publish", "site"]));
     farm.add_coordinator();
     farm.add_coordinator();
-    farm.wait_until_whole();
+    farm.wait_until_healthy();
     farm.log_in();
     farm.add_agents(1, 1);
     let source = source(&farm);
@@ -114,24 +122,24 @@ fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore(
     farm.terminate(0);
     assert_eq!(signer(&farm, &source), first);
 
-    well(&farm.output(&["keys", "rotate", "site", "--now"]));
+    expect_success(&farm.output(&["keys", "rotate", "site", "--now"]));
     let second = signer(&farm, &source);
     assert!(second != first && published(&farm).len() == 1, "{:?}", published(&farm));
 
     let dir = farm.farm().dir().to_owned();
     let path = |name: &str| dir.join(name).display().to_string();
     let (backup, keys, origin) = (path("backup"), path("backup.keys"), path("origin"));
-    well(&farm.output(&["backup", &backup, "--include-keys"]));
+    expect_success(&farm.output(&["backup", &backup, "--include-keys"]));
     (1..3).for_each(|number| farm.kill_9(number));
     let new = Farm::new(STEAD);
     std::os::unix::fs::symlink(path("site"), new.dir().join("site")).unwrap();
     let restore =
         ["restore", &backup, "--data-dir", "c0", "--object-store", &origin, "--keys", &keys];
-    well(&new.stead(&restore));
-    let new = Cluster::found(new, origin.into());
+    expect_success(&new.stead(&restore));
+    let new = Cluster::bootstrap(new, origin.into());
     new.log_in();
     let mut new = with_issuer(new);
-    well(&new.output(&["cluster", "resume", "--keep-old-farm"]));
+    expect_success(&new.output(&["cluster", "resume", "--keep-old-farm"]));
     new.add_agents(1, 1);
     let source = self::source(&new);
     assert_eq!(signer(&new, &source), second);
@@ -139,7 +147,7 @@ fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore(
 
 fn with_issuer(mut farm: Cluster) -> Cluster {
     farm.restart_with(&["--issuer", ISSUER]);
-    well(&farm.output(&["environment", "add", "live"]));
+    expect_success(&farm.output(&["environment", "add", "live"]));
     farm
 }
 
@@ -147,14 +155,17 @@ fn with_issuer(mut farm: Cluster) -> Cluster {
 fn source(farm: &Cluster) -> PathBuf {
     let farm = farm.farm();
     farm.shared_file("answer");
-    let dir = farm.project("web", &ASKS.replace("DIR", &farm.dir().display().to_string()), &[]);
+    let dir =
+        farm.project("web", &TOKEN_WORKFLOW.replace("DIR", &farm.dir().display().to_string()), &[]);
     for words in [
         "init -q",
         "remote add origin https://forge.example/acme/web",
         "add .",
         "-c user.name=a -c user.email=a@example.org commit -qm first",
     ] {
-        well(&Command::new("git").args(words.split(' ')).current_dir(&dir).output().unwrap());
+        expect_success(
+            &Command::new("git").args(words.split(' ')).current_dir(&dir).output().unwrap(),
+        );
     }
     dir
 }
@@ -164,8 +175,8 @@ fn ask(farm: &Cluster, source: &Path, more: &[&str]) -> (Value, String) {
     let source = source.display().to_string();
     let words = [&["submit", &source, "--wait", "--verbose"], more].concat();
     let log = match more.contains(&"--context") {
-        true => well(&farm.farm().stead(&words)),
-        false => well(&farm.output(&words)),
+        true => expect_success(&farm.farm().stead(&words)),
+        false => expect_success(&farm.output(&words)),
     };
     (json(farm, "answer"), log)
 }
@@ -195,13 +206,13 @@ fn json(farm: &Cluster, file: &str) -> Value {
 }
 
 /// Returns a command's combined stdout and stderr.
-fn said(output: &Output) -> String {
+fn combined_output(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
 /// Asserts that a command succeeded, and returns its combined stdout and stderr.
 #[track_caller]
-fn well(output: &Output) -> String {
-    assert!(output.status.success(), "{}", said(output));
-    said(output)
+fn expect_success(output: &Output) -> String {
+    assert!(output.status.success(), "{}", combined_output(output));
+    combined_output(output)
 }

@@ -19,17 +19,21 @@ use steading_proto::{tls, v1};
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::wait_for;
 
-use super::{said, well};
+use super::{combined_output, expect_success};
 use crate::STEAD;
 
 const REFUSED: &str = "the identity token was not accepted";
 
 #[test]
-fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
-    let (farm, system) = (Cluster::without_agents(STEAD, 1), System::start());
+fn only_a_valid_token_with_matching_claims_authenticates() {
+    let (farm, system) = (Cluster::without_agents(STEAD, 1), FakeIssuer::start());
     let add = ["issuer", "add", "ci", "--url", &system.url, "--claim"];
     let for_all = farm.output(&[&add[..], &["ref=refs/heads/main"]].concat());
-    assert!(said(&for_all).contains("any account at the issuer"), "{}", said(&for_all));
+    assert!(
+        combined_output(&for_all).contains("any account at the issuer"),
+        "{}",
+        combined_output(&for_all)
+    );
     let pin = system.add_to(&farm, &[]);
     let with = |token: String| {
         job(&farm, &pin, &["runs"]).env("STEADING_ID_TOKEN", token).output().unwrap()
@@ -40,12 +44,12 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     // Token logins coexist with each other and with a regular client of the same name.
     let token = farm.token(&["--role", "client", "--name", "ci"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoints()];
-    well(&farm.farm().stead(&[&login[..], &["--context", "ci.json"]].concat()));
-    well(&with(good()));
-    well(&with(good()));
-    well(&farm.farm().stead(&["runs", "--context", "ci.json"]));
+    expect_success(&farm.farm().stead(&[&login[..], &["--context", "ci.json"]].concat()));
+    expect_success(&with(good()));
+    expect_success(&with(good()));
+    expect_success(&farm.farm().stead(&["runs", "--context", "ci.json"]));
 
-    let other_key = System { url: system.url.clone(), ..System::start() };
+    let other_key = FakeIssuer { url: system.url.clone(), ..FakeIssuer::start() };
     let mut answers = Vec::new();
     for (token, logged) in [
         (system.token("a cloud", json!({})), "claim `aud` is"),
@@ -53,43 +57,43 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
         (system.token(&audience, json!({"repository_id": "8"})), "claim `repository_id` is"),
         (other_key.token(&audience, json!({})), "not signed by a known key of issuer `ci`"),
     ] {
-        answers.push(said(&with(token)));
+        answers.push(combined_output(&with(token)));
         assert!(farm.logs().contains(logged), "{}", farm.logs());
     }
     assert!(answers.iter().all(|it| *it == answers[0] && it.contains(REFUSED)), "{answers:?}");
     let mut elsewhere = job(&farm, &"0".repeat(64), &["runs"]);
-    let elsewhere = said(&elsewhere.env("STEADING_ID_TOKEN", good()).output().unwrap());
+    let elsewhere = combined_output(&elsewhere.env("STEADING_ID_TOKEN", good()).output().unwrap());
     assert!(elsewhere.contains("not a coordinator of this farm"), "{elsewhere}");
-    it_lasts_a_quarter_of_an_hour_and_is_not_renewed(&farm, &pin, good());
+    assert_certificate_lasts_15_minutes_without_renewal(&farm, &pin, good());
 
     // The issuer rotates its key.
     std::fs::write(farm.farm().dir().join("jwks"), other_key.jwks().to_string()).unwrap();
     let refreshed = farm.stead(&["issuer", "refresh", &system.url, "--keys", "jwks", "--json"]);
     assert_eq!(refreshed.trim(), json!({"url": system.url, "key_ids": ["1"]}).to_string());
-    assert!(said(&with(good())).contains(REFUSED));
+    assert!(combined_output(&with(good())).contains(REFUSED));
     let good = || other_key.token(&audience, json!({}));
-    well(&with(good()));
+    expect_success(&with(good()));
 
-    well(&farm.output(&["deny", "client/ci"]));
-    assert!(said(&with(good())).contains(REFUSED));
-    well(&farm.output(&["allow", "client/ci"]));
-    well(&with(good()));
+    expect_success(&farm.output(&["deny", "client/ci"]));
+    assert!(combined_output(&with(good())).contains(REFUSED));
+    expect_success(&farm.output(&["allow", "client/ci"]));
+    expect_success(&with(good()));
     let removed = farm.stead(&["issuer", "remove", "ci", "--json"]);
     assert_eq!(removed.trim(), json!({"name": "ci", "done": "removed"}).to_string());
-    (0..11).for_each(|_| assert!(said(&with(good())).contains(REFUSED)));
+    (0..11).for_each(|_| assert!(combined_output(&with(good())).contains(REFUSED)));
     // A job with a valid token is accepted however often other jobs on the same runner have failed
     // to authenticate.
     system.add_to(&farm, &[]);
-    well(&with(system.token(&audience, json!({}))));
+    expect_success(&with(system.token(&audience, json!({}))));
 }
 
 #[test]
 fn a_key_that_the_issuer_withdraws_is_rejected_without_a_manual_refresh() {
-    let (mut farm, system) = (Cluster::without_agents(STEAD, 1), System::start());
+    let (mut farm, system) = (Cluster::without_agents(STEAD, 1), FakeIssuer::start());
     let pin = system.add_to(&farm, &[]);
     std::fs::write(farm.farm().dir().join("jwks"), system.jwks().to_string()).unwrap();
     let pinned = ["--url", &system.url, "--claim", "repository_id=8", "--keys", "jwks"];
-    well(&farm.output(&[&["issuer", "add", "pinned"][..], &pinned].concat()));
+    expect_success(&farm.output(&[&["issuer", "add", "pinned"][..], &pinned].concat()));
     let accepts = |farm: &Cluster, repository: &str| {
         let token = system.token(&format!("steading:{pin}"), json!({"repository_id": repository}));
         job(farm, &pin, &["runs"])
@@ -113,7 +117,7 @@ fn a_key_that_the_issuer_withdraws_is_rejected_without_a_manual_refresh() {
 
 #[test]
 fn a_submit_that_outlasts_its_certificate_asks_for_tokens_as_on_github_and_goes_on() {
-    let (farm, system) = (Cluster::start(STEAD, 1, 1, 1), System::start());
+    let (farm, system) = (Cluster::start(STEAD, 1, 1, 1), FakeIssuer::start());
     let pin = system.add_to(&farm, &["--ttl", "3s"]);
     let go = farm.farm().dir().join("go");
     let script =
@@ -128,11 +132,11 @@ fn a_submit_that_outlasts_its_certificate_asks_for_tokens_as_on_github_and_goes_
         system.given.load(Ordering::Relaxed) >= 3 || submit.try_wait().unwrap().is_some()
     });
     std::fs::write(go, "").unwrap();
-    let log = well(&submit.wait_with_output().unwrap());
+    let log = expect_success(&submit.wait_with_output().unwrap());
     assert_eq!([log.matches("| begun").count(), log.matches("| ended").count()], [1, 1], "{log}");
 }
 
-fn it_lasts_a_quarter_of_an_hour_and_is_not_renewed(farm: &Cluster, pin: &str, token: String) {
+fn assert_certificate_lasts_15_minutes_without_renewal(farm: &Cluster, pin: &str, token: String) {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let (endpoint, before_s) = (farm.endpoint(0), now_s());
         let endpoints = std::slice::from_ref(&endpoint);
@@ -158,7 +162,7 @@ fn job(farm: &Cluster, pin: &str, words: &[&str]) -> Command {
 /// A fake external CI system that publishes its signing key and issues tokens to the jobs of
 /// repository 7.
 #[derive(Clone)]
-struct System {
+struct FakeIssuer {
     url: String,
     key: Arc<KeyPair>,
     given: Arc<AtomicUsize>,
@@ -166,7 +170,7 @@ struct System {
     is_withdrawn: Arc<AtomicBool>,
 }
 
-impl System {
+impl FakeIssuer {
     fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -182,7 +186,7 @@ impl System {
     /// certificate pin.
     fn add_to(&self, farm: &Cluster, more: &[&str]) -> String {
         let add = ["issuer", "add", "ci", "--url", &self.url, "--claim", "repository_id=7"];
-        let added = well(&farm.output(&[&add[..], more].concat()));
+        let added = expect_success(&farm.output(&[&add[..], more].concat()));
         added.lines().find_map(|line| line.strip_prefix("STEADING_PIN=")).unwrap().to_owned()
     }
 

@@ -39,8 +39,8 @@ clients!(bazel: "bazel", buildgrid: "bgd", buildstream: "bst", ccache: "ccache",
     nx: "nx", pants: "pants", recc: "recc", sccache: "sccache", turbo: "turbo");
 
 #[test]
-fn the_lines_that_come_with_a_token_open_the_doors_of_who_logs_in_by_it() {
-    if !super::has("curl") {
+fn settings_printed_with_a_token_work_on_its_users_proxies() {
+    if !super::has_program("curl") {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
@@ -68,19 +68,19 @@ fn the_lines_that_come_with_a_token_open_the_doors_of_who_logs_in_by_it() {
 }
 
 #[test]
-fn a_trusted_door_opens_to_its_own_lines_alone_and_a_job_gets_those_of_its_door() {
-    if !super::has("curl") {
+fn trusted_proxy_accepts_only_its_token_and_jobs_get_their_own() {
+    if !super::has_program("curl") {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
     let farm = cluster.farm();
     cluster.stead(&["project", "add", "web"]);
     cluster.stead(&["grant", "add", "local", "run", "--vouch", "--project", "web"]);
-    let socket = format!("unix:{}", cluster.folder(0).join("admin.sock").display());
+    let socket = format!("unix:{}", cluster.data_dir(0).join("admin.sock").display());
     let stead = |name: &str, words: &str| {
         let mut command = farm.command(name, farm.program(), &Vec::from_iter(words.split(' ')));
         command
-            .env("HOME", cluster.folder(0).with_file_name("home"))
+            .env("HOME", cluster.data_dir(0).with_file_name("home"))
             .env_remove("XDG_CONFIG_HOME")
             .env_remove("XDG_CACHE_HOME");
         command
@@ -109,7 +109,7 @@ fn a_trusted_door_opens_to_its_own_lines_alone_and_a_job_gets_those_of_its_door(
     }
     // A user who has only the regular tokens cannot derive a token for the trusted proxy.
     let (home, other) =
-        (cluster.folder(0).with_file_name("home"), tempfile::tempdir().expect("a home"));
+        (cluster.data_dir(0).with_file_name("home"), tempfile::tempdir().expect("a home"));
     let tokens = ".config/steading/context.door";
     std::fs::create_dir_all(other.path().join(".config/steading")).expect("its folder");
     std::fs::copy(home.join(tokens), other.path().join(tokens)).expect("the ordinary tokens");
@@ -149,7 +149,7 @@ fn address_of(farm: &Farm, door: &str) -> String {
 
 /// The simulated condition of the connection between the cache proxy and the farm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Way {
+enum CacheCondition {
     Fine,
     /// Each request is delayed by two seconds.
     Slow,
@@ -173,15 +173,20 @@ fn builds_whatever_the_cache_does(tool: &str, program: &str) {
     );
     let path = format!("{folders}:{}", std::env::var("PATH").unwrap_or_default());
     let client = Client { farm, tool, path, builds: AtomicU32::new(0) };
-    let (version, clean) = client.build(Way::Fine, "a");
-    let [again, slow, killed, read_only] =
-        [Way::Fine, Way::Slow, Way::Killed, Way::ReadOnly].map(|way| client.build(way, "a").1);
+    let (version, clean) = client.build(CacheCondition::Fine, "a");
+    let [again, slow, killed, read_only] = [
+        CacheCondition::Fine,
+        CacheCondition::Slow,
+        CacheCondition::Killed,
+        CacheCondition::ReadOnly,
+    ]
+    .map(|way| client.build(way, "a").1);
     let new = [
-        (Way::Killed, "b"),
-        (Way::Full, "c"),
-        (Way::ReadOnly, "c"),
-        (Way::Slow, "c"),
-        (Way::Fine, "c"),
+        (CacheCondition::Killed, "b"),
+        (CacheCondition::Full, "c"),
+        (CacheCondition::ReadOnly, "c"),
+        (CacheCondition::Slow, "c"),
+        (CacheCondition::Fine, "c"),
     ];
     let new = new.map(|(way, salt)| client.build(way, salt).1);
     println!("| {tool} | {version} | {clean} | {again} | {slow} | {killed} | {read_only} |");
@@ -205,13 +210,13 @@ struct Client<'a> {
 impl Client<'_> {
     /// Builds with an empty source directory, home directory and proxy store. Returns the tool's
     /// version and its number of cache hits.
-    fn build(&self, way: Way, salt: &str) -> (String, u32) {
+    fn build(&self, way: CacheCondition, salt: &str) -> (String, u32) {
         let name = format!("b{}", self.builds.fetch_add(1, Ordering::Relaxed));
         let dir = self.farm.dir().join(&name);
         ["home", "source"]
             .iter()
             .for_each(|it| std::fs::create_dir_all(dir.join(it)).expect("make it"));
-        let _between = between(&self.farm, dir.join("s"), way).drop_guard();
+        let _between = start_fault_proxy(&self.farm, dir.join("s"), way).drop_guard();
         let stead = |args: &[&str]| {
             let mut command = self.farm.command(&name, self.farm.program(), args);
             command.env("HOME", &dir).env_remove("XDG_CONFIG_HOME").env_remove("XDG_CACHE_HOME");
@@ -231,7 +236,7 @@ impl Client<'_> {
         let out = build.env("LANG", "C.UTF-8").output().expect("there is bash");
         let [said, warned] = [&out.stdout, &out.stderr].map(|it| String::from_utf8_lossy(it));
         assert!(out.status.success(), "{way:?} {salt}: {said}\n{warned}\n{}", self.farm.log(&name));
-        if matches!(way, Way::Fine | Way::Slow | Way::ReadOnly) {
+        if matches!(way, CacheCondition::Fine | CacheCondition::Slow | CacheCondition::ReadOnly) {
             door.terminate();
         }
         let told =
@@ -242,7 +247,7 @@ impl Client<'_> {
 
 /// Forwards requests from `socket` to the farm, injecting the given fault, until the returned token
 /// is cancelled.
-fn between(farm: &Farm, socket: PathBuf, way: Way) -> CancellationToken {
+fn start_fault_proxy(farm: &Farm, socket: PathBuf, way: CacheCondition) -> CancellationToken {
     let listener = std::os::unix::net::UnixListener::bind(socket).expect("listen");
     listener.set_nonblocking(true).expect("for tokio");
     let (end, endpoint, requests) =
@@ -256,14 +261,14 @@ fn between(farm: &Farm, socket: PathBuf, way: Way) -> CancellationToken {
                 let writes =
                     ["Update", "/Write"].iter().any(|it| request.uri().path().contains(it));
                 match way {
-                    Way::Slow => tokio::time::sleep(Duration::from_secs(2)).await,
-                    Way::Full if writes => {
+                    CacheCondition::Slow => tokio::time::sleep(Duration::from_secs(2)).await,
+                    CacheCondition::Full if writes => {
                         return Ok(Status::resource_exhausted("full").into_http());
                     }
-                    Way::ReadOnly if writes => {
+                    CacheCondition::ReadOnly if writes => {
                         return Ok(Status::permission_denied("no").into_http());
                     }
-                    Way::Killed if requests.fetch_add(1, Ordering::Relaxed) >= 2 => {
+                    CacheCondition::Killed if requests.fetch_add(1, Ordering::Relaxed) >= 2 => {
                         kill.cancel();
                         std::future::pending::<()>().await;
                     }

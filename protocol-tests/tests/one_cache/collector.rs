@@ -12,7 +12,7 @@ use steading_model::DigestFunction;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::wait_for;
 
-use super::{isolates, submit};
+use super::{can_sandbox, submit};
 use crate::STEAD;
 
 const PIPELINE: &str = r#"on: push
@@ -39,8 +39,8 @@ const LOST: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: '
 const ACTION: &str = "runs: {using: composite, steps: [{run: echo greetings, shell: bash}]}";
 
 #[test]
-fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
-    if !isolates() {
+fn only_blobs_referenced_by_runs_and_caches_survive_collection() {
+    if !can_sandbox() {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 3);
@@ -110,7 +110,7 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     assert!(told.contains(&digest_of(DigestFunction::Blake3, b"ecruos eht").to_string()), "{told}");
     assert!(cluster.stead(&["cache", "gc"]).contains("the object store is missing 1 blob"));
     for number in 0..3 {
-        let copies = files(&cluster.folder(number).join("cas"));
+        let copies = files(&cluster.data_dir(number).join("cas"));
         for copy in copies.iter().filter(|it| it.file_name() == program.file_name()) {
             fs::remove_file(copy).expect("its copy is evicted");
         }
@@ -166,7 +166,7 @@ pub(crate) fn collect(cluster: &Cluster) {
         survey(cluster, &["gc", "--delete"]);
     }
     assert_eq!(survey(cluster, &["gc"])["unreached"]["blobs"], 0);
-    for copy in files(&cluster.folder(0).join("cas/blobs")) {
+    for copy in files(&cluster.data_dir(0).join("cas/blobs")) {
         fs::remove_file(copy).expect("it is evicted");
     }
 }
@@ -179,7 +179,7 @@ fn survey(cluster: &Cluster, words: &[&str]) -> Value {
 }
 
 fn put(cluster: &Cluster, text: &'static str) -> PathBuf {
-    let socket = format!("unix:{}", cluster.folder(0).join("admin.sock").display());
+    let socket = format!("unix:{}", cluster.data_dir(0).join("admin.sock").display());
     tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()

@@ -9,7 +9,7 @@ use nix::unistd::Pid;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::wait_for;
 
-use super::{has, isolates, submit};
+use super::{can_sandbox, has_program, submit};
 use crate::STEAD;
 
 /// Number of cached steps per run. For a larger version, see `steading-bench once`: ten agents,
@@ -19,7 +19,7 @@ const RUNS: usize = 4;
 
 #[test]
 fn steps_that_all_runs_want_at_once_execute_once_though_the_leader_dies() {
-    if !isolates() {
+    if !can_sandbox() {
         return;
     }
     let mut cluster = Cluster::without_agents(STEAD, 3);
@@ -61,7 +61,7 @@ fn steps_that_all_runs_want_at_once_execute_once_though_the_leader_dies() {
 
 #[test]
 fn the_next_step_runs_while_a_result_waits_to_be_uploaded() {
-    if !isolates() {
+    if !can_sandbox() {
         return;
     }
     // Each step sleeps until the test kills the process, because a signal is the only way to reach
@@ -106,7 +106,7 @@ jobs:
 
 #[test]
 fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
-    if !isolates() {
+    if !can_sandbox() {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
@@ -146,7 +146,7 @@ fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
 
 #[test]
 fn a_step_that_a_run_left_out_is_compared_with_the_run_before() {
-    if !isolates() {
+    if !can_sandbox() {
         return;
     }
     let check = "      - {run: cat a.h, if: vars.QUICK != 'yes', x-steading: {cache: {inputs: [a.h], outputs: []}}}\n";
@@ -167,7 +167,7 @@ fn a_step_that_a_run_left_out_is_compared_with_the_run_before() {
 
 #[test]
 fn in_a_row_of_hits_a_step_that_changed_is_executed_and_so_is_what_reads_its_output() {
-    if !isolates() {
+    if !can_sandbox() {
         return;
     }
     let steps =
@@ -212,7 +212,7 @@ jobs:
 "#;
 
 #[test]
-fn a_job_without_a_door_has_a_server_of_sccache_of_its_own_too() {
+fn job_without_a_cache_proxy_still_gets_its_own_sccache_server() {
     let workflow = r#"on: push
 jobs:
   tool:
@@ -230,8 +230,8 @@ jobs:
 }
 
 #[test]
-fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
-    if !has("curl") {
+fn build_tools_get_entries_of_their_trust_level_without_configuration() {
+    if !has_program("curl") {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
@@ -248,7 +248,7 @@ fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
     }
     cluster.stead(&["project", "add", "default"]);
     cluster.stead(&["grant", "add", "local", "run", "--vouch", "--project", "default"]);
-    let socket = format!("unix:{}", cluster.folder(0).join("admin.sock").display());
+    let socket = format!("unix:{}", cluster.data_dir(0).join("admin.sock").display());
     let _agents = [cluster.start_agent("a", 1, &[]), cluster.start_agent("f", 1, &["--foreign"])];
     for (run, (git_ref, more, want)) in [
         ("fork", &["--trust", "foreign"][..], ""),
@@ -281,7 +281,7 @@ fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
 
 #[test]
 fn the_forge_token_stops_tool_cache_writes_only_where_a_step_is_given_it() {
-    if !has("curl") || !has("node") {
+    if !has_program("curl") || !has_program("node") {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);

@@ -24,19 +24,19 @@ fn submit(cluster: &Cluster, project: &Path, more: &[&str]) -> Value {
 }
 
 /// Returns whether this machine can sandbox cached steps, and reports a skip if it cannot.
-pub(crate) fn isolates() -> bool {
+pub(crate) fn can_sandbox() -> bool {
     let words = "--user --map-root-user --mount --pid --net --fork true".split(' ');
-    let isolates = Command::new("unshare").args(words).status().is_ok_and(|it| it.success());
-    if !isolates {
+    let can_sandbox = Command::new("unshare").args(words).status().is_ok_and(|it| it.success());
+    if !can_sandbox {
         skip("namespaces", "steps are not isolated here, and no result is kept");
     }
-    isolates
+    can_sandbox
 }
 
-fn has(program: &str) -> bool {
-    let has = Command::new(program).arg("--version").output().is_ok();
-    if !has {
+fn has_program(program: &str) -> bool {
+    let has_program = Command::new(program).arg("--version").output().is_ok();
+    if !has_program {
         skip(program, format!("there is no `{program}`"));
     }
-    has
+    has_program
 }

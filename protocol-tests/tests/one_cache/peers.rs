@@ -6,17 +6,17 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 use steading_cas::hash::digest_of;
-use steading_cas::peer::{self, Lines, Trouble};
+use steading_cas::peer::{self, PeerClient, PeerError};
 use steading_model::{DigestFunction, Space};
 use steading_proto::tls;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{Process, wait_for};
-use steading_protocol_tests::ports::own_address;
+use steading_protocol_tests::ports::unique_loopback_address;
 
 use super::submit;
 use crate::STEAD;
 
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+const CLOCK_PAUSE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 const FILES: u64 = 18;
 const FILE_BYTES: u64 = 1 << 20;
 
@@ -30,7 +30,7 @@ jobs:
 ";
 
 #[test]
-fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_the_leader() {
+fn new_agents_fetch_from_peers_and_tolerate_peer_and_leader_failures() {
     let mut cluster = Cluster::without_agents(STEAD, 3);
     let project = cluster.farm().project("web", PIPELINE, &[]);
     let line = |number: u64| format!("head -c {FILE_BYTES} /dev/urandom > f{number}");
@@ -90,8 +90,8 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
 }
 
 #[test]
-fn an_agent_that_had_it_all_along_is_named_once_a_job_of_its_uses_it() {
-    if !super::isolates() {
+fn agent_advertises_existing_blobs_once_a_job_uses_them() {
+    if !super::can_sandbox() {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
@@ -142,11 +142,11 @@ fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_e
         let store = steading_cas::Store::open(&cluster.farm().dir().join("store"), options)
             .expect("a store");
         let [web, shop] = [1, 2].map(Space::from_number);
-        let digest = store.of(web).put(DigestFunction::Blake3, b"web's").expect("put");
+        let digest = store.for_space(web).put(DigestFunction::Blake3, b"web's").expect("put");
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let endpoint = format!("https://{}", listener.local_addr().expect("an address"));
         let mut serving = tokio::task::JoinSet::new();
-        serving.spawn(peer::lend(
+        serving.spawn(peer::serve_peers(
             listener,
             member("agent", "holder").await,
             store.clone(),
@@ -175,18 +175,19 @@ fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_e
             ("a person of that name", &person, "holder", good.clone(), "no connection"),
             ("another agent listens there", &asker, "b", good.clone(), "no connection"),
         ] {
-            let lines = Lines::to_agent(&endpoint, holder, who.clone(), ticket);
-            let (own, mut wanted) = (store.of(Space::from_number(3)), vec![digest]);
+            let lines = PeerClient::to_agent(&endpoint, holder, who.clone(), ticket);
+            let (own, mut wanted) = (store.for_space(Space::from_number(3)), vec![digest]);
             // Tokio's paused clock does not advance while a blocking task runs, so no timeout can
             // fire on a busy machine.
             tokio::time::pause();
             let (done, waits) = std::sync::mpsc::sync_channel::<()>(0);
-            let stands = tokio::task::spawn_blocking(move || waits.recv_timeout(PATIENCE));
+            let stands =
+                tokio::task::spawn_blocking(move || waits.recv_timeout(CLOCK_PAUSE_TIMEOUT));
             let got = match lines.fetch(&own, DigestFunction::Blake3, &mut wanted, || ()).await {
                 Ok(()) if wanted.is_empty() => "found",
                 Ok(()) => "not there",
-                Err(Trouble::Denied) => "refused",
-                Err(Trouble::Unreachable) => "no connection",
+                Err(PeerError::Denied) => "refused",
+                Err(PeerError::Unreachable) => "no connection",
                 Err(other) => panic!("{story}: {other:?}"),
             };
             tokio::time::resume();
@@ -201,7 +202,7 @@ fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_e
 /// Starts a new agent and has it check out the project. Returns the agent and the number of bytes
 /// that it fetched from peers.
 fn fetch(cluster: &Cluster, project: &Path, name: &str, more: &[&str]) -> (Process, u64) {
-    let metrics = format!("{}:0", own_address());
+    let metrics = format!("{}:0", unique_loopback_address());
     let own = ["--labels", name, "--cache-listen", "0.0.0.0:0", "--metrics", &metrics];
     let agent = cluster.start_agent(name, 1, &[&own, more].concat());
     wait_for("the agent", || cluster.farm().log(name).contains("connected as"));

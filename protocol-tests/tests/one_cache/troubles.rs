@@ -3,7 +3,7 @@
 
 use steading_protocol_tests::cluster::Cluster;
 
-use super::{isolates, submit};
+use super::{can_sandbox, submit};
 use crate::STEAD;
 
 const PIPELINE: &str = "on: push
@@ -20,7 +20,7 @@ jobs:
 
 #[test]
 fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_removed() {
-    if !isolates() {
+    if !can_sandbox() {
         return;
     }
     let cluster = Cluster::without_agents(STEAD, 1);
@@ -79,7 +79,7 @@ fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_remove
 
 #[test]
 fn cached_steps_heed_cache_mode_and_are_known_again_behind_a_new_step() {
-    if !isolates() {
+    if !can_sandbox() {
         return;
     }
     let cluster = Cluster::start(STEAD, 1, 1, 1);
@@ -100,7 +100,7 @@ fn cached_steps_heed_cache_mode_and_are_known_again_behind_a_new_step() {
 
 #[test]
 fn people_are_told_why_a_step_is_never_a_hit() {
-    if !isolates() {
+    if !can_sandbox() {
         return;
     }
     let pipeline = "on: push

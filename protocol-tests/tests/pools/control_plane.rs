@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use steading_capabilities::skip;
 use steading_coordinator::PoolsSetting;
 use steading_protocol_tests::farm::{Farm, Process, wait_for};
-use steading_protocol_tests::ports::{kept_port, own_address};
+use steading_protocol_tests::ports::{reserve_port, unique_loopback_address};
 
 const PROGRAMS: [&str; 5] =
     ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl"];
@@ -33,8 +33,8 @@ impl ControlPlane {
             skip("kubernetes", format!("no folder has {}", PROGRAMS.join(", ")));
             return None;
         };
-        let host = own_address();
-        let [store, peers, api] = [(); 3].map(|()| kept_port(host).port());
+        let host = unique_loopback_address();
+        let [store, peers, api] = [(); 3].map(|()| reserve_port(host).port());
         let (folder, server) = (Farm::new(crate::STEAD), format!("https://{host}:{api}"));
         let mut plane = Self { processes: Vec::new(), folder, programs, server };
         plane.write_credentials();

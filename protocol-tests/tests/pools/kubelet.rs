@@ -104,7 +104,7 @@ impl Nodes {
             for event in lines.map_while(|line| serde_json::from_str::<Value>(&line.ok()?).ok()) {
                 let changed = event["object"]["metadata"]["resourceVersion"].as_str();
                 changed.unwrap_or_else(|| panic!("{event}")).clone_into(&mut version);
-                self.hear(&event, runtime);
+                self.handle_event(&event, runtime);
             }
             if !watch.wait().is_ok_and(|status| status.success()) {
                 return;
@@ -112,7 +112,7 @@ impl Nodes {
         }
     }
 
-    fn hear(self: &Arc<Self>, event: &Value, runtime: &Handle) {
+    fn handle_event(self: &Arc<Self>, event: &Value, runtime: &Handle) {
         let (metadata, spec) = (&event["object"]["metadata"], &event["object"]["spec"]);
         let name = metadata["name"].as_str().expect("a name");
         let mut pods = self.pods.lock().expect("nobody panicked");

@@ -14,7 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use steading_model::limits::MATRIX_LEGS_MAX;
 use steading_protocol_tests::cluster::{COORDINATORS, Cluster};
-use steading_protocol_tests::farm::{holds_in_time, wait_for, wait_for_lines, within_budget};
+use steading_protocol_tests::farm::{poll_until, wait_for, wait_for_lines, within_budget};
 use steading_protocol_tests::jobs::{number, wait_for_success};
 
 use crate::STEAD;
@@ -97,16 +97,19 @@ fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
     let files = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files }).expect("more files");
     let settings = format!("slots=1 max={pods} idle-seconds=2");
-    let Some(mut story) = Story::begin(COORDINATORS, Agents::Simulated, &settings) else { return };
+    let Some(mut story) = Scenario::begin(COORDINATORS, Agents::Simulated, &settings) else {
+        return;
+    };
     story.plane.add_nodes("agents", pods);
     let project = story.farm.farm().project("wave", &pipeline_of(each), &[]);
 
     let (began, mut runs, mut asked) = (Instant::now(), Vec::new(), Vec::new());
     for wave in 0..WAVES {
-        let (leader, before, submitted) = (story.farm.leader(), story.made(), Instant::now());
+        let (leader, before, submitted) =
+            (story.farm.leader(), story.pods_created(), Instant::now());
         runs.push(story.farm.submit(&project));
         if wave % 2 == 1 {
-            story.wait_for("a pod more", |story| story.made() > before);
+            story.wait_for("a pod more", |story| story.pods_created() > before);
             story.kill(leader);
         }
         story.wait_for("the wave's jobs to start", |story| story.started() >= (wave + 1) * each);
@@ -116,18 +119,20 @@ fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
     let up = began.elapsed();
     story.wait_for("all to be ready", |story| story.pool("agents")["ready"] == pods);
     for (wave, run) in runs.iter().enumerate() {
-        let (leader, before) = (story.farm.leader(), story.there());
+        let (leader, before) = (story.farm.leader(), story.pods_remaining());
         let run = run.trim_start_matches("run-").parse().expect("a number");
         story.kubelet.nodes.work.ends.send_replace(run);
         if wave % 2 == 1 {
-            story.wait_for("a pod less", |story| story.there() < before);
+            story.wait_for("a pod less", |story| story.pods_remaining() < before);
             story.kill(leader);
         }
-        story.wait_for("the wave's pods to go", |story| story.there() <= pods - (wave + 1) * each);
+        story.wait_for("the wave's pods to go", |story| {
+            story.pods_remaining() <= pods - (wave + 1) * each
+        });
     }
     println!(
         "{pods} agents in {} pods: up in {up:.0?}, down in {:.0?}; {each} pods asked for within {asked:.1?}",
-        story.made(),
+        story.pods_created(),
         began.elapsed() - up,
     );
     wait_for_success(&story.farm, &runs);
@@ -142,24 +147,24 @@ fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
 fn a_burst_has_its_pods_asked_for_once_and_gives_them_up_when_it_is_cancelled() {
     let pods = number("STEADING_PODS", BURST).max(BURST);
     let settings = format!("slots=1 max={} idle-seconds=0 fallback-seconds=3600", 2 * pods);
-    let Some(story) = Story::begin(1, Agents::Simulated, &settings) else { return };
+    let Some(story) = Scenario::begin(1, Agents::Simulated, &settings) else { return };
     let project = story.farm.farm().project("burst", &pipeline_of(pods), &[]);
     let submitted = Instant::now();
     let run = story.farm.submit(&project);
-    wait_for("all pods", || story.made() >= pods);
+    wait_for("all pods", || story.pods_created() >= pods);
     let mut asked: Vec<_> = story.kubelet.pods().values().map(|it| it.asked - submitted).collect();
     asked.sort_unstable();
     println!("of {pods} pods the first after {:.1?}, the last {:.1?}", asked[0], asked[pods - 1]);
     story.farm.stead(&["cancel", &run]);
-    wait_for("all pods to go", || story.there() == 0);
-    assert_eq!(story.made(), pods);
+    wait_for("all pods to go", || story.pods_remaining() == 0);
+    assert_eq!(story.pods_created(), pods);
     within_budget("the first pod", asked[0].as_millis() as u64, ASKED_MS_MAX);
 }
 
 #[test]
 fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     let settings = format!("slots={} idle-seconds=2 fallback-seconds=2", pod::JOBS);
-    let Some(story) = Story::begin(1, Agents::Real, &settings) else { return };
+    let Some(story) = Scenario::begin(1, Agents::Real, &settings) else { return };
     let (plane, started) = (&story.plane, story.farm.farm().dir().join("started"));
     plane.add_nodes("agents", 1);
     let run = pod::submit(&story.farm);
@@ -180,14 +185,14 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     let noticed = crate::spot::now_ns();
     story.kubelet.shut_down(&spot);
     story.wait_for("the failed pod to go", |story| story.kubelet.pods()[&spot].is_gone);
-    pod::were_handed_back(&story.farm, &run, noticed);
+    pod::assert_handed_back(&story.farm, &run, noticed);
     let why = "(falling back to pool `reports`): 0/1 nodes are available";
     story.wait_for("a reason", |story| story.farm.stead(&["status"]).contains(why));
     println!("{}", story.farm.stead(&["agents"]));
-    story.shows(r#"steading_pool_jobs_queued{pool="agents"} 16"#);
-    story.shows(r#"steading_pool_pods{pool="reports",state="starting"} 1"#);
-    story.shows(r#"steading_pool_pods_wanted{pool="agents"} 1"#);
-    story.shows(r#"steading_pool_pending_seconds{pool="agents"}"#);
+    story.wait_for_metric(r#"steading_pool_jobs_queued{pool="agents"} 16"#);
+    story.wait_for_metric(r#"steading_pool_pods{pool="reports",state="starting"} 1"#);
+    story.wait_for_metric(r#"steading_pool_pods_wanted{pool="agents"} 1"#);
+    story.wait_for_metric(r#"steading_pool_pending_seconds{pool="agents"}"#);
     plane.add_nodes("reports", 1);
     let stays = agent_of(&wait_for_lines(&started, 2 * pod::JOBS)[pod::JOBS]);
     for (name, pool, window_ms) in
@@ -205,7 +210,7 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     story.wait_for("a reason", |story| {
         story.farm.stead(&["status"]).contains("is `many`: expected a number")
     });
-    story.shows("steading_pools_failing 1");
+    story.wait_for_metric("steading_pools_failing 1");
     story.set("reports", "max=1 labels=New");
     story.wait_for("a drain", |story| story.pool("reports")["draining"] == 1);
     assert!(!story.kubelet.pods()[&stays].is_deleted);
@@ -214,15 +219,15 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     assert_eq!(wait_for_lines(&started, 0).len(), 2 * pod::JOBS);
 
     // The pool scales up for jobs that match its new labels, compared case-insensitively.
-    story.wait_for("all pods to go", |story| story.there() == 0);
+    story.wait_for("all pods to go", |story| story.pods_remaining() == 0);
     let project = story.farm.farm().project("ordinary", ORDINARY, &[("action.yml", ACTION)]);
     wait_for_success(&story.farm, &[story.farm.submit(&project)]);
     story.ends_empty();
 }
 
 #[test]
-fn who_is_refused_by_kubernetes_says_so_and_goes_on_when_that_is_mended() {
-    let Some(story) = Story::begin(1, Agents::Simulated, "idle-seconds=2") else { return };
+fn kubernetes_errors_are_reported_and_scaling_resumes_after_a_fix() {
+    let Some(story) = Scenario::begin(1, Agents::Simulated, "idle-seconds=2") else { return };
     let kubectl = |line: &str| story.plane.kubectl(&format!("-n {AGENTS} {line}"));
     let says = |why: &str| story.wait_for(why, |story| story.farm.stead(&["status"]).contains(why));
     story.plane.add_nodes("agents", 1);
@@ -248,13 +253,13 @@ fn who_is_refused_by_kubernetes_says_so_and_goes_on_when_that_is_mended() {
 
 /// A farm whose leader autoscales the pools of the GKE manifests. The pools start with no pods and
 /// no nodes.
-struct Story {
+struct Scenario {
     kubelet: Kubelet,
     farm: Cluster,
     plane: ControlPlane,
 }
 
-impl Story {
+impl Scenario {
     fn begin(coordinators: usize, agents: Agents, settings: &str) -> Option<Self> {
         let plane = ControlPlane::start()?;
         for overlay in ["example", "gke/agents"] {
@@ -284,15 +289,15 @@ impl Story {
     fn kill(&mut self, leader: usize) {
         self.farm.kill_9(leader);
         self.farm.start_coordinator(leader);
-        self.farm.wait_until_whole();
+        self.farm.wait_until_healthy();
     }
 
     /// Returns the number of pods that were ever created.
-    fn made(&self) -> usize {
+    fn pods_created(&self) -> usize {
         self.kubelet.pods().len()
     }
 
-    fn there(&self) -> usize {
+    fn pods_remaining(&self) -> usize {
         self.kubelet.pods().values().filter(|pod| !pod.is_gone).count()
     }
 
@@ -309,7 +314,7 @@ impl Story {
     }
 
     /// Waits until the first coordinator's metrics contain `series`.
-    fn shows(&self, series: &str) {
+    fn wait_for_metric(&self, series: &str) {
         let log = self.farm.farm().log("c0");
         let address = log
             .lines()
@@ -325,7 +330,7 @@ impl Story {
 
     /// Waits until all pods and agents are gone and the farm reports no problems.
     fn ends_empty(&self) {
-        self.wait_for("all pods to go", |story| story.there() == 0);
+        self.wait_for("all pods to go", |story| story.pods_remaining() == 0);
         assert_eq!(self.plane.kubectl(&format!("-n {AGENTS} get pods -o name")), "");
         self.wait_for("all agents to be gone", |story| {
             let agents = story.farm.stead(&["agents", "--json"]);
@@ -335,7 +340,7 @@ impl Story {
     }
 
     fn wait_for(&self, what: &str, condition: impl Fn(&Self) -> bool) {
-        let holds = holds_in_time(|| condition(self));
+        let holds = poll_until(|| condition(self));
         assert!(holds, "waited for {what}:\n{}{}", self.farm.stead(&["status"]), self.farm.logs());
     }
 }

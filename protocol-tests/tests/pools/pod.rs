@@ -47,7 +47,7 @@ fn term_in_a_pod_hands_back_sixteen_jobs_within_its_window() {
     let ended_ms = (now_ns() - noticed) / 1_000_000;
     println!("the agent ended after {ended_ms} ms");
     assert!(ended_ms < GRACE_S * 1_000);
-    were_handed_back(&farm, &run, noticed);
+    assert_handed_back(&farm, &run, noticed);
 }
 
 #[test]
@@ -104,7 +104,7 @@ pub(super) fn submit(farm: &Cluster) -> String {
 
 /// Asserts that every job's first attempt was returned as preempted within the shutdown window that
 /// began at `noticed`.
-pub(super) fn were_handed_back(farm: &Cluster, run: &str, noticed: u64) {
+pub(super) fn assert_handed_back(farm: &Cluster, run: &str, noticed: u64) {
     let mut back_ms = Vec::new();
     for (job, attempts) in explain(farm, run) {
         assert_eq!(attempts[0]["failure_class"], "preempted", "{job}: {attempts:?}");

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use steading_agent::{Agents, Cluster};
+use steading_agent::{Cluster, CoordinatorClient};
 use steading_model::limits::RENEW_PERIOD_MS;
 use steading_proto::v1;
 use steading_proto::v1::agent_message::Message as FromAgent;
@@ -58,7 +58,7 @@ pub(super) async fn run(start: Start<'_>, work: &Work, jobs: &AtomicUsize) -> an
         Some(start.token),
     );
     let dial = steading_agent::dial(identity.await?, false);
-    let agents = Agents::new(Cluster::new(endpoints, dial)?);
+    let agents = CoordinatorClient::new(Cluster::new(endpoints, dial)?);
     let registered =
         agents.call(&request, async |mut client, request| client.register(request).await);
     let v1::RegisterResponse { agent_id, incarnation } = registered.await?;
@@ -74,7 +74,7 @@ pub(super) async fn run(start: Start<'_>, work: &Work, jobs: &AtomicUsize) -> an
 }
 
 struct Agent<'a> {
-    agents: Agents,
+    agents: CoordinatorClient,
     hello: v1::Hello,
     /// The leases that the agent holds, each with its run ID.
     held: Vec<(v1::Lease, u64)>,
@@ -87,7 +87,7 @@ impl Agent<'_> {
         let hello = v1::Hello { running: self.leases(), ..self.hello.clone() };
         let opened = self.agents.call(&hello, async |mut client, hello| {
             let (sender, sent) = mpsc::channel(SENT_MAX);
-            say(&sender, FromAgent::Hello(hello));
+            send_message(&sender, FromAgent::Hello(hello));
             let opened = client.session(ReceiverStream::new(sent)).await;
             opened.map(|opened| opened.map(|heard| (sender, heard)))
         });
@@ -103,13 +103,13 @@ impl Agent<'_> {
                         self.held.push((lease, run_id));
                         self.jobs.fetch_add(1, Ordering::SeqCst);
                         self.work.started.fetch_add(1, Ordering::SeqCst);
-                        say(&sender, FromAgent::Accept(v1::Accept { sequence, lease: Some(lease) }));
+                        send_message(&sender, FromAgent::Accept(v1::Accept { sequence, lease: Some(lease) }));
                     }
                     Some(_) => (),
                     None => break,
                 },
                 _ = renewals.tick(), if !self.held.is_empty() => {
-                    say(&sender, FromAgent::Renew(v1::Renew { sequence, leases: self.leases() }));
+                    send_message(&sender, FromAgent::Renew(v1::Renew { sequence, leases: self.leases() }));
                 }
                 _ = ends.changed() => (),
             }
@@ -143,6 +143,6 @@ impl Agent<'_> {
 
 /// Queues a message for the coordinator. Errors are ignored, because a closed channel means that
 /// the session is ending.
-fn say(sender: &mpsc::Sender<v1::AgentMessage>, message: FromAgent) {
+fn send_message(sender: &mpsc::Sender<v1::AgentMessage>, message: FromAgent) {
     let _ = sender.try_send(v1::AgentMessage { message: Some(message) });
 }

@@ -28,7 +28,7 @@ fn guarded(coordinators: usize) -> (Shop, String) {
     let shop = Shop::start(coordinators, 2);
     for name in ["ada", "bo", "cy"] {
         shop.log_in(name);
-        shop.say("root", &format!("person add {name} --cert {name}"));
+        shop.stead("root", &format!("person add {name} --cert {name}"));
     }
     shop.farm.farm().shared_file("shifts");
     shop.write(
@@ -38,25 +38,25 @@ fn guarded(coordinators: usize) -> (Shop, String) {
     shop.write("source/.github/workflows/deploy.yml", &format!("{DEPLOY}{SHIP}"));
     shop.write("environments.yml", ENVIRONMENTS);
     shop.write("key", "of production");
-    shop.say("root", "environment apply environments.yml");
-    shop.say("root", "secret set KEY --from-file key --environment production");
-    shop.say("root", "variable set PLACE anywhere");
-    shop.say("root", "variable set PLACE paris --environment production");
+    shop.stead("root", "environment apply environments.yml");
+    shop.stead("root", "secret set KEY --from-file key --environment production");
+    shop.stead("root", "variable set PLACE anywhere");
+    shop.stead("root", "variable set PLACE paris --environment production");
     let digest = shop.release("v1");
-    shop.say("ci", &format!("promote {digest} staging --wait"));
+    shop.stead("ci", &format!("promote {digest} staging --wait"));
     (shop, digest)
 }
 
 /// Waits until the run is waiting for approvals.
-fn asks(shop: &Shop, run: &str) {
-    shop.until("its request", || shop.say("ci", &format!("explain {run}")).contains("approvals"));
+fn wait_for_approval_request(shop: &Shop, run: &str) {
+    shop.until("its request", || shop.stead("ci", &format!("explain {run}")).contains("approvals"));
 }
 
 #[test]
 fn two_persons_say_yes_to_one_digest_and_only_then_a_job_has_productions_secrets() {
     let (mut shop, digest) = guarded(3);
-    let run = shop.order("ada", &format!("promote {} production", &digest[..19]));
-    asks(&shop, &run);
+    let run = shop.start_deployment("ada", &format!("promote {} production", &digest[..19]));
+    wait_for_approval_request(&shop, &run);
     shop.refused("ada", &format!("approve {run} --yes"), "another approver must approve it");
     shop.refused("root", &format!("approve {run} --yes"), "is not an approver");
     shop.refused("bo", &format!("approve {run}"), "not confirmed, so nothing was changed");
@@ -66,17 +66,17 @@ fn two_persons_say_yes_to_one_digest_and_only_then_a_job_has_productions_secrets
         "does not match the given --digest",
     );
     assert!(
-        shop.say("bo", &format!("approve {run} --digest {digest}"))
+        shop.stead("bo", &format!("approve {run} --digest {digest}"))
             .contains("1 of 2 required approvals")
     );
 
     // Approvals and secrets are replicated, so they survive the loss of the leader.
     let leader = shop.farm.leader();
     shop.farm.kill_9(leader);
-    shop.say("ci", "submit --wait source/.github/workflows/build.yml");
+    shop.stead("ci", "submit --wait source/.github/workflows/build.yml");
     let asked = now_ms();
-    shop.say("cy", &format!("approve {run} --digest {digest}"));
-    shop.ends(&run, true);
+    shop.stead("cy", &format!("approve {run} --digest {digest}"));
+    shop.wait_for_run(&run, true);
     let shifts = shop.read("shifts");
     let (said, times): (Vec<_>, Vec<_>) =
         shifts.lines().map(|it| it.rsplit_once(' ').unwrap()).unzip();
@@ -87,7 +87,7 @@ fn two_persons_say_yes_to_one_digest_and_only_then_a_job_has_productions_secrets
         1_000,
     );
 
-    let trail = shop.say("root", "audit --seal");
+    let trail = shop.stead("root", "audit --seal");
     let records =
         Vec::from_iter(trail.lines().map(|it| serde_json::from_str::<Value>(it).unwrap()));
     let begun = records.iter().rfind(|it| it["what"] == "request.begun").unwrap().to_string();
@@ -97,27 +97,30 @@ fn two_persons_say_yes_to_one_digest_and_only_then_a_job_has_productions_secrets
 }
 
 #[test]
-fn rules_change_as_they_ask_and_the_trail_cannot_be_changed_unseen() {
+fn rule_changes_need_approval_and_audit_tampering_is_detected() {
     let (shop, digest) = guarded(1);
-    let run = shop.order("ci", &format!("promote {digest} production"));
-    asks(&shop, &run);
+    let run = shop.start_deployment("ci", &format!("promote {digest} production"));
+    wait_for_approval_request(&shop, &run);
     shop.write("lower.yml", "{name: production, workflow: .github/workflows/deploy.yml}");
     assert!(
-        shop.say("root", "environment apply lower.yml").contains("request-3 proposes this change")
+        shop.stead("root", "environment apply lower.yml")
+            .contains("request-3 proposes this change")
     );
-    shop.say("ada", "approve request-3 --yes");
-    shop.say("root", &format!("approve {run} --yes --emergency outage"));
-    shop.ends(&run, true);
+    shop.stead("ada", "approve request-3 --yes");
+    shop.stead("root", &format!("approve {run} --yes --emergency outage"));
+    shop.wait_for_run(&run, true);
 
-    let next = shop.order("ci", &format!("promote {} production", shop.release("v2")));
-    asks(&shop, &next);
-    let why = shop.say("ci", &format!("explain {next}"));
+    let next = shop.start_deployment("ci", &format!("promote {} production", shop.release("v2")));
+    wait_for_approval_request(&shop, &next);
+    let why = shop.stead("ci", &format!("explain {next}"));
     assert!(why.contains("not been live in `staging`") && why.contains("--sign-off"), "{why}");
-    shop.say("bo", "approve request-2 --sign-off --yes");
-    shop.say("bo", "approve request-3 --yes");
-    assert!(shop.ends(&next, false).contains("the rules of environment `production` changed"));
+    shop.stead("bo", "approve request-2 --sign-off --yes");
+    shop.stead("bo", "approve request-3 --yes");
+    assert!(
+        shop.wait_for_run(&next, false).contains("the rules of environment `production` changed")
+    );
 
-    let whole = shop.say("root", "audit --seal");
+    let whole = shop.stead("root", "audit --seal");
     assert!(whole.contains("request.emergency") && whole.contains("outage"), "{whole}");
     let all = crate::pools::files(&shop.path("origin"));
     let segment = all.iter().find(|it| it.to_string_lossy().contains("/audit/")).unwrap();

@@ -3,7 +3,7 @@
 use std::net::TcpStream;
 
 use steading_protocol_tests::farm::Process;
-use steading_protocol_tests::ports::{kept_port, own_address};
+use steading_protocol_tests::ports::{reserve_port, unique_loopback_address};
 
 use super::{Shop, example, program};
 use crate::events::front::fetch;
@@ -46,7 +46,7 @@ impl Cloud {
             program("STEADING_PYTHON", "python3")?,
             program("STEADING_REGISTRY", "docker-registry")?,
         );
-        let [registry, run] = [(); 2].map(|()| kept_port(own_address()).to_string());
+        let [registry, run] = [(); 2].map(|()| reserve_port(unique_loopback_address()).to_string());
         shop.write("registry.yml", &format!(
             "{{version: 0.1, storage: {{filesystem: {{rootdirectory: DIR/registry}}, delete: {{enabled: true}}}}, http: {{addr: '{registry}'}}}}"));
         let (farm, stand_in) = (shop.farm.farm(), example("isectech/cloud-run.py"));

@@ -14,11 +14,11 @@ use steading_capabilities::skip;
 use steading_protocol_tests::farm::wait_for;
 
 use super::cloud::Cloud;
-use super::{BUILD, DEPLOY, Shop, program, said, well};
+use super::{BUILD, DEPLOY, Shop, combined_output, expect_success, program};
 
 /// Writes the farm's public key to `farm.pem`, and an unrelated public key to `other.pem`.
 fn keys(shop: &Shop) {
-    shop.write("farm.pem", &shop.say("ci", "keys export"));
+    shop.write("farm.pem", &shop.stead("ci", "keys export"));
     shop.write("other.pem", &rcgen::KeyPair::generate().unwrap().public_key_pem());
 }
 
@@ -43,7 +43,7 @@ fn refusal(shop: &Shop, program: impl Into<PathBuf>, words: &str) -> Option<Stri
         .envs(std::env::var_os("STEADING_INTOTO").map(|it| ("PYTHONPATH", it)))
         .output()
         .unwrap();
-    (!out.status.success()).then(|| said(&out))
+    (!out.status.success()).then(|| combined_output(&out))
 }
 
 #[test]
@@ -56,10 +56,10 @@ fn a_release_outlives_its_run_and_collections() {
     shop.farm.restart_with(&["--config", "config.json"]);
     shop.write("source/.github/workflows/build.yml", BUILD);
     let [first, _] = ["v1", "v2"].map(|it| shop.release(it));
-    wait_for("its run to be retired", || !shop.say("root", "runs").contains("run-1"));
+    wait_for("its run to be retired", || !shop.stead("root", "runs").contains("run-1"));
     crate::one_cache::collector::collect(&shop.farm);
-    shop.say("ci", &format!("release get {first} --dir got"));
-    shop.say("ci", "verify got/shop");
+    shop.stead("ci", &format!("release get {first} --dir got"));
+    shop.stead("ci", "verify got/shop");
     assert_eq!(shop.read("got/shop/version"), "v1");
 }
 
@@ -68,7 +68,7 @@ fn a_file_is_verified_by_others_and_refused_with_a_changed_byte_or_another_key()
     let shop = Shop::start(1, 1);
     shop.write("source/.github/workflows/build.yml", BUILD);
     shop.release("v1");
-    shop.say("ci", "release get shop --dir got");
+    shop.stead("ci", "release get shop --dir got");
     keys(&shop);
     let mut envelope: Value = serde_json::from_str(&shop.read("got/shop.intoto.jsonl")).unwrap();
     let statement =
@@ -118,14 +118,14 @@ fn the_exported_key_accepts_only_trusted_releases_of_its_own_project() {
     let shop = Shop::start(1, 1);
     shop.write("source/.github/workflows/build.yml", BUILD);
     shop.release("v1");
-    shop.say("ci", "release get shop --dir trusted");
-    shop.say("root", "submit --wait source/.github/workflows/build.yml");
-    shop.say("ci", "release get release-2 --dir branch");
-    shop.say("root", "project add other");
-    shop.say("ci", "submit --wait source/.github/workflows/build.yml --project other");
-    shop.say("ci", "release get shop --project other --dir other");
+    shop.stead("ci", "release get shop --dir trusted");
+    shop.stead("root", "submit --wait source/.github/workflows/build.yml");
+    shop.stead("ci", "release get release-2 --dir branch");
+    shop.stead("root", "project add other");
+    shop.stead("ci", "submit --wait source/.github/workflows/build.yml --project other");
+    shop.stead("ci", "release get shop --project other --dir other");
     let accepted = |options: &str| {
-        shop.write("key.pem", &shop.say("ci", &format!("keys export{options}")));
+        shop.write("key.pem", &shop.stead("ci", &format!("keys export{options}")));
         let accepts = |dir: &&str| {
             let (envelope, file) =
                 (format!("{dir}/shop.intoto.jsonl"), format!("{dir}/shop/version"));
@@ -146,7 +146,7 @@ fn the_exported_key_accepts_only_trusted_releases_of_its_own_project() {
     assert_eq!(accepted(" --project other"), ["other"]);
     assert_eq!(accepted(" --shared"), [""; 0]);
     shop.refused("ci", "verify other/shop", "using the keys of project `default`");
-    shop.say("ci", "verify other/shop --project other");
+    shop.stead("ci", "verify other/shop --project other");
 }
 
 #[test]
@@ -154,31 +154,31 @@ fn old_signatures_stay_good_and_a_stolen_key_vouches_only_for_what_the_farm_knew
     let shop = Shop::start(1, 1);
     shop.write("source/.github/workflows/build.yml", BUILD);
     shop.release("v1");
-    shop.say("ci", "release get shop --dir v1");
-    shop.say("root", "keys rotate --releases");
+    shop.stead("ci", "release get shop --dir v1");
+    shop.stead("root", "keys rotate --releases");
     keys(&shop);
-    shop.say("ci", "verify v1/shop/version --key farm.pem --ref main");
+    shop.stead("ci", "verify v1/shop/version --key farm.pem --ref main");
     shop.refused(
         "ci",
         "verify v1/shop/version --ref release/*",
         "built from a different ref: refs/heads/main",
     );
-    shop.say("root", "keys rotate --stolen-since 1h");
+    shop.stead("root", "keys rotate --stolen-since 1h");
     shop.refused("ci", "verify v1/shop/version", "the signing key is marked as stolen");
     keys(&shop);
     shop.refused("ci", "verify v1/shop/version --key farm.pem", "verification failed");
-    shop.say("ci", "release get shop --dir anew");
-    shop.say("ci", "verify anew/shop --key farm.pem");
+    shop.stead("ci", "release get shop --dir anew");
+    shop.stead("ci", "verify anew/shop --key farm.pem");
 
-    shop.say("root", "submit --wait source/.github/workflows/build.yml");
-    shop.say("ci", "release get release-2 --dir own");
+    shop.stead("root", "submit --wait source/.github/workflows/build.yml");
+    shop.stead("ci", "release get release-2 --dir own");
     shop.refused("ci", "verify own/shop", "not built by a trusted run");
     shop.write("source/.github/workflows/two.yml", &BUILD.replace("path: version", "path: two"));
     ["a", "b"].iter().for_each(|it| shop.write(&format!("source/two/{it}"), it));
     shop.commit("source", "two");
-    shop.say("ci", "submit --wait source/.github/workflows/two.yml");
-    shop.say("ci", "release get shop --dir two");
-    shop.say("ci", "verify two/shop");
+    shop.stead("ci", "submit --wait source/.github/workflows/two.yml");
+    shop.stead("ci", "release get shop --dir two");
+    shop.stead("ci", "verify two/shop");
     std::fs::remove_file(shop.path("two/shop/b")).unwrap();
     shop.refused("ci", "verify two/shop", "only part of the release");
     let part = "submit --wait source/.github/workflows/build.yml --job build";
@@ -188,7 +188,7 @@ fn old_signatures_stay_good_and_a_stolen_key_vouches_only_for_what_the_farm_knew
 }
 
 #[test]
-fn an_image_has_its_provenance_in_both_forms_and_no_rollout_begins_that_could_not_return() {
+fn image_has_both_attestation_formats_and_rollout_requires_a_rollback_image() {
     let shop = Shop::start(1, 1);
     let Some(cloud) = Cloud::start(&shop) else { return };
     shop.write(
@@ -215,11 +215,11 @@ fn an_image_has_its_provenance_in_both_forms_and_no_rollout_begins_that_could_no
         assert_eq!(refusal(&shop, &cosign, &words.replace(&new, &digest)), None);
     }
 
-    shop.say("ci", &format!("promote {old} live --wait"));
+    shop.stead("ci", &format!("promote {old} live --wait"));
     cloud.remove(&old);
     let why = format!("the rollback image `{}/shop@{old}` is no longer in", cloud.registry);
     shop.refused("ci", &format!("promote {new} live --wait"), &why);
-    assert_eq!(shop.row("live"), (old, "stopped".to_owned()));
+    assert_eq!(shop.live_state("live"), (old, "stopped".to_owned()));
 }
 
 #[test]
@@ -241,8 +241,8 @@ fn no_file_of_a_releases_source_stands_in_for_a_workflow_of_another_repository()
     let instead = format!("url.{}/.insteadOf", shop.path("forge").display());
     let mut submit = shop.farm.command(&["submit", "--wait", "source/.github/workflows/build.yml"]);
     submit.env("GIT_CONFIG_COUNT", "1").env("GIT_CONFIG_KEY_0", instead);
-    well(submit.env("GIT_CONFIG_VALUE_0", "https://github.com/"));
+    expect_success(submit.env("GIT_CONFIG_VALUE_0", "https://github.com/"));
     shop.environments(&["staging"], "deploy.yml");
-    let log = shop.ends(&shop.order("ci", "promote shop staging"), true);
+    let log = shop.wait_for_run(&shop.start_deployment("ci", "promote shop staging"), true);
     assert!(log.contains("| I am theirs"), "{log}");
 }

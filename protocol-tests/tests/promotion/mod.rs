@@ -17,7 +17,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 use steading_capabilities::skip;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{holds_in_time, within_budget};
+use steading_protocol_tests::farm::{poll_until, within_budget};
 
 use crate::STEAD;
 
@@ -56,16 +56,16 @@ impl Shop {
         let program = std::env::var("STEADING_PROGRAM").unwrap_or_else(|_| STEAD.to_owned());
         let it =
             Self { farm: Cluster::start(&program, coordinators, usize::from(slots > 0), slots) };
-        it.say("root", "project add default");
+        it.stead("root", "project add default");
         it.log_in("ci");
-        it.say("root", "grant add ci run --vouch --project *");
-        it.say("root", "person add dev --mail dev@example.org");
+        it.stead("root", "grant add ci run --vouch --project *");
+        it.stead("root", "person add dev --mail dev@example.org");
         it
     }
 
     fn log_in(&self, name: &str) {
         let token = self.farm.token(&["--role", "client", "--name", name]);
-        self.say(name, &format!("login --token {token} --coordinator {}", self.farm.endpoints()));
+        self.stead(name, &format!("login --token {token} --coordinator {}", self.farm.endpoints()));
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -94,9 +94,9 @@ impl Shop {
 
     /// Runs `stead` as the user `who`, asserts that it succeeds, and returns its stdout.
     #[track_caller]
-    fn say(&self, who: &str, words: &str) -> String {
+    fn stead(&self, who: &str, words: &str) -> String {
         let out = self.output(who, words);
-        assert!(out.status.success(), "{who}: {words}: {}", said(&out));
+        assert!(out.status.success(), "{who}: {words}: {}", combined_output(&out));
         String::from_utf8(out.stdout).unwrap().trim().to_owned()
     }
 
@@ -106,16 +106,16 @@ impl Shop {
     fn refused(&self, who: &str, words: &str, why: &str) {
         let out = self.output(who, words);
         assert!(
-            !out.status.success() && said(&out).contains(why),
+            !out.status.success() && combined_output(&out).contains(why),
             "{who}: {words}: {}",
-            said(&out)
+            combined_output(&out)
         );
     }
 
     /// Runs `stead` with `--json` as the admin, and returns the first object that it prints.
     #[track_caller]
     fn json(&self, words: &str) -> Value {
-        serde_json::from_str(self.say("root", &format!("{words} --json")).lines().next().unwrap())
+        serde_json::from_str(self.stead("root", &format!("{words} --json")).lines().next().unwrap())
             .unwrap()
     }
 
@@ -125,7 +125,9 @@ impl Shop {
             "-c user.name=dev -c user.email=dev@example.org commit -q --allow-empty -m{title}"
         );
         for words in ["init -q -b main", "add .", &commit] {
-            well(Command::new("git").args(words.split(' ')).current_dir(self.path(folder)));
+            expect_success(
+                Command::new("git").args(words.split(' ')).current_dir(self.path(folder)),
+            );
         }
     }
 
@@ -133,7 +135,7 @@ impl Shop {
     fn release(&self, version: &str) -> String {
         self.write("source/version", version);
         self.commit("source", version);
-        self.say("ci", "submit --wait source/.github/workflows/build.yml");
+        self.stead("ci", "submit --wait source/.github/workflows/build.yml");
         self.json("release list")["digest"].as_str().unwrap().to_owned()
     }
 
@@ -143,29 +145,29 @@ impl Shop {
             .iter()
             .map(|it| format!("- {{name: {it}, workflow: .github/workflows/{workflow}}}\n"));
         self.write("environments.yml", &String::from_iter(all));
-        self.say("root", "environment apply environments.yml");
+        self.stead("root", "environment apply environments.yml");
     }
 
     /// Runs a `promote` or `rollback` command and returns the run that it started.
     #[track_caller]
-    fn order(&self, who: &str, words: &str) -> String {
+    fn start_deployment(&self, who: &str, words: &str) -> String {
         let answer: Value =
-            serde_json::from_str(&self.say(who, &format!("{words} --json"))).unwrap();
+            serde_json::from_str(&self.stead(who, &format!("{words} --json"))).unwrap();
         answer["run"].as_str().unwrap().to_owned()
     }
 
     /// Waits for a run to finish, asserts that it succeeded exactly if `is_good` is true, and
     /// returns its log.
     #[track_caller]
-    fn ends(&self, run: &str, is_good: bool) -> String {
+    fn wait_for_run(&self, run: &str, is_good: bool) -> String {
         let out = self.output("root", &format!("watch {run} --verbose"));
-        assert_eq!(out.status.success(), is_good, "{}", said(&out));
-        said(&out)
+        assert_eq!(out.status.success(), is_good, "{}", combined_output(&out));
+        combined_output(&out)
     }
 
     /// Returns the live digest and the phase of the latest rollout for an environment's first
     /// target.
-    fn row(&self, environment: &str) -> (String, String) {
+    fn live_state(&self, environment: &str) -> (String, String) {
         let target = &self.json(&format!("environment show {environment}"))["targets"][0];
         let text = |it: &Value| it.as_str().unwrap_or_default().to_owned();
         (
@@ -177,9 +179,9 @@ impl Shop {
     #[track_caller]
     fn until(&self, what: &str, holds: impl FnMut() -> bool) {
         assert!(
-            holds_in_time(holds),
+            poll_until(holds),
             "never {what}\n{}\n{}",
-            said(&self.output("root", "environment list")),
+            combined_output(&self.output("root", "environment list")),
             self.farm.logs()
         );
     }
@@ -206,14 +208,14 @@ fn now_ms() -> u64 {
     std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
 }
 
-fn said(out: &Output) -> String {
+fn combined_output(out: &Output) -> String {
     String::from_utf8_lossy(&[&out.stdout[..], &out.stderr].concat()).into_owned()
 }
 
 /// Runs a command, asserts that it succeeds, and returns its stdout.
 #[track_caller]
-fn well(command: &mut Command) -> String {
+fn expect_success(command: &mut Command) -> String {
     let out = command.output().unwrap();
-    assert!(out.status.success(), "{command:?}: {}", said(&out));
+    assert!(out.status.success(), "{command:?}: {}", combined_output(&out));
     String::from_utf8(out.stdout).unwrap().trim().to_owned()
 }

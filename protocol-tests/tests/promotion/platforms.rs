@@ -51,7 +51,7 @@ fn cloud_run_gets_a_revision_for_each_release_and_traffic_by_revision() {
         (format!("promote {v2} live"), "v2"),
         ("rollback live".to_owned(), "v1"),
     ] {
-        shop.say("ci", &format!("{words} --wait"));
+        shop.stead("ci", &format!("{words} --wait"));
         assert_eq!(serves(), json!({version: 10}), "{words}");
     }
 }
@@ -88,7 +88,7 @@ fn kubernetes_follows_a_services_selector_or_a_routes_weights() {
     let (config, programs) = plane.for_jobs();
     shop.write("kubeconfig", &config);
     shop.farm.farm().shared_file("seen");
-    furnish(&plane);
+    prepare_cluster(&plane);
     let pod = json!({"metadata": {"labels": {"app": "shop"}}, "spec": {"automountServiceAccountToken": false, "containers": [{"name": "shop", "image": "registry.example/shop"}]}});
     let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "shop"}, "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "shop"}}, "template": pod}});
     shop.write("source/service.json", r#"{"apiVersion": "v1", "kind": "Service", "metadata": {"name": "shop"}, "spec": {"selector": {"app": "shop"}, "ports": [{"port": 80}]}}"#);
@@ -109,13 +109,14 @@ fn kubernetes_follows_a_services_selector_or_a_routes_weights() {
         (format!("promote {v2}"), true, &v2),
         (format!("promote {bad}"), false, &v2),
     ] {
-        let runs = ["blue", "canary"].map(|it| shop.order("ci", &format!("{order} {it}")));
+        let runs =
+            ["blue", "canary"].map(|it| shop.start_deployment("ci", &format!("{order} {it}")));
         let mut watches = runs.each_ref().map(|it| shop.farm.watch(it));
         shop.until("their ends", || {
             play_kubelets(&plane, &get("pods --all-namespaces"));
             watches.iter_mut().all(|it| !it.is_running())
         });
-        runs.iter().for_each(|run| drop(shop.ends(run, is_good)));
+        runs.iter().for_each(|run| drop(shop.wait_for_run(run, is_good)));
         // Kubernetes' own EndpointSlice controller shows which pods the Service selects.
         shop.until("its endpoints", || {
             let slices = get("endpointslices -n blue -l kubernetes.io/service-name=shop");
@@ -149,7 +150,7 @@ fn kubernetes_follows_a_services_selector_or_a_routes_weights() {
 
 /// Creates a node, the namespaces and an HTTPRoute. The route's schema accepts any fields, because
 /// no gateway reads it.
-fn furnish(plane: &ControlPlane) {
+fn prepare_cluster(plane: &ControlPlane) {
     plane.add_nodes("reports", 1);
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
     let mut all = vec![

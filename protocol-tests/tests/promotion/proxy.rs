@@ -9,10 +9,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hyper::{Request, Response};
 use steading_protocol_tests::farm::Process;
-use steading_protocol_tests::ports::{kept_port, own_address};
+use steading_protocol_tests::ports::{reserve_port, unique_loopback_address};
 
 use super::{BUILD, DEPLOY, Shop, program};
-use crate::events::front::{Serves, answer, serve};
+use crate::events::front::{HttpHandler, answer, serve};
 
 const ROLLOUT: &str = "
       - uses: steading/rollout
@@ -33,7 +33,7 @@ struct Version {
     name: &'static str,
 }
 
-impl Serves for Version {
+impl HttpHandler for Version {
     async fn answer(&self, _: Request<Bytes>) -> Response<Bytes> {
         answer(if self.name == "bad" { 500 } else { 200 }, "text/plain", self.name)
     }
@@ -57,7 +57,7 @@ impl Proxy {
     ) -> Option<(Shop, Self)> {
         let (haproxy, shop) =
             (program("STEADING_HAPROXY", "haproxy")?, Shop::start(coordinators, slots));
-        let [front, admin] = [(); 2].map(|()| kept_port(own_address()));
+        let [front, admin] = [(); 2].map(|()| reserve_port(unique_loopback_address()));
         let in_bash = |it: SocketAddr| it.to_string().replace(':', "/");
         shop.write(
             "source/proxy.sh",
@@ -146,7 +146,7 @@ impl Shop {
     }
 
     /// Waits until the environment's scripts have blocked in `hold` at least `times` times.
-    pub(super) fn is_held(&self, environment: &str, times: usize) {
+    pub(super) fn wait_until_held(&self, environment: &str, times: usize) {
         self.until(&format!("{environment} held"), || {
             self.calls(environment).iter().filter(|it| it.0 == "held").count() >= times
         });

@@ -13,14 +13,14 @@ use super::{Shop, now_ms, within_budget};
 fn first(shop: &Shop, proxy: &Proxy, environments: &[&str]) {
     let runs = Vec::from_iter(environments.iter().map(|it| promote(shop, proxy, "v1", it)));
     for (run, environment) in runs.iter().zip(environments) {
-        shop.ends(run, true);
+        shop.wait_for_run(run, true);
         assert_eq!(words(shop, environment), "shifting-0 shifting-100");
     }
     shop.write("calls", "");
 }
 
 fn promote(shop: &Shop, proxy: &Proxy, version: &str, environment: &str) -> String {
-    shop.order("ci", &format!("promote {} {environment}", proxy.digests[version]))
+    shop.start_deployment("ci", &format!("promote {} {environment}", proxy.digests[version]))
 }
 
 fn words(shop: &Shop, environment: &str) -> String {
@@ -30,17 +30,17 @@ fn words(shop: &Shop, environment: &str) -> String {
 /// Asserts that `version` gets all traffic, that the farm records it as live, and that the latest
 /// rollout ended in `phase`.
 #[track_caller]
-fn agree(shop: &Shop, proxy: &Proxy, environment: &str, (version, phase): (&str, &str)) {
+fn assert_live(shop: &Shop, proxy: &Proxy, environment: &str, (version, phase): (&str, &str)) {
     let row = (proxy.digests.get(version).cloned().unwrap_or_default(), phase.to_owned());
     assert_eq!(
-        (proxy.serves(environment), shop.row(environment)),
+        (proxy.serves(environment), shop.live_state(environment)),
         (format!("{version} 100"), row),
         "{environment}"
     );
 }
 
 #[test]
-fn in_doubt_it_goes_back() {
+fn failed_or_cancelled_rollout_rolls_back() {
     // Columns: environment, line injected into the scripts, version to roll out, expected calls,
     // expected message.
     let rows = [
@@ -78,13 +78,13 @@ fn in_doubt_it_goes_back() {
     first(&shop, &proxy, &all[..5]);
     for (environment, line, version, calls, why) in rows {
         shop.write(&format!("{environment}.sh"), line);
-        let log = shop.ends(&promote(&shop, &proxy, version, environment), false);
+        let log = shop.wait_for_run(&promote(&shop, &proxy, version, environment), false);
         assert!(
             log.contains(why) && words(&shop, environment) == calls,
             "{}\n{log}",
             words(&shop, environment)
         );
-        agree(&shop, &proxy, environment, ("v1", "returned"));
+        assert_live(&shop, &proxy, environment, ("v1", "returned"));
         if let [(_, shifted), _, (_, failed), (_, returns)] = shop.calls(environment)[..] {
             within_budget("from the second failed probe to the return", returns - failed, 1_000);
             within_budget(
@@ -97,85 +97,91 @@ fn in_doubt_it_goes_back() {
 
     shop.write("cancelled.sh", "[ $verb$WEIGHT != check50 ] || hold");
     let run = promote(&shop, &proxy, "v2", "cancelled");
-    shop.is_held("cancelled", 1);
+    shop.wait_until_held("cancelled", 1);
     assert_eq!(proxy.serves("cancelled"), "v1 50, v2 50");
-    shop.say("ci", &format!("cancel {run}"));
-    shop.ends(&run, false);
-    agree(&shop, &proxy, "cancelled", ("v1", "returned"));
+    shop.stead("ci", &format!("cancel {run}"));
+    shop.wait_for_run(&run, false);
+    assert_live(&shop, &proxy, "cancelled", ("v1", "returned"));
 
-    shop.ends(&promote(&shop, &proxy, "bad", "empty"), false);
+    shop.wait_for_run(&promote(&shop, &proxy, "bad", "empty"), false);
     assert_eq!(words(&shop, "empty"), "shifting-0 failed failed returning-0");
-    agree(&shop, &proxy, "empty", ("nobody", "returned"));
+    assert_live(&shop, &proxy, "empty", ("nobody", "returned"));
 }
 
 #[test]
-fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
+fn rollout_stops_for_an_operator_on_drift_or_impossible_rollback() {
     let all = ["stuck", "one-way", "drifted", "adopts"];
     let Some((shop, proxy)) = Proxy::start(1, 4, &all) else { return };
     first(&shop, &proxy, &all);
 
     shop.write("stuck.sh", "[ $verb$PHASE != shiftreturning ] || exit 1");
-    let log = shop.ends(&promote(&shop, &proxy, "bad", "stuck"), false);
+    let log = shop.wait_for_run(&promote(&shop, &proxy, "bad", "stuck"), false);
     assert!(words(&shop, "stuck").ends_with("failed returning-0 returning-0 returning-0"));
-    assert_eq!((&*proxy.serves("stuck"), &*shop.row("stuck").1), ("bad 10, v1 90", "stuck"));
+    assert_eq!((&*proxy.serves("stuck"), &*shop.live_state("stuck").1), ("bad 10, v1 90", "stuck"));
     let next = promote(&shop, &proxy, "v2", "stuck");
     let why = "is stuck (see `stead environment show stuck --project default`";
-    shop.until("it waits", || shop.say("ci", &format!("explain {next} --json")).contains(why));
+    shop.until("it waits", || shop.stead("ci", &format!("explain {next} --json")).contains(why));
     shop.refused("root", "status", "a rollout is stuck; see `stead environment show stuck ");
     // The printed manual rollback command must work without changes.
     let rollout = shop.json("environment show stuck")["targets"][0]["rollout"].take();
     let by_hand = rollout["by_hand"].as_str().unwrap();
-    assert!(log.contains(by_hand) && shop.say("root", "audit").contains("rollout.stuck"), "{log}");
+    assert!(
+        log.contains(by_hand) && shop.stead("root", "audit").contains("rollout.stuck"),
+        "{log}"
+    );
     shop.write("stuck.sh", "");
-    super::well(
+    super::expect_success(
         std::process::Command::new("bash").args(["-c", by_hand]).current_dir(shop.path("source")),
     );
     assert_eq!(proxy.serves("stuck"), "v1 100");
-    shop.say("ci", &format!("environment settle request-{} --serves old", rollout["request"]));
-    shop.ends(&next, true);
-    agree(&shop, &proxy, "stuck", ("v2", "live"));
+    shop.stead("ci", &format!("environment settle request-{} --serves old", rollout["request"]));
+    shop.wait_for_run(&next, true);
+    assert_live(&shop, &proxy, "stuck", ("v2", "live"));
 
     shop.environments(&["one-way"], "one-way.yml");
-    shop.ends(&promote(&shop, &proxy, "v2", "one-way"), true);
+    shop.wait_for_run(&promote(&shop, &proxy, "v2", "one-way"), true);
     shop.refused("ci", "rollback one-way", "was deployed with `returns: false`");
-    shop.ends(&promote(&shop, &proxy, "bad", "one-way"), false);
-    assert_eq!((&*proxy.serves("one-way"), &*shop.row("one-way").1), ("bad 10, v2 90", "stuck"));
+    shop.wait_for_run(&promote(&shop, &proxy, "bad", "one-way"), false);
+    assert_eq!(
+        (&*proxy.serves("one-way"), &*shop.live_state("one-way").1),
+        ("bad 10, v2 90", "stuck")
+    );
 
     for environment in ["drifted", "adopts"] {
         [("v1", 0), ("v2", 100)].iter().for_each(|it| proxy.set(environment, it.0, it.1));
-        shop.ends(&promote(&shop, &proxy, "bad", environment), false);
+        shop.wait_for_run(&promote(&shop, &proxy, "bad", environment), false);
         assert_eq!(proxy.serves(environment), "v2 100");
     }
-    assert_eq!((&*words(&shop, "drifted"), &*shop.row("drifted").1), ("", "stopped"));
+    assert_eq!((&*words(&shop, "drifted"), &*shop.live_state("drifted").1), ("", "stopped"));
     assert_eq!(words(&shop, "adopts"), "shifting-10 failed failed returning-0");
-    agree(&shop, &proxy, "adopts", ("v2", "returned"));
+    assert_live(&shop, &proxy, "adopts", ("v2", "returned"));
 
     // Promoting the live release only checks it again. If the check fails, no version exists to
     // roll back to.
     shop.write("calls", "");
     shop.write("adopts.sh", "[ $verb != check ] || exit 1");
-    shop.ends(&promote(&shop, &proxy, "v2", "adopts"), false);
+    shop.wait_for_run(&promote(&shop, &proxy, "v2", "adopts"), false);
     assert_eq!(words(&shop, "adopts"), "shifting-100");
-    agree(&shop, &proxy, "adopts", ("v2", "stopped"));
+    assert_live(&shop, &proxy, "adopts", ("v2", "stopped"));
 }
 
 #[test]
-fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
+fn rollouts_are_serialized_and_rollbacks_overtake_queued_builds() {
     let Some((shop, proxy)) = Proxy::start(1, 2, &["live"]) else { return };
     first(&shop, &proxy, &["live"]);
     shop.write("live.sh", "[ $verb$WEIGHT != shift10 ] || hold");
     let slow = promote(&shop, &proxy, "bad", "live");
-    shop.is_held("live", 1);
+    shop.wait_until_held("live", 1);
     shop.refused("ci", "rollback live", &format!("`stead cancel {slow} --context ci.json`"));
     let waits = promote(&shop, &proxy, "v1", "live");
-    shop.until("it waits", || shop.say("ci", &format!("explain {waits}")).contains("request-2"));
-    shop.say("ci", &format!("cancel {waits}"));
+    shop.until("it waits", || shop.stead("ci", &format!("explain {waits}")).contains("request-2"));
+    shop.stead("ci", &format!("cancel {waits}"));
     shop.write("live.sh", "");
-    shop.ends(
-        &shop.order("ci", &format!("promote {} live --supersede", proxy.digests["v2"])),
+    shop.wait_for_run(
+        &shop.start_deployment("ci", &format!("promote {} live --supersede", proxy.digests["v2"])),
         true,
     );
-    shop.ends(&slow, false);
+    shop.wait_for_run(&slow, false);
     assert_eq!(
         words(&shop, "live"),
         "shifting-10 held returning-0 shifting-10 shifting-50 shifting-100"
@@ -185,18 +191,18 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
     shop.write("calls", "");
     shop.write("live.sh", "[ $verb$WEIGHT != shift10 ] || hold");
     let run = promote(&shop, &proxy, "bad", "live");
-    shop.is_held("live", 1);
+    shop.wait_until_held("live", 1);
     let legs = Vec::from_iter((0..250).map(|it| it.to_string())).join(", ");
     let script = "echo live build 0 >> DIR/calls; until mv DIR/turns/one DIR/turns/$$; do sleep 0.05; done 2> /dev/null";
     shop.write("builds/ci.yml", &format!(
         "on: push\njobs:\n  it:\n    runs-on: ubuntu-latest\n    strategy: {{matrix: {{leg: [{legs}]}}}}\n    steps: [run: '{script}']"));
     let builds = number("STEADING_WAITING", 250).div_ceil(250);
     for _ in 0..builds {
-        shop.say("ci", "submit builds/ci.yml");
+        shop.stead("ci", "submit builds/ci.yml");
     }
     shop.until("a build", || words(&shop, "live").ends_with("build"));
     shop.farm.farm().shared_file("go-live");
-    shop.ends(&run, false);
+    shop.wait_for_run(&run, false);
     let calls = shop.calls("live");
     let at = |what| calls.iter().rfind(|it| it.0 == what).unwrap().1;
     within_budget(
@@ -204,7 +210,7 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
         at("returning-0") - at("failed"),
         1_000,
     );
-    agree(&shop, &proxy, "live", ("v2", "returned"));
+    assert_live(&shop, &proxy, "live", ("v2", "returned"));
 
     // A rollback gets the next free slot, ahead of the queued builds.
     shop.until("two builds", || words(&shop, "live").matches("build").count() == 2);
@@ -213,20 +219,22 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
         &format!("rollback live --to {}", proxy.digests["bad"]),
         "no matching release was previously live",
     );
-    let run = shop.order("ci", "rollback live");
+    let run = shop.start_deployment("ci", "rollback live");
     shop.until("its request", || {
         shop.json("environment show live")["requests"][0]["stage"] == "queued"
     });
     shop.write("turns.new/one", "");
-    super::well(std::process::Command::new("chmod").arg("777").arg(shop.path("turns.new")));
+    super::expect_success(
+        std::process::Command::new("chmod").arg("777").arg(shop.path("turns.new")),
+    );
     std::fs::rename(shop.path("turns.new"), shop.path("turns")).unwrap();
-    shop.ends(&run, true);
+    shop.wait_for_run(&run, true);
     assert!(
         words(&shop, "live").contains("returning-0 build shifting-100"),
         "{}",
         words(&shop, "live")
     );
-    agree(&shop, &proxy, "live", ("v1", "live"));
+    assert_live(&shop, &proxy, "live", ("v1", "live"));
 }
 
 /// One rollout per phase. Columns: environment (named after the phase), the script call that
@@ -251,20 +259,20 @@ fn in_each_phase(
     let runs = PHASES.map(|(name, at, version, _)| {
         shop.write(&format!("{name}.sh"), &format!("[ $verb$PHASE$WEIGHT != {at} ] || hold"));
         let run = promote(&shop, &proxy, version, name);
-        shop.is_held(name, 1);
+        shop.wait_until_held(name, 1);
         run
     });
     let weights_stay =
         |_: &Shop| PHASES.iter().for_each(|it| assert_eq!(proxy.serves(it.0), it.3, "{}", it.0));
     weights_stay(&shop);
-    PHASES
-        .iter()
-        .for_each(|it| assert_eq!(shop.row(it.0), (proxy.digests["v1"].clone(), it.0.to_owned())));
+    PHASES.iter().for_each(|it| {
+        assert_eq!(shop.live_state(it.0), (proxy.digests["v1"].clone(), it.0.to_owned()))
+    });
     happens(&mut shop, &weights_stay);
     PHASES.iter().for_each(|it| shop.farm.farm().shared_file(&format!("go-{}", it.0)));
     for ((name, _, version, _), run) in PHASES.iter().zip(runs) {
-        shop.ends(&run, *version == "v2");
-        agree(
+        shop.wait_for_run(&run, *version == "v2");
+        assert_live(
             &shop,
             &proxy,
             name,
@@ -281,7 +289,7 @@ fn the_agent_is_killed_in_each_phase_and_the_next_attempt_does_it_again() {
         shop.farm.agents().remove(0).kill_9();
         let (killed, before) = (now_ms(), PHASES.map(|it| shop.calls(it.0).len()));
         other = Some(shop.farm.start_agent("other", 5, &[]));
-        PHASES.iter().for_each(|it| shop.is_held(it.0, 2));
+        PHASES.iter().for_each(|it| shop.wait_until_held(it.0, 2));
         let again = PHASES.iter().zip(before).map(|(it, at)| shop.calls(it.0)[at].1 - killed);
         within_budget(
             "from the agent's death to the last one's next attempt",
@@ -321,13 +329,13 @@ fn without_a_majority_the_weights_stay() {
     shop.farm.farm().shared_file("pid");
     shop.write("live.sh", "[ $verb$WEIGHT != shift50 ] || { echo $$ > DIR/pid; hold; }");
     let run = promote(&shop, &proxy, "v2", "live");
-    shop.is_held("live", 1);
+    shop.wait_until_held("live", 1);
     shop.farm.signal(0, Signal::SIGSTOP);
     let pid = shop.read("pid").trim().parse().unwrap();
     shop.until("frozen", || process_state(pid) == Some('T'));
     shop.farm.farm().shared_file("go-live");
     assert_eq!(proxy.serves("live"), "v1 90, v2 10");
     shop.farm.signal(0, Signal::SIGCONT);
-    shop.ends(&run, true);
-    agree(&shop, &proxy, "live", ("v2", "live"));
+    shop.wait_for_run(&run, true);
+    assert_live(&shop, &proxy, "live", ("v2", "live"));
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use steading_capabilities::skip;
 
 use super::cloud::Cloud;
-use super::{Shop, example, said, well};
+use super::{Shop, combined_output, example, expect_success};
 
 /// Each example's name, its workflow, and the number of releases that are live in production
 /// afterwards.
@@ -24,7 +24,7 @@ const SEEDS: [(&str, &str, usize); 5] = [
 ];
 
 #[test]
-fn all_five_go_from_a_commit_to_production_on_one_farm() {
+fn example_seeds_go_from_commit_to_production_on_one_farm() {
     let Ok(asked) = std::env::var("STEADING_SEEDS") else {
         return skip("seeds", "STEADING_SEEDS is not set");
     };
@@ -41,16 +41,16 @@ fn all_five_go_from_a_commit_to_production_on_one_farm() {
     shop.until("the cluster", || shop.path("kubeconfig").exists());
     for name in ["ada", "grace", "linus"] {
         shop.log_in(name);
-        shop.say("root", &format!("person add {name} --cert {name}"));
+        shop.stead("root", &format!("person add {name} --cert {name}"));
     }
     for (name, workflow, live) in
         SEEDS.into_iter().filter(|it| asked == "1" || asked.contains(it.0))
     {
-        well(Command::new("cp").arg("-r").arg(example(name)).arg(shop.path(name)));
+        expect_success(Command::new("cp").arg("-r").arg(example(name)).arg(shop.path(name)));
         shop.commit(name, "first");
         let actions = shop.path(&format!("{name}-actions"));
         if example(name).join("actions").exists() {
-            well(
+            expect_success(
                 Command::new(example("publish.sh"))
                     .arg(example(name).join("actions"))
                     .arg(&actions),
@@ -81,19 +81,19 @@ fn all_five_go_from_a_commit_to_production_on_one_farm() {
             ["KUBECONFIG", "GCP_SA_KEY", "PULUMI_ACCESS_TOKEN"]
                 .map(|it| format!("secret set {it} --from-file kubeconfig")),
         );
-        settings.iter().for_each(|it| drop(shop.say("root", &format!("{it} --project {name}"))));
+        settings.iter().for_each(|it| drop(shop.stead("root", &format!("{it} --project {name}"))));
         let home = if name == "procureflow" {
             format!(" --env HOME={}", shop.path("").display())
         } else {
             String::new()
         };
         let began = std::time::Instant::now();
-        let run = shop.say(
+        let run = shop.stead(
             "ci",
             &format!("submit {name}/.github/workflows/{workflow} --project {name}{home}"),
         );
         let approvals = approve_until_it_ends(&shop, name, &run);
-        shop.ends(&run, true);
+        shop.wait_for_run(&run, true);
         let [dev, staging, production] = ["dev", "staging", "production"].map(|environment| {
             let targets =
                 shop.json(&format!("environment show {environment} --project {name}"))["targets"]
@@ -116,7 +116,7 @@ fn all_five_go_from_a_commit_to_production_on_one_farm() {
         println!(
             "{name}: {approvals} approvals, {:.0?}\n{}",
             began.elapsed(),
-            said(&shop.output("root", &format!("environment list --project {name}")))
+            combined_output(&shop.output("root", &format!("environment list --project {name}")))
         );
         agent.terminate();
     }
@@ -132,7 +132,7 @@ fn all_five_go_from_a_commit_to_production_on_one_farm() {
 fn approve_until_it_ends(shop: &Shop, project: &str, run: &str) -> usize {
     let (mut watch, mut votes) = (shop.farm.watch(run), 0);
     while watch.is_running() {
-        let all = shop.say("ada", &format!("environment list --json --project {project}"));
+        let all = shop.stead("ada", &format!("environment list --json --project {project}"));
         let all = Vec::from_iter(all.lines().map(|it| serde_json::from_str::<Value>(it).unwrap()));
         for request in all.iter().flat_map(|it| it["requests"].as_array().unwrap()) {
             assert_ne!(
@@ -145,7 +145,7 @@ fn approve_until_it_ends(shop: &Shop, project: &str, run: &str) -> usize {
                 request["approvals_needed"].as_u64().unwrap() as usize,
             );
             for who in &["ada", "grace"][has.min(needs)..needs] {
-                shop.say(
+                shop.stead(
                     who,
                     &format!("approve request-{} --yes --project {project}", request["number"]),
                 );

@@ -13,11 +13,11 @@ fn compare(parts: &[&str], before: &str, all: &[&str]) {
     for steps in all {
         let pipeline = pipeline(steps);
         let plain = machine.run("plain", &without_cache(&pipeline));
-        assert!(!plain.said.is_empty(), "{steps} says nothing: {}", plain.log);
+        assert!(!plain.step_output.is_empty(), "{steps} says nothing: {}", plain.log);
         for when in ["executed", "again"] {
             let cached = machine.run("cached", &pipeline);
-            let found = (cached.code, &cached.said);
-            assert_eq!(found, (plain.code, &plain.said), "{when}: {steps}\n{}", cached.log);
+            let found = (cached.code, &cached.step_output);
+            assert_eq!(found, (plain.code, &plain.step_output), "{when}: {steps}\n{}", cached.log);
         }
     }
 }
@@ -49,7 +49,7 @@ fn outputs_take_no_source_away() {
 }
 
 #[test]
-fn what_is_removed_is_gone_with_all_that_nobody_keeps() {
+fn removed_directories_vanish_including_their_uncached_files() {
     let steps = "- run: mkdir -p dep/.git pkg/__pycache__; touch dep/.git/HEAD dep/a pkg/b
 - run: rm -r dep; mv pkg other
   x-steading: {cache: true}

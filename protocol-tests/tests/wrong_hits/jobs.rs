@@ -3,7 +3,7 @@
 
 use steading_capabilities::skip;
 use steading_protocol_tests::farm::Farm;
-use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline, program};
+use steading_protocol_tests::machine::{CacheScenario, Machine, Then, cached, pipeline, program};
 
 use super::as_a_user;
 use crate::STEAD;
@@ -11,7 +11,7 @@ use crate::STEAD;
 /// Checks world-writable directories and System V shared memory. A root agent gives each slot its
 /// own user, and the slot's next job may belong to another project.
 #[test]
-fn what_a_job_left_outside_of_its_folders() {
+fn temporary_files_and_shared_memory_do_not_reach_the_next_job() {
     if !nix::unistd::geteuid().is_root() {
         return skip("root", "only an agent that is root gives a slot a user of its own");
     }
@@ -67,7 +67,7 @@ fn a_process_of_an_earlier_step_that_writes_into_its_command_files() {
 - run: echo \"= ${PLANTED-none} ${{ steps.second.outputs.PLANTED || 'none' }}\"",
         ),
     );
-    assert_eq!(ran.said, "none none\n", "{}", ran.log);
+    assert_eq!(ran.step_output, "none none\n", "{}", ran.log);
 }
 
 /// A developer's local job may need a setuid program such as `sudo`, even if only a source file
@@ -76,7 +76,7 @@ fn a_process_of_an_earlier_step_that_writes_into_its_command_files() {
 fn a_program_that_gains_rights_beside_a_cached_step() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let Some(user) = as_a_user(&machine) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: &format!(
             "{user}; install -m 4755 /usr/bin/id /usr/local/bin/sudo; echo 'sudo -u' > src/install.sh"
         ),

@@ -1,7 +1,7 @@
 //! Tests tools that are installed as on developers' machines: behind version manager shims, through
 //! environment variables, or through the symlinks of a virtual environment.
 
-use steading_protocol_tests::machine::{Machine, Story, Then, cached};
+use steading_protocol_tests::machine::{CacheScenario, Machine, Then, cached};
 
 use super::check;
 use crate::STEAD;
@@ -22,24 +22,24 @@ fn whole(script: &str) -> String {
     cached(script).replace("{inputs: [in.txt], outputs: [out.txt]}", "true")
 }
 
-fn tell(start: &str, steps: &str, then: Then) {
+fn check_upgrade(start: &str, steps: &str, then: Then) {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let before = format!("{TOOLS} echo '{start}' > start");
-    machine.tell(&Story { before: &before, steps, between: UPGRADE, then });
+    machine.run_scenario(&CacheScenario { before: &before, steps, between: UPGRADE, then });
 }
 
 #[test]
 fn a_shim_is_not_passed_over_and_hinders_no_step_that_does_not_reach_it() {
     let (first, last) = ("PATH=/srv/manager/shims:$PATH", "PATH=$PATH:/srv/manager/shims");
-    tell(first, &cached("story > out.txt"), Then::NeverKept);
-    tell(first, &cached("cat in.txt > out.txt"), Then::Hit);
-    tell(last, &cached("story > out.txt"), Then::Hit);
+    check_upgrade(first, &cached("story > out.txt"), Then::NeverCached);
+    check_upgrade(first, &cached("cat in.txt > out.txt"), Then::Hit);
+    check_upgrade(last, &cached("story > out.txt"), Then::Hit);
 }
 
 #[test]
 fn a_shim_that_another_program_runs() {
     let start = "PATH=/srv/manager/shims:$PATH";
-    tell(start, &cached("$(echo STORY | tr A-Z a-z) > out.txt"), Then::NeverKept);
+    check_upgrade(start, &cached("$(echo STORY | tr A-Z a-z) > out.txt"), Then::NeverCached);
 }
 
 #[test]
@@ -53,13 +53,13 @@ fn a_profile_of_nix() {
     );
     let steps = cached("env story > out.txt");
     for (steps, then) in [
-        (steps.clone(), Then::NeverKept),
+        (steps.clone(), Then::NeverCached),
         (steps.replace("inputs:", "tools: [/srv/nix/store], inputs:"), Then::Right),
         (cached("cat in.txt > out.txt"), Then::Hit),
     ] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
         let between = "echo two | tee /srv/nix/store/*-version";
-        machine.tell(&Story { before: &before, steps: &steps, between, then });
+        machine.run_scenario(&CacheScenario { before: &before, steps: &steps, between, then });
     }
 }
 
@@ -68,12 +68,16 @@ fn a_program_that_the_job_links_to() {
     let link = "- run: mkdir -p env/bin; ln -s /srv/one/bin/story env/bin";
     let on_path =
         format!("{link}; echo $PWD/env/bin >> $GITHUB_PATH\n{}", cached("story > out.txt"));
-    tell("", &on_path, Then::Right);
-    tell("", &format!("{link}\n{}", whole("PATH=env/bin:$PATH; story > out.txt")), Then::NeverKept);
+    check_upgrade("", &on_path, Then::Right);
+    check_upgrade(
+        "",
+        &format!("{link}\n{}", whole("PATH=env/bin:$PATH; story > out.txt")),
+        Then::NeverCached,
+    );
     let declared = cached("PATH=env/bin:$PATH; story > out.txt").replace("in.txt", "env");
-    tell("", &format!("{link}\n{declared}"), Then::NeverKept);
+    check_upgrade("", &format!("{link}\n{declared}"), Then::NeverCached);
     let with_tool = declared.replace("inputs:", "tools: [/srv/one], inputs:");
-    tell("", &format!("{link}\n{with_tool}"), Then::Right);
+    check_upgrade("", &format!("{link}\n{with_tool}"), Then::Right);
 }
 
 #[test]
@@ -84,28 +88,28 @@ fn a_folder_of_path_behind_a_link_and_a_link_to_a_link() {
         [(result, "story > out.txt"), (env, "PATH=env/bin:$PATH; story > out.txt")]
     {
         for step in [whole(script), cached(script).replace("in.txt", "in.txt, env")] {
-            tell("", &format!("{link}\n{step}"), Then::NeverKept);
+            check_upgrade("", &format!("{link}\n{step}"), Then::NeverCached);
         }
     }
     let beside =
         format!("{env}; cp /usr/bin/cat env/bin\n{}", whole("env/bin/cat in.txt > out.txt"));
-    tell("", &beside, Then::Hit);
+    check_upgrade("", &beside, Then::Hit);
 }
 
 #[test]
 fn flags_that_lead_to_what_is_not_seen_or_hold_a_password() {
     let steps = cached("cat ${CPPFLAGS#-I}/version > out.txt || true");
     let start = "WITH=--host-env; export CPPFLAGS=-I/srv/one/lib";
-    tell(start, &steps, Then::NeverKept);
-    tell(start, &steps.replace("inputs:", "tools: [/srv/one], inputs:"), Then::Right);
+    check_upgrade(start, &steps, Then::NeverCached);
+    check_upgrade(start, &steps.replace("inputs:", "tools: [/srv/one], inputs:"), Then::Right);
     let start = "WITH=--host-env; export CFLAGS=\"-DAT=/srv/one -ffile-prefix-map=/srv/one=.\"";
-    tell(start, &cached("cat in.txt > out.txt"), Then::Hit);
+    check_upgrade(start, &cached("cat in.txt > out.txt"), Then::Hit);
     for flags in ["-DAT=/srv/one/lib/version", "-DA\n-I/srv/one/lib"] {
         let start = format!("WITH=--host-env; export CFLAGS=\"{flags}\"");
-        tell(&start, &cached("cat in.txt > out.txt"), Then::NeverKept);
+        check_upgrade(&start, &cached("cat in.txt > out.txt"), Then::NeverCached);
     }
     let start = "WITH=--host-env; export PYTEST_ADDOPTS=--db=pg://me:word@db";
-    tell(start, &cached("cat in.txt > out.txt"), Then::NeverKept);
+    check_upgrade(start, &cached("cat in.txt > out.txt"), Then::NeverCached);
 }
 
 #[test]
@@ -118,13 +122,18 @@ fn a_java_of_conda_and_one_that_the_job_has_put_somewhere() {
     for (start, first, then) in [
         ("export JAVA_HOME=/srv/one", String::new(), Then::Right),
         ("export JAVA_HOME=/srv/one/lib/jvm", String::new(), Then::Right),
-        ("", put("cp -r", "$RUNNER_TEMP/j"), Then::NeverKept),
-        ("", put("ln -s", "$PWD/j"), Then::NeverKept),
+        ("", put("cp -r", "$RUNNER_TEMP/j"), Then::NeverCached),
+        ("", put("ln -s", "$PWD/j"), Then::NeverCached),
     ] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
         let before = format!("{TOOLS} {mvn}; echo '{start}' > start");
         let steps = first + &cached("mvn > out.txt").replace("in.txt", "in.txt, j");
-        machine.tell(&Story { before: &before, steps: &steps, between: UPGRADE, then });
+        machine.run_scenario(&CacheScenario {
+            before: &before,
+            steps: &steps,
+            between: UPGRADE,
+            then,
+        });
     }
 }
 
@@ -156,7 +165,7 @@ fn a_java_that_is_declared_or_that_the_job_has_chosen() {
     ] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
         let before = format!("{TOOLS} {starter}; echo '{start}' > start");
-        machine.tell(&Story {
+        machine.run_scenario(&CacheScenario {
             before: &before,
             steps: &steps,
             between: UPGRADE,
@@ -176,8 +185,8 @@ fn a_java_is_nothing_to_a_step_that_names_none() {
 #[test]
 fn another_variable_of_the_machine() {
     let steps = cached("echo ${ANDROID_HOME:-none} > out.txt");
-    tell("export ANDROID_HOME=/srv/one", &steps, Then::NeverKept);
-    tell("export ANDROID_HOME=/srv/one", &steps.replace("_HOME", "_HOMES"), Then::Hit);
+    check_upgrade("export ANDROID_HOME=/srv/one", &steps, Then::NeverCached);
+    check_upgrade("export ANDROID_HOME=/srv/one", &steps.replace("_HOME", "_HOMES"), Then::Hit);
 }
 
 #[test]
@@ -186,7 +195,12 @@ fn flags_for_compilers_in_a_persons_environment() {
     let start = |flags| format!("echo 'WITH=--host-env; export CFLAGS={flags} OTHER=$$' > start");
     let before = format!("{TOOLS} program /usr/bin/story 'echo $CFLAGS.'; {}", start("-O1"));
     let (steps, between) = (cached("story > out.txt"), start("-O2"));
-    machine.tell(&Story { before: &before, steps: &steps, between: &between, then: Then::Right });
+    machine.run_scenario(&CacheScenario {
+        before: &before,
+        steps: &steps,
+        between: &between,
+        then: Then::Right,
+    });
 }
 
 #[test]
@@ -195,14 +209,19 @@ fn a_step_with_inputs_that_fetches_is_not_left_without_a_network() {
     let before =
         format!("{TOOLS} program /usr/bin/npm '[ -d /steading ] && echo alone || echo ok'");
     let steps = cached("npm ci > out.txt");
-    machine.tell(&Story { before: &before, steps: &steps, between: "true", then: Then::NeverKept });
+    machine.run_scenario(&CacheScenario {
+        before: &before,
+        steps: &steps,
+        between: "true",
+        then: Then::NeverCached,
+    });
 }
 
 #[test]
 fn a_prefix_of_which_only_a_part_is_on_path() {
     let prefix = "- run: echo PREFIX=/srv/one >> $GITHUB_ENV";
     let steps = format!("{prefix}\n{}", whole("ls $PREFIX > out.txt"));
-    tell("mkdir -p /srv/one/more; PATH=$PATH:/srv/one/more", &steps, Then::NeverKept);
+    check_upgrade("mkdir -p /srv/one/more; PATH=$PATH:/srv/one/more", &steps, Then::NeverCached);
 }
 
 #[test]
@@ -212,12 +231,17 @@ fn options_with_a_secret_among_them() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let (before, steps) =
         (format!("{TOOLS}{reads}"), format!("{set}\n{}", cached("story > out.txt")));
-    machine.tell(&Story { before: &before, steps: &steps, between: "true", then: Then::NeverKept });
+    machine.run_scenario(&CacheScenario {
+        before: &before,
+        steps: &steps,
+        between: "true",
+        then: Then::NeverCached,
+    });
 }
 
 #[test]
 fn a_path_that_is_handed_on_whole() {
     let steps =
         format!("{}\n- run: echo = $(story)", cached("echo $PATH >> $GITHUB_PATH; echo > out.txt"));
-    tell("PATH=/srv/one/bin:$PATH", &steps, Then::Hit);
+    check_upgrade("PATH=/srv/one/bin:$PATH", &steps, Then::Hit);
 }

@@ -5,8 +5,8 @@ use std::io::{BufRead as _, BufReader, Write};
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::net::UnixListener;
 
-use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline};
-use steading_protocol_tests::ports::kept_port;
+use steading_protocol_tests::machine::{CacheScenario, Machine, Then, cached, pipeline};
+use steading_protocol_tests::ports::reserve_port;
 
 use crate::STEAD;
 
@@ -43,7 +43,7 @@ fn a_tool_that_changes_and_is_put_back_while_the_step_runs() {
     machine.sh("touch done; until [ -e changed ]; do sleep 0.01; done");
     machine.start("true");
     let second = machine.run("cached", &pipeline);
-    assert_eq!(second.said, "one\n", "{}", second.log);
+    assert_eq!(second.step_output, "one\n", "{}", second.log);
 }
 
 /// The second step starts so soon that the agent might reuse the tool scan of the first step.
@@ -72,7 +72,7 @@ fn tool(time: &str, when: &str, steps: &str) {
     machine.sh("touch done; until [ -e changed ]; do sleep 0.01; done; echo one > /opt/story/data");
     machine.start("true");
     let second = machine.run("cached", &pipeline);
-    assert_eq!(second.said, "one\n", "{}", second.log);
+    assert_eq!(second.step_output, "one\n", "{}", second.log);
 }
 
 /// A background process from an earlier step writes to the workspace.
@@ -95,7 +95,7 @@ fn an_input_that_changes_while_the_step_runs() {
         machine.run("cached", &pipeline);
         machine.start("WITH='--var CHANGE=no'");
         let second = machine.run("cached", &pipeline);
-        assert_eq!(second.said, "one\n", "cache: {cache}: {}", second.log);
+        assert_eq!(second.step_output, "one\n", "cache: {cache}: {}", second.log);
     }
 }
 
@@ -104,7 +104,7 @@ fn an_input_that_changes_while_the_step_runs() {
 fn the_answer_of_a_server_that_the_job_started() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
     machine.sh("echo x > src/in.txt");
-    let port = kept_port(Ipv4Addr::LOCALHOST).port();
+    let port = reserve_port(Ipv4Addr::LOCALHOST).port();
     let ask = format!("cat < /dev/tcp/127.0.0.1/{port} > out.txt");
     let ask = cached(&ask).replace("cache: {", "cache: {network: true, ");
     for now in ["one", "two"] {
@@ -116,7 +116,7 @@ fn the_answer_of_a_server_that_the_job_started() {
 "
         );
         let ran = machine.run("cached", &pipeline(&format!("{serve}{ask}")));
-        assert_eq!(ran.said, format!("{now}\n"), "{}", ran.log);
+        assert_eq!(ran.step_output, format!("{now}\n"), "{}", ran.log);
     }
 }
 
@@ -138,7 +138,7 @@ fn the_answer_of_a_daemon_of_this_machine() {
     print(it.recv(9).decode().strip())";
     let ask = cached(&format!("python3 -c \"{ask}\" > out.txt || echo nobody > out.txt"));
     let ran = machine.run("cached", &pipeline(&ask));
-    assert_eq!(ran.said, "nobody\n", "{}", ran.log);
+    assert_eq!(ran.step_output, "nobody\n", "{}", ran.log);
 }
 
 /// A server from an earlier step appends to its log while a cached step runs that could modify the
@@ -164,7 +164,7 @@ fn what_others_write_while_a_cached_step_runs() {
     cat out/made | sed 's/^/= /'"
         );
         let ran = machine.run("cached", &pipeline(&steps));
-        assert_eq!(ran.said, "it grows\nnothing is lost\nhi\n", "{cache}: {}", ran.log);
+        assert_eq!(ran.step_output, "it grows\nnothing is lost\nhi\n", "{cache}: {}", ran.log);
         assert_eq!(ran.executed, 1, "{}", ran.log);
     }
 }
@@ -184,7 +184,12 @@ fn an_output_that_is_written_long_after_the_step_has_ended() {
     sed 's/^/= /' out.txt";
     for when in ["the first run", "the second run"] {
         let ran = machine.run("cached", &pipeline(steps));
-        assert_eq!((ran.said.as_str(), ran.hit), ("early\nlate\n", 0), "{when}: {}", ran.log);
+        assert_eq!(
+            (ran.step_output.as_str(), ran.hit),
+            ("early\nlate\n", 0),
+            "{when}: {}",
+            ran.log
+        );
     }
 }
 
@@ -196,7 +201,7 @@ fn a_server_that_a_cached_step_leaves() {
     let serve = "import socket; it = socket.socket(socket.AF_UNIX); it.bind('socket'); it.listen()
 open('up', 'w')
 while True: it.accept()";
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: "true",
         steps: &cached(&format!(
             "python3 -c \"{serve}\" > /dev/null 2>&1 &
@@ -216,7 +221,7 @@ fn the_answer_of_a_service_that_a_daemon_started_for_the_job() {
     let listen = |port: u16| TcpListener::bind(("127.0.0.1", port)).expect("listen");
     let port = |listener: &TcpListener| listener.local_addr().expect("an address").port();
     let daemon = listen(0);
-    let (control, service) = (port(&daemon), kept_port(Ipv4Addr::LOCALHOST).port());
+    let (control, service) = (port(&daemon), reserve_port(Ipv4Addr::LOCALHOST).port());
     std::thread::spawn(move || {
         for mut asked in daemon.incoming().flatten() {
             let mut word = String::new();
@@ -236,6 +241,6 @@ fn the_answer_of_a_service_that_a_daemon_started_for_the_job() {
     for now in ["one", "two"] {
         let start = format!("exec 3<>/dev/tcp/127.0.0.1/{control}; echo {now} >&3; read -r up <&3");
         let ran = machine.run("cached", &pipeline(&format!("- run: {start}\n{ask}")));
-        assert_eq!(ran.said, format!("{now}\n"), "{}", ran.log);
+        assert_eq!(ran.step_output, format!("{now}\n"), "{}", ran.log);
     }
 }

@@ -1,15 +1,15 @@
 //! Tests that irrelevant changes do not cause cache misses. A cache that never hits would be
 //! correct but useless.
 
-use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline};
+use steading_protocol_tests::machine::{CacheScenario, Machine, Then, cached, pipeline};
 
-use super::{STORY, as_a_user, check};
+use super::{DEFAULT_SCENARIO, as_a_user, check};
 use crate::STEAD;
 
 #[test]
 fn python_compiled_a_module_of_the_machine() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: "mkdir /usr/local/lib/story; echo 'value = 1' > /usr/local/lib/story/module.py",
         steps: &cached("PYTHONPATH=/usr/local/lib/story python3 -B -c 'import module; print(module.value)' > out.txt"),
         between: "cd /usr/local/lib/story; python3 -c 'import module'; ls __pycache__/*",
@@ -57,7 +57,7 @@ fn the_runs_number_in_the_workflows_env() {
         ["echo $RUN > out.txt", "bash -c 'echo ${!R*}' > out.txt; env | grep ^RUN= > out.txt"]
     {
         let (third, fourth) = (run(script), run(script));
-        assert_ne!(third.said, fourth.said, "the step uses it: {}", fourth.log);
+        assert_ne!(third.step_output, fourth.step_output, "the step uses it: {}", fourth.log);
     }
 }
 
@@ -77,7 +77,12 @@ fn a_tool_that_the_job_put_into_its_folder_for_temporary_files() {
     let matrix = "runs-on: ubuntu-latest\n    strategy: {matrix: {leg: [1, 2]}}";
     machine.start("WITH='--slots 2'");
     let ran = machine.run("cached", &pipeline(&steps).replace("runs-on: ubuntu-latest", matrix));
-    assert_eq!((ran.said.as_str(), ran.executed, ran.hit), ("mine\nmine\n", 1, 1), "{}", ran.log);
+    assert_eq!(
+        (ran.step_output.as_str(), ran.executed, ran.hit),
+        ("mine\nmine\n", 1, 1),
+        "{}",
+        ran.log
+    );
 }
 
 /// A step whose script contains the run number writes two input files with different modification
@@ -85,7 +90,7 @@ fn a_tool_that_the_job_put_into_its_folder_for_temporary_files() {
 #[test]
 fn the_runs_number_in_an_earlier_script() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         steps: "
 - run: |
     echo this is run ${{ github.run_id }} ${{ env.RUN }}
@@ -94,7 +99,7 @@ fn the_runs_number_in_an_earlier_script() {
 - run: cat a b > out.txt
   x-steading: {cache: {inputs: [a, b], outputs: [out.txt]}}
 - run: sed 's/^/= /' out.txt",
-        ..STORY
+        ..DEFAULT_SCENARIO
     });
 }
 
@@ -103,14 +108,14 @@ fn the_runs_number_in_an_earlier_script() {
 #[test]
 fn the_time_in_the_script_that_made_an_input() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         steps: "
 - {id: now, run: 'echo at=$(date +%s%N) >> $GITHUB_OUTPUT'}
 - run: echo at ${{ steps.now.outputs.at }}; echo made > made
 - run: cat in.txt made > out.txt
   x-steading: {cache: true}
 - run: sed 's/^/= /' out.txt",
-        ..STORY
+        ..DEFAULT_SCENARIO
     });
 }
 
@@ -119,7 +124,7 @@ fn the_time_in_the_script_that_made_an_input() {
 fn a_file_is_touched_beside_a_program_that_may_not_be_read() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let Some(user) = as_a_user(&machine) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: &format!(
             "{user}; echo one > /usr/local/bin/data
              install -m 4111 /usr/bin/true /usr/local/bin/gains; install -m 711 /usr/bin/true /usr/local/bin/runs"
@@ -133,13 +138,13 @@ fn a_file_is_touched_beside_a_program_that_may_not_be_read() {
 #[test]
 fn a_socket_in_the_workspace() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         steps: "
 - run: python3 -c \"import socket; socket.socket(socket.AF_UNIX).bind('my.sock')\"
 - run: echo hi > out.txt
   x-steading: {cache: true}
 - run: sed 's/^/= /' out.txt",
-        then: Then::NeverKept,
-        ..STORY
+        then: Then::NeverCached,
+        ..DEFAULT_SCENARIO
     });
 }

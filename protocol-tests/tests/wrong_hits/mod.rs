@@ -17,18 +17,19 @@ mod trees;
 mod variables;
 
 use steading_capabilities::skip;
-use steading_protocol_tests::machine::{Machine, Story, Then, cached};
+use steading_protocol_tests::machine::{CacheScenario, Machine, Then, cached};
 
 use crate::STEAD;
 
 /// The default scenario: nothing changes between the two runs, and the second run is a cache hit.
-const STORY: Story<'_> = Story { before: "true", steps: "", between: "true", then: Then::Hit };
+const DEFAULT_SCENARIO: CacheScenario<'_> =
+    CacheScenario { before: "true", steps: "", between: "true", then: Then::Hit };
 
 /// Runs a scenario on a fresh isolated machine, with one cached step whose `script` writes
 /// `out.txt`.
 fn check(before: &str, script: &str, between: &str, then: Then) {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    machine.tell(&Story { before, steps: &cached(script), between, then });
+    machine.run_scenario(&CacheScenario { before, steps: &cached(script), between, then });
 }
 
 /// Returns a setup script that makes every run use a non-root user. Returns `None` if such users

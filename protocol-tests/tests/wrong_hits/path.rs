@@ -1,6 +1,6 @@
 //! Tests that a cached step resolves a command through PATH to the same binary as an uncached step.
 
-use steading_protocol_tests::machine::{Machine, Story, Then, cached};
+use steading_protocol_tests::machine::{CacheScenario, Machine, Then, cached};
 
 use super::check;
 use crate::STEAD;
@@ -25,7 +25,12 @@ fn a_path_that_a_cached_step_writes_down_leads_there_in_every_job() {
   x-steading: {{cache: {{inputs: [in.txt], outputs: [out.txt]}}}}
 - run: 'cd $(cat out.txt) && sed \"s/^/= /\" in.txt{more}'"
         );
-        machine.tell(&Story { before: "true", steps: &steps, between: "true", then: Then::Hit });
+        machine.run_scenario(&CacheScenario {
+            before: "true",
+            steps: &steps,
+            between: "true",
+            then: Then::Hit,
+        });
     }
 }
 
@@ -67,7 +72,7 @@ fn an_entry_of_path_that_is_relative_or_empty() {
     for path in [".:$PATH", "$PATH:"] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
         let tool = "printf '#!/bin/sh\\necho one\\n' > src/story; chmod +x src/story";
-        machine.tell(&Story {
+        machine.run_scenario(&CacheScenario {
             before: &format!("{tool}; echo 'PATH={path}' > start"),
             steps: &cached("story > out.txt").replace("in.txt", "story"),
             between: "sed -i s/one/two/ src/story",
@@ -87,7 +92,7 @@ fn tools_that_the_job_put_on_path_itself() {
     chmod +x \"{place}/tools/story\"
 "
         );
-        machine.tell(&Story {
+        machine.run_scenario(&CacheScenario {
             before: &format!("{TWO_TOOLS} echo 'WITH=\"--var SAYS=one\"' > start"),
             steps: &format!("{put}{}", cached("story > out.txt")),
             between: "echo 'WITH=\"--var SAYS=two\"' > start",
@@ -121,7 +126,7 @@ echo 3.1 > src/.python-version
 #[test]
 fn the_python_that_the_source_asks_pyenv_for() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: PYENV,
         steps: &cached("python3 > out.txt").replace("in.txt", ".python-version"),
         between: "echo 3.2 > src/.python-version",
@@ -133,7 +138,7 @@ fn the_python_that_the_source_asks_pyenv_for() {
 /// close that the agent might reuse its earlier scan of the machine.
 fn twice(machine: &Machine, before: &str, script: &str, between: &str) {
     let step = cached(&format!("{script} > out.txt 2>&1 || echo none > out.txt"));
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before,
         steps: &format!("{step}\n- run: {between}\n{step}"),
         between: "true",
@@ -184,7 +189,7 @@ fn programs_that_a_jobs_folder_of_path_links_to() {
     ln -s \"{target}\" \"$RUNNER_TEMP/bin/story\"; echo \"$RUNNER_TEMP/bin\" >> \"$GITHUB_PATH\"
 "
         );
-        machine.tell(&Story {
+        machine.run_scenario(&CacheScenario {
             before: "echo 'WITH=\"--var SAYS=one\"' > start",
             steps: &format!("{make}{}", cached("story > out.txt")),
             between: "echo 'WITH=\"--var SAYS=two\"' > start",

@@ -1,7 +1,7 @@
 //! Tests that a masked value appears in nothing that a job leaves behind: the stores, the logs and
 //! the slot's files.
 
-use steading_protocol_tests::found::found;
+use steading_protocol_tests::found::find_leaks;
 use steading_protocol_tests::machine::{Machine, cached, pipeline};
 
 use crate::STEAD;
@@ -22,7 +22,7 @@ fn a_value_that_was_not_masked_is_found() {
     machine.sh("echo x > src/in.txt");
     machine.start(&format!("WITH='--env T={TOKEN}'"));
     machine.run("cached", &format!("name: {TOKEN}\n{}", pipeline(&cached("echo $T > out.txt"))));
-    let all = found(&machine.dir().join("cached"), TOKEN).join("\n");
+    let all = find_leaks(&machine.dir().join("cached"), TOKEN).join("\n");
     for place in ["/cas/", "the log in", "/replica/wal/"] {
         assert!(all.contains(place), "nothing in {place}: {all}");
     }
@@ -63,7 +63,7 @@ fn a_cached_step_that_masks_what_it_was_given_as_the_last_it_does() {
             "- run: cp /srv/token token\n- run: |\n    {script}\n  x-steading: {{cache: true}}\n"
         );
         machine.run("cached", &pipeline(&job));
-        let all = found(&machine.dir().join("cached"), TOKEN);
+        let all = find_leaks(&machine.dir().join("cached"), TOKEN);
         assert!(all.is_empty(), "{script}: {all:?}");
     }
 }
@@ -108,8 +108,12 @@ fn a_cached_step_that_masks_what_it_made() {
 - run: 'echo \"= it is ${{ steps.made.outputs.t }}\"'";
     for when in ["the first run", "the second run"] {
         let ran = machine.run("cached", &pipeline(steps));
-        assert_eq!(ran.said, "it is ***\n", "{when}: {}", ran.log);
-        assert_eq!(found(&machine.dir().join("cached"), &made), Vec::<String>::new(), "{when}");
+        assert_eq!(ran.step_output, "it is ***\n", "{when}: {}", ran.log);
+        assert_eq!(
+            find_leaks(&machine.dir().join("cached"), &made),
+            Vec::<String>::new(),
+            "{when}"
+        );
     }
 }
 
@@ -126,8 +130,8 @@ fn an_input_that_a_cached_step_masks() {
 - run: rm -r creds names; sed 's/^/= /' out.txt";
     for when in ["the first run", "the second run"] {
         let ran = machine.run("cached", &pipeline(steps));
-        assert_eq!(ran.said, format!("{}\n", TOKEN.len() + 1), "{when}: {}", ran.log);
-        let all = found(&machine.dir().join("cached"), TOKEN);
+        assert_eq!(ran.step_output, format!("{}\n", TOKEN.len() + 1), "{when}: {}", ran.log);
+        let all = find_leaks(&machine.dir().join("cached"), TOKEN);
         assert!(all.is_empty(), "after {when} it is there: {all:#?}\n{}", ran.log);
     }
 }
@@ -152,7 +156,7 @@ fn check(steps: &str) {
     for when in ["the first run", "the second run"] {
         let ran = machine.run("cached", &pipeline(&format!("{MASK}{}", steps.trim_start())));
         assert!(!ran.log.contains(TOKEN), "{when} prints it: {}", ran.log);
-        let all = found(&machine.dir().join("cached"), TOKEN);
+        let all = find_leaks(&machine.dir().join("cached"), TOKEN);
         assert!(all.is_empty(), "after {when} it is there: {all:#?}\n{}", ran.log);
     }
 }

@@ -50,7 +50,8 @@ fn check(cases: &[(&str, &str)]) {
     let again = machine.run("cached", &pipeline);
     assert_eq!(again.hit, 1, "that is no other machine: {}", again.log);
     let new = machine.run("new", &pipeline);
-    let wrong = again.said.lines().filter(|line| !new.said.lines().any(|it| it == *line));
+    let wrong =
+        again.step_output.lines().filter(|line| !new.step_output.lines().any(|it| it == *line));
     let wrong: Vec<&str> = wrong.collect();
-    assert!(wrong.is_empty(), "hits say {wrong:#?}, executed it is\n{}", new.said);
+    assert!(wrong.is_empty(), "hits say {wrong:#?}, executed it is\n{}", new.step_output);
 }

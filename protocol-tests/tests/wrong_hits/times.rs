@@ -1,9 +1,9 @@
 //! Tests that the modification times of a cached step's inputs and outputs lead tools such as make
 //! to the same decisions as without a cache.
 
-use steading_protocol_tests::machine::{Machine, Story, Then};
+use steading_protocol_tests::machine::{CacheScenario, Machine, Then};
 
-use super::STORY;
+use super::DEFAULT_SCENARIO;
 use crate::STEAD;
 
 #[test]
@@ -20,7 +20,7 @@ fn make_sees_what_was_edited_since_it_ran() {
 
 fn make(steps: &str) {
     let Some(machine) = Machine::new(STEAD, &["make"]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: "echo one > src/v.txt; printf 'app: v.txt\\n\\tcp v.txt app\\n' > src/Makefile",
         steps,
         between: "true",
@@ -45,7 +45,7 @@ fn make_sees_what_was_dated_to_the_second() {
 #[test]
 fn python_sees_an_edit_of_the_same_size() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: "echo 'value = \"one\"' > src/module.py; echo 'import module; print(module.value)' > src/main.py",
         steps: "
 - run: python3 main.py
@@ -70,7 +70,7 @@ printf 'app: $(patsubst %%.in,%%.o,$(wildcard *.in))\\n\\tcat $^ > app\\n%%.o: %
 fn make_has_nothing_to_do_after_a_cached_make() {
     let Some(machine) = Machine::new(STEAD, &["make"]) else { return };
     for cache in ["true", "{inputs: [Makefile, '*.in'], outputs: ['*.o', app]}"] {
-        machine.tell(&Story {
+        machine.run_scenario(&CacheScenario {
             before: MANY,
             steps: &format!(
                 "
@@ -87,7 +87,7 @@ fn make_has_nothing_to_do_after_a_cached_make() {
 #[test]
 fn outputs_keep_the_dates_that_a_step_gave_them() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         steps: "
 - run: |
     echo 1 > old; echo 2 > new; touch -d '2001-01-01 UTC' old; mkdir -p d; echo 3 > d/x; touch -d '2002-01-01 UTC' d
@@ -96,7 +96,7 @@ fn outputs_keep_the_dates_that_a_step_gave_them() {
     for it in old/new new/old old/d/x in.txt/new d/new; do
       [ ${it%/*} -nt ${it##*/} ] && echo \"= $it\" || echo \"= not $it\"
     done",
-        ..STORY
+        ..DEFAULT_SCENARIO
     });
 }
 
@@ -118,7 +118,7 @@ done; mv v?.tar src; rm -r src/lib";
         ("true", "echo v1 > out", "cp -p out t; echo v2 > out; touch -r t out; rm t", "out"),
     ] {
         let Some(machine) = Machine::new(STEAD, &["tar"]) else { return };
-        machine.tell(&Story {
+        machine.run_scenario(&CacheScenario {
             before,
             steps: &format!(
                 "
@@ -128,7 +128,7 @@ done; mv v?.tar src; rm -r src/lib";
   x-steading: {{cache: true}}
 - run: echo \"= $(cat {file})\""
             ),
-            ..STORY
+            ..DEFAULT_SCENARIO
         });
     }
 }
@@ -138,7 +138,7 @@ done; mv v?.tar src; rm -r src/lib";
 #[test]
 fn a_copy_that_is_as_old_as_what_it_was_copied_from() {
     let Some(machine) = Machine::new(STEAD, &["make"]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: "printf 'copy: in.txt\\n\\t@echo made again\\n' > src/Makefile",
         steps: "
 - run: cp -p in.txt copy
@@ -148,20 +148,20 @@ fn a_copy_that_is_as_old_as_what_it_was_copied_from() {
 - run: |
     sed 's/^/= /' said; make | sed 's/^/= /'
     [ copy -ot in.txt ] && echo '= older' || echo '= not older'",
-        ..STORY
+        ..DEFAULT_SCENARIO
     });
 }
 
 #[test]
 fn an_output_of_a_date_to_come() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         steps: "
 - run: echo 1 > hour; touch -d '+1 hour' hour; echo 2 > year; touch -d '2090-01-01 UTC' year
   x-steading: {cache: {inputs: [in.txt], outputs: [hour, year]}}
 - run: |
     touch now; [ hour -nt now ] && echo '= newer' || echo '= older'
     stat -c '= %Y' year",
-        ..STORY
+        ..DEFAULT_SCENARIO
     });
 }

@@ -1,7 +1,7 @@
 //! Tests that the cache key covers every tool and system file that a step can read.
 
 use steading_capabilities::skip;
-use steading_protocol_tests::machine::{Machine, Story, Then, cached, pipeline};
+use steading_protocol_tests::machine::{CacheScenario, Machine, Then, cached, pipeline};
 
 use super::{as_a_user, check};
 use crate::STEAD;
@@ -90,7 +90,7 @@ fn a_file_of_a_tool_that_is_written_by_its_other_name() {
         "cached",
         &pipeline(&format!("{step}\n- run: rm out.txt; echo two > /srv/pool/data\n{step}")),
     );
-    assert_eq!(ran.said, "one\ntwo\n", "{}", ran.log);
+    assert_eq!(ran.step_output, "one\ntwo\n", "{}", ran.log);
 }
 
 #[test]
@@ -102,7 +102,7 @@ done; chmod +x /srv/*/bin/story; mv /srv/one /srv/sdk; echo 'PATH=/srv/sdk/bin:$
     let step = cached("story > out.txt");
     let change = "rm out.txt; mv /srv/sdk /srv/one; mv /srv/two /srv/sdk";
     let ran = machine.run("cached", &pipeline(&format!("{step}\n- run: {change}\n{step}")));
-    assert_eq!(ran.said, "one\ntwo\n", "{}", ran.log);
+    assert_eq!(ran.step_output, "one\ntwo\n", "{}", ran.log);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn an_attribute_of_a_tools_file() {
         skip("xattr", "the file system has no extended attributes");
         return;
     }
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: "true",
         steps: &cached(
             "python3 -c \"import os; print(os.getxattr('/opt/data', 'user.channel'))\" > out.txt",
@@ -151,7 +151,7 @@ open('written', 'w')";
 #[test]
 fn a_file_that_is_written_through_a_memory_mapping() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: &format!(
             "mkdir /opt/story; mount -t tmpfs tmpfs /opt/story; echo 000 > /opt/story/data
              python3 -c \"{MAPPING}\" > /dev/null 2>&1 &
@@ -173,7 +173,7 @@ done";
 #[test]
 fn an_image_of_tools_in_the_place_of_another() {
     let Some(machine) = Machine::new(STEAD, &["mksquashfs"]) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: &format!("{IMAGES}; mkdir /opt/story; mount one.img /opt/story"),
         steps: &cached("cat /opt/story/data > out.txt"),
         between: "umount /opt/story; mount two.img /opt/story",
@@ -189,7 +189,7 @@ fn an_image_of_the_source_in_the_place_of_another() {
         machine.sh(&format!("mount {it}.img src"));
         let ran = machine.run("cached", &pipeline("- run: sed 's/^/= /' data"));
         machine.sh("umount src");
-        assert_eq!(ran.said, format!("{it}\n"), "{}", ran.log);
+        assert_eq!(ran.step_output, format!("{it}\n"), "{}", ran.log);
     }
 }
 
@@ -198,7 +198,7 @@ fn an_image_of_the_source_in_the_place_of_another() {
 fn a_tool_of_a_group_that_the_agent_is_in() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let Some(user) = as_a_user(&machine) else { return };
-    machine.tell(&Story {
+    machine.run_scenario(&CacheScenario {
         before: &format!(
             "{user}; install -d -g 4712 -m 750 /opt/story
              echo 'echo one' | install -g 4712 -m 750 /dev/stdin /opt/story/tool"

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use steading_coordinator::replica::sim_fs::Dice;
 use steading_protocol_tests::jobs::number;
-use steading_protocol_tests::machine::{Machine, Ran, pipeline, without_cache};
+use steading_protocol_tests::machine::{Machine, RunResult, pipeline, without_cache};
 
 use crate::STEAD;
 
@@ -59,7 +59,7 @@ END
 const HOW: [&str; 3] = ["-E -P", "-c", "-E"];
 
 /// A final step that prints the workspace's file types, modes, symlink targets and content hashes.
-const LOOK: &str = r#"
+const PRINT_WORKSPACE: &str = r#"
 - run: |
     find . -mindepth 1 -name __pycache__ -prune -o -print0 | sort -z | xargs -0 stat -c '= %A %N'
     find . -name __pycache__ -prune -o -type f -print0 | sort -z | xargs -0 sha256sum | sed 's/^/= /'
@@ -122,7 +122,7 @@ fn random_trees_are_built_alike_with_and_without_a_cache() {
         others.extend((0..3).map(|index| step(&mut dice, STEPS_MAX + 1 + index)));
         for steps in [steps, others] {
             if let Err(why) = compare(&machine, &steps) {
-                panic!("seed {seed}: {}", shortened(&machine, steps, why));
+                panic!("seed {seed}: {}", shrink(&machine, steps, why));
             }
         }
         machine.sh("rm -rf cached plain");
@@ -138,12 +138,13 @@ fn compare(machine: &Machine, steps: &[Step]) -> Result<(), String> {
     let plain = machine.run("plain", &without_cache(&pipeline));
     for when in ["executed", "again"] {
         let cached = machine.run("cached", &pipeline);
-        if (cached.code, &cached.said) != (plain.code, &plain.said) {
+        if (cached.code, &cached.step_output) != (plain.code, &plain.step_output) {
             return Err(format!("{when}: {}", difference(&cached, &plain)));
         }
         // Failed steps are not cached, so they execute again. If Python runs uncached, later steps
         // may miss too, because bytecode contains its source's modification time.
-        let failed = plain.said.lines().last().map_or(0, |last| last.matches("failure").count());
+        let failed =
+            plain.step_output.lines().last().map_or(0, |last| last.matches("failure").count());
         let python =
             |step: &Step| (step.cache.is_none() || failed > 0) && step.script.contains("python3");
         let may = if steps.iter().any(python) { steps.len() } else { failed };
@@ -156,7 +157,7 @@ fn compare(machine: &Machine, steps: &[Step]) -> Result<(), String> {
 
 /// Shrinks a failing workflow by trying to remove each step once. Returns the failure and the
 /// remaining steps.
-fn shortened(machine: &Machine, mut steps: Vec<Step>, mut why: String) -> String {
+fn shrink(machine: &Machine, mut steps: Vec<Step>, mut why: String) -> String {
     for index in (0..steps.len()).rev() {
         let mut fewer = steps.clone();
         fewer.remove(index);
@@ -185,7 +186,7 @@ fn text(steps: &[Step]) -> String {
         }
         outcomes.push_str(&format!("${{{{ steps.s{index}.outcome }}}} "));
     }
-    text + &LOOK.replace("OUTCOMES", &outcomes)
+    text + &PRINT_WORKSPACE.replace("OUTCOMES", &outcomes)
 }
 
 fn step(dice: &mut Dice, index: u64) -> Step {
@@ -295,16 +296,16 @@ fn one_of<'a>(dice: &mut Dice, all: &[&'a str]) -> &'a str {
 
 /// Describes the lines whose counts differ between the two runs. If only the order differs, returns
 /// both complete outputs.
-fn difference(cached: &Ran, plain: &Ran) -> String {
+fn difference(cached: &RunResult, plain: &RunResult) -> String {
     let mut lines: BTreeMap<&str, i32> = BTreeMap::new();
-    cached.said.lines().for_each(|line| *lines.entry(line).or_default() += 1);
-    plain.said.lines().for_each(|line| *lines.entry(line).or_default() -= 1);
+    cached.step_output.lines().for_each(|line| *lines.entry(line).or_default() += 1);
+    plain.step_output.lines().for_each(|line| *lines.entry(line).or_default() -= 1);
     lines.retain(|_, more| *more != 0);
     let codes = format!("exit code {:?}, {:?} without a cache", cached.code, plain.code);
     if lines.is_empty() {
         return format!(
             "{codes}; another order\n{}--- without a cache\n{}",
-            cached.said, plain.said
+            cached.step_output, plain.step_output
         );
     }
     let sign = |more: i32| if more > 0 { "+" } else { "without a cache:" };

@@ -24,7 +24,7 @@ fn the_runs_number() {
         machine.sh(BUILD);
         for number in [1, 2] {
             let ran = machine.run("cached", &pipeline);
-            assert_eq!(ran.said, format!("1.0+n{number}\n"), "{}", ran.log);
+            assert_eq!(ran.step_output, format!("1.0+n{number}\n"), "{}", ran.log);
         }
     }
 }
@@ -41,18 +41,18 @@ fn options_beside_the_runs_number_and_what_is_only_called_like_it() {
         let env = format!("env: {{CFLAGS: \"{value}\"}}\njobs:");
         let ran =
             machine.run("cached", &pipeline(&cached("story > out.txt")).replacen("jobs:", &env, 1));
-        assert_eq!(ran.said, want, "{}", ran.log);
+        assert_eq!(ran.step_output, want, "{}", ran.log);
     }
 }
 
 #[test]
-fn all_that_begin_alike() {
+fn variables_selected_by_prefix_are_passed() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo 'env | grep ^GITHUB_ | sed -n s/^GITHUB_REF_NAME=//p' > src/list.sh; echo x > src/in.txt");
     let list = cached("sh list.sh > out.txt").replace("in.txt", "'*.sh'");
     for _ in 0..2 {
         let ran = machine.run("cached", &pipeline(&list));
-        assert_eq!(ran.said, "main\n", "{}", ran.log);
+        assert_eq!(ran.step_output, "main\n", "{}", ran.log);
     }
 }
 
@@ -64,7 +64,7 @@ fn a_secret() {
     for when in ["the first run", "the second run"] {
         let ran = machine.run("cached", &pipeline(&format!("{mask}{}", build())));
         assert_eq!(
-            (ran.said.as_str(), ran.hit),
+            (ran.step_output.as_str(), ran.hit),
             ("1.0+dev\nwith a key\n", 0),
             "{when}: {}",
             ran.log

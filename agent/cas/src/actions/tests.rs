@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::hash::digest_of;
 use crate::store::StoreOptions;
-use crate::tree::{Entry, FileEntry, Folder};
+use crate::tree::{Directory, Entry, FileEntry};
 
 const ACTION: Digest = Digest { hash: [7; 32], size: 7 };
 
@@ -37,7 +37,7 @@ fn results_outlive_the_process_and_the_later_one_wins() {
 }
 
 #[test]
-fn a_result_whose_blobs_are_missing_is_neither_taken_nor_given() {
+fn result_with_missing_blobs_is_neither_stored_nor_returned() {
     let (_dir, actions) = actions();
     let output = digest_of(Blake3, b"out");
     let entry = entry(&[output]);
@@ -54,11 +54,11 @@ fn a_result_whose_blobs_are_missing_is_neither_taken_nor_given() {
 }
 
 #[test]
-fn every_blob_of_an_output_folder_counts() {
+fn missing_blob_in_output_directory_causes_a_miss() {
     let (_dir, actions) = actions();
     let store = actions.store();
     let file = store.put(Blake3, b"deep").unwrap();
-    let mut folder = Folder::default();
+    let mut folder = Directory::default();
     let node = FileEntry { digest: file, executable: false, mode: None };
     folder.insert("a/b/c", Entry::File(node)).unwrap();
     let root = tree::save(store, &folder).unwrap().root;
@@ -124,19 +124,19 @@ fn a_malformed_result_is_refused() {
 }
 
 #[test]
-fn a_full_folder_loses_its_oldest_entries() {
+fn full_shard_evicts_its_oldest_entries() {
     let (_dir, actions) = actions();
     let folder = actions.shared.dir.join("00");
     fs::create_dir_all(&folder).unwrap();
-    for n in 0..=FOLDER_ENTRIES_MAX {
+    for n in 0..=SHARD_ENTRIES_MAX {
         let file = fs::File::create(folder.join(n.to_string())).unwrap();
         let time = SystemTime::UNIX_EPOCH + Duration::from_secs(n as u64);
         file.set_modified(time).unwrap();
     }
-    actions.bound(&folder.join("0"));
-    assert_eq!(list(&folder).len(), FOLDER_ENTRIES_MAX / 8 * KEEP_EIGHTHS);
+    actions.enforce_shard_limit(&folder.join("0"));
+    assert_eq!(list(&folder).len(), SHARD_ENTRIES_MAX / 8 * KEEP_EIGHTHS);
     assert!(!folder.join("0").exists());
-    assert!(folder.join(FOLDER_ENTRIES_MAX.to_string()).exists());
+    assert!(folder.join(SHARD_ENTRIES_MAX.to_string()).exists());
 }
 
 fn actions() -> (TempDir, ActionCache) {

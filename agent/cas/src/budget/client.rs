@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::{Service, ServiceExt as _};
 
-use super::layer::Lengths;
+use super::layer::PrefixParser;
 use super::{BUSY, COPIES, LIGHT_BYTES_MAX};
 use crate::pieces::PREFIX_BYTES;
 
@@ -29,10 +29,10 @@ const REFUSAL_WAIT: Duration = Duration::from_millis(300);
 
 /// Records when the server last rejected a call as busy. Clones share the record.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Refused(Arc<Mutex<Option<Instant>>>);
+pub(crate) struct BusyTracker(Arc<Mutex<Option<Instant>>>);
 
-impl Refused {
-    pub(crate) fn of_late(&self) -> bool {
+impl BusyTracker {
+    pub(crate) fn was_recently_busy(&self) -> bool {
         self.0.lock().is_some_and(|at| at.elapsed() < BUSY_FOR)
     }
 
@@ -41,7 +41,8 @@ impl Refused {
         server: S,
         request: Request<Body>,
     ) -> Result<Response<Body>, S::Error> {
-        let request = if self.of_late() { request.map(hesitant) } else { request };
+        let request =
+            if self.was_recently_busy() { request.map(delay_after_prefix) } else { request };
         let answer = server.oneshot(request).await?;
         if answer.headers().contains_key(BUSY) {
             *self.0.lock() = Some(Instant::now());
@@ -50,12 +51,13 @@ impl Refused {
     }
 }
 
-fn hesitant(mut body: Body) -> Body {
+fn delay_after_prefix(mut body: Body) -> Body {
     let frames = async move {
         let mut first = body.frame().await;
         let data = first.as_mut().and_then(|it| it.as_mut().ok()?.data_mut());
-        let heavy =
-            data.filter(|it| COPIES * Lengths::default().greatest_in(it) as u64 > LIGHT_BYTES_MAX);
+        let heavy = data.filter(|it| {
+            COPIES * PrefixParser::default().largest_length_in(it) as u64 > LIGHT_BYTES_MAX
+        });
         let behind =
             stream::iter(heavy.map(|it| it.split_off(PREFIX_BYTES))).filter_map(|rest| async {
                 sleep(REFUSAL_WAIT).await;

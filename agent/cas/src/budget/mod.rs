@@ -42,8 +42,8 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Extensions, Status};
 
-pub(crate) use client::Refused;
-pub use layer::Weigh;
+pub(crate) use client::BusyTracker;
+pub use layer::BudgetMiddleware;
 
 /// Minimum size of a budget, chosen so that the largest message fits.
 pub const BYTES_MIN: u64 = 64 << 20;
@@ -60,27 +60,27 @@ const LIGHT_BYTES_MAX: u64 = 256 << 10;
 
 /// A blob transfer is admitted only if at least this much memory is available. Otherwise smaller
 /// transfers would take all freed memory and starve larger transfers.
-const GAP_BYTES_MIN: u64 = 8 << 20;
+const ADMISSION_BYTES_MIN: u64 = 8 << 20;
 
 /// Limits on calls other than blob transfers: per authenticated caller, and per connection without
 /// a client certificate.
 const MEMBER_BYTES_MAX: u64 = 256 << 20;
-const STRANGER_BYTES_MAX: u64 = 512 << 10;
+const UNAUTHENTICATED_BYTES_MAX: u64 = 512 << 10;
 
 /// Each message is in memory twice: in its wire format and decoded.
 const COPIES: u64 = 2;
 
 /// How long the server waits for memory for a response, and how long our clients retry a busy
 /// server.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(3);
+const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(3);
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 /// Initial and maximum backoff between retries. The backoff doubles after each attempt.
-const PAUSE_MIN: Duration = Duration::from_millis(40);
-const PAUSE_MAX: Duration = Duration::from_secs(2);
+const BACKOFF_MIN: Duration = Duration::from_millis(40);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
 /// Minimum interval between log warnings about an exhausted budget.
-const TOLD_FOR: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The caller to which a call's memory is charged.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -88,31 +88,31 @@ pub enum Payer {
     /// An authenticated caller, identified by name across all of its connections.
     Member(String),
     /// A single connection without a client certificate.
-    Stranger(std::net::SocketAddr),
+    Unauthenticated(std::net::SocketAddr),
 }
 
 impl Payer {
     const fn bytes_max(&self) -> u64 {
         match self {
             Self::Member(_) => MEMBER_BYTES_MAX,
-            Self::Stranger(_) => STRANGER_BYTES_MAX,
+            Self::Unauthenticated(_) => UNAUTHENTICATED_BYTES_MAX,
         }
     }
 }
 
 /// The memory budget of one server. Clones share the same budget.
 #[derive(Clone, Debug)]
-pub struct Budget(Arc<Mutex<Books>>);
+pub struct Budget(Arc<Mutex<Ledger>>);
 
 #[derive(Debug)]
-struct Books {
+struct Ledger {
     /// Bytes currently available for blob transfers.
     free: u64,
     /// Bytes of `free` that are reserved for callers with no blob transfer in progress.
-    kept: u64,
+    reserved: u64,
     /// Memory held by each caller that has an open call.
     held: HashMap<Payer, Weight>,
-    told: Option<Instant>,
+    last_warning: Option<Instant>,
 }
 
 /// Memory in bytes, split into blob transfers and other calls.
@@ -125,11 +125,11 @@ struct Weight {
 impl Budget {
     /// Creates a budget of `bytes` for blob transfers. `bytes` must be at least [`BYTES_MIN`].
     pub fn new(bytes: u64) -> Self {
-        Self(Arc::new(Mutex::new(Books {
+        Self(Arc::new(Mutex::new(Ledger {
             free: bytes,
-            kept: bytes / 4,
+            reserved: bytes / 4,
             held: HashMap::new(),
-            told: None,
+            last_warning: None,
         })))
     }
 
@@ -139,24 +139,24 @@ impl Budget {
     }
 }
 
-impl Books {
+impl Ledger {
     fn take(&mut self, payer: &Payer, more: Weight) -> Result<(), Status> {
         let held = self.held.get(payer).copied().unwrap_or_default();
-        let then = Weight { blobs: held.blobs + more.blobs, other: held.other + more.other };
-        if then.other > payer.bytes_max() {
+        let total = Weight { blobs: held.blobs + more.blobs, other: held.other + more.other };
+        if total.other > payer.bytes_max() {
             return Err(busy("too many concurrent requests from this client; try again"));
         }
-        let kept = if held.blobs == 0 { 0 } else { self.kept };
-        if more.blobs > 0 && kept + held.blobs + more.blobs.max(GAP_BYTES_MIN) > self.free {
-            self.tell();
+        let kept = if held.blobs == 0 { 0 } else { self.reserved };
+        if more.blobs > 0 && kept + held.blobs + more.blobs.max(ADMISSION_BYTES_MIN) > self.free {
+            self.warn_exhausted();
             return Err(busy("too many blob transfers in progress; try again"));
         }
         self.free -= more.blobs;
-        self.held.insert(payer.clone(), then);
+        self.held.insert(payer.clone(), total);
         Ok(())
     }
 
-    fn give_back(&mut self, payer: &Payer, less: Weight) {
+    fn release(&mut self, payer: &Payer, less: Weight) {
         let Some(held) = self.held.get_mut(payer) else { return };
         *held = Weight { blobs: held.blobs - less.blobs, other: held.other - less.other };
         self.free += less.blobs;
@@ -165,8 +165,8 @@ impl Books {
         }
     }
 
-    fn tell(&mut self) {
-        if self.told.is_none_or(|at| at.elapsed() >= TOLD_FOR)
+    fn warn_exhausted(&mut self) {
+        if self.last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
             && let Some((Payer::Member(has_most), held)) =
                 self.held.iter().max_by_key(|it| it.1.blobs)
         {
@@ -176,43 +176,43 @@ impl Books {
                 "transfers are waiting for memory; raise `transfer_bytes_max` if the network and \
                  the object store have spare capacity"
             );
-            self.told = Some(Instant::now());
+            self.last_warning = Some(Instant::now());
         }
     }
 }
 
 /// The memory reserved by one call. Dropping the reservation releases the memory.
 #[derive(Debug)]
-struct Account {
+struct Reservation {
     budget: Budget,
     payer: Payer,
-    is_of_blobs: bool,
+    is_blob_transfer: bool,
     held: Mutex<Weight>,
 }
 
-impl Account {
+impl Reservation {
     /// Grows the reservation to fit a message of `message` bytes. The reservation never shrinks.
-    fn fit(&self, message: u64) -> Result<(), Status> {
+    fn grow_to_fit(&self, message: u64) -> Result<(), Status> {
         // Cap the charge for a message that could never fit, so that the gRPC method rejects the
         // message as too large and the client does not retry.
         let bytes = (COPIES * message).min(self.payer.bytes_max() / 2);
         let mut held = self.held.lock();
-        let then = match self.is_of_blobs && bytes > LIGHT_BYTES_MAX {
+        let total = match self.is_blob_transfer && bytes > LIGHT_BYTES_MAX {
             true => Weight { blobs: held.blobs.max(bytes), ..*held },
             false => Weight { other: held.other.max(CALL_BYTES + bytes), ..*held },
         };
-        if then != *held {
-            let more = Weight { blobs: then.blobs - held.blobs, other: then.other - held.other };
+        if total != *held {
+            let more = Weight { blobs: total.blobs - held.blobs, other: total.other - held.other };
             self.budget.0.lock().take(&self.payer, more)?;
-            *held = then;
+            *held = total;
         }
         Ok(())
     }
 }
 
-impl Drop for Account {
+impl Drop for Reservation {
     fn drop(&mut self) {
-        self.budget.0.lock().give_back(&self.payer, *self.held.get_mut());
+        self.budget.0.lock().release(&self.payer, *self.held.get_mut());
     }
 }
 
@@ -231,30 +231,30 @@ pub fn is_busy(status: &Status) -> bool {
 
 /// Waits until `bytes` can be reserved for a response, if the call is subject to a budget. Call
 /// this after the request has been read.
-pub(crate) async fn room_for(call: &Extensions, bytes: u64) -> Result<(), Status> {
-    let Some(account) = call.get::<Arc<Account>>() else { return Ok(()) };
-    while_busy(ANSWER_WAIT_MAX, || std::future::ready(account.fit(bytes))).await
+pub(crate) async fn reserve_for_response(call: &Extensions, bytes: u64) -> Result<(), Status> {
+    let Some(account) = call.get::<Arc<Reservation>>() else { return Ok(()) };
+    while_busy(RESPONSE_WAIT_MAX, || std::future::ready(account.grow_to_fit(bytes))).await
 }
 
 /// Retries a call while the server is busy. Only this call is retried, because the client's
 /// concurrent calls may have been admitted.
-pub(crate) async fn in_turn<T, F: Future<Output = Result<T, Status>>>(
-    ask: impl FnMut() -> F,
+pub(crate) async fn retry_while_busy<T, F: Future<Output = Result<T, Status>>>(
+    attempt: impl FnMut() -> F,
 ) -> Result<T, Status> {
-    while_busy(CLIENT_WAIT_MAX, ask).await
+    while_busy(CLIENT_WAIT_MAX, attempt).await
 }
 
 async fn while_busy<T, F: Future<Output = Result<T, Status>>>(
-    patience: Duration,
-    mut ask: impl FnMut() -> F,
+    timeout: Duration,
+    mut attempt: impl FnMut() -> F,
 ) -> Result<T, Status> {
-    let (until, mut pause) = (Instant::now() + patience, PAUSE_MIN);
+    let (until, mut pause) = (Instant::now() + timeout, BACKOFF_MIN);
     loop {
-        match ask().await {
+        match attempt().await {
             Err(status) if is_busy(&status) && Instant::now() < until => (),
             answer => return answer,
         }
         tokio::time::sleep(steading_base::jittered(pause)).await;
-        pause = PAUSE_MAX.min(2 * pause);
+        pause = BACKOFF_MAX.min(2 * pause);
     }
 }

@@ -7,7 +7,7 @@ use hyper::body::Frame;
 use proptest::prelude::*;
 use prost::Message as _;
 use steading_model::DigestFunction::Blake3;
-use steading_proto::layer::InFront;
+use steading_proto::layer::MiddlewareLayer;
 use tokio::time::timeout;
 use tonic::Code;
 use tonic::body::Body;
@@ -17,19 +17,19 @@ use tower::util::BoxCloneSyncService;
 use tower::{Layer as _, ServiceExt as _};
 
 use super::*;
-use crate::compression::Offer;
+use crate::compression::CompressionMiddleware;
 use crate::remote::BATCH_READ_PATH;
 use crate::server::services;
-use crate::server::tests::Anybody;
-use crate::{ActionCache, Blobs, Front, RemoteBlobs, Store, StoreOptions};
+use crate::server::tests::AllowAll;
+use crate::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions, TieredStore};
 
 const MIB: usize = 1 << 20;
 const WRITE: &str = "/google.bytestream.ByteStream/Write";
 const TREE: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/GetTree";
 
 #[tokio::test]
-async fn nobody_holds_more_than_is_left_for_others_and_all_comes_back() {
-    let stage = Stage::new();
+async fn caller_holds_no_more_than_it_leaves_free_and_releases_everything() {
+    let stage = Fixture::new();
     let open = ["a", "b", "c", "d", "e"].map(|who| stage.stall(who, WRITE, MIB));
     assert_eq!(open.each_ref().map(Vec::len), [11, 5, 3, 1, 1]);
     assert_eq!(stage.budget.free(), 22 << 20);
@@ -40,8 +40,8 @@ async fn nobody_holds_more_than_is_left_for_others_and_all_comes_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn transfers_wait_for_their_turn_for_longer_than_for_an_outage_and_small_ones_pass() {
-    let stage = Stage::new();
+async fn large_transfers_wait_beyond_outage_timeout_while_small_ones_proceed() {
+    let stage = Fixture::new();
     // These sizes cover both batched and streamed transfers.
     for (size, waits) in [(100, false), (MIB, true), (4 * MIB, true)] {
         let (up, down) = (vec![1; size], vec![2; size]);
@@ -66,8 +66,8 @@ async fn transfers_wait_for_their_turn_for_longer_than_for_an_outage_and_small_o
 }
 
 #[tokio::test]
-async fn an_answer_weighs_until_its_last_frame_is_sent() {
-    let stage = Stage::new();
+async fn response_is_charged_until_its_last_frame_is_sent() {
+    let stage = Fixture::new();
     let digest = stage.far.put(Blake3, &vec![1; MIB]).unwrap();
     let asked = steading_proto::reapi_batch_read("", Blake3, &[digest]).encode_to_vec();
     let asked = Full::new(Bytes::from([prefix(0, asked.len()), asked].concat()));
@@ -79,8 +79,8 @@ async fn an_answer_weighs_until_its_last_frame_is_sent() {
 }
 
 #[tokio::test]
-async fn empty_entries_weigh_as_those_with_a_digest_and_no_second_message_slips_by() {
-    let stage = Stage::new();
+async fn empty_entries_are_charged_and_a_second_message_is_rejected() {
+    let stage = Fixture::new();
     let digests = vec![<_>::default(); MIB / 64];
     let asked = steading_proto::reapi::BatchReadBlobsRequest { digests, ..<_>::default() };
     let asked = [prefix(0, asked.encoded_len()), asked.encode_to_vec()].concat();
@@ -95,15 +95,15 @@ async fn empty_entries_weigh_as_those_with_a_digest_and_no_second_message_slips_
 }
 
 #[tokio::test]
-async fn a_message_that_could_never_fit_is_not_told_to_wait() {
+async fn oversized_message_fails_instead_of_reporting_busy() {
     let body = Body::new(Full::new(Bytes::from(prefix(0, 1_000 * MIB))));
-    let answer = Stage::new().call("a", WRITE, body).await;
+    let answer = Fixture::new().call("a", WRITE, body).await;
     assert_eq!(Status::from_header_map(answer.headers()).unwrap().code(), Code::OutOfRange);
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_was_refused_of_late_sends_the_length_of_a_large_message_ahead() {
-    let refused = Refused::default();
+async fn recently_rejected_client_sends_length_prefix_first() {
+    let refused = BusyTracker::default();
     for (after_s, length, is_held_back) in
         [(0, MIB, false), (0, MIB, true), (0, 100, false), (60, MIB, false)]
     {
@@ -127,13 +127,13 @@ async fn who_was_refused_of_late_sends_the_length_of_a_large_message_ahead() {
 
 proptest! {
     #[test]
-    fn messages_are_weighed_however_frames_cut_them(
+    fn messages_are_charged_regardless_of_frame_boundaries(
         messages in prop::collection::vec((0..2_u8, 0..40_usize), 1..9),
         frame in 1..60_usize,
     ) {
         let bytes = Vec::from_iter(messages.iter().flat_map(|&(flag, length)| [prefix(flag, length), vec![9; length]]));
-        let mut lengths = layer::Lengths::default();
-        let greatest = bytes.concat().chunks(frame).map(|it| lengths.greatest_in(it)).max();
+        let mut lengths = layer::PrefixParser::default();
+        let greatest = bytes.concat().chunks(frame).map(|it| lengths.largest_length_in(it)).max();
         let want = messages.iter().map(|&(flag, length)| if flag == 0 { length } else { 8 * length }).max();
         prop_assert_eq!(greatest, want);
     }
@@ -145,7 +145,7 @@ fn prefix(flag: u8, length: usize) -> Vec<u8> {
 
 type Call = futures_util::future::BoxFuture<'static, Response<Body>>;
 
-struct Stage {
+struct Fixture {
     _dir: tempfile::TempDir,
     near: Store,
     far: Store,
@@ -153,20 +153,20 @@ struct Stage {
     server: BoxCloneSyncService<Request<Body>, Response<Body>, std::convert::Infallible>,
 }
 
-impl Stage {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions { bytes_max: 64 << 20, durable: false };
         let [near, far] =
             ["near", "far"].map(|it| Store::open(&dir.path().join(it), options).unwrap());
-        let front = Front::new(far.clone(), ActionCache::open(&far).unwrap(), None);
-        let (served, budget) = (services(front, Arc::new(Anybody)), Budget::new(BYTES_MIN));
+        let front = TieredStore::new(far.clone(), ActionCache::open(&far).unwrap(), None);
+        let (served, budget) = (services(front, Arc::new(AllowAll)), Budget::new(BYTES_MIN));
         let routes = Routes::new(served.cas).add_service(served.streams);
         let payer = |request: &Request<Body>| {
             Some(Payer::Member(request.extensions().get().copied().unwrap_or("a").to_owned()))
         };
-        let server = InFront(Weigh { budget: budget.clone(), payer })
-            .layer(InFront(Offer { is_made: true }).layer(routes));
+        let server = MiddlewareLayer(BudgetMiddleware { budget: budget.clone(), payer })
+            .layer(MiddlewareLayer(CompressionMiddleware { is_enabled: true }).layer(routes));
         Self { _dir: dir, near, far, budget, server: BoxCloneSyncService::new(server) }
     }
 

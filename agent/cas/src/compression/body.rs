@@ -5,12 +5,12 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
 use steading_base::off_thread;
-use steading_proto::tls::{Pace, Unsent};
+use steading_proto::tls::{PendingSend, ThroughputMeter};
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::pieces::{Holding, PREFIX_BYTES, Pieces};
+use crate::pieces::{BufferList, GuardedBytes, PREFIX_BYTES};
 
 /// Only messages within this size range are compressed, and no message may decompress to more than
 /// the maximum. The maximum fits a batch of blobs.
@@ -41,58 +41,63 @@ const SKIPPABLE: u32 = 0x184D_2A50;
 
 /// Limits how many messages this process compresses at once. Further messages are sent
 /// uncompressed, because the CPU is then the bottleneck instead of the network.
-static TURNS: Semaphore = Semaphore::const_new(16);
+static COMPRESSION_PERMITS: Semaphore = Semaphore::const_new(16);
 
-pub(super) enum Change {
-    Compress(Pace),
-    Expand,
+pub(super) enum Transform {
+    Compress(ThroughputMeter),
+    Decompress,
 }
 
-pub(super) fn changed(body: Body, change: Change) -> Body {
+pub(super) fn transformed(body: Body, change: Transform) -> Body {
     // Leave an empty body unwrapped, because the headers of an error response must end the stream.
     if body.is_end_stream() {
         return body;
     }
-    let messages =
-        Messages { body, change, come: Pieces::default(), ready: Pieces::default(), unsent: None };
+    let messages = Messages {
+        body,
+        change,
+        input: BufferList::default(),
+        ready: BufferList::default(),
+        unsent: None,
+    };
     let next = |mut it: Messages| async move { it.frame().await.map(|frame| frame.zip(Some(it))) };
     Body::new(StreamBody::new(futures_util::stream::try_unfold(messages, next)))
 }
 
 struct Messages {
     body: Body,
-    change: Change,
+    change: Transform,
     /// Input that has been read but not yet transformed.
-    come: Pieces,
+    input: BufferList,
     /// The remaining bytes of the current output message.
-    ready: Pieces,
-    unsent: Option<Unsent>,
+    ready: BufferList,
+    unsent: Option<PendingSend>,
 }
 
 impl Messages {
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Status> {
         while !self.ready.has_remaining() {
-            if let Some(message) = self.come.next_message()? {
+            if let Some(message) = self.input.next_message()? {
                 self.ready = match (&self.change, message.chunk()[0]) {
-                    (Change::Compress(pace), 0) if !pace.is_above(FAST_BYTES_PER_S) => {
+                    (Transform::Compress(pace), 0) if !pace.is_above(FAST_BYTES_PER_S) => {
                         compress(message.clone()).await.unwrap_or(message)
                     }
-                    (Change::Expand, 1) => off_thread(|| expand(message)).await?,
+                    (Transform::Decompress, 1) => off_thread(|| decompress(message)).await?,
                     _ => message,
                 };
-                if let Change::Compress(pace) = &self.change {
+                if let Transform::Compress(pace) = &self.change {
                     self.unsent = pace.begin(self.ready.remaining() as u64);
                 }
                 break;
             }
             match self.body.frame().await.transpose()?.map(Frame::into_data).transpose() {
-                Ok(Some(data)) => self.come.push(data),
+                Ok(Some(data)) => self.input.push(data),
                 end => return self.end(end.err()),
             }
         }
         let piece = self.ready.copy_to_bytes(self.ready.chunk().len());
         Ok(Some(Frame::data(match self.unsent.take_if(|_| !self.ready.has_remaining()) {
-            Some(_held) => Bytes::from_owner(Holding { piece, _held }),
+            Some(_held) => Bytes::from_owner(GuardedBytes { piece, _held }),
             None => piece,
         })))
     }
@@ -102,7 +107,7 @@ impl Messages {
     fn end(&mut self, trailers: Option<Frame<Bytes>>) -> Result<Option<Frame<Bytes>>, Status> {
         let status =
             trailers.as_ref().and_then(Frame::trailers_ref).and_then(Status::from_header_map);
-        let is_cut = std::mem::take(&mut self.come).has_remaining();
+        let is_cut = std::mem::take(&mut self.input).has_remaining();
         match is_cut && status.is_none_or(|it| it.code() == Code::Ok) {
             true => {
                 Err(Status::unavailable("the stream ended in the middle of a message; try again"))
@@ -113,18 +118,18 @@ impl Messages {
 }
 
 /// Compresses a message. Returns `None` if the message should be sent uncompressed.
-async fn compress(mut message: Pieces) -> Option<Pieces> {
+async fn compress(mut message: BufferList) -> Option<BufferList> {
     message.advance(PREFIX_BYTES);
     let length = message.remaining();
     if !(PLAIN_BYTES_MIN..=PLAIN_BYTES_MAX).contains(&length) {
         return None;
     }
     if length > 2 * SAMPLES * SAMPLE_BYTES {
-        shrunk(&samples(message.clone()))?;
+        compress_if_smaller(&samples(message.clone()))?;
     }
-    let _turn = TURNS.try_acquire().ok()?;
+    let _turn = COMPRESSION_PERMITS.try_acquire().ok()?;
     off_thread(move || {
-        let mut bytes = shrunk(&message.copy_to_bytes(length))?;
+        let mut bytes = compress_if_smaller(&message.copy_to_bytes(length))?;
         if let Some(lacked) = (length / RATIO_MAX).checked_sub(bytes.len()) {
             bytes.put_u32_le(SKIPPABLE);
             bytes.put_u32_le(lacked as u32);
@@ -135,7 +140,7 @@ async fn compress(mut message: Pieces) -> Option<Pieces> {
     .await
 }
 
-fn samples(mut message: Pieces) -> Vec<u8> {
+fn samples(mut message: BufferList) -> Vec<u8> {
     let between = message.remaining() / SAMPLES - SAMPLE_BYTES;
     let mut samples = vec![0; SAMPLES * SAMPLE_BYTES];
     for sample in samples.chunks_mut(SAMPLE_BYTES) {
@@ -146,18 +151,18 @@ fn samples(mut message: Pieces) -> Vec<u8> {
 }
 
 /// Compresses `plain`. Returns `None` if compression saves less than 10%.
-fn shrunk(plain: &[u8]) -> Option<Vec<u8>> {
+fn compress_if_smaller(plain: &[u8]) -> Option<Vec<u8>> {
     zstd::bulk::compress(plain, LEVEL).ok().filter(|it| it.len() <= plain.len() / 10 * 9)
 }
 
 /// The maximum allowed decompressed size of a compressed message of `length` bytes.
-pub(crate) fn expanded_bytes_max(length: usize) -> usize {
+pub(crate) fn decompressed_bytes_max(length: usize) -> usize {
     PLAIN_BYTES_MAX.min(length.saturating_mul(RATIO_MAX))
 }
 
-fn expand(mut message: Pieces) -> Result<Pieces, Status> {
+fn decompress(mut message: BufferList) -> Result<BufferList, Status> {
     message.advance(PREFIX_BYTES);
-    let bytes_max = expanded_bytes_max(message.remaining());
+    let bytes_max = decompressed_bytes_max(message.remaining());
     match zstd::bulk::decompress(&message.copy_to_bytes(message.remaining()), bytes_max) {
         Ok(plain) => Ok(framed(false, plain)),
         Err(error) => Err(Status::invalid_argument(format!(
@@ -167,9 +172,9 @@ fn expand(mut message: Pieces) -> Result<Pieces, Status> {
     }
 }
 
-fn framed(is_compressed: bool, mut bytes: Vec<u8>) -> Pieces {
+fn framed(is_compressed: bool, mut bytes: Vec<u8>) -> BufferList {
     // Release spare capacity, because the message may stay queued for a long time on a slow link.
     bytes.shrink_to_fit();
     let prefix = [&[u8::from(is_compressed)][..], &(bytes.len() as u32).to_be_bytes()].concat();
-    Pieces::from([prefix.into(), bytes.into()])
+    BufferList::from([prefix.into(), bytes.into()])
 }

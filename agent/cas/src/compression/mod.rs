@@ -36,23 +36,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use steading_proto::layer::{Answer, Middleware, Next};
-use steading_proto::tls::{Pace, Peer};
+use steading_proto::layer::{Middleware, Next, ResponseFuture};
+use steading_proto::tls::{Peer, ThroughputMeter};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::{Code, Status};
 
-pub(crate) use body::expanded_bytes_max;
-use body::{Change, changed};
+pub(crate) use body::decompressed_bytes_max;
+use body::{Transform, transformed};
 
 pub(crate) const ENCODING: &str = "grpc-encoding";
 const ACCEPTED: &str = "grpc-accept-encoding";
 const ZSTD: HeaderValue = HeaderValue::from_static("zstd");
 
 /// Path prefixes of the gRPC methods that support compression. All of them require authentication.
-const KNOWN: [&str; 4] = [
+const SUPPORTED_PATHS: [&str; 4] = [
     "/build.bazel.remote.execution.v2.ContentAddressableStorage/",
     "/google.bytestream.ByteStream/",
     "/steading.v1.Agents/",
@@ -61,8 +61,8 @@ const KNOWN: [&str; 4] = [
 
 /// The supported methods whose requests are compressed, and the methods whose responses are
 /// compressed.
-const UP: [&str; 3] = ["BatchUpdateBlobs", "Write", "AppendLog"];
-const DOWN: [&str; 3] = ["BatchReadBlobs", "Read", "ReadLog"];
+const COMPRESSED_REQUESTS: [&str; 3] = ["BatchUpdateBlobs", "Write", "AppendLog"];
+const COMPRESSED_RESPONSES: [&str; 3] = ["BatchReadBlobs", "Read", "ReadLog"];
 
 /// How long a client stops compressing after a server rejects a compressed request. A load balancer
 /// may have both old and new servers behind it.
@@ -71,10 +71,10 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(600);
 /// The client side of compression, which tracks whether the server accepts zstd. Clones share this
 /// state.
 #[derive(Clone, Debug, Default)]
-pub struct Client(Arc<Mutex<Heard>>, Pace);
+pub struct Client(Arc<Mutex<ServerSupport>>, ThroughputMeter);
 
 #[derive(Debug, Default)]
-struct Heard {
+struct ServerSupport {
     /// Whether the last successful response advertised zstd.
     is_offered: bool,
     refused_at: Option<Instant>,
@@ -91,15 +91,15 @@ impl Client {
     where
         F: Future<Output = Result<Response<Body>, E>> + Send + 'static,
     {
-        let Some(method) = known_method(&request) else { return Box::pin(send(request)) };
-        let is_compressed = UP.contains(&method) && self.may_compress();
+        let Some(method) = supported_method(&request) else { return Box::pin(send(request)) };
+        let is_compressed = COMPRESSED_REQUESTS.contains(&method) && self.may_compress();
         let (mut head, mut body) = request.into_parts();
         head.headers.insert(ACCEPTED, ZSTD);
         if is_compressed {
             body = compressed(&mut head.headers, body, self.1.clone());
         }
         let (answer, this) = (send(Request::from_parts(head, body)), self.clone());
-        Box::pin(async move { Ok(this.hear(answer.await?, is_compressed)) })
+        Box::pin(async move { Ok(this.handle_response(answer.await?, is_compressed)) })
     }
 
     fn may_compress(&self) -> bool {
@@ -107,7 +107,7 @@ impl Client {
         heard.is_offered && heard.refused_at.is_none_or(|at| at.elapsed() >= REFUSED_PAUSE)
     }
 
-    fn hear(&self, answer: Response<Body>, was_compressed: bool) -> Response<Body> {
+    fn handle_response(&self, answer: Response<Body>, was_compressed: bool) -> Response<Body> {
         let (mut head, body) = answer.into_parts();
         match Status::from_header_map(&head.headers).map(|it| it.code()) {
             None => self.0.lock().is_offered = accepts(&head.headers),
@@ -121,30 +121,30 @@ impl Client {
             }
             Some(_) => (),
         }
-        let body = expanded(&mut head.headers, body);
+        let body = decompressed(&mut head.headers, body);
         Response::from_parts(head, body)
     }
 }
 
 /// Server middleware that advertises zstd, decompresses requests and compresses responses.
 #[derive(Clone, Copy, Debug)]
-pub struct Offer {
+pub struct CompressionMiddleware {
     /// Whether to offer compression. Disabled for connections within one machine, where compression
     /// only costs CPU time.
-    pub is_made: bool,
+    pub is_enabled: bool,
 }
 
-impl Middleware for Offer {
-    fn call(&self, request: Request<Body>, next: &mut impl Next) -> Answer {
-        let Some(method) = known_method(&request).filter(|_| self.is_made) else {
+impl Middleware for CompressionMiddleware {
+    fn call(&self, request: Request<Body>, next: &mut impl Next) -> ResponseFuture {
+        let Some(method) = supported_method(&request).filter(|_| self.is_enabled) else {
             return Box::pin(next.call(request));
         };
-        let is_wanted = DOWN.contains(&method) && accepts(request.headers());
+        let is_wanted = COMPRESSED_RESPONSES.contains(&method) && accepts(request.headers());
         let (mut head, body) = request.into_parts();
         let pace = head.extensions.get::<Peer>().map(|it| it.pace.clone()).unwrap_or_default();
         // Remove the header, or the leader would compress the response to a forwarded call as well.
         head.headers.remove(ACCEPTED);
-        let body = expanded(&mut head.headers, body);
+        let body = decompressed(&mut head.headers, body);
         let answer = next.call(Request::from_parts(head, body));
         Box::pin(async move {
             let (mut head, body) = answer.await?.into_parts();
@@ -155,9 +155,9 @@ impl Middleware for Offer {
     }
 }
 
-fn known_method(request: &Request<Body>) -> Option<&str> {
+fn supported_method(request: &Request<Body>) -> Option<&str> {
     let path = request.uri().path();
-    path.rsplit('/').next().filter(|_| KNOWN.iter().any(|it| path.starts_with(it)))
+    path.rsplit('/').next().filter(|_| SUPPORTED_PATHS.iter().any(|it| path.starts_with(it)))
 }
 
 fn accepts(headers: &HeaderMap) -> bool {
@@ -165,15 +165,15 @@ fn accepts(headers: &HeaderMap) -> bool {
     list.split(',').any(|it| it.trim() == ZSTD)
 }
 
-fn compressed(headers: &mut HeaderMap, body: Body, pace: Pace) -> Body {
+fn compressed(headers: &mut HeaderMap, body: Body, pace: ThroughputMeter) -> Body {
     headers.insert(ENCODING, ZSTD);
-    changed(body, Change::Compress(pace))
+    transformed(body, Transform::Compress(pace))
 }
 
-fn expanded(headers: &mut HeaderMap, body: Body) -> Body {
+fn decompressed(headers: &mut HeaderMap, body: Body) -> Body {
     if headers.get(ENCODING) != Some(&ZSTD) {
         return body;
     }
     headers.remove(ENCODING);
-    changed(body, Change::Expand)
+    transformed(body, Transform::Decompress)
 }

@@ -8,7 +8,7 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
 use proptest::prelude::*;
 use steading_proto::bytestream::WriteRequest;
-use steading_proto::layer::InFront;
+use steading_proto::layer::MiddlewareLayer;
 use tonic::Streaming;
 use tonic::codec::{CompressionEncoding, EncodeBody};
 use tonic_prost::{ProstDecoder, ProstEncoder};
@@ -23,24 +23,26 @@ const READ: &str = "/google.bytestream.ByteStream/Read";
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(48))]
     #[test]
-    fn messages_come_out_as_they_went_in_however_frames_cut_them(
+    fn messages_round_trip_regardless_of_frame_boundaries(
         sizes in prop::collection::vec((size(), size()), 0..5),
         cuts in prop::collection::vec(size(), 0..20),
     ) {
         let messages = sizes.iter().map(|(a, b)| framed(0, &[text(*a), noise(*b)].concat()));
         let plain = Bytes::from(Vec::from_iter(messages).concat());
         let back = tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
-            let sent = all(changed(cut(plain.clone(), &cuts), Change::Compress(Pace::default()))).await?;
-            all(changed(cut(sent, &cuts), Change::Expand)).await
+            let sent = all(transformed(cut(plain.clone(), &cuts), Transform::Compress(ThroughputMeter::default()))).await?;
+            all(transformed(cut(sent, &cuts), Transform::Decompress)).await
         });
         prop_assert!(back.unwrap() == plain);
     }
 }
 
 #[tokio::test]
-async fn what_shrinks_is_compressed_and_the_rest_goes_as_it_is() {
+async fn only_compressible_messages_are_compressed() {
     let sent = async |it: &[u8]| {
-        all(changed(cut(framed(0, it), &[]), Change::Compress(Pace::default()))).await.unwrap()
+        all(transformed(cut(framed(0, it), &[]), Transform::Compress(ThroughputMeter::default())))
+            .await
+            .unwrap()
     };
     assert!(sent(&text(1 << 20)).await.len() < 1 << 17);
     assert!(sent(&[noise(1 << 19), text(1 << 19)].concat()).await.len() < 5 << 17);
@@ -48,14 +50,18 @@ async fn what_shrinks_is_compressed_and_the_rest_goes_as_it_is() {
     for plain in [noise(1 << 20), noise(9_000), text(900), text(PLAIN_BYTES_MAX + 1)] {
         assert!(sent(&plain).await == framed(0, &plain), "{}", plain.len());
     }
-    assert!(changed(Body::empty(), Change::Compress(Pace::default())).is_end_stream());
+    assert!(
+        transformed(Body::empty(), Transform::Compress(ThroughputMeter::default())).is_end_stream()
+    );
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_compressed_for_as_long_as_the_line_is_fast() {
-    let (pace, plain) = (Pace::default(), framed(0, &[noise(1 << 20), text(1 << 20)].concat()));
+async fn nothing_is_compressed_while_the_link_is_fast() {
+    let (pace, plain) =
+        (ThroughputMeter::default(), framed(0, &[noise(1 << 20), text(1 << 20)].concat()));
     let shrinks = async |leaves_in_ms| {
-        let sent = changed(cut(plain.clone(), &[]), Change::Compress(pace.clone())).collect().await;
+        let sent =
+            transformed(cut(plain.clone(), &[]), Transform::Compress(pace.clone())).collect().await;
         tokio::time::advance(Duration::from_millis(leaves_in_ms)).await;
         sent.unwrap().to_bytes() != plain
     };
@@ -73,15 +79,16 @@ async fn tonic_reads_ours_and_we_read_tonics() {
     let zstd = Some(CompressionEncoding::Zstd);
     let said = [[text(99_000), noise(9_000)].concat(), noise(99_000), text(9), vec![0; 1 << 20]]
         .map(|data| WriteRequest { data, ..<_>::default() });
-    for (writes, change, reads) in
-        [(None, Change::Compress(Pace::default()), zstd), (zstd, Change::Expand, None)]
-    {
+    for (writes, change, reads) in [
+        (None, Transform::Compress(ThroughputMeter::default()), zstd),
+        (zstd, Transform::Decompress, None),
+    ] {
         // tonic does not pad highly compressible messages, so skip the last message when tonic is
         // the sender.
         let said = said[..said.len() - usize::from(writes.is_some())].to_vec();
         let messages = tokio_stream::iter(said.clone().into_iter().map(Ok));
         let body = EncodeBody::new_client(ProstEncoder::default(), messages, writes, None);
-        let body = changed(Body::new(body), change);
+        let body = transformed(Body::new(body), change);
         let mut heard = Streaming::new_request(ProstDecoder::default(), body, reads, None);
         for message in said.iter().map(Some).chain([None]) {
             assert!(heard.message().await.unwrap().as_ref() == message);
@@ -90,8 +97,9 @@ async fn tonic_reads_ours_and_we_read_tonics() {
 }
 
 #[tokio::test]
-async fn a_message_that_is_cut_too_long_or_no_zstd_is_not_passed_on() {
-    let refused = async |it| all(changed(cut(it, &[]), Change::Expand)).await.unwrap_err().code();
+async fn truncated_oversized_or_invalid_message_is_rejected() {
+    let refused =
+        async |it| all(transformed(cut(it, &[]), Transform::Decompress)).await.unwrap_err().code();
     let [long, dense] = [noise(PLAIN_BYTES_MAX + 1), text(9_000)]
         .map(|it| framed(1, &zstd::bulk::compress(&it, 1).unwrap()));
     assert_eq!(refused(dense).await, Code::InvalidArgument);
@@ -103,13 +111,13 @@ async fn a_message_that_is_cut_too_long_or_no_zstd_is_not_passed_on() {
 
     let why = Status::aborted("").into_http::<()>().into_parts().0.headers;
     let ended = cut(long.slice(..9), &[]).with_trailers(std::future::ready(Some(Ok(why.clone()))));
-    let passed = changed(Body::new(ended), Change::Expand).collect().await.unwrap();
+    let passed = transformed(Body::new(ended), Transform::Decompress).collect().await.unwrap();
     assert_eq!(passed.trailers(), Some(&why));
     assert_eq!(passed.to_bytes(), "");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_compresses_once_that_is_offered_and_outlasts_a_coordinator_that_is_rolled_back() {
+async fn client_compresses_after_offer_and_survives_coordinator_rollback() {
     let (client, new, old) = (Client::default(), true, false);
     assert_eq!(shrinks(&client, WRITE, new).await, Ok([false, false]));
     assert_eq!(shrinks(&client, WRITE, new).await, Ok([true, false]));
@@ -129,9 +137,11 @@ async fn a_client_compresses_once_that_is_offered_and_outlasts_a_coordinator_tha
 }
 
 #[tokio::test]
-async fn who_asks_for_no_zstd_gets_none_and_nothing_is_expanded_for_a_stranger() {
-    let (server, plain) =
-        (InFront(Offer { is_made: true }).layer(service_fn(echo)), framed(0, &text(9_000)));
+async fn zstd_is_used_only_on_request_and_on_authenticated_methods() {
+    let (server, plain) = (
+        MiddlewareLayer(CompressionMiddleware { is_enabled: true }).layer(service_fn(echo)),
+        framed(0, &text(9_000)),
+    );
     let ask = async |path, header, value| {
         let request = Request::post(path).header(header, value).body(cut(plain.clone(), &[]));
         server.clone().oneshot(request.unwrap()).await.unwrap()
@@ -149,7 +159,10 @@ async fn shrinks(client: &Client, path: &str, is_made: bool) -> Result<[bool; 2]
         let (head, body) = request.into_parts();
         let up = all(body).await?;
         let request = Request::from_parts(head, cut(up.clone(), &[]));
-        let Ok(answer) = InFront(Offer { is_made }).layer(service_fn(echo)).oneshot(request).await;
+        let Ok(answer) = MiddlewareLayer(CompressionMiddleware { is_enabled: is_made })
+            .layer(service_fn(echo))
+            .oneshot(request)
+            .await;
         let (mut head, body) = answer.into_parts();
         let down = all(body).await?;
         head.extensions.insert([up.len(), down.len()]);

@@ -14,27 +14,30 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
 
 /// Size of each connection's write buffer.
-const GATHERED_BYTES_MAX: usize = 256 << 10;
+const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
 /// The buffered stream that is passed to the server.
 #[derive(Debug)]
-pub(super) struct Corked<S>(Arc<Mutex<BufWriter<S>>>);
+pub(super) struct CoalescedStream<S>(Arc<Mutex<BufWriter<S>>>);
 
 /// Runs `serve` on `stream` with coalesced writes. The server must use the stream only from the
 /// future that `serve` returns, and not from another task.
-pub(super) async fn over<S, E, F>(stream: S, serve: impl FnOnce(Corked<S>) -> F) -> Result<(), E>
+pub(super) async fn serve_coalesced<S, E, F>(
+    stream: S,
+    serve: impl FnOnce(CoalescedStream<S>) -> F,
+) -> Result<(), E>
 where
     S: AsyncWrite + Unpin,
     E: From<io::Error>,
     F: Future<Output = Result<(), E>>,
 {
-    let stream = Arc::new(Mutex::new(BufWriter::with_capacity(GATHERED_BYTES_MAX, stream)));
+    let stream = Arc::new(Mutex::new(BufWriter::with_capacity(WRITE_BUFFER_BYTES, stream)));
     let send = |context: &mut Context<'_>| Pin::new(&mut *stream.lock()).poll_flush(context);
     let broken =
         poll_fn(|context| ready!(send(context)).map_or_else(Poll::Ready, |()| Poll::Pending));
     let served = tokio::select! {
         biased;
-        served = serve(Corked(Arc::clone(&stream))) => served,
+        served = serve(CoalescedStream(Arc::clone(&stream))) => served,
         error = broken => return Err(error.into()),
     };
     // Flush even after an error, so that the client receives the response to a malformed request.
@@ -42,7 +45,7 @@ where
     served.and(sent.map_err(E::from))
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for CoalescedStream<S> {
     fn poll_read(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -52,7 +55,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescedStream<S> {
     fn poll_write(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -90,10 +93,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_slow_reader_gets_each_answer_while_the_server_waits_and_the_last_though_it_fails() {
+    async fn writes_are_flushed_when_the_server_idles_or_fails() {
         let (mut tool, door) = duplex(100);
-        let answer = &Vec::from_iter((0..GATHERED_BYTES_MAX + 1_000).map(|at| (at % 251) as u8));
-        let serve = over(door, |mut door| async move {
+        let answer = &Vec::from_iter((0..WRITE_BUFFER_BYTES + 1_000).map(|at| (at % 251) as u8));
+        let serve = serve_coalesced(door, |mut door| async move {
             for piece in answer.chunks(999) {
                 door.write_all(piece).await?;
             }

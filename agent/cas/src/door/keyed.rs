@@ -17,12 +17,12 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use steading_base::{in_one_line, now_ms, off_thread};
+use steading_base::{format_error_chain, now_ms, off_thread};
 use steading_model::Digest;
 use steading_proto::{reapi, reapi_digest};
 use tonic::body::Body;
 
-use super::Door;
+use super::CacheProxy;
 use crate::actions::ActionCacheError;
 use crate::entry::ActionEntry;
 use crate::hash::{FUNCTION, digest_of};
@@ -40,7 +40,7 @@ const PATHS: [(&str, &str); 5] = [
 
 /// Headers that Turborepo sends with an entry and expects back on a hit. Turborepo treats a signed
 /// entry without its tag as a miss.
-const KEPT_HEADERS: [&str; 4] =
+const STORED_HEADERS: [&str; 4] =
     ["x-artifact-tag", "x-artifact-duration", "x-artifact-sha", "x-artifact-dirty-hash"];
 const HEADER_BYTES_MAX: usize = 1_024;
 
@@ -49,21 +49,21 @@ const PROBE: &str = ".sccache_check";
 
 /// The WebDAV response for a directory that exists. Without `getlastmodified`, sccache 0.16.0 never
 /// writes to the cache and reports no error.
-const FOLDER: &str = "<D:multistatus xmlns:D=\"DAV:\"><D:response><D:href>/</D:href><D:propstat><D:prop>\
+const WEBDAV_DIRECTORY: &str = "<D:multistatus xmlns:D=\"DAV:\"><D:response><D:href>/</D:href><D:propstat><D:prop>\
     <D:resourcetype><D:collection/></D:resourcetype>\
     <D:getlastmodified>Sat, 01 Jan 2000 00:00:00 GMT</D:getlastmodified>\
     </D:prop><D:status>HTTP/1.1 200 OK</D:status></D:propstat></D:response></D:multistatus>";
 
 /// Size of each disk read and write.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 /// Timeout for each frame of a request body.
-const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Door {
-    pub(super) async fn answer_keyed(&self, request: Request<Incoming>) -> Response<Body> {
+impl CacheProxy {
+    pub(super) async fn handle_http_cache(&self, request: Request<Incoming>) -> Response<Body> {
         let (head, mut body) = request.into_parts();
-        if !token_of(&head.headers).is_some_and(|token| self.lock.fits(&token)) {
+        if !token_of(&head.headers).is_some_and(|token| self.access.accepts_token(&token)) {
             let mut answer = text(
                 StatusCode::UNAUTHORIZED,
                 "text/plain",
@@ -84,12 +84,12 @@ impl Door {
             );
         };
         let plain = |status| text(status, "text/plain", "");
-        let (scope, action) = (self.lock.scope(tool).name, digest_of(FUNCTION, key.as_bytes()));
+        let (scope, action) = (self.access.scope(tool).name, digest_of(FUNCTION, key.as_bytes()));
         let answer = match (head.method.as_str(), tool, key) {
             ("GET", "turbo", "status") => {
                 text(StatusCode::OK, "application/json", r#"{"status":"enabled"}"#)
             }
-            ("PROPFIND", ..) => text(StatusCode::MULTI_STATUS, "application/xml", FOLDER),
+            ("PROPFIND", ..) => text(StatusCode::MULTI_STATUS, "application/xml", WEBDAV_DIRECTORY),
             // Without this header, Turborepo omits its token from later requests.
             ("OPTIONS", ..) => {
                 let (mut answer, allowed) =
@@ -101,12 +101,12 @@ impl Door {
                 plain(StatusCode::BAD_REQUEST)
             }
             ("MKCOL", ..) => plain(StatusCode::CREATED),
-            ("GET" | "HEAD", ..) if self.lock.reads && key != PROBE => {
+            ("GET" | "HEAD", ..) if self.access.reads && key != PROBE => {
                 let found = self.get(&scope, &action, head.method == Method::HEAD).await;
                 let failed = |error: &ActionCacheError| {
                     tracing::warn!(
                         tool,
-                        why = in_one_line(error),
+                        why = format_error_chain(error),
                         "cache lookup failed; treating it as a miss"
                     )
                 };
@@ -117,10 +117,14 @@ impl Door {
                     .unwrap_or_else(|| plain(StatusCode::NOT_FOUND))
             }
             ("GET" | "HEAD", ..) => plain(StatusCode::NOT_FOUND),
-            ("PUT", ..) if self.lock.may_write() && key != PROBE => {
+            ("PUT", ..) if self.access.may_write() && key != PROBE => {
                 if let Err(error) = self.put(&scope, &action, &head.headers, &mut body).await {
-                    tracing::warn!(tool, why = in_one_line(&error), "cannot store a cache entry");
-                    self.farm.iter().for_each(|farm| farm.lose(in_one_line(&error)));
+                    tracing::warn!(
+                        tool,
+                        why = format_error_chain(&error),
+                        "cannot store a cache entry"
+                    );
+                    self.farm.iter().for_each(|farm| farm.record_lost(format_error_chain(&error)));
                 }
                 plain(StatusCode::OK)
             }
@@ -139,7 +143,8 @@ impl Door {
         action: &Digest,
         is_head: bool,
     ) -> Result<Option<Response<Body>>, ActionCacheError> {
-        let Some(ActionEntry { result, .. }) = self.front.action(scope, FUNCTION, action).await?
+        let Some(ActionEntry { result, .. }) =
+            self.tiered.get_action(scope, FUNCTION, action).await?
         else {
             return Ok(None);
         };
@@ -148,11 +153,11 @@ impl Door {
         let mut answer = Response::new(Body::empty());
         if is_head {
             // A HEAD request does not count as a hit. The download that follows does.
-            self.farm.iter().for_each(|farm| farm.take_hit_back(false));
+            self.farm.iter().for_each(|farm| farm.retract_hit(false));
         } else {
             let opened = self.open(digest).await;
             if !matches!(opened, Ok(Some(_))) {
-                self.farm.iter().for_each(|farm| farm.take_hit_back(true));
+                self.farm.iter().for_each(|farm| farm.retract_hit(true));
             }
             let Some(file) = opened? else { return Ok(None) };
             *answer.body_mut() = content(file, digest.size);
@@ -161,7 +166,7 @@ impl Door {
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         headers.insert(header::CONTENT_LENGTH, digest.size.into());
         for (name, value) in
-            KEPT_HEADERS.into_iter().zip(result.stdout_raw.split(|it| *it == b'\n'))
+            STORED_HEADERS.into_iter().zip(result.stdout_raw.split(|it| *it == b'\n'))
         {
             if let (false, Ok(value)) = (value.is_empty(), HeaderValue::from_bytes(value)) {
                 headers.insert(HeaderName::from_static(name), value);
@@ -179,7 +184,7 @@ impl Door {
                 false => Ok(None),
             })
         };
-        Ok(self.front.take(FUNCTION, digest, open).await?)
+        Ok(self.tiered.read_through(FUNCTION, digest, open).await?)
     }
 
     async fn put(
@@ -190,7 +195,7 @@ impl Door {
         body: &mut Incoming,
     ) -> Result<(), ActionCacheError> {
         // Pin the blob until it is queued for upload or an action result references it.
-        let store = self.front.store().keeping();
+        let store = self.tiered.store().pinning();
         let (bytes_max, own) = (store.bytes_max() / 2, store.clone());
         let mut writer = off_thread(move || own.writer(FUNCTION, None)).await?;
         let mut piece = Vec::new();
@@ -203,34 +208,36 @@ impl Door {
                 );
                 return Err(ActionCacheError::Malformed(why));
             }
-            if piece.len() >= PIECE_BYTES {
+            if piece.len() >= CHUNK_BYTES {
                 let piece = std::mem::take(&mut piece);
                 writer = off_thread(move || writer.push(&piece).map(|()| writer)).await?;
             }
         }
         let digest = off_thread(move || writer.push(&piece).and_then(|()| writer.commit())).await?;
-        self.front.publish(FUNCTION, vec![digest]).await?;
-        let said = |name| headers.get(name).map(HeaderValue::as_bytes);
-        let said = KEPT_HEADERS.map(|name| said(name).filter(|it| it.len() <= HEADER_BYTES_MAX));
+        self.tiered.publish(FUNCTION, vec![digest]).await?;
+        let header_value = |name| headers.get(name).map(HeaderValue::as_bytes);
+        let header_value =
+            STORED_HEADERS.map(|name| header_value(name).filter(|it| it.len() <= HEADER_BYTES_MAX));
         let (path, digest) = ("entry".to_owned(), Some(reapi_digest(&digest)));
         let result = reapi::ActionResult {
             output_files: vec![reapi::OutputFile { path, digest, ..<_>::default() }],
-            stdout_raw: said.map(Option::unwrap_or_default).join(&b'\n'),
+            stdout_raw: header_value.map(Option::unwrap_or_default).join(&b'\n'),
             ..<_>::default()
         };
         let entry = ActionEntry { result, written_ms: now_ms(), ..ActionEntry::default() };
-        self.front.put_action(scope, FUNCTION, action, entry).await
+        self.tiered.put_action(scope, FUNCTION, action, entry).await
     }
 }
 
 /// Extracts the token from `Bearer TOKEN`, or from the password of `Basic` authentication with any
 /// user name.
 fn token_of(headers: &HeaderMap) -> Option<Vec<u8>> {
-    let (scheme, said) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let (scheme, header_value) =
+        headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {
-        return Some(said.trim().into());
+        return Some(header_value.trim().into());
     }
-    let pair = BASE64_STANDARD.decode(said.trim()).ok()?;
+    let pair = BASE64_STANDARD.decode(header_value.trim()).ok()?;
     pair.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec)
 }
 
@@ -238,7 +245,8 @@ async fn next(body: &mut Incoming) -> Result<Option<Bytes>, ActionCacheError> {
     let broke = |why: &dyn std::fmt::Display| {
         ActionCacheError::Malformed(format!("the upload was interrupted: {why}"))
     };
-    let frame = tokio::time::timeout(IDLE_MAX, body.frame()).await.map_err(|late| broke(&late))?;
+    let frame =
+        tokio::time::timeout(IDLE_TIMEOUT, body.frame()).await.map_err(|late| broke(&late))?;
     let frame = frame.transpose().map_err(|error| broke(&error))?;
     Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
 }
@@ -255,9 +263,9 @@ fn content(file: File, size: u64) -> Body {
     let piece = move |at: u64| {
         let held = Arc::clone(&held);
         off_thread(move || {
-            let mut piece = vec![0; PIECE_BYTES.min((size - at) as usize)];
+            let mut piece = vec![0; CHUNK_BYTES.min((size - at) as usize)];
             held.read_exact_at(&mut piece, at).map(|()| Frame::data(Bytes::from(piece)))
         })
     };
-    Body::new(StreamBody::new(stream::iter((0..size).step_by(PIECE_BYTES)).then(piece)))
+    Body::new(StreamBody::new(stream::iter((0..size).step_by(CHUNK_BYTES)).then(piece)))
 }

@@ -14,16 +14,16 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use super::*;
-use crate::server::tests::Anybody;
+use crate::server::tests::AllowAll;
 use crate::{RemoteBlobs, Store, StoreOptions};
 
 const TOKEN: &str = "open-sesame";
 const BEARER: &str = "authorization: Bearer open-sesame\r\n";
 
 #[tokio::test]
-async fn what_a_tool_put_at_one_door_it_finds_at_another_and_no_other_tool_does() {
+async fn entries_are_shared_between_proxies_but_not_between_tools() {
     let farm = Farm::new();
-    let (one, other) = (farm.door(u64::MAX).await, farm.door(u64::MAX).await);
+    let (one, other) = (farm.start_proxy(u64::MAX).await, farm.start_proxy(u64::MAX).await);
     let large = "large".repeat(1 << 20);
     for (path, body) in [
         ("/ccache/ab/cdef", "an object"),
@@ -32,21 +32,21 @@ async fn what_a_tool_put_at_one_door_it_finds_at_another_and_no_other_tool_does(
         ("/v8/artifacts/abcdef?slug=steading", "an archive"),
         ("/v1/cache/123", "another"),
     ] {
-        assert_eq!(one.ask("GET", path, BEARER, "").await.0, 404, "{path}");
+        assert_eq!(one.send("GET", path, BEARER, "").await.0, 404, "{path}");
         let headers = format!("{BEARER}x-artifact-tag: signed\r\n");
-        assert_eq!(one.ask("PUT", path, &headers, body).await.0, 200, "{path}");
-        assert!(one.ask("GET", path, BEARER, "").await.2 == body, "{path}");
-        one.door.drained().await;
+        assert_eq!(one.send("PUT", path, &headers, body).await.0, 200, "{path}");
+        assert!(one.send("GET", path, BEARER, "").await.2 == body, "{path}");
+        one.proxy.drained().await;
         // Gradle uses basic authentication.
         let basic = "authorization: Basic YW55Om9wZW4tc2VzYW1l\r\n";
-        let (status, head, found) = other.ask("GET", path, basic, "").await;
+        let (status, head, found) = other.send("GET", path, basic, "").await;
         assert!(
             status == 200 && found == body && head.contains("x-artifact-tag: signed"),
             "{path}"
         );
-        assert_eq!(other.ask("HEAD", path, BEARER, "").await.0, 200);
+        assert_eq!(other.send("HEAD", path, BEARER, "").await.0, 200);
     }
-    assert_eq!(other.ask("GET", "/gradle/123", BEARER, "").await.0, 404);
+    assert_eq!(other.send("GET", "/gradle/123", BEARER, "").await.0, 404);
     for (method, path, headers, want) in [
         ("GET", "/v1/cache/123", "", 401),
         ("PUT", "/v1/cache/123", "authorization: Bearer open\r\n", 401),
@@ -58,83 +58,85 @@ async fn what_a_tool_put_at_one_door_it_finds_at_another_and_no_other_tool_does(
         ("OPTIONS", "/v8/artifacts/abcdef", BEARER, 200),
         ("PUT", "/gradle/part", &format!("{BEARER}content-range: bytes 0-2/9\r\n"), 400),
     ] {
-        assert_eq!(other.ask(method, path, headers, "").await.0, want, "{method} {path}");
+        assert_eq!(other.send(method, path, headers, "").await.0, want, "{method} {path}");
     }
-    let fared = one.door.fared().unwrap().borrow().clone();
-    assert_eq!(fared, Fared { hits: 5, misses: 5, kept: 5, lost: 0, trouble: None });
+    let fared = one.proxy.stats().unwrap().borrow().clone();
+    assert_eq!(fared, ProxyStats { hits: 5, misses: 5, stored: 5, lost: 0, last_error: None });
 }
 
 #[tokio::test]
-async fn half_an_archive_is_never_kept_nor_anything_behind_a_door_that_only_reads() {
+async fn partial_uploads_and_writes_to_read_only_proxy_are_discarded() {
     let farm = Farm::new();
-    let (writes, reads) = (farm.door(u64::MAX).await, farm.door(0).await);
+    let (writes, reads) = (farm.start_proxy(u64::MAX).await, farm.start_proxy(0).await);
     let mut stream = TcpStream::connect(writes.address).await.unwrap();
     let half =
         format!("PUT /gradle/a HTTP/1.1\r\nhost: a\r\n{BEARER}content-length: 8\r\n\r\nhalf");
     stream.write_all(half.as_bytes()).await.unwrap();
     stream.shutdown().await.unwrap();
     let _ = stream.read_to_end(&mut Vec::new()).await;
-    assert_eq!(reads.ask("PUT", "/gradle/a", BEARER, "whole").await.0, 200);
+    assert_eq!(reads.send("PUT", "/gradle/a", BEARER, "whole").await.0, 200);
     for opened in [&reads, &writes] {
-        opened.door.drained().await;
-        assert_eq!(opened.ask("GET", "/gradle/a", BEARER, "").await.0, 404);
+        opened.proxy.drained().await;
+        assert_eq!(opened.send("GET", "/gradle/a", BEARER, "").await.0, 404);
     }
 }
 
 #[tokio::test]
-async fn a_farm_that_refuses_costs_hits_and_nothing_else_and_that_is_told() {
+async fn farm_rejection_causes_only_misses_and_is_reported() {
     let farm = Farm::new();
-    let opened = farm.door(u64::MAX).await;
+    let opened = farm.start_proxy(u64::MAX).await;
     *farm.refusal.lock() = Some(Status::permission_denied("may only read"));
-    assert_eq!(opened.ask("GET", "/v1/cache/1", BEARER, "").await.0, 404);
-    assert_eq!(opened.ask("PUT", "/v1/cache/1", BEARER, "built").await.0, 200);
-    opened.door.drained().await;
-    let Fared { kept, lost, trouble, .. } = opened.door.fared().unwrap().borrow().clone();
+    assert_eq!(opened.send("GET", "/v1/cache/1", BEARER, "").await.0, 404);
+    assert_eq!(opened.send("PUT", "/v1/cache/1", BEARER, "built").await.0, 200);
+    opened.proxy.drained().await;
+    let ProxyStats { stored: kept, lost, last_error: trouble, .. } =
+        opened.proxy.stats().unwrap().borrow().clone();
     assert!((kept, lost) == (0, 1) && trouble.is_some_and(|it| it.contains("may only read")));
 }
 
 #[tokio::test]
-async fn a_hit_of_a_moment_ago_does_not_ask_the_farm_again_and_hides_nothing_newer() {
+async fn recent_hit_is_served_locally_until_overwritten() {
     let farm = Farm::new();
-    let opened = farm.door(u64::MAX).await;
+    let opened = farm.start_proxy(u64::MAX).await;
     for body in ["old", "new"] {
         *farm.refusal.lock() = None;
-        opened.ask("PUT", "/gradle/a", BEARER, body).await;
-        opened.door.drained().await;
-        assert_eq!(opened.ask("GET", "/gradle/a", BEARER, "").await.2, body);
+        opened.send("PUT", "/gradle/a", BEARER, body).await;
+        opened.proxy.drained().await;
+        assert_eq!(opened.send("GET", "/gradle/a", BEARER, "").await.2, body);
         *farm.refusal.lock() = Some(Status::permission_denied("not now"));
-        assert_eq!(opened.ask("GET", "/gradle/a", BEARER, "").await.2, body);
+        assert_eq!(opened.send("GET", "/gradle/a", BEARER, "").await.2, body);
     }
 }
 
 #[tokio::test]
-async fn a_copy_that_has_rotted_is_fetched_anew() {
+async fn corrupt_local_copy_is_fetched_again() {
     let farm = Farm::new();
-    let opened = farm.door(u64::MAX).await;
-    opened.ask("PUT", "/gradle/a", BEARER, "built").await;
-    opened.door.drained().await;
+    let opened = farm.start_proxy(u64::MAX).await;
+    opened.send("PUT", "/gradle/a", BEARER, "built").await;
+    opened.proxy.drained().await;
     let hex = crate::hash::digest_of(steading_model::DigestFunction::Blake3, b"built").hash_hex();
-    let file = opened.door.front.store().dir().join(format!("blobs/blake3/{}/{hex}-5", &hex[..2]));
+    let file =
+        opened.proxy.tiered.store().dir().join(format!("blobs/blake3/{}/{hex}-5", &hex[..2]));
     for rotten in ["bUilt", "bu"] {
         std::fs::remove_file(&file).unwrap();
         std::fs::write(&file, rotten).unwrap();
-        assert_eq!(opened.ask("GET", "/gradle/a", BEARER, "").await.2, "built");
+        assert_eq!(opened.send("GET", "/gradle/a", BEARER, "").await.2, "built");
     }
 }
 
 #[tokio::test]
-async fn a_damaged_copy_is_fetched_anew_for_the_first_who_reads_it_by_its_digest() {
+async fn corrupt_local_copy_is_refetched_on_first_reapi_read() {
     let farm = Farm::new();
-    let (opened, channel) = farm.door(u64::MAX).await.grpc().await;
+    let (opened, channel) = farm.start_proxy(u64::MAX).await.grpc().await;
     let blobs = Blobs::Remote(RemoteBlobs::new(channel, TOKEN.into()));
     // These sizes cover both batched and streamed reads.
     for size in [100, 5 << 20] {
         let digest = blobs.put(vec![1; size].into()).await.unwrap();
-        opened.door.drained().await;
+        opened.proxy.drained().await;
         let hex = digest.hash_hex();
         let file = opened
-            .door
-            .front
+            .proxy
+            .tiered
             .store()
             .dir()
             .join(format!("blobs/blake3/{}/{hex}-{size}", &hex[..2]));
@@ -145,89 +147,94 @@ async fn a_damaged_copy_is_fetched_anew_for_the_first_who_reads_it_by_its_digest
 }
 
 #[tokio::test]
-async fn what_a_door_counts_is_what_the_tool_got() {
+async fn statistics_match_the_responses_that_the_tool_received() {
     let farm = Farm::new();
-    let (one, other) = (farm.door(u64::MAX).await, farm.door(u64::MAX).await);
+    let (one, other) = (farm.start_proxy(u64::MAX).await, farm.start_proxy(u64::MAX).await);
     for key in ["/gradle/a", "/gradle/b"] {
-        one.ask("PUT", key, BEARER, key).await;
+        one.send("PUT", key, BEARER, key).await;
     }
-    one.door.drained().await;
+    one.proxy.drained().await;
     for (method, key) in [("HEAD", "/gradle/a"), ("GET", "/gradle/a"), ("HEAD", "/gradle/b")] {
-        assert_eq!(other.ask(method, key, BEARER, "").await.0, 200);
+        assert_eq!(other.send(method, key, BEARER, "").await.0, 200);
     }
     // Delete every store, including the directories that new blobs would be written to.
     std::fs::remove_dir_all(farm.dir.path()).unwrap();
     for (method, want) in [("GET", 404), ("HEAD", 404), ("PUT", 200)] {
-        assert_eq!(other.ask(method, "/gradle/b", BEARER, "").await.0, want, "{method}");
+        assert_eq!(other.send(method, "/gradle/b", BEARER, "").await.0, want, "{method}");
     }
-    let Fared { hits, misses, kept, lost, .. } = *other.door.fared().unwrap().borrow();
+    let ProxyStats { hits, misses, stored: kept, lost, .. } =
+        *other.proxy.stats().unwrap().borrow();
     assert_eq!((hits, misses, kept, lost), (1, 2, 0, 1));
 }
 
 #[tokio::test]
-async fn the_token_of_a_later_login_opens_a_door_that_runs() {
+async fn running_proxy_accepts_token_from_a_later_login() {
     let farm = Farm::new();
-    let (opened, later) = (farm.door(u64::MAX).await, "authorization: Bearer later\r\n");
-    assert_eq!(opened.ask("GET", "/gradle/a", later, "").await.0, 401);
+    let (opened, later) = (farm.start_proxy(u64::MAX).await, "authorization: Bearer later\r\n");
+    assert_eq!(opened.send("GET", "/gradle/a", later, "").await.0, 401);
     std::fs::write(farm.dir.path().join("tokens"), "later\n").unwrap();
-    assert_eq!(opened.ask("GET", "/gradle/a", later, "").await.0, 404);
+    assert_eq!(opened.send("GET", "/gradle/a", later, "").await.0, 404);
 }
 
 #[tokio::test]
-async fn a_door_sends_no_more_than_it_may() {
+async fn proxy_enforces_its_upload_limit() {
     let farm = Farm::new();
-    let opened = farm.door(2_000).await;
+    let opened = farm.start_proxy(2_000).await;
     for key in ["/gradle/a", "/gradle/b", "/gradle/c"] {
-        assert_eq!(opened.ask("PUT", key, BEARER, &key.repeat(50)).await.0, 200);
+        assert_eq!(opened.send("PUT", key, BEARER, &key.repeat(50)).await.0, 200);
     }
-    opened.door.drained().await;
-    let Fared { kept, lost, trouble, .. } = opened.door.fared().unwrap().borrow().clone();
+    opened.proxy.drained().await;
+    let ProxyStats { stored: kept, lost, last_error: trouble, .. } =
+        opened.proxy.stats().unwrap().borrow().clone();
     assert_eq!(
         (kept, lost, trouble.unwrap().as_str()),
         (2, 1, "the job exceeded its cache upload limit")
     );
 
-    let opened = farm.door(2_000).await;
-    assert_eq!(opened.ask("PUT", "/gradle/d", BEARER, &"d".repeat(3_000)).await.0, 200);
-    opened.door.drained().await;
-    let Fared { lost, trouble, .. } = opened.door.fared().unwrap().borrow().clone();
+    let opened = farm.start_proxy(2_000).await;
+    assert_eq!(opened.send("PUT", "/gradle/d", BEARER, &"d".repeat(3_000)).await.0, 200);
+    opened.proxy.drained().await;
+    let ProxyStats { lost, last_error: trouble, .. } =
+        opened.proxy.stats().unwrap().borrow().clone();
     assert_eq!((lost, trouble.unwrap().as_str()), (1, "the job exceeded its cache upload limit"));
 }
 
 #[tokio::test]
-async fn a_blob_counts_once_however_often_a_tool_speaks_of_it() {
+async fn repeated_blob_counts_once_against_the_upload_limit() {
     let farm = Farm::new();
-    let (opened, body) = (farm.door(22_000).await, "a".repeat(10_000));
+    let (opened, body) = (farm.start_proxy(22_000).await, "a".repeat(10_000));
     for key in ["/gradle/a", "/gradle/b", "/gradle/c"] {
-        opened.ask("PUT", key, BEARER, &body).await;
-        opened.door.drained().await;
+        opened.send("PUT", key, BEARER, &body).await;
+        opened.proxy.drained().await;
     }
-    opened.ask("PUT", "/gradle/other", BEARER, &"b".repeat(500)).await;
-    opened.door.drained().await;
-    let Fared { kept, lost, .. } = opened.door.fared().unwrap().borrow().clone();
+    opened.send("PUT", "/gradle/other", BEARER, &"b".repeat(500)).await;
+    opened.proxy.drained().await;
+    let ProxyStats { stored: kept, lost, .. } = opened.proxy.stats().unwrap().borrow().clone();
     assert_eq!((kept, lost), (4, 0));
 }
 
 #[tokio::test]
-async fn a_blob_that_the_farm_fails_to_send_is_not_said_to_be_gone() {
+async fn failed_download_is_an_error_rather_than_a_missing_blob() {
     let farm = Farm::new();
-    let (one, other) = (farm.door(u64::MAX).await, farm.door(0).await);
-    one.ask("PUT", "/gradle/a", BEARER, "built").await;
-    one.door.drained().await;
+    let (one, other) = (farm.start_proxy(u64::MAX).await, farm.start_proxy(0).await);
+    one.send("PUT", "/gradle/a", BEARER, "built").await;
+    one.proxy.drained().await;
     let function = steading_model::DigestFunction::Blake3;
     let blob = [crate::hash::digest_of(function, b"built")];
     *farm.refusal.lock() = Some(Status::permission_denied("not now"));
-    assert!(other.door.front.bring(function, &blob).await.is_err());
+    assert!(other.proxy.tiered.fetch(function, &blob).await.is_err());
     *farm.refusal.lock() = None;
-    other.door.front.bring(function, &blob).await.unwrap();
-    assert_eq!(other.door.front.store().missing(function, &blob), []);
+    other.proxy.tiered.fetch(function, &blob).await.unwrap();
+    assert_eq!(other.proxy.tiered.store().missing(function, &blob), []);
 }
 
 #[tokio::test]
-async fn results_and_assets_go_from_door_to_door_by_the_token_alone() {
+async fn reapi_results_and_assets_are_shared_between_proxies() {
     let farm = Farm::new();
-    let (one, other) =
-        (farm.door(u64::MAX).await.grpc().await, farm.door(u64::MAX).await.grpc().await);
+    let (one, other) = (
+        farm.start_proxy(u64::MAX).await.grpc().await,
+        farm.start_proxy(u64::MAX).await.grpc().await,
+    );
     let (data, instance_name) = (b"built".to_vec(), TOKEN.to_owned());
     let digest = Some(reapi_digest(&crate::hash::digest_of(Sha256, &data)));
     let requests = vec![reapi::batch_update_blobs_request::Request {
@@ -266,7 +273,7 @@ async fn results_and_assets_go_from_door_to_door_by_the_token_alone() {
             .await
             .unwrap();
     }
-    one.0.door.drained().await;
+    one.0.proxy.drained().await;
 
     let get = reapi::GetActionResultRequest {
         instance_name: instance_name.clone(),
@@ -289,10 +296,10 @@ async fn results_and_assets_go_from_door_to_door_by_the_token_alone() {
 }
 
 #[tokio::test]
-async fn where_connections_are_too_many_an_idle_one_goes_and_no_download() {
+async fn connection_limit_closes_idle_connection_before_active_download() {
     let (farm, large) = (Farm::new(), "x".repeat(30 << 20));
-    let door = farm.door(u64::MAX).await;
-    door.ask("PUT", "/gradle/abc", BEARER, &large).await;
+    let door = farm.start_proxy(u64::MAX).await;
+    door.send("PUT", "/gradle/abc", BEARER, &large).await;
     let mut download = TcpStream::connect(door.address).await.unwrap();
     let request =
         format!("GET /gradle/abc HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{BEARER}\r\n");
@@ -312,8 +319,8 @@ struct Farm {
     refusal: Arc<Mutex<Option<Status>>>,
 }
 
-struct Opened {
-    door: Door,
+struct RunningProxy {
+    proxy: CacheProxy,
     address: std::net::SocketAddr,
     _serving: JoinSet<Infallible>,
 }
@@ -323,14 +330,14 @@ impl Farm {
         let dir = tempfile::tempdir().unwrap();
         let store = store_in(&dir);
         let all = services(
-            Front::new(store.clone(), ActionCache::open(&store).unwrap(), None),
-            Arc::new(Anybody),
+            TieredStore::new(store.clone(), ActionCache::open(&store).unwrap(), None),
+            Arc::new(AllowAll),
         );
         let routes = Routes::new(all.cas).add_service(all.streams).add_service(all.actions);
         Self { dir, routes, refusal: Arc::default() }
     }
 
-    async fn door(&self, writes: u64) -> Opened {
+    async fn start_proxy(&self, writes: u64) -> RunningProxy {
         let (routes, refusal) = (self.routes.clone(), Arc::clone(&self.refusal));
         let way = tower::service_fn(move |request: Request<Body>| {
             let (routes, refusal) = (routes.clone(), refusal.lock().clone());
@@ -346,19 +353,19 @@ impl Farm {
             local: store_in(&self.dir),
             remote: RemoteBlobs::new(way.clone(), "web".into()),
         };
-        let opening = Opening {
+        let opening = ProxyOptions {
             tokens: vec![TOKEN.into()],
-            tokens_in: Some(self.dir.path().join("tokens")),
+            tokens_file: Some(self.dir.path().join("tokens")),
             scope: "web/own".into(),
             reads: true,
             writes,
             pauses: Weak::new(),
         };
-        let door = Door::new(&blobs, &Actions::remote(way), opening).unwrap();
+        let door = CacheProxy::new(&blobs, &Actions::remote(way), opening).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, mut serving) = (listener.local_addr().unwrap(), JoinSet::new());
         serving.spawn(door.clone().serve(listener));
-        Opened { door, address, _serving: serving }
+        RunningProxy { proxy: door, address, _serving: serving }
     }
 }
 
@@ -367,9 +374,9 @@ fn store_in(dir: &tempfile::TempDir) -> Store {
     Store::open(&dir.path().join(steading_base::uuid()), options).unwrap()
 }
 
-impl Opened {
+impl RunningProxy {
     /// Sends an HTTP request and returns the response's status, headers and body.
-    async fn ask(
+    async fn send(
         &self,
         method: &str,
         path: &str,

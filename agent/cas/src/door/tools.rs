@@ -12,13 +12,13 @@ pub const TOKEN_VARIABLE: &str = "STEADING_CACHE_TOKEN";
 pub struct Tool {
     pub name: &'static str,
     /// Files in the root of a source tree, any of which indicates that the project uses this tool.
-    pub signs: &'static [&'static str],
+    pub marker_files: &'static [&'static str],
     /// Environment variables indicating that the user has configured a different cache. A name that
     /// ends in `_` is a prefix.
     ///
     /// If this list is empty, jobs do not configure the tool automatically, because the tool's own
     /// configuration files might conflict with the proxy's settings.
-    pub told_by: &'static [&'static str],
+    pub override_variables: &'static [&'static str],
     /// Environment variables to set. Here and in `file`, `{address}` and `{token}` are replaced
     /// with the proxy's address and token.
     variables: &'static [(&'static str, &'static str)],
@@ -63,8 +63,8 @@ pub const TOOLS: [Tool; 11] = [
     Tool::by_file("bazel", ("~/.bazelrc", BAZEL), &["MODULE.bazel", "WORKSPACE", ".bazelrc"]),
     Tool {
         name: "buildgrid",
-        signs: &[],
-        told_by: &[],
+        marker_files: &[],
+        override_variables: &[],
         variables: &[
             ("BUILDGRID_CAS_REMOTE", "http://{address}"),
             ("BUILDGRID_CAS_INSTANCE_NAME", "{token}"),
@@ -74,8 +74,12 @@ pub const TOOLS: [Tool; 11] = [
     Tool::by_file("buildstream", ("~/.config/buildstream.conf", BUILDSTREAM), &[]),
     Tool {
         name: "ccache",
-        signs: &[],
-        told_by: &["CCACHE_REMOTE_STORAGE", "CCACHE_SECONDARY_STORAGE", "CCACHE_CONFIGPATH"],
+        marker_files: &[],
+        override_variables: &[
+            "CCACHE_REMOTE_STORAGE",
+            "CCACHE_SECONDARY_STORAGE",
+            "CCACHE_CONFIGPATH",
+        ],
         variables: &[("CCACHE_REMOTE_STORAGE", "http://{address}/ccache|bearer-token={token}")],
         file: None,
     },
@@ -86,8 +90,8 @@ pub const TOOLS: [Tool; 11] = [
     ),
     Tool {
         name: "moon",
-        signs: &[".moon"],
-        told_by: &[],
+        marker_files: &[".moon"],
+        override_variables: &[],
         variables: &[
             ("MOON_REMOTE_HOST", "grpc://{address}"),
             ("MOON_REMOTE_CACHE_INSTANCE_NAME", "{token}"),
@@ -96,8 +100,8 @@ pub const TOOLS: [Tool; 11] = [
     },
     Tool {
         name: "nx",
-        signs: &["nx.json"],
-        told_by: &["NX_SELF_HOSTED_", "NX_CLOUD_", "NX_KEY", "NX_POWERPACK_"],
+        marker_files: &["nx.json"],
+        override_variables: &["NX_SELF_HOSTED_", "NX_CLOUD_", "NX_KEY", "NX_POWERPACK_"],
         variables: &[
             ("NX_SELF_HOSTED_REMOTE_CACHE_SERVER", "http://{address}"),
             ("NX_SELF_HOSTED_REMOTE_CACHE_ACCESS_TOKEN", "{token}"),
@@ -106,8 +110,8 @@ pub const TOOLS: [Tool; 11] = [
     },
     Tool {
         name: "pants",
-        signs: &["pants.toml"],
-        told_by: &[],
+        marker_files: &["pants.toml"],
+        override_variables: &[],
         variables: &[
             ("PANTS_REMOTE_STORE_ADDRESS", "grpc://{address}"),
             ("PANTS_REMOTE_INSTANCE_NAME", "{token}"),
@@ -118,8 +122,8 @@ pub const TOOLS: [Tool; 11] = [
     },
     Tool {
         name: "recc",
-        signs: &[],
-        told_by: &[],
+        marker_files: &[],
+        override_variables: &[],
         variables: &[
             ("RECC_SERVER", "http://{address}"),
             ("RECC_INSTANCE", "{token}"),
@@ -135,8 +139,8 @@ pub const TOOLS: [Tool; 11] = [
     },
     Tool {
         name: "sccache",
-        signs: &[],
-        told_by: &[
+        marker_files: &[],
+        override_variables: &[
             "SCCACHE_AZURE_",
             "SCCACHE_BUCKET",
             "SCCACHE_CONF",
@@ -163,8 +167,14 @@ pub const TOOLS: [Tool; 11] = [
     },
     Tool {
         name: "turbo",
-        signs: &["turbo.json", "turbo.jsonc"],
-        told_by: &["TURBO_API", "TURBO_TOKEN", "TURBO_TEAM", "TURBO_TEAMID", "VERCEL_ARTIFACTS_"],
+        marker_files: &["turbo.json", "turbo.jsonc"],
+        override_variables: &[
+            "TURBO_API",
+            "TURBO_TOKEN",
+            "TURBO_TEAM",
+            "TURBO_TEAMID",
+            "VERCEL_ARTIFACTS_",
+        ],
         variables: &[
             ("TURBO_API", "http://{address}"),
             ("TURBO_TOKEN", "{token}"),
@@ -180,12 +190,20 @@ impl Tool {
         file: (&'static str, &'static str),
         signs: &'static [&'static str],
     ) -> Self {
-        Self { name, signs, told_by: &[], variables: &[], file: Some(file) }
+        Self {
+            name,
+            marker_files: signs,
+            override_variables: &[],
+            variables: &[],
+            file: Some(file),
+        }
     }
 
     /// Whether the environment variable `name` points this tool at a different cache.
-    pub fn is_told_by(&self, name: &str) -> bool {
-        self.told_by.iter().any(|it| name == *it || it.ends_with('_') && name.starts_with(it))
+    pub fn is_overridden_by(&self, name: &str) -> bool {
+        self.override_variables
+            .iter()
+            .any(|it| name == *it || it.ends_with('_') && name.starts_with(it))
     }
 
     /// Returns the environment variables that point this tool at the proxy. The list is empty for a
@@ -196,17 +214,18 @@ impl Tool {
     }
 
     /// Describes where the tool's configuration belongs: a file path, or the environment.
-    pub fn place(&self) -> &'static str {
+    pub fn config_location(&self) -> &'static str {
         self.file.map_or("the tool's environment", |(file, _)| file)
     }
 
     /// Returns the tool's configuration, as shell commands or as lines for its configuration file.
     /// `token` must not contain `'`.
-    pub fn lines(&self, address: SocketAddr, token: &str) -> String {
+    pub fn config_text(&self, address: SocketAddr, token: &str) -> String {
         let exports = self.variables(address, token).into_iter();
         let exports = exports.map(|(name, value)| format!("export {name}='{value}'\n"));
         // These tools use HTTP, and would send loopback requests through a configured HTTP proxy.
-        let direct = ["no_proxy", "NO_PROXY"].into_iter().filter(|_| !self.told_by.is_empty());
+        let direct =
+            ["no_proxy", "NO_PROXY"].into_iter().filter(|_| !self.override_variables.is_empty());
         let direct = direct.map(|name| {
             format!(
                 "export {name}=\"{},${{{name}:-${{no_proxy:-${{NO_PROXY:-localhost}}}}}}\"\n",

@@ -45,7 +45,7 @@ impl ActionEntry {
 
     /// Builds a response that carries the provenance in gRPC metadata, because the writer controls
     /// the content of the result itself.
-    pub(crate) fn into_answer(self) -> tonic::Response<reapi::ActionResult> {
+    pub(crate) fn into_response(self) -> tonic::Response<reapi::ActionResult> {
         let mut answer = tonic::Response::new(self.result);
         let run = self.run.map(|run| (RUN, run.to_string()));
         let told = [(WRITER, self.writer), (WRITTEN_MS, self.written_ms.to_string())];
@@ -59,7 +59,7 @@ impl ActionEntry {
 
     /// Parses a response. An older server sends no provenance metadata, so those fields get default
     /// values.
-    pub(crate) fn from_answer(answer: tonic::Response<reapi::ActionResult>) -> Self {
+    pub(crate) fn from_response(answer: tonic::Response<reapi::ActionResult>) -> Self {
         let (metadata, result, _) = answer.into_parts();
         let told = |name| metadata.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
         let (writer, written_ms) = (told(WRITER).to_owned(), told(WRITTEN_MS).parse().unwrap_or(0));

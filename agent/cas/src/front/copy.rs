@@ -8,11 +8,11 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 
-use super::Front;
+use super::TieredStore;
 use crate::actions::ActionCacheError;
-use crate::entry::Found;
+use crate::entry::KeyedEntry;
 use crate::failure::BlobsError;
-use crate::origin::OriginError;
+use crate::origin::DurableStoreError;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeError};
 
@@ -25,7 +25,7 @@ const ENTRIES_MAX: usize = 8;
 /// Blobs up to this size are copied through memory and share one disk sync.
 const SMALL_BYTES_MAX: u64 = 64 << 10;
 
-impl Front {
+impl TieredStore {
     /// Uploads the blobs and action results of all namespaces, to migrate a local store to an
     /// object store. Returns the number of blobs and the number of results.
     ///
@@ -43,7 +43,7 @@ impl Front {
             for some in digests.chunks(PUBLISH_MAX) {
                 // Ignore blobs that were evicted after the listing. Only unreferenced blobs can be
                 // evicted.
-                self.of(space).publish(function, some.to_vec()).await?;
+                self.for_space(space).publish(function, some.to_vec()).await?;
             }
         }
         let actions = self.actions.clone();
@@ -62,8 +62,8 @@ impl Front {
         let Some(found) = off_thread(move || actions.read_file(&file)).await else {
             return Ok(false);
         };
-        let Found { space, scope, function, action, entry } = found;
-        match self.of(space).put_action(&scope, function, &action, entry).await {
+        let KeyedEntry { space, scope, function, action, entry } = found;
+        match self.for_space(space).put_action(&scope, function, &action, entry).await {
             Ok(()) => Ok(true),
             // A referenced blob was evicted. Skipping the entry only makes the action run again.
             Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => Ok(false),
@@ -84,10 +84,10 @@ impl Front {
         from: Space,
         function: DigestFunction,
         digests: Vec<Digest>,
-    ) -> Result<(), OriginError> {
-        let from = self.of(from);
+    ) -> Result<(), DurableStoreError> {
+        let from = self.for_space(from);
         for some in self.missing(function, digests).await?.chunks(PUBLISH_MAX) {
-            let _pins = (from.bring(function, some).await?, self.store.pin(function, some));
+            let _pins = (from.fetch(function, some).await?, self.store.pin(function, some));
             let (from, to, wanted) = (from.store.clone(), self.store.clone(), some.to_vec());
             off_thread(move || copy(&from, &to, function, &wanted)).await?;
             self.publish(function, some.to_vec()).await?;
@@ -107,8 +107,8 @@ impl Front {
         function: DigestFunction,
         root: Digest,
     ) -> Result<(), BlobsError> {
-        let other = self.of(from);
-        let _pins = other.bring_folders(function, &root).await?;
+        let other = self.for_space(from);
+        let _pins = other.fetch_directories(function, &root).await?;
         match off_thread(move || tree::blobs_below(&other.store, function, &root)).await {
             Ok(mut blobs) => {
                 blobs.retain(|blob| *blob != root);

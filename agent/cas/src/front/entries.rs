@@ -13,14 +13,14 @@ const BYTES_MAX: usize = 32 << 20;
 
 /// How long a cached result is served without checking the object store, where another coordinator
 /// may have replaced the result.
-pub(super) const FRESH: Duration = Duration::from_secs(10);
+pub(super) const RESULT_TTL: Duration = Duration::from_secs(10);
 
 /// Estimated memory overhead of an entry, excluding its result.
 const ENTRY_BYTES: usize = 200;
 
 /// Recently used action results, kept in memory.
 #[derive(Debug, Default)]
-pub(super) struct Entries(Mutex<Table>);
+pub(super) struct RecentResults(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
@@ -30,11 +30,11 @@ struct Table {
 
 pub(super) type Key = (Space, String, DigestFunction, Digest);
 
-impl Entries {
+impl RecentResults {
     pub(super) fn get(&self, key: &Key) -> Option<ActionEntry> {
         let table = self.0.lock();
         let (since, entry) = table.rows.get(key)?;
-        (since.elapsed() < FRESH).then(|| entry.clone())
+        (since.elapsed() < RESULT_TTL).then(|| entry.clone())
     }
 
     pub(super) fn insert(&self, key: Key, entry: &ActionEntry) {
@@ -43,7 +43,7 @@ impl Entries {
         if table
             .rows
             .get(&key)
-            .is_some_and(|(since, known)| since.elapsed() < FRESH && known == entry)
+            .is_some_and(|(since, known)| since.elapsed() < RESULT_TTL && known == entry)
         {
             return;
         }

@@ -6,17 +6,17 @@ use std::collections::HashSet;
 use steading_base::off_thread;
 use steading_model::Digest;
 
-use super::{Front, Shared};
+use super::{SharedTier, TieredStore};
 use crate::actions::ActionCacheError;
 use crate::hash::FUNCTION;
-use crate::origin::{OriginError, Root};
+use crate::origin::{DurableStoreError, Root};
 use crate::store::{Store, StoreError};
 use crate::tree::named;
 
 /// Maximum number of directories that are fetched and read in one batch.
 const DIRECTORIES_AT_ONCE: usize = 1_000;
 
-impl Front {
+impl TieredStore {
     /// Removes every blob of `digests` that none of `roots` reaches, from the local store and the
     /// object store. Identical content has one blob, so a reachable blob must stay.
     ///
@@ -27,9 +27,9 @@ impl Front {
         &self,
         digests: HashSet<Digest>,
         roots: impl IntoIterator<Item = Root>,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let digests = self.unreached(digests, roots).await?;
-        if let Some(origin) = self.origin() {
+        if let Some(origin) = self.durable_store() {
             Box::pin(origin.erase(FUNCTION, &digests)).await?;
         }
         self.erase_local(digests).await;
@@ -45,7 +45,7 @@ impl Front {
         &self,
         mut digests: HashSet<Digest>,
         roots: impl IntoIterator<Item = Root>,
-    ) -> Result<HashSet<Digest>, OriginError> {
+    ) -> Result<HashSet<Digest>, DurableStoreError> {
         let mut seen = HashSet::new();
         for root in roots {
             let (Root::Blob(digest) | Root::Tree(digest)) = root;
@@ -57,8 +57,8 @@ impl Front {
         while !unread.is_empty() && !digests.is_empty() {
             let mut batch = unread.split_off(unread.len().saturating_sub(DIRECTORIES_AT_ONCE));
             batch.retain(|it| named::check_size(it).is_ok());
-            let _pin = self.bring(FUNCTION, &batch).await?;
-            let store = self.store.lent();
+            let _pin = self.fetch(FUNCTION, &batch).await?;
+            let store = self.store.untracked();
             let read = move || read_directories(&store, &batch, digests);
             let (unreached, below) = off_thread(read).await?;
             digests = unreached;
@@ -71,7 +71,7 @@ impl Front {
     /// Removes these blobs from the local store only. With an object store, a blob that is still
     /// needed is fetched again.
     pub async fn erase_local(&self, digests: HashSet<Digest>) {
-        if let Some(origin) = self.origin() {
+        if let Some(origin) = self.durable_store() {
             origin.note_erased(FUNCTION, &digests);
         }
         let store = self.store.clone();
@@ -80,8 +80,8 @@ impl Front {
 
     /// Makes the next lookup of these blobs query the object store. An upload that overlaps an
     /// erasure can record a blob as present after it is gone.
-    pub fn doubt_presence(&self, digests: &[Digest]) {
-        if let Some(origin) = self.origin() {
+    pub fn invalidate_presence(&self, digests: &[Digest]) {
+        if let Some(origin) = self.durable_store() {
             origin.note_erased(FUNCTION, &digests.iter().copied().collect());
         }
     }
@@ -93,7 +93,7 @@ impl Front {
     /// [`ActionCacheError`].
     pub async fn erase_action(&self, scope: &str, action: Digest) -> Result<(), ActionCacheError> {
         let scope = scope.to_owned();
-        let Some(Shared { origin, entries }) = &self.shared else {
+        let Some(SharedTier { durable: origin, recent_results: entries }) = &self.shared else {
             let actions = self.actions.clone();
             return off_thread(move || actions.forget(&scope, FUNCTION, &action)).await;
         };
@@ -114,7 +114,7 @@ fn read_directories(
     for directory in directories {
         let Some(bytes) = store.get(FUNCTION, directory)? else { continue };
         // A malformed directory makes no file reachable, so the error is ignored.
-        let _ = named::in_folder(&bytes, &mut |digest, is_directory: bool| {
+        let _ = named::in_directory(&bytes, &mut |digest, is_directory: bool| {
             unreached.remove(&digest);
             below.extend(is_directory.then_some(digest));
         });

@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use steading_model::{Digest, DigestFunction};
 use tokio::runtime::Handle;
 
-use crate::origin::Origin;
+use crate::origin::DurableStore;
 
 /// A blob that is open for reading. Reads block, so use it only on a blocking thread.
 #[derive(Debug)]
@@ -21,16 +21,16 @@ pub struct BlobFile {
 enum Source {
     Local(File),
     /// Each read is a request to the object store, and is not checked against the digest.
-    Origin(Origin, DigestFunction, Digest),
+    DurableStore(DurableStore, DigestFunction, Digest),
 }
 
 impl BlobFile {
-    pub(super) const fn in_origin(
-        origin: Origin,
+    pub(super) const fn in_durable_store(
+        origin: DurableStore,
         function: DigestFunction,
         digest: Digest,
     ) -> Self {
-        Self { source: Source::Origin(origin, function, digest), position: 0 }
+        Self { source: Source::DurableStore(origin, function, digest), position: 0 }
     }
 
     /// The current length in bytes.
@@ -41,7 +41,7 @@ impl BlobFile {
     pub fn size(&self) -> io::Result<u64> {
         match &self.source {
             Source::Local(file) => Ok(file.metadata()?.len()),
-            Source::Origin(_, _, digest) => Ok(digest.size),
+            Source::DurableStore(_, _, digest) => Ok(digest.size),
         }
     }
 
@@ -49,7 +49,7 @@ impl BlobFile {
     pub(crate) const fn local(&self) -> Option<&File> {
         match &self.source {
             Source::Local(file) => Some(file),
-            Source::Origin(..) => None,
+            Source::DurableStore(..) => None,
         }
     }
 }
@@ -64,7 +64,7 @@ impl FileExt for BlobFile {
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
         let (origin, function, digest) = match &self.source {
             Source::Local(file) => return file.read_at(buffer, offset),
-            Source::Origin(origin, function, digest) => (origin, *function, digest),
+            Source::DurableStore(origin, function, digest) => (origin, *function, digest),
         };
         let range = offset..digest.size.min(offset.saturating_add(buffer.len() as u64));
         if range.is_empty() {

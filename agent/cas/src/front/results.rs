@@ -6,7 +6,7 @@ use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
-use super::{Front, Shared};
+use super::{SharedTier, TieredStore};
 use crate::actions::{self, ActionCacheError};
 use crate::entry::{self, ActionEntry};
 use crate::hash::FUNCTION;
@@ -15,7 +15,7 @@ use crate::tree;
 /// Maximum number of concurrent object store reads for one batch lookup.
 const READ_AT_ONCE: usize = 32;
 
-impl Front {
+impl TieredStore {
     /// Looks up an action's result.
     ///
     /// With an object store, the result's blobs are normally not checked: they were durable when
@@ -25,38 +25,40 @@ impl Front {
     /// # Errors
     ///
     /// [`ActionCacheError`].
-    pub async fn action(
+    pub async fn get_action(
         &self,
         scope: &str,
         function: DigestFunction,
         action: &Digest,
     ) -> Result<Option<ActionEntry>, ActionCacheError> {
         if let Some(farm) = &self.farm {
-            return Ok(farm.action((scope.to_owned(), function, *action)).await);
+            return Ok(farm.get_action((scope.to_owned(), function, *action)).await);
         }
-        let Some(Shared { origin, entries }) = &self.shared else {
+        let Some(SharedTier { durable: origin, recent_results: entries }) = &self.shared else {
             let (actions, scope, action) = (self.actions.clone(), scope.to_owned(), *action);
             return off_thread(move || actions.get(&scope, function, &action)).await;
         };
         let key = (self.space(), scope.to_owned(), function, *action);
-        let is_in_doubt = origin.is_in_doubt();
+        let is_in_doubt = origin.has_recent_loss();
         // After a blob loss, bypass the in-memory copy. Another coordinator may have replaced the
         // entry, and a failed check of the stale copy would delete the replacement.
         if let Some(entry) = entries.get(&key).filter(|_| !is_in_doubt) {
             return Ok(Some(entry));
         }
-        let Some(bytes) = origin.entry(scope, function, action).await? else {
+        let Some(bytes) = origin.get_entry(scope, function, action).await? else {
             entries.remove(&key);
             return Ok(None);
         };
         let found = match entry::decode(&bytes, (self.space(), scope), function, action) {
             Ok(entry) if !is_in_doubt => Some(entry),
-            Ok(entry) => match Box::pin(self.check(function, &entry.result)).await {
-                Ok(()) => Some(entry),
-                // Report a miss, so that the action runs again.
-                Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => None,
-                Err(error) => return Err(error),
-            },
+            Ok(entry) => {
+                match Box::pin(self.ensure_referenced_blobs(function, &entry.result)).await {
+                    Ok(()) => Some(entry),
+                    // Report a miss, so that the action runs again.
+                    Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => None,
+                    Err(error) => return Err(error),
+                }
+            }
             Err(error) => {
                 tracing::warn!(%action, %error, "removed a corrupt action cache entry");
                 None
@@ -83,7 +85,7 @@ impl Front {
             return off_thread(move || actions.find(&scope, wanted)).await;
         }
         let one = |action| async move {
-            let entry = Box::pin(self.action(scope, FUNCTION, &action)).await;
+            let entry = Box::pin(self.get_action(scope, FUNCTION, &action)).await;
             entry.map(|entry| entry.filter(ActionEntry::is_small).map(|entry| (action, entry)))
         };
         let all = stream::iter(wanted).map(one).buffer_unordered(READ_AT_ONCE);
@@ -108,11 +110,11 @@ impl Front {
             farm.put_action((scope.to_owned(), function, *action), entry);
             return Ok(());
         }
-        let Some(Shared { origin, entries }) = &self.shared else {
+        let Some(SharedTier { durable: origin, recent_results: entries }) = &self.shared else {
             let (actions, scope, action) = (self.actions.clone(), scope.to_owned(), *action);
             return off_thread(move || actions.update(&scope, function, &action, &entry)).await;
         };
-        Box::pin(self.check(function, &entry.result)).await?;
+        Box::pin(self.ensure_referenced_blobs(function, &entry.result)).await?;
         let bytes = entry::encode(&entry, (self.space(), scope), function, action);
         origin.put_entry(scope, function, action, bytes.into()).await?;
         entries.insert((self.space(), scope.to_owned(), function, *action), &entry);
@@ -127,11 +129,11 @@ impl Front {
     /// [`ActionCacheError`]. Some results may already have been deleted.
     pub async fn forget(
         &self,
-        is_meant: Box<dyn Fn(&str) -> bool + Send + Sync>,
+        scope_filter: Box<dyn Fn(&str) -> bool + Send + Sync>,
         deletes: bool,
     ) -> Result<u64, ActionCacheError> {
-        if let Some(Shared { origin, entries }) = &self.shared {
-            let count = origin.forget(&*is_meant, deletes).await;
+        if let Some(SharedTier { durable: origin, recent_results: entries }) = &self.shared {
+            let count = origin.forget(&*scope_filter, deletes).await;
             entries.clear();
             return Ok(count?);
         }
@@ -139,7 +141,9 @@ impl Front {
         off_thread(move || {
             let mut files = actions.files();
             files.retain(|file| {
-                actions.read_file(file).is_some_and(|it| it.space == space && is_meant(&it.scope))
+                actions
+                    .read_file(file)
+                    .is_some_and(|it| it.space == space && scope_filter(&it.scope))
             });
             files.iter().filter(|_| deletes).try_for_each(|file| actions.remove(file))?;
             Ok(files.len() as u64)
@@ -149,7 +153,7 @@ impl Front {
 
     /// Checks that the object store has every blob that `result` references, and uploads the blobs
     /// that exist only locally.
-    async fn check(
+    async fn ensure_referenced_blobs(
         &self,
         function: DigestFunction,
         result: &reapi::ActionResult,
@@ -157,14 +161,15 @@ impl Front {
         let mut pins = Vec::new();
         for directory in &result.output_directories {
             if let Ok(tree) = tree::wire_digest(directory.tree_digest.as_ref()) {
-                pins.extend(self.bring(function, &[tree]).await?);
+                pins.extend(self.fetch(function, &[tree]).await?);
             }
             if let Ok(root) = tree::wire_digest(directory.root_directory_digest.as_ref()) {
-                pins.extend(self.bring_folders(function, &root).await?);
+                pins.extend(self.fetch_directories(function, &root).await?);
             }
         }
         let (store, result) = (self.store.clone(), result.clone());
-        let named = off_thread(move || actions::named_blobs(&store, function, &result)).await?;
+        let named =
+            off_thread(move || actions::referenced_blobs(&store, function, &result)).await?;
         let nowhere = self.publish(function, named).await?;
         if nowhere.is_empty() { Ok(()) } else { Err(ActionCacheError::Incomplete(nowhere)) }
     }

@@ -5,25 +5,25 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::known::Key;
+use super::known::BlobKey;
 use super::packs::Pack;
 
 /// One lock for each download or multipart upload in progress. A second request for the same object
 /// waits for the lock.
 #[derive(Debug, Default)]
-pub(super) struct Moving(Mutex<HashMap<Wanted, Arc<tokio::sync::Mutex<()>>>>);
+pub(super) struct TransferLocks(Mutex<HashMap<TransferKey, Arc<tokio::sync::Mutex<()>>>>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Wanted {
-    Blob(Key),
-    Sent(Key),
+pub(super) enum TransferKey {
+    Blob(BlobKey),
+    Upload(BlobKey),
     Pack(Pack),
 }
 
-impl Moving {
-    pub(super) fn enter(&self, key: Wanted) -> Alone<'_> {
+impl TransferLocks {
+    pub(super) fn enter(&self, key: TransferKey) -> TransferSlot<'_> {
         let lock = Arc::clone(self.0.lock().entry(key).or_default());
-        Alone { moving: self, key, lock }
+        TransferSlot { locks: self, key, lock }
     }
 
     #[cfg(test)]
@@ -33,15 +33,15 @@ impl Moving {
 }
 
 /// A reference to one transfer's lock. Dropping the last reference removes the lock from the table.
-pub(super) struct Alone<'a> {
-    moving: &'a Moving,
-    key: Wanted,
+pub(super) struct TransferSlot<'a> {
+    locks: &'a TransferLocks,
+    key: TransferKey,
     pub(super) lock: Arc<tokio::sync::Mutex<()>>,
 }
 
-impl Drop for Alone<'_> {
+impl Drop for TransferSlot<'_> {
     fn drop(&mut self) {
-        let mut table = self.moving.0.lock();
+        let mut table = self.locks.0.lock();
         // The two references are the table's and this one. This reference is dropped under the
         // table's lock, so the next count is accurate.
         if Arc::strong_count(&std::mem::take(&mut self.lock)) <= 2 {

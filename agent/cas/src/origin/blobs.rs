@@ -13,12 +13,12 @@ use object_store::{ObjectStoreExt as _, WriteMultipart};
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 
-use super::alone::Wanted;
-use super::cause::again;
-use super::known::Key;
-use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
+use super::alone::TransferKey;
+use super::cause::retry_transient;
+use super::known::BlobKey;
+use super::{DurableStore, DurableStoreError, TRANSFERS_MAX, object_error};
 use crate::batches::PACKED_BLOBS_MIN;
-use crate::durable::{self, folders_above};
+use crate::durable::{self, parent_directories};
 use crate::hash::Hasher;
 use crate::store::{Store, StoreError, io_error};
 
@@ -30,9 +30,9 @@ pub(super) const PART_BYTES: usize = 8 << 20;
 pub(super) const PARTS_MAX: usize = 4;
 
 /// If a request has more small blobs than this, only the pack indexes are searched for them.
-const LOOSE_LOOKS_MAX: usize = TRANSFERS_MAX;
+const LOOSE_CHECKS_MAX: usize = TRANSFERS_MAX;
 
-impl Origin {
+impl DurableStore {
     /// Returns the digests that the object store lacks, in input order and without duplicates. The
     /// other blobs are safe from garbage collection for at least a day.
     ///
@@ -46,50 +46,50 @@ impl Origin {
         &self,
         function: DigestFunction,
         digests: &[Digest],
-    ) -> Result<Vec<Digest>, OriginError> {
-        self.lacking(function, digests, !self.is_packing()).await
+    ) -> Result<Vec<Digest>, DurableStoreError> {
+        self.find_missing(function, digests, !self.is_packing()).await
     }
 
-    async fn lacking(
+    async fn find_missing(
         &self,
         function: DigestFunction,
         digests: &[Digest],
         exactly: bool,
-    ) -> Result<Vec<Digest>, OriginError> {
-        self.recheck().await?;
-        self.spare(function, digests).await?;
+    ) -> Result<Vec<Digest>, DurableStoreError> {
+        self.check_epoch().await?;
+        self.rescue(function, digests).await?;
         let mut seen = HashSet::with_capacity(digests.len());
         let is_new =
-            |it: &&Digest| !self.0.known.holds(self.key(function, it)) && seen.insert(**it);
+            |it: &&Digest| !self.0.presence.contains(self.key(function, it)) && seen.insert(**it);
         let unknown: Vec<Digest> = digests.iter().filter(is_new).copied().collect();
-        let missing = self.not_there(function, unknown.clone(), exactly).await?;
+        let missing = self.missing_in_backend(function, unknown.clone(), exactly).await?;
         let is_missing: HashSet<&Digest> = missing.iter().collect();
         for digest in unknown.iter().filter(|digest| !is_missing.contains(digest)) {
-            self.0.known.insert(self.key(function, digest));
+            self.0.presence.insert(self.key(function, digest));
         }
         Ok(missing)
     }
 
     /// Queries the backend for missing blobs, bypassing the presence cache. Unlike `missing`, this
     /// does not protect any blob from garbage collection.
-    pub(super) async fn not_there(
+    pub(super) async fn missing_in_backend(
         &self,
         function: DigestFunction,
         mut digests: Vec<Digest>,
         exactly: bool,
-    ) -> Result<Vec<Digest>, OriginError> {
-        let is_packed = |digest: &Digest| self.place_of(function, digest).is_some();
+    ) -> Result<Vec<Digest>, DurableStoreError> {
+        let is_packed = |digest: &Digest| self.pack_location(function, digest).is_some();
         let small = digests.iter().filter(|digest| self.may_be_packed(digest)).count();
-        let has_news = small > 0;
+        let needs_pack_log = small > 0;
         // With few small blobs, check their objects while the pack log is being read, which saves a
         // round trip.
-        let is_beside = !exactly && small <= LOOSE_LOOKS_MAX;
-        if has_news && !is_beside {
-            self.hear_news(function).await?;
+        let is_concurrent = !exactly && small <= LOOSE_CHECKS_MAX;
+        if needs_pack_log && !is_concurrent {
+            self.refresh_pack_log(function).await?;
         }
         let (mut packed, mut loose): (Vec<Digest>, Vec<Digest>) =
             digests.iter().partition(|it| is_packed(it));
-        if !exactly && loose.iter().filter(|it| self.may_be_packed(it)).count() > LOOSE_LOOKS_MAX {
+        if !exactly && loose.iter().filter(|it| self.may_be_packed(it)).count() > LOOSE_CHECKS_MAX {
             loose.retain(|digest| !self.may_be_packed(digest));
         }
         let look = |digest: Digest| async move {
@@ -97,13 +97,18 @@ impl Origin {
             // An object of the wrong size counts as missing. A power failure or a manual change can
             // cause this.
             let found = found.filter(|(size, _)| *size == digest.size);
-            Ok::<_, OriginError>(found.map(|(_, young)| (digest, young)))
+            Ok::<_, DurableStoreError>(found.map(|(_, young)| (digest, young)))
         };
         let looks = |all: Vec<Digest>| {
             futures_util::stream::iter(all).map(look).buffer_unordered(TRANSFERS_MAX).try_collect()
         };
-        let news =
-            async { if has_news && is_beside { self.hear_news(function).await } else { Ok(()) } };
+        let news = async {
+            if needs_pack_log && is_concurrent {
+                self.refresh_pack_log(function).await
+            } else {
+                Ok(())
+            }
+        };
         let (mut found, ()): (Vec<_>, ()) = tokio::try_join!(looks(loose), news)?;
         // The refreshed pack log may show that a blob's pack was deleted. The blob may have been
         // uploaded separately since then.
@@ -111,31 +116,33 @@ impl Origin {
         found.extend(looks(packed).await?);
         let found: HashMap<Digest, bool> = found.into_iter().flatten().collect();
         let young = found.iter().filter(|(_, young)| **young);
-        self.settle(young.map(|(digest, _)| self.blob_path(function, digest)).collect()).await?;
+        self.sync_new_objects(young.map(|(digest, _)| self.blob_path(function, digest)).collect())
+            .await?;
         digests.retain(|digest| !found.contains_key(digest) && !is_packed(digest));
         Ok(digests)
     }
 
     /// Returns a handle for the blobs and results in the cache namespace `space`.
-    pub(crate) fn of(&self, space: Space) -> Self {
+    pub(crate) fn for_space(&self, space: Space) -> Self {
         Self(Arc::clone(&self.0), space)
     }
 
-    pub(super) fn key(&self, function: DigestFunction, digest: &Digest) -> Key {
+    pub(super) fn key(&self, function: DigestFunction, digest: &Digest) -> BlobKey {
         (self.1, function, *digest)
     }
 
     /// Syncs objects that another writer has just created, along with their directory entries.
-    async fn settle(&self, young: Vec<ObjectPath>) -> Result<(), OriginError> {
+    async fn sync_new_objects(&self, young: Vec<ObjectPath>) -> Result<(), DurableStoreError> {
         let Some(dir) = self.0.dir.clone().filter(|_| !young.is_empty()) else { return Ok(()) };
         let at = dir.clone();
         let synced = off_thread(move || {
             let files = young.iter().map(ObjectPath::as_ref);
-            let all: HashSet<&str> = files.clone().flat_map(folders_above).chain(files).collect();
+            let all: HashSet<&str> =
+                files.clone().flat_map(parent_directories).chain(files).collect();
             durable::sync(&File::open(dir)?.into(), &Vec::from_iter(all), 0)
                 .map_err(std::io::Error::from)
         });
-        synced.await.map_err(|error| OriginError::Setting {
+        synced.await.map_err(|error| DurableStoreError::Setting {
             place: at.display().to_string(),
             why: format!("cannot sync to disk: {error}"),
         })
@@ -151,11 +158,12 @@ impl Origin {
         &self,
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
-        self.spare(function, &digests).await?;
-        let unknown =
-            blobs.into_iter().filter(|(digest, _)| !self.0.known.holds(self.key(function, digest)));
+        self.rescue(function, &digests).await?;
+        let unknown = blobs
+            .into_iter()
+            .filter(|(digest, _)| !self.0.presence.contains(self.key(function, digest)));
         let (small, mut loose): (Vec<_>, Vec<_>) =
             unknown.partition(|(digest, _)| self.is_packing() && self.may_be_packed(digest));
         if small.len() < PACKED_BLOBS_MIN {
@@ -164,7 +172,7 @@ impl Origin {
         }
         let packed: Vec<Digest> = small.iter().map(|(digest, _)| *digest).collect();
         tokio::try_join!(self.repack(function, small, &[]), self.put_loose(function, loose))?;
-        packed.iter().for_each(|digest| self.0.known.insert(self.key(function, digest)));
+        packed.iter().for_each(|digest| self.0.presence.insert(self.key(function, digest)));
         Ok(())
     }
 
@@ -172,7 +180,7 @@ impl Origin {
         &self,
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         futures_util::stream::iter(blobs)
             .map(|(digest, bytes)| async move {
                 let _turn = self.0.sends.acquire().await;
@@ -180,13 +188,13 @@ impl Origin {
                 if bytes.len() <= PART_BYTES {
                     self.write(&path, bytes).await?;
                 } else {
-                    let mut parts = self.parts(&path).await?;
+                    let mut parts = self.begin_multipart(&path).await?;
                     for part in bytes.chunks(PART_BYTES) {
-                        self.push(&mut parts, bytes.slice_ref(part), &path).await?;
+                        self.push_part(&mut parts, bytes.slice_ref(part), &path).await?;
                     }
-                    self.finish(parts, &path).await?;
+                    self.finish_multipart(parts, &path).await?;
                 }
-                self.0.known.insert(self.key(function, &digest));
+                self.0.presence.insert(self.key(function, &digest));
                 Ok(())
             })
             .buffer_unordered(TRANSFERS_MAX)
@@ -205,7 +213,7 @@ impl Origin {
         store: &Store,
         function: DigestFunction,
         digests: &[Digest],
-    ) -> Result<Vec<Digest>, OriginError> {
+    ) -> Result<Vec<Digest>, DurableStoreError> {
         let missing = self.missing(function, digests).await?;
         let _pin = store.pin(function, &missing);
         let send = |batch: Vec<Digest>| async move {
@@ -232,7 +240,7 @@ impl Origin {
         let sent = futures_util::stream::iter(batches).map(send).buffered(PARTS_MAX);
         let lacked: Vec<Digest> = sent.try_concat().await?;
         match self.is_packing() && !lacked.is_empty() {
-            true => self.lacking(function, &lacked, true).await,
+            true => self.find_missing(function, &lacked, true).await,
             false => Ok(lacked),
         }
     }
@@ -243,10 +251,10 @@ impl Origin {
         store: &Store,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<bool, OriginError> {
-        let alone = self.0.moving.enter(Wanted::Sent(self.key(function, digest)));
+    ) -> Result<bool, DurableStoreError> {
+        let alone = self.0.transfer_locks.enter(TransferKey::Upload(self.key(function, digest)));
         let _alone = alone.lock.lock().await;
-        if self.0.known.holds(self.key(function, digest)) {
+        if self.0.presence.contains(self.key(function, digest)) {
             return Ok(true);
         }
         let _turn = self.0.sends.acquire().await;
@@ -255,7 +263,7 @@ impl Origin {
             return Ok(false);
         };
         let path = self.blob_path(function, digest);
-        let mut parts = self.parts(&path).await?;
+        let mut parts = self.begin_multipart(&path).await?;
         let mut hasher = Hasher::new(function);
         loop {
             let read = off_thread(move || {
@@ -270,7 +278,7 @@ impl Origin {
             if part.is_empty() {
                 break;
             }
-            self.push(&mut parts, part.into(), &path).await?;
+            self.push_part(&mut parts, part.into(), &path).await?;
         }
         if hasher.finish() != *digest {
             let aborted = parts.abort().await;
@@ -278,18 +286,18 @@ impl Origin {
             store.discard(function, digest, &file);
             return Ok(false);
         }
-        self.finish(parts, &path).await?;
-        self.0.known.insert(self.key(function, digest));
+        self.finish_multipart(parts, &path).await?;
+        self.0.presence.insert(self.key(function, digest));
         Ok(true)
     }
 
-    pub(super) async fn range(
+    pub(super) async fn get_object_range(
         &self,
         path: &ObjectPath,
         range: Range<u64>,
-    ) -> Result<Bytes, OriginError> {
-        let read = again(|| self.0.objects.get_range(path, range.clone()));
-        self.watched(path, read).await.map_err(|source| object_error("read", path, source))
+    ) -> Result<Bytes, DurableStoreError> {
+        let read = retry_transient(|| self.0.objects.get_range(path, range.clone()));
+        self.monitor_read(path, read).await.map_err(|source| object_error("read", path, source))
     }
 
     /// Deletes a corrupt blob. A second read must confirm the corruption first, because the object
@@ -302,51 +310,56 @@ impl Origin {
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<(), OriginError> {
-        if self.reads_right(function, digest).await? {
+    ) -> Result<(), DurableStoreError> {
+        if self.matches_digest(function, digest).await? {
             tracing::error!(
                 %digest,
-                origin = self.place(),
+                origin = self.location(),
                 "a read returned corrupt data, but the stored blob is intact"
             );
-            return Err(OriginError::Busy("two reads of the same blob returned different data"));
+            return Err(DurableStoreError::Busy(
+                "two reads of the same blob returned different data",
+            ));
         }
         tracing::error!(
             %digest,
-            origin = self.place(),
+            origin = self.location(),
             "removed a corrupt blob from the object store"
         );
-        self.0.known.remove(self.key(function, digest));
-        self.doubt();
+        self.0.presence.remove(self.key(function, digest));
+        self.record_loss();
         self.remove(&self.blob_path(function, digest)).await?;
         self.begin_epoch().await;
         Ok(())
     }
 
-    pub(super) async fn parts(&self, path: &ObjectPath) -> Result<WriteMultipart, OriginError> {
-        let upload = self.written(path, self.0.objects.put_multipart(path)).await;
-        let upload = upload.map_err(|source| self.refused(path, source))?;
+    pub(super) async fn begin_multipart(
+        &self,
+        path: &ObjectPath,
+    ) -> Result<WriteMultipart, DurableStoreError> {
+        let upload = self.monitor_write(path, self.0.objects.put_multipart(path)).await;
+        let upload = upload.map_err(|source| self.write_error(path, source))?;
         Ok(WriteMultipart::new_with_chunk_size(upload, PART_BYTES))
     }
 
-    pub(super) async fn push(
+    pub(super) async fn push_part(
         &self,
         parts: &mut WriteMultipart,
         part: Bytes,
         path: &ObjectPath,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let room = parts.wait_for_capacity(PARTS_MAX).await;
-        room.map_err(|source| self.refused(path, source))?;
+        room.map_err(|source| self.write_error(path, source))?;
         parts.put(part);
         Ok(())
     }
 
-    pub(super) async fn finish(
+    pub(super) async fn finish_multipart(
         &self,
         parts: WriteMultipart,
         path: &ObjectPath,
-    ) -> Result<(), OriginError> {
-        parts.finish().await.map_err(|source| self.refused(path, source))?;
-        self.mounted().await
+    ) -> Result<(), DurableStoreError> {
+        parts.finish().await.map_err(|source| self.write_error(path, source))?;
+        self.check_mounted().await
     }
 }

@@ -32,31 +32,33 @@ use bytes::Bytes;
 use object_store::ObjectStoreExt as _;
 use steading_model::{Digest, DigestFunction, Space};
 
-use super::condemned::{CLOSINGS, FOLDER, LIST, List, PARDONS, Version};
-use super::{Origin, OriginError, object_error, packs};
+use super::condemned::{
+    CANDIDATE_LIST, CandidateList, GC_DIR, INTENTS_DIR, ListVersion, RESCUES_DIR,
+};
+use super::{DurableStore, DurableStoreError, object_error, packs};
 use crate::store::Store;
 
 /// The minimum age of a blob before it becomes a deletion candidate, and of a candidate list before
 /// its blobs are deleted.
-const GRACE: Duration = Duration::from_secs(24 * 3_600);
+const GRACE_PERIOD: Duration = Duration::from_secs(24 * 3_600);
 
 /// Maximum number of blobs in a candidate list. Every coordinator keeps 8 bytes per candidate in
 /// memory. Further blobs wait for the next list.
-const CONDEMNED_MAX: usize = 4_000_000;
+const CANDIDATES_MAX: usize = 4_000_000;
 
 /// Maximum number of missing blobs that a report lists by digest.
-const NAMED_MAX: usize = 10;
+const MISSING_SAMPLE_MAX: usize = 10;
 
 /// The mode of a garbage collection pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub enum GcMode {
     /// Only counts the stored blobs and results.
     Count,
     /// Reports what [`GcMode::Collect`] would delete, and which reachable blobs are missing.
-    Tell,
+    DryRun,
     /// Like `DryRun`, but also reads and verifies every blob. Corrupt blobs are deleted, as they
     /// are on any read.
-    Read,
+    Verify,
     Collect,
 }
 
@@ -70,12 +72,12 @@ pub enum Root {
 
 /// A number of blobs and their total size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amount {
+pub struct BlobTotals {
     pub blobs: u64,
     pub bytes: u64,
 }
 
-impl Amount {
+impl BlobTotals {
     /// Adds one blob to the totals.
     pub const fn add(&mut self, digest: &Digest) {
         self.blobs += 1;
@@ -85,92 +87,94 @@ impl Amount {
 
 /// The statistics of a garbage collection pass for one cache namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct GcStats {
     /// The blobs that were stored before the pass.
-    pub stored: Amount,
+    pub stored: BlobTotals,
     pub results: u64,
     /// How many of `results` have expired because they were not used recently.
-    pub results_old: u64,
+    pub results_expired: u64,
     /// Unreachable blobs that are not yet due for deletion.
-    pub unreached: Amount,
+    pub unreachable: BlobTotals,
     /// Blobs that were deleted, or that a dry run would delete.
-    pub due: Amount,
+    pub due: BlobTotals,
     /// Number of reachable blobs that are missing.
     pub missing: u64,
     /// The digests of the first ten missing blobs.
-    pub missing_named: Vec<Digest>,
+    pub missing_sample: Vec<Digest>,
     pub corrupt: u64,
     /// Number of reachable blobs that are absent from a store that is allowed to evict them. These
     /// are not counted in `missing`.
     pub evicted: u64,
 }
 
-impl Tally {
+impl GcStats {
     /// Records a missing blob.
-    pub fn miss(&mut self, digest: Digest) {
+    pub fn record_missing(&mut self, digest: Digest) {
         self.missing += 1;
-        self.missing_named.extend((self.missing_named.len() < NAMED_MAX).then_some(digest));
+        self.missing_sample
+            .extend((self.missing_sample.len() < MISSING_SAMPLE_MAX).then_some(digest));
     }
 }
 
 /// A garbage collection pass in progress. The caller must compute the GC roots after the pass has
 /// begun.
 #[derive(Debug)]
-pub struct Pass {
-    origin: Origin,
-    purpose: Purpose,
+pub struct GcPass {
+    durable: DurableStore,
+    mode: GcMode,
     results_for: Duration,
     projects: Option<BTreeSet<Space>>,
     copies: Option<Store>,
     /// The start time of the pass, according to the object store's clock.
     now: SystemTime,
-    version: Option<Version>,
+    version: Option<ListVersion>,
     /// The previous pass's candidate list, if its grace period has ended.
-    due: Option<List>,
+    due: Option<CandidateList>,
     /// The candidate list that this pass builds. `None` while the previous list is still in its
     /// grace period.
-    next: Option<List>,
-    pardons: sweep::Pardons,
+    next: Option<CandidateList>,
+    rescues: sweep::Rescues,
 }
 
-impl Origin {
+impl DurableStore {
     /// Begins a garbage collection pass. Action results are kept for `results_for` after their last
     /// use.
     ///
     /// # Errors
     ///
     /// [`DurableStoreError`].
-    pub async fn begin_pass(
+    pub async fn begin_gc_pass(
         &self,
-        purpose: Purpose,
+        purpose: GcMode,
         results_for: Duration,
-    ) -> Result<Pass, OriginError> {
-        self.mounted().await?;
+    ) -> Result<GcPass, DurableStoreError> {
+        self.check_mounted().await?;
         let now = match self.now().await {
             // Reading the store's clock requires a write. Fall back to the local clock, so that a
             // read-only store can still be inspected.
-            Err(_) if purpose != Purpose::Collect => SystemTime::now(),
+            Err(_) if purpose != GcMode::Collect => SystemTime::now(),
             now => now?,
         };
         let version = self.list_version().await?;
-        let is_due = version.as_ref().is_none_or(|(_, written)| is_older(*written, now, GRACE));
+        let is_due =
+            version.as_ref().is_none_or(|(_, written)| is_older(*written, now, GRACE_PERIOD));
         let (mut due, mut next) = (None, None);
-        if is_due && purpose != Purpose::Count {
+        if is_due && purpose != GcMode::Count {
             due = Some(self.read_list().await?);
             // If the list was replaced during the read, the age of the list that was read is
             // unknown.
             if self.list_version().await? != version {
-                return Err(OriginError::Busy(sweep::OVERTAKEN));
+                return Err(DurableStoreError::Busy(sweep::CONCURRENT_GC));
             }
             let key = steading_base::random_bytes();
-            let key =
-                key.map_err(|_| OriginError::Busy("cannot get random bytes from the kernel"))?;
-            next = (purpose == Purpose::Collect).then(|| List { key, marks: Vec::new() });
+            let key = key
+                .map_err(|_| DurableStoreError::Busy("cannot get random bytes from the kernel"))?;
+            next = (purpose == GcMode::Collect).then(|| CandidateList { key, marks: Vec::new() });
         }
-        let (origin, pardons) = (self.clone(), sweep::Pardons::default());
-        Ok(Pass {
-            origin,
-            purpose,
+        let (origin, pardons) = (self.clone(), sweep::Rescues::default());
+        Ok(GcPass {
+            durable: origin,
+            mode: purpose,
             results_for,
             projects: None,
             copies: None,
@@ -178,23 +182,23 @@ impl Origin {
             version,
             due,
             next,
-            pardons,
+            rescues: pardons,
         })
     }
 
-    async fn now(&self) -> Result<SystemTime, OriginError> {
-        let path = self.path([FOLDER, "clock"]);
+    async fn now(&self) -> Result<SystemTime, DurableStoreError> {
+        let path = self.path([GC_DIR, "clock"]);
         self.write(&path, Bytes::new()).await?;
         let found = self.0.objects.head(&path).await;
         Ok(found.map_err(|source| object_error("stat", &path, source))?.last_modified.into())
     }
 }
 
-impl Pass {
+impl GcPass {
     /// Returns the time until the current candidate list's grace period ends. Zero means that this
     /// pass can delete blobs and select new candidates.
     pub fn due_in(&self) -> Duration {
-        let due = self.version.as_ref().map(|(_, written)| *written + GRACE);
+        let due = self.version.as_ref().map(|(_, written)| *written + GRACE_PERIOD);
         due.and_then(|due| due.duration_since(self.now).ok()).unwrap_or_default()
     }
 
@@ -206,7 +210,7 @@ impl Pass {
 
     /// Uses `copies` to recover blobs that the object store has lost. The files of a lost directory
     /// then stay reachable, and a collecting pass uploads the lost blobs again.
-    pub fn mend_from(&mut self, copies: &Store) {
+    pub fn repair_from(&mut self, copies: &Store) {
         self.copies = Some(copies.clone());
     }
 
@@ -219,20 +223,20 @@ impl Pass {
     pub async fn run(
         mut self,
         roots: &BTreeMap<Space, BTreeSet<Root>>,
-    ) -> Result<BTreeMap<Space, Tally>, OriginError> {
+    ) -> Result<BTreeMap<Space, GcStats>, DurableStoreError> {
         let mut spaces: BTreeSet<Space> = roots.keys().copied().collect();
-        for folder in ["cas", "ac", packs::FOLDER] {
-            let names = self.origin.folders(folder).await?;
+        for folder in ["cas", "ac", packs::PACKS_DIR] {
+            let names = self.durable.list_directories(folder).await?;
             spaces.extend(names.iter().map(|name| Space::parse(name).unwrap_or_default()));
         }
         let mut tallies = BTreeMap::new();
         for space in spaces {
-            let (origin, mut tally) = (self.origin.of(space), Tally::default());
+            let (origin, mut tally) = (self.durable.for_space(space), GcStats::default());
             for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
                 let roots = roots.get(&space).filter(|_| function == DigestFunction::Blake3);
                 let roots = roots.into_iter().flatten().copied().collect();
                 let marks = self.mark(&origin, function, roots, &mut tally).await?;
-                if self.purpose != Purpose::Count {
+                if self.mode != GcMode::Count {
                     self.sweep(&origin, function, &marks, &mut tally).await?;
                 }
             }
@@ -244,29 +248,29 @@ impl Pass {
         Ok(tallies)
     }
 
-    async fn replace_list(&self, next: List) -> Result<(), OriginError> {
-        let origin = &self.origin;
+    async fn replace_list(&self, next: CandidateList) -> Result<(), DurableStoreError> {
+        let origin = &self.durable;
         // Remove abandoned delete intents, or every coordinator would wait for them to expire.
-        for name in origin.outwait(|_, _| true).await? {
-            origin.remove_object(&[FOLDER, CLOSINGS, &name]).await?;
+        for name in origin.wait_for_intents(|_, _| true).await? {
+            origin.remove_object(&[GC_DIR, INTENTS_DIR, &name]).await?;
         }
         // List the rescue records before checking the list. If the list is still current
         // afterwards, the records belong to this list or an earlier one.
-        let pardons = origin.list_objects(&[FOLDER, PARDONS]).await?;
+        let pardons = origin.list_objects(&[GC_DIR, RESCUES_DIR]).await?;
         self.check_list().await?;
-        origin.put_object(&[FOLDER, LIST], next.into_bytes()).await?;
+        origin.put_object(&[GC_DIR, CANDIDATE_LIST], next.into_bytes()).await?;
         for pardon in pardons {
             let name: Vec<&str> =
-                [FOLDER, PARDONS].into_iter().chain(pardon.name.split('/')).collect();
+                [GC_DIR, RESCUES_DIR].into_iter().chain(pardon.name.split('/')).collect();
             origin.remove_object(&name).await?;
         }
         Ok(())
     }
 
-    async fn check_list(&self) -> Result<(), OriginError> {
-        match self.origin.list_version().await? == self.version {
+    async fn check_list(&self) -> Result<(), DurableStoreError> {
+        match self.durable.list_version().await? == self.version {
             true => Ok(()),
-            false => Err(OriginError::Busy(sweep::OVERTAKEN)),
+            false => Err(DurableStoreError::Busy(sweep::CONCURRENT_GC)),
         }
     }
 }

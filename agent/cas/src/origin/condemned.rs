@@ -36,32 +36,32 @@ use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction, Space};
 use tokio::time::Instant;
 
-use super::{Origin, OriginError};
+use super::{DurableStore, DurableStoreError};
 
-pub(super) const FOLDER: &str = "collector";
-pub(super) const LIST: &str = "condemned";
-pub(super) const PARDONS: &str = "pardons";
-pub(super) const CLOSINGS: &str = "closings";
+pub(super) const GC_DIR: &str = "collector";
+pub(super) const CANDIDATE_LIST: &str = "condemned";
+pub(super) const RESCUES_DIR: &str = "pardons";
+pub(super) const INTENTS_DIR: &str = "closings";
 
 /// How long a coordinator uses its copy of the candidate list before checking for a newer list.
-const FRESH: Duration = Duration::from_secs(60);
+const LIST_TTL: Duration = Duration::from_secs(60);
 
 /// How long a coordinator waits for a delete intent. The garbage collector stops deleting after
 /// half of this time.
-pub(super) const CLOSING_MAX: Duration = Duration::from_secs(60);
+pub(super) const INTENT_TTL: Duration = Duration::from_secs(60);
 
 /// Polling interval while waiting for a delete intent.
-const LOOK_PERIOD: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A list of deletion candidates. It is encoded as a random 32-byte key, a sorted 8-byte keyed hash
 /// for each blob, and a BLAKE3 checksum.
 #[derive(Debug, Default)]
-pub(super) struct List {
+pub(super) struct CandidateList {
     pub(super) key: [u8; 32],
     pub(super) marks: Vec<u64>,
 }
 
-impl List {
+impl CandidateList {
     pub(super) fn name(&self) -> String {
         hex::encode(&self.key[..8])
     }
@@ -107,104 +107,105 @@ pub(super) fn decode(bytes: &[u8]) -> impl Iterator<Item = u64> {
 }
 
 /// The ETag and modification time of a candidate list, which identify the list without reading it.
-pub(super) type Version = (Option<String>, SystemTime);
+pub(super) type ListVersion = (Option<String>, SystemTime);
 
 /// A coordinator's cached view of the garbage collector's candidate list and delete intents.
 #[derive(Debug, Default)]
-pub(super) struct Heard {
-    list: tokio::sync::Mutex<(Option<Instant>, Option<Version>, Arc<InForce>)>,
+pub(super) struct GcState {
+    list: tokio::sync::Mutex<(Option<Instant>, Option<ListVersion>, Arc<CurrentList>)>,
     /// The time at which each delete intent was first seen, by name.
-    closings: Mutex<HashMap<String, Instant>>,
+    intents: Mutex<HashMap<String, Instant>>,
 }
 
 #[derive(Debug, Default)]
-struct InForce {
-    list: List,
+struct CurrentList {
+    list: CandidateList,
     /// The candidates that this coordinator has already rescued.
-    pardoned: Mutex<HashSet<u64>>,
+    rescued: Mutex<HashSet<u64>>,
 }
 
-impl Origin {
+impl DurableStore {
     /// Rescues any deletion candidates among `digests`. Every given blob that exists on return is
     /// kept for a day.
-    pub(super) async fn spare(
+    pub(super) async fn rescue(
         &self,
         function: DigestFunction,
         digests: &[Digest],
-    ) -> Result<(), OriginError> {
-        let InForce { list, pardoned } = &*self.list_in_force().await?;
-        let condemned =
+    ) -> Result<(), DurableStoreError> {
+        let CurrentList { list, rescued } = &*self.current_list().await?;
+        let candidates =
             digests.iter().filter_map(|it| Some((list.find(self.1, function, it)?, it)));
-        let mut condemned: HashMap<u64, &Digest> = condemned.collect();
-        condemned.retain(|mark, _| !pardoned.lock().contains(mark));
-        if condemned.is_empty() {
+        let mut candidates: HashMap<u64, &Digest> = candidates.collect();
+        candidates.retain(|mark, _| !rescued.lock().contains(mark));
+        if candidates.is_empty() {
             return Ok(());
         }
-        let marks: Vec<u64> = condemned.keys().copied().collect();
-        let name = [FOLDER, PARDONS, &list.name(), &steading_base::uuid()];
+        let marks: Vec<u64> = candidates.keys().copied().collect();
+        let name = [GC_DIR, RESCUES_DIR, &list.name(), &steading_base::uuid()];
         self.put_object(&name, encode(&marks)).await?;
-        self.outwait(|_, marks| decode(marks).any(|mark| condemned.contains_key(&mark))).await?;
-        for digest in condemned.into_values() {
-            self.0.known.remove((self.1, function, *digest));
+        self.wait_for_intents(|_, marks| decode(marks).any(|mark| candidates.contains_key(&mark)))
+            .await?;
+        for digest in candidates.into_values() {
+            self.0.presence.remove((self.1, function, *digest));
         }
-        pardoned.lock().extend(marks);
+        rescued.lock().extend(marks);
         Ok(())
     }
 
-    async fn list_in_force(&self) -> Result<Arc<InForce>, OriginError> {
-        let (looked, known, in_force) = &mut *self.0.collector.list.lock().await;
-        if looked.is_none_or(|at| at.elapsed() >= FRESH) {
+    async fn current_list(&self) -> Result<Arc<CurrentList>, DurableStoreError> {
+        let (looked, known, in_force) = &mut *self.0.gc_state.list.lock().await;
+        if looked.is_none_or(|at| at.elapsed() >= LIST_TTL) {
             let began = Instant::now();
             let version = self.list_version().await?;
             if version != *known {
                 let list = self.read_list().await?;
                 let own = list.name();
-                self.outwait(|name, _| !name.starts_with(&own)).await?;
-                self.0.known.clear();
-                *in_force = Arc::new(InForce { list, pardoned: Mutex::default() });
+                self.wait_for_intents(|name, _| !name.starts_with(&own)).await?;
+                self.0.presence.clear();
+                *in_force = Arc::new(CurrentList { list, rescued: Mutex::default() });
             }
             (*looked, *known) = (Some(began), version);
         }
         Ok(Arc::clone(in_force))
     }
 
-    pub(super) async fn list_version(&self) -> Result<Option<Version>, OriginError> {
-        match self.head(&self.path([FOLDER, LIST])).await? {
+    pub(super) async fn list_version(&self) -> Result<Option<ListVersion>, DurableStoreError> {
+        match self.head(&self.path([GC_DIR, CANDIDATE_LIST])).await? {
             Some(found) => Ok(Some((found.e_tag, found.last_modified.into()))),
-            None => self.mounted().await.map(|()| None),
+            None => self.check_mounted().await.map(|()| None),
         }
     }
 
     /// Reads the candidate list. A missing or corrupt list is treated as empty.
-    pub(super) async fn read_list(&self) -> Result<List, OriginError> {
-        let bytes = self.read_any(&self.path([FOLDER, LIST])).await?;
-        Ok(bytes.and_then(|bytes| List::parse(&bytes)).unwrap_or_default())
+    pub(super) async fn read_list(&self) -> Result<CandidateList, DurableStoreError> {
+        let bytes = self.read_unbounded(&self.path([GC_DIR, CANDIDATE_LIST])).await?;
+        Ok(bytes.and_then(|bytes| CandidateList::parse(&bytes)).unwrap_or_default())
     }
 
     /// Waits until every delete intent selected by `matters` has been removed or has expired.
     /// `matters` receives an intent's name and content. Returns the names of the expired intents.
-    pub(super) async fn outwait(
+    pub(super) async fn wait_for_intents(
         &self,
         matters: impl Fn(&str, &[u8]) -> bool,
-    ) -> Result<Vec<String>, OriginError> {
+    ) -> Result<Vec<String>, DurableStoreError> {
         // One listing is enough. A pass that writes an intent later will see the rescue record or
         // the new list.
-        let listed = self.list_objects(&[FOLDER, CLOSINGS]).await?;
-        let closings: Vec<(String, Instant)> = {
-            let mut seen = self.0.collector.closings.lock();
+        let listed = self.list_objects(&[GC_DIR, INTENTS_DIR]).await?;
+        let intents: Vec<(String, Instant)> = {
+            let mut seen = self.0.gc_state.intents.lock();
             seen.retain(|name, _| listed.iter().any(|it| it.name == *name));
             let since = |name: String| (name.clone(), *seen.entry(name).or_insert(Instant::now()));
             listed.into_iter().map(|it| it.name).map(since).collect()
         };
         let mut left = Vec::new();
-        for (name, since) in closings {
-            let path = self.path([FOLDER, CLOSINGS, &name]);
-            while since.elapsed() < CLOSING_MAX
-                && self.read_any(&path).await?.is_some_and(|marks| matters(&name, &marks))
+        for (name, since) in intents {
+            let path = self.path([GC_DIR, INTENTS_DIR, &name]);
+            while since.elapsed() < INTENT_TTL
+                && self.read_unbounded(&path).await?.is_some_and(|marks| matters(&name, &marks))
             {
-                tokio::time::sleep(LOOK_PERIOD).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            left.extend((since.elapsed() >= CLOSING_MAX).then_some(name));
+            left.extend((since.elapsed() >= INTENT_TTL).then_some(name));
         }
         Ok(left)
     }

@@ -8,7 +8,7 @@ use object_store::{ObjectStoreExt as _, PutPayload};
 use parking_lot::Mutex;
 
 use super::known::GENERATION_AGE;
-use super::{Origin, OriginError};
+use super::{DurableStore, DurableStoreError};
 
 /// The ETag that the epoch marker `known/since` had at the last check.
 ///
@@ -20,7 +20,7 @@ pub(super) struct Epoch(Mutex<Option<String>>);
 
 impl Epoch {
     /// Records the marker's current ETag, and returns whether it is unchanged.
-    fn see(&self, tag: Option<String>) -> bool {
+    fn observe(&self, tag: Option<String>) -> bool {
         let mut seen = self.0.lock();
         let is_same = tag.is_some() && *seen == tag;
         *seen = tag;
@@ -28,13 +28,13 @@ impl Epoch {
     }
 }
 
-impl Origin {
+impl DurableStore {
     /// Clears the presence cache of a directory store if the epoch marker has changed.
     ///
     /// # Errors
     ///
     /// [`DurableStoreError`] if the marker cannot be checked.
-    pub(super) async fn recheck(&self) -> Result<(), OriginError> {
+    pub(super) async fn check_epoch(&self) -> Result<(), DurableStoreError> {
         if self.0.dir.is_none() {
             return Ok(());
         }
@@ -47,8 +47,8 @@ impl Origin {
             }
             None => (None, true),
         };
-        if !self.0.epoch.see(tag) {
-            self.0.known.clear();
+        if !self.0.epoch.observe(tag) {
+            self.0.presence.clear();
         }
         if is_old {
             self.begin_epoch().await;
@@ -59,13 +59,13 @@ impl Origin {
     /// Rewrites the epoch marker, which makes every coordinator clear its presence cache. A failure
     /// is ignored: while there is no marker, coordinators clear their caches on every check.
     pub(super) async fn begin_epoch(&self) {
-        if self.0.dir.is_none() || self.mounted().await.is_err() {
+        if self.0.dir.is_none() || self.check_mounted().await.is_err() {
             return;
         }
         let path = self.path(["known", "since"]);
         match self.0.objects.put(&path, PutPayload::new()).await {
             Ok(put) => {
-                self.0.epoch.see(put.e_tag);
+                self.0.epoch.observe(put.e_tag);
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot write a new epoch marker to the object store");

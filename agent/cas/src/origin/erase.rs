@@ -4,25 +4,25 @@ use std::collections::{BTreeSet, HashSet};
 
 use steading_model::{Digest, DigestFunction};
 
-use super::{Origin, OriginError};
+use super::{DurableStore, DurableStoreError};
 
-impl Origin {
+impl DurableStore {
     /// Removes these blobs, and rewrites every pack that contains one of them. The caller must
     /// keep the garbage collector from rewriting packs meanwhile.
     pub(crate) async fn erase(
         &self,
         function: DigestFunction,
         digests: &HashSet<Digest>,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let paths = Vec::from_iter(digests.iter().map(|it| self.blob_path(function, it)));
         self.remove_all(paths).await?;
         // A blob can be in several packs. The index reveals the next pack only after the first is
         // gone, so repeat until none is found.
         let mut visited = BTreeSet::new();
         loop {
-            self.packs_now(function).await?;
+            self.live_packs(function).await?;
             let packs: Vec<_> = (digests.iter())
-                .filter_map(|it| Some(self.place_of(function, it)?.0))
+                .filter_map(|it| Some(self.pack_location(function, it)?.0))
                 .filter(|pack| visited.insert(*pack))
                 .collect();
             if packs.is_empty() {
@@ -46,8 +46,8 @@ impl Origin {
     /// complete.
     pub(crate) fn note_erased(&self, function: DigestFunction, digests: &HashSet<Digest>) {
         for digest in digests {
-            self.0.known.remove(self.key(function, digest));
+            self.0.presence.remove(self.key(function, digest));
         }
-        self.doubt();
+        self.record_loss();
     }
 }

@@ -14,44 +14,44 @@ const GENERATION_MAX: usize = 200_000;
 /// Lifetime of a generation. Entries expire because objects can be deleted from outside.
 pub(super) const GENERATION_AGE: Duration = Duration::from_secs(300);
 
-pub(super) type Key = (Space, DigestFunction, Digest);
+pub(super) type BlobKey = (Space, DigestFunction, Digest);
 
 /// The blobs that were recently found in, or written to, the object store.
 #[derive(Debug)]
-pub(super) struct Known(Mutex<Generations>);
+pub(super) struct PresenceCache(Mutex<Generations>);
 
 #[derive(Debug)]
 struct Generations {
-    young: HashSet<Key>,
-    old: HashSet<Key>,
+    young: HashSet<BlobKey>,
+    old: HashSet<BlobKey>,
     since: Instant,
 }
 
-impl Default for Known {
+impl Default for PresenceCache {
     fn default() -> Self {
         let since = Instant::now();
         Self(Mutex::new(Generations { young: HashSet::new(), old: HashSet::new(), since }))
     }
 }
 
-impl Known {
-    pub(super) fn holds(&self, key: Key) -> bool {
+impl PresenceCache {
+    pub(super) fn contains(&self, key: BlobKey) -> bool {
         if key.2.size == 0 {
             return true;
         }
         let mut generations = self.0.lock();
-        generations.turn();
+        generations.rotate_if_due();
         generations.young.contains(&key) || generations.old.contains(&key)
     }
 
-    pub(super) fn insert(&self, key: Key) {
+    pub(super) fn insert(&self, key: BlobKey) {
         let mut generations = self.0.lock();
-        generations.turn();
+        generations.rotate_if_due();
         generations.young.insert(key);
     }
 
     /// Removes a blob from the cache. Returns whether the blob was cached.
-    pub(super) fn remove(&self, key: Key) -> bool {
+    pub(super) fn remove(&self, key: BlobKey) -> bool {
         let mut generations = self.0.lock();
         let young = generations.young.remove(&key);
         generations.old.remove(&key) || young
@@ -65,7 +65,7 @@ impl Known {
 }
 
 impl Generations {
-    fn turn(&mut self) {
+    fn rotate_if_due(&mut self) {
         if self.young.len() < GENERATION_MAX && self.since.elapsed() < GENERATION_AGE {
             return;
         }

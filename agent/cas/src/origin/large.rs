@@ -5,9 +5,9 @@ use futures_util::{Stream, StreamExt as _, stream};
 use object_store::ObjectStoreExt as _;
 
 use super::blobs::PART_BYTES;
-use super::{Origin, OriginError, object_error};
+use super::{DurableStore, DurableStoreError, object_error};
 
-impl Origin {
+impl DurableStore {
     /// Writes a large named object from a stream. The object becomes visible after its last part is
     /// written.
     ///
@@ -18,13 +18,13 @@ impl Origin {
         &self,
         name: &[&str],
         mut parts: impl Stream<Item = Bytes> + Unpin,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let path = self.path(name.iter().copied());
-        let mut upload = self.parts(&path).await?;
+        let mut upload = self.begin_multipart(&path).await?;
         while let Some(part) = parts.next().await {
-            self.push(&mut upload, part, &path).await?;
+            self.push_part(&mut upload, part, &path).await?;
         }
-        self.finish(upload, &path).await
+        self.finish_multipart(upload, &path).await
     }
 
     /// Streams a large named object in parts of 8 MiB.
@@ -35,14 +35,21 @@ impl Origin {
     pub async fn read_in_parts(
         &self,
         name: &[&str],
-    ) -> Result<impl Stream<Item = Result<Bytes, OriginError>> + Unpin + use<>, OriginError> {
+    ) -> Result<
+        impl Stream<Item = Result<Bytes, DurableStoreError>> + Unpin + use<>,
+        DurableStoreError,
+    > {
         let (origin, path) = (self.clone(), self.path(name.iter().copied()));
         let found = self.0.objects.head(&path).await;
         let size = found.map_err(|source| object_error("stat", &path, source))?.size;
-        Ok(Box::pin(stream::iter((0..size).step_by(PART_BYTES)).then(move |from| {
-            let (origin, path) = (origin.clone(), path.clone());
-            async move { origin.range(&path, from..size.min(from + PART_BYTES as u64)).await }
-        })))
+        Ok(Box::pin(
+            stream::iter((0..size).step_by(PART_BYTES)).then(move |from| {
+                let (origin, path) = (origin.clone(), path.clone());
+                async move {
+                    origin.get_object_range(&path, from..size.min(from + PART_BYTES as u64)).await
+                }
+            }),
+        ))
     }
 }
 
@@ -55,7 +62,7 @@ mod tests {
     #[tokio::test]
     async fn an_object_of_several_parts_is_read_as_it_was_put() {
         let dir = tempfile::tempdir().unwrap();
-        let origin = Origin::directory(dir.path()).unwrap();
+        let origin = DurableStore::directory(dir.path()).unwrap();
         let put = [1, 2, 3].map(|byte| Bytes::from(vec![byte; PART_BYTES / 2 + 1]));
         origin.put_in_parts(&["a", "b"], stream::iter(put.clone())).await.unwrap();
         let parts = origin.read_in_parts(&["a", "b"]).await.unwrap();

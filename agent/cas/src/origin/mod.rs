@@ -46,15 +46,15 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload};
-use steading_base::in_one_line;
+use steading_base::format_error_chain;
 use steading_model::{Digest, DigestFunction, Space};
 use tokio::sync::{RwLock, Semaphore};
 
 use crate::store::StoreError;
-use cause::{Cause, again};
-pub use collect::{Amount, Pass, Purpose, Root, Tally};
-use known::Known;
-pub use objects::Listed;
+use cause::{BackendError, retry_transient};
+pub use collect::{BlobTotals, GcMode, GcPass, GcStats, Root};
+use known::PresenceCache;
+pub use objects::ListedObject;
 
 /// Maximum number of concurrent uploads, downloads or existence checks. Further requests wait.
 const TRANSFERS_MAX: usize = 32;
@@ -68,11 +68,11 @@ const PLAIN_SCOPE_BYTES_MAX: usize = 100;
 
 /// In a directory store, an object younger than this may be visible before its writer has synced it
 /// to disk.
-const YOUNG: Duration = Duration::from_secs(10);
+const UNSYNCED_AGE_MAX: Duration = Duration::from_secs(10);
 
 /// A hit rewrites a result that is older than this interval, because the garbage collector takes
 /// the modification time as the time of last use.
-const USE_SAVE: Duration = Duration::from_secs(24 * 3_600);
+const TOUCH_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
 /// Mode of a newly created store directory. The store holds sources, logs and artifacts, so access
 /// is limited to the owner and the group that operates the farm.
@@ -80,7 +80,7 @@ const DIR_MODE: u32 = 0o750;
 
 /// An error from the object store.
 #[derive(Debug, thiserror::Error)]
-pub enum OriginError {
+pub enum DurableStoreError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error("cannot {what} `{path}` in the object store")]
@@ -88,7 +88,7 @@ pub enum OriginError {
         what: &'static str,
         path: String,
         #[source]
-        source: Box<Cause>,
+        source: Box<BackendError>,
     },
     #[error("cannot use object store `{place}`: {why}")]
     Setting { place: String, why: String },
@@ -113,7 +113,7 @@ pub enum OriginError {
 /// A handle on the object store for one cache namespace. Clones share the same connection and
 /// caches.
 #[derive(Clone, Debug)]
-pub struct Origin(Arc<Inner>, Space);
+pub struct DurableStore(Arc<Inner>, Space);
 
 #[derive(Debug)]
 struct Inner {
@@ -121,43 +121,44 @@ struct Inner {
     /// Prefix of every object path.
     prefix: ObjectPath,
     /// The store's location, for use in messages.
-    place: String,
+    location: String,
     /// The root path if the store is a directory, or `None` for a bucket.
     dir: Option<PathBuf>,
     /// Held for reading while an object is written into a directory, and for writing while an empty
     /// directory is removed.
-    folders: RwLock<()>,
+    directory_lock: RwLock<()>,
     /// Path of the cluster's marker in a directory store. If the marker disappears, the path now
     /// leads to a different directory, whose misses are meaningless and which must not be written
     /// to.
-    mark: OnceLock<ObjectPath>,
-    known: Known,
+    cluster_marker: OnceLock<ObjectPath>,
+    presence: PresenceCache,
     epoch: epoch::Epoch,
     /// Downloads and uploads have separate limits, so that hanging reads cannot block writes.
     fetches: Semaphore,
     sends: Semaphore,
-    moving: alone::Moving,
-    doubts: read::Doubts,
-    packs: packs::Packs,
-    collector: condemned::Heard,
+    transfer_locks: alone::TransferLocks,
+    recent_losses: read::RecentLosses,
+    packs: packs::PackState,
+    gc_state: condemned::GcState,
     /// The path, time and error of the last failed write.
-    refused: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
+    last_failed_write: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
     /// The path and time of the last write that hung.
-    hangs: parking_lot::Mutex<Option<(ObjectPath, Instant)>>,
+    last_hung_write: parking_lot::Mutex<Option<(ObjectPath, Instant)>>,
     /// The path, time and error of the last read that failed or hung.
-    unread: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
+    last_failed_read: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
 }
 
-impl Origin {
+impl DurableStore {
     /// Opens a store in a directory that all coordinators share. A missing directory is created
     /// without access for other users. The permissions of an existing directory are not changed.
     ///
     /// # Errors
     ///
     /// [`DurableStoreError::Setting`] if the directory cannot be used.
-    pub fn directory(dir: &Path) -> Result<Self, OriginError> {
+    pub fn directory(dir: &Path) -> Result<Self, DurableStoreError> {
         let place = dir.display().to_string();
-        let unusable = |why: String| OriginError::Setting { place: dir.display().to_string(), why };
+        let unusable =
+            |why: String| DurableStoreError::Setting { place: dir.display().to_string(), why };
         let made = std::fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir);
         made.map_err(|error| unusable(format!("cannot create the directory: {error}")))?;
         let objects = object_store::local::LocalFileSystem::new_with_prefix(dir)
@@ -172,11 +173,12 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Setting`] if the URL or the credential settings are invalid.
-    pub fn bucket(url: &str, prefix: &str) -> Result<Self, OriginError> {
-        let unusable = |why: String| OriginError::Setting { place: url.to_owned(), why };
+    pub fn bucket(url: &str, prefix: &str) -> Result<Self, DurableStoreError> {
+        let unusable = |why: String| DurableStoreError::Setting { place: url.to_owned(), why };
         let parsed = url.parse().map_err(|error| unusable(format!("{error}")))?;
-        let (objects, path) = object_store::parse_url_opts(&parsed, of_clouds(std::env::vars_os()))
-            .map_err(|error| unusable(in_one_line(&Cause(error))))?;
+        let (objects, path) =
+            object_store::parse_url_opts(&parsed, cloud_variables(std::env::vars_os()))
+                .map_err(|error| unusable(format_error_chain(&BackendError(error))))?;
         let place = format!("{url}/{prefix}").trim_end_matches('/').to_owned();
         let prefix = ObjectPath::from_iter(path.parts().chain(ObjectPath::from(prefix).parts()));
         Ok(Self::new(Arc::from(objects), prefix, place, None))
@@ -184,7 +186,7 @@ impl Origin {
 
     /// Wraps an arbitrary backend, for tests.
     #[cfg(test)]
-    pub(crate) fn over(objects: Arc<dyn ObjectStore>, prefix: &str) -> Self {
+    pub(crate) fn with_backend(objects: Arc<dyn ObjectStore>, prefix: &str) -> Self {
         Self::new(objects, ObjectPath::from(prefix), "test".to_owned(), None)
     }
 
@@ -197,28 +199,28 @@ impl Origin {
         let inner = Inner {
             objects,
             prefix,
-            place,
+            location: place,
             dir,
-            folders: RwLock::default(),
-            mark: OnceLock::new(),
-            known: Known::default(),
+            directory_lock: RwLock::default(),
+            cluster_marker: OnceLock::new(),
+            presence: PresenceCache::default(),
             epoch: epoch::Epoch::default(),
             fetches: Semaphore::new(TRANSFERS_MAX),
             sends: Semaphore::new(TRANSFERS_MAX),
-            moving: alone::Moving::default(),
-            doubts: read::Doubts::default(),
-            packs: packs::Packs::default(),
-            collector: condemned::Heard::default(),
-            refused: <_>::default(),
-            hangs: <_>::default(),
-            unread: <_>::default(),
+            transfer_locks: alone::TransferLocks::default(),
+            recent_losses: read::RecentLosses::default(),
+            packs: packs::PackState::default(),
+            gc_state: condemned::GcState::default(),
+            last_failed_write: <_>::default(),
+            last_hung_write: <_>::default(),
+            last_failed_read: <_>::default(),
         };
         Self(Arc::new(inner), Space::UNDIVIDED)
     }
 
     /// The store's location, for use in messages.
-    pub fn place(&self) -> &str {
-        &self.0.place
+    pub fn location(&self) -> &str {
+        &self.0.location
     }
 
     /// The root path of a directory store, or `None` for a bucket.
@@ -231,11 +233,11 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn adopt(&self, cluster: &str) -> Result<(), OriginError> {
+    pub async fn adopt(&self, cluster: &str) -> Result<(), DurableStoreError> {
         let text = Bytes::from(format!("{cluster}\n"));
         let path = self.path(["clusters", cluster]);
         self.write(&path, text).await?;
-        self.expect(path);
+        self.require_marker(path);
         Ok(())
     }
 
@@ -244,28 +246,28 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`] if the check fails.
-    pub async fn is_adopted(&self, cluster: &str) -> Result<bool, OriginError> {
+    pub async fn is_adopted(&self, cluster: &str) -> Result<bool, DurableStoreError> {
         let path = self.path(["clusters", cluster]);
         let is_adopted = self.size(&path).await?.is_some();
         if is_adopted {
-            self.expect(path);
+            self.require_marker(path);
         }
         Ok(is_adopted)
     }
 
     /// Makes later operations on a directory store require this cluster marker.
-    fn expect(&self, mark: ObjectPath) {
+    fn require_marker(&self, mark: ObjectPath) {
         if self.0.dir.is_some() {
             // Keep the first marker. A cluster that succeeds another cluster has both markers.
-            let _ = self.0.mark.set(mark);
+            let _ = self.0.cluster_marker.set(mark);
         }
     }
 
     /// Checks that the directory still has the cluster's marker. This runs after every write and
     /// every miss, so that no outcome comes from the wrong directory.
-    async fn mounted(&self) -> Result<(), OriginError> {
-        let Some(mark) = self.0.mark.get() else { return Ok(()) };
-        let gone = || OriginError::NotMounted { place: self.0.place.clone() };
+    async fn check_mounted(&self) -> Result<(), DurableStoreError> {
+        let Some(mark) = self.0.cluster_marker.get() else { return Ok(()) };
+        let gone = || DurableStoreError::NotMounted { place: self.0.location.clone() };
         self.head(mark).await?.map(drop).ok_or_else(gone)
     }
 
@@ -275,7 +277,7 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn leave_sign(&self, name: &str) -> Result<(), OriginError> {
+    pub async fn write_probe(&self, name: &str) -> Result<(), DurableStoreError> {
         self.write(&self.path(["joining", name]), Bytes::from(format!("{name}\n"))).await
     }
 
@@ -284,7 +286,7 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn remove_sign(&self, name: &str) -> Result<(), OriginError> {
+    pub async fn remove_probe(&self, name: &str) -> Result<(), DurableStoreError> {
         self.remove(&self.path(["joining", name])).await
     }
 
@@ -293,23 +295,23 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`] if the check fails.
-    pub async fn is_seen_by(&self, name: &str) -> Result<bool, OriginError> {
+    pub async fn has_probe(&self, name: &str) -> Result<bool, DurableStoreError> {
         Ok(self.size(&self.path(["joining", name])).await?.is_some())
     }
 
     /// Returns an encoded action cache entry, or `None` if the entry does not exist. The read
     /// counts as a use for garbage collection.
-    pub(crate) async fn entry(
+    pub(crate) async fn get_entry(
         &self,
         scope: &str,
         function: DigestFunction,
         action: &Digest,
-    ) -> Result<Option<Bytes>, OriginError> {
+    ) -> Result<Option<Bytes>, DurableStoreError> {
         let path = self.entry_path(scope, function, action);
-        let Some((bytes, written)) = self.read_dated(&path, ENTRY_BYTES_MAX).await? else {
+        let Some((bytes, written)) = self.read_with_mtime(&path, ENTRY_BYTES_MAX).await? else {
             return Ok(None);
         };
-        if written.elapsed().is_ok_and(|age| age >= USE_SAVE)
+        if written.elapsed().is_ok_and(|age| age >= TOUCH_INTERVAL)
             && let Err(error) = self.write(&path, bytes.clone()).await
         {
             tracing::debug!(%error, "cannot update the last-used time of an action result");
@@ -323,7 +325,7 @@ impl Origin {
         function: DigestFunction,
         action: &Digest,
         bytes: Bytes,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         self.write(&self.entry_path(scope, function, action), bytes).await
     }
 
@@ -332,7 +334,7 @@ impl Origin {
         scope: &str,
         function: DigestFunction,
         action: &Digest,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         self.remove(&self.entry_path(scope, function, action)).await
     }
 
@@ -357,20 +359,20 @@ impl Origin {
     }
 
     /// Reads an object. An object larger than `ENTRY_BYTES_MAX` is treated as missing.
-    async fn read(&self, path: &ObjectPath) -> Result<Option<Bytes>, OriginError> {
-        Ok(self.read_dated(path, ENTRY_BYTES_MAX).await?.map(|(bytes, _)| bytes))
+    async fn read_small(&self, path: &ObjectPath) -> Result<Option<Bytes>, DurableStoreError> {
+        Ok(self.read_with_mtime(path, ENTRY_BYTES_MAX).await?.map(|(bytes, _)| bytes))
     }
 
     /// Reads an object of any size.
-    async fn read_any(&self, path: &ObjectPath) -> Result<Option<Bytes>, OriginError> {
-        Ok(self.read_dated(path, u64::MAX).await?.map(|(bytes, _)| bytes))
+    async fn read_unbounded(&self, path: &ObjectPath) -> Result<Option<Bytes>, DurableStoreError> {
+        Ok(self.read_with_mtime(path, u64::MAX).await?.map(|(bytes, _)| bytes))
     }
 
-    async fn read_dated(
+    async fn read_with_mtime(
         &self,
         path: &ObjectPath,
         bytes_max: u64,
-    ) -> Result<Option<(Bytes, SystemTime)>, OriginError> {
+    ) -> Result<Option<(Bytes, SystemTime)>, DurableStoreError> {
         let read = || async {
             let found = self.0.objects.get(path).await?;
             let written = found.meta.last_modified.into();
@@ -379,24 +381,24 @@ impl Origin {
                 false => Ok(None),
             }
         };
-        match self.watched(path, again(read)).await {
+        match self.monitor_read(path, retry_transient(read)).await {
             Ok(read) => Ok(read),
-            Err(object_store::Error::NotFound { .. }) => self.mounted().await.map(|()| None),
+            Err(object_store::Error::NotFound { .. }) => self.check_mounted().await.map(|()| None),
             Err(source) => Err(object_error("read", path, source)),
         }
     }
 
     /// Writes an object only if it does not exist. Returns whether the object was created.
-    async fn create(&self, path: &ObjectPath, bytes: Bytes) -> Result<bool, OriginError> {
+    async fn create(&self, path: &ObjectPath, bytes: Bytes) -> Result<bool, DurableStoreError> {
         let (bytes, create) = (PutPayload::from_bytes(bytes), PutMode::Create.into());
-        match self.written(path, self.0.objects.put_opts(path, bytes, create)).await {
-            Ok(_) => self.mounted().await.map(|()| true),
+        match self.monitor_write(path, self.0.objects.put_opts(path, bytes, create)).await {
+            Ok(_) => self.check_mounted().await.map(|()| true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            Err(source) => Err(self.refused(path, source)),
+            Err(source) => Err(self.write_error(path, source)),
         }
     }
 
-    async fn remove_all(&self, paths: Vec<ObjectPath>) -> Result<(), OriginError> {
+    async fn remove_all(&self, paths: Vec<ObjectPath>) -> Result<(), DurableStoreError> {
         let remove = |path: ObjectPath| async move { self.remove(&path).await };
         futures_util::stream::iter(paths)
             .map(remove)
@@ -405,16 +407,17 @@ impl Origin {
             .await
     }
 
-    async fn write(&self, path: &ObjectPath, bytes: Bytes) -> Result<(), OriginError> {
-        let put = again(|| self.0.objects.put(path, PutPayload::from_bytes(bytes.clone())));
-        self.written(path, put).await.map_err(|source| self.refused(path, source))?;
-        self.0.refused.lock().take_if(|(refused, ..)| refused == path);
-        self.mounted().await
+    async fn write(&self, path: &ObjectPath, bytes: Bytes) -> Result<(), DurableStoreError> {
+        let put =
+            retry_transient(|| self.0.objects.put(path, PutPayload::from_bytes(bytes.clone())));
+        self.monitor_write(path, put).await.map_err(|source| self.write_error(path, source))?;
+        self.0.last_failed_write.lock().take_if(|(refused, ..)| refused == path);
+        self.check_mounted().await
     }
 
     /// Deletes an object without [`retry_transient`]. The garbage collector must see the error,
     /// because a failed deletion may still be in progress.
-    async fn remove(&self, path: &ObjectPath) -> Result<(), OriginError> {
+    async fn remove(&self, path: &ObjectPath) -> Result<(), DurableStoreError> {
         match self.0.objects.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(source) => Err(object_error("remove", path, source)),
@@ -423,15 +426,17 @@ impl Origin {
 
     /// Returns the object's size in bytes, and whether the object is so new that it may not be
     /// synced yet. Returns `None` if the object does not exist.
-    async fn size(&self, path: &ObjectPath) -> Result<Option<(u64, bool)>, OriginError> {
-        let Some(meta) = self.head(path).await? else { return self.mounted().await.map(|()| None) };
+    async fn size(&self, path: &ObjectPath) -> Result<Option<(u64, bool)>, DurableStoreError> {
+        let Some(meta) = self.head(path).await? else {
+            return self.check_mounted().await.map(|()| None);
+        };
         let age = SystemTime::from(meta.last_modified).elapsed().unwrap_or_default();
-        Ok(Some((meta.size, self.0.dir.is_some() && age < YOUNG)))
+        Ok(Some((meta.size, self.0.dir.is_some() && age < UNSYNCED_AGE_MAX)))
     }
 
     /// Returns `None` if the object does not exist or the directory is not mounted.
-    async fn head(&self, path: &ObjectPath) -> Result<Option<ObjectMeta>, OriginError> {
-        match again(|| self.0.objects.head(path)).await {
+    async fn head(&self, path: &ObjectPath) -> Result<Option<ObjectMeta>, DurableStoreError> {
+        match retry_transient(|| self.0.objects.head(path)).await {
             Ok(meta) => Ok(Some(meta)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(source) => Err(object_error("stat", path, source)),
@@ -441,7 +446,7 @@ impl Origin {
 
 /// Keeps only the environment variables for AWS and Google Cloud. The `object_store` crate would
 /// otherwise also interpret generic names such as `TOKEN`, `ENDPOINT`, `BASE_URL` and `TIMEOUT`.
-fn of_clouds(
+fn cloud_variables(
     all: impl Iterator<Item = (OsString, OsString)>,
 ) -> impl Iterator<Item = (String, String)> {
     all.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
@@ -458,8 +463,16 @@ fn scope_part(scope: &str) -> String {
     }
 }
 
-fn object_error(what: &'static str, path: &ObjectPath, source: object_store::Error) -> OriginError {
-    OriginError::Object { what, path: path.to_string(), source: Box::new(Cause(source)) }
+fn object_error(
+    what: &'static str,
+    path: &ObjectPath,
+    source: object_store::Error,
+) -> DurableStoreError {
+    DurableStoreError::Object {
+        what,
+        path: path.to_string(),
+        source: Box::new(BackendError(source)),
+    }
 }
 
 #[cfg(test)]

@@ -8,60 +8,61 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use object_store::path::Path as ObjectPath;
 
-use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
+use super::{DurableStore, DurableStoreError, TRANSFERS_MAX, object_error};
 use crate::entry::decode_any;
 
 /// How long a failed request is reported. A caller that is waiting to write retries within this
 /// time.
-const REFUSAL_KEPT: Duration = Duration::from_secs(60);
+const FAILURE_TTL: Duration = Duration::from_secs(60);
 
 /// A request of a few MiB is reported as stalled after this long.
-const HANGS_AFTER: Duration = Duration::from_secs(15);
+const STALL_THRESHOLD: Duration = Duration::from_secs(15);
 
 /// An object in a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
+pub struct ListedObject {
     /// The `/`-separated path relative to the listed directory.
     pub name: String,
     pub written: SystemTime,
 }
 
-impl Origin {
+impl DurableStore {
     /// Describes the last failed or stalled write, if the failure is recent and the write has not
     /// succeeded since. A probe cannot replace this, because a nearly full disk still accepts small
     /// files.
-    pub fn refusal(&self) -> Option<String> {
-        let refused = self.0.refused.lock().clone().map(|(_, at, why)| (at, why));
-        let hangs = self.0.hangs.lock().clone();
+    pub fn write_failure(&self) -> Option<String> {
+        let refused = self.0.last_failed_write.lock().clone().map(|(_, at, why)| (at, why));
+        let hangs = self.0.last_hung_write.lock().clone();
         let hangs = hangs.map(|(path, at)| (at, format!("writing `{path}` has stalled")));
         let mut both = refused.into_iter().chain(hangs);
-        both.find(|(at, _)| at.elapsed() < REFUSAL_KEPT).map(|(_, why)| why)
+        both.find(|(at, _)| at.elapsed() < FAILURE_TTL).map(|(_, why)| why)
     }
 
     /// Describes the last failed or stalled read, if the failure is recent and the read has not
     /// succeeded since.
     pub fn read_failure(&self) -> Option<String> {
-        let last = self.0.unread.lock().clone();
-        last.filter(|(_, at, _)| at.elapsed() < REFUSAL_KEPT).map(|(.., why)| why)
+        let last = self.0.last_failed_read.lock().clone();
+        last.filter(|(_, at, _)| at.elapsed() < FAILURE_TTL).map(|(.., why)| why)
     }
 
     /// Awaits a read, and records a failure or stall. A stalled read is not cancelled, because with
     /// a directory store its thread would remain blocked anyway.
-    pub(super) async fn watched<T>(
+    pub(super) async fn monitor_read<T>(
         &self,
         path: &ObjectPath,
         read: impl Future<Output = object_store::Result<T>>,
     ) -> object_store::Result<T> {
-        let note = |why| *self.0.unread.lock() = Some((path.clone(), Instant::now(), why));
+        let note =
+            |why| *self.0.last_failed_read.lock() = Some((path.clone(), Instant::now(), why));
         let mut read = std::pin::pin!(read);
         loop {
-            let Ok(done) = tokio::time::timeout(HANGS_AFTER, &mut read).await else {
+            let Ok(done) = tokio::time::timeout(STALL_THRESHOLD, &mut read).await else {
                 note(format!("reading `{path}` has stalled"));
                 continue;
             };
             match &done {
                 Ok(_) | Err(object_store::Error::NotFound { .. }) => {
-                    self.0.unread.lock().take_if(|(unread, ..)| unread == path);
+                    self.0.last_failed_read.lock().take_if(|(unread, ..)| unread == path);
                 }
                 Err(_) => note(format!("cannot read `{path}`; see the coordinator's log")),
             }
@@ -71,27 +72,31 @@ impl Origin {
 
     /// Awaits a write, and records a stall. The stall is reported until the write completes, or for
     /// a while after the caller gives up.
-    pub(super) async fn written<T>(
+    pub(super) async fn monitor_write<T>(
         &self,
         path: &ObjectPath,
         write: impl Future<Output = object_store::Result<T>>,
     ) -> object_store::Result<T> {
         let mut write = std::pin::pin!(write);
         loop {
-            if let Ok(done) = tokio::time::timeout(HANGS_AFTER, &mut write).await {
-                self.0.hangs.lock().take_if(|(hung, _)| hung == path);
+            if let Ok(done) = tokio::time::timeout(STALL_THRESHOLD, &mut write).await {
+                self.0.last_hung_write.lock().take_if(|(hung, _)| hung == path);
                 return done;
             }
-            *self.0.hangs.lock() = Some((path.clone(), Instant::now()));
+            *self.0.last_hung_write.lock() = Some((path.clone(), Instant::now()));
         }
     }
 
     /// Converts a write error, and records the error if it is permanent.
-    pub(super) fn refused(&self, path: &ObjectPath, source: object_store::Error) -> OriginError {
+    pub(super) fn write_error(
+        &self,
+        path: &ObjectPath,
+        source: object_store::Error,
+    ) -> DurableStoreError {
         let error = object_error("write", path, source);
-        if matches!(&error, OriginError::Object { source, .. } if source.lasts()) {
-            let why = steading_base::in_one_line(&error);
-            *self.0.refused.lock() = Some((path.clone(), Instant::now(), why));
+        if matches!(&error, DurableStoreError::Object { source, .. } if source.is_permanent()) {
+            let why = steading_base::format_error_chain(&error);
+            *self.0.last_failed_write.lock() = Some((path.clone(), Instant::now(), why));
         }
         error
     }
@@ -101,16 +106,16 @@ impl Origin {
         &self,
         is_meant: &(dyn Fn(&str) -> bool + Sync),
         deletes: bool,
-    ) -> Result<u64, OriginError> {
+    ) -> Result<u64, DurableStoreError> {
         let one = |(path, _): (ObjectPath, SystemTime)| async move {
-            let found = self.read(&path).await?.and_then(|bytes| decode_any(&bytes).ok());
+            let found = self.read_small(&path).await?.and_then(|bytes| decode_any(&bytes).ok());
             let is_meant = found.is_some_and(|it| it.space == self.1 && is_meant(&it.scope));
             if is_meant && deletes {
                 self.remove(&path).await?;
             }
             Ok(u64::from(is_meant))
         };
-        let all = self.dated(self.path_in_space("ac", [])).map_ok(one);
+        let all = self.list_with_mtimes(self.path_in_space("ac", [])).map_ok(one);
         let add = |sum, one| std::future::ready(Ok(sum + one));
         all.try_buffer_unordered(TRANSFERS_MAX).try_fold(0, add).await
     }
@@ -120,8 +125,8 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn put_object(&self, name: &[&str], bytes: Bytes) -> Result<(), OriginError> {
-        let _folder = self.0.folders.read().await;
+    pub async fn put_object(&self, name: &[&str], bytes: Bytes) -> Result<(), DurableStoreError> {
+        let _folder = self.0.directory_lock.read().await;
         self.write(&self.path(name.iter().copied()), bytes).await
     }
 
@@ -130,8 +135,12 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn create_object(&self, name: &[&str], bytes: Bytes) -> Result<bool, OriginError> {
-        let _folder = self.0.folders.read().await;
+    pub async fn create_object(
+        &self,
+        name: &[&str],
+        bytes: Bytes,
+    ) -> Result<bool, DurableStoreError> {
+        let _folder = self.0.directory_lock.read().await;
         self.create(&self.path(name.iter().copied()), bytes).await
     }
 
@@ -140,8 +149,8 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn object(&self, name: &[&str]) -> Result<Option<Bytes>, OriginError> {
-        self.read(&self.path(name.iter().copied())).await
+    pub async fn get_object(&self, name: &[&str]) -> Result<Option<Bytes>, DurableStoreError> {
+        self.read_small(&self.path(name.iter().copied())).await
     }
 
     /// Lists the names of a directory's immediate subdirectories.
@@ -149,7 +158,7 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn folders(&self, folder: &str) -> Result<Vec<String>, OriginError> {
+    pub async fn list_directories(&self, folder: &str) -> Result<Vec<String>, DurableStoreError> {
         let folder = self.path([folder]);
         let found = self.0.objects.list_with_delimiter(Some(&folder)).await;
         let found = found.map_err(|source| object_error("list", &folder, source))?;
@@ -162,11 +171,14 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn list_objects(&self, folder: &[&str]) -> Result<Vec<Listed>, OriginError> {
+    pub async fn list_objects(
+        &self,
+        folder: &[&str],
+    ) -> Result<Vec<ListedObject>, DurableStoreError> {
         let folder = self.path(folder.iter().copied());
-        let listed = self.dated(folder.clone()).map_ok(|(path, written)| {
+        let listed = self.list_with_mtimes(folder.clone()).map_ok(|(path, written)| {
             let below = path.as_ref().strip_prefix(folder.as_ref()).unwrap_or_default();
-            Listed { name: below.trim_start_matches('/').to_owned(), written }
+            ListedObject { name: below.trim_start_matches('/').to_owned(), written }
         });
         listed.try_collect().await
     }
@@ -177,11 +189,11 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn remove_object(&self, name: &[&str]) -> Result<(), OriginError> {
+    pub async fn remove_object(&self, name: &[&str]) -> Result<(), DurableStoreError> {
         let path = self.path(name.iter().copied());
         self.remove(&path).await?;
         if let Some(dir) = &self.0.dir {
-            let _alone = self.0.folders.write().await;
+            let _alone = self.0.directory_lock.write().await;
             let folders = Path::new(path.as_ref()).ancestors().skip(1);
             let mut below_first = folders.take_while(|folder| folder.iter().count() > 1);
             // Stops at the first directory that is not empty.
@@ -195,13 +207,13 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`]. Some objects may already have been removed.
-    pub async fn remove_objects(&self, folder: [&str; 2]) -> Result<(), OriginError> {
-        let mut found = self.dated(self.path(folder));
+    pub async fn remove_objects(&self, folder: [&str; 2]) -> Result<(), DurableStoreError> {
+        let mut found = self.list_with_mtimes(self.path(folder));
         while let Some((path, _)) = found.try_next().await? {
             self.remove(&path).await?;
         }
         if let Some(dir) = &self.0.dir {
-            let _alone = self.0.folders.write().await;
+            let _alone = self.0.directory_lock.write().await;
             // Ignore a failure, because a leftover empty directory is harmless.
             let _ = std::fs::remove_dir(dir.join(folder[0]).join(folder[1]));
         }

@@ -10,25 +10,25 @@ use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 
 use super::blobs::PART_BYTES;
-use super::{Origin, OriginError, object_error};
+use super::{DurableStore, DurableStoreError, object_error};
 use crate::hash::Hasher;
 use crate::store::{Store, StoreError};
 
-impl Origin {
+impl DurableStore {
     /// Whether a blob is too large for `store`. Such a blob is never in a pack.
     pub(crate) fn is_oversized(digest: &Digest, store: &Store) -> bool {
         digest.size > store.bytes_max().max(PART_BYTES as u64)
     }
 
     /// Stores a blob as its pieces arrive. The object appears only if the pieces match the digest.
-    pub(crate) async fn put_pieces<E: From<OriginError> + From<StoreError>>(
+    pub(crate) async fn put_pieces<E: From<DurableStoreError> + From<StoreError>>(
         &self,
         function: DigestFunction,
         digest: Digest,
         pieces: impl Stream<Item = Result<Bytes, E>>,
     ) -> Result<(), E> {
         let path = self.blob_path(function, &digest);
-        let mut parts = self.parts(&path).await?;
+        let mut parts = self.begin_multipart(&path).await?;
         let sent = async {
             let (mut pieces, mut hasher, mut size) = (pin!(pieces), Hasher::new(function), 0);
             while let Some(piece) = pieces.try_next().await? {
@@ -36,7 +36,7 @@ impl Origin {
                 if size > digest.size {
                     return Err(StoreError::TooLong { size: digest.size }.into());
                 }
-                self.push(&mut parts, piece.clone(), &path).await?;
+                self.push_part(&mut parts, piece.clone(), &path).await?;
                 hasher = off_thread(move || {
                     hasher.update(&piece);
                     hasher
@@ -53,8 +53,8 @@ impl Origin {
             aborted.map_err(|source| object_error("abort the upload of", &path, source))?;
             return Err(error);
         }
-        self.finish(parts, &path).await?;
-        self.0.known.insert(self.key(function, &digest));
+        self.finish_multipart(parts, &path).await?;
+        self.0.presence.insert(self.key(function, &digest));
         Ok(())
     }
 
@@ -63,8 +63,8 @@ impl Origin {
         &self,
         function: DigestFunction,
         digest: Digest,
-    ) -> Result<bool, OriginError> {
-        Ok(self.not_there(function, vec![digest], true).await?.is_empty())
+    ) -> Result<bool, DurableStoreError> {
+        Ok(self.missing_in_backend(function, vec![digest], true).await?.is_empty())
     }
 
     /// Reads a part of an oversized blob, without checking it against the digest.
@@ -73,7 +73,7 @@ impl Origin {
         function: DigestFunction,
         digest: &Digest,
         range: Range<u64>,
-    ) -> Result<Bytes, OriginError> {
-        self.range(&self.blob_path(function, digest), range).await
+    ) -> Result<Bytes, DurableStoreError> {
+        self.get_object_range(&self.blob_path(function, digest), range).await
     }
 }

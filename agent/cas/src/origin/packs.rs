@@ -47,12 +47,12 @@ use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 
-use super::cause::again;
-use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
+use super::cause::retry_transient;
+use super::{DurableStore, DurableStoreError, TRANSFERS_MAX, object_error};
 use crate::hash::digest_of;
-use news::Shelf;
+use news::PackCatalog;
 
-pub(super) const FOLDER: &str = "packs";
+pub(super) const PACKS_DIR: &str = "packs";
 
 /// Maximum size of a blob that is stored in a pack.
 const BLOB_BYTES_MAX: u64 = 64 << 10;
@@ -61,19 +61,19 @@ const BLOB_BYTES_MAX: u64 = 64 << 10;
 const PACK_BYTES_MAX: u64 = 4 << 20;
 
 /// Size of one index entry, and of the checksum at the end of the index.
-const LINE_BYTES: usize = 36;
-const SUM_BYTES: usize = 32;
+const INDEX_ENTRY_BYTES: usize = 36;
+const CHECKSUM_BYTES: usize = 32;
 
 /// A coordinator's in-memory state for packs.
 #[derive(Debug, Default)]
-pub(super) struct Packs {
+pub(super) struct PackState {
     /// Whether new packs are written. Set once all coordinators can read packs.
-    are_written: AtomicBool,
+    is_enabled: AtomicBool,
     /// The local directory that caches pack indexes.
-    copies: OnceLock<PathBuf>,
+    index_dir: OnceLock<PathBuf>,
     /// Hashes a digest to 64 bits. The key is random, so that clients cannot construct collisions.
-    short: RandomState,
-    shelves: Mutex<HashMap<(Space, DigestFunction), Arc<Shelf>>>,
+    hasher: RandomState,
+    catalogs: Mutex<HashMap<(Space, DigestFunction), Arc<PackCatalog>>>,
 }
 
 /// Identifies a pack by its random ID and its number of blobs.
@@ -84,7 +84,7 @@ pub(super) struct Pack {
 }
 
 /// The location of a packed blob: its pack and its byte offset in that pack.
-pub(super) type Place = (Pack, u32);
+pub(super) type PackLocation = (Pack, u32);
 
 impl Pack {
     pub(super) fn parse(name: &str) -> Option<Self> {
@@ -94,7 +94,7 @@ impl Pack {
     }
 
     fn index_bytes(self) -> usize {
-        self.blobs as usize * LINE_BYTES + SUM_BYTES
+        self.blobs as usize * INDEX_ENTRY_BYTES + CHECKSUM_BYTES
     }
 }
 
@@ -104,11 +104,11 @@ impl fmt::Display for Pack {
     }
 }
 
-impl Origin {
+impl DurableStore {
     /// Enables packing of small blobs, which applies only to buckets. Call this once all
     /// coordinators in the cluster can read packs.
     pub fn begin_packing(&self) {
-        self.0.packs.are_written.store(true, Ordering::Relaxed);
+        self.0.packs.is_enabled.store(true, Ordering::Relaxed);
     }
 
     /// Tests whether the backend rejects a create-only write to an existing object. Without
@@ -117,13 +117,13 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Object`].
-    pub async fn heeds_conditions(&self) -> Result<bool, OriginError> {
+    pub async fn supports_conditional_writes(&self) -> Result<bool, DurableStoreError> {
         let create = || self.create_object(&["conditions"], Bytes::new());
         Ok(self.0.dir.is_some() || !create().await? || !create().await?)
     }
 
-    pub(crate) fn keep_indexes_in(&self, dir: &Path) {
-        let _ = self.0.packs.copies.set(dir.join(FOLDER));
+    pub(crate) fn set_index_cache_dir(&self, dir: &Path) {
+        let _ = self.0.packs.index_dir.set(dir.join(PACKS_DIR));
     }
 
     /// Whether the blob is eligible for a pack: the store is a bucket and the blob is small.
@@ -132,7 +132,7 @@ impl Origin {
     }
 
     pub(super) fn is_packing(&self) -> bool {
-        self.0.packs.are_written.load(Ordering::Relaxed)
+        self.0.packs.is_enabled.load(Ordering::Relaxed)
     }
 
     /// Writes `blobs` into new packs, records the change in the pack log, and then deletes the
@@ -142,9 +142,9 @@ impl Origin {
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
         gone: &[Pack],
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let packs = self.write_packs(function, blobs).await?;
-        self.announce(function, &packs, gone).await?;
+        self.append_to_pack_log(function, &packs, gone).await?;
         let paths = gone.iter().map(|pack| self.pack_path(function, *pack)).collect();
         self.remove_all(paths).await
     }
@@ -153,8 +153,8 @@ impl Origin {
         &self,
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
-    ) -> Result<Vec<Pack>, OriginError> {
-        let weight = |(digest, _): &(Digest, Bytes)| digest.size + LINE_BYTES as u64;
+    ) -> Result<Vec<Pack>, DurableStoreError> {
+        let weight = |(digest, _): &(Digest, Bytes)| digest.size + INDEX_ENTRY_BYTES as u64;
         let write = |blobs: Vec<(Digest, Bytes)>| async move {
             // Take no transfer permit here, because a caller that is repairing a pack already holds
             // one.
@@ -168,7 +168,7 @@ impl Origin {
             index.extend(*blake3::hash(&index).as_bytes());
             bytes.extend_from_slice(&index);
             self.write(&self.pack_path(function, pack), bytes.into()).await?;
-            self.copy_index(function, pack, index.into()).await;
+            self.cache_index(function, pack, index.into()).await;
             Ok(pack)
         };
         let all = crate::in_batches(blobs, PACK_BYTES_MAX, weight);
@@ -181,30 +181,30 @@ impl Origin {
         &self,
         function: DigestFunction,
         pack: Pack,
-    ) -> Result<Vec<(Digest, Bytes)>, OriginError> {
-        let mut good = self.sound_of(function, pack).await?;
+    ) -> Result<Vec<(Digest, Bytes)>, DurableStoreError> {
+        let mut good = self.read_intact_blobs(function, pack).await?;
         if good.len() < pack.blobs as usize {
             // Read the pack again before dropping any blob. A single read can be faulty, and there
             // is no other copy.
             let first: HashSet<Digest> = good.iter().map(|it| it.0).collect();
-            let again = self.sound_of(function, pack).await?;
+            let again = self.read_intact_blobs(function, pack).await?;
             good.extend(again.into_iter().filter(|it| !first.contains(&it.0)));
         }
-        if good.len() < pack.blobs as usize && self.packs_now(function).await?.contains(&pack) {
+        if good.len() < pack.blobs as usize && self.live_packs(function).await?.contains(&pack) {
             let lost = pack.blobs as usize - good.len();
-            tracing::error!(%pack, lost, origin = self.place(), "blob pack is corrupt or missing");
+            tracing::error!(%pack, lost, origin = self.location(), "blob pack is corrupt or missing");
             self.repack(function, good.clone(), &[pack]).await?;
         }
         Ok(good)
     }
 
     /// Reads a pack once and returns the blobs that match their digests.
-    async fn sound_of(
+    async fn read_intact_blobs(
         &self,
         function: DigestFunction,
         pack: Pack,
-    ) -> Result<Vec<(Digest, Bytes)>, OriginError> {
-        let bytes = self.read_any(&self.pack_path(function, pack)).await?.unwrap_or_default();
+    ) -> Result<Vec<(Digest, Bytes)>, DurableStoreError> {
+        let bytes = self.read_unbounded(&self.pack_path(function, pack)).await?.unwrap_or_default();
         let index = bytes.len().checked_sub(pack.index_bytes());
         let index = index.and_then(|at| read_index(&bytes[at..])).unwrap_or_default();
         let (mut good, mut at) = (Vec::with_capacity(index.len()), 0);
@@ -223,12 +223,12 @@ impl Origin {
         &self,
         function: DigestFunction,
         digest: &Digest,
-        (pack, at): Place,
-    ) -> Result<Option<Bytes>, OriginError> {
+        (pack, at): PackLocation,
+    ) -> Result<Option<Bytes>, DurableStoreError> {
         let range = GetRange::Bounded(at.into()..u64::from(at) + digest.size);
         // A range read of a truncated pack can fail in many ways, so fall back to reading the whole
         // pack after any error.
-        if let Ok(Some(bytes)) = self.read_of_pack(function, pack, range).await
+        if let Ok(Some(bytes)) = self.read_pack_range(function, pack, range).await
             && digest_of(function, &bytes) == *digest
         {
             return Ok(Some(bytes));
@@ -243,32 +243,32 @@ impl Origin {
         &self,
         function: DigestFunction,
         pack: Pack,
-    ) -> Result<Option<Vec<Digest>>, OriginError> {
-        if let Some(copy) = self.copy_path(function, pack)
+    ) -> Result<Option<Vec<Digest>>, DurableStoreError> {
+        if let Some(copy) = self.cached_index_path(function, pack)
             && let Some(index) = off_thread(move || read_index(&std::fs::read(copy).ok()?)).await
         {
             return Ok(Some(index));
         }
         let end = GetRange::Suffix(pack.index_bytes() as u64);
-        let Some(bytes) = self.read_of_pack(function, pack, end).await? else { return Ok(None) };
+        let Some(bytes) = self.read_pack_range(function, pack, end).await? else { return Ok(None) };
         let index = read_index(&bytes);
         if index.is_some() {
-            self.copy_index(function, pack, bytes).await;
+            self.cache_index(function, pack, bytes).await;
         }
         Ok(index)
     }
 
-    async fn read_of_pack(
+    async fn read_pack_range(
         &self,
         function: DigestFunction,
         pack: Pack,
         range: GetRange,
-    ) -> Result<Option<Bytes>, OriginError> {
+    ) -> Result<Option<Bytes>, DurableStoreError> {
         let path = self.pack_path(function, pack);
         let options = GetOptions::new().with_range(Some(range));
         let read =
             || async { self.0.objects.get_opts(&path, options.clone()).await?.bytes().await };
-        match self.watched(&path, again(read)).await {
+        match self.monitor_read(&path, retry_transient(read)).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(source) => Err(object_error("read", &path, source)),
@@ -277,8 +277,8 @@ impl Origin {
 
     /// Caches a pack's index on the local disk. This only saves a request after a restart, so
     /// errors are ignored.
-    async fn copy_index(&self, function: DigestFunction, pack: Pack, index: Bytes) {
-        let Some(copy) = self.copy_path(function, pack) else { return };
+    async fn cache_index(&self, function: DigestFunction, pack: Pack, index: Bytes) {
+        let Some(copy) = self.cached_index_path(function, pack) else { return };
         let write = move || {
             copy.parent().map_or(Ok(()), std::fs::create_dir_all)?;
             std::fs::write(copy, index)
@@ -288,29 +288,29 @@ impl Origin {
         }
     }
 
-    fn copies(&self, function: DigestFunction) -> Option<PathBuf> {
-        Some(self.0.packs.copies.get()?.join(format!("{}-{}", self.1, function.as_str())))
+    fn index_cache_dir(&self, function: DigestFunction) -> Option<PathBuf> {
+        Some(self.0.packs.index_dir.get()?.join(format!("{}-{}", self.1, function.as_str())))
     }
 
-    fn copy_path(&self, function: DigestFunction, pack: Pack) -> Option<PathBuf> {
-        Some(self.copies(function)?.join(pack.to_string()))
+    fn cached_index_path(&self, function: DigestFunction, pack: Pack) -> Option<PathBuf> {
+        Some(self.index_cache_dir(function)?.join(pack.to_string()))
     }
 
     pub(super) fn pack_path(&self, function: DigestFunction, pack: Pack) -> ObjectPath {
-        self.path_in_space(FOLDER, [function.as_str(), &pack.to_string()])
+        self.path_in_space(PACKS_DIR, [function.as_str(), &pack.to_string()])
     }
 
-    fn short(&self, digest: &Digest) -> u64 {
-        self.0.packs.short.hash_one(digest)
+    fn short_hash(&self, digest: &Digest) -> u64 {
+        self.0.packs.hasher.hash_one(digest)
     }
 }
 
 fn read_index(bytes: &[u8]) -> Option<Vec<Digest>> {
-    let (lines, sum) = bytes.split_last_chunk::<SUM_BYTES>()?;
+    let (lines, sum) = bytes.split_last_chunk::<CHECKSUM_BYTES>()?;
     let digest = |line: &[u8]| {
         let (hash, size) = line.split_first_chunk()?;
         Some(Digest { hash: *hash, size: u32::from_le_bytes(size.try_into().ok()?).into() })
     };
     let is_right = blake3::hash(lines).as_bytes() == sum;
-    lines.chunks(LINE_BYTES).map(digest).collect::<Option<_>>().filter(|_| is_right)
+    lines.chunks(INDEX_ENTRY_BYTES).map(digest).collect::<Option<_>>().filter(|_| is_right)
 }

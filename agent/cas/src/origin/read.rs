@@ -11,37 +11,42 @@ use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 use tokio::time::Instant;
 
-use super::alone::Wanted;
+use super::alone::TransferKey;
 use super::blobs::{PART_BYTES, PARTS_MAX};
 use super::packs::Pack;
-use super::{Origin, OriginError, TRANSFERS_MAX};
+use super::{DurableStore, DurableStoreError, TRANSFERS_MAX};
 use crate::hash::{Hasher, digest_of};
 use crate::store::{Store, StoreError};
 
 /// If a request needs at least this many blobs from one pack, the whole pack is fetched, because
 /// the other blobs are likely to be needed next.
-const WHOLE_PACK_FROM: usize = 4;
+const WHOLE_PACK_THRESHOLD: usize = 4;
 
 /// Maximum number of attempts to read a blob that keeps moving between packs.
 const MOVES_MAX: usize = 4;
 
 /// After a blob is found missing, action results in its namespace are checked for completeness for
 /// this long.
-const DOUBT_FOR: Duration = Duration::from_secs(600);
+const RECHECK_PERIOD: Duration = Duration::from_secs(600);
 
 /// The time at which a blob was last found missing, for each cache namespace.
 #[derive(Debug, Default)]
-pub(super) struct Doubts(Mutex<HashMap<Space, Instant>>);
+pub(super) struct RecentLosses(Mutex<HashMap<Space, Instant>>);
 
-impl Origin {
+impl DurableStore {
     /// Whether a blob of this namespace was recently found missing, so that action results may
     /// reference lost blobs.
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.0.doubts.0.lock().get(&self.1).is_some_and(|since| since.elapsed() < DOUBT_FOR)
+    pub(crate) fn has_recent_loss(&self) -> bool {
+        self.0
+            .recent_losses
+            .0
+            .lock()
+            .get(&self.1)
+            .is_some_and(|since| since.elapsed() < RECHECK_PERIOD)
     }
 
-    pub(super) fn doubt(&self) {
-        self.0.doubts.0.lock().insert(self.1, Instant::now());
+    pub(super) fn record_loss(&self) {
+        self.0.recent_losses.0.lock().insert(self.1, Instant::now());
     }
 
     /// Downloads blobs into `store`, skipping blobs that the object store lacks. Concurrent
@@ -55,16 +60,17 @@ impl Origin {
         store: &Store,
         function: DigestFunction,
         digests: Vec<Digest>,
-    ) -> Result<(), OriginError> {
-        if digests.iter().filter(|it| self.may_be_packed(it)).count() >= WHOLE_PACK_FROM {
-            self.hear_news(function).await?;
+    ) -> Result<(), DurableStoreError> {
+        if digests.iter().filter(|it| self.may_be_packed(it)).count() >= WHOLE_PACK_THRESHOLD {
+            self.refresh_pack_log(function).await?;
             self.fetch_packs(store, function, &digests).await?;
         }
         stream::iter(digests)
             .map(|digest| async move {
-                let alone = self.0.moving.enter(Wanted::Blob(self.key(function, &digest)));
+                let alone =
+                    self.0.transfer_locks.enter(TransferKey::Blob(self.key(function, &digest)));
                 let _alone = alone.lock.lock().await;
-                if !store.has(function, digest).await {
+                if !store.contains_async(function, digest).await {
                     let _turn = self.0.fetches.acquire().await;
                     self.fetch_one(store, function, digest).await?;
                 }
@@ -80,18 +86,18 @@ impl Origin {
         store: &Store,
         function: DigestFunction,
         digests: &[Digest],
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let mut packs: HashMap<Pack, Vec<Digest>> = HashMap::new();
         for digest in digests {
-            if let Some((pack, _)) = self.place_of(function, digest) {
+            if let Some((pack, _)) = self.pack_location(function, digest) {
                 packs.entry(pack).or_default().push(*digest);
             }
         }
-        packs.retain(|_, wanted| wanted.len() >= WHOLE_PACK_FROM);
+        packs.retain(|_, wanted| wanted.len() >= WHOLE_PACK_THRESHOLD);
         let fetch = |(pack, wanted): (Pack, Vec<Digest>)| async move {
-            let alone = self.0.moving.enter(Wanted::Pack(pack));
+            let alone = self.0.transfer_locks.enter(TransferKey::Pack(pack));
             let _alone = alone.lock.lock().await;
-            if store.has(function, wanted[0]).await {
+            if store.contains_async(function, wanted[0]).await {
                 return Ok(());
             }
             let (blobs, store) = (self.unpack(function, pack).await?, store.clone());
@@ -105,7 +111,7 @@ impl Origin {
         store: &Store,
         function: DigestFunction,
         digest: Digest,
-    ) -> Result<(), OriginError> {
+    ) -> Result<(), DurableStoreError> {
         let store = store.clone();
         if digest.size <= PART_BYTES as u64 {
             let Some(bytes) = self.read_blob(function, &digest).await? else { return Ok(()) };
@@ -128,17 +134,17 @@ impl Origin {
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<Option<Bytes>, OriginError> {
+    ) -> Result<Option<Bytes>, DurableStoreError> {
         for _ in 0..MOVES_MAX {
-            let found = match self.place_of(function, digest) {
+            let found = match self.pack_location(function, digest) {
                 Some(place) => self.read_packed(function, digest, place).await?,
                 None => {
                     let found = self.read_loose(function, digest).await?;
                     if found.is_none() && self.may_be_packed(digest) {
-                        self.hear_news(function).await?;
+                        self.refresh_pack_log(function).await?;
                     }
-                    if found.is_none() && self.place_of(function, digest).is_none() {
-                        self.note_gone(function, digest).await;
+                    if found.is_none() && self.pack_location(function, digest).is_none() {
+                        self.record_missing_blob(function, digest).await;
                         return Ok(None);
                     }
                     found
@@ -148,16 +154,16 @@ impl Origin {
                 return Ok(found);
             }
         }
-        Err(OriginError::Busy("the blob kept moving between packs during the read"))
+        Err(DurableStoreError::Busy("the blob kept moving between packs during the read"))
     }
 
     async fn read_loose(
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<Option<Bytes>, OriginError> {
+    ) -> Result<Option<Bytes>, DurableStoreError> {
         let path = self.blob_path(function, digest);
-        match self.read_dated(&path, digest.size).await? {
+        match self.read_with_mtime(&path, digest.size).await? {
             Some((bytes, _)) if digest_of(function, &bytes) == *digest => return Ok(Some(bytes)),
             // `None` can also mean that the object is larger than its digest allows, which is
             // corruption.
@@ -173,42 +179,47 @@ impl Origin {
         &self,
         function: DigestFunction,
         digest: Digest,
-    ) -> Result<Option<impl Stream<Item = Result<Bytes, OriginError>> + Unpin>, OriginError> {
+    ) -> Result<
+        Option<impl Stream<Item = Result<Bytes, DurableStoreError>> + Unpin>,
+        DurableStoreError,
+    > {
         let path = self.blob_path(function, &digest);
         match self.size(&path).await? {
             Some((size, _)) if size == digest.size => (),
             Some(_) => return self.discard(function, &digest).await.map(|()| None),
             None => {
-                self.note_gone(function, &digest).await;
+                self.record_missing_blob(function, &digest).await;
                 return Ok(None);
             }
         }
-        Ok(Some(self.parts_of(function, digest)))
+        Ok(Some(self.stream_parts(function, digest)))
     }
 
-    fn parts_of(
+    fn stream_parts(
         &self,
         function: DigestFunction,
         digest: Digest,
-    ) -> impl Stream<Item = Result<Bytes, OriginError>> + Unpin {
+    ) -> impl Stream<Item = Result<Bytes, DurableStoreError>> + Unpin {
         let path = self.blob_path(function, &digest);
         let part = move |from: u64| {
             let path = path.clone();
-            async move { self.range(&path, from..digest.size.min(from + PART_BYTES as u64)).await }
+            async move {
+                self.get_object_range(&path, from..digest.size.min(from + PART_BYTES as u64)).await
+            }
         };
         stream::iter((0..digest.size).step_by(PART_BYTES)).map(part).buffered(PARTS_MAX)
     }
 
     /// Verifies a loose blob against its digest, and deletes the blob if it is corrupt.
-    pub(super) async fn is_sound(
+    pub(super) async fn verify_or_discard(
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<bool, OriginError> {
+    ) -> Result<bool, DurableStoreError> {
         if digest.size <= PART_BYTES as u64 {
             return Ok(self.read_loose(function, digest).await?.is_some());
         }
-        if self.reads_right(function, digest).await? {
+        if self.matches_digest(function, digest).await? {
             return Ok(true);
         }
         // `read_parts` records a missing object and deletes an object of the wrong size.
@@ -219,16 +230,16 @@ impl Origin {
     }
 
     /// Whether the blob exists and matches its digest.
-    pub(super) async fn reads_right(
+    pub(super) async fn matches_digest(
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Result<bool, OriginError> {
+    ) -> Result<bool, DurableStoreError> {
         let size = self.size(&self.blob_path(function, digest)).await?;
         if size.is_none_or(|(size, _)| size != digest.size) {
             return Ok(false);
         }
-        let mut parts = self.parts_of(function, *digest);
+        let mut parts = self.stream_parts(function, *digest);
         let mut hasher = Hasher::new(function);
         while let Some(part) = parts.try_next().await? {
             hasher = off_thread(move || {
@@ -240,12 +251,12 @@ impl Origin {
         Ok(hasher.finish() == *digest)
     }
 
-    pub(super) async fn note_gone(&self, function: DigestFunction, digest: &Digest) {
-        self.doubt();
-        if self.0.known.remove(self.key(function, digest)) {
+    pub(super) async fn record_missing_blob(&self, function: DigestFunction, digest: &Digest) {
+        self.record_loss();
+        if self.0.presence.remove(self.key(function, digest)) {
             // A blob that was recently present has vanished, so other blobs have probably been lost
             // too.
-            self.0.known.clear();
+            self.0.presence.clear();
             self.begin_epoch().await;
         }
     }

@@ -18,14 +18,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use steading_base::{if_there, off_thread};
+use steading_base::{if_exists, off_thread};
 
-use super::{Origin, OriginError};
+use super::{DurableStore, DurableStoreError};
 
 /// A temporary file is considered abandoned if it has not been modified for this long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3_600);
 
-impl Origin {
+impl DurableStore {
     /// Removes abandoned temporary files under the given top-level directories, and returns how
     /// many were removed. The future can safely be dropped at any time.
     ///
@@ -34,10 +34,10 @@ impl Origin {
     /// # Errors
     ///
     /// [`DurableStoreError::Setting`]. Some files may already have been removed.
-    pub async fn sweep_staged(&self, folders: &[&str]) -> Result<usize, OriginError> {
+    pub async fn sweep_temp_files(&self, folders: &[&str]) -> Result<usize, DurableStoreError> {
         let Some(dir) = self.0.dir.clone() else { return Ok(0) };
-        let failed = |error: io::Error| OriginError::Setting {
-            place: self.0.place.clone(),
+        let failed = |error: io::Error| DurableStoreError::Setting {
+            place: self.0.location.clone(),
             why: format!("cannot remove leftover temporary files: {error}"),
         };
         let mut left: Vec<PathBuf> = folders.iter().map(|folder| dir.join(folder)).collect();
@@ -45,7 +45,7 @@ impl Origin {
         let (now, mut removed) = (now.await.map_err(failed)?, 0);
         while let Some(folder) = left.pop() {
             let swept = off_thread(move || sweep(&folder, now)).await;
-            if let Some((count, below)) = if_there(swept).map_err(failed)? {
+            if let Some((count, below)) = if_exists(swept).map_err(failed)? {
                 removed += count;
                 left.extend(below);
             }
@@ -64,7 +64,7 @@ fn sweep(folder: &Path, now: SystemTime) -> io::Result<(usize, Vec<PathBuf>)> {
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
             below.push(entry.path());
-        } else if kind.is_file() && is_staged(&entry.file_name()) {
+        } else if kind.is_file() && is_temp_file(&entry.file_name()) {
             let written = entry.metadata().and_then(|metadata| metadata.modified());
             let age = written.ok().and_then(|written| now.duration_since(written).ok());
             if age.is_some_and(|age| age >= ABANDONED_AFTER) {
@@ -77,7 +77,7 @@ fn sweep(folder: &Path, now: SystemTime) -> io::Result<(usize, Vec<PathBuf>)> {
 
 /// Whether `name` is a temporary file of the `object_store` crate. In real object names, the crate
 /// escapes `#` as `%23`.
-fn is_staged(name: &OsStr) -> bool {
+fn is_temp_file(name: &OsStr) -> bool {
     let number = name.to_str().and_then(|name| name.split_once('#')).map(|(_, number)| number);
     number.is_some_and(|number| !number.is_empty() && number.bytes().all(|it| it.is_ascii_digit()))
 }
@@ -89,9 +89,10 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_killed_writer_left_goes_and_who_still_writes_is_not_disturbed() {
+    async fn abandoned_temp_files_are_removed_and_active_ones_kept() {
         let dir = tempfile::tempdir().unwrap();
-        let (sweeper, other) = (Origin::directory(dir.path()), Origin::directory(dir.path()));
+        let (sweeper, other) =
+            (DurableStore::directory(dir.path()), DurableStore::directory(dir.path()));
         let (sweeper, other) = (sweeper.unwrap(), other.unwrap());
         let path = other.path(["cas", "ab", "blob"]);
         let mut killed = other.0.objects.put_multipart(&path).await.unwrap();
@@ -112,9 +113,9 @@ mod tests {
         }
         age("cas/ab/blob#2", ABANDONED_AFTER - Duration::from_secs(600));
 
-        assert_eq!(sweeper.sweep_staged(&["cas", "none"]).await.unwrap(), 1);
+        assert_eq!(sweeper.sweep_temp_files(&["cas", "none"]).await.unwrap(), 1);
         assert!(!dir.path().join("cas/ab/blob#1").exists());
         alive.complete().await.unwrap();
-        assert_eq!(sweeper.object(&["cas", "ab", "blob"]).await.unwrap().unwrap(), "whole");
+        assert_eq!(sweeper.get_object(&["cas", "ab", "blob"]).await.unwrap().unwrap(), "whole");
     }
 }

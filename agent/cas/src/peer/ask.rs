@@ -17,66 +17,69 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
-use super::{BUSY, DENIED, FULL, HERE, IDLE_MAX, LACKED, Line, PIECE_BYTES, may_block, piece};
+use super::{
+    BUSY, DENIED, FULL, IDLE_TIMEOUT, MISSING, OK, PIECE_BYTES, PeerStream, piece_len,
+    poll_on_blocking_pool,
+};
 use crate::hash::digest_of;
 use crate::store::{Store, StoreError};
 
 /// Timeouts for the first byte of a peer's response, and for each piece after that.
-pub(crate) const BEGIN_MAX: Duration = Duration::from_millis(200);
-pub(crate) const PIECE_MAX: Duration = Duration::from_secs(3);
+pub(crate) const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(200);
+pub(crate) const PIECE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Each received byte extends the response's time budget by this much, so a peer must send at least
 /// 1 MB/s on average.
-const BYTE_MAX: Duration = Duration::from_micros(1);
+const TIME_PER_BYTE: Duration = Duration::from_micros(1);
 
 /// The reason why a request to a peer failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Trouble {
-    Late,
+pub enum PeerError {
+    TimedOut,
     Busy,
     /// The ticket has expired, or was issued before the peer restarted.
     Denied,
     Unreachable,
     WrongBytes,
     /// A local problem: this machine's disk failed, or no more sockets can be opened.
-    Own,
+    Local,
 }
 
-impl From<io::Error> for Trouble {
+impl From<io::Error> for PeerError {
     fn from(error: io::Error) -> Self {
         tracing::debug!(%error, "connection to a peer agent failed");
         match error.raw_os_error().map(Errno::from_raw) {
-            Some(Errno::EMFILE | Errno::ENFILE | Errno::EADDRNOTAVAIL) => Self::Own,
+            Some(Errno::EMFILE | Errno::ENFILE | Errno::EADDRNOTAVAIL) => Self::Local,
             _ => Self::Unreachable,
         }
     }
 }
 
-impl From<StoreError> for Trouble {
+impl From<StoreError> for PeerError {
     fn from(error: StoreError) -> Self {
         tracing::debug!(%error, "cannot store a blob received from a peer agent");
-        if matches!(error, StoreError::Mismatch { .. }) { Self::WrongBytes } else { Self::Own }
+        if matches!(error, StoreError::Mismatch { .. }) { Self::WrongBytes } else { Self::Local }
     }
 }
 
-type Dial = dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn Line>>> + Send + Sync;
+type Dial = dyn Fn() -> BoxFuture<'static, io::Result<Box<dyn PeerStream>>> + Send + Sync;
 
 /// A connection pool for one peer. The pool grows to the number of concurrent requests.
-pub struct Lines {
+pub struct PeerClient {
     pub endpoint: String,
     dial: Box<Dial>,
     ticket: String,
     /// Idle connections, with the time of each connection's last request.
-    idle: Mutex<Vec<(Instant, Box<dyn Line>)>>,
+    idle: Mutex<Vec<(Instant, Box<dyn PeerStream>)>>,
 }
 
-impl fmt::Debug for Lines {
+impl fmt::Debug for PeerClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Lines").field("endpoint", &self.endpoint).finish_non_exhaustive()
     }
 }
 
-impl Lines {
+impl PeerClient {
     /// Creates a client for the agent `name` at `endpoint` (`https://HOST:PORT`). Connections are
     /// opened on demand. `ticket` authorizes reads from the agent's store.
     pub fn to_agent(endpoint: &str, name: &str, identity: Arc<Identity>, ticket: String) -> Self {
@@ -88,7 +91,7 @@ impl Lines {
         Self { endpoint: endpoint.to_owned(), ..Self::new(dial, ticket) }
     }
 
-    pub(crate) fn new<F: Future<Output = io::Result<impl Line>> + Send + 'static>(
+    pub(crate) fn new<F: Future<Output = io::Result<impl PeerStream>> + Send + 'static>(
         dial: impl Fn() -> F + Send + Sync + 'static,
         ticket: String,
     ) -> Self {
@@ -110,84 +113,93 @@ impl Lines {
         function: DigestFunction,
         wanted: &mut Vec<Digest>,
         begun: impl FnOnce(),
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), PeerError> {
         let asked = Instant::now();
-        let first = timeout(BEGIN_MAX, self.ask(function, wanted)).await;
+        let first = timeout(FIRST_BYTE_TIMEOUT, self.send_request(function, wanted)).await;
         begun();
-        let (mark, line) = first.map_err(|_| Trouble::Late)??;
+        let (mark, connection) = first.map_err(|_| PeerError::TimedOut)??;
         match mark {
-            HERE => (),
+            OK => (),
             BUSY => {
-                self.idle.lock().push((asked, line));
-                return Err(Trouble::Busy);
+                self.idle.lock().push((asked, connection));
+                return Err(PeerError::Busy);
             }
-            FULL => return Err(Trouble::Busy),
-            DENIED => return Err(Trouble::Denied),
-            _ => return Err(Trouble::WrongBytes),
+            FULL => return Err(PeerError::Busy),
+            DENIED => return Err(PeerError::Denied),
+            _ => return Err(PeerError::WrongBytes),
         }
         let store = store.clone();
-        let answer = Answer { line, store, function, piece: Vec::new(), patience: PIECE_MAX };
-        let (left, line) = may_block(answer.all(wanted.clone())).await;
+        let answer = PeerResponse {
+            connection,
+            store,
+            function,
+            piece: Vec::new(),
+            time_budget: PIECE_TIMEOUT,
+        };
+        let (left, connection) = poll_on_blocking_pool(answer.receive_all(wanted.clone())).await;
         *wanted = left;
-        self.idle.lock().push((asked, line?));
+        self.idle.lock().push((asked, connection?));
         Ok(())
     }
 
     /// Sends a request. Returns the response's status byte and the connection that carries the rest
     /// of the response.
-    pub(super) async fn ask(
+    pub(super) async fn send_request(
         &self,
         function: DigestFunction,
         digests: &[Digest],
-    ) -> io::Result<(u8, Box<dyn Line>)> {
+    ) -> io::Result<(u8, Box<dyn PeerStream>)> {
         // Do not reuse a connection that is close to the peer's idle timeout.
-        let idle = self.idle.lock().pop().filter(|(asked, _)| asked.elapsed() < IDLE_MAX / 2);
-        let mut line = match idle {
-            Some((_, line)) => line,
+        let idle = self.idle.lock().pop().filter(|(asked, _)| asked.elapsed() < IDLE_TIMEOUT / 2);
+        let mut connection = match idle {
+            Some((_, connection)) => connection,
             None => (self.dial)().await?,
         };
         let request = reapi_batch_read(&self.ticket, function, digests);
         let mut bytes = Vec::from((request.encoded_len() as u32).to_be_bytes());
         request.encode_raw(&mut bytes);
-        line.write_all(&bytes).await?;
-        line.flush().await?;
-        Ok((line.read_u8().await?, line))
+        connection.write_all(&bytes).await?;
+        connection.flush().await?;
+        Ok((connection.read_u8().await?, connection))
     }
 }
 
 /// A response that is being received. Its methods block on disk I/O.
-struct Answer {
-    line: Box<dyn Line>,
+struct PeerResponse {
+    connection: Box<dyn PeerStream>,
     store: Store,
     function: DigestFunction,
     piece: Vec<u8>,
     /// The remaining time budget for network reads. Time spent on the local disk is not deducted.
-    patience: Duration,
+    time_budget: Duration,
 }
 
-impl Answer {
+impl PeerResponse {
     /// Receives all blobs. Returns the digests that were not received, and the connection if it can
     /// be reused.
-    async fn all(mut self, digests: Vec<Digest>) -> (Vec<Digest>, Result<Box<dyn Line>, Trouble>) {
+    async fn receive_all(
+        mut self,
+        digests: Vec<Digest>,
+    ) -> (Vec<Digest>, Result<Box<dyn PeerStream>, PeerError>) {
         let (mut left, mut came) = (Vec::new(), Ok(true));
         for digest in digests {
             if came.is_ok() {
-                came = self.blob(&digest).await;
+                came = self.receive_blob(&digest).await;
             }
             left.extend((came != Ok(true)).then_some(digest));
         }
         self.store.evict_if_full();
-        (left, came.map(|_| self.line))
+        (left, came.map(|_| self.connection))
     }
 
     /// Receives and stores one blob. Returns false if the peer does not have the blob.
-    async fn blob(&mut self, digest: &Digest) -> Result<bool, Trouble> {
-        if !self.next(piece(digest, 0)).await? {
+    async fn receive_blob(&mut self, digest: &Digest) -> Result<bool, PeerError> {
+        if !self.read_piece(piece_len(digest, 0)).await? {
             return Ok(false);
         }
         if digest.size <= PIECE_BYTES {
             if digest_of(self.function, &self.piece) != *digest {
-                return Err(Trouble::WrongBytes);
+                return Err(PeerError::WrongBytes);
             }
             self.store.put_one_of_batch(self.function, digest, &self.piece)?;
             return Ok(true);
@@ -196,7 +208,7 @@ impl Answer {
         writer.push(&self.piece)?;
         while writer.written() < digest.size {
             yield_now().await;
-            if !self.next(piece(digest, writer.written())).await? {
+            if !self.read_piece(piece_len(digest, writer.written())).await? {
                 return Ok(false);
             }
             writer.push(&self.piece)?;
@@ -207,20 +219,20 @@ impl Answer {
 
     /// Reads the next piece, which is `bytes` long. Returns false if the peer reports the blob as
     /// missing.
-    async fn next(&mut self, bytes: usize) -> Result<bool, Trouble> {
-        let (began, wait) = (Instant::now(), self.patience.min(PIECE_MAX));
+    async fn read_piece(&mut self, bytes: usize) -> Result<bool, PeerError> {
+        let (began, wait) = (Instant::now(), self.time_budget.min(PIECE_TIMEOUT));
         let read = async {
-            match self.line.read_u8().await? {
-                HERE => self.piece.resize(bytes, 0),
-                LACKED => return Ok(false),
-                _ => return Err(Trouble::WrongBytes),
+            match self.connection.read_u8().await? {
+                OK => self.piece.resize(bytes, 0),
+                MISSING => return Ok(false),
+                _ => return Err(PeerError::WrongBytes),
             }
-            self.line.read_exact(&mut self.piece).await?;
-            self.patience += BYTE_MAX * bytes as u32;
+            self.connection.read_exact(&mut self.piece).await?;
+            self.time_budget += TIME_PER_BYTE * bytes as u32;
             Ok(true)
         };
-        let came = timeout(wait, read).await.map_err(|_| Trouble::Late)?;
-        self.patience = self.patience.saturating_sub(began.elapsed());
+        let came = timeout(wait, read).await.map_err(|_| PeerError::TimedOut)?;
+        self.time_budget = self.time_budget.saturating_sub(began.elapsed());
         came
     }
 }

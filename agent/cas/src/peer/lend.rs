@@ -14,7 +14,7 @@ use prost::Message as _;
 use steading_base::now_ms;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction, Role};
-use steading_proto::tls::{self, Identity, Room};
+use steading_proto::tls::{self, ConnectionLimits, Identity};
 use steading_proto::{blob_digest, digest_function, reapi};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter};
 use tokio::net::TcpListener;
@@ -23,7 +23,8 @@ use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
 use super::{
-    BUSY, DENIED, FULL, HERE, IDLE_MAX, LACKED, Line, PIECE_BYTES, may_block, piece, ticket,
+    BUSY, DENIED, FULL, IDLE_TIMEOUT, MISSING, OK, PIECE_BYTES, PeerStream, piece_len,
+    poll_on_blocking_pool, ticket,
 };
 use crate::hash::Hasher;
 use crate::store::Store;
@@ -34,156 +35,172 @@ pub(super) const READS_MAX: usize = 8;
 
 /// Limits on incoming connections. The limits for non-agents are small, because only agents are
 /// served.
-const ROOM: Room = Room { handshakes: 256, strangers: 4, clients: 4 };
+const ACCEPT_LIMITS: ConnectionLimits =
+    ConnectionLimits { handshakes: 256, anonymous: 4, clients: 4 };
 
 /// Maximum number of open connections, in total and per agent. Up to `CONNECTIONS_MAX` additional
 /// connections are held briefly so that they can be sent `FULL`.
-pub(super) const LINES_MAX: usize = 256;
-pub(super) const LINES_OF_ONE_MAX: usize = 32;
-const TELL_MAX: Duration = Duration::from_secs(1);
+pub(super) const CONNECTIONS_MAX: usize = 256;
+pub(super) const CONNECTIONS_PER_AGENT_MAX: usize = 32;
+const REJECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum size of a request. A batch has at most about 4,000 digests of about 80 bytes each.
 pub(super) const REQUEST_BYTES_MAX: u32 = 512 << 10;
 
 /// Timeout for sending one piece, so that a dead client does not keep its request slot.
-pub(super) const SEND_MAX: Duration = Duration::from_secs(10);
+pub(super) const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Size of the write buffer, which coalesces small blobs.
-const GATHERED_BYTES: usize = 64 << 10;
+const WRITE_BUFFER_BYTES: usize = 64 << 10;
 
 /// Serves `store` to agents that present a ticket issued with `key`. Dropping the future closes all
 /// connections.
-pub async fn lend(listener: TcpListener, identity: Arc<Identity>, store: Store, key: [u8; 32]) {
-    let (lender, mut lines) = (Lender::new(&store, key), JoinSet::new());
-    let mut incoming = Box::pin(tls::accept(listener, identity, ROOM));
-    while let Some(Ok(line)) = incoming.next().await {
-        while lines.try_join_next().is_some() {}
-        let agent = line.peer().certified.clone().filter(|it| it.id.role() == Role::Agent);
-        if let Some(agent) = agent.filter(|_| lines.len() < 2 * LINES_MAX) {
-            lines.spawn(lender.clone().serve(Box::new(line), agent.id.id().to_owned()));
+pub async fn serve_peers(
+    listener: TcpListener,
+    identity: Arc<Identity>,
+    store: Store,
+    key: [u8; 32],
+) {
+    let (server, mut connections) = (PeerServer::new(&store, key), JoinSet::new());
+    let mut incoming = Box::pin(tls::accept(listener, identity, ACCEPT_LIMITS));
+    while let Some(Ok(connection)) = incoming.next().await {
+        while connections.try_join_next().is_some() {}
+        let agent = connection.peer().certified.clone().filter(|it| it.id.role() == Role::Agent);
+        if let Some(agent) = agent.filter(|_| connections.len() < 2 * CONNECTIONS_MAX) {
+            connections.spawn(server.clone().serve(Box::new(connection), agent.id.id().to_owned()));
         }
     }
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Lender {
+pub(crate) struct PeerServer {
     store: Store,
     key: [u8; 32],
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// The client name of each open connection.
-    askers: Arc<Mutex<Vec<Weak<String>>>>,
+    clients: Arc<Mutex<Vec<Weak<String>>>>,
 }
 
-impl Lender {
+impl PeerServer {
     pub(crate) fn new(store: &Store, key: [u8; 32]) -> Self {
         Self {
-            store: store.lent(),
+            store: store.untracked(),
             key,
-            turns: Arc::new(Semaphore::new(READS_MAX)),
-            askers: Arc::default(),
+            permits: Arc::new(Semaphore::new(READS_MAX)),
+            clients: Arc::default(),
         }
     }
 
     /// Serves requests until the connection fails or becomes idle. `client` is the agent name from
     /// the client's certificate.
-    pub(crate) async fn serve(self, line: Box<dyn Line>, asker: String) -> io::Result<()> {
-        let mut line = BufWriter::with_capacity(GATHERED_BYTES, line);
-        let Some(asker) = self.admit(asker) else {
+    pub(crate) async fn serve(
+        self,
+        connection: Box<dyn PeerStream>,
+        client: String,
+    ) -> io::Result<()> {
+        let mut connection = BufWriter::with_capacity(WRITE_BUFFER_BYTES, connection);
+        let Some(client) = self.admit(client) else {
             // Read the request first, because closing a socket with unread data resets the
             // connection.
-            timeout(TELL_MAX, request(&mut line)).await??;
-            return refuse(line, FULL).await;
+            timeout(REJECT_TIMEOUT, request(&mut connection)).await??;
+            return refuse(connection, FULL).await;
         };
         loop {
-            let request = timeout(IDLE_MAX, request(&mut line)).await??;
-            match self.turns.try_acquire().map(|turn| (turn, self.open(&request, &asker))) {
-                Err(_) => send(&mut line, BUSY, &[]).await?,
-                Ok((_, None)) => return refuse(line, DENIED).await,
+            let request = timeout(IDLE_TIMEOUT, request(&mut connection)).await??;
+            match self.permits.try_acquire().map(|turn| (turn, self.authorize(&request, &client))) {
+                Err(_) => send(&mut connection, BUSY, &[]).await?,
+                Ok((_, None)) => return refuse(connection, DENIED).await,
                 Ok((_turn, Some((store, function, digests)))) => {
                     let answer = async move {
-                        send(&mut line, HERE, &[]).await?;
+                        send(&mut connection, OK, &[]).await?;
                         for digest in &digests {
-                            send_blob(&mut line, &store, function, digest).await?;
+                            send_blob(&mut connection, &store, function, digest).await?;
                         }
-                        io::Result::Ok(line)
+                        io::Result::Ok(connection)
                     };
-                    line = may_block(answer).await?;
+                    connection = poll_on_blocking_pool(answer).await?;
                 }
             }
-            timeout(SEND_MAX, line.flush()).await??;
+            timeout(SEND_TIMEOUT, connection.flush()).await??;
         }
     }
 
     /// Registers a connection if the limits allow it. The connection counts toward the limits until
     /// the returned value is dropped.
-    fn admit(&self, asker: String) -> Option<Arc<String>> {
-        let (mut all, asker) = (self.askers.lock(), Arc::new(asker));
+    fn admit(&self, client: String) -> Option<Arc<String>> {
+        let (mut all, client) = (self.clients.lock(), Arc::new(client));
         all.retain(|it| it.strong_count() > 0);
-        let own = all.iter().filter_map(Weak::upgrade).filter(|it| *it == asker).count();
-        let has_room = all.len() < LINES_MAX && own < LINES_OF_ONE_MAX;
-        has_room.then(|| all.push(Arc::downgrade(&asker))).map(|()| asker)
+        let own = all.iter().filter_map(Weak::upgrade).filter(|it| *it == client).count();
+        let has_room = all.len() < CONNECTIONS_MAX && own < CONNECTIONS_PER_AGENT_MAX;
+        has_room.then(|| all.push(Arc::downgrade(&client))).map(|()| client)
     }
 
-    fn open(&self, request: &[u8], asker: &str) -> Option<(Store, DigestFunction, Vec<Digest>)> {
+    fn authorize(
+        &self,
+        request: &[u8],
+        client: &str,
+    ) -> Option<(Store, DigestFunction, Vec<Digest>)> {
         let request = reapi::BatchReadBlobsRequest::decode(request).ok()?;
-        let space = ticket::opens(&self.key, &request.instance_name, asker, now_ms())?;
+        let space = ticket::verify(&self.key, &request.instance_name, client, now_ms())?;
         let digests = request.digests.iter().map(|it| blob_digest("digests", it).ok());
         let function = digest_function(request.digest_function).ok()?;
         let digests: Vec<Digest> = digests.collect::<Option<_>>()?;
-        let bytes = Digest::size_of_all(&digests);
+        let bytes = Digest::total_size(&digests);
         let is_bounded = digests.len() == 1 || bytes <= BATCH_BYTES_MAX as u64;
-        is_bounded.then(|| (self.store.of(space), function, digests))
+        is_bounded.then(|| (self.store.for_space(space), function, digests))
     }
 }
 
-async fn request(line: &mut impl Line) -> io::Result<Vec<u8>> {
-    let length = line.read_u32().await?;
+async fn request(connection: &mut impl PeerStream) -> io::Result<Vec<u8>> {
+    let length = connection.read_u32().await?;
     if length > REQUEST_BYTES_MAX {
         return Err(io::ErrorKind::InvalidData.into());
     }
     let mut request = vec![0; length as usize];
-    line.read_exact(&mut request).await.map(|_| request)
+    connection.read_exact(&mut request).await.map(|_| request)
 }
 
 /// Sends one blob, blocking on disk I/O. An unreadable or corrupt blob is reported as missing.
 async fn send_blob(
-    line: &mut impl Line,
+    connection: &mut impl PeerStream,
     store: &Store,
     function: DigestFunction,
     digest: &Digest,
 ) -> io::Result<()> {
-    let tell = |error: &dyn Error| tracing::warn!(%digest, %error, "cannot read a blob for a peer");
+    let log_error =
+        |error: &dyn Error| tracing::warn!(%digest, %error, "cannot read a blob for a peer");
     if digest.size <= PIECE_BYTES {
-        if let Ok(Some(bytes)) = store.get(function, digest).inspect_err(|it| tell(it)) {
-            return send(line, HERE, &bytes).await;
+        if let Ok(Some(bytes)) = store.get(function, digest).inspect_err(|it| log_error(it)) {
+            return send(connection, OK, &bytes).await;
         }
-    } else if let Ok(Some(file)) = store.open_blob(function, digest).inspect_err(|it| tell(it)) {
+    } else if let Ok(Some(file)) = store.open_blob(function, digest).inspect_err(|it| log_error(it))
+    {
         let (mut bytes, mut hasher) = (Vec::new(), Hasher::new(function));
         for offset in (0..digest.size).step_by(PIECE_BYTES as usize) {
-            bytes.resize(piece(digest, offset), 0);
+            bytes.resize(piece_len(digest, offset), 0);
             if let Err(error) = file.read_exact_at(&mut bytes, offset) {
-                tell(&error);
-                return send(line, LACKED, &[]).await;
+                log_error(&error);
+                return send(connection, MISSING, &[]).await;
             }
             hasher.update(&bytes);
             if offset + PIECE_BYTES < digest.size {
-                send(line, HERE, &bytes).await?;
+                send(connection, OK, &bytes).await?;
                 yield_now().await;
             }
         }
         if hasher.finish() == *digest {
-            return send(line, HERE, &bytes).await;
+            return send(connection, OK, &bytes).await;
         }
         store.discard(function, digest, &file);
     }
-    send(line, LACKED, &[]).await
+    send(connection, MISSING, &[]).await
 }
 
-async fn refuse(mut line: impl Line, mark: u8) -> io::Result<()> {
-    send(&mut line, mark, &[]).await?;
-    timeout(TELL_MAX, line.shutdown()).await?
+async fn refuse(mut connection: impl PeerStream, mark: u8) -> io::Result<()> {
+    send(&mut connection, mark, &[]).await?;
+    timeout(REJECT_TIMEOUT, connection.shutdown()).await?
 }
 
-async fn send(line: &mut impl Line, mark: u8, bytes: &[u8]) -> io::Result<()> {
-    timeout(SEND_MAX, line.write_all_buf(&mut Buf::chain(&[mark][..], bytes))).await?
+async fn send(connection: &mut impl PeerStream, mark: u8, bytes: &[u8]) -> io::Result<()> {
+    timeout(SEND_TIMEOUT, connection.write_all_buf(&mut Buf::chain(&[mark][..], bytes))).await?
 }

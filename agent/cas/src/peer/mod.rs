@@ -50,12 +50,12 @@ use steading_model::Digest;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 
-pub use ask::{Lines, Trouble};
-pub use lend::lend;
+pub use ask::{PeerClient, PeerError};
+pub use lend::serve_peers;
 pub use ticket::ticket;
 
-const HERE: u8 = b'+';
-const LACKED: u8 = b'-';
+const OK: u8 = b'+';
+const MISSING: u8 = b'-';
 const BUSY: u8 = b'B';
 const FULL: u8 = b'F';
 const DENIED: u8 = b'D';
@@ -64,28 +64,30 @@ const DENIED: u8 = b'D';
 const PIECE_BYTES: u64 = 1 << 20;
 
 /// How long a peer keeps an idle connection open.
-const IDLE_MAX: Duration = Duration::from_secs(20);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection between two agents.
-pub(crate) trait Line: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
+pub(crate) trait PeerStream: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 
-impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Line for T {}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> PeerStream for T {}
 
 /// Returns the length of the piece that begins at `offset`.
-fn piece(digest: &Digest, offset: u64) -> usize {
+fn piece_len(digest: &Digest, offset: u64) -> usize {
     (digest.size - offset).min(PIECE_BYTES) as usize
 }
 
 /// Polls `work` on the blocking thread pool, without occupying a thread while `work` is pending. If
 /// the returned future is dropped, `work` stops at its next await point.
-async fn may_block<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
-    struct Bell(Notify);
-    impl Wake for Bell {
+async fn poll_on_blocking_pool<T: Send + 'static>(
+    work: impl Future<Output = T> + Send + 'static,
+) -> T {
+    struct NotifyWaker(Notify);
+    impl Wake for NotifyWaker {
         fn wake(self: Arc<Self>) {
             self.0.notify_one();
         }
     }
-    let (mut work, bell) = (Box::pin(work), Arc::new(Bell(Notify::new())));
+    let (mut work, bell) = (Box::pin(work), Arc::new(NotifyWaker(Notify::new())));
     loop {
         let waker = Waker::from(Arc::clone(&bell));
         let poll = move || (work.as_mut().poll(&mut Context::from_waker(&waker)), work);

@@ -21,20 +21,20 @@ const TICKET_MS: u64 = 600_000;
 
 /// Issues a ticket that lets the agent `client` read the blobs of `space` from the peer that owns
 /// `key`.
-pub fn ticket(key: &[u8; 32], space: Space, asker: &str, now_ms: u64) -> String {
+pub fn ticket(key: &[u8; 32], space: Space, client: &str, now_ms: u64) -> String {
     let end_ms = now_ms.saturating_add(TICKET_MS);
-    format!("{space}/{end_ms}/{}", seal(key, space, end_ms, asker).to_hex())
+    format!("{space}/{end_ms}/{}", signature(key, space, end_ms, client).to_hex())
 }
 
-fn seal(key: &[u8; 32], space: Space, end_ms: u64, asker: &str) -> blake3::Hash {
-    blake3::keyed_hash(key, format!("{space}/{end_ms}/{asker}").as_bytes())
+fn signature(key: &[u8; 32], space: Space, end_ms: u64, client: &str) -> blake3::Hash {
+    blake3::keyed_hash(key, format!("{space}/{end_ms}/{client}").as_bytes())
 }
 
 /// Verifies a ticket presented by the agent `client`, and returns the cache namespace that the
 /// ticket grants access to.
-pub(super) fn opens(key: &[u8; 32], ticket: &str, asker: &str, now_ms: u64) -> Option<Space> {
+pub(super) fn verify(key: &[u8; 32], ticket: &str, client: &str, now_ms: u64) -> Option<Space> {
     let mut parts = ticket.splitn(3, '/');
     let (space, end_ms) = (Space::parse(parts.next()?)?, parts.next()?.parse().ok()?);
     let shown = blake3::Hash::from_hex(parts.next()?).ok()?;
-    (shown == seal(key, space, end_ms, asker) && now_ms < end_ms).then_some(space)
+    (shown == signature(key, space, end_ms, client) && now_ms < end_ms).then_some(space)
 }

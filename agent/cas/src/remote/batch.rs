@@ -18,10 +18,10 @@ use tonic_prost::ProstEncoder;
 use tower::{Service as _, ServiceExt as _};
 
 use super::RemoteBlobs;
-use crate::budget::in_turn;
+use crate::budget::retry_while_busy;
 use crate::failure::BlobsError;
 use crate::hash::digest_of;
-use crate::pieces::{MESSAGE_BYTES_MAX, Pieces};
+use crate::pieces::{BufferList, MESSAGE_BYTES_MAX};
 
 pub(crate) const BATCH_READ_PATH: &str =
     "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
@@ -40,22 +40,22 @@ struct Blob {
     #[prost(bytes = "bytes", tag = "2")]
     data: Bytes,
     #[prost(message, optional, tag = "3")]
-    status: Option<Verdict>,
+    status: Option<BlobStatus>,
 }
 
 /// `google.rpc.Status`, reduced to the one field that the client reads.
 #[derive(prost::Message)]
-struct Verdict {
+struct BlobStatus {
     #[prost(int32, tag = "1")]
     code: i32,
 }
 
 impl RemoteBlobs {
     pub(super) async fn read_batch(&self, digests: &[Digest]) -> Result<Batch, BlobsError> {
-        Ok(in_turn(|| self.ask_for_batch(digests)).await?)
+        Ok(retry_while_busy(|| self.request_batch(digests)).await?)
     }
 
-    async fn ask_for_batch(&self, digests: &[Digest]) -> Result<Batch, Status> {
+    async fn request_batch(&self, digests: &[Digest]) -> Result<Batch, Status> {
         let message = reapi_batch_read(&self.instance, self.function, digests);
         let body = EncodeBody::new_client(
             ProstEncoder::default(),
@@ -69,7 +69,7 @@ impl RemoteBlobs {
             .header(header::CONTENT_TYPE, GRPC_CONTENT_TYPE)
             .body(Body::new(body))
             .expect("its path and headers are constants");
-        let mut way = self.inner.way.clone();
+        let mut way = self.inner.channel.clone();
         let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
         let answer = way.ready().await.map_err(not_ready)?.call(request).await;
         Batch::read(answer.map_err(|error| Status::from_error(error.into()))?, digests.len()).await
@@ -79,11 +79,11 @@ impl RemoteBlobs {
 impl Batch {
     /// Reads a unary gRPC response as specified in gRPC's `PROTOCOL-HTTP2.md`. `requested` is the
     /// number of blobs in the request.
-    async fn read(answer: Response<Body>, asked: usize) -> Result<Self, Status> {
+    async fn read(answer: Response<Body>, requested: usize) -> Result<Self, Status> {
         let (head, mut body) = answer.into_parts();
         let judge = |status: Status| if status.code() == Code::Ok { Ok(()) } else { Err(status) };
         Status::from_header_map(&head.headers).map_or(Ok(()), judge)?;
-        let (mut bytes, mut status) = (Pieces::default(), None);
+        let (mut bytes, mut status) = (BufferList::default(), None);
         while let Some(frame) = body.frame().await {
             match frame?.into_data() {
                 Ok(data) if bytes.remaining() + data.len() > MESSAGE_BYTES_MAX => {
@@ -95,10 +95,11 @@ impl Batch {
                 Err(end) => status = end.trailers_ref().and_then(Status::from_header_map),
             }
         }
-        judge(status.unwrap_or_else(|| of_http(head.status)))?;
+        judge(status.unwrap_or_else(|| status_from_http(head.status)))?;
         match (bytes.try_get_u8(), bytes.try_get_u32()) {
             (Ok(0), Ok(length)) if length as usize == bytes.remaining() => {
-                Self::of_at_most(asked, bytes).map_err(|error| Status::internal(error.to_string()))
+                Self::decode_at_most(requested, bytes)
+                    .map_err(|error| Status::internal(error.to_string()))
             }
             _ => Err(Status::internal("the response is not a single uncompressed message")),
         }
@@ -106,7 +107,7 @@ impl Batch {
 
     /// Decodes at most `blobs` entries and ignores the rest. This bounds memory use, because a
     /// decoded entry can be much larger than its encoding.
-    fn of_at_most(blobs: usize, mut bytes: Pieces) -> Result<Self, prost::DecodeError> {
+    fn decode_at_most(blobs: usize, mut bytes: BufferList) -> Result<Self, prost::DecodeError> {
         let mut batch = Self::default();
         while bytes.has_remaining() && batch.responses.len() < blobs {
             let (field, kind) = prost::encoding::decode_key(&mut bytes)?;
@@ -124,7 +125,8 @@ impl Batch {
     ) -> Result<Vec<(Digest, Option<Bytes>)>, BlobsError> {
         let mut got: HashMap<Digest, Option<Bytes>> = HashMap::with_capacity(digests.len());
         for blob in self.responses {
-            let digest = blob.digest.as_ref().ok_or(BlobsError::Answer("a blob has no digest"))?;
+            let digest =
+                blob.digest.as_ref().ok_or(BlobsError::InvalidResponse("a blob has no digest"))?;
             let digest = blob_digest("digest", digest)?;
             let bytes = match Code::from(blob.status.map_or(0, |status| status.code)) {
                 Code::Ok if digest_of(function, &blob.data) == digest => Some(blob.data),
@@ -136,7 +138,7 @@ impl Batch {
         }
         let of = |digest: &Digest| match got.get(digest) {
             Some(bytes) => Ok((*digest, bytes.clone())),
-            None => Err(BlobsError::Answer("a requested blob is missing from the batch")),
+            None => Err(BlobsError::InvalidResponse("a requested blob is missing from the batch")),
         };
         digests.iter().map(of).collect()
     }
@@ -144,7 +146,7 @@ impl Batch {
 
 /// Derives a status for a response that has no gRPC status, following gRPC's
 /// `http-grpc-status-mapping.md`.
-fn of_http(status: StatusCode) -> Status {
+fn status_from_http(status: StatusCode) -> Status {
     let code = match status.as_u16() {
         400 => Code::Internal,
         401 => Code::Unauthenticated,
@@ -165,7 +167,7 @@ mod tests {
     use tonic::codegen::http::HeaderMap;
 
     use super::*;
-    use crate::failure::is_away;
+    use crate::failure::is_unreachable;
     use crate::pieces::OWN_FRAME_BYTES_MIN;
 
     const ASKED: usize = 5;
@@ -173,7 +175,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn as_many_blobs_as_were_asked_for_are_the_same_however_frames_cut_them(
+        fn requested_blobs_decode_regardless_of_frame_boundaries(
             sizes in prop::collection::vec(size(), 0..ASKED + 3),
             frames in prop::collection::vec(size(), 0..20),
         ) {
@@ -187,11 +189,11 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_is_not_one_whole_message_and_a_good_end_is_refused() {
+    fn truncated_repeated_or_failed_response_is_rejected() {
         let whole = framed(&[vec![1; 100]]);
         let refused = |frames, end| read(frames, end).unwrap_err();
         for cut in 0..whole.len() {
-            assert!(is_away(&refused(vec![whole.slice(..cut)], None)));
+            assert!(is_unreachable(&refused(vec![whole.slice(..cut)], None)));
             assert_eq!(refused(vec![whole.slice(..cut)], Some(Code::Ok)).code(), Code::Internal);
         }
         assert_eq!(refused(vec![whole.clone(); 2], Some(Code::Ok)).code(), Code::Internal);

@@ -24,8 +24,8 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches, is_small};
 use crate::failure::BlobsError;
-use crate::peer::ask::BEGIN_MAX;
-use crate::peer::{Lines, Trouble};
+use crate::peer::ask::FIRST_BYTE_TIMEOUT;
+use crate::peer::{PeerClient, PeerError};
 use crate::store::Store;
 
 /// Downloads up to this total size skip the search for peers.
@@ -33,18 +33,18 @@ const SHARED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 20 };
 
 /// How long other batches wait for a peer's first response before they skip that peer. This is
 /// several times the duration of a handshake within a zone.
-const FIRST_WORD_MAX: Duration = Duration::from_millis(50);
+const FIRST_RESPONSE_WAIT: Duration = Duration::from_millis(50);
 
 /// Backoff after a peer times out, which doubles with each consecutive timeout. After
 /// `TIMEOUTS_MAX` timeouts the peer is no longer used.
-const REST: Duration = Duration::from_millis(250);
-const LATE_MAX: u32 = 5;
+const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const TIMEOUTS_MAX: u32 = 5;
 
 /// Maximum number of rounds of waiting for blobs that other callers are downloading.
 const FETCH_ROUNDS_MAX: usize = 16;
 
 /// The blobs that are being downloaded. Each channel closes when its download ends.
-pub(super) type Flights = Mutex<HashMap<(Space, Digest), watch::Receiver<()>>>;
+pub(super) type ActiveDownloads = Mutex<HashMap<(Space, Digest), watch::Receiver<()>>>;
 
 /// Peer discovery for trees and blobs. Implementations must respond quickly, and return no peers if
 /// they cannot.
@@ -52,19 +52,19 @@ pub(super) type Flights = Mutex<HashMap<(Space, Digest), watch::Receiver<()>>>;
 pub trait Peers: fmt::Debug + Send + Sync {
     /// Registers this machine as a current or future source of the tree or blob `root`. Returns the
     /// peers that registered earlier.
-    async fn share(&self, root: Digest) -> Vec<Holder>;
+    async fn share(&self, root: Digest) -> Vec<SourcePeer>;
 
     /// Like `share`, but does not wait for a response. The registration may be lost.
     fn announce(&self, _root: Digest) {}
 
     /// Reports a faulty peer, so that the peer is not suggested again for a period that depends on
     /// the fault.
-    async fn blame(&self, holder: &Holder, fault: Fault);
+    async fn report_fault(&self, holder: &SourcePeer, fault: PeerFault);
 }
 
 /// The way in which a peer misbehaved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fault {
+pub enum PeerFault {
     /// The peer timed out once without sending any blob. This is treated as momentary load unless
     /// it recurs.
     Late,
@@ -74,80 +74,89 @@ pub enum Fault {
 
 /// A peer agent that may have the requested blobs.
 #[derive(Debug)]
-pub struct Holder {
+pub struct SourcePeer {
     pub name: String,
-    pub lines: Lines,
-    seen: Mutex<Seen>,
+    pub client: PeerClient,
+    health: Mutex<PeerHealth>,
     first_asked: OnceLock<Instant>,
     /// Set once the first request has received a response or failed.
-    known: SetOnce<()>,
+    first_outcome: SetOnce<()>,
 }
 
 /// A peer's behaviour during one fetch.
 #[derive(Debug, Default)]
-struct Seen {
+struct PeerHealth {
     has_answered: bool,
     /// The number of consecutive timeouts, and the end of the current backoff.
-    late: u32,
-    rests_until: Option<Instant>,
+    timeouts: u32,
+    backoff_until: Option<Instant>,
     /// Start time of the latest request. After a backoff, only one request probes the peer while
     /// the other requests skip it.
     asked: Option<Instant>,
-    fault: Option<Fault>,
+    fault: Option<PeerFault>,
 }
 
-impl Holder {
+impl SourcePeer {
     /// Creates a peer that has not been contacted yet.
-    pub fn new(name: String, lines: Lines) -> Self {
+    pub fn new(name: String, lines: PeerClient) -> Self {
         Self {
             name,
-            lines,
-            seen: Mutex::default(),
+            client: lines,
+            health: Mutex::default(),
             first_asked: OnceLock::new(),
-            known: SetOnce::new(),
+            first_outcome: SetOnce::new(),
         }
     }
 
     /// Whether another batch is still waiting for this peer's first response. Skipping such a peer
     /// keeps a firewall that drops packets from stalling every batch.
-    async fn is_in_doubt(&self) -> bool {
+    async fn is_unconfirmed(&self) -> bool {
         if self.first_asked.set(Instant::now()).is_ok() {
             return false;
         }
-        timeout_at(*self.first_asked.wait() + FIRST_WORD_MAX, self.known.wait()).await.is_err()
+        timeout_at(*self.first_asked.wait() + FIRST_RESPONSE_WAIT, self.first_outcome.wait())
+            .await
+            .is_err()
     }
 
-    fn may_be_asked(&self) -> bool {
-        let mut seen = self.seen.lock();
-        let is_tried = seen.late > 0 && seen.asked.is_some_and(|at| at.elapsed() <= BEGIN_MAX);
-        let may = seen.fault.is_none() && seen.late < LATE_MAX && !seen.rests() && !is_tried;
+    fn is_available(&self) -> bool {
+        let mut seen = self.health.lock();
+        let is_tried =
+            seen.timeouts > 0 && seen.asked.is_some_and(|at| at.elapsed() <= FIRST_BYTE_TIMEOUT);
+        let may = seen.fault.is_none()
+            && seen.timeouts < TIMEOUTS_MAX
+            && !seen.is_backing_off()
+            && !is_tried;
         seen.asked = if may { Some(Instant::now()) } else { seen.asked };
         may
     }
 
     /// Records the outcome of a request that started at `began`.
-    fn note(&self, began: Instant, trouble: Option<Trouble>, brought_some: bool) {
-        let mut seen = self.seen.lock();
+    fn record_outcome(&self, began: Instant, trouble: Option<PeerError>, brought_some: bool) {
+        let mut seen = self.health.lock();
         seen.has_answered |= brought_some;
         match trouble {
-            None => (seen.has_answered, seen.late) = (true, 0),
+            None => (seen.has_answered, seen.timeouts) = (true, 0),
             // Concurrent requests that time out together count as one timeout.
-            Some(Trouble::Late) if seen.rests_until.is_some_and(|it| began < it) => (),
-            Some(Trouble::Late) => {
-                seen.rests_until = Some(Instant::now() + REST * (1 << seen.late.min(LATE_MAX)));
-                seen.late += 1;
+            Some(PeerError::TimedOut) if seen.backoff_until.is_some_and(|it| began < it) => (),
+            Some(PeerError::TimedOut) => {
+                seen.backoff_until =
+                    Some(Instant::now() + BACKOFF_MIN * (1 << seen.timeouts.min(TIMEOUTS_MAX)));
+                seen.timeouts += 1;
             }
-            Some(Trouble::Busy | Trouble::Own) => seen.has_answered = true,
-            Some(Trouble::Denied) => (seen.has_answered, seen.late) = (true, LATE_MAX),
-            Some(Trouble::Unreachable) => seen.fault = seen.fault.or(Some(Fault::Unreachable)),
-            Some(Trouble::WrongBytes) => seen.fault = Some(Fault::WrongBytes),
+            Some(PeerError::Busy | PeerError::Local) => seen.has_answered = true,
+            Some(PeerError::Denied) => (seen.has_answered, seen.timeouts) = (true, TIMEOUTS_MAX),
+            Some(PeerError::Unreachable) => {
+                seen.fault = seen.fault.or(Some(PeerFault::Unreachable))
+            }
+            Some(PeerError::WrongBytes) => seen.fault = Some(PeerFault::WrongBytes),
         }
     }
 }
 
-impl Seen {
-    fn rests(&self) -> bool {
-        self.rests_until.is_some_and(|until| Instant::now() < until)
+impl PeerHealth {
+    fn is_backing_off(&self) -> bool {
+        self.backoff_until.is_some_and(|until| Instant::now() < until)
     }
 }
 
@@ -166,9 +175,9 @@ impl RemoteBlobs {
         digests: &[Digest],
         root: Option<Digest>,
     ) -> Result<(), BlobsError> {
-        let mut wanted = store.lacks(self.function, digests.to_vec()).await;
-        let root = root.or(alone(digests));
-        if !is_shared(&wanted) {
+        let mut wanted = store.missing_async(self.function, digests.to_vec()).await;
+        let root = root.or(sole_digest(digests));
+        if !is_worth_sharing(&wanted) {
             // Register as a source without looking for peers. An agent that already has nearly
             // everything, as after a small commit, is the best source.
             self.announce(digests, root);
@@ -178,12 +187,12 @@ impl RemoteBlobs {
             if wanted.is_empty() {
                 return Ok(());
             }
-            let (flight, others) = self.take_off(store.space(), &wanted);
-            let fetched = self.fetch_mine(store, flight.digests.clone(), &holders).await;
+            let (claim, others) = self.claim_downloads(store.space(), &wanted);
+            let fetched = self.fetch_claimed(store, claim.digests.clone(), &holders).await;
             // Release these downloads before waiting for other callers, which may be waiting for
             // them.
-            drop(flight);
-            self.blame(&holders).await;
+            drop(claim);
+            self.report_faults(&holders).await;
             fetched?;
             for mut other in others {
                 // The channel closes whether or not the download succeeded. The next round checks
@@ -197,61 +206,71 @@ impl RemoteBlobs {
 
     /// Registers this machine as a source of `root` if the blobs are large enough to share. Returns
     /// the other peers that have them.
-    pub(super) async fn share(&self, digests: &[Digest], root: Option<Digest>) -> Vec<Holder> {
+    pub(super) async fn share(&self, digests: &[Digest], root: Option<Digest>) -> Vec<SourcePeer> {
         match (&self.peers, root) {
-            (Some(peers), Some(root)) if is_shared(digests) => peers.share(root).await,
+            (Some(peers), Some(root)) if is_worth_sharing(digests) => peers.share(root).await,
             _ => Vec::new(),
         }
     }
 
     /// Like `share`, but does not wait for the list of peers.
     pub(crate) fn announce(&self, digests: &[Digest], root: Option<Digest>) {
-        if let Some((peers, root)) = self.peers.as_ref().zip(root).filter(|_| is_shared(digests)) {
+        if let Some((peers, root)) =
+            self.peers.as_ref().zip(root).filter(|_| is_worth_sharing(digests))
+        {
             peers.announce(root);
         }
     }
 
-    async fn blame(&self, holders: &[Holder]) {
+    async fn report_faults(&self, holders: &[SourcePeer]) {
         for holder in holders {
             let fault = {
-                let mut seen = holder.seen.lock();
-                let is_silent = !seen.has_answered && seen.late > 0;
-                let silence = if seen.late > 1 { Fault::Unreachable } else { Fault::Late };
+                let mut seen = holder.health.lock();
+                let is_silent = !seen.has_answered && seen.timeouts > 0;
+                let silence =
+                    if seen.timeouts > 1 { PeerFault::Unreachable } else { PeerFault::Late };
                 let fault = seen.fault.take().or(is_silent.then_some(silence));
                 if fault.is_some() {
-                    (seen.has_answered, seen.late) = (true, LATE_MAX);
+                    (seen.has_answered, seen.timeouts) = (true, TIMEOUTS_MAX);
                 }
                 fault
             };
             if let Some((peers, fault)) = self.peers.as_ref().zip(fault) {
-                peers.blame(holder, fault).await;
+                peers.report_fault(holder, fault).await;
             }
         }
     }
 
     /// Claims the blobs that no other caller is downloading. Also returns a completion signal for
     /// each of the remaining blobs.
-    fn take_off(&self, space: Space, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
+    fn claim_downloads(
+        &self,
+        space: Space,
+        wanted: &[Digest],
+    ) -> (DownloadClaim, Vec<watch::Receiver<()>>) {
         let (sender, receiver) = watch::channel(());
-        let mut flights = self.inner.flights.lock();
+        let mut downloads = self.inner.downloads.lock();
         let (mut mine, mut others) = (Vec::new(), Vec::new());
         for digest in wanted {
-            match flights.get(&(space, *digest)) {
+            match downloads.get(&(space, *digest)) {
                 Some(other) => others.push(other.clone()),
                 None => {
-                    flights.insert((space, *digest), receiver.clone());
+                    downloads.insert((space, *digest), receiver.clone());
                     mine.push(*digest);
                 }
             }
         }
-        (Flight { inner: Arc::clone(&self.inner), space, digests: mine, _sender: sender }, others)
+        (
+            DownloadClaim { inner: Arc::clone(&self.inner), space, digests: mine, _sender: sender },
+            others,
+        )
     }
 
-    async fn fetch_mine(
+    async fn fetch_claimed(
         &self,
         store: &Store,
         mut digests: Vec<Digest>,
-        holders: &[Holder],
+        holders: &[SourcePeer],
     ) -> Result<(), BlobsError> {
         // Sort by digest, so that each batch touches few shard directories on either machine.
         digests.sort_unstable();
@@ -262,7 +281,7 @@ impl RemoteBlobs {
         // soon have different blobs to exchange.
         let order = RandomState::new();
         requests.sort_by_cached_key(|request| {
-            request.first().map(|it| (!self.has_begun(it), order.hash_one(it)))
+            request.first().map(|it| (!self.has_partial_download(it), order.hash_one(it)))
         });
         let fetch = |(number, mut wanted): (usize, Vec<Digest>)| async move {
             for turn in 0..holders.len() {
@@ -270,13 +289,13 @@ impl RemoteBlobs {
                 let Some(first) = wanted.first() else { break };
                 // Only small batches skip an unconfirmed peer. A large blob is worth the full
                 // timeout.
-                if (is_small(first) && holder.is_in_doubt().await) || !holder.may_be_asked() {
+                if (is_small(first) && holder.is_unconfirmed().await) || !holder.is_available() {
                     continue;
                 }
                 let (asked, began) = (wanted.clone(), Instant::now());
-                let begun = || _ = holder.known.set(());
-                let ended = holder.lines.fetch(store, self.function, &mut wanted, begun).await;
-                holder.note(began, ended.err(), wanted.len() < asked.len());
+                let begun = || _ = holder.first_outcome.set(());
+                let ended = holder.client.fetch(store, self.function, &mut wanted, begun).await;
+                holder.record_outcome(began, ended.err(), wanted.len() < asked.len());
                 count("peer", &asked, &wanted);
             }
             let lacked = self.request(store, &wanted).await;
@@ -313,33 +332,33 @@ impl RemoteBlobs {
 }
 
 /// Returns the digest if the list has exactly one element.
-pub(super) fn alone(digests: &[Digest]) -> Option<Digest> {
+pub(super) fn sole_digest(digests: &[Digest]) -> Option<Digest> {
     digests.first().copied().filter(|_| digests.len() == 1)
 }
 
-fn is_shared(digests: &[Digest]) -> bool {
-    Digest::size_of_all(digests) > SHARED_BYTES_MIN
+fn is_worth_sharing(digests: &[Digest]) -> bool {
+    Digest::total_size(digests) > SHARED_BYTES_MIN
 }
 
 fn count(from: &'static str, wanted: &[Digest], lacked: &[Digest]) {
-    let fetched = Digest::size_of_all(wanted).saturating_sub(Digest::size_of_all(lacked));
+    let fetched = Digest::total_size(wanted).saturating_sub(Digest::total_size(lacked));
     metrics::counter!("steading_agent_fetched_bytes_total", "from" => from).increment(fetched);
 }
 
 /// A claim on the blobs that one caller is downloading. Dropping the claim wakes the callers that
 /// wait for those blobs.
-struct Flight {
+struct DownloadClaim {
     inner: Arc<Inner>,
     space: Space,
     digests: Vec<Digest>,
     _sender: watch::Sender<()>,
 }
 
-impl Drop for Flight {
+impl Drop for DownloadClaim {
     fn drop(&mut self) {
-        let mut flights = self.inner.flights.lock();
+        let mut downloads = self.inner.downloads.lock();
         for digest in &self.digests {
-            flights.remove(&(self.space, *digest));
+            downloads.remove(&(self.space, *digest));
         }
     }
 }

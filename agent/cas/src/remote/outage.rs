@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use steading_base::causes;
-use steading_proto::leader::is_broken;
+use steading_proto::leader::is_transport_error;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -18,15 +18,15 @@ const OUTAGES_MAX: u32 = 8;
 
 /// Counts the outages during one transfer. Each outage restarts the retry timeout.
 #[derive(Debug, Default)]
-pub struct Outages(u32);
+pub struct OutageCounter(u32);
 
-impl Outages {
+impl OutageCounter {
     /// Whether the attempt that started at `began` and failed with `status` marks the start of a
     /// new outage.
     pub fn is_new(&mut self, began: Instant, status: &Status) -> bool {
         let is_new = self.0 < OUTAGES_MAX
             && began.elapsed() >= SERVED_MIN
-            && is_broken(status)
+            && is_transport_error(status)
             && !causes(status).any(|cause| cause.is::<tonic::ConnectError>());
         self.0 += u32::from(is_new);
         is_new
@@ -41,9 +41,9 @@ mod tests {
     use crate::{BlobsError, RemoteBlobs};
 
     #[tokio::test(start_paused = true)]
-    async fn a_long_transfer_outlasts_a_rolling_restart_but_not_every_number_of_them() {
+    async fn long_transfer_survives_a_bounded_number_of_outages() {
         let channel = tonic::transport::Endpoint::from_static("http://unused").connect_lazy();
-        let blobs = RemoteBlobs::new(channel, String::new()).patient();
+        let blobs = RemoteBlobs::new(channel, String::new()).outlasting_elections();
         for (breaks, ends_well) in [(3, true), (OUTAGES_MAX + 1, false)] {
             let tries = &Cell::new(0);
             let transfer = || async move {
@@ -55,9 +55,11 @@ mod tests {
                     false => Ok(()),
                 }
             };
-            assert_eq!(blobs.lasting(transfer).await.is_ok(), ends_well, "{breaks}");
+            assert_eq!(blobs.with_retries(transfer).await.is_ok(), ends_well, "{breaks}");
         }
         let long_ago = Instant::now() - SERVED_MIN;
-        assert!(!Outages::default().is_new(long_ago, &Status::unavailable("the bucket hangs")));
+        assert!(
+            !OutageCounter::default().is_new(long_ago, &Status::unavailable("the bucket hangs"))
+        );
     }
 }

@@ -22,7 +22,7 @@ use steading_proto::bytestream::{
 use tonic::{Code, Streaming};
 
 use super::{CONCURRENT_REQUESTS, RemoteBlobs};
-use crate::budget::in_turn;
+use crate::budget::retry_while_busy;
 use crate::failure::BlobsError;
 use crate::store::{BlobWriter, Store, StoreError};
 
@@ -30,12 +30,12 @@ use crate::store::{BlobWriter, Store, StoreError};
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Maximum number of partial downloads that one transfer keeps. Each holds an open file.
-const KEPT_MAX: usize = 2 * CONCURRENT_REQUESTS;
+const PARTIAL_DOWNLOADS_MAX: usize = 2 * CONCURRENT_REQUESTS;
 
 /// The partial downloads and uploads left by earlier attempts of one transfer. They are dropped
 /// with the transfer.
 #[derive(Debug, Default)]
-pub(super) struct Unfinished {
+pub(super) struct PartialTransfers {
     downloads: HashMap<Digest, BlobWriter>,
     /// The resource name of each upload that has been started.
     uploads: HashMap<Digest, String>,
@@ -48,11 +48,11 @@ impl RemoteBlobs {
         Self { unfinished: Some(self.unfinished()), ..self.clone() }
     }
 
-    fn unfinished(&self) -> Arc<Mutex<Unfinished>> {
+    fn unfinished(&self) -> Arc<Mutex<PartialTransfers>> {
         self.unfinished.clone().unwrap_or_default()
     }
 
-    pub(super) fn has_begun(&self, digest: &Digest) -> bool {
+    pub(super) fn has_partial_download(&self, digest: &Digest) -> bool {
         self.unfinished.as_ref().is_some_and(|it| it.lock().downloads.contains_key(digest))
     }
 
@@ -74,7 +74,8 @@ impl RemoteBlobs {
 
     async fn download_rest(&self, writer: BlobWriter, digest: Digest) -> Result<bool, BlobsError> {
         let from = writer.written();
-        let mut download = Download { writer: Some(writer), digest, home: self.unfinished() };
+        let mut download =
+            Download { writer: Some(writer), digest, partial_transfers: self.unfinished() };
         let Some(mut stream) = self.read_stream(&digest, from).await? else { return Ok(false) };
         let wrong = |error| match error {
             StoreError::Mismatch { .. } | StoreError::TooLong { .. } => BlobsError::Corrupt(digest),
@@ -94,7 +95,9 @@ impl RemoteBlobs {
     ) -> Result<Option<Streaming<ReadResponse>>, BlobsError> {
         let resource_name = self.resource("blobs", digest);
         let request = ReadRequest { resource_name, read_offset: from as i64, read_limit: 0 };
-        match in_turn(|| async { self.inner.streams.clone().read(request.clone()).await }).await {
+        match retry_while_busy(|| async { self.inner.streams.clone().read(request.clone()).await })
+            .await
+        {
             Ok(response) => Ok(Some(response.into_inner())),
             Err(status) if status.code() == Code::NotFound => Ok(None),
             Err(status) => Err(status.into()),
@@ -164,13 +167,14 @@ impl RemoteBlobs {
             }
         };
         let chunks = || futures_util::stream::unfold(Some(from), chunk.clone());
-        let answer = in_turn(|| async { self.inner.streams.clone().write(chunks()).await }).await;
+        let answer =
+            retry_while_busy(|| async { self.inner.streams.clone().write(chunks()).await }).await;
         if let Some(error) = failure.lock().take() {
             return Err(error);
         }
         let committed = answer?.into_inner().committed_size;
         if u64::try_from(committed) != Ok(digest.size) {
-            return Err(BlobsError::Answer(
+            return Err(BlobsError::InvalidResponse(
                 "the committed size does not match the size of the blob",
             ));
         }
@@ -189,7 +193,7 @@ struct Download {
     /// `None` after the download has completed or failed to write.
     writer: Option<BlobWriter>,
     digest: Digest,
-    home: Arc<Mutex<Unfinished>>,
+    partial_transfers: Arc<Mutex<PartialTransfers>>,
 }
 
 impl Download {
@@ -208,8 +212,8 @@ impl Download {
 impl Drop for Download {
     fn drop(&mut self) {
         let Some(writer) = self.writer.take().filter(|it| it.written() > 0) else { return };
-        let kept = &mut self.home.lock().downloads;
-        if kept.len() < KEPT_MAX {
+        let kept = &mut self.partial_transfers.lock().downloads;
+        if kept.len() < PARTIAL_DOWNLOADS_MAX {
             kept.insert(self.digest, writer);
         }
     }

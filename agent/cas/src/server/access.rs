@@ -10,7 +10,7 @@ use steading_model::{Digest, DigestFunction, RunId, Space};
 use tonic::{Extensions, Status};
 
 use crate::entry::ActionEntry;
-use crate::front::Front;
+use crate::front::TieredStore;
 
 /// Maximum length of an instance name.
 const INSTANCE_BYTES_MAX: usize = 1024;
@@ -27,31 +27,31 @@ pub trait Access: fmt::Debug + Send + Sync {
         &self,
         sender: &Extensions,
         instance: &str,
-        wish: Wish,
+        wish: BlobOperation,
     ) -> Result<Vec<Space>, Status>;
 
     /// Returns the scopes to search for an action result, in order of precedence.
-    async fn reads(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status>;
+    async fn read_scopes(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status>;
 
     /// Authorizes writing the result of `action`. Returns the scope to write to and the identity to
     /// record.
-    async fn writes(
+    async fn authorize_write(
         &self,
         sender: &Extensions,
         instance: &str,
         action: &Digest,
-    ) -> Result<Writing, Status>;
+    ) -> Result<WritePermit, Status>;
 
     /// Whether a stored entry may be returned as a hit.
-    fn believes(&self, entry: &ActionEntry) -> bool;
+    fn trusts(&self, entry: &ActionEntry) -> bool;
 }
 
 /// The operation that a request performs on blobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum BlobOperation {
     Read,
     /// Checks which blobs are missing, before an upload.
-    Ask,
+    FindMissing,
     Write,
 }
 
@@ -64,7 +64,7 @@ pub struct Scope {
 
 /// Permission to write the result of one action.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Writing {
+pub struct WritePermit {
     pub scope: Scope,
     /// The writer's identity, as `ROLE/ID`.
     pub writer: String,
@@ -73,65 +73,65 @@ pub struct Writing {
     pub hermetic_only: bool,
     /// Whether the result belongs to a cached step, whose action digest refers to an `Action`
     /// message. The server never parses the action of a build tool's entry.
-    pub is_of_step: bool,
+    pub is_cached_step: bool,
 }
 
-impl Writing {
+impl WritePermit {
     /// Creates a permit for a build tool's cache entry.
-    pub const fn of_tool(scope: Scope, writer: String, run: Option<RunId>) -> Self {
-        Self { scope, writer, run, hermetic_only: false, is_of_step: false }
+    pub const fn for_tool(scope: Scope, writer: String, run: Option<RunId>) -> Self {
+        Self { scope, writer, run, hermetic_only: false, is_cached_step: false }
     }
 }
 
 /// A tiered store that can be reached only through an [`Access`] check.
 #[derive(Clone, Debug)]
-pub(super) struct Guarded {
-    front: Front,
+pub(super) struct GuardedStore {
+    tiered: TieredStore,
     pub(super) access: Arc<dyn Access>,
 }
 
 /// The store handles for the namespaces that a request may access. There is always at least one.
 #[derive(Debug)]
-pub(super) struct Opened {
-    pub(super) first: Front,
-    pub(super) others: Vec<Front>,
+pub(super) struct AuthorizedStores {
+    pub(super) first: TieredStore,
+    pub(super) others: Vec<TieredStore>,
 }
 
-impl Guarded {
-    pub(super) fn new(front: Front, access: Arc<dyn Access>) -> Self {
-        Self { front, access }
+impl GuardedStore {
+    pub(super) fn new(front: TieredStore, access: Arc<dyn Access>) -> Self {
+        Self { tiered: front, access }
     }
 
-    pub(super) async fn blobs(
+    pub(super) async fn authorize_blobs(
         &self,
         sender: &Extensions,
         instance: &str,
-        wish: Wish,
-    ) -> Result<Opened, Status> {
-        let spaces = self.access.spaces(sender, checked(instance)?, wish).await?;
-        let mut fronts = spaces.into_iter().map(|space| self.front.of(space));
+        operation: BlobOperation,
+    ) -> Result<AuthorizedStores, Status> {
+        let spaces = self.access.spaces(sender, checked_instance(instance)?, operation).await?;
+        let mut fronts = spaces.into_iter().map(|space| self.tiered.for_space(space));
         let first = fronts
             .next()
             .ok_or_else(|| Status::internal("the access check returned no cache namespace"))?;
-        Ok(Opened { first, others: fronts.collect() })
+        Ok(AuthorizedStores { first, others: fronts.collect() })
     }
 
     /// Looks up an action's result in the caller's readable scopes. Also returns the store handle
     /// that has the result's blobs.
-    pub(super) async fn result(
+    pub(super) async fn find_result(
         &self,
         sender: &Extensions,
         instance: &str,
         function: DigestFunction,
         action: &Digest,
-    ) -> Result<Option<(Front, ActionEntry)>, Status> {
+    ) -> Result<Option<(TieredStore, ActionEntry)>, Status> {
         let look = |scope: Scope| async move {
-            let front = self.results(&scope);
-            let entry = front.action(&scope.name, function, action).await?;
-            Ok::<_, Status>(entry.filter(|it| self.access.believes(it)).map(|it| (front, it)))
+            let front = self.store_for_scope(&scope);
+            let entry = front.get_action(&scope.name, function, action).await?;
+            Ok::<_, Status>(entry.filter(|it| self.access.trusts(it)).map(|it| (front, it)))
         };
         // Query all scopes concurrently, because most lookups miss or hit only in the last scope.
-        let scopes = self.access.reads(sender, checked(instance)?).await?;
+        let scopes = self.access.read_scopes(sender, checked_instance(instance)?).await?;
         let mut looks: FuturesOrdered<_> = scopes.into_iter().map(look).collect();
         while let Some(found) = looks.try_next().await? {
             if found.is_some() {
@@ -141,22 +141,22 @@ impl Guarded {
         Ok(None)
     }
 
-    pub(super) fn results(&self, scope: &Scope) -> Front {
-        self.front.of(scope.space)
+    pub(super) fn store_for_scope(&self, scope: &Scope) -> TieredStore {
+        self.tiered.for_space(scope.space)
     }
 }
 
-impl Opened {
-    pub(super) fn all(&self) -> impl Iterator<Item = &Front> {
+impl AuthorizedStores {
+    pub(super) fn all(&self) -> impl Iterator<Item = &TieredStore> {
         [&self.first].into_iter().chain(&self.others)
     }
 
     /// Selects the namespace from which to read a blob.
-    pub(super) async fn holder(
+    pub(super) async fn store_with(
         &self,
         function: DigestFunction,
         digest: Digest,
-    ) -> Result<&Front, Status> {
+    ) -> Result<&TieredStore, Status> {
         for front in &self.others {
             if front.missing(function, vec![digest]).await?.is_empty() {
                 return Ok(front);
@@ -167,7 +167,7 @@ impl Opened {
 
     /// Copies a blob from the first namespace to the others and publishes it. Returns whether the
     /// blob is durable.
-    pub(super) async fn hold(
+    pub(super) async fn ensure_durable(
         &self,
         function: DigestFunction,
         digest: Digest,
@@ -179,7 +179,7 @@ impl Opened {
     }
 }
 
-pub(super) fn checked(instance: &str) -> Result<&str, Status> {
+pub(super) fn checked_instance(instance: &str) -> Result<&str, Status> {
     if instance.len() > INSTANCE_BYTES_MAX {
         return Err(Status::invalid_argument(format!(
             "the instance name is too long: {} bytes, the limit is {INSTANCE_BYTES_MAX}",

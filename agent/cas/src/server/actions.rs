@@ -9,11 +9,11 @@ use steading_proto::v1::results_server::Results;
 use steading_proto::{digest_function, reapi, v1};
 use tonic::{Request, Response, Status};
 
-use super::access::{Guarded, Writing, checked};
+use super::access::{GuardedStore, WritePermit, checked_instance};
 use super::required;
-use crate::actions::FOUND_AT_ONCE;
+use crate::actions::BATCH_LOOKUP_MAX;
 use crate::entry::ActionEntry;
-use crate::front::Front;
+use crate::front::TieredStore;
 use crate::hash::digest_of;
 use crate::lists;
 use crate::store::{Store, StoreError};
@@ -25,7 +25,7 @@ const ACTION_BYTES_MAX: u64 = 4 << 20;
 /// Serves action results from the scopes that each request's instance name maps to.
 #[derive(Clone, Debug)]
 pub struct ActionCacheService {
-    pub(super) guarded: Guarded,
+    pub(super) guarded: GuardedStore,
 }
 
 #[tonic::async_trait]
@@ -38,19 +38,20 @@ impl Service for ActionCacheService {
         let (_, sender, mut request) = request.into_parts();
         let function = digest_function(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
-        let found = self.guarded.result(&sender, &request.instance_name, function, &action).await?;
+        let found =
+            self.guarded.find_result(&sender, &request.instance_name, function, &action).await?;
         let Some((front, mut entry)) = found else {
             return Err(Status::not_found(format!("no cached result for action `{action}`")));
         };
         request.inline_output_files.sort_unstable();
         let inlined = inlined(&request, &entry.result);
         if inlined.is_empty() {
-            return Ok(entry.into_answer());
+            return Ok(entry.into_response());
         }
-        let _pin = front.bring(function, &inlined).await?;
+        let _pin = front.fetch(function, &inlined).await?;
         off_thread(move || {
             inline(front.store(), function, &request, &mut entry.result)?;
-            Ok(entry.into_answer())
+            Ok(entry.into_response())
         })
         .await
     }
@@ -61,11 +62,11 @@ impl Service for ActionCacheService {
         request: Request<reapi::UpdateActionResultRequest>,
     ) -> Result<Response<reapi::ActionResult>, Status> {
         let (_, sender, request) = request.into_parts();
-        let instance = checked(&request.instance_name)?;
+        let instance = checked_instance(&request.instance_name)?;
         let function = digest_function(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
-        let Writing { scope, writer, run, hermetic_only, is_of_step } =
-            self.guarded.access.writes(&sender, instance, &action).await?;
+        let WritePermit { scope, writer, run, hermetic_only, is_cached_step: is_of_step } =
+            self.guarded.access.authorize_write(&sender, instance, &action).await?;
         let result = request
             .action_result
             .ok_or_else(|| Status::invalid_argument("`action_result` is missing"))?;
@@ -75,7 +76,7 @@ impl Service for ActionCacheService {
                 return Err(Status::invalid_argument(why));
             }
         }
-        let front = self.guarded.results(&scope);
+        let front = self.guarded.store_for_scope(&scope);
         let platform = match is_of_step {
             true => platform_of(&front, function, action).await?,
             false => reapi::Platform::default(),
@@ -105,9 +106,13 @@ impl Results for ActionCacheService {
         request: Request<v1::FindResultsRequest>,
     ) -> Result<Response<v1::FindResultsResponse>, Status> {
         let (_, sender, request) = request.into_parts();
-        let scopes = self.guarded.access.reads(&sender, checked(&request.instance_name)?).await?;
-        if request.action_digests.len() > FOUND_AT_ONCE {
-            let why = format!("a request may ask for at most {FOUND_AT_ONCE} results");
+        let scopes = self
+            .guarded
+            .access
+            .read_scopes(&sender, checked_instance(&request.instance_name)?)
+            .await?;
+        if request.action_digests.len() > BATCH_LOOKUP_MAX {
+            let why = format!("a request may ask for at most {BATCH_LOOKUP_MAX} results");
             return Err(Status::invalid_argument(why));
         }
         let wanted: Result<Vec<Digest>, _> =
@@ -116,8 +121,9 @@ impl Results for ActionCacheService {
             .map_err(|why| Status::invalid_argument(format!("invalid `action_digests`: {why}")))?;
         let mut results = Vec::new();
         for scope in scopes {
-            let mut found = self.guarded.results(&scope).find(&scope.name, wanted.clone()).await?;
-            found.retain(|(_, entry)| self.guarded.access.believes(entry));
+            let mut found =
+                self.guarded.store_for_scope(&scope).find(&scope.name, wanted.clone()).await?;
+            found.retain(|(_, entry)| self.guarded.access.trusts(entry));
             wanted.retain(|action| found.iter().all(|(found, _)| found != action));
             results.extend(found.into_iter().map(|(action, entry)| entry.into_found(&action)));
         }
@@ -128,17 +134,18 @@ impl Results for ActionCacheService {
 /// The platform properties in the action's `Action` message. Empty if that message is missing or
 /// invalid, because the build tool moon 2.5.5 stores other data under an action's digest.
 async fn platform_of(
-    front: &Front,
+    front: &TieredStore,
     function: DigestFunction,
     action: Digest,
 ) -> Result<reapi::Platform, Status> {
     if action.size > ACTION_BYTES_MAX {
         return Ok(reapi::Platform::default());
     }
-    let (_pin, store) = (front.bring(function, &[action]).await?, front.store().clone());
+    let (_pin, store) = (front.fetch(function, &[action]).await?, front.store().clone());
     let bytes = off_thread(move || store.get(function, &action)).await?;
-    let bytes =
-        bytes.filter(|it| lists::weigh(&it[..], lists::ACTION, ACTION_BYTES_MAX as usize).is_ok());
+    let bytes = bytes.filter(|it| {
+        lists::charged_bytes(&it[..], lists::ACTION, ACTION_BYTES_MAX as usize).is_ok()
+    });
     let action = bytes.and_then(|bytes| <reapi::Action as prost::Message>::decode(bytes).ok());
     Ok(action.and_then(|action| action.platform).unwrap_or_default())
 }
@@ -163,14 +170,14 @@ fn inline(
     request: &reapi::GetActionResultRequest,
     result: &mut reapi::ActionResult,
 ) -> Result<(), StoreError> {
-    let mut room = BATCH_BYTES_MAX as u64;
+    let mut bytes_left = BATCH_BYTES_MAX as u64;
     let mut read = |digest: Option<&reapi::Digest>| -> Result<Vec<u8>, StoreError> {
         let Ok(digest) = wire_digest(digest) else { return Ok(Vec::new()) };
-        if digest.size > room {
+        if digest.size > bytes_left {
             return Ok(Vec::new());
         }
         let bytes = store.get(function, &digest)?.unwrap_or_default();
-        room -= bytes.len() as u64;
+        bytes_left -= bytes.len() as u64;
         Ok(bytes.into())
     };
     if request.inline_stdout && result.stdout_raw.is_empty() {

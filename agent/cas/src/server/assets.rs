@@ -11,7 +11,7 @@ use steading_model::{Digest, DigestFunction};
 use steading_proto::{digest_function, google_rpc, reapi};
 use tonic::{Code, Extensions, Request, Response, Status};
 
-use super::access::{Guarded, Writing, checked};
+use super::access::{GuardedStore, WritePermit, checked_instance};
 use super::required;
 use crate::entry::ActionEntry;
 use crate::hash::digest_of;
@@ -21,14 +21,14 @@ const URIS_MAX: usize = 16;
 
 /// The output path of the asset itself in the stored result. The other outputs are the blobs and
 /// directories that the asset references.
-const ITSELF: &str = "asset";
+const ASSET_PATH: &str = "asset";
 
 /// The Remote Asset API's `Fetch` and `Push` services.
 #[derive(Clone, Debug)]
-pub struct AssetService(pub(super) Guarded);
+pub struct AssetService(pub(super) GuardedStore);
 
 /// The fields of a request that identify an asset.
-struct Named {
+struct AssetKey {
     instance: String,
     uris: Vec<String>,
     qualifiers: Vec<asset::Qualifier>,
@@ -39,7 +39,7 @@ struct Named {
 /// Builds an [`AssetKey`] from any of the four request types.
 macro_rules! named {
     ($request:ident, $is_directory:expr) => {
-        Named {
+        AssetKey {
             instance: $request.instance_name,
             uris: $request.uris,
             qualifiers: $request.qualifiers,
@@ -49,7 +49,7 @@ macro_rules! named {
     };
 }
 
-impl Named {
+impl AssetKey {
     /// Computes the synthetic action digest for each URI.
     fn actions(&self) -> Result<(DigestFunction, Vec<Digest>), Status> {
         // BuildStream 2.8.1 probes the service with a request that has no URIs. On any error other
@@ -79,12 +79,12 @@ impl AssetService {
     async fn find(
         &self,
         sender: &Extensions,
-        named: &Named,
+        named: &AssetKey,
         oldest: Option<Timestamp>,
     ) -> Result<(Option<google_rpc::Status>, String, Option<reapi::Digest>), Status> {
         let (function, actions) = named.actions()?;
         for (uri, action) in named.uris.iter().zip(actions) {
-            let found = self.0.result(sender, &named.instance, function, &action).await?;
+            let found = self.0.find_result(sender, &named.instance, function, &action).await?;
             let Some((_, ActionEntry { result, written_ms, .. })) = found else { continue };
             let end_ms =
                 <[u8; 8]>::try_from(result.stdout_raw).map_or(u64::MAX, u64::from_le_bytes);
@@ -94,7 +94,7 @@ impl AssetService {
             let files = result.output_files.into_iter().map(|it| (it.path, it.digest));
             let folders = result.output_directories.into_iter();
             let mut all = files.chain(folders.map(|it| (it.path, it.root_directory_digest)));
-            if let Some((_, digest)) = all.find(|(path, _)| path == ITSELF) {
+            if let Some((_, digest)) = all.find(|(path, _)| path == ASSET_PATH) {
                 return Ok((Some(google_rpc::Status::default()), uri.clone(), digest));
             }
         }
@@ -105,17 +105,17 @@ impl AssetService {
         Ok((Some(google_rpc::Status { code, message, details: Vec::new() }), String::new(), None))
     }
 
-    async fn keep(
+    async fn store_asset(
         &self,
         sender: &Extensions,
-        named: &Named,
+        named: &AssetKey,
         (itself, end): (Option<reapi::Digest>, Option<Timestamp>),
         (blobs, folders): (Vec<reapi::Digest>, Vec<reapi::Digest>),
     ) -> Result<(), Status> {
         let (function, actions) = named.actions()?;
         required("digest", itself.as_ref())?;
         let outputs = |referred: Vec<reapi::Digest>, has_itself: bool| {
-            let itself = has_itself.then(|| (ITSELF.to_owned(), itself.clone()));
+            let itself = has_itself.then(|| (ASSET_PATH.to_owned(), itself.clone()));
             let referred = referred.into_iter().enumerate();
             itself.into_iter().chain(referred.map(|(at, it)| (at.to_string(), Some(it))))
         };
@@ -134,11 +134,17 @@ impl AssetService {
             ..<_>::default()
         };
         for action in actions {
-            let Writing { scope, writer, run, .. } =
-                self.0.access.writes(sender, checked(&named.instance)?, &action).await?;
+            let WritePermit { scope, writer, run, .. } = self
+                .0
+                .access
+                .authorize_write(sender, checked_instance(&named.instance)?, &action)
+                .await?;
             let (result, written_ms) = (result.clone(), now_ms());
             let entry = ActionEntry { result, writer, written_ms, run, ..ActionEntry::default() };
-            self.0.results(&scope).put_action(&scope.name, function, &action, entry).await?;
+            self.0
+                .store_for_scope(&scope)
+                .put_action(&scope.name, function, &action, entry)
+                .await?;
         }
         Ok(())
     }
@@ -158,7 +164,7 @@ impl asset::fetch_server::Fetch for AssetService {
         let named = named!(request, false);
         let (status, uri, blob_digest) =
             self.find(&sender, &named, request.oldest_content_accepted).await?;
-        let Named { qualifiers, function: digest_function, .. } = named;
+        let AssetKey { qualifiers, function: digest_function, .. } = named;
         Ok(Response::new(asset::FetchBlobResponse {
             status,
             uri,
@@ -177,7 +183,7 @@ impl asset::fetch_server::Fetch for AssetService {
         let named = named!(request, true);
         let (status, uri, root_directory_digest) =
             self.find(&sender, &named, request.oldest_content_accepted).await?;
-        let Named { qualifiers, function: digest_function, .. } = named;
+        let AssetKey { qualifiers, function: digest_function, .. } = named;
         Ok(Response::new(asset::FetchDirectoryResponse {
             status,
             uri,
@@ -198,7 +204,7 @@ impl asset::push_server::Push for AssetService {
         let (_, sender, request) = request.into_parts();
         let itself = (request.blob_digest, request.expire_at);
         let referred = (request.references_blobs, request.references_directories);
-        self.keep(&sender, &named!(request, false), itself, referred).await?;
+        self.store_asset(&sender, &named!(request, false), itself, referred).await?;
         Ok(Response::new(asset::PushBlobResponse {}))
     }
 
@@ -209,7 +215,7 @@ impl asset::push_server::Push for AssetService {
         let (_, sender, request) = request.into_parts();
         let itself = (request.root_directory_digest, request.expire_at);
         let referred = (request.references_blobs, request.references_directories);
-        self.keep(&sender, &named!(request, true), itself, referred).await?;
+        self.store_asset(&sender, &named!(request, true), itself, referred).await?;
         Ok(Response::new(asset::PushDirectoryResponse {}))
     }
 }

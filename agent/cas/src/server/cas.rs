@@ -12,15 +12,15 @@ use steading_proto::{digest_function, google_rpc};
 use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::access::{Guarded, Wish};
+use super::access::{BlobOperation, GuardedStore};
 use super::required;
-use crate::budget::room_for;
+use crate::budget::reserve_for_response;
 use crate::hash::digest_of;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeReader};
 
 /// Maximum number of directories in one `GetTree` page. The client may request fewer.
-const TREE_PAGE_FOLDERS: usize = 1_000;
+const TREE_PAGE_DIRECTORIES: usize = 1_000;
 
 /// Maximum size of one `GetTree` page, unless a single directory is larger.
 const TREE_PAGE_BYTES: usize = 2 << 20;
@@ -32,7 +32,7 @@ const BATCH_SLACK_BYTES: u64 = 1 << 20;
 /// Serves batch reads and writes, existence checks and tree listings.
 #[derive(Clone, Debug)]
 pub struct CasService {
-    pub(super) guarded: Guarded,
+    pub(super) guarded: GuardedStore,
 }
 
 #[tonic::async_trait]
@@ -43,7 +43,10 @@ impl ContentAddressableStorage for CasService {
         request: Request<reapi::FindMissingBlobsRequest>,
     ) -> Result<Response<reapi::FindMissingBlobsResponse>, Status> {
         let (_, sender, request) = request.into_parts();
-        let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Ask).await?;
+        let opened = self
+            .guarded
+            .authorize_blobs(&sender, &request.instance_name, BlobOperation::FindMissing)
+            .await?;
         let function = digest_function(request.digest_function)?;
         let digests = digests_of("blob_digests", &request.blob_digests)?;
         let (mut missing, mut seen) = (Vec::new(), std::collections::HashSet::new());
@@ -61,7 +64,10 @@ impl ContentAddressableStorage for CasService {
         request: Request<reapi::BatchUpdateBlobsRequest>,
     ) -> Result<Response<reapi::BatchUpdateBlobsResponse>, Status> {
         let (_, sender, request) = request.into_parts();
-        let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Write).await?;
+        let opened = self
+            .guarded
+            .authorize_blobs(&sender, &request.instance_name, BlobOperation::Write)
+            .await?;
         let function = digest_function(request.digest_function)?;
         let bytes: u64 = request.requests.iter().map(|blob| blob.data.len() as u64).sum();
         check_batch(bytes)?;
@@ -79,25 +85,30 @@ impl ContentAddressableStorage for CasService {
         request: Request<reapi::BatchReadBlobsRequest>,
     ) -> Result<Response<reapi::BatchReadBlobsResponse>, Status> {
         let (_, sender, request) = request.into_parts();
-        let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Read).await?;
+        let opened = self
+            .guarded
+            .authorize_blobs(&sender, &request.instance_name, BlobOperation::Read)
+            .await?;
         let function = digest_function(request.digest_function)?;
         let digests = digests_of("digests", &request.digests)?;
-        let bytes = Digest::size_of_all(&digests);
+        let bytes = Digest::total_size(&digests);
         check_batch(bytes)?;
-        room_for(&sender, bytes).await?;
+        reserve_for_response(&sender, bytes).await?;
         let stores = Vec::from_iter(opened.all().map(|front| front.store().clone()));
-        let at_once = digests.iter().zip(opened.first.store().first_at_once(function, &digests));
-        let mut responses = Vec::from_iter(at_once.map(|(it, bytes)| answer(it, Ok(Some(bytes)))));
+        let at_once =
+            digests.iter().zip(opened.first.store().get_many_nonblocking(function, &digests));
+        let mut responses =
+            Vec::from_iter(at_once.map(|(it, bytes)| read_response(it, Ok(Some(bytes)))));
         responses.extend(read(&stores, function, digests[responses.len()..].to_vec()).await);
         // Fetch from the backing tier after the local read, because only reading reveals which
         // local copies are corrupt.
         let (lacked, places): (Vec<_>, Vec<_>) = (digests.into_iter().zip(&mut responses))
             .filter(|(_, it)| it.status.as_ref().is_some_and(|it| it.code == Code::NotFound as i32))
             .unzip();
-        if !lacked.is_empty() && opened.first.goes_further() {
+        if !lacked.is_empty() && opened.first.has_backing_tier() {
             let mut pins = Vec::new();
             for front in opened.all() {
-                pins.push(front.bring(function, &lacked).await?);
+                pins.push(front.fetch(function, &lacked).await?);
             }
             for (place, brought) in places.into_iter().zip(read(&stores, function, lacked).await) {
                 *place = brought;
@@ -114,19 +125,22 @@ impl ContentAddressableStorage for CasService {
         request: Request<reapi::GetTreeRequest>,
     ) -> Result<Response<Self::GetTreeStream>, Status> {
         let (_, sender, request) = request.into_parts();
-        let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Read).await?;
+        let opened = self
+            .guarded
+            .authorize_blobs(&sender, &request.instance_name, BlobOperation::Read)
+            .await?;
         let function = digest_function(request.digest_function)?;
         let root = required("root_digest", request.root_digest.as_ref())?;
         let skip = page_token(&request.page_token)?;
         let page = match usize::try_from(request.page_size) {
-            Ok(0) => TREE_PAGE_FOLDERS,
-            Ok(size) => size.min(TREE_PAGE_FOLDERS),
+            Ok(0) => TREE_PAGE_DIRECTORIES,
+            Ok(size) => size.min(TREE_PAGE_DIRECTORIES),
             Err(_) => return Err(Status::invalid_argument("`page_size` is negative")),
         };
-        let front = opened.holder(function, root).await?;
-        let _pins = front.bring_folders(function, &root).await?;
+        let front = opened.store_with(function, root).await?;
+        let _pins = front.fetch_directories(function, &root).await?;
         let store = front.store().clone();
-        let folders = off_thread(move || tree_folders(&store, function, &root)).await?;
+        let folders = off_thread(move || tree_directories(&store, function, &root)).await?;
         let pages = pages(folders, skip, page)?;
         Ok(Response::new(Box::pin(tokio_stream::iter(pages.into_iter().map(Ok)))))
     }
@@ -184,11 +198,11 @@ fn check_blobs(
     requests: Vec<reapi::batch_update_blobs_request::Request>,
 ) -> (Vec<reapi::batch_update_blobs_response::Response>, Vec<(Digest, Bytes)>) {
     let mut responses = Vec::with_capacity(requests.len());
-    let mut fine = Vec::with_capacity(requests.len());
+    let mut valid = Vec::with_capacity(requests.len());
     for request in requests {
         let status = match check_blob(function, &request) {
             Ok(digest) => {
-                fine.push((digest, Bytes::from(request.data)));
+                valid.push((digest, Bytes::from(request.data)));
                 google_rpc::Status::default()
             }
             Err(status) => rpc_status(&status),
@@ -198,7 +212,7 @@ fn check_blobs(
             status: Some(status),
         });
     }
-    (responses, fine)
+    (responses, valid)
 }
 
 fn check_blob(
@@ -230,12 +244,12 @@ async fn read(
     let stores = stores.to_vec();
     off_thread(move || {
         let find = |digest| stores.iter().find_map(|store| store.get(function, digest).transpose());
-        digests.iter().map(|digest| answer(digest, find(digest).transpose())).collect()
+        digests.iter().map(|digest| read_response(digest, find(digest).transpose())).collect()
     })
     .await
 }
 
-fn answer(
+fn read_response(
     digest: &Digest,
     found: Result<Option<Bytes>, StoreError>,
 ) -> reapi::batch_read_blobs_response::Response {
@@ -259,7 +273,7 @@ fn rpc_status(status: &Status) -> google_rpc::Status {
 
 /// Lists a tree's distinct directories in breadth-first order, starting with the root. The root
 /// must exist. Other missing directories are omitted, as REAPI specifies.
-fn tree_folders(
+fn tree_directories(
     store: &Store,
     function: DigestFunction,
     root: &Digest,

@@ -14,20 +14,20 @@ use tonic::codegen::http::{Request, Response};
 use tonic::server::NamedService;
 use tower::Service;
 
-use crate::budget::room_for;
+use crate::budget::reserve_for_response;
 use crate::lists::{self, Shape};
-use crate::pieces::{MESSAGE_BYTES_MAX, PREFIX_BYTES, Pieces};
+use crate::pieces::{BufferList, MESSAGE_BYTES_MAX, PREFIX_BYTES};
 
 /// Wraps a gRPC service with the limit on repeated fields. The inner service must always be ready,
 /// and must not accept compressed messages itself.
 #[derive(Clone, Debug)]
-pub struct Counted<S>(pub(super) S);
+pub struct RepeatedFieldLimit<S>(pub(super) S);
 
-impl<S: NamedService> NamedService for Counted<S> {
+impl<S: NamedService> NamedService for RepeatedFieldLimit<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<Request<Body>> for Counted<S>
+impl<S> Service<Request<Body>> for RepeatedFieldLimit<S>
 where
     S: Service<Request<Body>, Future = BoxFuture<Response<Body>, Infallible>>
         + Clone
@@ -44,10 +44,12 @@ where
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let method = request.uri().path().rsplit('/').next();
-        let Some(shape) = method.and_then(lists::of_request) else { return self.0.call(request) };
+        let Some(shape) = method.and_then(lists::request_shape) else {
+            return self.0.call(request);
+        };
         let mut service = self.0.clone();
         Box::pin(async move {
-            match counted(request, shape).await {
+            match check_request(request, shape).await {
                 Ok(request) => service.call(request).await,
                 Err(status) => Ok(status.into_http()),
             }
@@ -55,15 +57,15 @@ where
     }
 }
 
-async fn counted(request: Request<Body>, shape: Shape) -> Result<Request<Body>, Status> {
+async fn check_request(request: Request<Body>, shape: Shape) -> Result<Request<Body>, Status> {
     let (head, mut body) = request.into_parts();
-    let (mut come, mut whole) = (Pieces::default(), None);
+    let (mut received, mut whole) = (BufferList::default(), None);
     while let Some(frame) = body.frame().await {
-        come.push(frame?.into_data().unwrap_or_default());
+        received.push(frame?.into_data().unwrap_or_default());
         if whole.is_none() {
-            whole = come.next_message()?;
+            whole = received.next_message()?;
         }
-        if whole.is_some() && come.has_remaining() {
+        if whole.is_some() && received.has_remaining() {
             return Err(Status::invalid_argument("the request has more than one message"));
         }
     }
@@ -71,10 +73,11 @@ async fn counted(request: Request<Body>, shape: Shape) -> Result<Request<Body>, 
     // suitable error.
     if let Some(mut message) = whole.clone().filter(|it| it.first() == Some([0])) {
         message.advance(PREFIX_BYTES);
-        let bytes = lists::weigh(message, shape, MESSAGE_BYTES_MAX)
+        let bytes = lists::charged_bytes(message, shape, MESSAGE_BYTES_MAX)
             .map_err(|why| Status::invalid_argument(format!("invalid request: {why}")))?;
-        room_for(&head.extensions, bytes as u64).await?;
+        reserve_for_response(&head.extensions, bytes as u64).await?;
     }
-    let frames = whole.unwrap_or(come).into_each().map(|it| Ok::<_, Infallible>(Frame::data(it)));
+    let frames =
+        whole.unwrap_or(received).into_buffers().map(|it| Ok::<_, Infallible>(Frame::data(it)));
     Ok(Request::from_parts(head, Body::new(StreamBody::new(futures_util::stream::iter(frames)))))
 }

@@ -69,13 +69,16 @@ impl Service<Request<Body>> for CasServer {
             return self.generated.call(request);
         }
         let service = self.service.clone();
-        Box::pin(
-            async move { Ok(answer(&service, request).await.unwrap_or_else(Status::into_http)) },
-        )
+        Box::pin(async move {
+            Ok(serve_batch_read(&service, request).await.unwrap_or_else(Status::into_http))
+        })
     }
 }
 
-async fn answer(service: &CasService, request: Request<Body>) -> Result<Response<Body>, Status> {
+async fn serve_batch_read(
+    service: &CasService,
+    request: Request<Body>,
+) -> Result<Response<Body>, Status> {
     let (head, body) = request.into_parts();
     let mut asked =
         Streaming::new_request(ProstDecoder::default(), body, None, Some(MESSAGE_BYTES_MAX));
@@ -90,9 +93,9 @@ async fn answer(service: &CasService, request: Request<Body>) -> Result<Response
     Status::ok("").add_header(&mut trailers)?;
     let frames = pieces.into_iter().map(Frame::data).chain([Frame::trailers(trailers)]);
     let frames = futures_util::stream::iter(frames.map(Ok::<_, Infallible>));
-    let mut answer = Response::new(Body::new(StreamBody::new(frames)));
-    answer.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
-    Ok(answer)
+    let mut serve_batch_read = Response::new(Body::new(StreamBody::new(frames)));
+    serve_batch_read.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);
+    Ok(serve_batch_read)
 }
 
 /// Encodes a response, including the five-byte gRPC prefix, as a list of buffers. Large blobs are
@@ -136,7 +139,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_pieces_are_the_published_message(blobs in prop::collection::vec((size(), 0..6), 0..8)) {
+        fn buffers_match_the_standard_protobuf_encoding(blobs in prop::collection::vec((size(), 0..6), 0..8)) {
             let blob = |(size, code): (usize, i32)| batch_read_blobs_response::Response {
                 digest: Some(reapi::Digest { hash: "ab".repeat(32), size_bytes: size as i64 }),
                 data: vec![size as u8; size],

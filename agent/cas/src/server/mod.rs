@@ -33,56 +33,56 @@ use steading_proto::{blob_digest, reapi};
 use tonic::Status;
 
 use crate::actions::ActionCacheError;
-use crate::front::Front;
-use crate::origin::OriginError;
+use crate::front::TieredStore;
+use crate::origin::DurableStoreError;
 use crate::remote::MESSAGE_BYTES_MAX;
-use crate::store::{StoreError, is_full};
+use crate::store::{StoreError, is_disk_full};
 use crate::tree::TreeError;
 
-use access::Guarded;
-pub use access::{Access, Scope, Wish, Writing};
+use access::GuardedStore;
+pub use access::{Access, BlobOperation, Scope, WritePermit};
 pub use actions::ActionCacheService;
 pub use assets::AssetService;
 pub use capabilities::CapabilitiesService;
 pub use cas::CasService;
-pub use counted::Counted;
+pub use counted::RepeatedFieldLimit;
 pub use framed::CasServer;
 pub use stream::ByteStreamService;
 
 /// The cache's gRPC services, ready to be added to a router.
 #[derive(Clone, Debug)]
 pub struct Services {
-    pub cas: Counted<CasServer>,
+    pub cas: RepeatedFieldLimit<CasServer>,
     pub streams: ByteStreamServer<ByteStreamService>,
-    pub actions: Counted<ActionCacheServer<ActionCacheService>>,
-    pub results: Counted<ResultsServer<ActionCacheService>>,
+    pub actions: RepeatedFieldLimit<ActionCacheServer<ActionCacheService>>,
+    pub results: RepeatedFieldLimit<ResultsServer<ActionCacheService>>,
     pub capabilities: CapabilitiesServer<CapabilitiesService>,
-    pub fetch: Counted<FetchServer<AssetService>>,
-    pub push: Counted<PushServer<AssetService>>,
+    pub fetch: RepeatedFieldLimit<FetchServer<AssetService>>,
+    pub push: RepeatedFieldLimit<PushServer<AssetService>>,
 }
 
 /// Creates the cache services for a tiered store, with `access` as the authorization policy.
-pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
-    let front = Guarded::new(front, access);
+pub fn services(front: TieredStore, access: Arc<dyn Access>) -> Services {
+    let front = GuardedStore::new(front, access);
     let cas = CasServer::new(CasService { guarded: front.clone() });
     let streams = ByteStreamServer::new(ByteStreamService::new(front.clone()));
     let assets = AssetService(front.clone());
     let results = ActionCacheService { guarded: front };
     let actions = ActionCacheServer::new(results.clone());
     Services {
-        results: Counted(ResultsServer::new(results)),
-        cas: Counted(cas),
+        results: RepeatedFieldLimit(ResultsServer::new(results)),
+        cas: RepeatedFieldLimit(cas),
         streams: streams
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX),
-        actions: Counted(
+        actions: RepeatedFieldLimit(
             actions
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
         ),
         capabilities: CapabilitiesServer::new(CapabilitiesService),
-        fetch: Counted(FetchServer::new(assets.clone())),
-        push: Counted(PushServer::new(assets)),
+        fetch: RepeatedFieldLimit(FetchServer::new(assets.clone())),
+        push: RepeatedFieldLimit(PushServer::new(assets)),
     }
 }
 
@@ -97,8 +97,8 @@ fn not_found(digest: &Digest) -> Status {
 
 /// When a full disk was last logged, in seconds since the Unix epoch, and the minimum interval
 /// between such log messages.
-static FULL_TOLD_S: AtomicU64 = AtomicU64::new(0);
-const FULL_PAUSE_S: u64 = 60;
+static DISK_FULL_LOGGED_AT_S: AtomicU64 = AtomicU64::new(0);
+const DISK_FULL_LOG_INTERVAL_S: u64 = 60;
 
 impl From<StoreError> for Status {
     fn from(error: StoreError) -> Self {
@@ -110,18 +110,20 @@ impl From<StoreError> for Status {
                 // Rate-limit errors about a full disk. Every retry would repeat the error, and the
                 // log may be on the same disk.
                 let now_s = since_epoch().as_secs();
-                if !is_full(source) || now_s >= FULL_TOLD_S.load(Relaxed) + FULL_PAUSE_S {
+                if !is_disk_full(source)
+                    || now_s >= DISK_FULL_LOGGED_AT_S.load(Relaxed) + DISK_FULL_LOG_INTERVAL_S
+                {
                     tracing::error!(%error, cause = %source, "blob store operation failed");
-                    if is_full(source) {
-                        FULL_TOLD_S.store(now_s, Relaxed);
+                    if is_disk_full(source) {
+                        DISK_FULL_LOGGED_AT_S.store(now_s, Relaxed);
                     }
                 }
-                match is_full(source) {
-                    true => out_of_order(Self::resource_exhausted(
+                match is_disk_full(source) {
+                    true => mark_storage_failure(Self::resource_exhausted(
                         "the server's disk is full; free up disk space on the server",
                     )),
                     // Use `UNAVAILABLE`, so that a client with several servers tries another one.
-                    false => out_of_order(Self::unavailable(
+                    false => mark_storage_failure(Self::unavailable(
                         "the server's blob store failed; see the server's log",
                     )),
                 }
@@ -131,29 +133,29 @@ impl From<StoreError> for Status {
     }
 }
 
-fn out_of_order(mut status: Status) -> Status {
-    status.metadata_mut().insert(crate::failure::OUT_OF_ORDER, 1.into());
+fn mark_storage_failure(mut status: Status) -> Status {
+    status.metadata_mut().insert(crate::failure::STORAGE_FAILURE, 1.into());
     status
 }
 
 /// Returns the I/O error in an error's source chain, if there is one.
-fn of_the_system<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a std::io::Error> {
+fn io_cause<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a std::io::Error> {
     causes(error).skip(1).find_map(|error| error.downcast_ref())
 }
 
-impl From<OriginError> for Status {
-    fn from(error: OriginError) -> Self {
+impl From<DurableStoreError> for Status {
+    fn from(error: DurableStoreError) -> Self {
         match error {
-            OriginError::Store(error) => error.into(),
-            OriginError::Object { ref source, .. } => {
+            DurableStoreError::Store(error) => error.into(),
+            DurableStoreError::Object { ref source, .. } => {
                 tracing::error!(
                     %error,
-                    cause = steading_base::in_one_line(source),
+                    cause = steading_base::format_error_chain(source),
                     "object store operation failed"
                 );
                 metrics::counter!("steading_object_store_failures_total").increment(1);
-                let status = match of_the_system(source) {
-                    _ if is_full(source) => Self::resource_exhausted(
+                let status = match io_cause(source) {
+                    _ if is_disk_full(source) => Self::resource_exhausted(
                         "the farm's object store is full; free up disk space there",
                     ),
                     Some(cause) => Self::unavailable(format!("{error}: {cause}")),
@@ -161,13 +163,13 @@ impl From<OriginError> for Status {
                         "cannot reach the object store; see the coordinator's log",
                     ),
                 };
-                if source.lasts() { out_of_order(status) } else { status }
+                if source.is_permanent() { mark_storage_failure(status) } else { status }
             }
-            OriginError::Busy(_) => Self::unavailable(error.to_string()),
-            OriginError::Setting { .. }
-            | OriginError::NotShared { .. }
-            | OriginError::Damaged { .. }
-            | OriginError::NotMounted { .. } => {
+            DurableStoreError::Busy(_) => Self::unavailable(error.to_string()),
+            DurableStoreError::Setting { .. }
+            | DurableStoreError::NotShared { .. }
+            | DurableStoreError::Damaged { .. }
+            | DurableStoreError::NotMounted { .. } => {
                 tracing::error!(%error, "object store operation failed");
                 Self::unavailable(error.to_string())
             }
@@ -186,8 +188,8 @@ impl From<TreeError> for Status {
             | TreeError::TooDeep { .. }
             | TreeError::Refused { .. }
             | TreeError::TooLarge
-            | TreeError::Heavy { .. }
-            | TreeError::Followed { .. }
+            | TreeError::SizeLimit { .. }
+            | TreeError::TooManySymlinks { .. }
             | TreeError::Path(_) => Self::invalid_argument(error.to_string()),
         }
     }
@@ -197,7 +199,7 @@ impl From<ActionCacheError> for Status {
     fn from(error: ActionCacheError) -> Self {
         match error {
             ActionCacheError::Store(error) => error.into(),
-            ActionCacheError::Origin(error) => error.into(),
+            ActionCacheError::DurableStore(error) => error.into(),
             ActionCacheError::Io(FileError { ref source, .. }) => {
                 tracing::error!(%error, cause = %source, "action cache operation failed");
                 Self::internal("the server's action cache failed; see the server's log")

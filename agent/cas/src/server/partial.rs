@@ -83,7 +83,7 @@ mod tests {
     use crate::store::{Store, StoreOptions};
 
     #[tokio::test]
-    async fn an_upload_that_nobody_resumes_goes_away() {
+    async fn abandoned_upload_expires() {
         let (_dir, store) = store();
         let uploads = PartialUploads::new(Duration::from_millis(1));
         uploads.keep("a".to_owned(), half(&store, 100), u64::MAX);
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_oldest_go_where_all_are_too_large_together() {
+    async fn oldest_uploads_are_dropped_when_over_the_size_limit() {
         let (_dir, store) = store();
         let uploads = PartialUploads::new(PARTIAL_UPLOAD_TIME);
         for name in ["a", "b", "c", "c"] {

@@ -16,14 +16,14 @@ use tokio::sync::Semaphore;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::{Guarded, Opened, Wish};
+use super::access::{AuthorizedStores, BlobOperation, GuardedStore};
 use super::name::Resource;
 use super::not_found;
 use super::partial::{PARTIAL_UPLOAD_TIME, PartialUploads};
-use crate::budget::room_for;
+use crate::budget::reserve_for_response;
 use crate::front::BlobFile;
 use crate::hash::Hasher;
-use crate::origin::Origin;
+use crate::origin::DurableStore;
 use crate::store::{BlobWriter, Store, StoreError};
 
 /// Payload size of each read response.
@@ -41,7 +41,7 @@ const BYPASSES_MAX: usize = 4;
 
 /// Holds an upload while its call waits for the next message, so that a new call can take the
 /// upload over.
-struct Shelf {
+struct UploadSlot {
     upload: Mutex<Option<Upload>>,
     key: String,
     service: ByteStreamService,
@@ -50,63 +50,64 @@ struct Shelf {
 /// Saves the received data so that the client can resume. This happens on drop, because a
 /// connection reset drops the call at any await point. A compressed upload must restart, because
 /// its offsets count compressed bytes.
-impl Drop for Shelf {
+impl Drop for UploadSlot {
     fn drop(&mut self) {
         if let Some(Upload { sink: Sink::Plain(writer), .. }) = self.upload.get_mut().take()
             && writer.written() > 0
             && tokio::runtime::Handle::try_current().is_ok()
         {
-            self.service.keep(std::mem::take(&mut self.key), writer);
+            self.service.save_partial(std::mem::take(&mut self.key), writer);
         }
     }
 }
 
 /// The slots of the running calls, keyed by [`upload_key`]. Each call has at most one slot.
-type Shelves = Vec<(String, Weak<Shelf>)>;
+type UploadSlots = Vec<(String, Weak<UploadSlot>)>;
 
 /// Serves streamed blob reads and resumable writes.
 #[derive(Clone, Debug)]
 pub struct ByteStreamService {
-    guarded: Guarded,
+    guarded: GuardedStore,
     partial: PartialUploads,
     /// Lets a resumed call take over a running call's upload. A client may reconnect long before
     /// the server notices the broken connection.
-    shelves: Arc<Mutex<Shelves>>,
+    slots: Arc<Mutex<UploadSlots>>,
     bypasses: Arc<Semaphore>,
 }
 
 impl ByteStreamService {
-    pub(super) fn new(guarded: Guarded) -> Self {
+    pub(super) fn new(guarded: GuardedStore) -> Self {
         Self {
             guarded,
             partial: PartialUploads::new(PARTIAL_UPLOAD_TIME),
-            shelves: Arc::default(),
+            slots: Arc::default(),
             bypasses: Arc::new(Semaphore::new(BYPASSES_MAX)),
         }
     }
 
-    fn new_shelf(&self, key: &str) -> Arc<Shelf> {
-        let shelf = Shelf { upload: Mutex::default(), key: key.to_owned(), service: self.clone() };
-        let (shelf, mut all) = (Arc::new(shelf), self.shelves.lock());
+    fn new_slot(&self, key: &str) -> Arc<UploadSlot> {
+        let slot =
+            UploadSlot { upload: Mutex::default(), key: key.to_owned(), service: self.clone() };
+        let (slot, mut all) = (Arc::new(slot), self.slots.lock());
         all.retain(|(_, it)| it.strong_count() > 0);
-        all.push((key.to_owned(), Arc::downgrade(&shelf)));
-        shelf
+        all.push((key.to_owned(), Arc::downgrade(&slot)));
+        slot
     }
 
     /// Returns the slot of the most recent call for this upload, if the upload is resumable.
-    fn shelf(&self, key: &str, resource: &Resource) -> Option<Arc<Shelf>> {
-        let all = self.shelves.lock();
+    fn slot(&self, key: &str, resource: &Resource) -> Option<Arc<UploadSlot>> {
+        let all = self.slots.lock();
         all.iter().rfind(|(known, _)| known == key && !resource.zstd)?.1.upgrade()
     }
 
-    fn keep(&self, name: String, writer: BlobWriter) {
+    fn save_partial(&self, name: String, writer: BlobWriter) {
         let bytes_max = writer.store().bytes_max() / 2;
         self.partial.keep(name, writer, bytes_max);
     }
 }
 
 /// Builds a key for an upload that is unique across cache namespaces.
-fn upload_key(opened: &Opened, name: &str) -> String {
+fn upload_key(opened: &AuthorizedStores, name: &str) -> String {
     format!("{} {name}", opened.first.space())
 }
 
@@ -121,16 +122,17 @@ impl ByteStream for ByteStreamService {
     ) -> Result<Response<Self::ReadStream>, Status> {
         let (_, sender, request) = request.into_parts();
         let resource = Resource::parse_read(&request.resource_name)?;
-        let opened = self.guarded.blobs(&sender, &resource.instance, Wish::Read).await?;
-        let span = Span::of(&request, &resource)?;
+        let opened =
+            self.guarded.authorize_blobs(&sender, &resource.instance, BlobOperation::Read).await?;
+        let span = ReadRange::of(&request, &resource)?;
         let (digest, function) = (resource.digest, resource.function);
-        let front = opened.holder(function, digest).await?;
+        let front = opened.store_with(function, digest).await?;
         // Reserve two chunks, because one chunk is read while another is being sent.
-        room_for(&sender, digest.size.min(2 * CHUNK_BYTES as u64)).await?;
+        reserve_for_response(&sender, digest.size.min(2 * CHUNK_BYTES as u64)).await?;
         // Fast path for small blobs. Bazel reads every small blob through ByteStream.
         if digest.size <= CHUNK_BYTES as u64 && !resource.zstd {
-            let read = |store: Store| async move { store.read(function, digest).await };
-            let bytes = front.take(function, digest, read).await?;
+            let read = |store: Store| async move { store.get_async(function, digest).await };
+            let bytes = front.read_through(function, digest, read).await?;
             let mut data = Vec::from(bytes.ok_or_else(|| not_found(&digest))?);
             data.truncate(span.until as usize);
             data.drain(..span.from as usize);
@@ -141,8 +143,8 @@ impl ByteStream for ByteStreamService {
         let file = file.ok_or_else(|| not_found(&digest))?;
         let whole = span.from == 0 && span.until == digest.size;
         let encoder = || zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL);
-        let zstd = resource.zstd.then(encoder).transpose().map_err(broken)?;
-        let reading = Reading {
+        let zstd = resource.zstd.then(encoder).transpose().map_err(zstd_setup_error)?;
+        let reading = BlobRead {
             store,
             file,
             function,
@@ -154,7 +156,7 @@ impl ByteStream for ByteStreamService {
         };
         let stream = futures_util::stream::unfold(Some(reading), |reading| async move {
             let reading = reading?;
-            match off_thread(move || reading.step()).await {
+            match off_thread(move || reading.next_chunk()).await {
                 Ok((data, rest)) if data.is_empty() && rest.is_none() => None,
                 Ok((data, rest)) => Some((Ok(ReadResponse { data }), rest)),
                 Err(status) => Some((Err(status), None)),
@@ -173,8 +175,9 @@ impl ByteStream for ByteStreamService {
         let first = first.ok_or_else(|| Status::invalid_argument("the stream is empty"))?;
         let name = first.resource_name.clone();
         let resource = Resource::parse_write(&name)?;
-        let opened = self.guarded.blobs(&sender, &resource.instance, Wish::Write).await?;
-        if opened.hold(resource.function, resource.digest).await? {
+        let opened =
+            self.guarded.authorize_blobs(&sender, &resource.instance, BlobOperation::Write).await?;
+        if opened.ensure_durable(resource.function, resource.digest).await? {
             // The blob already exists, so end the upload early.
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
             return Ok(Response::new(WriteResponse { committed_size }));
@@ -184,7 +187,7 @@ impl ByteStream for ByteStreamService {
             && !resource.zstd
             && opened.others.is_empty()
         {
-            Box::pin(self.write_to_origin(origin, &resource, first, messages)).await?;
+            Box::pin(self.write_to_durable_store(origin, &resource, first, messages)).await?;
             let committed_size = resource.digest.size as i64;
             return Ok(Response::new(WriteResponse { committed_size }));
         }
@@ -211,7 +214,7 @@ impl ByteStream for ByteStreamService {
                 break;
             }
             let committed_size = message.write_offset + message.data.len() as i64;
-            let shelf = shelf.get_or_insert_with(|| self.new_shelf(&key));
+            let shelf = shelf.get_or_insert_with(|| self.new_slot(&key));
             let same = Arc::clone(shelf);
             off_thread(move || upload.push(&message.data).map(|it| *same.upload.lock() = Some(it)))
                 .await?;
@@ -227,8 +230,8 @@ impl ByteStream for ByteStreamService {
         }
         let committed_size = message.write_offset + message.data.len() as i64;
         off_thread(move || upload.push(&message.data)?.commit()).await?;
-        let goes_further = opened.first.goes_further() || !opened.others.is_empty();
-        if goes_further && !opened.hold(resource.function, resource.digest).await? {
+        let goes_further = opened.first.has_backing_tier() || !opened.others.is_empty();
+        if goes_further && !opened.ensure_durable(resource.function, resource.digest).await? {
             return Err(Status::unavailable(
                 "the blob was removed before it was stored durably; upload it again",
             ));
@@ -242,8 +245,9 @@ impl ByteStream for ByteStreamService {
     ) -> Result<Response<QueryWriteStatusResponse>, Status> {
         let (_, sender, QueryWriteStatusRequest { resource_name: name }) = request.into_parts();
         let resource = Resource::parse_write(&name)?;
-        let opened = self.guarded.blobs(&sender, &resource.instance, Wish::Write).await?;
-        if opened.hold(resource.function, resource.digest).await? {
+        let opened =
+            self.guarded.authorize_blobs(&sender, &resource.instance, BlobOperation::Write).await?;
+        if opened.ensure_durable(resource.function, resource.digest).await? {
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
             return Ok(Response::new(QueryWriteStatusResponse { committed_size, complete: true }));
         }
@@ -251,7 +255,7 @@ impl ByteStream for ByteStreamService {
         // beginning.
         let key = upload_key(&opened, &name);
         let waiting =
-            self.shelf(&key, &resource).and_then(|it| Some(it.upload.lock().as_ref()?.received));
+            self.slot(&key, &resource).and_then(|it| Some(it.upload.lock().as_ref()?.received));
         let committed_size = waiting.or_else(|| self.partial.written(&key)).unwrap_or(0) as i64;
         Ok(Response::new(QueryWriteStatusResponse { committed_size, complete: false }))
     }
@@ -259,9 +263,9 @@ impl ByteStream for ByteStreamService {
 
 impl ByteStreamService {
     /// Streams an upload to the object store without a local copy. It cannot be resumed.
-    async fn write_to_origin(
+    async fn write_to_durable_store(
         &self,
-        origin: &Origin,
+        origin: &DurableStore,
         resource: &Resource,
         first: WriteRequest,
         messages: Streaming<WriteRequest>,
@@ -297,8 +301,8 @@ impl ByteStreamService {
         // An upload that starts at offset zero never takes over another call, because some clients
         // use the same resource name for all of their uploads.
         if offset > 0
-            && let Some(shelf) = self.shelf(name, resource)
-            && let Some(upload) = shelf.upload.lock().take_if(|it| it.received == offset as u64)
+            && let Some(slot) = self.slot(name, resource)
+            && let Some(upload) = slot.upload.lock().take_if(|it| it.received == offset as u64)
         {
             return Ok(upload);
         }
@@ -310,13 +314,15 @@ impl ByteStreamService {
             }
             if offset != 0 {
                 let written = writer.written();
-                self.keep(name.to_owned(), writer);
+                self.save_partial(name.to_owned(), writer);
                 return Err(wrong_offset(offset, written));
             }
         }
         let writer = off_thread(move || store.writer(function, Some(digest))).await?;
         let sink = match resource.zstd {
-            true => Sink::Zstd(zstd::stream::write::Decoder::new(writer).map_err(broken)?),
+            true => {
+                Sink::Zstd(zstd::stream::write::Decoder::new(writer).map_err(zstd_setup_error)?)
+            }
             false => Sink::Plain(writer),
         };
         Ok(Upload { received: 0, sink })
@@ -330,18 +336,18 @@ fn wrong_offset(offset: i64, received: u64) -> Status {
     ))
 }
 
-fn broken(error: io::Error) -> Status {
+fn zstd_setup_error(error: io::Error) -> Status {
     tracing::error!(%error, "cannot set up zstd");
     Status::internal("the server cannot set up zstd; see the server's log")
 }
 
 /// The byte range of a read request.
-struct Span {
+struct ReadRange {
     from: u64,
     until: u64,
 }
 
-impl Span {
+impl ReadRange {
     fn of(request: &ReadRequest, resource: &Resource) -> Result<Self, Status> {
         let size = resource.digest.size;
         let from = u64::try_from(request.read_offset)
@@ -361,7 +367,7 @@ impl Span {
     }
 }
 
-struct Reading {
+struct BlobRead {
     store: Store,
     file: BlobFile,
     function: DigestFunction,
@@ -373,9 +379,9 @@ struct Reading {
     zstd: Option<zstd::stream::write::Encoder<'static, Vec<u8>>>,
 }
 
-impl Reading {
+impl BlobRead {
     /// Reads the next chunk. Returns the chunk, and the remaining read unless it is complete.
-    fn step(mut self) -> Result<(Vec<u8>, Option<Self>), Status> {
+    fn next_chunk(mut self) -> Result<(Vec<u8>, Option<Self>), Status> {
         let failed = |error: io::Error| {
             tracing::error!(%error, "cannot read a blob");
             Status::internal("the server cannot read the blob; see the server's log")

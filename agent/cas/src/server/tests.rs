@@ -27,10 +27,10 @@ use crate::hash::digest_of;
 use crate::remote::RemoteBlobs;
 use crate::store::Store;
 use crate::store::StoreOptions;
-use crate::tree::{self, Entry, FileEntry, Folder, Patterns};
+use crate::tree::{self, Directory, Entry, FileEntry, Patterns};
 
 #[tokio::test]
-async fn capabilities_say_what_is_there() {
+async fn capabilities_report_supported_features() {
     let farm = Farm::start().await;
     let request = reapi::GetCapabilitiesRequest::default();
     let answer = CapabilitiesClient::new(farm.channel.clone()).get_capabilities(request).await;
@@ -43,7 +43,7 @@ async fn capabilities_say_what_is_there() {
 }
 
 #[tokio::test]
-async fn a_batch_says_of_each_blob_how_it_went() {
+async fn batch_reports_a_status_for_each_blob() {
     let farm = Farm::start().await;
     let request = |digest: Digest, data: &[u8]| reapi::batch_update_blobs_request::Request {
         digest: Some(reapi_digest(&digest)),
@@ -73,7 +73,7 @@ async fn a_batch_says_of_each_blob_how_it_went() {
 }
 
 #[tokio::test]
-async fn nonsense_is_refused_with_a_reason() {
+async fn invalid_requests_are_rejected() {
     let farm = Farm::start().await;
     let digest = |hash: &str, size_bytes| reapi::Digest { hash: hash.to_owned(), size_bytes };
     let fine = "ab".repeat(32);
@@ -123,7 +123,7 @@ async fn a_stream_is_read_from_any_offset() {
 }
 
 #[tokio::test]
-async fn zstd_travels_both_ways() {
+async fn zstd_works_for_uploads_and_downloads() {
     let farm = Farm::start().await;
     let content = b"compress me ".repeat(200_000);
     let digest = digest_of(Blake3, &content);
@@ -151,7 +151,7 @@ async fn zstd_travels_both_ways() {
 }
 
 #[tokio::test]
-async fn an_upload_that_broke_off_goes_on_where_it_was() {
+async fn interrupted_upload_resumes_at_its_offset() {
     let farm = Farm::start().await;
     let content: Vec<u8> = (0..2_500_000_u32).map(|n| (n / 3) as u8).collect();
     let digest = digest_of(Blake3, &content);
@@ -174,7 +174,7 @@ async fn an_upload_that_broke_off_goes_on_where_it_was() {
 }
 
 #[tokio::test]
-async fn an_upload_of_other_bytes_leaves_nothing() {
+async fn upload_with_wrong_content_stores_nothing() {
     let farm = Farm::start().await;
     let digest = digest_of(Sha256, b"right");
     let name = format!("uploads/u/blobs/{digest}");
@@ -192,7 +192,7 @@ async fn an_upload_of_other_bytes_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_corrupt_blob_is_found_out_by_a_stream() {
+async fn streamed_read_detects_and_removes_a_corrupt_blob() {
     let farm = Farm::start().await;
     let content = vec![1; 2_000_000];
     let digest = farm.store.put(Blake3, &content).unwrap();
@@ -319,7 +319,7 @@ async fn a_tree_travels_from_agent_to_agent() {
 }
 
 #[tokio::test]
-async fn many_who_want_one_blob_all_get_it() {
+async fn concurrent_downloads_of_the_same_blobs_all_succeed() {
     let farm = Farm::start().await;
     let agent = farm.agent();
     let digests: Vec<Digest> =
@@ -337,7 +337,7 @@ async fn many_who_want_one_blob_all_get_it() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_gone_is_an_error_that_may_pass() {
+async fn unreachable_server_is_a_transient_error() {
     let mut farm = Farm::start().await;
     let agent = farm.agent();
     farm.server.shutdown().await;
@@ -356,23 +356,37 @@ struct Farm {
 }
 
 #[derive(Debug)]
-pub(crate) struct Anybody;
+pub(crate) struct AllowAll;
 
 #[tonic::async_trait]
-impl Access for Anybody {
-    async fn spaces(&self, _: &Extensions, _: &str, _: Wish) -> Result<Vec<Space>, Status> {
+impl Access for AllowAll {
+    async fn spaces(
+        &self,
+        _: &Extensions,
+        _: &str,
+        _: BlobOperation,
+    ) -> Result<Vec<Space>, Status> {
         Ok(vec![Space::UNDIVIDED])
     }
 
-    async fn reads(&self, _: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
+    async fn read_scopes(&self, _: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
         Ok(vec![Scope { space: Space::UNDIVIDED, name: instance.to_owned() }])
     }
 
-    async fn writes(&self, by: &Extensions, instance: &str, _: &Digest) -> Result<Writing, Status> {
-        Ok(Writing::of_tool(self.reads(by, instance).await?.remove(0), String::new(), None))
+    async fn authorize_write(
+        &self,
+        by: &Extensions,
+        instance: &str,
+        _: &Digest,
+    ) -> Result<WritePermit, Status> {
+        Ok(WritePermit::for_tool(
+            self.read_scopes(by, instance).await?.remove(0),
+            String::new(),
+            None,
+        ))
     }
 
-    fn believes(&self, _: &crate::ActionEntry) -> bool {
+    fn trusts(&self, _: &crate::ActionEntry) -> bool {
         true
     }
 }
@@ -385,17 +399,18 @@ struct Agent {
 
 impl Farm {
     async fn start() -> Self {
-        Self::before(None).await
+        Self::with_durable_store(None).await
     }
 
-    async fn before(origin: Option<crate::Origin>) -> Self {
+    async fn with_durable_store(origin: Option<crate::DurableStore>) -> Self {
         let dir = TempDir::new().unwrap();
         // Set the size limit after opening, as a coordinator without an object store does.
         let options = StoreOptions { bytes_max: u64::MAX, durable: false };
         let store = Store::open(dir.path(), options).unwrap();
-        store.bound(STORE_BYTES, Box::new(|| Some(Vec::new())));
+        store.set_size_limit(STORE_BYTES, Box::new(|| Some(Vec::new())));
         let actions = ActionCache::open(&store).unwrap();
-        let services = services(Front::new(store.clone(), actions, origin), Arc::new(Anybody));
+        let services =
+            services(TieredStore::new(store.clone(), actions, origin), Arc::new(AllowAll));
         let (here, there) = tokio::io::duplex(1 << 20);
         let mut server = JoinSet::new();
         server.spawn(async move {
@@ -480,7 +495,7 @@ impl Farm {
 
     /// Stores a tree with `folders` distinct subdirectories and returns its root digest.
     fn some_tree(&self, folders: usize) -> Digest {
-        let mut root = Folder::default();
+        let mut root = Directory::default();
         for n in 0..folders {
             let digest = self.store.put(Blake3, n.to_string().as_bytes()).unwrap();
             let file = FileEntry { digest, executable: false, mode: None };

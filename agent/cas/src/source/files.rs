@@ -17,27 +17,27 @@ pub fn quoted(value: &str) -> String {
 
 /// Writes a file, replacing any existing entry with the same name.
 pub(super) fn put(
-    folder: &Dir,
+    directory: &Dir,
     name: &str,
     bytes: &[u8],
     owner: Option<(u32, u32)>,
 ) -> io::Result<()> {
-    put_with_mode(folder, name, bytes, 0o644, owner)
+    put_with_mode(directory, name, bytes, 0o644, owner)
 }
 
 pub(super) fn put_with_mode(
-    folder: &Dir,
+    directory: &Dir,
     name: &str,
     bytes: &[u8],
     mode: u32,
     owner: Option<(u32, u32)>,
 ) -> io::Result<()> {
-    folder.remove(name)?;
+    directory.remove(name)?;
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW;
     let mode = Mode::from_bits_truncate(mode);
-    let mut file = File::from(openat(folder.fd(), name, flags | OFlag::O_CLOEXEC, mode)?);
+    let mut file = File::from(openat(directory.fd(), name, flags | OFlag::O_CLOEXEC, mode)?);
     // Set the mode explicitly, so that the umask has no effect.
     nix::sys::stat::fchmod(&file, mode)?;
-    sys::give(&file, owner)?;
+    sys::set_owner(&file, owner)?;
     file.write_all(bytes)
 }

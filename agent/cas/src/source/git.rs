@@ -6,8 +6,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use super::program::{Git, NO_GIT};
-use super::{Listed, Listing, STATE_FOLDER, SourceError, State, is_below};
-use crate::name::{os, text_of};
+use super::{GitState, ListedPath, Listing, STATE_DIR, SourceError, is_below};
+use crate::name::{to_os_name, to_tree_name};
 
 /// Maximum nesting depth of submodules.
 const SUBMODULE_DEPTH_MAX: usize = 16;
@@ -40,8 +40,11 @@ impl GitDirs {
 
 /// Lists the files of the repository that lie under `dir`. Returns `None` if `dir` is not in a
 /// repository. `refs` holds the patterns of the refs to collect.
-pub(super) fn list(dir: &Path, refs: &[String]) -> Result<Option<(Listing, State)>, SourceError> {
-    let Some(top) = top_of(dir) else { return Ok(None) };
+pub(super) fn list(
+    dir: &Path,
+    refs: &[String],
+) -> Result<Option<(Listing, GitState)>, SourceError> {
+    let Some(top) = repository_root(dir) else { return Ok(None) };
     let mut listing = Listing::new();
     let mut state = match list_into(dir, &top, "", &mut listing, refs, 0) {
         Ok(state) => state,
@@ -59,7 +62,7 @@ pub(super) fn list(dir: &Path, refs: &[String]) -> Result<Option<(Listing, State
 }
 
 /// Returns the nearest ancestor of `dir`, or `dir` itself, that contains `.git`.
-fn top_of(dir: &Path) -> Option<PathBuf> {
+fn repository_root(dir: &Path) -> Option<PathBuf> {
     dir.ancestors().find(|path| path.join(".git").exists()).map(Path::to_owned)
 }
 
@@ -70,7 +73,7 @@ fn list_into(
     listing: &mut Listing,
     refs: &[String],
     depth: usize,
-) -> Result<State, SourceError> {
+) -> Result<GitState, SourceError> {
     let git = Git::at(dir, top)?;
     // Run the commands concurrently, because two of them process every file.
     let status = git.start(
@@ -99,12 +102,12 @@ fn list_into(
     let status = git.finish(status, "status")?;
     let named = named.map(|named| git.finish(named, "for-each-ref")).transpose()?;
     let below = dir.strip_prefix(top).unwrap_or(Path::new("")).as_os_str();
-    let status = parse_status(&status, &text_of(below.as_bytes()));
+    let status = parse_status(&status, &to_tree_name(below.as_bytes()));
 
     let mut nested = Vec::new();
     for record in records(&index) {
-        let Some(Tracked { path, mode, .. }) = Tracked::read(record) else { continue };
-        let path = &*text_of(path);
+        let Some(IndexEntry { path, mode, .. }) = IndexEntry::read(record) else { continue };
+        let path = &*to_tree_name(path);
         if mode == MODE_SUBMODULE {
             nested.push(path.to_owned());
             continue;
@@ -113,18 +116,18 @@ fn list_into(
             Some(&executable) => executable,
             None => mode == MODE_EXECUTABLE,
         };
-        let listed = Listed::Entry { executable: Some(executable) };
+        let listed = ListedPath::Entry { executable: Some(executable) };
         listing.insert(format!("{prefix}{path}"), listed);
     }
     let submodules = nested.len();
     for path in status.untracked {
         match path.strip_suffix('/') {
             // Skip a linked worktree of the same repository.
-            Some(path) if is_worktree_of(&dir.join(os(path)), top) => (),
+            Some(path) if is_worktree_of(&dir.join(to_os_name(path)), top) => (),
             // A nested repository that is not registered as a submodule.
             Some(path) => nested.push(path.to_owned()),
             None => {
-                let listed = Listed::Entry { executable: None };
+                let listed = ListedPath::Entry { executable: None };
                 listing.insert(format!("{prefix}{path}"), listed);
             }
         }
@@ -134,8 +137,8 @@ fn list_into(
     state.refs = named.unwrap_or_default();
     state.nested.clone_from(&nested);
     for (number, path) in nested.into_iter().enumerate() {
-        let inner = dir.join(os(&path));
-        listing.insert(format!("{prefix}{path}"), Listed::Folder);
+        let inner = dir.join(to_os_name(&path));
+        listing.insert(format!("{prefix}{path}"), ListedPath::Directory);
         // A submodule that is not checked out stays an empty directory, as in a clone without
         // submodules.
         if !inner.join(".git").exists() {
@@ -150,7 +153,7 @@ fn list_into(
         let own = list_into(&inner, &inner, &prefix, listing, refs, depth + 1)?;
         state.dirty |= own.dirty;
         if number < submodules {
-            state.submodules.insert(path, State { top: Some(inner), ..own });
+            state.submodules.insert(path, GitState { top: Some(inner), ..own });
         }
     }
     state.index = index;
@@ -163,7 +166,7 @@ fn is_worktree_of(folder: &Path, top: &Path) -> bool {
 }
 
 /// An entry of Git's index, parsed from `git ls-files --stage -t -z`.
-pub(super) struct Tracked<'a> {
+pub(super) struct IndexEntry<'a> {
     pub(super) path: &'a [u8],
     pub(super) mode: &'a str,
     pub(super) object: &'a str,
@@ -171,7 +174,7 @@ pub(super) struct Tracked<'a> {
     pub(super) skipped: bool,
 }
 
-impl<'a> Tracked<'a> {
+impl<'a> IndexEntry<'a> {
     fn read(record: &'a [u8]) -> Option<Self> {
         // The record format is `TAG MODE OBJECT STAGE\tPATH`.
         let at = record.iter().position(|&byte| byte == b'\t')?;
@@ -189,7 +192,7 @@ impl<'a> Tracked<'a> {
 /// The parsed output of `git status`.
 #[derive(Default)]
 struct Status {
-    state: State,
+    state: GitState,
     /// For each modified tracked file, whether the file is executable in the worktree.
     modes: HashMap<String, bool>,
     /// Tracked paths that differ from the last commit.
@@ -203,13 +206,13 @@ struct Status {
 fn parse_status(bytes: &[u8], below: &str) -> Status {
     let mut status = Status::default();
     for record in records(bytes) {
-        let record = &*text_of(record);
+        let record = &*to_tree_name(record);
         let (kind, rest) = record.split_once(' ').unwrap_or((record, ""));
         match kind {
             "#" => parse_header(rest, &mut status.state),
             // Ignore Steading's state directory. It may be created while Git runs, before its
             // `.gitignore` exists.
-            "?" if relative(rest, below).is_some_and(|path| is_below(&path, STATE_FOLDER)) => (),
+            "?" if relative(rest, below).is_some_and(|path| is_below(&path, STATE_DIR)) => (),
             "?" => {
                 status.state.dirty = true;
                 status.untracked.extend(relative(rest, below));
@@ -239,7 +242,7 @@ fn parse_status(bytes: &[u8], below: &str) -> Status {
     status
 }
 
-fn parse_header(header: &str, state: &mut State) {
+fn parse_header(header: &str, state: &mut GitState) {
     match header.split_once(' ') {
         Some(("branch.oid", "(initial)")) => state.dirty = true,
         Some(("branch.oid", head)) => state.head = Some(head.to_owned()),
@@ -266,7 +269,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_state_that_git_does_not_ignore_yet_is_no_change() {
+    fn unignored_state_directory_does_not_make_the_tree_dirty() {
         for (path, below, is_change) in [
             (".steading/state/.gitignore", "", false),
             ("web/.steading/state/LOCK", "web", false),

@@ -17,16 +17,16 @@ use steading_model::Digest;
 use tempfile::TempDir;
 
 use self::changes::Index;
-use super::local::{FACTS, Local};
-use super::memory::{Memory, Pack};
+use super::local::{LOCAL_WORK_FILE, LocalWork};
+use super::memory::{Pack, PackCache};
 use super::program::Git;
-use super::repository::{CUT, Depth, INDEX, INNER, OBJECTS, is_ref};
-use super::{GitDirs, SourceError, State};
-use crate::blobs::held_tree;
+use super::repository::{Depth, INDEX, INNER_SUFFIX, OBJECTS, TRUNCATED_SUFFIX, is_ref};
+use super::{GitDirs, GitState, SourceError};
+use crate::blobs::pin_local_tree;
 use crate::hash::FUNCTION;
-use crate::name::os;
+use crate::name::to_os_name;
 use crate::store::Store;
-use crate::tree::{self, Entry, FileEntry, Folder};
+use crate::tree::{self, Directory, Entry, FileEntry};
 
 /// Maximum number of incremental packs before everything is repacked. Git searches every pack for
 /// each object.
@@ -85,10 +85,10 @@ impl History {
 
 /// Captures the repository of the source snapshot `root`, whose content is `files`. Returns `None`
 /// if the source is only a subdirectory of a repository, or if the repository has no commit.
-pub(super) fn take(
+pub(super) fn capture(
     store: &Store,
-    (root, files): (&Digest, &Folder),
-    state: &State,
+    (root, files): (&Digest, &Directory),
+    state: &GitState,
     wanted: &History,
     memory: &Path,
 ) -> Result<Option<Digest>, SourceError> {
@@ -111,9 +111,9 @@ pub(super) fn take(
         state.submodules.values().flat_map(|it| &it.head).for_each(|head| field(head.as_bytes()));
         key.finalize().to_hex().to_string()
     };
-    let mut known = Memory::load(memory);
+    let mut known = PackCache::load(memory);
     if let Some(found) = known.repository(&key)
-        && held_tree(store, &found).is_some()
+        && pin_local_tree(store, &found).is_some()
     {
         return Ok(Some(found));
     }
@@ -121,8 +121,8 @@ pub(super) fn take(
     let git = Git::at(top, top)?;
     let (objects, cut) = (&common.join(OBJECTS), &cut);
     let taking =
-        Taking { store, git, objects, cut, scratch: scratch.path(), state, wanted, commit };
-    let repository = taking.take(files, &mut known)?;
+        HistoryCapture { store, git, objects, cut, scratch: scratch.path(), state, wanted, commit };
+    let repository = taking.capture(files, &mut known)?;
     known.remember(key, repository);
     known.save(memory);
     Ok(Some(repository))
@@ -133,7 +133,7 @@ pub(super) fn file(store: &Store, bytes: &[u8]) -> Result<Entry, tree::TreeError
     Ok(Entry::File(FileEntry::with_mode(store.put(FUNCTION, bytes)?, 0o644)))
 }
 
-struct Taking<'a> {
+struct HistoryCapture<'a> {
     store: &'a Store,
     git: Git<'a>,
     /// The object directory of the user's repository.
@@ -142,23 +142,23 @@ struct Taking<'a> {
     /// full clone.
     cut: &'a str,
     scratch: &'a Path,
-    state: &'a State,
+    state: &'a GitState,
     wanted: &'a History,
     commit: &'a str,
 }
 
 /// The refs and the shallow boundary for one checkout depth.
-struct End {
+struct Boundary {
     refs: BTreeMap<String, String>,
     /// The boundary commits, whose parents are not included.
     shallow: BTreeSet<String>,
     /// Whether the user's clone is too shallow to provide the requested depth.
-    is_cut: bool,
+    is_truncated: bool,
     /// Commits whose parents are included. Empty for the full history.
     inner: BTreeSet<String>,
 }
 
-impl End {
+impl Boundary {
     /// Moves the boundary below the `unpushed` commits. Git can deepen a history only from commits
     /// that the remote has. `cut` is the boundary of the clone itself.
     fn include(&mut self, unpushed: &[String], cut: &BTreeSet<String>) {
@@ -171,8 +171,8 @@ impl End {
     }
 }
 
-impl Taking<'_> {
-    fn take(&self, files: &Folder, known: &mut Memory) -> Result<Digest, SourceError> {
+impl HistoryCapture<'_> {
+    fn capture(&self, files: &Directory, known: &mut PackCache) -> Result<Digest, SourceError> {
         let exists = format!("{}^{{commit}}", self.commit);
         if self.git.run("rev-parse", &["--verify", "--quiet", &exists]).is_err() {
             return Err(self
@@ -181,7 +181,7 @@ impl Taking<'_> {
         }
         let cut = self.cut.lines().map(str::to_owned).collect();
         let refs = self.refs()?;
-        let mut folder = Folder::default();
+        let mut folder = Directory::default();
         let (mut roots, mut shallow) = (BTreeSet::from([self.commit.to_owned()]), BTreeSet::new());
         let (tracked, mut inner) = (self.tracked(), BTreeSet::new());
         let mut unpushed = self.unpushed(&tracked)?;
@@ -193,19 +193,20 @@ impl Taking<'_> {
             unpushed.clear();
         }
         for depth in &self.wanted.depths {
-            let mut end = self.end(*depth, &refs, &cut)?;
+            let mut end = self.boundary(*depth, &refs, &cut)?;
             let name = depth.name();
             if depth.commits > 0 {
                 end.include(&unpushed, &cut);
                 let text = String::from_iter(end.inner.iter().map(|commit| format!("{commit}\n")));
-                folder.insert(&format!("{name}{INNER}"), file(self.store, text.as_bytes())?)?;
+                folder
+                    .insert(&format!("{name}{INNER_SUFFIX}"), file(self.store, text.as_bytes())?)?;
             }
             inner.append(&mut end.inner);
             roots.extend(end.refs.values().cloned());
             shallow.extend(end.shallow.iter().cloned());
-            folder.insert(&name, Entry::Folder(Folder::default()))?;
-            if end.is_cut {
-                folder.insert(&format!("{name}{CUT}"), file(self.store, b"")?)?;
+            folder.insert(&name, Entry::Directory(Directory::default()))?;
+            if end.is_truncated {
+                folder.insert(&format!("{name}{TRUNCATED_SUFFIX}"), file(self.store, b"")?)?;
             }
             if !end.refs.is_empty() {
                 let mut text = "# pack-refs with: sorted \n".to_owned();
@@ -225,8 +226,8 @@ impl Taking<'_> {
         if self.wanted.wants_all() {
             shallow = cut;
         }
-        folder.insert(&format!("{OBJECTS}/info"), Entry::Folder(Folder::default()))?;
-        let mut packs = self.history(&roots, &shallow, known)?;
+        folder.insert(&format!("{OBJECTS}/info"), Entry::Directory(Directory::default()))?;
+        let mut packs = self.history_packs(&roots, &shallow, known)?;
         let Index { bytes: index, changes, filtered } = self.index(files)?;
         packs.extend(changes);
         for pack in &packs {
@@ -237,9 +238,12 @@ impl Taking<'_> {
         }
         folder.insert(INDEX, file(self.store, &index)?)?;
         let is_dirty = self.state.dirty || self.state.head.as_deref() != Some(self.commit);
-        let local = Local { is_dirty, is_unpushed, fork_points, filtered, tracked };
+        let local = LocalWork { is_dirty, is_unpushed, fork_points, filtered, tracked };
         let local = (!self.wanted.is_from_forge).then_some(local);
-        folder.insert(FACTS, file(self.store, Local::encode(local.as_ref()).as_bytes())?)?;
+        folder.insert(
+            LOCAL_WORK_FILE,
+            file(self.store, LocalWork::encode(local.as_ref()).as_bytes())?,
+        )?;
         Ok(tree::save(self.store, &folder)?.root)
     }
 
@@ -303,12 +307,12 @@ impl Taking<'_> {
         Ok(refs)
     }
 
-    fn end(
+    fn boundary(
         &self,
         depth: Depth,
         refs: &BTreeMap<String, String>,
         cut: &BTreeSet<String>,
-    ) -> Result<End, SourceError> {
+    ) -> Result<Boundary, SourceError> {
         if depth.commits == 0 {
             // The `shallow` file may concern only unrelated commits, so check whether these refs'
             // history is truncated.
@@ -317,10 +321,10 @@ impl Taking<'_> {
                 let first = self.git.run_with("rev-list", &["--stdin", "--max-parents=0"], tips)?;
                 self.have_parents(String::from_utf8_lossy(&first).lines())?
             };
-            return Ok(End {
+            return Ok(Boundary {
                 refs: refs.clone(),
                 shallow: cut.clone(),
-                is_cut,
+                is_truncated: is_cut,
                 inner: BTreeSet::new(),
             });
         }
@@ -331,7 +335,7 @@ impl Taking<'_> {
         });
         if refs.is_empty() && depth.commits == 1 {
             let shallow = [self.commit.to_owned()].into();
-            return Ok(End { refs, shallow, is_cut: false, inner: BTreeSet::new() });
+            return Ok(Boundary { refs, shallow, is_truncated: false, inner: BTreeSet::new() });
         }
         let objects = refs.values().map(String::as_str).chain([self.commit]);
         let input = self.input(objects)?;
@@ -342,7 +346,7 @@ impl Taking<'_> {
             listed.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))).collect();
         if depth.commits == 1 {
             let shallow = parents.into_keys().map(str::to_owned).collect();
-            return Ok(End { refs, shallow, is_cut: false, inner: BTreeSet::new() });
+            return Ok(Boundary { refs, shallow, is_truncated: false, inner: BTreeSet::new() });
         }
         // Let Git resolve the tips to commits, because a tag may point to another tag.
         let input = self.input(refs.values().map(String::as_str).chain([self.commit]))?;
@@ -363,7 +367,7 @@ impl Taking<'_> {
         let is_cut = !here.is_empty() && self.have_parents(here.iter().copied())?;
         let shallow = ends.chain(here.into_iter().map(str::to_owned)).collect();
         let inner = seen.iter().filter(|it| !cut.contains(**it)).map(|it| (*it).to_owned());
-        Ok(End { refs, shallow, is_cut, inner: inner.collect() })
+        Ok(Boundary { refs, shallow, is_truncated: is_cut, inner: inner.collect() })
     }
 
     /// Whether any of these commits has a parent. A shallow clone whose boundary is the root commit
@@ -372,19 +376,19 @@ impl Taking<'_> {
         &self,
         commits: impl Iterator<Item = &'c str>,
     ) -> Result<bool, SourceError> {
-        let told = self.git.run_with("cat-file", &["--batch"], self.input(commits)?)?;
-        let told = String::from_utf8_lossy(&told);
-        let mut pairs = told.lines().zip(told.lines().skip(1));
+        let output = self.git.run_with("cat-file", &["--batch"], self.input(commits)?)?;
+        let output = String::from_utf8_lossy(&output);
+        let mut pairs = output.lines().zip(output.lines().skip(1));
         Ok(pairs.any(|(one, next)| one.starts_with("tree ") && next.starts_with("parent ")))
     }
 
     /// Returns packs that contain every object reachable from `roots`, down to the `shallow`
     /// boundary.
-    fn history(
+    fn history_packs(
         &self,
         roots: &BTreeSet<String>,
         shallow: &BTreeSet<String>,
-        known: &mut Memory,
+        known: &mut PackCache,
     ) -> Result<Vec<Pack>, SourceError> {
         let all = self.wanted.wants_all();
         let wanted = {
@@ -397,7 +401,7 @@ impl Taking<'_> {
         let packs = known.packs(all);
         let held = packs.iter().flat_map(|pack| [pack.objects, pack.index]);
         let held = self.store.missing(FUNCTION, &held.collect::<Vec<_>>()).is_empty();
-        if held && packs.iter().any(|pack| pack.holds == wanted) {
+        if held && packs.iter().any(|pack| pack.request_hash == wanted) {
             return Ok(packs.clone());
         }
         let mut input = String::new();
@@ -435,8 +439,8 @@ impl Taking<'_> {
         let tips = commit.chain(others).take(tips).collect();
         // If there are no new objects, record that the existing packs also cover this request.
         match (pack, packs.last_mut()) {
-            (Some(pack), _) => packs.push(Pack { holds: wanted, tips, ..pack }),
-            (None, Some(last)) => last.holds = wanted,
+            (Some(pack), _) => packs.push(Pack { request_hash: wanted, tips, ..pack }),
+            (None, Some(last)) => last.request_hash = wanted,
             (None, None) => (),
         }
         Ok(packs.clone())
@@ -482,13 +486,13 @@ impl Taking<'_> {
             self.store.put_file(FUNCTION, &path).map_err(tree::TreeError::Store)
         };
         let (objects, index) = (put("pack")?, put("idx")?);
-        Ok(Some(Pack { name, objects, index, holds: String::new(), tips: Vec::new() }))
+        Ok(Some(Pack { name, objects, index, request_hash: String::new(), tips: Vec::new() }))
     }
 
     /// Writes `lines` to a temporary file for use as Git's standard input.
     fn input<'l>(&self, lines: impl Iterator<Item = &'l str>) -> Result<File, SourceError> {
         let mut bytes = Vec::new();
-        lines.for_each(|line| bytes.extend([os(line).as_bytes(), b"\n"].concat()));
+        lines.for_each(|line| bytes.extend([to_os_name(line).as_bytes(), b"\n"].concat()));
         self.bytes(&bytes)
     }
 

@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, SHA256, digest};
 use nix::sys::stat::FileStat;
 
-use crate::name::os;
+use crate::name::to_os_name;
 use crate::sys;
 
 /// File modes used by Git.
@@ -26,14 +26,14 @@ const MODE_AT: usize = 24;
 
 /// Offset of a marker byte within the stat data. The byte is 1 for a [`Filtered::Lfs`] file until
 /// the stat data is filled in. An older agent simply overwrites it.
-const LARGE_AT: usize = 0;
+const LFS_MARKER_AT: usize = 0;
 
 /// The "assume unchanged" flag.
-const ASSUMED: u16 = 0x8000;
+const ASSUME_UNCHANGED: u16 = 0x8000;
 /// The flag indicating that two bytes of extended flags follow.
 const EXTENDED: u16 = 0x4000;
 /// The extended "skip worktree" flag, for files omitted by a sparse checkout.
-const SKIPPED: u16 = 0x4000;
+const SKIP_WORKTREE: u16 = 0x4000;
 /// Maximum path length that fits in the flags. Longer paths store this value.
 const PATH_BYTES_MAX: u16 = 0x0fff;
 
@@ -57,21 +57,21 @@ pub(super) enum Filtered {
     No,
     /// The file was written by Git LFS. A job's Git treats the file as unchanged until its stat
     /// data changes.
-    Large,
+    Lfs,
     /// The file was written by another filter. A job's Git never examines the file, because Git
     /// would otherwise commit content that the filter should have encrypted.
-    Otherwise,
+    Other,
 }
 
 /// Computes the Git object ID of a blob, using the same hash algorithm as the object ID `like`.
-pub(super) fn name_of_blob(bytes: &[u8], like: &str) -> String {
+pub(super) fn blob_object_id(bytes: &[u8], like: &str) -> String {
     let blob = [format!("blob {}\0", bytes.len()).as_bytes(), bytes].concat();
     hex::encode(digest(if like.len() == 40 { &SHA1_FOR_LEGACY_USE_ONLY } else { &SHA256 }, &blob))
 }
 
 /// Encodes rows as an index without stat data. Returns `None` if an object ID is invalid.
 pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
-    rows.sort_by_cached_key(|row| os(&row.path).into_owned());
+    rows.sort_by_cached_key(|row| to_os_name(&row.path).into_owned());
     let extended = rows.iter().any(|row| row.skipped);
     let mut bytes = b"DIRC".to_vec();
     bytes.extend(if extended { 3_u32 } else { 2 }.to_be_bytes());
@@ -81,17 +81,17 @@ pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
         let begin = bytes.len();
         bytes.resize(begin + STAT_BYTES, 0);
         bytes[begin + MODE_AT..begin + MODE_AT + 4].copy_from_slice(&row.mode.to_be_bytes());
-        bytes[begin + LARGE_AT] = u8::from(row.filtered == Filtered::Large);
+        bytes[begin + LFS_MARKER_AT] = u8::from(row.filtered == Filtered::Lfs);
         let object = hex::decode(&*row.object).ok().filter(|id| matches!(id.len(), 20 | 32))?;
         hash_bytes = object.len();
         bytes.extend(object);
-        let path = os(&row.path);
+        let path = to_os_name(&row.path);
         let length = u16::try_from(path.len()).map_or(PATH_BYTES_MAX, |l| l.min(PATH_BYTES_MAX));
         let skipped = if row.skipped { EXTENDED } else { 0 };
-        let assumed = if row.filtered == Filtered::No { 0 } else { ASSUMED };
+        let assumed = if row.filtered == Filtered::No { 0 } else { ASSUME_UNCHANGED };
         bytes.extend((length | skipped | assumed).to_be_bytes());
         if row.skipped {
-            bytes.extend(SKIPPED.to_be_bytes());
+            bytes.extend(SKIP_WORKTREE.to_be_bytes());
         }
         bytes.extend(path.as_bytes());
         // Pad the entry with one to eight NUL bytes, to a multiple of eight bytes.
@@ -108,7 +108,11 @@ pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
 ///
 /// Returns the latest modification time, in seconds, of any [LFS](Filtered::Lfs) file, or 0 if
 /// there is none. Git rereads files that were modified in the same second as the index.
-pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Option<u64> {
+pub(super) fn refresh_stat_data(
+    root: &OwnedFd,
+    index: &mut [u8],
+    hash_bytes: usize,
+) -> Option<u64> {
     let end = index.len().checked_sub(hash_bytes)?;
     if index.get(..4)? != b"DIRC" {
         return None;
@@ -128,11 +132,12 @@ pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Op
         if mode != SUBMODULE.to_be_bytes()
             && let Some(stat) = stat
         {
-            let is_large = index[at + LARGE_AT] == 1;
-            note(&mut index[at..at + STAT_BYTES], &stat);
+            let is_large = index[at + LFS_MARKER_AT] == 1;
+            write_stat_data(&mut index[at..at + STAT_BYTES], &stat);
             if is_large {
                 newest_s = newest_s.max(u64::try_from(stat.st_mtime).unwrap_or_default());
-                index[flags_at..flags_at + 2].copy_from_slice(&(flags & !ASSUMED).to_be_bytes());
+                index[flags_at..flags_at + 2]
+                    .copy_from_slice(&(flags & !ASSUME_UNCHANGED).to_be_bytes());
             }
         }
         at += ((path_at + length - at) / 8 + 1) * 8;
@@ -145,7 +150,7 @@ pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Op
 
 /// Writes stat data into an index entry. Every value is truncated to 32 bits, as Git does.
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "git does the same")]
-fn note(entry: &mut [u8], stat: &FileStat) {
+fn write_stat_data(entry: &mut [u8], stat: &FileStat) {
     let before = [
         stat.st_ctime as u32,
         stat.st_ctime_nsec as u32,

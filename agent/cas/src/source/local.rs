@@ -24,7 +24,7 @@ use super::files::quoted;
 use super::index::Filtered;
 
 /// Name of the file in the repository's tree that holds the encoded [`LocalWork`].
-pub(super) const FACTS: &str = "local";
+pub(super) const LOCAL_WORK_FILE: &str = "local";
 
 /// The Git hook that keeps `origin/BRANCH` at an unpushed commit. The hook reads its settings from
 /// [`PIN_SECTION`].
@@ -40,7 +40,7 @@ const FROM_FORGE: &str = "forge\n";
 
 /// How a user's clone differs from its remote.
 #[derive(Debug, Default)]
-pub(super) struct Local {
+pub(super) struct LocalWork {
     /// The files differ from the run's commit.
     pub(super) is_dirty: bool,
     /// No branch of the remote contains the run's commit.
@@ -75,7 +75,7 @@ pub enum PushRefusal {
     LargeFiles,
 }
 
-impl Local {
+impl LocalWork {
     /// Encodes the content of [`LOCAL_WORK_FILE`]. `None` represents a commit that was fetched from
     /// the forge.
     pub(super) fn encode(local: Option<&Self>) -> String {
@@ -84,8 +84,8 @@ impl Local {
         text += if local.is_unpushed { "unpushed\n" } else { "" };
         text += match local.filtered {
             Filtered::No => "",
-            Filtered::Large => "lfs\n",
-            Filtered::Otherwise => "filtered\n",
+            Filtered::Lfs => "lfs\n",
+            Filtered::Other => "filtered\n",
         };
         for commit in &local.fork_points {
             let _ = writeln!(text, "base {commit}");
@@ -102,8 +102,8 @@ impl Local {
             match line {
                 "dirty" => local.is_dirty = true,
                 "unpushed" => local.is_unpushed = true,
-                "lfs" => local.filtered = Filtered::Large,
-                "filtered" => local.filtered = Filtered::Otherwise,
+                "lfs" => local.filtered = Filtered::Lfs,
+                "filtered" => local.filtered = Filtered::Other,
                 _ => match line.split_once(' ') {
                     Some(("base", commit)) => drop(local.fork_points.insert(commit.to_owned())),
                     Some((commit, name)) => drop(local.tracked.insert(name.into(), commit.into())),
@@ -121,9 +121,9 @@ impl Local {
     pub(super) fn push_refusal(&self, has_lfs_filter: bool) -> Option<PushRefusal> {
         match self.filtered {
             _ if self.is_dirty => Some(PushRefusal::Uncommitted),
-            Filtered::Otherwise => Some(PushRefusal::Filtered),
-            Filtered::Large if !has_lfs_filter => Some(PushRefusal::LargeFiles),
-            Filtered::Large | Filtered::No => None,
+            Filtered::Other => Some(PushRefusal::Filtered),
+            Filtered::Lfs if !has_lfs_filter => Some(PushRefusal::LargeFiles),
+            Filtered::Lfs | Filtered::No => None,
         }
     }
 

@@ -26,14 +26,14 @@ pub(super) struct Pack {
     pub(super) objects: Digest,
     pub(super) index: Digest,
     /// A hash of the history request that this pack satisfies, together with the packs before it.
-    pub(super) holds: String,
+    pub(super) request_hash: String,
     /// Commits that this pack and its predecessors cover completely, so that later packs can
     /// exclude them.
     pub(super) tips: Vec<String>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Memory {
+pub(super) struct PackCache {
     /// Repository trees keyed by a hash of their inputs, with the most recent last.
     repositories: Vec<(String, Digest)>,
     /// The chain of incremental packs for shallow histories.
@@ -42,7 +42,7 @@ pub(super) struct Memory {
     all: Vec<Pack>,
 }
 
-impl Memory {
+impl PackCache {
     pub(super) fn load(path: &Path) -> Self {
         match std::fs::metadata(path) {
             Ok(meta) if meta.len() <= BYTES_MAX => (),
@@ -66,7 +66,7 @@ impl Memory {
                         name: name.to_owned(),
                         objects: objects.parse().ok()?,
                         index: index.parse().ok()?,
-                        holds: holds.to_owned(),
+                        request_hash: holds.to_owned(),
                         tips: tips.iter().map(ToString::to_string).collect(),
                     };
                     memory.packs(kind == "all").push(pack);
@@ -84,7 +84,7 @@ impl Memory {
             let _ = write!(text, "\nrepository {key} {digest}");
         }
         for (kind, packs) in [("commits", &self.commits), ("all", &self.all)] {
-            for Pack { name, objects, index, holds, tips } in packs {
+            for Pack { name, objects, index, request_hash: holds, tips } in packs {
                 let _ = write!(text, "\n{kind} {name} {objects} {index} {holds}");
                 tips.iter().for_each(|tip| text.extend([" ", tip]));
             }

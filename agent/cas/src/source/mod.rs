@@ -29,12 +29,12 @@ use std::time::SystemTime;
 use nix::errno::Errno;
 use nix::sys::stat::SFlag;
 
-use crate::memo::{Memo, Wanted};
-use crate::name::{os, text_of};
+use crate::memo::{FileToHash, HashCache};
+use crate::name::{to_os_name, to_tree_name};
 use crate::store::Store;
 use crate::sys::{self, FileStamp};
 use crate::tree::{
-    self, Entry, FileEntry, Folder, Hashing, TreeError, TreeSummary, read_link, unsupported,
+    self, Directory, Entry, FileEntry, FileHasher, TreeError, TreeSummary, read_link, unsupported,
 };
 use steading_model::Digest;
 
@@ -42,13 +42,13 @@ pub use files::quoted;
 pub use git::GitDirs;
 pub use history::History;
 pub use local::{PushRefusal, Upstream};
-pub use repository::{Depth, Head, Laid, lay_out};
+pub use repository::{CheckoutInfo, CheckoutSpec, Depth, write_git_dir};
 pub use reuse::{is_checkout_of, reuse};
-pub use submodules::lay_out_submodules;
+pub use submodules::write_submodule_git_dirs;
 
 /// Steading's local state directory, which is always excluded from a snapshot, and its parent.
-const STATE_FOLDER: &str = ".steading/state";
-const OWN_FOLDER: &str = ".steading";
+const STATE_DIR: &str = ".steading/state";
+const STEADING_DIR: &str = ".steading";
 
 /// A snapshot of a source tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,9 +72,9 @@ pub struct Source {
     /// requested or the source is not a repository.
     pub repository: Option<Digest>,
     /// The reason why `repository` is `None` even though the source is a repository.
-    pub without: Option<String>,
+    pub no_history_reason: Option<String>,
     /// Number of tracked files that the snapshot lacks because the user's checkout is sparse.
-    pub left_out: usize,
+    pub sparse_omitted: usize,
 }
 
 /// An error from taking a source snapshot.
@@ -101,20 +101,20 @@ pub enum SourceError {
 
 /// How a listed path is to be captured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Listed {
+enum ListedPath {
     /// A file or symbolic link. `executable` overrides a file's mode, and `None` means that the
     /// mode is read from disk.
     Entry { executable: Option<bool> },
     /// A directory that is included even if it is empty.
-    Folder,
+    Directory,
 }
 
 /// The paths to capture, sorted and relative to the source root.
-type Listing = BTreeMap<String, Listed>;
+type Listing = BTreeMap<String, ListedPath>;
 
 /// The Git state of a source directory.
 #[derive(Clone, Debug, Default)]
-struct State {
+struct GitState {
     dirty: bool,
     head: Option<String>,
     git_ref: Option<String>,
@@ -138,9 +138,9 @@ struct State {
 /// # Errors
 ///
 /// [`SourceError`], which names the path or command that failed.
-pub fn snapshot(store: &Store, dir: &Path, memo: &Path) -> Result<Source, SourceError> {
+pub fn snapshot(store: &Store, dir: &Path, hash_cache: &Path) -> Result<Source, SourceError> {
     let history = History::default();
-    snapshot_with(store, Files::of(dir, &history)?, memo, &history)
+    snapshot_with(store, Files::list(dir, &history)?, hash_cache, &history)
 }
 
 /// Like [`snapshot`], but also captures the Git history requested by `history`. If Git cannot
@@ -152,10 +152,10 @@ pub fn snapshot(store: &Store, dir: &Path, memo: &Path) -> Result<Source, Source
 pub fn snapshot_with(
     store: &Store,
     files: Files,
-    memo: &Path,
+    hash_cache: &Path,
     history: &History,
 ) -> Result<Source, SourceError> {
-    snapshot_at(SystemTime::now(), store, files, memo, history)
+    snapshot_at(SystemTime::now(), store, files, hash_cache, history)
 }
 
 /// The file listing and Git state of a source tree. It can be collected before the store is open.
@@ -163,7 +163,7 @@ pub fn snapshot_with(
 pub struct Files {
     dir: PathBuf,
     listing: Listing,
-    state: State,
+    state: GitState,
 }
 
 impl Files {
@@ -172,12 +172,12 @@ impl Files {
     /// # Errors
     ///
     /// Same as [`snapshot`].
-    pub fn of(dir: &Path, history: &History) -> Result<Self, SourceError> {
+    pub fn list(dir: &Path, history: &History) -> Result<Self, SourceError> {
         let dir_error = |source| SourceError::Dir { path: dir.to_owned(), source };
         let dir = dir.canonicalize().map_err(dir_error)?;
         let (listing, state) = match git::list(&dir, &history.refs())? {
             Some(listed) => listed,
-            None => (plain::list(&dir)?, State { dirty: true, ..State::default() }),
+            None => (plain::list(&dir)?, GitState { dirty: true, ..GitState::default() }),
         };
         Ok(Self { dir, listing, state })
     }
@@ -188,32 +188,32 @@ fn snapshot_at(
     now: SystemTime,
     store: &Store,
     files: Files,
-    memo: &Path,
+    hash_cache: &Path,
     history: &History,
 ) -> Result<Source, SourceError> {
-    let mut memory = Memo::load(memo, now);
+    let mut memory = HashCache::load(hash_cache, now);
     let Files { dir, mut listing, state } = files;
     let dir = &dir;
     let own = store.dir().canonicalize().unwrap_or_else(|_| store.dir().to_owned());
-    let own = own.strip_prefix(dir).ok().map(|path| text_of(path.as_os_str().as_bytes()));
-    for hidden in [STATE_FOLDER].into_iter().chain(own.as_deref().filter(|it| !it.is_empty())) {
+    let own = own.strip_prefix(dir).ok().map(|path| to_tree_name(path.as_os_str().as_bytes()));
+    for hidden in [STATE_DIR].into_iter().chain(own.as_deref().filter(|it| !it.is_empty())) {
         listing.retain(|path, _| !is_below(path, hidden));
     }
     // Omit `.steading` if it holds only the state directory. Otherwise the first run, which creates
     // that directory, would change the snapshot.
-    if !listing.keys().any(|path| path != OWN_FOLDER && is_below(path, OWN_FOLDER)) {
-        listing.remove(OWN_FOLDER);
+    if !listing.keys().any(|path| path != STEADING_DIR && is_below(path, STEADING_DIR)) {
+        listing.remove(STEADING_DIR);
     }
 
-    let (folder, wanted) = look(dir, &listing)?;
-    let (folder, rehashed) = take(store, dir, &mut memory, folder, &wanted)?;
+    let (folder, wanted) = stat_listing(dir, &listing)?;
+    let (folder, rehashed) = store_files(store, dir, &mut memory, folder, &wanted)?;
     let TreeSummary { root, files, bytes } = tree::save(store, &folder)?;
-    memory.save(memo);
+    memory.save(hash_cache);
     let (mut repository, mut without) = (None, None);
     if !history.depths.is_empty() {
-        let memory = &memo_of_history(memo);
+        let memory = &history_cache_path(hash_cache);
         let add = |own| submodules::add(store, (own, &folder), &state, history, memory);
-        let taken = history::take(store, (&root, &folder), &state, history, memory);
+        let taken = history::capture(store, (&root, &folder), &state, history, memory);
         match taken.and_then(|own| own.map(add).transpose()) {
             Ok(found) => repository = found,
             Err(SourceError::Git { message, .. }) => without = Some(message),
@@ -223,15 +223,27 @@ fn snapshot_at(
             without = Some(program::NO_GIT.to_owned());
         }
     }
-    let skipped = git::Tracked::all(&state.index).filter(|tracked| tracked.skipped);
-    let left_out = skipped.filter(|tracked| folder.get(&text_of(tracked.path)).is_none()).count();
-    let State { dirty, head, git_ref, .. } = state;
-    Ok(Source { root, files, bytes, rehashed, dirty, head, git_ref, repository, without, left_out })
+    let skipped = git::IndexEntry::all(&state.index).filter(|tracked| tracked.skipped);
+    let left_out =
+        skipped.filter(|tracked| folder.get(&to_tree_name(tracked.path)).is_none()).count();
+    let GitState { dirty, head, git_ref, .. } = state;
+    Ok(Source {
+        root,
+        files,
+        bytes,
+        rehashed,
+        dirty,
+        head,
+        git_ref,
+        repository,
+        no_history_reason: without,
+        sparse_omitted: left_out,
+    })
 }
 
-fn memo_of_history(memo: &Path) -> PathBuf {
-    let name = memo.file_name().unwrap_or_default().to_string_lossy();
-    memo.with_file_name(format!("{name}-git"))
+fn history_cache_path(hash_cache: &Path) -> PathBuf {
+    let name = hash_cache.file_name().unwrap_or_default().to_string_lossy();
+    hash_cache.with_file_name(format!("{name}-git"))
 }
 
 fn is_below(path: &str, folder: &str) -> bool {
@@ -240,18 +252,21 @@ fn is_below(path: &str, folder: &str) -> bool {
 
 /// Stats every listed path. Returns a tree of the directories and symbolic links, and the regular
 /// files that still need to be hashed.
-fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceError> {
+fn stat_listing(
+    dir: &Path,
+    listing: &Listing,
+) -> Result<(Directory, Vec<FileToHash>), SourceError> {
     let io_error = |path: &str, source: Errno| tree::io_error("stat", dir.join(path), source);
     let root = sys::open_root(dir).map_err(|source| io_error("", source))?;
-    let (mut folder, mut wanted) = (Folder::default(), Vec::with_capacity(listing.len()));
+    let (mut folder, mut wanted) = (Directory::default(), Vec::with_capacity(listing.len()));
     let mut parents = Parents::default();
     for (path, listed) in listing {
         // Skip paths below a parent that has been replaced by a symbolic link, because they no
         // longer exist in the source.
-        if !parents.are_folders(&root, path).map_err(|source| io_error(path, source))? {
+        if !parents.are_directories(&root, path).map_err(|source| io_error(path, source))? {
             continue;
         }
-        let stat = match sys::stat_at(&root, &*os(path)) {
+        let stat = match sys::stat_at(&root, &*to_os_name(path)) {
             Ok(stat) => stat,
             // The file is tracked but has been deleted.
             Err(Errno::ENOENT | Errno::ENOTDIR) => continue,
@@ -259,26 +274,26 @@ fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceEr
         };
         let kind = sys::kind(&stat);
         match (kind, listed) {
-            (SFlag::S_IFREG, Listed::Entry { executable }) => {
+            (SFlag::S_IFREG, ListedPath::Entry { executable }) => {
                 let mode = match executable {
                     Some(true) => 0o755,
                     Some(false) => 0o644,
                     None => stat.st_mode & 0o777,
                 };
-                wanted.push(Wanted { path: path.clone(), stamp: FileStamp::new(&stat), mode });
+                wanted.push(FileToHash { path: path.clone(), stamp: FileStamp::new(&stat), mode });
             }
             (SFlag::S_IFLNK, _) => {
                 let entry = read_link(&root, path, path, dir)?;
                 folder.insert(path, entry)?;
             }
-            (SFlag::S_IFDIR, Listed::Folder) => {
-                if !matches!(folder.get(path), Some(Entry::Folder(_))) {
-                    folder.insert(path, Entry::Folder(Folder::default()))?;
+            (SFlag::S_IFDIR, ListedPath::Directory) => {
+                if !matches!(folder.get(path), Some(Entry::Directory(_))) {
+                    folder.insert(path, Entry::Directory(Directory::default()))?;
                 }
             }
             // A tracked file has been replaced by a directory, whose entries are listed separately.
-            (SFlag::S_IFDIR, Listed::Entry { .. }) => (),
-            (SFlag::S_IFREG, Listed::Folder) => (),
+            (SFlag::S_IFDIR, ListedPath::Entry { .. }) => (),
+            (SFlag::S_IFREG, ListedPath::Directory) => (),
             // Special files such as sockets belong to a running process and are useless on another
             // machine.
             (kind, _) => {
@@ -297,13 +312,13 @@ struct Parents {
 }
 
 impl Parents {
-    fn are_folders(&mut self, root: &std::os::fd::OwnedFd, path: &str) -> Result<bool, Errno> {
+    fn are_directories(&mut self, root: &std::os::fd::OwnedFd, path: &str) -> Result<bool, Errno> {
         let Some((parent, _)) = path.rsplit_once('/') else { return Ok(true) };
         if let Some(&known) = self.known.get(parent) {
             return Ok(known);
         }
-        let fine = self.are_folders(root, parent)?
-            && match sys::stat_at(root, &*os(parent)) {
+        let fine = self.are_directories(root, parent)?
+            && match sys::stat_at(root, &*to_os_name(parent)) {
                 Ok(stat) => sys::kind(&stat) == SFlag::S_IFDIR,
                 Err(Errno::ENOENT | Errno::ENOTDIR) => false,
                 Err(error) => return Err(error),
@@ -315,18 +330,18 @@ impl Parents {
 
 /// Stores the regular files and adds them to the tree. Also returns the number of files that were
 /// read.
-fn take(
+fn store_files(
     store: &Store,
     dir: &Path,
-    memory: &mut Memo,
-    mut folder: Folder,
-    wanted: &[Wanted],
-) -> Result<(Folder, u32), SourceError> {
+    memory: &mut HashCache,
+    mut folder: Directory,
+    wanted: &[FileToHash],
+) -> Result<(Directory, u32), SourceError> {
     let root = sys::open_root(dir).map_err(|source| tree::io_error("open", dir, source))?;
     // Accept every file, including Git LFS pointer files, which jobs on GitHub also receive.
     let inspect = |_: &str, _: &[u8]| Ok(());
-    let hashing = Hashing { store, root: &root, dir, wanted, inspect: &inspect, refuse: None };
-    let stored = hashing.store_wanted(Some(memory))?;
+    let hashing = FileHasher { store, root: &root, dir, wanted, inspect: &inspect, refuse: None };
+    let stored = hashing.store_files(Some(memory))?;
     for (wanted, digest) in wanted.iter().zip(&stored.digests) {
         folder.insert(&wanted.path, Entry::File(FileEntry::plain(*digest, wanted.mode)))?;
     }

@@ -5,14 +5,14 @@ use std::path::Path;
 
 use ignore::WalkBuilder;
 
-use super::{Listed, Listing, STATE_FOLDER, SourceError};
-use crate::name::text_of;
+use super::{ListedPath, Listing, STATE_DIR, SourceError};
+use crate::name::to_tree_name;
 
 /// Lists every path that no `.gitignore` excludes, including empty directories.
 pub(super) fn list(dir: &Path) -> Result<Listing, SourceError> {
     let mut listing = Listing::new();
     // Do not descend into the state directory, which may belong to another user and be unreadable.
-    let state = dir.join(STATE_FOLDER);
+    let state = dir.join(STATE_DIR);
     let walk = WalkBuilder::new(dir)
         .hidden(false)
         .parents(false)
@@ -30,9 +30,10 @@ pub(super) fn list(dir: &Path) -> Result<Listing, SourceError> {
         if path.as_os_str().is_empty() {
             continue;
         }
-        let text = text_of(path.as_os_str().as_bytes());
+        let text = to_tree_name(path.as_os_str().as_bytes());
         let folder = entry.file_type().is_some_and(|kind| kind.is_dir());
-        let listed = if folder { Listed::Folder } else { Listed::Entry { executable: None } };
+        let listed =
+            if folder { ListedPath::Directory } else { ListedPath::Entry { executable: None } };
         listing.insert(text.into_owned(), listed);
     }
     Ok(listing)
@@ -43,9 +44,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_state_is_not_entered() {
+    fn state_directory_is_not_listed() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::create_dir_all(dir.path().join(STATE_FOLDER).join("agent")).unwrap();
+        std::fs::create_dir_all(dir.path().join(STATE_DIR).join("agent")).unwrap();
         assert_eq!(list(dir.path()).unwrap().into_keys().collect::<Vec<_>>(), [".steading"]);
     }
 }

@@ -13,11 +13,11 @@ pub(super) const NO_GIT: &str = "git is not installed";
 
 /// Prefix of Git's warning about an unreadable directory. Git continues without that directory's
 /// untracked files.
-const CLOSED: &str = "warning: could not open directory ";
+const UNREADABLE_DIR_WARNING: &str = "warning: could not open directory ";
 
 /// Environment variables, set by hooks or users, that would make Git use another repository or
 /// present this one differently.
-const MISLEADING: [&str; 17] = [
+const CLEARED_VARIABLES: [&str; 17] = [
     "GIT_ALTERNATE_OBJECT_DIRECTORIES",
     "GIT_COMMON_DIR",
     "GIT_DEFAULT_HASH",
@@ -39,7 +39,7 @@ const MISLEADING: [&str; 17] = [
 
 /// Configuration keys that make another user's repository unsafe to read, because they can run
 /// programs or load further configuration.
-const STRANGE: [&str; 6] = [
+const UNSAFE_CONFIG_KEYS: [&str; 6] = [
     "filter.",
     "include.",
     "includeif.",
@@ -54,7 +54,7 @@ pub(super) struct Git<'a> {
     dir: &'a Path,
     /// The repository's root, if the repository belongs to another user and must be passed as
     /// `safe.directory`.
-    foreign: Option<&'a Path>,
+    safe_directory: Option<&'a Path>,
     /// An object directory to use instead of the repository's own.
     objects: Option<&'a Path>,
 }
@@ -66,7 +66,7 @@ impl<'a> Git<'a> {
     /// Such a repository is allowed here if its configuration runs none. A clone mounted into a
     /// container is a common case.
     pub(super) fn at(dir: &'a Path, top: &'a Path) -> Result<Self, SourceError> {
-        let mut git = Self { dir, foreign: None, objects: None };
+        let mut git = Self { dir, safe_directory: None, objects: None };
         let us = nix::unistd::geteuid().as_raw();
         let repository = top.join(".git");
         let owners = [top, repository.as_path()].map(|path| path.metadata().map(|meta| meta.uid()));
@@ -79,11 +79,11 @@ impl<'a> Git<'a> {
             git.run("config", &["--file", &config.to_string_lossy(), "--name-only", "--list"])?;
         let named = String::from_utf8_lossy(&named).to_lowercase();
         let strange = |name: &str| {
-            STRANGE.iter().any(|strange| name.starts_with(strange))
+            UNSAFE_CONFIG_KEYS.iter().any(|strange| name.starts_with(strange))
                 && (!name.starts_with("remote.") || name.ends_with(".promisor"))
         };
         if !named.lines().any(strange) {
-            git.foreign = Some(top);
+            git.safe_directory = Some(top);
         }
         Ok(git)
     }
@@ -128,7 +128,7 @@ impl<'a> Git<'a> {
         input: Stdio,
     ) -> Result<Child, SourceError> {
         let mut git = Command::new("git");
-        for name in MISLEADING {
+        for name in CLEARED_VARIABLES {
             git.env_remove(name);
         }
         git.arg("-C")
@@ -141,7 +141,7 @@ impl<'a> Git<'a> {
             .args(["-c", "pack.packSizeLimit=0"])
             .env("GIT_NO_REPLACE_OBJECTS", "1")
             .env("LC_ALL", "C");
-        if let Some(top) = self.foreign {
+        if let Some(top) = self.safe_directory {
             git.arg("-c").arg(format!("safe.directory={}", top.display()));
         }
         if let Some(objects) = self.objects {
@@ -164,11 +164,13 @@ impl<'a> Git<'a> {
     ) -> Result<Vec<u8>, SourceError> {
         let output = child.wait_with_output();
         let output = output.map_err(|error| self.failed(command, error.to_string()))?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         if !output.status.success() {
-            return Err(self.failed(command, said.trim().to_owned()));
+            return Err(self.failed(command, stderr.trim().to_owned()));
         }
-        if let Some(folder) = said.lines().find_map(|line| line.strip_prefix(CLOSED)) {
+        if let Some(folder) =
+            stderr.lines().find_map(|line| line.strip_prefix(UNREADABLE_DIR_WARNING))
+        {
             tracing::warn!(
                 "omitted from the source snapshot: cannot open directory {folder}; make it \
                  readable or add it to `.gitignore`"

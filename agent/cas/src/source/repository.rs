@@ -38,7 +38,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use steading_model::{Digest, DigestFunction};
 
 use super::files::{put, put_with_mode, quoted};
-use super::local::{FACTS, Local, PIN_HOOK, PushRefusal, Upstream};
+use super::local::{LOCAL_WORK_FILE, LocalWork, PIN_HOOK, PushRefusal, Upstream};
 use super::{index, reuse};
 use crate::dir::{Dir, Kind};
 use crate::remove::remove_at;
@@ -50,10 +50,10 @@ pub(super) const INDEX: &str = "index";
 
 /// Suffix of a depth's name, for the empty marker file indicating that the user's clone is
 /// shallower than that depth.
-pub(super) const CUT: &str = ".cut";
+pub(super) const TRUNCATED_SUFFIX: &str = ".cut";
 
 /// Suffix of a depth's name, for the file that lists the commits whose parents the depth includes.
-pub(super) const INNER: &str = ".inner";
+pub(super) const INNER_SUFFIX: &str = ".inner";
 
 /// How long after the start of a second new files are guaranteed to get a timestamp in the next
 /// second. The file timestamp clock lags by up to one tick.
@@ -99,26 +99,26 @@ impl Depth {
 
 /// Describes the history that a checkout actually received.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Laid {
+pub struct CheckoutInfo {
     /// The depth that was used. It differs from the requested depth if the snapshot did not include
     /// that depth.
     pub depth: Depth,
     /// Whether the history is shorter than `depth`, because the user's clone is shallow.
-    pub is_cut: bool,
+    pub is_truncated: bool,
     pub upstream: Upstream,
     pub push_refusal: Option<PushRefusal>,
 }
 
 /// The parameters of a checkout.
 #[derive(Clone, Copy, Debug)]
-pub struct Head<'a> {
+pub struct CheckoutSpec<'a> {
     /// The value of `github.sha`.
     pub commit: &'a str,
     /// The value of `github.ref`.
     pub git_ref: &'a str,
     /// For a pull request, the branch whose remote-tracking ref is set to this commit regardless of
     /// the remote's state. Otherwise empty.
-    pub pulled: &'a str,
+    pub pull_request_branch: &'a str,
     pub depth: Depth,
     /// Number of submodule levels to check out.
     pub submodules: u32,
@@ -142,13 +142,13 @@ pub struct Head<'a> {
 /// # Errors
 ///
 /// [`TreeError`], as when materializing a tree.
-pub fn lay_out(
+pub fn write_git_dir(
     store: &Store,
     repository: &Digest,
     dest: &Dir,
-    head: &Head<'_>,
+    head: &CheckoutSpec<'_>,
     owner: Option<(u32, u32)>,
-) -> Result<Laid, TreeError> {
+) -> Result<CheckoutInfo, TreeError> {
     let failed = |what| move |source: io::Error| io_error(what, dest.path().join(".git"), source);
     let malformed = |why: &str| TreeError::Malformed { digest: *repository, why: why.to_owned() };
     let function = DigestFunction::Blake3;
@@ -171,9 +171,9 @@ pub fn lay_out(
         let bytes = store.get(function, &digest)?.ok_or(TreeError::Missing(digest))?;
         Ok::<_, TreeError>(Some(String::from_utf8_lossy(&bytes).into_owned()))
     };
-    let local = Local::decode(&text_of(FACTS)?.unwrap_or_default());
+    let local = LocalWork::decode(&text_of(LOCAL_WORK_FILE)?.unwrap_or_default());
 
-    let is_folder = dest.kind(".git".as_ref()).map_err(failed("stat"))? == Some(Kind::Folder);
+    let is_folder = dest.kind(".git".as_ref()).map_err(failed("stat"))? == Some(Kind::Directory);
     // Refs in a reftable cannot be written without Git.
     let is_reused =
         head.is_reused && is_folder && dest.beneath(Path::new(".git/reftable")).is_err();
@@ -181,7 +181,7 @@ pub fn lay_out(
         true if is_reused => Ok(()),
         // Keep `modules`, which holds the repositories of submodules that this checkout does not
         // touch.
-        true => dest.beneath(Path::new(".git")).and_then(|git| git.clear_but("modules")),
+        true => dest.beneath(Path::new(".git")).and_then(|git| git.clear_except("modules")),
         false => remove_at(dest.fd(), c".git").map_err(io::Error::from),
     }
     .map_err(failed("remove"))?;
@@ -189,10 +189,11 @@ pub fn lay_out(
     let git = make(".git")?;
     let options = Materialize { owner, ..Materialize::WRITABLE };
     materialize_in(store, &folder(OBJECTS)?, &make(".git/objects")?, &options)?;
-    let earlier = is_reused.then(|| Earlier::take(&git)).transpose().map_err(failed("remove"))?;
+    let earlier =
+        is_reused.then(|| ReusedFiles::take(&git)).transpose().map_err(failed("remove"))?;
     materialize_in(store, &folder(&depth.name())?, &git, &options)?;
     if let Some(earlier) = &earlier {
-        let inner = text_of(&(depth.name() + INNER))?;
+        let inner = text_of(&(depth.name() + INNER_SUFFIX))?;
         earlier.merge_into(&git, inner.as_deref(), owner).map_err(failed("write"))?;
     }
     // Other tools write into these directories without creating them.
@@ -209,7 +210,7 @@ pub fn lay_out(
     let mut settings = earlier.map_or_else(|| initial_config(head), |earlier| earlier.config);
     settings.extend(refs.branch.map(branch_config));
     settings += head.config;
-    let branch = refs.branch.unwrap_or(head.pulled);
+    let branch = refs.branch.unwrap_or(head.pull_request_branch);
     let push_refusal = local.as_ref().and_then(|local| local.push_refusal(head.lfs));
     settings.extend(push_refusal.map(PushRefusal::settings));
     if let Some(local) = &local
@@ -232,7 +233,7 @@ pub fn lay_out(
     let index = index.ok_or_else(|| malformed("the Git repository has no index"))?;
     let index = wire_digest(index.digest.as_ref()).map_err(|why| malformed(&why))?;
     let mut index = store.get(function, &index)?.ok_or(TreeError::Missing(index))?.to_vec();
-    let filtered_s = index::look_at(dest.fd(), &mut index, head.commit.len() / 2)
+    let filtered_s = index::refresh_stat_data(dest.fd(), &mut index, head.commit.len() / 2)
         .ok_or_else(|| malformed("the Git index is invalid"))?;
     // Write the index in a later second than the LFS files. Otherwise Git would compare their
     // content, using a filter that the job may lack.
@@ -242,20 +243,20 @@ pub fn lay_out(
         std::thread::sleep(wait.min(NEXT_SECOND));
     }
     put(&git, "index", &index, owner).map_err(failed("write"))?;
-    let cut = depth.name() + CUT;
+    let cut = depth.name() + TRUNCATED_SUFFIX;
     let is_cut = parts.files.iter().any(|node| node.name == cut);
     let upstream = local.map_or(Upstream::Forge, |local| local.upstream(branch));
-    Ok(Laid { depth, is_cut, upstream, push_refusal })
+    Ok(CheckoutInfo { depth, is_truncated: is_cut, upstream, push_refusal })
 }
 
 /// The files of a reused `.git` that must be merged with the snapshot's versions.
-struct Earlier {
+struct ReusedFiles {
     config: String,
     packed_refs: String,
     shallow: String,
 }
 
-impl Earlier {
+impl ReusedFiles {
     fn take(git: &Dir) -> io::Result<Self> {
         let [config, packed_refs, shallow] =
             ["config", "packed-refs", "shallow"].map(|name| reuse::read(git, name));
@@ -295,7 +296,7 @@ struct Refs<'a> {
 }
 
 impl<'a> Refs<'a> {
-    fn of(head: &Head<'a>) -> Self {
+    fn of(head: &CheckoutSpec<'a>) -> Self {
         let named = if is_ref(head.git_ref) { head.git_ref } else { "" };
         if let Some(branch) = named.strip_prefix("refs/heads/") {
             return Self {
@@ -305,7 +306,8 @@ impl<'a> Refs<'a> {
             };
         }
         let pull = named.strip_prefix("refs/pull/").map(|pull| format!("refs/remotes/pull/{pull}"));
-        let pulled = Some(format!("refs/remotes/origin/{}", head.pulled)).filter(|it| is_ref(it));
+        let pulled = Some(format!("refs/remotes/origin/{}", head.pull_request_branch))
+            .filter(|it| is_ref(it));
         let head = format!("{}\n", head.commit);
         Self { head, branch: None, at_the_commit: pull.into_iter().chain(pulled).collect() }
     }
@@ -326,7 +328,7 @@ pub(super) fn is_ref(name: &str) -> bool {
 
 /// Builds the configuration of a new repository. It also disables `maintenance.auto`, because Git
 /// 2.54 repacks in the background even with `gc.auto = 0`.
-fn initial_config(head: &Head<'_>) -> String {
+fn initial_config(head: &CheckoutSpec<'_>) -> String {
     let (version, format) = match head.commit.len() {
         64 => (1, "[extensions]\n\tobjectformat = sha256\n"),
         _ => (0, ""),
@@ -336,18 +338,18 @@ fn initial_config(head: &Head<'_>) -> String {
          \tlogallrefupdates = true\n{format}[remote \"origin\"]\n\turl = {}\n\
          \tfetch = +refs/heads/*:refs/remotes/origin/*\n[gc]\n\tauto = 0\n\
          [maintenance]\n\tauto = false\n",
-        as_git_writes(head.url),
+        quote_if_needed(head.url),
     )
 }
 
 fn branch_config(branch: &str) -> String {
-    let merge = as_git_writes(&format!("refs/heads/{branch}"));
+    let merge = quote_if_needed(&format!("refs/heads/{branch}"));
     format!("[branch {}]\n\tremote = origin\n\tmerge = {merge}\n", quoted(branch))
 }
 
 /// Quotes a configuration value only if necessary, as Git does. `npm init` parses the file itself
 /// and would keep the quotes.
-fn as_git_writes(value: &str) -> String {
+fn quote_if_needed(value: &str) -> String {
     let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && !"#;\"\\".contains(c);
     if value.chars().all(is_plain) { value.to_owned() } else { quoted(value) }
 }

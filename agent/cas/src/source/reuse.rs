@@ -55,7 +55,7 @@ pub fn reuse(
 ) -> io::Result<()> {
     let git = dest.beneath(Path::new(".git"))?;
     if clean {
-        dest.clear_but(".git")?;
+        dest.clear_except(".git")?;
         git.remove("modules")?;
     }
     for (folder, name) in STALE {
@@ -66,7 +66,7 @@ pub fn reuse(
     let refs = read(&git, "packed-refs");
     let refs = refs.lines().filter(|line| !BRANCHES.iter().any(|it| line.contains(it)));
     put(&git, "packed-refs", packed_refs(refs).as_bytes(), owner)?;
-    put(&git, "config", lasting_settings(&read(&git, "config"), credentials).as_bytes(), owner)
+    put(&git, "config", persistent_settings(&read(&git, "config"), credentials).as_bytes(), owner)
 }
 
 /// Returns a file's text, or an empty string if the file cannot be read.
@@ -87,7 +87,7 @@ pub(super) fn packed_refs<'a>(lines: impl Iterator<Item = &'a str>) -> String {
 
 /// Drops the settings that belong to one checkout: its branches, credentials, sparse checkout, and
 /// the settings for unpushed work.
-fn lasting_settings(config: &str, credentials: &str) -> String {
+fn persistent_settings(config: &str, credentials: &str) -> String {
     let mut section = "";
     let lasting = config.split_inclusive('\n').filter(|line| {
         let line = line.trim_start();

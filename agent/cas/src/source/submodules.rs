@@ -22,18 +22,18 @@ use std::path::{Path, PathBuf};
 use steading_model::Digest;
 
 use super::program::Git;
-use super::repository::{Head, is_ref, lay_out};
-use super::{GitDirs, History, SourceError, State, history};
+use super::repository::{CheckoutSpec, is_ref, write_git_dir};
+use super::{GitDirs, GitState, History, SourceError, history};
 use crate::dir::Dir;
 use crate::hash::FUNCTION;
-use crate::name::os;
+use crate::name::to_os_name;
 use crate::store::Store;
-use crate::tree::{self, Entry, Folder, TreeError, TreeReader, io_error, wire_digest};
+use crate::tree::{self, Directory, Entry, TreeError, TreeReader, io_error, wire_digest};
 
 const LIST: &str = "submodules";
 
 const BRANCHES: &str = "refs/remotes/origin/";
-const DEFAULT: &str = "refs/remotes/origin/HEAD";
+const DEFAULT_BRANCH_REF: &str = "refs/remotes/origin/HEAD";
 
 /// Maximum number of submodules that are listed, and maximum size of the list. Further submodules
 /// remain plain files.
@@ -49,8 +49,8 @@ fn name_of(number: usize) -> String {
 /// [`history::capture`].
 pub(super) fn add(
     store: &Store,
-    (repository, files): (Digest, &Folder),
-    state: &State,
+    (repository, files): (Digest, &Directory),
+    state: &GitState,
     wanted: &History,
     memory: &Path,
 ) -> Result<Digest, SourceError> {
@@ -65,13 +65,13 @@ pub(super) fn add(
     for (number, (path, level, state)) in all.into_iter().take(SUBMODULES_MAX).enumerate() {
         let commit = state.head.as_deref().unwrap_or_default();
         list += &format!("{commit} {level} {path}\0");
-        let Some(Entry::Folder(files)) = files.get(&path).filter(|_| wanted.submodules) else {
+        let Some(Entry::Directory(files)) = files.get(&path).filter(|_| wanted.submodules) else {
             continue;
         };
         let root = tree::save(store, files)?.root;
         let name = blake3::hash(path.as_bytes()).to_hex();
         let memory = PathBuf::from(format!("{}-{name:.16}", memory.display()));
-        let mut own = match history::take(store, (&root, files), state, &of_each, &memory) {
+        let mut own = match history::capture(store, (&root, files), state, &of_each, &memory) {
             Ok(Some(own)) => tree::load(store, &own)?,
             // Skip a submodule that cannot be captured. The checkout reports it, and the other
             // submodules are unaffected.
@@ -82,7 +82,10 @@ pub(super) fn add(
         if let Some((branch, tip)) = state.top.as_deref().and_then(default_branch) {
             for depth in &wanted.depths {
                 let name = depth.name();
-                own.insert(&format!("{name}/{DEFAULT}"), file(&format!("ref: {branch}\n"))?)?;
+                own.insert(
+                    &format!("{name}/{DEFAULT_BRANCH_REF}"),
+                    file(&format!("ref: {branch}\n"))?,
+                )?;
                 // A shallow history has no branches, so add the default branch if it is at this
                 // commit. Otherwise the ref stays dangling until it is fetched.
                 if depth.commits > 0 && tip.trim_ascii() == commit.as_bytes() {
@@ -90,7 +93,7 @@ pub(super) fn add(
                 }
             }
         }
-        folder.insert(&name_of(number), Entry::Folder(own))?;
+        folder.insert(&name_of(number), Entry::Directory(own))?;
     }
     folder.insert(LIST, file(&list)?)?;
     Ok(tree::save(store, &folder)?.root)
@@ -98,15 +101,21 @@ pub(super) fn add(
 
 /// Returns the ref of the remote's default branch, and that branch's commit as printed by Git.
 fn default_branch(top: &Path) -> Option<(String, Vec<u8>)> {
-    let text = std::fs::read_to_string(GitDirs::of(top).common.join(DEFAULT)).ok()?;
+    let text = std::fs::read_to_string(GitDirs::of(top).common.join(DEFAULT_BRANCH_REF)).ok()?;
     let branch = text.trim_end().strip_prefix("ref: ");
-    let branch =
-        branch.filter(|it| it.starts_with(BRANCHES) && is_ref(it) && !it.starts_with(DEFAULT))?;
+    let branch = branch.filter(|it| {
+        it.starts_with(BRANCHES) && is_ref(it) && !it.starts_with(DEFAULT_BRANCH_REF)
+    })?;
     let tip = Git::at(top, top).and_then(|git| git.run("rev-parse", &["--verify", "-q", branch]));
     Some((branch.to_owned(), tip.unwrap_or_default()))
 }
 
-fn gather<'a>(state: &'a State, above: &str, level: u32, all: &mut Vec<(String, u32, &'a State)>) {
+fn gather<'a>(
+    state: &'a GitState,
+    above: &str,
+    level: u32,
+    all: &mut Vec<(String, u32, &'a GitState)>,
+) {
     for (path, inner) in &state.submodules {
         all.push((format!("{above}{path}"), level, inner));
         gather(inner, &format!("{above}{path}/"), level + 1, all);
@@ -123,11 +132,11 @@ fn gather<'a>(state: &'a State, above: &str, level: u32, all: &mut Vec<(String, 
 /// # Errors
 ///
 /// Same as [`write_git_dir`].
-pub fn lay_out_submodules(
+pub fn write_submodule_git_dirs(
     store: &Store,
     repository: &Digest,
     dest: &Dir,
-    head: &Head<'_>,
+    head: &CheckoutSpec<'_>,
     owner: Option<(u32, u32)>,
 ) -> Result<Vec<String>, TreeError> {
     let malformed = |why: &str| TreeError::Malformed { digest: *repository, why: why.to_owned() };
@@ -146,23 +155,23 @@ pub fn lay_out_submodules(
             return Err(malformed("the submodule list is invalid"));
         };
         // The directory was inside a submodule that has been emptied.
-        let Ok(folder) = dest.beneath(Path::new(&*os(path))) else { continue };
+        let Ok(folder) = dest.beneath(Path::new(&*to_os_name(path))) else { continue };
         let own = parts.directories.iter().find(|node| node.name == name_of(number));
         let is_wanted = level.parse().is_ok_and(|level: u32| level <= head.submodules);
         let failed = |source| io_error("empty", folder.path().to_owned(), source);
         match own.filter(|_| is_wanted) {
             Some(own) => {
                 let own = wire_digest(own.digest.as_ref()).map_err(|why| malformed(&why))?;
-                let head = Head {
+                let head = CheckoutSpec {
                     commit,
                     git_ref: "",
-                    pulled: "",
+                    pull_request_branch: "",
                     url: "",
                     config: "",
                     is_reused: false,
                     ..*head
                 };
-                lay_out(store, &own, &folder, &head, owner)?;
+                write_git_dir(store, &own, &folder, &head, owner)?;
             }
             // Keep a repository from an earlier checkout, which still exists only if this checkout
             // does not clean.

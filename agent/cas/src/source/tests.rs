@@ -86,7 +86,7 @@ fn executable_bits_count_before_and_after_they_are_staged() {
 }
 
 #[test]
-fn who_made_the_tree_and_when_makes_no_difference() {
+fn snapshot_ignores_timestamps_and_permission_bits() {
     let one = Tree::new().git();
     let two = Tree::new();
     for source in [&one, &two] {
@@ -117,7 +117,7 @@ fn part_of_a_repository_can_be_the_source() {
 }
 
 #[test]
-fn a_folder_that_its_repository_ignores_stands_for_itself() {
+fn ignored_directory_is_snapshotted_as_a_plain_directory() {
     let source = Tree::new().git();
     source.write(".gitignore", "scratch\n");
     source.write("scratch/a", "a");
@@ -127,7 +127,7 @@ fn a_folder_that_its_repository_ignores_stands_for_itself() {
 }
 
 #[test]
-fn submodules_come_along_as_far_as_they_are_checked_out() {
+fn checked_out_submodules_are_included() {
     let library = Tree::new().git();
     library.write("lib.c", "l");
     library.run(&["add", "."]);
@@ -147,7 +147,7 @@ fn submodules_come_along_as_far_as_they_are_checked_out() {
 }
 
 #[test]
-fn repositories_come_along_whatever_bytes_their_folders_have() {
+fn repositories_with_non_utf8_paths_are_included() {
     let latin: &std::ffi::OsStr = std::os::unix::ffi::OsStrExt::from_bytes(b"caf\xe9");
     let source = Tree::new().git();
     let inner = source.path(".").join(latin);
@@ -173,7 +173,7 @@ fn repositories_come_along_whatever_bytes_their_folders_have() {
 }
 
 #[test]
-fn outside_git_ignore_files_and_empty_folders_count() {
+fn plain_directory_honours_gitignore_and_keeps_empty_directories() {
     let source = Tree::new();
     source.write(".gitignore", "*.log\n");
     source.write("sub/.gitignore", "/private\n");
@@ -199,7 +199,7 @@ fn outside_git_ignore_files_and_empty_folders_count() {
 }
 
 #[test]
-fn the_farms_own_state_is_no_source() {
+fn state_directory_and_store_are_excluded() {
     for source in [Tree::new(), Tree::new().git()] {
         source.write(".steading/pipelines/main.yml", "jobs: {}");
         source.write(".steading/state/cas/x", "x");
@@ -245,7 +245,7 @@ fn only_what_changed_is_read_again() {
 }
 
 #[test]
-fn where_changes_need_not_show_in_times_all_is_read_again() {
+fn files_with_unreliable_timestamps_are_always_rehashed() {
     // On tmpfs, a write through a memory map does not update the file's timestamps.
     let Ok(dir) = TempDir::new_in("/dev/shm") else {
         skip("shm", "/dev/shm is not writable");
@@ -259,7 +259,7 @@ fn where_changes_need_not_show_in_times_all_is_read_again() {
 }
 
 #[test]
-fn a_memory_that_is_torn_or_of_another_store_costs_only_time() {
+fn corrupt_or_stale_hash_cache_does_not_change_the_snapshot() {
     let mut source = Tree::new();
     source.write("a", "content");
     source.age();
@@ -286,7 +286,7 @@ fn a_memory_that_is_torn_or_of_another_store_costs_only_time() {
 }
 
 #[test]
-fn names_of_any_bytes_are_kept_and_what_no_tree_holds_is_left_out() {
+fn non_utf8_names_are_kept_and_special_files_omitted() {
     for source in [Tree::new(), Tree::new().git()] {
         let name: &std::ffi::OsStr = std::os::unix::ffi::OsStrExt::from_bytes(b"caf\xe9");
         fs::write(source.path(".").join(name), "x").unwrap();
@@ -306,7 +306,7 @@ fn names_of_any_bytes_are_kept_and_what_no_tree_holds_is_left_out() {
 }
 
 #[test]
-fn strange_names_are_kept_to_the_letter() {
+fn unusual_file_names_are_preserved_exactly() {
     let source = Tree::new().git();
     let names = [" lead", "new\nline", "quo\"te", "tab\there", "ünï", "-dash", "a b"];
     for name in names {
@@ -391,7 +391,7 @@ impl Tree {
     fn snapshot_of(&self, part: &str) -> Snapshot {
         let memo = self.dir.path().join("memo");
         let now = SystemTime::now() + self.later;
-        let files = Files::of(&self.path(part), &History::default()).unwrap();
+        let files = Files::list(&self.path(part), &History::default()).unwrap();
         self.describe(snapshot_at(now, &self.store, files, &memo, &History::default()).unwrap())
     }
 
@@ -410,8 +410,8 @@ impl Tree {
             Entry::File(file) if file.executable => paths.push(format!("{path}*")),
             Entry::File(_) => paths.push(path.to_owned()),
             Entry::Symlink { target } => paths.push(format!("{path} -> {target}")),
-            Entry::Folder(folder) if folder.entries.is_empty() => paths.push(format!("{path}/")),
-            Entry::Folder(_) => (),
+            Entry::Directory(folder) if folder.entries.is_empty() => paths.push(format!("{path}/")),
+            Entry::Directory(_) => (),
         })
         .unwrap();
         paths.sort();

@@ -29,8 +29,8 @@ use nix::unistd::{UnlinkatFlags, unlinkat};
 use parking_lot::RwLockReadGuard;
 use steading_model::{Digest, DigestFunction};
 
-use super::index::Known;
-use super::write::{BLOB_MODE, finish};
+use super::index::Presence;
+use super::write::{BLOB_MODE, set_blob_attributes};
 use super::{Store, StoreError, scan};
 
 /// Maximum size of a directly written blob. A larger blob would block its shard's readers for no
@@ -40,8 +40,11 @@ const DIRECT_BYTES_MAX: usize = 1 << 20;
 impl Store {
     /// Takes the shard's shared lock, which excludes direct writers. A durable store has no direct
     /// writes and skips the lock, to avoid waiting for other threads' syncs.
-    pub(super) fn no_writer(&self, digest: &Digest) -> Option<RwLockReadGuard<'_, ()>> {
-        (!self.is_durable()).then(|| self.0.shared.put_into(digest.hash[0]))
+    pub(super) fn exclude_direct_writers(
+        &self,
+        digest: &Digest,
+    ) -> Option<RwLockReadGuard<'_, ()>> {
+        (!self.is_durable()).then(|| self.0.shared.lock_shard_shared(digest.hash[0]))
     }
 
     /// Stores one already hashed blob without checking the size limit. Call
@@ -74,24 +77,25 @@ impl Store {
             return false;
         }
         let shared = &self.0.shared;
-        let _place = shared.remove_from(digest.hash[0]);
-        if shared.index().look(&self.key(function, digest), digest.size, 0) != Known::Absent {
+        let _place = shared.lock_shard_exclusive(digest.hash[0]);
+        if shared.index().lookup(&self.key(function, digest), digest.size, 0) != Presence::Absent {
             return false;
         }
         let path = self.blob_path(function, digest);
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
         let mode = Mode::from_bits_truncate(BLOB_MODE);
-        let create = || openat(shared.folders.blobs(), path.as_str(), flags, mode);
+        let create = || openat(shared.directories.blobs(), path.as_str(), flags, mode);
         let created = match create() {
-            Err(Errno::ENOENT) => shared.make_folders(&path).and_then(|_| create()),
+            Err(Errno::ENOENT) => shared.create_parents(&path).and_then(|_| create()),
             created => created,
         };
         let Ok(mut file) = created.map(File::from) else { return false };
-        let is_whole = file.write_all(bytes).is_ok() && finish(&file, BLOB_MODE).is_ok();
+        let is_whole =
+            file.write_all(bytes).is_ok() && set_blob_attributes(&file, BLOB_MODE).is_ok();
         if is_whole {
-            self.enter(function, digest, &mut shared.index());
+            self.add_to_index(function, digest, &mut shared.index());
         } else {
-            let _ = unlinkat(shared.folders.blobs(), path.as_str(), UnlinkatFlags::NoRemoveDir);
+            let _ = unlinkat(shared.directories.blobs(), path.as_str(), UnlinkatFlags::NoRemoveDir);
         }
         is_whole
     }
@@ -111,7 +115,7 @@ mod tests {
     use crate::hash::digest_of;
 
     #[test]
-    fn what_a_killed_writer_left_is_missing_or_as_good_as_any_blob() {
+    fn killed_writer_leaves_a_missing_or_complete_blob() {
         let dir = tempfile::tempdir().unwrap();
         let (bytes, digest) = (b"a layer", digest_of(Blake3, b"a layer"));
         let file = dir.path().join("blobs").join(open(dir.path()).blob_path(Blake3, &digest));
@@ -129,13 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn the_first_blob_of_a_folder_takes_the_short_way_too() {
+    fn first_blob_of_a_shard_is_written_directly() {
         let dir = tempfile::tempdir().unwrap();
         assert!(open(dir.path()).put_directly(Blake3, &digest_of(Blake3, b"one"), b"one"));
     }
 
     #[test]
-    fn nobody_opens_a_part_of_a_blob_that_is_evicted_and_put_again_and_again() {
+    fn readers_never_see_a_partially_rewritten_blob() {
         let dir = tempfile::tempdir().unwrap();
         let (store, bytes) = (open(dir.path()), vec![7; 100_000]);
         let digest = digest_of(Blake3, &bytes);
@@ -143,12 +147,12 @@ mod tests {
             let writer = scope.spawn(|| {
                 for _ in 0..300 {
                     store.put(Blake3, &bytes).unwrap();
-                    store.make_room(u64::MAX);
+                    store.free_space(u64::MAX);
                 }
             });
             while !writer.is_finished() {
                 // Simulate a reader whose lookup found the blob a moment ago.
-                let file = store.open_file(Blake3, &digest, Known::Present).unwrap();
+                let file = store.open_file(Blake3, &digest, Presence::Present).unwrap();
                 let read = file.map(|mut it| it.read_to_end(&mut Vec::new()).unwrap());
                 assert!(read.is_none_or(|it| it == bytes.len()), "{read:?} bytes");
             }

@@ -17,12 +17,12 @@ use parking_lot::RwLock;
 use super::{Shared, StoreError, open_dir};
 
 #[derive(Debug)]
-pub(super) struct Folders {
+pub(super) struct StoreDirs {
     blobs: RwLock<Arc<OwnedFd>>,
     tmp: RwLock<Arc<OwnedFd>>,
 }
 
-impl Folders {
+impl StoreDirs {
     pub(super) fn open(blobs: &Path, tmp: &Path) -> Result<Self, StoreError> {
         let open = |path| open_dir(path).map(|it| RwLock::new(Arc::new(it)));
         Ok(Self { blobs: open(blobs)?, tmp: open(tmp)? })
@@ -41,46 +41,49 @@ impl Folders {
 impl Shared {
     /// Runs `make`, which creates an entry directly in `blobs/` or `tmp/`. If the directory has
     /// been deleted, recreates it and retries. The parent of the store's root is never created.
-    pub(super) fn in_folders<T>(&self, make: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
+    pub(super) fn retry_if_deleted<T>(
+        &self,
+        make: impl Fn() -> Result<T, Errno>,
+    ) -> Result<T, Errno> {
         match make() {
             Err(Errno::ENOENT) => {
-                self.renew("blobs", &self.folders.blobs);
-                self.renew("tmp", &self.folders.tmp);
+                self.recreate_if_deleted("blobs", &self.directories.blobs);
+                self.recreate_if_deleted("tmp", &self.directories.tmp);
                 make()
             }
             made => made,
         }
     }
 
-    fn renew(&self, name: &str, folder: &RwLock<Arc<OwnedFd>>) {
-        let (mut folder, path) = (folder.write(), self.root.join(name));
+    fn recreate_if_deleted(&self, name: &str, directory: &RwLock<Arc<OwnedFd>>) {
+        let (mut directory, path) = (directory.write(), self.root.join(name));
         let is_made = |path: &Path| {
             let made = fs::DirBuilder::new().mode(0o700).create(path);
             made.err().is_none_or(|error| error.kind() == ErrorKind::AlreadyExists)
         };
-        if fstat(&*folder).is_ok_and(|it| it.st_nlink == 0)
+        if fstat(&*directory).is_ok_and(|it| it.st_nlink == 0)
             && is_made(&self.root)
             && is_made(&path)
             && let Ok(new) = open_dir(&path)
             && (!self.options.durable || nix::unistd::syncfs(&new).is_ok())
         {
             tracing::warn!(path = %path.display(), "re-created a missing blob store directory");
-            *folder = Arc::new(new);
+            *directory = Arc::new(new);
         }
     }
 
     /// Creates the missing parent directories of a blob's path, and returns how many levels it
     /// created.
-    pub(super) fn make_folders(&self, path: &str) -> Result<usize, Errno> {
-        let Some((folder, _)) = path.rsplit_once('/') else { return Ok(0) };
-        let make = || match mkdirat(self.folders.blobs(), folder, Mode::S_IRWXU) {
+    pub(super) fn create_parents(&self, path: &str) -> Result<usize, Errno> {
+        let Some((directory, _)) = path.rsplit_once('/') else { return Ok(0) };
+        let make = || match mkdirat(self.directories.blobs(), directory, Mode::S_IRWXU) {
             Err(Errno::EEXIST) => Ok(()),
             made => made,
         };
         match make() {
             Err(Errno::ENOENT) => {
-                let above = self.make_folders(folder)?;
-                self.in_folders(make).map(|()| above + 1)
+                let above = self.create_parents(directory)?;
+                self.retry_if_deleted(make).map(|()| above + 1)
             }
             made => made.map(|()| 1),
         }
@@ -89,30 +92,34 @@ impl Shared {
 
 /// Returns the first blob directory of the store in `dir` that this user cannot write to. This
 /// function blocks.
-pub fn closed_folder(dir: &Path) -> Option<PathBuf> {
-    first_below(&dir.join("blobs"), 0, &|it| {
+pub fn find_unwritable_directory(dir: &Path) -> Option<PathBuf> {
+    find_directory(&dir.join("blobs"), 0, &|it| {
         faccessat(AT_FDCWD, it, AccessFlags::W_OK, AtFlags::AT_EACCESS) == Err(Errno::EACCES)
     })
 }
 
 /// Finds the first store directory that matches `predicate`, without listing any blobs. `depth` is
 /// the depth of `directory`, not counting the `@PROJECT` level.
-fn first_below(folder: &Path, depth: u8, is_it: &dyn Fn(&Path) -> bool) -> Option<PathBuf> {
-    if is_it(folder) {
-        return Some(folder.to_owned());
+fn find_directory(
+    directory: &Path,
+    depth: u8,
+    predicate: &dyn Fn(&Path) -> bool,
+) -> Option<PathBuf> {
+    if predicate(directory) {
+        return Some(directory.to_owned());
     }
     // Stop at the shard directories. The layout is `@PROJECT/FUNCTION/AB`, and `@PROJECT` is
     // optional.
     if depth == 2 {
         return None;
     }
-    fs::read_dir(folder)
+    fs::read_dir(directory)
         .ok()?
         .flatten()
         .filter(|it| it.file_type().is_ok_and(|it| it.is_dir()) && it.file_name() != "lost+found")
         .find_map(|it| {
             let is_project = it.file_name().as_encoded_bytes().starts_with(b"@");
-            first_below(&it.path(), depth + u8::from(!is_project), is_it)
+            find_directory(&it.path(), depth + u8::from(!is_project), predicate)
         })
 }
 
@@ -121,12 +128,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_folder_of_a_store_is_looked_at_and_nothing_among_its_blobs() {
+    fn search_covers_all_directories_but_not_shard_contents() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["@1/blake3/ab/x", "sha256/cd/x"] {
             fs::create_dir_all(dir.path().join(name)).unwrap();
         }
-        let finds = |name: &&str| first_below(dir.path(), 0, &|it| it.ends_with(name)).is_some();
+        let finds = |name: &&str| find_directory(dir.path(), 0, &|it| it.ends_with(name)).is_some();
         assert_eq!(["@1", "ab", "cd", "x"].each_ref().map(finds), [true, true, true, false]);
     }
 }

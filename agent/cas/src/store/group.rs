@@ -14,7 +14,7 @@ const CALLERS_MAX: usize = 256;
 
 /// One writer's blobs, and the channel for the result.
 #[derive(Debug)]
-struct Waiting {
+struct PendingWrite {
     space: Space,
     function: DigestFunction,
     blobs: Vec<(Digest, Bytes)>,
@@ -23,8 +23,8 @@ struct Waiting {
 
 /// The writers that are waiting for the next sync. The queue has at most one entry per caller.
 #[derive(Debug, Default)]
-pub(super) struct Group {
-    waiting: VecDeque<Waiting>,
+pub(super) struct CommitGroup {
+    waiting: VecDeque<PendingWrite>,
     /// Whether a commit task is running. The task drains the queue before it stops.
     active: bool,
 }
@@ -37,7 +37,7 @@ impl Store {
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
     ) -> Result<(), StoreError> {
-        if self.2 == super::Use::OnTrial {
+        if self.2 == super::AccessMode::Provisional {
             // Provisional writes are not grouped, because the group's other blobs must not become
             // provisional.
             let store = self.clone();
@@ -46,14 +46,14 @@ impl Store {
         let (done, answer) = oneshot::channel();
         let first = {
             let mut group = self.0.shared.group.lock();
-            group.waiting.push_back(Waiting { space: self.3, function, blobs, done });
+            group.waiting.push_back(PendingWrite { space: self.3, function, blobs, done });
             !std::mem::replace(&mut group.active, true)
         };
         if first {
             let store = self.clone();
             // Detach the task, which keeps serving other writers after this caller has its result.
             // If the task panics, the dropped senders notify the writers.
-            drop(tokio::task::spawn_blocking(move || store.put_waiting()));
+            drop(tokio::task::spawn_blocking(move || store.commit_pending()));
         }
         match answer.await {
             Ok(answer) => answer,
@@ -63,10 +63,10 @@ impl Store {
     }
 
     /// Commits batches until the queue is empty.
-    fn put_waiting(&self) {
-        let _rest = Rest(self);
+    fn commit_pending(&self) {
+        let _rest = PanicGuard(self);
         loop {
-            let batch: Vec<Waiting> = {
+            let batch: Vec<PendingWrite> = {
                 let mut group = self.0.shared.group.lock();
                 let count = group.waiting.len().min(CALLERS_MAX);
                 if count == 0 {
@@ -79,11 +79,11 @@ impl Store {
         }
     }
 
-    fn put_batch(&self, batch: Vec<Waiting>) {
-        let kind = |one: &Waiting| (one.space, one.function);
+    fn put_batch(&self, batch: Vec<PendingWrite>) {
+        let kind = |one: &PendingWrite| (one.space, one.function);
         if batch.len() > 1 && batch.iter().all(|one| kind(one) == kind(&batch[0])) {
             let blobs = batch.iter().flat_map(|one| &one.blobs);
-            if self.of(batch[0].space).put_hashed(batch[0].function, blobs).is_ok() {
+            if self.for_space(batch[0].space).put_hashed(batch[0].function, blobs).is_ok() {
                 for one in batch {
                     // Ignore a closed channel, which means that the caller has stopped waiting.
                     let _ = one.done.send(Ok(()));
@@ -93,16 +93,16 @@ impl Store {
         }
         // Write each caller's blobs separately, so that each caller gets its own error.
         for one in batch {
-            let _ = one.done.send(self.of(one.space).put_hashed(one.function, &one.blobs));
+            let _ = one.done.send(self.for_space(one.space).put_hashed(one.function, &one.blobs));
         }
     }
 }
 
 /// Resets the group if the commit task panics. The waiting writers are notified, and the next
 /// writer starts a new task.
-struct Rest<'a>(&'a Store);
+struct PanicGuard<'a>(&'a Store);
 
-impl Drop for Rest<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let mut group = self.0.0.shared.group.lock();
@@ -121,13 +121,13 @@ mod tests {
     const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
     #[tokio::test]
-    async fn what_several_callers_put_at_once_is_there_when_each_is_answered() {
+    async fn grouped_writes_are_readable_when_each_caller_returns() {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions { bytes_max: 1 << 30, durable: true };
         let store = Store::open(dir.path(), options).unwrap();
         let mut callers = tokio::task::JoinSet::new();
         for number in 0..40_u8 {
-            let store = store.of(Space::from_number(u64::from(number % 3)));
+            let store = store.for_space(Space::from_number(u64::from(number % 3)));
             callers.spawn(async move {
                 // Some callers write identical blobs.
                 let bytes = Bytes::from(vec![number % 30; 100]);

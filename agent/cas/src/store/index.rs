@@ -50,35 +50,35 @@ const UNUSED_US_MAX: u64 = 3_600_000_000;
 /// The index entry of one blob. An entry takes about 70 bytes with its key, so a million blobs need
 /// less than 160 MiB.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Meta {
+pub(super) struct BlobMeta {
     pub(super) size: u64,
     /// Time of last use, in microseconds since the Unix epoch. Zero means unused since the store
     /// was opened, in which case the file's access time applies.
     pub(super) used: u64,
     /// The state of the blob's executable copy, if one was created since the store was opened.
-    pub(super) twin: Option<Twin>,
+    pub(super) executable_copy: Option<ExecutableCopy>,
     /// Whether the content has been verified since the store was opened and since the blob's last
     /// long idle period.
-    pub(super) checked: bool,
+    pub(super) is_verified: bool,
     /// The CRC-32C of the verified content, if computed. It detects bit rot more cheaply than the
     /// digest.
-    pub(super) sum: Option<NonZeroU32>,
+    pub(super) crc: Option<NonZeroU32>,
     /// Whether the blob has been accessed only through provisional handles.
-    pub(super) on_trial: bool,
+    pub(super) is_provisional: bool,
     /// Whether the blob was rolled back. If it is still provisional, it is removed once it is
     /// unpinned.
-    pub(super) condemned: bool,
+    pub(super) is_rolled_back: bool,
 }
 
 /// The state of a blob's executable copy, which is never hashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Twin {
-    Believed,
+pub(super) enum ExecutableCopy {
+    Trusted,
     /// The copy has been unused for a long time, and is recreated when it is next needed.
     Stale,
 }
 
-impl Meta {
+impl BlobMeta {
     /// Returns the disk usage of the blob's files, in bytes.
     pub(super) fn bytes(&self) -> u64 {
         let file = match self.size {
@@ -86,13 +86,13 @@ impl Meta {
             0 => 0,
             size => size.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES).max(FILE_BYTES_MIN),
         };
-        if self.twin.is_some() { file.saturating_mul(2) } else { file }
+        if self.executable_copy.is_some() { file.saturating_mul(2) } else { file }
     }
 }
 
 /// The result of an index lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Known {
+pub(super) enum Presence {
     /// The blob exists and has been verified.
     Present,
     /// The blob does not exist.
@@ -104,7 +104,7 @@ pub(super) enum Known {
 
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    blobs: HashMap<Key, Meta>,
+    blobs: HashMap<Key, BlobMeta>,
     pins: HashMap<Key, u32>,
     bytes: u64,
     /// Whether the startup scan has finished.
@@ -112,28 +112,29 @@ pub(super) struct Index {
 }
 
 impl Index {
-    pub(super) fn look(&mut self, key: &Key, size: u64, now: u64) -> Known {
+    pub(super) fn lookup(&mut self, key: &Key, size: u64, now: u64) -> Presence {
         match self.blobs.get_mut(key) {
             Some(meta) if meta.size == size => {
                 if now.saturating_sub(meta.used) >= UNUSED_US_MAX {
-                    (meta.checked, meta.twin) = (false, meta.twin.and(Some(Twin::Stale)));
+                    (meta.is_verified, meta.executable_copy) =
+                        (false, meta.executable_copy.and(Some(ExecutableCopy::Stale)));
                 }
                 meta.used = meta.used.max(now);
-                if meta.checked { Known::Present } else { Known::Unknown }
+                if meta.is_verified { Presence::Present } else { Presence::Unknown }
             }
             // The hash belongs to a blob of a different size, so the requested blob cannot exist.
-            Some(_) => Known::Absent,
-            None if self.complete => Known::Absent,
-            None => Known::Unknown,
+            Some(_) => Presence::Absent,
+            None if self.complete => Presence::Absent,
+            None => Presence::Unknown,
         }
     }
 
-    pub(super) fn insert(&mut self, key: Key, mut meta: Meta) {
+    pub(super) fn insert(&mut self, key: Key, mut meta: BlobMeta) {
         // Rewriting a blob does not affect its executable copy.
         if let Some(old) = self.blobs.get(&key) {
-            meta.twin = meta.twin.or(old.twin);
-            meta.on_trial &= old.on_trial;
-            meta.condemned |= old.condemned;
+            meta.executable_copy = meta.executable_copy.or(old.executable_copy);
+            meta.is_provisional &= old.is_provisional;
+            meta.is_rolled_back |= old.is_rolled_back;
         }
         self.bytes += meta.bytes();
         if let Some(old) = self.blobs.insert(key, meta) {
@@ -142,47 +143,50 @@ impl Index {
     }
 
     /// Adds a blob that the startup scan found. An existing entry is more recent and is kept.
-    pub(super) fn found(&mut self, key: Key, size: u64) {
+    pub(super) fn insert_scanned(&mut self, key: Key, size: u64) {
         if !self.blobs.contains_key(&key) {
-            self.insert(key, Meta { size, ..Meta::default() });
+            self.insert(key, BlobMeta { size, ..BlobMeta::default() });
         }
     }
 
     /// Marks a blob as verified. Returns false if the blob has been removed in the meantime.
-    pub(super) fn set_checked(&mut self, key: Key, size: u64, now: u64) -> bool {
+    pub(super) fn set_verified(&mut self, key: Key, size: u64, now: u64) -> bool {
         match self.blobs.get_mut(&key) {
-            Some(meta) => meta.checked = true,
+            Some(meta) => meta.is_verified = true,
             None if self.complete => return false,
-            None => self.insert(key, Meta { size, used: now, checked: true, ..Meta::default() }),
+            None => self.insert(
+                key,
+                BlobMeta { size, used: now, is_verified: true, ..BlobMeta::default() },
+            ),
         }
         true
     }
 
-    pub(super) fn set_sum(&mut self, key: &Key, sum: Option<NonZeroU32>) {
+    pub(super) fn set_crc(&mut self, key: &Key, sum: Option<NonZeroU32>) {
         if let Some(meta) = self.blobs.get_mut(key) {
-            meta.sum = sum;
+            meta.crc = sum;
         }
     }
 
-    pub(super) fn set_wanted(&mut self, key: &Key) {
+    pub(super) fn set_permanent(&mut self, key: &Key) {
         if let Some(meta) = self.blobs.get_mut(key) {
-            meta.on_trial = false;
+            meta.is_provisional = false;
         }
     }
 
-    pub(super) fn set_twin(&mut self, key: Key) {
+    pub(super) fn set_executable_copy(&mut self, key: Key) {
         if let Some(meta) = self.get(&key) {
-            self.insert(key, Meta { twin: Some(Twin::Believed), ..meta });
+            self.insert(key, BlobMeta { executable_copy: Some(ExecutableCopy::Trusted), ..meta });
         }
     }
 
-    pub(super) fn remove(&mut self, key: &Key) -> Option<Meta> {
+    pub(super) fn remove(&mut self, key: &Key) -> Option<BlobMeta> {
         let meta = self.blobs.remove(key)?;
         self.bytes -= meta.bytes();
         Some(meta)
     }
 
-    pub(super) fn get(&self, key: &Key) -> Option<Meta> {
+    pub(super) fn get(&self, key: &Key) -> Option<BlobMeta> {
         self.blobs.get(key).copied()
     }
 
@@ -203,17 +207,17 @@ impl Index {
                 self.pins.remove(key);
             }
         }
-        self.is_to_go(key)
+        self.should_remove(key)
     }
 
-    pub(super) fn is_to_go(&self, key: &Key) -> bool {
-        let meta = self.blobs.get(key).filter(|meta| meta.condemned && meta.on_trial);
+    pub(super) fn should_remove(&self, key: &Key) -> bool {
+        let meta = self.blobs.get(key).filter(|meta| meta.is_rolled_back && meta.is_provisional);
         meta.is_some() && !self.is_pinned(key)
     }
 
-    pub(super) fn condemn(&mut self, key: &Key) {
+    pub(super) fn mark_rolled_back(&mut self, key: &Key) {
         if let Some(meta) = self.blobs.get_mut(key) {
-            meta.condemned = true;
+            meta.is_rolled_back = true;
         }
     }
 
@@ -230,15 +234,15 @@ impl Index {
     }
 
     pub(super) fn digests(&self) -> Vec<(Space, DigestFunction, Digest)> {
-        let digest = |(key, meta): (&Key, &Meta)| {
+        let digest = |(key, meta): (&Key, &BlobMeta)| {
             (key.space, key.function, Digest { hash: key.hash, size: meta.size })
         };
         self.blobs.iter().map(digest).collect()
     }
 
     /// Lists the eviction candidates in arbitrary order.
-    pub(super) fn unpinned(&self) -> Vec<(Key, Meta)> {
-        let free = |(key, _): &(&Key, &Meta)| !self.pins.contains_key(*key);
+    pub(super) fn unpinned(&self) -> Vec<(Key, BlobMeta)> {
+        let free = |(key, _): &(&Key, &BlobMeta)| !self.pins.contains_key(*key);
         self.blobs.iter().filter(free).map(|(key, meta)| (*key, *meta)).collect()
     }
 }
@@ -263,22 +267,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_blob_that_lay_unused_for_long_is_not_believed_until_it_was_read_again() {
+    fn long_unused_blob_must_be_verified_again() {
         let mut index = Index::default();
         let key = Key { space: Space::UNDIVIDED, function: DigestFunction::Blake3, hash: [1; 32] };
         let hours = |tenths: u64| tenths * UNUSED_US_MAX / 10;
-        index.set_checked(key, 7, hours(0));
-        index.set_twin(key);
-        for (at, want) in
-            [(9, Known::Present), (18, Known::Present), (29, Known::Unknown), (30, Known::Unknown)]
-        {
-            assert_eq!(index.look(&key, 7, hours(at)), want, "{at}");
+        index.set_verified(key, 7, hours(0));
+        index.set_executable_copy(key);
+        for (at, want) in [
+            (9, Presence::Present),
+            (18, Presence::Present),
+            (29, Presence::Unknown),
+            (30, Presence::Unknown),
+        ] {
+            assert_eq!(index.lookup(&key, 7, hours(at)), want, "{at}");
         }
-        index.set_checked(key, 7, hours(30));
-        assert_eq!(index.look(&key, 7, hours(31)), Known::Present);
+        index.set_verified(key, 7, hours(30));
+        assert_eq!(index.lookup(&key, 7, hours(31)), Presence::Present);
         assert_eq!(
-            (index.get(&key).unwrap().twin, index.bytes),
-            (Some(Twin::Stale), 2 * FILE_BYTES_MIN)
+            (index.get(&key).unwrap().executable_copy, index.bytes),
+            (Some(ExecutableCopy::Stale), 2 * FILE_BYTES_MIN)
         );
     }
 }

@@ -36,14 +36,14 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use steading_base::{FileError, if_there};
+use steading_base::{FileError, if_exists};
 use steading_model::{Digest, DigestFunction, Space};
 
-pub use folders::closed_folder;
+pub use folders::find_unwritable_directory;
 use index::{Index, Key, UseClock};
-pub(crate) use read::Linked;
+pub(crate) use read::LinkOutcome;
 pub use write::hash_reader;
-pub(crate) use write::{FIXED_TIME_S, is_full};
+pub(crate) use write::{FIXED_TIME_S, is_disk_full};
 pub use writer::BlobWriter;
 
 /// Eviction shrinks the store to this percentage of its size limit. The headroom keeps every write
@@ -52,22 +52,22 @@ const EVICT_TO_PERCENT: u64 = 90;
 
 /// A blob's access time on disk is updated only if it is older than this many seconds. The access
 /// time orders eviction after a restart, for which a resolution of one day is enough.
-const ACCESS_SAVE_S: i64 = 24 * 3600;
+const ATIME_UPDATE_INTERVAL_S: i64 = 24 * 3600;
 
 /// Delay before eviction is retried after it failed to free enough space. The delay applies to
 /// stores with GC roots, which are expensive to list. It also rate-limits the warning.
-const EVICT_PAUSE: Duration = Duration::from_secs(10);
+const EVICT_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Lists the blobs that must not be evicted. It is called for each eviction. Returning `None` means
 /// that the roots are currently unknown, and nothing is evicted.
-pub type Named = Box<dyn Fn() -> Option<Vec<(Space, DigestFunction, Digest)>> + Send + Sync>;
+pub type GcRootsFn = Box<dyn Fn() -> Option<Vec<(Space, DigestFunction, Digest)>> + Send + Sync>;
 
-struct Bound {
+struct SizeLimit {
     bytes_max: u64,
-    named: Named,
+    gc_roots: GcRootsFn,
 }
 
-impl std::fmt::Debug for Bound {
+impl std::fmt::Debug for SizeLimit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Bound").field("bytes_max", &self.bytes_max).finish_non_exhaustive()
     }
@@ -100,16 +100,16 @@ pub enum StoreError {
 
 /// A handle on the local content-addressed store. Clones share the same store.
 #[derive(Clone, Debug)]
-pub struct Store(Arc<Inner>, Option<Arc<Kept>>, Use, Space);
+pub struct Store(Arc<Inner>, Option<Arc<PinSet>>, AccessMode, Space);
 
 /// How accesses through a handle affect a blob's retention.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Use {
-    Wanted,
+enum AccessMode {
+    Regular,
     /// See [`Store::provisional`].
-    OnTrial,
+    Provisional,
     /// Reads do not count as uses for eviction. This is for blobs served to other machines.
-    Lent,
+    Untracked,
 }
 
 #[derive(Debug)]
@@ -121,22 +121,22 @@ struct Inner {
 #[derive(Debug)]
 struct Shared {
     root: PathBuf,
-    folders: folders::Folders,
+    directories: folders::StoreDirs,
     tmp_last: AtomicU64,
     options: StoreOptions,
     index: Mutex<Index>,
     /// Bytes in `tmp/` that belong to streamed blobs still being written.
     arriving: AtomicU64,
     /// See [`Store::reserve_free_space`].
-    left_free: AtomicU64,
+    reserved_free: AtomicU64,
     /// One lock per shard directory, indexed by the first byte of the hash. A read lock is held to
     /// rename a file into the shard and index it, or to open a file. A write lock is held to remove
     /// a blob from the disk and the index, or to write a file directly in the shard.
-    places: [RwLock<()>; 256],
+    shard_locks: [RwLock<()>; 256],
     /// The writers that are waiting for the next group commit.
-    group: Mutex<group::Group>,
+    group: Mutex<group::CommitGroup>,
     /// The size limit and GC roots, if they were set after the store was opened.
-    bound: OnceLock<Bound>,
+    size_limit: OnceLock<SizeLimit>,
     /// Serializes evictions. Holds the time until which another eviction is assumed to be futile.
     evicting: Mutex<Option<Instant>>,
     clock: UseClock,
@@ -177,15 +177,15 @@ impl Store {
         sweep(&tmp)?;
         let shared = Arc::new(Shared {
             root: dir.to_owned(),
-            folders: folders::Folders::open(&blobs, &tmp)?,
+            directories: folders::StoreDirs::open(&blobs, &tmp)?,
             tmp_last: AtomicU64::new(0),
             options,
             index: Mutex::default(),
             arriving: AtomicU64::new(0),
-            left_free: AtomicU64::new(0),
-            places: [const { RwLock::new(()) }; 256],
+            reserved_free: AtomicU64::new(0),
+            shard_locks: [const { RwLock::new(()) }; 256],
             group: Mutex::default(),
-            bound: OnceLock::new(),
+            size_limit: OnceLock::new(),
             evicting: Mutex::default(),
             clock: UseClock::default(),
             stop: AtomicBool::new(false),
@@ -193,7 +193,7 @@ impl Store {
         let store = Self(
             Arc::new(Inner { shared: Arc::clone(&shared), scan: Mutex::default() }),
             None,
-            Use::Wanted,
+            AccessMode::Regular,
             Space::UNDIVIDED,
         );
         for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
@@ -208,7 +208,7 @@ impl Store {
     }
 
     /// Returns a handle for the cache namespace `space`. This call is cheap.
-    pub fn of(&self, space: Space) -> Self {
+    pub fn for_space(&self, space: Space) -> Self {
         Self(Arc::clone(&self.0), self.1.clone(), self.2, space)
     }
 
@@ -264,7 +264,7 @@ impl Store {
 
     /// Returns the disk usage that the store accounts for a blob of `size` bytes.
     pub fn bytes_for(size: u64) -> u64 {
-        index::Meta { size, ..<_>::default() }.bytes()
+        index::BlobMeta { size, ..<_>::default() }.bytes()
     }
 
     /// Returns the number of blobs indexed so far.
@@ -285,48 +285,48 @@ impl Store {
         let mut index = shared.index();
         keys.iter().for_each(|key| index.pin(*key));
         drop(index);
-        Pin { _kept: Kept { shared, keys: Mutex::new(keys), unsynced: false } }
+        Pin { _kept: PinSet { shared, keys: Mutex::new(keys), unsynced: false } }
     }
 
     /// Returns a handle that pins every blob written or looked up through it, until the handle and
     /// all of its clones are dropped. Use it for a set of blobs that arrives gradually and is
     /// needed as a whole.
-    pub fn keeping(&self) -> Self {
-        self.kept(false)
+    pub fn pinning(&self) -> Self {
+        self.with_pin_set(false)
     }
 
     /// Like [`Store::pinning`], but large files are not synced to disk. As with `cp`, a power
     /// failure within about 30 seconds may lose them, and they are then reported as missing. This
     /// is for local runs, where the user is waiting for the result.
-    pub fn keeping_unsynced(&self) -> Self {
-        self.kept(true)
+    pub fn pinning_unsynced(&self) -> Self {
+        self.with_pin_set(true)
     }
 
-    fn kept(&self, unsynced: bool) -> Self {
+    fn with_pin_set(&self, unsynced: bool) -> Self {
         let (shared, keys) = (Arc::clone(&self.0.shared), Mutex::default());
         Self(
             Arc::clone(&self.0),
-            Some(Arc::new(Kept { shared, keys, unsynced })),
-            Use::Wanted,
+            Some(Arc::new(PinSet { shared, keys, unsynced })),
+            AccessMode::Regular,
             self.3,
         )
     }
 
     /// Returns a handle whose writes are provisional. [`Store::roll_back`] can remove a provisional
     /// blob, unless the blob has been used through a regular handle.
-    pub fn on_trial(&self) -> Self {
-        Self(Arc::clone(&self.0), self.1.clone(), Use::OnTrial, self.3)
+    pub fn provisional(&self) -> Self {
+        Self(Arc::clone(&self.0), self.1.clone(), AccessMode::Provisional, self.3)
     }
 
-    pub(crate) fn lent(&self) -> Self {
-        Self(Arc::clone(&self.0), None, Use::Lent, self.3)
+    pub(crate) fn untracked(&self) -> Self {
+        Self(Arc::clone(&self.0), None, AccessMode::Untracked, self.3)
     }
 
     /// Records a write or lookup of a blob: makes a provisional blob permanent, or pins the blob,
     /// depending on the kind of handle.
-    fn keep(&self, key: Key, index: &mut Index) {
-        if self.2 == Use::Wanted {
-            index.set_wanted(&key);
+    fn record_access(&self, key: Key, index: &mut Index) {
+        if self.2 == AccessMode::Regular {
+            index.set_permanent(&key);
         }
         if let Some(kept) = &self.1
             && kept.keys.lock().insert(key)
@@ -343,8 +343,8 @@ impl Store {
     /// Until a blob appears in `gc_roots`, the caller must keep it pinned, or must have written or
     /// looked it up after pinning. Eviction spares every blob that was used after the eviction
     /// began.
-    pub fn bound(&self, bytes_max: u64, named: Named) {
-        let first = self.0.shared.bound.set(Bound { bytes_max, named });
+    pub fn set_size_limit(&self, bytes_max: u64, gc_roots: GcRootsFn) {
+        let first = self.0.shared.size_limit.set(SizeLimit { bytes_max, gc_roots });
         assert!(first.is_ok(), "a store is bounded once");
         self.evict();
     }
@@ -352,8 +352,8 @@ impl Store {
     /// Treats the disk as full if a write would leave less than `bytes` free. Large blobs must
     /// leave twice as much, so that results can still be stored. This is for processes that also
     /// write other data to the disk.
-    pub fn leave_free(&self, bytes: u64) {
-        self.0.shared.left_free.store(bytes, Ordering::Relaxed);
+    pub fn reserve_free_space(&self, bytes: u64) {
+        self.0.shared.reserved_free.store(bytes, Ordering::Relaxed);
     }
 
     /// If the store exceeds its size limit, evicts the least recently used blobs down to 90% of the
@@ -366,11 +366,11 @@ impl Store {
 
     /// Evicts the least recently used unpinned blobs until `bytes` have been freed or none remain.
     /// This does nothing for a store with GC roots.
-    pub fn make_room(&self, bytes: u64) {
+    pub fn free_space(&self, bytes: u64) {
         let shared = &self.0.shared;
-        if shared.bound.get().is_none() {
+        if shared.size_limit.get().is_none() {
             let candidates = shared.index().unpinned();
-            scan::remove_to(shared, shared.bytes().saturating_sub(bytes), candidates);
+            scan::evict_down_to(shared, shared.bytes().saturating_sub(bytes), candidates);
         }
     }
 }
@@ -379,26 +379,26 @@ impl Store {
 #[derive(Debug)]
 #[must_use = "blobs are kept while this lives"]
 pub struct Pin {
-    _kept: Kept,
+    _kept: PinSet,
 }
 
 /// The blobs pinned by a [`Pin`] or by a pinning handle. Lock the index before locking `keys`.
 #[derive(Debug)]
-struct Kept {
+struct PinSet {
     shared: Arc<Shared>,
     keys: Mutex<HashSet<Key>>,
     /// See [`Store::pinning_unsynced`].
     unsynced: bool,
 }
 
-impl Drop for Kept {
+impl Drop for PinSet {
     fn drop(&mut self) {
         let mut index = self.shared.index();
         let keys = self.keys.get_mut().drain();
         let condemned: Vec<Key> = keys.filter(|key| index.unpin(key)).collect();
         drop(index);
         if !condemned.is_empty() {
-            self.shared.remove_condemned(&condemned);
+            self.shared.remove_rolled_back(&condemned);
         }
     }
 }
@@ -411,20 +411,20 @@ impl Shared {
 
     /// Takes a shard's read lock; see `shard_locks`. A caller that locks several shards must lock
     /// them in ascending order.
-    fn put_into(&self, folder: u8) -> RwLockReadGuard<'_, ()> {
-        self.places[usize::from(folder)].read()
+    fn lock_shard_shared(&self, shard: u8) -> RwLockReadGuard<'_, ()> {
+        self.shard_locks[usize::from(shard)].read()
     }
 
-    fn remove_from(&self, folder: u8) -> RwLockWriteGuard<'_, ()> {
-        self.places[usize::from(folder)].write()
+    fn lock_shard_exclusive(&self, shard: u8) -> RwLockWriteGuard<'_, ()> {
+        self.shard_locks[usize::from(shard)].write()
     }
 
     /// Removes the blobs among `keys` that were rolled back and are no longer pinned.
-    fn remove_condemned(&self, keys: &[Key]) {
+    fn remove_rolled_back(&self, keys: &[Key]) {
         for key in keys {
-            let _place = self.remove_from(key.hash[0]);
+            let _place = self.lock_shard_exclusive(key.hash[0]);
             let mut index = self.index();
-            if let Some(meta) = index.is_to_go(key).then(|| index.remove(key)).flatten() {
+            if let Some(meta) = index.should_remove(key).then(|| index.remove(key)).flatten() {
                 drop(index);
                 scan::unlink(self, key, meta.size);
             }
@@ -432,9 +432,9 @@ impl Shared {
     }
 
     /// Whether the store is only a cache, whose blobs can all be fetched or produced again.
-    fn is_copy(&self) -> bool {
+    fn is_cache(&self) -> bool {
         let StoreOptions { bytes_max, durable } = self.options;
-        !durable && bytes_max < u64::MAX && self.bound.get().is_none()
+        !durable && bytes_max < u64::MAX && self.size_limit.get().is_none()
     }
 
     fn arriving(&self) -> u64 {
@@ -448,7 +448,7 @@ impl Shared {
 
     /// Returns the current size limit in bytes.
     fn bytes_max(&self) -> u64 {
-        self.bound.get().map_or(self.options.bytes_max, |bound| bound.bytes_max)
+        self.size_limit.get().map_or(self.options.bytes_max, |bound| bound.bytes_max)
     }
 
     /// Returns a blob's full path, for use in messages.
@@ -481,7 +481,7 @@ fn sweep(tmp: &Path) -> Result<(), StoreError> {
     if fs::read_dir(tmp).is_ok_and(|mut left| left.next().is_none()) {
         return Ok(());
     }
-    if_there(fs::remove_dir_all(tmp)).map_err(|source| io_error("clean up", tmp, source))?;
+    if_exists(fs::remove_dir_all(tmp)).map_err(|source| io_error("clean up", tmp, source))?;
     make_dir(tmp)
 }
 

@@ -17,28 +17,28 @@ use nix::sys::stat::{FileStat, Mode, fstat};
 use steading_base::{off_thread, read_at};
 use steading_model::{Digest, DigestFunction};
 
-use super::index::{Key, Known, Twin};
-use super::write::{BLOB_MODE, FIXED_TIME_S, finish};
-use super::{ACCESS_SAVE_S, Shared, Store, StoreError, Use, io_error, scan};
+use super::index::{ExecutableCopy, Key, Presence};
+use super::write::{BLOB_MODE, FIXED_TIME_S, set_blob_attributes};
+use super::{ATIME_UPDATE_INTERVAL_S, AccessMode, Shared, Store, StoreError, io_error, scan};
 use crate::hash::{Hasher, digest_of};
-use crate::name::os;
+use crate::name::to_os_name;
 use crate::{sys, threads};
 
 /// Number of existence checks that one thread takes at a time. Fewer checks do not justify another
 /// thread.
-const LOOKS_AT_ONCE: usize = 512;
+const LOOKUPS_PER_TASK: usize = 512;
 
 /// Buffer size for verifying a blob.
 const CHECK_BYTES: u64 = 256 << 10;
 
 /// Limits for reading blobs on the async thread: the number of blobs per request, and the size of
 /// each blob.
-const AT_ONCE_MAX: usize = 64;
-const AT_ONCE_BYTES_MAX: u64 = 128 << 10;
+const INLINE_BLOBS_MAX: usize = 64;
+const INLINE_BLOB_BYTES_MAX: u64 = 128 << 10;
 
 /// Maximum total bytes read on the async thread for one request, which takes less than a
 /// millisecond.
-const ALL_AT_ONCE_BYTES_MAX: u64 = 1 << 20;
+const INLINE_TOTAL_BYTES_MAX: u64 = 1 << 20;
 
 impl Store {
     /// Reads a blob and verifies its digest. Returns `None` if the blob is missing. A corrupt blob
@@ -55,28 +55,28 @@ impl Store {
         if digest.size == 0 {
             return Ok((*digest == digest_of(function, b"")).then(Bytes::new));
         }
-        let known = self.look(function, digest);
+        let known = self.lookup(function, digest);
         let Some(file) = self.open_file(function, digest, known)? else { return Ok(None) };
         let mut bytes = Vec::new();
         // Peers request the same blobs repeatedly, so verify those reads with the cheaper CRC.
-        let is_lent = self.2 == Use::Lent && known == Known::Present;
+        let is_lent = self.2 == AccessMode::Untracked && known == Presence::Present;
         let is_right = read_whole(&file, digest.size as usize, &mut bytes).map(|()| {
             (is_lent && self.is_intact(function, digest, &bytes))
                 || digest_of(function, &bytes) == *digest
         });
-        let there = self.stays(function, digest, &file, is_right)?
-            && (known == Known::Present || self.admit(function, digest, &file));
+        let there = self.keep_if_intact(function, digest, &file, is_right)?
+            && (known == Presence::Present || self.mark_verified(function, digest, &file));
         Ok(there.then(|| Bytes::from(bytes)))
     }
 
     /// Async version of [`Store::get`]. A small blob in the page cache is read on the calling
     /// thread, which is cheaper than switching threads.
-    pub(crate) async fn read(
+    pub(crate) async fn get_async(
         &self,
         function: DigestFunction,
         digest: Digest,
     ) -> Result<Option<Bytes>, StoreError> {
-        if let Some(bytes) = self.get_at_once(function, &digest) {
+        if let Some(bytes) = self.get_nonblocking(function, &digest) {
             return Ok(Some(bytes));
         }
         let store = self.clone();
@@ -84,27 +84,32 @@ impl Store {
     }
 
     /// Reads the longest prefix of `digests` that is available without blocking.
-    pub(crate) fn first_at_once(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Bytes> {
-        let mut left = ALL_AT_ONCE_BYTES_MAX;
+    pub(crate) fn get_many_nonblocking(
+        &self,
+        function: DigestFunction,
+        digests: &[Digest],
+    ) -> Vec<Bytes> {
+        let mut left = INLINE_TOTAL_BYTES_MAX;
         let get = |digest: &Digest| {
             left = left.checked_sub(digest.size)?;
-            self.get_at_once(function, digest)
+            self.get_nonblocking(function, digest)
         };
-        digests.iter().take(AT_ONCE_MAX).map_while(get).collect()
+        digests.iter().take(INLINE_BLOBS_MAX).map_while(get).collect()
     }
 
     /// Reads a small blob without blocking. Returns `None` if the read would block or anything is
     /// wrong, and the caller then falls back to [`Store::get`].
-    fn get_at_once(&self, function: DigestFunction, digest: &Digest) -> Option<Bytes> {
+    fn get_nonblocking(&self, function: DigestFunction, digest: &Digest) -> Option<Bytes> {
         use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
         use rustix::io::{ReadWriteFlags, preadv2};
-        if digest.size > AT_ONCE_BYTES_MAX || self.look(function, digest) != Known::Present {
+        if digest.size > INLINE_BLOB_BYTES_MAX || self.lookup(function, digest) != Presence::Present
+        {
             return None;
         }
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         let path = self.blob_path(function, digest);
         let file = openat2(
-            self.0.shared.folders.blobs(),
+            self.0.shared.directories.blobs(),
             path,
             flags,
             Mode::empty(),
@@ -120,13 +125,13 @@ impl Store {
     /// later checks use a cached CRC.
     fn is_intact(&self, function: DigestFunction, digest: &Digest, bytes: &[u8]) -> bool {
         let (key, sum) = (self.key(function, digest), NonZeroU32::new(crc32c::crc32c(bytes)));
-        let known = self.0.shared.index().get(&key).and_then(|meta| meta.sum);
+        let known = self.0.shared.index().get(&key).and_then(|meta| meta.crc);
         if known.is_some() && known == sum {
             return bytes.len() as u64 == digest.size;
         }
         let is_right = digest_of(function, bytes) == *digest;
         if is_right {
-            self.0.shared.index().set_sum(&key, sum);
+            self.0.shared.index().set_crc(&key, sum);
         }
         is_right
     }
@@ -144,19 +149,20 @@ impl Store {
         function: DigestFunction,
         digest: &Digest,
     ) -> Result<Option<File>, StoreError> {
-        let known = self.look(function, digest);
+        let known = self.lookup(function, digest);
         let mut file = self.open_file(function, digest, known)?;
         if file.is_none() && digest.size == 0 && *digest == digest_of(function, b"") {
             // Recreate the empty blob, because clients never upload it.
-            self.place(function, vec![(*digest, self.tmp()?)])?;
-            file = self.open_file(function, digest, Known::Unknown)?;
+            self.commit_staged(function, vec![(*digest, self.tmp()?)])?;
+            file = self.open_file(function, digest, Presence::Unknown)?;
         }
         let Some(file) = file else { return Ok(None) };
-        if known == Known::Present && is_untouched(fstat(&file), digest) {
+        if known == Presence::Present && is_untouched(fstat(&file), digest) {
             return Ok(Some(file));
         }
-        let stays = self.stays(function, digest, &file, is_blob(function, digest, &file))?;
-        Ok((stays && self.admit(function, digest, &file)).then_some(file))
+        let stays =
+            self.keep_if_intact(function, digest, &file, matches_digest(function, digest, &file))?;
+        Ok((stays && self.mark_verified(function, digest, &file)).then_some(file))
     }
 
     /// Hashes a whole blob and returns whether it matches its digest. A corrupt blob is removed.
@@ -167,13 +173,15 @@ impl Store {
     /// [`StoreError::Io`] on a disk error.
     pub fn verify(&self, function: DigestFunction, digest: &Digest) -> Result<bool, StoreError> {
         // A blob that was evicted in the meantime is not corrupt.
-        let Some(file) = self.open_file(function, digest, Known::Unknown)? else { return Ok(true) };
-        self.stays(function, digest, &file, is_blob(function, digest, &file))
+        let Some(file) = self.open_file(function, digest, Presence::Unknown)? else {
+            return Ok(true);
+        };
+        self.keep_if_intact(function, digest, &file, matches_digest(function, digest, &file))
     }
 
     /// Handles the result of verifying a blob's file, and removes the blob if it is corrupt.
     /// Returns whether the blob is intact.
-    fn stays(
+    fn keep_if_intact(
         &self,
         function: DigestFunction,
         digest: &Digest,
@@ -182,7 +190,7 @@ impl Store {
     ) -> Result<bool, StoreError> {
         match is_right {
             Ok(true) => return Ok(true),
-            Err(source) if !is_rot(&source) => {
+            Err(source) if !is_media_error(&source) => {
                 let path = self.0.shared.path(&self.blob_path(function, digest));
                 return Err(io_error("read", &path, source));
             }
@@ -194,9 +202,13 @@ impl Store {
     /// Whether the blob exists, with the same verification as [`Store::open_blob`]. This counts as
     /// a use, and the first check reads the whole blob.
     pub fn contains(&self, function: DigestFunction, digest: &Digest) -> bool {
-        match self.look(function, digest) {
-            Known::Absent if digest.size > 0 => false,
-            Known::Present if self.is_as_put(&self.blob_path(function, digest), digest) => true,
+        match self.lookup(function, digest) {
+            Presence::Absent if digest.size > 0 => false,
+            Presence::Present
+                if self.is_unmodified_at(&self.blob_path(function, digest), digest) =>
+            {
+                true
+            }
             _ => match self.open_blob(function, digest) {
                 Ok(file) => file.is_some(),
                 Err(error) => {
@@ -209,32 +221,36 @@ impl Store {
         }
     }
 
-    fn is_as_put(&self, path: &str, digest: &Digest) -> bool {
-        is_untouched(sys::stat_at(self.0.shared.folders.blobs(), path), digest)
+    fn is_unmodified_at(&self, path: &str, digest: &Digest) -> bool {
+        is_untouched(sys::stat_at(self.0.shared.directories.blobs(), path), digest)
     }
 
-    fn look(&self, function: DigestFunction, digest: &Digest) -> Known {
+    fn lookup(&self, function: DigestFunction, digest: &Digest) -> Presence {
         let shared = &self.0.shared;
         let (key, mut index) = (self.key(function, digest), shared.index());
-        self.keep(key, &mut index);
-        index.look(&key, digest.size, if self.2 == Use::Lent { 0 } else { shared.clock.tick() })
+        self.record_access(key, &mut index);
+        index.lookup(
+            &key,
+            digest.size,
+            if self.2 == AccessMode::Untracked { 0 } else { shared.clock.tick() },
+        )
     }
 
     pub(super) fn open_file(
         &self,
         function: DigestFunction,
         digest: &Digest,
-        known: Known,
+        known: Presence,
     ) -> Result<Option<File>, StoreError> {
-        if known == Known::Absent {
+        if known == Presence::Absent {
             return Ok(None);
         }
         let shared = &self.0.shared;
         let path = self.blob_path(function, digest);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW;
-        let place = self.no_writer(digest);
+        let place = self.exclude_direct_writers(digest);
         let opened =
-            nix::fcntl::openat(shared.folders.blobs(), path.as_str(), flags, Mode::empty());
+            nix::fcntl::openat(shared.directories.blobs(), path.as_str(), flags, Mode::empty());
         drop(place);
         match opened {
             Ok(fd) => Ok(Some(File::from(fd))),
@@ -251,7 +267,7 @@ impl Store {
         let mut seen = std::collections::HashSet::with_capacity(digests.len());
         let each = Vec::from_iter(digests.iter().filter(|digest| seen.insert(**digest)));
         let lacked = |it: &&Digest| (!self.contains(function, it)).then_some(**it);
-        let lacked = threads::map(&each, (threads::for_files(), LOOKS_AT_ONCE), lacked);
+        let lacked = threads::map(&each, (threads::file_thread_count(), LOOKUPS_PER_TASK), lacked);
         lacked.into_iter().flatten().collect()
     }
 
@@ -260,17 +276,17 @@ impl Store {
         // Pass time zero so that an old verification still counts, because a download can take
         // hours.
         let (key, mut index) = (self.key(function, digest), self.0.shared.index());
-        self.keep(key, &mut index);
-        index.look(&key, digest.size, 0) == Known::Present
+        self.record_access(key, &mut index);
+        index.lookup(&key, digest.size, 0) == Presence::Present
     }
 
     /// Whether the index shows that the blob is absent. This does not check the disk.
     pub fn is_absent(&self, function: DigestFunction, digest: &Digest) -> bool {
-        self.look(function, digest) == Known::Absent
+        self.lookup(function, digest) == Presence::Absent
     }
 
     /// Async version of [`Store::missing`].
-    pub(crate) async fn lacks(
+    pub(crate) async fn missing_async(
         &self,
         function: DigestFunction,
         digests: Vec<Digest>,
@@ -283,8 +299,8 @@ impl Store {
     }
 
     /// Async version of [`Store::contains`].
-    pub(crate) async fn has(&self, function: DigestFunction, digest: Digest) -> bool {
-        self.lacks(function, vec![digest]).await.is_empty()
+    pub(crate) async fn contains_async(&self, function: DigestFunction, digest: Digest) -> bool {
+        self.missing_async(function, vec![digest]).await.is_empty()
     }
 
     /// Creates a hard link to a blob at `name` in `dir`.
@@ -297,54 +313,56 @@ impl Store {
         executable: bool,
         dir: impl AsFd,
         name: &str,
-    ) -> Result<Linked, Errno> {
+    ) -> Result<LinkOutcome, Errno> {
         let shared = &self.0.shared;
         let function = DigestFunction::Blake3;
         if !self.contains(function, digest) {
-            return Ok(Linked::Missing);
+            return Ok(LinkOutcome::Missing);
         }
         let mut path = self.blob_path(function, digest);
         if executable {
             path.push_str(".x");
-            let twin = shared.index().get(&self.key(function, digest)).and_then(|it| it.twin);
-            let has_twin = twin == Some(Twin::Believed) && self.is_as_put(&path, digest);
-            if !has_twin && !self.make_twin(digest)? {
-                return Ok(Linked::Missing);
+            let twin =
+                shared.index().get(&self.key(function, digest)).and_then(|it| it.executable_copy);
+            let has_twin =
+                twin == Some(ExecutableCopy::Trusted) && self.is_unmodified_at(&path, digest);
+            if !has_twin && !self.make_executable_copy(digest)? {
+                return Ok(LinkOutcome::Missing);
             }
         }
-        let place = self.no_writer(digest);
+        let place = self.exclude_direct_writers(digest);
         let linked = nix::unistd::linkat(
-            shared.folders.blobs(),
+            shared.directories.blobs(),
             path.as_str(),
             dir.as_fd(),
-            &*os(name),
+            &*to_os_name(name),
             AtFlags::empty(),
         );
         drop(place);
         match linked {
-            Ok(()) => Ok(Linked::Yes),
-            Err(Errno::EMLINK) => Ok(Linked::TooMany),
+            Ok(()) => Ok(LinkOutcome::Created),
+            Err(Errno::EMLINK) => Ok(LinkOutcome::TooMany),
             Err(Errno::ENOENT) => {
                 self.forget(function, digest);
-                Ok(Linked::Missing)
+                Ok(LinkOutcome::Missing)
             }
             Err(error) => Err(error),
         }
     }
 
     /// Records a blob as verified. Returns false if the blob has been removed in the meantime.
-    fn admit(&self, function: DigestFunction, digest: &Digest, file: &File) -> bool {
+    fn mark_verified(&self, function: DigestFunction, digest: &Digest, file: &File) -> bool {
         let shared = &self.0.shared;
         let used = shared.clock.tick();
         // Refresh the access time, which orders eviction. Also repair the fixed date, in case the
         // writer was killed just after writing the last byte.
         if let Ok(stat) = fstat(file)
-            && ((used / 1_000_000) as i64 - stat.st_atime > ACCESS_SAVE_S
+            && ((used / 1_000_000) as i64 - stat.st_atime > ATIME_UPDATE_INTERVAL_S
                 || stat.st_mtime != FIXED_TIME_S)
         {
-            let _ = finish(file, BLOB_MODE);
+            let _ = set_blob_attributes(file, BLOB_MODE);
         }
-        shared.index().set_checked(self.key(function, digest), digest.size, used)
+        shared.index().set_verified(self.key(function, digest), digest.size, used)
     }
 
     /// Removes a corrupt blob. `file` is the copy that was found corrupt, so a replacement written
@@ -352,7 +370,7 @@ impl Store {
     pub(crate) fn discard(&self, function: DigestFunction, digest: &Digest, file: &File) {
         let shared: &Shared = &self.0.shared;
         tracing::warn!(%digest, function = function.as_str(), "removed a corrupt blob");
-        let _place = shared.remove_from(digest.hash[0]);
+        let _place = shared.lock_shard_exclusive(digest.hash[0]);
         let inode = fstat(file).map(|stat| stat.st_ino);
         if self.inode(function, digest) == inode {
             shared.index().remove(&self.key(function, digest));
@@ -363,7 +381,7 @@ impl Store {
     /// Removes a blob even if it is pinned.
     pub(crate) fn erase(&self, function: DigestFunction, digest: &Digest) {
         let (shared, key): (&Shared, _) = (&self.0.shared, self.key(function, digest));
-        let _place = shared.remove_from(digest.hash[0]);
+        let _place = shared.lock_shard_exclusive(digest.hash[0]);
         if self.inode(function, digest).is_ok() {
             shared.index().remove(&key);
             scan::unlink(shared, &key, digest.size);
@@ -372,22 +390,22 @@ impl Store {
 
     /// Returns the digests that were written [provisionally](Store::provisional) and have not been
     /// used through a regular handle since.
-    pub fn on_trial_among(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Digest> {
+    pub fn provisional_among(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Digest> {
         let index = self.0.shared.index();
         let is_on_trial = |digest: &&Digest| {
-            index.get(&self.key(function, digest)).is_some_and(|meta| meta.on_trial)
+            index.get(&self.key(function, digest)).is_some_and(|meta| meta.is_provisional)
         };
         digests.iter().filter(is_on_trial).copied().collect()
     }
 
     /// Removes provisional blobs that should not have been stored. A pinned blob is removed when
     /// its last pin or [pinning handle](Store::pinning) is dropped.
-    pub fn take_back(&self, function: DigestFunction, digests: &[Digest]) {
+    pub fn roll_back(&self, function: DigestFunction, digests: &[Digest]) {
         let keys: Vec<Key> = digests.iter().map(|digest| self.key(function, digest)).collect();
         let mut index = self.0.shared.index();
-        keys.iter().for_each(|key| index.condemn(key));
+        keys.iter().for_each(|key| index.mark_rolled_back(key));
         drop(index);
-        self.0.shared.remove_condemned(&keys);
+        self.0.shared.remove_rolled_back(&keys);
     }
 
     /// Removes a blob from the index after its file was found missing.
@@ -398,7 +416,7 @@ impl Store {
         }
         // Check again under the lock. A concurrent writer has then either stored and indexed the
         // file, or done neither.
-        let _place = shared.remove_from(digest.hash[0]);
+        let _place = shared.lock_shard_exclusive(digest.hash[0]);
         if self.inode(function, digest) == Err(Errno::ENOENT) {
             shared.index().remove(&key);
         }
@@ -406,7 +424,7 @@ impl Store {
 
     fn inode(&self, function: DigestFunction, digest: &Digest) -> Result<u64, Errno> {
         let path = self.blob_path(function, digest);
-        Ok(sys::stat_at(self.0.shared.folders.blobs(), path.as_str())?.st_ino)
+        Ok(sys::stat_at(self.0.shared.directories.blobs(), path.as_str())?.st_ino)
     }
 }
 
@@ -430,7 +448,7 @@ fn read_whole(file: &File, size: usize, bytes: &mut Vec<u8>) -> io::Result<()> {
 }
 
 /// Whether the file's content matches `digest`. The file position is not changed.
-fn is_blob(function: DigestFunction, digest: &Digest, file: &File) -> io::Result<bool> {
+fn matches_digest(function: DigestFunction, digest: &Digest, file: &File) -> io::Result<bool> {
     // A power failure can leave the file shorter than its name declares.
     if file.metadata()?.len() != digest.size {
         return Ok(false);
@@ -450,14 +468,14 @@ fn is_blob(function: DigestFunction, digest: &Digest, file: &File) -> io::Result
 }
 
 /// Whether the error is a media error (`EIO`), which means that the content is lost.
-fn is_rot(error: &io::Error) -> bool {
+fn is_media_error(error: &io::Error) -> bool {
     error.raw_os_error() == Some(Errno::EIO as i32)
 }
 
 /// The outcome of hard-linking a blob.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Linked {
-    Yes,
+pub(crate) enum LinkOutcome {
+    Created,
     Missing,
     /// The file has reached the file system's link limit, so the caller must copy it.
     TooMany,

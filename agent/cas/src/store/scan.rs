@@ -12,22 +12,22 @@ use nix::sys::stat::Mode;
 use nix::unistd::UnlinkatFlags;
 use steading_model::{Digest, DigestFunction, Space};
 
-use super::index::{Key, Meta};
-use super::{EVICT_PAUSE, EVICT_TO_PERCENT, Shared, Store};
+use super::index::{BlobMeta, Key};
+use super::{EVICT_BACKOFF, EVICT_TO_PERCENT, Shared, Store};
 
 /// In a store with GC roots, this percentage of the size limit is kept for the newest unreferenced
 /// blobs, however large the roots are. Uploads in progress are unreferenced and have no other copy.
-const UNNAMED_PERCENT: u64 = 25;
+const UNREFERENCED_PERCENT: u64 = 25;
 
 /// How long a coordinator's own durable store delays its startup scan. The delay leaves the CPU to
 /// the startup of `stead run`, and very short runs add too little data to need eviction.
-const PUT_OFF: Duration = Duration::from_millis(100);
+const SCAN_DELAY: Duration = Duration::from_millis(100);
 
 /// Indexes all blobs, one shard at a time. The file names contain everything that the index needs,
 /// so no file is examined.
 pub(super) fn run(shared: &Shared) {
     if shared.options.durable && shared.options.bytes_max == u64::MAX {
-        std::thread::park_timeout(PUT_OFF);
+        std::thread::park_timeout(SCAN_DELAY);
     }
     let projects = names_in(shared, ".").into_iter();
     let projects = projects.filter_map(|name| Some((Space::parse(&name)?, format!("{name}/"))));
@@ -40,7 +40,7 @@ pub(super) fn run(shared: &Shared) {
                 }
                 if let Ok(prefix) = u8::from_str_radix(&name, 16) {
                     let key = |digest: &Digest| Key::new(space, function, digest);
-                    scan_folder(shared, &format!("{above}/{name}"), prefix, key);
+                    scan_shard(shared, &format!("{above}/{name}"), prefix, key);
                 }
             }
         }
@@ -57,7 +57,7 @@ fn names_in(shared: &Shared, path: &str) -> Vec<String> {
 
 fn open(shared: &Shared, path: &str) -> Option<Dir> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    match Dir::openat(shared.folders.blobs(), path, flags, Mode::empty()) {
+    match Dir::openat(shared.directories.blobs(), path, flags, Mode::empty()) {
         Ok(folder) => Some(folder),
         Err(Errno::ENOENT) => None,
         Err(error) => {
@@ -67,11 +67,11 @@ fn open(shared: &Shared, path: &str) -> Option<Dir> {
     }
 }
 
-fn scan_folder(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) -> Key) {
+fn scan_shard(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) -> Key) {
     let Some(mut folder) = open(shared, path) else { return };
     // Lock the shard exclusively. Otherwise a blob that is being written or rolled back could be
     // indexed as a preexisting blob, which is never provisional.
-    let place = shared.remove_from(prefix);
+    let place = shared.lock_shard_exclusive(prefix);
     let (mut found, mut twins) = (Vec::new(), Vec::new());
     for entry in folder.iter().flatten() {
         match parse_name(entry.file_name()) {
@@ -82,18 +82,18 @@ fn scan_folder(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) ->
     }
     let mut index = shared.index();
     for digest in found {
-        index.found(key(&digest), digest.size);
+        index.insert_scanned(key(&digest), digest.size);
     }
     drop((index, place));
-    remove_old_twins(shared, &twins);
+    remove_old_executable_copies(shared, &twins);
 }
 
 /// Removes the executable copies from before startup, which are unverified. They are recreated on
 /// demand.
-fn remove_old_twins(shared: &Shared, twins: &[(Key, u64)]) {
+fn remove_old_executable_copies(shared: &Shared, twins: &[(Key, u64)]) {
     for (key, size) in twins {
-        let _place = shared.remove_from(key.hash[0]);
-        if shared.index().get(key).and_then(|meta| meta.twin).is_none() {
+        let _place = shared.lock_shard_exclusive(key.hash[0]);
+        if shared.index().get(key).and_then(|meta| meta.executable_copy).is_none() {
             remove_file(shared, &format!("{}.x", key.path(*size)));
         }
     }
@@ -125,7 +125,7 @@ pub(super) fn evict(shared: &Shared) {
     let paused = futile_until.is_some_and(|until| Instant::now() < until);
     // Back off only if there are GC roots, which are expensive to list. Released pins are cheap to
     // detect.
-    if paused && shared.bound.get().is_some() {
+    if paused && shared.size_limit.get().is_some() {
         return;
     }
     let mut candidates = {
@@ -138,11 +138,11 @@ pub(super) fn evict(shared: &Shared) {
     let mut keep = bytes_max / 100 * EVICT_TO_PERCENT;
     // List the roots after the candidates. A blob that becomes a root later has been pinned or used
     // since then, so it is spared.
-    if let Some(bound) = shared.bound.get() {
-        let Some(named) = (bound.named)() else {
+    if let Some(bound) = shared.size_limit.get() {
+        let Some(named) = (bound.gc_roots)() else {
             // Back off, because the next write would fail the same way. Listing the roots can read
             // a lot before it fails.
-            *futile_until = Some(Instant::now() + EVICT_PAUSE);
+            *futile_until = Some(Instant::now() + EVICT_BACKOFF);
             return;
         };
         let named: HashSet<Key> = named
@@ -151,12 +151,13 @@ pub(super) fn evict(shared: &Shared) {
             .collect();
         candidates.retain(|(key, _)| !named.contains(key));
         let unnamed: u64 = candidates.iter().map(|(_, meta)| Store::bytes_for(meta.size)).sum();
-        keep = keep.max(shared.bytes().saturating_sub(unnamed) + bytes_max / 100 * UNNAMED_PERCENT);
+        keep = keep
+            .max(shared.bytes().saturating_sub(unnamed) + bytes_max / 100 * UNREFERENCED_PERCENT);
     }
-    remove_to(shared, keep, candidates);
+    evict_down_to(shared, keep, candidates);
     let bytes = shared.bytes();
     if bytes > bytes_max && !paused {
-        *futile_until = Some(Instant::now() + EVICT_PAUSE);
+        *futile_until = Some(Instant::now() + EVICT_BACKOFF);
         tracing::warn!(
             bytes,
             bytes_max,
@@ -166,8 +167,8 @@ pub(super) fn evict(shared: &Shared) {
 }
 
 /// Removes the least recently used candidates until the store's size is at most `keep` bytes.
-pub(super) fn remove_to(shared: &Shared, keep: u64, candidates: Vec<(Key, Meta)>) {
-    let mut ordered: Vec<(u64, Key, Meta)> = candidates
+pub(super) fn evict_down_to(shared: &Shared, keep: u64, candidates: Vec<(Key, BlobMeta)>) {
+    let mut ordered: Vec<(u64, Key, BlobMeta)> = candidates
         .into_iter()
         // The empty blob takes no space and must always exist.
         .filter(|(_, meta)| meta.size > 0)
@@ -183,19 +184,19 @@ pub(super) fn remove_to(shared: &Shared, keep: u64, candidates: Vec<(Key, Meta)>
 }
 
 /// Returns a blob's time of last use, from the index or else from the file's access time.
-fn last_use(shared: &Shared, key: &Key, meta: &Meta) -> u64 {
+fn last_use(shared: &Shared, key: &Key, meta: &BlobMeta) -> u64 {
     if meta.used > 0 {
         return meta.used;
     }
     let path = key.path(meta.size);
-    match crate::sys::stat_at(shared.folders.blobs(), path.as_str()) {
+    match crate::sys::stat_at(shared.directories.blobs(), path.as_str()) {
         Ok(stat) => u64::try_from(stat.st_atime).unwrap_or(0) * 1_000_000,
         Err(_) => 0,
     }
 }
 
-fn remove_unless_used(shared: &Shared, key: &Key, seen: &Meta) {
-    let _place = shared.remove_from(key.hash[0]);
+fn remove_unless_used(shared: &Shared, key: &Key, seen: &BlobMeta) {
+    let _place = shared.lock_shard_exclusive(key.hash[0]);
     {
         let mut index = shared.index();
         let unused = index.get(key).is_some_and(|meta| meta.used == seen.used);
@@ -215,7 +216,7 @@ pub(super) fn unlink(shared: &Shared, key: &Key, size: u64) {
 }
 
 fn remove_file(shared: &Shared, path: &str) {
-    match nix::unistd::unlinkat(shared.folders.blobs(), path, UnlinkatFlags::NoRemoveDir) {
+    match nix::unistd::unlinkat(shared.directories.blobs(), path, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => (),
         Err(error) => {
             tracing::warn!(path = %shared.path(path).display(), %error, "cannot remove a blob");

@@ -39,7 +39,7 @@ fn the_empty_blob_is_always_there() {
 }
 
 #[test]
-fn a_digest_with_another_size_names_nothing_and_harms_nothing() {
+fn digest_with_wrong_size_is_missing_and_leaves_the_blob_intact() {
     let (_dir, store) = store(u64::MAX);
     let digest = store.put(BLAKE3, b"hello").unwrap();
     let other = Digest { size: 6, ..digest };
@@ -73,7 +73,7 @@ fn a_store_that_was_closed_has_everything_when_it_opens_again() {
 }
 
 #[test]
-fn what_a_killed_process_left_is_swept_out() {
+fn leftover_temp_files_are_removed_on_open() {
     let (dir, store) = store(u64::MAX);
     let mut writer = store.writer(BLAKE3, None).unwrap();
     writer.push(b"half a blo").unwrap();
@@ -86,7 +86,7 @@ fn what_a_killed_process_left_is_swept_out() {
 }
 
 #[test]
-fn a_writer_takes_only_what_was_named() {
+fn writer_accepts_only_the_expected_content() {
     let (dir, store) = store(u64::MAX);
     let expected = crate::hash::digest_of(BLAKE3, b"hello");
 
@@ -176,7 +176,7 @@ fn pinned_blobs_may_exceed_the_bound() {
 }
 
 #[test]
-fn a_store_that_is_larger_than_it_may_be_says_so_once_a_pause() {
+fn oversized_store_warns_once_per_backoff() {
     // Exceed the limit once with pinned blobs, and once with GC roots.
     for is_named in [false, true] {
         let (_dir, store) = store(if is_named { u64::MAX } else { FILE * 3 / 2 });
@@ -192,7 +192,7 @@ fn a_store_that_is_larger_than_it_may_be_says_so_once_a_pause() {
                     .iter()
                     .map(|digest| (Space::UNDIVIDED, BLAKE3, *digest))
                     .collect::<Vec<_>>();
-                store.bound(FILE * 3 / 2, Box::new(move || Some(named.clone())));
+                store.set_size_limit(FILE * 3 / 2, Box::new(move || Some(named.clone())));
             }
             for blob in &blobs {
                 store.put(BLAKE3, blob).unwrap();
@@ -204,19 +204,19 @@ fn a_store_that_is_larger_than_it_may_be_says_so_once_a_pause() {
 }
 
 #[test]
-fn where_what_is_named_fills_the_store_the_newest_of_the_rest_stays_too() {
+fn newest_unreferenced_blobs_survive_when_roots_fill_the_store() {
     let (_dir, store) = store(u64::MAX);
     let digests: Vec<Digest> =
         (1..=12_u8).map(|byte| store.put(BLAKE3, &[byte; 200]).unwrap()).collect();
     store.wait_scanned();
     let named: Vec<_> = digests[..8].iter().map(|it| (Space::UNDIVIDED, BLAKE3, *it)).collect();
-    store.bound(FILE * 9, Box::new(move || Some(named.clone())));
+    store.set_size_limit(FILE * 9, Box::new(move || Some(named.clone())));
     store.evict();
     assert_eq!(store.missing(BLAKE3, &digests), digests[8..10]);
 }
 
 #[test]
-fn what_is_named_stays_and_nothing_goes_while_nobody_can_tell() {
+fn gc_roots_survive_and_unknown_roots_block_eviction() {
     let (_dir, store) = store(u64::MAX);
     let digests: Vec<Digest> =
         (1..=5_u8).map(|byte| store.put(BLAKE3, &[byte; 200]).unwrap()).collect();
@@ -224,7 +224,7 @@ fn what_is_named_stays_and_nothing_goes_while_nobody_can_tell() {
     let can_tell = Arc::new(AtomicBool::new(false));
     let (tells, named) = (Arc::clone(&can_tell), vec![(Space::UNDIVIDED, BLAKE3, digests[0])]);
     let named = move || tells.load(Ordering::Relaxed).then(|| named.clone());
-    store.bound(FILE * 5 / 2, Box::new(named));
+    store.set_size_limit(FILE * 5 / 2, Box::new(named));
     assert_eq!(store.missing(BLAKE3, &digests), []);
     can_tell.store(true, Ordering::Relaxed);
     store.evict();
@@ -339,9 +339,9 @@ fn overwrite(path: &Path, content: &[u8]) {
 }
 
 #[test]
-fn spaces_share_one_bound_and_no_blob() {
+fn namespaces_share_the_size_limit_but_not_blobs() {
     let (dir, store) = store(u64::MAX);
-    let [web, shop] = [7, 8].map(|number| store.of(Space::from_number(number)));
+    let [web, shop] = [7, 8].map(|number| store.for_space(Space::from_number(number)));
     let digest = web.put(BLAKE3, b"of web").unwrap();
     let nothing = crate::hash::digest_of(BLAKE3, b"");
     assert!(!shop.contains(BLAKE3, &digest) && !store.contains(BLAKE3, &digest));
@@ -351,13 +351,13 @@ fn spaces_share_one_bound_and_no_blob() {
 
     let options = StoreOptions { bytes_max: u64::MAX, durable: true };
     let store = Store::open(dir.path(), options).unwrap();
-    let [web, shop] = [7, 8].map(|number| store.of(Space::from_number(number)));
+    let [web, shop] = [7, 8].map(|number| store.for_space(Space::from_number(number)));
     store.wait_scanned();
     assert_eq!(store.bytes(), 2 * FILE);
     assert_eq!(shop.get(BLAKE3, &digest).unwrap(), None);
     // A pin in one namespace does not protect the same digest in another.
     let _pin = shop.pin(BLAKE3, &[digest]);
     assert!(web.contains(BLAKE3, &digest));
-    shop.make_room(u64::MAX);
+    shop.free_space(u64::MAX);
     assert_eq!((store.bytes(), web.contains(BLAKE3, &digest)), (0, false));
 }

@@ -16,11 +16,11 @@ use nix::sys::time::TimeSpec;
 use nix::unistd::UnlinkatFlags;
 use steading_model::{Digest, DigestFunction};
 
-use super::index::{Index, Meta};
+use super::index::{BlobMeta, Index};
 use super::{Shared, Store, StoreError, io_error, scan};
-use crate::durable::{self, MANY, folders_above};
+use crate::durable::{self, SYNCFS_PATHS_MIN, parent_directories};
 use crate::hash::{Hasher, digest_of, hashed};
-use crate::holes::{self, Solid};
+use crate::holes::{self, HoleSkippingReader};
 use crate::sys::FileStamp;
 
 /// Files up to this size are read into memory first, so nothing is written if the blob already
@@ -41,7 +41,7 @@ const PARTS_AHEAD: usize = 64;
 
 /// Minimum amount to evict when the disk is full, so that the following writes do not each have to
 /// evict.
-const ROOM_BYTES_MIN: u64 = 256 << 20;
+const EVICT_BYTES_MIN: u64 = 256 << 20;
 
 /// Maximum number of attempts to read a file that changes during the read.
 const READ_TRIES: u32 = 3;
@@ -99,14 +99,14 @@ impl Store {
                 // evict them.
                 pins.push(self.pin(function, &std::mem::take(&mut direct)));
             }
-            let mut tmp = self.with_room(digest.size, || {
+            let mut tmp = self.retry_if_disk_full(digest.size, || {
                 let tmp = self.tmp()?;
                 tmp.write_at(bytes, 0)?;
                 Ok::<_, StoreError>(tmp)
             })?;
             // Keep only the first few files open for their syncs, because a batch may exceed the
             // limit on open files.
-            if !self.is_durable() || staged.len() >= MANY {
+            if !self.is_durable() || staged.len() >= SYNCFS_PATHS_MIN {
                 tmp.close()?;
             }
             staged.push((digest, tmp));
@@ -115,7 +115,7 @@ impl Store {
         if !direct.is_empty() && staged.is_empty() {
             scan::evict_if_full(&self.0.shared);
         }
-        self.place(function, staged)
+        self.commit_staged(function, staged)
     }
 
     /// Stores the content of an open file. `path` is used only in messages. If the blob is new,
@@ -130,12 +130,12 @@ impl Store {
         function: DigestFunction,
         file: &mut File,
         path: &Path,
-        ask: &dyn Fn(&mut dyn Read) -> Result<(), E>,
+        check: &dyn Fn(&mut dyn Read) -> Result<(), E>,
     ) -> Result<Digest, E> {
         for _ in 0..READ_TRIES {
             let size = file.metadata().map_err(|source| io_error("stat", path, source))?.len();
             // Read one byte more than the expected size, to detect a growing file.
-            if let Some(digest) = self.put_once(function, file, path, (size, size + 1), ask)? {
+            if let Some(digest) = self.put_once(function, file, path, (size, size + 1), check)? {
                 return Ok(digest);
             }
             file.rewind().map_err(|source| io_error("rewind", path, source))?;
@@ -154,7 +154,7 @@ impl Store {
         function: DigestFunction,
         file: &mut File,
         path: &Path,
-        ask: &dyn Fn(&mut dyn Read) -> Result<(), E>,
+        check: &dyn Fn(&mut dyn Read) -> Result<(), E>,
     ) -> Result<Digest, E> {
         let stamp = |file: &File| {
             let stat = nix::sys::stat::fstat(file).map_err(|source| io_error("stat", path, source));
@@ -165,7 +165,7 @@ impl Store {
             let before = stamp(file)?;
             let size = before.size;
             file.rewind().map_err(unreadable)?;
-            let Some(digest) = self.put_once(function, file, path, (size, size), ask)? else {
+            let Some(digest) = self.put_once(function, file, path, (size, size), check)? else {
                 continue;
             };
             if stamp(file)? == before {
@@ -199,7 +199,7 @@ impl Store {
         file: &mut File,
         path: &Path,
         (size, limit): (u64, u64),
-        ask: &dyn Fn(&mut dyn Read) -> Result<(), E>,
+        check: &dyn Fn(&mut dyn Read) -> Result<(), E>,
     ) -> Result<Option<Digest>, E> {
         if size <= SMALL_FILE_BYTES {
             let mut bytes = Vec::with_capacity(size as usize + 1);
@@ -209,7 +209,7 @@ impl Store {
             }
             let digest = digest_of(function, &bytes);
             if !self.contains(function, &digest) {
-                ask(&mut &bytes[..])?;
+                check(&mut &bytes[..])?;
                 self.put_hashed(function, &[(digest, bytes)])?;
             }
             return Ok(Some(digest));
@@ -224,7 +224,7 @@ impl Store {
                 return Ok(Some(digest));
             }
         }
-        let (mut tmp, digest) = self.with_room(size, || {
+        let (mut tmp, digest) = self.retry_if_disk_full(size, || {
             file.rewind().map_err(|source| io_error("rewind", path, source))?;
             let mut tmp = self.tmp()?;
             let digest = copy_hashed(function, file, tmp.file(), size)
@@ -236,13 +236,13 @@ impl Store {
         }
         let copy = tmp.file().rewind().and_then(|()| tmp.file().try_clone());
         let copy = copy.map_err(|source| io_error("read the copy of", path, source))?;
-        ask(&mut Solid::new(copy))?;
-        self.place(function, vec![(digest, tmp)])?;
+        check(&mut HoleSkippingReader::new(copy))?;
+        self.commit_staged(function, vec![(digest, tmp)])?;
         Ok(Some(digest))
     }
 
     /// Creates the executable copy of a blob. Returns false if the blob is missing.
-    pub(super) fn make_twin(&self, digest: &Digest) -> Result<bool, Errno> {
+    pub(super) fn make_executable_copy(&self, digest: &Digest) -> Result<bool, Errno> {
         let shared = &self.0.shared;
         let function = DigestFunction::Blake3;
         let errno = |error: io::Error| error.raw_os_error().map_or(Errno::EIO, Errno::from_raw);
@@ -253,7 +253,7 @@ impl Store {
             Err(_) => return Err(Errno::EIO),
         };
         let mut tmp = self
-            .with_room(digest.size, || {
+            .retry_if_disk_full(digest.size, || {
                 source.rewind()?;
                 let mut tmp = self.tmp().map_err(io::Error::other)?;
                 holes::copy(&mut source, tmp.file())?;
@@ -262,23 +262,23 @@ impl Store {
             .map_err(errno)?;
         tmp.close_with_mode(0o555)?;
         let path = format!("{}.x", self.blob_path(function, digest));
-        let _place = shared.put_into(digest.hash[0]);
+        let _place = shared.lock_shard_shared(digest.hash[0]);
         tmp.rename(&path)?;
-        shared.index().set_twin(self.key(function, digest));
+        shared.index().set_executable_copy(self.key(function, digest));
         Ok(true)
     }
 
     /// Runs `write`, which needs `bytes` of disk space. If the disk is full and the store is a
     /// cache, evicts the least recently used blobs and retries once. The periodic disk cleanup may
     /// not have run in time.
-    pub(crate) fn with_room<T, E: std::error::Error + 'static>(
+    pub(crate) fn retry_if_disk_full<T, E: std::error::Error + 'static>(
         &self,
         bytes: u64,
         mut write: impl FnMut() -> Result<T, E>,
     ) -> Result<T, E> {
         match write() {
-            Err(error) if is_full(&error) && self.0.shared.is_copy() => {
-                self.make_room(bytes.max(ROOM_BYTES_MIN));
+            Err(error) if is_disk_full(&error) && self.0.shared.is_cache() => {
+                self.free_space(bytes.max(EVICT_BYTES_MIN));
                 write()
             }
             done => done,
@@ -291,14 +291,16 @@ impl Store {
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_RDWR | OFlag::O_CLOEXEC;
         let mode = Mode::from_bits_truncate(0o600);
         let file = shared
-            .in_folders(|| nix::fcntl::openat(shared.folders.tmp(), name.as_str(), flags, mode))
+            .retry_if_deleted(|| {
+                nix::fcntl::openat(shared.directories.tmp(), name.as_str(), flags, mode)
+            })
             .map_err(|source| io_error("create a file in", &shared.root.join("tmp"), source))?;
         Ok(TmpFile { store: self.clone(), name, file: Some(File::from(file)), placed: false })
     }
 
     /// Renames staged files to their final paths and indexes them. A durable store syncs the files
     /// and directories.
-    pub(super) fn place(
+    pub(super) fn commit_staged(
         &self,
         function: DigestFunction,
         mut staged: Vec<(Digest, TmpFile)>,
@@ -315,8 +317,9 @@ impl Store {
         }
         {
             let folders: BTreeSet<u8> = staged.iter().map(|(digest, _)| digest.hash[0]).collect();
-            let _places: Vec<_> = folders.iter().map(|folder| shared.put_into(*folder)).collect();
-            let (mut changed, are_many) = (BTreeSet::new(), staged.len() >= MANY);
+            let _places: Vec<_> =
+                folders.iter().map(|folder| shared.lock_shard_shared(*folder)).collect();
+            let (mut changed, are_many) = (BTreeSet::new(), staged.len() >= SYNCFS_PATHS_MIN);
             for (digest, tmp) in &mut staged {
                 tmp.close()?;
                 let path = self.blob_path(function, digest);
@@ -327,43 +330,57 @@ impl Store {
                     // For a large batch, sync all ancestors. A concurrent batch may have just
                     // created the directory without syncing it yet.
                     let above = if are_many { usize::MAX } else { 1 + made };
-                    changed.extend(folders_above(&path).take(above).map(str::to_owned));
+                    changed.extend(parent_directories(&path).take(above).map(str::to_owned));
                 }
             }
             if durable {
                 let changed = Vec::from_iter(changed.iter().map(String::as_str));
-                durable::sync(&shared.folders.blobs(), &changed, 0)
+                durable::sync(&shared.directories.blobs(), &changed, 0)
                     .map_err(|source| io_error("sync the directories of", &shared.root, source))?;
             }
             // Index the blobs last, so that no lookup reports a blob before it is durable.
             let mut index = shared.index();
-            staged.iter().for_each(|(digest, _)| self.enter(function, digest, &mut index));
+            staged.iter().for_each(|(digest, _)| self.add_to_index(function, digest, &mut index));
         }
         scan::evict_if_full(shared);
         Ok(())
     }
 
     /// Adds a blob to the index once its file is in place.
-    pub(super) fn enter(&self, function: DigestFunction, digest: &Digest, index: &mut Index) {
+    pub(super) fn add_to_index(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+        index: &mut Index,
+    ) {
         let (key, used) = (self.key(function, digest), self.0.shared.clock.tick());
-        let (size, on_trial) = (digest.size, self.2 == super::Use::OnTrial);
-        self.keep(key, index);
-        index.insert(key, Meta { size, used, checked: true, on_trial, ..Meta::default() });
+        let (size, on_trial) = (digest.size, self.2 == super::AccessMode::Provisional);
+        self.record_access(key, index);
+        index.insert(
+            key,
+            BlobMeta {
+                size,
+                used,
+                is_verified: true,
+                is_provisional: on_trial,
+                ..BlobMeta::default()
+            },
+        );
     }
 }
 
 /// Sets a file's mode, regardless of the umask, and the store's fixed modification time.
-pub(super) fn finish(file: &File, mode: u32) -> Result<(), Errno> {
+pub(super) fn set_blob_attributes(file: &File, mode: u32) -> Result<(), Errno> {
     nix::sys::stat::fchmod(file, Mode::from_bits_truncate(mode))?;
     nix::sys::stat::futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::new(FIXED_TIME_S, 0))
 }
 
 /// Syncs the content of staged files to disk.
 fn sync_files(shared: &Shared, staged: &[(Digest, TmpFile)]) -> Result<(), StoreError> {
-    if staged.len() >= MANY {
+    if staged.len() >= SYNCFS_PATHS_MIN {
         let names = Vec::from_iter(staged.iter().map(|(_, tmp)| tmp.name.as_str()));
         let bytes = staged.iter().map(|(digest, _)| digest.size).sum();
-        return durable::sync(&shared.folders.tmp(), &names, bytes)
+        return durable::sync(&shared.directories.tmp(), &names, bytes)
             .map_err(|source| io_error("sync", &shared.root, source));
     }
     for file in staged.iter().filter_map(|(_, tmp)| tmp.file.as_ref()) {
@@ -392,7 +409,7 @@ impl TmpFile {
     pub(super) fn write_at(&self, bytes: &[u8], at: u64) -> Result<(), StoreError> {
         let file = self.file.as_ref().expect("a file is written before it is closed");
         let (len, left) =
-            (bytes.len() as u64, self.store.0.shared.left_free.load(Ordering::Relaxed));
+            (bytes.len() as u64, self.store.0.shared.reserved_free.load(Ordering::Relaxed));
         let left = left.saturating_mul(if at + len > SMALL_FILE_BYTES { 2 } else { 1 });
         let is_short = |it: Statvfs| {
             it.blocks_available().saturating_mul(it.fragment_size()) < left.saturating_add(len)
@@ -415,7 +432,7 @@ impl TmpFile {
     }
 
     fn close_with_mode(&mut self, mode: u32) -> Result<(), Errno> {
-        self.file.take().map_or(Ok(()), |file| finish(&file, mode))
+        self.file.take().map_or(Ok(()), |file| set_blob_attributes(&file, mode))
     }
 
     /// Renames the file to `path` under `blobs/`. Returns the number of directories that had to be
@@ -424,15 +441,15 @@ impl TmpFile {
         let shared = &self.store.0.shared;
         let rename = || {
             nix::fcntl::renameat(
-                shared.folders.tmp(),
+                shared.directories.tmp(),
                 self.name.as_str(),
-                shared.folders.blobs(),
+                shared.directories.blobs(),
                 path,
             )
         };
         let made = match rename() {
             Err(Errno::ENOENT) => {
-                let made = shared.make_folders(path)?;
+                let made = shared.create_parents(path)?;
                 rename().map(|()| made)
             }
             result => result.map(|()| 0),
@@ -450,7 +467,7 @@ impl Drop for TmpFile {
     fn drop(&mut self) {
         if !self.placed {
             let _ = nix::unistd::unlinkat(
-                self.store.0.shared.folders.tmp(),
+                self.store.0.shared.directories.tmp(),
                 self.name.as_str(),
                 UnlinkatFlags::NoRemoveDir,
             );
@@ -459,7 +476,7 @@ impl Drop for TmpFile {
 }
 
 /// Whether an error was caused by a full disk or an exceeded quota.
-pub(crate) fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
+pub(crate) fn is_disk_full(error: &(dyn std::error::Error + 'static)) -> bool {
     let kind =
         |error: &(dyn std::error::Error + 'static)| Some(error.downcast_ref::<io::Error>()?.kind());
     steading_base::causes(error)
@@ -496,9 +513,9 @@ fn copy_hashed(
             }
             Ok(hasher.finish())
         });
-        let (mut copied, mut copying) = (0, holes::Copying::new(from, to));
+        let (mut copied, mut copying) = (0, holes::SparseCopy::new(from, to));
         while copied < size {
-            let (more, is_hole) = copying.part(PART_BYTES.min(size - copied))?;
+            let (more, is_hole) = copying.copy_chunk(PART_BYTES.min(size - copied))?;
             copied += more;
             // A closed channel means that the hashing thread has failed. Its error is returned
             // below.
@@ -525,7 +542,7 @@ fn hash_up_to(function: DigestFunction, file: &mut File, mut left: u64) -> io::R
     let mut hasher = Hasher::new(function);
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        let hole = holes::pass(file)?.min(left);
+        let hole = holes::skip_hole(file)?.min(left);
         holes::zeros(hole).for_each(|zeros| hasher.update(zeros));
         left -= hole;
         match file.read(&mut buffer[..left.min(CHUNK_BYTES as u64) as usize]) {

@@ -22,19 +22,19 @@ impl Store {
         expected: Option<Digest>,
     ) -> Result<BlobWriter, StoreError> {
         let (tmp, hasher) = (self.tmp()?, Hasher::new(function));
-        let arriving = Arriving { store: self.clone(), bytes: 0 };
+        let arriving = PendingBytes { store: self.clone(), bytes: 0 };
         Ok(BlobWriter { store: self.clone(), tmp, hasher, function, expected, arriving })
     }
 }
 
 /// Counts the bytes of an unfinished write toward the store's size until this guard is dropped.
 #[derive(Debug)]
-struct Arriving {
+struct PendingBytes {
     store: Store,
     bytes: u64,
 }
 
-impl Arriving {
+impl PendingBytes {
     fn add(&mut self, bytes: u64) {
         self.bytes += bytes;
         let shared = &self.store.0.shared;
@@ -43,7 +43,7 @@ impl Arriving {
     }
 }
 
-impl Drop for Arriving {
+impl Drop for PendingBytes {
     fn drop(&mut self) {
         self.store.0.shared.arriving.fetch_sub(self.bytes, Ordering::Relaxed);
     }
@@ -57,7 +57,7 @@ pub struct BlobWriter {
     hasher: Hasher,
     function: DigestFunction,
     expected: Option<Digest>,
-    arriving: Arriving,
+    arriving: PendingBytes,
 }
 
 impl BlobWriter {
@@ -87,7 +87,7 @@ impl BlobWriter {
         if holes::is_zeros(bytes) {
             self.tmp.leave_hole(at + bytes.len() as u64)?;
         } else {
-            self.store.with_room(left, || self.tmp.write_at(bytes, at))?;
+            self.store.retry_if_disk_full(left, || self.tmp.write_at(bytes, at))?;
         }
         self.hasher.update(bytes);
         self.arriving.add(bytes.len() as u64);
@@ -110,7 +110,7 @@ impl BlobWriter {
             return Err(StoreError::Mismatch { expected, actual });
         }
         if !self.store.contains(self.function, &actual) {
-            self.store.place(self.function, vec![(actual, self.tmp)])?;
+            self.store.commit_staged(self.function, vec![(actual, self.tmp)])?;
         }
         Ok(actual)
     }

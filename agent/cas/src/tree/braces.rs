@@ -1,7 +1,7 @@
 //! Brace expansion of patterns, as in bash.
 
 /// Maximum number of strings that one pattern may expand to.
-const SPELLED_MAX: usize = 1_024;
+const EXPANSIONS_MAX: usize = 1_024;
 /// Maximum length of a pattern that contains braces, and maximum number of opening braces in it.
 const BYTES_MAX: usize = 4 << 10;
 const BRACES_MAX: usize = 32;
@@ -14,11 +14,11 @@ pub fn expand(text: &str) -> Option<Vec<String>> {
     }
     let (mut open, mut done) = (vec![text.to_owned()], Vec::new());
     while let Some(text) = open.pop() {
-        match spell_out(&text) {
+        match expand_first(&text) {
             Some(spelled) => open.extend(spelled),
             None => done.push(text),
         }
-        if open.len() + done.len() > SPELLED_MAX {
+        if open.len() + done.len() > EXPANSIONS_MAX {
             return None;
         }
     }
@@ -26,7 +26,7 @@ pub fn expand(text: &str) -> Option<Vec<String>> {
 }
 
 /// Expands the first `{a,b}` or `{1..3}` in `text`. Returns `None` if there is nothing to expand.
-fn spell_out(text: &str) -> Option<Vec<String>> {
+fn expand_first(text: &str) -> Option<Vec<String>> {
     text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with(['\\', '['])).find_map(
         |(at, _)| {
             let (parts, after) = bracketed(&text[at..], ['{', ',', '}'])?;
@@ -46,7 +46,7 @@ fn range(text: &str) -> Option<Vec<String>> {
     if let (Ok(one), Ok(other)) = (from.parse::<u64>(), to.parse::<u64>()) {
         let is_padded = [from, to].iter().any(|it| it.len() > 1 && it.starts_with('0'));
         let width = if is_padded { from.len().max(to.len()) } else { 0 };
-        let all = (one.min(other)..=one.max(other)).take(SPELLED_MAX + 1);
+        let all = (one.min(other)..=one.max(other)).take(EXPANSIONS_MAX + 1);
         return Some(all.map(|it| format!("{it:0width$}")).collect());
     }
     let letter = |text: &str| text.parse().ok().filter(char::is_ascii_alphabetic);

@@ -10,12 +10,12 @@ use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
 use super::edit::{encoded, save_new};
-use super::hashing::{Appends, Hashing, Refuse};
-use super::{DEPTH_MAX, ENTRIES_MAX, Entry, FileEntry, Folder, MODE_BITS, Patterns, Times};
+use super::hashing::{Appends, FileHasher, RejectFilter};
+use super::{DEPTH_MAX, Directory, ENTRIES_MAX, Entry, FileEntry, MODE_BITS, Patterns, Times};
 use super::{TreeError, TreeSummary, io_error};
 use crate::dir::Dir;
-use crate::memo::{Memo, Wanted};
-use crate::name::{os, text_of};
+use crate::memo::{FileToHash, HashCache};
+use crate::name::{to_os_name, to_tree_name};
 use crate::store::Store;
 use crate::sys::{self, FileStamp};
 
@@ -34,10 +34,10 @@ pub struct CaptureOptions<'a> {
     pub patterns: &'a Patterns,
     pub modes: Modes,
     /// The file that caches digests between captures; see `HashCache`.
-    pub memo: Option<&'a Path>,
+    pub hash_cache: Option<&'a Path>,
     /// A filter that sees every entry, and sees each file before it is stored. If it returns true,
     /// the capture fails with [`TreeError::Refused`].
-    pub refuse: Option<Refuse<'a>>,
+    pub refuse: Option<RejectFilter<'a>>,
     /// Limit on the files' total apparent size, including holes. Above it, the capture fails with
     /// [`TreeError::SizeLimit`] before reading any file.
     pub bytes_max: Option<u64>,
@@ -50,26 +50,26 @@ impl std::fmt::Debug for CaptureOptions<'_> {
 }
 
 /// How to handle a file or directory in a capture that follows symbolic links.
-pub(super) enum Way {
-    On,
+pub(super) enum Traversal {
+    Enter,
     /// The user for whom the tree is captured may not read the entry.
-    Closed,
+    Denied,
     /// The directory was already visited on the way here, so entering it would form a cycle.
-    Back,
+    Cycle,
     /// The user sees a different directory at this path, so treat the entry as a symbolic link to
     /// the given path.
-    Elsewhere(String),
+    Redirect(String),
 }
 
 /// Decides how to handle each file and directory. For a directory, it also receives the open
 /// descriptor.
-pub(super) type Ask<'a> = &'a dyn Fn(&FileStat, Option<&OwnedFd>) -> Way;
+pub(super) type TraversalFn<'a> = &'a dyn Fn(&FileStat, Option<&OwnedFd>) -> Traversal;
 
 /// The result of capturing a directory, whose files and messages are now in the store.
 #[derive(Clone, Debug)]
 pub struct Capture {
     pub summary: TreeSummary,
-    pub folder: Folder,
+    pub directory: Directory,
     pub times: Times,
     /// The ctime of each file. It reflects any change, including a rename or a new modification
     /// time, and cannot be set by programs.
@@ -91,8 +91,13 @@ pub fn snapshot_dir(
     patterns: &Patterns,
     memo: Option<&Path>,
 ) -> Result<TreeSummary, TreeError> {
-    let options =
-        CaptureOptions { patterns, modes: Modes::Executable, memo, refuse: None, bytes_max: None };
+    let options = CaptureOptions {
+        patterns,
+        modes: Modes::Executable,
+        hash_cache: memo,
+        refuse: None,
+        bytes_max: None,
+    };
     Ok(capture(store, dir, &options)?.summary)
 }
 
@@ -135,7 +140,7 @@ pub(super) fn capture_with(
     store: &Store,
     dir: &Dir,
     options: &CaptureOptions<'_>,
-    following: Option<Ask<'_>>,
+    following: Option<TraversalFn<'_>>,
 ) -> Result<Capture, TreeError> {
     let started = SystemTime::now();
     let (root, dir) = (dir.fd(), dir.path());
@@ -151,18 +156,18 @@ pub(super) fn capture_with(
     let about = nix::sys::stat::fstat(root).map_err(|source| io_error("stat", dir, source))?;
     walk.times.insert(String::new(), FileStamp::new(&about).mtime_ns);
     let above = options.patterns.above();
-    let mut folder = match options.patterns.is_empty() {
-        true => Folder::default(),
-        false => walk.folder(root, &mut String::new(), 0, above)?.unwrap_or_default(),
+    let mut directory = match options.patterns.is_empty() {
+        true => Directory::default(),
+        false => walk.directory(root, &mut String::new(), 0, above)?.unwrap_or_default(),
     };
     let Walk { wanted, used, times: mut others, .. } = walk;
 
     let bytes = wanted.iter().fold(0, |sum: u64, file| sum.saturating_add(file.stamp.size));
     if let Some(max) = options.bytes_max.filter(|max| bytes > *max) {
-        return Err(TreeError::Heavy { mib: bytes >> 20, mib_max: max >> 20 });
+        return Err(TreeError::SizeLimit { mib: bytes >> 20, mib_max: max >> 20 });
     }
-    let mut memo = options.memo.map(|path| Memo::load(path, started));
-    let hashing = Hashing {
+    let mut memo = options.hash_cache.map(|path| HashCache::load(path, started));
+    let hashing = FileHasher {
         store,
         root,
         dir,
@@ -173,7 +178,7 @@ pub(super) fn capture_with(
     // Links are followed for uploads, which often include the log of a running server.
     let appends = if following.is_some() { Appends::Ignored } else { Appends::Refused };
     let stored = hashing.store_with(memo.as_mut(), appends)?;
-    if let (Some(memo), Some(path)) = (memo, options.memo) {
+    if let (Some(memo), Some(path)) = (memo, options.hash_cache) {
         memo.save(path);
     }
     for (wanted, digest) in wanted.iter().zip(&stored.digests) {
@@ -181,27 +186,27 @@ pub(super) fn capture_with(
             Modes::All => FileEntry::with_mode(*digest, wanted.mode),
             Modes::Executable => FileEntry::plain(*digest, wanted.mode),
         };
-        folder.insert(&wanted.path, Entry::File(file))?;
+        directory.insert(&wanted.path, Entry::File(file))?;
     }
     let mut added = stored.added;
     let summary = match following {
-        Some(_) => encoded(&folder)?.0,
-        None => save_new(store, &folder, &mut added)?,
+        Some(_) => encoded(&directory)?.0,
+        None => save_new(store, &directory, &mut added)?,
     };
-    let unmatched = options.patterns.unmarked(&used);
+    let unmatched = options.patterns.unmatched(&used);
     let changed = wanted.iter().map(|file| (file.path.clone(), file.stamp.ctime_ns)).collect();
     let mut times: Times =
         wanted.into_iter().map(|file| (file.path, file.stamp.mtime_ns)).collect();
     times.append(&mut others);
-    Ok(Capture { summary, folder, times, changed, unmatched, added })
+    Ok(Capture { summary, directory, times, changed, unmatched, added })
 }
 
 struct Walk<'a> {
     dir: &'a Path,
     options: &'a CaptureOptions<'a>,
-    following: Option<Ask<'a>>,
+    following: Option<TraversalFn<'a>>,
     used: Vec<bool>,
-    wanted: Vec<Wanted>,
+    wanted: Vec<FileToHash>,
     /// Modification times of directories and symbolic links.
     times: Times,
     entries: usize,
@@ -210,13 +215,13 @@ struct Walk<'a> {
 impl Walk<'_> {
     /// Walks a directory. Returns its selected subdirectories and links, or `None` if nothing is
     /// selected. Regular files are added to `wanted` instead.
-    fn folder(
+    fn directory(
         &mut self,
         fd: &OwnedFd,
         path: &mut String,
         depth: usize,
         above: Option<usize>,
-    ) -> Result<Option<Folder>, TreeError> {
+    ) -> Result<Option<Directory>, TreeError> {
         if depth > DEPTH_MAX {
             return Err(TreeError::TooDeep { path: path.clone() });
         }
@@ -225,19 +230,19 @@ impl Walk<'_> {
         if self.entries > ENTRIES_MAX {
             return Err(TreeError::TooLarge);
         }
-        let mut folder = Folder::default();
+        let mut directory = Directory::default();
         let mut chosen = false;
         let len = path.len();
         for name in names {
             if len > 0 {
                 path.push('/');
             }
-            let text = text_of(name.to_bytes());
+            let text = to_tree_name(name.to_bytes());
             path.push_str(&text);
-            chosen |= self.entry((fd, &text), path, depth, above, &mut folder)?;
+            chosen |= self.entry((fd, &text), path, depth, above, &mut directory)?;
             path.truncate(len);
         }
-        Ok(chosen.then_some(folder))
+        Ok(chosen.then_some(directory))
     }
 
     /// Processes one directory entry. Returns whether the entry or any descendant is selected.
@@ -247,10 +252,10 @@ impl Walk<'_> {
         path: &mut String,
         depth: usize,
         above: Option<usize>,
-        folder: &mut Folder,
+        directory: &mut Directory,
     ) -> Result<bool, TreeError> {
         let patterns = self.options.patterns;
-        let stat = match sys::stat_at(fd, &*os(name)) {
+        let stat = match sys::stat_at(fd, &*to_os_name(name)) {
             Ok(stat) => stat,
             // The entry was deleted after the listing.
             Err(Errno::ENOENT) => return Ok(false),
@@ -259,47 +264,49 @@ impl Walk<'_> {
         let kind = sys::kind(&stat);
         let is_file = kind == SFlag::S_IFREG || kind == SFlag::S_IFLNK;
         let deciding = patterns.deciding_in(above, (path, is_file), &mut self.used);
-        let matched = patterns.choose(deciding);
+        let matched = patterns.is_selected(deciding);
         if kind == SFlag::S_IFDIR {
-            if !patterns.lead_below(path, deciding) {
+            if !patterns.may_select_below(path, deciding) {
                 return Ok(false);
             }
-            let inner = sys::open_folder(fd, &os(name))
+            let inner = sys::open_directory(fd, &to_os_name(name))
                 .map_err(|source| self.error("open", path, source))?;
-            match self.way(&inner, path)? {
-                Way::On => (),
+            match self.traversal(&inner, path)? {
+                Traversal::Enter => (),
                 // An unreadable directory is an error only if it is selected.
-                Way::Closed if matched => return Err(self.error("open", path, Errno::EACCES)),
-                Way::Closed | Way::Back => return Ok(false),
-                Way::Elsewhere(target) => {
-                    folder.entries.insert(name.to_owned(), Entry::Symlink { target });
+                Traversal::Denied if matched => {
+                    return Err(self.error("open", path, Errno::EACCES));
+                }
+                Traversal::Denied | Traversal::Cycle => return Ok(false),
+                Traversal::Redirect(target) => {
+                    directory.entries.insert(name.to_owned(), Entry::Symlink { target });
                     return Ok(true);
                 }
             }
-            let mut below = match self.folder(&inner, path, depth + 1, deciding)? {
+            let mut below = match self.directory(&inner, path, depth + 1, deciding)? {
                 Some(below) => below,
-                None if matched => Folder::default(),
+                None if matched => Directory::default(),
                 None => return Ok(false),
             };
             let mode = stat.st_mode & MODE_BITS;
             if self.options.modes == Modes::All && mode != 0o755 {
                 below.mode = Some(mode);
             }
-            self.ask(path, "")?;
-            folder.entries.insert(name.to_owned(), Entry::Folder(below));
+            self.check_allowed(path, "")?;
+            directory.entries.insert(name.to_owned(), Entry::Directory(below));
             self.times.insert(path.clone(), FileStamp::new(&stat).mtime_ns);
             return Ok(true);
         }
         let may_lead_on = self.following.is_some() && kind == SFlag::S_IFLNK;
-        if !(matched || may_lead_on && patterns.lead_below(path, deciding)) {
+        if !(matched || may_lead_on && patterns.may_select_below(path, deciding)) {
             return Ok(false);
         }
         if kind == SFlag::S_IFREG {
-            if self.following.is_some_and(|ask| matches!(ask(&stat, None), Way::Closed)) {
+            if self.following.is_some_and(|ask| matches!(ask(&stat, None), Traversal::Denied)) {
                 return Err(self.error("open", path, Errno::EACCES));
             }
             let (stamp, mode) = (FileStamp::new(&stat), stat.st_mode & MODE_BITS);
-            self.wanted.push(Wanted { path: path.clone(), stamp, mode });
+            self.wanted.push(FileToHash { path: path.clone(), stamp, mode });
             return Ok(true);
         }
         if kind != SFlag::S_IFLNK && self.following.is_some() {
@@ -310,23 +317,23 @@ impl Walk<'_> {
         }
         let link = read_link(fd, name, path, self.dir)?;
         if let Entry::Symlink { target } = &link {
-            self.ask(path, target)?;
+            self.check_allowed(path, target)?;
         }
-        folder.entries.insert(name.to_owned(), link);
+        directory.entries.insert(name.to_owned(), link);
         self.times.insert(path.clone(), FileStamp::new(&stat).mtime_ns);
         Ok(true)
     }
 
-    fn way(&self, folder: &OwnedFd, path: &str) -> Result<Way, TreeError> {
-        let Some(ask) = self.following else { return Ok(Way::On) };
-        let about = nix::sys::stat::fstat(folder);
+    fn traversal(&self, directory: &OwnedFd, path: &str) -> Result<Traversal, TreeError> {
+        let Some(ask) = self.following else { return Ok(Traversal::Enter) };
+        let about = nix::sys::stat::fstat(directory);
         let about = about.map_err(|source| self.error("stat", path, source))?;
-        Ok(ask(&about, Some(folder)))
+        Ok(ask(&about, Some(directory)))
     }
 
     /// Applies the reject filter to a directory or symbolic link. Regular files are checked when
     /// they are read.
-    fn ask(&self, path: &str, target: &str) -> Result<(), TreeError> {
+    fn check_allowed(&self, path: &str, target: &str) -> Result<(), TreeError> {
         let Some(refuse) = self.options.refuse else { return Ok(()) };
         match refuse(path, None, &mut target.as_bytes()) {
             Ok(false) => Ok(()),
@@ -347,9 +354,9 @@ pub(crate) fn read_link(
     path: &str,
     dir: &Path,
 ) -> Result<Entry, TreeError> {
-    let target = nix::fcntl::readlinkat(fd, &*os(name))
+    let target = nix::fcntl::readlinkat(fd, &*to_os_name(name))
         .map_err(|source| io_error("read symlink", dir.join(path), source))?;
-    Ok(Entry::Symlink { target: text_of(target.as_bytes()).into_owned() })
+    Ok(Entry::Symlink { target: to_tree_name(target.as_bytes()).into_owned() })
 }
 
 /// Builds the error for a special file that a tree cannot represent.

@@ -7,14 +7,14 @@ use steading_proto::reapi;
 
 use super::named::wire_digest;
 use super::wire::{Reader, encode_directory, file_entry, unix_mode};
-use super::{DEPTH_MAX, Entry, Folder, Patterns, TreeError, TreeSummary};
+use super::{DEPTH_MAX, Directory, Entry, Patterns, TreeError, TreeSummary};
 use crate::hash::digest_of;
 use crate::store::Store;
 
 /// The part of a tree that a pattern list selects.
 #[derive(Clone, Debug)]
 pub struct Selection {
-    pub folder: Folder,
+    pub directory: Directory,
     /// The include patterns that matched no path, in their original form.
     pub unmatched: Vec<String>,
 }
@@ -25,15 +25,15 @@ pub struct Selection {
 ///
 /// [`TreeError::Missing`] if a `Directory` message is not in the store. [`TreeError::Malformed`],
 /// [`TreeError::TooDeep`] or [`TreeError::TooLarge`] for an invalid or hostile tree.
-pub fn load(store: &Store, root: &Digest) -> Result<Folder, TreeError> {
-    load_with_messages(store, root).map(|(folder, _)| folder)
+pub fn load(store: &Store, root: &Digest) -> Result<Directory, TreeError> {
+    load_with_messages(store, root).map(|(directory, _)| directory)
 }
 
 /// Like [`load`], but also returns the digests of the `Directory` messages.
 pub(crate) fn load_with_messages(
     store: &Store,
     root: &Digest,
-) -> Result<(Folder, Vec<Digest>), TreeError> {
+) -> Result<(Directory, Vec<Digest>), TreeError> {
     let mut reader = Reader::new(store, DigestFunction::Blake3);
     Ok((load_folder(&mut reader, root, 0)?, reader.into_digests()))
 }
@@ -42,27 +42,27 @@ fn load_folder(
     reader: &mut Reader<'_>,
     digest: &Digest,
     depth: usize,
-) -> Result<Folder, TreeError> {
+) -> Result<Directory, TreeError> {
     if depth > DEPTH_MAX {
         return Err(TreeError::TooDeep { path: digest.to_string() });
     }
     let message: reapi::Directory = reader.read(digest)?;
     let malformed = |why| TreeError::Malformed { digest: *digest, why };
     let mode = unix_mode(message.node_properties.as_ref()).filter(|&mode| mode != 0o755);
-    let mut folder = Folder { mode, ..Folder::default() };
+    let mut directory = Directory { mode, ..Directory::default() };
     for node in message.files {
         let entry = Entry::File(file_entry(&node).map_err(malformed)?);
-        folder.entries.insert(node.name, entry);
+        directory.entries.insert(node.name, entry);
     }
     for node in message.symlinks {
-        folder.entries.insert(node.name, Entry::Symlink { target: node.target });
+        directory.entries.insert(node.name, Entry::Symlink { target: node.target });
     }
     for node in message.directories {
         let below = wire_digest(node.digest.as_ref()).map_err(malformed)?;
         let below = load_folder(reader, &below, depth + 1)?;
-        folder.entries.insert(node.name, Entry::Folder(below));
+        directory.entries.insert(node.name, Entry::Directory(below));
     }
-    Ok(folder)
+    Ok(directory)
 }
 
 /// Stores all `Directory` messages of a tree. The files' blobs are not checked.
@@ -70,17 +70,17 @@ fn load_folder(
 /// # Errors
 ///
 /// [`TreeError::Store`] on a disk error.
-pub fn save(store: &Store, folder: &Folder) -> Result<TreeSummary, TreeError> {
-    save_new(store, folder, &mut Vec::new())
+pub fn save(store: &Store, directory: &Directory) -> Result<TreeSummary, TreeError> {
+    save_new(store, directory, &mut Vec::new())
 }
 
 /// Like [`save`], but also appends the digests of the newly stored messages to `added`.
 pub(super) fn save_new(
     store: &Store,
-    folder: &Folder,
+    directory: &Directory,
     added: &mut Vec<Digest>,
 ) -> Result<TreeSummary, TreeError> {
-    let (summary, messages) = encoded(folder)?;
+    let (summary, messages) = encoded(directory)?;
     let is_new = |digest: &&Digest| !store.contains(DigestFunction::Blake3, digest);
     added.extend(messages.keys().filter(is_new));
     store.put_hashed(DigestFunction::Blake3, &Vec::from_iter(messages))?;
@@ -89,16 +89,16 @@ pub(super) fn save_new(
 
 /// Encodes a tree's `Directory` messages without storing them.
 pub(super) fn encoded(
-    folder: &Folder,
+    directory: &Directory,
 ) -> Result<(TreeSummary, HashMap<Digest, Vec<u8>>), TreeError> {
     let mut messages = HashMap::new();
     let mut summary = TreeSummary { root: Digest { hash: [0; 32], size: 0 }, files: 0, bytes: 0 };
-    summary.root = encode(folder, &mut messages, &mut summary, 0)?;
+    summary.root = encode(directory, &mut messages, &mut summary, 0)?;
     Ok((summary, messages))
 }
 
 fn encode(
-    folder: &Folder,
+    directory: &Directory,
     messages: &mut HashMap<Digest, Vec<u8>>,
     summary: &mut TreeSummary,
     depth: usize,
@@ -106,9 +106,9 @@ fn encode(
     if depth > DEPTH_MAX {
         return Err(TreeError::TooDeep { path: String::new() });
     }
-    folder.entries.values().for_each(|entry| summary.count(entry));
+    directory.entries.values().for_each(|entry| summary.count(entry));
     let message =
-        encode_directory(folder, &mut |below| encode(below, messages, summary, depth + 1))?;
+        encode_directory(directory, &mut |below| encode(below, messages, summary, depth + 1))?;
     let digest = digest_of(DigestFunction::Blake3, &message);
     messages.insert(digest, message);
     Ok(digest)
@@ -116,33 +116,33 @@ fn encode(
 
 /// Returns the part of a tree that `patterns` selects. A directory is kept if it is selected itself
 /// or contains a selected entry.
-pub fn select(folder: &Folder, patterns: &Patterns) -> Selection {
+pub fn select(directory: &Directory, patterns: &Patterns) -> Selection {
     let mut used = vec![false; patterns.len()];
     let above = patterns.above();
-    let chosen = select_below(folder, patterns, above, &mut String::new(), &mut used);
-    Selection { folder: chosen.unwrap_or_default(), unmatched: patterns.unmarked(&used) }
+    let chosen = select_below(directory, patterns, above, &mut String::new(), &mut used);
+    Selection { directory: chosen.unwrap_or_default(), unmatched: patterns.unmatched(&used) }
 }
 
 fn select_below(
-    folder: &Folder,
+    directory: &Directory,
     patterns: &Patterns,
     above: Option<usize>,
     path: &mut String,
     used: &mut [bool],
-) -> Option<Folder> {
-    let mut chosen = Folder { mode: folder.mode, ..Folder::default() };
+) -> Option<Directory> {
+    let mut chosen = Directory { mode: directory.mode, ..Directory::default() };
     let len = path.len();
-    for (name, entry) in &folder.entries {
+    for (name, entry) in &directory.entries {
         if len > 0 {
             path.push('/');
         }
         path.push_str(name);
-        let deciding = patterns.deciding_in(above, (path, !entry.is_folder()), used);
-        let matched = patterns.choose(deciding);
+        let deciding = patterns.deciding_in(above, (path, !entry.is_directory()), used);
+        let matched = patterns.is_selected(deciding);
         let kept = match entry {
-            Entry::Folder(below) => select_below(below, patterns, deciding, path, used)
-                .or_else(|| matched.then(Folder::default))
-                .map(Entry::Folder),
+            Entry::Directory(below) => select_below(below, patterns, deciding, path, used)
+                .or_else(|| matched.then(Directory::default))
+                .map(Entry::Directory),
             Entry::File(_) | Entry::Symlink { .. } => matched.then(|| entry.clone()),
         };
         if let Some(kept) = kept {

@@ -12,25 +12,25 @@ use std::path::{Path, PathBuf};
 use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
-use super::capture::{CaptureOptions, Modes, Way, capture_with};
-use super::hashing::Refuse;
+use super::capture::{CaptureOptions, Modes, Traversal, capture_with};
+use super::hashing::RejectFilter;
 use super::{
-    ENTRIES_MAX, Entry, FOLLOWED_MAX, FileEntry, Folder, Patterns, Progress, TreeError, io_error,
+    Directory, ENTRIES_MAX, Entry, FOLLOWED_MAX, FileEntry, Patterns, Progress, TreeError, io_error,
 };
 use crate::dir::Dir;
 use crate::hash::FUNCTION;
-use crate::name::{os, text_of};
+use crate::name::{to_os_name, to_tree_name};
 use crate::store::Store;
 use crate::sys;
 
 /// The file system as seen by the user for whom a tree is captured. This process may have more
 /// privileges or different mounts.
-pub trait Eyes {
+pub trait UserView {
     /// Whether the user may read a file, or list and enter a directory.
     fn may_read(&self, about: &FileStat) -> bool;
 
     /// Whether the user sees a different directory at `place` than this process does.
-    fn see_another_at(&self, place: &Path) -> bool;
+    fn is_redirected(&self, place: &Path) -> bool;
 
     /// Opens the `target` of a symbolic link that is in `directory`. Returns `None` if the target
     /// does not exist.
@@ -38,7 +38,7 @@ pub trait Eyes {
 }
 
 /// Returns true if the capture has been cancelled.
-pub type Stopped<'a> = &'a (dyn Fn() -> bool + Sync);
+pub type CancelCheck<'a> = &'a (dyn Fn() -> bool + Sync);
 
 /// Stores the files that `patterns` selects, as seen through `view` and following symbolic links.
 ///
@@ -53,12 +53,12 @@ pub fn capture_followed(
     store: &Store,
     dir: &Dir,
     patterns: &Patterns,
-    eyes: &dyn Eyes,
-    stopped: Stopped<'_>,
-) -> Result<Folder, TreeError> {
-    let (above, barren, circles) = Default::default();
-    Following { store, eyes, stopped, above, barren, circles, entries: 0, followed: 0 }
-        .folder(dir, patterns)
+    view: &dyn UserView,
+    stopped: CancelCheck<'_>,
+) -> Result<Directory, TreeError> {
+    let (above, empty_searches, cycles) = Default::default();
+    SymlinkWalk { store, view, stopped, above, empty_searches, cycles, entries: 0, followed: 0 }
+        .directory(dir, patterns)
 }
 
 /// Stores one file. A file that is being appended to is stored up to its current length.
@@ -73,42 +73,42 @@ pub fn capture_file(store: &Store, file: OwnedFd, path: &Path) -> Result<Entry, 
     Ok(Entry::File(FileEntry::plain(digest, about.st_mode)))
 }
 
-struct Following<'a> {
+struct SymlinkWalk<'a> {
     store: &'a Store,
-    eyes: &'a dyn Eyes,
-    stopped: Stopped<'a>,
+    view: &'a dyn UserView,
+    stopped: CancelCheck<'a>,
     /// For each link followed to get here: the root of the search that found the link, and the
     /// directory that contains the link.
     above: Vec<(PathBuf, PathBuf)>,
     /// Directories already known to contain nothing selected. This avoids repeated searches,
     /// because the packages of a workspace all link to the same few directories.
-    barren: HashSet<(PathBuf, Progress)>,
+    empty_searches: HashSet<(PathBuf, Progress)>,
     /// Number of cycles detected. A directory that was cut short by a cycle may still yield files
     /// through another path.
-    circles: Cell<usize>,
+    cycles: Cell<usize>,
     entries: usize,
     followed: usize,
 }
 
-impl Following<'_> {
-    fn folder(&mut self, dir: &Dir, patterns: &Patterns) -> Result<Folder, TreeError> {
+impl SymlinkWalk<'_> {
+    fn directory(&mut self, dir: &Dir, patterns: &Patterns) -> Result<Directory, TreeError> {
         // The reject filter runs for every file, so use it to check for cancellation.
         let refuse = |_: &str, _: Option<&Digest>, _: &mut dyn io::Read| match (self.stopped)() {
             true => Err(io::ErrorKind::Interrupted.into()),
             false => Ok(false),
         };
-        let refuse: Option<Refuse<'_>> = Some(&refuse);
+        let refuse: Option<RejectFilter<'_>> = Some(&refuse);
         let options = CaptureOptions {
             patterns,
             modes: Modes::Executable,
-            memo: None,
+            hash_cache: None,
             refuse,
             bytes_max: None,
         };
-        let ask = |about: &FileStat, folder: Option<&OwnedFd>| self.way(about, folder);
-        let mut folder = capture_with(self.store, dir, &options, Some(&ask))?.folder;
+        let ask = |about: &FileStat, directory: Option<&OwnedFd>| self.traversal(about, directory);
+        let mut directory = capture_with(self.store, dir, &options, Some(&ask))?.directory;
         let mut links = Vec::new();
-        folder.visit(&mut |path, entry| {
+        directory.visit(&mut |path, entry| {
             self.entries += 1;
             if let Entry::Symlink { target } = entry {
                 links.push((path.to_owned(), target.clone()));
@@ -119,31 +119,31 @@ impl Following<'_> {
             return Err(TreeError::TooLarge);
         }
         for (path, target) in links {
-            let found = self.link(dir, &path, Path::new(&os(&target)), patterns)?;
+            let found = self.link(dir, &path, Path::new(&to_os_name(&target)), patterns)?;
             // Replace an unresolved link with an empty directory, which `remove_empty` then drops.
-            folder.insert(&path, found.unwrap_or(Entry::Folder(Folder::default())))?;
+            directory.insert(&path, found.unwrap_or(Entry::Directory(Directory::default())))?;
         }
-        remove_empty(&mut folder);
-        Ok(folder)
+        remove_empty(&mut directory);
+        Ok(directory)
     }
 
-    fn way(&self, about: &FileStat, folder: Option<&OwnedFd>) -> Way {
-        let place = folder.and_then(|folder| place_of(folder).ok());
-        if let Some(place) = place.as_ref().filter(|place| self.eyes.see_another_at(place)) {
-            Way::Elsewhere(text_of(place.as_os_str().as_bytes()).into_owned())
+    fn traversal(&self, about: &FileStat, directory: Option<&OwnedFd>) -> Traversal {
+        let place = directory.and_then(|directory| path_of(directory).ok());
+        if let Some(place) = place.as_ref().filter(|place| self.view.is_redirected(place)) {
+            Traversal::Redirect(to_tree_name(place.as_os_str().as_bytes()).into_owned())
         } else if place.is_some_and(|place| self.was_passed(&place)) {
-            Way::Back
-        } else if self.eyes.may_read(about) {
-            Way::On
+            Traversal::Cycle
+        } else if self.view.may_read(about) {
+            Traversal::Enter
         } else {
-            Way::Closed
+            Traversal::Denied
         }
     }
 
     fn was_passed(&self, place: &Path) -> bool {
         let was =
             self.above.iter().any(|(top, at)| at.starts_with(place) && place.starts_with(top));
-        self.circles.update(|count| count + usize::from(was));
+        self.cycles.update(|count| count + usize::from(was));
         was
     }
 
@@ -155,10 +155,10 @@ impl Following<'_> {
         patterns: &Patterns,
     ) -> Result<Option<Entry>, TreeError> {
         let failed = |source| io_error("follow symlink", dir.path().join(path), source);
-        let top = place_of(dir.fd()).map_err(failed)?;
-        let here = top.join(os(path));
+        let top = path_of(dir.fd()).map_err(failed)?;
+        let here = top.join(to_os_name(path));
         let here = here.parent().unwrap_or(Path::new("/"));
-        let found = match self.eyes.follow(here, target) {
+        let found = match self.view.follow(here, target) {
             Ok(found) => found,
             // An inaccessible target is an error only if the link is selected.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -176,26 +176,27 @@ impl Following<'_> {
                 capture_file(self.store, found, &dir.path().join(path)).map(Some)
             }
             SFlag::S_IFDIR if patterns.may_descend(path) => {
-                let (place, circles) = (place_of(&found).map_err(failed)?, self.circles.get());
+                let (place, cycles) = (path_of(&found).map_err(failed)?, self.cycles.get());
                 let search = patterns.progress(path).map(|progress| (place.clone(), progress));
-                if search.as_ref().is_some_and(|search| self.barren.contains(search)) {
+                if search.as_ref().is_some_and(|search| self.empty_searches.contains(search)) {
                     return Ok(None);
                 }
                 self.followed += 1;
                 if self.followed > FOLLOWED_MAX {
-                    return Err(TreeError::Followed { path: dir.path().join(path) });
+                    return Err(TreeError::TooManySymlinks { path: dir.path().join(path) });
                 }
                 self.above.push((top.clone(), here.to_owned()));
                 if self.was_passed(&place) {
                     self.above.pop();
                     return Ok(None);
                 }
-                let folder = self.folder(&Dir::of(found, place), &patterns.below(path))?;
+                let directory =
+                    self.directory(&Dir::from_fd(found, place), &patterns.below(path))?;
                 self.above.pop();
-                if folder.entries.is_empty() && self.circles.get() == circles {
-                    self.barren.extend(search);
+                if directory.entries.is_empty() && self.cycles.get() == cycles {
+                    self.empty_searches.extend(search);
                 }
-                Ok(Some(Entry::Folder(folder)))
+                Ok(Some(Entry::Directory(directory)))
             }
             _ => Ok(None),
         }
@@ -203,13 +204,13 @@ impl Following<'_> {
 }
 
 /// Returns the current path of an open directory.
-fn place_of(folder: &OwnedFd) -> io::Result<PathBuf> {
-    std::fs::read_link(sys::path_to(folder))
+fn path_of(directory: &OwnedFd) -> io::Result<PathBuf> {
+    std::fs::read_link(sys::path_to(directory))
 }
 
-fn remove_empty(folder: &mut Folder) {
-    folder.entries.retain(|_, entry| match entry {
-        Entry::Folder(below) => {
+fn remove_empty(directory: &mut Directory) {
+    directory.entries.retain(|_, entry| match entry {
+        Entry::Directory(below) => {
             remove_empty(below);
             !below.entries.is_empty()
         }

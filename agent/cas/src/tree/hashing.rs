@@ -13,9 +13,9 @@ use steading_model::{Digest, DigestFunction};
 
 use super::{TreeError, io_error};
 use crate::hash::digest_of;
-use crate::holes::Solid;
-use crate::memo::{Memo, Wanted};
-use crate::name::os;
+use crate::holes::HoleSkippingReader;
+use crate::memo::{FileToHash, HashCache};
+use crate::name::to_os_name;
 use crate::store::{Store, StoreError};
 use crate::sys::{self, FileStamp};
 use crate::threads;
@@ -39,14 +39,15 @@ const BATCH_BLOBS: usize = 1024;
 ///
 /// The reader yields a file's content, a link's target, or nothing for a directory. The digest is
 /// passed if it is already known, so that the filter can skip content that it has seen before.
-pub type Refuse<'a> = &'a (dyn Fn(&str, Option<&Digest>, &mut dyn Read) -> io::Result<bool> + Sync);
+pub type RejectFilter<'a> =
+    &'a (dyn Fn(&str, Option<&Digest>, &mut dyn Read) -> io::Result<bool> + Sync);
 
 /// A callback that sees the content of each small file and may reject it.
 pub(crate) type Inspect<'a> = &'a (dyn Fn(&str, &[u8]) -> Result<(), TreeError> + Sync);
 
 /// The result of [`FileHasher::store_files`].
 #[derive(Debug)]
-pub(crate) struct Stored {
+pub(crate) struct StoredFiles {
     /// The files' digests, in input order.
     pub(crate) digests: Vec<Digest>,
     pub(crate) rehashed: u32,
@@ -65,41 +66,44 @@ pub(crate) enum Appends {
 }
 
 /// Hashes a list of files and adds them to the store.
-pub(crate) struct Hashing<'a> {
+pub(crate) struct FileHasher<'a> {
     pub(crate) store: &'a Store,
     pub(crate) root: &'a OwnedFd,
     /// The path of `root`, for use in messages.
     pub(crate) dir: &'a Path,
-    pub(crate) wanted: &'a [Wanted],
+    pub(crate) wanted: &'a [FileToHash],
     pub(crate) inspect: Inspect<'a>,
-    pub(crate) refuse: Option<Refuse<'a>>,
+    pub(crate) refuse: Option<RejectFilter<'a>>,
 }
 
-impl Hashing<'_> {
+impl FileHasher<'_> {
     /// Stores the files, reading only those that miss the hash cache or are absent from the store.
-    pub(crate) fn store_wanted(&self, memo: Option<&mut Memo>) -> Result<Stored, TreeError> {
+    pub(crate) fn store_files(
+        &self,
+        memo: Option<&mut HashCache>,
+    ) -> Result<StoredFiles, TreeError> {
         self.store_with(memo, Appends::Refused)
     }
 
     /// Like [`Self::store_files`], with a policy for files that are being appended to.
     pub(crate) fn store_with(
         &self,
-        mut memo: Option<&mut Memo>,
+        mut memo: Option<&mut HashCache>,
         appends: Appends,
-    ) -> Result<Stored, TreeError> {
+    ) -> Result<StoredFiles, TreeError> {
         let wanted = self.wanted;
         if let Some(memo) = &mut memo {
-            memo.ask_about(self.root, wanted);
+            memo.probe_devices(self.root, wanted);
         }
-        let known = |file: &Wanted| memo.as_ref()?.get(&file.path, &file.stamp);
+        let known = |file: &FileToHash| memo.as_ref()?.get(&file.path, &file.stamp);
         let known: Vec<Option<Digest>> = wanted.iter().map(known).collect();
-        let mut round = Round { known, appends, ..Round::default() };
+        let mut round = SharedProgress { known, appends, ..SharedProgress::default() };
         let stored = self.run(&round);
         let added = round.added.into_inner();
         // After a failure, roll back the blobs that were already stored, because no tree references
         // them.
         let mut stored =
-            stored.inspect_err(|_| self.store.take_back(DigestFunction::Blake3, &added))?;
+            stored.inspect_err(|_| self.store.roll_back(DigestFunction::Blake3, &added))?;
         // Restore the input order. Each position occurs exactly once.
         stored.sort_unstable_by_key(|(at, _)| *at);
         let digests: Vec<Digest> = stored.into_iter().map(|(_, digest)| digest).collect();
@@ -107,17 +111,20 @@ impl Hashing<'_> {
         if let Some(memo) = memo {
             memo.replace(wanted, &digests, read);
         }
-        Ok(Stored { digests, rehashed: u32::try_from(read).unwrap_or(u32::MAX), added })
+        Ok(StoredFiles { digests, rehashed: u32::try_from(read).unwrap_or(u32::MAX), added })
     }
 
     /// Runs the worker threads. Returns each file's position and digest, in arbitrary order.
-    fn run(&self, round: &Round) -> Result<Vec<(usize, Digest)>, TreeError> {
-        let count = threads::for_files().min(self.wanted.len().div_ceil(TAKE_FILES));
+    fn run(&self, round: &SharedProgress) -> Result<Vec<(usize, Digest)>, TreeError> {
+        let count = threads::file_thread_count().min(self.wanted.len().div_ceil(TAKE_FILES));
         let work = || self.work(round).inspect_err(|_| round.failed.store(true, Ordering::Relaxed));
-        Ok(threads::together(count, work).into_iter().collect::<Result<Vec<_>, _>>()?.concat())
+        Ok(threads::run_on_threads(count, work)
+            .into_iter()
+            .collect::<Result<Vec<_>, _>>()?
+            .concat())
     }
 
-    fn work(&self, round: &Round) -> Result<Vec<(usize, Digest)>, TreeError> {
+    fn work(&self, round: &SharedProgress) -> Result<Vec<(usize, Digest)>, TreeError> {
         let mut stored = Vec::new();
         let mut batch: Vec<(Digest, Vec<u8>)> = Vec::new();
         let mut batch_bytes = 0;
@@ -130,8 +137,8 @@ impl Hashing<'_> {
                 if let Some(digest) = round.known[at]
                     && self.store.contains(DigestFunction::Blake3, &digest)
                 {
-                    let mut blob = Lazy { store: self.store, digest: &digest, file: None };
-                    self.ask(&self.wanted[at].path, Some(&digest), &mut blob)?;
+                    let mut blob = LazyBlob { store: self.store, digest: &digest, file: None };
+                    self.check_allowed(&self.wanted[at].path, Some(&digest), &mut blob)?;
                     stored.push((at, digest));
                     continue;
                 }
@@ -141,14 +148,14 @@ impl Hashing<'_> {
                         stored.push((at, digest));
                         // Check content that is already stored too, because it may have become
                         // secret since.
-                        self.ask(&self.wanted[at].path, Some(&digest), &mut &bytes[..])?;
+                        self.check_allowed(&self.wanted[at].path, Some(&digest), &mut &bytes[..])?;
                         if !self.store.contains(DigestFunction::Blake3, &digest) {
                             round.add(digest);
                             batch_bytes += bytes.len();
                             batch.push((digest, bytes));
                         }
                     }
-                    Content::Stored(digest, new) => {
+                    Content::InStore(digest, new) => {
                         stored.push((at, digest));
                         if new {
                             round.add(digest);
@@ -172,7 +179,7 @@ impl Hashing<'_> {
     }
 
     /// Reads a consistent version of a file, retrying if the file changes.
-    fn read(&self, wanted: &Wanted, appends: Appends) -> Result<Content, TreeError> {
+    fn read(&self, wanted: &FileToHash, appends: Appends) -> Result<Content, TreeError> {
         for _ in 0..READ_TRIES {
             if let Some(content) = self.read_once(wanted, appends)? {
                 return Ok(content);
@@ -182,9 +189,13 @@ impl Hashing<'_> {
     }
 
     /// Returns `None` if the file changed while it was read.
-    fn read_once(&self, wanted: &Wanted, appends: Appends) -> Result<Option<Content>, TreeError> {
+    fn read_once(
+        &self,
+        wanted: &FileToHash,
+        appends: Appends,
+    ) -> Result<Option<Content>, TreeError> {
         let error = |what, source: io::Error| io_error(what, self.dir.join(&wanted.path), source);
-        let fd = sys::open_beneath(self.root, &os(&wanted.path), sys::READ)
+        let fd = sys::open_beneath(self.root, &to_os_name(&wanted.path), sys::READ)
             .map_err(|source| error("open", source.into()))?;
         let mut file = File::from(fd);
         let look = |file: &File| {
@@ -217,7 +228,7 @@ impl Hashing<'_> {
         let new = Cell::new(false);
         let ask = |content: &mut dyn Read| {
             new.set(true);
-            self.ask(&wanted.path, None, content)
+            self.check_allowed(&wanted.path, None, content)
         };
         let put = match appends {
             Appends::Refused => Store::put_open_file::<TreeError>,
@@ -225,15 +236,15 @@ impl Hashing<'_> {
         };
         let digest = put(self.store, DigestFunction::Blake3, &mut file, &path, &ask)?;
         if !new.get() {
-            let mut blob = Lazy { store: self.store, digest: &digest, file: None };
-            self.ask(&wanted.path, Some(&digest), &mut blob)?;
+            let mut blob = LazyBlob { store: self.store, digest: &digest, file: None };
+            self.check_allowed(&wanted.path, Some(&digest), &mut blob)?;
         }
         let same = appends == Appends::Ignored || FileStamp::new(&look(&file)?) == before;
-        Ok(same.then_some(Content::Stored(digest, new.get())))
+        Ok(same.then_some(Content::InStore(digest, new.get())))
     }
 
     /// Applies the reject filter to a file's content.
-    fn ask(
+    fn check_allowed(
         &self,
         path: &str,
         digest: Option<&Digest>,
@@ -250,7 +261,7 @@ impl Hashing<'_> {
 
 /// State shared by the worker threads.
 #[derive(Default)]
-struct Round {
+struct SharedProgress {
     /// The digest from the hash cache for each file, by position.
     known: Vec<Option<Digest>>,
     appends: Appends,
@@ -261,7 +272,7 @@ struct Round {
     added: Mutex<Vec<Digest>>,
 }
 
-impl Round {
+impl SharedProgress {
     fn add(&self, digest: Digest) {
         self.added.lock().push(digest);
     }
@@ -270,21 +281,21 @@ impl Round {
 enum Content {
     Small(Digest, Vec<u8>),
     /// A file that has been stored, and whether its blob was new.
-    Stored(Digest, bool),
+    InStore(Digest, bool),
 }
 
 /// A reader that opens its blob only on the first read.
-struct Lazy<'a> {
+struct LazyBlob<'a> {
     store: &'a Store,
     digest: &'a Digest,
-    file: Option<Solid>,
+    file: Option<HoleSkippingReader>,
 }
 
-impl Read for Lazy<'_> {
+impl Read for LazyBlob<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.file.is_none() {
             let opened = self.store.open_blob(DigestFunction::Blake3, self.digest);
-            self.file = opened.map_err(io::Error::other)?.map(Solid::new);
+            self.file = opened.map_err(io::Error::other)?.map(HoleSkippingReader::new);
         }
         // Treat an evicted blob as empty. Code that needs the blob reports it as missing.
         self.file.as_mut().map_or(Ok(0), |file| file.read(buffer))

@@ -9,9 +9,9 @@ use nix::unistd::UnlinkatFlags;
 use steading_model::Digest;
 
 use super::materialize::write;
-use super::{DEPTH_MAX, Entry, Folder, Materialize, Patterns, TreeError, io_error};
+use super::{DEPTH_MAX, Directory, Entry, Materialize, Patterns, TreeError, io_error};
 use crate::dir::Dir;
-use crate::name::{c_name, os, text_of};
+use crate::name::{to_c_name, to_os_name, to_tree_name};
 use crate::remove::remove_at;
 use crate::store::Store;
 use crate::sys;
@@ -21,12 +21,12 @@ use crate::sys;
 #[derive(Clone, Copy, Debug)]
 pub struct Change<'a> {
     /// The step's input tree.
-    pub given: &'a Folder,
+    pub given: &'a Directory,
     /// The patterns that selected `given`. If they do not select a directory itself, the step saw
     /// only part of that directory.
     pub chosen: &'a Patterns,
     /// The layer: the paths that `replaced` selects after the step has run.
-    pub made: &'a Folder,
+    pub made: &'a Directory,
     /// The step's output patterns.
     pub replaced: &'a Patterns,
 }
@@ -36,17 +36,17 @@ impl Change<'_> {
     /// directory, only the mode is compared.
     pub fn is_new(&self, path: &str, made: &Entry) -> bool {
         match (self.given.get(path), made) {
-            (Some(Entry::Folder(given)), Entry::Folder(made)) => given.mode != made.mode,
+            (Some(Entry::Directory(given)), Entry::Directory(made)) => given.mode != made.mode,
             (given, made) => given != Some(made),
         }
     }
 
     /// Collects the paths that the step removed, each directory after its content. Only paths that
     /// the step saw can count as removed.
-    fn gone(
+    fn collect_removed(
         &self,
-        given: &Folder,
-        made: Option<&Folder>,
+        given: &Directory,
+        made: Option<&Directory>,
         path: &mut String,
         gone: &mut Vec<String>,
     ) {
@@ -57,14 +57,14 @@ impl Change<'_> {
             }
             path.push_str(name);
             let left = made.and_then(|made| made.entries.get(name));
-            if let Entry::Folder(below) = entry {
+            if let Entry::Directory(below) = entry {
                 let left = left.and_then(|left| match left {
-                    Entry::Folder(left) => Some(left),
+                    Entry::Directory(left) => Some(left),
                     _ => None,
                 });
-                self.gone(below, left, path, gone);
+                self.collect_removed(below, left, path, gone);
             }
-            if left.is_none() && self.replaced.matches_as(path, !entry.is_folder()) {
+            if left.is_none() && self.replaced.matches_as(path, !entry.is_directory()) {
                 gone.push(path.clone());
             }
             path.truncate(length);
@@ -88,10 +88,10 @@ pub fn apply_layer(
     options: &Materialize<'_>,
 ) -> Result<(), TreeError> {
     let mut gone = Vec::new();
-    change.gone(change.given, Some(change.made), &mut String::new(), &mut gone);
+    change.collect_removed(change.given, Some(change.made), &mut String::new(), &mut gone);
     for path in &gone {
         remove(dest, path, change)
-            .map_err(|source| io_error("remove", dest.path().join(os(path)), source))?;
+            .map_err(|source| io_error("remove", dest.path().join(to_os_name(path)), source))?;
     }
     write(store, root, dest, options, Some(change.given)).map(drop)
 }
@@ -100,20 +100,20 @@ pub fn apply_layer(
 /// not the step's.
 fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
     let (parent, name) = path.rsplit_once('/').unwrap_or(("", path));
-    let name = c_name(name);
+    let name = to_c_name(name);
     let removed = |parent: &OwnedFd| {
         let is_folder = sys::kind(&sys::stat_at(parent, name.as_c_str())?) == SFlag::S_IFDIR;
         // Remove a fully visible directory recursively, including special files that a tree cannot
         // represent.
-        let whole = change.given.get(path).is_some_and(Entry::is_folder)
+        let whole = change.given.get(path).is_some_and(Entry::is_directory)
             && change.chosen.matches(path)
-            && !holds_others(parent, &name, path, change.replaced);
+            && !has_protected_entries(parent, &name, path, change.replaced);
         if !is_folder || whole {
             return remove_at(parent, &name);
         }
         nix::unistd::unlinkat(parent, name.as_c_str(), UnlinkatFlags::RemoveDir)
     };
-    let removed = sys::open_folder(dest.fd(), &os(parent)).and_then(|parent| {
+    let removed = sys::open_directory(dest.fd(), &to_os_name(parent)).and_then(|parent| {
         match removed(&parent) {
             // The step must have made the parent writable, and may have restored its mode
             // afterwards.
@@ -134,13 +134,13 @@ fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
 
 /// Whether a directory contains anything that the step must not remove: a `.git`, or a path that
 /// `outputs` excludes. `__pycache__` is ignored. Returns true if the directory cannot be checked.
-fn holds_others(fd: &OwnedFd, name: &CStr, path: &str, outputs: &Patterns) -> bool {
+fn has_protected_entries(fd: &OwnedFd, name: &CStr, path: &str, outputs: &Patterns) -> bool {
     let is_other = |inner: &OwnedFd, name: &CStr| {
-        let path = format!("{path}/{}", text_of(name.to_bytes()));
+        let path = format!("{path}/{}", to_tree_name(name.to_bytes()));
         let is_folder = sys::stat_at(inner, name).is_ok_and(|it| sys::kind(&it) == SFlag::S_IFDIR);
         name == c".git"
             || !outputs.matches_as(&path, !is_folder)
-            || is_folder && holds_others(inner, name, &path, outputs)
+            || is_folder && has_protected_entries(inner, name, &path, outputs)
     };
     let below = |inner: OwnedFd| {
         Ok(sys::names(&inner)?

@@ -4,7 +4,7 @@
 //! If the links form a cycle or exceed a limit, no link is replaced. Replacing only some links
 //! would break both the actions that expect copies and the actions that expect links.
 
-use super::{DEPTH_MAX, Entry, FileEntry, Folder};
+use super::{DEPTH_MAX, Directory, Entry, FileEntry};
 
 /// Maximum number of symbolic links followed in one path, which is Linux's limit.
 const LINKS_MAX: usize = 40;
@@ -18,34 +18,36 @@ const BYTES_MAX: u64 = 1 << 30;
 
 /// Returns a copy of the tree in which each link to an entry of the tree is replaced by that entry.
 /// Returns `None` if there is no such link, if the links form a cycle, or if a limit is exceeded.
-pub fn without_links(root: &Folder) -> Option<Folder> {
-    let mut copying = Copying::default();
-    copying.folder(&[root], false).filter(|_| copying.has_followed)
+pub fn without_links(root: &Directory) -> Option<Directory> {
+    let mut copying = LinkResolver::default();
+    copying.directory(&[root], false).filter(|_| copying.has_followed)
 }
 
 /// Resolves `path` to a file, following the tree's symbolic links.
-pub fn file_at<'a>(root: &'a Folder, path: &'a str) -> Option<&'a FileEntry> {
-    match Copying::default().find(&[root], path)? {
+pub fn file_at<'a>(root: &'a Directory, path: &'a str) -> Option<&'a FileEntry> {
+    match LinkResolver::default().find(&[root], path)? {
         Found::File(file) => Some(file),
-        Found::Folder(_) => None,
+        Found::Directory(_) => None,
     }
 }
 
 /// Whether an entry exists at `path`. A dangling symbolic link counts as an entry.
-pub fn is_at(root: &Folder, path: &str) -> bool {
-    let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
-    let Some(Found::Folder(way)) = Copying::default().find(&[root], folder) else { return false };
-    way.last().is_some_and(|folder| folder.entries.contains_key(name))
+pub fn entry_exists(root: &Directory, path: &str) -> bool {
+    let (directory, name) = path.rsplit_once('/').unwrap_or(("", path));
+    let Some(Found::Directory(ancestors)) = LinkResolver::default().find(&[root], directory) else {
+        return false;
+    };
+    ancestors.last().is_some_and(|directory| directory.entries.contains_key(name))
 }
 
 /// A resolved path. A directory is given with all of its ancestors, starting at the root.
 enum Found<'a> {
     File(&'a FileEntry),
-    Folder(Vec<&'a Folder>),
+    Directory(Vec<&'a Directory>),
 }
 
 #[derive(Default)]
-struct Copying {
+struct LinkResolver {
     /// The depth of the directory being copied. The depth limit also terminates link cycles.
     depth: usize,
     names: usize,
@@ -53,13 +55,14 @@ struct Copying {
     has_followed: bool,
 }
 
-impl Copying {
-    fn folder(&mut self, way: &[&Folder], is_behind_link: bool) -> Option<Folder> {
-        let folder = way.last().filter(|_| self.depth < DEPTH_MAX)?;
+impl LinkResolver {
+    fn directory(&mut self, ancestors: &[&Directory], is_behind_link: bool) -> Option<Directory> {
+        let directory = ancestors.last().filter(|_| self.depth < DEPTH_MAX)?;
         self.depth += 1;
-        let mut copy = Folder { mode: folder.mode, ..Folder::default() };
-        for (name, entry) in &folder.entries {
-            let (found, is_link) = (self.find(way, name), matches!(entry, Entry::Symlink { .. }));
+        let mut copy = Directory { mode: directory.mode, ..Directory::default() };
+        for (name, entry) in &directory.entries {
+            let (found, is_link) =
+                (self.find(ancestors, name), matches!(entry, Entry::Symlink { .. }));
             self.has_followed |= is_link && found.is_some();
             self.names += usize::from(is_behind_link);
             if let Some(Found::File(file)) = found.as_ref().filter(|_| is_behind_link || is_link) {
@@ -68,8 +71,8 @@ impl Copying {
             let entry = match found {
                 _ if self.names > NAMES_MAX || self.bytes > BYTES_MAX => return None,
                 Some(Found::File(file)) => Entry::File(*file),
-                Some(Found::Folder(way)) => {
-                    Entry::Folder(self.folder(&way, is_behind_link || is_link)?)
+                Some(Found::Directory(ancestors)) => {
+                    Entry::Directory(self.directory(&ancestors, is_behind_link || is_link)?)
                 }
                 None => entry.clone(),
             };
@@ -81,16 +84,17 @@ impl Copying {
 
     /// Resolves `path` relative to the last directory in `ancestors`, following symbolic links as
     /// the kernel does.
-    fn find<'a>(&mut self, way: &[&'a Folder], path: &'a str) -> Option<Found<'a>> {
-        let (mut way, mut left, mut links) = (way.to_vec(), Vec::from_iter(path.rsplit('/')), 0);
+    fn find<'a>(&mut self, ancestors: &[&'a Directory], path: &'a str) -> Option<Found<'a>> {
+        let (mut ancestors, mut left, mut links) =
+            (ancestors.to_vec(), Vec::from_iter(path.rsplit('/')), 0);
         while let Some(name) = left.pop() {
             match name {
                 "" | "." => (),
-                ".." if way.len() > 1 => way.truncate(way.len() - 1),
+                ".." if ancestors.len() > 1 => ancestors.truncate(ancestors.len() - 1),
                 // `..` at the root ends up here and fails, because no entry has that name.
-                name => match way.last()?.entries.get(name)? {
+                name => match ancestors.last()?.entries.get(name)? {
                     Entry::File(file) => return left.is_empty().then_some(Found::File(file)),
-                    Entry::Folder(folder) => way.push(folder),
+                    Entry::Directory(directory) => ancestors.push(directory),
                     Entry::Symlink { target } if links < LINKS_MAX && !target.starts_with('/') => {
                         links += 1;
                         left.extend(target.rsplit('/').inspect(|_| self.names += 1));
@@ -99,7 +103,7 @@ impl Copying {
                 },
             }
         }
-        Some(Found::Folder(way))
+        Some(Found::Directory(ancestors))
     }
 }
 
@@ -118,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_stays_as_it_is_where_copies_would_have_no_end_or_change_nothing() {
+    fn cyclic_excessive_or_dangling_links_leave_the_tree_unchanged() {
         let doubling = (0..20).map(|it| format!("{it}/a>../{0} {it}/b>../{0} ", it + 1));
         let doubling = String::from_iter(doubling) + "20/f";
         for stays in ["a/f n>no", "f l>f a/up>..", "a/l>../b b/l>../a", &doubling] {
@@ -137,18 +141,21 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_found_behind_links_that_stay() {
+    fn paths_resolve_through_links_in_a_cyclic_tree() {
         let circle = tree("f l>f a/up>.. o>../f");
         assert!(file_at(&circle, "a/up/l").is_some());
         assert_eq!(["a/up", "o", "../f"].map(|path| file_at(&circle, path)), [None; 3]);
-        assert_eq!(["o", "a/up/o", "a/o"].map(|path| is_at(&circle, path)), [true, true, false]);
+        assert_eq!(
+            ["o", "a/up/o", "a/o"].map(|path| entry_exists(&circle, path)),
+            [true, true, false]
+        );
     }
 
     /// Builds a tree from space-separated entries: `PATH` for a file, or `PATH>TARGET` for a
     /// symbolic link.
-    fn tree(entries: &str) -> Folder {
+    fn tree(entries: &str) -> Directory {
         let file = FileEntry::with_mode(digest_of(DigestFunction::Blake3, b""), 0o644);
-        let mut tree = Folder::default();
+        let mut tree = Directory::default();
         for entry in entries.split(' ') {
             let (path, entry) = match entry.split_once('>') {
                 Some((path, target)) => (path, Entry::Symlink { target: target.to_owned() }),

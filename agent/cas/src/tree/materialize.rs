@@ -18,14 +18,14 @@ use steading_proto::reapi;
 use super::io_error;
 use super::named::wire_digest;
 use super::wire::{Reader, file_entry, unix_mode};
-use super::{DEPTH_MAX, Entry, FileEntry, Folder, MODE_BITS};
+use super::{DEPTH_MAX, Directory, Entry, FileEntry, MODE_BITS};
 use super::{Materialize, MaterializeMode, Modes, Mtime};
 use super::{TreeError, TreeSummary};
 use crate::dir::Dir;
 use crate::holes;
-use crate::name::{c_name, os};
-use crate::remove::{open_up, remove_at};
-use crate::store::{FIXED_TIME_S, Linked, Store};
+use crate::name::{to_c_name, to_os_name};
+use crate::remove::{grant_owner_access, remove_at};
+use crate::store::{FIXED_TIME_S, LinkOutcome, Store};
 use crate::sys::{self, FileStamp};
 
 /// Number of writer threads. More than two only contend for locks in the file system.
@@ -80,9 +80,9 @@ pub(super) fn write(
     root: &Digest,
     dest: &Dir,
     options: &Materialize<'_>,
-    over: Option<&Folder>,
+    over: Option<&Directory>,
 ) -> Result<TreeSummary, TreeError> {
-    let one_time = match (options.mode, options.mtime) {
+    let uniform_time = match (options.mode, options.mtime) {
         (MaterializeMode::ReadOnlyLower, _) => Some(FIXED_TIME_S * 1_000_000_000),
         (MaterializeMode::Writable, Mtime::Now) => Some(
             dest.touch()
@@ -90,28 +90,28 @@ pub(super) fn write(
         ),
         (MaterializeMode::Writable, Mtime::Each(_)) => None,
     };
-    let work = Work {
+    let work = Materializer {
         store,
         dest: dest.path(),
         root: dest.fd(),
         options,
-        one_time,
+        uniform_time,
         over,
         reader: Mutex::new(Reader::new(store, DigestFunction::Blake3)),
         queue: Mutex::new(Queue::default()),
         changed: Condvar::new(),
     };
-    work.push(vec![Job::Folder { path: String::new(), digest: *root, depth: 0, mode: None }]);
+    work.push(vec![Job::Directory { path: String::new(), digest: *root, depth: 0, mode: None }]);
     // An empty tree needs no second thread.
-    crate::threads::together(if root.size == 0 { 1 } else { THREADS }, || work.run());
+    crate::threads::run_on_threads(if root.size == 0 { 1 } else { THREADS }, || work.run());
     let mut queue = std::mem::take(&mut *work.queue.lock());
     if let Some(error) = queue.failed {
         return Err(error);
     }
     // Finish children before their parents, because a parent's final mode may deny access.
-    queue.folders.sort_unstable_by(|a, b| b.cmp(a));
-    for (path, mode, time) in &queue.folders {
-        work.finish_folder(path, *mode, *time)
+    queue.directories.sort_unstable_by(|a, b| b.cmp(a));
+    for (path, mode, time) in &queue.directories {
+        work.finish_directory(path, *mode, *time)
             .map_err(|source| io_error("set the attributes of", dest.path().join(path), source))?;
     }
     Ok(TreeSummary { root: *root, files: queue.files, bytes: queue.bytes })
@@ -120,7 +120,7 @@ pub(super) fn write(
 enum Job {
     /// Writes one directory. `mode` is applied after its content is written, unless the tree
     /// specifies a mode. `None` keeps the current mode.
-    Folder {
+    Directory {
         path: String,
         digest: Digest,
         depth: usize,
@@ -139,48 +139,48 @@ struct Queue {
     running: usize,
     failed: Option<TreeError>,
     /// Each directory's final mode and time, which are applied after all content is written.
-    folders: Vec<(String, Option<u32>, Option<TimeSpec>)>,
+    directories: Vec<(String, Option<u32>, Option<TimeSpec>)>,
     files: u32,
     bytes: u64,
 }
 
-struct Work<'a> {
+struct Materializer<'a> {
     store: &'a Store,
     dest: &'a Path,
     root: &'a OwnedFd,
     options: &'a Materialize<'a>,
     /// The modification time for all entries, in nanoseconds since the Unix epoch. `None` means
     /// that each entry has its own time.
-    one_time: Option<i64>,
-    over: Option<&'a Folder>,
+    uniform_time: Option<i64>,
+    over: Option<&'a Directory>,
     reader: Mutex<Reader<'a>>,
     queue: Mutex<Queue>,
     changed: Condvar,
 }
 
 /// A writer thread's private buffer and counters.
-struct Hand {
+struct WorkerState {
     buffer: Vec<u8>,
     files: u32,
     bytes: u64,
 }
 
-impl Work<'_> {
+impl Materializer<'_> {
     fn push(&self, jobs: Vec<Job>) {
         self.queue.lock().jobs.extend(jobs);
         self.changed.notify_all();
     }
 
     fn run(&self) {
-        let mut hand = Hand { buffer: Vec::new(), files: 0, bytes: 0 };
+        let mut worker = WorkerState { buffer: Vec::new(), files: 0, bytes: 0 };
         while let Some(job) = self.next() {
             let result = match job {
-                Job::Folder { path, digest, depth, mode } => {
-                    self.folder(path, &digest, depth, mode, &mut hand)
+                Job::Directory { path, digest, depth, mode } => {
+                    self.directory(path, &digest, depth, mode, &mut worker)
                 }
                 Job::Files { path, message, from } => self
                     .open(&path)
-                    .and_then(|fd| self.files(&fd, &path, &message, from, &mut hand)),
+                    .and_then(|fd| self.files(&fd, &path, &message, from, &mut worker)),
             };
             let mut queue = self.queue.lock();
             queue.running -= 1;
@@ -191,8 +191,8 @@ impl Work<'_> {
             self.changed.notify_all();
         }
         let mut queue = self.queue.lock();
-        queue.files += hand.files;
-        queue.bytes += hand.bytes;
+        queue.files += worker.files;
+        queue.bytes += worker.bytes;
     }
 
     /// Waits for the next job. Returns `None` once all jobs are done or one has failed.
@@ -214,20 +214,21 @@ impl Work<'_> {
     }
 
     fn open(&self, path: &str) -> Result<OwnedFd, TreeError> {
-        sys::open_folder(self.root, &os(path)).map_err(|source| self.error("open", path, source))
+        sys::open_directory(self.root, &to_os_name(path))
+            .map_err(|source| self.error("open", path, source))
     }
 
     fn error(&self, what: &'static str, path: &str, source: Errno) -> TreeError {
         io_error(what, self.dest.join(path), source)
     }
 
-    fn folder(
+    fn directory(
         &self,
         path: String,
         digest: &Digest,
         depth: usize,
         mode: Option<u32>,
-        hand: &mut Hand,
+        worker: &mut WorkerState,
     ) -> Result<(), TreeError> {
         if depth > DEPTH_MAX {
             return Err(TreeError::TooDeep { path });
@@ -251,10 +252,10 @@ impl Work<'_> {
                 continue;
             }
             let mode = self
-                .make_folder(&fd, &node.name)
+                .make_directory(&fd, &node.name)
                 .map_err(|source| self.error("create directory", &below, source))?;
             let digest = wire_digest(node.digest.as_ref()).map_err(malformed)?;
-            jobs.push(Job::Folder { path: below, digest, depth: depth + 1, mode });
+            jobs.push(Job::Directory { path: below, digest, depth: depth + 1, mode });
         }
         for from in (TAKE_FILES..message.files.len()).step_by(TAKE_FILES) {
             jobs.push(Job::Files { path: path.clone(), message: Arc::clone(&message), from });
@@ -268,61 +269,67 @@ impl Work<'_> {
                 continue;
             }
             self.replacing(&fd, &node.name, || {
-                nix::unistd::symlinkat(&*os(&node.target), &fd, &*os(&node.name))
+                nix::unistd::symlinkat(&*to_os_name(&node.target), &fd, &*to_os_name(&node.name))
             })
             .and_then(|()| self.finish_link(&fd, &path, &node.name))
             .map_err(|source| self.error("create symlink", &join(&path, &node.name), source))?;
-            hand.files += 1;
+            worker.files += 1;
         }
-        self.files(&fd, &path, &message, 0, hand)?;
+        self.files(&fd, &path, &message, 0, worker)?;
         let mode = match (self.options.mode, self.options.modes) {
             (MaterializeMode::Writable, Modes::All) if written && !path.is_empty() => {
                 Some(unix_mode(message.node_properties.as_ref()).unwrap_or(0o755))
             }
             _ => mode,
         };
-        self.queue.lock().folders.push((path, mode, time));
+        self.queue.lock().directories.push((path, mode, time));
         Ok(())
     }
 
     /// Creates a directory, or reuses an existing one. If an existing directory was inaccessible to
     /// its owner, grants access and returns the original mode.
-    fn make_folder(&self, fd: &OwnedFd, name: &str) -> Result<Option<u32>, Errno> {
-        let make = || nix::sys::stat::mkdirat(fd, &*os(name), Mode::S_IRWXU);
+    fn make_directory(&self, fd: &OwnedFd, name: &str) -> Result<Option<u32>, Errno> {
+        let make = || nix::sys::stat::mkdirat(fd, &*to_os_name(name), Mode::S_IRWXU);
         match make() {
             Ok(()) => (),
             Err(Errno::EEXIST) => {
-                let stat = sys::stat_at(fd, &*os(name))?;
+                let stat = sys::stat_at(fd, &*to_os_name(name))?;
                 if sys::kind(&stat) == SFlag::S_IFDIR {
                     let mode = stat.st_mode & MODE_BITS;
                     if mode & 0o700 == 0o700 {
                         return Ok(None);
                     }
-                    open_up(fd, &c_name(name))?;
+                    grant_owner_access(fd, &to_c_name(name))?;
                     return Ok(Some(mode));
                 }
-                remove_at(fd, &c_name(name))?;
+                remove_at(fd, &to_c_name(name))?;
                 make()?;
             }
             Err(error) => return Err(error),
         }
         // Set the owner through a descriptor, because the parent's owner may have replaced the
         // entry.
-        let inner = sys::open_folder(fd, &os(name))?;
-        sys::own_new_folder(&inner, self.options.owner)?;
+        let inner = sys::open_directory(fd, &to_os_name(name))?;
+        sys::init_new_directory(&inner, self.options.owner)?;
         Ok(None)
     }
 
     fn finish_link(&self, fd: &OwnedFd, path: &str, name: &str) -> Result<(), Errno> {
         if let Some((uid, gid)) = self.options.owner {
             let (uid, gid) = (Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)));
-            nix::unistd::fchownat(fd, &*os(name), uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
+            nix::unistd::fchownat(fd, &*to_os_name(name), uid, gid, AtFlags::AT_SYMLINK_NOFOLLOW)?;
         }
         let Some(time) = self.time(path, name) else { return Ok(()) };
-        nix::sys::stat::utimensat(fd, &*os(name), &time, &time, UtimensatFlags::NoFollowSymlink)
+        nix::sys::stat::utimensat(
+            fd,
+            &*to_os_name(name),
+            &time,
+            &time,
+            UtimensatFlags::NoFollowSymlink,
+        )
     }
 
-    fn finish_folder(
+    fn finish_directory(
         &self,
         path: &str,
         mode: Option<u32>,
@@ -331,8 +338,8 @@ impl Work<'_> {
         if mode.is_none() && time.is_none() {
             return Ok(());
         }
-        let folder = sys::open_folder(self.root, &os(path))?;
-        match stamp(&folder, mode, time) {
+        let directory = sys::open_directory(self.root, &to_os_name(path))?;
+        match stamp(&directory, mode, time) {
             // The directory is writable but belongs to another user, so leave its attributes
             // unchanged.
             Err(Errno::EPERM) => Ok(()),
@@ -342,7 +349,7 @@ impl Work<'_> {
 
     /// Returns the modification time to set for an entry. `None` keeps the time of writing.
     fn time(&self, path: &str, name: &str) -> Option<TimeSpec> {
-        let time = match (self.one_time, self.options.mtime) {
+        let time = match (self.uniform_time, self.options.mtime) {
             (Some(time), _) => time,
             (None, Mtime::Each(times)) if name.is_empty() => *times.get(path)?,
             (None, Mtime::Each(times)) => *times.get(&join(path, name))?,
@@ -363,7 +370,7 @@ impl Work<'_> {
         if !matches!(given, Some(Entry::File(given)) if given.digest == entry.digest) {
             return false;
         }
-        let Ok(file) = sys::open_beneath(fd, &os(name), sys::READ) else { return false };
+        let Ok(file) = sys::open_beneath(fd, &to_os_name(name), sys::READ) else { return false };
         let is_file = |stat: FileStat| sys::kind(&stat) == SFlag::S_IFREG;
         if !nix::sys::stat::fstat(&file).is_ok_and(is_file) {
             return false;
@@ -380,7 +387,7 @@ impl Work<'_> {
     ) -> Result<T, Errno> {
         match make() {
             Err(Errno::EEXIST) => {
-                remove_at(fd, &c_name(name))?;
+                remove_at(fd, &to_c_name(name))?;
                 make()
             }
             result => result,
@@ -393,7 +400,7 @@ impl Work<'_> {
         path: &str,
         message: &reapi::Directory,
         from: usize,
-        hand: &mut Hand,
+        worker: &mut WorkerState,
     ) -> Result<(), TreeError> {
         let until = message.files.len().min(from + TAKE_FILES);
         for node in &message.files[from..until] {
@@ -405,7 +412,7 @@ impl Work<'_> {
                 why,
             })?;
             let linked = match self.options.mode {
-                MaterializeMode::Writable => Linked::TooMany,
+                MaterializeMode::Writable => LinkOutcome::TooMany,
                 MaterializeMode::ReadOnlyLower => self
                     .replacing(fd, &node.name, || {
                         self.store.link(&entry.digest, entry.executable, fd, &node.name)
@@ -415,15 +422,15 @@ impl Work<'_> {
                     })?,
             };
             match linked {
-                Linked::Yes => (),
-                Linked::Missing => return Err(TreeError::Missing(entry.digest)),
-                Linked::TooMany => {
-                    let write = || self.copy(fd, path, &node.name, &entry, hand);
-                    self.store.with_room(entry.digest.size, write)?;
+                LinkOutcome::Created => (),
+                LinkOutcome::Missing => return Err(TreeError::Missing(entry.digest)),
+                LinkOutcome::TooMany => {
+                    let write = || self.copy(fd, path, &node.name, &entry, worker);
+                    self.store.retry_if_disk_full(entry.digest.size, write)?;
                 }
             }
-            hand.files += 1;
-            hand.bytes += entry.digest.size;
+            worker.files += 1;
+            worker.bytes += entry.digest.size;
         }
         Ok(())
     }
@@ -434,7 +441,7 @@ impl Work<'_> {
         path: &str,
         name: &str,
         entry: &FileEntry,
-        hand: &mut Hand,
+        worker: &mut WorkerState,
     ) -> Result<(), TreeError> {
         if self.touch(fd, path, name, entry) {
             return Ok(());
@@ -447,14 +454,14 @@ impl Work<'_> {
             OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let mut file = self
             .replacing(fd, name, || {
-                nix::fcntl::openat(fd, &*os(name), flags, Mode::from_bits_truncate(0o600))
+                nix::fcntl::openat(fd, &*to_os_name(name), flags, Mode::from_bits_truncate(0o600))
             })
             .map(File::from)
             .map_err(|source| error(source.into()))?;
         if entry.digest.size <= COPY_BUFFER_BYTES {
-            hand.buffer.resize(entry.digest.size as usize, 0);
-            blob.read_exact(&mut hand.buffer).map_err(error)?;
-            file.write_all(&hand.buffer).map_err(error)?;
+            worker.buffer.resize(entry.digest.size as usize, 0);
+            blob.read_exact(&mut worker.buffer).map_err(error)?;
+            file.write_all(&worker.buffer).map_err(error)?;
         } else {
             holes::copy(&mut blob, &mut file).map_err(error)?;
         }
@@ -464,7 +471,7 @@ impl Work<'_> {
             MaterializeMode::ReadOnlyLower => 0o444,
         };
         // Set the time last, so that no later operation changes it.
-        sys::give(&file, self.options.owner)
+        sys::set_owner(&file, self.options.owner)
             .and_then(|()| stamp(&file, Some(mode), self.time(path, name)))
             .map_err(|source| error(source.into()))
     }

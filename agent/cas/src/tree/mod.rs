@@ -33,15 +33,15 @@ pub use capture::{Capture, CaptureOptions, Modes, capture, capture_in, snapshot_
 pub(crate) use capture::{read_link, unsupported};
 pub(crate) use edit::load_with_messages;
 pub use edit::{Selection, load, save, select, walk};
-pub use follow::{Eyes, Stopped, capture_file, capture_followed};
-pub(crate) use hashing::Hashing;
-pub use hashing::Refuse;
+pub use follow::{CancelCheck, UserView, capture_file, capture_followed};
+pub(crate) use hashing::FileHasher;
+pub use hashing::RejectFilter;
 pub use layer::{Change, apply_layer};
-pub use links::{file_at, is_at, without_links};
+pub use links::{entry_exists, file_at, without_links};
 pub use materialize::{materialize, materialize_in};
 pub(crate) use named::wire_digest;
 pub use options::{Materialize, MaterializeMode, Mtime};
-pub use patterns::{NOTES_OF_BUILDS, PatternError, Patterns, Progress};
+pub use patterns::{PatternError, Patterns, Progress, VOLATILE_BUILD_FILES};
 pub(crate) use wire::Reader as TreeReader;
 pub use wire::{blobs_below, decode_directory, tree_message};
 
@@ -104,19 +104,19 @@ impl FileEntry {
 pub enum Entry {
     File(FileEntry),
     Symlink { target: String },
-    Folder(Folder),
+    Directory(Directory),
 }
 
 impl Entry {
     /// Returns false for a symbolic link to a directory.
-    pub fn is_folder(&self) -> bool {
-        matches!(self, Self::Folder(_))
+    pub fn is_directory(&self) -> bool {
+        matches!(self, Self::Directory(_))
     }
 }
 
 /// An in-memory directory with all of its descendants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Folder {
+pub struct Directory {
     pub entries: BTreeMap<String, Entry>,
     /// The permission bits, if they differ from 0755.
     pub mode: Option<u32>,
@@ -136,7 +136,7 @@ pub struct TreeSummary {
 impl TreeSummary {
     /// Adds a file or symbolic link to the totals. A directory's content is not counted.
     pub(crate) fn count(&mut self, entry: &Entry) {
-        self.files += u32::from(!matches!(entry, Entry::Folder(_)));
+        self.files += u32::from(!matches!(entry, Entry::Directory(_)));
         if let Entry::File(file) = entry {
             self.bytes += file.digest.size;
         }
@@ -165,29 +165,29 @@ pub enum TreeError {
     TooLarge,
     /// The files exceed the capture's size limit.
     #[error("the files total {mib} MiB, which exceeds the limit of {mib_max} MiB")]
-    Heavy { mib: u64, mib_max: u64 },
+    SizeLimit { mib: u64, mib_max: u64 },
     #[error(
         "followed symlinks to more than {FOLLOWED_MAX} directories, most recently at `{path}`; \
          exclude directories that link to each other (for example with `!**/node_modules/**`), or \
          put them in an archive, which preserves the symlinks"
     )]
-    Followed { path: PathBuf },
+    TooManySymlinks { path: PathBuf },
     #[error("`{0}` is not a valid path inside a directory tree")]
     Path(String),
     #[error(transparent)]
     Io(#[from] FileError),
 }
 
-impl Folder {
+impl Directory {
     /// Returns the entry at `path` (such as `a/b/c`), if there is one.
     pub fn get(&self, path: &str) -> Option<&Entry> {
-        let (mut folder, mut parts) = (self, path.split('/'));
+        let (mut directory, mut parts) = (self, path.split('/'));
         let name = parts.next_back()?;
         for part in parts {
-            let Entry::Folder(inner) = folder.entries.get(part)? else { return None };
-            folder = inner;
+            let Entry::Directory(inner) = directory.entries.get(part)? else { return None };
+            directory = inner;
         }
-        folder.entries.get(name)
+        directory.entries.get(name)
     }
 
     /// Inserts an entry at `path`, replacing any existing entry and any non-directory parent.
@@ -199,25 +199,27 @@ impl Folder {
         if path.split('/').count() > DEPTH_MAX {
             return Err(TreeError::TooDeep { path: path.to_owned() });
         }
-        let mut folder = self;
+        let mut directory = self;
         let mut parts = path.split('/').peekable();
         while let Some(part) = parts.next() {
             if wire::check_name(part).is_err() {
                 return Err(TreeError::Path(path.to_owned()));
             }
             if parts.peek().is_none() {
-                folder.entries.insert(part.to_owned(), entry);
+                directory.entries.insert(part.to_owned(), entry);
                 return Ok(());
             }
-            let slot = folder
+            let slot = directory
                 .entries
                 .entry(part.to_owned())
-                .or_insert_with(|| Entry::Folder(Self::default()));
-            if !matches!(slot, Entry::Folder(_)) {
-                *slot = Entry::Folder(Self::default());
+                .or_insert_with(|| Entry::Directory(Self::default()));
+            if !matches!(slot, Entry::Directory(_)) {
+                *slot = Entry::Directory(Self::default());
             }
-            let Entry::Folder(inner) = slot else { return Err(TreeError::Path(path.to_owned())) };
-            folder = inner;
+            let Entry::Directory(inner) = slot else {
+                return Err(TreeError::Path(path.to_owned()));
+            };
+            directory = inner;
         }
         Err(TreeError::Path(path.to_owned()))
     }
@@ -230,7 +232,7 @@ impl Folder {
         }
         for (name, entry) in layer.entries {
             match (self.entries.get_mut(&name), entry) {
-                (Some(Entry::Folder(below)), Entry::Folder(above)) => below.merge(above),
+                (Some(Entry::Directory(below)), Entry::Directory(above)) => below.merge(above),
                 (_, entry) => {
                     self.entries.insert(name, entry);
                 }
@@ -240,15 +242,15 @@ impl Folder {
 
     /// Visits all descendants in name order, each directory before its content.
     pub fn visit(&self, visitor: &mut dyn FnMut(&str, &Entry)) {
-        fn inner(folder: &Folder, path: &mut String, visitor: &mut dyn FnMut(&str, &Entry)) {
+        fn inner(directory: &Directory, path: &mut String, visitor: &mut dyn FnMut(&str, &Entry)) {
             let len = path.len();
-            for (name, entry) in &folder.entries {
+            for (name, entry) in &directory.entries {
                 if len > 0 {
                     path.push('/');
                 }
                 path.push_str(name);
                 visitor(path, entry);
-                if let Entry::Folder(below) = entry {
+                if let Entry::Directory(below) = entry {
                     inner(below, path, visitor);
                 }
                 path.truncate(len);

@@ -12,7 +12,7 @@ pub(super) const MESSAGE_BYTES_MAX: u64 = 32 << 20;
 
 /// Protobuf field numbers in `Directory`, in `FileNode` and `DirectoryNode`, and in `Tree`.
 const FILES: u32 = 1;
-const FOLDERS: u32 = 2;
+const DIRECTORIES: u32 = 2;
 const DIGEST: u32 = 2;
 const ROOT: u32 = 1;
 const CHILDREN: u32 = 2;
@@ -29,8 +29,11 @@ pub(crate) fn check_size(message: &Digest) -> Result<(), String> {
 
 /// Calls `visit` with each digest in a `Directory`, and with a flag that is true for a
 /// subdirectory.
-pub(crate) fn in_folder(bytes: &[u8], tell: &mut impl FnMut(Digest, bool)) -> Result<(), String> {
-    fields(bytes, [FILES, FOLDERS], |kind, node| {
+pub(crate) fn in_directory(
+    bytes: &[u8],
+    visit: &mut impl FnMut(Digest, bool),
+) -> Result<(), String> {
+    fields(bytes, [FILES, DIRECTORIES], |kind, node| {
         let mut digest = None;
         fields(node, [DIGEST], |_, bytes| {
             digest
@@ -38,18 +41,18 @@ pub(crate) fn in_folder(bytes: &[u8], tell: &mut impl FnMut(Digest, bool)) -> Re
                 .merge(bytes)
                 .map_err(|it| it.to_string())
         })?;
-        wire_digest(digest.as_ref()).map(|digest| tell(digest, kind == FOLDERS))
+        wire_digest(digest.as_ref()).map(|digest| visit(digest, kind == DIRECTORIES))
     })
 }
 
 /// Calls `visit` with the digest of each file in a `Tree`.
-pub(crate) fn in_tree(bytes: &[u8], mut tell: impl FnMut(Digest)) -> Result<(), String> {
+pub(crate) fn in_tree(bytes: &[u8], mut visit: impl FnMut(Digest)) -> Result<(), String> {
     let mut of_file = |digest, is_folder: bool| {
         if !is_folder {
-            tell(digest)
+            visit(digest)
         }
     };
-    fields(bytes, [ROOT, CHILDREN], |_, folder| in_folder(folder, &mut of_file))
+    fields(bytes, [ROOT, CHILDREN], |_, folder| in_directory(folder, &mut of_file))
 }
 
 pub(crate) fn wire_digest(digest: Option<&reapi::Digest>) -> Result<Digest, String> {
@@ -61,14 +64,14 @@ pub(crate) fn wire_digest(digest: Option<&reapi::Digest>) -> Result<Digest, Stri
 fn fields<const N: usize>(
     mut bytes: &[u8],
     wanted: [u32; N],
-    mut show: impl FnMut(u32, &[u8]) -> Result<(), String>,
+    mut on_field: impl FnMut(u32, &[u8]) -> Result<(), String>,
 ) -> Result<(), String> {
     let bad = |error: prost::DecodeError| error.to_string();
     while !bytes.is_empty() {
         let (number, kind) = decode_key(&mut bytes).map_err(bad)?;
         if kind == WireType::LengthDelimited && wanted.contains(&number) {
             let length = decode_varint(&mut bytes).map_err(bad)? as usize;
-            show(number, bytes.split_off(..length).ok_or("the message is truncated")?)?;
+            on_field(number, bytes.split_off(..length).ok_or("the message is truncated")?)?;
         } else {
             skip_field(kind, number, &mut bytes, DecodeContext::default()).map_err(bad)?;
         }

@@ -18,7 +18,7 @@ const GLOBS_MAX: usize = 4 * PATTERNS_MAX;
 
 /// Limit on the total size of the include globs. Each glob counts once per path component, because
 /// [`DirectoryPrefixes`] stores that many prefixes.
-const WAYS_BYTES_MAX: usize = 4 << 20;
+const PREFIX_BYTES_MAX: usize = 4 << 20;
 
 /// Excludes `.git` at any depth.
 const NO_GIT: &str = "!**/.git";
@@ -31,7 +31,7 @@ const NO_BYTECODE: &str = "!**/__pycache__";
 /// - CMake's configure logs, which contain random names
 /// - Cargo's cached compiler information and incremental compilation data
 /// - pnpm's records of when it last checked its packages
-pub const NOTES_OF_BUILDS: [&str; 8] = [
+pub const VOLATILE_BUILD_FILES: [&str; 8] = [
     "!**/CMakeFiles/CMakeConfigureLog.yaml",
     "!**/CMakeFiles/CMakeError.log",
     "!**/CMakeFiles/CMakeOutput.log",
@@ -75,7 +75,7 @@ pub struct Patterns {
     /// One glob per row, matched against a path and each of its ancestors. Making each glob match
     /// its descendants too would require a regular expression per glob.
     globs: Arc<GlobSet>,
-    ways: Arc<OnceLock<Ways>>,
+    directory_prefixes: Arc<OnceLock<DirectoryPrefixes>>,
     /// The prefixes of all globs, built on demand for [`Patterns::progress`].
     begins: Arc<OnceLock<Option<GlobSet>>>,
     /// The directory that paths are relative to (empty or ending in `/`), and the index of the
@@ -91,14 +91,14 @@ struct Row {
     glob: String,
     exclude: bool,
     /// Whether the pattern matches only directories, like a trailing `/` in `.gitignore`.
-    spares_files: bool,
+    is_directory_only: bool,
 }
 
 impl Row {
     /// `glob` is the pattern without its leading `!`.
     fn of(text: &str, glob: &str) -> Result<Self, PatternError> {
-        let (glob, exclude) = (normal(text, glob)?, text.starts_with('!'));
-        Ok(Self { text: text.to_owned(), glob, exclude, spares_files: false })
+        let (glob, exclude) = (normalize(text, glob)?, text.starts_with('!'));
+        Ok(Self { text: text.to_owned(), glob, exclude, is_directory_only: false })
     }
 }
 
@@ -113,13 +113,13 @@ pub struct Progress {
 /// Globs for the directories that may contain selected paths, each with the index of the last
 /// pattern that it is a prefix of.
 #[derive(Clone, Debug, Default)]
-struct Ways {
+struct DirectoryPrefixes {
     /// `None` if the glob set is too large to build. Every directory must then be searched.
     globs: Option<GlobSet>,
     rows: Vec<usize>,
 }
 
-impl Ways {
+impl DirectoryPrefixes {
     fn of(rows: &[Row]) -> Self {
         let mut ways = BTreeMap::new();
         for (at, row) in rows.iter().enumerate().filter(|(_, row)| !row.exclude) {
@@ -167,7 +167,7 @@ impl Patterns {
         for text in patterns.iter().map(AsRef::as_ref) {
             for row in rows_of(text, text.strip_prefix('!').unwrap_or(text))? {
                 bytes += row.glob.len() * if row.exclude { 1 } else { row.glob.split('/').count() };
-                if rows.len() >= GLOBS_MAX || bytes > WAYS_BYTES_MAX {
+                if rows.len() >= GLOBS_MAX || bytes > PREFIX_BYTES_MAX {
                     return Err(PatternError::TooMuch(text.to_owned()));
                 }
                 globs.add(glob_of(&row.glob).map_err(|error| PatternError::Glob {
@@ -182,7 +182,7 @@ impl Patterns {
             why: error.kind().to_string(),
         })?;
         let (globs, ways, begins) = (Arc::new(globs), Arc::default(), Arc::default());
-        Ok(Self { rows, globs, ways, begins, base: String::new(), above: None })
+        Ok(Self { rows, globs, directory_prefixes: ways, begins, base: String::new(), above: None })
     }
 
     /// Selects everything except `.git` and Python bytecode. Bytecode embeds its source's
@@ -197,7 +197,7 @@ impl Patterns {
     /// step's input.
     pub fn whole_input() -> Self {
         static INPUT: LazyLock<Patterns> = LazyLock::new(|| {
-            let all = [&["**", NO_GIT, NO_BYTECODE], &NOTES_OF_BUILDS[..]].concat();
+            let all = [&["**", NO_GIT, NO_BYTECODE], &VOLATILE_BUILD_FILES[..]].concat();
             Patterns::parse(&all).expect("all are globs")
         });
         INPUT.clone()
@@ -239,24 +239,24 @@ impl Patterns {
 
     /// Whether the patterns select `path` (such as `a/b`, without a leading `/`).
     pub fn matches(&self, path: &str) -> bool {
-        self.choose(self.deciding(path))
+        self.is_selected(self.deciding(path))
     }
 
     /// Like [`Patterns::matches`], but honours the directory-only patterns of
     /// [`Patterns::declared`]. `is_file` is true for a file or symbolic link.
     pub fn matches_as(&self, path: &str, is_file: bool) -> bool {
         let above = path.rsplit_once('/').map_or(self.above, |(folder, _)| self.deciding(folder));
-        self.choose(self.deciding_in(above, (path, is_file), &mut []))
+        self.is_selected(self.deciding_in(above, (path, is_file), &mut []))
     }
 
     /// Whether any include pattern may match inside this directory, ignoring exclusions.
-    pub fn lead_into(&self, folder: &str) -> bool {
-        self.lead_below(folder, None)
+    pub fn may_match_inside(&self, folder: &str) -> bool {
+        self.may_select_below(folder, None)
     }
 
     /// Whether any path below this directory can be selected.
     pub fn may_descend(&self, folder: &str) -> bool {
-        self.lead_below(folder, self.deciding(folder))
+        self.may_select_below(folder, self.deciding(folder))
     }
 
     /// Returns the index of the last pattern that matches `path` or one of its ancestors.
@@ -284,37 +284,37 @@ impl Patterns {
         (path, is_file): (&str, bool),
         used: &mut [bool],
     ) -> Option<usize> {
-        let rows = self.globs.matches(&*self.whole(path));
+        let rows = self.globs.matches(&*self.full_path(path));
         for row in &rows {
             if let Some(used) = used.get_mut(*row) {
                 *used = true;
             }
         }
-        rows.into_iter().rfind(|row| !(is_file && self.rows[*row].spares_files)).max(above)
+        rows.into_iter().rfind(|row| !(is_file && self.rows[*row].is_directory_only)).max(above)
     }
 
     /// Whether a path whose deciding pattern is `deciding` is selected.
-    pub fn choose(&self, deciding: Option<usize>) -> bool {
+    pub fn is_selected(&self, deciding: Option<usize>) -> bool {
         deciding.is_some_and(|row| !self.rows[row].exclude)
     }
 
     /// Whether any path can be selected below a directory whose deciding pattern is `deciding`.
-    pub fn lead_below(&self, folder: &str, deciding: Option<usize>) -> bool {
-        if self.choose(deciding) {
+    pub fn may_select_below(&self, folder: &str, deciding: Option<usize>) -> bool {
+        if self.is_selected(deciding) {
             return true;
         }
         // Only a later pattern can override an exclusion.
-        let ways = self.ways.get_or_init(|| Ways::of(&self.rows));
+        let ways = self.directory_prefixes.get_or_init(|| DirectoryPrefixes::of(&self.rows));
         let Some(globs) = &ways.globs else { return true };
-        let found = globs.matches(&*self.whole(folder));
+        let found = globs.matches(&*self.full_path(folder));
         found.into_iter().any(|way| Some(ways.rows[way]) > deciding)
     }
 
     /// Returns the match state at a directory, for walks that reach one directory through many
     /// symbolic links. Returns `None` if a pattern has a `/` inside braces.
     pub fn progress(&self, folder: &str) -> Option<Progress> {
-        let begins = self.begins.get_or_init(|| begins_of(&self.rows)).as_ref()?;
-        let begins = begins.matches(&*self.whole(folder));
+        let begins = self.begins.get_or_init(|| prefix_globs(&self.rows)).as_ref()?;
+        let begins = begins.matches(&*self.full_path(folder));
         Some(Progress { deciding: self.deciding(folder), begins })
     }
 
@@ -328,7 +328,7 @@ impl Patterns {
         self.rows.iter().all(|row| row.exclude)
     }
 
-    fn whole<'a>(&self, path: &'a str) -> Cow<'a, str> {
+    fn full_path<'a>(&self, path: &'a str) -> Cow<'a, str> {
         match self.base.as_str() {
             "" => Cow::Borrowed(path),
             base => Cow::Owned(format!("{base}{path}")),
@@ -336,7 +336,7 @@ impl Patterns {
     }
 
     /// Returns the include patterns that are not marked in `used`, in their original form.
-    pub(crate) fn unmarked(&self, used: &[bool]) -> Vec<String> {
+    pub(crate) fn unmatched(&self, used: &[bool]) -> Vec<String> {
         let rows = Vec::from_iter(self.rows.iter().zip(used));
         rows.chunk_by(|one, next| one.0.text == next.0.text)
             .filter(|same| same.iter().all(|(row, used)| !**used && !row.exclude))
@@ -346,7 +346,7 @@ impl Patterns {
 }
 
 /// Builds a glob set of every pattern's prefixes, ending at each path component.
-fn begins_of(rows: &[Row]) -> Option<GlobSet> {
+fn prefix_globs(rows: &[Row]) -> Option<GlobSet> {
     let (mut begins, mut globs) = (BTreeSet::new(), GlobSetBuilder::new());
     for Row { glob, .. } in rows {
         begins.extend(glob.match_indices('/').map(|(end, _)| glob[..end].to_owned()));
@@ -375,7 +375,7 @@ fn as_declared(text: &str, glob: &str) -> Result<Vec<Row>, PatternError> {
     let mut all = Vec::new();
     for one in braces::expand(glob.trim()).ok_or_else(|| PatternError::TooMuch(text.to_owned()))? {
         let mut row = Row::of(text, &one)?;
-        row.spares_files = row.exclude && (one.ends_with('/') || one.ends_with("/**"));
+        row.is_directory_only = row.exclude && (one.ends_with('/') || one.ends_with("/**"));
         // Also match brackets literally, because some projects have directories named like `[id]`.
         let glob = row.glob.replace(r"\[", "[").replace('[', r"\[");
         if glob != row.glob && glob_of(&glob).is_ok() {
@@ -387,7 +387,7 @@ fn as_declared(text: &str, glob: &str) -> Result<Vec<Row>, PatternError> {
 }
 
 /// Normalizes a glob, so that `./src/`, `src/**` and `src` are equivalent.
-fn normal(text: &str, glob: &str) -> Result<String, PatternError> {
+fn normalize(text: &str, glob: &str) -> Result<String, PatternError> {
     let glob = glob.trim();
     if glob.starts_with('/') || glob.split('/').any(|part| part == "..") {
         return Err(PatternError::Outside(text.to_owned()));
@@ -405,7 +405,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_step_declares_leaves_out_nothing_that_was_meant() {
+    fn declared_patterns_are_interpreted_broadly() {
         for (patterns, chosen, others) in [
             ("t !t/data*/**", "t/data.py", "t/data/a t/data2/b/c"),
             ("d !d/*/", "d/f", "d/s/f"),
@@ -429,10 +429,10 @@ mod tests {
     }
 
     #[test]
-    fn a_pattern_has_chosen_something_where_one_of_its_alternatives_has() {
+    fn pattern_counts_as_matched_if_any_alternative_matches() {
         let patterns = Patterns::declared(&["{a,b}", "{c,d}"]).unwrap();
         let mut used = vec![false; patterns.len()];
         patterns.deciding_in(None, ("b", true), &mut used);
-        assert_eq!(patterns.unmarked(&used), ["{c,d}"]);
+        assert_eq!(patterns.unmatched(&used), ["{c,d}"]);
     }
 }

@@ -25,56 +25,57 @@ const EXACT: Materialize<'static> = Materialize { modes: Modes::All, ..Materiali
 
 #[test]
 fn a_tree_comes_back_as_it_was() {
-    let farm = Farm::new();
-    farm.write("src/main.c", "int main;", 0o644);
-    farm.write("src/deep/er/x", "x", 0o644);
-    farm.write("run.sh", "#!", 0o755);
-    fs::create_dir_all(farm.dir.path().join("in/empty")).unwrap();
-    symlink("../run.sh", farm.dir.path().join("in/link")).unwrap();
-    symlink("/nowhere", farm.dir.path().join("dangling")).unwrap();
+    let fixture = Fixture::new();
+    fixture.write("src/main.c", "int main;", 0o644);
+    fixture.write("src/deep/er/x", "x", 0o644);
+    fixture.write("run.sh", "#!", 0o755);
+    fs::create_dir_all(fixture.dir.path().join("in/empty")).unwrap();
+    symlink("../run.sh", fixture.dir.path().join("in/link")).unwrap();
+    symlink("/nowhere", fixture.dir.path().join("dangling")).unwrap();
 
-    let tree = farm.capture(&["**"]);
+    let tree = fixture.capture(&["**"]);
     assert_eq!((tree.files, tree.bytes), (5, 12));
     let out = TempDir::new().unwrap();
-    let written = materialize(&farm.store, &tree.root, out.path(), &Materialize::WRITABLE).unwrap();
+    let written =
+        materialize(&fixture.store, &tree.root, out.path(), &Materialize::WRITABLE).unwrap();
     assert_eq!(written, tree);
-    assert_eq!(describe(out.path()), describe(farm.dir.path()));
-    assert_eq!(farm.capture_of(out.path(), &["**"]), tree);
+    assert_eq!(describe(out.path()), describe(fixture.dir.path()));
+    assert_eq!(fixture.capture_of(out.path(), &["**"]), tree);
 }
 
 #[test]
 fn equal_trees_have_equal_digests_whatever_the_umask() {
-    let farm = Farm::new();
-    farm.write("a", "a", 0o644);
-    farm.write("b", "b", 0o755);
-    let tree = farm.capture(&["**"]);
-    farm.write("a", "a", 0o660);
-    farm.write("b", "b", 0o700);
-    assert_eq!(farm.capture(&["**"]), tree);
-    farm.write("a", "a", 0o744);
-    assert_ne!(farm.capture(&["**"]), tree);
+    let fixture = Fixture::new();
+    fixture.write("a", "a", 0o644);
+    fixture.write("b", "b", 0o755);
+    let tree = fixture.capture(&["**"]);
+    fixture.write("a", "a", 0o660);
+    fixture.write("b", "b", 0o700);
+    assert_eq!(fixture.capture(&["**"]), tree);
+    fixture.write("a", "a", 0o744);
+    assert_ne!(fixture.capture(&["**"]), tree);
 }
 
 #[test]
 fn all_permission_bits_are_kept_where_they_are_asked_for() {
-    let farm = Farm::new();
-    farm.write("in/secret", "s", 0o600);
-    farm.write("in/group", "g", 0o775);
-    fs::set_permissions(farm.dir.path().join("in"), fs::Permissions::from_mode(0o750)).unwrap();
+    let fixture = Fixture::new();
+    fixture.write("in/secret", "s", 0o600);
+    fixture.write("in/group", "g", 0o775);
+    fs::set_permissions(fixture.dir.path().join("in"), fs::Permissions::from_mode(0o750)).unwrap();
     let patterns = Patterns::all();
     let options = CaptureOptions {
         patterns: &patterns,
         modes: Modes::All,
-        memo: None,
+        hash_cache: None,
         refuse: None,
         bytes_max: None,
     };
-    let capture = capture(&farm.store, farm.dir.path(), &options).unwrap();
+    let capture = capture(&fixture.store, fixture.dir.path(), &options).unwrap();
     let out = TempDir::new().unwrap();
     let root = &capture.summary.root;
-    materialize(&farm.store, root, out.path(), &EXACT).unwrap();
-    assert_eq!(describe(out.path()), describe(farm.dir.path()));
-    assert_eq!(load(&farm.store, root).unwrap(), capture.folder);
+    materialize(&fixture.store, root, out.path(), &EXACT).unwrap();
+    assert_eq!(describe(out.path()), describe(fixture.dir.path()));
+    assert_eq!(load(&fixture.store, root).unwrap(), capture.directory);
 }
 
 #[test]
@@ -121,38 +122,38 @@ fn patterns_that_leave_the_workspace_are_refused() {
 
 #[test]
 fn a_selection_names_the_patterns_that_chose_nothing() {
-    let farm = Farm::new();
-    farm.write("src/a.c", "a", 0o644);
-    farm.write("src/b.h", "b", 0o644);
-    fs::create_dir_all(farm.dir.path().join("empty")).unwrap();
-    let whole = farm.capture(&["**"]);
+    let fixture = Fixture::new();
+    fixture.write("src/a.c", "a", 0o644);
+    fixture.write("src/b.h", "b", 0o644);
+    fs::create_dir_all(fixture.dir.path().join("empty")).unwrap();
+    let whole = fixture.capture(&["**"]);
     let patterns = Patterns::parse(&["src/*.c", "empty", "gone/*.o", "!src/never"]).unwrap();
-    let selection = select(&load(&farm.store, &whole.root).unwrap(), &patterns);
-    let chosen = save(&farm.store, &selection.folder).unwrap();
+    let selection = select(&load(&fixture.store, &whole.root).unwrap(), &patterns);
+    let chosen = save(&fixture.store, &selection.directory).unwrap();
     assert_eq!(selection.unmatched, ["gone/*.o"]);
-    assert_eq!(farm.paths(&chosen.root), ["empty/", "src/", "src/a.c"]);
+    assert_eq!(fixture.paths(&chosen.root), ["empty/", "src/", "src/a.c"]);
     // Selecting on disk and selecting from a stored tree give the same result.
     let options = CaptureOptions {
         patterns: &patterns,
         modes: Modes::Executable,
-        memo: None,
+        hash_cache: None,
         refuse: None,
         bytes_max: None,
     };
-    let capture = capture(&farm.store, farm.dir.path(), &options).unwrap();
+    let capture = capture(&fixture.store, fixture.dir.path(), &options).unwrap();
     assert_eq!((capture.summary, capture.unmatched), (chosen, selection.unmatched));
 }
 
 #[test]
 fn read_only_lowers_are_hard_links_with_fixed_modes_and_times() {
-    let farm = Farm::new();
-    farm.write("bin/tool", "t", 0o755);
-    farm.write("data", "d", 0o664);
-    symlink("data", farm.dir.path().join("link")).unwrap();
-    let tree = farm.capture(&["**"]);
+    let fixture = Fixture::new();
+    fixture.write("bin/tool", "t", 0o755);
+    fixture.write("data", "d", 0o664);
+    symlink("data", fixture.dir.path().join("link")).unwrap();
+    let tree = fixture.capture(&["**"]);
     let (one, two) = (TempDir::new().unwrap(), TempDir::new().unwrap());
     for out in [&one, &two] {
-        materialize(&farm.store, &tree.root, out.path(), &Materialize::LOWER).unwrap();
+        materialize(&fixture.store, &tree.root, out.path(), &Materialize::LOWER).unwrap();
     }
     for (path, mode) in [("bin/tool", 0o555), ("data", 0o444)] {
         let [a, b] = [&one, &two].map(|out| fs::metadata(out.path().join(path)).unwrap());
@@ -167,89 +168,91 @@ fn read_only_lowers_are_hard_links_with_fixed_modes_and_times() {
 
 #[test]
 fn a_workspace_can_be_changed_without_harm_to_the_store() {
-    let farm = Farm::new();
-    farm.write("a", "content", 0o755);
-    let tree = farm.capture(&["**"]);
+    let fixture = Fixture::new();
+    fixture.write("a", "content", 0o755);
+    let tree = fixture.capture(&["**"]);
     let lower = TempDir::new().unwrap();
-    materialize(&farm.store, &tree.root, lower.path(), &Materialize::LOWER).unwrap();
+    materialize(&fixture.store, &tree.root, lower.path(), &Materialize::LOWER).unwrap();
     let options = Materialize::WRITABLE;
     let out = TempDir::new().unwrap();
-    materialize(&farm.store, &tree.root, out.path(), &options).unwrap();
+    materialize(&fixture.store, &tree.root, out.path(), &options).unwrap();
     fs::write(out.path().join("a"), "other").unwrap();
     fs::set_permissions(out.path().join("a"), fs::Permissions::from_mode(0o600)).unwrap();
     assert_eq!(fs::read_to_string(lower.path().join("a")).unwrap(), "content");
     let again = TempDir::new().unwrap();
-    materialize(&farm.store, &tree.root, again.path(), &options).unwrap();
-    assert_eq!(farm.capture_of(again.path(), &["**"]), tree);
+    materialize(&fixture.store, &tree.root, again.path(), &options).unwrap();
+    assert_eq!(fixture.capture_of(again.path(), &["**"]), tree);
 }
 
 #[test]
 fn a_wide_folder_is_written_whole() {
-    let farm = Farm::new();
+    let fixture = Fixture::new();
     for n in 0..1500 {
-        farm.write(&format!("wide/{n}"), &n.to_string(), 0o644);
+        fixture.write(&format!("wide/{n}"), &n.to_string(), 0o644);
     }
-    let tree = farm.capture(&["**"]);
+    let tree = fixture.capture(&["**"]);
     for options in [Materialize::WRITABLE, Materialize::LOWER] {
         let out = TempDir::new().unwrap();
-        let written = materialize(&farm.store, &tree.root, out.path(), &options).unwrap();
+        let written = materialize(&fixture.store, &tree.root, out.path(), &options).unwrap();
         assert_eq!(written, tree);
-        assert_eq!(farm.capture_of(out.path(), &["**"]), tree);
+        assert_eq!(fixture.capture_of(out.path(), &["**"]), tree);
     }
 }
 
 #[test]
 fn a_missing_blob_is_named() {
-    let farm = Farm::new();
+    let fixture = Fixture::new();
     let gone = crate::hash::digest_of(BLAKE3, b"gone");
-    let mut folder = Folder::default();
+    let mut folder = Directory::default();
     let file = FileEntry { digest: gone, executable: true, mode: None };
     folder.insert("a/b", Entry::File(file)).unwrap();
-    let root = save(&farm.store, &folder).unwrap().root;
+    let root = save(&fixture.store, &folder).unwrap().root;
     for options in [Materialize::WRITABLE, Materialize::LOWER] {
         let out = TempDir::new().unwrap();
-        let result = materialize(&farm.store, &root, out.path(), &options);
+        let result = materialize(&fixture.store, &root, out.path(), &options);
         assert!(matches!(result, Err(TreeError::Missing(digest)) if digest == gone));
     }
-    assert!(matches!(load(&farm.store, &gone), Err(TreeError::Missing(digest)) if digest == gone));
+    assert!(
+        matches!(load(&fixture.store, &gone), Err(TreeError::Missing(digest)) if digest == gone)
+    );
 }
 
 #[test]
 fn sockets_and_pipes_are_refused_by_name() {
-    let farm = Farm::new();
-    let dir = farm.dir.path();
+    let fixture = Fixture::new();
+    let dir = fixture.dir.path();
     nix::unistd::mkfifo(&dir.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
     let all = Patterns::all();
-    let refused = snapshot_dir(&farm.store, dir, &all, None).unwrap_err().to_string();
+    let refused = snapshot_dir(&fixture.store, dir, &all, None).unwrap_err().to_string();
     assert_eq!(refused, "`pipe` is a named pipe, which cannot be stored; remove or exclude it");
     // A special file is allowed if it is not selected.
-    farm.capture(&["**", "!pipe"]);
+    fixture.capture(&["**", "!pipe"]);
 
     fs::remove_file(dir.join("pipe")).unwrap();
     let _listener = std::os::unix::net::UnixListener::bind(dir.join("sock")).unwrap();
-    let refused = snapshot_dir(&farm.store, dir, &all, None).unwrap_err().to_string();
+    let refused = snapshot_dir(&fixture.store, dir, &all, None).unwrap_err().to_string();
     assert!(refused.starts_with("`sock` is a socket"), "{refused}");
 }
 
 #[test]
 fn names_and_links_keep_their_bytes() {
-    let farm = Farm::new();
+    let fixture = Fixture::new();
     let name: &std::ffi::OsStr = std::os::unix::ffi::OsStrExt::from_bytes(b"a\xff");
-    let (dir, out) = (farm.dir.path().join(name), tempfile::tempdir().unwrap());
+    let (dir, out) = (fixture.dir.path().join(name), tempfile::tempdir().unwrap());
     fs::create_dir(&dir).unwrap();
     fs::write(dir.join(name), "x").unwrap();
     symlink(name, dir.join("link")).unwrap();
-    let root = farm.capture(&["**"]).root;
+    let root = fixture.capture(&["**"]).root;
     for _ in 0..2 {
-        materialize(&farm.store, &root, out.path(), &Materialize::WRITABLE).unwrap();
+        materialize(&fixture.store, &root, out.path(), &Materialize::WRITABLE).unwrap();
         assert_eq!(fs::read(out.path().join(name).join("link")).unwrap(), b"x");
     }
 }
 
 #[test]
 fn hostile_folders_are_refused() {
-    let farm = Farm::new();
-    let digest = Some(reapi_digest(&farm.store.put(BLAKE3, b"x").unwrap()));
+    let fixture = Fixture::new();
+    let digest = Some(reapi_digest(&fixture.store.put(BLAKE3, b"x").unwrap()));
     let file = |name: &str| reapi::FileNode {
         name: name.to_owned(),
         digest: digest.clone(),
@@ -284,42 +287,42 @@ fn hostile_folders_are_refused() {
         ..<_>::default()
     });
     for message in hostile {
-        let root = farm.store.put(BLAKE3, &message.encode_to_vec()).unwrap();
+        let root = fixture.store.put(BLAKE3, &message.encode_to_vec()).unwrap();
         let out = TempDir::new().unwrap();
-        let result = materialize(&farm.store, &root, out.path(), &Materialize::WRITABLE);
+        let result = materialize(&fixture.store, &root, out.path(), &Materialize::WRITABLE);
         assert!(matches!(result, Err(TreeError::Malformed { .. })), "{message:?}");
-        assert!(matches!(load(&farm.store, &root), Err(TreeError::Malformed { .. })));
+        assert!(matches!(load(&fixture.store, &root), Err(TreeError::Malformed { .. })));
         assert_eq!(describe(out.path()), []);
     }
 }
 
 #[test]
 fn nothing_is_written_or_read_through_a_symbolic_link() {
-    let farm = Farm::new();
-    farm.write("dir/file", "new", 0o644);
-    farm.write("file", "new", 0o644);
-    let tree = farm.capture(&["**"]);
+    let fixture = Fixture::new();
+    fixture.write("dir/file", "new", 0o644);
+    fixture.write("file", "new", 0o644);
+    let tree = fixture.capture(&["**"]);
 
     let outside = TempDir::new().unwrap();
     fs::write(outside.path().join("file"), "precious").unwrap();
     let out = TempDir::new().unwrap();
     symlink(outside.path(), out.path().join("dir")).unwrap();
     symlink(outside.path().join("file"), out.path().join("file")).unwrap();
-    materialize(&farm.store, &tree.root, out.path(), &Materialize::WRITABLE).unwrap();
+    materialize(&fixture.store, &tree.root, out.path(), &Materialize::WRITABLE).unwrap();
     assert_eq!(fs::read_to_string(outside.path().join("file")).unwrap(), "precious");
-    assert_eq!(farm.capture_of(out.path(), &["**"]), tree);
+    assert_eq!(fixture.capture_of(out.path(), &["**"]), tree);
 
     // Capturing and removing do not follow symbolic links either.
     symlink(outside.path(), out.path().join("way-out")).unwrap();
-    let captured = farm.capture_of(out.path(), &["way-out"]);
-    assert_eq!(farm.paths(&captured.root), ["way-out"]);
-    let nothing = save(&farm.store, &Folder::default()).unwrap().root;
+    let captured = fixture.capture_of(out.path(), &["way-out"]);
+    assert_eq!(fixture.paths(&captured.root), ["way-out"]);
+    let nothing = save(&fixture.store, &Directory::default()).unwrap().root;
     let all = Patterns::all();
-    let given = load(&farm.store, &farm.capture_of(out.path(), &["**"]).root).unwrap();
-    let made = &Folder::default();
+    let given = load(&fixture.store, &fixture.capture_of(out.path(), &["**"]).root).unwrap();
+    let made = &Directory::default();
     let change = Change { given: &given, chosen: &all, made, replaced: &all };
     apply_layer(
-        &farm.store,
+        &fixture.store,
         &nothing,
         &Dir::open(out.path()).unwrap(),
         &change,
@@ -331,10 +334,10 @@ fn nothing_is_written_or_read_through_a_symbolic_link() {
 }
 
 #[test]
-fn trees_without_end_are_refused() {
-    let farm = Farm::new();
+fn exponential_and_overly_deep_trees_are_bounded() {
+    let fixture = Fixture::new();
     // Each level references the next one twice, so 41 messages describe 2^40 directories.
-    let mut below = farm.store.put(BLAKE3, b"").unwrap();
+    let mut below = fixture.store.put(BLAKE3, b"").unwrap();
     for _ in 0..40 {
         let node = |name: &str| reapi::DirectoryNode {
             name: name.to_owned(),
@@ -342,32 +345,32 @@ fn trees_without_end_are_refused() {
         };
         let message =
             reapi::Directory { directories: vec![node("a"), node("b")], ..<_>::default() };
-        below = farm.store.put(BLAKE3, &message.encode_to_vec()).unwrap();
+        below = fixture.store.put(BLAKE3, &message.encode_to_vec()).unwrap();
     }
     // Each blob is listed once.
-    assert_eq!(blobs_below(&farm.store, BLAKE3, &below).unwrap().len(), 41);
+    assert_eq!(blobs_below(&fixture.store, BLAKE3, &below).unwrap().len(), 41);
 
-    let mut deep = farm.store.put(BLAKE3, b"").unwrap();
+    let mut deep = fixture.store.put(BLAKE3, b"").unwrap();
     for depth in 0..DEPTH_MAX + 2 {
-        assert_eq!(tree_message(&farm.store, &deep).is_ok(), depth <= DEPTH_MAX, "{depth} deep");
+        assert_eq!(tree_message(&fixture.store, &deep).is_ok(), depth <= DEPTH_MAX, "{depth} deep");
         let node = reapi::DirectoryNode { name: "d".to_owned(), digest: Some(reapi_digest(&deep)) };
         let message = reapi::Directory { directories: vec![node], ..<_>::default() };
-        deep = farm.store.put(BLAKE3, &message.encode_to_vec()).unwrap();
+        deep = fixture.store.put(BLAKE3, &message.encode_to_vec()).unwrap();
     }
-    assert!(matches!(load(&farm.store, &deep), Err(TreeError::TooDeep { .. })));
+    assert!(matches!(load(&fixture.store, &deep), Err(TreeError::TooDeep { .. })));
     let out = TempDir::new().unwrap();
-    let result = materialize(&farm.store, &deep, out.path(), &Materialize::WRITABLE);
+    let result = materialize(&fixture.store, &deep, out.path(), &Materialize::WRITABLE);
     assert!(matches!(result, Err(TreeError::TooDeep { .. })));
 }
 
 #[test]
 fn the_message_of_a_tree_holds_every_folder_once() {
-    let farm = Farm::new();
+    let fixture = Fixture::new();
     for path in ["a/same/x", "b/same/x", "c/y"] {
-        farm.write(path, "x", 0o644);
+        fixture.write(path, "x", 0o644);
     }
-    let tree = farm.capture(&["**"]);
-    let message = tree_message(&farm.store, &tree.root).unwrap();
+    let tree = fixture.capture(&["**"]);
+    let message = tree_message(&fixture.store, &tree.root).unwrap();
     // Apart from the root, there are three distinct directories: `a` and `b` are identical, as are
     // their subdirectories.
     assert_eq!(message.children.len(), 3);
@@ -375,14 +378,14 @@ fn the_message_of_a_tree_holds_every_folder_once() {
 }
 
 #[test]
-fn a_file_with_the_bytes_of_a_folder_hides_nothing_in_that_folder() {
-    let store = &Farm::new().store;
+fn file_identical_to_a_directory_message_does_not_hide_its_blobs() {
+    let store = &Fixture::new().store;
     let file = |digest| Entry::File(FileEntry::with_mode(digest, 0o644));
     let deep = store.put(DigestFunction::Blake3, b"deep").unwrap();
-    let (mut inner, mut outer) = (Folder::default(), Folder::default());
+    let (mut inner, mut outer) = (Directory::default(), Directory::default());
     inner.insert("deep", file(deep)).unwrap();
     outer.insert("copy", file(save(store, &inner).unwrap().root)).unwrap();
-    outer.insert("inner", Entry::Folder(inner)).unwrap();
+    outer.insert("inner", Entry::Directory(inner)).unwrap();
     let root = save(store, &outer).unwrap().root;
     assert!(blobs_below(store, DigestFunction::Blake3, &root).unwrap().contains(&deep));
 }
@@ -392,28 +395,28 @@ proptest! {
 
     #[test]
     fn any_tree_survives_disk_and_store(files in files()) {
-        let farm = Farm::new();
-        let mut folder = Folder::default();
+        let fixture = Fixture::new();
+        let mut folder = Directory::default();
         for (path, content, mode) in &files {
             let entry = match mode {
                 0 => Entry::Symlink { target: format!("../{content}x") },
-                1 => Entry::Folder(Folder::default()),
+                1 => Entry::Directory(Directory::default()),
                 _ => Entry::File(FileEntry::with_mode(
-                    farm.store.put(BLAKE3, content.as_bytes()).unwrap(),
+                    fixture.store.put(BLAKE3, content.as_bytes()).unwrap(),
                     *mode,
                 )),
             };
             folder.insert(path, entry).unwrap();
         }
-        let tree = save(&farm.store, &folder).unwrap();
-        prop_assert_eq!(&load(&farm.store, &tree.root).unwrap(), &folder);
+        let tree = save(&fixture.store, &folder).unwrap();
+        prop_assert_eq!(&load(&fixture.store, &tree.root).unwrap(), &folder);
         let out = TempDir::new().unwrap();
-        let written = materialize(&farm.store, &tree.root, out.path(), &EXACT);
+        let written = materialize(&fixture.store, &tree.root, out.path(), &EXACT);
         prop_assert_eq!(written.unwrap(), tree);
         let patterns = Patterns::all();
-        let options = CaptureOptions { patterns: &patterns, modes: Modes::All, memo: None, refuse: None, bytes_max: None };
-        let captured = capture(&farm.store, out.path(), &options).unwrap();
-        prop_assert_eq!(captured.folder, folder);
+        let options = CaptureOptions { patterns: &patterns, modes: Modes::All, hash_cache: None, refuse: None, bytes_max: None };
+        let captured = capture(&fixture.store, out.path(), &options).unwrap();
+        prop_assert_eq!(captured.directory, folder);
         prop_assert_eq!(captured.summary, tree);
     }
 
@@ -433,13 +436,13 @@ fn files() -> impl Strategy<Value = Vec<(String, String, u32)>> {
     prop::collection::vec((path, "[a-c]{0,3}", mode), 0..25)
 }
 
-struct Farm {
+struct Fixture {
     store: Store,
     _store_dir: Option<TempDir>,
     dir: TempDir,
 }
 
-impl Farm {
+impl Fixture {
     fn new() -> Self {
         let store_dir = TempDir::new().unwrap();
         let options = StoreOptions { bytes_max: u64::MAX, durable: false };
@@ -470,7 +473,7 @@ impl Farm {
     fn paths(&self, root: &Digest) -> Vec<String> {
         let mut paths = Vec::new();
         walk(&self.store, root, &mut |path, entry| {
-            let slash = if matches!(entry, Entry::Folder(_)) { "/" } else { "" };
+            let slash = if matches!(entry, Entry::Directory(_)) { "/" } else { "" };
             paths.push(format!("{path}{slash}"));
         })
         .unwrap();

@@ -10,11 +10,11 @@ use steading_proto::{reapi, reapi_digest};
 
 use super::named::{self, wire_digest};
 use super::{
-    DEPTH_MAX, ENTRIES_MAX, Entry, FileEntry, Folder, MODE_BITS, NAME_BYTES_MAX, TARGET_BYTES_MAX,
-    TreeError,
+    DEPTH_MAX, Directory, ENTRIES_MAX, Entry, FileEntry, MODE_BITS, NAME_BYTES_MAX,
+    TARGET_BYTES_MAX, TreeError,
 };
 use crate::lists;
-use crate::name::os;
+use crate::name::to_os_name;
 use crate::store::Store;
 
 /// A message larger than this is scanned for excessive empty nodes before it is decoded.
@@ -27,13 +27,13 @@ const ENTRY_BYTES_MAX: usize = 512;
 /// Encodes one directory as a canonical message, with names in byte order and subdirectories
 /// referenced by digest.
 pub(super) fn encode_directory(
-    folder: &Folder,
-    digest_of_folder: &mut dyn FnMut(&Folder) -> Result<Digest, TreeError>,
+    directory: &Directory,
+    subdirectory_digest: &mut dyn FnMut(&Directory) -> Result<Digest, TreeError>,
 ) -> Result<Vec<u8>, TreeError> {
     let mut message =
-        reapi::Directory { node_properties: properties(folder.mode), ..<_>::default() };
+        reapi::Directory { node_properties: properties(directory.mode), ..<_>::default() };
     // A `BTreeMap` of strings already iterates in byte order.
-    for (name, entry) in &folder.entries {
+    for (name, entry) in &directory.entries {
         match entry {
             Entry::File(file) => message.files.push(reapi::FileNode {
                 name: name.clone(),
@@ -46,9 +46,9 @@ pub(super) fn encode_directory(
                 target: target.clone(),
                 node_properties: None,
             }),
-            Entry::Folder(below) => message.directories.push(reapi::DirectoryNode {
+            Entry::Directory(below) => message.directories.push(reapi::DirectoryNode {
                 name: name.clone(),
-                digest: Some(reapi_digest(&digest_of_folder(below)?)),
+                digest: Some(reapi_digest(&subdirectory_digest(below)?)),
             }),
         }
     }
@@ -69,9 +69,9 @@ fn properties(mode: Option<u32>) -> Option<reapi::NodeProperties> {
 pub fn decode_directory(digest: &Digest, bytes: &[u8]) -> Result<reapi::Directory, TreeError> {
     let malformed = |why: String| TreeError::Malformed { digest: *digest, why };
     if bytes.len() > SMALL_BYTES_MAX {
-        named::in_folder(bytes, &mut |_, _| ()).map_err(malformed)?;
+        named::in_directory(bytes, &mut |_, _| ()).map_err(malformed)?;
         let bytes_max = named::MESSAGE_BYTES_MAX as usize;
-        lists::weigh(bytes, lists::DIRECTORY, bytes_max).map_err(malformed)?;
+        lists::charged_bytes(bytes, lists::DIRECTORY, bytes_max).map_err(malformed)?;
     }
     let message = reapi::Directory::decode(bytes).map_err(|error| malformed(error.to_string()))?;
     check_directory(&message).map_err(malformed)?;
@@ -122,7 +122,7 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
         _ if name.contains(['/', '\0']) => {
             Err(format!("file name {name:?} contains a `/` or a NUL byte"))
         }
-        _ if os(name).len() > NAME_BYTES_MAX => Err(format!(
+        _ if to_os_name(name).len() > NAME_BYTES_MAX => Err(format!(
             "a file name is too long: {} bytes, the limit is {NAME_BYTES_MAX}",
             name.len()
         )),
@@ -223,12 +223,12 @@ impl<'a> Reader<'a> {
 }
 
 /// Counts a directory's nodes and their named properties, which other tools may set.
-fn entries(folder: &reapi::Directory) -> usize {
+fn entries(directory: &reapi::Directory) -> usize {
     let named =
         |it: &Option<reapi::NodeProperties>| it.as_ref().map_or(0, |it| it.properties.len());
-    let files: usize = folder.files.iter().map(|it| 1 + named(&it.node_properties)).sum();
-    let links: usize = folder.symlinks.iter().map(|it| 1 + named(&it.node_properties)).sum();
-    files + links + folder.directories.len() + named(&folder.node_properties)
+    let files: usize = directory.files.iter().map(|it| 1 + named(&it.node_properties)).sum();
+    let links: usize = directory.symlinks.iter().map(|it| 1 + named(&it.node_properties)).sum();
+    files + links + directory.directories.len() + named(&directory.node_properties)
 }
 
 /// Lists every blob of a tree: its files and its `Directory` messages, including the root.

@@ -4,11 +4,11 @@ use std::fs::{self, FileType, Metadata};
 use std::io::Read as _;
 use std::path::Path;
 
-use steading_cas::name::{os, text_of};
+use steading_cas::name::{to_os_name, to_tree_name};
 use steading_cas::tree::Patterns;
-use steading_cas::{Dir, Solid};
+use steading_cas::{Dir, HoleSkippingReader};
 
-use crate::mask::Search;
+use crate::mask::SecretScanner;
 
 /// Most that is copied of one of these folders.
 const FILES_MAX: usize = 5_000;
@@ -62,7 +62,7 @@ const SETTINGS: &str = ".config/";
 pub(super) struct Look<'a> {
     pub dir: &'a Dir,
     pub patterns: &'a Patterns,
-    pub search: &'a Search,
+    pub search: &'a SecretScanner,
     /// Most that is copied.
     pub max: Size,
     /// It is a home, where programs keep what lets them in elsewhere.
@@ -119,19 +119,22 @@ impl Look<'_> {
         if self.patterns.matches(path) {
             return vec![path.to_owned()];
         }
-        let listed = self.dir.beneath(Path::new(&*os(path))).and_then(|folder| folder.entries());
+        let listed =
+            self.dir.beneath(Path::new(&*to_os_name(path))).and_then(|folder| folder.entries());
         let inner = listed.unwrap_or_default().into_iter();
-        let inner = inner.map(|(name, _)| format!("{path}/{}", text_of(name.as_encoded_bytes())));
-        let led = |path: &String| self.patterns.matches(path) || self.patterns.lead_into(path);
+        let inner =
+            inner.map(|(name, _)| format!("{path}/{}", to_tree_name(name.as_encoded_bytes())));
+        let led =
+            |path: &String| self.patterns.matches(path) || self.patterns.may_match_inside(path);
         inner.filter(led).flat_map(|path| self.chosen(&path)).collect()
     }
 
     /// Adds up what is chosen at a path, until it is too much. Through no link: what is there is the
     /// job's, whose processes may go on. `deciding`: the pattern that does so about the path.
     fn at(&mut self, path: &str, deciding: Option<usize>, size: &mut Size) {
-        let at = os(path);
-        let Ok(about) = fs::symlink_metadata(self.dir.place().join(&*at)) else { return };
-        let (kind, is_chosen) = (about.file_type(), self.patterns.choose(deciding));
+        let at = to_os_name(path);
+        let Ok(about) = fs::symlink_metadata(self.dir.fd_path().join(&*at)) else { return };
+        let (kind, is_chosen) = (about.file_type(), self.patterns.is_selected(deciding));
         if is_chosen {
             size.files += 1;
             size.bytes = size.bytes.saturating_add(if kind.is_file() { about.len() } else { 0 });
@@ -141,11 +144,13 @@ impl Look<'_> {
             if !(kind.is_file() || kind.is_dir() || kind.is_symlink()) {
                 return self.odd.push(path.to_owned());
             }
-            if self.lets_in(path, &about) || !self.search.is_idle() && self.is_masked(path, kind) {
+            if self.lets_in(path, &about)
+                || !self.search.has_no_secrets() && self.is_masked(path, kind)
+            {
                 return self.masked.push(path.to_owned());
             }
         }
-        if !kind.is_dir() || !self.patterns.lead_below(path, deciding) {
+        if !kind.is_dir() || !self.patterns.may_select_below(path, deciding) {
             return;
         }
         let listed = self.dir.beneath(Path::new(&*at)).and_then(|folder| folder.entries());
@@ -153,7 +158,7 @@ impl Look<'_> {
             if size.is_above(self.max) {
                 return;
             }
-            let path = format!("{path}/{}", text_of(name.as_encoded_bytes()));
+            let path = format!("{path}/{}", to_tree_name(name.as_encoded_bytes()));
             self.at(&path, self.patterns.deciding_below(deciding, &path), size);
         }
     }
@@ -175,7 +180,7 @@ impl Look<'_> {
             return true;
         }
         let mut text = Vec::new();
-        let read = self.dir.file(Path::new(&*os(path)));
+        let read = self.dir.file(Path::new(&*to_os_name(path)));
         let read = read.and_then(|file| file.take(SETTINGS_BYTES_MAX).read_to_end(&mut text));
         let text = String::from_utf8_lossy(&text).to_ascii_lowercase();
         read.is_err()
@@ -184,13 +189,15 @@ impl Look<'_> {
     }
 
     fn is_masked(&self, path: &str, kind: FileType) -> bool {
-        let at = os(path);
+        let at = to_os_name(path);
         let in_file = || {
             let file = self.dir.file(Path::new(&*at));
-            file.is_ok_and(|file| self.search.finds_in_file(Solid::new(file)).unwrap_or(true))
+            file.is_ok_and(|file| {
+                self.search.finds_in_file(HoleSkippingReader::new(file)).unwrap_or(true)
+            })
         };
         let in_link = || {
-            let target = fs::read_link(self.dir.place().join(&*at));
+            let target = fs::read_link(self.dir.fd_path().join(&*at));
             target.is_ok_and(|target| self.search.finds_in(target.as_os_str().as_encoded_bytes()))
         };
         self.search.finds_in(path.as_bytes())

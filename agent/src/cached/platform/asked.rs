@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
 use std::path::PathBuf;
 
-use steading_cas::tree::Folder;
+use steading_cas::tree::Directory;
 use tokio_util::sync::CancellationToken;
 
 use super::machine::{ASKS_FOR_FEATURES, ASKS_FOR_KERNEL};
@@ -27,7 +27,7 @@ pub struct ToolQuery<'a> {
     pub java: Option<&'a str>,
     pub workspace: &'a Workspace,
     /// What it sees of that.
-    pub inputs: &'a Folder,
+    pub inputs: &'a Directory,
     pub working_directory: &'a str,
     /// Ends the reading of tools, which may take minutes. What was read is remembered.
     pub cancel: &'a CancellationToken,
@@ -105,7 +105,7 @@ mod tests {
         let workspace = &Workspace::create(dir.path().join("0"), None).unwrap();
         let said = ["echo 1", "echo 2", "gen3", "gen3 other", "fancy", "uname", "cc native"];
         let said = said.map(|it| BTreeSet::from_iter(it.split(' ').map(str::to_owned)));
-        let (cancel, inputs) = (&CancellationToken::new(), &Folder::default());
+        let (cancel, inputs) = (&CancellationToken::new(), &Directory::default());
         let queries = said.each_ref().map(|words| {
             let (tools, linked, python, working_directory) = (&[][..], &[][..], None, "");
             ToolQuery {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use steading_cas::Dir;
-use steading_cas::tree::Folder;
+use steading_cas::tree::Directory;
 
 use super::words::{SCRIPTS_BYTES_MAX, path_of, text_within};
 
@@ -19,7 +19,7 @@ pub(crate) fn shell_scripts(
     script: &str,
     workspace: &Dir,
     working_directory: &str,
-    inputs: &Folder,
+    inputs: &Directory,
 ) -> Vec<(String, String)> {
     let (mut paths, mut names) = (BTreeSet::new(), BTreeSet::new());
     for file in called(script) {

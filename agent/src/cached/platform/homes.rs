@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use steading_cas::name::os;
+use steading_cas::name::to_os_name;
 use steading_cas::tree::Entry;
 use steading_cas::{Dir, Kind};
 
@@ -16,7 +16,7 @@ use super::words::{OF_OTHERS, UP};
 use super::{PlatformError, ToolQuery};
 use crate::cached::path::{HOLD_MORE, PROGRAMS, Place};
 use crate::sandbox::{Bind, HOME};
-use crate::workspace::{RUSTUP_SETTINGS, SEEN_ABOVE};
+use crate::workspace::{CONSTANT_WORKSPACE_PARENT, RUSTUP_SETTINGS};
 
 /// Says which Python pyenv takes in its folder, and below.
 const VERSION_FILE: &str = ".python-version";
@@ -180,7 +180,7 @@ impl Home {
                     .push(Bind::read_only(config, Path::new(HOME).join(".cargo/config.toml")));
             }
         }
-        let settings = query.workspace.outside(&self.dir.join(RUSTUP_SETTINGS));
+        let settings = query.workspace.host_path(&self.dir.join(RUSTUP_SETTINGS));
         if settings.is_file() {
             opened.binds.push(Bind::read_only(&settings, inside.join(RUSTUP_SETTINGS)));
         }
@@ -211,7 +211,7 @@ impl Home {
             let (key, value) = line.split_once('=')?;
             // `rustup override set` names the folder.
             let key = key.trim().trim_matches('"');
-            (key == "default_toolchain" || key.starts_with(SEEN_ABOVE))
+            (key == "default_toolchain" || key.starts_with(CONSTANT_WORKSPACE_PARENT))
                 .then(|| value.trim().trim_matches('"'))
         }));
         let wanted = env.get("RUSTUP_TOOLCHAIN").cloned();
@@ -262,9 +262,11 @@ impl Home {
         let is_own =
             |place: &&Place| matches!(place, Place::Machine(dir) if self.programs.contains(dir));
         query.path.iter().take_while(|place| !is_own(place)).any(|place| match place {
-            Place::Job(dir) => {
-                query.workspace.outside(&Path::new(dir).join("python3")).symlink_metadata().is_ok()
-            }
+            Place::Job(dir) => query
+                .workspace
+                .host_path(&Path::new(dir).join("python3"))
+                .symlink_metadata()
+                .is_ok(),
             Place::Machine(_) => false,
         })
     }
@@ -303,8 +305,10 @@ fn local_versions<'a>(
     let mut others: Vec<PathBuf> =
         here.ancestors().filter(|_| leaves).map(Path::to_owned).collect();
     query.inputs.visit(&mut |path, entry| {
-        if matches!(entry, Entry::Folder(_)) && !path.split('/').any(|it| OF_OTHERS.contains(&it)) {
-            let folder = PathBuf::from(&os(path));
+        if matches!(entry, Entry::Directory(_))
+            && !path.split('/').any(|it| OF_OTHERS.contains(&it))
+        {
+            let folder = PathBuf::from(&to_os_name(path));
             let is_named = path.rsplit('/').next().is_some_and(|name| query.words.contains(name));
             if is_named || folder.starts_with(here) && version_of(&workspace, &folder).is_some() {
                 others.push(folder);

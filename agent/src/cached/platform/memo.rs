@@ -236,8 +236,9 @@ fn read(
             }
         }
     };
-    let count = threads::for_files().min(unknown.len().div_ceil(TAKE_FILES));
-    let done: Result<Vec<_>, PlatformError> = threads::together(count, work).into_iter().collect();
+    let count = threads::file_thread_count().min(unknown.len().div_ceil(TAKE_FILES));
+    let done: Result<Vec<_>, PlatformError> =
+        threads::run_on_threads(count, work).into_iter().collect();
     Ok(done?.into_iter().flatten().collect())
 }
 

@@ -160,7 +160,7 @@ impl Plan {
             if !path.is_absolute() || climbs || path.components().count() < 2 {
                 return Err(PlatformError::Tool(tool.clone()));
             }
-            if query.workspace.outside(path) != path {
+            if query.workspace.host_path(path) != path {
                 // The job has its own there, which is no tool of the machine.
                 continue;
             }
@@ -272,8 +272,9 @@ impl Plan {
         let home = Path::new(home);
         let Some(real) = jdk(home).filter(|_| may_list(query, home)) else { return };
         // What the job has installed is an input.
-        let own = query.workspace.own_places().into_iter();
-        let mut own = own.chain(query.workspace.seen().workspace.parent().map(Path::to_owned));
+        let own = query.workspace.private_dirs().into_iter();
+        let mut own =
+            own.chain(query.workspace.step_paths().workspace.parent().map(Path::to_owned));
         if own.any(|at| home.starts_with(&at) || real.starts_with(&at)) {
             return;
         }
@@ -302,8 +303,8 @@ impl Plan {
         let before = query.path.iter().map_while(|place| match place {
             Place::Machine(it) => (it != dir).then(|| it.clone()),
             Place::Job(it) => {
-                let here = query.workspace.seen().workspace.join(query.working_directory);
-                Some(query.workspace.outside(&here.join(it)))
+                let here = query.workspace.step_paths().workspace.join(query.working_directory);
+                Some(query.workspace.host_path(&here.join(it)))
             }
         });
         let before = Vec::from_iter(before);

@@ -123,7 +123,7 @@ pub(super) fn look(root: &Path, watch: Option<&Watch>) -> Result<Looked, Platfor
     } else if step.folder_kind(root, &about) == Kind::Folder {
         let walk = Walk { root, watch, step, queue: Mutex::default(), changed: Condvar::new() };
         walk.queue.lock().open.push(Vec::new());
-        threads::together(threads::for_files(), || walk.run());
+        threads::run_on_threads(threads::file_thread_count(), || walk.run());
         let queue = walk.queue.into_inner();
         if let Some((path, source)) = queue.failed {
             return Err(PlatformError::Read { path, source });
@@ -152,7 +152,7 @@ fn mark(root: &Path, listings: &mut [Listing]) -> BTreeMap<u64, bool> {
                 let path = path_below(root, &listing.folder, &entry.name);
                 // Only to ask about it: nothing is read, and no pipe is waited for.
                 let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-                steading_cas::change_mark(open(&path, flags, Mode::empty()).ok()?)
+                steading_cas::file_system_fingerprint(open(&path, flags, Mode::empty()).ok()?)
             });
             entry.stat.mark = mark.unwrap_or(0);
         }

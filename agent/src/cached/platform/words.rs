@@ -8,8 +8,8 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::sync::LazyLock;
 
-use steading_cas::name::os;
-use steading_cas::tree::{Entry, Folder};
+use steading_cas::name::to_os_name;
+use steading_cas::tree::{Directory, Entry};
 use steading_cas::{Dir, Store, threads};
 use steading_model::DigestFunction;
 
@@ -176,7 +176,7 @@ pub(crate) fn words(
     script: &str,
     workspace: &Dir,
     working_directory: &str,
-    inputs: &Folder,
+    inputs: &Directory,
     contents: (&Store, &Heard),
 ) -> BTreeSet<String> {
     let (mut words, mut read) = (BTreeSet::new(), BTreeSet::new());
@@ -214,7 +214,7 @@ pub(crate) fn words(
 /// Adds the words of these texts, and of the inputs whose paths they have, which join `read`.
 fn follow(
     mut open: Vec<String>,
-    (workspace, working_directory, inputs): (&Dir, &str, &Folder),
+    (workspace, working_directory, inputs): (&Dir, &str, &Directory),
     words: &mut BTreeSet<String>,
     read: &mut BTreeSet<String>,
 ) {
@@ -261,7 +261,7 @@ fn follow(
 }
 
 /// Paths and sizes of the source's own files that are run, or that programs build by.
-fn scripts(inputs: &Folder) -> Vec<(String, u64)> {
+fn scripts(inputs: &Directory) -> Vec<(String, u64)> {
     let mut all = Vec::new();
     inputs.visit(&mut |path, entry| {
         let name = path.rsplit('/').next().unwrap_or(path);
@@ -352,7 +352,7 @@ fn everything() -> BTreeSet<String> {
 /// The same of what earlier steps left around the workspace, but for what programs keep there for
 /// themselves, unless one of these words names it.
 pub(crate) fn asked_beside(
-    folder: &Folder,
+    folder: &Directory,
     words: &BTreeSet<String>,
     contents: (&Store, &Heard),
 ) -> BTreeSet<String> {
@@ -370,7 +370,7 @@ pub(crate) fn asked_beside(
 /// who asks it all the same is noticed.
 fn asked(
     script: &str,
-    inputs: &Folder,
+    inputs: &Directory,
     (store, heard): (&Store, &Heard),
     counts: &dyn Fn(&str) -> bool,
     runs: &dyn Fn(&str) -> bool,
@@ -399,7 +399,7 @@ fn asked(
             files.push((file.digest, builds, sought));
         }
     });
-    let shares = (threads::for_files(), FILES_AT_ONCE);
+    let shares = (threads::file_thread_count(), FILES_AT_ONCE);
     let missed = threads::map(&files, shares, |(digest, builds, sought)| {
         let read = |mut text| heard.read(sought, (Some(digest), &mut text), &|_| false);
         // Not in the workspace, where it may be another one by now.
@@ -430,7 +430,7 @@ fn is_for_jobs(path: &str) -> bool {
 
 /// Where among the inputs a file is that is named in this folder; none where there is no such
 /// file. Asked of every word of a source.
-pub(super) fn path_of(inputs: &Folder, working_directory: &str, file: &str) -> Option<String> {
+pub(super) fn path_of(inputs: &Directory, working_directory: &str, file: &str) -> Option<String> {
     let parts = || {
         let parts = working_directory.split('/').chain(file.split('/'));
         parts.filter(|part| !matches!(*part, "" | "."))
@@ -440,7 +440,7 @@ pub(super) fn path_of(inputs: &Folder, working_directory: &str, file: &str) -> O
     for part in parts() {
         at = folder?.entries.get(part);
         folder = match at {
-            Some(Entry::Folder(inner)) => Some(inner),
+            Some(Entry::Directory(inner)) => Some(inner),
             _ => None,
         };
     }
@@ -450,7 +450,7 @@ pub(super) fn path_of(inputs: &Folder, working_directory: &str, file: &str) -> O
 
 /// Through no link, and without waiting for a pipe: the workspace is the job's.
 fn text_of(workspace: &Dir, path: &str, bytes_max: u64) -> Option<String> {
-    let (file, mut bytes) = (workspace.file(Path::new(&os(path))).ok()?, Vec::new());
+    let (file, mut bytes) = (workspace.file(Path::new(&to_os_name(path))).ok()?, Vec::new());
     let length = Some(file.metadata().ok()?.len()).filter(|length| *length <= bytes_max)?;
     as_text(file, length).ok()?.read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use nix::time::ClockId;
 use steading_base::{io_error, off_thread};
-use steading_cas::name::os;
-use steading_cas::tree::{self, Change, Folder, Materialize, Modes, Mtime, TreeError};
+use steading_cas::name::to_os_name;
+use steading_cas::tree::{self, Change, Directory, Materialize, Modes, Mtime, TreeError};
 use steading_cas::{Dir, Store};
 use steading_model::Digest;
 
@@ -23,7 +23,8 @@ use super::Step;
 fn forget_compiled(workspace: &Dir, path: &str) {
     let Some(module) = path.strip_suffix(".py") else { return };
     let (folder, name) = module.rsplit_once('/').unwrap_or((".", module));
-    let Ok(compiled) = workspace.beneath(&Path::new(&*os(folder)).join("__pycache__")) else {
+    let Ok(compiled) = workspace.beneath(&Path::new(&*to_os_name(folder)).join("__pycache__"))
+    else {
         return;
     };
     for (file, _) in compiled.entries().unwrap_or_default() {
@@ -42,7 +43,7 @@ fn a_second_apart(request: &Request, order: &Order) -> Option<i64> {
     let noted = young_ns..request.history.processes_until_ns().filter(|it| *it > young_ns)?;
     let workspace = request.workspace.open().ok()?;
     let times = order.written_after(SECOND_NS).filter_map(|path| {
-        let about = workspace.file(Path::new(&*os(path))).ok()?.metadata().ok()?;
+        let about = workspace.file(Path::new(&*to_os_name(path))).ok()?.metadata().ok()?;
         about.mtime().checked_mul(SECOND_NS)?.checked_add(about.mtime_nsec())
     });
     let from_ns = times.filter(|it| noted.contains(it)).max()? + SECOND_NS;
@@ -73,7 +74,7 @@ impl Step<'_, '_> {
 pub(super) fn apply(
     (request, key): (&Request, &Key),
     store: &Store,
-    (layer, made): (&Digest, &Folder),
+    (layer, made): (&Digest, &Directory),
     order: &Order,
 ) -> Result<(), TreeError> {
     let from_ns = a_second_apart(request, order).unwrap_or_else(|| request.history.since_ns());
@@ -90,9 +91,9 @@ pub(super) fn apply(
     let workspace = workspace.map_err(TreeError::Io)?;
     // A folder on the way to its outputs, which the step found missing and others have made, stays as it is.
     times.retain(|path, _| {
-        key.outputs.matches_as(path, made.get(path).is_some_and(|it| !it.is_folder()))
+        key.outputs.matches_as(path, made.get(path).is_some_and(|it| !it.is_directory()))
             || key.input_folder.get(path).is_some()
-            || workspace.beneath(Path::new(&*os(path))).is_err()
+            || workspace.beneath(Path::new(&*to_os_name(path))).is_err()
     });
     let options = Materialize {
         modes: Modes::All,

@@ -18,8 +18,9 @@ impl Step<'_, '_> {
     pub(super) fn judge(&self, executed: &Executed, ran: &mut Ran) -> Result<(), CachedError> {
         let spec = &self.request.spec;
         let trees = [&executed.made.outputs, &self.key.input_folder];
-        let is_file =
-            |path: &str| trees.iter().find_map(|it| it.get(path)).is_some_and(|it| !it.is_folder());
+        let is_file = |path: &str| {
+            trees.iter().find_map(|it| it.get(path)).is_some_and(|it| !it.is_directory())
+        };
         ran.dropped = executed
             .made
             .changed

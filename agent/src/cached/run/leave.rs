@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use steading_base::in_one_line;
+use steading_base::format_error_chain;
 use steading_cas::Blobs;
 use steading_cas::client::Actions;
 use steading_model::Digest;
@@ -13,7 +13,7 @@ use super::super::execute::Executed;
 use super::super::result::{self, ORDER, Outcome};
 use super::super::{AWAY_WAIT, CachedError, Ran, claim, listed};
 use super::Step;
-use crate::backoff::patiently;
+use crate::backoff::retry_transient;
 use crate::process::OutputSink;
 
 /// An outcome that is all in the local store, and stays there while this lives.
@@ -49,7 +49,7 @@ impl Step<'_, '_> {
             let left = match &leaving {
                 Some(leaving) => {
                     let leave = || leaving.leave(&actions, &scope, &action);
-                    Some(patiently(AWAY_WAIT, CachedError::is_transient, leave).await)
+                    Some(retry_transient(AWAY_WAIT, CachedError::is_transient, leave).await)
                 }
                 None => None,
             };
@@ -123,5 +123,5 @@ impl Leaving {
 }
 
 pub(super) fn not_kept(error: &CachedError) -> String {
-    format!("not cached: cannot store the result: {}", in_one_line(error))
+    format!("not cached: cannot store the result: {}", format_error_chain(error))
 }

@@ -7,14 +7,14 @@ use serde::de::DeserializeOwned;
 use steading_cas::client::ActionsError;
 use steading_cas::{ActionEntry, Blobs, BlobsError, FetchedTree, Store};
 use steading_model::{Digest, DigestFunction, RunId};
-use steading_pipeline::job::Hit;
+use steading_pipeline::job::CacheHitInfo;
 
 use super::super::key::Key;
 use super::super::order::Order;
 use super::super::result::{self, ORDER, Outcome};
 use super::super::{AWAY_WAIT, CachedError, Ran, Request, SideEffects};
 use super::{Step, apply, note};
-use crate::backoff::patiently;
+use crate::backoff::retry_transient;
 use crate::process::{OutputSink, Stream};
 
 /// What a result brings besides its layer: side effects and log.
@@ -23,7 +23,7 @@ type Ready = (SideEffects, Bytes);
 /// An outcome that was made before, or elsewhere.
 pub(super) struct Found {
     outcome: Outcome,
-    hit: Option<Hit>,
+    hit: Option<CacheHitInfo>,
     /// It is in the workspace. None: the local store lacks something, or something failed, which the long way tells.
     ready: Option<(Ready, FetchedTree)>,
 }
@@ -43,7 +43,7 @@ impl Found {
         let outcome = Outcome::of_action_result(&result).filter(|it| lost != Some(it.layer))?;
         request.history.given.note_blobs(result::trees_of(&result));
         let (run, took_ms) = (run.map(RunId::counter), result::took_ms(&result));
-        let hit = Some(Hit { writer, written_ms, run, took_ms, shared: false });
+        let hit = Some(CacheHitInfo { writer, written_ms, run, took_ms, shared: false });
         let ready = replay_here((request, key), store, &outcome);
         Some(Self { outcome, hit: hit.filter(|hit| !hit.writer.is_empty()), ready })
     }
@@ -68,7 +68,7 @@ fn replay_here(
         order = order.or((name == ORDER).then_some(bytes));
     }
     let (order, text) = (serde_json::from_slice(&order?).ok()?, get(&outcome.log)?);
-    let (layer, made) = steading_cas::held_tree(store, &outcome.layer)?;
+    let (layer, made) = steading_cas::pin_local_tree(store, &outcome.layer)?;
     apply::apply(step, store, (&outcome.layer, &made), &order).ok()?;
     note(step, store, outcome, &layer.files);
     Some(((effects, text), layer))
@@ -97,7 +97,7 @@ impl Step<'_, '_> {
 
     async fn ask(&self, scope: &str) -> Option<ActionEntry> {
         let action = self.key.action;
-        let found = patiently(AWAY_WAIT, ActionsError::is_transient, || {
+        let found = retry_transient(AWAY_WAIT, ActionsError::is_transient, || {
             self.context.actions.get_action_result(scope, &action)
         });
         let failed = |error: &_| tracing::warn!(%action, %error, "action cache lookup failed");
@@ -131,7 +131,9 @@ impl Step<'_, '_> {
     /// None where it is gone. A coordinator that is away has lost nothing.
     async fn document<T: DeserializeOwned>(&self, digest: Option<Digest>) -> Option<T> {
         let digest = digest?;
-        let got = patiently(AWAY_WAIT, BlobsError::passes_soon, || self.context.blobs.get(&digest));
+        let got = retry_transient(AWAY_WAIT, BlobsError::is_short_lived, || {
+            self.context.blobs.get(&digest)
+        });
         serde_json::from_slice(&self.cancel.run_until_cancelled(got).await?.ok()??).ok()
     }
 
@@ -161,7 +163,7 @@ impl Step<'_, '_> {
     async fn replay_fetched(&self, outcome: &Outcome) -> Option<Ready> {
         // When the outputs were written: without that they are of no use.
         let order = self.document::<Order>(outcome.order()).await?;
-        let fetched = patiently(AWAY_WAIT, CachedError::is_transient, || self.fetch(outcome));
+        let fetched = retry_transient(AWAY_WAIT, CachedError::is_transient, || self.fetch(outcome));
         let ready = match self.cancel.run_until_cancelled(fetched).await? {
             Ok(ready) => self.apply(self.store, &outcome.layer, &order).await.map(|()| ready),
             Err(error) => Err(error),

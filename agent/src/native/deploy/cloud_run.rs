@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
-use steading_proto::forge::{ForgeError, Method, ask, request};
+use steading_proto::forge::{ForgeError, Method, request, send_json};
 
 use super::super::{optional, required};
-use super::{Shift, items, set_image, short, text};
+use super::{Shift, items, set_image, short_digest, text};
 
 /// Revision annotation that records the release digest. The revision's own image digest may differ,
 /// because it can refer to one platform's image within a multi-platform index.
@@ -23,8 +23,8 @@ const DIGEST: &str = "steading.dev/digest";
 
 /// Interval between polls while the service is being updated. `POLLS_MAX` limits the polls, and
 /// `TRIES` limits the update attempts after a conflict or transient error.
-const LOOK: Duration = Duration::from_millis(500);
-const LOOKS_MAX: u32 = 1_200;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const POLLS_MAX: u32 = 1_200;
 const TRIES: u32 = 5;
 
 struct Service<'a> {
@@ -75,25 +75,26 @@ impl Service<'_> {
     async fn shift(&self) -> anyhow::Result<String> {
         let mut tries = 1;
         let (wanted, generation) = loop {
-            let service = self.changed().await?;
-            match ask::<Value>(
+            let service = self.desired_state().await?;
+            match send_json::<Value>(
                 request(Method::PATCH, &self.url)?.bearer_auth(&self.token).json(&service),
             )
             .await
             {
                 Err(error)
-                    if (error.status() == Some(409) || error.is_passing()) && tries < TRIES =>
+                    if (error.status() == Some(409) || error.is_transient()) && tries < TRIES =>
                 {
                     tries += 1
                 }
                 answer => {
-                    break answer
-                        .map(|_| (shares(&service, "traffic"), number(&service["generation"])))?;
+                    break answer.map(|_| {
+                        (traffic_percentages(&service, "traffic"), number(&service["generation"]))
+                    })?;
                 }
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         };
-        for _ in 0..LOOKS_MAX {
+        for _ in 0..POLLS_MAX {
             let service = self.get("").await?;
             // A failed revision remains the service's terminal condition, and `observedGeneration`
             // never reaches its generation.
@@ -103,29 +104,29 @@ impl Service<'_> {
             {
                 let is_its =
                     last_part(&service["latestCreatedRevision"]) == self.it.name_of(&self.it.new);
-                let has_failed = is_failed && is_its && !self.it.is_return;
+                let has_failed = is_failed && is_its && !self.it.is_rollback;
                 ensure!(
-                    !has_failed && shares(&service, "trafficStatuses") == wanted,
+                    !has_failed && traffic_percentages(&service, "trafficStatuses") == wanted,
                     "Cloud Run did not apply the change: {}",
                     text(&service["terminalCondition"]["message"])
                 );
                 return Ok(self.it.name_of(&self.it.new));
             }
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         bail!("timed out waiting for Cloud Run to apply the change")
     }
 
     /// Fetches the service and returns it with this traffic shift applied.
-    async fn changed(&self) -> anyhow::Result<Value> {
+    async fn desired_state(&self) -> anyhow::Result<Value> {
         let (it, mut service) = (self.it, self.get("").await?);
         it.fence(&mut service["annotations"])?;
         let (new, mut traffic) = (it.name_of(&it.new), Vec::new());
         let target = |revision: &str, percent: u64| json!({"type": "TRAFFIC_TARGET_ALLOCATION_TYPE_REVISION", "revision": revision, "percent": percent});
         if it.weight < 100 {
-            traffic.push(target(&self.old(&service).await?, 100 - it.weight));
+            traffic.push(target(&self.old_revision(&service).await?, 100 - it.weight));
         }
-        if !it.is_return {
+        if !it.is_rollback {
             match self.get(&format!("/revisions/{new}")).await {
                 Err(error) if error.status() == Some(404) => {
                     let template = &mut service["template"];
@@ -155,13 +156,13 @@ impl Service<'_> {
     /// Returns the name of the old release's revision. Prefers a revision that is serving traffic,
     /// then any revision with the old digest, and finally the name that a rollout would have
     /// assigned.
-    async fn old(&self, service: &Value) -> anyhow::Result<String> {
+    async fn old_revision(&self, service: &Value) -> anyhow::Result<String> {
         ensure!(
             !self.it.old.is_empty(),
             "a Cloud Run service always has a live revision; set `adopt: true` for the first \
              rollout"
         );
-        for revision in shares(service, "trafficStatuses").into_keys() {
+        for revision in traffic_percentages(service, "trafficStatuses").into_keys() {
             if self.digest_of(&revision).await? == self.it.old {
                 return Ok(revision);
             }
@@ -174,7 +175,7 @@ impl Service<'_> {
 
     async fn observe(&self) -> anyhow::Result<String> {
         let mut weights: BTreeMap<String, u64> = BTreeMap::new();
-        for (revision, percent) in shares(&self.get("").await?, "trafficStatuses") {
+        for (revision, percent) in traffic_percentages(&self.get("").await?, "trafficStatuses") {
             *weights.entry(self.digest_of(&revision).await?).or_default() += percent;
         }
         Ok(json!(weights).to_string())
@@ -187,20 +188,22 @@ impl Service<'_> {
     /// Returns the release digest of a revision. The annotation is trusted only if the revision
     /// name matches it, because later revisions inherit annotations but not names.
     fn digest_in(&self, revision: &Value) -> String {
-        let said = text(&revision["annotations"][DIGEST]);
-        let is_ours = !said.is_empty() && last_part(&revision["name"]).ends_with(&short(said));
+        let annotated = text(&revision["annotations"][DIGEST]);
+        let is_ours = !annotated.is_empty()
+            && last_part(&revision["name"]).ends_with(&short_digest(annotated));
         let image = text(&revision["containers"][0]["image"]);
-        if is_ours { said } else { image.rsplit('@').next().unwrap_or(image) }.to_owned()
+        if is_ours { annotated } else { image.rsplit('@').next().unwrap_or(image) }.to_owned()
     }
 
     async fn get(&self, below: &str) -> Result<Value, ForgeError> {
-        ask(request(Method::GET, &format!("{}{below}", self.url))?.bearer_auth(&self.token)).await
+        send_json(request(Method::GET, &format!("{}{below}", self.url))?.bearer_auth(&self.token))
+            .await
     }
 }
 
 /// Returns the traffic percentage of each revision in the field `list`, omitting revisions with no
 /// traffic.
-fn shares(service: &Value, list: &str) -> BTreeMap<String, u64> {
+fn traffic_percentages(service: &Value, list: &str) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
     for it in items(&service[list]).iter().filter(|it| number(&it["percent"]) > 0) {
         let revision = Some(last_part(&it["revision"]))

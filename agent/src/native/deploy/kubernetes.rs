@@ -14,11 +14,11 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 
 use super::super::{input, optional, required};
-use super::{NUMBER, Shift, items, set_image, short, text};
+use super::{NUMBER_ANNOTATION, Shift, items, set_image, short_digest, text};
 
 /// Label for the service that a Deployment belongs to. `VERSION` labels its release, and `NONE` is
 /// a release label value that no pod has.
-const OF: &str = "steading.dev/service";
+const SERVICE_LABEL: &str = "steading.dev/service";
 const VERSION: &str = "steading.dev/release";
 const NONE: &str = "none";
 
@@ -37,7 +37,8 @@ pub(super) fn main(words: &[&str], it: &Shift) -> anyhow::Result<String> {
 }
 
 fn shift(it: &Shift) -> anyhow::Result<String> {
-    let version = |digest: &str| if digest.is_empty() { NONE.to_owned() } else { short(digest) };
+    let version =
+        |digest: &str| if digest.is_empty() { NONE.to_owned() } else { short_digest(digest) };
     let select = |digest: Option<&str>| {
         replace(it, ("service", &it.service), &|service| {
             let label = &mut service["spec"]["selector"][VERSION];
@@ -50,7 +51,7 @@ fn shift(it: &Shift) -> anyhow::Result<String> {
             Ok(())
         })
     };
-    if !it.is_return {
+    if !it.is_rollback {
         // Pin the selector first. Otherwise the new pods would receive traffic as soon as they
         // start.
         select(None)?;
@@ -63,7 +64,7 @@ fn shift(it: &Shift) -> anyhow::Result<String> {
          HTTPRoute"
     );
     if !route.is_empty() {
-        replace(it, (ROUTES, &route), &|route| weigh(it, route))?;
+        replace(it, (ROUTES, &route), &|route| set_route_weights(it, route))?;
     }
     select(Some(if it.weight == 100 { &it.new } else { &it.old }))?;
     Ok(it.name_of(&it.new))
@@ -72,10 +73,10 @@ fn shift(it: &Shift) -> anyhow::Result<String> {
 /// Creates the new release's Deployment and Service, and waits until the Deployment is available.
 fn start(it: &Shift) -> anyhow::Result<()> {
     let (name, file) = (it.name_of(&it.new), required("manifest").map_err(anyhow::Error::msg)?);
-    let said =
+    let output =
         kubectl(&["create", "--dry-run=client", "--output=json", "--filename", &file], None)?;
     let all: Vec<Value> =
-        serde_json::Deserializer::from_str(&said).into_iter().collect::<Result<_, _>>()?;
+        serde_json::Deserializer::from_str(&output).into_iter().collect::<Result<_, _>>()?;
     let mut found = all
         .iter()
         .flat_map(|it| items(&it["items"]).iter().chain([it]))
@@ -85,9 +86,11 @@ fn start(it: &Shift) -> anyhow::Result<()> {
     };
     set_image(&mut deployment["spec"]["template"]["spec"]["containers"], &it.new_image)
         .with_context(|| format!("`{file}`"))?;
-    let (own, service) =
-        (json!({OF: it.service, VERSION: short(&it.new)}), get(&["service", &it.service])?);
-    for label in [OF, VERSION] {
+    let (own, service) = (
+        json!({SERVICE_LABEL: it.service, VERSION: short_digest(&it.new)}),
+        get(&["service", &it.service])?,
+    );
+    for label in [SERVICE_LABEL, VERSION] {
         deployment["metadata"]["labels"][label] = own[label].clone();
         deployment["spec"]["selector"]["matchLabels"][label] = own[label].clone();
         deployment["spec"]["template"]["metadata"]["labels"][label] = own[label].clone();
@@ -129,7 +132,7 @@ fn start(it: &Shift) -> anyhow::Result<()> {
     kubectl(&["rollout", "status", "--timeout=10m", &format!("deployment/{name}")], None).map(drop)
 }
 
-fn weigh(it: &Shift, route: &mut Value) -> anyhow::Result<()> {
+fn set_route_weights(it: &Shift, route: &mut Value) -> anyhow::Result<()> {
     let mut changed = 0;
     for rule in route["spec"]["rules"].as_array_mut().into_iter().flatten() {
         let (own, others): (Vec<_>, Vec<_>) = items(&rule["backendRefs"])
@@ -259,7 +262,8 @@ fn version_of<'a>(it: &Shift, backend: &'a Value) -> Option<&'a str> {
 }
 
 fn versions(it: &Shift) -> anyhow::Result<Value> {
-    Ok(get(&["deployments", "--selector", &format!("{OF}={}", it.service)])?["items"].take())
+    Ok(get(&["deployments", "--selector", &format!("{SERVICE_LABEL}={}", it.service)])?["items"]
+        .take())
 }
 
 fn replace(
@@ -278,7 +282,7 @@ fn replace(
         let mut spec = object["spec"].take();
         spec.as_object_mut().into_iter().for_each(|all| all.retain(|name, it| before[name] != *it));
         let known = &object["metadata"];
-        let metadata = json!({"resourceVersion": known["resourceVersion"], "annotations": {NUMBER: known["annotations"][NUMBER]}});
+        let metadata = json!({"resourceVersion": known["resourceVersion"], "annotations": {NUMBER_ANNOTATION: known["annotations"][NUMBER_ANNOTATION]}});
         let patch = json!({"metadata": metadata, "spec": spec}).to_string();
         last = kubectl(&["patch", kind, name, "--type=merge", "--patch", &patch], None).map(drop);
         if !last.as_ref().is_err_and(|error| error.to_string().contains("(Conflict)")) {
@@ -293,7 +297,7 @@ fn get(what: &[&str]) -> anyhow::Result<Value> {
         .context("the output of `kubectl get` is not valid JSON")
 }
 
-fn kubectl(words: &[&str], given: Option<&Value>) -> anyhow::Result<String> {
+fn kubectl(words: &[&str], stdin_json: Option<&Value>) -> anyhow::Result<String> {
     let namespace = optional("namespace").map(|it| format!("--namespace={it}"));
     let mut command = Command::new("kubectl");
     command
@@ -306,8 +310,11 @@ fn kubectl(words: &[&str], given: Option<&Value>) -> anyhow::Result<String> {
         "cannot run `kubectl` (install it and log in to the cluster in an earlier step)",
     )?;
     // Ignore write errors: if kubectl exits early, its stderr reports the cause.
-    let _ =
-        child.stdin.take().zip(given).map(|(mut to, it)| to.write_all(it.to_string().as_bytes()));
+    let _ = child
+        .stdin
+        .take()
+        .zip(stdin_json)
+        .map(|(mut to, it)| to.write_all(it.to_string().as_bytes()));
     let out = child.wait_with_output()?;
     ensure!(
         out.status.success(),

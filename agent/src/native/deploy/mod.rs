@@ -24,7 +24,7 @@ pub(crate) const INPUTS: [&str; 6] =
 
 /// Annotation on the platform's service object that records the sequence number (`NUMBER`) of the
 /// latest traffic shift.
-const NUMBER: &str = "steading.dev/number";
+const NUMBER_ANNOTATION: &str = "steading.dev/number";
 
 /// Parameters of one traffic shift, read from environment variables.
 struct Shift {
@@ -35,7 +35,7 @@ struct Shift {
     weight: u64,
     number: u64,
     /// True for a rollback, which must not start the new release.
-    is_return: bool,
+    is_rollback: bool,
 }
 
 /// Runs the subcommand `name`. Returns `None` if `name` is not a deployment subcommand.
@@ -84,36 +84,36 @@ impl Shift {
             new_image,
             weight: number("WEIGHT")?,
             number: number("NUMBER")?,
-            is_return: text("PHASE") == "returning",
+            is_rollback: text("PHASE") == "returning",
         })
     }
 
     /// Name of the platform resource for the release with this digest.
     fn name_of(&self, digest: &str) -> String {
-        format!("{}-{}", self.service, short(digest))
+        format!("{}-{}", self.service, short_digest(digest))
     }
 
     /// Records this shift's sequence number in `annotations`. Fails if a later shift is already
     /// recorded.
     fn fence(&self, annotations: &mut Value) -> anyhow::Result<()> {
-        if let Some(last) = annotations[NUMBER]
+        if let Some(last) = annotations[NUMBER_ANNOTATION]
             .as_str()
             .and_then(|it| it.parse::<u64>().ok())
             .filter(|it| *it > self.number)
         {
             bail!(
                 "traffic shift {} was superseded by the later shift {last}; if another farm made \
-                 that shift, remove the annotation `{NUMBER}`",
+                 that shift, remove the annotation `{NUMBER_ANNOTATION}`",
                 self.number
             );
         }
-        annotations[NUMBER] = self.number.to_string().into();
+        annotations[NUMBER_ANNOTATION] = self.number.to_string().into();
         Ok(())
     }
 }
 
 /// Returns the first 12 hex digits of a digest.
-fn short(digest: &str) -> String {
+fn short_digest(digest: &str) -> String {
     format!("{:.12}", digest.trim_start_matches("sha256:"))
 }
 
@@ -129,13 +129,17 @@ fn text(value: &Value) -> &str {
 /// one container, sets its image regardless of repository.
 fn set_image(containers: &mut Value, image: &str) -> anyhow::Result<()> {
     let repository = image.split('@').next().unwrap_or_default();
-    let is_its = |it: &Value| {
+    let uses_repository = |it: &Value| {
         text(&it["image"])
             .strip_prefix(repository)
             .is_some_and(|rest| rest.is_empty() || rest.starts_with([':', '@']))
     };
     let is_alone = items(containers).len() == 1;
-    let its = containers.as_array_mut().into_iter().flatten().filter(|it| is_alone || is_its(it));
+    let its = containers
+        .as_array_mut()
+        .into_iter()
+        .flatten()
+        .filter(|it| is_alone || uses_repository(it));
     ensure!(
         its.map(|it| it["image"] = image.into()).count() > 0,
         "no container uses an image from `{repository}`"

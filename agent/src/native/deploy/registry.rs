@@ -10,20 +10,20 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use steading_proto::forge::{Answer, Method, Url, ask, request, send};
+use steading_proto::forge::{ForgeResponse, Method, Url, request, send, send_json};
 
 use super::{items, text};
 use crate::containers::login_for;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-const DOCKERS: &str = "application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
+const DOCKER_MANIFEST_TYPES: &str = "application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
 const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
 const PROVENANCE: &str = "https://slsa.dev/provenance/v1";
 
 /// Annotation that identifies an attachment by its signing key and statement. Duplicates are
 /// detected by this value, because signatures differ on every signing.
-const MARK: &str = "dev.steading.attached";
+const ATTACHMENT_ID: &str = "dev.steading.attached";
 
 struct Repository {
     /// Base URL of the repository: `…/v2/NAME/`.
@@ -81,8 +81,8 @@ pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::
     let mut nameless = envelope.clone();
     nameless["signatures"] = json!([{"sig": envelope["signatures"][0]["sig"]}]);
     let bundle = json!({"mediaType": BUNDLE, "verificationMaterial": {"publicKey": {"hint": hint}}, "dsseEnvelope": nameless});
-    let annotations = json!({"dev.sigstore.bundle.content": "dsse-envelope", "dev.sigstore.bundle.predicateType": PROVENANCE, MARK: mark});
-    repository.refer(&subject, (BUNDLE, bundle.to_string().as_bytes()), annotations).await?;
+    let annotations = json!({"dev.sigstore.bundle.content": "dsse-envelope", "dev.sigstore.bundle.predicateType": PROVENANCE, ATTACHMENT_ID: mark});
+    repository.put_referrer(&subject, (BUNDLE, bundle.to_string().as_bytes()), annotations).await?;
     for sbom in sboms {
         let read: Value = serde_json::from_slice(sbom).unwrap_or_default();
         let kind = match () {
@@ -90,18 +90,19 @@ pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::
             () if read["bomFormat"] == "CycloneDX" => "application/vnd.cyclonedx+json",
             () => "application/octet-stream",
         };
-        repository.refer(&subject, (kind, sbom), json!({MARK: digest_of(sbom)})).await?;
+        repository
+            .put_referrer(&subject, (kind, sbom), json!({ATTACHMENT_ID: digest_of(sbom)}))
+            .await?;
     }
     let tag = format!("{}.att", digest.replace(':', "-"));
-    let mut layers = repository.listed(&tag, "layers").await?;
-    if layers.iter().any(|it| it["annotations"][MARK] == mark) {
+    let mut layers = repository.manifest_array(&tag, "layers").await?;
+    if layers.iter().any(|it| it["annotations"][ATTACHMENT_ID] == mark) {
         return Ok(());
     }
     let mut layer = repository
         .put_blob("application/vnd.dsse.envelope.v1+json", envelope.to_string().as_bytes())
         .await?;
-    layer["annotations"] =
-        json!({"dev.cosignproject.cosign/signature": "", "predicateType": PROVENANCE, MARK: mark});
+    layer["annotations"] = json!({"dev.cosignproject.cosign/signature": "", "predicateType": PROVENANCE, ATTACHMENT_ID: mark});
     layers.push(layer);
     let config = json!({"architecture": "", "os": "", "config": {}, "rootfs": {"type": "layers", "diff_ids": Vec::from_iter(layers.iter().map(|it| &it["digest"]))}});
     let config = repository
@@ -149,7 +150,7 @@ impl Repository {
 
     /// Uploads `file` as an artifact that refers to `subject`, unless an artifact with the same
     /// `ATTACHMENT_ID` annotation exists.
-    async fn refer(
+    async fn put_referrer(
         &mut self,
         subject: &Value,
         (kind, file): (&str, &[u8]),
@@ -157,15 +158,15 @@ impl Repository {
     ) -> anyhow::Result<()> {
         let (digest, tag) = (text(&subject["digest"]), text(&subject["digest"]).replace(':', "-"));
         let known = self.call(Method::GET, &format!("referrers/{digest}"), None).await?;
-        let knows_referrers = known.status == 200;
-        let mut all = match knows_referrers {
+        let supports_referrers = known.status == 200;
+        let mut all = match supports_referrers {
             true => items(
                 &serde_json::from_slice::<Value>(&known.body).unwrap_or_default()["manifests"],
             )
             .to_vec(),
-            false => self.listed(&tag, "manifests").await?,
+            false => self.manifest_array(&tag, "manifests").await?,
         };
-        if all.iter().any(|it| it["annotations"][MARK] == annotations[MARK]) {
+        if all.iter().any(|it| it["annotations"][ATTACHMENT_ID] == annotations[ATTACHMENT_ID]) {
             return Ok(());
         }
         let (config, layer) = (
@@ -174,7 +175,7 @@ impl Repository {
         );
         let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "artifactType": kind, "config": config, "layers": [layer], "subject": subject, "annotations": annotations});
         let mut own = self.put_manifest(None, &manifest).await?;
-        if !knows_referrers {
+        if !supports_referrers {
             (own["artifactType"], own["annotations"]) = (kind.into(), annotations);
             all.push(own);
             self.put_manifest(
@@ -188,7 +189,7 @@ impl Repository {
 
     /// Returns the array field `list` of the manifest with this tag, or an empty list if the tag
     /// does not exist.
-    async fn listed(&mut self, tag: &str, list: &str) -> anyhow::Result<Vec<Value>> {
+    async fn manifest_array(&mut self, tag: &str, list: &str) -> anyhow::Result<Vec<Value>> {
         let Some(bytes) = self.manifest(tag).await? else { return Ok(Vec::new()) };
         Ok(items(
             &serde_json::from_slice::<Value>(&bytes)
@@ -199,7 +200,10 @@ impl Repository {
 
     async fn manifest(&mut self, reference: &str) -> anyhow::Result<Option<Vec<u8>>> {
         let answer = self.call(Method::GET, &format!("manifests/{reference}"), None).await?;
-        let bytes = (answer.status != 404).then(|| answer.good()).transpose()?.map(|it| it.body);
+        let bytes = (answer.status != 404)
+            .then(|| answer.error_for_status())
+            .transpose()?
+            .map(|it| it.body);
         ensure!(
             bytes
                 .as_ref()
@@ -218,17 +222,18 @@ impl Repository {
             Some((kind, &bytes)),
         )
         .await?
-        .good()?;
+        .error_for_status()?;
         Ok(own)
     }
 
     async fn put_blob(&mut self, kind: &str, bytes: &[u8]) -> anyhow::Result<Value> {
         let (own, body) =
             (descriptor(kind, bytes), |bytes| Some(("application/octet-stream", bytes)));
-        let begun = self.call(Method::POST, "blobs/uploads/", body(&[][..])).await?.good()?;
+        let begun =
+            self.call(Method::POST, "blobs/uploads/", body(&[][..])).await?.error_for_status()?;
         let mut to = self.url.join("blobs/uploads/")?.join(begun.header("location"))?;
         to.query_pairs_mut().append_pair("digest", text(&own["digest"]));
-        self.call(Method::PUT, to.as_str(), body(bytes)).await?.good()?;
+        self.call(Method::PUT, to.as_str(), body(bytes)).await?.error_for_status()?;
         Ok(own)
     }
 
@@ -239,12 +244,12 @@ impl Repository {
         method: Method,
         below: &str,
         body: Option<(&str, &[u8])>,
-    ) -> anyhow::Result<Answer> {
+    ) -> anyhow::Result<ForgeResponse> {
         let url = self.url.join(below)?;
         let is_own = url.origin() == self.url.origin();
         let made = |authorization: Option<&String>| {
             let call = request(method.clone(), url.as_str())?
-                .header("accept", format!("{MANIFEST}, {INDEX}, {DOCKERS}"));
+                .header("accept", format!("{MANIFEST}, {INDEX}, {DOCKER_MANIFEST_TYPES}"));
             let call = authorization
                 .filter(|_| is_own)
                 .into_iter()
@@ -272,10 +277,10 @@ impl Repository {
         if !challenge.to_ascii_lowercase().starts_with("bearer ") {
             return Ok(basic);
         }
-        let said = |name: &str| {
+        let parameter = |name: &str| {
             challenge.split_once(&format!("{name}=\"")).and_then(|it| it.1.split('"').next())
         };
-        let mut realm: Url = said("realm")
+        let mut realm: Url = parameter("realm")
             .context("the registry's authentication challenge has no `realm`")?
             .parse()?;
         ensure!(
@@ -283,13 +288,14 @@ impl Repository {
             "refusing to log in: the registry's token endpoint does not use TLS"
         );
         realm.query_pairs_mut().extend_pairs(
-            ["service", "scope"].into_iter().filter_map(|name| Some((name, said(name)?))),
+            ["service", "scope"].into_iter().filter_map(|name| Some((name, parameter(name)?))),
         );
         let call = basic.into_iter().fold(request(Method::GET, realm.as_str())?, |call, it| {
             call.header("authorization", it)
         });
-        let given: Value =
-            ask(call).await.context("cannot get a registry token (run `docker login` first)")?;
+        let given: Value = send_json(call)
+            .await
+            .context("cannot get a registry token (run `docker login` first)")?;
         Ok(given["token"]
             .as_str()
             .or(given["access_token"].as_str())

@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest as _, Sha256};
-use steading_base::{blocking, in_one_line};
-use steading_cas::tree::{Entry, Folder, Materialize, TreeSummary, load, materialize_in, save};
+use steading_base::{blocking, format_error_chain};
+use steading_cas::tree::{Directory, Entry, Materialize, TreeSummary, load, materialize_in, save};
 use steading_cas::{Blobs, Store};
 use steading_model::{Digest, DigestFunction, FailureClass};
 use steading_proto::v1;
@@ -20,15 +20,15 @@ use tonic::Code;
 
 use super::super::Host;
 use super::super::end::StepEnd;
-use super::super::given::Work;
+use super::super::given::StepContext;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
 use super::{Done, With, flag, input};
 use crate::cached::platform::normal;
-use crate::results::{artifact_of, id_of, one_file};
+use crate::results::{artifact_of, id_of, single_file_tree};
 use crate::workspace::leaves_workspace;
-use at_forge::{AtForge, NUMBERED};
-use chosen::{Chosen, ChosenError};
+use at_forge::{FORGE_ID_PREFIX, ForgeArtifacts};
+use chosen::{FileSelection, SelectionError};
 pub(super) use merge::merge;
 
 /// Characters that are not allowed in an artifact name, because the name is used as a directory
@@ -40,55 +40,62 @@ const NAME_FORBIDDEN: &str = "\":<>|*?\r\n\\/";
 const FILE_FORBIDDEN: &str = "\":<>|*?\r\n";
 
 /// Versions of `upload-artifact` that include hidden files by default.
-const TAKE_HIDDEN: [&str; 8] = ["v1", "v2", "v3.0", "v3.1", "v4.0", "v4.1", "v4.2", "v4.3"];
+const VERSIONS_WITH_HIDDEN_FILES: [&str; 8] =
+    ["v1", "v2", "v3.0", "v3.1", "v4.0", "v4.1", "v4.2", "v4.3"];
 
-pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
-    let Work { state, host, output, .. } = work;
-    let is_archive = switch(with, "archive", true)?;
+pub(super) async fn upload(work: StepContext<'_, '_, '_>, uses: &str, with: &With) -> Done {
+    let StepContext { state, host, output, .. } = work;
+    let is_archive = strict_flag(with, "archive", true)?;
     // With `archive: false`, this name is replaced by the file's name below.
     let name = if is_archive { name_of(with, "artifact")? } else { "artifact".to_owned() };
     let paths = input(with, "path").ok_or_else(|| {
         StepEnd::failure("upload-artifact: Input required and not supplied: path")
     })?;
-    let hidden = switch(with, "include-hidden-files", is_release(uses, &TAKE_HIDDEN))?;
-    let overwrite = switch(with, "overwrite", false)?;
-    check(with)?;
+    let hidden = strict_flag(
+        with,
+        "include-hidden-files",
+        matches_version(uses, &VERSIONS_WITH_HIDDEN_FILES),
+    )?;
+    let overwrite = strict_flag(with, "overwrite", false)?;
+    validate_inputs(with)?;
     let home = home_of(state, host);
     let failed =
         |error: &dyn std::fmt::Display| StepEnd::failure(format!("upload-artifact: {error}"));
-    let seen = &state.workspace.seen().workspace;
-    let chosen =
-        Chosen::parse(paths, hidden, seen, home.as_deref()).map_err(|error| failed(&error))?;
+    let seen = &state.workspace.step_paths().workspace;
+    let chosen = FileSelection::parse(paths, hidden, seen, home.as_deref())
+        .map_err(|error| failed(&error))?;
     // Pin the captured files against eviction until they are uploaded.
-    let blobs = host.blobs.keeping_unsynced();
-    let store =
-        blobs.local().cloned().ok_or_else(|| cache_end("this agent has no local blob store"))?;
+    let blobs = host.blobs.pinning_unsynced();
+    let store = blobs
+        .local()
+        .cloned()
+        .ok_or_else(|| storage_failure("this agent has no local blob store"))?;
     let workspace = state.workspace.clone();
     // Stop reading files if the step is cancelled.
     let stop = CancellationToken::new();
     let _stopped = stop.clone().drop_guard();
     let take = move || {
-        let mut folder = chosen.take(&store, &workspace, &stop)?;
+        let mut folder = chosen.capture(&store, &workspace, &stop)?;
         check_names(&folder)?;
         let alone = if is_archive { None } else { Some(alone(&mut folder)?) };
         let sum =
             folder.entries.values().next().filter(|_| !is_archive).map(|it| sha256(&store, it));
-        Ok::<_, ChosenError>((save(&store, &folder)?, alone, sum))
+        Ok::<_, SelectionError>((save(&store, &folder)?, alone, sum))
     };
-    let (taken, alone, sum) = state
+    let (summary, alone, sum) = state
         .blocking(take)
         .await
-        .map_err(|error| cache_end(&error.to_string()))?
-        .map_err(|error| failed(&in_one_line(&error)))?;
+        .map_err(|error| storage_failure(&error.to_string()))?
+        .map_err(|error| failed(&format_error_chain(&error)))?;
     // With `archive: false`, the artifact is named after its only file.
     let name = alone.flatten().unwrap_or(name);
-    if taken.files == 0 {
+    if summary.files == 0 {
         return no_files(with, &name, paths, output);
     }
     let sum = sum.transpose().map_err(|error| {
-        cache_end(&format!("cannot compute the digest of artifact `{name}`: {error:#}"))
+        storage_failure(&format!("cannot compute the digest of artifact `{name}`: {error:#}"))
     })?;
-    keep(state, host, (&name, &taken, overwrite), sum, output).await
+    publish_artifact(state, host, (&name, &summary, overwrite), sum, output).await
 }
 
 /// Computes the SHA-256 of a file uploaded with `archive: false`. Attestations identify the file by
@@ -106,14 +113,14 @@ fn sha256(store: &Store, entry: &Entry) -> anyhow::Result<String> {
 
 /// Whether the version in `uses` is one of `tags` or a more specific version of one, such as `v4.1`
 /// for `v4`.
-fn is_release(uses: &str, tags: &[&str]) -> bool {
+fn matches_version(uses: &str, tags: &[&str]) -> bool {
     let tag = uses.split_once('@').map_or("", |(_, tag)| tag);
     let mut rests = tags.iter().filter_map(|it| tag.strip_prefix(it));
     rests.any(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
 /// Parses a boolean input. Like the original action, rejects an empty value.
-fn switch(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
+fn strict_flag(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
     match with.get(name).is_some_and(|value| value.trim().is_empty()) {
         true => Err(StepEnd::failure(format!(
             "invalid input `{name}`: expected `true` or `false`, found an empty string"
@@ -124,7 +131,7 @@ fn switch(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
 
 /// Validates the inputs that the original action would reject, including those that have no effect
 /// here.
-fn check(with: &With) -> Result<(), StepEnd> {
+fn validate_inputs(with: &With) -> Result<(), StepEnd> {
     let is = |name: &str, good: &dyn Fn(&str) -> bool, want: &str| match with.get(name) {
         Some(value) if !good(value.trim()) => Err(StepEnd::failure(format!(
             "invalid input `{name}`: expected {want}, found `{value}`"
@@ -158,42 +165,42 @@ fn name_of(with: &With, usual: &str) -> Result<String, StepEnd> {
 
 /// Moves the tree's only file to its root. Returns the file's name, or `None` if the tree has no
 /// files.
-fn alone(folder: &mut Folder) -> Result<Option<String>, ChosenError> {
+fn alone(folder: &mut Directory) -> Result<Option<String>, SelectionError> {
     let mut files = Vec::new();
     folder.visit(&mut |path, entry| {
-        if !matches!(entry, Entry::Folder(_)) {
+        if !matches!(entry, Entry::Directory(_)) {
             files.push((path.to_owned(), entry.clone()));
         }
     });
     if files.len() > 1 {
-        return Err(ChosenError::Several(files.len()));
+        return Err(SelectionError::Several(files.len()));
     }
     let Some((path, entry)) = files.pop() else { return Ok(None) };
     let name = path.rsplit('/').next().unwrap_or(&path).to_owned();
-    *folder = Folder { entries: BTreeMap::from([(name.clone(), entry)]), mode: None };
+    *folder = Directory { entries: BTreeMap::from([(name.clone(), entry)]), mode: None };
     Ok(Some(name))
 }
 
 /// Records the artifact, and sets the step's `artifact-id`, `artifact-url` and `artifact-digest`
 /// outputs.
-async fn keep(
+async fn publish_artifact(
     state: &JobState<'_>,
     host: &mut Host<'_>,
-    (name, taken, overwrite): (&str, &TreeSummary, bool),
+    (name, summary, overwrite): (&str, &TreeSummary, bool),
     sha256: Option<String>,
     output: &mut StepOutput,
 ) -> Done {
-    let artifact = record(state, host, (name, taken, overwrite)).await?;
+    let artifact = record(state, host, (name, summary, overwrite)).await?;
     output.line(&format!(
         "Uploaded artifact `{name}`: {}, {} bytes",
-        super::files(taken.files),
-        taken.bytes
+        super::format_file_count(summary.files),
+        summary.bytes
     ));
     let mut end = StepEnd::success();
-    let id = number(&artifact);
+    let id = artifact_id(&artifact);
     let github = state.github_variables("").into_iter().collect::<BTreeMap<_, _>>();
     let of = |name: &str| github.get(name).map_or("", String::as_str);
-    let (run, artifact_in_url) = match AtForge::of(state) {
+    let (run, artifact_in_url) = match ForgeArtifacts::of(state) {
         Some(_) => (
             of("GITHUB_RUN_NUMBER"),
             percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC)
@@ -206,52 +213,53 @@ async fn keep(
     end.outputs.extend([
         ("artifact-id".to_owned(), id),
         ("artifact-url".to_owned(), url),
-        ("artifact-digest".to_owned(), sha256.unwrap_or_else(|| taken.root.hash_hex())),
+        ("artifact-digest".to_owned(), sha256.unwrap_or_else(|| summary.root.hash_hex())),
     ]);
     Ok(end)
 }
 
 /// Rejects the same file names as the original action, so that the artifact can be extracted on any
 /// file system.
-fn check_names(files: &Folder) -> Result<(), ChosenError> {
+fn check_names(files: &Directory) -> Result<(), SelectionError> {
     let mut bad = None;
     files.visit(&mut |path, _| {
         let found = path.chars().find(|&c| FILE_FORBIDDEN.contains(c));
         bad = bad.take().or(found.map(|character| (path.to_owned(), character)));
     });
     match bad {
-        Some((path, character)) => Err(ChosenError::Name { path, character }),
+        Some((path, character)) => Err(SelectionError::Name { path, character }),
         None => Ok(()),
     }
 }
 
 /// Returns the artifact ID that workflows see.
-fn number(artifact: &v1::Artifact) -> String {
-    let of_forge = artifact.root_digest.strip_prefix(NUMBERED);
+fn artifact_id(artifact: &v1::Artifact) -> String {
+    let of_forge = artifact.root_digest.strip_prefix(FORGE_ID_PREFIX);
     of_forge.map_or_else(|| id_of(artifact).to_string(), str::to_owned)
 }
 
 async fn record(
     state: &JobState<'_>,
     host: &mut Host<'_>,
-    (name, taken, overwrite): (&str, &TreeSummary, bool),
+    (name, summary, overwrite): (&str, &TreeSummary, bool),
 ) -> Result<v1::Artifact, StepEnd> {
-    if let Some(forge) = AtForge::of(state) {
+    if let Some(forge) = ForgeArtifacts::of(state) {
         // The forge keeps artifacts from earlier attempts, so a retry must overwrite them.
         let is_again = host.lease.attempt > 1
             || state.github_member("run_attempt").is_some_and(|it| it != "1");
-        let put =
-            Box::pin(forge.put(&host.blobs.keeping(), (name, taken), overwrite || is_again)).await;
-        return put.map_err(|error| {
+        let write_artifact =
+            Box::pin(forge.put(&host.blobs.pinning(), (name, summary), overwrite || is_again))
+                .await;
+        return write_artifact.map_err(|error| {
             StepEnd::failure(format!("cannot upload artifact `{name}`: {error:#}"))
         });
     }
     host.blobs
-        .insisting()
-        .upload_tree(&taken.root)
+        .outlasting_outages()
+        .upload_tree(&summary.root)
         .await
-        .map_err(|error| cache_end(&format!("cannot store artifact `{name}`: {error}")))?;
-    let artifact = artifact_of(name, taken);
+        .map_err(|error| storage_failure(&format!("cannot store artifact `{name}`: {error}")))?;
+    let artifact = artifact_of(name, summary);
     let request = v1::RecordArtifactRequest {
         lease: Some(host.lease),
         artifact: Some(artifact.clone()),
@@ -286,8 +294,8 @@ fn no_files(with: &With, name: &str, paths: &str, output: &mut StepOutput) -> Do
     Ok(StepEnd::success())
 }
 
-pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
-    let Work { state, host, output, .. } = work;
+pub(super) async fn download(work: StepContext<'_, '_, '_>, uses: &str, with: &With) -> Done {
+    let StepContext { state, host, output, .. } = work;
     // Without a token, the original action ignores `run-id` and `repository` and uses the current
     // run.
     let this = state.github_variables("").into_iter().collect::<BTreeMap<_, _>>();
@@ -316,21 +324,21 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
         )));
     }
     let as_archives = flag(with, "skip-decompress", false)?;
-    let merges = switch(with, "merge-multiple", false)?;
+    let merges = strict_flag(with, "merge-multiple", false)?;
     let path = input(with, "path").unwrap_or(".");
     let home = home_of(state, host);
-    let dest = absolute(path, &state.workspace.seen().workspace, home.as_deref());
+    let dest = absolute(path, &state.workspace.step_paths().workspace, home.as_deref());
     let mut found = list(state, host).await?;
     match (wanted, &ids, input(with, "pattern")) {
         (Some(name), ..) => found.retain(|it| it.name == name),
-        (None, Some(ids), _) => found.retain(|it| ids.contains(&number(it).as_str())),
+        (None, Some(ids), _) => found.retain(|it| ids.contains(&artifact_id(it).as_str())),
         (None, None, Some(pattern)) => found = matching(state, pattern, found).await?,
         (None, None, None) => (),
     }
     if let (Some(name), true) = (wanted.or(input(with, "artifact-ids")), found.is_empty()) {
         return Err(StepEnd::failure(format!("artifact `{name}` not found in this run")));
     }
-    for id in ids.iter().flatten().filter(|id| found.iter().all(|it| number(it) != **id)) {
+    for id in ids.iter().flatten().filter(|id| found.iter().all(|it| artifact_id(it) != **id)) {
         output.warning(&format!(
             "artifact `{id}` not found in this run; downloading the other artifacts"
         ));
@@ -342,18 +350,18 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
     }
     // Before v5, a single artifact is extracted directly into the target directory only if it was
     // selected by name.
-    let is_old = is_release(uses, &["v1", "v2", "v3", "v4"]);
+    let is_old = matches_version(uses, &["v1", "v2", "v3", "v4"]);
     let flat = merges || wanted.is_some() || found.len() == 1 && !is_old;
     for artifact in &found {
-        let blobs = host.blobs.keeping().insisting();
-        let artifact = &bring(state, &blobs, artifact).await?;
+        let blobs = host.blobs.pinning().outlasting_outages();
+        let artifact = &fetch_artifact(state, &blobs, artifact).await?;
         let target = if flat { dest.clone() } else { dest.join(&artifact.name) };
-        put(state, host, artifact, (target, as_archives)).await?;
+        write_artifact(state, host, artifact, (target, as_archives)).await?;
         state.downloaded.extend(artifact.root_digest.parse::<Digest>());
         output.line(&format!(
             "Downloaded artifact `{}`: {}",
             artifact.name,
-            super::files(artifact.files)
+            super::format_file_count(artifact.files)
         ));
     }
     let mut end = StepEnd::success();
@@ -368,12 +376,12 @@ async fn matching(
 ) -> Result<Vec<v1::Artifact>, StepEnd> {
     let pattern = pattern.to_owned();
     let found = state.blocking(move || pattern::matching(&pattern, all)).await;
-    found.map_err(|error| cache_end(&error.to_string()))?.map_err(StepEnd::failure)
+    found.map_err(|error| storage_failure(&error.to_string()))?.map_err(StepEnd::failure)
 }
 
 /// Lists the artifacts of the current run.
 async fn list(state: &JobState<'_>, host: &mut Host<'_>) -> Result<Vec<v1::Artifact>, StepEnd> {
-    if let Some(forge) = AtForge::of(state) {
+    if let Some(forge) = ForgeArtifacts::of(state) {
         let listed = Box::pin(forge.list()).await;
         return listed.map_err(|error| StepEnd::failure(format!("cannot list artifacts: {error}")));
     }
@@ -382,46 +390,48 @@ async fn list(state: &JobState<'_>, host: &mut Host<'_>) -> Result<Vec<v1::Artif
         .agents
         .call(&request, async |mut client, request| client.list_run_artifacts(request).await)
         .await;
-    let failed =
-        |status: tonic::Status| cache_end(&format!("cannot list artifacts: {}", status.message()));
+    let failed = |status: tonic::Status| {
+        storage_failure(&format!("cannot list artifacts: {}", status.message()))
+    };
     Ok(listed.map_err(failed)?.artifacts)
 }
 
 /// Makes a listed artifact's files available through `blobs`, downloading them from the forge if
 /// necessary.
-async fn bring(
+async fn fetch_artifact(
     state: &JobState<'_>,
     blobs: &Blobs,
     it: &v1::Artifact,
 ) -> Result<v1::Artifact, StepEnd> {
-    let Some(forge) = AtForge::of(state) else { return Ok(it.clone()) };
-    let brought = Box::pin(forge.bring(blobs, &it.name)).await;
+    let Some(forge) = ForgeArtifacts::of(state) else { return Ok(it.clone()) };
+    let brought = Box::pin(forge.download(blobs, &it.name)).await;
     brought.map_err(|error| {
         StepEnd::failure(format!("cannot download artifact `{}`: {error:#}", it.name))
     })
 }
 
-async fn put(
+async fn write_artifact(
     state: &JobState<'_>,
     host: &Host<'_>,
     artifact: &v1::Artifact,
     (target, as_archive): (PathBuf, bool),
 ) -> Result<(), StepEnd> {
-    let failed =
-        |why: String| cache_end(&format!("cannot download artifact `{}`: {why}", artifact.name));
+    let failed = |why: String| {
+        storage_failure(&format!("cannot download artifact `{}`: {why}", artifact.name))
+    };
     let root: Digest = artifact.root_digest.parse().map_err(|error| failed(format!("{error}")))?;
-    let blobs = host.blobs.keeping().insisting();
+    let blobs = host.blobs.pinning().outlasting_outages();
     let root = match as_archive {
         true => packed(host, &blobs, artifact, &root)
             .await
             .map_err(|error| failed(format!("{error:#}")))?,
         false => root,
     };
-    let tree = blobs.fetch_tree(&root).await.map_err(|it| failed(in_one_line(&it)))?;
+    let tree = blobs.fetch_tree(&root).await.map_err(|it| failed(format_error_chain(&it)))?;
     let folder = state
         .workspace
-        .make_folder(&target)
-        .map_err(|error| not_opened("download-artifact", &target.to_string_lossy(), &error))?;
+        .create_dir(&target)
+        .map_err(|error| open_failure("download-artifact", &target.to_string_lossy(), &error))?;
     let store = host
         .blobs
         .local()
@@ -433,7 +443,7 @@ async fn put(
         StepEnd::failure(format!(
             "cannot write the files of artifact `{}`: {}",
             artifact.name,
-            in_one_line(&error)
+            format_error_chain(&error)
         ))
     })?;
     drop(tree);
@@ -448,7 +458,7 @@ async fn packed(
     artifact: &v1::Artifact,
     root: &Digest,
 ) -> anyhow::Result<Digest> {
-    let archive = host.results.pack(blobs, root).await?;
+    let archive = host.runtime_api.zip_tree(blobs, root).await?;
     let (blobs, artifact, root) = (blobs.clone(), artifact.clone(), *root);
     let save = move || {
         let store =
@@ -456,7 +466,7 @@ async fn packed(
         if artifact.files == 1 && load(store, &root)?.get(&artifact.name).is_some() {
             return Ok(root);
         }
-        Ok(one_file(store, &format!("{}.zip", artifact.name), archive)?.root)
+        Ok(single_file_tree(store, &format!("{}.zip", artifact.name), archive)?.root)
     };
     blocking(save).await?
 }
@@ -479,7 +489,7 @@ fn absolute(path: &str, workspace: &Path, home: Option<&Path>) -> PathBuf {
 
 /// Builds the error for a directory that cannot be opened. `folder` is the path as written in the
 /// workflow.
-fn not_opened(action: &str, folder: &str, error: &std::io::Error) -> StepEnd {
+fn open_failure(action: &str, folder: &str, error: &std::io::Error) -> StepEnd {
     let folder = folder.trim();
     StepEnd::failure(if leaves_workspace(error) {
         format!("{action}: `{folder}` is not inside the workspace")
@@ -488,6 +498,6 @@ fn not_opened(action: &str, folder: &str, error: &std::io::Error) -> StepEnd {
     })
 }
 
-fn cache_end(message: &str) -> StepEnd {
+fn storage_failure(message: &str) -> StepEnd {
     StepEnd::failed(FailureClass::Cache, message)
 }

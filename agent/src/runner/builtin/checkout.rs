@@ -24,27 +24,27 @@ mod ssh;
 mod token;
 
 use steading_cas::Dir;
-use steading_cas::source::{self, Depth, Head, Upstream};
+use steading_cas::source::{self, CheckoutSpec, Depth, Upstream};
 use steading_cas::tree::{Materialize, TreeError, materialize_in};
 use steading_model::{Digest, FailureClass};
 
 use super::super::Host;
 use super::super::end::StepEnd;
-use super::super::given::Work;
+use super::super::given::StepContext;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
 use super::{Done, With};
 use crate::workspace::{TOKEN_FILES, leaves_workspace};
-use inputs::{Checkout, Submodules, config, leaves};
+use inputs::{Checkout, Submodules, config_failure, outside_workspace_failure};
 
 /// The state of the checkout that [`run`] passes to [`run_programs`].
-struct Written {
+struct CheckoutProgress {
     /// The source has less history than the checkout requests.
     lacks_history: bool,
     upstream: Upstream,
 }
 
-impl Written {
+impl CheckoutProgress {
     const LACKS_HISTORY: &str = "lacks-history";
     const FROM_FORGE: &str = "from-forge";
     const TRACKED: &str = "tracked";
@@ -56,8 +56,8 @@ impl Written {
             Upstream::Tracked(commit) => Some((Self::TRACKED, commit)),
             Upstream::Unknown => None,
         };
-        let lacks = self.lacks_history.then(|| (Self::LACKS_HISTORY, String::new()));
-        upstream.into_iter().chain(lacks).map(|(name, value)| (name.to_owned(), value))
+        let lacks_history = self.lacks_history.then(|| (Self::LACKS_HISTORY, String::new()));
+        upstream.into_iter().chain(lacks_history).map(|(name, value)| (name.to_owned(), value))
     }
 
     fn from_state(state: Vec<(String, String)>) -> Self {
@@ -76,13 +76,13 @@ impl Written {
 
 /// Runs the in-process phase of a checkout. Writes the run's source, or only prepares the directory
 /// if Git must fetch the content.
-pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
-    let Work { state, host, output, .. } = work;
+pub(super) async fn run(work: StepContext<'_, '_, '_>, with: &With) -> Done {
+    let StepContext { state, host, output, .. } = work;
     let checkout = Checkout::read(state, with)?;
     let mut end = StepEnd::success();
-    if checkout.elsewhere.is_some() {
+    if checkout.remote_ref.is_some() {
         let (workspace, owner) = (state.workspace.clone(), state.workspace.user());
-        let (inside, clean, url) = (checkout.inside.clone(), checkout.clean, checkout.url.clone());
+        let (inside, clean, url) = (checkout.path.clone(), checkout.clean, checkout.url.clone());
         let make = move || {
             let dest = workspace.open()?.make_beneath(&inside, owner)?;
             // Without `clean`, Git needs the earlier index to update the files.
@@ -91,14 +91,15 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
             }
             reuse_or_clear(&dest, &url, clean, owner).map(drop)
         };
-        let made = state.blocking(make).await.map_err(|error| config(&error.to_string()))?;
+        let made =
+            state.blocking(make).await.map_err(|error| config_failure(&error.to_string()))?;
         made.map_err(|error| match leaves_workspace(&error) {
-            true => leaves(&checkout.inside),
+            true => outside_workspace_failure(&checkout.path),
             false => StepEnd::failure(format!("cannot create the checkout directory: {error}")),
         })?;
         return Ok(end);
     }
-    let written = match put(state, host, &checkout, output).await {
+    let written = match write_source(state, host, &checkout, output).await {
         // Retry once, which fetches again any blob that was deleted from the local store
         // externally.
         Err(end) if end.class == Some(FailureClass::Cache) => {
@@ -108,12 +109,12 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
                 // The fetch has already been retried for a transient outage, so give up.
                 return Err(end);
             }
-            put(state, host, &checkout, output).await?
+            write_source(state, host, &checkout, output).await?
         }
-        put => put?,
+        write_source => write_source?,
     };
     end.state.extend(written.into_state());
-    state.source_at.clone_from(&checkout.inside);
+    state.source_dir.clone_from(&checkout.path);
     for (name, member) in [("ref", "ref"), ("commit", "sha")] {
         let value = state.github_member(member).unwrap_or_default();
         end.outputs.push((name.to_owned(), value));
@@ -122,9 +123,13 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
 }
 
 /// Runs the phase of a checkout that needs Git, after [`run`] has succeeded.
-pub(super) async fn run_programs(work: Work<'_, '_, '_>, with: &With, mut end: StepEnd) -> Done {
+pub(super) async fn run_programs(
+    work: StepContext<'_, '_, '_>,
+    with: &With,
+    mut end: StepEnd,
+) -> Done {
     let checkout = Checkout::read(work.state, with)?;
-    let written = Written::from_state(std::mem::take(&mut end.state));
+    let written = CheckoutProgress::from_state(std::mem::take(&mut end.state));
     let outputs = programs::run(work, &checkout, &written).await?;
     end.outputs.retain(|(name, _)| outputs.iter().all(|(newer, _)| newer != name));
     end.outputs.extend(outputs);
@@ -132,46 +137,50 @@ pub(super) async fn run_programs(work: Work<'_, '_, '_>, with: &With, mut end: S
 }
 
 /// Writes the run's source and its `.git` directory into the workspace.
-async fn put(
+async fn write_source(
     state: &JobState<'_>,
     host: &Host<'_>,
     checkout: &Checkout,
     output: &mut StepOutput,
-) -> Result<Written, StepEnd> {
-    let digest = |text: &str| text.parse::<Digest>().map_err(|error| config(&error.to_string()));
+) -> Result<CheckoutProgress, StepEnd> {
+    let digest =
+        |text: &str| text.parse::<Digest>().map_err(|error| config_failure(&error.to_string()));
     let source = digest(&state.spec.source)?;
     let repository = match state.spec.git.as_str() {
         "" => None,
         repository => Some(digest(repository)?),
     };
     let gone = |what: &str, error: steading_cas::BlobsError| {
-        let why = steading_base::in_one_line(&error);
+        let why = steading_base::format_error_chain(&error);
         StepEnd::failed(FailureClass::Cache, format!("cannot fetch the source {what}: {why}"))
     };
-    let blobs = host.blobs.insisting();
+    let blobs = host.blobs.outlasting_outages();
     let tree = blobs.fetch_tree(&source).await.map_err(|error| gone("tree", error))?;
     let history = match &repository {
         Some(root) => Some(blobs.fetch_tree(root).await),
         None => None,
     };
     let history = history.transpose().map_err(|error| gone("repository", error))?;
-    let store =
-        host.blobs.local().cloned().ok_or_else(|| config("this agent has no local blob store"))?;
+    let store = host
+        .blobs
+        .local()
+        .cloned()
+        .ok_or_else(|| config_failure("this agent has no local blob store"))?;
 
     let options = Materialize { owner: state.workspace.user(), ..Materialize::WRITABLE };
     let (workspace, owner) = (state.workspace.clone(), state.workspace.user());
-    let (inside, clean, depth) = (checkout.inside.clone(), checkout.clean, checkout.depth);
+    let (inside, clean, depth) = (checkout.path.clone(), checkout.clean, checkout.depth);
     let commit = state.github_member("sha").unwrap_or_default();
-    let (git_ref, url) = (checkout.named.clone(), checkout.url.clone());
-    let includes = if repository.is_some() { token::keep(state, checkout)? } else { Vec::new() };
+    let (git_ref, url) = (checkout.source_ref.clone(), checkout.url.clone());
+    let includes = if repository.is_some() { token::persist(state, checkout)? } else { Vec::new() };
     let mut settings = String::from_iter(includes.iter().map(token::Include::lines));
-    ssh::forget(state, checkout)?;
+    ssh::remove_unpersisted_keys(state, checkout)?;
     let keeps_key = repository.is_some() && checkout.persist_credentials;
     if let Some(command) = ssh::command(state, checkout).filter(|_| keeps_key) {
         ssh::write(state, checkout)?;
         settings += &format!("[core]\n\tsshCommand = {}\n", source::quoted(&command));
     }
-    if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.is_nowhere) {
+    if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.has_no_remote) {
         // The placeholder URL could belong to anyone on the forge, so redirect it to a reserved
         // `.invalid` host (RFC 2606).
         let made_up = source::quoted(&format!("{owner}/"));
@@ -179,14 +188,14 @@ async fn put(
             "[url \"https://the-source-has-no-remote.invalid/\"]\n\tinsteadOf = {made_up}\n"
         );
     }
-    let pulled = checkout.pulled.clone().unwrap_or_default();
+    let pulled = checkout.synthetic_pr_branch.clone().unwrap_or_default();
     let submodules = match checkout.submodules {
         Submodules::No => 0,
         Submodules::Yes => 1,
         Submodules::Recursive => u32::MAX,
     };
     let lfs = checkout.lfs;
-    let put = move || {
+    let write_source = move || {
         // Open the directory once, so that a job process cannot redirect the writes by renaming it.
         let dest = workspace.open().and_then(|root| root.make_beneath(&inside, owner))?;
         let is_reused = match repository {
@@ -196,10 +205,10 @@ async fn put(
         };
         let summary = materialize_in(&store, &source, &dest, &options)?;
         let (commit, git_ref, url) = (&*commit, &*git_ref, &*url);
-        let head = Head {
+        let head = CheckoutSpec {
             commit,
             git_ref,
-            pulled: &pulled,
+            pull_request_branch: &pulled,
             depth,
             submodules,
             url,
@@ -208,13 +217,18 @@ async fn put(
             is_reused,
         };
         let Some(root) = repository else { return anyhow::Ok((summary, None, Vec::new())) };
-        let laid = source::lay_out(&store, &root, &dest, &head, owner)?;
-        Ok((summary, Some(laid), source::lay_out_submodules(&store, &root, &dest, &head, owner)?))
+        let laid = source::write_git_dir(&store, &root, &dest, &head, owner)?;
+        Ok((
+            summary,
+            Some(laid),
+            source::write_submodule_git_dirs(&store, &root, &dest, &head, owner)?,
+        ))
     };
-    let put = state.blocking(put).await.map_err(|error| config(&error.to_string()))?;
+    let write_source =
+        state.blocking(write_source).await.map_err(|error| config_failure(&error.to_string()))?;
     let (summary, laid, lacking) =
-        put.map_err(|error| match error.downcast_ref().is_some_and(leaves_workspace) {
-            true => leaves(&checkout.inside),
+        write_source.map_err(|error| match error.downcast_ref().is_some_and(leaves_workspace) {
+            true => outside_workspace_failure(&checkout.path),
             false => {
                 let is_missing = matches!(error.downcast_ref(), Some(TreeError::Missing(_)));
                 let why = format!("cannot write the source tree: {error:#}");
@@ -228,7 +242,7 @@ async fn put(
 
     let upstream = laid.as_ref().map_or(Upstream::Unknown, |it| it.upstream.clone());
     let push_refusal = laid.as_ref().and_then(|it| it.push_refusal);
-    let (is_cut, laid) = (laid.as_ref().is_some_and(|it| it.is_cut), laid.map(|it| it.depth));
+    let (is_cut, laid) = (laid.as_ref().is_some_and(|it| it.is_truncated), laid.map(|it| it.depth));
     let git = match laid {
         Some(_) if is_cut => "with the history of a shallow clone".to_owned(),
         Some(Depth { commits: 0, .. }) => "with full history".to_owned(),
@@ -237,8 +251,8 @@ async fn put(
         None => "without a `.git` directory because the run's source includes no Git repository"
             .to_owned(),
     };
-    output.line(&format!("Checked out {} {git}", super::files(summary.files)));
-    if let Some(refusal) = push_refusal.filter(|_| !checkout.is_nowhere) {
+    output.line(&format!("Checked out {} {git}", super::format_file_count(summary.files)));
+    if let Some(refusal) = push_refusal.filter(|_| !checkout.has_no_remote) {
         output.line(&format!("`git push` is disabled because {}", refusal.explanation()));
     }
     if !lacking.is_empty() {
@@ -249,16 +263,17 @@ async fn put(
             lacking.join("`, `")
         ));
     }
-    let is_lacking = laid.is_some_and(|laid| lacks(laid, depth) || is_cut && depth.commits != 1);
+    let is_lacking =
+        laid.is_some_and(|laid| lacks_history(laid, depth) || is_cut && depth.commits != 1);
     // Do not warn inside a composite action, whose inputs the workflow's author cannot change.
-    if laid.is_some_and(|laid| laid != depth) && !is_lacking && state.scope.within.is_none() {
+    if laid.is_some_and(|laid| laid != depth) && !is_lacking && state.scope.composite.is_none() {
         output.warning(&format!(
             "the checkout has more history than `fetch-depth: {}` requests; set `fetch-depth` to \
              a literal number in the workflow file itself",
             depth.commits
         ));
     }
-    Ok(Written { lacks_history: is_lacking, upstream })
+    Ok(CheckoutProgress { lacks_history: is_lacking, upstream })
 }
 
 /// Keeps the `.git` of an earlier checkout of `url`, and returns whether there was one. As with the
@@ -276,7 +291,7 @@ fn reuse_or_clear(
 }
 
 /// Whether the checkout has fewer commits or tags than requested.
-fn lacks(laid: Depth, wanted: Depth) -> bool {
+fn lacks_history(laid: Depth, wanted: Depth) -> bool {
     let fewer = laid.commits > 0 && (wanted.commits == 0 || wanted.commits > laid.commits);
     fewer || (wanted.tags && !laid.tags)
 }

@@ -13,11 +13,11 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 
-use steading_base::if_any;
-use steading_pipeline::job::{Moves, StepKind, StepSpec};
+use steading_base::await_or_pending;
+use steading_pipeline::job::{StepKind, StepSpec, TransferKind};
 
-use super::end::{StepEnd, end_of};
-use super::given::Work;
+use super::end::{StepEnd, result_of_exit};
+use super::given::StepContext;
 use super::state::JobState;
 use crate::process::Exit;
 use steading_model::FailureClass;
@@ -128,23 +128,23 @@ const INPUTS: [(&str, &[&str]); 8] = [
 
 /// Runs the built-in action that `uses` names. After a cancellation or timeout, waits for the
 /// action's blocking tasks, which may still be using the workspace.
-pub(super) async fn run(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
-    let (timeout, cancel) = (work.given.timeout, work.cancel);
-    let time_is_over = if_any(timeout.map(tokio::time::sleep));
+pub(super) async fn run(mut work: StepContext<'_, '_, '_>, uses: &str, with: &With) -> Done {
+    let (timeout, cancel) = (work.resolved.timeout, work.cancel);
+    let time_is_over = await_or_pending(timeout.map(tokio::time::sleep));
     let exit = tokio::select! {
-        end = Box::pin(begin(work.lend(), uses, with)) => {
+        end = Box::pin(begin(work.reborrow(), uses, with)) => {
             return Box::pin(run_programs(work, uses, with, end?)).await;
         }
         () = cancel.cancelled() => Exit { cancelled: true, ..Exit::default() },
         () = time_is_over => Exit { timed_out: true, ..Exit::default() },
     };
     wait_for_threads(work.state).await;
-    Err(StepEnd { exit: None, ..end_of(exit, timeout) })
+    Err(StepEnd { exit: None, ..result_of_exit(exit, timeout) })
 }
 
 /// Runs the part of the action that executes inside the agent process.
-async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
-    let Work { state, host, output, .. } = work.lend();
+async fn begin(mut work: StepContext<'_, '_, '_>, uses: &str, with: &With) -> Done {
+    let StepContext { state, host, output, .. } = work.reborrow();
     let name = name_of(uses);
     if let Some((_, known)) = INPUTS.iter().find(|(action, _)| *action == name) {
         for unknown in with.keys().filter(|input| !known.contains(&input.as_str())) {
@@ -162,10 +162,10 @@ async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     let mut with = with.clone();
     if let Some(steps) = &mut host.containers.steps {
         if let Some(paths) = with.get_mut("path") {
-            *paths = as_here(state, paths);
+            *paths = translate_container_paths(state, paths);
         }
         check_in_container(state, &with)?;
-        steps.give_back(state.workspace).await;
+        steps.restore_ownership(state.workspace).await;
     }
     let with = &with;
     match name.as_str() {
@@ -186,21 +186,21 @@ async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
 }
 
 /// Classifies a step that mainly downloads or uploads files. Returns `None` for other steps.
-pub(super) fn moves(step: &StepSpec) -> Option<Moves> {
+pub(super) fn transfer_kind(step: &StepSpec) -> Option<TransferKind> {
     let StepKind::Uses { action, .. } = &step.kind else { return None };
     match name_of(action).strip_prefix("actions/")? {
-        "checkout" | "download-artifact" | "cache" | "cache/restore" => Some(Moves::Fetches),
-        "upload-artifact" | "upload-artifact/merge" | "cache/save" => Some(Moves::Uploads),
+        "checkout" | "download-artifact" | "cache" | "cache/restore" => Some(TransferKind::Fetches),
+        "upload-artifact" | "upload-artifact/merge" | "cache/save" => Some(TransferKind::Uploads),
         _ => None,
     }
 }
 
 /// Translates the paths that GitHub uses in job containers, such as `/__w/…` and `/github/home`, to
 /// this job's directories.
-fn as_here(state: &JobState<'_>, paths: &str) -> String {
+fn translate_container_paths(state: &JobState<'_>, paths: &str) -> String {
     let repository = state.github_member("repository").unwrap_or_default();
     let name = repository.rsplit('/').next().unwrap_or_default();
-    let seen = state.workspace.seen();
+    let seen = state.workspace.step_paths();
     let places =
         [(format!("/__w/{name}/{name}"), &seen.workspace), ("/github/home".into(), &seen.home)];
     let line = |line: &str| {
@@ -233,13 +233,18 @@ fn check_in_container(state: &JobState<'_>, with: &With) -> Result<(), StepEnd> 
 
 /// Runs the part of an action that needs external processes, after [`begin`] has succeeded. On a
 /// cancellation or timeout, this part is signalled and left to finish by itself.
-async fn run_programs(mut work: Work<'_, '_, '_>, uses: &str, with: &With, end: StepEnd) -> Done {
+async fn run_programs(
+    mut work: StepContext<'_, '_, '_>,
+    uses: &str,
+    with: &With,
+    end: StepEnd,
+) -> Done {
     let name = name_of(uses);
     if name == "actions/checkout" {
         return checkout::run_programs(work, with, end).await;
     }
-    let (timeout, own) = (work.given.timeout, work.cancel.child_token());
-    let timed = Work { cancel: &own, ..work.lend() };
+    let (timeout, own) = (work.resolved.timeout, work.cancel.child_token());
+    let timed = StepContext { cancel: &own, ..work.reborrow() };
     let programs = async {
         match name.as_str() {
             "steading/release" => Box::pin(artifacts::release::release(timed, with)).await,
@@ -298,7 +303,7 @@ fn input<'a>(with: &'a With, name: &str) -> Option<&'a str> {
 }
 
 /// Formats a file count, such as `1 file` or `2 files`.
-fn files(number: impl Into<u64>) -> String {
+fn format_file_count(number: impl Into<u64>) -> String {
     match number.into() {
         1 => "1 file".to_owned(),
         number => format!("{number} files"),

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use super::super::end::{StepEnd, end_of};
-use super::super::given::{Work, environment};
+use super::super::end::{StepEnd, result_of_exit};
+use super::super::given::{StepContext, environment};
 use super::super::output::StepOutput;
 use crate::process::{Command, OutputSink, Stream, SupervisorError};
 
@@ -17,7 +17,7 @@ use crate::process::{Command, OutputSink, Stream, SupervisorError};
 const KEPT_BYTES_MAX: usize = 64 << 10;
 
 /// A helper process to start.
-pub(super) struct Start<'a> {
+pub(super) struct HelperProcess<'a> {
     pub(super) argv: Vec<String>,
     /// Variables that override the step's environment.
     pub(super) env: Vec<(String, String)>,
@@ -27,24 +27,24 @@ pub(super) struct Start<'a> {
     pub(super) cancel: &'a CancellationToken,
 }
 
-struct Heard<'a> {
+struct OutputTail<'a> {
     shown: Option<&'a mut StepOutput>,
-    said: [Vec<u8>; 2],
+    captured: [Vec<u8>; 2],
 }
 
-impl OutputSink for Heard<'_> {
+impl OutputSink for OutputTail<'_> {
     fn write(&mut self, stream: Stream, bytes: &[u8]) {
         self.shown.iter_mut().for_each(|it| it.write(stream, bytes));
-        let said = &mut self.said[usize::from(stream != Stream::Out)];
-        said.extend_from_slice(bytes);
-        if said.len() > 2 * KEPT_BYTES_MAX {
+        let captured = &mut self.captured[usize::from(stream != Stream::Out)];
+        captured.extend_from_slice(bytes);
+        if captured.len() > 2 * KEPT_BYTES_MAX {
             // Cut at a line boundary, because a partial secret would not be masked.
-            let from = said.len() - KEPT_BYTES_MAX;
-            said.drain(
-                ..said[from..]
+            let from = captured.len() - KEPT_BYTES_MAX;
+            captured.drain(
+                ..captured[from..]
                     .iter()
                     .position(|it| *it == b'\n')
-                    .map_or(said.len(), |at| from + at + 1),
+                    .map_or(captured.len(), |at| from + at + 1),
             );
         }
     }
@@ -58,37 +58,39 @@ impl OutputSink for Heard<'_> {
     }
 }
 
-impl Work<'_, '_, '_> {
+impl StepContext<'_, '_, '_> {
     /// Runs a helper process. On success, returns the tail of its stdout.
     pub(super) async fn run(
         &mut self,
-        Start { argv, env: more, timeout, is_quiet, cancel }: Start<'_>,
+        HelperProcess { argv, env: more, timeout, is_quiet, cancel }: HelperProcess<'_>,
     ) -> Result<String, StepEnd> {
         let mut env = environment(self);
         env.retain(|(name, _)| more.iter().all(|it| it.0 != *name));
         env.extend(more);
-        let (supervisor, command) = self.host.place_of_steps(self.state.workspace);
-        let cwd = self.state.workspace.seen().workspace.clone();
+        let (supervisor, command) = self.host.step_supervisor(self.state.workspace);
+        let cwd = self.state.workspace.step_paths().workspace.clone();
         let command = Command { argv, env, cwd, timeout: Some(timeout), ..command };
-        let mut heard =
-            Heard { shown: (!is_quiet).then_some(&mut *self.output), said: Default::default() };
-        let exit = supervisor.run(command, &mut heard, cancel).await;
-        let [out, complaint] = heard.said;
+        let mut tail = OutputTail {
+            shown: (!is_quiet).then_some(&mut *self.output),
+            captured: Default::default(),
+        };
+        let exit = supervisor.run(command, &mut tail, cancel).await;
+        let [out, stderr] = tail.captured;
         self.host.cache.platform.distrust();
         let end = match exit {
             Ok(exit) if exit.succeeded() => return Ok(String::from_utf8_lossy(&out).into_owned()),
             Ok(exit) if exit.timed_out => {
                 StepEnd::failure(format!("timed out after {}s", timeout.as_secs()))
             }
-            Ok(exit) => end_of(exit, None),
+            Ok(exit) => result_of_exit(exit, None),
             Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
             Err(error) => StepEnd::lost(error),
         };
-        for (stream, said) in [(Stream::Out, out), (Stream::Err, complaint)]
+        for (stream, captured) in [(Stream::Out, out), (Stream::Err, stderr)]
             .into_iter()
             .filter(|it| is_quiet && !it.1.is_empty())
         {
-            self.output.write(stream, &[said.trim_ascii_end(), b"\n"].concat());
+            self.output.write(stream, &[captured.trim_ascii_end(), b"\n"].concat());
         }
         Err(end)
     }
@@ -103,6 +105,6 @@ impl Work<'_, '_, '_> {
 }
 
 /// Returns the command line that runs a subcommand of the agent's own binary.
-pub(super) fn own(words: &[&str]) -> Vec<String> {
-    [crate::native::PROGRAM].iter().chain(words).map(|it| (*it).to_owned()).collect()
+pub(super) fn self_command(words: &[&str]) -> Vec<String> {
+    [crate::native::SELF_EXE].iter().chain(words).map(|it| (*it).to_owned()).collect()
 }

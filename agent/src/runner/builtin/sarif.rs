@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use steading_cas::tree::Patterns;
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_pipeline::job::Annotation;
 
 use super::super::end::StepEnd;
-use super::super::given::Work;
+use super::super::given::StepContext;
 use super::super::output::mask_annotation;
 use super::split::files;
 use super::{Done, With, input};
@@ -32,11 +32,11 @@ const LEVELS: [&str; 3] = ["error", "warning", "notice"];
 /// Maximum number of results kept for each severity level.
 const KEPT_MAX: usize = 100;
 
-pub(super) async fn upload(work: Work<'_, '_, '_>, with: &With) -> Done {
-    let Work { state, output, .. } = work;
+pub(super) async fn upload(work: StepContext<'_, '_, '_>, with: &With) -> Done {
+    let StepContext { state, output, .. } = work;
     let name = input(with, "sarif_file").unwrap_or("../results").to_owned();
     let (workspace, path) =
-        (state.workspace.clone(), normal(&state.workspace.seen().workspace.join(&name)));
+        (state.workspace.clone(), normal(&state.workspace.step_paths().workspace.join(&name)));
     let read = state
         .blocking(move || read(&workspace, &path))
         .await
@@ -48,12 +48,12 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, with: &With) -> Done {
         .line(&format!("`{name}` contains {count} result(s); up to 100 are shown as annotations"));
     all.sort_by_key(|it| LEVELS.iter().position(|level| *level == it.level));
     for mut it in all {
-        state.name_from_source(&mut it);
+        state.relativize_annotation(&mut it);
         mask_annotation(&mut it, &state.secrets);
-        it.message = head(&it.message, MESSAGE_BYTES_MAX).to_owned();
-        it.title = it.title.map(|title| head(&title, MESSAGE_BYTES_MAX).to_owned());
+        it.message = truncate_utf8(&it.message, MESSAGE_BYTES_MAX).to_owned();
+        it.title = it.title.map(|title| truncate_utf8(&title, MESSAGE_BYTES_MAX).to_owned());
         it.file = it.file.filter(|file| file.len() <= MESSAGE_BYTES_MAX);
-        output.annotate_own(it);
+        output.add_builtin_annotation(it);
     }
     Ok(StepEnd::success())
 }
@@ -61,7 +61,7 @@ pub(super) async fn upload(work: Work<'_, '_, '_>, with: &With) -> Done {
 /// Reads a SARIF file, or all `.sarif` files below a directory. Returns the first results of each
 /// level and the total number of results. Performs blocking I/O.
 fn read(workspace: &Workspace, path: &Path) -> io::Result<(Vec<Annotation>, usize)> {
-    let (folder, names): (_, Vec<PathBuf>) = match workspace.folder(path) {
+    let (folder, names): (_, Vec<PathBuf>) = match workspace.open_dir(path) {
         Ok(folder) => {
             let is_wanted = Patterns::parse(&["**/*.sarif"]).map_err(io::Error::other)?;
             let names = files(&folder, &is_wanted).map_err(io::Error::other)?;
@@ -70,7 +70,7 @@ fn read(workspace: &Workspace, path: &Path) -> io::Result<(Vec<Annotation>, usiz
             (folder, names)
         }
         Err(_) => (
-            workspace.folder(path.parent().unwrap_or(path))?,
+            workspace.open_dir(path.parent().unwrap_or(path))?,
             path.file_name().map(PathBuf::from).into_iter().collect(),
         ),
     };
@@ -108,7 +108,7 @@ fn read(workspace: &Workspace, path: &Path) -> io::Result<(Vec<Annotation>, usiz
                 if counts[level] <= KEPT_MAX {
                     all.push(Annotation {
                         level: LEVELS[level].to_owned(),
-                        ..annotation(run, (result, id, rule), &workspace.seen().workspace)
+                        ..annotation(run, (result, id, rule), &workspace.step_paths().workspace)
                     });
                 }
             }
@@ -142,9 +142,9 @@ fn annotation(
     root: &Path,
 ) -> Annotation {
     let message = &result["message"];
-    let said = text(&message["text"])
+    let template = text(&message["text"])
         .or_else(|| text(&rule["messageStrings"][message["id"].as_str()?]["text"]));
-    let message = filled(said.unwrap_or_default(), list(&message["arguments"]));
+    let message = format_message(template.unwrap_or_default(), list(&message["arguments"]));
     let place = &result["locations"][0]["physicalLocation"];
     let own = &place["artifactLocation"];
     let listed = own["index"].as_u64().map(|it| &run["artifacts"][it as usize]["location"]);
@@ -179,25 +179,25 @@ fn annotation(
 
 /// Substitutes the placeholders in a message (SARIF section 3.11.5). A message without arguments is
 /// left unchanged, because most tools do not escape braces in that case.
-fn filled(mut said: &str, arguments: &[Value]) -> String {
+fn format_message(mut template: &str, arguments: &[Value]) -> String {
     let mut all = String::new();
     while let Some(at) =
-        said.find(['{', '}']).filter(|_| !arguments.is_empty() && all.len() < TEXT_BYTES_MAX)
+        template.find(['{', '}']).filter(|_| !arguments.is_empty() && all.len() < TEXT_BYTES_MAX)
     {
-        let (brace, rest) = said[at..].split_at(1);
+        let (brace, rest) = template[at..].split_at(1);
         let (number, behind) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
         let argument = number.parse().ok().and_then(|it: usize| text(arguments.get(it)?));
-        all.push_str(&said[..at]);
+        all.push_str(&template[..at]);
         let next = argument.zip(behind.strip_prefix('}')).filter(|_| brace == "{");
         let (own, rest) = next.unwrap_or((brace, rest.strip_prefix(brace).unwrap_or(rest)));
         all.push_str(own);
-        said = rest;
+        template = rest;
     }
-    all + said
+    all + template
 }
 
 fn text(value: &Value) -> Option<&str> {
-    value.as_str().map(|it| head(it, TEXT_BYTES_MAX))
+    value.as_str().map(|it| truncate_utf8(it, TEXT_BYTES_MAX))
 }
 
 fn list(value: &Value) -> &[Value] {
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_go_through_their_bases_and_messages_get_their_arguments() {
+    fn base_uris_and_message_arguments_are_resolved() {
         let run = json!({
             "originalUriBaseIds": {
                 "IN": {"uri": "src/", "uriBaseId": "SUB"}, "SUB": {"uri": "sub/"},

@@ -19,25 +19,25 @@ use steading_proto::v1;
 use self::coverage::{Shard, find_gap, strategy};
 use super::super::Host;
 use super::super::end::StepEnd;
-use super::super::given::Work;
+use super::super::given::StepContext;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
 use super::{Done, With, input};
-use crate::results::one_file;
-use crate::uses::Pins;
+use crate::results::single_file_tree;
+use crate::uses::RunPins;
 
 /// Maximum number of tests to split. `ENTRIES_MAX` limits the directory entries visited while
 /// searching for test files.
 const ITEMS_MAX: usize = 100_000;
 const ENTRIES_MAX: usize = 1_000_000;
 /// Maximum number of shards, which equals the maximum size of a matrix.
-const LEGS_MAX: usize = 256;
+const SHARDS_MAX: usize = 256;
 
-pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
-    let Work { state, host, output, given, .. } = work;
-    let wrong = |why: &str| StepEnd::failure(format!("steading/split: {why}"));
+pub(super) async fn run(work: StepContext<'_, '_, '_>, with: &With) -> Done {
+    let StepContext { state, host, output, resolved, .. } = work;
+    let failure = |why: &str| StepEnd::failure(format!("steading/split: {why}"));
     if state.spec.hired.is_some() {
-        return Err(wrong(
+        return Err(failure(
             "not supported in jobs from a runner bridge, because all matrix jobs must belong to \
              the same Steading run",
         ));
@@ -47,7 +47,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     if let Some([one, other, ..]) = own_matrix.map(|it| &it.axes[..])
         && (input(with, "index").is_none() || input(with, "total").is_none())
     {
-        return Err(wrong(&format!(
+        return Err(failure(&format!(
             "the matrix has more than one axis (`{}`, `{}`), so `index` and `total` are required; \
              set `index` to the variable that numbers the shards from 0, and `total` to the number \
              of shards",
@@ -60,10 +60,10 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     };
     let (index, total) = number("index", 0)
         .zip(number("total", 1))
-        .filter(|(index, total)| index < total && *total <= LEGS_MAX)
+        .filter(|(index, total)| index < total && *total <= SHARDS_MAX)
         .ok_or_else(|| {
-            wrong(&format!(
-                "`total` must be between 1 and {LEGS_MAX}, and `index` between 0 and `total` - 1"
+            failure(&format!(
+                "`total` must be between 1 and {SHARDS_MAX}, and `index` between 0 and `total` - 1"
             ))
         })?;
     let lines = |name| {
@@ -72,47 +72,47 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     let mut items: BTreeSet<String> = lines("names").map(str::to_owned).collect();
     if lines("files").next().is_some() {
         let patterns = Patterns::parse(&Vec::from_iter(lines("files")))
-            .map_err(|error| wrong(&error.to_string()))?;
+            .map_err(|error| failure(&error.to_string()))?;
         let workspace = state.workspace.clone();
         let found = state.blocking(move || files(&workspace.open()?, &patterns)).await;
         items.extend(
             found
                 .map_err(anyhow::Error::from)
                 .and_then(|it| it)
-                .map_err(|error| wrong(&error.to_string()))?,
+                .map_err(|error| failure(&error.to_string()))?,
         );
     }
     if !(1..=ITEMS_MAX).contains(&items.len()) {
-        return Err(wrong(&format!(
+        return Err(failure(&format!(
             "`files` and `names` select {} tests; expected 1 to {ITEMS_MAX}",
             items.len()
         )));
     }
     let items = Vec::from_iter(items);
-    let unavailable = |why: &str| StepEnd { class: Some(FailureClass::Cache), ..wrong(why) };
-    let pins = Pins { agents: host.agents.clone(), lease: host.lease };
+    let unavailable = |why: &str| StepEnd { class: Some(FailureClass::Cache), ..failure(why) };
+    let pins = RunPins { agents: host.agents.clone(), lease: host.lease };
     let step = format!(
         "{:?}",
         (
             state.spec.callers.as_ref().map(|it| &it.jobs),
             &state.spec.key,
-            state.scope.within.as_ref().map(|it| (&it.step, it.depth)),
-            &given.step.id,
+            state.scope.composite.as_ref().map(|it| (&it.step, it.depth)),
+            &resolved.step.id,
         )
     );
     let shard =
         Shard { step: &step, index, total, list: blake3::hash(items.join("\n").as_bytes()) };
     let gap = Box::pin(find_gap(&pins, &matrices, &shard)).await;
     if let Some(gap) = gap.map_err(|status| unavailable(status.message()))? {
-        return Err(wrong(&format!(
+        return Err(failure(&format!(
             "some tests would not run with `index: {index}` and `total: {total}`: {gap}; give every \
              shard one matrix job and the same list of tests, then start a new run"
         )));
     }
-    let legs = Box::pin(standing(state, host, &pins, (&items, &shard), output)).await;
-    let legs = legs.map_err(|error| unavailable(&format!("{error:#}")))?;
+    let assignments = Box::pin(pinned_split(state, host, &pins, (&items, &shard), output)).await;
+    let assignments = assignments.map_err(|error| unavailable(&format!("{error:#}")))?;
     let own: Vec<&str> =
-        items.iter().zip(legs).filter(|it| it.1 == index).map(|it| it.0.as_str()).collect();
+        items.iter().zip(assignments).filter(|it| it.1 == index).map(|it| it.0.as_str()).collect();
     output.line(&format!(
         "Shard {} of {total} runs {} of {} tests",
         index + 1,
@@ -137,8 +137,10 @@ pub(super) fn files(root: &Dir, patterns: &Patterns) -> anyhow::Result<Vec<Strin
         for (name, kind) in entries {
             let path = format!("{folder}{}", name.to_string_lossy());
             match kind {
-                Kind::Folder
-                    if name != ".git" && name != "node_modules" && patterns.lead_into(&path) =>
+                Kind::Directory
+                    if name != ".git"
+                        && name != "node_modules"
+                        && patterns.may_match_inside(&path) =>
                 {
                     folders.push(path + "/")
                 }
@@ -152,29 +154,29 @@ pub(super) fn files(root: &Dir, patterns: &Patterns) -> anyhow::Result<Vec<Strin
 
 /// Returns the shard of each item, from the split that is pinned for the run. Computes and pins the
 /// split if there is none yet.
-async fn standing(
+async fn pinned_split(
     state: &JobState<'_>,
     host: &Host<'_>,
-    pins: &Pins,
+    pins: &RunPins,
     (items, shard): (&[String], &Shard<'_>),
     output: &mut StepOutput,
 ) -> anyhow::Result<Vec<usize>> {
-    let blobs = host.blobs.keeping().insisting();
+    let blobs = host.blobs.pinning().outlasting_outages();
     let store = blobs.local().cloned().context("this agent has no local blob store")?;
     let (total, list) = (shard.total, shard.list.to_string());
     let name = format!("steading/split {total} {list}");
     let root = match pins.tree(&name, None).await? {
         Some(root) => root,
         None => {
-            let (legs, timed) = deal(items, &recorded(host).await, total);
+            let (assignments, timed) = assign_shards(items, &recorded_timings(host).await, total);
             output.line(&format!(
                 "Found timings from earlier runs for {timed} of {} tests",
                 items.len()
             ));
             // Name the file after the list's hash, which ties the stored split to that list.
             let (store, list) = (store.clone(), list.clone());
-            let file = blobs.put(serde_json::to_vec(&legs)?.into()).await?;
-            let root = state.blocking(move || one_file(&store, &list, file)).await??.root;
+            let file = blobs.put(serde_json::to_vec(&assignments)?.into()).await?;
+            let root = state.blocking(move || single_file_tree(&store, &list, file)).await??.root;
             blobs.upload_tree(&root).await?;
             pins.tree(&name, Some(root))
                 .await?
@@ -189,18 +191,18 @@ async fn standing(
     let Some(Entry::File(file)) = folder.get(&list) else {
         anyhow::bail!("the stored test split is invalid")
     };
-    let legs: Vec<usize> =
+    let assignments: Vec<usize> =
         serde_json::from_slice(&blobs.get(&file.digest).await?.unwrap_or_default())?;
     anyhow::ensure!(
-        legs.len() == items.len() && legs.iter().all(|leg| *leg < total),
+        assignments.len() == items.len() && assignments.iter().all(|leg| *leg < total),
         "the stored test split does not match the list of tests"
     );
-    Ok(legs)
+    Ok(assignments)
 }
 
 /// Fetches the test durations of earlier runs. Errors are ignored, because missing data only makes
 /// the split less even.
-async fn recorded(host: &Host<'_>) -> Vec<TestCase> {
+async fn recorded_timings(host: &Host<'_>) -> Vec<TestCase> {
     let request = v1::ListRunArtifactsRequest { lease: Some(host.lease) };
     let found = host
         .agents
@@ -220,7 +222,7 @@ async fn recorded(host: &Host<'_>) -> Vec<TestCase> {
 ///
 /// The longest item goes first, each to the least loaded shard (Graham, 1969), which is within 4/3
 /// of the optimum. An item without a recorded duration is assumed to take the average time.
-fn deal(items: &[String], cases: &[TestCase], total: usize) -> (Vec<usize>, usize) {
+fn assign_shards(items: &[String], cases: &[TestCase], total: usize) -> (Vec<usize>, usize) {
     let times = times(cases);
     let time = |item: &String| {
         let parts = parts(item);
@@ -232,12 +234,12 @@ fn deal(items: &[String], cases: &[TestCase], total: usize) -> (Vec<usize>, usiz
     let mut order: Vec<(usize, u64)> =
         known.iter().map(|us| us.unwrap_or(usual).max(1)).enumerate().collect();
     order.sort_by_key(|(_, us)| std::cmp::Reverse(*us));
-    let (mut loads, mut legs) = (vec![0_u64; total], vec![0; items.len()]);
+    let (mut loads, mut assignments) = (vec![0_u64; total], vec![0; items.len()]);
     for (item, us) in order {
-        legs[item] = (0..total).min_by_key(|leg| loads[*leg]).unwrap_or(0);
-        loads[legs[item]] = loads[legs[item]].saturating_add(us);
+        assignments[item] = (0..total).min_by_key(|leg| loads[*leg]).unwrap_or(0);
+        loads[assignments[item]] = loads[assignments[item]].saturating_add(us);
     }
-    (legs, known.iter().flatten().count())
+    (assignments, known.iter().flatten().count())
 }
 
 /// Sums test durations in microseconds under every name that can select a test: its file, its name,
@@ -328,7 +330,7 @@ mod tests {
                 case("z", "3", "", 3),
             ];
             assert_eq!(
-                deal(&["x", "y", item, "z"].map(str::to_owned), &cases, 2),
+                assign_shards(&["x", "y", item, "z"].map(str::to_owned), &cases, 2),
                 (vec![1, 1, 0, 1], 4),
                 "{item}"
             );

@@ -34,7 +34,7 @@ const STAMP_DIGITS: usize = 14;
 
 /// Information about the suite that contains a test case.
 #[derive(Clone, Copy)]
-pub(super) struct Around {
+pub(super) struct SuiteInfo {
     pub(super) is_first_of_suite: bool,
     /// True if test names are unique within the suite, so that a repeated name is a retry.
     pub(super) is_unique: bool,
@@ -44,7 +44,7 @@ pub(super) struct Around {
 /// reported, because a killed test runner leaves a truncated file.
 pub(super) fn read(
     text: &str,
-    found: &mut dyn FnMut(TestCase, Around),
+    found: &mut dyn FnMut(TestCase, SuiteInfo),
 ) -> Result<(), quick_xml::Error> {
     let mut reader = Reader::from_str(text);
     reader.config_mut().expand_empty_elements = true;
@@ -63,13 +63,13 @@ pub(super) fn read(
                     // different methods can share a name.
                     let is_unique = suites.is_of_gotestsum || test.name.ends_with("()");
                     let is_first_of_suite = !std::mem::replace(&mut suites.has_tests, true);
-                    found(test, Around { is_first_of_suite, is_unique });
+                    found(test, SuiteInfo { is_first_of_suite, is_unique });
                 }
             }
-            (Event::Text(text), Some(case)) => case.hear(&text),
-            (Event::CData(text), Some(case)) => case.hear(&text),
+            (Event::Text(text), Some(case)) => case.push_text(&text),
+            (Event::CData(text), Some(case)) => case.push_text(&text),
             (Event::GeneralRef(name), Some(case)) => {
-                case.hear(&unescaped(&format!("&{};", &*name)));
+                case.push_text(&unescaped(&format!("&{};", &*name)));
             }
             _ => (),
         }
@@ -100,7 +100,7 @@ impl Suites {
                         .filter(|it| (1..=2 * NAME_BYTES_MAX).contains(&it.len()))
                 });
                 self.file = file.unwrap_or(std::mem::take(&mut self.file));
-                self.names.push(undated(&name.unwrap_or_default()).to_owned());
+                self.names.push(strip_timestamp(&name.unwrap_or_default()).to_owned());
                 (self.has_tests, self.is_of_gotestsum) = (false, false);
             }
             "property" => self.is_of_gotestsum |= attribute(tag, "name") == "go.version",
@@ -153,7 +153,7 @@ impl Suites {
     }
 }
 
-fn undated(name: &str) -> &str {
+fn strip_timestamp(name: &str) -> &str {
     let is_stamp = |it: &str| it.len() == STAMP_DIGITS && it.bytes().all(|it| it.is_ascii_digit());
     name.rsplit_once('-').filter(|(_, end)| is_stamp(end)).map_or(name, |(name, _)| name)
 }
@@ -173,18 +173,18 @@ struct Case {
     has_run: bool,
     /// True if the skip may apply to only one subtest. pytest reports all subtests in one case, and
     /// reports a skipped subtest like a skipped test.
-    may_go_on: bool,
+    may_be_subtest_skip: bool,
     /// True for a CTest failure, whose message describes only how the process exited.
     is_of_ctest: bool,
     failures: Vec<Failure>,
     /// Captured stdout and stderr that follow a failure.
     output: String,
     /// The buffer that receives text, and the depth of the element that is being captured.
-    heard: Option<(Heard, usize)>,
+    text_target: Option<(TextTarget, usize)>,
 }
 
 #[derive(Clone, Copy)]
-enum Heard {
+enum TextTarget {
     Failure,
     Output,
 }
@@ -213,12 +213,12 @@ impl Case {
                 return;
             }
             "skipped" => {
-                self.may_go_on = matches!(&*kind, "pytest.skip" | "pytest.xfail");
+                self.may_be_subtest_skip = matches!(&*kind, "pytest.skip" | "pytest.xfail");
                 return self.is_skipped = !self.test.failed;
             }
             "system-out" | "system-err" if self.test.failed && self.depth == 2 => {
                 self.output.push('\n');
-                return self.heard = Some((Heard::Output, self.depth));
+                return self.text_target = Some((TextTarget::Output, self.depth));
             }
             _ => return,
         }
@@ -228,28 +228,28 @@ impl Case {
                 message: attribute(tag, "message"),
                 text: String::new(),
             });
-            self.heard = Some((Heard::Failure, self.depth));
+            self.text_target = Some((TextTarget::Failure, self.depth));
         }
     }
 
-    fn hear(&mut self, text: &str) {
-        let into = match (self.heard, self.failures.last_mut()) {
-            (Some((Heard::Failure, _)), Some(failure)) => &mut failure.text,
-            (Some((Heard::Output, _)), _) => &mut self.output,
+    fn push_text(&mut self, text: &str) {
+        let into = match (self.text_target, self.failures.last_mut()) {
+            (Some((TextTarget::Failure, _)), Some(failure)) => &mut failure.text,
+            (Some((TextTarget::Output, _)), _) => &mut self.output,
             _ => return,
         };
         into.push_str(text);
     }
 
     fn end(&mut self) {
-        self.heard.take_if(|(_, depth)| *depth == self.depth);
+        self.text_target.take_if(|(_, depth)| *depth == self.depth);
         self.depth -= 1;
     }
 
     /// Returns the test case, or `None` if it was skipped. The message is not truncated here,
     /// because it must be masked first.
     fn finish(self) -> Option<TestCase> {
-        if self.is_skipped && !((self.has_run || self.may_go_on) && self.test.failed) {
+        if self.is_skipped && !((self.has_run || self.may_be_subtest_skip) && self.test.failed) {
             return None;
         }
         // pytest 9.2.0 reports an interrupted test as a passing case without a name.
@@ -259,10 +259,10 @@ impl Case {
         if matches!(&self.failures[..], [it] if it.text.trim() == STOPPED_BY_MESON) {
             return None;
         }
-        let (mut parts, mut is_mute) = (Vec::new(), true);
+        let (mut parts, mut lacks_details) = (Vec::new(), true);
         for Failure { kind, message, text } in &self.failures {
             let (message, text) = (message.trim(), text.trim());
-            is_mute &= text.is_empty() && !message.contains(char::is_whitespace);
+            lacks_details &= text.is_empty() && !message.contains(char::is_whitespace);
             match (message, text) {
                 ("", "") => parts.push(kind.trim()),
                 _ if text.starts_with(message) => parts.push(text),
@@ -270,7 +270,7 @@ impl Case {
             }
         }
         // CTest, Meson and nextest give the cause of a failure only in the captured output.
-        parts.extend((is_mute || self.is_of_ctest).then(|| self.output.trim()));
+        parts.extend((lacks_details || self.is_of_ctest).then(|| self.output.trim()));
         parts.retain(|it| !it.is_empty());
         Some(TestCase { message: parts.join("\n"), ..self.test })
     }

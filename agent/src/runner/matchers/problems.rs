@@ -8,8 +8,8 @@ use std::path::{Component, Path, PathBuf};
 use steading_cas::Dir;
 use steading_pipeline::job::Annotation;
 
-use super::{Halves, Matcher, Matchers};
-use crate::containers::as_steps_call;
+use super::{Matcher, Matchers, PartialMatches};
+use crate::containers::to_step_path;
 use crate::mask::Secrets;
 use crate::process::Stream;
 use crate::workspace::Workspace;
@@ -22,37 +22,37 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Scans one step's output for problems.
 #[derive(Debug, Default)]
-pub(in crate::runner) struct Problems {
+pub(in crate::runner) struct ProblemScanner {
     matchers: Matchers,
     /// If `None`, no matcher files are read and no paths are resolved.
     workspace: Option<Workspace>,
     /// Directory of the source checkout, relative to the workspace.
-    source_at: PathBuf,
+    source_dir: PathBuf,
     /// A directory that temporarily stands in for the workspace, such as a cached step's sandbox.
     /// Files are looked up there first.
-    instead: Option<PathBuf>,
+    workspace_override: Option<PathBuf>,
     /// The incomplete last line of each stream.
     open: [String; 2],
     /// Multi-line match state. As on GitHub's runner, each stream has its own.
-    found: [Halves; 2],
+    found: [PartialMatches; 2],
 }
 
-impl Problems {
+impl ProblemScanner {
     pub(in crate::runner) fn new(
         matchers: Matchers,
         workspace: Workspace,
         source_at: PathBuf,
     ) -> Self {
-        Self { matchers, workspace: Some(workspace), source_at, ..Self::default() }
+        Self { matchers, workspace: Some(workspace), source_dir: source_at, ..Self::default() }
     }
 
     /// Returns a copy of the current matchers, for [`Self::restore`].
-    pub(in crate::runner) fn heard(&self) -> Vec<Matcher> {
+    pub(in crate::runner) fn checkpoint(&self) -> Vec<Matcher> {
         self.matchers.0.lock().clone()
     }
 
     /// Replaces the job's matchers with an earlier copy.
-    pub(in crate::runner) fn take_back(&self, heard: Vec<Matcher>) {
+    pub(in crate::runner) fn restore(&self, heard: Vec<Matcher>) {
         *self.matchers.0.lock() = heard;
     }
 
@@ -100,7 +100,7 @@ impl Problems {
     /// by the step.
     pub(in crate::runner) fn read_file(&self, path: &str, adds: bool) -> Result<(), String> {
         let Some(workspace) = &self.workspace else { return Ok(()) };
-        let path = &as_steps_call(workspace, Path::new(path.trim()));
+        let path = &to_step_path(workspace, Path::new(path.trim()));
         let read = || {
             let file = self.file(workspace, path)?;
             let mut text = String::new();
@@ -115,17 +115,17 @@ impl Problems {
         self.matchers.remove(owner);
     }
 
-    pub(in crate::runner) fn works_in(&mut self, folder: Option<PathBuf>) {
-        self.instead = folder;
+    pub(in crate::runner) fn set_workspace_override(&mut self, folder: Option<PathBuf>) {
+        self.workspace_override = folder;
     }
 
     /// Converts an absolute path in the workspace to a path relative to the source checkout. Other
     /// paths are returned unchanged.
     pub(in crate::runner) fn in_source(&self, file: &str) -> String {
         let inside = self.workspace.as_ref().and_then(|workspace| {
-            let path = as_steps_call(workspace, Path::new(file));
-            let inside = path.strip_prefix(&workspace.seen().workspace).ok()?;
-            Some(inside.strip_prefix(&self.source_at).unwrap_or(inside).display().to_string())
+            let path = to_step_path(workspace, Path::new(file));
+            let inside = path.strip_prefix(&workspace.step_paths().workspace).ok()?;
+            Some(inside.strip_prefix(&self.source_dir).unwrap_or(inside).display().to_string())
         });
         inside.filter(|it| !it.is_empty()).unwrap_or_else(|| file.to_owned())
     }
@@ -133,24 +133,24 @@ impl Problems {
     /// Opens a file by the path that the step uses. Falls back to the job's workspace if the file
     /// is not in the step's sandbox.
     fn file(&self, workspace: &Workspace, path: &Path) -> io::Result<File> {
-        let inside = path.strip_prefix(&workspace.seen().workspace).unwrap_or(path);
+        let inside = path.strip_prefix(&workspace.step_paths().workspace).unwrap_or(path);
         let (folder, name) =
             (|path: &Path| path.parent().unwrap_or(Path::new(".")).to_owned(), path);
         let name = Path::new(name.file_name().unwrap_or_default());
-        let instead = self.instead.as_ref().filter(|_| inside.is_relative());
+        let instead = self.workspace_override.as_ref().filter(|_| inside.is_relative());
         let made = instead.map(|it| Dir::open(it)?.beneath(&folder(inside))?.file(name));
         match made {
             Some(Ok(file)) => Ok(file),
-            _ => workspace.folder(&folder(path))?.file(name),
+            _ => workspace.open_dir(&folder(path))?.file(name),
         }
     }
 
     /// Makes the problem's file path relative to the source checkout. Clears the path if the file
     /// does not exist in the workspace.
     fn in_workspace(&self, workspace: &Workspace, problem: &mut Annotation) {
-        let root = &workspace.seen().workspace;
+        let root = &workspace.step_paths().workspace;
         problem.file = problem.file.take().and_then(|file| {
-            let file = as_steps_call(workspace, Path::new(&file));
+            let file = to_step_path(workspace, Path::new(&file));
             let inside = file.strip_prefix(root).unwrap_or(&file);
             // Resolve `..` components lexically.
             let mut parts = Vec::new();
@@ -163,7 +163,7 @@ impl Problems {
             }
             let inside: PathBuf = parts.into_iter().collect();
             self.file(workspace, &inside).ok()?;
-            Some(inside.strip_prefix(&self.source_at).unwrap_or(&inside).display().to_string())
+            Some(inside.strip_prefix(&self.source_dir).unwrap_or(&inside).display().to_string())
         });
     }
 }
@@ -173,8 +173,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_of_the_other_stream_parts_no_problem() {
-        let mut problems = Problems::default();
+    fn other_stream_does_not_interrupt_a_multi_line_match() {
+        let mut problems = ProblemScanner::default();
         let file = r#"{"problemMatcher": [{"owner": "o", "pattern": [
             {"regexp": "^in (.*)", "file": 1}, {"regexp": "^- (.*)", "message": 1, "loop": true}]}]}"#;
         problems.matchers.add(file).unwrap();

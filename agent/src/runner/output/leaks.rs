@@ -28,51 +28,51 @@ fn no_secret_leaks_however_the_output_is_cut() {
     let end = Instant::now() + Duration::from_secs(seconds);
     let mut played = 0;
     while played == 0 || Instant::now() < end {
-        play(first + played);
+        simulate_step(first + played);
         played += 1;
     }
     println!("{played} steps, no leak");
 }
 
 /// Simulates one step with random secrets, and asserts that none leaks.
-fn play(seed: u64) {
-    let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
-    let known: Vec<String> = (0..dice.below(3)).map(|_| secret(&mut dice)).collect();
-    let found: Vec<String> = (0..dice.below(4)).map(|_| secret(&mut dice)).collect();
+fn simulate_step(seed: u64) {
+    let mut rng = XorShift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
+    let known: Vec<String> = (0..rng.below(3)).map(|_| secret(&mut rng)).collect();
+    let found: Vec<String> = (0..rng.below(4)).map(|_| secret(&mut rng)).collect();
     let dir = tempfile::tempdir().expect("a folder");
     let secrets = Secrets::default();
     secrets.add_all(known.iter().map(String::as_str));
     let logs = JobLogs::new(dir.path().into());
-    let mut output = StepOutput::new(logs, 0, secrets, dice.below(2) == 0);
+    let mut output = StepOutput::new(logs, 0, secrets, rng.below(2) == 0);
 
     // Bytes that each stream has yet to write. A value may be printed once its `add-mask` command
     // has been written.
     let mut pending: [Vec<u8>; 2] = Default::default();
     let mut shown = Vec::new();
     let (mut masked, mut to_mask) = (known, found);
-    for _ in 0..dice.below(60) {
-        let stream = dice.below(2);
-        if dice.below(6) == 0
+    for _ in 0..rng.below(60) {
+        let stream = rng.below(2);
+        if rng.below(6) == 0
             && let Some(value) = to_mask.pop()
         {
             // Start the command on a new line of this stream, regardless of the other stream's
             // position.
-            let line_end = ["\n", "\r", "\r\n"][dice.below(3)];
+            let line_end = ["\n", "\r", "\r\n"][rng.below(3)];
             let data = value.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A");
             let begin = if pending[stream].is_empty() { "\n" } else { line_end };
             let command = format!("{begin}::add-mask::{data}{line_end}");
             pending[stream].extend_from_slice(command.as_bytes());
             // Write the command before any later output on either stream.
-            write_all(&mut output, &mut pending, &mut dice);
+            write_all(&mut output, &mut pending, &mut rng);
             masked.push(value);
         } else {
-            say(&masked, &mut pending[stream], &mut shown, &mut dice);
+            generate_output(&masked, &mut pending[stream], &mut shown, &mut rng);
         }
-        if dice.below(3) == 0 {
-            write_some(&mut output, &mut pending, &mut dice);
+        if rng.below(3) == 0 {
+            write_some(&mut output, &mut pending, &mut rng);
         }
     }
-    write_all(&mut output, &mut pending, &mut dice);
+    write_all(&mut output, &mut pending, &mut rng);
     let said = output.finish();
     let log = std::fs::read(dir.path().join("0")).unwrap_or_default();
     let log = String::from_utf8(log).expect("a log is text");
@@ -98,18 +98,23 @@ fn play(seed: u64) {
 
 /// Appends random output to `out`. If the output includes a secret, adds the form that was printed
 /// to `shown`.
-fn say(masked: &[String], out: &mut Vec<u8>, shown: &mut Vec<String>, dice: &mut Dice) {
+fn generate_output(
+    masked: &[String],
+    out: &mut Vec<u8>,
+    shown: &mut Vec<String>,
+    rng: &mut XorShift,
+) {
     let begin = ["", "", "\n", "\r", "\n::notice::", "\n::error file=a::", "\n::group::"];
-    out.extend_from_slice(begin[dice.below(begin.len())].as_bytes());
-    match dice.below(6) {
-        0 => out.extend_from_slice(&[0xff, 0xe2, 0x82][..dice.below(4)]),
+    out.extend_from_slice(begin[rng.below(begin.len())].as_bytes());
+    match rng.below(6) {
+        0 => out.extend_from_slice(&[0xff, 0xe2, 0x82][..rng.below(4)]),
         1 => out.extend_from_slice("50% ä€ :: ##[ \\".as_bytes()),
         _ if masked.is_empty() => out.extend_from_slice(b"nothing to hide"),
         _ => {
-            let secret = &masked[dice.below(masked.len())];
+            let secret = &masked[rng.below(masked.len())];
             let lines: Vec<&str> = secret.lines().collect();
-            let text = if dice.below(2) == 0 { secret } else { lines[dice.below(lines.len())] };
-            let spelled = spell(text, dice);
+            let text = if rng.below(2) == 0 { secret } else { lines[rng.below(lines.len())] };
+            let spelled = encode_randomly(text, rng);
             // A multi-line value ends any command that it appears in, and its remaining lines are
             // plain text.
             out.extend_from_slice(spelled.as_bytes());
@@ -117,11 +122,11 @@ fn say(masked: &[String], out: &mut Vec<u8>, shown: &mut Vec<String>, dice: &mut
         }
     }
     let end = ["", " ", "\n", "\r\n", "."];
-    out.extend_from_slice(end[dice.below(end.len())].as_bytes());
+    out.extend_from_slice(end[rng.below(end.len())].as_bytes());
 }
 
 /// Encodes `text` in a random format, independently of the masking code under test.
-fn spell(text: &str, dice: &mut Dice) -> String {
+fn encode_randomly(text: &str, rng: &mut XorShift) -> String {
     let hex = |text: &str| {
         text.bytes().fold(String::new(), |mut out, byte| {
             write!(out, "{byte:02x}").expect("a string takes all");
@@ -129,7 +134,7 @@ fn spell(text: &str, dice: &mut Dice) -> String {
         })
     };
     let quoted = serde_json::to_string(text).expect("a string is JSON");
-    match dice.below(9) {
+    match rng.below(9) {
         0 => STANDARD.encode(text),
         1 => STANDARD.encode(format!("{text}\n")),
         2 => URL_SAFE_NO_PAD.encode(text),
@@ -150,40 +155,40 @@ fn spell(text: &str, dice: &mut Dice) -> String {
 }
 
 /// Generates a secret of one or more lines, each with 8 to 40 random characters.
-fn secret(dice: &mut Dice) -> String {
+fn secret(rng: &mut XorShift) -> String {
     let chars: Vec<char> = "abcdefgh0123456789ABC+/=&<>'\"\\ %$é€:#".chars().collect();
-    let line = |dice: &mut Dice| -> String {
-        let length = 8 + dice.below(33);
-        let inner: String = (0..length).map(|_| chars[dice.below(chars.len())]).collect();
+    let line = |rng: &mut XorShift| -> String {
+        let length = 8 + rng.below(33);
+        let inner: String = (0..length).map(|_| chars[rng.below(chars.len())]).collect();
         // Add fixed ends, because surrounding whitespace is not part of a secret.
         format!("x{inner}y")
     };
-    (0..1 + dice.below(2) * dice.below(3)).map(|_| line(dice)).collect::<Vec<_>>().join("\n")
+    (0..1 + rng.below(2) * rng.below(3)).map(|_| line(rng)).collect::<Vec<_>>().join("\n")
 }
 
-fn write_some(output: &mut StepOutput, pending: &mut [Vec<u8>; 2], dice: &mut Dice) {
+fn write_some(output: &mut StepOutput, pending: &mut [Vec<u8>; 2], rng: &mut XorShift) {
     let streams = [Stream::Out, Stream::Err];
-    let stream = dice.below(2);
-    let length = dice.below(pending[stream].len().min(40) + 1);
+    let stream = rng.below(2);
+    let length = rng.below(pending[stream].len().min(40) + 1);
     let bytes: Vec<u8> = pending[stream].drain(..length).collect();
     output.write(streams[stream], &bytes);
-    match dice.below(4) {
+    match rng.below(4) {
         0 => output.flush(),
         1 => output.show_open_lines(),
         _ => (),
     }
 }
 
-fn write_all(output: &mut StepOutput, pending: &mut [Vec<u8>; 2], dice: &mut Dice) {
+fn write_all(output: &mut StepOutput, pending: &mut [Vec<u8>; 2], rng: &mut XorShift) {
     while pending.iter().any(|bytes| !bytes.is_empty()) {
-        write_some(output, pending, dice);
+        write_some(output, pending, rng);
     }
 }
 
 /// A xorshift random number generator.
-struct Dice(u64);
+struct XorShift(u64);
 
-impl Dice {
+impl XorShift {
     fn below(&mut self, sides: usize) -> usize {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;

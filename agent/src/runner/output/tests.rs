@@ -7,7 +7,7 @@ use super::*;
 use crate::cached::SideEffects;
 
 #[test]
-fn output_follows_a_table() {
+fn commands_produce_the_expected_log_and_results() {
     check("hello\n", "hello\n", "");
     check("::add-mask::s3cret\nsay s3cret\n", "say ***\n", "");
     check("::error file=a.c,line=3::bad\n", "##[error]bad\n", "error a.c:3 bad");
@@ -63,13 +63,13 @@ fn a_command_begins_a_line_of_its_own_stream() {
 }
 
 #[test]
-fn what_follows_a_command_after_a_redrawn_line_begins_a_new_one() {
+fn text_after_a_command_in_a_redrawn_line_starts_a_new_line() {
     let (log, _) = run("10%\r20%\r::add-mask::tok-55aa55aa\rtok-55aa55aa\r::notice::n\n");
     assert_eq!(log, "10%\r20%\r\n***\r\n##[notice]n\n");
 }
 
 #[test]
-fn a_value_is_masked_that_the_other_stream_masks_at_the_same_moment() {
+fn mask_from_the_other_stream_applies_within_the_same_flush() {
     let (dir, mut output) = output();
     output.write(Out, b"token is tok-8f2c91aa\n::notice::tok-8f2c91aa\n");
     output.write(Err, b"::add-mask::tok-8f2c91aa\n");
@@ -79,7 +79,7 @@ fn a_value_is_masked_that_the_other_stream_masks_at_the_same_moment() {
 }
 
 #[test]
-fn a_secret_is_masked_though_the_other_stream_speaks_in_its_middle() {
+fn secret_interrupted_by_the_other_stream_is_masked() {
     let (dir, mut output) = output();
     for (stream, bytes) in [(Out, "the hid"), (Err, "warm "), (Out, "den thing"), (Err, "up\n")] {
         output.write(stream, bytes.as_bytes());
@@ -91,7 +91,7 @@ fn a_secret_is_masked_though_the_other_stream_speaks_in_its_middle() {
 }
 
 #[test]
-fn lines_stay_whole_and_open_ones_are_shown_after_a_moment() {
+fn incomplete_lines_are_shown_without_mixing_streams() {
     let (dir, mut output) = output();
     output.write(Err, b"10%");
     output.flush();
@@ -111,7 +111,7 @@ fn lines_stay_whole_and_open_ones_are_shown_after_a_moment() {
 }
 
 #[test]
-fn what_github_only_warns_of_does_not_fail_the_step() {
+fn masking_an_empty_string_only_warns() {
     let (log, said) = run("::add-mask::\n::add-mask:: \ngoes on\n");
     assert_eq!((said.errors.len(), said.annotations.len()), (0, 1));
     assert!(log.ends_with("goes on\n"), "{log}");
@@ -152,11 +152,11 @@ fn check(input: &str, log: &str, said: &str) {
     assert_eq!(words.join(" "), said, "said by {input:?}");
 }
 
-fn run(input: &str) -> (String, Said) {
+fn run(input: &str) -> (String, CommandResults) {
     run_in(input, 5)
 }
 
-fn run_in(input: &str, piece: usize) -> (String, Said) {
+fn run_in(input: &str, piece: usize) -> (String, CommandResults) {
     let (dir, mut output) = output();
     for bytes in input.as_bytes().chunks(piece) {
         output.write(Out, bytes);
@@ -166,7 +166,7 @@ fn run_in(input: &str, piece: usize) -> (String, Said) {
     (log(&dir), said)
 }
 
-fn both(input: &[(Stream, &str)]) -> (String, Said) {
+fn both(input: &[(Stream, &str)]) -> (String, CommandResults) {
     let (dir, mut output) = output();
     for (stream, text) in input {
         output.write(*stream, text.as_bytes());

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn others_go_on_while_files_are_hashed() {
+async fn hashing_files_does_not_block_the_runtime() {
     let dir = tempfile::tempdir().unwrap();
     let workspace = Workspace::create(dir.path().join("0"), None).unwrap();
     let large = std::fs::File::create(workspace.dir().join("large")).unwrap();

@@ -13,45 +13,45 @@ use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::hooks::{END, ERR, End, OUT, Question};
+use crate::hooks::{END, ERR, HookRequest, HookResult, OUT};
 use crate::process::{OutputSink, Stream};
 
 pub(super) const SOCKET: &str = "hooks.sock";
 
 /// Size limit in bytes and timeout for reading a request. A request can contain a step's
 /// environment, which the kernel limits to the same size.
-const QUESTION_BYTES_MAX: u64 = 2 << 20;
-const QUESTION_MAX: Duration = Duration::from_secs(30);
+const REQUEST_BYTES_MAX: u64 = 2 << 20;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum amount of output buffered for a runner that is not reading, in bytes. After an overflow,
 /// all further output is dropped, because the gap may have contained `add-mask` commands.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
 
 /// A connection from a hook that has sent its request.
-pub(super) struct Asker {
+pub(super) struct HookConnection {
     from: BufReader<OwnedReadHalf>,
     to: OwnedWriteHalf,
 }
 
 /// Buffers output frames for a [`HookConnection`]. Clones share the buffer.
 #[derive(Clone, Default)]
-pub(super) struct Told(Arc<(Mutex<Vec<u8>>, Notify)>, Arc<AtomicBool>);
+pub(super) struct HookOutput(Arc<(Mutex<Vec<u8>>, Notify)>, Arc<AtomicBool>);
 
-impl Asker {
-    pub(super) async fn hear(stream: UnixStream) -> io::Result<(Self, Question)> {
+impl HookConnection {
+    pub(super) async fn read_request(stream: UnixStream) -> io::Result<(Self, HookRequest)> {
         let (from, to) = stream.into_split();
         let (mut from, mut line) = (BufReader::new(from), Vec::new());
-        let mut bounded = (&mut from).take(QUESTION_BYTES_MAX);
-        tokio::time::timeout(QUESTION_MAX, bounded.read_until(b'\n', &mut line)).await??;
+        let mut bounded = (&mut from).take(REQUEST_BYTES_MAX);
+        tokio::time::timeout(REQUEST_TIMEOUT, bounded.read_until(b'\n', &mut line)).await??;
         Ok((Self { from, to }, serde_json::from_slice(&line)?))
     }
 
     /// Runs `work`, and streams its output and then its result to the hook. If the hook
     /// disconnects, `gone` is cancelled, but `work` still runs to completion.
-    pub(super) async fn answer(
+    pub(super) async fn respond(
         mut self,
-        (told, gone): (&Told, &CancellationToken),
-        work: impl Future<Output = End>,
+        (told, gone): (&HookOutput, &CancellationToken),
+        work: impl Future<Output = HookResult>,
     ) {
         let ended = CancellationToken::new();
         let work = async {
@@ -83,7 +83,7 @@ impl Asker {
     }
 }
 
-impl Told {
+impl HookOutput {
     pub(super) fn line(&self, line: &str) {
         self.clone().write(Stream::Out, format!("{}\n", line.trim_end()).as_bytes());
     }
@@ -93,13 +93,13 @@ impl Told {
     }
 
     /// Sends `why` as an error annotation, and returns a failed result.
-    pub(super) fn error(&self, why: &str) -> End {
+    pub(super) fn error(&self, why: &str) -> HookResult {
         let why = why.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A");
         self.frame(
             OUT,
             format!("{}::error::{why}\n", if self.has_dropped() { "\n" } else { "" }).as_bytes(),
         );
-        End { code: 1, ..End::default() }
+        HookResult { code: 1, ..HookResult::default() }
     }
 
     fn frame(&self, kind: u8, bytes: &[u8]) {
@@ -110,7 +110,7 @@ impl Told {
     }
 }
 
-impl OutputSink for Told {
+impl OutputSink for HookOutput {
     fn write(&mut self, stream: Stream, bytes: &[u8]) {
         self.1.fetch_or(self.0.0.lock().len() >= BACKLOG_BYTES_MAX, Ordering::Relaxed);
         if !self.has_dropped() {

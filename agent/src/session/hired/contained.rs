@@ -12,13 +12,14 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-use super::asked::Told;
+use super::asked::HookOutput;
 use crate::containers::{
-    ActionPlace, Container, ENGINE_VARIABLES, JobContainers, Wanted, WantedByJob, split,
+    ActionMount, Container, ContainerRequest, ENGINE_VARIABLES, JobContainerRequests,
+    JobContainers, split,
 };
-use crate::hooks::{End, NODE, REAL_NODE};
+use crate::hooks::{HookResult, NODE, REAL_NODE};
 use crate::process::{Command, OutputSink, Stream, SupervisorError};
-use crate::results::{Admission, pass_by_proxies};
+use crate::results::{RuntimeApiAccess, bypass_proxies};
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
 
@@ -26,9 +27,9 @@ use crate::workspace::Workspace;
 const EXTERNALS: &str = "/__e/";
 
 /// A hook's output sink, and a token that is cancelled when the hook disconnects.
-type Asked<'a> = (&'a Told, &'a CancellationToken);
+type HookClient<'a> = (&'a HookOutput, &'a CancellationToken);
 
-pub(super) struct Contained<'a> {
+pub(super) struct ContainerHooks<'a> {
     containers: &'a mut JobContainers,
     workspace: &'a Workspace,
     /// A second handle to the runner's supervisor, used to build images.
@@ -37,7 +38,7 @@ pub(super) struct Contained<'a> {
     environment: BTreeMap<String, String>,
     /// The job container's environment variables. `None` before `prepare_job`.
     variables: Option<BTreeMap<String, String>>,
-    has_door: bool,
+    has_port_forward: bool,
 }
 
 /// The handles that one step uses. Each step has its own, so that steps can run concurrently.
@@ -87,25 +88,32 @@ struct Volume {
     read_only: bool,
 }
 
-impl<'a> Contained<'a> {
+impl<'a> ContainerHooks<'a> {
     pub(super) const fn new(
         containers: &'a mut JobContainers,
         workspace: &'a Workspace,
         supervisor: Supervisor,
         environment: BTreeMap<String, String>,
     ) -> Self {
-        Self { containers, workspace, supervisor, environment, variables: None, has_door: false }
+        Self {
+            containers,
+            workspace,
+            supervisor,
+            environment,
+            variables: None,
+            has_port_forward: false,
+        }
     }
 
     /// Executes one container hook command. `names` lists the job's services, if their names are
     /// known.
-    pub(super) async fn obey(
+    pub(super) async fn handle(
         this: &Mutex<Self>,
         mut input: Value,
         names: Vec<String>,
-        admission: &Admission,
-        asked: Asked<'_>,
-    ) -> End {
+        admission: &RuntimeApiAccess,
+        asked: HookClient<'_>,
+    ) -> HookResult {
         let args = serde_json::from_value::<Args>(input["args"].take());
         let step = async || this.lock().await.step().await.map_err(|it| it.to_string());
         let done = async {
@@ -117,7 +125,7 @@ impl<'a> Contained<'a> {
                     let Step { mut containers, variables, .. } = step().await?;
                     let container = containers.steps.as_mut().ok_or("the job has no container")?;
                     let argv = args.entry_point.iter().cloned().chain(args.arguments()).collect();
-                    let admission = this.lock().await.has_door.then_some(admission);
+                    let admission = this.lock().await.has_port_forward.then_some(admission);
                     run(container, (argv, variables, args), admission, asked).await
                 }
                 ("run_container_step", Ok(args)) => {
@@ -125,9 +133,9 @@ impl<'a> Contained<'a> {
                 }
                 // Only print the service logs. The containers are removed when the job ends.
                 ("cleanup_job", _) => {
-                    let said = this.lock().await.containers.told().await;
+                    let said = this.lock().await.containers.service_logs().await;
                     said.iter().for_each(|said| asked.0.line(said));
-                    Ok(End::default())
+                    Ok(HookResult::default())
                 }
                 (command, _) => {
                     Err(format!("this agent does not support the container hook `{command}`"))
@@ -139,9 +147,9 @@ impl<'a> Contained<'a> {
 
     async fn step(&mut self) -> Result<Step<'a>, SupervisorError> {
         Ok(Step {
-            containers: self.containers.beside().await?,
+            containers: self.containers.concurrent_handle().await?,
             workspace: self.workspace,
-            supervisor: self.supervisor.beside().await?,
+            supervisor: self.supervisor.concurrent_handle().await?,
             environment: self.environment.clone(),
             variables: self.variables.clone().unwrap_or_default(),
         })
@@ -151,9 +159,9 @@ impl<'a> Contained<'a> {
         &mut self,
         args: Args,
         names: Vec<String>,
-        admission: &Admission,
-        (told, gone): Asked<'_>,
-    ) -> Result<End, String> {
+        admission: &RuntimeApiAccess,
+        (told, gone): HookClient<'_>,
+    ) -> Result<HookResult, String> {
         if self.variables.is_some() {
             return Err("the job's containers have already been created".to_owned());
         }
@@ -170,11 +178,15 @@ impl<'a> Contained<'a> {
             }
         };
         let names: Vec<String> = args.services.iter().enumerate().map(name).collect();
-        let wanted = WantedByJob {
+        let wanted = JobContainerRequests {
             name: "GitHub runner".to_owned(),
-            steps: args.container.map(|container| container.wanted()),
-            services: names.iter().cloned().zip(args.services.iter().map(Args::wanted)).collect(),
-            ..WantedByJob::default()
+            steps: args.container.map(|container| container.to_request()),
+            services: names
+                .iter()
+                .cloned()
+                .zip(args.services.iter().map(Args::to_request))
+                .collect(),
+            ..JobContainerRequests::default()
         };
         let say = |line: &str| told.line(line);
         let started = self.containers.start(&wanted, self.workspace, &say, gone.cancelled());
@@ -184,7 +196,8 @@ impl<'a> Contained<'a> {
         let mut is_alpine = false;
         if let Some(container) = &mut self.containers.steps {
             // If the port cannot be forwarded, steps use GitHub's cache instead.
-            self.has_door = container.open_door(admission.port(), self.workspace).await.is_ok();
+            self.has_port_forward =
+                container.forward_to_host(admission.port(), self.workspace).await.is_ok();
             let argv = ["/bin/sh", "-c", "[ -e /etc/alpine-release ]"].map(str::to_owned).into();
             let command = Command { argv, cwd: "/".into(), ..Command::default() };
             is_alpine = container
@@ -197,7 +210,10 @@ impl<'a> Contained<'a> {
             steading_pipeline::expression::Value::object(self.containers.context()).to_json();
         let services: Vec<&Value> = names.iter().map(|name| &context["services"][name]).collect();
         let context = json!({"container": context["container"], "services": services});
-        Ok(End { code: 0, answer: json!({"state": {}, "isAlpine": is_alpine, "context": context}) })
+        Ok(HookResult {
+            code: 0,
+            answer: json!({"state": {}, "isAlpine": is_alpine, "context": context}),
+        })
     }
 }
 
@@ -205,9 +221,9 @@ impl Step<'_> {
     async fn action(
         &mut self,
         args: Args,
-        admission: &Admission,
-        (told, gone): Asked<'_>,
-    ) -> Result<End, String> {
+        admission: &RuntimeApiAccess,
+        (told, gone): HookClient<'_>,
+    ) -> Result<HookResult, String> {
         let image = match &args.dockerfile {
             Some(file) => self.build(file, (told, gone)).await?,
             None => args.image.clone().unwrap_or_default(),
@@ -218,25 +234,29 @@ impl Step<'_> {
             .iter()
             .filter(|it| it.target_volume_path.starts_with("/github/"));
         let place = |it: &Volume| {
-            Some(ActionPlace::new(it.source_volume_path.as_ref()?, &it.target_volume_path))
+            Some(ActionMount::new(it.source_volume_path.as_ref()?, &it.target_volume_path))
         };
         let (places, say): (Vec<_>, _) =
             (folders.filter_map(place).collect(), |line: &str| told.line(line));
-        let started =
-            self.containers.of_action(&image, (self.workspace, &places), &say, gone.cancelled());
+        let started = self.containers.start_action_container(
+            &image,
+            (self.workspace, &places),
+            &say,
+            gone.cancelled(),
+        );
         let (mut container, about) =
             Box::pin(started).await.map_err(|it| it.message)?.ok_or("cancelled")?;
         let entrypoint = args.entry_point.clone().filter(|it| !it.is_empty()).map(|it| vec![it]);
         let step = (about.command(entrypoint, args.arguments()), BTreeMap::new(), args);
-        let has_door = container.open_door(admission.port(), self.workspace).await.is_ok();
+        let has_door = container.forward_to_host(admission.port(), self.workspace).await.is_ok();
         let end = run(&mut container, step, has_door.then_some(admission), (told, gone)).await;
         container.stop(self.workspace).await;
         end
     }
 
     /// Builds an action's image from the Dockerfile `file`, and returns the image ID.
-    async fn build(&mut self, file: &Path, (told, gone): Asked<'_>) -> Result<String, String> {
-        struct Built(Vec<u8>, Told);
+    async fn build(&mut self, file: &Path, (told, gone): HookClient<'_>) -> Result<String, String> {
+        struct Built(Vec<u8>, HookOutput);
         impl OutputSink for Built {
             fn write(&mut self, stream: Stream, bytes: &[u8]) {
                 match stream {
@@ -255,7 +275,7 @@ impl Step<'_> {
             argv: ["/bin/sh", "-c", script, &file.to_string_lossy()].map(str::to_owned).into(),
             env: env.into_iter().collect(),
             cwd: file.parent().unwrap_or(file).to_owned(),
-            user: self.workspace.user().filter(|_| self.containers.has_own()),
+            user: self.workspace.user().filter(|_| self.containers.has_private_engine()),
             ..Command::default()
         };
         let mut built = Built(Vec::new(), told.clone());
@@ -263,7 +283,7 @@ impl Step<'_> {
             self.supervisor.run(command, &mut built, gone).await.map_err(|it| it.to_string())?;
         let id = String::from_utf8_lossy(&built.0).lines().last().map(str::to_owned);
         let id = id.filter(|_| exit.succeeded()).ok_or("cannot build the action's image")?;
-        self.containers.made_image(&id);
+        self.containers.record_built_image(&id);
         Ok(id)
     }
 }
@@ -272,9 +292,9 @@ impl Step<'_> {
 async fn run(
     container: &mut Container,
     (mut argv, variables, args): (Vec<String>, BTreeMap<String, String>, Args),
-    admission: Option<&Admission>,
-    (told, gone): Asked<'_>,
-) -> Result<End, String> {
+    admission: Option<&RuntimeApiAccess>,
+    (told, gone): HookClient<'_>,
+) -> Result<HookResult, String> {
     let mut env = container.environment.clone();
     env.extend(variables.into_iter().chain(args.variables()));
     let path =
@@ -284,10 +304,10 @@ async fn run(
         (env.get("ACTIONS_RUNTIME_TOKEN"), env.get("ACTIONS_RESULTS_URL"))
         && let Some(admission) = admission
     {
-        env.extend(admission.stand_in(token, results));
+        env.extend(admission.proxy_for_github(token, results));
     }
     let mut env = env.into_iter().collect();
-    pass_by_proxies(&mut env);
+    bypass_proxies(&mut env);
     // The runner's `node` is the agent's wrapper, which may not run in the container. Use the real
     // binary.
     if let Some(program) =
@@ -310,7 +330,7 @@ async fn run(
         );
     }
     let code = exit.code.or(exit.signal.map(|signal| 128 + signal)).unwrap_or(1);
-    Ok(End { code: u8::try_from(code).unwrap_or(1), ..End::default() })
+    Ok(HookResult { code: u8::try_from(code).unwrap_or(1), ..HookResult::default() })
 }
 
 impl Args {
@@ -323,7 +343,7 @@ impl Args {
         all.map(|(name, value)| (name.clone(), value.clone().unwrap_or_default())).collect()
     }
 
-    fn wanted(&self) -> Wanted {
+    fn to_request(&self) -> ContainerRequest {
         let text = |it: &Volume| match (&it.user_provided_value, &it.source_volume_path) {
             (Some(written), _) => written.clone(),
             (None, Some(from)) => {
@@ -332,7 +352,7 @@ impl Args {
             (None, None) => it.target_volume_path.clone(),
         };
         let login = |it: &Login| (it.username.clone(), it.password.clone().unwrap_or_default());
-        Wanted {
+        ContainerRequest {
             image: self.image.clone().unwrap_or_default(),
             env: self.variables(),
             credentials: self.registry.as_ref().map(login),

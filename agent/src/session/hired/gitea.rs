@@ -17,7 +17,10 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::super::job::Job;
-use super::{Hired, Place, Said, cancelled, known, not_had, not_prepared};
+use super::{
+    RunnerAttempt, RunnerEnvironment, RunnerOutput, cancelled, not_prepared, request_failed,
+    wait_for_value,
+};
 use crate::runner::JobEnd;
 
 /// The file name under which `stead bridge runner` stores the runner's binary.
@@ -25,15 +28,15 @@ const PROGRAM: &str = "runner";
 
 /// Interval for checking whether the forge has cancelled the job. Gitea 1.25.5 deletes an ephemeral
 /// runner on cancellation instead of notifying it.
-const ASK: Duration = Duration::from_secs(3);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Timeout for reporting a killed runner to the forge.
-const TELL_MAX: Duration = Duration::from_secs(3);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(
-    hired: Hired<'_>,
+    hired: RunnerAttempt<'_>,
     (job, forge): (&Job, Forge),
-    place: Place<'_>,
+    place: RunnerEnvironment<'_>,
     registration: v1::Registration,
 ) -> JobEnd {
     let v1::Registration { id, uuid, token, .. } = registration;
@@ -43,21 +46,25 @@ pub(super) async fn run(
         Err(error) => return not_prepared(&error),
     };
     let task = watch::Sender::new(None);
-    let mut said = Said::new(hired.logs, &runner.token, |line: &str| {
+    let mut said = RunnerOutput::new(hired.logs, &runner.token, |line: &str| {
         if let Some(number) = task_of(line).filter(|_| task.borrow().is_none()) {
             task.send_replace(Some(number));
         }
     });
     let follow = async {
-        let task = known(&task).await;
+        let task = wait_for_value(&task).await;
         if let Err(status) = hired.begin(v1::BeginJobRequest::default()).await {
-            return not_had("permission to start the job", &status);
+            return request_failed("permission to start the job", &status);
         }
-        while !runner.update_log((task, 0), &[], false).await.is_err_and(|error| error.is_gone()) {
-            tokio::time::sleep(ASK).await;
+        while !runner
+            .update_log((task, 0), &[], false)
+            .await
+            .is_err_and(|error| error.is_runner_deleted())
+        {
+            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         }
         // If the runner finished the job itself, this delay gives it time to exit.
-        tokio::time::sleep(ASK).await;
+        tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         cancelled(format!("{forge} ended the job"))
     };
     let (lease, never) = (place.supervisor.lease(), CancellationToken::new());
@@ -65,9 +72,9 @@ pub(super) async fn run(
         let mut running = std::pin::pin!(place.supervisor.run(command, &mut said, &never));
         let why = tokio::select! {
             exit = &mut running => Err(exit),
-            () = hired.unwanted() => Ok(hired.stopped()),
+            () = hired.wait_for_cancel() => Ok(hired.stopped()),
             end = follow => Ok(end),
-            end = hired.dismissed(job, || task.borrow().is_some()) => Ok(end),
+            end = hired.enforce_timeouts(job, || task.borrow().is_some()) => Ok(end),
         };
         match why {
             Err(exit) => (exit, None),
@@ -79,7 +86,7 @@ pub(super) async fn run(
         }
     };
     let task = *task.borrow();
-    let end = why.unwrap_or_else(|| hired.ended(exit, task.is_some(), &said.last));
+    let end = why.unwrap_or_else(|| hired.outcome(exit, task.is_some(), &said.last));
     if let Some(task) = task.filter(|_| end.conclusion != Conclusion::Success) {
         let why =
             if hired.held.is_leaving() { "the machine is shutting down" } else { &end.message };
@@ -96,7 +103,7 @@ pub(super) async fn run(
             runner.update_task(&state, &BTreeMap::new()).await
         };
         // If this fails, the forge times the job out after about 15 minutes.
-        let _ = tokio::time::timeout(TELL_MAX, told).await;
+        let _ = tokio::time::timeout(REPORT_TIMEOUT, told).await;
     }
     end
 }
@@ -104,7 +111,7 @@ pub(super) async fn run(
 /// Writes the runner's configuration files, and returns its command line.
 fn arguments(
     forge: Forge,
-    place: &Place<'_>,
+    place: &RunnerEnvironment<'_>,
     runner: &Runner,
     label: &str,
 ) -> io::Result<Vec<String>> {

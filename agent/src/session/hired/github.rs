@@ -25,15 +25,18 @@ use tokio::sync::{Mutex, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::super::job::Job;
-use super::asked::{Asker, SOCKET, Told};
-use super::contained::Contained;
-use super::{Hired, Place, Said, cancelled, known, not_prepared};
+use super::asked::{HookConnection, HookOutput, SOCKET};
+use super::contained::ContainerHooks;
+use super::{
+    RunnerAttempt, RunnerEnvironment, RunnerOutput, cancelled, not_prepared, wait_for_value,
+};
 use crate::containers::listen_in;
 use crate::hooks::{
-    CONTAINER_COMMAND, End, NODE, Question, REAL_NODE, SOCKET_VARIABLE, STARTED_COMMAND, Started,
+    CONTAINER_COMMAND, HookRequest, HookResult, NODE, REAL_NODE, SOCKET_VARIABLE, STARTED_COMMAND,
+    Started,
 };
 use crate::process::Exit;
-use crate::results::Admission;
+use crate::results::RuntimeApiAccess;
 use crate::runner::JobEnd;
 use crate::supervisor::tree::{descendants, signal_all};
 use crate::workspace::Workspace;
@@ -49,45 +52,45 @@ const TOO_OLD: i32 = 7;
 const PROGRAM: &str = "stead";
 
 /// Maximum number of hook requests handled concurrently.
-const QUESTIONS_MAX: usize = 16;
+const REQUESTS_MAX: usize = 16;
 
 /// Delays after sending SIGINT to the listener. After the first, the step's processes are also
 /// interrupted, because the runner signals only the step's shell. After the grace period, all
 /// processes are killed. The grace period is shorter during a shutdown.
-const STEP_HEARS: Duration = Duration::from_millis(750);
+const STEP_INTERRUPT_DELAY: Duration = Duration::from_millis(750);
 const GRACE: Duration = Duration::from_secs(15);
-const GRACE_LEAVING: Duration = Duration::from_secs(3);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 
 /// A copy of the `stead` binary that can be hard-linked into jobs. The original may be inaccessible
 /// to job users, or replaced by an upgrade.
 #[derive(Debug, Default)]
-pub(in crate::session) struct Program(OnceCell<PathBuf>);
+pub(in crate::session) struct HookBinary(OnceCell<PathBuf>);
 
 /// The state for serving one runner's hook requests.
 struct Hooks<'a> {
-    hired: Hired<'a>,
+    hired: RunnerAttempt<'a>,
     job: &'a Job,
-    door_token: Option<&'a str>,
+    cache_proxy_token: Option<&'a str>,
     /// Set by the first job-started request. Later ones are rejected, because the job itself could
     /// forge them.
-    is_asked: AtomicBool,
+    job_started: AtomicBool,
     /// Set once the job has been admitted.
-    admission: OnceLock<Admission>,
+    admission: OnceLock<RuntimeApiAccess>,
     refusal: watch::Sender<Option<JobEndKind>>,
-    contained: Mutex<Contained<'a>>,
+    contained: Mutex<ContainerHooks<'a>>,
 }
 
 type JobEndKind = (FailureClass, String);
 
 pub(super) async fn run(
-    hired: Hired<'_>,
+    hired: RunnerAttempt<'_>,
     job: &Job,
-    place: Place<'_>,
+    place: RunnerEnvironment<'_>,
     registration: v1::Registration,
 ) -> JobEnd {
     let prepared = async {
         let (variables, beside) =
-            (prepare(hired, place.workspace).await?, place.supervisor.beside().await);
+            (prepare(hired, place.workspace).await?, place.supervisor.concurrent_handle().await);
         let (_, listener) = listen_in(place.workspace, SOCKET)?;
         io::Result::Ok((variables, listener, beside.map_err(io::Error::other)?))
     };
@@ -98,23 +101,24 @@ pub(super) async fn run(
     variables.push(("ACTIONS_RUNNER_INPUT_JITCONFIG".to_owned(), registration.config.clone()));
     // The job's steps are unknown, so build tools get only the cache proxy's address. The job also
     // works without the proxy.
-    let door = async { place.door?.open(|_, _| std::future::ready(Ok(()))).await.ok() }.await;
+    let door =
+        async { place.cache_proxy?.open(|_, _| std::future::ready(Ok(()))).await.ok() }.await;
     variables.extend(door.iter().flat_map(|door| door.variables()));
     let argv = vec![place.root().join(LISTENER).to_string_lossy().into_owned(), "run".to_owned()];
     let command = place.command(argv, variables);
-    let Place { supervisor, containers, workspace, environment, .. } = place;
+    let RunnerEnvironment { supervisor, containers, workspace, environment, .. } = place;
     let hooks = Hooks {
         hired,
         job,
-        door_token: door.map(|door| door.token.as_str()),
-        is_asked: AtomicBool::new(false),
+        cache_proxy_token: door.map(|door| door.token.as_str()),
+        job_started: AtomicBool::new(false),
         admission: OnceLock::new(),
         refusal: watch::Sender::new(None),
-        contained: Mutex::new(Contained::new(containers, workspace, beside, environment)),
+        contained: Mutex::new(ContainerHooks::new(containers, workspace, beside, environment)),
     };
     let (lease, tree) = (supervisor.lease(), supervisor.id().map(|id| Pid::from_raw(id as i32)));
     let (has_job, result) = (AtomicBool::new(false), watch::Sender::new(None));
-    let mut said = Said::new(hired.logs, &registration.config, |line: &str| {
+    let mut said = RunnerOutput::new(hired.logs, &registration.config, |line: &str| {
         // Both status lines contain the job's name, which could imitate the completion message.
         if line.contains("Z: Running job: ") && !has_job.swap(true, Ordering::Relaxed) {
             return;
@@ -126,10 +130,10 @@ pub(super) async fn run(
     let (interrupt, why) = (CancellationToken::new(), OnceLock::new());
     let ending = async {
         let is_at_work =
-            || hooks.is_asked.load(Ordering::Relaxed) || !find(tree, WORKER).is_empty();
+            || hooks.job_started.load(Ordering::Relaxed) || !find(tree, WORKER).is_empty();
         // A runner that does not exit after its job could occupy the slot for days.
         let lingers = async {
-            let result = known(&result).await;
+            let result = wait_for_value(&result).await;
             tokio::time::sleep(Duration::from_millis(hired.spec.idle_ms.unwrap_or_default())).await;
             match result.starts_with("Succeeded") {
                 true => JobEnd::empty(),
@@ -141,17 +145,17 @@ pub(super) async fn run(
         };
         let _ = why.set(tokio::select! {
             end = lingers => end,
-            () = hired.unwanted() => hired.stopped(),
-            (class, message) = known(&hooks.refusal) => JobEnd { lost: class.is_infrastructure(), ..JobEnd::failed(class, message) },
-            end = hired.dismissed(job, is_at_work) => end,
+            () = hired.wait_for_cancel() => hired.stopped(),
+            (class, message) = wait_for_value(&hooks.refusal) => JobEnd { lost: class.is_infrastructure(), ..JobEnd::failed(class, message) },
+            end = hired.enforce_timeouts(job, is_at_work) => end,
         });
         // Signal only the listener, which then notifies GitHub and starts no further step.
         signal_all(&find(tree, LISTENER), Signal::SIGINT);
-        tokio::time::sleep(STEP_HEARS).await;
+        tokio::time::sleep(STEP_INTERRUPT_DELAY).await;
         if hooks.admission.get().is_some() {
             interrupt.cancel();
         }
-        tokio::time::sleep(if hired.held.is_leaving() { GRACE_LEAVING } else { GRACE }).await;
+        tokio::time::sleep(if hired.held.is_leaving() { SHUTDOWN_GRACE } else { GRACE }).await;
         // Ignore errors: the future that runs the listener reports a lost supervisor.
         let _ = lease.fence().await;
         std::future::pending::<()>().await;
@@ -171,10 +175,10 @@ pub(super) async fn run(
             tokio::select! {
                 () = over.cancelled() => break,
                 Some(()) = asked.next() => (),
-                came = listener.accept(), if asked.len() < QUESTIONS_MAX => match came {
-                    Ok((stream, _)) => asked.push(hooks.answer(stream, &over)),
+                came = listener.accept(), if asked.len() < REQUESTS_MAX => match came {
+                    Ok((stream, _)) => asked.push(hooks.handle_connection(stream, &over)),
                     // The process has probably run out of file descriptors.
-                    Err(_) => tokio::time::sleep(STEP_HEARS).await,
+                    Err(_) => tokio::time::sleep(STEP_INTERRUPT_DELAY).await,
                 },
             }
         }
@@ -199,28 +203,31 @@ pub(super) async fn run(
         (None, Ok(exit), Some(_)) if exit.succeeded() => {
             JobEnd::failed(FailureClass::User, "the job failed; see its log on GitHub".to_owned())
         }
-        (None, exit, _) => hired.ended(exit, has_job.into_inner(), &last),
+        (None, exit, _) => hired.outcome(exit, has_job.into_inner(), &last),
     }
 }
 
 impl Hooks<'_> {
     /// Handles one hook connection. `over` is cancelled when the runner has exited.
-    async fn answer(&self, stream: UnixStream, over: &CancellationToken) {
-        let Some(Ok((asker, question))) = over.run_until_cancelled(Asker::hear(stream)).await
+    async fn handle_connection(&self, stream: UnixStream, over: &CancellationToken) {
+        let Some(Ok((asker, question))) =
+            over.run_until_cancelled(HookConnection::read_request(stream)).await
         else {
             return;
         };
-        let (told, gone) = (Told::default(), over.child_token());
+        let (told, gone) = (HookOutput::default(), over.child_token());
         let work = async {
             match (question, self.admission.get()) {
-                (Question::Started(started), _) if !self.is_asked.swap(true, Ordering::Relaxed) => {
+                (HookRequest::Started(started), _)
+                    if !self.job_started.swap(true, Ordering::Relaxed) =>
+                {
                     let refusal = match gone.run_until_cancelled(self.admit(started)).await {
                         Some(Ok(notice)) => {
-                            self.door_token
+                            self.cache_proxy_token
                                 .iter()
                                 .for_each(|it| told.line(&format!("::add-mask::{it}")));
                             told.line(&notice);
-                            return End::default();
+                            return HookResult::default();
                         }
                         Some(Err(refusal)) => refusal,
                         None => {
@@ -231,18 +238,24 @@ impl Hooks<'_> {
                     self.refusal.send_replace(Some(refusal));
                     end
                 }
-                (Question::Action { token, results }, Some(admission)) => {
-                    let variables = admission.stand_in(&token, &results);
-                    End { code: 0, answer: serde_json::json!(variables) }
+                (HookRequest::Action { token, results }, Some(admission)) => {
+                    let variables = admission.proxy_for_github(&token, &results);
+                    HookResult { code: 0, answer: serde_json::json!(variables) }
                 }
-                (Question::Container { input, services }, Some(admission)) => {
-                    Contained::obey(&self.contained, input, services, admission, (&told, &gone))
-                        .await
+                (HookRequest::Container { input, services }, Some(admission)) => {
+                    ContainerHooks::handle(
+                        &self.contained,
+                        input,
+                        services,
+                        admission,
+                        (&told, &gone),
+                    )
+                    .await
                 }
-                _ => End { code: 1, ..End::default() },
+                _ => HookResult { code: 1, ..HookResult::default() },
             }
         };
-        asker.answer((&told, &gone), Box::pin(work)).await;
+        asker.respond((&told, &gone), Box::pin(work)).await;
     }
 
     async fn admit(&self, started: Started) -> Result<String, JobEndKind> {
@@ -269,10 +282,10 @@ impl Hooks<'_> {
             };
             (FailureClass::User, why)
         })?;
-        let Hired { agent, held, .. } = self.hired;
+        let RunnerAttempt { agent, held, .. } = self.hired;
         let admitted = agent
             .results
-            .admit(held.lease, self.job.blobs.clone(), CacheMode::Write, |_| None)
+            .register_job(held.lease, self.job.blobs.clone(), CacheMode::Write, |_| None)
             .await;
         let why = |error| {
             (
@@ -296,7 +309,10 @@ fn find(tree: Option<Pid>, program: &str) -> Vec<Pid> {
 
 /// Installs the hooks, and replaces the runner's `node` binaries with the wrapper. This happens
 /// before any of the job's code runs. Returns the environment variables that configure the hooks.
-async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(String, String)>> {
+async fn prepare(
+    hired: RunnerAttempt<'_>,
+    workspace: &Workspace,
+) -> io::Result<Vec<(String, String)>> {
     let data_dir = hired.agent.config.data_dir.clone();
     let copy =
         || async { blocking(move || copy_program(&data_dir)).await.map_err(io::Error::other)? };
@@ -304,7 +320,7 @@ async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(Str
         (hired.agent.program.0.get_or_try_init(copy).await?.clone(), workspace.clone());
     let prepare = move || {
         make_listable(&workspace)?;
-        fs::hard_link(&program, workspace.outside(&workspace.shared_file(PROGRAM)))?;
+        fs::hard_link(&program, workspace.host_path(&workspace.shared_file(PROGRAM)))?;
         for external in fs::read_dir(workspace.dir().join("externals")).into_iter().flatten() {
             let node = external?.path().join("bin").join(NODE);
             // Skip the musl builds. They run only in containers, where the agent sets their
@@ -339,13 +355,13 @@ async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(Str
 /// the job sees the machine's real paths, these are the slot's directory, the parent directory of
 /// all slots, and the agent's directory. None of the names in them is secret. This function blocks.
 fn make_listable(workspace: &Workspace) -> io::Result<()> {
-    if workspace.user().is_some() && workspace.seen().workspace == workspace.dir() {
+    if workspace.user().is_some() && workspace.step_paths().workspace == workspace.dir() {
         for (folder, mode) in workspace.root().ancestors().zip([0o750, 0o755, 0o755]) {
             fs::set_permissions(folder, fs::Permissions::from_mode(mode))?;
         }
         // If the path lies under the job's private `/tmp`, recreate its ancestors there.
         let way = workspace.root().ancestors().filter(|it| !it.ends_with("tmp"));
-        for folder in way.filter_map(|it| Some(workspace.outside(it)).filter(|own| own != it)) {
+        for folder in way.filter_map(|it| Some(workspace.host_path(it)).filter(|own| own != it)) {
             fs::create_dir_all(&folder)?;
             fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
         }

@@ -20,16 +20,16 @@ use std::time::Duration;
 use steading_base::{blocking, now_ms};
 use steading_cas::tree::{Materialize, materialize_in};
 use steading_model::{Conclusion, Digest, FailureClass, Forge};
-use steading_pipeline::job::HiredSpec;
+use steading_pipeline::job::EphemeralRunnerSpec;
 use steading_proto::v1;
 use steading_proto::v1::bridges_client::BridgesClient;
 use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::Agent;
-use super::held::Held;
+use super::held::HeldLease;
 use super::job::Job;
-use super::leftovers::{LASTING_VARIABLE, TRACKING_VARIABLE};
+use super::leftovers::{STEADING_TRACKING_VARIABLE, TRACKING_VARIABLE};
 use crate::connect::is_transient;
 use crate::containers::JobContainers;
 use crate::logs::JobLogs;
@@ -37,51 +37,56 @@ use crate::mask::Secrets;
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use crate::runner::JobEnd;
 use crate::supervisor::Supervisor;
-use crate::tools::JobDoor;
+use crate::tools::JobCacheProxy;
 use crate::workspace::Workspace;
-pub(super) use github::Program;
-pub(super) use task::Reporter;
+pub(super) use github::HookBinary;
+pub(super) use task::TaskReporter;
 
 /// How long to retry while the coordinators or the forge are unreachable. A forge waits about this
 /// long for its runner.
-const AWAY_MAX: Duration = Duration::from_secs(600);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Lines of the runner's output are split once they exceed this length, in bytes.
 const LINE_BYTES_MAX: usize = 4 << 10;
 
 /// The context of one attempt of an ephemeral runner job.
 #[derive(Clone, Copy)]
-pub(super) struct Hired<'a> {
+pub(super) struct RunnerAttempt<'a> {
     pub(super) agent: &'a Agent,
-    pub(super) held: &'a Held,
-    pub(super) spec: &'a HiredSpec,
+    pub(super) held: &'a HeldLease,
+    pub(super) spec: &'a EphemeralRunnerSpec,
     pub(super) logs: &'a JobLogs,
 }
 
 /// The environment in which a forge's official runner executes.
-pub(super) struct Place<'a> {
+pub(super) struct RunnerEnvironment<'a> {
     pub(super) supervisor: &'a mut Supervisor,
     pub(super) containers: &'a mut JobContainers,
     pub(super) workspace: &'a Workspace,
     /// The base environment variables of the runner, and therefore of every step.
     pub(super) environment: std::collections::BTreeMap<String, String>,
-    pub(super) door: Option<&'a JobDoor>,
+    pub(super) cache_proxy: Option<&'a JobCacheProxy>,
 }
 
 /// Runs the forge's official runner for one forge job. The runner appears as the only step of the
 /// Steading job.
-pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) -> JobEnd {
-    let Hired { agent, held, spec, .. } = hired;
+pub(super) async fn run_runner(
+    hired: RunnerAttempt<'_>,
+    job: &Job,
+    place: RunnerEnvironment<'_>,
+) -> JobEnd {
+    let RunnerAttempt { agent, held, spec, .. } = hired;
     let running = v1::StepProgress {
         name: format!("Runner for {}", spec.label),
         status: v1::step_progress::Status::Running.into(),
         started_ms: now_ms(),
         ..v1::StepProgress::default()
     };
-    agent.tell_step(held, running.clone());
+    agent.report_step(held, running.clone());
     // Run both concurrently, because one waits for the disk and the other for the forge.
-    let ready = async { tokio::try_join!(lay_out(job, place.workspace), hired.enlist()) };
-    let mut end = match (hired.unless_unwanted(ready).await, spec.forge.parse()) {
+    let ready =
+        async { tokio::try_join!(install_runner(job, place.workspace), hired.register_runner()) };
+    let mut end = match (hired.unless_cancelled(ready).await, spec.forge.parse()) {
         (Err(end), _) => *end,
         (Ok(((), registration)), Ok(Forge::GitHub)) => {
             github::run(hired, job, place, registration).await
@@ -106,7 +111,7 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
 
 /// Installs the runner's files in the workspace. They take hundreds of megabytes, so a job with a
 /// dedicated user gets hard links. That user owns neither the files nor their directories.
-async fn lay_out(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
+async fn install_runner(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
     let lacks = |why: String| {
         Box::new(JobEnd::failed(
             FailureClass::Cache,
@@ -114,8 +119,11 @@ async fn lay_out(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
         ))
     };
     let root: Digest = job.spec.source.parse().map_err(|error| lacks(format!("{error}")))?;
-    let tree =
-        job.blobs.fetch_tree(&root).await.map_err(|it| lacks(steading_base::in_one_line(&it)))?;
+    let tree = job
+        .blobs
+        .fetch_tree(&root)
+        .await
+        .map_err(|it| lacks(steading_base::format_error_chain(&it)))?;
     let store = job
         .blobs
         .local()
@@ -133,14 +141,14 @@ async fn lay_out(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
     put.map_err(|error| lacks(format!("{error:#}")))
 }
 
-impl Hired<'_> {
-    async fn enlist(self) -> Result<v1::Registration, Box<JobEnd>> {
+impl RunnerAttempt<'_> {
+    async fn register_runner(self) -> Result<v1::Registration, Box<JobEnd>> {
         let (agents, request) =
             (&self.agent.agents, v1::EnlistRequest { lease: Some(self.held.lease) });
-        let enlisted = agents.call_for(AWAY_MAX, &request, async |_, request| {
+        let enlisted = agents.call_for(OUTAGE_TIMEOUT, &request, async |_, request| {
             BridgesClient::new(agents.cluster().clone()).enlist(request).await
         });
-        enlisted.await.map_err(|status| Box::new(not_had("a runner registration", &status)))
+        enlisted.await.map_err(|status| Box::new(request_failed("a runner registration", &status)))
     }
 
     /// Notifies the leader that the forge's job is starting. Returns a line for the job's log.
@@ -150,12 +158,12 @@ impl Hired<'_> {
         held.mark_started();
         // A job has arrived, so a later failure must not be attributed to deregistration.
         held.dismissed.store(false, Ordering::Relaxed);
-        let begun = agents.call_for(AWAY_MAX, &request, async |_, request| {
+        let begun = agents.call_for(OUTAGE_TIMEOUT, &request, async |_, request| {
             BridgesClient::new(agents.cluster().clone()).begin_job(request).await
         });
         let notice = begun.await?.notice;
         if !self.spec.spot {
-            held.go_on_alone().await;
+            held.run_without_renewal().await;
         }
         let (name, pool) = (&self.agent.config.name, &self.agent.config.pool);
         Ok(format!("Agent `{name}` in pool `{pool}`, {notice}"))
@@ -167,7 +175,7 @@ impl Hired<'_> {
     /// - The runner was idle for too long and has been deregistered.
     /// - The runner accepted a job but did not start it within another idle period.
     /// - The runner is still running after the job's timeout.
-    async fn dismissed(self, job: &Job, has_begun: impl Fn() -> bool) -> JobEnd {
+    async fn enforce_timeouts(self, job: &Job, has_begun: impl Fn() -> bool) -> JobEnd {
         let (agents, request) =
             (&self.agent.agents, v1::DismissRequest { lease: Some(self.held.lease) });
         let mut has_job = false;
@@ -196,27 +204,27 @@ impl Hired<'_> {
     }
 
     /// Resolves when the attempt is cancelled or must stop.
-    async fn unwanted(self) {
+    async fn wait_for_cancel(self) {
         tokio::select! {
             () = self.held.signals.stop.cancelled() => (),
             () = self.held.signals.cancel.cancelled() => (),
         }
     }
 
-    async fn unless_unwanted<T>(
+    async fn unless_cancelled<T>(
         self,
         work: impl Future<Output = Result<T, Box<JobEnd>>>,
     ) -> Result<T, Box<JobEnd>> {
         tokio::select! {
             done = work => done,
-            () = self.unwanted() => Err(Box::new(self.stopped())),
+            () = self.wait_for_cancel() => Err(Box::new(self.stopped())),
         }
     }
 
     /// Like [`outcome_of_exit`], but a configuration failure on the first attempt is retried. The
     /// cause may be specific to this machine.
-    fn ended(self, exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
-        let end = ended(exit, has_job, last);
+    fn outcome(self, exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
+        let end = outcome_of_exit(exit, has_job, last);
         let lost =
             end.lost || end.class == Some(FailureClass::Config) && self.held.lease.attempt == 1;
         JobEnd { lost, ..end }
@@ -224,14 +232,14 @@ impl Hired<'_> {
 
     /// Returns the outcome of an attempt that was cancelled or stopped.
     fn stopped(self) -> JobEnd {
-        JobEnd { lost: self.held.refused.is_cancelled(), ..cancelled("cancelled".to_owned()) }
+        JobEnd { lost: self.held.revoked.is_cancelled(), ..cancelled("cancelled".to_owned()) }
     }
 }
 
-impl Place<'_> {
+impl RunnerEnvironment<'_> {
     /// Returns the runner's directory as the runner sees it.
     fn root(&self) -> PathBuf {
-        self.workspace.seen().workspace.clone()
+        self.workspace.step_paths().workspace.clone()
     }
 
     fn command(
@@ -240,14 +248,16 @@ impl Place<'_> {
         more: impl IntoIterator<Item = (String, String)>,
     ) -> Command {
         let mut env = self.environment.clone();
-        let mark = env.get(TRACKING_VARIABLE).map(|it| (LASTING_VARIABLE.to_owned(), it.clone()));
+        let mark = env
+            .get(TRACKING_VARIABLE)
+            .map(|it| (STEADING_TRACKING_VARIABLE.to_owned(), it.clone()));
         env.extend(more.into_iter().chain(mark));
         let (env, user) = (env.into_iter().collect(), self.workspace.user());
         Command { argv, env, cwd: self.root(), user, ..Command::default() }
     }
 }
 
-fn not_had(what: &str, status: &Status) -> JobEnd {
+fn request_failed(what: &str, status: &Status) -> JobEnd {
     // Treat the job as lost if the lease has ended or another agent may succeed.
     let lost = is_transient(status) || status.code() == Code::FailedPrecondition;
     let class = if lost { FailureClass::AgentLost } else { FailureClass::Config };
@@ -272,7 +282,7 @@ fn cancelled(message: String) -> JobEnd {
 
 /// Converts the runner's exit status to the job's outcome. `last` is the runner's last line of
 /// output. If a runner fails without a job, provisioning for its label backs off.
-fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
+fn outcome_of_exit(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
     let class = if has_job { FailureClass::User } else { FailureClass::Config };
     match exit {
         Ok(exit) if exit.succeeded() && has_job => JobEnd::empty(),
@@ -292,32 +302,38 @@ fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobE
 
 /// An output sink that writes the runner's output to the step's log, and passes each line to a
 /// callback.
-struct Said<'a, F> {
+struct RunnerOutput<'a, F> {
     logs: &'a JobLogs,
     secrets: Secrets,
-    open: [Vec<u8>; 2],
+    partial_lines: [Vec<u8>; 2],
     last: String,
     /// Called with every line.
-    hear: F,
+    on_line: F,
 }
 
-impl<'a, F: FnMut(&str) + Send> Said<'a, F> {
+impl<'a, F: FnMut(&str) + Send> RunnerOutput<'a, F> {
     fn new(logs: &'a JobLogs, secret: &str, hear: F) -> Self {
         let secrets = Secrets::of(&[(String::new(), secret.to_owned())].into());
-        Self { logs, secrets, open: Default::default(), last: String::new(), hear }
+        Self {
+            logs,
+            secrets,
+            partial_lines: Default::default(),
+            last: String::new(),
+            on_line: hear,
+        }
     }
 }
 
-impl<F: FnMut(&str) + Send> OutputSink for Said<'_, F> {
+impl<F: FnMut(&str) + Send> OutputSink for RunnerOutput<'_, F> {
     fn write(&mut self, stream: Stream, bytes: &[u8]) {
-        let open = &mut self.open[usize::from(stream == Stream::Err)];
+        let open = &mut self.partial_lines[usize::from(stream == Stream::Err)];
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
             open.extend_from_slice(piece);
             if open.ends_with(b"\n") || open.len() > LINE_BYTES_MAX {
                 let line = self.secrets.mask(String::from_utf8_lossy(open).trim_end());
                 open.clear();
                 self.logs.append(0, format!("{line}\n").as_bytes());
-                (self.hear)(&line);
+                (self.on_line)(&line);
                 if !line.is_empty() {
                     self.last = line;
                 }
@@ -327,7 +343,7 @@ impl<F: FnMut(&str) + Send> OutputSink for Said<'_, F> {
 }
 
 /// Waits until `value` is set, and returns it.
-async fn known<T: Clone>(value: &watch::Sender<Option<T>>) -> T {
+async fn wait_for_value<T: Clone>(value: &watch::Sender<Option<T>>) -> T {
     let mut changes = value.subscribe();
     loop {
         if let Some(value) = changes.borrow_and_update().clone() {

@@ -21,7 +21,7 @@ const ROW_BYTES_MAX: usize = 60 << 10;
 const WAITING_BYTES_MAX: usize = 512 << 10;
 
 #[derive(Debug)]
-pub(super) struct Rows {
+pub(super) struct LogRows {
     logs: JobLogs,
     /// The read offset of each log stream.
     read: BTreeMap<u32, u64>,
@@ -35,7 +35,7 @@ pub(super) struct Rows {
     pub(super) steps: Vec<StepState>,
 }
 
-impl Rows {
+impl LogRows {
     /// Creates the buffer for a job with `steps` steps. `index` is the number of rows from earlier
     /// attempts.
     pub(super) fn new(logs: JobLogs, index: u64, steps: usize) -> Self {
@@ -45,7 +45,7 @@ impl Rows {
     }
 
     /// Appends a message from Steading.
-    pub(super) fn say(&mut self, text: &str) {
+    pub(super) fn push_message(&mut self, text: &str) {
         let row = |line: &str| LogRow { time: Some(now_ms()), content: line.to_owned() };
         self.waiting.extend(text.lines().map(row));
     }
@@ -59,7 +59,7 @@ impl Rows {
     }
 
     /// Discards the buffered rows, and records that the forge has `count` rows.
-    pub(super) fn lose(&mut self, count: u64) {
+    pub(super) fn discard_waiting(&mut self, count: u64) {
         (self.index, self.waiting) = (count, Vec::new());
         for step in &mut self.steps {
             step.log_index = step.log_index.min(count);
@@ -117,7 +117,7 @@ impl Rows {
         while from < len && waiting < WAITING_BYTES_MAX {
             let mut bytes = vec![0; ROW_BYTES_MAX.min((len - from) as usize)];
             if !matches!(&file, Some(Ok(file)) if file.read_exact_at(&mut bytes, from).is_ok()) {
-                self.say("[steading] cannot read part of the log");
+                self.push_message("[steading] cannot read part of the log");
                 from = len;
                 break;
             }
@@ -134,7 +134,7 @@ impl Rows {
                 None => break,
             };
             let before = self.waiting.len();
-            self.say(&String::from_utf8_lossy(&bytes[..whole]));
+            self.push_message(&String::from_utf8_lossy(&bytes[..whole]));
             waiting += whole + 64 * (self.waiting.len() - before);
             from += whole as u64;
         }
@@ -154,10 +154,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_step_has_its_own_rows_behind_those_of_earlier_attempts_however_much_it_says() {
+    fn each_step_gets_its_own_row_range_after_earlier_attempts() {
         let dir = tempfile::tempdir().unwrap();
         let logs = JobLogs::new(dir.path().to_owned());
-        let mut rows = Rows::new(logs.clone(), 7, 3);
+        let mut rows = LogRows::new(logs.clone(), 7, 3);
         let event = |index, status: Status| v1::StepProgress {
             index,
             status: status.into(),

@@ -16,8 +16,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::super::job::Job;
-use super::rows::Rows;
-use super::{AWAY_MAX, Hired, cancelled, not_had};
+use super::rows::LogRows;
+use super::{OUTAGE_TIMEOUT, RunnerAttempt, cancelled, request_failed};
 use crate::results::FORGE_TOKEN;
 use crate::runner::JobEnd;
 
@@ -27,73 +27,78 @@ const PERIOD: Duration = Duration::from_secs(1);
 
 /// How long to retry sending a result to an unreachable forge, which has abandoned the job by then.
 /// The second limit applies during a shutdown.
-const KEPT_MAX: Duration = Duration::from_secs(3 * 3_600);
-const LEAVING_MAX: Duration = Duration::from_secs(1);
+const RESULT_RETRY_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 const GONE: &str = "the forge ended the job";
 
 /// Reports one attempt to the forge.
-pub(in crate::session) struct Reporter<'a> {
-    hired: Hired<'a>,
+pub(in crate::session) struct TaskReporter<'a> {
+    hired: RunnerAttempt<'a>,
     runner: Runner,
     task: i64,
-    rows: Rows,
+    rows: LogRows,
     /// All outputs that the job declares, with empty values. For a matrix, Gitea keeps only the
     /// output names that the last job reports.
     outputs: BTreeMap<String, String>,
 }
 
 /// Registers with the forge's task, and continues its log after the rows of earlier attempts.
-async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Box<JobEnd>> {
+async fn resume_task<'a>(
+    hired: RunnerAttempt<'a>,
+    job: &mut Job,
+) -> Result<TaskReporter<'a>, Box<JobEnd>> {
     let v1::Registration { id, uuid, token, task_id: task, runtime_token, earlier, .. } =
-        hired.enlist().await?;
-    let (runner, until) =
-        (Runner { server: hired.spec.server.clone(), id, uuid, token }, Instant::now() + AWAY_MAX);
+        hired.register_runner().await?;
+    let (runner, until) = (
+        Runner { server: hired.spec.server.clone(), id, uuid, token },
+        Instant::now() + OUTAGE_TIMEOUT,
+    );
     let index = loop {
         match runner.update_log((task, 0), &[], false).await {
             Ok(index) => break index,
             // An earlier attempt may have finished the task without reporting to the coordinator.
-            Err(error) if error.is_gone() => {
+            Err(error) if error.is_runner_deleted() => {
                 return Err(Box::new(cancelled(GONE.to_owned())));
             }
-            Err(error) if Instant::now() >= until || !error.is_passing() => {
+            Err(error) if Instant::now() >= until || !error.is_transient() => {
                 return Err(Box::new(JobEnd::failed(FailureClass::Cache, error.to_string())));
             }
             Err(_) => tokio::time::sleep(PERIOD).await,
         }
     };
     let notice = hired.begin(v1::BeginJobRequest::default()).await;
-    let notice =
-        notice.map_err(|status| Box::new(not_had("permission to start the job", &status)))?;
+    let notice = notice
+        .map_err(|status| Box::new(request_failed("permission to start the job", &status)))?;
     job.secrets.insert(FORGE_TOKEN.to_owned(), runtime_token);
-    let mut rows = Rows::new(hired.logs.clone(), index, job.spec.steps.len());
+    let mut rows = LogRows::new(hired.logs.clone(), index, job.spec.steps.len());
     if !earlier.is_empty() {
-        rows.say(&format!("Restarting the job from its first step: {earlier}"));
+        rows.push_message(&format!("Restarting the job from its first step: {earlier}"));
     }
-    rows.say(&notice);
+    rows.push_message(&notice);
     let outputs = job.spec.outputs.iter().map(|(name, _)| (name.clone(), String::new())).collect();
-    Ok(Reporter { hired, runner, task, rows, outputs })
+    Ok(TaskReporter { hired, runner, task, rows, outputs })
 }
 
-impl<'a> Reporter<'a> {
+impl<'a> TaskReporter<'a> {
     /// Creates the reporter. Call this before the job does any work.
     pub(in crate::session) async fn begin(
-        hired: Hired<'a>,
+        hired: RunnerAttempt<'a>,
         job: &mut Job,
     ) -> Result<Self, Box<JobEnd>> {
-        hired.unless_unwanted(take_up(hired, job)).await
+        hired.unless_cancelled(resume_task(hired, job)).await
     }
 
     /// Runs `job` while reporting its progress, and then reports its result.
     pub(in crate::session) async fn follow(mut self, job: impl Future<Output = JobEnd>) -> JobEnd {
         let (hired, held, over) = (self.hired, self.hired.held, CancellationToken::new());
-        held.note_steps();
+        held.start_recording_steps();
         let report = async {
             while !over.is_cancelled() {
                 let began = Instant::now();
-                match self.tell(false).await {
+                match self.send_progress(false).await {
                     Ok(false) => continue,
-                    Err(error) if error.is_gone() => {
+                    Err(error) if error.is_runner_deleted() => {
                         held.signals.cancel.cancel();
                         return true;
                     }
@@ -110,8 +115,8 @@ impl<'a> Reporter<'a> {
         // receives the same rows in two concurrent calls.
         let late = async {
             over.cancelled().await;
-            let is_pressed = held.is_leaving() || held.refused.is_cancelled();
-            tokio::time::sleep(if is_pressed { LEAVING_MAX / 4 } else { 5 * PERIOD }).await;
+            let is_pressed = held.is_leaving() || held.revoked.is_cancelled();
+            tokio::time::sleep(if is_pressed { SHUTDOWN_TIMEOUT / 4 } else { 5 * PERIOD }).await;
         };
         let reported = async {
             tokio::select! {
@@ -123,12 +128,12 @@ impl<'a> Reporter<'a> {
         if is_gone && end.conclusion == Conclusion::Cancelled {
             GONE.clone_into(&mut end.message);
         }
-        if is_gone || held.refused.is_cancelled() {
+        if is_gone || held.revoked.is_cancelled() {
             return end;
         }
         let patience = async {
-            let _ = tokio::time::timeout(KEPT_MAX, hired.unwanted()).await;
-            tokio::time::sleep(if held.is_leaving() { LEAVING_MAX } else { 5 * PERIOD }).await;
+            let _ = tokio::time::timeout(RESULT_RETRY_TIMEOUT, hired.wait_for_cancel()).await;
+            tokio::time::sleep(if held.is_leaving() { SHUTDOWN_TIMEOUT } else { 5 * PERIOD }).await;
         };
         tokio::select! {
             () = self.finish(&end) => (),
@@ -141,9 +146,9 @@ impl<'a> Reporter<'a> {
     }
 
     /// Sends log rows and step states. Returns false if more rows remain.
-    async fn tell(&mut self, is_over: bool) -> Result<bool, ForgeError> {
+    async fn send_progress(&mut self, is_over: bool) -> Result<bool, ForgeError> {
         // Wait for a valid lease, because another attempt may otherwise be writing the same log.
-        self.hired.held.is_good().await;
+        self.hired.held.wait_until_valid().await;
         let is_all = self.rows.gather(self.hired.held.take_steps(), is_over);
         // Send the state even if sending the rows failed, because it serves as the job's heartbeat.
         let sent = self.send_rows(false).await;
@@ -154,17 +159,17 @@ impl<'a> Reporter<'a> {
 
     /// Sends the remaining rows and the result, retrying until the forge accepts them.
     async fn finish(&mut self, end: &JobEnd) {
-        let Hired { held, spec, .. } = self.hired;
+        let RunnerAttempt { held, spec, .. } = self.hired;
         let is_done = end.conclusion == Conclusion::Success && !end.lost;
-        let is_lost = held.has_cut_off(end)
+        let is_lost = held.was_interrupted(end)
             || end.lost
             || end.class.is_some_and(FailureClass::is_infrastructure);
         let is_cancelled =
             end.class == Some(FailureClass::Cancelled) && held.signals.cancel.is_cancelled();
-        let why = if held.has_cut_off(end) {
+        let why = if held.was_interrupted(end) {
             "the machine is shutting down"
         } else {
-            held.ended_for().unwrap_or(&end.message)
+            held.stop_reason().unwrap_or(&end.message)
         };
         let (result, last) = match () {
             () if is_done => (Some(Conclusion::Success), "Job succeeded".to_owned()),
@@ -178,11 +183,11 @@ impl<'a> Reporter<'a> {
         let (mut last, mut is_closed) = (Some(last), false);
         loop {
             let told = async {
-                while last.is_some() && !self.tell(true).await? {}
+                while last.is_some() && !self.send_progress(true).await? {}
                 // Add a final row, because the forge closes a log only in a call that contains a
                 // new row.
-                last.take().iter().for_each(|last| self.rows.say(last));
-                held.is_good().await;
+                last.take().iter().for_each(|last| self.rows.push_message(last));
+                held.wait_until_valid().await;
                 if !is_closed {
                     self.send_rows(result.is_some()).await?;
                     is_closed = true;
@@ -198,10 +203,10 @@ impl<'a> Reporter<'a> {
                 self.send_state(result, &outputs).await
             };
             match told.await {
-                Err(error) if error.is_passing() && !error.is_gone() => {
+                Err(error) if error.is_transient() && !error.is_runner_deleted() => {
                     tokio::time::sleep(PERIOD).await
                 }
-                Err(error) if !error.is_gone() => {
+                Err(error) if !error.is_runner_deleted() => {
                     return tracing::warn!(%error, "the forge rejected the job's result");
                 }
                 Ok(()) | Err(_) => return,
@@ -210,24 +215,25 @@ impl<'a> Reporter<'a> {
     }
 
     async fn send_rows(&mut self, no_more: bool) -> Result<(), ForgeError> {
-        let Rows { index, waiting, .. } = &self.rows;
+        let LogRows { index, waiting, .. } = &self.rows;
         if !waiting.is_empty() {
             let all = index + waiting.len() as u64;
             let count = match self.runner.update_log((self.task, *index), waiting, no_more).await {
                 // An earlier attempt closed the log but did not send its result. Drop the rows, and
                 // still send this attempt's result.
-                Err(error) if error.takes_no_rows() => all,
+                Err(error) if error.is_log_closed() => all,
                 // The forge would reject the same rows again, so replace them with a note.
                 Err(error) if matches!(error.status(), Some(400 | 403 | 413)) => {
                     let note =
                         format!("[steading] {} log lines were dropped: {error}", waiting.len());
                     let row = LogRow { time: Some(now_ms()), content: note };
                     let noted = self.runner.update_log((self.task, *index), &[row], no_more).await;
-                    if noted.as_ref().is_err_and(|it| it.is_passing() || it.status() == Some(403)) {
+                    if noted.as_ref().is_err_and(|it| it.is_transient() || it.status() == Some(403))
+                    {
                         // The note failed too, so the rows' content was not the cause. Retry later.
-                        return Err(ForgeError::Away(error.to_string()));
+                        return Err(ForgeError::Unreachable(error.to_string()));
                     }
-                    self.rows.lose(noted.unwrap_or(*index));
+                    self.rows.discard_waiting(noted.unwrap_or(*index));
                     return Ok(());
                 }
                 count => count?,
@@ -253,7 +259,7 @@ impl<'a> Reporter<'a> {
                 call: "UpdateTask".to_owned(),
                 status: 401,
                 said,
-                rest: None,
+                retry_after: None,
             });
         }
         Ok(())

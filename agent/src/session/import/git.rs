@@ -7,18 +7,18 @@ use std::time::{Duration, Instant};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use steading_model::FailureClass;
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use tokio_util::sync::CancellationToken;
 
 use crate::logs::JobLogs;
 use crate::process::{Command, OutputSink, Stream, SupervisorError};
 use crate::supervisor::Supervisor;
-use crate::uses::is_settled;
+use crate::uses::is_permanent_error;
 
 /// Size limits in bytes for Git's standard output, and for the part of its standard error that is
 /// kept.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
-const COMPLAINT_BYTES_MAX: usize = 16 << 10;
+const STDOUT_BYTES_MAX: usize = 256 << 20;
+const STDERR_BYTES_MAX: usize = 16 << 10;
 
 /// Git settings that keep the repository's code from running and the token from reaching any other
 /// URL.
@@ -37,12 +37,12 @@ const SETTINGS: [(&str, &str); 9] = [
 
 /// Why a source fetch failed. With the class `User`, a retry would fail in the same way.
 #[derive(Debug)]
-pub(super) struct Stopped(pub(super) FailureClass, pub(super) String);
+pub(super) struct FetchError(pub(super) FailureClass, pub(super) String);
 
 pub(super) struct Git<'a> {
     pub(super) supervisor: &'a mut Supervisor,
     pub(super) env: Vec<(String, String)>,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     pub(super) user: Option<(u32, u32)>,
     pub(super) until: Instant,
     pub(super) cancel: &'a CancellationToken,
@@ -83,22 +83,26 @@ pub(super) fn environment(
 
 impl Git<'_> {
     /// Runs `git fetch OPTIONS origin REFSPECS`, with `wanted` as the refspecs.
-    pub(super) async fn fetch(&mut self, options: &[&str], wanted: &[&str]) -> Result<(), Stopped> {
+    pub(super) async fn fetch(
+        &mut self,
+        options: &[&str],
+        wanted: &[&str],
+    ) -> Result<(), FetchError> {
         let arguments = [&["fetch", "--quiet", "--no-tags"], options, &["origin"], wanted].concat();
         self.logs.append(0, format!("git {}\n", arguments.join(" ")).as_bytes());
         self.bytes(&arguments).await.map(drop)
     }
 
     /// Runs Git, and returns its output without trailing whitespace.
-    pub(super) async fn text(&mut self, arguments: &[&str]) -> Result<String, Stopped> {
+    pub(super) async fn text(&mut self, arguments: &[&str]) -> Result<String, FetchError> {
         Ok(String::from_utf8_lossy(&self.bytes(arguments).await?).trim_end().to_owned())
     }
 
-    pub(super) async fn bytes(&mut self, arguments: &[&str]) -> Result<Vec<u8>, Stopped> {
+    pub(super) async fn bytes(&mut self, arguments: &[&str]) -> Result<Vec<u8>, FetchError> {
         let command = Command {
             argv: ["git"].iter().chain(arguments).map(|&word| word.to_owned()).collect(),
             env: self.env.clone(),
-            cwd: self.folder.clone(),
+            cwd: self.dir.clone(),
             user: self.user,
             timeout: Some(
                 self.until.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)),
@@ -106,29 +110,32 @@ impl Git<'_> {
             ..Command::default()
         };
         let mut said =
-            Said { answer: Vec::new(), complaint: Vec::new(), enough: self.cancel.child_token() };
+            GitOutput { stdout: Vec::new(), stderr: Vec::new(), enough: self.cancel.child_token() };
         let enough = said.enough.clone();
         let exit = self.supervisor.run(command, &mut said, &enough).await;
         let stopped =
-            |class, why: &str| Err(Stopped(class, format!("git {}: {why}", arguments[0])));
+            |class, why: &str| Err(FetchError(class, format!("git {}: {why}", arguments[0])));
         match exit {
             _ if self.cancel.is_cancelled() => stopped(FailureClass::Cancelled, "cancelled"),
             _ if enough.is_cancelled() => {
                 stopped(FailureClass::User, "the commit has too many files")
             }
-            Ok(exit) if exit.succeeded() => Ok(said.answer),
+            Ok(exit) if exit.succeeded() => Ok(said.stdout),
             Ok(exit) if exit.fenced => stopped(FailureClass::AgentLost, "the job's lease expired"),
             Ok(exit) if exit.timed_out => {
                 stopped(FailureClass::User, "timed out fetching the commit")
             }
             Ok(_) => {
-                self.logs.append(0, &said.complaint);
-                let complaint = String::from_utf8_lossy(&said.complaint);
-                let class =
-                    if is_settled(&complaint) { FailureClass::User } else { FailureClass::Config };
+                self.logs.append(0, &said.stderr);
+                let complaint = String::from_utf8_lossy(&said.stderr);
+                let class = if is_permanent_error(&complaint) {
+                    FailureClass::User
+                } else {
+                    FailureClass::Config
+                };
                 stopped(
                     class,
-                    head(
+                    truncate_utf8(
                         complaint
                             .trim()
                             .lines()
@@ -146,19 +153,19 @@ impl Git<'_> {
     }
 }
 
-struct Said {
-    answer: Vec<u8>,
-    complaint: Vec<u8>,
+struct GitOutput {
+    stdout: Vec<u8>,
+    stderr: Vec<u8>,
     enough: CancellationToken,
 }
 
-impl OutputSink for Said {
+impl OutputSink for GitOutput {
     fn write(&mut self, stream: Stream, bytes: &[u8]) {
         match stream {
-            Stream::Out if self.answer.len() > ANSWER_BYTES_MAX => self.enough.cancel(),
-            Stream::Out => self.answer.extend_from_slice(bytes),
-            Stream::Err if self.complaint.len() > COMPLAINT_BYTES_MAX => (),
-            Stream::Err => self.complaint.extend_from_slice(bytes),
+            Stream::Out if self.stdout.len() > STDOUT_BYTES_MAX => self.enough.cancel(),
+            Stream::Out => self.stdout.extend_from_slice(bytes),
+            Stream::Err if self.stderr.len() > STDERR_BYTES_MAX => (),
+            Stream::Err => self.stderr.extend_from_slice(bytes),
         }
     }
 }

@@ -19,19 +19,19 @@ use std::time::{Duration, Instant};
 use steading_base::{blocking, now_ms};
 use steading_cas::source::{self, Depth, Files, History};
 use steading_cas::tree::ENTRIES_MAX;
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, Digest, FailureClass};
-use steading_pipeline::import::{Changed, ImportSpec, Imported, NO_MERGE, OUTPUT, TOKEN};
+use steading_pipeline::import::{DiffBase, ImportSpec, Imported, NO_MERGE, OUTPUT, TOKEN};
 use steading_proto::v1;
 
 use super::Agent;
-use super::held::Held;
+use super::held::HeldLease;
 use super::job::Job;
 use crate::logs::JobLogs;
 use crate::runner::JobEnd;
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
-use git::{Git, Stopped};
+use git::{FetchError, Git};
 
 /// Maximum total size of a commit's files, in bytes.
 const FILES_BYTES_MAX: u64 = 2 << 30;
@@ -41,23 +41,23 @@ const CHANGED_BYTES_MAX: usize = 1 << 20;
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// The fetch depths tried in turn when searching for a merge base.
-const DEEPER: [&str; 2] = ["--depth=64", "--depth=4096"];
+const MERGE_BASE_DEPTHS: [&str; 2] = ["--depth=64", "--depth=4096"];
 
 /// Number of attempts to fetch a pull request's merge commit, and the delay between them. GitHub
 /// creates that commit some time after it sends the webhook.
 const MERGE_TRIES: u32 = 8;
 const MERGE_PAUSE: Duration = Duration::from_secs(2);
 
-pub(super) struct Import<'a> {
+pub(super) struct SourceFetch<'a> {
     pub(super) agent: &'a Agent,
-    pub(super) held: &'a Held,
+    pub(super) held: &'a HeldLease,
     pub(super) job: &'a Job,
     pub(super) spec: &'a ImportSpec,
     pub(super) workspace: &'a Workspace,
     pub(super) logs: &'a JobLogs,
 }
 
-impl Import<'_> {
+impl SourceFetch<'_> {
     /// Runs the fetch as the only step of its job.
     pub(super) async fn run(
         self,
@@ -68,13 +68,13 @@ impl Import<'_> {
         let (name, started_ms) = (format!("Fetch {}", spec.git_ref), now_ms());
         let status = v1::step_progress::Status::Running.into();
         let running = v1::StepProgress { name, status, started_ms, ..Default::default() };
-        agent.tell_step(held, running.clone());
+        agent.report_step(held, running.clone());
         let (token, cancel) =
             (job.secrets.get(TOKEN).map_or("", String::as_str), held.signals.cancel.child_token());
         let mut git = Git {
             supervisor,
             env: git::environment(environment, &spec.url, token),
-            folder: workspace.seen().workspace.clone(),
+            dir: workspace.step_paths().workspace.clone(),
             user: workspace.user(),
             until: Instant::now() + Duration::from_millis(job.spec.timeout_ms),
             cancel: &cancel,
@@ -86,7 +86,7 @@ impl Import<'_> {
             std::future::pending().await
         };
         let imported = tokio::select! {
-            imported = self.bring(&mut git) => imported,
+            imported = self.fetch_and_snapshot(&mut git) => imported,
             never = stopped => never,
         };
         let mut end = JobEnd::empty();
@@ -96,23 +96,23 @@ impl Import<'_> {
                     .outputs
                     .insert(OUTPUT.to_owned(), serde_json::json!(imported).to_string());
             }
-            Err(Stopped(class, message)) => {
+            Err(FetchError(class, message)) => {
                 logs.append(0, format!("##[error]{message}\n").as_bytes());
                 end.conclusion = if class == FailureClass::Cancelled {
                     Conclusion::Cancelled
                 } else {
                     Conclusion::Failure
                 };
-                end.lost = class == FailureClass::AgentLost || held.refused.is_cancelled();
+                end.lost = class == FailureClass::AgentLost || held.revoked.is_cancelled();
                 (end.class, end.message) = (Some(class), message);
             }
         }
         end.counts.executed = 1;
-        end.result.steps.push(end.of_step(&running));
+        end.result.steps.push(end.interrupted_step_result(&running));
         end
     }
 
-    async fn bring(&self, git: &mut Git<'_>) -> Result<Imported, Stopped> {
+    async fn fetch_and_snapshot(&self, git: &mut Git<'_>) -> Result<Imported, FetchError> {
         let spec = self.spec;
         let is_sha256 = spec.wanted.len() == 64 && !spec.wanted.contains('/');
         let format = if is_sha256 { "--object-format=sha256" } else { "--object-format=sha1" };
@@ -126,18 +126,18 @@ impl Import<'_> {
         let (author, message) = said.split_once('\0').unwrap_or_default();
 
         let (root, sources) =
-            (self.workspace.open().map_err(passing)?, self.agent.config.actions.sources.clone());
-        let found = blocking(move || workflows::read(&root, &sources)).await.map_err(passing)?;
-        let found = found.map_err(|why| Stopped(FailureClass::User, why))?;
+            (self.workspace.open().map_err(retryable)?, self.agent.config.actions.sources.clone());
+        let found = blocking(move || workflows::read(&root, &sources)).await.map_err(retryable)?;
+        let found = found.map_err(|why| FetchError(FailureClass::User, why))?;
         let mut imported = Imported {
-            message: head(message, MESSAGE_BYTES_MAX).to_owned(),
-            author: head(author, steading_model::limits::NAME_BYTES_MAX).to_owned(),
+            message: truncate_utf8(message, MESSAGE_BYTES_MAX).to_owned(),
+            author: truncate_utf8(author, steading_model::limits::NAME_BYTES_MAX).to_owned(),
             commit,
             workflows: found.paths,
             texts: found.texts,
             ..Imported::default()
         };
-        if found.ask_for_paths {
+        if found.has_path_filter {
             imported.changed = self.changed(git, &imported.commit).await?;
         }
         if !imported.workflows.is_empty() {
@@ -149,7 +149,7 @@ impl Import<'_> {
     }
 
     /// Fetches the requested commit, and returns its ID.
-    async fn fetch(&self, git: &mut Git<'_>) -> Result<String, Stopped> {
+    async fn fetch(&self, git: &mut Git<'_>) -> Result<String, FetchError> {
         let ImportSpec { wanted, merges, .. } = self.spec;
         if merges.is_empty() {
             git.fetch(&["--depth=1"], &[wanted]).await?;
@@ -158,7 +158,9 @@ impl Import<'_> {
         for _ in 0..MERGE_TRIES {
             let parents = match git.fetch(&["--depth=2"], &[wanted]).await {
                 Ok(()) => git.text(&["rev-list", "--parents", "-1", "FETCH_HEAD"]).await?,
-                Err(Stopped(_, why)) if why.contains("couldn't find remote ref") => String::new(),
+                Err(FetchError(_, why)) if why.contains("couldn't find remote ref") => {
+                    String::new()
+                }
                 Err(stopped) => return Err(stopped),
             };
             // Accept only a merge of the event's head commit. A later commit on the pull request
@@ -171,14 +173,14 @@ impl Import<'_> {
             }
             git.cancel.run_until_cancelled(tokio::time::sleep(MERGE_PAUSE)).await;
         }
-        Err(Stopped(FailureClass::User, format!("{NO_MERGE} with its base")))
+        Err(FetchError(FailureClass::User, format!("{NO_MERGE} with its base")))
     }
 
     /// Whether `commit` is the tip of the pull request's base branch.
-    async fn is_base(&self, git: &mut Git<'_>, commit: &str) -> Result<bool, Stopped> {
+    async fn is_base(&self, git: &mut Git<'_>, commit: &str) -> Result<bool, FetchError> {
         let ImportSpec { moved_onto, changed, .. } = self.spec;
         match changed {
-            Changed::Beside(base) if !moved_onto.is_empty() && moved_onto != commit => {
+            DiffBase::Beside(base) if !moved_onto.is_empty() && moved_onto != commit => {
                 let listed = git.text(&["ls-remote", "origin", base]).await?;
                 Ok(listed.lines().any(|line| line.split_once('\t') == Some((commit, base))))
             }
@@ -190,7 +192,7 @@ impl Import<'_> {
         &self,
         git: &mut Git<'_>,
         commit: &str,
-    ) -> Result<Option<Vec<String>>, Stopped> {
+    ) -> Result<Option<Vec<String>>, FetchError> {
         let ImportSpec { merges, changed, first, merged, .. } = self.spec;
         let until = if merged.is_empty() { commit } else { merged };
         let since = match changed {
@@ -199,17 +201,17 @@ impl Import<'_> {
                 unless_gone(git.fetch(&["--depth=2"], &[first]).await)?;
                 git.text(&["rev-parse", "--verify", "--quiet", &format!("{first}^")]).await.ok()
             }
-            Changed::Unknown => None,
-            Changed::Since(base) if !merged.is_empty() => {
-                parting(git, base, merged).await?.filter(|it| it != merged)
+            DiffBase::Unknown => None,
+            DiffBase::Since(base) if !merged.is_empty() => {
+                merge_base(git, base, merged).await?.filter(|it| it != merged)
             }
             // After a force push, the previous commit may no longer exist.
-            Changed::Since(before) => {
+            DiffBase::Since(before) => {
                 unless_gone(git.fetch(&["--depth=1"], &[before]).await)?.map(|()| before.clone())
             }
             // If the pull request has been merged in the meantime, its diff would be empty. Report
             // the changes as unknown instead.
-            Changed::Beside(branch) => parting(git, branch, commit)
+            DiffBase::Beside(branch) => merge_base(git, branch, commit)
                 .await?
                 .filter(|it| it != commit || !self.spec.git_ref.starts_with("refs/pull/")),
         };
@@ -228,7 +230,7 @@ impl Import<'_> {
         git: &mut Git<'_>,
         commit: &str,
         depths: &[Depth],
-    ) -> Result<(), Stopped> {
+    ) -> Result<(), FetchError> {
         const TAGS: &str = "+refs/tags/*:refs/tags/*";
         if depths.iter().any(|depth| depth.commits == 0) {
             // This depth is equivalent to `--unshallow`, but also works in a complete repository.
@@ -253,10 +255,10 @@ impl Import<'_> {
 
     /// Uploads the snapshot and records it as artifacts. The artifacts protect it from garbage
     /// collection until the event's runs refer to it.
-    async fn store(&self, imported: &mut Imported, depths: Vec<Depth>) -> Result<(), Stopped> {
-        let (blobs, folder) = (self.job.blobs.keeping(), self.workspace.dir());
+    async fn store(&self, imported: &mut Imported, depths: Vec<Depth>) -> Result<(), FetchError> {
+        let (blobs, folder) = (self.job.blobs.pinning(), self.workspace.dir());
         let store =
-            blobs.local().cloned().ok_or_else(|| passing("the agent has no local blob store"))?;
+            blobs.local().cloned().ok_or_else(|| retryable("the agent has no local blob store"))?;
         let history = History {
             submodules: false,
             is_from_forge: true,
@@ -267,19 +269,19 @@ impl Import<'_> {
         };
         let take = move || {
             let memos = tempfile::tempdir()?;
-            let files = Files::of(&folder, &history)?;
+            let files = Files::list(&folder, &history)?;
             anyhow::Ok(source::snapshot_with(&store, files, &memos.path().join("memo"), &history)?)
         };
         let source = blocking(take)
             .await
-            .map_err(passing)?
-            .map_err(|error| passing(format!("{error:#}")))?;
-        if let Some(why) = source.without {
-            return Err(passing(format!("cannot capture the commit's Git history: {why}")));
+            .map_err(retryable)?
+            .map_err(|error| retryable(format!("{error:#}")))?;
+        if let Some(why) = source.no_history_reason {
+            return Err(retryable(format!("cannot capture the commit's Git history: {why}")));
         }
         for (name, root) in [("source", Some(source.root)), ("git", source.repository)] {
             let Some(root) = root else { continue };
-            blobs.upload_tree(&root).await.map_err(passing)?;
+            blobs.upload_tree(&root).await.map_err(retryable)?;
             let (name, root_digest, files, bytes) =
                 (name.to_owned(), root.to_string(), source.files, source.bytes);
             let artifact = Some(v1::Artifact { name, root_digest, files, bytes });
@@ -292,7 +294,7 @@ impl Import<'_> {
                 .agent
                 .agents
                 .call(&request, async |mut it, request| it.record_artifact(request).await);
-            recorded.await.map_err(|status| passing(status.message()))?;
+            recorded.await.map_err(|status| retryable(status.message()))?;
         }
         imported.source = source.root.to_string();
         imported.git = source.repository.as_ref().map(Digest::to_string).unwrap_or_default();
@@ -301,8 +303,12 @@ impl Import<'_> {
 }
 
 /// Returns the merge base of `base` and `head`, fetching more history as necessary.
-async fn parting(git: &mut Git<'_>, base: &str, head: &str) -> Result<Option<String>, Stopped> {
-    for depth in DEEPER {
+async fn merge_base(
+    git: &mut Git<'_>,
+    base: &str,
+    head: &str,
+) -> Result<Option<String>, FetchError> {
+    for depth in MERGE_BASE_DEPTHS {
         let fetched = git.fetch(&[depth], &[&format!("+{base}:refs/beside"), head]).await;
         if unless_gone(fetched)?.is_some()
             && let Ok(found) = git.text(&["merge-base", "refs/beside", head]).await
@@ -315,7 +321,7 @@ async fn parting(git: &mut Git<'_>, base: &str, head: &str) -> Result<Option<Str
 
 /// Checks a commit's size before checkout, because a few Git objects can expand to any number of
 /// files. `listed` is the output of `git ls-tree -l -z`.
-fn check_size(listed: &[u8]) -> Result<(), Stopped> {
+fn check_size(listed: &[u8]) -> Result<(), FetchError> {
     let (mut files, mut bytes) = (0_usize, 0_u64);
     for line in listed.split(|byte| *byte == 0) {
         let size = line
@@ -327,7 +333,7 @@ fn check_size(listed: &[u8]) -> Result<(), Stopped> {
     }
     match files <= ENTRIES_MAX && bytes <= FILES_BYTES_MAX {
         true => Ok(()),
-        false => Err(Stopped(
+        false => Err(FetchError(
             FailureClass::User,
             format!(
                 "the commit is too large: {} MiB in {files} files; the limits are 2 GiB and \
@@ -339,13 +345,13 @@ fn check_size(listed: &[u8]) -> Result<(), Stopped> {
 }
 
 /// Maps a permanent fetch error, such as a missing ref, to `None`.
-fn unless_gone<T>(fetched: Result<T, Stopped>) -> Result<Option<T>, Stopped> {
+fn unless_gone<T>(fetched: Result<T, FetchError>) -> Result<Option<T>, FetchError> {
     match fetched {
-        Err(Stopped(FailureClass::User, _)) => Ok(None),
+        Err(FetchError(FailureClass::User, _)) => Ok(None),
         other => other.map(Some),
     }
 }
 
-fn passing(why: impl ToString) -> Stopped {
-    Stopped(FailureClass::Config, why.to_string())
+fn retryable(why: impl ToString) -> FetchError {
+    FetchError(FailureClass::Config, why.to_string())
 }

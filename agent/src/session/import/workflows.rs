@@ -8,11 +8,11 @@ use std::path::{Component, Path, PathBuf};
 use steading_cas::Dir;
 use steading_cas::source::Depth;
 use steading_model::limits::{PIPELINE_BYTES_MAX, WORKFLOWS_MAX};
-use steading_pipeline::import::{FOLDERS, OVERLAY_FILE};
-use steading_pipeline::{gather, parse_with};
+use steading_pipeline::import::{OVERLAY_FILE, WORKFLOW_DIRECTORIES};
+use steading_pipeline::{gather_called_workflows, parse_with};
 use tokio::runtime::Handle;
 
-use crate::depths::asked_history;
+use crate::depths::required_history;
 use crate::uses::{ActionSource, Commits, fetch_workflow};
 
 /// Limits on the total size in bytes and on the number of files read.
@@ -26,7 +26,7 @@ pub(super) struct Workflows {
     /// The history depths that the workflows' checkouts need.
     pub(super) depths: BTreeSet<Depth>,
     /// Whether any workflow has a path filter.
-    pub(super) ask_for_paths: bool,
+    pub(super) has_path_filter: bool,
 }
 
 /// Reads the workflows under `root`, without following symlinks out of it. This function blocks.
@@ -35,7 +35,10 @@ pub(super) struct Workflows {
 ///
 /// The workflows exceed the limits on number or size.
 pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, String> {
-    let paths = FOLDERS.iter().map(|folder| listed(root, folder)).find(|paths| !paths.is_empty());
+    let paths = WORKFLOW_DIRECTORIES
+        .iter()
+        .map(|folder| listed(root, folder))
+        .find(|paths| !paths.is_empty());
     let mut all = Workflows { paths: paths.unwrap_or_default(), ..Workflows::default() };
     if all.paths.len() > WORKFLOWS_MAX {
         return Err(format!(
@@ -65,14 +68,14 @@ pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, St
     let overlay = text_of(OVERLAY_FILE)?;
     for path in &all.paths {
         let Some(workflow) = text_of(path)? else { continue };
-        let called = gather(path, workflow.as_bytes(), &mut text_of)?;
+        let called = gather_called_workflows(path, workflow.as_bytes(), &mut text_of)?;
         let overlay = overlay.as_ref().map(String::as_bytes);
         // Skip an invalid workflow. The leader reports its errors.
         let Ok(parsed) = parse_with(path, workflow.as_bytes(), overlay, &called) else { continue };
         let bytes_of = |path: &str| Some(text(root, path)?.ok()?.into_bytes());
-        all.depths.extend(asked_history(&parsed.pipeline, &bytes_of).depths);
+        all.depths.extend(required_history(&parsed.pipeline, &bytes_of).depths);
         let mut filters = parsed.pipeline.on.iter().flat_map(|trigger| &trigger.filters);
-        all.ask_for_paths |= filters.any(|filter| filter.name.starts_with("paths"));
+        all.has_path_filter |= filters.any(|filter| filter.name.starts_with("paths"));
     }
     Ok(all)
 }

@@ -8,7 +8,7 @@ use steading_capabilities::skip;
 use super::*;
 
 #[test]
-fn tools_of_the_machine_lie_where_actions_look() {
+fn host_tools_are_added_to_the_tool_cache() {
     let dir = tempfile::tempdir().unwrap();
     let program = |path: &str, says: &str| {
         let path = dir.path().join(path);
@@ -42,7 +42,7 @@ fn tools_of_the_machine_lie_where_actions_look() {
     ];
     for_builds.iter().for_each(|it| program(&format!("pyenv/versions/3.11.7/{it}"), "x"));
     fs::write(dir.path().join("sdk/VERSION"), "go1.27.3\ntime x\n").unwrap();
-    let at = Where {
+    let at = ToolSearchPaths {
         path: std::env::join_paths(["bin", "sdk/bin", "none"].map(|name| dir.path().join(name)))
             .unwrap()
             .into_string()
@@ -57,7 +57,7 @@ fn tools_of_the_machine_lie_where_actions_look() {
         offer(&find(action, &[], &at), &workspace).unwrap();
     }
     let arch = if cfg!(target_arch = "aarch64") { "arm64" } else { "x64" };
-    let tools = &workspace.seen().tools;
+    let tools = &workspace.step_paths().tools;
     for (tool, inside) in [
         ("node/24.1.0", "bin/npm"),
         ("Python/3.12.4", "bin/python3"),
@@ -87,7 +87,7 @@ fn tools_of_the_machine_lie_where_actions_look() {
         own.join("bin/corepack").canonicalize().unwrap().starts_with(own.canonicalize().unwrap())
     );
     program("bin/node", "v24.1.0 # another one");
-    fs::remove_file(tools.join(format!("go/1.27.3/{arch}.{OFFERED}"))).unwrap();
+    fs::remove_file(tools.join(format!("go/1.27.3/{arch}.{MARKER_SUFFIX}"))).unwrap();
     fs::remove_dir_all(tools.join("go/1.27.3").join(arch)).unwrap();
     fs::remove_dir_all(dir.path().join("pyenv/versions/3.9.1")).unwrap();
     fs::create_dir(tools.join("Python/3.14.0")).unwrap();
@@ -100,7 +100,7 @@ fn tools_of_the_machine_lie_where_actions_look() {
 }
 
 #[test]
-fn the_machines_own_tools_stay_its_own() {
+fn host_tool_files_keep_their_owner() {
     if !nix::unistd::geteuid().is_root() {
         skip("root", "only root can change the owner of a file");
         return;
@@ -111,7 +111,7 @@ fn the_machines_own_tools_stay_its_own() {
     fs::write(dir.path().join("sdk/bin/go"), "").unwrap();
     fs::write(dir.path().join("sdk/VERSION"), "go1.27.3\n").unwrap();
     let path = dir.path().join("sdk/bin").display().to_string();
-    let found = find("setup-go", &[], &Where { path, home: None, pyenv: None });
+    let found = find("setup-go", &[], &ToolSearchPaths { path, home: None, pyenv: None });
     assert_eq!(found.len(), 1);
     let workspace = Workspace::create(dir.path().join("work/0"), Some((70_000, 70_000)));
     offer(&found, &workspace.unwrap()).unwrap();
@@ -121,8 +121,8 @@ fn the_machines_own_tools_stay_its_own() {
 }
 
 #[test]
-fn what_is_installed_for_an_offered_python_is_the_jobs() {
-    let at = Where { path: "/usr/bin".to_owned(), home: None, pyenv: None };
+fn offered_python_installs_packages_into_the_jobs_directory() {
+    let at = ToolSearchPaths { path: "/usr/bin".to_owned(), home: None, pyenv: None };
     let found = find("setup-python", &[], &at);
     let Some(Tool { version, .. }) = found.first() else {
         skip("python", "/usr/bin has no Python");
@@ -132,7 +132,7 @@ fn what_is_installed_for_an_offered_python_is_the_jobs() {
     let workspace = Workspace::create(dir.path().join("work/0"), None).unwrap();
     offer(&found, &workspace).unwrap();
     let arch = if cfg!(target_arch = "aarch64") { "arm64" } else { "x64" };
-    let root = workspace.seen().tools.join("Python").join(version).join(arch);
+    let root = workspace.step_paths().tools.join("Python").join(version).join(arch);
     let ask = "import os, sys, sysconfig; print(sys.prefix == sys.base_prefix, os.path.realpath(sysconfig.get_path('purelib', \
         getattr(sysconfig, 'get_preferred_scheme', lambda it: 'posix_prefix')('prefix'))))";
     let own = root.canonicalize().unwrap();
@@ -140,7 +140,8 @@ fn what_is_installed_for_an_offered_python_is_the_jobs() {
     for (who, is_installed) in
         [("", "False"), ("# from python.get_interpreter_info import main", "True")]
     {
-        let said = said(&root.join("bin/python3"), &["-I", "-c", &format!("{ask}{who}")]).unwrap();
+        let said = capture_stdout(&root.join("bin/python3"), &["-I", "-c", &format!("{ask}{who}")])
+            .unwrap();
         assert!(said.starts_with(&format!("{is_installed} {}/lib/", own.display())), "{said}");
         assert!(said.trim().ends_with("/site-packages"), "{said}");
     }
@@ -148,25 +149,25 @@ fn what_is_installed_for_an_offered_python_is_the_jobs() {
         let ask = format!(
             "import sys; __name__ = '{module}'; print(getattr(sys, 'real_prefix', 0) == sys.prefix)"
         );
-        assert_eq!(said(&root.join("bin/python3"), &["-c", &ask]).unwrap(), is_base);
+        assert_eq!(capture_stdout(&root.join("bin/python3"), &["-c", &ask]).unwrap(), is_base);
     }
     // uv must not see the host's standard library directory, which may contain an
     // `EXTERNALLY-MANAGED` marker.
     let ask = "import sysconfig; print(sysconfig.get_path('stdlib')) # get_interpreter_info";
     assert!(
-        said(&root.join("bin/python3"), &["-I", "-c", ask])
+        capture_stdout(&root.join("bin/python3"), &["-I", "-c", ask])
             .unwrap()
             .starts_with(&*root.to_string_lossy())
     );
     let ask = "import sys; print(sum(it.endswith('-packages') for it in sys.path))";
     assert_eq!(
-        said(&root.join("bin/python3"), &["-I", "-c", ask]).unwrap(),
+        capture_stdout(&root.join("bin/python3"), &["-I", "-c", ask]).unwrap(),
         "1\n",
         "none is seen twice"
     );
     let has_pip = Command::new("/usr/bin/python3").args(["-c", "import pip"]).output();
     if has_pip.is_ok_and(|output| output.status.success()) {
-        let said = said(&root.join("bin/pip"), &["--version"]).unwrap();
+        let said = capture_stdout(&root.join("bin/pip"), &["--version"]).unwrap();
         assert!(said.starts_with("pip "), "{said}");
     }
 }

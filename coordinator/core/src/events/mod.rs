@@ -14,10 +14,10 @@ use steading_model::limits::{HEADS_PER_PROPOSAL_MAX, PROJECT_PATTERNS_MAX, REF_B
 use steading_model::{ProjectId, Role, SpiffeId};
 
 use crate::effect::Rejection;
-use crate::forges::{Account, Head, Move, NewRepository, Repository, Workflow};
+use crate::forges::{ForgeAccount, Head, HeadUpdate, NewRepository, Repository, Workflow};
 use crate::level::{LEVEL_FIFTH, LEVEL_FOURTEENTH};
-use crate::limits::{at_most, one_more_kept};
-use crate::state::{State, Turn};
+use crate::limits::{at_most, check_permanent_capacity};
+use crate::state::{ApplyContext, State};
 use crate::table::{Row, Table};
 
 const FORGES_MAX: usize = 100;
@@ -32,11 +32,11 @@ const ROW_BYTES_MAX: usize = 8 << 10;
 
 impl State {
     /// All forge accounts, sorted by name.
-    pub fn accounts(&self) -> impl Iterator<Item = (&str, &Account)> {
+    pub fn accounts(&self) -> impl Iterator<Item = (&str, &ForgeAccount)> {
         self.accounts.iter().map(|(name, row)| (name.as_str(), row.as_ref()))
     }
 
-    pub fn account(&self, name: &str) -> Option<&Account> {
+    pub fn account(&self, name: &str) -> Option<&ForgeAccount> {
         self.accounts.get(&name.to_owned()).map(Arc::as_ref)
     }
 
@@ -55,7 +55,7 @@ impl State {
 
     /// The repository's known heads with their commits, sorted by name.
     pub fn heads<'a>(&'a self, repository: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
-        below(&self.heads, repository).map(|(name, row)| (name, row.commit.as_str()))
+        repository_rows(&self.heads, repository).map(|(name, row)| (name, row.commit.as_str()))
     }
 
     /// The last known commit of a head, or an empty string.
@@ -70,14 +70,14 @@ impl State {
 
     /// The workflows on the repository's default branch, sorted by path.
     pub fn workflows<'a>(&'a self, repository: &'a str) -> impl Iterator<Item = &'a Workflow> {
-        below(&self.workflows, repository).map(|(_, row)| row)
+        repository_rows(&self.workflows, repository).map(|(_, row)| row)
     }
 
     /// Sets a forge account, or removes it if `account` is `None`.
     pub(crate) fn set_account(
         &mut self,
         name: String,
-        account: Option<Account>,
+        account: Option<ForgeAccount>,
     ) -> Result<(), Rejection> {
         self.check_level(LEVEL_FIFTH)?;
         SpiffeId::new("cluster", Role::Client, &name).map_err(|_| Rejection::MemberName)?;
@@ -117,12 +117,12 @@ impl State {
             return Err(Rejection::RepositoryTaken { repository: other.to_owned(), project });
         }
         if self.repository(&name).is_some_and(|it| !is_it(it)) {
-            self.forget_repository(&name);
+            self.remove_repository(&name);
         }
-        let mut project = self.configure(&new.project)?;
+        let mut project = self.mark_configured(&new.project)?;
         if !project.repositories.contains(&name) {
             self.check_repository_is_free(project.id, &name)?;
-            one_more_kept(
+            check_permanent_capacity(
                 "repositories in the project",
                 project.repositories.len(),
                 PROJECT_PATTERNS_MAX,
@@ -131,19 +131,23 @@ impl State {
             self.set_project(&new.project.name, Some(project));
         }
         let (is_known, listed) =
-            self.repository(&name).map_or((false, 0), |it| (it.is_known, it.listed));
-        let row = Repository { definition: Arc::new(new), is_known, listed };
+            self.repository(&name).map_or((false, 0), |it| (it.heads_scanned, it.workflows_event));
+        let row = Repository {
+            definition: Arc::new(new),
+            heads_scanned: is_known,
+            workflows_event: listed,
+        };
         self.repositories.put(&name, row);
         at_most("number of repositories with a forge", self.repositories.len(), REPOSITORIES_MAX)
     }
 
     /// Updates heads without creating events. Skips an update whose `before` commit differs from
     /// the stored commit.
-    pub(crate) fn note_heads(
+    pub(crate) fn update_heads(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         name: &str,
-        moves: &[Move],
+        moves: &[HeadUpdate],
         is_all: bool,
     ) -> Result<(), Rejection> {
         let row = self.known_repository(name)?.clone();
@@ -151,30 +155,30 @@ impl State {
         for moved in moves {
             if self.head(name, &moved.head) == moved.before {
                 self.move_head(name, moved)?;
-                self.outdate(turn, row.definition.project.id, name, moved);
+                self.close_outdated_events(ctx, row.definition.project.id, name, moved);
             }
         }
-        if is_all && !row.is_known {
-            self.repositories.put(&name.to_owned(), Repository { is_known: true, ..row });
+        if is_all && !row.heads_scanned {
+            self.repositories.put(&name.to_owned(), Repository { heads_scanned: true, ..row });
         }
         Ok(())
     }
 
     /// Removes the project's repositories that are not in `names`, together with their dependent
     /// rows.
-    pub(crate) fn keep_repositories(&mut self, project: ProjectId, names: &[String]) {
+    pub(crate) fn retain_repositories(&mut self, project: ProjectId, names: &[String]) {
         let gone = self.repositories_of(project).map(|(name, _)| name.to_owned());
         for name in gone.filter(|name| !names.contains(name)).collect::<Vec<_>>() {
-            self.forget_repository(&name);
+            self.remove_repository(&name);
         }
     }
 
-    fn forget_repository(&mut self, name: &str) {
+    fn remove_repository(&mut self, name: &str) {
         let Some(row) = self.repositories.set(&name.to_owned(), None) else { return };
         self.close_events_of(row.definition.project.id, name);
-        self.forget_reports(name);
-        clear_below(&mut self.heads, name);
-        clear_below(&mut self.workflows, name);
+        self.remove_statuses(name);
+        clear_repository_rows(&mut self.heads, name);
+        clear_repository_rows(&mut self.workflows, name);
     }
 
     fn known_repository(&self, name: &str) -> Result<&Repository, Rejection> {
@@ -185,7 +189,7 @@ impl State {
     fn move_head(
         &mut self,
         repository: &str,
-        Move { head, after, base, .. }: &Move,
+        HeadUpdate { head, after, base, .. }: &HeadUpdate,
     ) -> Result<(), Rejection> {
         at_most(
             "size in bytes of the ref and its commit",
@@ -205,8 +209,15 @@ impl State {
 
     /// Replaces the repository's workflow list, unless the stored list came from a newer event. An
     /// unchanged schedule keeps the time at which it last fired.
-    fn list_workflows(&mut self, turn: &Turn, name: &str, event: u64, workflows: &[Workflow]) {
-        let Some(row) = self.repository(name).filter(|it| it.listed <= event).cloned() else {
+    fn replace_workflows(
+        &mut self,
+        ctx: &ApplyContext,
+        name: &str,
+        event: u64,
+        workflows: &[Workflow],
+    ) {
+        let Some(row) = self.repository(name).filter(|it| it.workflows_event <= event).cloned()
+        else {
             return;
         };
         let mut workflows = workflows.to_vec();
@@ -216,19 +227,19 @@ impl State {
                 let mut old = old.iter().flat_map(|old| &old.schedules);
                 let old = old.find(|old| (&old.cron, &old.zone) == (&it.cron, &it.zone));
                 (it.last, it.has_fired) =
-                    old.map_or((turn.now, false), |old| (old.last, old.has_fired));
+                    old.map_or((ctx.now, false), |old| (old.last, old.has_fired));
             }
         }
-        clear_below(&mut self.workflows, name);
+        clear_repository_rows(&mut self.workflows, name);
         for workflow in workflows {
             self.workflows.put(&(name.to_owned(), workflow.file.clone()), workflow);
         }
-        self.repositories.put(&name.to_owned(), Repository { listed: event, ..row });
+        self.repositories.put(&name.to_owned(), Repository { workflows_event: event, ..row });
     }
 }
 
 /// The table's rows that belong to one repository.
-fn below<'a, R: Row<Key = (String, String)>>(
+fn repository_rows<'a, R: Row<Key = (String, String)>>(
     table: &'a Table<R>,
     repository: &'a str,
 ) -> impl Iterator<Item = (&'a str, &'a R)> {
@@ -237,7 +248,8 @@ fn below<'a, R: Row<Key = (String, String)>>(
         .map(|((_, name), row)| (name.as_str(), row.as_ref()))
 }
 
-fn clear_below<R: Row<Key = (String, String)>>(table: &mut Table<R>, repository: &str) {
-    let keys = below(table, repository).map(|(name, _)| (repository.to_owned(), name.to_owned()));
+fn clear_repository_rows<R: Row<Key = (String, String)>>(table: &mut Table<R>, repository: &str) {
+    let keys = repository_rows(table, repository)
+        .map(|(name, _)| (repository.to_owned(), name.to_owned()));
     table.remove_all(keys.collect());
 }

@@ -18,17 +18,18 @@
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, WORKFLOWS_MAX, head};
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, WORKFLOWS_MAX, truncate_utf8};
 use steading_model::{Conclusion, Principal, ProjectId, Right, RunId};
 
 use crate::effect::{Effect, Rejection};
 use crate::forges::{
-    About, Cause, CheckKey, Event, EventEnd, EventKey, Head, Move, NewEvent, Progress, Workflow,
+    About, Cause, CheckKey, Event, EventEnd, EventKey, Head, HeadUpdate, NewEvent, Progress,
+    Workflow,
 };
 use crate::level::{LEVEL_FIFTH, LEVEL_FOURTEENTH};
-use crate::limits::{at_most, one_more};
+use crate::limits::{at_most, check_capacity};
 use crate::proposal::{NewJob, NewRun, Request};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// Per-project limits on the number of open events and on the total number of retained events.
 const OPEN_MAX: usize = if cfg!(test) { 4 } else { 100 };
@@ -58,19 +59,22 @@ impl State {
     }
 
     /// Whether the event's head has since moved to another commit.
-    pub fn is_overtaken(&self, NewEvent { repository, moved, .. }: &NewEvent) -> bool {
+    pub fn is_event_superseded(
+        &self,
+        NewEvent { repository, head_update: moved, .. }: &NewEvent,
+    ) -> bool {
         !moved.head.is_empty() && self.head(repository, &moved.head) != moved.after
     }
 
     /// Records an event. `request` identifies a repeated delivery.
     pub(crate) fn add_event(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         mut new: Arc<NewEvent>,
         request: Option<&Request>,
     ) -> Result<(), Rejection> {
         if !self.is_at(LEVEL_FOURTEENTH) {
-            Arc::make_mut(&mut new).moved.base.clear();
+            Arc::make_mut(&mut new).head_update.base.clear();
         }
         let project = self.known_repository(&new.repository)?.definition.project.clone();
         at_most("size in bytes of the event", new.to_bytes().len(), EVENT_BYTES_MAX)?;
@@ -80,34 +84,40 @@ impl State {
                 return Err(Rejection::RepositoryUnknown);
             }
             // For an event, the remembered request stores the event number in place of a run ID.
-            if let Some(known) = self.repeated(turn.now, request)? {
-                turn.effects.push(Effect::Noted { event: known.counter(), repeated: true });
+            if let Some(known) = self.duplicate_request(ctx.now, request)? {
+                ctx.effects.push(Effect::Noted { event: known.counter(), repeated: true });
                 return Ok(());
             }
             self.check_right(&request.principal, project.name.as_str(), Right::Run, false)?;
-            self.remember(turn.now, request, RunId::from_counter(key.1))?;
+            self.remember_request(ctx.now, request, RunId::from_counter(key.1))?;
         }
         let forks_off = self.project(&project.name).is_some_and(|it| it.forks_off);
-        let refusal = self.take_news(turn, project.id, &new)?;
-        let refusal = refusal.or((new.foreign && forks_off).then(|| self.notes().forks_disabled()));
+        let refusal = self.advance_head_or_schedule(ctx, project.id, &new)?;
+        let refusal =
+            refusal.or((new.foreign && forks_off).then(|| self.messages().forks_disabled()));
         let mut row = Event {
-            at: turn.now,
+            at: ctx.now,
             progress: Progress::Done,
-            since: turn.now,
-            approved: self.approval(project.id, &new),
+            since: ctx.now,
+            approved: self.prior_approval(project.id, &new),
             imports: 0,
             commit: new.commit.clone(),
             runs: Vec::new(),
             notes: refusal.clone().into_iter().collect(),
-            is_told: false,
+            has_status: false,
             definition: new,
         };
         if refusal.is_none() {
-            self.outdate(turn, project.id, &row.definition.repository, &row.definition.moved);
-            self.supersede(turn, project.id, &row.definition);
-            self.make_room(turn, project.id)?;
-            let asks = row.definition.foreign && row.approved.is_none();
-            row.progress = if asks { Progress::Asks } else { Progress::Waits };
+            self.close_outdated_events(
+                ctx,
+                project.id,
+                &row.definition.repository,
+                &row.definition.head_update,
+            );
+            self.close_duplicate_events(ctx, project.id, &row.definition);
+            self.evict_event_if_full(ctx, project.id)?;
+            let needs_approval = row.definition.foreign && row.approved.is_none();
+            row.progress = if needs_approval { Progress::Asks } else { Progress::Waits };
             let alike = || {
                 self.events_of(project.id).map(|it| it.1).filter(|it| {
                     (&it.definition.repository, &it.commit)
@@ -116,14 +126,26 @@ impl State {
             };
             // An untrusted pull request can point at any commit, so do not overwrite the statuses
             // of a commit that also has a trusted event.
-            if asks && alike().all(|it| it.definition.foreign) {
-                self.tell_of_event(turn, key, &mut row, None, &self.notes().awaiting_approval());
-            } else if !asks
+            if needs_approval && alike().all(|it| it.definition.foreign) {
+                self.queue_event_status(
+                    ctx,
+                    key,
+                    &mut row,
+                    None,
+                    &self.messages().awaiting_approval(),
+                );
+            } else if !needs_approval
                 && alike().any(|it| {
-                    it.is_told && it.definition.context(None) == row.definition.context(None)
+                    it.has_status && it.definition.context(None) == row.definition.context(None)
                 })
             {
-                self.tell_of_event(turn, key, &mut row, None, &self.notes().about_to_start());
+                self.queue_event_status(
+                    ctx,
+                    key,
+                    &mut row,
+                    None,
+                    &self.messages().about_to_start(),
+                );
             }
         }
         self.set_event(key, Some(row));
@@ -131,14 +153,14 @@ impl State {
             let oldest = self.events_of(project.id).find(|(_, it)| !it.is_open()).map(|it| it.0);
             oldest.into_iter().for_each(|number| self.set_event((project.id, number), None));
         }
-        turn.effects.push(Effect::Noted { event: key.1, repeated: false });
+        ctx.effects.push(Effect::Noted { event: key.1, repeated: false });
         Ok(())
     }
 
     /// Approves an untrusted commit, or retries a failed event. Idempotent.
     pub(crate) fn approve_event(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         key: EventKey,
         by: &Principal,
     ) -> Result<(), Rejection> {
@@ -153,18 +175,18 @@ impl State {
         }
         let numbers: Vec<u64> = match event.progress {
             Progress::Asks => {
-                let asking = self.asking(key.0);
+                let asking = self.events_awaiting_approval(key.0);
                 asking
                     .filter(|(_, it)| is_same_commit(&it.definition, &event.definition))
                     .map(|it| it.0)
                     .collect()
             }
             // Retrying a superseded event would deploy older code and cancel newer runs.
-            Progress::Failed if self.is_overtaken(&event.definition) => {
+            Progress::Failed if self.is_event_superseded(&event.definition) => {
                 return Err(Rejection::EventEnded);
             }
             Progress::Failed => {
-                self.make_room(turn, key.0)?;
+                self.evict_event_if_full(ctx, key.0)?;
                 vec![key.1]
             }
             Progress::Done if event.approved.is_none() => return Err(Rejection::EventEnded),
@@ -173,9 +195,9 @@ impl State {
         for key in numbers.into_iter().map(|number| (key.0, number)) {
             let old = self.known_event(key)?.clone();
             let approved = old.approved.or(old.definition.foreign.then(|| by.clone()));
-            let (progress, since) = (Progress::Waits, turn.now);
+            let (progress, since) = (Progress::Waits, ctx.now);
             let mut row = Event { progress, since, approved, imports: 0, notes: Vec::new(), ..old };
-            self.tell_of_event(turn, key, &mut row, None, &self.notes().about_to_start());
+            self.queue_event_status(ctx, key, &mut row, None, &self.messages().about_to_start());
             self.set_event(key, Some(row));
         }
         Ok(())
@@ -185,24 +207,24 @@ impl State {
     /// failed and is removed.
     pub(crate) fn import_event(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         (key, after): (EventKey, Option<RunId>),
         run: &NewRun,
         job: &NewJob,
     ) -> Result<(), Rejection> {
         let event = self.event_after(key, after)?;
-        self.check_new_run(turn, run)?;
-        after.into_iter().for_each(|run| self.forget_run(turn, run));
-        let run = self.begin_run(turn, run.clone(), vec![job.clone()], (true, true))?;
+        self.check_new_run(ctx, run)?;
+        after.into_iter().for_each(|run| self.remove_run(ctx, run));
+        let run = self.begin_run(ctx, run.clone(), vec![job.clone()], (true, true))?;
         let (progress, imports) = (Progress::Imports { run }, event.imports.saturating_add(1));
-        self.set_event(key, Some(Event { progress, since: turn.now, imports, ..event }));
+        self.set_event(key, Some(Event { progress, since: ctx.now, imports, ..event }));
         Ok(())
     }
 
     /// Finishes an event and queues its commit statuses. A successful import run is removed.
     pub(crate) fn end_event(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         (key, after): (EventKey, Option<RunId>),
         end: &EventEnd,
     ) -> Result<(), Rejection> {
@@ -211,12 +233,13 @@ impl State {
         at_most("number of workflows", end.checks.len().max(listed), WORKFLOWS_MAX)?;
         let failed = !end.failure.is_empty();
         let notes = failed.then_some(&end.failure).into_iter().chain(&end.notes).take(NOTES_MAX);
-        row.notes =
-            notes.map(|note| head(note, 2 * OUTCOME_MESSAGE_BYTES_MAX).to_owned()).collect();
+        row.notes = notes
+            .map(|note| truncate_utf8(note, 2 * OUTCOME_MESSAGE_BYTES_MAX).to_owned())
+            .collect();
         (row.progress, row.since) =
-            (if failed { Progress::Failed } else { Progress::Done }, turn.now);
+            (if failed { Progress::Failed } else { Progress::Done }, ctx.now);
         if row.definition.commit.is_empty() {
-            head(&end.commit, 64).clone_into(&mut row.commit);
+            truncate_utf8(&end.commit, 64).clone_into(&mut row.commit);
         }
         row.runs.clear();
         for (file, about) in &end.checks {
@@ -228,27 +251,27 @@ impl State {
                 row.commit.clone(),
                 row.definition.context(Some(file)),
             );
-            if self.take_check(key, &check, end.is_silent) {
-                self.owe(turn, check, key.1, about.clone());
+            if self.take_over_check(key, &check, end.keeps_statuses) {
+                self.queue_status(ctx, check, key.1, about.clone());
             }
         }
         match after.and_then(|run| self.run(run)).map(|run| (run.id, run.conclusion)) {
-            Some((run, Some(Conclusion::Success))) => self.forget_run(turn, run),
+            Some((run, Some(Conclusion::Success))) => self.remove_run(ctx, run),
             Some((run, _)) => row.runs.push(run),
             None => (),
         }
         if failed {
-            self.tell_of_event(turn, key, &mut row, Some(Conclusion::Failure), &end.failure);
-        } else if row.is_told {
+            self.queue_event_status(ctx, key, &mut row, Some(Conclusion::Failure), &end.failure);
+        } else if row.has_status {
             let text = if row.runs.is_empty() {
-                self.notes().no_workflow_matched()
+                self.messages().no_workflow_matched()
             } else {
-                self.notes().workflows_started()
+                self.messages().workflows_started()
             };
-            self.tell_of_event(turn, key, &mut row, Some(Conclusion::Success), &text);
+            self.queue_event_status(ctx, key, &mut row, Some(Conclusion::Success), &text);
         }
         if let Some(workflows) = &end.workflows {
-            self.list_workflows(turn, &row.definition.repository, key.1, workflows);
+            self.replace_workflows(ctx, &row.definition.repository, key.1, workflows);
         }
         self.set_event(key, Some(row));
         Ok(())
@@ -258,7 +281,12 @@ impl State {
     /// longer updates the status.
     ///
     /// If `yields` is true and such a run exists, changes nothing and returns false.
-    fn take_check(&mut self, (project, number): EventKey, check: &CheckKey, yields: bool) -> bool {
+    fn take_over_check(
+        &mut self,
+        (project, number): EventKey,
+        check: &CheckKey,
+        yields: bool,
+    ) -> bool {
         let earlier =
             self.events_of(project).filter(|(other, it)| *other != number && it.commit == check.1);
         let runs = earlier
@@ -272,21 +300,22 @@ impl State {
     }
 
     /// Fails all events that await approval, after the project has disabled workflows from forks.
-    pub(crate) fn turn_strangers_away(&mut self, turn: &Turn, project: ProjectId) {
-        for number in self.asking(project).map(|it| it.0).collect::<Vec<_>>() {
-            self.turn_away(
-                turn,
+    pub(crate) fn reject_fork_events(&mut self, ctx: &ApplyContext, project: ProjectId) {
+        for number in self.events_awaiting_approval(project).map(|it| it.0).collect::<Vec<_>>() {
+            self.close_event(
+                ctx,
                 (project, number),
                 Progress::Failed,
-                &self.notes().forks_disabled(),
+                &self.messages().forks_disabled(),
             );
         }
     }
 
     pub(super) fn close_events_of(&mut self, project: ProjectId, repository: &str) {
-        let its = self.open_of(project).filter(|(_, it)| it.definition.repository == repository);
+        let its =
+            self.open_events_of(project).filter(|(_, it)| it.definition.repository == repository);
         for (number, event) in its.map(|(number, it)| (number, it.clone())).collect::<Vec<_>>() {
-            let notes = vec![self.notes().repository_removed()];
+            let notes = vec![self.messages().repository_removed()];
             self.set_event(
                 (project, number),
                 Some(Event { progress: Progress::Done, notes, ..event }),
@@ -297,35 +326,35 @@ impl State {
     /// Stops the open events after a restore from a backup, because their runs may already have
     /// deployed. For the same reason, polls then ignore the releases and tags from before the
     /// restore.
-    pub(crate) fn doubt_events(&mut self, turn: &Turn) {
+    pub(crate) fn stop_events_after_restore(&mut self, ctx: &ApplyContext) {
         if self.is_at(LEVEL_FOURTEENTH) {
             for name in Vec::from_iter(self.repositories().map(|it| it.0.to_owned())) {
-                self.heads.set(&(name.clone(), Move::RELEASES_SINCE.to_owned()), None);
-                let head = Head { commit: Move::RESTORED.to_owned(), base: String::new() };
-                self.heads.put(&(name, Move::RESTORED.to_owned()), head);
+                self.heads.set(&(name.clone(), HeadUpdate::RELEASES_SINCE.to_owned()), None);
+                let head = Head { commit: HeadUpdate::RESTORED.to_owned(), base: String::new() };
+                self.heads.put(&(name, HeadUpdate::RESTORED.to_owned()), head);
             }
         }
         let may_run = |it: &Event| it.progress != Progress::Asks && !it.definition.kind.is_empty();
         let open = self.open_events().filter(|(_, it)| may_run(it));
         for key in Vec::from_iter(open.map(|it| it.0)) {
-            let why = &self.notes().event_stopped_by_restore();
-            self.turn_away(turn, key, Progress::Failed, why);
+            let why = &self.messages().event_stopped_by_restore();
+            self.close_event(ctx, key, Progress::Failed, why);
         }
     }
 
     /// After a restore, skips `gap` event numbers. The previous cluster may have issued later
     /// numbers, which links and users still refer to.
-    pub(crate) fn skip_event_numbers(&mut self, turn: &Turn, gap: u64) {
+    pub(crate) fn skip_event_numbers(&mut self, ctx: &ApplyContext, gap: u64) {
         for project in self.projects().map(|it| it.id).collect::<Vec<_>>() {
             let Some((number, last)) = self.events_of(project).next_back() else { continue };
             let [kind, activity, git_ref, commit, file, actor] = [const { String::new() }; 6];
             let definition = Arc::new(NewEvent {
-                cause: Cause::Person,
+                cause: Cause::User,
                 kind,
                 activity,
                 git_ref,
                 commit,
-                moved: Move::default(),
+                head_update: HeadUpdate::default(),
                 pull: 0,
                 file,
                 actor,
@@ -335,21 +364,21 @@ impl State {
             });
             let row = Event {
                 definition,
-                at: turn.now,
+                at: ctx.now,
                 progress: Progress::Done,
-                since: turn.now,
+                since: ctx.now,
                 approved: None,
                 imports: 0,
                 commit: String::new(),
                 runs: Vec::new(),
                 notes: vec!["the farm was restored".to_owned()],
-                is_told: false,
+                has_status: false,
             };
             self.set_event((project, number + gap), Some(row));
         }
     }
 
-    pub(crate) fn forget_events(&mut self, project: ProjectId) {
+    pub(crate) fn remove_events(&mut self, project: ProjectId) {
         for number in self.events_of(project).map(|it| it.0).collect::<Vec<_>>() {
             self.set_event((project, number), None);
         }
@@ -357,42 +386,43 @@ impl State {
 
     /// Updates the head or the schedule that the event refers to. Returns a reason if the event
     /// must not start any runs.
-    fn take_news(
+    fn advance_head_or_schedule(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         project: ProjectId,
         new: &NewEvent,
     ) -> Result<Option<String>, Rejection> {
-        if let Cause::Clock { schedule, last } = new.cause {
+        if let Cause::Schedule { schedule, last } = new.cause {
             let key = (new.repository.clone(), new.file.clone());
-            let mut row = Workflow::clone(self.workflows.get(&key).ok_or(Rejection::NoNews)?);
+            let mut row =
+                Workflow::clone(self.workflows.get(&key).ok_or(Rejection::AlreadyRecorded)?);
             let it = row.schedules.get_mut(schedule as usize).filter(|it| it.last == last);
-            let it = it.ok_or(Rejection::NoNews)?;
-            (it.last, it.has_fired) = (turn.now, true);
+            let it = it.ok_or(Rejection::AlreadyRecorded)?;
+            (it.last, it.has_fired) = (ctx.now, true);
             self.workflows.put(&key, row);
         }
-        let moved = &new.moved;
+        let moved = &new.head_update;
         if moved.head.is_empty() {
             return Ok(None);
         }
         let known = self.head(&new.repository, &moved.head);
         let is_there = known == moved.after && !known.is_empty() && new.activity != "reopened";
         if is_there || (new.cause == Cause::Poll && known != moved.before) {
-            return Err(Rejection::NoNews);
+            return Err(Rejection::AlreadyRecorded);
         }
         let began_there = |(_, it): (u64, &Event)| {
             let other = &it.definition;
-            (&other.repository, &other.moved.head, &other.moved.before)
+            (&other.repository, &other.head_update.head, &other.head_update.before)
                 == (&new.repository, &moved.head, &moved.after)
         };
-        let is_hooks = new.cause == Cause::Hook && !moved.after.is_empty();
+        let is_hooks = new.cause == Cause::Webhook && !moved.after.is_empty();
         if is_hooks && known != moved.before && self.events_of(project).any(began_there) {
-            return Ok(Some(self.notes().later_push_came_first()));
+            return Ok(Some(self.messages().later_push_came_first()));
         }
         match self.move_head(&new.repository, moved) {
             // Accept the webhook even though its head cannot be stored, because no poll would find
             // the event again.
-            Err(_) if new.cause == Cause::Hook => {
+            Err(_) if new.cause == Cause::Webhook => {
                 self.heads.set(&(new.repository.clone(), moved.head.clone()), None);
                 Ok(None)
             }
@@ -401,7 +431,7 @@ impl State {
     }
 
     /// The principal that has already approved this commit, if any.
-    fn approval(&self, project: ProjectId, new: &NewEvent) -> Option<Principal> {
+    fn prior_approval(&self, project: ProjectId, new: &NewEvent) -> Option<Principal> {
         let mut same = self
             .events_of(project)
             .filter(|(_, it)| new.foreign && is_same_commit(&it.definition, new));
@@ -412,12 +442,12 @@ impl State {
     }
 
     /// Closes events that await approval for an older commit of the head that moved.
-    pub(super) fn outdate(
+    pub(super) fn close_outdated_events(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         project: ProjectId,
         repository: &str,
-        moved: &Move,
+        moved: &HeadUpdate,
     ) {
         let is_outdated = |old: &NewEvent| {
             let head =
@@ -425,67 +455,72 @@ impl State {
             old.repository == repository && *head == moved.head && old.commit != moved.after
         };
         let why = if moved.after.is_empty() {
-            &self.notes().closed_before_approval()
+            &self.messages().closed_before_approval()
         } else {
-            &self.notes().superseded_by_commit()
+            &self.messages().superseded_by_commit()
         };
-        let outdated = self.asking(project).filter(|(_, it)| is_outdated(&it.definition));
+        let outdated =
+            self.events_awaiting_approval(project).filter(|(_, it)| is_outdated(&it.definition));
         for number in outdated.map(|it| it.0).collect::<Vec<_>>() {
-            self.turn_away(turn, (project, number), Progress::Done, why);
+            self.close_event(ctx, (project, number), Progress::Done, why);
         }
     }
 
     /// Closes waiting untrusted events that duplicate `new`. After a commit is approved, its author
     /// could otherwise trigger any number of events for it.
-    fn supersede(&mut self, turn: &Turn, project: ProjectId, new: &NewEvent) {
+    fn close_duplicate_events(&mut self, ctx: &ApplyContext, project: ProjectId, new: &NewEvent) {
         let is_older = |it: &Event| {
             it.progress == Progress::Waits
                 && is_same_commit(&it.definition, new)
                 && it.definition.activity == new.activity
         };
-        let older = self.open_of(project).filter(|(_, it)| new.foreign && is_older(it));
+        let older = self.open_events_of(project).filter(|(_, it)| new.foreign && is_older(it));
         for number in older.map(|it| it.0).collect::<Vec<_>>() {
-            self.turn_away(
-                turn,
+            self.close_event(
+                ctx,
                 (project, number),
                 Progress::Done,
-                &self.notes().superseded_by_event(),
+                &self.messages().superseded_by_event(),
             );
         }
     }
 
     /// If the project's event queue is full, fails the oldest event that awaits approval. That
     /// event can still be approved later.
-    fn make_room(&mut self, turn: &Turn, project: ProjectId) -> Result<(), Rejection> {
-        let oldest = self.asking(project).next().map(|it| it.0);
-        if let Some(number) = oldest.filter(|_| self.open_of(project).count() >= OPEN_MAX) {
-            self.turn_away(
-                turn,
+    fn evict_event_if_full(
+        &mut self,
+        ctx: &ApplyContext,
+        project: ProjectId,
+    ) -> Result<(), Rejection> {
+        let oldest = self.events_awaiting_approval(project).next().map(|it| it.0);
+        if let Some(number) = oldest.filter(|_| self.open_events_of(project).count() >= OPEN_MAX) {
+            self.close_event(
+                ctx,
                 (project, number),
                 Progress::Failed,
-                &self.notes().too_many_awaiting_approval(),
+                &self.messages().too_many_awaiting_approval(),
             );
         }
-        one_more("pending events", self.open_of(project).count(), OPEN_MAX)
+        check_capacity("pending events", self.open_events_of(project).count(), OPEN_MAX)
     }
 
-    fn turn_away(&mut self, turn: &Turn, key: EventKey, progress: Progress, why: &str) {
+    fn close_event(&mut self, ctx: &ApplyContext, key: EventKey, progress: Progress, why: &str) {
         let Some(old) = self.event(key).cloned() else { return };
-        let mut row = Event { progress, since: turn.now, notes: vec![why.to_owned()], ..old };
-        if row.is_told {
-            self.tell_of_event(turn, key, &mut row, Some(Conclusion::Cancelled), why);
+        let mut row = Event { progress, since: ctx.now, notes: vec![why.to_owned()], ..old };
+        if row.has_status {
+            self.queue_event_status(ctx, key, &mut row, Some(Conclusion::Cancelled), why);
         }
         self.set_event(key, Some(row));
     }
 
-    fn asking(&self, project: ProjectId) -> impl Iterator<Item = (u64, &Event)> {
-        self.open_of(project).filter(|(_, it)| it.progress == Progress::Asks)
+    fn events_awaiting_approval(&self, project: ProjectId) -> impl Iterator<Item = (u64, &Event)> {
+        self.open_events_of(project).filter(|(_, it)| it.progress == Progress::Asks)
     }
 
     /// Queues a commit status for the event as a whole, as opposed to one of its workflows.
-    fn tell_of_event(
+    fn queue_event_status(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         key: EventKey,
         row: &mut Event,
         conclusion: Option<Conclusion>,
@@ -494,8 +529,8 @@ impl State {
         let new = &row.definition;
         if !row.commit.is_empty() && !new.kind.is_empty() {
             let check = (new.repository.clone(), row.commit.clone(), new.context(None));
-            self.owe(turn, check, key.1, About::Words { conclusion, text: text.to_owned() });
-            row.is_told = true;
+            self.queue_status(ctx, check, key.1, About::Text { conclusion, text: text.to_owned() });
+            row.has_status = true;
         }
     }
 
@@ -505,7 +540,11 @@ impl State {
         let event = self.known_event(key)?;
         let want = after.map_or(Progress::Waits, |run| Progress::Imports { run });
         let goes_on = after.and_then(|run| self.run(run)).is_some_and(|run| !run.has_ended());
-        if event.progress == want && !goes_on { Ok(event.clone()) } else { Err(Rejection::NoNews) }
+        if event.progress == want && !goes_on {
+            Ok(event.clone())
+        } else {
+            Err(Rejection::AlreadyRecorded)
+        }
     }
 
     fn known_event(&self, key: EventKey) -> Result<&Event, Rejection> {
@@ -513,7 +552,7 @@ impl State {
         self.event(key).ok_or(Rejection::EventUnknown)
     }
 
-    fn open_of(&self, project: ProjectId) -> impl Iterator<Item = (u64, &Event)> {
+    fn open_events_of(&self, project: ProjectId) -> impl Iterator<Item = (u64, &Event)> {
         let keys = self.index.open_events.range((project, 0)..=(project, u64::MAX));
         keys.filter_map(|key| Some((key.1, self.event(*key)?)))
     }

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, REPORTS_PER_PROPOSAL_MAX, head};
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, REPORTS_PER_PROPOSAL_MAX, truncate_utf8};
 use steading_model::{Conclusion, RunId};
 
 use crate::effect::Rejection;
-use crate::forges::{About, Check, CheckKey, Report};
+use crate::forges::{About, Check, CheckKey, PendingStatus};
 use crate::level::LEVEL_FIFTH;
 use crate::limits::at_most;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// Maximum number of pending statuses across all repositories. Statuses of runs are exempt, because
 /// the number of runs is already bounded.
@@ -23,12 +23,12 @@ impl State {
     pub fn reports<'a>(
         &'a self,
         repository: &'a str,
-    ) -> impl Iterator<Item = (&'a CheckKey, &'a Report)> {
+    ) -> impl Iterator<Item = (&'a CheckKey, &'a PendingStatus)> {
         let from = self.reports.range((repository.to_owned(), String::new(), String::new())..);
         from.take_while(move |(key, _)| key.0 == repository).map(|(key, row)| (key, row.as_ref()))
     }
 
-    pub fn report(&self, key: &CheckKey) -> Option<&Report> {
+    pub fn report(&self, key: &CheckKey) -> Option<&PendingStatus> {
         self.reports.get(key).map(Arc::as_ref)
     }
 
@@ -60,22 +60,28 @@ impl State {
     }
 
     /// Queues the run's commit status again, after a retry.
-    pub(crate) fn report_again(&mut self, turn: &Turn, run: RunId) {
+    pub(crate) fn requeue_run_status(&mut self, ctx: &ApplyContext, run: RunId) {
         if let Some(check) = self.check_of(run) {
-            self.owe(turn, check.key(), check.event, About::Run { run });
+            self.queue_status(ctx, check.key(), check.event, About::Run { run });
         }
     }
 
     /// Prepares for the run's removal by converting its pending status to fixed text.
-    pub(crate) fn forget_check(&mut self, turn: &Turn, run: RunId) {
+    pub(crate) fn remove_check(&mut self, ctx: &ApplyContext, run: RunId) {
         let Some(check) = self.check_of(run).cloned() else { return };
         self.checks.set(&run, None);
         if self.report(&check.key()).is_some_and(|it| it.about == About::Run { run }) {
-            self.owe(turn, check.key(), check.event, self.of_retired(run));
+            self.queue_status(ctx, check.key(), check.event, self.status_of_removed_run(run));
         }
     }
 
-    pub(super) fn owe(&mut self, turn: &Turn, key: CheckKey, event: u64, about: About) {
+    pub(super) fn queue_status(
+        &mut self,
+        ctx: &ApplyContext,
+        key: CheckKey,
+        event: u64,
+        about: About,
+    ) {
         let about = match about {
             About::Run { run } if self.run(run).is_some() => {
                 let (repository, commit, context) = key.clone();
@@ -83,28 +89,29 @@ impl State {
                     .put(&run, Check { repository, commit, context, event, given_up: false });
                 about
             }
-            About::Run { run } => self.of_retired(run),
-            About::Words { .. }
+            About::Run { run } => self.status_of_removed_run(run),
+            About::Text { .. }
                 if self.reports.len() >= REPORTS_MAX && self.report(&key).is_none() =>
             {
                 return;
             }
-            About::Words { conclusion, text } => {
-                About::Words { conclusion, text: head(&text, OUTCOME_MESSAGE_BYTES_MAX).to_owned() }
-            }
+            About::Text { conclusion, text } => About::Text {
+                conclusion,
+                text: truncate_utf8(&text, OUTCOME_MESSAGE_BYTES_MAX).to_owned(),
+            },
         };
-        self.reports.put(&key, Report { event, about, at: turn.now, version: turn.version });
+        self.reports.put(&key, PendingStatus { event, about, at: ctx.now, version: ctx.version });
     }
 
-    pub(super) fn forget_reports(&mut self, repository: &str) {
+    pub(super) fn remove_statuses(&mut self, repository: &str) {
         self.reports.remove_all(self.reports(repository).map(|it| it.0.clone()).collect());
         let its = self.checks.iter().filter(|(_, it)| it.repository == repository);
         self.checks.remove_all(its.map(|it| *it.0).collect());
     }
 
-    fn of_retired(&self, run: RunId) -> About {
+    fn status_of_removed_run(&self, run: RunId) -> About {
         let conclusion =
             self.run(run).and_then(|it| it.conclusion).unwrap_or(Conclusion::Cancelled);
-        About::Words { conclusion: Some(conclusion), text: self.notes().run_deleted(run) }
+        About::Text { conclusion: Some(conclusion), text: self.messages().run_deleted(run) }
     }
 }

@@ -2,23 +2,23 @@
 
 use std::fmt;
 
-use steading_model::{FOREIGN_PREFIX, JobId, Provisioning, Resources, RunId, plain_label};
+use steading_model::{JobId, Provisioning, Resources, RunId, UNTRUSTED_LABEL_PREFIX, plain_label};
 
-use crate::notes::Notes;
+use crate::notes::StoredMessages;
 use crate::rows::Member;
 
 /// Maximum number of labels listed in a message. The message is stored in rows, so this value
 /// affects the hash chain.
-const LABELS_TOLD_MAX: usize = 10;
+const LABELS_LISTED_MAX: usize = 10;
 
 /// The reason why a job waits. `Display` formats the reason as a sentence for users. The alternate
 /// form (`{:#}`) leaves out trailing details: the position in a queue and the list of known labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wait {
     /// The farm is paused after a restore.
-    Held,
+    Paused,
     /// The job's run is still being submitted.
-    Seal,
+    Submitting,
     /// Another run or job holds the concurrency group of this job or of its run.
     Group {
         who: Member,
@@ -75,7 +75,7 @@ pub enum Wait {
     OtherProject {
         agents: Vec<String>,
     },
-    NotTaking {
+    NotAccepting {
         agents: Vec<String>,
         /// Whether all these agents are idle and not shutting down, which usually means that an
         /// operator forgot to uncordon them.
@@ -87,7 +87,7 @@ pub enum Wait {
         agents: Vec<(String, String)>,
     },
     /// These agents lost earlier attempts of the job, so the job waits for another matching agent.
-    Elsewhere {
+    NeedsOtherAgent {
         agents: Vec<String>,
     },
     /// The job may have side effects, so it waits briefly for an agent that cannot be preempted.
@@ -99,22 +99,22 @@ pub enum Wait {
         next: Option<JobId>,
     },
     /// An agent has free capacity for the job.
-    Turn {
+    InQueue {
         ahead: usize,
     },
 }
 
 impl Wait {
     /// Whether no known agent could ever run the job.
-    pub const fn is_hopeless(&self) -> bool {
+    pub const fn is_unplaceable(&self) -> bool {
         match self {
             Self::NoAgent
             | Self::NoLabel { .. }
             | Self::NoLabels { .. }
             | Self::NoKind { .. }
             | Self::NoResources { .. } => true,
-            Self::Held
-            | Self::Seal
+            Self::Paused
+            | Self::Submitting
             | Self::Request { .. }
             | Self::Target { .. }
             | Self::Group { .. }
@@ -123,59 +123,66 @@ impl Wait {
             | Self::NotConnected { .. }
             | Self::Left { .. }
             | Self::OtherProject { .. }
-            | Self::NotTaking { .. }
+            | Self::NotAccepting { .. }
             | Self::Declined { .. }
-            | Self::Elsewhere { .. }
+            | Self::NeedsOtherAgent { .. }
             | Self::OnDemand
             | Self::Full { .. }
-            | Self::Turn { .. } => false,
+            | Self::InQueue { .. } => false,
         }
     }
 
     /// The reason that is stored with a job that timed out in the queue.
-    pub(crate) fn in_a_row(&self, notes: Notes) -> String {
+    pub(crate) fn stored_reason(&self, messages: StoredMessages) -> String {
         let stored = match self {
-            Self::NoLabel { label, .. } if label.strip_prefix(ABILITY) == Some("actions") => {
-                return notes.no_agent_for_actions();
+            Self::NoLabel { label, .. }
+                if label.strip_prefix(CAPABILITY_PREFIX) == Some("actions") =>
+            {
+                return messages.no_agent_for_actions();
             }
             Self::NoLabel { label, known } => {
-                let known = known.iter().take(LABELS_TOLD_MAX).cloned().collect();
+                let known = known.iter().take(LABELS_LISTED_MAX).cloned().collect();
                 &Self::NoLabel { label: label.clone(), known }
             }
             other => other,
         };
-        stored.why_hopeless(notes).unwrap_or_default()
+        stored.why_unplaceable(messages).unwrap_or_default()
     }
 
     /// Why no known agent could run the job. `None` unless [`Self::is_unplaceable`].
-    fn why_hopeless(&self, notes: Notes) -> Option<String> {
+    fn why_unplaceable(&self, messages: StoredMessages) -> Option<String> {
         Some(match self {
-            Self::NoAgent => notes.no_agents(),
+            Self::NoAgent => messages.no_agents(),
             Self::NoLabel { label, known }
-                if label.starts_with(FOREIGN_PREFIX) && known.is_empty() =>
+                if label.starts_with(UNTRUSTED_LABEL_PREFIX) && known.is_empty() =>
             {
-                notes.no_agent_for_untrusted_run()
+                messages.no_agent_for_untrusted_run()
             }
-            Self::NoLabel { label, known } => match plain_label(label).strip_prefix(ABILITY) {
-                Some("actions") => notes.no_agent_for_nested_actions(),
-                Some("containers") => notes.no_agent_for_containers(),
-                Some("import") if notes == Notes::Current => notes.no_agent_for_imports(),
-                Some(_) => notes.agents_too_old(label),
-                None => {
-                    let known =
-                        known.iter().filter(|label| !plain_label(label).starts_with(ABILITY));
-                    let mut known: Vec<&str> = known.map(String::as_str).collect();
-                    if known.len() > LABELS_TOLD_MAX {
-                        known.splice(LABELS_TOLD_MAX.., ["and more"]);
+            Self::NoLabel { label, known } => {
+                match plain_label(label).strip_prefix(CAPABILITY_PREFIX) {
+                    Some("actions") => messages.no_agent_for_nested_actions(),
+                    Some("containers") => messages.no_agent_for_containers(),
+                    Some("import") if messages == StoredMessages::Current => {
+                        messages.no_agent_for_imports()
                     }
-                    notes.no_agent_with_label(label, known.join(", "))
+                    Some(_) => messages.agents_too_old(label),
+                    None => {
+                        let known = known
+                            .iter()
+                            .filter(|label| !plain_label(label).starts_with(CAPABILITY_PREFIX));
+                        let mut known: Vec<&str> = known.map(String::as_str).collect();
+                        if known.len() > LABELS_LISTED_MAX {
+                            known.splice(LABELS_LISTED_MAX.., ["and more"]);
+                        }
+                        messages.no_agent_with_label(label, known.join(", "))
+                    }
                 }
-            },
-            Self::NoLabels { labels } => notes.no_agent_with_labels(labels.join(", ")),
-            Self::NoKind { kind: Provisioning::Spot } => notes.no_spot_agent(),
-            Self::NoKind { kind: Provisioning::OnDemand } => notes.no_on_demand_agent(),
+            }
+            Self::NoLabels { labels } => messages.no_agent_with_labels(labels.join(", ")),
+            Self::NoKind { kind: Provisioning::Spot } => messages.no_spot_agent(),
+            Self::NoKind { kind: Provisioning::OnDemand } => messages.no_on_demand_agent(),
             Self::NoResources { wanted, largest } => {
-                notes.no_agent_large_enough(Amount(*wanted), Amount(*largest))
+                messages.no_agent_large_enough(Amount(*wanted), Amount(*largest))
             }
             _ => return None,
         })
@@ -183,37 +190,37 @@ impl Wait {
 
     /// Whether the wait may last longer than ordinary queueing, and so should be shown to users who
     /// follow the run.
-    pub const fn is_worth_telling(&self) -> bool {
+    pub const fn is_noteworthy(&self) -> bool {
         let out_of_reach = matches!(
             self,
             Self::Group { .. }
-                | Self::Held
+                | Self::Paused
                 | Self::Request { .. }
                 | Self::Target { .. }
                 | Self::Slots { .. }
                 | Self::NotConnected { .. }
                 | Self::Left { .. }
                 | Self::OtherProject { .. }
-                | Self::NotTaking { .. }
+                | Self::NotAccepting { .. }
                 | Self::Declined { .. }
-                | Self::Elsewhere { .. }
+                | Self::NeedsOtherAgent { .. }
                 | Self::OnDemand
         );
-        out_of_reach || self.is_hopeless()
+        out_of_reach || self.is_unplaceable()
     }
 }
 
 /// The prefix of the internal labels that describe an agent's capabilities. Users never write these
 /// labels.
-const ABILITY: &str = "steading.";
+const CAPABILITY_PREFIX: &str = "steading.";
 
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Held => f.write_str(
+            Self::Paused => f.write_str(
                 "the farm is paused after a restore, until an admin runs `stead cluster resume`",
             ),
-            Self::Seal => f.write_str("the run is still being submitted"),
+            Self::Submitting => f.write_str("the run is still being submitted"),
             Self::Group { who, group, holder, of, ahead } => {
                 let whose = if matches!(who, Member::Run { .. }) { "the run's " } else { "" };
                 write!(f, "{whose}concurrency group `{group}` is held by {holder}")?;
@@ -241,7 +248,7 @@ impl fmt::Display for Wait {
             | Self::NoLabels { .. }
             | Self::NoKind { .. }
             | Self::NoResources { .. } => {
-                let why = self.why_hopeless(Notes::Current).unwrap_or_default();
+                let why = self.why_unplaceable(StoredMessages::Current).unwrap_or_default();
                 let is_short = f.alternate() && matches!(self, Self::NoLabel { .. });
                 f.write_str(why.rsplit_once("; ").filter(|_| is_short).map_or(&why, |it| it.0))
             }
@@ -258,7 +265,7 @@ impl fmt::Display for Wait {
                  `--user self`",
                 agents.join(", ")
             ),
-            Self::NotTaking { agents, rest } => write!(
+            Self::NotAccepting { agents, rest } => write!(
                 f,
                 "all matching agents are cordoned, draining or shutting down: {}{}",
                 agents.join(", "),
@@ -269,7 +276,7 @@ impl fmt::Display for Wait {
                 let said = said.collect::<Vec<_>>().join(", ");
                 write!(f, "the agents with free slots declined the jobs offered to them: {said}")
             }
-            Self::Elsewhere { agents } => write!(
+            Self::NeedsOtherAgent { agents } => write!(
                 f,
                 "earlier attempts were lost on {}, so the job needs a different agent",
                 agents.join(", ")
@@ -289,13 +296,13 @@ impl fmt::Display for Wait {
                     }
                 }
             }
-            Self::Turn { ahead: 0 } => f.write_str(
+            Self::InQueue { ahead: 0 } => f.write_str(
                 "an agent has a free slot; the job starts now unless the slot is reserved for a larger job",
             ),
-            Self::Turn { ahead: 1 } => {
+            Self::InQueue { ahead: 1 } => {
                 f.write_str("an agent has a free slot; 1 job is ahead in the queue")
             }
-            Self::Turn { ahead } => {
+            Self::InQueue { ahead } => {
                 write!(f, "an agent has a free slot; {ahead} jobs are ahead in the queue")
             }
         }

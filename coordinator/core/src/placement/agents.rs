@@ -6,54 +6,54 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{AgentId, Incarnation, ProjectName, Provisioning, Resources};
 
-use super::lacks::lacks;
-use super::{Lost, Pass, kind, on_demand, project_of, wish};
+use super::lacks::count_missing;
+use super::{LostAttempts, Pass, kind, on_demand, preferred_provisioning, project_of};
 use crate::index::Lane;
 use crate::rows::{Agent, Job};
 use crate::state::State;
 
 /// A group of agents with the same labels, machine type and pool.
-pub(super) struct Class<'a> {
+pub(super) struct AgentClass<'a> {
     pub(super) labels: &'a [String],
     pub(super) provisioning: Provisioning,
     pub(super) pool: &'a str,
     /// The agents that have a free slot.
-    pub(super) free: BTreeSet<Free>,
+    pub(super) free: BTreeSet<FreeAgent>,
     /// The number of connected agents of each size.
     pub(super) sizes: BTreeMap<Resources, usize>,
     /// The most free CPU and the most free memory of any agent in the class.
-    pub(super) most: Resources,
+    pub(super) max_free: Resources,
 }
 
 /// An agent with a free slot. Values are ordered by free capacity.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Free {
+pub(super) struct FreeAgent {
     pub(super) slots: u32,
-    pub(super) room: Resources,
+    pub(super) resources: Resources,
     /// Reversed, so that ties go to the oldest agent.
     pub(super) agent: Reverse<AgentId>,
     pub(super) incarnation: Incarnation,
 }
 
-impl Free {
+impl FreeAgent {
     pub(super) fn of(state: &State, agent: &Agent) -> Self {
         Self {
             slots: state.free_slots(agent),
-            room: state.room(agent),
+            resources: state.free_resources(agent),
             agent: Reverse(agent.id),
             incarnation: agent.incarnation,
         }
     }
 
     /// The capacity that remains after adding a job that needs these resources.
-    pub(super) fn beside(self, needs: Resources) -> Self {
-        Self { slots: self.slots.saturating_sub(1), room: self.room.minus(needs), ..self }
+    pub(super) fn after_adding(self, needs: Resources) -> Self {
+        Self { slots: self.slots.saturating_sub(1), resources: self.resources.minus(needs), ..self }
     }
 }
 
 impl<'a> Pass<'a> {
-    pub(super) fn lost(&self, job: &Job) -> Lost {
-        Lost::of(self.state, job, self.now, self.connected)
+    pub(super) fn lost(&self, job: &Job) -> LostAttempts {
+        LostAttempts::of(self.state, job, self.now, self.connected)
     }
 
     /// Whether the job is waiting for an on-demand agent although a spot agent may be free. False
@@ -71,8 +71,8 @@ impl<'a> Pass<'a> {
         project: &ProjectName,
         labels: &[String],
     ) -> bool {
-        let least = self.least_lacked.get(&(lane, project));
-        least.is_none_or(|least| lacks(&lane.labels, labels) <= *least)
+        let least = self.fewest_missing.get(&(lane, project));
+        least.is_none_or(|least| count_missing(&lane.labels, labels) <= *least)
     }
 
     /// Whether the agent may run jobs of the project, given the assignments of this pass.
@@ -81,12 +81,12 @@ impl<'a> Pass<'a> {
     }
 
     /// The best agent with free capacity for the job, and the index of the agent's class.
-    pub(super) fn best(&mut self, job: &Job, lane: &'a Lane) -> Option<(usize, Free)> {
+    pub(super) fn best_agent(&mut self, job: &Job, lane: &'a Lane) -> Option<(usize, FreeAgent)> {
         let needs = lane.resources;
         if self.full.contains(&(kind(lane), needs)) {
             return None;
         }
-        let (wish, lost) = (wish(self.state, job, self.now), self.lost(job));
+        let (wish, lost) = (preferred_provisioning(self.state, job, self.now), self.lost(job));
         let project = project_of(self.state, job)?;
         let mut best = None;
         for &at in self.admitted(lane).iter() {
@@ -94,10 +94,10 @@ impl<'a> Pass<'a> {
             let kind = wish.is_none_or(|wanted| wanted == class.provisioning);
             let stays = kind && wish == Some(Provisioning::OnDemand);
             let pool = job.avoid_pool.as_deref() != Some(class.pool);
-            if !needs.fits(class.most) || !self.is_equipped(lane, project, class.labels) {
+            if !needs.fits(class.max_free) || !self.is_equipped(lane, project, class.labels) {
                 continue;
             }
-            for free in class.free.iter().rev().filter(|free| needs.fits(free.room)) {
+            for free in class.free.iter().rev().filter(|free| needs.fits(free.resources)) {
                 let Reverse(agent) = free.agent;
                 if !self.serves(agent, project) {
                     continue;

@@ -20,14 +20,14 @@ fn has(labels: &[String], label: &str) -> bool {
 
 /// The number of tools that an agent with `labels` is missing and that a job with the labels
 /// `wanted` probably needs.
-pub(crate) fn lacks(wanted: &[String], labels: &[String]) -> u8 {
+pub(crate) fn count_missing(wanted: &[String], labels: &[String]) -> u8 {
     let node = has(labels, NO_NODE_LABEL) && has(wanted, ACTIONS_LABEL);
     let bash = has(labels, NO_BASH_LABEL) && !has(wanted, CONTAINERS_LABEL);
     u8::from(node) + u8::from(bash)
 }
 
 /// Whether an agent with these labels is missing any tool.
-pub(super) fn lacks_any(labels: &[String]) -> bool {
+pub(super) fn is_missing_any(labels: &[String]) -> bool {
     has(labels, NO_NODE_LABEL) || has(labels, NO_BASH_LABEL)
 }
 
@@ -36,10 +36,12 @@ pub(super) fn lacks_any(labels: &[String]) -> bool {
 ///
 /// Busy, cordoned and disconnected agents count, because a change of leader would otherwise fail
 /// jobs. Agents that have left do not count.
-pub(crate) fn least(state: &State, lane: &Lane, project: &ProjectName) -> u8 {
+pub(crate) fn fewest_missing(state: &State, lane: &Lane, project: &ProjectName) -> u8 {
     let there = state.agents().filter(|it| !it.removed && !it.retired);
     let able = there.filter(|it| it.serves(project) && could_run(it, lane));
-    let mut lacked = able.map(|it| lacks(&lane.labels, &it.definition.labels));
+    let mut lacked = able.map(|it| count_missing(&lane.labels, &it.definition.labels));
     // Stop at the first agent that is missing nothing, which is usually the first agent.
-    lacked.try_fold(u8::MAX, |least, it| (it > 0).then(|| least.min(it))).unwrap_or(0)
+    lacked
+        .try_fold(u8::MAX, |fewest_missing, it| (it > 0).then(|| fewest_missing.min(it)))
+        .unwrap_or(0)
 }

@@ -23,13 +23,13 @@ const WAITS_MS_MAX: u64 = 480_000;
 
 /// The agents on which a job has lost attempts to infrastructure failures other than preemption.
 #[derive(Debug, Default)]
-pub(crate) struct Lost {
+pub(crate) struct LostAttempts {
     pub(crate) at: BTreeSet<AgentId>,
     /// Whether the job avoids all these agents even if it has to wait for another agent.
     pub(crate) waits: bool,
 }
 
-impl Lost {
+impl LostAttempts {
     pub(crate) fn of(
         state: &State,
         job: &Job,
@@ -42,21 +42,23 @@ impl Lost {
         let Some(project) = project_of(state, job) else { return Self::default() };
         let (mut at, mut wait_ms, mut last) = (BTreeSet::new(), None, Timestamp::default());
         for (_, attempt) in state.earlier_attempts(job.id) {
-            if attempt.class.is_some_and(FailureClass::is_loss) && attempt.started >= job.queued {
+            if attempt.class.is_some_and(FailureClass::may_be_agent_fault)
+                && attempt.started >= job.queued
+            {
                 wait_ms = Some(wait_ms.map_or(0, |ms: u64| (ms * 4).clamp(WAITS_MS, WAITS_MS_MAX)));
                 at.extend(attempt.agent);
                 last = attempt.ended;
             }
         }
         let lane = Lane::of(job);
-        let least = LazyCell::new(|| lacks::least(state, &lane, project));
+        let least = LazyCell::new(|| lacks::fewest_missing(state, &lane, project));
         let would_do = |agent: &Agent| {
             let it = &agent.definition;
             agent.takes_work()
                 && agent.serves(project)
                 && could_run(agent, &lane)
-                && (!lacks::lacks_any(&it.labels)
-                    || lacks::lacks(&lane.labels, &it.labels) <= *least)
+                && (!lacks::is_missing_any(&it.labels)
+                    || lacks::count_missing(&lane.labels, &it.labels) <= *least)
         };
         let others = connected.iter().filter(|(id, _)| !at.contains(id));
         let waits = Some(now.since_ms(last)) < wait_ms

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{AgentId, ProjectName, Provisioning};
 
-use super::room::Rooms;
+use super::room::Reservations;
 use crate::proposal::NewAgent;
 use crate::rows::Agent;
 
@@ -18,18 +18,18 @@ pub struct Memory {
     /// Agents that recently lost a job or would decline an offer. The leader sets this before each
     /// pass.
     pub avoided: BTreeSet<AgentId>,
-    pub(super) rooms: Rooms,
+    pub(super) reservations: Reservations,
     /// The total number of turns taken.
     pub(super) turns: u64,
     /// Each project's last turn on each class of agents.
-    pub(super) last: BTreeMap<ProjectName, BTreeMap<Alike, u64>>,
+    pub(super) last: BTreeMap<ProjectName, BTreeMap<ClassKey, u64>>,
 }
 
 /// Identifies a class of agents by labels, machine type and pool.
-type Alike = (Vec<String>, Provisioning, String);
+type ClassKey = (Vec<String>, Provisioning, String);
 
 impl Memory {
-    pub(super) fn had_turn(&mut self, project: &ProjectName, agent: &Agent) {
+    pub(super) fn record_turn(&mut self, project: &ProjectName, agent: &Agent) {
         self.turns += 1;
         let NewAgent { labels, provisioning, pool, .. } = &*agent.definition;
         let alike = (labels.clone(), *provisioning, pool.clone());

@@ -17,15 +17,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{AgentId, Incarnation, JobId, ProjectName, Resources, Timestamp};
 
-use super::{Free, PASSED_BY_MS, Pass, could_run, kind, project_of};
+use super::{FreeAgent, Pass, RESERVE_AFTER_MS, could_run, kind, project_of};
 use crate::index::Lane;
 use crate::proposal::{NewAgent, NewJob};
 use crate::rows::{Agent, Job, JobStatus};
 
 /// Bounds on the number of agents that are reserved at once. Within these bounds, half of the
 /// matching agents may be reserved.
-const KEPT_MIN: usize = 2;
-const KEPT_MAX: usize = 16;
+const RESERVED_AGENTS_MIN: usize = 2;
+const RESERVED_AGENTS_MAX: usize = 16;
 
 /// Per pass, the maximum number of jobs that wait to follow a running job, and the maximum number
 /// of agents examined for each of them.
@@ -34,11 +34,11 @@ const FOLLOWED_MAX: usize = 64;
 
 /// The minimum and maximum duration of a reservation, in milliseconds. The maximum equals the
 /// default job timeout.
-const KEPT_MS: u64 = 300_000;
-const KEPT_MS_MAX: u64 = 21_600_000;
+const RESERVATION_MS_MIN: u64 = 300_000;
+const RESERVATION_MS_MAX: u64 = 21_600_000;
 
 /// How long a reserved agent may be disconnected before its reservation ends, in milliseconds.
-const AWAY_MS: u64 = 120_000;
+const DISCONNECT_GRACE_MS: u64 = 120_000;
 
 /// How long a reservation lasts after its job was offered to any agent, in milliseconds. The agent
 /// may still decline the offer.
@@ -46,15 +46,15 @@ const OFFERED_MS: u64 = 60_000;
 
 /// The reservation state that the leader keeps between passes.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Rooms {
-    kept: BTreeMap<AgentId, Kept>,
+pub(super) struct Reservations {
+    reserved: BTreeMap<AgentId, Reservation>,
     /// When each job started to be overtaken.
-    passed: BTreeMap<JobId, Timestamp>,
+    skipped_since: BTreeMap<JobId, Timestamp>,
 }
 
 /// A current or expired reservation of an agent.
 #[derive(Clone, Debug)]
-pub(super) struct Kept {
+pub(super) struct Reservation {
     job: JobId,
     /// The job's number of failed attempts when the reservation was made. After another failure the
     /// reservation no longer applies, so that the job tries another agent.
@@ -65,14 +65,14 @@ pub(super) struct Kept {
     seen: Timestamp,
 }
 
-impl Kept {
+impl Reservation {
     /// The number of whole reservation periods that have elapsed since the reservation began.
-    fn times(&self, now: Timestamp) -> u64 {
+    fn periods_elapsed(&self, now: Timestamp) -> u64 {
         now.since_ms(self.since) / self.for_ms
     }
 
     fn is_in_force(&self, now: Timestamp) -> bool {
-        self.times(now) == 0
+        self.periods_elapsed(now) == 0
     }
 }
 
@@ -81,86 +81,88 @@ const fn failures(job: &Job) -> u32 {
     job.infrastructure_retries + job.user_retries + job.preemptions
 }
 
-impl Free {
+impl FreeAgent {
     /// The agent's capacity when it runs no jobs.
     fn all_of(agent: &Agent) -> Self {
         let NewAgent { slots, resources: room, .. } = *agent.definition;
-        Self { slots, room, agent: Reverse(agent.id), incarnation: agent.incarnation }
+        Self { slots, resources: room, agent: Reverse(agent.id), incarnation: agent.incarnation }
     }
 
     fn has_room_for(&self, needs: Resources) -> bool {
-        self.slots > 0 && needs.fits(self.room)
+        self.slots > 0 && needs.fits(self.resources)
     }
 }
 
 impl<'a> Pass<'a> {
     /// Assigns each job with a reservation if its agent now has enough free capacity, and otherwise
     /// keeps that capacity reserved.
-    pub(super) fn keep_room(
+    pub(super) fn apply_reservations(
         &mut self,
-        Rooms { kept, passed }: &mut Rooms,
+        Reservations { reserved, skipped_since }: &mut Reservations,
         connected: &BTreeSet<(AgentId, Incarnation)>,
     ) {
         let now = self.now;
-        passed.retain(|job, _| {
+        skipped_since.retain(|job, _| {
             self.state.job(*job).is_some_and(|job| job.is_queued() || self.is_offered(job))
         });
-        kept.retain(|agent, _| self.state.agent(*agent).is_some());
-        for (id, kept) in kept.iter_mut().filter(|(_, kept)| !kept.is_in_force(now)) {
-            if self.runs_there(kept, *id).is_some() {
+        reserved.retain(|agent, _| self.state.agent(*agent).is_some());
+        for (id, reserved) in reserved.iter_mut().filter(|(_, reserved)| !reserved.is_in_force(now))
+        {
+            if self.leased_since(reserved, *id).is_some() {
                 // Restart the open period, so that the agent is open to all jobs for a full period
                 // after this job ends.
-                kept.since = Timestamp::from_ms(now.as_ms().saturating_sub(kept.for_ms));
+                reserved.since = Timestamp::from_ms(now.as_ms().saturating_sub(reserved.for_ms));
             }
         }
-        for (id, kept) in kept.iter_mut().filter(|(_, kept)| kept.is_in_force(now)) {
+        for (id, reserved) in reserved.iter_mut().filter(|(_, reserved)| reserved.is_in_force(now))
+        {
             let agent = self.state.agent(*id);
             if agent.is_some_and(|agent| connected.contains(&(*id, agent.incarnation))) {
-                kept.seen = now;
+                reserved.seen = now;
             }
             let waits = self
-                .waiting(kept)
-                .is_some_and(|(_, lane, project)| self.will_do(*id, lane, project));
-            if now.since_ms(kept.seen) >= AWAY_MS
-                || !(waits || self.state.job(kept.job).is_some_and(|job| self.is_offered(job)))
+                .waiting(reserved)
+                .is_some_and(|(_, lane, project)| self.is_suitable(*id, lane, project));
+            if now.since_ms(reserved.seen) >= DISCONNECT_GRACE_MS
+                || !(waits || self.state.job(reserved.job).is_some_and(|job| self.is_offered(job)))
             {
                 // End the reservation now. An open period of the same length begins.
-                kept.for_ms = now.since_ms(kept.since).max(1);
+                reserved.for_ms = now.since_ms(reserved.since).max(1);
             }
         }
-        for (agent, kept) in kept.iter().filter(|(_, kept)| kept.is_in_force(now)) {
-            let Some((job, lane, project)) = self.waiting(kept) else {
+        for (agent, reserved) in reserved.iter().filter(|(_, reserved)| reserved.is_in_force(now)) {
+            let Some((job, lane, project)) = self.waiting(reserved) else {
                 let elsewhere = self
                     .state
-                    .job(kept.job)
+                    .job(reserved.job)
                     .filter(|job| job.agent != Some(*agent) && self.is_offered(job));
                 if let (Some(job), Some(there)) = (elsewhere, self.free_on(*agent)) {
-                    self.keep(job, there);
+                    self.reserve_capacity(job, there);
                 }
                 continue;
             };
-            self.has_room.insert(job.id);
+            self.reserved_jobs.insert(job.id);
             match self.free_on(*agent) {
                 Some((at, free))
-                    if lane.resources.fits(free.room) && self.assignments.len() < self.max =>
+                    if lane.resources.fits(free.resources) && self.assignments.len() < self.max =>
                 {
                     self.assign(job, (at, free), lane, project);
                 }
-                Some(there) => self.keep(job, there),
+                Some(there) => self.reserve_capacity(job, there),
                 // The agent is full or disconnected.
                 None => self.claim(job, *agent),
             }
         }
-        self.began_in_room = self.assignments.len();
+        self.reserved_assignments = self.assignments.len();
     }
 
     /// Reserves an agent for a job that has been overtaken for long enough, or lets the job follow
     /// a running job. Returns false if neither is possible.
-    pub(super) fn begin_to_keep(
+    pub(super) fn try_reserve(
         &mut self,
         job: &Job,
         lane: &'a Lane,
-        Rooms { kept, passed }: &mut Rooms,
+        Reservations { reserved, skipped_since }: &mut Reservations,
     ) -> bool {
         let (now, alike) = (self.now, (kind(lane), lane.resources));
         let NewJob { concurrency, max_parallel, .. } = &*job.definition;
@@ -169,20 +171,25 @@ impl<'a> Pass<'a> {
         let in_group = self.state.run(job.run).is_none_or(|it| it.definition.concurrency.is_some());
         let is_alone = concurrency.is_none() && !in_group && *max_parallel == 0;
         let is_known = is_alone && job.attempts == 0;
-        let since = passed.entry(job.id).or_insert(if is_known { job.queued } else { now });
+        let since = skipped_since.entry(job.id).or_insert(if is_known { job.queued } else { now });
         let waited_ms = now.since_ms(*since);
-        if waited_ms < PASSED_BY_MS || self.hopeless.contains(&alike) {
+        if waited_ms < RESERVE_AFTER_MS || self.unreservable.contains(&alike) {
             return false;
         }
         let Some(project) = project_of(self.state, job) else { return false };
-        let may_keep = !self.follow.contains(&alike) && !self.is_enough(lane, project, kept);
-        let nearest =
-            |may: bool, follows| may.then(|| self.nearest(lane, project, kept, follows)).flatten();
+        let may_keep =
+            !self.follow.contains(&alike) && !self.is_at_reservation_limit(lane, project, reserved);
+        let nearest = |may: bool, follows| {
+            may.then(|| self.reservation_candidate(lane, project, reserved, follows)).flatten()
+        };
         if let Some((at, free)) = nearest(may_keep, false) {
-            let for_ms = (waited_ms / 2).clamp(KEPT_MS, KEPT_MS_MAX);
+            let for_ms = (waited_ms / 2).clamp(RESERVATION_MS_MIN, RESERVATION_MS_MAX);
             let (id, failures) = (job.id, failures(job));
-            kept.insert(free.agent.0, Kept { job: id, failures, since: now, for_ms, seen: now });
-            self.keep(job, (at, free));
+            reserved.insert(
+                free.agent.0,
+                Reservation { job: id, failures, since: now, for_ms, seen: now },
+            );
+            self.reserve_capacity(job, (at, free));
             return true;
         }
         let other = nearest(self.followers < FOLLOWERS_MAX, true);
@@ -190,7 +197,7 @@ impl<'a> Pass<'a> {
         let alike = self.restricted.is_empty().then_some(alike);
         self.follow.extend(alike);
         let Some((_, free)) = other else {
-            self.hopeless.extend(alike);
+            self.unreservable.extend(alike);
             return false;
         };
         // Claim the agent, so that no other job in this pass follows the same running job.
@@ -200,34 +207,34 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the limit on reservations is reached among the agents that match the lane.
-    fn is_enough(
+    fn is_at_reservation_limit(
         &mut self,
         lane: &'a Lane,
         project: &ProjectName,
-        kept: &BTreeMap<AgentId, Kept>,
+        reserved: &BTreeMap<AgentId, Reservation>,
     ) -> bool {
         let admitted = self.admitted(lane);
         let sizes = admitted.iter().flat_map(|at| &self.classes[*at].sizes);
         let all = sizes.filter(|(size, _)| lane.resources.fits(**size)).map(|(_, count)| count);
-        let most = (all.sum::<usize>() / 2).clamp(KEPT_MIN, KEPT_MAX);
-        let in_force = kept.iter().filter(|(_, kept)| kept.is_in_force(self.now));
-        in_force.filter(|(agent, _)| self.will_do(**agent, lane, project)).take(most).count()
+        let most = (all.sum::<usize>() / 2).clamp(RESERVED_AGENTS_MIN, RESERVED_AGENTS_MAX);
+        let in_force = reserved.iter().filter(|(_, reserved)| reserved.is_in_force(self.now));
+        in_force.filter(|(agent, _)| self.is_suitable(**agent, lane, project)).take(most).count()
             == most
     }
 
     /// The reservation's job with its lane and project, if the job is still queued and may start.
-    fn waiting(&self, kept: &Kept) -> Option<(&'a Job, &'a Lane, &'a ProjectName)> {
-        let job = self.state.job(kept.job).filter(|job| job.is_queued() && !job.waits)?;
+    fn waiting(&self, reserved: &Reservation) -> Option<(&'a Job, &'a Lane, &'a ProjectName)> {
+        let job = self.state.job(reserved.job).filter(|job| job.is_queued() && !job.waits)?;
         self.state.run(job.run).filter(|run| run.is_started())?;
         let (lane, _) = self.state.index.queue.get_key_value(&Lane::of(job))?;
-        let may_start = failures(job) == kept.failures && self.may_start(job, lane);
+        let may_start = failures(job) == reserved.failures && self.may_start(job, lane);
         may_start.then_some((job, lane, project_of(self.state, job)?))
     }
 
     /// When the reservation's job was leased to this agent, or `None` if the agent does not run the
     /// job.
-    fn runs_there(&self, kept: &Kept, there: AgentId) -> Option<Timestamp> {
-        let job = self.state.job(kept.job)?;
+    fn leased_since(&self, reserved: &Reservation, there: AgentId) -> Option<Timestamp> {
+        let job = self.state.job(reserved.job)?;
         let is_there = matches!(job.status, JobStatus::Leased { agent, .. } if agent == there);
         is_there.then_some(job.started)
     }
@@ -239,7 +246,7 @@ impl<'a> Pass<'a> {
     }
 
     /// Whether the agent could run the project's jobs of this lane if it were idle.
-    fn will_do(&self, agent: AgentId, lane: &Lane, project: &ProjectName) -> bool {
+    fn is_suitable(&self, agent: AgentId, lane: &Lane, project: &ProjectName) -> bool {
         self.state.agent(agent).is_some_and(|agent| {
             agent.takes_work()
                 && could_run(agent, lane)
@@ -250,17 +257,21 @@ impl<'a> Pass<'a> {
 
     /// Reduces the agent's free capacity to the amount that other jobs can use without ever
     /// delaying `job`.
-    fn keep(&mut self, job: &Job, (at, free): (usize, Free)) {
+    fn reserve_capacity(&mut self, job: &Job, (at, free): (usize, FreeAgent)) {
         let agent = free.agent.0;
         let Some(row) = self.state.agent(agent) else { return };
-        let beside = Free::all_of(row).beside(job.definition.resources);
+        let beside = FreeAgent::all_of(row).after_adding(job.definition.resources);
         let may_stay = self.running(agent).filter(|it| beside.has_room_for(*it));
-        let left = may_stay.fold(beside, Free::beside);
+        let left = may_stay.fold(beside, FreeAgent::after_adding);
         let room = Resources {
-            cpu_milli: left.room.cpu_milli.min(free.room.cpu_milli),
-            memory_mib: left.room.memory_mib.min(free.room.memory_mib),
+            cpu_milli: left.resources.cpu_milli.min(free.resources.cpu_milli),
+            memory_mib: left.resources.memory_mib.min(free.resources.memory_mib),
         };
-        self.leave(at, free, Free { slots: left.slots.min(free.slots), room, ..free });
+        self.set_free_capacity(
+            at,
+            free,
+            FreeAgent { slots: left.slots.min(free.slots), resources: room, ..free },
+        );
         self.claim(job, agent);
     }
 
@@ -270,34 +281,34 @@ impl<'a> Pass<'a> {
         self.claimed.insert(agent);
         let at = self.state.agent(agent).and_then(|agent| self.class_of(agent));
         let project = project_of(self.state, job);
-        for line in project.and_then(|project| self.lines_of.get(project)).into_iter().flatten() {
-            let line = &mut self.lines[*line];
-            line.kept += u32::from(at.is_some_and(|at| line.admits(at)));
+        for line in project.and_then(|project| self.queues_of.get(project)).into_iter().flatten() {
+            let line = &mut self.queues[*line];
+            line.reserved += u32::from(at.is_some_and(|at| line.admits(at)));
         }
     }
 
     /// The agent with the most free capacity that could be reserved, and the index of its class. If
     /// `follows` is true, looks instead for an agent on which the job could follow a job of at
     /// least its size.
-    fn nearest(
+    fn reservation_candidate(
         &self,
         lane: &'a Lane,
         project: &ProjectName,
-        kept: &BTreeMap<AgentId, Kept>,
+        reserved: &BTreeMap<AgentId, Reservation>,
         follows: bool,
-    ) -> Option<(usize, Free)> {
+    ) -> Option<(usize, FreeAgent)> {
         let now = self.now;
-        let may_keep = |free: &&Free| {
+        let may_keep = |free: &&FreeAgent| {
             let agent = free.agent.0;
             !self.claimed.contains(&agent)
-                && kept.get(&agent).is_none_or(|kept| {
+                && reserved.get(&agent).is_none_or(|reserved| {
                     // The agent must have been open to all jobs for a full period. Time spent
                     // running the reservation's job counts.
-                    let runs = self.runs_there(kept, agent);
-                    kept.times(now) > 1
-                        || runs.is_some_and(|since| now.since_ms(since) > kept.for_ms)
+                    let runs = self.leased_since(reserved, agent);
+                    reserved.periods_elapsed(now) > 1
+                        || runs.is_some_and(|since| now.since_ms(since) > reserved.for_ms)
                 })
-                && self.will_do(agent, lane, project)
+                && self.is_suitable(agent, lane, project)
                 && self.follows_equal(agent, lane.resources) == follows
         };
         let found = self.admitted.get(&kind(lane))?.iter().filter_map(|&at| {
@@ -312,7 +323,7 @@ impl<'a> Pass<'a> {
     /// that must end before a job of that size can start.
     fn follows_equal(&self, agent: AgentId, needs: Resources) -> bool {
         let Some(row) = self.state.agent(agent) else { return false };
-        let beside = Free::all_of(row).beside(needs);
+        let beside = FreeAgent::all_of(row).after_adding(needs);
         self.running(agent).any(|it| needs.fits(it) && !beside.has_room_for(it))
     }
 
@@ -325,9 +336,9 @@ impl<'a> Pass<'a> {
 
     /// The agent's free capacity and class index, if it has a free slot and this pass has not used
     /// any of its capacity.
-    fn free_on(&self, agent: AgentId) -> Option<(usize, Free)> {
+    fn free_on(&self, agent: AgentId) -> Option<(usize, FreeAgent)> {
         let agent = self.state.agent(agent)?;
-        let (at, free) = (self.class_of(agent)?, Free::of(self.state, agent));
+        let (at, free) = (self.class_of(agent)?, FreeAgent::of(self.state, agent));
         self.classes[at].free.contains(&free).then_some((at, free))
     }
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{Provisioning, Resources, Timestamp};
 
-use super::{Look, Member, Pool, Standing, is_in_vain};
+use super::{PlanInput, PodStatus, Pool, PoolPod, is_growth_stalled};
 use crate::index::Lane;
 use crate::placement::lacks;
 use crate::rows::Agent;
@@ -35,32 +35,33 @@ pub(super) struct Wanted {
 }
 
 pub(super) fn of<'a>(
-    look: Look<'a>,
-    members: &[Member<'a>],
-    unwell: &BTreeMap<String, Timestamp>,
+    input: PlanInput<'a>,
+    members: &[PoolPod<'a>],
+    unhealthy_since: &BTreeMap<String, Timestamp>,
 ) -> Demand<'a> {
     let mut demand = Demand::default();
-    let pools = look.pools.iter().filter(|pool| pool.max > 0);
-    let mut pools: Vec<Growing<'_>> = pools.map(|pool| Growing::of(look, pool, members)).collect();
+    let pools = input.pools.iter().filter(|pool| pool.max > 0);
+    let mut pools: Vec<PoolGrowth<'_>> =
+        pools.map(|pool| PoolGrowth::of(input, pool, members)).collect();
     for it in &mut pools {
-        it.is_stalled |= unwell
+        it.is_stalled |= unhealthy_since
             .get(&it.pool.name)
-            .is_some_and(|since| look.now.since_ms(*since) >= it.pool.fallback_ms);
+            .is_some_and(|since| input.now.since_ms(*since) >= it.pool.fallback_ms);
     }
     pools.sort_by_key(|it| (!it.pool.spot, it.new.free, it.new.labels.len(), &it.pool.name));
-    let mut at_hand = at_hand(look, members, &pools);
-    let serves = |needs: &Needs<'_>| pools.iter().any(|it| it.new.holds(needs) > 0);
-    let homed = waiting(look.state, serves).into_iter().rev().filter_map(|(needs, jobs)| {
+    let mut existing_capacity = existing_capacity(input, members, &pools);
+    let serves = |needs: &Requirements<'_>| pools.iter().any(|it| it.new.holds(needs) > 0);
+    let homed = waiting(input.state, serves).into_iter().rev().filter_map(|(needs, jobs)| {
         Some((pools.iter().position(|it| it.new.holds(&needs) > 0)?, needs, jobs))
     });
     for (home, needs, jobs) in homed.take(KINDS_MAX).collect::<Vec<_>>() {
-        let left = fill(&mut at_hand, &needs, jobs, &mut demand.used);
+        let left = fill(&mut existing_capacity, &needs, jobs, &mut demand.used);
         pools[home].wanted.queued += jobs;
         // The preferred pool keeps requesting machines while its fallback grows.
         pools[home].grow(&needs, left, &mut demand.used);
         let mut grown = vec![home];
         while let Some(&last) = grown.last().filter(|last| pools[**last].is_stalled && left > 0) {
-            let takes_over = |other: &Growing<'_>| {
+            let takes_over = |other: &PoolGrowth<'_>| {
                 pools[last].pool.fallback.as_ref() == Some(&other.pool.name)
                     && other.new.holds(&needs) > 0
             };
@@ -79,26 +80,33 @@ pub(super) fn of<'a>(
 
 /// A job's requirements, ordered from easiest to hardest to satisfy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Needs<'a> {
+struct Requirements<'a> {
     resources: Resources,
     provisioning: Option<Provisioning>,
     labels: (usize, &'a [String]),
     /// See [`missing_tools::fewest_missing`].
-    least_lacked: u8,
+    fewest_missing: u8,
 }
 
 /// Counts the queued jobs that could start if there were capacity, per set of requirements. Ignores
 /// requirements for which `serves` is false.
-fn waiting(state: &State, serves: impl Fn(&Needs<'_>) -> bool) -> BTreeMap<Needs<'_>, u32> {
+fn waiting(
+    state: &State,
+    serves: impl Fn(&Requirements<'_>) -> bool,
+) -> BTreeMap<Requirements<'_>, u32> {
     let mut waiting = BTreeMap::new();
     let mut slots_left: BTreeMap<_, _> = state.limited_slots().collect();
-    let lanes = state.index.queue.iter().filter(|_| !state.is_held());
+    let lanes = state.index.queue.iter().filter(|_| !state.is_paused());
     for (lane @ Lane { labels, resources, provisioning, bounded }, projects) in lanes {
         let labels = (labels.len(), &labels[..]);
         for (project, places) in projects {
-            let least_lacked = lacks::least(state, lane, project);
-            let needs =
-                Needs { resources: *resources, provisioning: *provisioning, labels, least_lacked };
+            let least_lacked = lacks::fewest_missing(state, lane, project);
+            let needs = Requirements {
+                resources: *resources,
+                provisioning: *provisioning,
+                labels,
+                fewest_missing: least_lacked,
+            };
             let first = places.get_min().filter(|_| serves(&needs));
             let Some(job) = first.and_then(|place| state.job(place.job)) else {
                 continue;
@@ -108,7 +116,9 @@ fn waiting(state: &State, serves: impl Fn(&Needs<'_>) -> bool) -> BTreeMap<Needs
                 let leased = state.matrices.get(bounded).map_or(0, |matrix| matrix.leased);
                 jobs = jobs.min(job.definition.max_parallel.saturating_sub(leased));
             }
-            if let Some(left) = slots_left.get_mut(project).map(|left| &mut left[state.side(job)]) {
+            if let Some(left) =
+                slots_left.get_mut(project).map(|left| &mut left[state.trust_index_of(job)])
+            {
                 jobs = jobs.min(*left);
                 *left -= jobs;
             }
@@ -120,7 +130,7 @@ fn waiting(state: &State, serves: impl Fn(&Needs<'_>) -> bool) -> BTreeMap<Needs
 
 /// The free capacity of an existing or future agent.
 #[derive(Clone, Copy, Debug)]
-struct Room<'a> {
+struct Capacity<'a> {
     member: Option<usize>,
     labels: &'a [String],
     provisioning: Provisioning,
@@ -128,7 +138,7 @@ struct Room<'a> {
     free: Resources,
 }
 
-impl<'a> Room<'a> {
+impl<'a> Capacity<'a> {
     fn whole(agent: &'a Agent) -> Self {
         let it = &*agent.definition;
         let (labels, provisioning) = (&it.labels[..], it.provisioning);
@@ -139,13 +149,13 @@ impl<'a> Room<'a> {
         Self {
             member,
             slots: state.free_slots(agent),
-            free: state.room(agent),
+            free: state.free_resources(agent),
             ..Self::whole(agent)
         }
     }
 
     /// How many jobs with these requirements fit.
-    fn holds(&self, needs: &Needs<'_>) -> u32 {
+    fn holds(&self, needs: &Requirements<'_>) -> u32 {
         let times = |free: u32, needed| free.checked_div(needed).unwrap_or(u32::MAX);
         let by_cpu = times(self.free.cpu_milli, needs.resources.cpu_milli);
         let by_memory = times(self.free.memory_mib, needs.resources.memory_mib);
@@ -153,12 +163,12 @@ impl<'a> Room<'a> {
         let will_do = jobs > 0
             && needs.provisioning.is_none_or(|kind| kind == self.provisioning)
             && needs.labels.1.iter().all(|label| self.labels.contains(label))
-            && lacks::lacks(needs.labels.1, self.labels) <= needs.least_lacked;
+            && lacks::count_missing(needs.labels.1, self.labels) <= needs.fewest_missing;
         if will_do { jobs } else { 0 }
     }
 
     /// Allocates capacity for up to `jobs` jobs, and returns how many fit.
-    fn take(&mut self, needs: &Needs<'_>, jobs: u32) -> u32 {
+    fn take(&mut self, needs: &Requirements<'_>, jobs: u32) -> u32 {
         let taken = self.holds(needs).min(jobs);
         self.slots -= taken;
         self.free.cpu_milli -= taken * needs.resources.cpu_milli;
@@ -168,7 +178,12 @@ impl<'a> Room<'a> {
 }
 
 /// Packs jobs into the available capacity, and returns how many did not fit.
-fn fill(rooms: &mut [Room<'_>], needs: &Needs<'_>, jobs: u32, used: &mut BTreeSet<usize>) -> u32 {
+fn fill(
+    rooms: &mut [Capacity<'_>],
+    needs: &Requirements<'_>,
+    jobs: u32,
+    used: &mut BTreeSet<usize>,
+) -> u32 {
     let mut left = jobs;
     for room in rooms {
         if left == 0 {
@@ -186,26 +201,30 @@ fn fill(rooms: &mut [Room<'_>], needs: &Needs<'_>, jobs: u32, used: &mut BTreeSe
 ///
 /// Late pods are excluded. Otherwise a pool with a broken image would keep all other pools from
 /// growing.
-fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) -> Vec<Room<'a>> {
+fn existing_capacity<'a>(
+    input: PlanInput<'a>,
+    members: &[PoolPod<'a>],
+    pools: &[PoolGrowth<'a>],
+) -> Vec<Capacity<'a>> {
     let in_pods: BTreeSet<_> = members.iter().filter_map(|it| Some(it.agent?.id)).collect();
-    let others = look.answering.iter().filter(|(id, _)| !in_pods.contains(id));
-    let others = others.filter_map(|(id, _)| look.state.agent(*id)).filter(|it| it.takes_work());
-    let mut rooms: Vec<_> = others.map(|agent| Room::left(look.state, agent, None)).collect();
+    let others = input.available.iter().filter(|(id, _)| !in_pods.contains(id));
+    let others = others.filter_map(|(id, _)| input.state.agent(*id)).filter(|it| it.takes_work());
+    let mut rooms: Vec<_> = others.map(|agent| Capacity::left(input.state, agent, None)).collect();
     let mut serving: Vec<_> = members.iter().enumerate().filter(|(_, it)| it.serves()).collect();
     serving.sort_by_key(|(_, it)| (it.leases == 0, it.agent.is_none()));
     for (at, member) in serving {
         let pool = pools.iter().find(|it| it.pool.name == member.pod.pool);
         // A lost agent's jobs are back in the queue and must not wait for that agent.
-        let is_lost = member.has_been(Standing::Away, look.now);
-        let is_due = member.known.standing == Standing::Starting
-            && !member.is_late(look.now)
+        let is_lost = member.has_been(PodStatus::Unavailable, input.now);
+        let is_due = member.history.status == PodStatus::Starting
+            && !member.is_late(input.now)
             && !member.is_outdated;
         match (member.agent, pool) {
             (Some(agent), _) if agent.takes_work() && !is_lost => {
-                rooms.push(Room::left(look.state, agent, Some(at)));
+                rooms.push(Capacity::left(input.state, agent, Some(at)));
             }
             (None, Some(pool)) if is_due => {
-                rooms.push(Room { member: Some(at), ..pool.new });
+                rooms.push(Capacity { member: Some(at), ..pool.new });
             }
             _ => (),
         }
@@ -216,21 +235,21 @@ fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) ->
 
 /// A pool that may grow, with the capacity of its unscheduled and late pods.
 #[derive(Debug)]
-struct Growing<'a> {
+struct PoolGrowth<'a> {
     pool: &'a Pool,
     /// The capacity of one new pod.
-    new: Room<'a>,
-    rooms: Vec<Room<'a>>,
+    new: Capacity<'a>,
+    rooms: Vec<Capacity<'a>>,
     /// Whether the pool is failing to get pods, nodes or working agents.
     is_stalled: bool,
     wanted: Wanted,
 }
 
-impl<'a> Growing<'a> {
-    fn of(look: Look<'a>, pool: &'a Pool, members: &[Member<'a>]) -> Self {
+impl<'a> PoolGrowth<'a> {
+    fn of(input: PlanInput<'a>, pool: &'a Pool, members: &[PoolPod<'a>]) -> Self {
         let own = members.iter().enumerate();
         let own = own.filter(|(_, it)| it.pod.pool == pool.name && !it.is_outdated);
-        let promised = Room {
+        let promised = Capacity {
             member: None,
             labels: &pool.labels,
             provisioning: pool.provisioning(),
@@ -239,24 +258,24 @@ impl<'a> Growing<'a> {
         };
         // Prefer a real agent's capacity to the template's values. Otherwise the pool could grow
         // for jobs that its agents never accept.
-        let new = own.clone().find_map(|(_, it)| it.agent).map_or(promised, Room::whole);
-        let works = own.clone().any(|(_, it)| it.known.standing == Standing::Ready);
-        let is_unscheduled = |it: &Member<'_>| it.known.standing == Standing::Unscheduled;
-        let pending = own.filter(|(_, it)| is_unscheduled(it) || it.is_late(look.now));
+        let new = own.clone().find_map(|(_, it)| it.agent).map_or(promised, Capacity::whole);
+        let works = own.clone().any(|(_, it)| it.history.status == PodStatus::Ready);
+        let is_unscheduled = |it: &PoolPod<'_>| it.history.status == PodStatus::Unscheduled;
+        let pending = own.filter(|(_, it)| is_unscheduled(it) || it.is_late(input.now));
         // If the pool has working agents, one late pod does not mean that the next pod will be late
         // too.
         let in_vain = pending.clone().filter(|(_, it)| is_unscheduled(it) || !works);
         Self {
             pool,
             new,
-            is_stalled: is_in_vain(look, pool, in_vain.map(|(_, it)| it)),
-            rooms: pending.map(|(at, _)| Room { member: Some(at), ..new }).collect(),
+            is_stalled: is_growth_stalled(input, pool, in_vain.map(|(_, it)| it)),
+            rooms: pending.map(|(at, _)| Capacity { member: Some(at), ..new }).collect(),
             wanted: Wanted::default(),
         }
     }
 
     /// Adds pods until the jobs fit. A new pod must have capacity for at least one of the jobs.
-    fn grow(&mut self, needs: &Needs<'_>, jobs: u32, used: &mut BTreeSet<usize>) {
+    fn grow(&mut self, needs: &Requirements<'_>, jobs: u32, used: &mut BTreeSet<usize>) {
         let mut left = fill(&mut self.rooms, needs, jobs, used);
         while left > 0 && self.wanted.new < self.pool.max {
             let mut room = self.new;

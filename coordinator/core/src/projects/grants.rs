@@ -7,8 +7,8 @@ use steading_model::{Principal, ProjectName, Right, Role, RunId, SpiffeId};
 
 use crate::effect::Rejection;
 use crate::level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
-use crate::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, one_more_kept};
-use crate::state::{State, Turn};
+use crate::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, check_permanent_capacity};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::{ANY, Grant, GrantKey, PROJECT_DEFAULT, ProjectKey, Rights};
 
 impl State {
@@ -63,7 +63,7 @@ impl State {
     /// to all projects.
     pub(crate) fn set_grant(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         (client, project): (String, Option<&ProjectKey>),
         rights: Option<Rights>,
         by: Principal,
@@ -75,18 +75,18 @@ impl State {
         if rights.is_some_and(|it| it.vouch && (client == ANY || it.right < Right::Run)) {
             return Err(Rejection::Vouch);
         }
-        project.map(|key| self.configure(key)).transpose()?;
+        project.map(|key| self.mark_configured(key)).transpose()?;
         let key = (client, project.map_or(ANY, |key| key.name.as_str()).to_owned());
         self.check_right(&by, &key.1, Right::Manage, false)?;
         if rights.is_some() && self.grants.get(&key).is_none() {
-            one_more_kept("grants", self.grants.len(), GRANTS_MAX)?;
+            check_permanent_capacity("grants", self.grants.len(), GRANTS_MAX)?;
             let there = self.grants().filter(|((_, of), _)| *of == key.1).count();
-            one_more_kept("grants in the project", there, GRANTS_PER_PROJECT_MAX)?;
+            check_permanent_capacity("grants in the project", there, GRANTS_PER_PROJECT_MAX)?;
         }
         if key.0 == ANY && key.1 == ANY && self.has_initial_default_grant() {
             self.grants.set(&(ANY.to_owned(), PROJECT_DEFAULT.to_owned()), None);
         }
-        self.grants.set(&key, rights.map(|rights| Arc::new(Grant { rights, by, at: turn.now })));
+        self.grants.set(&key, rights.map(|rights| Arc::new(Grant { rights, by, at: ctx.now })));
         Ok(())
     }
 
@@ -118,15 +118,15 @@ impl State {
     /// Lets every client run workflows in the project `default`, so that a farm with one team needs
     /// no grants. On a farm that predates projects, the grant covers all projects, so that the
     /// upgrade removes no permission.
-    pub(super) fn add_initial_grant(&mut self, turn: &Turn) {
+    pub(super) fn add_initial_grant(&mut self, ctx: &ApplyContext) {
         let is_new = self.meta.upgraded.is_none() && self.meta.counters.run == RunId::default();
         let project = if is_new && self.is_at(LEVEL_FOURTEENTH) { PROJECT_DEFAULT } else { ANY };
         let rights = Rights { right: Right::Run, vouch: false };
-        let grant = Grant { rights, by: Principal::farm(), at: turn.now };
+        let grant = Grant { rights, by: Principal::farm(), at: ctx.now };
         self.grants.put(&(ANY.to_owned(), project.to_owned()), grant);
     }
 
-    pub(super) fn forget_grants(&mut self, project: &ProjectName) {
+    pub(super) fn remove_grants(&mut self, project: &ProjectName) {
         let its = self.grants().filter(|((_, of), _)| of == project.as_str());
         self.grants.remove_all(its.map(|(key, _)| key.clone()).collect());
     }

@@ -7,7 +7,7 @@ use steading_model::limits::REQUEST_ID_TTL_MS;
 use steading_model::{ProjectName, RunId, Timestamp, Trust};
 
 use crate::effect::Rejection;
-use crate::index::{Load, side};
+use crate::index::{Load, trust_index};
 use crate::level::LEVEL_THIRD;
 use crate::limits::{REQUEST_IDS_MAX, ROWS_KEPT_MAX, ROWS_NEW_MAX, RUN_NEW_MS};
 use crate::rows::{Job, Run};
@@ -24,11 +24,11 @@ impl State {
     /// project has no slot limit.
     pub fn slots_left(&self, project: &ProjectName, trust: Trust) -> Option<u32> {
         let max = self.index.limited.get(project)?.0.slots;
-        (max > 0).then(|| max.saturating_sub(self.load(project).leased[side(trust)]))
+        (max > 0).then(|| max.saturating_sub(self.load(project).leased[trust_index(trust)]))
     }
 
     /// Whether the run's project has reached its slot limit for the run's trust level.
-    pub fn is_at_slots(&self, run: &Run) -> bool {
+    pub fn is_at_slot_limit(&self, run: &Run) -> bool {
         self.slots_left(&run.definition.request.project, run.definition.trust()) == Some(0)
     }
 
@@ -43,13 +43,15 @@ impl State {
     }
 
     /// The job's index in the arrays that [`State::limited_slots`] returns.
-    pub(crate) fn side(&self, job: &Job) -> usize {
-        self.run(job.run).map_or(0, |run| side(run.definition.trust()))
+    pub(crate) fn trust_index_of(&self, job: &Job) -> usize {
+        self.run(job.run).map_or(0, |run| trust_index(run.definition.trust()))
     }
 
     /// How many more jobs of this trust level the project may queue.
-    pub fn room_in_queue(&self, project: &ProjectName, trust: Trust) -> u32 {
-        self.limits(project).queued_max().saturating_sub(self.load(project).queued[side(trust)])
+    pub fn queue_capacity_left(&self, project: &ProjectName, trust: Trust) -> u32 {
+        self.limits(project)
+            .queued_max()
+            .saturating_sub(self.load(project).queued[trust_index(trust)])
     }
 
     /// Checks that the project's queue limit allows a new run of this trust level. Runs in progress
@@ -58,17 +60,13 @@ impl State {
     /// # Errors
     ///
     /// [`Rejection::ProjectFull`].
-    pub fn check_room_in_queue(
-        &self,
-        project: &ProjectName,
-        trust: Trust,
-    ) -> Result<(), Rejection> {
+    pub fn check_queue_limit(&self, project: &ProjectName, trust: Trust) -> Result<(), Rejection> {
         let (has, max) =
-            (self.load(project).queued[side(trust)], self.limits(project).queued_max());
+            (self.load(project).queued[trust_index(trust)], self.limits(project).queued_max());
         if !self.is_at(LEVEL_THIRD) || has < max {
             return Ok(());
         }
-        let what = ["queued jobs", "queued jobs of untrusted runs"][side(trust)];
+        let what = ["queued jobs", "queued jobs of untrusted runs"][trust_index(trust)];
         let remedy = "try again when some have started, cancel some runs, or ask an admin to \
                       raise the limit with `stead project set --queued`";
         Err(Rejection::ProjectFull { what, has, max, remedy })
@@ -110,7 +108,12 @@ impl State {
     /// other projects.
     ///
     /// A run that ended after `ended_by` is exempt from the limits on the number of runs.
-    pub(crate) fn runs_not_kept(&self, keep: usize, max: usize, ended_by: Timestamp) -> Vec<RunId> {
+    pub(crate) fn runs_beyond_retention(
+        &self,
+        keep: usize,
+        max: usize,
+        ended_by: Timestamp,
+    ) -> Vec<RunId> {
         let beyond = |name: &ProjectName| match self.index.limited.get(name) {
             Some((_, true)) => self.load(name).finished,
             Some((Limits { kept: kept @ 1.., .. }, _)) => {

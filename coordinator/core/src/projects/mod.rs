@@ -17,9 +17,9 @@ use steading_model::{Principal, ProjectId, ProjectName, Right, RunId, Timestamp,
 
 use crate::effect::Rejection;
 use crate::level::{LEVEL_FOURTEENTH, LEVEL_SIXTH, LEVEL_THIRD};
-use crate::limits::{PROJECTS_MAX, at_most, one_more_kept};
+use crate::limits::{PROJECTS_MAX, at_most, check_permanent_capacity};
 use crate::proposal::NewRun;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::{Limits, Project, ProjectChange, ProjectKey};
 
 /// The trusted refs of a new project. A repository's default branch is usually one of them.
@@ -27,7 +27,7 @@ const TRUSTED_REFS_DEFAULT: [&str; 2] = ["refs/heads/main", "refs/heads/master"]
 
 impl Project {
     /// Whether the project's trusted refs are still the default ones.
-    pub fn trusts_as_at_first(&self) -> bool {
+    pub fn has_default_trusted_refs(&self) -> bool {
         self.trusted_refs == TRUSTED_REFS_DEFAULT
     }
 }
@@ -47,11 +47,14 @@ impl State {
     /// to the trusted cache scope.
     pub fn shares_hermetic(&self, run: &NewRun) -> bool {
         let is_own = run.tenancy.as_ref().is_some_and(|tenancy| tenancy.trust == Trust::Own);
-        is_own && self.project(&run.request.project).is_some_and(|project| !project.own_apart)
+        is_own
+            && self
+                .project(&run.request.project)
+                .is_some_and(|project| !project.isolates_regular_runs)
     }
 
     /// Creates a project for each name that a recent run has used, and adds the initial grant.
-    pub(crate) fn begin_projects(&mut self, turn: &Turn) {
+    pub(crate) fn migrate_to_projects(&mut self, ctx: &ApplyContext) {
         let mut names: BTreeSet<ProjectName> = self.index.loads.keys().cloned().collect();
         for ((_, name, _), _) in self.usage.iter().rev() {
             if names.len() < PROJECTS_MAX {
@@ -59,9 +62,9 @@ impl State {
             }
         }
         for name in names.into_iter().filter(|name| !name.is_scope()) {
-            self.make_project(turn, name);
+            self.make_project(ctx, name);
         }
-        self.add_initial_grant(turn);
+        self.add_initial_grant(ctx);
     }
 
     /// Moves the projects that nobody has configured to `--own-results apart`, the default from
@@ -70,42 +73,50 @@ impl State {
     /// A row does not record whether `shared` was chosen, so a configured project keeps that setting.
     /// `stead status` lists such projects.
     pub(crate) fn stop_sharing_results(&mut self) {
-        let untouched = self.projects().filter(|it| !it.own_apart && !it.configured);
+        let untouched = self.projects().filter(|it| !it.isolates_regular_runs && !it.configured);
         for project in Vec::from_iter(untouched.cloned()) {
-            self.set_project(&project.name.clone(), Some(Project { own_apart: true, ..project }));
+            self.set_project(
+                &project.name.clone(),
+                Some(Project { isolates_regular_runs: true, ..project }),
+            );
         }
     }
 
     /// Creates the project if it does not exist.
-    pub(crate) fn open_project(&mut self, turn: &Turn, name: ProjectName) -> Result<(), Rejection> {
+    pub(crate) fn open_project(
+        &mut self,
+        ctx: &ApplyContext,
+        name: ProjectName,
+    ) -> Result<(), Rejection> {
         self.check_level(LEVEL_THIRD)?;
         match self.projects.get(&name) {
             Some(project) if project.removed => return Err(Rejection::ProjectRemoved),
             Some(_) => return Ok(()),
-            None if !is_name_of_a_new_project(name.as_str()) => return Err(Rejection::ProjectName),
+            None if !is_valid_project_name(name.as_str()) => return Err(Rejection::ProjectName),
             None => (),
         }
         if self.projects.len() >= PROJECTS_MAX {
             let unused = |it: &&Project| !it.configured && self.load(&it.name).runs == 0;
             match self.projects().filter(unused).min_by_key(|it| it.id).map(|it| it.name.clone()) {
-                Some(oldest) => self.forget_project(&oldest),
-                None => one_more_kept("projects", self.projects.len(), PROJECTS_MAX)?,
+                Some(oldest) => self.purge_project(&oldest),
+                None => check_permanent_capacity("projects", self.projects.len(), PROJECTS_MAX)?,
             }
         }
-        self.make_project(turn, name);
+        self.make_project(ctx, name);
         Ok(())
     }
 
     pub(crate) fn change_project(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         key: &ProjectKey,
         change: ProjectChange,
         by: &Principal,
     ) -> Result<(), Rejection> {
-        let mut row = self.configure(key)?;
+        let mut row = self.mark_configured(key)?;
         self.check_right(by, key.name.as_str(), Right::Manage, false)?;
-        row.own_apart = change.own_apart.unwrap_or(row.own_apart);
+        row.isolates_regular_runs =
+            change.isolates_regular_runs.unwrap_or(row.isolates_regular_runs);
         let ProjectChange {
             repositories,
             trusted_refs,
@@ -125,11 +136,11 @@ impl State {
             self.check_repository_is_free(key.id, repository)?;
         }
         row.repositories = repositories.unwrap_or(row.repositories);
-        self.keep_repositories(key.id, &row.repositories);
+        self.retain_repositories(key.id, &row.repositories);
         row.trusted_refs = trusted_refs.unwrap_or(row.trusted_refs);
         row.forks_off = forks_off.unwrap_or(row.forks_off);
         if row.forks_off {
-            self.turn_strangers_away(turn, key.id);
+            self.reject_fork_events(ctx, key.id);
         }
         row.limits = Limits {
             slots: slots.unwrap_or(row.limits.slots),
@@ -138,7 +149,7 @@ impl State {
             kept: kept.unwrap_or(row.limits.kept),
         };
         self.set_project(&key.name, Some(row));
-        turn.dispatch = true;
+        ctx.dispatch = true;
         Ok(())
     }
 
@@ -148,10 +159,10 @@ impl State {
     /// inherit runs.
     pub(crate) fn remove_project(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         key: &ProjectKey,
     ) -> Result<(), Rejection> {
-        let row = Project { removed: true, repositories: Vec::new(), ..self.configure(key)? };
+        let row = Project { removed: true, repositories: Vec::new(), ..self.mark_configured(key)? };
         if let Some((name, _)) = self.environments(key.id).find(|it| it.1.policy.approvals > 0) {
             return Err(Rejection::Refused(format!(
                 "the approvers of environment `{name}` must approve its removal first; request that with `stead environment remove {name} --project {}`",
@@ -159,27 +170,27 @@ impl State {
             )));
         }
         self.set_project(&key.name, Some(row));
-        self.forget_grants(&key.name);
-        self.forget_promotion(turn, key.id);
-        self.forget_values_of(key.id, "");
-        self.keep_repositories(key.id, &[]);
-        self.forget_events(key.id);
-        self.forget_webhooks(key.id);
+        self.remove_grants(&key.name);
+        self.remove_deploy_rows(ctx, key.id);
+        self.remove_values_of(key.id, "");
+        self.retain_repositories(key.id, &[]);
+        self.remove_events(key.id);
+        self.remove_webhooks(key.id);
         self.remove_bridges_of(&key.name)?;
         let its = self.open_runs().filter(|run| run.definition.request.project == key.name);
         let runs: Vec<RunId> = its.map(|run| run.id).collect();
         for run in runs {
-            self.cancel_by_itself(turn, run, &self.notes().project_removed());
+            self.cancel_automatically(ctx, run, &self.messages().project_removed());
             // Also stop the jobs that survive a cancellation, and prevent further planning.
             if self.is_at(LEVEL_SIXTH) {
-                self.edit_run(turn, run, |it| (it.complete, it.revision) = (true, it.revision + 1));
+                self.edit_run(ctx, run, |it| (it.complete, it.revision) = (true, it.revision + 1));
             }
             let left = self.jobs_of(run).filter(|job| self.outlives_cancel(job));
             for job in Vec::from_iter(left.map(|job| job.id)) {
-                self.cancel_job(turn, job, &self.notes().project_removed());
+                self.cancel_job(ctx, job, &self.messages().project_removed());
             }
         }
-        self.forget_if_removed(&key.name);
+        self.purge_project_if_removed(&key.name);
         Ok(())
     }
 
@@ -199,22 +210,27 @@ impl State {
     }
 
     /// Deletes the row of a removed project if its last run is gone.
-    pub(crate) fn forget_if_removed(&mut self, name: &ProjectName) {
+    pub(crate) fn purge_project_if_removed(&mut self, name: &ProjectName) {
         if self.is_removed(name) && self.load(name).runs == 0 {
-            self.forget_project(name);
+            self.purge_project(name);
         }
     }
 
     /// Checks that the run may be admitted to its project.
-    pub(crate) fn check_tenancy(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
+    pub(crate) fn check_tenancy(
+        &mut self,
+        ctx: &ApplyContext,
+        run: &NewRun,
+    ) -> Result<(), Rejection> {
         let name = &run.request.project;
         let Some(tenancy) = &run.tenancy else {
             // A run without a tenancy was proposed before feature level 3, but may be applied after
             // the level was raised.
             let is_late = self.is_at(LEVEL_THIRD);
-            return if is_late { self.open_project(turn, name.clone()) } else { Ok(()) };
+            return if is_late { self.open_project(ctx, name.clone()) } else { Ok(()) };
         };
-        let project = self.known(&ProjectKey { id: tenancy.project, name: name.clone() })?;
+        let project =
+            self.known_project(&ProjectKey { id: tenancy.project, name: name.clone() })?;
         self.check_right(&run.request.principal, name.as_str(), Right::Run, tenancy.vouched)?;
         match tenancy.trust {
             Trust::Foreign if project.forks_off => Err(Rejection::ForksOff),
@@ -226,27 +242,27 @@ impl State {
         self.projects.get(name).is_some_and(|project| project.removed)
     }
 
-    fn known(&self, key: &ProjectKey) -> Result<&Project, Rejection> {
+    fn known_project(&self, key: &ProjectKey) -> Result<&Project, Rejection> {
         self.check_level(LEVEL_THIRD)?;
         self.project(&key.name).filter(|it| it.id == key.id).ok_or(Rejection::ProjectUnknown)
     }
 
     /// Marks the project as configured, which protects it from eviction, and returns its row.
-    pub(crate) fn configure(&mut self, key: &ProjectKey) -> Result<Project, Rejection> {
-        let row = Project { configured: true, ..self.known(key)?.clone() };
+    pub(crate) fn mark_configured(&mut self, key: &ProjectKey) -> Result<Project, Rejection> {
+        let row = Project { configured: true, ..self.known_project(key)?.clone() };
         self.set_project(&key.name, Some(row.clone()));
         Ok(row)
     }
 
-    fn make_project(&mut self, Turn { now, .. }: &Turn, name: ProjectName) {
+    fn make_project(&mut self, ApplyContext { now, .. }: &ApplyContext, name: ProjectName) {
         self.meta.counters.project += 1;
         let row = new_project(ProjectId::from_counter(self.meta.counters.project), &name, *now);
         let own_apart = self.is_at(LEVEL_FOURTEENTH);
-        self.set_project(&name, Some(Project { own_apart, ..row }));
+        self.set_project(&name, Some(Project { isolates_regular_runs: own_apart, ..row }));
     }
 
     /// Deletes a project's row. Its slot usage is kept under the project's ID.
-    fn forget_project(&mut self, name: &ProjectName) {
+    fn purge_project(&mut self, name: &ProjectName) {
         if let Some(id) = self.projects.get(name).map(|project| project.id) {
             self.rename_usage(name.as_str(), ProjectName::scope(id, None).as_str());
         }
@@ -271,11 +287,11 @@ fn new_project(id: ProjectId, name: &ProjectName, created: Timestamp) -> Project
         created,
         configured: false,
         removed: false,
-        own_apart: false,
+        isolates_regular_runs: false,
     }
 }
 
-fn is_name_of_a_new_project(name: &str) -> bool {
+fn is_valid_project_name(name: &str) -> bool {
     let allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
     name.len() <= PROJECT_NAME_BYTES_MAX && name.bytes().all(allowed) && !matches!(name, "." | "..")
 }

@@ -10,9 +10,9 @@ use steading_model::{JobId, Principal, ProjectId, Right, Trust};
 
 use crate::deploys::RequestStage;
 use crate::effect::Rejection;
-use crate::limits::{VALUES_BYTES_MAX, VALUES_PER_PROJECT_MAX, at_most, one_more_kept};
+use crate::limits::{VALUES_BYTES_MAX, VALUES_PER_PROJECT_MAX, at_most, check_permanent_capacity};
 use crate::rows::Run;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::{NewValue, ProjectKey, Tenancy, Value, ValueKind};
 
 impl State {
@@ -57,7 +57,7 @@ impl State {
     /// ciphertext.
     pub fn secrets_of_deploy(&self, job: JobId) -> Vec<(ProjectId, &str, String, &[u8])> {
         let Some((project, request)) =
-            self.request_of(job).filter(|it| it.1.stage == RequestStage::Begun)
+            self.request_of(job).filter(|it| it.1.stage == RequestStage::Started)
         else {
             return Vec::new();
         };
@@ -83,7 +83,7 @@ impl State {
         run: &'a Run,
     ) -> impl Iterator<Item = (ProjectId, &'a str, &'a [u8])> {
         let tenancy = run.definition.tenancy.iter().filter(|it| it.trust != Trust::Foreign);
-        let tenancy = tenancy.filter(|_| !run.definition.is_hired());
+        let tenancy = tenancy.filter(|_| !run.definition.is_ephemeral_runner());
         tenancy.flat_map(|&Tenancy { project, trust, .. }| {
             let all = self.values(project, ValueKind::Secret);
             all.filter(move |(_, it)| trust == Trust::Trusted || !it.definition.trusted_only)
@@ -94,13 +94,13 @@ impl State {
     /// Sets a secret or variable, or removes it if `value` is `None`.
     pub(crate) fn set_value(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         project: &ProjectKey,
         (kind, name): (ValueKind, String),
         value: Option<NewValue>,
         by: Principal,
     ) -> Result<(), Rejection> {
-        self.configure(project)?;
+        self.mark_configured(project)?;
         self.check_right(&by, project.name.as_str(), Right::Manage, false)?;
         at_most("length of the name", name.len(), NAME_BYTES_MAX)?;
         let key = (project.id, kind, name.to_ascii_uppercase());
@@ -117,12 +117,12 @@ impl State {
             ValueKind::Variable => (VALUE_BYTES_MAX, VARIABLES_BYTES_MAX, "variables"),
         };
         at_most("size in bytes of the value", definition.bytes.len(), one_max)?;
-        one_more_kept(
+        check_permanent_capacity(
             what,
             self.values_of(project.id, &environment, kind).count(),
             VALUES_PER_PROJECT_MAX,
         )?;
-        self.values.put(&key, Value { definition, by, at: turn.now });
+        self.values.put(&key, Value { definition, by, at: ctx.now });
         let size = |name: &str, value: &Value| name.len() + value.definition.bytes.len();
         let own = self.all_values(project.id, kind).map(|(name, value)| size(name, value)).sum();
         at_most("total size in bytes of the project's values of this kind", own, all_max)?;
@@ -134,7 +134,7 @@ impl State {
         )
     }
 
-    pub(crate) fn forget_values_of(&mut self, project: ProjectId, environment: &str) {
+    pub(crate) fn remove_values_of(&mut self, project: ProjectId, environment: &str) {
         let prefix = if environment.is_empty() {
             String::new()
         } else {

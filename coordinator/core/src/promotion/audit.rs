@@ -6,15 +6,15 @@
 
 use std::sync::Arc;
 
-use steading_model::limits::{NAME_BYTES_MAX, OUTCOME_MESSAGE_BYTES_MAX, head};
+use steading_model::limits::{NAME_BYTES_MAX, OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
 use steading_model::{Principal, ProjectId, Role, Timestamp};
 
-use crate::deploys::{Record, Refusals};
+use crate::deploys::{AuditRecord, Refusals};
 use crate::effect::Rejection;
 use crate::level::LEVEL_SIXTH;
-use crate::limits::{at_most, one_more};
+use crate::limits::{at_most, check_capacity};
 use crate::proposal::Proposal;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 const HOUR_MS: u64 = 3_600_000;
 
@@ -30,8 +30,8 @@ const FIELD_BYTES_MAX: usize = 8 << 10;
 const REFUSED_MAX: usize = 1_000;
 
 /// The webhook topic for an audit action, or `None` if webhooks cannot subscribe to the action.
-pub fn topic_of(what: &str) -> Option<&'static str> {
-    match what {
+pub fn topic_of(action: &str) -> Option<&'static str> {
+    match action {
         "request.asks" | "change.asks" => Some("approval"),
         "rollout.live" | "rollout.returned" | "rollout.stopped" | "rollout.settled" => {
             Some("rollout")
@@ -50,7 +50,7 @@ pub fn topic_of(what: &str) -> Option<&'static str> {
 
 impl State {
     /// The audit records that are not in a segment yet, with their numbers, oldest first.
-    pub fn records(&self) -> impl DoubleEndedIterator<Item = (u64, &Record)> {
+    pub fn audit_records(&self) -> impl DoubleEndedIterator<Item = (u64, &AuditRecord)> {
         self.records.iter().map(|(number, row)| (*number, row.as_ref()))
     }
 
@@ -63,39 +63,41 @@ impl State {
     }
 
     /// Whether the hour of any refusal counter has ended.
-    pub(super) fn has_refusals_to_count(&self, now: Timestamp) -> bool {
+    pub(super) fn has_refusals_to_flush(&self, now: Timestamp) -> bool {
         self.refusals().next().is_some_and(|it| now.since_ms(it.0) >= HOUR_MS)
     }
 
     /// Appends an audit record for an action, its actor and its project. Empty fields are omitted.
     pub(crate) fn audit(
         &mut self,
-        turn: &Turn,
-        (what, by, project): (&str, &str, Option<ProjectId>),
+        ctx: &ApplyContext,
+        (action, by, project): (&str, &str, Option<ProjectId>),
         fields: &[(&str, &str)],
     ) {
         let fields = fields.iter().filter(|it| !it.1.is_empty());
         let project = project
             .and_then(|id| Some((self.projects().find(|it| it.id == id)?.name.to_string(), id)));
-        let record = Arc::new(Record {
-            at: turn.now,
-            what: what.to_owned(),
+        let record = Arc::new(AuditRecord {
+            at: ctx.now,
+            action: action.to_owned(),
             by: by.to_owned(),
             project,
             fields: fields
-                .map(|(name, it)| ((*name).to_owned(), head(it, FIELD_BYTES_MAX).to_owned()))
+                .map(|(name, it)| {
+                    ((*name).to_owned(), truncate_utf8(it, FIELD_BYTES_MAX).to_owned())
+                })
                 .collect(),
         });
-        let number = self.count(|it| &mut it.records);
+        let number = self.next_number(|it| &mut it.records);
         self.records.set(&number, Some(Arc::clone(&record)));
-        if let Some(topic) = topic_of(what) {
-            self.owe_record(topic, (number, &record));
+        if let Some(topic) = topic_of(action) {
+            self.queue_audit_deliveries(topic, (number, &record));
         }
     }
 
     /// Writes the audit record for a proposal that affects permissions or secrets. Called before
     /// the proposal is applied, so a rejection undoes the record too.
-    pub(crate) fn audit_proposal(&mut self, turn: &Turn, proposal: &Proposal) {
+    pub(crate) fn audit_proposal(&mut self, ctx: &ApplyContext, proposal: &Proposal) {
         if !self.is_at(LEVEL_SIXTH) {
             return;
         }
@@ -103,14 +105,14 @@ impl State {
             |is_set: bool, [set, removed]: [&'static str; 2]| if is_set { set } else { removed };
         match proposal {
             Proposal::SetGrant { client, project, rights, by } => {
-                let what = done(rights.is_some(), ["grant.set", "grant.removed"]);
+                let action = done(rights.is_some(), ["grant.set", "grant.removed"]);
                 let right = rights
                     .map(|it| format!("{}{}", it.right, if it.vouch { " vouch" } else { "" }));
                 let fields = [("client", client.as_str()), ("right", &right.unwrap_or_default())];
-                self.audit(turn, (what, by.as_str(), project.as_ref().map(|it| it.id)), &fields);
+                self.audit(ctx, (action, by.as_str(), project.as_ref().map(|it| it.id)), &fields);
             }
             Proposal::SetValue { project, kind, name, value, by } => {
-                let what = done(
+                let action = done(
                     value.is_some(),
                     if *kind == crate::ValueKind::Secret {
                         ["secret.set", "secret.removed"]
@@ -118,16 +120,16 @@ impl State {
                         ["variable.set", "variable.removed"]
                     },
                 );
-                self.audit(turn, (what, by.as_str(), Some(project.id)), &[("name", name)]);
+                self.audit(ctx, (action, by.as_str(), Some(project.id)), &[("name", name)]);
             }
             Proposal::SetWebhook { project, name, webhook, by } => {
-                let (what, on) = (
+                let (action, on) = (
                     done(webhook.is_some(), ["webhook.set", "webhook.removed"]),
                     webhook.as_ref().map(|it| it.on.join(",")),
                 );
                 self.audit(
-                    turn,
-                    (what, by.as_str(), Some(project.id)),
+                    ctx,
+                    (action, by.as_str(), Some(project.id)),
                     &[("name", name), ("on", &on.unwrap_or_default())],
                 );
             }
@@ -137,7 +139,7 @@ impl State {
             {
                 let project = self.project(&request.project).map(|it| it.id);
                 self.audit(
-                    turn,
+                    ctx,
                     ("run.cancelled", request.principal.as_str(), project),
                     &[("run", &run.to_string())],
                 );
@@ -145,42 +147,42 @@ impl State {
             Proposal::ChangeProject { project, change, by } => {
                 let refs = change.trusted_refs.as_ref().map(|it| it.join(" ")).unwrap_or_default();
                 self.audit(
-                    turn,
+                    ctx,
                     ("project.changed", by.as_str(), Some(project.id)),
                     &[("trusted_refs", &refs)],
                 );
             }
             Proposal::RemoveProject { project } => {
-                self.audit(turn, ("project.removed", "", Some(project.id)), &[])
+                self.audit(ctx, ("project.removed", "", Some(project.id)), &[])
             }
             Proposal::Deny { subject, reason, by } => {
                 self.audit(
-                    turn,
+                    ctx,
                     ("member.denied", by.as_str(), None),
                     &[("member", subject), ("reason", reason)],
                 );
             }
             Proposal::Allow { subject } => {
-                self.audit(turn, ("member.allowed", "", None), &[("member", subject)])
+                self.audit(ctx, ("member.allowed", "", None), &[("member", subject)])
             }
             Proposal::CreateToken { token } if token.role != Role::Agent => {
                 let fields = [("role", &*token.role.to_string()), ("name", &token.name)];
-                self.audit(turn, ("token.created", token.by.as_str(), None), &fields);
+                self.audit(ctx, ("token.created", token.by.as_str(), None), &fields);
             }
             Proposal::SetIssuer { name, issuer: Some(issuer) } => {
                 self.audit(
-                    turn,
+                    ctx,
                     ("issuer.set", issuer.by.as_str(), None),
                     &[("name", name), ("client", &issuer.client)],
                 );
-                self.note_new_key(turn, Role::Client, &issuer.client);
+                self.record_new_key(ctx, Role::Client, &issuer.client);
             }
             _ => (),
         }
     }
 
-    pub(super) fn check_room_in_audit(&self) -> Result<(), Rejection> {
-        one_more(
+    pub(super) fn check_audit_capacity(&self) -> Result<(), Rejection> {
+        check_capacity(
             "records of the audit trail that the object store has not taken",
             self.records.len(),
             UNSEALED_MAX,
@@ -193,9 +195,9 @@ impl State {
         last: u64,
         segment: String,
     ) -> Result<(), Rejection> {
-        let mut ledger = self.ledger();
+        let mut ledger = self.deploy_counters();
         if ledger.segment != before || self.records.get(&last).is_none() {
-            return Err(Rejection::NoNews);
+            return Err(Rejection::AlreadyRecorded);
         }
         at_most("length of the audit segment name", segment.len(), NAME_BYTES_MAX)?;
         self.records.remove_all(self.records.range(..=last).map(|it| *it.0).collect());
@@ -204,30 +206,32 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn note_refusal(
+    pub(super) fn record_refusal(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         by: &Principal,
         why: &str,
     ) -> Result<(), Rejection> {
-        self.count_refusals(turn);
+        self.flush_refusals(ctx);
         let who = self.person_of(by).unwrap_or(by.as_str()).to_owned();
-        let key = (turn.now.as_ms() / HOUR_MS * HOUR_MS, who);
+        let key = (ctx.now.as_ms() / HOUR_MS * HOUR_MS, who);
         let count = self.refusals.get(&key).map_or(0, |it| it.count) + 1;
-        self.refusals
-            .put(&key, Refusals { count, why: head(why, OUTCOME_MESSAGE_BYTES_MAX).to_owned() });
+        self.refusals.put(
+            &key,
+            Refusals { count, why: truncate_utf8(why, OUTCOME_MESSAGE_BYTES_MAX).to_owned() },
+        );
         at_most("number of identities refused in one hour", self.refusals.len(), REFUSED_MAX)
     }
 
     /// Converts the refusal counters of past hours into audit records.
-    pub(super) fn count_refusals(&mut self, turn: &Turn) {
-        let over = self.refusals().take_while(|it| turn.now.since_ms(it.0) >= HOUR_MS);
+    pub(super) fn flush_refusals(&mut self, ctx: &ApplyContext) {
+        let over = self.refusals().take_while(|it| ctx.now.since_ms(it.0) >= HOUR_MS);
         for (hour, who, it) in
             Vec::from_iter(over.map(|(hour, who, it)| (hour, who.to_owned(), it.clone())))
         {
             let fields =
                 [("hour", &*hour.date()), ("count", &it.count.to_string()), ("last", &it.why)];
-            self.audit(turn, ("refused", &who, None), &fields);
+            self.audit(ctx, ("refused", &who, None), &fields);
             self.refusals.set(&(hour.as_ms(), who), None);
         }
     }

@@ -6,20 +6,20 @@ use std::fmt;
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::{Principal, ProjectId, Right, Timestamp, counted, duration_text};
+use steading_model::{Principal, ProjectId, Right, Timestamp, counted, format_duration_ms};
 
 use super::persons::alias_of;
 use super::rules::REQUEST_MS;
-use super::{check_name, listed, refused};
+use super::{check_name, quoted_list, refused};
 use crate::deploys::{Environment, EnvironmentKey, Policy, RequestStage};
 use crate::effect::Rejection;
 use crate::level::LEVEL_THIRTEENTH;
-use crate::limits::{at_most, one_more_kept};
-use crate::state::{State, Turn};
+use crate::limits::{at_most, check_permanent_capacity};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::ProjectKey;
 
 /// Maximum number of environments per project, and across all projects.
-const ENVIRONMENTS_OF_ONE_MAX: usize = 200;
+const ENVIRONMENTS_PER_PROJECT_MAX: usize = 200;
 const ENVIRONMENTS_MAX: usize = 20_000;
 
 /// Maximum encoded size of a policy, in bytes.
@@ -50,16 +50,16 @@ impl State {
 
     pub(super) fn set_environment(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         (project, name): (&ProjectKey, String),
         revision: u64,
         policy: Option<Policy>,
         by: &Principal,
     ) -> Result<(), Rejection> {
-        self.configure(project)?;
+        self.mark_configured(project)?;
         self.check_right(by, project.name.as_str(), Right::Manage, false)?;
         let (key, row) = ((project.id, name.clone()), self.environment(project.id, &name).cloned());
-        let asked = row.as_ref().and_then(|it| it.open_change(turn.now));
+        let asked = row.as_ref().and_then(|it| it.open_change(ctx.now));
         if row.as_ref().map(|it| &it.policy) == policy.as_ref()
             || asked.is_some_and(|it| it.1 == policy)
         {
@@ -70,12 +70,12 @@ impl State {
                 "another user changed environment `{name}` at the same time; review its rules and apply again"
             ));
         }
-        self.check_room_in_audit()?;
+        self.check_audit_capacity()?;
         policy.as_ref().map_or(Ok(()), |it| self.check_policy(&name, it))?;
         let Some(mut row) = row.filter(|it| it.policy.approvals > 0) else {
-            return self.put_policy(turn, &key, policy, (by.as_str(), ""));
+            return self.put_policy(ctx, &key, policy, (by.as_str(), ""));
         };
-        let ballot = self.open_ballot(turn.now, [alias_of(by)].into());
+        let ballot = self.open_ballot(ctx.now, [alias_of(by)].into());
         let (number, text) = (
             ballot.number.to_string(),
             policy.as_ref().map_or("removed".to_owned(), Policy::to_string),
@@ -83,7 +83,7 @@ impl State {
         row.change = Some((ballot, policy));
         self.environments.put(&key, row);
         let fields = [("environment", &*name), ("request", &number), ("policy", &text)];
-        self.audit(turn, ("change.asks", by.as_str(), Some(project.id)), &fields);
+        self.audit(ctx, ("change.asks", by.as_str(), Some(project.id)), &fields);
         Ok(())
     }
 
@@ -92,7 +92,7 @@ impl State {
     /// `approved`.
     pub(super) fn put_policy(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         key: &EnvironmentKey,
         policy: Option<Policy>,
         (by, approved): (&str, &str),
@@ -102,33 +102,33 @@ impl State {
         let Some(policy) = policy else {
             if self
                 .deploy_requests(project)
-                .any(|it| it.1.environment == name && it.1.stage == RequestStage::Begun)
+                .any(|it| it.1.environment == name && it.1.stage == RequestStage::Started)
             {
                 return refused(format!(
                     "a job is deploying to `{name}`; wait until it has finished"
                 ));
             }
-            self.forget_environment(turn, key);
+            self.remove_environment(ctx, key);
             self.audit(
-                turn,
+                ctx,
                 ("environment.removed", by, Some(project)),
                 &[("environment", name), ("approved_by", approved)],
             );
             return Ok(());
         };
         if before.is_none() {
-            check_name(self.notes(), "an environment", name, "._- /")?;
-            one_more_kept(
+            check_name(self.messages(), "an environment", name, "._- /")?;
+            check_permanent_capacity(
                 "environments of a project",
                 self.environments(project).count(),
-                ENVIRONMENTS_OF_ONE_MAX,
+                ENVIRONMENTS_PER_PROJECT_MAX,
             )?;
-            one_more_kept("environments", self.environments.len(), ENVIRONMENTS_MAX)?;
+            check_permanent_capacity("environments", self.environments.len(), ENVIRONMENTS_MAX)?;
         }
-        self.void_requests(turn, key, &self.notes().environment_changed(name));
+        self.cancel_waiting_requests(ctx, key, &self.messages().environment_changed(name));
         let what = if before.is_some() { "environment.changed" } else { "environment.made" };
         self.audit(
-            turn,
+            ctx,
             (what, by, Some(project)),
             &[("environment", name), ("policy", &policy.to_string()), ("approved_by", approved)],
         );
@@ -136,8 +136,10 @@ impl State {
         // there is no approver to bypass.
         let guarded = before.as_ref().filter(|it| it.policy.approvals > 0);
         let from = |person: &String| match guarded? {
-            old if old.policy.approvers.contains(person) => old.counts_from.get(person).copied(),
-            _ => Some(self.counts_from(turn.now)),
+            old if old.policy.approvers.contains(person) => {
+                old.approver_active_from.get(person).copied()
+            }
+            _ => Some(self.approval_start(ctx.now)),
         };
         let counts_from: BTreeMap<_, _> =
             policy.approvers.iter().filter_map(|it| Some((it.clone(), from(it)?))).collect();
@@ -145,8 +147,8 @@ impl State {
             before.filter(|_| policy.approvals > 0).map(|it| it.emergencies).unwrap_or_default();
         let row = Environment {
             policy,
-            revision: self.ledger().records,
-            counts_from,
+            revision: self.deploy_counters().records,
+            approver_active_from: counts_from,
             emergencies,
             ..Environment::default()
         };
@@ -167,20 +169,25 @@ impl State {
         }
     }
 
-    pub(super) fn forget_environment(&mut self, turn: &mut Turn, key: &EnvironmentKey) {
-        self.void_requests(turn, key, &self.notes().environment_removed(&key.1));
+    pub(super) fn remove_environment(&mut self, ctx: &mut ApplyContext, key: &EnvironmentKey) {
+        self.cancel_waiting_requests(ctx, key, &self.messages().environment_removed(&key.1));
         let targets = self.targets(key.0, &key.1).map(|it| (key.0, key.1.clone(), it.0.to_owned()));
         self.targets.remove_all(targets.collect());
-        self.forget_values_of(key.0, &key.1);
+        self.remove_values_of(key.0, &key.1);
         self.environments.set(key, None);
     }
 
-    fn void_requests(&mut self, turn: &mut Turn, (project, name): &EnvironmentKey, why: &str) {
+    fn cancel_waiting_requests(
+        &mut self,
+        ctx: &mut ApplyContext,
+        (project, name): &EnvironmentKey,
+        why: &str,
+    ) {
         let open = self
             .deploy_requests(*project)
-            .filter(|it| it.1.environment == *name && it.1.stage < RequestStage::Begun);
+            .filter(|it| it.1.environment == *name && it.1.stage < RequestStage::Started);
         for job in Vec::from_iter(open.map(|it| it.1.job)) {
-            self.cancel_job(turn, job, why);
+            self.cancel_job(ctx, job, why);
         }
     }
 
@@ -222,24 +229,27 @@ impl Policy {
     pub fn describe(&self) -> String {
         let mut rules = Vec::new();
         if !self.refs.is_empty() {
-            rules.push(format!("accepts only {}", listed(&self.refs)));
+            rules.push(format!("accepts only {}", quoted_list(&self.refs)));
         }
         rules.extend(self.after.iter().map(|(name, ms)| match ms {
             0 => format!("the release must have been live in `{name}`"),
-            _ => format!("the release must have been live in `{name}` for {}", duration_text(*ms)),
+            _ => format!(
+                "the release must have been live in `{name}` for {}",
+                format_duration_ms(*ms)
+            ),
         }));
         if !self.jobs.is_empty() {
-            rules.push(format!("required jobs: {}", listed(&self.jobs)));
+            rules.push(format!("required jobs: {}", quoted_list(&self.jobs)));
         }
         if self.approvals > 0 {
             let approvals = counted(self.approvals.into(), "approval");
-            rules.push(format!("requires {approvals} from {}", listed(&self.approvers)));
+            rules.push(format!("requires {approvals} from {}", quoted_list(&self.approvers)));
         }
         if self.wait_ms > 0 {
-            rules.push(format!("wait timer: {}", duration_text(self.wait_ms)));
+            rules.push(format!("wait timer: {}", format_duration_ms(self.wait_ms)));
         }
-        if !self.closed.is_empty() {
-            rules.push(format!("deployment freeze: {}", listed(&self.closed)));
+        if !self.freezes.is_empty() {
+            rules.push(format!("deployment freeze: {}", quoted_list(&self.freezes)));
         }
         if !self.workflow.is_empty() {
             rules.push(format!("promotions and rollbacks run `{}`", self.workflow));
@@ -253,16 +263,19 @@ impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let after = Vec::from_iter(self.after.iter().map(|(name, ms)| match ms {
             0 => format!("`{name}`"),
-            _ => format!("{} in `{name}`", duration_text(*ms)),
+            _ => format!("{} in `{name}`", format_duration_ms(*ms)),
         }));
-        let approvals = format!("{} of {}", self.approvals, listed(&self.approvers));
+        let approvals = format!("{} of {}", self.approvals, quoted_list(&self.approvers));
         let parts = [
-            ("refs", listed(&self.refs)),
+            ("refs", quoted_list(&self.refs)),
             ("after", after.join(", ")),
-            ("jobs", listed(&self.jobs)),
+            ("jobs", quoted_list(&self.jobs)),
             ("approvals", if self.approvals > 0 { approvals } else { String::new() }),
-            ("wait", if self.wait_ms > 0 { duration_text(self.wait_ms) } else { String::new() }),
-            ("closed", listed(&self.closed)),
+            (
+                "wait",
+                if self.wait_ms > 0 { format_duration_ms(self.wait_ms) } else { String::new() },
+            ),
+            ("closed", quoted_list(&self.freezes)),
             ("workflow", self.workflow.clone()),
         ];
         let parts = Vec::from_iter(

@@ -12,8 +12,8 @@ use steading_model::{Principal, ProjectId, Timestamp};
 use crate::deploys::ReleaseKey;
 use crate::effect::Rejection;
 use crate::level::LEVEL_FOURTEENTH;
-use crate::limits::{at_most, one_more};
-use crate::state::{State, Turn};
+use crate::limits::{at_most, check_capacity};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::ProjectKey;
 
 /// Maximum number of shared keys, including retired keys. A project has at most two keys per shared
@@ -43,14 +43,14 @@ impl State {
     /// `stolen_since` is marked as stolen.
     pub(super) fn add_release_key(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         (after, key): (u64, ReleaseKey),
         stolen_since: Option<Timestamp>,
         by: &Principal,
     ) -> Result<(), Rejection> {
         self.check_new_key(after, &key)?;
-        one_more("release signing keys", self.release_keys().count(), KEYS_MAX)?;
-        let mut until = turn.now;
+        check_capacity("release signing keys", self.release_keys().count(), KEYS_MAX)?;
+        let mut until = ctx.now;
         let all =
             self.release_keys.iter().rev().map(|(number, it)| (*number, ReleaseKey::clone(it)));
         for (number, old) in Vec::from_iter(all) {
@@ -64,7 +64,7 @@ impl State {
         let number = self.append_key(key).to_string();
         let what = if stolen_since.is_some() { "key.stolen" } else { "key.added" };
         let since = stolen_since.map(Timestamp::date).unwrap_or_default();
-        self.audit(turn, (what, by.as_str(), None), &[("key", &number), ("since", &since)]);
+        self.audit(ctx, (what, by.as_str(), None), &[("key", &number), ("since", &since)]);
         Ok(())
     }
 
@@ -80,20 +80,20 @@ impl State {
             return Err(Rejection::ProjectUnknown);
         }
         if self.active_project_key(project.id, key.trusted).is_some() {
-            return Err(Rejection::NoNews);
+            return Err(Rejection::AlreadyRecorded);
         }
         self.append_key(key);
         Ok(())
     }
 
-    pub(super) fn forget_project_keys(&mut self, project: ProjectId) {
+    pub(super) fn remove_project_keys(&mut self, project: ProjectId) {
         self.release_keys.remove_all(self.keys_of(Some(project)).map(|it| it.0).collect());
     }
 
     /// `after` must be the number of the active shared key, or 0 if there is none.
     fn check_new_key(&self, after: u64, key: &ReleaseKey) -> Result<(), Rejection> {
         if self.release_keys().next_back().map_or(0, |it| it.0) != after {
-            return Err(Rejection::NoNews);
+            return Err(Rejection::AlreadyRecorded);
         }
         at_most("size in bytes of the key", key.public.len() + key.sealed.len(), KEY_BYTES_MAX)
     }

@@ -42,12 +42,12 @@ pub use audit::topic_of;
 pub use persons::alias_of;
 pub use rules::{Unmet, matches};
 
-use crate::deploys::{Environment, Ledger, Numbered, ReleaseKey};
+use crate::deploys::{DeployCounters, Environment, NumberedKey, ReleaseKey};
 use crate::effect::Rejection;
 use crate::level::LEVEL_SIXTH;
-use crate::notes::Notes;
+use crate::notes::StoredMessages;
 use crate::proposal::Promotion;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 use crate::table::{Row, Table};
 
 const DAY_MS: u64 = 86_400_000;
@@ -56,51 +56,46 @@ const DAY_MS: u64 = 86_400_000;
 const NAME_BYTES_MAX: usize = 64;
 
 impl State {
-    pub fn ledger(&self) -> Ledger {
-        self.ledger.get(&0).map(|it| Ledger::clone(it)).unwrap_or_default()
+    pub fn deploy_counters(&self) -> DeployCounters {
+        self.ledger.get(&0).map(|it| DeployCounters::clone(it)).unwrap_or_default()
     }
 
-    pub(crate) fn promote(&mut self, turn: &mut Turn, change: Promotion) -> Result<(), Rejection> {
+    pub(crate) fn apply_promotion(
+        &mut self,
+        ctx: &mut ApplyContext,
+        change: Promotion,
+    ) -> Result<(), Rejection> {
         self.check_level(LEVEL_SIXTH)?;
         match change {
-            Promotion::SetPerson { name, aliases, by } => {
-                self.set_person(turn, name, &aliases, &by)
-            }
+            Promotion::SetPerson { name, aliases, by } => self.set_person(ctx, name, &aliases, &by),
             Promotion::SetEnvironment { project, name, revision, policy, by } => {
-                self.set_environment(turn, (&project, name), revision, policy, &by)
+                self.set_environment(ctx, (&project, name), revision, policy, &by)
             }
             Promotion::Vote { project, request, subject, word, by } => {
-                self.vote(turn, (&project, request), &subject, word, &by)
+                self.vote(ctx, (&project, request), &subject, word, &by)
             }
             Promotion::Review { open } => {
                 self.open_windows(open);
-                self.count_refusals(turn);
-                turn.review.extend(self.deploy_requests.iter().map(|(key, _)| key.0));
+                self.flush_refusals(ctx);
+                ctx.review.extend(self.deploy_requests.iter().map(|(key, _)| key.0));
                 Ok(())
             }
-            Promotion::RecordRelease { lease, release } => {
-                self.record_release(turn, lease, release)
-            }
+            Promotion::RecordRelease { lease, release } => self.record_release(ctx, lease, release),
             Promotion::RecordPhase { lease, count, one_way, standing } => {
-                self.record_phase(turn, (lease, count), one_way, standing)
+                self.record_phase(ctx, (lease, count), one_way, standing)
             }
             Promotion::SettleRollout { project, request, serves_new, by } => {
-                self.settle_rollout(turn, (&project, request), serves_new, &by)
+                self.settle_rollout(ctx, (&project, request), serves_new, &by)
             }
             Promotion::AddKey { after, public, sealed, stolen_since, by } => {
-                let key = ReleaseKey { public, sealed, from: turn.now, ..ReleaseKey::default() };
-                self.add_release_key(
-                    turn,
-                    (after, key),
-                    stolen_since.map(|it| it.min(turn.now)),
-                    &by,
-                )
+                let key = ReleaseKey { public, sealed, from: ctx.now, ..ReleaseKey::default() };
+                self.add_release_key(ctx, (after, key), stolen_since.map(|it| it.min(ctx.now)), &by)
             }
             Promotion::AddProjectKey { after, project, trusted, public, sealed } => {
                 let key = ReleaseKey {
                     public,
                     sealed,
-                    from: turn.now,
+                    from: ctx.now,
                     stolen_since: None,
                     project: Some(project.id),
                     trusted,
@@ -110,7 +105,7 @@ impl State {
             Promotion::SealAudit { before, last, segment } => {
                 self.seal_audit(&before, last, segment)
             }
-            Promotion::NoteRefusal { by, why } => self.note_refusal(turn, &by, &why),
+            Promotion::RecordRefusal { by, why } => self.record_refusal(ctx, &by, &why),
         }
     }
 
@@ -120,19 +115,19 @@ impl State {
     /// Every deployment must be requested again, including those that are not planned yet, and a
     /// rollout in progress becomes stuck. Request and release numbers skip `gap`, because users may
     /// still refer to numbers issued after the backup.
-    pub(crate) fn doubt_deploys(&mut self, turn: &mut Turn, gap: u64) {
+    pub(crate) fn stop_deploys_after_restore(&mut self, ctx: &mut ApplyContext, gap: u64) {
         if !self.is_at(LEVEL_SIXTH) {
             return;
         }
-        let ledger = self.ledger();
+        let ledger = self.deploy_counters();
         let (requests, releases) = (ledger.requests + gap, ledger.releases + gap);
-        self.ledger.put(&0, Ledger { requests, releases, ..ledger });
-        self.audit(turn, ("farm.restored", "", None), &[]);
+        self.ledger.put(&0, DeployCounters { requests, releases, ..ledger });
+        self.audit(ctx, ("farm.restored", "", None), &[]);
         for job in Vec::from_iter(self.deploy_requests.iter().map(|it| it.1.job)) {
-            self.cancel_job(turn, job, &self.notes().deployment_stopped_by_restore());
+            self.cancel_job(ctx, job, &self.messages().deployment_stopped_by_restore());
         }
         for run in Vec::from_iter(self.open_runs().map(|run| run.id)) {
-            self.edit_run(turn, run, |run| run.doubted = true);
+            self.edit_run(ctx, run, |run| run.predates_restore = true);
         }
         for (key, row) in Vec::from_iter(
             self.environments
@@ -145,18 +140,18 @@ impl State {
     }
 
     /// Removes the environments, releases and signing keys of a removed project.
-    pub(crate) fn forget_promotion(&mut self, turn: &mut Turn, project: ProjectId) {
+    pub(crate) fn remove_deploy_rows(&mut self, ctx: &mut ApplyContext, project: ProjectId) {
         let names: Vec<String> = self.environments(project).map(|it| it.0.to_owned()).collect();
         for name in names {
-            self.forget_environment(turn, &(project, name));
+            self.remove_environment(ctx, &(project, name));
         }
         self.releases.remove_all(self.releases(project).map(|it| (project, it.0)).collect());
-        self.forget_project_keys(project);
+        self.remove_project_keys(project);
     }
 
     /// Increments the counter that `counter` selects, and returns its new value.
-    fn count(&mut self, counter: fn(&mut Ledger) -> &mut u64) -> u64 {
-        let mut ledger = self.ledger();
+    fn next_number(&mut self, counter: fn(&mut DeployCounters) -> &mut u64) -> u64 {
+        let mut ledger = self.deploy_counters();
         *counter(&mut ledger) += 1;
         let number = *counter(&mut ledger);
         self.ledger.put(&0, ledger);
@@ -165,7 +160,7 @@ impl State {
 }
 
 /// A project's rows with their numbers, oldest first.
-fn numbered<R: Row<Key = Numbered>>(
+fn numbered<R: Row<Key = NumberedKey>>(
     table: &Table<R>,
     project: ProjectId,
 ) -> impl DoubleEndedIterator<Item = (u64, &R)> {
@@ -178,16 +173,21 @@ fn refused<T>(why: impl Into<String>) -> Result<T, Rejection> {
 
 /// Validates a name. `more` lists the characters that are allowed in addition to lower-case letters
 /// and digits.
-fn check_name(notes: Notes, what: &str, name: &str, more: &str) -> Result<(), Rejection> {
+fn check_name(
+    messages: StoredMessages,
+    what: &str,
+    name: &str,
+    more: &str,
+) -> Result<(), Rejection> {
     let allowed = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || more.contains(it);
     let begins_well = name.starts_with(|it: char| it.is_ascii_alphanumeric());
     match begins_well && name.len() <= NAME_BYTES_MAX && name.chars().all(allowed) {
         true => Ok(()),
-        false => refused(notes.invalid_name(what, NAME_BYTES_MAX, more)),
+        false => refused(messages.invalid_name(what, NAME_BYTES_MAX, more)),
     }
 }
 
 /// Formats names as a comma-separated list, each in backticks.
-fn listed<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+fn quoted_list<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
     Vec::from_iter(names.into_iter().map(|it| format!("`{it}`"))).join(", ")
 }

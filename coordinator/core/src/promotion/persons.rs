@@ -10,11 +10,11 @@ use std::collections::BTreeSet;
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{Principal, Role, Timestamp};
 
-use super::{DAY_MS, check_name, listed, refused};
+use super::{DAY_MS, check_name, quoted_list, refused};
 use crate::deploys::{Ballot, DeployRequest, Environment, Person, RequestStage};
 use crate::effect::Rejection;
-use crate::limits::{at_most, one_more_kept};
-use crate::state::{State, Turn};
+use crate::limits::{at_most, check_permanent_capacity};
+use crate::state::{ApplyContext, State};
 
 /// Maximum number of persons, and of aliases per person, including former aliases.
 const PERSONS_MAX: usize = 2_000;
@@ -37,7 +37,7 @@ impl State {
 
     /// The name of the person that the principal's certificate belongs to.
     pub fn person_of(&self, by: &Principal) -> Option<&str> {
-        self.holder_of(&alias_of(by))
+        self.person_with_alias(&alias_of(by))
     }
 
     /// The actor name that workflows see for a principal. This is the person's forge login, as in
@@ -49,37 +49,37 @@ impl State {
         login.unwrap_or_else(|| by.as_str().strip_prefix("admin:").unwrap_or(by.as_str()))
     }
 
-    pub(crate) fn holder_of(&self, alias: &str) -> Option<&str> {
+    pub(crate) fn person_with_alias(&self, alias: &str) -> Option<&str> {
         self.persons().find(|it| it.1.aliases.contains_key(alias)).map(|it| it.0)
     }
 
     /// The names of the persons that have, or once had, any of these aliases.
-    pub(super) fn persons_behind<'a>(
+    pub(super) fn persons_with_aliases<'a>(
         &'a self,
         aliases: &'a BTreeSet<String>,
     ) -> impl Iterator<Item = String> {
-        self.persons().filter(|it| it.1.is_among(aliases)).map(|it| it.0.to_owned())
+        self.persons().filter(|it| it.1.has_any_alias(aliases)).map(|it| it.0.to_owned())
     }
 
     /// The time from which an alias or approver that is added at `now` may approve.
-    pub(super) fn counts_from(&self, now: Timestamp) -> Timestamp {
-        if now < self.ledger().first_day { now } else { now.plus_ms(DAY_MS) }
+    pub(super) fn approval_start(&self, now: Timestamp) -> Timestamp {
+        if now < self.deploy_counters().setup_until { now } else { now.plus_ms(DAY_MS) }
     }
 
     pub(super) fn set_person(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         name: String,
         aliases: &BTreeSet<String>,
         by: &Principal,
     ) -> Result<(), Rejection> {
-        check_name(self.notes(), "a person", &name, "._-")?;
+        check_name(self.messages(), "a person", &name, "._-")?;
         if by.is_client() {
             return Err(Rejection::RightLost);
         }
         for alias in aliases {
             check_alias(alias)?;
-            if let Some(other) = self.holder_of(alias).filter(|other| *other != name) {
+            if let Some(other) = self.person_with_alias(alias).filter(|other| *other != name) {
                 return refused(format!(
                     "`{alias}` already belongs to person `{other}`; remove it from that person first"
                 ));
@@ -89,15 +89,15 @@ impl State {
         if before.aliases.keys().eq(aliases) {
             return Ok(());
         }
-        let mut ledger = self.ledger();
-        if ledger.first_day == Timestamp::default() {
-            ledger.first_day = turn.now.plus_ms(DAY_MS);
+        let mut ledger = self.deploy_counters();
+        if ledger.setup_until == Timestamp::default() {
+            ledger.setup_until = ctx.now.plus_ms(DAY_MS);
             self.ledger.put(&0, ledger);
         }
-        let (from, mut row) = (self.counts_from(turn.now), before.clone());
-        row.former.extend(before.aliases.keys().map(|alias| (alias.clone(), turn.now)));
+        let (from, mut row) = (self.approval_start(ctx.now), before.clone());
+        row.former.extend(before.aliases.keys().map(|alias| (alias.clone(), ctx.now)));
         row.former
-            .retain(|alias, at| !aliases.contains(alias) && turn.now.since_ms(*at) < FORMER_MS);
+            .retain(|alias, at| !aliases.contains(alias) && ctx.now.since_ms(*at) < FORMER_MS);
         row.aliases = aliases
             .iter()
             .map(|it| (it.clone(), before.aliases.get(it).copied().unwrap_or(from)))
@@ -108,36 +108,36 @@ impl State {
             ALIASES_MAX,
         )?;
         if self.persons.get(&name).is_none() {
-            self.forget_a_person(turn.now);
-            one_more_kept("persons", self.persons.len(), PERSONS_MAX)?;
+            self.evict_stale_person(ctx.now);
+            check_permanent_capacity("persons", self.persons.len(), PERSONS_MAX)?;
         }
         self.persons.put(&name, row);
-        let added = listed(aliases.iter().filter(|it| !before.aliases.contains_key(*it)));
-        let removed = listed(before.aliases.keys().filter(|it| !aliases.contains(*it)));
+        let added = quoted_list(aliases.iter().filter(|it| !before.aliases.contains_key(*it)));
+        let removed = quoted_list(before.aliases.keys().filter(|it| !aliases.contains(*it)));
         let from = if added.is_empty() { String::new() } else { from.date() };
         let fields =
             [("person", &*name), ("added", &added), ("counts_from", &from), ("removed", &removed)];
-        self.audit(turn, ("person.changed", by.as_str(), None), &fields);
-        turn.review.extend(self.deploy_requests.iter().map(|(key, _)| key.0));
+        self.audit(ctx, ("person.changed", by.as_str(), None), &fields);
+        ctx.review.extend(self.deploy_requests.iter().map(|(key, _)| key.0));
         Ok(())
     }
 
     /// Records that a different key has, or may get, this name. For approvals the name counts as a
     /// new alias, so its votes are removed and its waiting period restarts.
-    pub(crate) fn note_new_key(&mut self, turn: &Turn, role: Role, name: &str) {
+    pub(crate) fn record_new_key(&mut self, ctx: &ApplyContext, role: Role, name: &str) {
         let alias = if role == Role::Client {
             format!("cert:{name}")
         } else {
             format!("cert:{role}:{name}")
         };
-        let Some(person) = self.holder_of(&alias).map(str::to_owned) else { return };
+        let Some(person) = self.person_with_alias(&alias).map(str::to_owned) else { return };
         let Some(mut row) = self.persons.get(&person).map(|it| Person::clone(it)) else { return };
-        let from = self.counts_from(turn.now);
-        self.forget_votes(&alias);
+        let from = self.approval_start(ctx.now);
+        self.remove_votes(&alias);
         row.aliases.insert(alias.clone(), from);
         self.persons.put(&person, row);
         self.audit(
-            turn,
+            ctx,
             ("person.key", "", None),
             &[("person", &person), ("alias", &alias), ("counts_from", &from.date())],
         );
@@ -145,13 +145,13 @@ impl State {
 
     /// Removes the alias's votes from open requests, because the holder of the old key may have
     /// cast them.
-    fn forget_votes(&mut self, alias: &str) {
+    fn remove_votes(&mut self, alias: &str) {
         let without = |ballot: &Ballot| {
             let mut rest = ballot.clone();
             rest.votes.retain(|_, by| alias_of(by) != alias);
             (rest != *ballot).then_some(rest)
         };
-        let open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Begun);
+        let open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Started);
         let requests = open.filter_map(|(key, it)| {
             Some((*key, DeployRequest { ballot: without(&it.ballot)?, ..DeployRequest::clone(it) }))
         });
@@ -174,7 +174,7 @@ impl State {
     }
 
     /// Removes one person, if there is any, that has had no alias for `FORMER_MS`.
-    fn forget_a_person(&mut self, now: Timestamp) {
+    fn evict_stale_person(&mut self, now: Timestamp) {
         let is_gone = |it: &Person| {
             it.aliases.is_empty() && it.former.values().all(|at| now.since_ms(*at) >= FORMER_MS)
         };
@@ -186,7 +186,7 @@ impl State {
 }
 
 impl Person {
-    pub(super) fn is_among(&self, aliases: &BTreeSet<String>) -> bool {
+    pub(super) fn has_any_alias(&self, aliases: &BTreeSet<String>) -> bool {
         aliases.iter().any(|it| self.aliases.contains_key(it) || self.former.contains_key(it))
     }
 }

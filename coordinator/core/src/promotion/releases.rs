@@ -6,12 +6,12 @@ use std::sync::Arc;
 use steading_model::codec::Encode as _;
 use steading_model::{Conclusion, JobId, ProjectId, RunId};
 
-use super::{DAY_MS, check_name, listed, numbered, refused};
+use super::{DAY_MS, check_name, numbered, quoted_list, refused};
 use crate::deploys::{NewRelease, Release};
 use crate::effect::Rejection;
-use crate::limits::{at_most, one_more};
+use crate::limits::{at_most, check_capacity};
 use crate::proposal::Lease;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 /// A project's newest `NEWEST_KEPT` releases are kept regardless of age. Older releases are kept
 /// for `KEPT_MS` milliseconds.
@@ -20,11 +20,11 @@ const KEPT_MS: u64 = 90 * DAY_MS;
 
 /// Maximum number of releases per project, and across all projects. At the per-project limit,
 /// releases are removed before `KEPT_MS` has passed.
-const RELEASES_OF_ONE_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
+const RELEASES_PER_PROJECT_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
 const RELEASES_MAX: usize = 200_000;
 
 /// Maximum number of expired releases that are removed when one release is added.
-const FORGOTTEN_MAX: usize = 8;
+const EVICTED_MAX: usize = 8;
 
 /// Size limits, in bytes, for a release's encoded definition and for its list of successful job
 /// keys.
@@ -95,7 +95,9 @@ impl State {
             found.iter().map(|it| format!("{}@{}", it.1.definition.name, it.1.definition.digest)),
         );
         if !digest.is_empty() && kinds.len() > 1 {
-            return Err(self.notes().ambiguous_release(named, listed(kinds.iter().take(2))));
+            return Err(self
+                .messages()
+                .ambiguous_release(named, quoted_list(kinds.iter().take(2))));
         }
         let best = found.into_iter().max_by_key(|(number, it)| {
             (
@@ -108,8 +110,8 @@ impl State {
             )
         });
         best.ok_or_else(|| match run.filter(|_| digest.is_empty()) {
-            Some(run) => self.notes().release_not_in_run(run, name),
-            None => self.notes().release_not_found(named),
+            Some(run) => self.messages().release_not_in_run(run, name),
+            None => self.messages().release_not_found(named),
         })
     }
 
@@ -131,7 +133,7 @@ impl State {
 
     pub(super) fn record_release(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         lease: Lease,
         release: Arc<NewRelease>,
     ) -> Result<(), Rejection> {
@@ -143,7 +145,7 @@ impl State {
             return refused("untrusted runs and self-hosted runner jobs cannot create releases");
         };
         let (project, name) = (tenancy.project, release.name.clone());
-        check_name(self.notes(), "a release", &name, "._-")?;
+        check_name(self.messages(), "a release", &name, "._-")?;
         if name.strip_prefix("release-").is_some_and(|it| it.parse::<u64>().is_ok()) {
             return refused(format!(
                 "`{name}` looks like a release id (`release-N`); choose another name"
@@ -177,8 +179,8 @@ impl State {
             self.releases.put(&(project, number), Release { replaced: false, job, ..same });
             return Ok(());
         }
-        self.check_room_in_audit()?;
-        self.make_room_for_a_release(turn, project)?;
+        self.check_audit_capacity()?;
+        self.evict_old_releases(ctx, project)?;
         let by = run.definition.request.principal.as_str();
         let fields = [
             ("release", &*name),
@@ -188,7 +190,7 @@ impl State {
             ("commit", &release.source.commit),
             ("statement", &release.statement.to_string()),
         ];
-        self.audit(turn, ("release.made", by, Some(project)), &fields);
+        self.audit(ctx, ("release.made", by, Some(project)), &fields);
         let (submission, passed) = (run.definition.submission, BTreeSet::new());
         let row = Release {
             definition: release,
@@ -196,19 +198,19 @@ impl State {
             job,
             tenancy,
             submission,
-            at: turn.now,
+            at: ctx.now,
             passed,
             replaced: false,
             by: run.definition.request.principal.clone(),
         };
-        let number = self.count(|it| &mut it.releases);
+        let number = self.next_number(|it| &mut it.releases);
         self.releases.put(&(project, number), row);
         Ok(())
     }
 
     /// Stores in a finished run's releases which jobs succeeded. Job keys that an environment
     /// requires are always stored, and other keys only up to a size limit.
-    pub(crate) fn note_passed(&mut self, run: RunId) {
+    pub(crate) fn record_passed_jobs(&mut self, run: RunId) {
         let Some((project, its)) = self.releases_of(run).filter(|it| !it.1.is_empty()) else {
             return;
         };
@@ -250,15 +252,15 @@ impl State {
     /// Removes old releases before a new one is added. Releases that are in a target's history, a
     /// rollout or an open request are kept. If an unexpired release must be removed, the least
     /// trusted is chosen.
-    fn make_room_for_a_release(
+    fn evict_old_releases(
         &mut self,
-        turn: &Turn,
+        ctx: &ApplyContext,
         project: ProjectId,
     ) -> Result<(), Rejection> {
         let count = self.releases(project).count();
         let old = || self.releases(project).take((count + 1).saturating_sub(NEWEST_KEPT));
         let (is_full, is_old) =
-            (count >= RELEASES_OF_ONE_MAX, |it: &Release| turn.now.since_ms(it.at) >= KEPT_MS);
+            (count >= RELEASES_PER_PROJECT_MAX, |it: &Release| ctx.now.since_ms(it.at) >= KEPT_MS);
         if is_full || old().next().is_some_and(|it| is_old(it.1)) {
             let targets = self.environments(project).flat_map(|it| self.targets(project, it.0));
             let stays = targets
@@ -270,14 +272,18 @@ impl State {
             );
             let free = || old().filter(|it| !used.contains(&it.0));
             let mut gone = Vec::from_iter(
-                free().take_while(|it| is_old(it.1)).take(FORGOTTEN_MAX).map(|it| it.0),
+                free().take_while(|it| is_old(it.1)).take(EVICTED_MAX).map(|it| it.0),
             );
             if is_full && gone.is_empty() {
                 gone.extend(free().min_by_key(|it| it.1.tenancy.trust).map(|it| it.0));
             }
             self.releases.remove_all(gone.into_iter().map(|number| (project, number)).collect());
         }
-        one_more("releases in the project", self.releases(project).count(), RELEASES_OF_ONE_MAX)?;
-        one_more("releases", self.releases.len(), RELEASES_MAX)
+        check_capacity(
+            "releases in the project",
+            self.releases(project).count(),
+            RELEASES_PER_PROJECT_MAX,
+        )?;
+        check_capacity("releases", self.releases.len(), RELEASES_MAX)
     }
 }

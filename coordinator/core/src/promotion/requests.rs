@@ -9,19 +9,19 @@ use steading_model::{Conclusion, FailureClass, JobId, Principal, ProjectId, RunI
 
 use super::persons::alias_of;
 use super::rules::Unmet;
-use super::{listed, numbered};
+use super::{numbered, quoted_list};
 use crate::deploys::{
-    Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, NewRelease, Policy,
-    RequestStage, Target,
+    Deploy, DeployRequest, DeployTarget, Environment, EnvironmentKey, NewDeploy, NewRelease,
+    Policy, RequestStage,
 };
 use crate::level::LEVEL_ELEVENTH;
-use crate::limits::one_more;
+use crate::limits::check_capacity;
 use crate::proposal::Outcome;
 use crate::rows::{Member, Run};
-use crate::state::{State, Step, Turn};
+use crate::state::{ApplyContext, GroupStep, State};
 
 /// Maximum number of open requests per project, and across all projects.
-const REQUESTS_OF_ONE_MAX: usize = 500;
+const REQUESTS_PER_PROJECT_MAX: usize = 500;
 const REQUESTS_MAX: usize = 10_000;
 
 /// The priority of a rollback, and of a rollout that lost its agent. A priority step equals one
@@ -61,27 +61,27 @@ impl State {
 
     /// The environments that have both deployment freezes and a waiting request.
     pub fn windows_wanted(&self) -> impl Iterator<Item = (EnvironmentKey, &Environment)> {
-        let open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Begun);
+        let open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Started);
         let keys = std::collections::BTreeSet::from_iter(
             open.map(|(key, it)| (key.0, it.environment.clone())),
         );
         keys.into_iter().filter_map(|key| {
             Some((
                 key.clone(),
-                self.environment(key.0, &key.1).filter(|it| !it.policy.closed.is_empty())?,
+                self.environment(key.0, &key.1).filter(|it| !it.policy.freezes.is_empty())?,
             ))
         })
     }
 
     /// Whether reviewing the requests at `now` would change the state.
     pub fn is_review_due(&self, now: Timestamp) -> bool {
-        let is_stale = |project, it: &DeployRequest| match self.judge(now, project, it) {
-            Ok(()) => it.stage == RequestStage::Asks,
-            Err(Unmet::NotYet(_)) => it.stage != RequestStage::Asks,
+        let is_stale = |project, it: &DeployRequest| match self.evaluate_rules(now, project, it) {
+            Ok(()) => it.stage == RequestStage::AwaitingRules,
+            Err(Unmet::NotYet(_)) => it.stage != RequestStage::AwaitingRules,
             Err(Unmet::Never(_)) => true,
         };
-        let mut open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Begun);
-        self.has_refusals_to_count(now) || open.any(|(key, it)| is_stale(key.0, it))
+        let mut open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Started);
+        self.has_refusals_to_flush(now) || open.any(|(key, it)| is_stale(key.0, it))
     }
 
     /// The other request that holds this request's target, if any.
@@ -90,7 +90,7 @@ impl State {
         project: ProjectId,
         request: &DeployRequest,
     ) -> Option<&DeployRequest> {
-        self.rivals(project, request).find(|it| it.stage >= RequestStage::Cleared)
+        self.competing_requests(project, request).find(|it| it.stage >= RequestStage::Cleared)
     }
 
     pub(crate) fn stage_of(&self, job: JobId) -> Option<RequestStage> {
@@ -101,21 +101,21 @@ impl State {
     /// `again` is the user who retried the run, if any.
     pub(crate) fn open_request(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         job: JobId,
         deploy: Arc<NewDeploy>,
         again: Option<&Principal>,
     ) {
-        if self.run_of(job).is_some_and(|run| run.doubted) {
-            self.cancel_job(turn, job, &self.notes().deployment_stopped_by_restore());
-        } else if let Err(why) = self.try_to_open(turn, job, deploy, again) {
-            self.refuse_job(turn, job, &why);
+        if self.run_of(job).is_some_and(|run| run.predates_restore) {
+            self.cancel_job(ctx, job, &self.messages().deployment_stopped_by_restore());
+        } else if let Err(why) = self.try_open_request(ctx, job, deploy, again) {
+            self.refuse_job(ctx, job, &why);
         }
     }
 
-    fn try_to_open(
+    fn try_open_request(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         job: JobId,
         deploy: Arc<NewDeploy>,
         again: Option<&Principal>,
@@ -125,42 +125,42 @@ impl State {
         let Some((project, run)) =
             run.and_then(|it| Some((it.definition.tenancy.as_ref()?.project, it)))
         else {
-            return Err(self.notes().run_predates_environments());
+            return Err(self.messages().run_predates_environments());
         };
-        if deploy.opens && self.environment(project, &name).is_none() {
-            self.put_policy(turn, &(project, name.clone()), Some(Policy::default()), ("", ""))
-                .map_err(|it| self.notes().rejection(&it))?;
+        if deploy.creates_environment && self.environment(project, &name).is_none() {
+            self.put_policy(ctx, &(project, name.clone()), Some(Policy::default()), ("", ""))
+                .map_err(|it| self.messages().rejection(&it))?;
         }
         if self.environment(project, &name).is_none() {
-            return Err(self.notes().environment_not_added(&name));
+            return Err(self.messages().environment_not_added(&name));
         }
-        self.check_one_leg(job, &deploy)?;
-        let room = one_more(
+        self.check_single_rollout_in_matrix(job, &deploy)?;
+        let room = check_capacity(
             "open requests of a project",
             self.deploy_requests(project).count(),
-            REQUESTS_OF_ONE_MAX,
+            REQUESTS_PER_PROJECT_MAX,
         )
-        .and_then(|()| one_more("open requests", self.deploy_requests.len(), REQUESTS_MAX))
-        .and_then(|()| self.check_room_in_audit());
+        .and_then(|()| check_capacity("open requests", self.deploy_requests.len(), REQUESTS_MAX))
+        .and_then(|()| self.check_audit_capacity());
         // A retry does not inherit the original promotion or rollback order.
         let order = deploy.order.clone().filter(|_| run.retries == 0);
-        let is_return = order.as_ref().is_some_and(|it| it.is_return);
-        room.or_else(|why| if is_return { Ok(()) } else { Err(self.notes().rejection(&why)) })?;
+        let is_return = order.as_ref().is_some_and(|it| it.is_rollback);
+        room.or_else(|why| if is_return { Ok(()) } else { Err(self.messages().rejection(&why)) })?;
         let release = match deploy.release.as_str() {
             "" => None,
             named => Some(self.find_release(project, Some(run.id), named)?),
         };
         if let Some((_, it)) =
-            release.filter(|_| !is_return && deploy.order.as_ref().is_some_and(|it| it.is_return))
+            release.filter(|_| !is_return && deploy.order.as_ref().is_some_and(|it| it.is_rollback))
         {
             let NewRelease { name: of, digest, .. } = &*it.definition;
             // A retried rollback would run as a promotion, which would leave the bad release
             // available as a rollback target.
-            let is_done = |it: &Target| {
+            let is_done = |it: &DeployTarget| {
                 it.history.last().is_some_and(|it| it.digest == *digest) && it.stuck().is_none()
             };
             if !self.target(project, &name, of).is_some_and(is_done) {
-                return Err(self.notes().rollback_not_retried(&name, of, digest));
+                return Err(self.messages().rollback_not_retried(&name, of, digest));
             }
         }
         let sources = release.iter().map(|it| &it.1.definition.source).chain([&deploy.source]);
@@ -174,7 +174,7 @@ impl State {
             .chain([&run.definition.request.principal]);
         let (parties, release) =
             (named.chain(asked.map(alias_of)).collect(), release.map_or(0, |it| it.0));
-        let ballot = self.open_ballot(turn.now, parties);
+        let ballot = self.open_ballot(ctx.now, parties);
         self.deploys.put(&job, Deploy { definition: deploy, request: ballot.number });
         let by = again
             .or(order.as_ref().map(|it| &it.by))
@@ -187,43 +187,44 @@ impl State {
             ballot,
             emergency: None,
             order,
-            stage: RequestStage::Asks,
+            stage: RequestStage::AwaitingRules,
         };
         if rolls_out {
-            self.take_live_back(project, &request);
+            self.undo_premature_live(project, &request);
         }
-        let asks = matches!(self.judge(turn.now, project, &request), Err(Unmet::NotYet(_)))
-            && self.votes_needed(project, &request).0 > 0;
-        let what = if asks {
+        let needs_approval =
+            matches!(self.evaluate_rules(ctx.now, project, &request), Err(Unmet::NotYet(_)))
+                && self.votes_needed(project, &request).0 > 0;
+        let action = if needs_approval {
             "request.asks"
         } else if is_return {
             "request.rollback"
         } else {
             "request.opened"
         };
-        self.audit_request(turn, (what, by.as_str(), project), &request, &[]);
+        self.audit_request(ctx, (action, by.as_str(), project), &request, &[]);
         if is_return {
-            self.edit_job(turn, job, |job| job.priority = URGENT);
+            self.edit_job(ctx, job, |job| job.priority = URGENT);
         }
-        self.put_request(turn, project, request);
-        turn.review.insert(project);
+        self.put_request(ctx, project, request);
+        ctx.review.insert(project);
         Ok(())
     }
 
     /// Advances each of the project's requests as far as possible, starting with rollbacks.
-    pub(crate) fn review(&mut self, turn: &mut Turn, project: ProjectId) {
+    pub(crate) fn review_requests(&mut self, ctx: &mut ApplyContext, project: ProjectId) {
         let mut open = Vec::from_iter(
-            self.deploy_requests(project).map(|(number, it)| (!it.is_return(), number)),
+            self.deploy_requests(project).map(|(number, it)| (!it.is_rollback(), number)),
         );
         open.sort_unstable();
-        for pass in [Self::judge_anew, Self::clear] {
+        for pass in [Self::reevaluate_request, Self::try_clear_request] {
             for (_, number) in &open {
                 if let Some(request) = self
                     .deploy_requests
                     .get(&(project, *number))
-                    .filter(|it| it.stage < RequestStage::Begun)
+                    .filter(|it| it.stage < RequestStage::Started)
                 {
-                    pass(self, turn, project, DeployRequest::clone(request));
+                    pass(self, ctx, project, DeployRequest::clone(request));
                 }
             }
         }
@@ -231,30 +232,35 @@ impl State {
 
     /// Checks the rules a final time before the job is leased, and marks its request as started.
     /// Returns false if the rules are no longer met, in which case the job has left the queue.
-    pub(crate) fn begin_deploy(&mut self, turn: &mut Turn, job: JobId) -> bool {
+    pub(crate) fn begin_deploy(&mut self, ctx: &mut ApplyContext, job: JobId) -> bool {
         let Some((project, request)) =
-            self.request_of(job).filter(|it| it.1.stage < RequestStage::Begun)
+            self.request_of(job).filter(|it| it.1.stage < RequestStage::Started)
         else {
             return true;
         };
         let request = request.clone();
-        if self.judge(turn.now, project, &request).is_err() {
-            self.judge_anew(turn, project, request);
+        if self.evaluate_rules(ctx.now, project, &request).is_err() {
+            self.reevaluate_request(ctx, project, request);
             return false;
         }
         let row = self.environment(project, &request.environment).zip(self.run_of(job));
         let counted = row.map(|(row, run)| {
-            self.counted(turn.now, (run.definition.request.project.as_str(), row), &request.ballot)
+            self.valid_votes(
+                ctx.now,
+                (run.definition.request.project.as_str(), row),
+                &request.ballot,
+            )
         });
         let spec = self.job(job).map(|it| it.definition.spec.to_string()).unwrap_or_default();
-        let fields = [("approved_by", &*listed(&counted.unwrap_or_default())), ("spec", &spec)];
-        self.audit_request(turn, ("request.begun", "", project), &request, &fields);
-        self.put_request(turn, project, DeployRequest { stage: RequestStage::Begun, ..request });
+        let fields =
+            [("approved_by", &*quoted_list(&counted.unwrap_or_default())), ("spec", &spec)];
+        self.audit_request(ctx, ("request.begun", "", project), &request, &fields);
+        self.put_request(ctx, project, DeployRequest { stage: RequestStage::Started, ..request });
         true
     }
 
     /// Closes the deployment request of a job that has finished.
-    pub(crate) fn end_deploy(&mut self, turn: &mut Turn, job: JobId) {
+    pub(crate) fn end_deploy(&mut self, ctx: &mut ApplyContext, job: JobId) {
         let Some((project, request)) =
             self.request_of(job).map(|(project, it)| (project, it.clone()))
         else {
@@ -265,20 +271,20 @@ impl State {
         else {
             return;
         };
-        if request.stage == RequestStage::Begun {
-            self.end_rollout(turn, (project, &request), conclusion, &message);
+        if request.stage == RequestStage::Started {
+            self.end_rollout(ctx, (project, &request), conclusion, &message);
         }
         self.audit_request(
-            turn,
+            ctx,
             ("request.ended", "", project),
             &request,
             &[("conclusion", conclusion.as_str()), ("why", &message)],
         );
         self.deploy_requests.set(&(project, request.ballot.number), None);
         if conclusion == Conclusion::Cancelled {
-            self.end_later_legs(turn, job);
+            self.cancel_later_legs(ctx, job);
         }
-        turn.review.insert(project);
+        ctx.review.insert(project);
     }
 
     /// Whether the farm may retry the job automatically. A deployment may be retried only if it has
@@ -288,60 +294,67 @@ impl State {
     }
 
     /// Whether all of the run's unfinished jobs are waiting for environment rules.
-    pub(crate) fn only_asks(&self, run: &Run) -> bool {
-        let asking =
-            self.waiting_jobs(run.id).filter(|job| self.stage_of(*job) == Some(RequestStage::Asks));
+    pub(crate) fn only_awaits_rules(&self, run: &Run) -> bool {
+        let asking = self
+            .waiting_jobs(run.id)
+            .filter(|job| self.stage_of(*job) == Some(RequestStage::AwaitingRules));
         asking.count() == run.counts.unfinished() as usize
     }
 
     /// Whether every job of a new run must wait for an environment rule, such as an approval or a
     /// timer, before it can start.
-    pub(crate) fn begins_by_asking(&self, now: Timestamp, id: RunId) -> bool {
+    pub(crate) fn starts_with_unmet_rules(&self, now: Timestamp, id: RunId) -> bool {
         let lacks = |job| {
             self.request_of(job).is_some_and(|(project, it)| {
-                matches!(self.judge(now, project, it), Err(Unmet::NotYet(_)))
+                matches!(self.evaluate_rules(now, project, it), Err(Unmet::NotYet(_)))
             })
         };
         self.run(id).is_some_and(|run| {
             run.counts.unfinished() > 0
                 && !run.is_plan_due()
-                && self.only_asks(run)
+                && self.only_awaits_rules(run)
                 && self.waiting_jobs(id).all(lacks)
         })
     }
 
     /// Whether the run has a deployment job and has already started some job. Such a run may be
     /// waiting for its concurrency group a second time.
-    pub(crate) fn has_paused(&self, id: RunId) -> bool {
+    pub(crate) fn is_started_deploy_run(&self, id: RunId) -> bool {
         self.job_ids(id).any(|job| self.deploy(job).is_some())
             && self.jobs_of(id).any(|it| it.attempts > 0)
     }
 
     /// Cancels the run's jobs that wait for environment rules. Used when a run is cancelled a
     /// second time, to end cleanup jobs that need an approval.
-    pub(crate) fn end_what_asks(&mut self, turn: &mut Turn, id: RunId) {
+    pub(crate) fn cancel_jobs_awaiting_rules(&mut self, ctx: &mut ApplyContext, id: RunId) {
         for job in Vec::from_iter(
-            self.waiting_jobs(id).filter(|job| self.stage_of(*job) == Some(RequestStage::Asks)),
+            self.waiting_jobs(id)
+                .filter(|job| self.stage_of(*job) == Some(RequestStage::AwaitingRules)),
         ) {
-            self.cancel_job(turn, job, "the run was cancelled");
+            self.cancel_job(ctx, job, "the run was cancelled");
         }
     }
 
-    pub(super) fn put_request(&mut self, turn: &Turn, project: ProjectId, request: DeployRequest) {
+    pub(super) fn put_request(
+        &mut self,
+        ctx: &ApplyContext,
+        project: ProjectId,
+        request: DeployRequest,
+    ) {
         // Update the job and its run, so that watchers see the new reason for waiting.
-        self.edit_job(turn, request.job, |job| job.waits = request.stage < RequestStage::Cleared);
-        self.touch_run_of(turn, request.job);
+        self.edit_job(ctx, request.job, |job| job.waits = request.stage < RequestStage::Cleared);
+        self.touch_run_of(ctx, request.job);
         self.deploy_requests.put(&(project, request.ballot.number), request);
     }
 
-    pub(super) fn refuse_job(&mut self, turn: &mut Turn, job: JobId, why: &str) {
-        self.finish_job(turn, job, Outcome::failure(FailureClass::Config, why));
+    pub(super) fn refuse_job(&mut self, ctx: &mut ApplyContext, job: JobId, why: &str) {
+        self.finish_job(ctx, job, Outcome::failure(FailureClass::Config, why));
     }
 
     pub(super) fn audit_request(
         &mut self,
-        turn: &Turn,
-        (what, by, project): (&str, &str, ProjectId),
+        ctx: &ApplyContext,
+        (action, by, project): (&str, &str, ProjectId),
         request: &DeployRequest,
         more: &[(&str, &str)],
     ) {
@@ -363,37 +376,48 @@ impl State {
             ("release", name),
             ("digest", digest),
         ];
-        self.audit(turn, (what, by, Some(project)), &[&fields, more].concat());
+        self.audit(ctx, (action, by, Some(project)), &[&fields, more].concat());
     }
 
-    fn judge_anew(&mut self, turn: &mut Turn, project: ProjectId, request: DeployRequest) {
+    fn reevaluate_request(
+        &mut self,
+        ctx: &mut ApplyContext,
+        project: ProjectId,
+        request: DeployRequest,
+    ) {
         let member = Member::Job { job: request.job };
-        match (self.judge(turn.now, project, &request), request.stage) {
-            (Err(Unmet::Never(why)), _) => self.refuse_job(turn, request.job, &why),
-            (Ok(()), RequestStage::Asks) => {
-                self.end_passed_in_line(turn, project, &request);
+        match (self.evaluate_rules(ctx.now, project, &request), request.stage) {
+            (Err(Unmet::Never(why)), _) => self.refuse_job(ctx, request.job, &why),
+            (Ok(()), RequestStage::AwaitingRules) => {
+                self.cancel_overtaken_in_group(ctx, project, &request);
                 self.put_request(
-                    turn,
+                    ctx,
                     project,
-                    DeployRequest { stage: RequestStage::Met, ..request },
+                    DeployRequest { stage: RequestStage::RulesMet, ..request },
                 );
-                turn.steps.push_back(Step::Join(member));
+                ctx.steps.push_back(GroupStep::Join(member));
             }
-            (Err(Unmet::NotYet(_)), RequestStage::Met | RequestStage::Cleared) => {
+            (Err(Unmet::NotYet(_)), RequestStage::RulesMet | RequestStage::Cleared) => {
                 self.put_request(
-                    turn,
+                    ctx,
                     project,
-                    DeployRequest { stage: RequestStage::Asks, ..request },
+                    DeployRequest { stage: RequestStage::AwaitingRules, ..request },
                 );
-                turn.steps.push_back(Step::Leave(member));
-                turn.review.insert(project);
+                ctx.steps.push_back(GroupStep::Leave(member));
+                ctx.review.insert(project);
             }
             (Ok(()) | Err(Unmet::NotYet(_)), _) => (),
         }
     }
 
-    fn clear(&mut self, turn: &mut Turn, project: ProjectId, request: DeployRequest) {
-        let Some(job) = self.job(request.job).filter(|_| request.stage == RequestStage::Met) else {
+    fn try_clear_request(
+        &mut self,
+        ctx: &mut ApplyContext,
+        project: ProjectId,
+        request: DeployRequest,
+    ) {
+        let Some(job) = self.job(request.job).filter(|_| request.stage == RequestStage::RulesMet)
+        else {
             return;
         };
         let (id, run, member) = (job.id, job.run, Member::Job { job: job.id });
@@ -401,44 +425,48 @@ impl State {
             .group_of(member)
             .is_none_or(|(key, _)| self.group(&key).is_some_and(|it| it.holder == member));
         let is_ready = has_group && self.run(run).is_some_and(Run::is_started);
-        let passed = || is_ready.then(|| self.passed_by_run(&request)).flatten();
-        if let Some(why) = self.overtaken(project, &request).or_else(passed) {
-            return self.cancel_job(turn, id, &why);
+        let passed = || is_ready.then(|| self.overtaken_by_later_run(&request)).flatten();
+        if let Some(why) = self.superseded_reason(project, &request).or_else(passed) {
+            return self.cancel_job(ctx, id, &why);
         }
         let supersedes = request.order.as_ref().is_some_and(|it| it.supersede);
         let is_new = self.is_at(LEVEL_ELEVENTH);
         let is_passed = |it: &&DeployRequest| {
             is_new
                 && is_ready
-                && request.is_return()
+                && request.is_rollback()
                 && !supersedes
-                && !it.is_return()
+                && !it.is_rollback()
                 && it.stage == RequestStage::Cleared
         };
         if let Some(holder) = self.holder_of_target(project, &request).filter(is_passed).cloned() {
             // Let the rollback take the target, because its holder might wait for an agent
             // indefinitely.
-            self.put_request(turn, project, DeployRequest { stage: RequestStage::Met, ..holder });
+            self.put_request(
+                ctx,
+                project,
+                DeployRequest { stage: RequestStage::RulesMet, ..holder },
+            );
         }
         let is_own =
             |it: &DeployRequest| is_new && self.job(it.job).is_some_and(|it| it.run == run);
         match self.holder_of_target(project, &request) {
-            Some(holder) if supersedes && !holder.is_return() && !is_own(holder) => {
+            Some(holder) if supersedes && !holder.is_rollback() && !is_own(holder) => {
                 self.cancel_job(
-                    turn,
+                    ctx,
                     holder.job,
-                    &self.notes().superseded_by_request(request.ballot.number),
+                    &self.messages().superseded_by_request(request.ballot.number),
                 );
             }
             None if is_ready => {
                 // The job's queue time starts when its request is cleared.
-                self.edit_job(turn, id, |job| job.queued = turn.now);
+                self.edit_job(ctx, id, |job| job.queued = ctx.now);
                 self.put_request(
-                    turn,
+                    ctx,
                     project,
                     DeployRequest { stage: RequestStage::Cleared, ..request },
                 );
-                turn.dispatch = true;
+                ctx.dispatch = true;
             }
             Some(_) | None => (),
         }
@@ -446,7 +474,7 @@ impl State {
 }
 
 impl DeployRequest {
-    pub fn is_return(&self) -> bool {
-        self.order.as_ref().is_some_and(|it| it.is_return)
+    pub fn is_rollback(&self) -> bool {
+        self.order.as_ref().is_some_and(|it| it.is_rollback)
     }
 }

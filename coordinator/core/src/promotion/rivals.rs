@@ -24,17 +24,21 @@ use std::collections::BTreeMap;
 
 use steading_model::{JobId, ProjectId, Timestamp};
 
-use crate::deploys::{DeployRequest, NewDeploy, RequestStage, Stay, TargetKey};
+use crate::deploys::{DeployRequest, HistoryEntry, NewDeploy, RequestStage, TargetKey};
 use crate::level::{LEVEL_ELEVENTH, LEVEL_TWELFTH};
 use crate::rows::{GroupKey, Job, Member, Run};
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 
 impl State {
     /// The reason to cancel the request if a newer release or a rollback has superseded it. A
     /// request for another run's release is superseded only by a deployment that was requested
     /// later.
-    pub(super) fn overtaken(&self, project: ProjectId, request: &DeployRequest) -> Option<String> {
-        let release = self.release(project, request.release).filter(|_| !request.is_return())?;
+    pub(super) fn superseded_reason(
+        &self,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) -> Option<String> {
+        let release = self.release(project, request.release).filter(|_| !request.is_rollback())?;
         let is_own = self.job(request.job).is_some_and(|it| it.run == release.run);
         // Compare by run first, because a slow build of an older commit creates its release later.
         let is_later = |other: u64| {
@@ -51,36 +55,37 @@ impl State {
         // retry is not a new request to deploy.
         let had_deployed = self.earlier_attempts(request.job).any(|it| it.1.has_succeeded());
         // Match by run too, because a rebuilt release may have a different digest.
-        let is_of_run =
-            |it: &Stay| self.release(project, it.release).is_some_and(|it| it.run == release.run);
+        let is_of_run = |it: &HistoryEntry| {
+            self.release(project, it.release).is_some_and(|it| it.run == release.run)
+        };
         let was = history.iter().rposition(|it| {
             it.digest == release.definition.digest || had_deployed && is_of_run(it)
         });
-        let after = was.filter(|at| history[*at].returned).map_or(&[][..], |at| &history[at..]);
-        if let Some((back, run)) = after.iter().find(|it| !it.returned).zip(begun)
+        let after = was.filter(|at| history[*at].rolled_back).map_or(&[][..], |at| &history[at..]);
+        if let Some((back, run)) = after.iter().find(|it| !it.rolled_back).zip(begun)
             && run.retried.filter(|_| !had_deployed).unwrap_or(run.created) < back.since
         {
             let verb = if had_deployed { "promote" } else { "retry" };
-            return Some(self.notes().rolled_back_since_run_started(verb));
+            return Some(self.messages().rolled_back_since_run_started(verb));
         }
         let live = history.last();
         // Also compare the times of the runs, because earlier jobs of the run may have delayed this
         // request.
-        let came_after = |it: &Stay| {
+        let came_after = |it: &HistoryEntry| {
             it.since > request.ballot.opened
                 || it.request > request.ballot.number
-                || begun.is_some_and(|run| it.asked > run.retried.or(Some(run.created)))
+                || begun.is_some_and(|run| it.requested_at > run.retried.or(Some(run.created)))
         };
         if let Some(live) = live.filter(|it| is_later(it.release) && (is_own || came_after(it))) {
-            return Some(self.notes().newer_release_live(live.request));
+            return Some(self.messages().newer_release_live(live.request));
         }
         let mut waiting = self
-            .rivals(project, request)
-            .filter(|it| it.stage == RequestStage::Met && !it.is_return());
+            .competing_requests(project, request)
+            .filter(|it| it.stage == RequestStage::RulesMet && !it.is_rollback());
         let newer = waiting.find(|it| {
             is_later(it.release) && (is_own || it.ballot.number > request.ballot.number)
         })?;
-        Some(self.notes().superseded_by_newer_release(newer.ballot.number))
+        Some(self.messages().superseded_by_newer_release(newer.ballot.number))
     }
 
     /// The reason to cancel a request without a release if a later run deployed while this run had
@@ -88,14 +93,14 @@ impl State {
     ///
     /// Does not apply with `queue: max` or to promotions and rollbacks, where each run may deploy
     /// something different.
-    pub(super) fn passed_by_run(&self, request: &DeployRequest) -> Option<String> {
+    pub(super) fn overtaken_by_later_run(&self, request: &DeployRequest) -> Option<String> {
         let job = self.job(request.job).filter(|_| self.is_at(LEVEL_ELEVENTH))?;
         let goes_there = |job: &Job| {
             self.deploy(job.id).map(|it| &it.definition).is_some_and(|it| {
                 it.environment == request.environment
                     && it.release.is_empty()
                     && it.order.is_none()
-                    && !it.is_beside
+                    && !it.is_auxiliary
             })
         };
         let group = |run| self.group_of(Member::Run { run }).filter(|it| !it.1.queue_all);
@@ -109,7 +114,7 @@ impl State {
             self.legs_of(run.id, &job.definition.key).any(|it| it.attempts > 0 && goes_there(it))
                 && group(run.id).is_some_and(|it| it.0 == key)
         })?;
-        Some(self.notes().later_run_deployed(run.id))
+        Some(self.messages().later_run_deployed(run.id))
     }
 
     /// With `queue: max`, describes the earlier request that this request must wait for, if any.
@@ -133,7 +138,7 @@ impl State {
         if of_job.is_none() && of_run.is_none() || self.locks_held(job.run).next().is_some() {
             return None;
         }
-        let goes_back = |job| self.goes_back(Member::Job { job });
+        let goes_back = |job| self.is_rollback(Member::Job { job });
         let is_passed = |it: &DeployRequest| goes_back(job.id) && !goes_back(it.job);
         let (file, is_by_runs) = (&self.run(job.run)?.definition.file, self.is_at(LEVEL_TWELFTH));
         // A run that waits for another environment may still deploy to this environment. The result
@@ -165,7 +170,7 @@ impl State {
             if !is_there && !may_come(run) {
                 return None;
             }
-            let asks = it.stage == RequestStage::Asks;
+            let asks = it.stage == RequestStage::AwaitingRules;
             let is_in =
                 |member, key: &GroupKey| self.group_of(member).is_some_and(|it| it.0 == *key);
             let by_job = of_job
@@ -176,14 +181,14 @@ impl State {
                     && (asks || !run.is_started())
                     && is_in(Member::Run { run: run.id }, key)
             }))?;
-            (!is_passed(it) && self.takes_release(now, project, it))
+            (!is_passed(it) && self.release_meets_rules(now, project, it))
                 .then(|| format!("request-{number} is ahead in concurrency group `{group}`"))
         })
     }
 
     /// Cancels the later jobs of a cancelled job's matrix if the matrix has `max-parallel` and
     /// `fail-fast`. This keeps production from being deployed after a cancelled staging deployment.
-    pub(super) fn end_later_legs(&mut self, turn: &mut Turn, id: JobId) {
+    pub(super) fn cancel_later_legs(&mut self, ctx: &mut ApplyContext, id: JobId) {
         let Some(Job { run, definition, .. }) = self.job(id) else { return };
         let has_failed =
             self.matrices.get(&(*run, definition.key.clone())).is_some_and(|it| it.failed);
@@ -195,61 +200,61 @@ impl State {
         {
             return;
         }
-        let why = self.notes().earlier_matrix_job_cancelled(&definition.name);
+        let why = self.messages().earlier_matrix_job_cancelled(&definition.name);
         let is_later = |it: &&Job| {
             it.definition.leg > definition.leg
                 && it.is_queued()
-                && self.stage_of(it.id) != Some(RequestStage::Begun)
+                && self.stage_of(it.id) != Some(RequestStage::Started)
         };
         let later =
             Vec::from_iter(self.legs_of(*run, &definition.key).filter(is_later).map(|it| it.id));
         // Cancel in reverse order, so that the cancellations do not recurse.
         for leg in later.into_iter().rev() {
-            self.cancel_job(turn, leg, &why);
+            self.cancel_job(ctx, leg, &why);
         }
     }
 
     /// After a release has gone live, cancels the waiting requests for older releases.
-    pub(super) fn end_overtaken(
+    pub(super) fn cancel_superseded_requests(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         project: ProjectId,
         request: &DeployRequest,
     ) {
         let open = self
-            .rivals(project, request)
-            .filter(|it| it.stage < RequestStage::Begun && it.release != request.release);
-        for (job, why) in
-            Vec::from_iter(open.filter_map(|it| Some((it.job, self.overtaken(project, it)?))))
-        {
-            self.cancel_job(turn, job, &why);
+            .competing_requests(project, request)
+            .filter(|it| it.stage < RequestStage::Started && it.release != request.release);
+        for (job, why) in Vec::from_iter(
+            open.filter_map(|it| Some((it.job, self.superseded_reason(project, it)?))),
+        ) {
+            self.cancel_job(ctx, job, &why);
         }
     }
 
     /// After the rollback with this request number, cancels earlier requests for any of the
     /// rolled-back digests in `left`. Those requests would undo the rollback.
-    pub(super) fn end_taken_back(
+    pub(super) fn cancel_rolled_back_requests(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         ((project, environment, name), number): (&TargetKey, u64),
         left: &[String],
     ) {
         let undoes = |it: &&DeployRequest| {
             let release = self.release(*project, it.release).map(|it| &it.definition);
-            it.stage < RequestStage::Begun
+            it.stage < RequestStage::Started
                 && it.ballot.number < number
                 && it.environment == *environment
                 && release.is_some_and(|it| it.name == *name && left.contains(&it.digest))
         };
-        let why = self.notes().rolled_back_by(number);
+        let why = self.messages().rolled_back_by(number);
         let open = self.deploy_requests(*project).map(|it| it.1);
         for job in Vec::from_iter(open.filter(undoes).map(|it| it.job)) {
-            self.cancel_job(turn, job, &why);
+            self.cancel_job(ctx, job, &why);
         }
     }
 
     /// The other requests for the same target. A job without a release has no target, as on GitHub.
-    pub(super) fn rivals<'a>(
+    pub(super) fn competing_requests<'a>(
         &'a self,
         project: ProjectId,
         request: &DeployRequest,
@@ -269,7 +274,11 @@ impl State {
     /// Rejects a second job of one matrix that rolls out the same release to the same environment.
     /// The farm tracks one live release per target, so the second job would find its release
     /// already live and could not roll back.
-    pub(super) fn check_one_leg(&self, id: JobId, deploy: &NewDeploy) -> Result<(), String> {
+    pub(super) fn check_single_rollout_in_matrix(
+        &self,
+        id: JobId,
+        deploy: &NewDeploy,
+    ) -> Result<(), String> {
         let Some(job) = self.job(id).filter(|it| deploy.rolls_out && it.definition.leg > 0) else {
             return Ok(());
         };
@@ -280,7 +289,7 @@ impl State {
             (&it.definition.environment, &it.definition.release)
                 == (&deploy.environment, &deploy.release)
         }) {
-            true => Err(self.notes().second_rollout_in_matrix(&deploy.environment)),
+            true => Err(self.messages().second_rollout_in_matrix(&deploy.environment)),
             false => Ok(()),
         }
     }
@@ -290,9 +299,9 @@ impl State {
     ///
     /// On GitHub, those runs would have held the group first or been cancelled. Here they held no
     /// group, and must not deploy after the newer run.
-    pub(super) fn end_passed_in_line(
+    pub(super) fn cancel_overtaken_in_group(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         project: ProjectId,
         request: &DeployRequest,
     ) {
@@ -303,7 +312,7 @@ impl State {
             Some((run, groups, self.release(project, it.release).map(|it| &it.definition.name)))
         };
         let Some((run, groups, name)) =
-            place(request).filter(|it| it.1 != [None, None] && !request.is_return())
+            place(request).filter(|it| it.1 != [None, None] && !request.is_rollback())
         else {
             return;
         };
@@ -311,14 +320,15 @@ impl State {
         // Spare an older request that waits only for an earlier matrix job, if its run holds the
         // group or is ahead in the group's queue.
         let is_ahead = |it: &DeployRequest| {
-            let is_before = |run| is_started(it) || !is_started(request) && self.has_paused(run);
+            let is_before =
+                |run| is_started(it) || !is_started(request) && self.is_started_deploy_run(run);
             groups[1].is_some()
                 && place(it).is_some_and(|other| other.1[1] == groups[1] && is_before(other.0))
-                && self.is_next_leg(turn.now, project, it)
+                && self.is_next_leg(ctx.now, project, it)
         };
         let is_passed = |it: &&DeployRequest| {
             let stands_behind = !is_started(it) && is_started(request);
-            it.stage <= RequestStage::Met
+            it.stage <= RequestStage::RulesMet
                 && it.order.is_none()
                 && it.environment == request.environment
                 && place(it).is_some_and(|other| {
@@ -326,12 +336,12 @@ impl State {
                         && other.2 == name
                         && other.1.iter().any(|it| it.is_some() && groups.contains(it))
                 })
-                && (stands_behind || it.stage == RequestStage::Asks && !is_ahead(it))
+                && (stands_behind || it.stage == RequestStage::AwaitingRules && !is_ahead(it))
         };
         for job in Vec::from_iter(
             self.deploy_requests(project).map(|it| it.1).filter(is_passed).map(|it| it.job),
         ) {
-            self.cancel_job(turn, job, &self.notes().superseded_in_group(run));
+            self.cancel_job(ctx, job, &self.messages().superseded_in_group(run));
         }
     }
 }

@@ -12,15 +12,15 @@
 
 use std::collections::BTreeSet;
 
-use steading_model::{JobId, ProjectId, ProjectName, Right, Timestamp, Trust, duration_text};
+use steading_model::{JobId, ProjectId, ProjectName, Right, Timestamp, Trust, format_duration_ms};
 
-use super::{DAY_MS, listed};
+use super::{DAY_MS, quoted_list};
 use crate::deploys::{
-    DeployRequest, Environment, NewDeploy, Order, Phase, Policy, Release, RequestStage, Source,
-    Target,
+    CommitSource, DeployOrder, DeployRequest, DeployTarget, Environment, NewDeploy, Phase, Policy,
+    Release, RequestStage,
 };
 use crate::level::LEVEL_ELEVENTH;
-use crate::notes::Notes;
+use crate::notes::StoredMessages;
 use crate::rows::{Job, Run};
 use crate::state::State;
 use crate::tenancy::Tenancy;
@@ -52,7 +52,7 @@ pub fn matches(pattern: &str, text: &str) -> bool {
 }
 
 /// A deployment request together with the rows that it refers to.
-struct Case<'a> {
+struct RequestContext<'a> {
     project: ProjectId,
     request: &'a DeployRequest,
     deploy: &'a NewDeploy,
@@ -67,7 +67,7 @@ impl State {
     /// # Errors
     ///
     /// Returns the rules that are not met.
-    pub fn judge(
+    pub fn evaluate_rules(
         &self,
         now: Timestamp,
         project: ProjectId,
@@ -75,35 +75,36 @@ impl State {
     ) -> Result<(), Unmet> {
         let (name, number) = (&request.environment, request.ballot.number);
         let case = self
-            .case(project, request)
-            .ok_or_else(|| Unmet::Never(self.notes().environment_or_release_removed(name)))?;
+            .request_context(project, request)
+            .ok_or_else(|| Unmet::Never(self.messages().environment_or_release_removed(name)))?;
         if now.since_ms(request.ballot.opened) >= REQUEST_MS {
-            return Err(Unmet::Never(self.notes().request_expired(number, name)));
+            return Err(Unmet::Never(self.messages().request_expired(number, name)));
         }
         self.check_sources(&case).map_err(Unmet::Never)?;
         if let Some((order, release)) =
-            request.order.as_ref().filter(|it| it.is_return).zip(case.release)
+            request.order.as_ref().filter(|it| it.is_rollback).zip(case.release)
         {
             let place = (case.run.definition.request.project.as_str(), project, name.as_str());
-            return self.check_return(now, place, order, release).map_err(Unmet::Never);
+            return self.check_rollback(now, place, order, release).map_err(Unmet::Never);
         }
         if let Some(release) = case.release {
             self.check_voucher(&case.run.definition.request.project, release)
                 .map_err(Unmet::Never)?;
         }
-        let mut lacks = self.lacks_of_release(now, &case);
-        lacks.extend(self.lack_of_turn(&case));
+        let mut unmet = self.unmet_release_rules(now, &case);
+        unmet.extend(self.unmet_matrix_order(&case));
         if request.emergency.is_none() {
-            lacks.extend(self.ahead_in_queue(now, project, request));
-            lacks.extend(self.lacks_of_people(now, &case));
+            unmet.extend(self.ahead_in_queue(now, project, request));
+            unmet.extend(self.unmet_approval_rules(now, &case));
         }
-        if lacks.is_empty() { Ok(()) } else { Err(Unmet::NotYet(lacks)) }
+        if unmet.is_empty() { Ok(()) } else { Err(Unmet::NotYet(unmet)) }
     }
 
     /// The number of approvals that the request needs. If a commit author is not linked to a
     /// person, one extra approval is needed, and that author's alias is returned too.
     pub fn votes_needed(&self, project: ProjectId, request: &DeployRequest) -> (u32, Option<&str>) {
-        let Some(case) = self.case(project, request).filter(|it| it.row.policy.approvals > 0)
+        let Some(case) =
+            self.request_context(project, request).filter(|it| it.row.policy.approvals > 0)
         else {
             return (0, None);
         };
@@ -111,8 +112,9 @@ impl State {
         let release = self.release(project, request.release).map(|it| &it.definition.source);
         let mut authors =
             release.into_iter().chain([&deploy.definition.source]).map(|it| it.author.as_str());
-        let unknown = authors
-            .find(|it| self.persons_behind(&BTreeSet::from([(*it).to_owned()])).next().is_none());
+        let unknown = authors.find(|it| {
+            self.persons_with_aliases(&BTreeSet::from([(*it).to_owned()])).next().is_none()
+        });
         (case.row.policy.approvals + u32::from(unknown.is_some()), unknown)
     }
 
@@ -122,28 +124,32 @@ impl State {
     /// # Errors
     ///
     /// Returns the reason for the refusal.
-    pub fn check_return(
+    pub fn check_rollback(
         &self,
         now: Timestamp,
         (of, project, name): (&str, ProjectId, &str),
-        order: &Order,
+        order: &DeployOrder,
         release: &Release,
     ) -> Result<(), String> {
-        self.check_steward(now, (of, project, name), &order.by)?;
+        self.check_may_operate(now, (of, project, name), &order.by)?;
         let (digest, target) =
             (&release.definition.digest, self.target(project, name, &release.definition.name));
         let history = target.map_or(&[][..], |it| &it.history);
-        let Some(at) = history.iter().rposition(|it| it.digest == *digest && !it.returned) else {
-            return Err(self.notes().no_rollback_target(digest, name));
+        let Some(at) = history.iter().rposition(|it| it.digest == *digest && !it.rolled_back)
+        else {
+            return Err(self.messages().no_rollback_target(digest, name));
         };
         let has_approvers =
             self.environment(project, name).is_some_and(|it| it.policy.approvals > 0);
-        if has_approvers && release.tenancy.trust != Trust::Trusted && !history[at].by_its_own {
-            return Err(self.notes().rollback_workflow_not_approved(digest));
+        if has_approvers
+            && release.tenancy.trust != Trust::Trusted
+            && !history[at].deployed_from_own_commit
+        {
+            return Err(self.messages().rollback_workflow_not_approved(digest));
         }
-        let stuck = target.and_then(Target::stuck);
-        match history[at + 1..].iter().chain(stuck.map(|it| &it.new)).find(|it| it.one_way) {
-            Some(it) => Err(self.notes().irreversible_release(&it.digest)),
+        let stuck = target.and_then(DeployTarget::stuck);
+        match history[at + 1..].iter().chain(stuck.map(|it| &it.new)).find(|it| it.irreversible) {
+            Some(it) => Err(self.messages().irreversible_release(&it.digest)),
             None => Ok(()),
         }
     }
@@ -151,7 +157,7 @@ impl State {
     /// Checks whether `by` may take an action that needs no approval, such as a rollback. Approvers
     /// and project managers may. In an environment without rules, any client with the `run`
     /// permission may.
-    pub(super) fn check_steward(
+    pub(super) fn check_may_operate(
         &self,
         now: Timestamp,
         (of, project, name): (&str, ProjectId, &str),
@@ -159,7 +165,7 @@ impl State {
     ) -> Result<(), String> {
         let row = self
             .environment(project, name)
-            .ok_or_else(|| self.notes().environment_not_found(name))?;
+            .ok_or_else(|| self.messages().environment_not_found(name))?;
         if row.policy.approvals > 0 {
             let manages = self.check_right(by, of, Right::Manage, false).is_ok();
             return self
@@ -167,13 +173,13 @@ impl State {
                 .map(drop)
                 .or_else(|why| if manages { Ok(()) } else { Err(why) });
         }
-        let right = if row.policy.refs.is_empty() && !row.policy.wants_a_known_commit() {
+        let right = if row.policy.refs.is_empty() && !row.policy.requires_verified_run() {
             Right::Run
         } else {
             Right::Manage
         };
         self.check_right(by, of, right, false)
-            .map_err(|_| self.notes().permission_required(name, right))
+            .map_err(|_| self.messages().permission_required(name, right))
     }
 
     /// Checks whether a job may download this release. A deployment job may download only releases
@@ -185,12 +191,12 @@ impl State {
     pub fn check_fetch(&self, job: JobId, release: &Release) -> Result<(), String> {
         let Some((project, request)) = self.request_of(job) else { return Ok(()) };
         let (environment, run) = (&request.environment, self.run_of(job));
-        if let Some(run) = run.filter(|_| !request.is_return()) {
+        if let Some(run) = run.filter(|_| !request.is_rollback()) {
             self.check_voucher(&run.definition.request.project, release)?;
         }
         let source = ("that release's run", &release.tenancy, &release.definition.source);
         self.environment(project, environment)
-            .map_or(Ok(()), |it| it.policy.takes(self.notes(), environment, source))
+            .map_or(Ok(()), |it| it.policy.check_source(self.messages(), environment, source))
     }
 
     /// Checks that the submitter of a verified release still has the `vouch` permission. Rollbacks
@@ -202,19 +208,20 @@ impl State {
     pub fn check_voucher(&self, project: &ProjectName, release: &Release) -> Result<(), String> {
         let Release { by, definition, .. } = release;
         match release.tenancy.vouched && !self.still_vouches(by, project.as_str()) {
-            true => Err(self.notes().vouch_revoked(by, &definition.digest)),
+            true => Err(self.messages().vouch_revoked(by, &definition.digest)),
             false => Ok(()),
         }
     }
 
     /// Whether the request's release meets all of the environment's rules for releases.
-    pub(super) fn takes_release(
+    pub(super) fn release_meets_rules(
         &self,
         now: Timestamp,
         project: ProjectId,
         request: &DeployRequest,
     ) -> bool {
-        self.case(project, request).is_some_and(|it| self.lacks_of_release(now, &it).is_empty())
+        self.request_context(project, request)
+            .is_some_and(|it| self.unmet_release_rules(now, &it).is_empty())
     }
 
     /// Whether the request waits only for an earlier job of its matrix, and that job has met its
@@ -225,23 +232,27 @@ impl State {
         project: ProjectId,
         request: &DeployRequest,
     ) -> bool {
-        let case = self.case(project, request).filter(|_| self.is_at(LEVEL_ELEVENTH));
+        let case = self.request_context(project, request).filter(|_| self.is_at(LEVEL_ELEVENTH));
         let (Some(turn), Some(job)) =
-            (case.and_then(|it| self.lack_of_turn(&it)), self.job(request.job))
+            (case.and_then(|it| self.unmet_matrix_order(&it)), self.job(request.job))
         else {
             return false;
         };
         let first = self.legs_of(job.run, &job.definition.key).find_map(|it| self.stage_of(it.id));
-        first > Some(RequestStage::Asks)
-            && self.judge(now, project, request) == Err(Unmet::NotYet(vec![turn]))
+        first > Some(RequestStage::AwaitingRules)
+            && self.evaluate_rules(now, project, request) == Err(Unmet::NotYet(vec![turn]))
     }
 
-    fn case<'a>(&'a self, project: ProjectId, request: &'a DeployRequest) -> Option<Case<'a>> {
+    fn request_context<'a>(
+        &'a self,
+        project: ProjectId,
+        request: &'a DeployRequest,
+    ) -> Option<RequestContext<'a>> {
         let release =
             if request.release == 0 { None } else { Some(self.release(project, request.release)?) };
         let (deploy, run) =
             (&self.deploy(request.job)?.definition, self.run(self.job(request.job)?.run)?);
-        Some(Case {
+        Some(RequestContext {
             project,
             request,
             deploy,
@@ -254,30 +265,33 @@ impl State {
     /// Checks the ref and trust level of both the job's run and the release's run.
     fn check_sources(
         &self,
-        Case { request, deploy, run, row, release, .. }: &Case<'_>,
+        RequestContext { request, deploy, run, row, release, .. }: &RequestContext<'_>,
     ) -> Result<(), String> {
         let (name, policy) = (&request.environment, &row.policy);
         if release.is_none() && !(policy.after.is_empty() && policy.jobs.is_empty()) {
-            return Err(self.notes().release_required(name));
+            return Err(self.messages().release_required(name));
         }
         let of_run = run.definition.tenancy.as_ref().map(|it| ("this run", it, &deploy.source));
         let of_release =
             release.map(|it| ("the release's run", &it.tenancy, &it.definition.source));
-        of_run.into_iter().chain(of_release).try_for_each(|it| policy.takes(self.notes(), name, it))
+        of_run
+            .into_iter()
+            .chain(of_release)
+            .try_for_each(|it| policy.check_source(self.messages(), name, it))
     }
 
-    fn lacks_of_release(
+    fn unmet_release_rules(
         &self,
         now: Timestamp,
-        Case { project, request, run, row, release, .. }: &Case<'_>,
+        RequestContext { project, request, run, row, release, .. }: &RequestContext<'_>,
     ) -> Vec<String> {
         let Some(release) = release else { return Vec::new() };
-        let (it, mut lacks) = (&release.definition, Vec::new());
+        let (it, mut unmet) = (&release.definition, Vec::new());
         let rollout = self
             .target(*project, &request.environment, &it.name)
             .and_then(|it| it.rollout.as_ref());
-        if let Some(stuck) = rollout.filter(|it| it.standing.phase == Phase::Stuck) {
-            lacks.push(format!(
+        if let Some(stuck) = rollout.filter(|it| it.status.phase == Phase::Stuck) {
+            unmet.push(format!(
                 "the rollout of request-{} is stuck (see `stead environment show {} --project {}`)",
                 stuck.new.request, request.environment, run.definition.request.project
             ));
@@ -293,24 +307,25 @@ impl State {
             let stays: Vec<_> = stays.collect();
             match stays
                 .iter()
-                .filter(|it| !it.0.returned)
+                .filter(|it| !it.0.rolled_back)
                 .map(|(stay, until)| until.since_ms(stay.since))
                 .max()
             {
                 Some(was) if was >= *ms => (),
-                Some(_) => lacks.push(format!(
+                Some(_) => unmet.push(format!(
                     "the release has not yet been live in `{other}` for {}",
-                    duration_text(*ms)
+                    format_duration_ms(*ms)
                 )),
                 None if stays.is_empty() => {
-                    lacks.push(format!("the release has not been live in `{other}`"))
+                    unmet.push(format!("the release has not been live in `{other}`"))
                 }
-                None => lacks.push(format!("the release was rolled back in `{other}`")),
+                None => unmet.push(format!("the release was rolled back in `{other}`")),
             }
         }
-        let missing = listed(row.policy.jobs.iter().filter(|key| !self.has_passed(release, key)));
+        let missing =
+            quoted_list(row.policy.jobs.iter().filter(|key| !self.has_passed(release, key)));
         if request.emergency.is_none() && !missing.is_empty() {
-            lacks.push(match release.replaced {
+            unmet.push(match release.replaced {
                 true => format!(
                     "{} has since replaced the release or retried the job that built it, so its job results do not count for this release",
                     release.run
@@ -322,12 +337,15 @@ impl State {
                 false => format!("{missing} has not succeeded yet in {}", release.run),
             });
         }
-        lacks
+        unmet
     }
 
     /// Describes the earlier matrix job that this request must wait for because of `max-parallel`.
     /// An earlier job counts until it has finished, even while it holds no slot.
-    fn lack_of_turn(&self, Case { project, request, .. }: &Case<'_>) -> Option<String> {
+    fn unmet_matrix_order(
+        &self,
+        RequestContext { project, request, .. }: &RequestContext<'_>,
+    ) -> Option<String> {
         let job = self.job(request.job).filter(|it| it.definition.max_parallel > 0)?;
         let is_before = |it: &&Job| {
             it.run == job.run
@@ -335,7 +353,7 @@ impl State {
                 && it.definition.leg < job.definition.leg
         };
         let others = self.deploy_requests(*project).filter(|it| {
-            (it.1.stage == RequestStage::Asks || self.is_at(LEVEL_ELEVENTH))
+            (it.1.stage == RequestStage::AwaitingRules || self.is_at(LEVEL_ELEVENTH))
                 && it.1.environment != request.environment
         });
         let before = others
@@ -348,14 +366,14 @@ impl State {
         ))
     }
 
-    fn lacks_of_people(
+    fn unmet_approval_rules(
         &self,
         now: Timestamp,
-        Case { project, request, run, row, .. }: &Case<'_>,
+        RequestContext { project, request, run, row, .. }: &RequestContext<'_>,
     ) -> Vec<String> {
-        let (policy, mut lacks) = (&row.policy, Vec::new());
+        let (policy, mut unmet) = (&row.policy, Vec::new());
         let has = self
-            .counted(now, (run.definition.request.project.as_str(), row), &request.ballot)
+            .valid_votes(now, (run.definition.request.project.as_str(), row), &request.ballot)
             .len();
         let (needed, unknown) = self.votes_needed(*project, request);
         if has < needed as usize {
@@ -368,39 +386,38 @@ impl State {
                 ),
                 None => String::new(),
             };
-            lacks.push(format!("{has} of {needed} required approvals{more}"));
+            unmet.push(format!("{has} of {needed} required approvals{more}"));
         }
         let until = request.ballot.opened.plus_ms(policy.wait_ms);
-        lacks.extend((now < until).then(|| format!("the wait timer ends at {} UTC", until.date())));
-        lacks.extend(
-            (!policy.closed.is_empty() && now >= row.open_until)
-                .then(|| format!("a deployment freeze is in effect: {}", listed(&policy.closed))),
-        );
-        lacks.extend(row.emergencies.keys().next().map(|it| {
+        unmet.extend((now < until).then(|| format!("the wait timer ends at {} UTC", until.date())));
+        unmet.extend((!policy.freezes.is_empty() && now >= row.open_until).then(|| {
+            format!("a deployment freeze is in effect: {}", quoted_list(&policy.freezes))
+        }));
+        unmet.extend(row.emergencies.keys().next().map(|it| {
             let name = &run.definition.request.project;
             format!("an earlier emergency deployment needs sign-off (`stead approve request-{it} --sign-off --project {name}`)")
         }));
-        lacks
+        unmet
     }
 }
 
 impl Policy {
     /// Checks whether the policy accepts a run with this ref and trust level. `name` is the
     /// environment's name.
-    fn takes(
+    fn check_source(
         &self,
-        notes: Notes,
+        messages: StoredMessages,
         name: &str,
-        (whose, tenancy, Source { git_ref, .. }): (&str, &Tenancy, &Source),
+        (whose, tenancy, CommitSource { git_ref, .. }): (&str, &Tenancy, &CommitSource),
     ) -> Result<(), String> {
         match tenancy.trust {
-            Trust::Foreign => Err(notes.untrusted_run(name)),
+            Trust::Foreign => Err(messages.untrusted_run(name)),
             _ if !self.refs.is_empty() && !self.refs.iter().any(|it| matches(it, git_ref)) => {
-                Err(notes.ref_not_allowed(whose, git_ref, name, listed(&self.refs)))
+                Err(messages.ref_not_allowed(whose, git_ref, name, quoted_list(&self.refs)))
             }
-            Trust::Own if !self.refs.is_empty() => Err(notes.trusted_run_required(name, whose)),
-            Trust::Own if self.wants_a_known_commit() && !tenancy.vouched => {
-                Err(notes.verified_run_required(name, whose))
+            Trust::Own if !self.refs.is_empty() => Err(messages.trusted_run_required(name, whose)),
+            Trust::Own if self.requires_verified_run() && !tenancy.vouched => {
+                Err(messages.verified_run_required(name, whose))
             }
             Trust::Own | Trust::Trusted => Ok(()),
         }
@@ -408,11 +425,11 @@ impl Policy {
 
     /// Whether any client with the `run` permission can deploy to the environment with an arbitrary
     /// workflow.
-    pub fn takes_anybody(&self) -> bool {
-        self.refs.is_empty() && !self.wants_a_known_commit()
+    pub fn accepts_any_run(&self) -> bool {
+        self.refs.is_empty() && !self.requires_verified_run()
     }
 
-    fn wants_a_known_commit(&self) -> bool {
+    fn requires_verified_run(&self) -> bool {
         self.approvals > 0 || !self.after.is_empty() || !self.jobs.is_empty()
     }
 }

@@ -3,17 +3,17 @@
 
 use std::collections::BTreeSet;
 
-use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, head};
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
 use steading_model::{Principal, Right, Role, Timestamp};
 
 use super::persons::alias_of;
-use super::{listed, refused};
+use super::{quoted_list, refused};
 use crate::deploys::{Ballot, DeployRequest, Emergency, Environment, EnvironmentKey, RequestStage};
 use crate::effect::Rejection;
 use crate::identity::subject;
-use crate::limits::one_more;
+use crate::limits::check_capacity;
 use crate::proposal::Word;
-use crate::state::{State, Turn};
+use crate::state::{ApplyContext, State};
 use crate::tenancy::ProjectKey;
 
 /// Maximum number of emergency deployments per environment that await sign-off.
@@ -43,17 +43,17 @@ impl State {
             .find_map(|(name, it)| Some((name, *it.aliases.get(&alias)?)))
             .filter(|_| !is_tool)
         else {
-            return Err(self.notes().not_an_approver(by, listed(&row.policy.approvers)));
+            return Err(self.messages().not_an_approver(by, quoted_list(&row.policy.approvers)));
         };
-        let from = from.max(row.counts_from.get(person).copied().unwrap_or_default());
+        let from = from.max(row.approver_active_from.get(person).copied().unwrap_or_default());
         let member = by
             .as_str()
             .strip_prefix("admin:")
             .map_or_else(|| subject(Role::Client, by.as_str()), |it| subject(Role::Admin, it));
         if self.is_denied(&member) || self.check_right(by, project, Right::Read, false).is_err() {
-            Err(self.notes().approver_lost_access(by))
+            Err(self.messages().approver_lost_access(by))
         } else if now < from {
-            Err(self.notes().approver_too_new(by, from.date()))
+            Err(self.messages().approver_too_new(by, from.date()))
         } else {
             Ok(person)
         }
@@ -72,8 +72,10 @@ impl State {
         by: &Principal,
     ) -> Result<&str, String> {
         let person = self.approver(now, place, by)?;
-        let is_party =
-            self.persons.get(&person.to_owned()).is_some_and(|it| it.is_among(&ballot.parties));
+        let is_party = self
+            .persons
+            .get(&person.to_owned())
+            .is_some_and(|it| it.has_any_alias(&ballot.parties));
         match is_party || ballot.persons.contains(person) {
             true => Err(format!(
                 "`{person}` requested this change, or pushed or wrote its commit, so another approver must approve it"
@@ -83,7 +85,7 @@ impl State {
     }
 
     /// The persons whose votes are valid at `now`.
-    pub fn counted(
+    pub fn valid_votes(
         &self,
         now: Timestamp,
         place: (&str, &Environment),
@@ -96,9 +98,9 @@ impl State {
     }
 
     pub(super) fn open_ballot(&mut self, now: Timestamp, parties: BTreeSet<String>) -> Ballot {
-        let persons = self.persons_behind(&parties).collect();
+        let persons = self.persons_with_aliases(&parties).collect();
         Ballot {
-            number: self.count(|it| &mut it.requests),
+            number: self.next_number(|it| &mut it.requests),
             opened: now,
             parties,
             persons,
@@ -108,16 +110,16 @@ impl State {
 
     pub(super) fn vote(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         (project, number): (&ProjectKey, u64),
         shown: &str,
-        word: Word,
+        decision: Word,
         by: &Principal,
     ) -> Result<(), Rejection> {
-        self.configure(project)?;
-        let has = |it: &Environment| match word {
+        self.mark_configured(project)?;
+        let has = |it: &Environment| match decision {
             Word::SignOff => it.emergencies.contains_key(&number),
-            _ => it.open_change(turn.now).is_some_and(|it| it.0.number == number),
+            _ => it.open_change(ctx.now).is_some_and(|it| it.0.number == number),
         };
         let found = self
             .environments(project.id)
@@ -127,14 +129,16 @@ impl State {
             found,
             self.deploy_requests.get(&(project.id, number)).map(|it| DeployRequest::clone(it)),
         ) {
-            (Some((name, row)), _) if word == Word::SignOff => {
-                self.sign_off(turn, (project, name, row), number, by)
+            (Some((name, row)), _) if decision == Word::SignOff => {
+                self.sign_off(ctx, (project, name, row), number, by)
             }
-            (Some((name, row)), _) => self.vote_on_change(turn, (project, name, row), &word, by),
-            (None, _) if word == Word::SignOff => refused(format!(
+            (Some((name, row)), _) => self.vote_on_change(ctx, (project, name, row), &decision, by),
+            (None, _) if decision == Word::SignOff => refused(format!(
                 "request-{number} is not an emergency deployment awaiting sign-off"
             )),
-            (None, Some(request)) => self.vote_on_deploy(turn, (project, request), shown, word, by),
+            (None, Some(request)) => {
+                self.vote_on_deploy(ctx, (project, request), shown, decision, by)
+            }
             (None, None) => refused(format!(
                 "request-{number} has finished or does not belong to project `{}`",
                 project.name
@@ -144,10 +148,10 @@ impl State {
 
     fn vote_on_deploy(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         (project, mut request): (&ProjectKey, DeployRequest),
         shown: &str,
-        word: Word,
+        decision: Word,
         by: &Principal,
     ) -> Result<(), Rejection> {
         let (key, number): (EnvironmentKey, _) =
@@ -159,9 +163,9 @@ impl State {
                 "request-{number} deploys `{subject}`, which differs from the release or commit that you reviewed"
             ));
         }
-        if request.stage == RequestStage::Begun {
+        if request.stage == RequestStage::Started {
             // Accept a duplicate vote, which a client sends if it missed the response.
-            let is_known = match word {
+            let is_known = match decision {
                 Word::Approve => request.ballot.votes.values().any(|it| it == by),
                 Word::Emergency { .. } => request.emergency.is_some_and(|it| it.by == *by),
                 _ => false,
@@ -174,7 +178,7 @@ impl State {
                 ))
             };
         }
-        let what = match &word {
+        let action = match &decision {
             Word::Emergency { reason } => {
                 self.check_right(by, project.name.as_str(), Right::Manage, false)?;
                 if reason.trim().is_empty() {
@@ -182,13 +186,13 @@ impl State {
                 }
                 let emergency = Emergency {
                     by: by.clone(),
-                    reason: head(reason, OUTCOME_MESSAGE_BYTES_MAX).to_owned(),
+                    reason: truncate_utf8(reason, OUTCOME_MESSAGE_BYTES_MAX).to_owned(),
                 };
                 if request.emergency.is_some() {
                     return Ok(());
                 }
                 if row.policy.approvals > 0 {
-                    one_more(
+                    check_capacity(
                         "emergency deployments awaiting sign-off",
                         row.emergencies.len(),
                         EMERGENCIES_MAX,
@@ -199,76 +203,80 @@ impl State {
                 request.emergency = Some(emergency);
                 Some("request.emergency")
             }
-            word => {
-                self.cast(turn.now, (project.name.as_str(), &row), &mut request.ballot, word, by)?
-            }
+            decision => self.cast_vote(
+                ctx.now,
+                (project.name.as_str(), &row),
+                &mut request.ballot,
+                decision,
+                by,
+            )?,
         };
-        let Some(what) = what else { return Ok(()) };
+        let Some(action) = action else { return Ok(()) };
         self.audit_request(
-            turn,
-            (what, by.as_str(), project.id),
+            ctx,
+            (action, by.as_str(), project.id),
             &request,
-            &[("reason", word.reason())],
+            &[("reason", decision.reason())],
         );
-        match word {
+        match decision {
             Word::Reject { reason } => self.refuse_job(
-                turn,
+                ctx,
                 request.job,
-                &self.notes().request_rejected(by, number, reason),
+                &self.messages().request_rejected(by, number, reason),
             ),
-            _ => self.put_request(turn, project.id, request),
+            _ => self.put_request(ctx, project.id, request),
         }
-        turn.review.insert(project.id);
+        ctx.review.insert(project.id);
         Ok(())
     }
 
     fn vote_on_change(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         (project, name, mut row): (&ProjectKey, String, Environment),
-        word: &Word,
+        decision: &Word,
         by: &Principal,
     ) -> Result<(), Rejection> {
         let Some((mut ballot, policy)) = row.change.take() else { return Ok(()) };
         let (key, place) = ((project.id, name), (project.name.as_str(), &row));
         // The user who requested a change may reject it without being an approver.
-        let what = match word {
+        let action = match decision {
             Word::Reject { .. } if ballot.parties.contains(&alias_of(by)) => {
                 Some("request.rejected")
             }
-            word => self.cast(turn.now, place, &mut ballot, word, by)?,
+            decision => self.cast_vote(ctx.now, place, &mut ballot, decision, by)?,
         };
-        let counted = self.counted(turn.now, place, &ballot);
-        if let Some(what) = what {
+        let counted = self.valid_votes(ctx.now, place, &ballot);
+        if let Some(action) = action {
             let fields = [
                 ("environment", &*key.1),
                 ("request", &ballot.number.to_string()),
-                ("reason", word.reason()),
+                ("reason", decision.reason()),
             ];
-            self.audit(turn, (what, by.as_str(), Some(project.id)), &fields);
+            self.audit(ctx, (action, by.as_str(), Some(project.id)), &fields);
         }
-        if *word == Word::Approve && counted.len() >= row.policy.approvals as usize {
+        if *decision == Word::Approve && counted.len() >= row.policy.approvals as usize {
             let asked = ballot.parties.first().map_or("", |it| it.trim_start_matches("cert:"));
-            return self.put_policy(turn, &key, policy, (asked, &listed(&counted)));
+            return self.put_policy(ctx, &key, policy, (asked, &quoted_list(&counted)));
         }
-        row.change = (!matches!(word, Word::Reject { .. })).then_some((ballot, policy));
+        row.change = (!matches!(decision, Word::Reject { .. })).then_some((ballot, policy));
         self.environments.put(&key, row);
         Ok(())
     }
 
     /// Applies a vote to the ballot. Returns the action for the audit record, or `None` if the vote
     /// changed nothing.
-    fn cast(
+    fn cast_vote(
         &self,
         now: Timestamp,
         place: (&str, &Environment),
         ballot: &mut Ballot,
-        word: &Word,
+        decision: &Word,
         by: &Principal,
     ) -> Result<Option<&'static str>, Rejection> {
-        match word {
+        match decision {
             Word::Approve => {
-                self.check_room_in_audit()?;
+                self.check_audit_capacity()?;
                 if place.1.policy.approvals == 0 {
                     return refused(
                         "the environment has no approvers; the request is waiting for another rule",
@@ -294,7 +302,7 @@ impl State {
 
     fn sign_off(
         &mut self,
-        turn: &mut Turn,
+        ctx: &mut ApplyContext,
         (project, name, mut row): (&ProjectKey, String, Environment),
         number: u64,
         by: &Principal,
@@ -304,16 +312,16 @@ impl State {
         // A sole approver may sign off their own emergency deployment.
         let parties = if row.policy.approvers.len() > 1 { parties } else { BTreeSet::new() };
         self.voter(
-            turn.now,
+            ctx.now,
             (project.name.as_str(), &row),
             &Ballot { parties, ..Ballot::default() },
             by,
         )
         .or_else(refused)?;
         let fields = [("environment", &*name), ("request", &number.to_string())];
-        self.audit(turn, ("request.signed_off", by.as_str(), Some(project.id)), &fields);
+        self.audit(ctx, ("request.signed_off", by.as_str(), Some(project.id)), &fields);
         self.environments.put(&(project.id, name), row);
-        turn.review.insert(project.id);
+        ctx.review.insert(project.id);
         Ok(())
     }
 }
@@ -322,7 +330,7 @@ impl Word {
     fn reason(&self) -> &str {
         match self {
             Self::Reject { reason } | Self::Emergency { reason } => {
-                head(reason, OUTCOME_MESSAGE_BYTES_MAX)
+                truncate_utf8(reason, OUTCOME_MESSAGE_BYTES_MAX)
             }
             Self::Approve | Self::Withdraw | Self::SignOff => "",
         }

@@ -65,14 +65,14 @@ impl NewRun {
 
     /// Whether a bridge provisioned this run. Such a run executes a forge's job, and has access to
     /// nothing in the project except caches.
-    pub fn is_hired(&self) -> bool {
+    pub fn is_ephemeral_runner(&self) -> bool {
         self.request.principal == Principal::bridge()
     }
 
     /// The run's tenancy, if the run may create and download releases. Untrusted runs and ephemeral
     /// runners may not.
     pub fn tenancy_for_releases(&self) -> Option<&Tenancy> {
-        self.tenancy.as_ref().filter(|it| it.trust != Trust::Foreign && !self.is_hired())
+        self.tenancy.as_ref().filter(|it| it.trust != Trust::Foreign && !self.is_ephemeral_runner())
     }
 
     /// The run's trust level.
@@ -142,7 +142,7 @@ pub struct NewJob {
     pub outlives_cancel: bool,
     /// Whether the job belongs to a rollback run, which newer members of its concurrency group
     /// cannot displace. Ignored below feature level 6.
-    pub goes_back: bool,
+    pub is_rollback: bool,
     /// `None` if the job cannot have side effects, or was planned by release 0.2.0.
     pub credentials: Option<Arc<Credentials>>,
 }
@@ -150,7 +150,7 @@ pub struct NewJob {
 record! { NewJob {
     key, leg, name, spec, labels, resources, needed, fail_fast, max_parallel,
     continue_on_error, decided, priority, spot, deadline_ms, user_retries, concurrency, deploy,
-    outlives_cancel, goes_back; credentials,
+    outlives_cancel, is_rollback; credentials,
 } }
 
 /// The credentials that a job's steps may be given. Placement uses this estimate, and `apply` does
@@ -167,7 +167,7 @@ record! { Credentials { always, secrets } }
 
 impl NewJob {
     /// Creates a job with default settings, for a run that has only this job.
-    pub fn alone(key: &str, spec: Digest) -> Self {
+    pub fn standalone(key: &str, spec: Digest) -> Self {
         Self {
             key: key.to_owned(),
             leg: 0,
@@ -187,7 +187,7 @@ impl NewJob {
             concurrency: None,
             deploy: None,
             outlives_cancel: false,
-            goes_back: false,
+            is_rollback: false,
             credentials: None,
         }
     }

@@ -7,7 +7,7 @@ use steading_model::codec::variants;
 use steading_model::{Principal, Timestamp};
 
 use super::Lease;
-use crate::deploys::{EnvironmentKey, NewRelease, Policy, Standing};
+use crate::deploys::{EnvironmentKey, NewRelease, Policy, RolloutStatus};
 use crate::tenancy::ProjectKey;
 
 /// A proposal that concerns deployments. Requires feature level 6 unless stated otherwise.
@@ -36,7 +36,7 @@ pub enum Promotion {
     RecordRelease { lease: Lease, release: Arc<NewRelease> },
     /// Reports the progress of the job's rollout. `count` numbers the reports under this lease.
     /// Report 0 starts or resumes the rollout, and an outdated report is ignored.
-    RecordPhase { lease: Lease, count: u32, one_way: bool, standing: Standing },
+    RecordPhase { lease: Lease, count: u32, one_way: bool, standing: RolloutStatus },
     /// An operator resolves the request's stuck rollout by stating which release is serving.
     SettleRollout { project: ProjectKey, request: u64, serves_new: bool, by: Principal },
     /// Adds a shared signing key, which replaces the key with the number `after`.
@@ -60,7 +60,7 @@ pub enum Promotion {
     /// the name of the previous segment.
     SealAudit { before: String, last: u64, segment: String },
     /// Counts a refused request for the audit trail.
-    NoteRefusal { by: Principal, why: String },
+    RecordRefusal { by: Principal, why: String },
 }
 
 variants! { Promotion {
@@ -73,7 +73,7 @@ variants! { Promotion {
     7 = SettleRollout { project, request, serves_new, by },
     8 = AddKey { after, public, sealed, stolen_since, by },
     9 = SealAudit { before, last, segment },
-    10 = NoteRefusal { by, why },
+    10 = RecordRefusal { by, why },
     11 = AddProjectKey { after, project, trusted, public, sealed },
 } }
 

@@ -9,11 +9,11 @@ use crate::{NewAgent, Proposal};
 
 pub(super) fn proposal(
     stage: &Stage,
-    verb: &str,
+    command: &str,
     words: &[&str],
     options: &Options<'_>,
 ) -> Proposal {
-    match verb {
+    match command {
         "agent" => Proposal::RegisterAgent { agent: agent(options) },
         "retire-agent" => Proposal::RetireAgent {
             agent: super::id(words[0]),

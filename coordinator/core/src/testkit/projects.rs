@@ -9,14 +9,14 @@ use crate::{
 
 pub(super) fn proposal(
     state: &State,
-    verb: &str,
+    command: &str,
     words: &[&str],
     options: &Options<'_>,
 ) -> Proposal {
     let limit = |name| options.named.contains_key(name).then(|| options.number(name, 0) as u32);
     let by = name(options.text("by", "local"));
-    match verb {
-        "restore" => Proposal::FoundAnew { cluster_id: String::new(), held: true, age_ms: 0 },
+    match command {
+        "restore" => Proposal::RestoreCluster { cluster_id: String::new(), held: true, age_ms: 0 },
         "deny" => Proposal::Deny { subject: words[0].into(), reason: String::new(), by },
         "resume" => Proposal::Resume,
         "level" => Proposal::SetFeatureLevel { level: id(words[0]) },
@@ -26,7 +26,7 @@ pub(super) fn proposal(
             change: ProjectChange {
                 repositories: options.named.get("repository").map(|it| vec![(*it).to_owned()]),
                 trusted_refs: None,
-                own_apart: None,
+                isolates_regular_runs: None,
                 forks_off: options.named.get("forks").map(|forks| *forks == "off"),
                 slots: limit("slots"),
                 queued: limit("queued"),

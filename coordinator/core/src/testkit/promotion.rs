@@ -7,10 +7,11 @@ use steading_model::Timestamp;
 
 use super::{Options, Stage, digest, duration_ms, id, name, projects};
 use crate::{
-    NewDeploy, NewRelease, Order, Phase, Policy, Promotion, Proposal, Source, Standing, Word,
+    CommitSource, DeployOrder, NewDeploy, NewRelease, Phase, Policy, Promotion, Proposal,
+    RolloutStatus, Word,
 };
 
-pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Proposal> {
+pub(super) fn proposal(stage: &Stage, command: &str, words: &[&str]) -> Option<Proposal> {
     let (state, options) = (&stage.state, &Options::read(words));
     let (project, by) = (projects::key(state, "p", options), name(options.text("by", "local")));
     let vote = |word| {
@@ -22,7 +23,7 @@ pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Prop
         Promotion::Vote { project: project.clone(), request, subject, word, by }
     };
     let reason = "the shop is down".to_owned();
-    let change = match verb {
+    let change = match command {
         // `person NAME [ALIAS+ALIAS]`
         "person" => {
             let own = format!("cert:{}", words[0]);
@@ -70,13 +71,21 @@ pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Prop
         // `phase LEASE COUNT PHASE [old=WORD]`
         "phase" => {
             let lease = stage.lease(words[0]);
-            let known = state.rollout_of(lease.work.job).map(|it| it.standing.old.clone());
+            let known = state.rollout_of(lease.work.job).map(|it| it.status.old.clone());
             let known = options.named.get("old").map(|it| sha256(it)).or(known);
             let [old_handle, new_handle, why, by_hand] = [const { String::new() }; 4];
             let (phase, weight, old) =
                 (phase(words[2]), options.number("weight", 0) as u32, known.unwrap_or_default());
-            let standing =
-                Standing { phase, step: 0, weight, old, old_handle, new_handle, why, by_hand };
+            let standing = RolloutStatus {
+                phase,
+                step: 0,
+                weight,
+                old,
+                old_handle,
+                new_handle,
+                why,
+                manual_command: by_hand,
+            };
             Promotion::RecordPhase {
                 lease,
                 count: id(words[1]),
@@ -101,7 +110,7 @@ pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Prop
 pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
     let order = |key, is_return| {
         let by = name(options.named.get(key)?);
-        Some(Order { by, is_return, supersede: options.flag("supersede") })
+        Some(DeployOrder { by, is_rollback: is_return, supersede: options.flag("supersede") })
     };
     let release = options.named.get("digest").map(|it| sha256(it));
     Some(Arc::new(NewDeploy {
@@ -109,10 +118,10 @@ pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
         release: release.unwrap_or_else(|| options.text("release", "").into()),
         source: source(options),
         rolls_out: options.flag("rolls"),
-        one_way: options.flag("one-way"),
-        opens: false,
-        is_beside: options.flag("beside"),
-        given: String::new(),
+        irreversible: options.flag("one-way"),
+        creates_environment: false,
+        is_auxiliary: options.flag("beside"),
+        description: String::new(),
         order: order("order", false).or_else(|| order("back", true)),
     }))
 }
@@ -121,8 +130,9 @@ pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
 /// `show trail N` prints the last N audit records.
 pub(super) fn show(Stage { state, .. }: &Stage, words: &[&str]) -> String {
     if words[0] == "trail" {
-        let mut last =
-            Vec::from_iter(state.records().rev().take(id(words[1])).map(|it| it.1.what.as_str()));
+        let mut last = Vec::from_iter(
+            state.audit_records().rev().take(id(words[1])).map(|it| it.1.action.as_str()),
+        );
         last.reverse();
         return last.join(" ");
     }
@@ -133,11 +143,11 @@ pub(super) fn show(Stage { state, .. }: &Stage, words: &[&str]) -> String {
     let stays = target
         .history
         .iter()
-        .map(|it| word(&it.digest) + if it.returned { "(returned)" } else { "" });
+        .map(|it| word(&it.digest) + if it.rolled_back { "(returned)" } else { "" });
     let rollout = target
         .rollout
         .iter()
-        .map(|it| format!("[{} {:?}]", word(&it.new.digest), it.standing.phase).to_lowercase());
+        .map(|it| format!("[{} {:?}]", word(&it.new.digest), it.status.phase).to_lowercase());
     Vec::from_iter(stays.chain(rollout)).join(" ")
 }
 
@@ -150,17 +160,17 @@ fn policy(options: &Options<'_>) -> Policy {
         approvals: options.number("approvals", 0) as u32,
         approvers: list(options.text("of", "")).collect(),
         wait_ms: duration_ms(options.text("wait", "0s")),
-        closed: list(options.text("closed", "")).map(|it| it.replace('_', " ")).collect(),
+        freezes: list(options.text("closed", "")).map(|it| it.replace('_', " ")).collect(),
         workflow: String::new(),
     }
 }
 
-fn source(options: &Options<'_>) -> Source {
+fn source(options: &Options<'_>) -> CommitSource {
     let (git_ref, author) = (
         format!("refs/heads/{}", options.text("ref", "main")),
         options.text("author", "mail:dev").into(),
     );
-    Source { git_ref, commit: "c0ffee".into(), author, ..Source::default() }
+    CommitSource { git_ref, commit: "c0ffee".into(), author, ..CommitSource::default() }
 }
 
 fn phase(word: &str) -> Phase {

@@ -10,11 +10,11 @@ use crate::{Concurrency, Proposal};
 
 pub(super) fn proposal(
     stage: &Stage,
-    verb: &str,
+    command: &str,
     words: &[&str],
     options: &Options<'_>,
 ) -> Proposal {
-    match verb {
+    match command {
         // `retry run-1 Q1 KEY…`
         "retry" => {
             let run: RunId = id(words[0]);
@@ -27,7 +27,9 @@ pub(super) fn proposal(
                 concurrency: concurrency(options).map(Some),
             }
         }
-        "give-up" => Proposal::GiveUp { jobs: words.iter().map(|word| id(word)).collect() },
+        "give-up" => {
+            Proposal::FailUnplaceable { jobs: words.iter().map(|word| id(word)).collect() }
+        }
         "late" => Proposal::RecordStale {
             lease: stage.lease(words[0]),
             outcome: super::outcome(words[1], words.get(2).copied()),

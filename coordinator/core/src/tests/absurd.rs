@@ -26,7 +26,7 @@ proptest! {
     #![proptest_config(some_cases())]
 
     #[test]
-    fn whatever_absurdity_comes_the_state_stays_sound(
+    fn extreme_proposals_preserve_invariants_and_limits(
         rounds in vec((vec(step(), 0..20), vec(any::<u8>(), 24)), 1..8),
     ) {
         let mut stage = Stage::default();
@@ -38,7 +38,7 @@ proptest! {
                 1 => Timestamp::from_ms(dice.number()),
                 _ => stage.state.now(),
             };
-            let proposal = absurd(&stage.state, &mut dice);
+            let proposal = extreme_proposal(&stage.state, &mut dice);
             let _ = stage.apply(now, proposal);
             check_bounds(&stage.state)?;
         }
@@ -220,7 +220,7 @@ impl Dice {
             user_retries: self.small(),
             deploy: None,
             outlives_cancel: false,
-            goes_back: false,
+            is_rollback: false,
             credentials: None,
             concurrency: self.concurrency(),
         }
@@ -258,7 +258,7 @@ impl Dice {
     }
 }
 
-pub(super) fn absurd(state: &State, dice: &mut Dice) -> Proposal {
+pub(super) fn extreme_proposal(state: &State, dice: &mut Dice) -> Proposal {
     let scope = || "p".parse().unwrap();
     match dice.below(KINDS) {
         0 | 1 => Proposal::AdmitRun {
@@ -343,7 +343,7 @@ pub(super) fn absurd(state: &State, dice: &mut Dice) -> Proposal {
             again: dice.texts(),
             concurrency: dice.flag().then(|| dice.concurrency()),
         },
-        17 => Proposal::GiveUp { jobs: vec![dice.job(state); 3] },
+        17 => Proposal::FailUnplaceable { jobs: vec![dice.job(state); 3] },
         18 => Proposal::RecordStale { lease: dice.lease(state), outcome: dice.outcome() },
         19 => {
             let (agent, incarnation) = dice.agent(state);

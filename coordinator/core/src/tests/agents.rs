@@ -34,7 +34,7 @@ fn a_retired_agent_takes_no_more_work_until_it_registers_again() {
 }
 
 #[test]
-fn a_full_table_forgets_who_retired_first() {
+fn full_table_evicts_the_agent_that_retired_first() {
     check(
         "0s  agent A1
          0s  agent A2
@@ -50,7 +50,7 @@ fn a_full_table_forgets_who_retired_first() {
 }
 
 #[test]
-fn a_registration_that_comes_late_ends_nothing() {
+fn late_duplicate_registration_ends_no_leases() {
     check(
         "0s   agent A1 slots=1 start=7   -> agent-1 incarnation-1
          0s   admit R1 build

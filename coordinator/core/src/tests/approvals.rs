@@ -6,7 +6,7 @@ use crate::testkit::Stage;
 /// project, and every client may read.
 pub(super) fn farm() -> Stage {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s project p
          0s grant * p read
          0s grant ci * run vouch
@@ -22,15 +22,15 @@ pub(super) fn farm() -> Stage {
 
 fn guarded() -> Stage {
     let mut stage = farm();
-    stage.tell("0s environment production approvals=2 of=ada+bo+cy by=boss");
+    stage.execute("0s environment production approvals=2 of=ada+bo+cy by=boss");
     stage
 }
 
 const DEPLOY: &str = "admit R1 ship(to=production) trust=trusted by=ci";
 
 #[test]
-fn a_job_holds_nothing_until_two_persons_said_yes_and_their_votes_are_used_up() {
-    guarded().tell(&format!(
+fn job_waits_for_two_approvals_and_a_retry_needs_new_ones() {
+    guarded().execute(&format!(
         "1s {DEPLOY}
          1s show queue                ->
          1s show wait job-1 agent-1   -> request-1 to deploy to `production`: 0 of 2 required approvals
@@ -55,9 +55,9 @@ fn a_job_holds_nothing_until_two_persons_said_yes_and_their_votes_are_used_up() 
 }
 
 #[test]
-fn a_submitter_is_no_approver_under_another_name() {
+fn submitter_cannot_approve_under_another_alias() {
     let own = "! `ada` requested this change, or pushed or wrote its commit, so another approver must approve it";
-    guarded().tell(&format!(
+    guarded().execute(&format!(
         "0s person ada cert:ada+cert:ci+mail:ada
          1s {DEPLOY}
          2s approve 1 by=ada            -> {own}
@@ -69,8 +69,8 @@ fn a_submitter_is_no_approver_under_another_name() {
 }
 
 #[test]
-fn one_person_has_one_vote_under_all_names_and_nobody_becomes_two_overnight() {
-    guarded().tell(&format!(
+fn person_has_one_vote_and_new_aliases_wait_a_day() {
+    guarded().execute(&format!(
         "0s  person ada cert:ada+cert:laptop
          25h {DEPLOY}
          25h approve 1 by=ada
@@ -84,8 +84,8 @@ fn one_person_has_one_vote_under_all_names_and_nobody_becomes_two_overnight() {
 }
 
 #[test]
-fn an_author_who_is_nobody_costs_one_vote_more() {
-    guarded().tell(
+fn unknown_author_requires_one_extra_approval() {
+    guarded().execute(
         "1s admit R1 ship(to=production,author=mail:who) trust=trusted by=ci
          2s approve 1 by=ada
          2s approve 1 by=bo          -> nothing
@@ -95,8 +95,8 @@ fn an_author_who_is_nobody_costs_one_vote_more() {
 }
 
 #[test]
-fn rules_are_not_lowered_for_a_minute() {
-    guarded().tell(&format!(
+fn manager_cannot_weaken_rules_without_approval() {
+    guarded().execute(&format!(
         "1s environment production by=boss
          1s {DEPLOY}
          1s show queue                            ->
@@ -114,7 +114,7 @@ fn two_approvals_and_a_change_at_once_end_the_same_in_any_order() {
     let lines = ["approve 1 by=ada", "approve 1 by=bo", "approve 2 by=bo"];
     for order in [[0, 1, 2], [0, 2, 1], [2, 0, 1]] {
         let mut stage = guarded();
-        stage.tell(&format!(
+        stage.execute(&format!(
             "1s {DEPLOY}
              1s environment production approvals=1 of=ada by=boss
              1s approve 2 by=cy"
@@ -122,7 +122,7 @@ fn two_approvals_and_a_change_at_once_end_the_same_in_any_order() {
         for line in order.map(|at| lines[at]) {
             let _ = stage.apply(stage.state.meta.now, stage.proposal_of(line));
         }
-        stage.tell(
+        stage.execute(
             "2s show job-1            -> cancelled cancelled
              2s assign job-1 agent-1  -> not job-1: the job is not queued",
         );
@@ -130,9 +130,9 @@ fn two_approvals_and_a_change_at_once_end_the_same_in_any_order() {
 }
 
 #[test]
-fn a_vote_counts_no_more_when_the_right_is_gone_even_in_the_queue() {
+fn vote_stops_counting_when_the_approver_loses_access() {
     for taken in ["grant * p none", "person ada none", "deny client/ada"] {
-        guarded().tell(&format!(
+        guarded().execute(&format!(
             "1s {DEPLOY}
              1s grant bo p read
              2s approve 1 by=ada
@@ -143,7 +143,7 @@ fn a_vote_counts_no_more_when_the_right_is_gone_even_in_the_queue() {
              4s show queue             ->"
         ));
     }
-    guarded().tell(&format!(
+    guarded().execute(&format!(
         "1s {DEPLOY}
          2s grant * p none
          3s approve 1 by=ada  -> ! `ada` no longer has read access to the project"
@@ -151,8 +151,8 @@ fn a_vote_counts_no_more_when_the_right_is_gone_even_in_the_queue() {
 }
 
 #[test]
-fn waits_and_windows_go_by_the_logs_time_and_a_request_lasts_seven_days() {
-    farm().tell(&format!(
+fn timers_freezes_and_request_expiry_use_log_time() {
+    farm().execute(&format!(
         "0s   environment production wait=5m closed=nights
          0s   {DEPLOY}
          4m   review open=10m          -> nothing
@@ -165,8 +165,8 @@ fn waits_and_windows_go_by_the_logs_time_and_a_request_lasts_seven_days() {
 }
 
 #[test]
-fn a_window_closes_while_the_logs_time_stands_still() {
-    farm().tell(&format!(
+fn freeze_can_start_without_log_time_advancing() {
+    farm().execute(&format!(
         "1s environment production closed=nights
          1s {DEPLOY}
          1s review open=1h           -> dispatch
@@ -177,8 +177,8 @@ fn a_window_closes_while_the_logs_time_stands_still() {
 }
 
 #[test]
-fn an_emergency_goes_at_once_and_the_next_request_waits_until_it_is_signed_off() {
-    guarded().tell(&format!(
+fn emergency_deploys_immediately_and_blocks_later_requests_until_sign_off() {
+    guarded().execute(&format!(
         "1s {DEPLOY}
          2s emergency 1 by=ada        -> ! you no longer have permission to do this
          2s emergency 1 by=boss       -> dispatch
@@ -193,8 +193,8 @@ fn an_emergency_goes_at_once_and_the_next_request_waits_until_it_is_signed_off()
 }
 
 #[test]
-fn a_run_that_only_asks_gives_its_group_back_and_returns_to_the_head_of_the_line() {
-    farm().tell(
+fn run_awaiting_approval_releases_its_group_and_rejoins_at_the_front() {
+    farm().execute(
         "0s environment production approvals=1 of=ada
          1s admit R1 ship(to=production) trust=trusted by=ci group=main queues
          2s admit R2 build trust=trusted by=ci group=main queues
@@ -209,9 +209,9 @@ fn a_run_that_only_asks_gives_its_group_back_and_returns_to_the_head_of_the_line
 }
 
 #[test]
-fn what_can_never_be_met_fails_at_once_and_says_why() {
+fn unsatisfiable_request_fails_immediately_with_a_reason() {
     let mut stage = farm();
-    stage.tell(
+    stage.execute(
         "0s environment dev
          0s environment production refs=main
          0s environment gated jobs=test
@@ -228,16 +228,16 @@ fn what_can_never_be_met_fails_at_once_and_says_why() {
         ("ship(to=dev,release=app) trust=own", "has not created a release `app`"),
     ];
     for (at, (run, why)) in (1..).zip(cases) {
-        stage.tell(&format!("1s admit R{at} {run}"));
+        stage.execute(&format!("1s admit R{at} {run}"));
         let job = stage.state.job(steading_model::JobId::from_counter(at));
-        let said = &job.and_then(|it| it.outcome()).expect("it has ended").message;
-        assert!(said.contains(why), "{run}: {said}");
+        let message = &job.and_then(|it| it.outcome()).expect("it has ended").message;
+        assert!(message.contains(why), "{run}: {message}");
     }
 }
 
 #[test]
-fn a_deploy_is_not_tried_again_by_itself_and_never_runs_on_a_spot_machine() {
-    farm().tell(
+fn deployment_is_not_retried_automatically_or_placed_on_spot() {
+    farm().execute(
         "0s environment dev
          0s agent A2 spot
          1s admit R1 ship(to=dev,spot=never) trust=own
@@ -249,11 +249,11 @@ fn a_deploy_is_not_tried_again_by_itself_and_never_runs_on_a_spot_machine() {
 }
 
 #[test]
-fn runs_that_come_back_keep_their_order_and_an_older_one_never_follows_a_newer_one() {
+fn rejoining_runs_keep_their_order_and_never_deploy_after_newer_runs() {
     let run = |at: u32, flag: &str| {
         format!("{at}s admit R{at} ship(to=slow) trust=trusted by=ci group=main {flag}")
     };
-    farm().tell(&format!(
+    farm().execute(&format!(
         "0s environment slow wait=5m \n {} \n {} \n {}
          6m review
          6m show queue             -> job-1
@@ -264,7 +264,7 @@ fn runs_that_come_back_keep_their_order_and_an_older_one_never_follows_a_newer_o
         run(2, "queues"),
         run(3, "queues"),
     ));
-    farm().tell(
+    farm().execute(
         "0s environment production approvals=1 of=ada
          1s admit R1 ship(to=production,group=g,cancels) trust=trusted by=ci
          2s admit R2 ship(to=production,group=g,cancels) trust=trusted by=ci
@@ -275,8 +275,8 @@ fn runs_that_come_back_keep_their_order_and_an_older_one_never_follows_a_newer_o
 }
 
 #[test]
-fn a_run_that_came_back_behind_a_newer_one_does_not_deploy_after_it() {
-    farm().tell(
+fn run_that_rejoins_behind_a_newer_run_does_not_deploy() {
+    farm().execute(
         "0s environment production approvals=1 of=ada
          1s admit R1 ship(to=production) trust=trusted by=ci group=main
          2s admit R2 build ship(to=production) trust=trusted by=ci group=main
@@ -289,8 +289,8 @@ fn a_run_that_came_back_behind_a_newer_one_does_not_deploy_after_it() {
 }
 
 #[test]
-fn what_nobody_has_approved_cancels_nothing() {
-    guarded().tell(
+fn unapproved_run_does_not_cancel_the_group_holder() {
+    guarded().execute(
         "1s admit R1 build trust=trusted by=ci group=main
          1s assign job-1 agent-1
          2s admit R2 ship(to=production) trust=trusted by=ci group=main cancels
@@ -299,8 +299,8 @@ fn what_nobody_has_approved_cancels_nothing() {
 }
 
 #[test]
-fn a_run_that_is_cancelled_while_it_asks_cleans_up_in_its_group() {
-    guarded().tell(
+fn run_cancelled_while_awaiting_approval_rejoins_its_group_for_cleanup() {
+    guarded().execute(
         "1s admit R1 up ship(to=production,needed) trust=trusted by=ci group=main more
          1s assign job-1 agent-1
          2s complete L1 success
@@ -321,8 +321,8 @@ fn a_run_that_is_cancelled_while_it_asks_cleans_up_in_its_group() {
 }
 
 #[test]
-fn legs_that_go_one_by_one_do_not_pass_one_that_asks() {
-    guarded().tell(
+fn sequential_matrix_job_waits_for_an_earlier_job_awaiting_approval() {
+    guarded().execute(
         "0s environment dev
          1s admit R1 ship/0(to=production,max=1) ship/1(to=dev,max=1) trust=trusted by=ci
          1s show wait job-2 agent-1  -> request-2 to deploy to `dev`: matrix job `ship/0` deploys first because of `max-parallel`
@@ -333,9 +333,9 @@ fn legs_that_go_one_by_one_do_not_pass_one_that_asks() {
 }
 
 #[test]
-fn workflows_know_a_certificate_by_its_persons_login_or_else_by_its_bare_name() {
+fn actor_is_the_forge_login_or_else_the_certificate_name() {
     let mut stage = farm();
-    stage.tell("0s person eve cert:admin:eve+forge:eve-l");
+    stage.execute("0s person eve cert:admin:eve+forge:eve-l");
     for (by, want) in
         [("admin:eve", "eve-l"), ("eve", "eve"), ("admin:root", "root"), ("ada", "ada")]
     {

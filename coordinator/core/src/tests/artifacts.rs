@@ -6,7 +6,7 @@ use crate::Rejection;
 use crate::testkit::{Stage, check};
 
 #[test]
-fn an_artifact_is_replaced_by_later_attempts_of_its_job_and_by_nobody_else_unasked() {
+fn only_later_attempts_replace_an_artifact_without_overwrite() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 test/0(retry=1) test/1 other
@@ -25,7 +25,7 @@ fn an_artifact_is_replaced_by_later_attempts_of_its_job_and_by_nobody_else_unask
 }
 
 #[test]
-fn what_is_planned_anew_records_its_artifacts_anew() {
+fn replanned_job_can_record_its_artifacts_again() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 more a(needed)
@@ -47,9 +47,9 @@ fn what_is_planned_anew_records_its_artifacts_anew() {
 }
 
 #[test]
-fn what_a_job_overwrote_is_there_when_it_is_planned_anew() {
+fn overwritten_artifact_survives_replanning_of_its_job() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s  agent A1 slots=9
          0s  admit R1 more build(needed) test(needed)
          0s  assign job-1 agent-1 job-2 agent-1
@@ -67,8 +67,8 @@ fn what_a_job_overwrote_is_there_when_it_is_planned_anew() {
 }
 
 #[test]
-fn in_a_group_with_older_replicas_the_last_upload_of_a_name_wins() {
-    Stage::at_level(1).tell(
+fn last_upload_of_a_name_wins_at_level_one() {
+    Stage::at_level(1).execute(
         "0s  agent A1 slots=9
          0s  admit R1 a b
          0s  assign job-1 agent-1 job-2 agent-1
@@ -78,9 +78,9 @@ fn in_a_group_with_older_replicas_the_last_upload_of_a_name_wins() {
 }
 
 #[test]
-fn what_only_a_lost_attempt_recorded_goes_and_what_a_failed_one_did_stays() {
+fn artifacts_of_lost_attempts_are_removed_but_failed_attempts_keep_theirs() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s  agent A1 slots=9
          0s  admit R1 a(retry=1) other
          0s  assign job-1 agent-1 job-2 agent-1
@@ -98,9 +98,9 @@ fn what_only_a_lost_attempt_recorded_goes_and_what_a_failed_one_did_stays() {
 }
 
 #[test]
-fn what_a_lost_attempt_made_of_another_jobs_artifact_stays() {
+fn lost_attempt_keeps_its_artifacts_if_it_overwrote_another_jobs() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s  agent A1 slots=9
          0s  admit R1 build sign
          0s  assign job-1 agent-1 job-2 agent-1
@@ -115,10 +115,10 @@ fn what_a_lost_attempt_made_of_another_jobs_artifact_stays() {
 }
 
 #[test]
-fn a_retry_frees_the_names_that_the_jobs_which_it_repeats_had_taken() {
+fn retry_frees_the_artifact_names_of_repeated_jobs() {
     let taken =
         |name: &str, job: &str| Rejection::ArtifactTaken { name: name.into(), job: job.into() };
-    Stage::default().tell(&format!(
+    Stage::default().execute(&format!(
         "0s  agent A1 slots=9
          0s  admit R1 build one two
          0s  assign job-1 agent-1 job-2 agent-1 job-3 agent-1

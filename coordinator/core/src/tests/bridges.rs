@@ -6,23 +6,24 @@ use std::sync::Arc;
 use steading_model::{Forge, JobId, Principal, RunId, Timestamp, Trust};
 
 use crate::testkit::Stage;
-use crate::{BridgeLabel, ForgeJob, Hire, NewBridge, NewRun, Proposal, Rejection, Tenancy};
+use crate::{
+    BridgeLabel, EphemeralRunner, ForgeJob, NewBridge, NewRun, Proposal, Rejection, Tenancy,
+};
 
 const NOW: Timestamp = Timestamp::from_ms(1_000_000);
 
 #[test]
-fn two_leaders_hire_once_and_none_more_than_the_bridge_may_have() {
+fn provisioning_rejects_duplicates_and_respects_the_runner_limit() {
     let mut stage = stage();
     hire(&mut stage, (0, 2), false, b"").unwrap();
-    assert_eq!(hire(&mut stage, (0, 2), false, b""), Err(Rejection::HiredMeanwhile));
+    assert_eq!(hire(&mut stage, (0, 2), false, b""), Err(Rejection::ProvisionedCountStale));
     assert!(matches!(hire(&mut stage, (2, 2), false, b""), Err(Rejection::Limit { .. })));
     hire(&mut stage, (2, 1), false, b"").unwrap();
-    assert_eq!(stage.state.hires_of("b").count(), 3);
+    assert_eq!(stage.state.ephemeral_runners_of("b").count(), 3);
 }
 
 #[test]
-fn only_a_spot_job_that_the_farm_executes_itself_begins_again_and_only_the_lease_of_another_waits()
-{
+fn started_job_restarts_only_if_spot_and_executed_by_the_farm() {
     // Each case lists the spot setting, the registration, whether the job has started, whether the
     // lease survives a disconnect, and whether the job is retried.
     for (spot, registration, begun, waits, again) in [
@@ -36,23 +37,29 @@ fn only_a_spot_job_that_the_farm_executes_itself_begins_again_and_only_the_lease
         for end in ["expire L1", "release L1 preempted", "agent A1", "restore"] {
             let mut stage = stage();
             hire(&mut stage, (0, 1), spot, registration).unwrap();
-            stage.tell("0s assign job-2 agent-1");
+            stage.execute("0s assign job-2 agent-1");
             let job = JobId::from_counter(2);
             let lease = stage.state.job(job).unwrap().lease().unwrap();
             if begun {
-                stage.apply(NOW, Proposal::BeginHire { lease, job: None, title: None }).unwrap();
+                stage
+                    .apply(NOW, Proposal::BeginRunnerJob { lease, job: None, title: None })
+                    .unwrap();
             }
-            assert_eq!(stage.state.lease_waits(lease), waits);
+            assert_eq!(stage.state.lease_survives_disconnect(lease), waits);
             match end {
                 "restore" => drop(
                     stage
                         .apply(
                             NOW,
-                            Proposal::FoundAnew { cluster_id: "c".into(), held: true, age_ms: 0 },
+                            Proposal::RestoreCluster {
+                                cluster_id: "c".into(),
+                                held: true,
+                                age_ms: 0,
+                            },
                         )
                         .unwrap(),
                 ),
-                end => stage.tell(&format!("1s {end}")),
+                end => stage.execute(&format!("1s {end}")),
             }
             assert_eq!(
                 stage.state.job(job).unwrap().is_queued(),
@@ -66,22 +73,22 @@ fn only_a_spot_job_that_the_farm_executes_itself_begins_again_and_only_the_lease
 }
 
 #[test]
-fn a_task_that_waited_in_a_backup_counts_as_begun_unless_it_may_run_twice() {
+fn restore_marks_non_repeatable_forge_jobs_as_started() {
     for spot in [false, true] {
         let mut stage = stage();
         hire(&mut stage, (0, 1), spot, b"r").unwrap();
         stage
-            .apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true, age_ms: 0 })
+            .apply(NOW, Proposal::RestoreCluster { cluster_id: "c".into(), held: true, age_ms: 0 })
             .unwrap();
-        assert_eq!(stage.state.hires_of("b").next().unwrap().1.begun, !spot);
+        assert_eq!(stage.state.ephemeral_runners_of("b").next().unwrap().1.begun, !spot);
     }
 }
 
 #[test]
-fn the_first_word_on_whose_job_it_is_stands() {
+fn only_the_first_report_of_a_forge_job_counts() {
     let mut stage = stage();
     hire(&mut stage, (0, 1), false, b"").unwrap();
-    stage.tell("0s assign job-2 agent-1");
+    stage.execute("0s assign job-2 agent-1");
     let lease = stage.state.job(JobId::from_counter(2)).unwrap().lease().unwrap();
     for trust in [Trust::Own, Trust::Trusted] {
         let job = Some(ForgeJob {
@@ -91,23 +98,24 @@ fn the_first_word_on_whose_job_it_is_stands() {
             trust,
             refs: Vec::new(),
         });
-        stage.apply(NOW, Proposal::BeginHire { lease, job, title: None }).unwrap();
+        stage.apply(NOW, Proposal::BeginRunnerJob { lease, job, title: None }).unwrap();
     }
     assert_eq!(
-        stage.state.hire(RunId::from_counter(2)).unwrap().job.as_ref().unwrap().trust,
+        stage.state.ephemeral_runner(RunId::from_counter(2)).unwrap().job.as_ref().unwrap().trust,
         Trust::Own
     );
 }
 
 #[test]
-fn a_bridge_goes_with_its_project_but_not_before_its_forge_has_heard_of_all_its_runs() {
+fn removed_bridge_stays_until_its_runners_and_sessions_are_gone() {
     let mut stage = stage();
-    let note = |session| Proposal::NoteSession { bridge: "b".into(), label: "l".into(), session };
-    let settle = || Proposal::SettleHires { runs: vec![RunId::from_counter(2)] };
+    let note =
+        |session| Proposal::SetBridgeSession { bridge: "b".into(), label: "l".into(), session };
+    let settle = || Proposal::SettleRunners { runs: vec![RunId::from_counter(2)] };
     hire(&mut stage, (0, 1), false, b"").unwrap();
     stage.apply(NOW, note(Some(vec![1]))).unwrap();
     stage.apply(NOW, settle()).unwrap();
-    assert_eq!(stage.state.hires_of("b").count(), 1, "its run goes on");
+    assert_eq!(stage.state.ephemeral_runners_of("b").count(), 1, "its run goes on");
 
     let project = stage.state.bridge("b").unwrap().definition.project.clone();
     stage.apply(NOW, Proposal::RemoveProject { project }).unwrap();
@@ -122,14 +130,17 @@ fn a_bridge_goes_with_its_project_but_not_before_its_forge_has_heard_of_all_its_
 /// allows three runners.
 fn stage() -> Stage {
     let mut stage = Stage::default();
-    stage.tell("0s agent A1\n0s admit R1 model");
+    stage.execute("0s agent A1\n0s admit R1 model");
     let name = &stage.state.run(RunId::from_counter(1)).unwrap().definition.request.project;
     let bridge = NewBridge {
         forge: Forge::Gitea,
         url: "https://forge".into(),
         project: stage.state.project(name).unwrap().key(),
-        labels: BTreeMap::from([("l".into(), BridgeLabel { spot: false, needs: Vec::new() })]),
-        most: 3,
+        labels: BTreeMap::from([(
+            "l".into(),
+            BridgeLabel { spot: false, agent_labels: Vec::new() },
+        )]),
+        max_runners: 3,
         foreign: false,
         group: String::new(),
         app: String::new(),
@@ -155,6 +166,9 @@ fn hire(
         (Principal::bridge(), Some(Tenancy::new(project, Trust::Own, false, "")));
     let job = Arc::clone(&stage.state.job(JobId::from_counter(1)).unwrap().definition);
     let (bridge, label, registration) = ("b".into(), "l".into(), registration.to_vec());
-    let hire = Arc::new(Hire { bridge, label, spot, registration, job: None, begun: false });
-    stage.apply(NOW, Proposal::Hire { hire, hired, count, run: run.into(), job }).map(drop)
+    let hire =
+        Arc::new(EphemeralRunner { bridge, label, spot, registration, job: None, begun: false });
+    stage
+        .apply(NOW, Proposal::ProvisionRunners { hire, hired, count, run: run.into(), job })
+        .map(drop)
 }

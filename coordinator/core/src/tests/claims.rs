@@ -3,7 +3,7 @@
 use crate::testkit::check;
 
 #[test]
-fn one_executes_and_the_others_wait() {
+fn one_lease_gets_the_claim_and_the_others_wait() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a b c
@@ -24,7 +24,7 @@ fn one_executes_and_the_others_wait() {
 }
 
 #[test]
-fn the_next_in_line_takes_over_from_one_who_is_lost_or_gives_up() {
+fn next_waiter_takes_over_a_lost_or_abandoned_claim() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a b c d
@@ -43,7 +43,7 @@ fn the_next_in_line_takes_over_from_one_who_is_lost_or_gives_up() {
 }
 
 #[test]
-fn a_line_has_an_end() {
+fn waiters_and_artifacts_are_limited() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a b c d e

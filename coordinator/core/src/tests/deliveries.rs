@@ -12,7 +12,7 @@ use steading_model::{Conclusion, JobId, RunId};
 use super::approvals::farm;
 use super::properties::some_cases;
 use crate::testkit::Stage;
-use crate::{Job, RequestStage, Stay};
+use crate::{HistoryEntry, Job, RequestStage};
 
 /// The building blocks of the generated workflows. The jobs on each line need all jobs on earlier
 /// lines.
@@ -40,7 +40,7 @@ const RELEASES: [&str; 5] = ["a", "b", "c", "d", "e"];
 const RUNS_MAX: usize = 1 + crate::limits::GROUP_PENDING_MAX;
 /// The number of seconds after which request IDs have expired. The table of request IDs is small in
 /// tests, so this much time passes before each retry.
-const FORGOTTEN_S: u64 = 100_000;
+const REQUEST_EXPIRY_S: u64 = 100_000;
 /// Maximum number of retries per test case, so that no request expires while it waits for approval.
 const RETRIES_MAX: u32 = 4;
 const STEPS_TO_THE_END_MAX: usize = 300;
@@ -58,7 +58,7 @@ struct Workflow {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Wish {
+enum Trigger {
     Push,
     Promote(usize),
     Rollback(usize),
@@ -67,12 +67,12 @@ enum Wish {
 #[derive(Debug)]
 struct Submitted {
     id: RunId,
-    wish: Wish,
+    trigger: Trigger,
     /// Whether the run promotes a release that had already been rolled back when the run was
     /// requested.
-    knows_better: bool,
+    promotes_rolled_back: bool,
     /// When the run was submitted or last retried.
-    asked: u64,
+    requested_at: u64,
     /// The run's index into [`Workflow::parts`].
     file: usize,
     /// The lines of the run's workflow. `planned` counts the lines that have been planned.
@@ -84,26 +84,26 @@ struct Submitted {
 
 /// A deployment job that has started.
 #[derive(Debug)]
-struct Begun {
+struct StartedDeploy {
     job: JobId,
     /// The index of the job's run in [`Simulation::runs`].
     run: usize,
     /// The run's `requested_at` time when the job started.
-    asked: u64,
+    requested_at: u64,
     is_retry: bool,
     key: String,
     environment: String,
 }
 
-struct Week {
+struct Simulation {
     stage: Stage,
     workflow: Workflow,
     seconds: u64,
     /// All scenario lines so far, which are printed on a failure.
-    story: String,
+    scenario: String,
     runs: Vec<Submitted>,
     approved: Vec<JobId>,
-    begun: Vec<Begun>,
+    begun: Vec<StartedDeploy>,
 }
 
 fn workflow() -> impl Strategy<Value = Workflow> {
@@ -132,22 +132,22 @@ proptest! {
         workflow in workflow(),
         steps in vec(any::<[u8; 2]>(), 0..100),
     ) {
-        let mut week = Week::new(workflow);
+        let mut simulation = Simulation::new(workflow);
         for [kind, which] in steps {
-            week.step(kind, which.into());
+            simulation.step(kind, which.into());
         }
-        week.finish();
+        simulation.finish();
     }
 }
 
-impl Week {
+impl Simulation {
     fn new(workflow: Workflow) -> Self {
-        let (story, runs, approved, begun) = Default::default();
-        let mut it = Self { stage: farm(), workflow, seconds: 0, story, runs, approved, begun };
-        it.tell("grant ada * run");
-        it.tell("environment canary approvals=1 of=ada");
+        let (scenario, runs, approved, begun) = Default::default();
+        let mut it = Self { stage: farm(), workflow, seconds: 0, scenario, runs, approved, begun };
+        it.execute("grant ada * run");
+        it.execute("environment canary approvals=1 of=ada");
         let environments = ["staging", "production"];
-        environments.iter().for_each(|name| it.tell(&format!("environment {name}")));
+        environments.iter().for_each(|name| it.execute(&format!("environment {name}")));
         for (at, word) in RELEASES.iter().enumerate() {
             let made = format!("made L{} app {word}", 1 + at);
             it.run_alone(&format!("B{at} test"), it.workflow.has_releases.then_some(&made));
@@ -157,25 +157,25 @@ impl Week {
                 it.run_alone(&format!("{name}-{word} ship(to={name},digest={word})"), None);
             }
             if is_guarded {
-                it.tell(&format!("environment {name} approvals=1 of=ada"));
+                it.execute(&format!("environment {name} approvals=1 of=ada"));
             }
         }
         it
     }
 
-    fn tell(&mut self, line: &str) {
+    fn execute(&mut self, line: &str) {
         self.seconds += 1;
         let line = format!("{}s {line}\n", self.seconds);
-        self.story += &line;
-        self.stage.tell(&line);
+        self.scenario += &line;
+        self.stage.execute(&line);
     }
 
     fn run_alone(&mut self, run: &str, meanwhile: Option<&String>) {
-        self.tell(&format!("admit {run} trust=trusted by=ci"));
-        self.tell(&format!("assign {} agent-1", self.stage.state.queued()[0].id));
-        meanwhile.into_iter().for_each(|line| self.tell(line));
+        self.execute(&format!("admit {run} trust=trusted by=ci"));
+        self.execute(&format!("assign {} agent-1", self.stage.state.queued()[0].id));
+        meanwhile.into_iter().for_each(|line| self.execute(line));
         self.complete(0, true);
-        self.seconds += FORGOTTEN_S;
+        self.seconds += REQUEST_EXPIRY_S;
     }
 
     /// Performs one random action. Returns false if the action was not possible.
@@ -209,14 +209,14 @@ impl Week {
                 state.jobs_of(run.id).filter_map(Job::outcome).map(|it| &it.message),
             );
             let says = |why: &str| whys.iter().any(|it| it.contains(why));
-            let is_last =
-                at + 1 == self.runs.len() && self.runs.iter().all(|it| it.asked <= run.asked);
-            let may_be_lost = match run.wish {
-                Wish::Push => !jobs_stay || !keeps(group_of_run) && !is_last,
-                Wish::Promote(_) => true,
+            let is_last = at + 1 == self.runs.len()
+                && self.runs.iter().all(|it| it.requested_at <= run.requested_at);
+            let may_be_lost = match run.trigger {
+                Trigger::Push => !jobs_stay || !keeps(group_of_run) && !is_last,
+                Trigger::Promote(_) => true,
                 // A rollback may be cancelled if its target was itself rolled back, or if one of
                 // its ordinary jobs was overtaken.
-                Wish::Rollback(_) => [
+                Trigger::Rollback(_) => [
                     "was rolled back",
                     "in the same concurrency group",
                     "newer release",
@@ -234,14 +234,14 @@ impl Week {
     }
 
     fn check(&self, holds: bool, otherwise: &str) {
-        assert!(holds, "{otherwise}, after\n{}", self.story);
+        assert!(holds, "{otherwise}, after\n{}", self.scenario);
     }
 
-    fn lines(&self, file: usize, wish: Wish) -> Vec<String> {
-        let (deploys, order, needed) = match wish {
-            Wish::Push => (String::new(), "", "needed"),
-            Wish::Promote(at) => (format!("digest={}", RELEASES[at]), "order=ci", "needed"),
-            Wish::Rollback(at) => {
+    fn lines(&self, file: usize, trigger: Trigger) -> Vec<String> {
+        let (deploys, order, needed) = match trigger {
+            Trigger::Push => (String::new(), "", "needed"),
+            Trigger::Promote(at) => (format!("digest={}", RELEASES[at]), "order=ci", "needed"),
+            Trigger::Rollback(at) => {
                 (format!("digest={}", RELEASES[at]), "back=ada", "needed,returning")
             }
         };
@@ -264,23 +264,24 @@ impl Week {
         if self.runs.len() == RUNS_MAX {
             return false;
         }
-        let wish = match which % 8 {
-            _ if !self.workflow.has_releases => Wish::Push,
-            at @ 0..=4 => Wish::Promote(at),
-            at => Wish::Rollback(at - 5),
+        let trigger = match which % 8 {
+            _ if !self.workflow.has_releases => Trigger::Push,
+            at @ 0..=4 => Trigger::Promote(at),
+            at => Trigger::Rollback(at - 5),
         };
         let group = GROUPS[self.workflow.group_of_run].replace('G', "runs").replace(',', " ");
         let file = usize::from(which / 8 % 4 == 3);
-        let lines = self.lines(file, wish);
+        let lines = self.lines(file, trigger);
         let (number, jobs) = (self.runs.len(), &lines[0]);
-        self.tell(&format!("admit R{number} {jobs} trust=trusted by=ci {group}"));
+        self.execute(&format!("admit R{number} {jobs} trust=trusted by=ci {group}"));
         let id = self.stage.state.runs_newest_first().next().unwrap().id;
-        let (knows_better, asked, is_troubled) = (self.knows_better(wish), self.seconds, false);
+        let (promotes_rolled_back, requested_at, is_troubled) =
+            (self.promotes_rolled_back(trigger), self.seconds, false);
         self.runs.push(Submitted {
             id,
-            wish,
-            knows_better,
-            asked,
+            trigger,
+            promotes_rolled_back,
+            requested_at,
             file,
             lines,
             planned: 1,
@@ -289,8 +290,8 @@ impl Week {
         true
     }
 
-    fn knows_better(&self, wish: Wish) -> bool {
-        matches!(wish, Wish::Promote(at) if self.is_returned("production", at))
+    fn promotes_rolled_back(&self, trigger: Trigger) -> bool {
+        matches!(trigger, Trigger::Promote(at) if self.is_returned("production", at))
     }
 
     /// Retries a failed or cancelled run. Skips rollbacks, which the API refuses to retry, and runs
@@ -300,20 +301,21 @@ impl Week {
         let retries: u32 = state.runs_newest_first().map(|it| it.retries).sum();
         let may = |it: &&Submitted| {
             retries < RETRIES_MAX
-                && !matches!(it.wish, Wish::Rollback(_))
+                && !matches!(it.trigger, Trigger::Rollback(_))
                 && state.run(it.id).unwrap().conclusion.is_some_and(|it| it != Conclusion::Success)
-                && state.jobs_of(it.id).all(|it| it.definition.locks().is_none())
+                && state.jobs_of(it.id).all(|it| it.definition.lock_prefix().is_none())
         };
         let Some(id) = pick(self.runs.iter().filter(may).map(|it| it.id), which) else {
             return false;
         };
         self.approved.retain(|job| state.job(*job).is_some_and(|it| it.run != id));
-        self.seconds += FORGOTTEN_S;
-        self.tell(&format!("retry {id} Q{}", self.seconds));
-        let at = self.place_of(id);
-        let knows_better = self.knows_better(self.runs[at].wish);
+        self.seconds += REQUEST_EXPIRY_S;
+        self.execute(&format!("retry {id} Q{}", self.seconds));
+        let at = self.index_of(id);
+        let promotes_rolled_back = self.promotes_rolled_back(self.runs[at].trigger);
         let run = &mut self.runs[at];
-        (run.asked, run.knows_better, run.is_troubled) = (self.seconds, knows_better, false);
+        (run.requested_at, run.promotes_rolled_back, run.is_troubled) =
+            (self.seconds, promotes_rolled_back, false);
         true
     }
 
@@ -321,7 +323,7 @@ impl Week {
         let state = &self.stage.state;
         let due = pick(state.open_runs().filter(|it| it.is_plan_due()), which);
         let Some(run) = due.cloned() else { return false };
-        let at = self.place_of(run.id);
+        let at = self.index_of(run.id);
         let has_passed = |it| has_succeeded(it) && !state.is_lost_lock(it);
         let jobs = match run.cancel.is_none() && state.jobs_of(run.id).all(has_passed) {
             true => {
@@ -331,7 +333,7 @@ impl Week {
             false if run.counts.unfinished() > 0 => "more".to_owned(),
             false => String::new(),
         };
-        self.tell(&format!(
+        self.execute(&format!(
             "extend {} r={} seen={} {jobs}",
             run.id, run.revision, run.needed_ended
         ));
@@ -342,14 +344,14 @@ impl Week {
         let state = &self.stage.state;
         let jobs = state.open_runs().flat_map(|it| state.jobs_of(it.id));
         let asking = jobs.filter_map(|it| state.request_of(it.id)).filter(|(project, it)| {
-            it.stage == RequestStage::Asks
+            it.stage == RequestStage::AwaitingRules
                 && state.votes_needed(*project, it).0 > 0
                 && !self.approved.contains(&it.job)
         });
         let Some((_, request)) = pick(asking, which) else { return false };
         let (job, number) = (request.job, request.ballot.number);
         self.approved.push(job);
-        self.tell(&format!("approve {number} by=ada"));
+        self.execute(&format!("approve {number} by=ada"));
         true
     }
 
@@ -358,9 +360,9 @@ impl Week {
         let Some(id) = pick(open.map(|it| it.id), which) else {
             return false;
         };
-        let at = self.place_of(id);
+        let at = self.index_of(id);
         self.runs[at].is_troubled = true;
-        self.tell(&format!("cancel {id} C{}", self.seconds));
+        self.execute(&format!("cancel {id} C{}", self.seconds));
         true
     }
 
@@ -373,7 +375,7 @@ impl Week {
             _ => "failure user",
         };
         self.runs.iter_mut().filter(|it| it.id == run).for_each(|it| it.is_troubled |= !succeeds);
-        self.tell(&format!("complete L{epoch} {how}"));
+        self.execute(&format!("complete L{epoch} {how}"));
         true
     }
 
@@ -381,47 +383,51 @@ impl Week {
         let chosen = crate::placement::place(
             &self.stage.state,
             self.stage.state.now(),
-            &super::properties::everyone(&self.stage.state),
+            &super::properties::all_agents(&self.stage.state),
             usize::MAX,
             &mut Default::default(),
         );
         let Some(id) = pick(chosen.iter().map(|it| it.job), which) else { return false };
-        self.tell(&format!("assign {id} agent-1"));
+        self.execute(&format!("assign {id} agent-1"));
         let state = &self.stage.state;
         if let Some((job, deploy)) =
             state.job(id).filter(|it| it.lease().is_some()).zip(state.deploy(id))
         {
             let (key, environment) =
                 (job.definition.key.clone(), deploy.definition.environment.clone());
-            let run = self.place_of(job.run);
-            let (asked, is_retry) = (self.runs[run].asked, state.run(job.run).unwrap().retries > 0);
-            let begun = Begun { job: id, run, asked, is_retry, key, environment };
-            self.judge(job, &begun);
+            let run = self.index_of(job.run);
+            let (requested_at, is_retry) =
+                (self.runs[run].requested_at, state.run(job.run).unwrap().retries > 0);
+            let begun = StartedDeploy { job: id, run, requested_at, is_retry, key, environment };
+            self.assert_may_start(job, &begun);
             self.begun.push(begun);
         }
         true
     }
 
     /// Asserts that this deployment is allowed to start now.
-    fn judge(&self, job: &Job, it: &Begun) {
-        let (state, wish) = (&self.stage.state, self.runs[it.run].wish);
+    fn assert_may_start(&self, job: &Job, it: &StartedDeploy) {
+        let (state, trigger) = (&self.stage.state, self.runs[it.run].trigger);
         let (project, request) = state.request_of(job.id).unwrap();
-        let is_approved = request.is_return() || self.approved.contains(&job.id);
+        let is_approved = request.is_rollback() || self.approved.contains(&job.id);
         self.check(
             is_approved || state.votes_needed(project, request).0 == 0,
             "it is not approved",
         );
         let mut before = state.legs_of(job.run, &it.key).take_while(|leg| leg.id != job.id);
-        self.check(request.is_return() || before.all(has_succeeded), "a leg goes before its turn");
+        self.check(
+            request.is_rollback() || before.all(has_succeeded),
+            "a leg goes before its turn",
+        );
 
         let group_of_run = self.workflow.group_of_run;
         let live = self.history(&it.environment).last().map_or("", |it| &it.digest);
         for other in self.begun.iter().filter(|other| other.run != it.run) {
-            let (other_job, later) = (state.job(other.job).unwrap(), self.runs[other.run].wish);
+            let (other_job, later) = (state.job(other.job).unwrap(), self.runs[other.run].trigger);
             let has_group = |job: &Job| job.definition.concurrency.is_some();
             let shares_a_group = group_of_run > 0 || has_group(job) && has_group(other_job);
             self.check(!shares_a_group || other_job.lease().is_none(), "two go at once");
-            let is_later = other.run > it.run && other.asked > it.asked;
+            let is_later = other.run > it.run && other.requested_at > it.requested_at;
             if !is_later || (&other.key, &other.environment) != (&it.key, &it.environment) {
                 continue;
             }
@@ -433,18 +439,19 @@ impl Week {
             let queues = group_of_run == QUEUES && is_alike;
             // A job that makes no release live is not cancelled for being overtaken.
             let may_pass = if group_of_run == QUEUES { "call" } else { "migrate" };
-            let (is_in_line, is_over) = match (wish, later) {
-                (Wish::Push, _) => {
+            let (is_in_line, is_over) = match (trigger, later) {
+                (Trigger::Push, _) => {
                     (group_of_run > 0 && (is_alike || !it.key.starts_with(may_pass)), false)
                 }
-                (Wish::Promote(own), Wish::Promote(later)) => {
+                (Trigger::Promote(own), Trigger::Promote(later)) => {
                     (queues, own < later && live.ends_with(RELEASES[later]))
                 }
-                (Wish::Promote(own), _) => (
+                (Trigger::Promote(own), _) => (
                     false,
-                    !self.runs[it.run].knows_better && self.is_returned(&it.environment, own),
+                    !self.runs[it.run].promotes_rolled_back
+                        && self.is_returned(&it.environment, own),
                 ),
-                (Wish::Rollback(_), _) => (queues, false),
+                (Trigger::Rollback(_), _) => (queues, false),
             };
             // A retry resumes where its run stopped, which may be ahead of the earlier run.
             let is_in_line = is_in_line && !other.is_retry;
@@ -453,7 +460,7 @@ impl Week {
         }
     }
 
-    fn history(&self, environment: &str) -> &[Stay] {
+    fn history(&self, environment: &str) -> &[HistoryEntry] {
         let state = &self.stage.state;
         let run = state.runs_newest_first().find_map(|it| it.definition.tenancy.as_ref());
         state.target(run.unwrap().project, environment, "app").map_or(&[], |it| &it.history)
@@ -462,10 +469,10 @@ impl Week {
     fn is_returned(&self, environment: &str, release: usize) -> bool {
         let last =
             self.history(environment).iter().rfind(|it| it.digest.ends_with(RELEASES[release]));
-        last.is_some_and(|it| it.returned)
+        last.is_some_and(|it| it.rolled_back)
     }
 
-    fn place_of(&self, id: RunId) -> usize {
+    fn index_of(&self, id: RunId) -> usize {
         self.runs.iter().position(|it| it.id == id).unwrap()
     }
 }

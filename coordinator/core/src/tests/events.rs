@@ -7,8 +7,8 @@ use steading_model::{Conclusion, Digest, Forge, Principal, ProjectId, Role, RunI
 
 use crate::testkit::Stage;
 use crate::{
-    About, Account, Cause, Check, Effect, EventEnd, Move, NewEvent, NewJob, NewRepository, NewRun,
-    Progress, Proposal, Rejection, Request, Schedule, Visit, Workflow,
+    About, Cause, Check, Effect, EventEnd, ForgeAccount, HeadUpdate, NewEvent, NewJob,
+    NewRepository, NewRun, Progress, Proposal, Rejection, Request, Schedule, WebSession, Workflow,
 };
 
 const NOW: Timestamp = Timestamp::from_ms(1_000_000);
@@ -16,8 +16,8 @@ const WEB: ProjectId = ProjectId::from_counter(1);
 const NOTHING: Digest = Digest { hash: [0; 32], size: 0 };
 
 #[test]
-fn a_push_is_one_event_whoever_tells_of_it_and_in_whatever_order() {
-    for (told, want) in [
+fn webhooks_and_polls_in_any_order_yield_one_event_per_push() {
+    for (reports, want) in [
         ("hook a-b, hook a-b", "b"),
         ("hook a-b, poll a-b", "b"),
         ("poll a-b, hook a-b", "b"),
@@ -29,35 +29,35 @@ fn a_push_is_one_event_whoever_tells_of_it_and_in_whatever_order() {
         ("hook a-b, hook b-a, again a-b", "b a b"),
     ] {
         let mut stage = stage();
-        for (who, moved) in told.split(", ").map(|it| it.split_once(' ').unwrap()) {
+        for (who, moved) in reports.split(", ").map(|it| it.split_once(' ').unwrap()) {
             let request =
                 (who != "poll").then(|| request(&format!("{who}-{moved}"), Principal::event()));
             let event = NewEvent {
-                cause: if who == "poll" { Cause::Poll } else { Cause::Hook },
+                cause: if who == "poll" { Cause::Poll } else { Cause::Webhook },
                 ..push(moved)
             };
             let added = stage.apply(NOW, Proposal::AddEvent { event: event.into(), request });
-            assert!(matches!(added, Ok(_) | Err(Rejection::NoNews)), "{added:?}");
+            assert!(matches!(added, Ok(_) | Err(Rejection::AlreadyRecorded)), "{added:?}");
         }
         let events = stage.state.events_of(WEB).map(|(_, it)| {
             if it.is_open() { it.commit.clone() } else { format!("({})", it.commit) }
         });
-        assert_eq!(events.collect::<Vec<_>>().join(" "), want, "{told}");
+        assert_eq!(events.collect::<Vec<_>>().join(" "), want, "{reports}");
     }
 }
 
 #[test]
-fn an_approval_is_of_one_commit_and_strangers_who_fill_the_line_push_out_strangers_alone() {
+fn approval_covers_one_commit_and_fork_events_evict_only_fork_events() {
     let mut stage = stage();
     add(&mut stage, pull(1, "x")).unwrap();
     let again = |activity: &str| NewEvent {
-        moved: Move::default(),
+        head_update: HeadUpdate::default(),
         activity: activity.into(),
         ..pull(1, "x")
     };
     add(&mut stage, again("labeled")).unwrap();
-    assert_eq!(import(&mut stage, 1, None), Err(Rejection::NoNews));
-    stage.tell("0s grant * * none");
+    assert_eq!(import(&mut stage, 1, None), Err(Rejection::AlreadyRecorded));
+    stage.execute("0s grant * * none");
     assert_eq!(approve(&mut stage, 1, "eve"), Err(Rejection::RightLost));
     approve(&mut stage, 1, "admin:root").unwrap();
     // The approved commit needs no new approval. The same commit in another pull request needs one,
@@ -79,21 +79,24 @@ fn an_approval_is_of_one_commit_and_strangers_who_fill_the_line_push_out_strange
 }
 
 #[test]
-fn a_stranger_marks_no_commit_of_the_project_and_what_failed_is_put_right_by_the_next_event() {
+fn forks_cannot_mark_trusted_commits_and_later_events_fix_failed_statuses() {
     let mut stage = stage();
-    let owed =
+    let pending =
         |stage: &Stage| Vec::from_iter(stage.state.reports("o/web").map(|it| it.1.about.clone()));
-    let again = || NewEvent { moved: Move::default(), ..push("a-b") };
+    let again = || NewEvent { head_update: HeadUpdate::default(), ..push("a-b") };
     add(&mut stage, push("a-b")).unwrap();
     for event in [pull(1, "b"), pull(1, "")] {
         add(&mut stage, event).unwrap();
     }
-    assert_eq!(owed(&stage), []);
+    assert_eq!(pending(&stage), []);
     end(&mut stage, 1, None, EventEnd { failure: "no".into(), ..EventEnd::default() }).unwrap();
     add(&mut stage, again()).unwrap();
-    let moved = vec![push("b-c").moved];
+    let moved = vec![push("b-c").head_update];
     stage
-        .apply(NOW, Proposal::NoteHeads { repository: "o/web".into(), moves: moved, is_all: false })
+        .apply(
+            NOW,
+            Proposal::UpdateHeads { repository: "o/web".into(), moves: moved, is_all: false },
+        )
         .unwrap();
     assert_eq!(
         approve(&mut stage, 1, "admin:root"),
@@ -102,8 +105,8 @@ fn a_stranger_marks_no_commit_of_the_project_and_what_failed_is_put_right_by_the
     );
     end(&mut stage, 4, None, EventEnd::default()).unwrap();
     assert!(matches!(
-        owed(&stage)[..],
-        [About::Words { conclusion: Some(Conclusion::Success), .. }]
+        pending(&stage)[..],
+        [About::Text { conclusion: Some(Conclusion::Success), .. }]
     ));
 
     add(&mut stage, again()).unwrap();
@@ -111,7 +114,7 @@ fn a_stranger_marks_no_commit_of_the_project_and_what_failed_is_put_right_by_the
         |stage: &Stage| stage.state.open_events().any(|it| it.1.progress == Progress::Waits);
     assert!(waits(&stage));
     stage
-        .apply(NOW, Proposal::FoundAnew { cluster_id: "next".into(), held: true, age_ms: 0 })
+        .apply(NOW, Proposal::RestoreCluster { cluster_id: "next".into(), held: true, age_ms: 0 })
         .unwrap();
     assert!(!waits(&stage), "what waited may have run since");
     add(&mut stage, again()).unwrap();
@@ -122,7 +125,7 @@ fn a_stranger_marks_no_commit_of_the_project_and_what_failed_is_put_right_by_the
 }
 
 #[test]
-fn two_leaders_import_once_and_fire_once_and_an_older_event_replaces_no_schedule() {
+fn duplicate_imports_duplicate_firings_and_outdated_schedules_are_ignored() {
     let mut stage = stage();
     for moved in ["a-b", "b-c"] {
         add(&mut stage, push(moved)).unwrap();
@@ -130,7 +133,7 @@ fn two_leaders_import_once_and_fire_once_and_an_older_event_replaces_no_schedule
     let run = import(&mut stage, 1, None).unwrap();
     assert_eq!(
         [import(&mut stage, 1, None), import(&mut stage, 1, Some(run))],
-        [Err(Rejection::NoNews), Err(Rejection::NoNews)]
+        [Err(Rejection::AlreadyRecorded), Err(Rejection::AlreadyRecorded)]
     );
     let listed = |cron: &str| {
         let schedules = vec![Schedule { cron: cron.into(), ..Schedule::default() }];
@@ -145,9 +148,9 @@ fn two_leaders_import_once_and_fire_once_and_an_older_event_replaces_no_schedule
     assert_eq!(stage.state.workflows("o/web").next().unwrap().schedules[0].cron, "newer");
 
     let event = Arc::new(NewEvent {
-        cause: Cause::Clock { schedule: 0, last: NOW },
+        cause: Cause::Schedule { schedule: 0, last: NOW },
         file: "f".into(),
-        moved: Move::default(),
+        head_update: HeadUpdate::default(),
         ..push("a-b")
     });
     let mut fire = || {
@@ -158,12 +161,11 @@ fn two_leaders_import_once_and_fire_once_and_an_older_event_replaces_no_schedule
             )
             .map(drop)
     };
-    assert_eq!([fire(), fire()], [Ok(()), Err(Rejection::NoNews)]);
+    assert_eq!([fire(), fire()], [Ok(()), Err(Rejection::AlreadyRecorded)]);
 }
 
 #[test]
-fn a_status_is_owed_until_its_last_word_was_taken_and_again_after_a_retry_also_when_its_run_is_retired()
- {
+fn status_stays_pending_until_delivered_across_retry_and_run_removal() {
     let (mut stage, run) = (stage(), RunId::from_counter(1));
     add(&mut stage, push("a-b")).unwrap();
     end(
@@ -173,9 +175,9 @@ fn a_status_is_owed_until_its_last_word_was_taken_and_again_after_a_retry_also_w
         EventEnd { checks: vec![("w/ci.yml".into(), About::Run { run })], ..EventEnd::default() },
     )
     .unwrap();
-    let owed = |stage: &Stage| stage.state.reports("o/web").next().map(|(_, it)| it.clone());
+    let pending = |stage: &Stage| stage.state.reports("o/web").next().map(|(_, it)| it.clone());
     let (check, first) =
-        (stage.state.check_of(run).unwrap().clone(), owed(&stage).unwrap().version);
+        (stage.state.check_of(run).unwrap().clone(), pending(&stage).unwrap().version);
     assert_eq!(check.context, "steading/ci.yml (push)");
     let settle = |stage: &mut Stage, version, given_up| {
         stage
@@ -186,7 +188,7 @@ fn a_status_is_owed_until_its_last_word_was_taken_and_again_after_a_retry_also_w
                 },
             )
             .unwrap();
-        owed(stage).is_none()
+        pending(stage).is_none()
     };
     assert!(!settle(&mut stage, first, false), "its run goes on");
     cancel(&mut stage, run);
@@ -207,12 +209,12 @@ fn a_status_is_owed_until_its_last_word_was_taken_and_again_after_a_retry_also_w
         .unwrap();
     cancel(&mut stage, run);
     let revision = stage.state.run(run).unwrap().revision;
-    stage.tell(&format!("0s extend run-1 r={revision}"));
+    stage.execute(&format!("0s extend run-1 r={revision}"));
     assert!(!settle(&mut stage, first, false), "that was the end before");
     stage.apply(NOW, Proposal::RetireRuns { runs: vec![run] }).unwrap();
     assert_eq!(
-        owed(&stage).unwrap().about,
-        About::Words {
+        pending(&stage).unwrap().about,
+        About::Text {
             conclusion: Some(Conclusion::Cancelled),
             text: "run-1 was deleted by retention".into()
         }
@@ -220,11 +222,11 @@ fn a_status_is_owed_until_its_last_word_was_taken_and_again_after_a_retry_also_w
 }
 
 #[test]
-fn the_last_events_are_kept_and_nothing_stays_of_a_project_that_is_removed() {
+fn only_recent_events_are_kept_and_project_removal_deletes_them() {
     let mut stage = stage();
     add(&mut stage, pull(1, "x")).unwrap();
     for number in 2..=12 {
-        add(&mut stage, NewEvent { moved: Move::default(), ..push("a-b") }).unwrap();
+        add(&mut stage, NewEvent { head_update: HeadUpdate::default(), ..push("a-b") }).unwrap();
         end(&mut stage, number, None, EventEnd { failure: "no".into(), ..EventEnd::default() })
             .unwrap();
     }
@@ -242,9 +244,9 @@ fn the_last_events_are_kept_and_nothing_stays_of_a_project_that_is_removed() {
 }
 
 #[test]
-fn a_link_begins_one_session_within_five_minutes_and_a_restored_farm_knows_none() {
+fn sign_in_link_works_once_and_a_restore_ends_sessions() {
     let mut stage = stage();
-    let visit = Visit {
+    let visit = WebSession {
         role: Role::Admin,
         name: "local".into(),
         key: None,
@@ -252,13 +254,15 @@ fn a_link_begins_one_session_within_five_minutes_and_a_restored_farm_knows_none(
         until: Timestamp::from_ms(u64::MAX),
     };
     for link in ["one", "two"] {
-        stage.apply(NOW, Proposal::Invite { link: link.into(), visit: visit.clone() }).unwrap();
+        stage
+            .apply(NOW, Proposal::CreateSignInLink { link: link.into(), visit: visit.clone() })
+            .unwrap();
     }
     let mut enter = |link: &str, session: &str, ms| {
         stage
             .apply(
                 NOW.plus_ms(ms),
-                Proposal::EndVisit { hash: link.into(), session: Some(session.into()) },
+                Proposal::EndWebSession { hash: link.into(), session: Some(session.into()) },
             )
             .is_ok()
     };
@@ -273,21 +277,21 @@ fn a_link_begins_one_session_within_five_minutes_and_a_restored_farm_knows_none(
         [true, true, false, false, false]
     );
     assert_eq!(
-        [43_199_999, 43_200_000].map(|ms| stage.state.visit("s", NOW.plus_ms(ms)).is_some()),
+        [43_199_999, 43_200_000].map(|ms| stage.state.web_session("s", NOW.plus_ms(ms)).is_some()),
         [true, false]
     );
     stage
-        .apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true, age_ms: 0 })
+        .apply(NOW, Proposal::RestoreCluster { cluster_id: "c".into(), held: true, age_ms: 0 })
         .unwrap();
-    assert!(stage.state.visit("s", NOW).is_none());
+    assert!(stage.state.web_session("s", NOW).is_none());
 }
 
 /// A farm with one run, whose project has the repository `o/web` with `main` at commit `a`.
 fn stage() -> Stage {
     let mut stage = Stage::default();
-    stage.tell("0s admit R1 model");
+    stage.execute("0s admit R1 model");
     let (by, project) = (Principal::farm(), stage.state.projects().next().unwrap().key());
-    let account = Some(Account {
+    let account = Some(ForgeAccount {
         forge: Forge::Gitea,
         url: "https://forge".into(),
         sealed: vec![1],
@@ -300,14 +304,14 @@ fn stage() -> Stage {
         id: 7,
         sealed: vec![1],
         poll_ms: 1,
-        hooked: true,
+        has_webhook: true,
     };
     for proposal in [
         Proposal::SetAccount { name: "f".into(), account },
         Proposal::SetRepository { name: "o/web".into(), repository },
-        Proposal::NoteHeads {
+        Proposal::UpdateHeads {
             repository: "o/web".into(),
-            moves: vec![push("-a").moved],
+            moves: vec![push("-a").head_update],
             is_all: true,
         },
     ] {
@@ -320,17 +324,17 @@ fn stage() -> Stage {
 fn push(moved: &str) -> NewEvent {
     let (before, after) = moved.split_once('-').unwrap();
     let [activity, file, actor, title] = Default::default();
-    let moved = Move::new("refs/heads/main", before, after);
+    let moved = HeadUpdate::new("refs/heads/main", before, after);
     let (repository, kind, git_ref, commit) =
         ("o/web".into(), "push".into(), moved.head.clone(), after.into());
     NewEvent {
         repository,
-        cause: Cause::Hook,
+        cause: Cause::Webhook,
         kind,
         activity,
         git_ref,
         commit,
-        moved,
+        head_update: moved,
         pull: 0,
         file,
         actor,
@@ -342,11 +346,11 @@ fn push(moved: &str) -> NewEvent {
 
 /// A pull request event from a fork.
 fn pull(pull: u64, commit: &str) -> NewEvent {
-    let moved = Move::new(&format!("refs/pull/{pull}/head"), "", commit);
+    let moved = HeadUpdate::new(&format!("refs/pull/{pull}/head"), "", commit);
     NewEvent {
         kind: "pull_request".into(),
         git_ref: moved.head.clone(),
-        moved,
+        head_update: moved,
         pull,
         foreign: true,
         ..push(&format!("-{commit}"))
@@ -378,7 +382,7 @@ fn import(stage: &mut Stage, number: u64, after: Option<RunId>) -> Result<RunId,
             event: (WEB, number),
             after,
             run: run.into(),
-            job: NewJob::alone("import", NOTHING).into(),
+            job: NewJob::standalone("import", NOTHING).into(),
         },
     )?;
     let Effect::Admitted { run, .. } = effects[0] else { panic!("{effects:?}") };

@@ -3,7 +3,7 @@
 use crate::testkit::check;
 
 #[test]
-fn a_job_that_nobody_could_run_says_what_is_missing_and_is_given_up() {
+fn unplaceable_job_reports_what_is_missing_and_times_out() {
     check(
         "0s  admit R1 a(on=gpu) b(on=linux+mac) c(cpu=5000) d(spot=only) e
          0s  show wait job-1      -> the farm has no agents
@@ -25,7 +25,7 @@ fn a_job_that_nobody_could_run_says_what_is_missing_and_is_given_up() {
 }
 
 #[test]
-fn a_job_in_line_says_who_is_ahead() {
+fn queued_job_reports_the_jobs_ahead() {
     check(
         "0s  agent A1
          0s  admit R1 a b c
@@ -48,7 +48,7 @@ fn a_job_in_line_says_who_is_ahead() {
 }
 
 #[test]
-fn a_job_behind_a_lock_says_whose_it_is() {
+fn blocked_job_reports_the_holder_of_its_group() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a group=g
@@ -64,7 +64,7 @@ fn a_job_behind_a_lock_says_whose_it_is() {
 }
 
 #[test]
-fn a_list_of_labels_that_is_cut_says_so_and_spends_no_room_on_what_it_hides() {
+fn label_list_marks_truncation_and_does_not_count_internal_labels() {
     check(
         "0s  admit R1 a(on=gpu)
          0s  agent A1 on=a+b+c+d+e+f+g+h+i+steading.parts+x
@@ -75,12 +75,12 @@ fn a_list_of_labels_that_is_cut_says_so_and_spends_no_room_on_what_it_hides() {
     // The stored message must stay the same as in earlier versions.
     let known = "a b c d e f g h i steading.parts x y".split(' ').map(str::to_owned).collect();
     let row = crate::explain::Wait::NoLabel { label: "gpu".to_owned(), known }
-        .in_a_row(crate::notes::Notes::UpToLevel13);
+        .stored_reason(crate::notes::StoredMessages::UpToLevel13);
     assert_eq!(row, "no agent has label `gpu`; known labels: a, b, c, d, e, f, g, h, i");
 }
 
 #[test]
-fn a_label_that_no_person_wrote_is_told_by_what_to_do() {
+fn missing_internal_label_is_reported_with_its_remedy() {
     for (label, want) in [
         (
             "steading.actions",

@@ -3,7 +3,7 @@
 use crate::testkit::check;
 
 #[test]
-fn what_is_handed_back_is_at_the_head_of_its_queue_and_not_counted() {
+fn handed_back_job_keeps_its_queue_position_and_retries() {
     check(
         "0s  agent A1 slots=3
          0s  agent A2 slots=3
@@ -38,7 +38,7 @@ fn a_cancelled_job_that_is_handed_back_has_ended() {
 }
 
 #[test]
-fn a_cordoned_agent_keeps_what_it_has_and_gets_no_more() {
+fn cordoned_agent_keeps_its_jobs_and_gets_no_new_ones() {
     check(
         "0s  agent A1 slots=2
          0s  admit R1 a b
@@ -56,7 +56,7 @@ fn a_cordoned_agent_keeps_what_it_has_and_gets_no_more() {
 }
 
 #[test]
-fn a_drain_lasts_until_somebody_ends_it() {
+fn drain_lasts_until_the_agent_is_uncordoned() {
     check(
         "0s  agent A1 slots=2
          0s  admit R1 a b
@@ -95,7 +95,7 @@ fn a_removed_agent_never_comes_back() {
 }
 
 #[test]
-fn who_falls_silent_after_a_notice_was_preempted() {
+fn agent_lost_after_a_shutdown_notice_counts_as_preempted() {
     check(
         "0s  agent A1 slots=9 pool=a spot
          0s  admit R1 j(spot=prefer)

@@ -9,26 +9,26 @@ use steading_model::codec::{Decode, Encode};
 
 use crate::placement::{Memory, place};
 use crate::testkit::Stage;
-use crate::tests::absurd::{Dice, absurd, check_bounds};
-use crate::tests::properties::{KINDS, Step, elapsed_ms, everyone, proposal};
+use crate::tests::absurd::{Dice, check_bounds, extreme_proposal};
+use crate::tests::properties::{KINDS, Step, all_agents, elapsed_ms, proposal};
 use crate::{Assignment, FEATURE_LEVEL, ImageError, Proposal, State};
 
 /// The default number of scenarios, which is small enough to run in every build.
-const STORIES: u64 = 40;
+const SCENARIOS: u64 = 40;
 
 /// The number of proposals per scenario.
-const TURNS: u64 = 100;
+const PROPOSALS_PER_SCENARIO: u64 = 100;
 
 #[test]
-fn no_story_breaks_the_state() {
+fn random_scenarios_preserve_invariants() {
     let asked = |variable, otherwise| {
         let said = std::env::var_os(variable).and_then(|value| value.into_string().ok());
         said.map_or(otherwise, |value| value.parse::<u64>().expect("a number"))
     };
     let first = asked("FUZZ_FROM", 1);
     let mut seen = BTreeMap::new();
-    for seed in first..first + asked("FUZZ_STORIES", STORIES) {
-        let known = std::panic::catch_unwind(|| story(seed));
+    for seed in first..first + asked("FUZZ_STORIES", SCENARIOS) {
+        let known = std::panic::catch_unwind(|| run_scenario(seed));
         let counts = known.unwrap_or_else(|_| panic!("the story of seed {seed} ends here"));
         for (what, count) in counts {
             *seen.entry(what).or_insert(0) += count;
@@ -47,9 +47,9 @@ fn no_story_breaks_the_state() {
 fn what_proposals_do_changes_only_with_a_feature_level() {
     let played = |level| {
         let (mut answers, mut chains) = (blake3::Hasher::new(), blake3::Hasher::new());
-        for seed in 1..=STORIES {
+        for seed in 1..=SCENARIOS {
             let (mut random, mut state) = (Random(seed), Stage::at_level(level).state);
-            for _ in 0..10 * TURNS {
+            for _ in 0..10 * PROPOSALS_PER_SCENARIO {
                 let mut step: Step = random.bytes(6).try_into().expect("six bytes");
                 step[0] %= KINDS;
                 let (now, mut proposal) =
@@ -58,7 +58,7 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
                     // Choose assignments without the placement policy, which may change at any
                     // level.
                     let (jobs, agents) =
-                        (state.jobs.iter().filter(|it| it.1.is_queued()), everyone(&state));
+                        (state.jobs.iter().filter(|it| it.1.is_queued()), all_agents(&state));
                     let pairs = jobs
                         .skip(usize::from(step[2] % 2))
                         .zip(agents.iter().cycle().skip(step[3].into()));
@@ -97,21 +97,21 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     );
 }
 
-fn story(seed: u64) -> BTreeMap<&'static str, u64> {
+fn run_scenario(seed: u64) -> BTreeMap<&'static str, u64> {
     let mut random = Random(seed);
     let mut seen = BTreeMap::new();
     let mut count = |what| *seen.entry(what).or_insert(0) += 1;
     let level = if random.below(4) == 0 { 1 } else { FEATURE_LEVEL };
     let mut stage = Stage::at_level(level);
-    for turn in 0..TURNS {
+    for turn in 0..PROPOSALS_PER_SCENARIO {
         let mut step: Step = random.bytes(6).try_into().expect("six bytes");
         step[0] %= KINDS;
         let mut now = stage.state.now().plus_ms(elapsed_ms(step[1]));
         let mut proposal = proposal(&stage.state, step);
         if random.below(4) == 0 {
-            proposal = absurd(&stage.state, &mut Dice(random.bytes(32)));
+            proposal = extreme_proposal(&stage.state, &mut Dice(random.bytes(32)));
         }
-        if turn == TURNS / 2 {
+        if turn == PROPOSALS_PER_SCENARIO / 2 {
             proposal = Proposal::SetFeatureLevel { level: FEATURE_LEVEL };
         }
         if random.below(200) == 0 {
@@ -136,7 +136,7 @@ fn story(seed: u64) -> BTreeMap<&'static str, u64> {
         let _ = place(
             &stage.state,
             stage.state.now(),
-            &everyone(&stage.state),
+            &all_agents(&stage.state),
             9,
             &mut Memory::default(),
         );

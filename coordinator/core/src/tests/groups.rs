@@ -3,7 +3,7 @@
 use crate::testkit::check;
 
 #[test]
-fn one_run_of_a_group_goes_on_and_the_newest_other_waits() {
+fn one_run_holds_the_group_and_only_the_newest_waits() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a group=g            -> run-1, dispatch
@@ -27,7 +27,7 @@ fn one_run_of_a_group_goes_on_and_the_newest_other_waits() {
 }
 
 #[test]
-fn a_group_is_the_projects_own() {
+fn groups_are_scoped_to_their_project() {
     check(
         "0s  admit R1 a group=g
          0s  admit R2 a group=g project=q
@@ -36,7 +36,7 @@ fn a_group_is_the_projects_own() {
 }
 
 #[test]
-fn who_goes_on_is_cancelled_but_holds_the_group_until_its_lease_is_over() {
+fn cancelled_holder_keeps_the_group_until_its_lease_ends() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a b group=g
@@ -55,7 +55,7 @@ fn who_goes_on_is_cancelled_but_holds_the_group_until_its_lease_is_over() {
 }
 
 #[test]
-fn an_agent_lost_does_not_free_the_group() {
+fn losing_an_agent_does_not_free_the_group() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a(group=g)
@@ -85,7 +85,7 @@ fn jobs_join_their_groups_when_their_run_starts() {
 }
 
 #[test]
-fn legs_of_one_matrix_share_a_group_as_any_others_do() {
+fn matrix_jobs_compete_for_a_group_like_other_jobs() {
     check(
         "0s  admit R1 a/0(group=g) a/1(group=g) a/2(group=g)
          0s  show group g                  -> job-1 job-3
@@ -116,7 +116,7 @@ fn a_later_job_of_a_run_joins_when_it_is_planned() {
 }
 
 #[test]
-fn a_run_that_wants_twice_what_it_has_is_cancelled() {
+fn run_whose_job_needs_the_runs_own_group_is_cancelled() {
     check(
         "0s  admit R1 a(group=g) group=g           -> run-1, run-1 is cancelled
          0s  show why run-1                        -> deadlock: a job is waiting for concurrency group `g`, which its own run holds
@@ -143,7 +143,7 @@ fn the_younger_of_two_runs_that_wait_for_each_other_is_cancelled() {
 }
 
 #[test]
-fn the_younger_run_of_a_cycle_goes_also_where_the_older_one_closes_it() {
+fn newer_run_is_cancelled_even_if_the_older_causes_the_deadlock() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 more a(needed) group=g

@@ -10,7 +10,7 @@ use crate::{Effect, FEATURE_LEVEL, NewToken, Proposal, Rejection, Rights, State}
 const START_MS: u64 = 1_000_000;
 
 #[test]
-fn a_token_works_once_and_answers_the_same_key_again() {
+fn single_use_token_is_idempotent_for_the_same_key() {
     check(&[
         (0, "token t agent uses=1 ttl=900000", "ok"),
         (1, "redeem t s k1 a", "agent/a"),
@@ -24,7 +24,7 @@ fn a_token_works_once_and_answers_the_same_key_again() {
 }
 
 #[test]
-fn a_refused_try_uses_nothing_up() {
+fn rejected_redemption_does_not_consume_the_token() {
     check(&[
         (0, "token t agent uses=1 ttl=900000", "ok"),
         (1, "redeem t x k1 a", "! join token not found"),
@@ -72,7 +72,7 @@ fn a_name_with_a_grant_is_never_free_again() {
 }
 
 #[test]
-fn nobody_takes_a_name_that_another_key_has() {
+fn only_a_bound_token_reassigns_a_name_in_use() {
     check(&[
         (0, "token t agent uses=9 ttl=900000000", "ok"),
         (1, "redeem t s k1 a", "agent/a"),
@@ -108,7 +108,7 @@ fn a_token_that_was_revoked_is_unknown() {
 }
 
 #[test]
-fn who_is_denied_neither_joins_nor_renews() {
+fn denied_member_can_neither_join_nor_renew() {
     check(&[
         (0, "token t agent uses=2 ttl=900000", "ok"),
         (1, "redeem t s k1 a", "agent/a"),
@@ -122,7 +122,7 @@ fn who_is_denied_neither_joins_nor_renews() {
 }
 
 #[test]
-fn full_tables_forget_what_is_over_and_refuse_otherwise() {
+fn full_tables_evict_expired_entries_and_otherwise_reject() {
     check(&[
         (0, "token a agent uses=9 ttl=10", "ok"),
         (0, "token b agent uses=9 ttl=900000000", "ok"),
@@ -146,7 +146,7 @@ fn full_tables_forget_what_is_over_and_refuse_otherwise() {
 }
 
 #[test]
-fn a_ca_is_believed_for_a_while_after_its_coordinator_left_and_not_when_denied() {
+fn ca_of_a_removed_coordinator_stays_trusted_temporarily_unless_denied() {
     let mut stage = Stage::default();
     let (one, two) = ("1".repeat(32), "2".repeat(32));
     for (replica, storage_id) in [(1, &one), (2, &two)] {
@@ -184,15 +184,15 @@ fn play(stage: &mut Stage, ms: u64, proposal: Proposal) {
 
 fn anchors(state: &State, ms: u64) -> Vec<u8> {
     let now = Timestamp::from_ms(START_MS + ms);
-    let anchors = state.authorities().filter(|authority| state.is_anchor(authority, now));
+    let anchors = state.authorities().filter(|authority| state.is_trust_anchor(authority, now));
     anchors.map(|authority| authority.certificate[0]).collect()
 }
 
 /// Runs a scenario. Each entry holds the time in milliseconds, the proposal and the expected
 /// result.
-fn check(story: &[(u64, &str, &str)]) {
+fn check(scenario: &[(u64, &str, &str)]) {
     let mut stage = Stage::default();
-    for (ms, line, want) in story {
+    for (ms, line, want) in scenario {
         let now = Timestamp::from_ms(START_MS + ms);
         let got = match stage.apply(now, proposal(line)) {
             Ok(effects) => effects.first().map_or_else(|| "ok".to_owned(), show),
@@ -244,7 +244,9 @@ fn proposal(line: &str) -> Proposal {
             rights: (right == "run").then_some(Rights { right: Right::Run, vouch: false }),
             by: "local".parse().unwrap(),
         },
-        ["restore"] => Proposal::FoundAnew { cluster_id: String::new(), held: false, age_ms: 0 },
+        ["restore"] => {
+            Proposal::RestoreCluster { cluster_id: String::new(), held: false, age_ms: 0 }
+        }
         ["allow", subject] => Proposal::Allow { subject: subject.into() },
         _ => panic!("no proposal `{line}`"),
     }
@@ -264,6 +266,6 @@ fn show(effect: &Effect) -> String {
 }
 
 #[test]
-fn a_rejection_is_words_that_a_person_reads() {
+fn rejection_displays_a_readable_message() {
     assert_eq!(Rejection::TokenDiffers.to_string(), "another join token has this id");
 }

@@ -10,7 +10,7 @@ use crate::tests::properties::{play, some_cases, step};
 use crate::{ImageError, Proposal, State};
 
 #[test]
-fn no_rows_are_the_empty_state_and_some_without_counters_are_none() {
+fn empty_image_loads_but_missing_metadata_or_unknown_tables_fail() {
     assert_eq!(State::from_rows([]), Ok(State::default()));
     let mut stage = Stage::default();
     play(&mut stage, &[[0, 0, 0, 0, 0, 0], [2, 0, 1, 0, 0, 0]]);
@@ -34,7 +34,7 @@ fn a_row_under_another_rows_key_is_refused() {
 }
 
 #[test]
-fn only_what_changed_is_written_again() {
+fn only_changed_rows_are_written() {
     let mut stage = Stage::default();
     play(&mut stage, &[[0, 0, 0, 0, 0, 0], [2, 0, 9, 0, 0, 0]]);
     let mut state = stage.state.clone();
@@ -51,7 +51,7 @@ fn only_what_changed_is_written_again() {
 }
 
 #[test]
-fn a_clone_is_left_alone_by_what_comes_after() {
+fn clone_is_unaffected_by_later_proposals() {
     let mut stage = Stage::default();
     play(&mut stage, &[[0, 0, 0, 0, 0, 0], [2, 0, 9, 0, 0, 0]]);
     let view = stage.state.clone();
@@ -87,7 +87,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_a_proposal_or_an_error(bytes in vec(any::<u8>(), 0..300), kind in 1u8..80) {
+    fn decoding_arbitrary_bytes_never_panics(bytes in vec(any::<u8>(), 0..300), kind in 1u8..80) {
         let _ = Proposal::from_bytes(&bytes);
         let mut framed = vec![kind, bytes.len().min(127) as u8];
         framed.extend_from_slice(&bytes[..bytes.len().min(127)]);

@@ -3,7 +3,7 @@
 use crate::testkit::check;
 
 #[test]
-fn a_large_job_does_not_wait_for_those_that_go_on_for_days_beside_it() {
+fn reservation_does_not_wait_for_long_jobs_that_fit_alongside() {
     check(
         "0s   agent A1 slots=8 cpu=4000
          0s   admit R1 long(cpu=2000) a(cpu=1000) b(cpu=1000) c(cpu=1000) d(cpu=1000) project=many
@@ -19,7 +19,7 @@ fn a_large_job_does_not_wait_for_those_that_go_on_for_days_beside_it() {
 }
 
 #[test]
-fn who_follows_others_keeps_no_agent_from_smaller_ones() {
+fn jobs_that_follow_equal_jobs_do_not_use_up_reservations() {
     check(
         "0s   agent A1 slots=2 cpu=8000
          0s   agent A2 slots=2 cpu=8000
@@ -38,7 +38,7 @@ fn who_follows_others_keeps_no_agent_from_smaller_ones() {
 }
 
 #[test]
-fn who_was_offered_its_room_and_did_not_begin_keeps_it() {
+fn reservation_survives_a_declined_offer() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   admit R1 a(cpu=1000) project=many
@@ -56,7 +56,7 @@ fn who_was_offered_its_room_and_did_not_begin_keeps_it() {
 }
 
 #[test]
-fn agents_that_are_full_and_kept_count_as_kept() {
+fn full_reserved_agents_count_toward_the_reservation_limit() {
     check(
         "0s   agent A1 slots=2 cpu=4000
          0s   agent A2 slots=2 cpu=4000
@@ -78,7 +78,7 @@ fn agents_that_are_full_and_kept_count_as_kept() {
 }
 
 #[test]
-fn room_is_kept_elsewhere_when_its_agent_stays_away() {
+fn reservation_moves_when_its_agent_stays_disconnected() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=4000
@@ -97,7 +97,7 @@ fn room_is_kept_elsewhere_when_its_agent_stays_away() {
 }
 
 #[test]
-fn between_the_large_jobs_of_a_queue_others_have_their_time() {
+fn small_jobs_get_a_turn_between_queued_large_jobs() {
     check(
         "0s    agent A1 slots=8 cpu=8000
          0s    admit R1 a(cpu=8000) b(cpu=8000) c(cpu=8000) project=one
@@ -117,7 +117,7 @@ fn between_the_large_jobs_of_a_queue_others_have_their_time() {
 }
 
 #[test]
-fn no_agent_is_kept_for_the_time_in_which_a_job_ran() {
+fn running_time_does_not_count_toward_a_reservation() {
     check(
         "0s     agent A1 slots=8 cpu=4000
          0s     agent A2 slots=8 cpu=4000
@@ -131,7 +131,7 @@ fn no_agent_is_kept_for_the_time_in_which_a_job_ran() {
 }
 
 #[test]
-fn room_is_not_given_up_for_an_agent_that_takes_nothing() {
+fn reservation_is_not_dropped_for_an_agent_that_declines() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=4000
@@ -155,7 +155,7 @@ fn room_is_not_given_up_for_an_agent_that_takes_nothing() {
 }
 
 #[test]
-fn an_agent_is_kept_again_beside_a_job_that_goes_on_for_hours() {
+fn agent_can_be_reserved_again_while_a_long_job_runs() {
     check(
         "0s    agent A1 slots=8 cpu=8000
          0s    admit R1 a(cpu=2000) b(cpu=2000) c(cpu=2000) d(cpu=2000) project=many
@@ -177,7 +177,7 @@ fn an_agent_is_kept_again_beside_a_job_that_goes_on_for_hours() {
 }
 
 #[test]
-fn room_is_kept_though_an_empty_agent_declines_again_and_again() {
+fn reservation_is_made_although_an_idle_agent_keeps_declining() {
     check(
         "0s   agent A1 slots=8 cpu=4000
          0s   agent A2 slots=8 cpu=4000
@@ -206,7 +206,7 @@ fn room_is_kept_though_an_empty_agent_declines_again_and_again() {
 }
 
 #[test]
-fn a_job_for_a_whole_agent_gets_one_past_a_queue_for_halves() {
+fn whole_agent_job_is_not_starved_by_half_agent_jobs() {
     check(
         "0s    agent A1 slots=8 cpu=8000
          0s    admit R1 a(cpu=4000) b(cpu=4000) c(cpu=4000) d(cpu=4000) e(cpu=4000) project=many
@@ -227,7 +227,7 @@ fn a_job_for_a_whole_agent_gets_one_past_a_queue_for_halves() {
 }
 
 #[test]
-fn who_is_declined_elsewhere_keeps_the_room_that_it_had() {
+fn job_declined_by_another_agent_keeps_its_reservation() {
     check(
         "0s    agent A1 slots=8 cpu=4000
          0s    agent A2 slots=8 cpu=4000
@@ -249,7 +249,7 @@ fn who_is_declined_elsewhere_keeps_the_room_that_it_had() {
 }
 
 #[test]
-fn a_large_job_takes_the_agent_back_that_it_ran_on() {
+fn large_job_returns_to_its_previous_agent() {
     check(
         "0s    agent A1 slots=8 cpu=4000
          0s    agent A2 slots=8 cpu=4000
@@ -265,7 +265,7 @@ fn a_large_job_takes_the_agent_back_that_it_ran_on() {
 }
 
 #[test]
-fn no_agent_is_kept_for_the_time_in_which_a_run_waited_for_its_group() {
+fn waiting_for_a_group_does_not_count_toward_a_reservation() {
     check(
         "0s      agent A1 slots=8 cpu=8000
          0s      admit R1 x(cpu=1000) group=g project=one

@@ -44,15 +44,15 @@ fn a_job_that_loses_every_agent_ends() {
 }
 
 #[test]
-fn a_long_job_outlives_many_machines_that_are_taken_away_and_still_ends_some_day() {
+fn job_survives_many_preemptions_up_to_a_limit() {
     let preempted = |from: u64, to: u64| {
         let line = |n| format!("1s assign job-1 agent-1\n1s release L{n} preempted started\n");
         (from..=to).map(line).collect::<String>()
     };
     let mut stage = Stage::default();
-    stage.tell("0s agent A1\n0s admit R1 a");
-    stage.tell(&preempted(1, 30));
-    stage.tell(
+    stage.execute("0s agent A1\n0s admit R1 a");
+    stage.execute(&preempted(1, 30));
+    stage.execute(
         "2s  assign job-1 agent-1
          3s  complete L31 failure cache -> dispatch
          3s  show job-1                 -> queued
@@ -61,23 +61,23 @@ fn a_long_job_outlives_many_machines_that_are_taken_away_and_still_ends_some_day
     );
     // At feature level 1, preemptions count toward the same limit as other infrastructure failures.
     let mut stage = Stage::at_level(1);
-    stage.tell("0s agent A1\n0s admit R1 a");
-    stage.tell(&preempted(1, 6));
-    stage.tell("2s show job-1 -> failure preempted");
+    stage.execute("0s agent A1\n0s admit R1 a");
+    stage.execute(&preempted(1, 6));
+    stage.execute("2s show job-1 -> failure preempted");
 }
 
 #[test]
-fn machines_that_go_before_a_job_begins_use_up_none_of_its_attempts() {
+fn preemptions_before_a_job_starts_use_no_retries() {
     let mut stage = Stage::default();
-    stage.tell("0s admit R1 a");
+    stage.execute("0s admit R1 a");
     for lease in 1..=30 {
-        stage.tell(&format!(
+        stage.execute(&format!(
             "1s agent A1
              1s assign job-1 agent-1
              1s hand-back agent-1 L{lease} window=15s incarnation={lease}"
         ));
     }
-    stage.tell(
+    stage.execute(
         "2s  agent A1
          2s  assign job-1 agent-1
          3s  release L31 preempted started -> dispatch",
@@ -85,7 +85,7 @@ fn machines_that_go_before_a_job_begins_use_up_none_of_its_attempts() {
 }
 
 #[test]
-fn what_was_never_started_is_given_back_for_free() {
+fn releasing_an_unstarted_job_uses_no_retries() {
     check(
         "0s  agent A1
          0s  admit R1 a
@@ -153,7 +153,7 @@ fn an_assignment_is_checked_when_it_is_applied() {
 }
 
 #[test]
-fn no_more_legs_run_than_the_matrix_allows() {
+fn max_parallel_limits_leased_matrix_jobs() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a/0(max=2) a/1(max=2) a/2(max=2)
@@ -167,7 +167,7 @@ fn no_more_legs_run_than_the_matrix_allows() {
 }
 
 #[test]
-fn a_failure_of_the_users_own_is_tried_again_as_often_as_the_pipeline_says() {
+fn user_failure_is_retried_as_often_as_the_workflow_allows() {
     check(
         "0s  agent A1 slots=2
          0s  admit R1 a(retry=2) b

@@ -14,12 +14,12 @@ fn the_level_is_raised_once_all_replicas_know_it_and_never_lowered() {
     stage.apply(NOW, admit("b", 1)).unwrap();
     assert_eq!(stage.apply(NOW, Proposal::SetFeatureLevel { level: 2 }), refused(2));
     assert_eq!(stage.apply(NOW, probe()), refused(crate::FEATURE_LEVEL + 1));
-    assert!(!stage.state.chain_is_common(1, 2));
+    assert!(!stage.state.is_chain_comparable(1, 2));
 
     stage.apply(NOW, admit("b", 2)).unwrap();
     stage.apply(NOW, Proposal::SetFeatureLevel { level: 2 }).unwrap();
     assert_eq!(stage.state.feature_level(), 2);
-    assert!(stage.state.chain_is_common(1, 2));
+    assert!(stage.state.is_chain_comparable(1, 2));
     assert!(stage.apply(NOW, probe()).is_err(), "of the level after that");
     let refused = |level| Err(Rejection::FeatureLevel { level, current: 2 });
     for level in [0, 1, 2, 3] {
@@ -30,7 +30,7 @@ fn the_level_is_raised_once_all_replicas_know_it_and_never_lowered() {
 }
 
 #[test]
-fn the_time_to_take_an_upgrade_back_begins_with_the_last_replica_that_gets_it() {
+fn rollback_window_starts_when_the_last_replica_is_upgraded() {
     let mut stage = Stage::at_level(1);
     let remove = |replica| Proposal::RemoveReplica { replica, force: false };
     for (ms, proposal, since_ms, what) in [
@@ -55,24 +55,24 @@ fn the_time_to_take_an_upgrade_back_begins_with_the_last_replica_that_gets_it() 
 }
 
 #[test]
-fn a_replica_that_is_alone_and_has_no_address_is_of_its_own_level() {
+fn standalone_replica_without_an_address_can_raise_the_level() {
     let mut stage = Stage::at_level(1);
     stage.apply(NOW, Proposal::SetFeatureLevel { level: 2 }).unwrap();
     assert_eq!(stage.state.feature_level(), 2);
 }
 
 #[test]
-fn a_new_version_compares_nothing_before_its_row_says_that_it_is_new() {
+fn upgraded_replica_skips_chain_comparison_before_updating_its_row() {
     let mut stage = Stage::at_level(1);
     stage.apply(NOW, update(1, 1)).unwrap();
     stage.apply(NOW, admit("b", 1)).unwrap();
-    assert!(stage.state.chain_is_common(1, 1));
+    assert!(stage.state.is_chain_comparable(1, 1));
     // Replica 1 has just restarted with a newer version, whose hashes may differ.
-    assert!(!stage.state.chain_is_common(1, 2));
+    assert!(!stage.state.is_chain_comparable(1, 2));
 }
 
 #[test]
-fn the_chain_begins_anew_when_the_last_of_a_later_version_is_gone() {
+fn chain_restarts_when_the_last_newer_replica_is_gone() {
     let mut stage = Stage::at_level(1);
     stage.apply(NOW, update(1, 1)).unwrap();
     stage.apply(NOW, admit("b", 1)).unwrap();
@@ -86,7 +86,7 @@ fn the_chain_begins_anew_when_the_last_of_a_later_version_is_gone() {
     stage.apply(NOW, admit("c", 2)).unwrap();
     stage.apply(NOW, Proposal::RemoveReplica { replica: 3, force: false }).unwrap();
     assert_eq!(stage.state.chain_from(), 6, "it left");
-    assert!(stage.state.chain_is_common(1, 1));
+    assert!(stage.state.is_chain_comparable(1, 1));
 }
 
 fn update(replica: u64, level: u32) -> Proposal {

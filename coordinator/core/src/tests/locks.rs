@@ -11,7 +11,7 @@ const HELD: &str = "0s agent A1 slots=9
     0s assign job-2 agent-1";
 
 #[test]
-fn a_call_holds_its_group_between_its_jobs_and_gives_it_back_before_its_run_ends() {
+fn called_workflow_holds_its_group_until_its_last_job_ends() {
     check(&format!(
         "{HELD}
          1s admit R2 d:(group=g,fast,needed) more
@@ -30,7 +30,7 @@ fn a_call_holds_its_group_between_its_jobs_and_gives_it_back_before_its_run_ends
 }
 
 #[test]
-fn a_call_that_is_cancelled_in_its_group_holds_that_until_it_has_tidied_up() {
+fn cancelled_called_workflow_holds_its_group_during_cleanup() {
     check(&format!(
         "{HELD}
          1s admit R2 d:(group=g,fast,needed,cancels) more
@@ -48,7 +48,7 @@ fn a_call_that_is_cancelled_in_its_group_holds_that_until_it_has_tidied_up() {
 }
 
 #[test]
-fn who_has_waited_for_a_call_comes_before_that_ones_successor() {
+fn waiting_member_goes_before_the_runs_next_called_workflow() {
     check(&format!(
         "{HELD}
          1s admit R2 a(group=g)
@@ -59,8 +59,8 @@ fn who_has_waited_for_a_call_comes_before_that_ones_successor() {
 }
 
 #[test]
-fn a_rollback_keeps_its_place_and_does_not_wait_for_a_call_that_only_asks() {
-    super::approvals::farm().tell(
+fn rollback_cancels_a_called_workflow_that_awaits_approval() {
+    super::approvals::farm().execute(
         "0s environment production approvals=1 of=ada
          0s admit R1 d:(group=g,fast,needed) more trust=trusted by=ci
          0s extend run-1 d:a(needed) r=0 seen=1 more
@@ -76,8 +76,8 @@ fn a_rollback_keeps_its_place_and_does_not_wait_for_a_call_that_only_asks() {
 }
 
 #[test]
-fn nor_does_it_wait_for_the_run_of_such_a_call() {
-    super::approvals::farm().tell(
+fn rollback_takes_the_run_group_from_a_lock_awaiting_approval() {
+    super::approvals::farm().execute(
         "0s environment production approvals=1 of=ada
          0s admit R1 d:(group=g,fast,needed) more group=whole trust=trusted by=ci
          0s extend run-1 d:ship(to=production) r=0 seen=1
@@ -92,7 +92,7 @@ fn nor_does_it_wait_for_the_run_of_such_a_call() {
 }
 
 #[test]
-fn a_rollback_that_is_retried_stands_in_line_as_anybody_does() {
+fn retried_rollback_queues_like_any_other_run() {
     check(
         "0s admit R1 a group=g
          0s admit R2 first(returning) group=g
@@ -105,8 +105,8 @@ fn a_rollback_that_is_retried_stands_in_line_as_anybody_does() {
 }
 
 #[test]
-fn a_project_that_is_removed_tidies_nothing_up() {
-    super::approvals::farm().tell(
+fn removing_a_project_cancels_its_cleanup_jobs() {
+    super::approvals::farm().execute(
         "0s admit R1 a(always,needed) more trust=trusted by=ci
          1s cancel run-1 C1
          1s show queue  -> job-1
@@ -116,7 +116,7 @@ fn a_project_that_is_removed_tidies_nothing_up() {
 }
 
 #[test]
-fn jobs_that_wait_for_their_own_call_or_for_each_others_end_the_youngest_run() {
+fn deadlock_involving_called_workflows_cancels_the_newest_run() {
     check(&format!(
         "{HELD}
          1s extend run-1 other(group=g) r=1 seen=1 more
@@ -135,7 +135,7 @@ fn jobs_that_wait_for_their_own_call_or_for_each_others_end_the_youngest_run() {
 }
 
 #[test]
-fn a_cancel_leaves_alone_what_asks_for_that_until_it_is_forced() {
+fn always_jobs_survive_a_cancellation_unless_it_is_forced() {
     check(
         "0s agent A1 slots=9
          0s admit R1 a runs(always) waits(always)

@@ -37,7 +37,7 @@ fn a_key_is_published_a_day_before_it_signs_and_for_as_long_as_its_tokens_last()
 }
 
 #[test]
-fn nobody_chooses_a_name_that_tokens_stand_for_and_a_restored_farm_knows_no_issuer() {
+fn issuer_reserves_its_client_name_and_a_restore_removes_issuers() {
     let (mut stage, now) = (Stage::at_level(3), Timestamp::from_ms(HOUR_MS));
     for (name, url) in [("one", "https://a"), ("other", "https://b")] {
         let issuer = Some(issuer(url));
@@ -65,7 +65,7 @@ fn nobody_chooses_a_name_that_tokens_stand_for_and_a_restored_farm_knows_no_issu
 
     stage
         .state
-        .apply(now, Proposal::FoundAnew { cluster_id: "new".into(), held: false, age_ms: 0 })
+        .apply(now, Proposal::RestoreCluster { cluster_id: "new".into(), held: false, age_ms: 0 })
         .unwrap();
     assert_eq!(stage.state.issuers().count(), 0);
 }

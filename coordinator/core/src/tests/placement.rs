@@ -4,7 +4,7 @@
 use crate::testkit::{Stage, check};
 
 #[test]
-fn jobs_spread_over_the_agents_with_most_room() {
+fn jobs_go_to_the_agents_with_most_free_slots() {
     check(
         "0s  agent A1 slots=2
          0s  agent A2 slots=3
@@ -16,7 +16,7 @@ fn jobs_spread_over_the_agents_with_most_room() {
 }
 
 #[test]
-fn labels_and_resources_must_fit_and_nothing_waits_behind_what_does_not() {
+fn job_that_fits_no_agent_does_not_block_other_jobs() {
     check(
         "0s  agent A1 slots=9 cpu=1000 on=linux
          0s  agent A2 slots=9 cpu=4000 on=linux+gpu
@@ -77,7 +77,7 @@ fn projects_take_turns() {
 }
 
 #[test]
-fn what_cannot_start_does_not_cost_its_project_a_turn() {
+fn unplaced_job_does_not_cost_its_project_a_turn() {
     check(
         "0s   agent A1 slots=3 cpu=3000 on=linux
          0s   agent A2 slots=2 on=gpu
@@ -92,7 +92,7 @@ fn what_cannot_start_does_not_cost_its_project_a_turn() {
 }
 
 #[test]
-fn an_agent_that_is_kept_free_is_kept_for_that_job() {
+fn reserved_agent_goes_to_the_job_that_reserved_it() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=1 cpu=1000
@@ -110,7 +110,7 @@ fn an_agent_that_is_kept_free_is_kept_for_that_job() {
 }
 
 #[test]
-fn what_takes_nothing_from_a_large_job_goes_before_it() {
+fn job_that_does_not_delay_a_large_job_overtakes_it() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   admit R1 a(cpu=4000) b(cpu=3000) c(cpu=3000) d(cpu=3000) project=many
@@ -129,7 +129,7 @@ fn what_takes_nothing_from_a_large_job_goes_before_it() {
 }
 
 #[test]
-fn each_project_has_room_kept_for_its_large_job() {
+fn each_project_gets_a_reservation_for_its_large_job() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=4000
@@ -158,7 +158,7 @@ fn projects_take_turns_where_one_job_runs_at_a_time() {
 }
 
 #[test]
-fn a_cancelled_job_gives_back_the_room_that_was_kept() {
+fn cancelling_a_job_releases_its_reservation() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   admit R1 a(cpu=1000) project=many
@@ -173,7 +173,7 @@ fn a_cancelled_job_gives_back_the_room_that_was_kept() {
 }
 
 #[test]
-fn a_large_job_is_not_passed_by_for_ever() {
+fn large_job_is_not_starved() {
     check(
         "0s   agent A1 slots=9 cpu=4000
          0s   agent A2 slots=9 cpu=2000
@@ -195,7 +195,7 @@ fn a_large_job_is_not_passed_by_for_ever() {
 }
 
 #[test]
-fn a_job_has_a_priority_of_its_own_and_nothing_waits_for_ever() {
+fn job_priority_applies_but_age_overcomes_it() {
     check(
         "0s   agent A1 slots=1
          0s   admit R1 a(prio=-3) b
@@ -206,7 +206,7 @@ fn a_job_has_a_priority_of_its_own_and_nothing_waits_for_ever() {
 }
 
 #[test]
-fn spot_machines_are_for_those_who_want_them() {
+fn placement_follows_the_spot_policy() {
     check(
         "0s  agent A1 slots=1 pool=spot spot
          0s  agent A2 slots=3 pool=steady
@@ -220,7 +220,7 @@ fn spot_machines_are_for_those_who_want_them() {
 }
 
 #[test]
-fn a_preempted_job_avoids_its_pool_and_prefers_machines_that_stay() {
+fn preempted_job_avoids_its_pool_and_prefers_on_demand() {
     check(
         "0s  agent A1 slots=9 pool=a spot
          0s  admit R1 j(spot=prefer) k(spot=only)
@@ -237,7 +237,7 @@ fn a_preempted_job_avoids_its_pool_and_prefers_machines_that_stay() {
 }
 
 #[test]
-fn a_job_that_was_lost_twice_waits_a_while_for_another_agent_and_lets_others_go_by() {
+fn job_lost_twice_waits_for_another_agent_without_blocking_others() {
     check(
         "0s  agent A1 slots=1
          0s  agent A2 slots=1
@@ -260,7 +260,7 @@ fn a_job_that_was_lost_twice_waits_a_while_for_another_agent_and_lets_others_go_
 }
 
 #[test]
-fn an_agent_that_dies_of_each_job_gets_none_of_them_a_third_time() {
+fn crashing_agent_does_not_get_a_job_a_third_time() {
     check(
         "0s  agent A1 slots=1
          0s  agent A2 slots=1
@@ -279,22 +279,22 @@ fn an_agent_that_dies_of_each_job_gets_none_of_them_a_third_time() {
 }
 
 #[test]
-fn a_run_whose_jobs_are_all_lost_tries_no_more_of_them_there_and_is_in_no_other_runs_way() {
+fn run_with_many_lost_jobs_is_skipped_without_blocking_other_runs() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s agent A1 slots=1\n0s agent A2 slots=1\n0s admit R1 long\n0s assign job-1 agent-1",
     );
     let legs = Vec::from_iter((0..20).map(|leg| format!("l{leg}")));
-    stage.tell(&format!("0s admit R2 {}\n0s admit R3 other priority=-99", legs.join(" ")));
+    stage.execute(&format!("0s admit R2 {}\n0s admit R3 other priority=-99", legs.join(" ")));
     for lease in 2..34 {
         let job = 1 + lease / 2;
-        stage.tell(&format!("1s assign job-{job} agent-2\n1s release L{lease} cache started"));
+        stage.execute(&format!("1s assign job-{job} agent-2\n1s release L{lease} cache started"));
     }
-    stage.tell("2s show place agent-1 agent-2 -> job-22 agent-2");
+    stage.execute("2s show place agent-1 agent-2 -> job-22 agent-2");
 }
 
 #[test]
-fn a_job_goes_to_none_of_the_agents_that_have_lost_it_though_they_are_the_freest() {
+fn job_avoids_agents_that_lost_it_despite_their_free_slots() {
     check(
         "0s  agent A1 slots=9
          0s  agent A2 slots=9
@@ -309,7 +309,7 @@ fn a_job_goes_to_none_of_the_agents_that_have_lost_it_though_they_are_the_freest
 }
 
 #[test]
-fn what_is_handed_back_unstarted_does_so_as_well() {
+fn handed_back_job_avoids_its_pool_and_prefers_on_demand() {
     check(
         "0s  agent A1 slots=9 pool=a spot
          0s  admit R1 j(spot=prefer)
@@ -325,7 +325,7 @@ fn what_is_handed_back_unstarted_does_so_as_well() {
 }
 
 #[test]
-fn a_near_deadline_decides_before_cost() {
+fn near_deadline_overrides_the_spot_preference() {
     check(
         "0s  agent A1 slots=9 pool=a spot
          0s  agent A2 slots=1 pool=steady
@@ -352,7 +352,7 @@ fn another_attempt_goes_to_another_agent_where_there_is_one() {
 }
 
 #[test]
-fn turns_are_taken_on_agents_that_would_do() {
+fn turns_are_counted_only_on_matching_agents() {
     check(
         "0s   agent A1 slots=1 on=linux
          0s   agent A2 slots=1 on=gpu
@@ -368,7 +368,7 @@ fn turns_are_taken_on_agents_that_would_do() {
 }
 
 #[test]
-fn an_agent_without_node_gets_jobs_with_actions_only_where_no_other_could_run_them() {
+fn agent_without_node_gets_action_jobs_only_as_a_last_resort() {
     check(
         "0s  agent A1 slots=1 cpu=1000 on=steading.actions
          0s  agent A2 slots=9 cpu=4000 on=steading.actions+steading.no-node
@@ -382,7 +382,7 @@ fn an_agent_without_node_gets_jobs_with_actions_only_where_no_other_could_run_th
 }
 
 #[test]
-fn an_agent_without_bash_gets_jobs_in_containers_and_all_where_it_is_alone() {
+fn agent_without_bash_gets_only_container_jobs_unless_it_is_alone() {
     check(
         "0s  agent A1 slots=9 on=steading.containers+steading.no-bash
          0s  admit R1 a b(on=steading.containers)

@@ -12,11 +12,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{Resources, Timestamp};
 
-use crate::pools::{DRAIN_REQUEST, Look, Memory, Phase, Pod, Pool, is_empty, plan};
+use crate::pools::{DRAIN_REQUEST, Memory, Phase, PlanInput, Pod, Pool, is_empty, plan};
 use crate::testkit::Stage;
 
 #[test]
-fn a_pool_grows_by_what_waits_and_counts_what_is_on_its_way() {
+fn pool_grows_for_queued_jobs_and_counts_starting_pods() {
     check(
         "0s  pool p slots=2 max=3
          0s  plan                     -> nothing
@@ -47,7 +47,7 @@ fn a_pool_grows_for_no_more_than_a_project_may_run() {
 }
 
 #[test]
-fn jobs_are_packed_by_what_they_need() {
+fn jobs_are_packed_by_their_requirements() {
     // The agents of pool `p` have four slots and four CPUs.
     for (jobs, want) in [
         ("a b c d", "create p 1"),
@@ -74,7 +74,7 @@ fn jobs_are_packed_by_what_they_need() {
 }
 
 #[test]
-fn room_on_other_agents_is_used_first_unless_they_take_nothing() {
+fn connected_agents_outside_the_pool_are_used_first() {
     check(
         "0s  pool p
          0s  agent vm slots=2
@@ -86,7 +86,7 @@ fn room_on_other_agents_is_used_first_unless_they_take_nothing() {
 }
 
 #[test]
-fn the_least_and_the_spare_are_kept() {
+fn minimum_and_spare_pods_are_kept() {
     check(
         "0s  pool p min=2 spare=1
          0s  plan                  -> create p 2
@@ -98,7 +98,7 @@ fn the_least_and_the_spare_are_kept() {
 }
 
 #[test]
-fn an_idle_agent_is_drained_then_deleted_then_forgotten() {
+fn idle_agent_is_drained_then_deleted_then_retired() {
     check(
         "0s  pool p
          0s  pod p-00000000aa scheduled
@@ -116,7 +116,7 @@ fn an_idle_agent_is_drained_then_deleted_then_forgotten() {
 }
 
 #[test]
-fn a_job_that_comes_between_plan_and_drain_keeps_its_pod_whoever_leads() {
+fn drained_pod_with_a_job_survives_leader_changes() {
     check(
         "0s  pool p
          0s  ready p-1
@@ -134,7 +134,7 @@ fn a_job_that_comes_between_plan_and_drain_keeps_its_pod_whoever_leads() {
 }
 
 #[test]
-fn idleness_counts_from_the_last_job_and_anew_for_a_new_leader() {
+fn idle_timer_restarts_after_a_job_or_a_leader_change() {
     check(
         "0s  pool p
          0s  ready p-1 p-2
@@ -151,7 +151,7 @@ fn idleness_counts_from_the_last_job_and_anew_for_a_new_leader() {
 }
 
 #[test]
-fn on_demand_machines_take_over_while_spot_machines_cannot_be_had() {
+fn fallback_pool_grows_while_spot_machines_are_unavailable() {
     check(
         "0s   pool p spot fallback=stays
          0s   pool stays
@@ -189,7 +189,7 @@ fn a_full_pool_is_no_reason_to_fall_back() {
 }
 
 #[test]
-fn older_pods_are_replaced_by_turns_and_of_a_full_pool_only_one_while_new_ones_do_not_come() {
+fn full_pool_replaces_one_pod_until_the_new_template_works() {
     check(
         "0s  pool p min=4 max=4
          0s  ready p-1 p-2 p-3 p-4
@@ -226,7 +226,7 @@ fn a_pool_without_a_template_is_emptied_and_one_with_a_broken_template_is_not() 
 }
 
 #[test]
-fn pods_that_ended_or_go_are_made_up_for_at_once() {
+fn ended_and_departing_pods_are_replaced_immediately() {
     check(
         "0s  pool p min=3 max=3
          0s  ready p-1 p-2 p-3
@@ -238,7 +238,7 @@ fn pods_that_ended_or_go_are_made_up_for_at_once() {
 }
 
 #[test]
-fn a_pod_whose_agent_does_not_come_or_stays_away_is_replaced() {
+fn pod_whose_agent_never_registers_or_stays_disconnected_is_replaced() {
     check(
         "0s   pool p min=2 max=2
          0s   ready p-1
@@ -254,7 +254,7 @@ fn a_pod_whose_agent_does_not_come_or_stays_away_is_replaced() {
 }
 
 #[test]
-fn jobs_wait_for_an_agent_that_is_away_no_longer_than_a_lease_lasts() {
+fn jobs_wait_one_lease_duration_for_a_disconnected_agent() {
     check(
         "0s   pool p
          0s   ready p-1
@@ -279,7 +279,7 @@ fn a_pod_that_may_be_about_to_run_a_job_is_not_deleted() {
 }
 
 #[test]
-fn what_an_operator_holds_stays_and_what_was_removed_goes() {
+fn cordoned_pods_are_kept_and_removed_agents_pods_are_deleted() {
     check(
         "0s  pool p min=1
          0s  ready p-1 p-2 p-3
@@ -302,9 +302,9 @@ fn a_pool_does_not_grow_for_jobs_that_its_agents_turn_out_not_to_take() {
     );
 }
 
-fn check(story: &str) {
+fn check(scenario: &str) {
     let mut world = World::default();
-    for line in story.lines().map(str::trim) {
+    for line in scenario.lines().map(str::trim) {
         let (action, want) = line.split_once("->").unwrap_or((line, ""));
         let words: Vec<&str> = action.split_whitespace().collect();
         match words[1..] {
@@ -320,13 +320,13 @@ fn check(story: &str) {
             ["ready", ref names @ ..] => {
                 for name in names {
                     world.set_pod(name, "scheduled");
-                    world.stage.tell(&format!("{} agent {name}", words[0]));
+                    world.stage.execute(&format!("{} agent {name}", words[0]));
                 }
             }
             ["away", name] => world.away.push(name.into()),
             ["refused", name] => drop(world.refused.insert(name.into(), clock(words[0]))),
             ["new-leader"] => world.memory = Memory::default(),
-            _ => world.stage.tell(line),
+            _ => world.stage.execute(line),
         }
     }
 }
@@ -393,34 +393,34 @@ impl World {
     fn decide(&mut self, time: &str) -> crate::pools::Plan {
         let state = &self.stage.state;
         let here = state.agents().filter(|agent| !self.away.contains(&agent.definition.name));
-        let look = Look {
+        let input = PlanInput {
             state,
             now: clock(time),
-            answering: &here.map(|agent| (agent.id, agent.incarnation)).collect(),
+            available: &here.map(|agent| (agent.id, agent.incarnation)).collect(),
             pools: &self.pools,
             unreadable: &self.unreadable,
             refused: &self.refused,
             pods: &self.pods,
         };
-        plan(look, &mut self.memory)
+        plan(input, &mut self.memory)
     }
 
     fn plan(&mut self, time: &str) -> String {
         let plan = self.decide(time);
         let growing = plan.tallies.iter().filter(|(_, tally)| tally.create > 0);
-        let mut said: Vec<_> =
+        let mut actions: Vec<_> =
             growing.map(|(pool, tally)| format!("create {pool} {}", tally.create)).collect();
         for name in &plan.drain {
-            self.stage.tell(&format!("{time} drain {name} {DRAIN_REQUEST}"));
-            said.push(format!("drain {name}"));
+            self.stage.execute(&format!("{time} drain {name} {DRAIN_REQUEST}"));
+            actions.push(format!("drain {name}"));
         }
         for name in &plan.delete {
             let at = self.pods.iter().position(|pod| pod.name == *name).unwrap();
             assert!(is_empty(&self.stage.state, &self.pods.remove(at)), "{name} is busy");
-            said.push(format!("delete {name}"));
+            actions.push(format!("delete {name}"));
         }
-        said.extend(plan.retire.iter().map(|(agent, _)| format!("retire {agent}")));
-        if said.is_empty() { "nothing".into() } else { said.join(", ") }
+        actions.extend(plan.retire.iter().map(|(agent, _)| format!("retire {agent}")));
+        if actions.is_empty() { "nothing".into() } else { actions.join(", ") }
     }
 
     fn tally(&mut self, time: &str, pool: &str) -> String {

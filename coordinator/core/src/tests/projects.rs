@@ -2,16 +2,16 @@
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use steading_model::{FOREIGN_PREFIX, Trust};
+use steading_model::{Trust, UNTRUSTED_LABEL_PREFIX};
 
-use super::properties::{elapsed_ms, everyone, proposal, some_cases, step};
+use super::properties::{all_agents, elapsed_ms, proposal, some_cases, step};
 use crate::placement::{Memory, place};
 use crate::testkit::{Stage, check};
 use crate::{Effect, LEVEL_SECOND, LEVEL_THIRD, Proposal, RUNS_GAP};
 
 #[test]
-fn an_upgrade_changes_nobodys_rights_and_old_runs_get_nothing_new() {
-    Stage::at_level(LEVEL_SECOND).tell(
+fn upgrade_keeps_permissions_and_gives_old_runs_no_secrets() {
+    Stage::at_level(LEVEL_SECOND).execute(
         "0s admit R1 a project=Acme/Web
          0s admit R2 a project=@1
          0s show rights ada Acme/Web  -> run
@@ -34,7 +34,7 @@ fn an_upgrade_changes_nobodys_rights_and_old_runs_get_nothing_new() {
 
 #[test]
 fn only_a_new_farm_limits_the_initial_grant_to_the_default_project() {
-    Stage::at_level(0).tell(
+    Stage::at_level(0).execute(
         "0s level 14
          0s show rights ada default  -> run
          0s show rights ada web      -> none
@@ -43,8 +43,8 @@ fn only_a_new_farm_limits_the_initial_grant_to_the_default_project() {
     );
     for upgrade in ["0s admit R1 a", "0s level 13"] {
         let mut stage = Stage::at_level(0);
-        stage.tell(upgrade);
-        stage.tell("1s level 14 \n 1s show rights ada web -> run");
+        stage.execute(upgrade);
+        stage.execute("1s level 14 \n 1s show rights ada web -> run");
     }
 }
 
@@ -55,7 +55,7 @@ fn upgrade_stops_sharing_results_unless_somebody_may_have_chosen_it() {
         Vec::from_iter(runs.map(|run| stage.state.shares_hermetic(&run.definition)))
     };
     let mut stage = Stage::at_level(0);
-    stage.tell(
+    stage.execute(
         "0s level 13
          0s project configured
          0s set configured slots=1
@@ -64,7 +64,7 @@ fn upgrade_stops_sharing_results_unless_somebody_may_have_chosen_it() {
          0s admit R2 a trust=own project=untouched",
     );
     assert_eq!(shares(&stage), [true, true]);
-    stage.tell("1s level 14");
+    stage.execute("1s level 14");
     assert_eq!(shares(&stage), [false, true]);
 }
 
@@ -88,9 +88,9 @@ fn restricted_agent_serves_only_the_project_of_its_first_job() {
 }
 
 #[test]
-fn a_run_that_says_whose_it_is_is_of_the_third_level() {
+fn run_with_a_tenancy_requires_feature_level_three() {
     let mut stage = Stage::default();
-    stage.tell("0s project p \n 0s admit R1 a trust=foreign \n 0s admit R2 a");
+    stage.execute("0s project p \n 0s admit R1 a trust=foreign \n 0s admit R2 a");
     let level = |run: &crate::Run| {
         let run = crate::NewRun::clone(&run.definition);
         Proposal::AdmitRun { run, jobs: Vec::new(), sealed: true, complete: true }.feature_level()
@@ -99,7 +99,7 @@ fn a_run_that_says_whose_it_is_is_of_the_third_level() {
 }
 
 #[test]
-fn grants_add_up_and_nobody_vouches_for_all() {
+fn grants_combine_and_vouch_requires_a_single_client() {
     check(
         "0s project web
          0s project shop
@@ -122,7 +122,7 @@ fn grants_add_up_and_nobody_vouches_for_all() {
 }
 
 #[test]
-fn what_is_under_way_when_a_right_goes_changes_nothing() {
+fn proposal_in_flight_is_rejected_after_its_permission_is_revoked() {
     let lost = "! you no longer have permission to do this";
     check(&format!(
         "0s project p
@@ -141,7 +141,7 @@ fn what_is_under_way_when_a_right_goes_changes_nothing() {
 }
 
 #[test]
-fn forks_shut_out_nobody_but_forks() {
+fn untrusted_runs_exhaust_only_their_own_limits() {
     check(
         "0s project p
          0s set p queued=1 slots=1
@@ -155,7 +155,7 @@ fn forks_shut_out_nobody_but_forks() {
 }
 
 #[test]
-fn no_limit_of_its_project_refuses_a_rollback() {
+fn rollback_is_exempt_from_project_limits() {
     check(
         "0s project p
          0s set p queued=1 requests=1
@@ -182,20 +182,20 @@ fn a_restored_farm_begins_nothing_until_it_is_resumed() {
 }
 
 #[test]
-fn large_runs_make_room_among_their_own() {
+fn row_limit_evicts_runs_of_the_largest_project() {
     let mut stage = Stage::default();
-    stage.tell("0s admit R0 a(skipped) project=quiet");
+    stage.execute("0s admit R0 a(skipped) project=quiet");
     let legs: Vec<String> = (0..24).map(|leg| format!("a/{leg}(skipped)")).collect();
     for id in 1..=4 {
-        stage.tell(&format!("{id}m admit R{id} project=busy by=c{id} {}", legs.join(" ")));
+        stage.execute(&format!("{id}m admit R{id} project=busy by=c{id} {}", legs.join(" ")));
     }
-    stage.tell("4m show not-kept 100 -> run-2");
+    stage.execute("4m show not-kept 100 -> run-2");
 }
 
 #[test]
-fn the_next_project_of_a_name_has_not_spent_what_the_last_one_did() {
+fn reused_project_name_does_not_inherit_slot_usage() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s agent A1
          0s admit R1 a
          0s assign job-1 agent-1
@@ -209,7 +209,7 @@ fn the_next_project_of_a_name_has_not_spent_what_the_last_one_did() {
 }
 
 #[test]
-fn each_run_has_the_secrets_of_its_trust() {
+fn run_receives_secrets_according_to_its_trust_level() {
     check(
         "0s project p
          0s project other
@@ -230,7 +230,7 @@ fn each_run_has_the_secrets_of_its_trust() {
 }
 
 #[test]
-fn strangers_jobs_and_others_never_meet_on_an_agent() {
+fn untrusted_jobs_match_only_untrusted_labels() {
     check(
         "0s project p
          0s agent A1 slots=9 on=linux
@@ -249,7 +249,7 @@ fn strangers_jobs_and_others_never_meet_on_an_agent() {
 }
 
 #[test]
-fn a_fork_touches_no_concurrency_group_but_its_pull_requests() {
+fn fork_concurrency_groups_are_scoped_to_the_pull_request() {
     check(
         "0s project p
          0s admit R1 a(group=deploy) trust=trusted group=ci
@@ -300,7 +300,7 @@ fn a_project_holds_no_more_slots_than_it_may() {
 }
 
 #[test]
-fn request_ids_are_a_projects_own_and_bounded_for_it() {
+fn request_ids_are_scoped_and_limited_per_project() {
     check(
         "0s  project p
          0s  set p requests=2
@@ -315,7 +315,7 @@ fn request_ids_are_a_projects_own_and_bounded_for_it() {
 }
 
 #[test]
-fn a_busy_project_takes_nobodys_history_away() {
+fn busy_project_does_not_evict_the_runs_of_other_projects() {
     check(
         "0s admit R1 project=quiet
          1s admit R2 project=busy
@@ -331,7 +331,7 @@ fn a_busy_project_takes_nobodys_history_away() {
 }
 
 #[test]
-fn nobody_inherits_anything_with_the_name_of_a_removed_project() {
+fn new_project_inherits_nothing_from_a_removed_namesake() {
     check(
         "0s project p
          0s set p repository=acme/web
@@ -357,17 +357,17 @@ fn nobody_inherits_anything_with_the_name_of_a_removed_project() {
 }
 
 #[test]
-fn projects_that_nobody_uses_give_way_and_numbers_are_never_used_again() {
+fn unused_projects_are_evicted_and_ids_are_never_reused() {
     let mut stage = Stage::default();
-    stage.tell("0s project a \n 0s secret a token \n 0s admit R1 x project=b");
+    stage.execute("0s project a \n 0s secret a token \n 0s admit R1 x project=b");
     for number in 3..=13 {
-        stage.tell(&format!("0s project p{number}"));
+        stage.execute(&format!("0s project p{number}"));
     }
     let has = |stage: &Stage, name: &str| stage.state.project(&name.parse().unwrap()).is_some();
     assert_eq!(["a", "b", "p3", "p4"].map(|name| has(&stage, name)), [true, true, false, true]);
     let after = ["a drill", "in earnest"].map(|cluster| {
         let (mut state, name) = (stage.state.clone(), "after".parse().unwrap());
-        let found = Proposal::FoundAnew { cluster_id: cluster.into(), held: true, age_ms: 0 };
+        let found = Proposal::RestoreCluster { cluster_id: cluster.into(), held: true, age_ms: 0 };
         state.apply(state.now(), found).unwrap();
         state.apply(state.now(), Proposal::OpenProject { name: Clone::clone(&name) }).unwrap();
         state.project(&name).unwrap().id.counter()
@@ -400,14 +400,14 @@ proptest! {
     #![proptest_config(some_cases())]
 
     #[test]
-    fn whatever_comes_limits_hold_and_strangers_stay_apart(steps in vec((step(), 0usize..30), 0..120)) {
+    fn random_proposals_respect_limits_and_isolate_untrusted_runs(steps in vec((step(), 0usize..30), 0..120)) {
         let mut stage = Stage::default();
         for (step, line) in steps {
             let now = stage.state.now().plus_ms(elapsed_ms(step[1]));
             let project = "p".parse().unwrap();
             let left = [Trust::Own, Trust::Foreign].map(|it| stage.state.slots_left(&project, it));
             let left: Option<u32> = left.into_iter().sum();
-            let (connected, memory) = (everyone(&stage.state), &mut Memory::default());
+            let (connected, memory) = (all_agents(&stage.state), &mut Memory::default());
             let proposal = match LINES.get(line) {
                 Some(line) => stage.proposal_of(line),
                 None if line > 26 => {
@@ -424,7 +424,7 @@ proptest! {
                 let run = stage.state.run(job.run).unwrap();
                 if run.definition.trust() == Trust::Foreign {
                     let labels = &stage.state.agent(job.agent.unwrap()).unwrap().definition.labels;
-                    prop_assert!(labels.iter().any(|label| label.starts_with(FOREIGN_PREFIX)));
+                    prop_assert!(labels.iter().any(|label| label.starts_with(UNTRUSTED_LABEL_PREFIX)));
                     prop_assert_eq!(stage.state.secrets_of(run).count(), 0);
                 }
             }

@@ -10,7 +10,7 @@ use steading_model::{
     Timestamp, Work,
 };
 
-use crate::placement::{Memory, PASSED_BY_MS, place};
+use crate::placement::{Memory, RESERVE_AFTER_MS, place};
 use crate::testkit::{Stage, digest, job, outcome};
 use crate::{
     Assignment, Concurrency, Effect, FEATURE_LEVEL, Job, Lease, NewAgent, NewJob, NewRun, Outcome,
@@ -42,7 +42,7 @@ proptest! {
     #![proptest_config(some_cases())]
 
     #[test]
-    fn whatever_comes_the_state_stays_sound(steps in vec(step(), 0..120)) {
+    fn random_proposals_preserve_invariants(steps in vec(step(), 0..120)) {
         play(&mut Stage::default(), &steps);
     }
 
@@ -93,13 +93,13 @@ proptest! {
     }
 
     #[test]
-    fn a_placement_is_accepted_whole_and_leaves_nothing_that_fits(
+    fn placement_is_fully_accepted_and_leaves_no_placeable_job(
         steps in vec(step(), 0..80),
         max in 1usize..12,
     ) {
         let mut stage = Stage::default();
         play(&mut stage, &steps);
-        let connected = everyone(&stage.state);
+        let connected = all_agents(&stage.state);
         let assignments = place(&stage.state, stage.state.now(), &connected, max, &mut Memory::default());
         prop_assert!(assignments.len() <= max);
         let full = assignments.len() == max;
@@ -113,7 +113,7 @@ proptest! {
         }
         // Capacity may be reserved, and so left free, for a job that has waited long and fits
         // nowhere.
-        let waits_long = |job: &&Job| now.since_ms(job.queued) >= PASSED_BY_MS;
+        let waits_long = |job: &&Job| now.since_ms(job.queued) >= RESERVE_AFTER_MS;
         if stage.state.queued().iter().any(waits_long) {
             return Ok(());
         }
@@ -150,7 +150,7 @@ fn done(state: &State) -> impl Iterator<Item = &Job> {
     runs.into_iter().flat_map(|run| state.ended_jobs_of(run))
 }
 
-pub(super) fn everyone(state: &State) -> BTreeSet<(AgentId, Incarnation)> {
+pub(super) fn all_agents(state: &State) -> BTreeSet<(AgentId, Incarnation)> {
     state.agents().map(|agent| (agent.id, agent.incarnation)).collect()
 }
 
@@ -187,7 +187,7 @@ fn finish_everything(stage: &mut Stage) {
             Proposal::CompleteAttempt { lease, outcome: outcome("success", None) }
         } else if state.queue_len() > 0 {
             let assignments =
-                place(state, state.now(), &everyone(state), 3, &mut Memory::default());
+                place(state, state.now(), &all_agents(state), 3, &mut Memory::default());
             assert!(!assignments.is_empty(), "the queue is stuck: {:?}", state.queued());
             Proposal::Assign { assignments }
         } else {
@@ -303,7 +303,7 @@ fn scheduling_proposal(state: &State, kind: u8, [a, b, c, d]: [u8; 4]) -> Propos
             let unplaceable = state.unplaceable(usize::from(b % 4));
             let jobs: Vec<JobId> = unplaceable.into_iter().flat_map(|(_, jobs)| jobs).collect();
             let any = JobId::from_counter(u64::from(a % 9));
-            Proposal::GiveUp { jobs: [jobs, vec![any]].concat() }
+            Proposal::FailUnplaceable { jobs: [jobs, vec![any]].concat() }
         }
         _ => Proposal::RecordStale { lease: lease(state, a, d), outcome: an_outcome(b) },
     }
@@ -365,7 +365,7 @@ fn assignments(state: &State, b: u8, c: u8) -> Vec<Assignment> {
         return place(
             state,
             state.now(),
-            &everyone(state),
+            &all_agents(state),
             usize::from(c % 6),
             &mut Memory::default(),
         );

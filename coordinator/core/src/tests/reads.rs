@@ -6,9 +6,9 @@ use crate::State;
 use crate::testkit::Stage;
 
 #[test]
-fn a_watcher_is_told_of_what_changed_since_and_of_nothing_else() {
+fn changed_since_returns_only_jobs_changed_after_the_version() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s  agent A1 slots=9
          0s  admit R1 a b c
          0s  admit R2 a",
@@ -17,7 +17,7 @@ fn a_watcher_is_told_of_what_changed_since_and_of_nothing_else() {
     assert_eq!(changed(&stage.state, run, 0), ["job-1", "job-2", "job-3"]);
     let token = stage.state.version();
     assert_eq!(changed(&stage.state, run, token), [""; 0]);
-    stage.tell(
+    stage.execute(
         "1s  assign job-3 agent-1
          1s  assign job-1 agent-1 job-4 agent-1
          2s  complete L1 success",
@@ -31,7 +31,7 @@ fn a_watcher_is_told_of_what_changed_since_and_of_nothing_else() {
 #[test]
 fn runs_are_listed_newest_first_page_by_page() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s  admit R1
          0s  admit R2
          0s  admit R3",
@@ -45,9 +45,9 @@ fn runs_are_listed_newest_first_page_by_page() {
 }
 
 #[test]
-fn artifacts_are_listed_for_their_run_under_whom_recorded_them_last() {
+fn artifacts_are_listed_per_run_with_their_latest_job() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s  agent A1 slots=9
          0s  admit R1 a b
          0s  admit R2 a
@@ -69,7 +69,7 @@ fn artifacts_are_listed_for_their_run_under_whom_recorded_them_last() {
 #[test]
 fn a_lease_is_found_only_under_its_own_epoch_and_attempt() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s  agent A1
          0s  admit R1 a
          0s  assign job-1 agent-1

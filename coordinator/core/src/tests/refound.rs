@@ -8,9 +8,9 @@ use crate::{EPOCHS_GAP, FEATURE_LEVEL, Job, Outcome, Proposal, RUNS_GAP, Rejecti
 const NOW: Timestamp = Timestamp::from_ms(2_000_000);
 
 #[test]
-fn a_new_group_goes_on_with_the_runs_and_believes_nobody_of_the_old_one() {
+fn restore_continues_runs_and_invalidates_old_leases_and_ids() {
     let mut stage = Stage::default();
-    stage.tell(
+    stage.execute(
         "0s  agent A1 slots=2
          0s  admit R1 a b
          0s  admit R2 c
@@ -31,7 +31,7 @@ fn a_new_group_goes_on_with_the_runs_and_believes_nobody_of_the_old_one() {
     let agent = before.agent_by_name("A1").unwrap();
 
     stage
-        .apply(NOW, Proposal::FoundAnew { cluster_id: "b".repeat(32), held: false, age_ms: 0 })
+        .apply(NOW, Proposal::RestoreCluster { cluster_id: "b".repeat(32), held: false, age_ms: 0 })
         .unwrap();
     let state = &stage.state;
     assert_eq!((state.leased().count(), state.queue_len(), state.replicas().count()), (0, 2, 0));
@@ -56,20 +56,20 @@ fn a_new_group_goes_on_with_the_runs_and_believes_nobody_of_the_old_one() {
     assert_eq!(stage.apply(NOW, late), Err(Rejection::LeaseStale));
     let known = stage.state.agent(agent.id).unwrap().incarnation;
     assert!(known.counter() > agent.incarnation.counter() + RUNS_GAP - 1);
-    stage.tell("2000s  admit R3 d");
+    stage.execute("2000s  admit R3 d");
     let newest = stage.state.runs_newest_first().next().unwrap();
     assert!(newest.id.counter() > RUNS_GAP);
     assert!(stage.state.jobs_of(newest.id).all(|job| job.id.counter() > EPOCHS_GAP));
 }
 
 #[test]
-fn a_second_group_from_one_state_is_ahead_of_what_the_first_has_given_out() {
+fn later_restore_of_the_same_backup_issues_higher_ids() {
     let found = |age_ms, runs| {
         let mut stage = Stage::default();
         stage
-            .apply(NOW, Proposal::FoundAnew { cluster_id: "b".into(), held: false, age_ms })
+            .apply(NOW, Proposal::RestoreCluster { cluster_id: "b".into(), held: false, age_ms })
             .unwrap();
-        (1..=runs).for_each(|run| stage.tell(&format!("2000s  admit R{run} a")));
+        (1..=runs).for_each(|run| stage.execute(&format!("2000s  admit R{run} a")));
         let newest = stage.state.runs_newest_first().next().unwrap().id;
         (newest, stage.state.jobs_of(newest).next().unwrap().id)
     };

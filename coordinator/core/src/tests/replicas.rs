@@ -6,7 +6,7 @@ use crate::testkit::Stage;
 use crate::{FEATURE_LEVEL, Proposal, Rejection};
 
 #[test]
-fn a_directory_is_a_member_once_and_an_empty_one_is_somebody_new() {
+fn each_storage_id_maps_to_exactly_one_replica() {
     check(&[
         ("update 1 a unix:/a", "1:a@unix:/a"),
         ("admit b unix:/b", "1:a@unix:/a 2:b@unix:/b"),
@@ -20,7 +20,7 @@ fn a_directory_is_a_member_once_and_an_empty_one_is_somebody_new() {
 }
 
 #[test]
-fn an_id_that_was_never_given_out_is_nobodys() {
+fn replica_id_that_was_never_issued_is_rejected() {
     check(&[
         ("update 0 a unix:/a", "! coordinator not found"),
         ("update 2 a unix:/a", "! coordinator not found"),
@@ -39,7 +39,7 @@ fn the_founder_keeps_its_id_though_others_were_admitted_first() {
 }
 
 #[test]
-fn who_was_removed_stays_out_and_the_last_one_stays_in() {
+fn removed_replica_cannot_rejoin_and_the_last_cannot_be_removed() {
     check(&[
         ("update 1 a unix:/a", "1:a@unix:/a"),
         ("remove 1", "! this is the cluster's last coordinator"),
@@ -61,7 +61,7 @@ fn who_was_removed_stays_out_and_the_last_one_stays_in() {
 }
 
 #[test]
-fn a_full_table_forgets_who_was_removed_first() {
+fn full_table_evicts_the_replica_that_was_removed_first() {
     check(&[
         ("update 1 a unix:/a", "1:a@unix:/a"),
         ("admit b unix:/b", "1:a@unix:/a 2:b@unix:/b"),
@@ -78,9 +78,9 @@ fn a_full_table_forgets_who_was_removed_first() {
 
 /// Runs a scenario. Each entry holds a proposal, and either the resulting replicas or the
 /// rejection. A single letter stands for a storage ID that repeats that hexadecimal digit.
-fn check(story: &[(&str, &str)]) {
+fn check(scenario: &[(&str, &str)]) {
     let mut stage = Stage::default();
-    for (line, want) in story {
+    for (line, want) in scenario {
         let words: Vec<&str> = line.split(' ').collect();
         let directory = |word: &str| match word {
             letter if letter.len() == 1 => letter.repeat(32),

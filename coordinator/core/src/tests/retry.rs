@@ -3,7 +3,7 @@
 use crate::testkit::check;
 
 #[test]
-fn a_run_goes_on_from_what_failed() {
+fn retry_repeats_failed_jobs_and_replans_their_dependents() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 more a(needed) b(needed)
@@ -35,7 +35,7 @@ fn a_run_goes_on_from_what_failed() {
 }
 
 #[test]
-fn a_job_that_is_planned_anew_counts_on_from_the_one_whose_place_it_takes() {
+fn replanned_job_inherits_the_attempts_of_its_predecessor() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a b c
@@ -65,7 +65,7 @@ fn a_job_that_is_planned_anew_counts_on_from_the_one_whose_place_it_takes() {
 }
 
 #[test]
-fn what_nobody_took_over_does_not_pile_up() {
+fn uninherited_attempts_do_not_accumulate() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a/0 a/1
@@ -85,7 +85,7 @@ fn what_nobody_took_over_does_not_pile_up() {
 }
 
 #[test]
-fn a_cancelled_run_goes_on_as_if_nothing_had_been_said() {
+fn retry_clears_the_cancellation_of_a_run() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a/0(fast) a/1(fast,max=1) b(failed) group=g
@@ -120,7 +120,7 @@ fn a_retry_with_nothing_left_to_plan_ends_with_its_jobs() {
 }
 
 #[test]
-fn a_late_result_is_remembered_and_a_doubled_one_is_not() {
+fn stale_result_is_recorded_but_a_duplicate_is_not() {
     check(
         "0s   agent A1
          0s   agent A2
@@ -144,7 +144,7 @@ fn a_late_result_is_remembered_and_a_doubled_one_is_not() {
 }
 
 #[test]
-fn a_report_that_is_said_again_after_its_job_was_retried_does_not_come_late() {
+fn duplicate_report_after_a_retry_is_not_stale() {
     check(
         "0s   agent A1
          0s   admit R1 a(retry=1)
@@ -161,7 +161,7 @@ fn a_report_that_is_said_again_after_its_job_was_retried_does_not_come_late() {
 }
 
 #[test]
-fn of_many_attempts_the_last_are_remembered() {
+fn only_the_latest_attempts_are_kept() {
     check(
         "0s  agent A1
          0s  admit R1 a(retry=9)
@@ -193,7 +193,7 @@ fn a_retried_run_takes_turns_as_a_new_one_does() {
 }
 
 #[test]
-fn what_never_started_does_not_wait_for_jobs_that_are_over() {
+fn retry_removes_the_fairness_penalty_for_finished_jobs() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 a b c

@@ -7,11 +7,11 @@ use crate::testkit::Stage;
 /// `b` and `c`.
 pub(super) fn released() -> Stage {
     let mut stage = farm();
-    stage.tell(
+    stage.execute(
         "0s environment staging \n 0s environment production after=staging:10m jobs=test refs=main",
     );
     for (at, word) in (1..).zip(["a", "b", "c"]) {
-        stage.tell(&format!(
+        stage.execute(&format!(
             "0s admit B{at} test trust=trusted by=ci
              0s assign job-{at} agent-1
              0s made L{at} app {word}
@@ -37,8 +37,8 @@ pub(super) fn live(time: &str, at: u32, flags: &str) -> String {
 }
 
 #[test]
-fn production_takes_what_was_live_in_staging_for_long_enough_and_was_not_returned() {
-    released().tell(
+fn production_requires_enough_time_in_staging_without_a_rollback() {
+    released().execute(
         "1m  admit P1 ship(to=production,digest=a) trust=trusted by=ci
          1m  cancel run-4 C1
          1m  admit P2 ship(to=production,digest=b) trust=trusted by=ci
@@ -63,8 +63,8 @@ fn production_takes_what_was_live_in_staging_for_long_enough_and_was_not_returne
 }
 
 #[test]
-fn one_rollout_at_a_time_and_of_those_that_wait_the_newest_stays() {
-    released().tell(&format!(
+fn one_rollout_runs_at_a_time_and_only_the_newest_waits() {
+    released().execute(&format!(
         "{}
          2s admit R5 ship(to=staging,rolls,digest=b) trust=trusted by=ci
          2s show wait job-5 agent-1  -> request-1 of run-4 is deploying to `staging` first
@@ -81,8 +81,8 @@ fn one_rollout_at_a_time_and_of_those_that_wait_the_newest_stays() {
 }
 
 #[test]
-fn the_next_attempt_takes_a_rollout_up_and_the_lost_one_is_not_heard() {
-    released().tell(&format!(
+fn next_attempt_resumes_a_rollout_and_stale_reports_are_ignored() {
+    released().execute(&format!(
         "{}
          1s phase L4 3 watching
          1s phase L4 2 checking
@@ -102,7 +102,7 @@ fn the_next_attempt_takes_a_rollout_up_and_the_lost_one_is_not_heard() {
 }
 
 #[test]
-fn where_a_rollout_is_stuck_nothing_starts_but_the_way_back() {
+fn stuck_rollout_blocks_everything_except_a_rollback() {
     let stuck = format!(
         "{}
          {}
@@ -113,13 +113,13 @@ fn where_a_rollout_is_stuck_nothing_starts_but_the_way_back() {
         live("1s", 4, "digest=a"),
         roll("2s", 5, "digest=b", "shifting"),
     );
-    released().tell(&format!(
+    released().execute(&format!(
         "{stuck}
          4s settle 2 old by=ada      -> ! this requires the `run` permission in environment `staging`
          4s settle 2 old by=ci       -> dispatch
          4s show live staging        -> a [b returned]"
     ));
-    released().tell(&format!(
+    released().execute(&format!(
         "{stuck}
          4s admit R7 ship(to=staging,rolls,digest=a,back=ci) trust=trusted by=ci
          4s show queue               -> job-7"
@@ -127,20 +127,24 @@ fn where_a_rollout_is_stuck_nothing_starts_but_the_way_back() {
 }
 
 #[test]
-fn a_rollback_goes_only_to_what_was_live_and_not_past_a_release_without_return() {
+fn rollback_needs_a_previously_live_release_and_stops_at_irreversible_ones() {
     let mut stage = released();
-    stage.tell(&format!("{} \n {}", live("1s", 4, "digest=a"), live("2s", 5, "digest=b,one-way")));
+    stage.execute(&format!(
+        "{} \n {}",
+        live("1s", 4, "digest=a"),
+        live("2s", 5, "digest=b,one-way")
+    ));
     for (at, word, why) in
         [(6, "c", "was never live in `staging`"), (7, "a", "was deployed with `returns: false`")]
     {
-        stage.tell(&format!(
+        stage.execute(&format!(
             "3s admit R{at} ship(to=staging,rolls,digest={word},back=ci) trust=trusted by=ci"
         ));
         let job = stage.state.job(steading_model::JobId::from_counter(at));
-        let said = &job.and_then(|it| it.outcome()).expect("it has ended").message;
-        assert!(said.contains(why), "{said}");
+        let message = &job.and_then(|it| it.outcome()).expect("it has ended").message;
+        assert!(message.contains(why), "{message}");
     }
-    stage.tell(
+    stage.execute(
         "4s admit R8 ship(to=staging,rolls,digest=c) trust=trusted by=ci
          4s assign job-8 agent-1
          4s phase L6 0 observing one-way  -> ! `returns: false` must be visible to approvers; write it literally, in a step of the job rather than in an action",
@@ -148,9 +152,9 @@ fn a_rollback_goes_only_to_what_was_live_and_not_past_a_release_without_return()
 }
 
 #[test]
-fn a_release_outlives_its_run_and_old_ones_go_unless_they_were_live() {
+fn releases_outlive_runs_and_expire_unless_they_were_live() {
     let mut stage = released();
-    stage.tell(&format!(
+    stage.execute(&format!(
         "{}
          1s    retire run-1 run-2 run-3
          2160h admit B4 test trust=trusted by=ci
@@ -167,11 +171,11 @@ fn a_release_outlives_its_run_and_old_ones_go_unless_they_were_live() {
 }
 
 #[test]
-fn what_is_deployed_again_and_again_keeps_its_time_and_its_way_back() {
+fn redeploying_keeps_the_live_time_and_the_rollback_target() {
     let mut stage = released();
-    stage.tell(&live("1s", 4, "digest=a"));
-    (5..10).for_each(|at| stage.tell(&live(&format!("{}h", at * 24), at, "digest=b")));
-    stage.tell(
+    stage.execute(&live("1s", 4, "digest=a"));
+    (5..10).for_each(|at| stage.execute(&live(&format!("{}h", at * 24), at, "digest=b")));
+    stage.execute(
         "216h show live staging  -> a b [b live]
          216h admit P1 ship(to=production,digest=b) trust=trusted by=ci
          216h show queue         -> job-10",
@@ -179,8 +183,8 @@ fn what_is_deployed_again_and_again_keeps_its_time_and_its_way_back() {
 }
 
 #[test]
-fn a_rollback_is_no_way_around_refs_and_no_name_stands_for_another_release() {
-    released().tell(&format!(
+fn rollback_obeys_ref_rules_and_release_names_cannot_mimic_ids() {
+    released().execute(&format!(
         "{} \n {}
          3s environment staging refs=stable
          4s admit R6 ship(to=staging,rolls,digest=a,back=boss) trust=trusted by=ci
@@ -193,8 +197,8 @@ fn a_rollback_is_no_way_around_refs_and_no_name_stands_for_another_release() {
 }
 
 #[test]
-fn a_rollback_leaves_all_that_it_passes_and_legs_do_not_share_an_environment() {
-    released().tell(&format!(
+fn rollback_marks_skipped_releases_and_matrix_rollouts_need_separate_environments() {
+    released().execute(&format!(
         "{} \n {} \n {} \n {}
          4s show live staging  -> a b(returned) c(returned) a [a live]
          5s admit R8 ship/0(to=staging,rolls,digest=b) ship/1(to=staging,rolls,digest=b) trust=trusted by=ci
@@ -204,14 +208,14 @@ fn a_rollback_leaves_all_that_it_passes_and_legs_do_not_share_an_environment() {
 }
 
 #[test]
-fn a_rollback_is_not_undone_by_what_asked_before_it() {
+fn rollback_is_not_undone_by_an_earlier_request() {
     for (rolls, before) in
         [("rolls,", "live"), ("", "live"), ("rolls,", "shifting"), ("", "shifting")]
     {
         let end = if before == "live" { "success" } else { "failure user" };
         let phases =
             if rolls.is_empty() { "" } else { "4s phase L6 0 observing \n 4s phase L6 1 live" };
-        released().tell(&format!(
+        released().execute(&format!(
             "{} \n {}
              3s admit R6 ship(to=staging,rolls,digest=b,order=ci) trust=trusted by=ci
              3s admit R7 ship(to=staging,{rolls}digest=a,back=ci) trust=trusted by=ci
@@ -230,8 +234,8 @@ fn a_rollback_is_not_undone_by_what_asked_before_it() {
 }
 
 #[test]
-fn nor_by_a_run_that_was_on_its_way_then() {
-    released().tell(&format!(
+fn rollback_is_not_undone_by_a_run_already_in_progress() {
+    released().execute(&format!(
         "{} \n {}
          3s admit R6 test(needed) trust=trusted by=ci
          3s cancel run-6 C1
@@ -250,16 +254,16 @@ fn nor_by_a_run_that_was_on_its_way_then() {
 }
 
 #[test]
-fn a_restored_farm_gives_no_number_of_a_release_or_a_request_again() {
+fn restore_never_reuses_release_or_request_numbers() {
     let mut stage = released();
-    stage.tell("1s restore");
-    let ledger = stage.state.ledger();
+    stage.execute("1s restore");
+    let ledger = stage.state.deploy_counters();
     assert_eq!((ledger.releases, ledger.requests), (3 + crate::RUNS_GAP, crate::RUNS_GAP));
 }
 
 #[test]
-fn a_restored_farm_goes_on_with_no_rollout_and_no_request() {
-    released().tell(&format!(
+fn restore_stops_all_rollouts_and_requests() {
+    released().execute(&format!(
         "{}
          1s admit P1 ship(to=production,digest=a) trust=trusted by=ci
          2s restore
@@ -272,8 +276,8 @@ fn a_restored_farm_goes_on_with_no_rollout_and_no_request() {
 }
 
 #[test]
-fn nor_does_a_run_that_was_open_then_deploy_later_unless_it_is_retried() {
-    released().tell(
+fn run_from_before_a_restore_deploys_only_after_a_retry() {
+    released().execute(
         "1s admit R4 test(needed) more trust=trusted by=ci
          1s admit R5 ship(to=staging,digest=a) trust=trusted by=ci
          1s assign job-5 agent-1
@@ -288,8 +292,8 @@ fn nor_does_a_run_that_was_open_then_deploy_later_unless_it_is_retried() {
 }
 
 #[test]
-fn what_somebody_vouched_for_who_may_no_longer_goes_nowhere_but_back() {
-    released().tell(&format!(
+fn release_with_a_revoked_voucher_is_usable_only_for_rollback() {
+    released().execute(&format!(
         "{} \n {}
          3s grant ci * run
          3s grant other * run vouch
@@ -303,8 +307,8 @@ fn what_somebody_vouched_for_who_may_no_longer_goes_nowhere_but_back() {
 }
 
 #[test]
-fn a_trusted_run_that_deploys_what_is_live_makes_no_stay_longer() {
-    released().tell(&format!(
+fn trusted_redeploy_does_not_extend_an_earlier_history_entry() {
+    released().execute(&format!(
         "{} \n {} \n {}
          2h admit P1 ship(to=production,digest=a) trust=trusted by=ci
          2h show wait job-7 agent-1  -> request-4 to deploy to `production`: the release has not yet been live in `staging` for 10m00s",
@@ -315,8 +319,8 @@ fn a_trusted_run_that_deploys_what_is_live_makes_no_stay_longer() {
 }
 
 #[test]
-fn to_deploy_again_what_is_live_ends_what_asked_for_an_older_one_before() {
-    released().tell(&format!(
+fn redeploying_the_live_release_cancels_earlier_requests_for_older_releases() {
+    released().execute(&format!(
         "{}
          2s environment staging approvals=1 of=ada
          3s admit R5 ship(to=staging,digest=a,order=ci) trust=trusted by=ci
@@ -330,10 +334,10 @@ fn to_deploy_again_what_is_live_ends_what_asked_for_an_older_one_before() {
 }
 
 #[test]
-fn from_a_stuck_rollout_the_way_back_is_what_is_live_unless_that_was_being_left() {
+fn stuck_rollout_rolls_back_to_the_live_release_unless_leaving_it() {
     for (flags, want) in [("digest=a,order=ci", "b"), ("digest=a,back=ci", "a")] {
         let mut stage = released();
-        stage.tell(&format!(
+        stage.execute(&format!(
             "{} \n {} \n {}
              3s complete L6 failure user
              3s show live staging  -> a b [a stuck]",
@@ -341,14 +345,14 @@ fn from_a_stuck_rollout_the_way_back_is_what_is_live_unless_that_was_being_left(
             live("2s", 5, "digest=b"),
             roll("3s", 6, flags, "shifting"),
         ));
-        assert_eq!(way_back(&stage), want);
+        assert_eq!(rollback_target(&stage), want);
     }
 }
 
 #[test]
-fn what_a_rollout_adopted_is_the_release_that_it_was() {
+fn adopted_digest_keeps_its_release_number() {
     let mut stage = released();
-    stage.tell(&format!(
+    stage.execute(&format!(
         "{} \n {} \n {}
          3s show live staging  -> a b a [c returned]",
         live("1s", 4, "digest=a"),
@@ -361,9 +365,9 @@ fn what_a_rollout_adopted_is_the_release_that_it_was() {
 }
 
 #[test]
-fn a_rollback_from_a_stuck_rollout_that_gets_stuck_itself_is_tried_again() {
+fn stuck_rollback_of_a_stuck_rollout_keeps_its_target() {
     let mut stage = released();
-    stage.tell(&format!(
+    stage.execute(&format!(
         "{} \n {} \n {} \n 3s complete L6 failure user \n {}
          4s complete L7 failure user
          4s show live staging  -> a b [b stuck]",
@@ -372,11 +376,11 @@ fn a_rollback_from_a_stuck_rollout_that_gets_stuck_itself_is_tried_again() {
         roll("3s", 6, "digest=c", "shifting"),
         roll("4s", 7, "digest=b,back=ci", "shifting"),
     ));
-    assert_eq!(way_back(&stage), "b");
+    assert_eq!(rollback_target(&stage), "b");
 }
 
-pub(super) fn way_back(Stage { state, .. }: &Stage) -> &str {
+pub(super) fn rollback_target(Stage { state, .. }: &Stage) -> &str {
     let project = state.projects().next().expect("there is one").id;
-    let back = state.target(project, "staging", "app").and_then(|it| it.way_back());
+    let back = state.target(project, "staging", "app").and_then(|it| it.rollback_target());
     &back.expect("there is one").digest[7..8]
 }

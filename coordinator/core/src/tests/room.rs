@@ -4,7 +4,7 @@
 use crate::testkit::check;
 
 #[test]
-fn room_that_a_large_job_will_not_need_stays_open() {
+fn capacity_that_a_large_job_does_not_need_stays_available() {
     check(
         "0s   agent A1 slots=8 cpu=8000
          0s   admit R1 a(cpu=5000) b(cpu=5000) project=one
@@ -22,7 +22,7 @@ fn room_that_a_large_job_will_not_need_stays_open() {
 }
 
 #[test]
-fn a_project_s_small_jobs_do_not_wait_for_its_large_ones() {
+fn small_jobs_do_not_wait_for_their_projects_large_jobs() {
     check(
         "0s   agent A1 slots=4 cpu=4000 on=linux
          0s   agent A2 slots=1 on=gpu
@@ -37,7 +37,7 @@ fn a_project_s_small_jobs_do_not_wait_for_its_large_ones() {
 }
 
 #[test]
-fn room_is_kept_elsewhere_where_a_job_goes_on_for_hours() {
+fn reservation_moves_away_from_a_long_running_job() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=4000
@@ -54,7 +54,7 @@ fn room_is_kept_elsewhere_where_a_job_goes_on_for_hours() {
 }
 
 #[test]
-fn room_beside_a_large_job_is_given_away_once() {
+fn spare_capacity_on_a_reserved_agent_is_assigned_only_once() {
     check(
         "0s    agent A1 slots=9 cpu=16000
          0s    admit R1 a(cpu=8000) project=many
@@ -73,7 +73,7 @@ fn room_beside_a_large_job_is_given_away_once() {
 }
 
 #[test]
-fn a_large_job_takes_an_empty_agent_though_it_has_room_kept() {
+fn large_job_takes_an_idle_agent_despite_its_reservation() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=4000
@@ -91,7 +91,7 @@ fn a_large_job_takes_an_empty_agent_though_it_has_room_kept() {
 }
 
 #[test]
-fn room_is_kept_elsewhere_when_its_agent_leaves() {
+fn reservation_moves_when_its_agent_is_cordoned() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=4000
@@ -110,7 +110,7 @@ fn room_is_kept_elsewhere_when_its_agent_leaves() {
 }
 
 #[test]
-fn one_job_for_few_agents_brings_its_project_no_others() {
+fn job_for_a_rare_agent_gives_its_project_no_extra_turns() {
     check(
         "0s  agent A1 slots=1 on=linux+gpu
          0s  agent A2 slots=4 on=linux
@@ -122,7 +122,7 @@ fn one_job_for_few_agents_brings_its_project_no_others() {
 }
 
 #[test]
-fn room_stays_kept_while_its_agent_is_away() {
+fn reservation_survives_a_brief_disconnect() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=2 cpu=500
@@ -142,7 +142,7 @@ fn room_stays_kept_while_its_agent_is_away() {
 }
 
 #[test]
-fn a_leg_that_waits_for_room_takes_no_other_one_s_turn() {
+fn matrix_job_waiting_for_capacity_does_not_block_its_siblings() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=1000
@@ -155,7 +155,7 @@ fn a_leg_that_waits_for_room_takes_no_other_one_s_turn() {
 }
 
 #[test]
-fn who_has_room_kept_gets_room_for_its_small_jobs_too() {
+fn project_with_a_reservation_still_runs_its_small_jobs() {
     check(
         "0s   agent A1 slots=8 cpu=4000
          0s   admit R1 long(cpu=1000) project=z
@@ -172,7 +172,7 @@ fn who_has_room_kept_gets_room_for_its_small_jobs_too() {
 }
 
 #[test]
-fn an_agent_that_is_full_just_then_is_tried_a_moment_later() {
+fn full_agent_is_reserved_once_it_has_a_free_slot() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=4000
@@ -193,7 +193,7 @@ fn an_agent_that_is_full_just_then_is_tried_a_moment_later() {
 }
 
 #[test]
-fn jobs_that_have_room_kept_do_not_take_each_others() {
+fn jobs_do_not_take_each_others_reservations() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=8 cpu=8000
@@ -214,7 +214,7 @@ fn jobs_that_have_room_kept_do_not_take_each_others() {
 }
 
 #[test]
-fn room_is_kept_while_the_clock_stands_still() {
+fn reservation_is_made_without_the_clock_advancing() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   admit R1 large(cpu=4000) project=one
@@ -225,7 +225,7 @@ fn room_is_kept_while_the_clock_stands_still() {
 }
 
 #[test]
-fn turns_decide_who_follows_a_job_that_is_as_large() {
+fn turn_order_decides_which_job_follows_an_equally_large_job() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   admit R1 a(cpu=4000) b(cpu=4000) c(cpu=4000) project=many
@@ -240,7 +240,7 @@ fn turns_decide_who_follows_a_job_that_is_as_large() {
 }
 
 #[test]
-fn two_large_jobs_hold_up_none_of_their_projects_small_ones() {
+fn two_large_jobs_do_not_block_their_projects_small_jobs() {
     check(
         "0s   agent A1 slots=8 cpu=4000
          0s   admit R1 long(cpu=1000) project=z
@@ -299,7 +299,7 @@ fn no_agent_stands_idle_for_hours() {
 }
 
 #[test]
-fn who_had_room_kept_and_failed_there_tries_another_agent() {
+fn job_that_failed_on_its_reserved_agent_tries_another() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   admit R1 a(cpu=1000) project=many
@@ -316,7 +316,7 @@ fn who_had_room_kept_and_failed_there_tries_another_agent() {
 }
 
 #[test]
-fn a_project_does_not_take_all_room_past_a_large_job_whose_turn_it_is() {
+fn small_jobs_do_not_fill_an_agent_on_a_large_jobs_turn() {
     check(
         "0s   agent A1 slots=8 cpu=4000
          0s   admit R1 a(cpu=4000) b(cpu=4000) project=many
@@ -329,7 +329,7 @@ fn a_project_does_not_take_all_room_past_a_large_job_whose_turn_it_is() {
 }
 
 #[test]
-fn jobs_count_for_turns_where_their_agent_is_away() {
+fn jobs_on_disconnected_agents_count_toward_turn_order() {
     check(
         "0s   agent A1 slots=4
          0s   agent A2 slots=1
@@ -341,7 +341,7 @@ fn jobs_count_for_turns_where_their_agent_is_away() {
 }
 
 #[test]
-fn an_agent_is_kept_for_a_while_though_nothing_happens_on_the_farm() {
+fn reservation_expires_even_without_new_proposals() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   admit R1 long(cpu=500) project=many
@@ -354,7 +354,7 @@ fn an_agent_is_kept_for_a_while_though_nothing_happens_on_the_farm() {
 }
 
 #[test]
-fn a_long_equal_job_elsewhere_keeps_no_large_job_from_room() {
+fn equally_large_job_on_another_agent_does_not_prevent_a_reservation() {
     check(
         "0s     agent A1 slots=8 cpu=4000
          0s     agent A2 slots=8 cpu=4000
@@ -370,7 +370,7 @@ fn a_long_equal_job_elsewhere_keeps_no_large_job_from_room() {
 }
 
 #[test]
-fn who_started_elsewhere_leaves_no_agent_kept_for_the_next_one() {
+fn reservation_is_not_passed_on_when_its_job_starts_elsewhere() {
     check(
         "0s     agent A1 slots=8 cpu=4000
          0s     agent A2 slots=8 cpu=4000
@@ -392,8 +392,8 @@ fn who_started_elsewhere_leaves_no_agent_kept_for_the_next_one() {
 }
 
 #[test]
-fn an_agent_is_kept_for_half_as_long_as_the_job_waits() {
-    let mut story = String::from(
+fn reservation_lasts_half_as_long_as_the_job_has_waited() {
+    let mut scenario = String::from(
         "0s     agent A1 slots=8 cpu=4000
          0s     admit R1 long(cpu=100) project=many
          0s     assign job-1 agent-1
@@ -402,16 +402,16 @@ fn an_agent_is_kept_for_half_as_long_as_the_job_waits() {
     );
     // Run one placement pass per minute, while no other job starts on the agent.
     for at in 3..500 {
-        story += &format!("{}s show place agent-1 ->\n", at * 60);
+        scenario += &format!("{}s show place agent-1 ->\n", at * 60);
     }
-    story += "30000s admit R3 small(cpu=1000) project=many
+    scenario += "30000s admit R3 small(cpu=1000) project=many
               30000s show place agent-1 ->
               39000s show place agent-1 -> job-3 agent-1";
-    check(&story);
+    check(&scenario);
 }
 
 #[test]
-fn who_follows_an_equal_job_is_not_passed_by_those_who_came_later() {
+fn job_following_an_equally_large_job_is_not_overtaken() {
     check(
         "0s     agent A1 slots=8 cpu=4000
          0s     agent A2 slots=8 cpu=4000

@@ -49,7 +49,7 @@ fn nothing_of_a_run_starts_before_it_is_sealed() {
 }
 
 #[test]
-fn a_key_is_in_a_run_once() {
+fn duplicate_job_key_is_rejected() {
     check(
         "0s  admit R1 a/0 a/0              -> ! the run already has a job with the key `a`
          0s  admit R1 a/0 a/1              -> run-1, dispatch
@@ -79,7 +79,7 @@ fn the_end_of_a_needed_job_leaves_a_plan_due() {
 }
 
 #[test]
-fn a_plan_that_saw_every_end_leaves_none_due() {
+fn plan_that_saw_all_finished_jobs_triggers_no_further_plan() {
     check(
         "0s  agent A1 slots=9
          0s  admit R1 more a(needed) b(needed)
@@ -116,28 +116,28 @@ fn an_empty_first_plan_is_followed_by_another_and_a_stuck_one_fails() {
 }
 
 #[test]
-fn a_run_that_is_full_ends_with_the_reason() {
+fn run_at_its_job_limit_can_still_report_a_planning_error() {
     let legs = (0..JOBS_PER_RUN_MAX - 1).map(|leg| format!("a/{leg}(skipped)"));
     let full = legs.collect::<Vec<_>>().join(" ");
     let refused = "! the number of jobs in the run is 25, but the limit is 24";
-    let story = |end: &str| {
+    let scenario = |end: &str| {
         format!(
             "0s  admit R1 more {full} b(skipped,needed)  -> run-1, plan run-1 r0
              1s  extend run-1 r=0 seen=1 c               -> {refused}
              {end}"
         )
     };
-    check(&story("2s  extend run-1 r=0 seen=1 plan/256(failed)  -> run-1 is failure"));
+    check(&scenario("2s  extend run-1 r=0 seen=1 plan/256(failed)  -> run-1 is failure"));
     // At feature level 1, the job that reports the error is not exempt from the limit.
     let end = format!(
         "2s  extend run-1 r=0 seen=1 plan/256(failed)  -> {refused}
          3s  extend run-1 r=0 seen=1 more              -> run-1 is failure"
     );
-    Stage::at_level(1).tell(&story(&end));
+    Stage::at_level(1).execute(&scenario(&end));
 }
 
 #[test]
-fn the_rest_of_a_plan_that_came_in_part_is_asked_for() {
+fn incomplete_plan_triggers_another_plan() {
     check(
         "0s  agent A1
          0s  admit R1 more                        -> run-1, plan run-1 r0
@@ -163,7 +163,7 @@ fn a_failure_fails_the_run_unless_its_job_may_fail() {
 }
 
 #[test]
-fn a_failing_leg_ends_the_others() {
+fn fail_fast_cancels_the_other_matrix_jobs() {
     check(
         "0s  agent A1 slots=2
          0s  admit R1 more a/0(fast) a/1(fast) a/2(fast) b(needed)
@@ -184,7 +184,7 @@ fn a_failing_leg_ends_the_others() {
 }
 
 #[test]
-fn a_failing_leg_that_may_fail_ends_nothing() {
+fn continue_on_error_does_not_trigger_fail_fast() {
     check(
         "0s  agent A1 slots=2
          0s  admit R1 a/0(fast,coe) a/1(fast)
@@ -195,7 +195,7 @@ fn a_failing_leg_that_may_fail_ends_nothing() {
 }
 
 #[test]
-fn a_cancel_ends_queued_jobs_and_asks_leased_ones() {
+fn cancellation_ends_queued_jobs_and_signals_leased_jobs() {
     check(
         "0s  agent A1
          0s  admit R1 a b
@@ -214,7 +214,7 @@ fn a_cancel_ends_queued_jobs_and_asks_leased_ones() {
 }
 
 #[test]
-fn a_cancel_makes_a_plan_that_knew_nothing_of_it_stale() {
+fn cancellation_invalidates_a_plan_in_flight() {
     check(
         "0s  agent A1
          0s  admit R1 more a(needed)
@@ -230,7 +230,7 @@ fn a_cancel_makes_a_plan_that_knew_nothing_of_it_stale() {
 }
 
 #[test]
-fn a_forced_cancel_lets_nothing_clean_up() {
+fn forced_cancellation_skips_cleanup_jobs() {
     check(
         "0s  agent A1
          0s  admit R1 more a(needed)
@@ -263,7 +263,7 @@ fn a_cancelled_run_that_was_never_sealed_ends_at_once() {
 }
 
 #[test]
-fn a_silent_agents_cancelled_job_ends_with_its_lease() {
+fn cancelled_job_on_a_lost_agent_ends_when_its_lease_expires() {
     check(
         "0s  agent A1
          0s  admit R1 a
@@ -275,7 +275,7 @@ fn a_silent_agents_cancelled_job_ends_with_its_lease() {
 }
 
 #[test]
-fn ended_runs_and_abandoned_ones_are_forgotten() {
+fn finished_and_abandoned_runs_can_be_removed() {
     check(
         "0s  agent A1
          0s  admit R1 a(skipped) b(fast,skipped)

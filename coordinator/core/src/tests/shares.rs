@@ -3,7 +3,7 @@
 use crate::testkit::{Stage, check};
 
 #[test]
-fn request_ids_expire_and_one_client_never_has_more_than_are_left() {
+fn request_ids_expire_and_are_limited_per_client() {
     check(
         "0s  admit R1
          0s  admit R2
@@ -22,29 +22,29 @@ fn request_ids_expire_and_one_client_never_has_more_than_are_left() {
 }
 
 #[test]
-fn who_has_more_request_ids_than_are_left_is_served_once_they_expire() {
+fn client_over_its_quota_is_served_once_request_ids_expire() {
     let mut stage = Stage::default();
     for id in 1..=12 {
         let by = if id > 8 { " by=you" } else { "" };
-        stage.tell(&format!("0s admit R{id}{by} -> run-{id}, run-{id} is success"));
+        stage.execute(&format!("0s admit R{id}{by} -> run-{id}, run-{id} is success"));
     }
-    stage.tell(
+    stage.execute(
         "23h admit R13 -> ! too many request ids: the farm holds 12 of at most 16, of which 8 are yours, and one client cannot hold more than remain free; request ids are retained for a day, so try again later
          24h admit R13 -> run-13, run-13 is success",
     );
 }
 
 #[test]
-fn in_a_group_with_older_replicas_who_comes_first_takes_all_request_ids() {
+fn one_client_can_use_all_request_ids_at_level_one() {
     let mut stage = Stage::at_level(1);
     for id in 1..=16 {
-        stage.tell(&format!("0s admit R{id} -> run-{id}, run-{id} is success"));
+        stage.execute(&format!("0s admit R{id} -> run-{id}, run-{id} is success"));
     }
-    stage.tell("0s admit R1 by=you -> ! too many request ids: the farm holds 16 of at most 16, of which 0 are yours, and one client cannot hold more than remain free; request ids are retained for a day, so try again later");
+    stage.execute("0s admit R1 by=you -> ! too many request ids: the farm holds 16 of at most 16, of which 0 are yours, and one client cannot hold more than remain free; request ids are retained for a day, so try again later");
 }
 
 #[test]
-fn a_client_with_endless_work_leaves_room_for_that_of_others() {
+fn busy_client_leaves_capacity_for_other_clients() {
     let many = jobs(24, "");
     check(&format!(
         "0s  admit R1 {many}
@@ -60,60 +60,60 @@ fn a_client_with_endless_work_leaves_room_for_that_of_others() {
 }
 
 #[test]
-fn ended_runs_give_way_before_anybody_is_refused() {
+fn finished_runs_are_evicted_before_new_runs_are_rejected() {
     let mut stage = Stage::default();
     let many = jobs(24, "(skipped)");
     for id in 1..=16 {
-        stage.tell(&format!("{id}m admit R{id} by=client-{id} project=p{id} {many}"));
+        stage.execute(&format!("{id}m admit R{id} by=client-{id} project=p{id} {many}"));
         let runs = stage.state.runs_to_retire(usize::MAX, 9);
         assert_eq!(runs.is_empty(), id < 4, "after run {id}: {runs:?}");
         for run in runs {
-            stage.tell(&format!("{id}m retire {run}\n{id}m show {run} -> gone"));
+            stage.execute(&format!("{id}m retire {run}\n{id}m show {run} -> gone"));
         }
     }
 }
 
 #[test]
-fn who_is_alone_gets_half_of_the_room_though_ended_runs_are_kept() {
+fn single_client_gets_half_the_capacity_despite_retained_runs() {
     let mut stage = Stage::default();
     let (ended, many) = (jobs(24, "(skipped)"), jobs(24, ""));
     for id in 1..=3 {
-        stage.tell(&format!("0s admit R{id} by=you {ended}"));
+        stage.execute(&format!("0s admit R{id} by=you {ended}"));
     }
     for id in 4..=6 {
-        stage.tell(&format!("{id}m admit R{id} {many}"));
+        stage.execute(&format!("{id}m admit R{id} {many}"));
         for run in stage.state.runs_to_retire(usize::MAX, 9) {
-            stage.tell(&format!("{id}m retire {run}"));
+            stage.execute(&format!("{id}m retire {run}"));
         }
     }
-    stage.tell("7m admit R7 a -> ! too many jobs and artifacts: the farm holds 72 of at most 108, of which 72 are yours, and one client cannot hold more than remain free; cancel some runs, or try again when some have finished");
+    stage.execute("7m admit R7 a -> ! too many jobs and artifacts: the farm holds 72 of at most 108, of which 72 are yours, and one client cannot hold more than remain free; cancel some runs, or try again when some have finished");
 }
 
 #[test]
-fn a_run_that_has_just_ended_is_known_though_much_goes_on() {
+fn just_finished_run_is_retained_under_load() {
     let mut stage = Stage::default();
     for id in 1..=4 {
-        stage.tell(&format!("0s admit R{id} by=client-{id} {}", jobs(24, "")));
+        stage.execute(&format!("0s admit R{id} by=client-{id} {}", jobs(24, "")));
     }
-    stage.tell("1m cancel run-1 C1 -> run-1 is cancelled, dispatch");
+    stage.execute("1m cancel run-1 C1 -> run-1 is cancelled, dispatch");
     assert!(stage.state.runs_to_retire(usize::MAX, 9).is_empty());
-    stage.tell("2m admit R9 by=you");
+    stage.execute("2m admit R9 by=you");
     assert_eq!(stage.state.runs_to_retire(usize::MAX, 9).len(), 1);
 }
 
 #[test]
-fn a_run_with_much_behind_it_is_forgotten_in_parts() {
+fn run_with_many_attempts_is_removed_in_batches() {
     let mut stage = Stage::default();
-    stage.tell("0s agent A1 slots=2\n0s admit R1 a(retry=9) b(retry=9)\n0s admit R2 a(skipped)");
+    stage.execute("0s agent A1 slots=2\n0s admit R1 a(retry=9) b(retry=9)\n0s admit R2 a(skipped)");
     for lease in (1..=6).step_by(2) {
         let next = lease + 1;
-        stage.tell(&format!(
+        stage.execute(&format!(
             "0s assign job-1 agent-1 job-2 agent-1
              0s complete L{lease} failure user
              0s complete L{next} failure user"
         ));
     }
-    stage.tell(
+    stage.execute(
         "1s  cancel run-1 C1            -> run-1 is cancelled
          1s  show attempts job-2        -> #1 user, #2 user, #3 user
          2s  retire run-1 run-2         -> nothing

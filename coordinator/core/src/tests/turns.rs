@@ -1,14 +1,14 @@
 //! Tests of the order of deployments, and of the requests that a rollback overtakes.
 
 use super::approvals::farm;
-use super::rollouts::{live, released, roll, way_back};
+use super::rollouts::{live, released, roll, rollback_target};
 use super::ways_back::two_live;
 
 const BY_CI: &str = "trust=trusted by=ci";
 
 #[test]
-fn a_leg_waits_for_the_one_before_it_whatever_that_waits_for() {
-    released().tell(&format!(
+fn sequential_matrix_job_waits_for_its_blocked_predecessor() {
+    released().execute(&format!(
         "0s environment dev
          {}
          2s admit R5 ship/0(to=staging,digest=b,max=1) ship/1(to=dev,digest=b,max=1) {BY_CI} group=g
@@ -24,9 +24,9 @@ fn a_leg_waits_for_the_one_before_it_whatever_that_waits_for() {
 }
 
 #[test]
-fn and_does_not_follow_one_that_was_cancelled_unless_they_do_not_fail_fast() {
+fn fail_fast_cancels_matrix_jobs_after_a_cancelled_deployment() {
     for (fast, queue) in [(",fast", ""), ("", "job-2")] {
-        farm().tell(&format!(
+        farm().execute(&format!(
             "0s environment staging wait=1h \n 0s environment dev
              1s admit R1 ship/0(to=staging,max=1{fast}) ship/1(to=dev,max=1{fast}) {BY_CI}
              2s environment staging wait=2h
@@ -36,8 +36,8 @@ fn and_does_not_follow_one_that_was_cancelled_unless_they_do_not_fail_fast() {
 }
 
 #[test]
-fn a_promotion_gives_way_to_a_newer_release_that_went_live_while_its_first_job_ran() {
-    released().tell(&format!(
+fn promotion_is_cancelled_if_a_newer_release_went_live_meanwhile() {
+    released().execute(&format!(
         "1s admit R4 check(needed) more {BY_CI}
          1s assign job-4 agent-1
          {}
@@ -51,8 +51,8 @@ fn a_promotion_gives_way_to_a_newer_release_that_went_live_while_its_first_job_r
 }
 
 #[test]
-fn also_where_an_earlier_promotion_has_deployed_the_newer_one_again() {
-    released().tell(&format!(
+fn promotion_is_cancelled_even_if_the_newer_release_was_redeployed() {
+    released().execute(&format!(
         "1s admit R4 check(needed) more {BY_CI}
          2s admit R5 check(needed) more {BY_CI}
          3s admit R6 ship(to=staging,digest=c,order=ci) {BY_CI}
@@ -69,8 +69,8 @@ fn also_where_an_earlier_promotion_has_deployed_the_newer_one_again() {
 }
 
 #[test]
-fn but_not_to_one_that_was_asked_for_before_it() {
-    released().tell(&format!(
+fn promotion_replaces_a_newer_release_that_was_requested_earlier() {
+    released().execute(&format!(
         "{}
          2s admit R5 check(needed) more {BY_CI}
          2s assign job-5 agent-1
@@ -84,8 +84,8 @@ fn but_not_to_one_that_was_asked_for_before_it() {
 }
 
 #[test]
-fn a_leg_that_is_next_is_not_passed_by_a_run_that_waits_for_its_group() {
-    farm().tell(&format!(
+fn next_matrix_job_is_not_overtaken_by_a_queued_run() {
+    farm().execute(&format!(
         "0s environment staging \n 0s environment production
          1s admit R1 ship/0(to=staging,max=1) ship/1(to=production,max=1) {BY_CI} group=g
          1s assign job-1 agent-1
@@ -96,8 +96,8 @@ fn a_leg_that_is_next_is_not_passed_by_a_run_that_waits_for_its_group() {
 }
 
 #[test]
-fn nor_where_its_own_run_waits_for_that_group_again() {
-    farm().tell(&format!(
+fn next_matrix_job_is_not_overtaken_while_its_run_rejoins() {
+    farm().execute(&format!(
         "0s environment staging approvals=1 of=ada \n 0s environment production
          1s admit R1 build ship/0(to=staging,max=1) ship/1(to=production,max=1) {BY_CI} group=g
          1s assign job-1 agent-1
@@ -114,8 +114,8 @@ fn nor_where_its_own_run_waits_for_that_group_again() {
 }
 
 #[test]
-fn but_by_one_that_gets_the_group_of_its_job() {
-    farm().tell(&format!(
+fn next_matrix_job_is_superseded_in_its_job_level_group() {
+    farm().execute(&format!(
         "0s environment staging \n 0s environment production
          1s admit R1 ship/0(to=staging,max=1) ship/1(to=production,max=1,group=g) {BY_CI}
          1s assign job-1 agent-1
@@ -125,8 +125,8 @@ fn but_by_one_that_gets_the_group_of_its_job() {
 }
 
 #[test]
-fn no_job_of_a_rollback_waits_in_a_queue_for_a_promotion_that_asks() {
-    two_live().tell(&format!(
+fn rollback_does_not_queue_behind_a_promotion_awaiting_approval() {
+    two_live().execute(&format!(
         "3s environment staging approvals=1 of=ada
          4s admit R6 migrate(to=staging) {BY_CI} group=g queues
          5s admit R7 migrate(to=staging,returning) {BY_CI} group=g queues
@@ -136,8 +136,8 @@ fn no_job_of_a_rollback_waits_in_a_queue_for_a_promotion_that_asks() {
 }
 
 #[test]
-fn but_for_a_rollback_that_was_ordered_before() {
-    two_live().tell(&format!(
+fn rollback_queues_behind_an_earlier_rollback() {
+    two_live().execute(&format!(
         "3s environment staging approvals=1 of=ada
          4s admit R6 migrate(to=staging,returning) {BY_CI} group=g queues
          5s admit R7 migrate(to=staging,returning) {BY_CI} group=g queues
@@ -149,10 +149,10 @@ fn but_for_a_rollback_that_was_ordered_before() {
 }
 
 #[test]
-fn legs_that_go_one_by_one_do_not_displace_each_other_in_their_group() {
+fn sequential_matrix_jobs_do_not_displace_each_other_in_a_group() {
     for flag in ["", ",cancels"] {
         let leg = |at| format!("a/{at}(max=1,group=g{flag})");
-        farm().tell(&format!(
+        farm().execute(&format!(
             "1s admit R1 {} {} {} {BY_CI}
              1s assign job-1 agent-1
              2s complete L1 success
@@ -165,8 +165,8 @@ fn legs_that_go_one_by_one_do_not_displace_each_other_in_their_group() {
 }
 
 #[test]
-fn a_queue_waits_for_a_run_that_came_back_behind_and_not_for_a_release_that_is_not_taken() {
-    farm().tell(&format!(
+fn queue_waits_for_rejoined_runs_but_not_for_ineligible_releases() {
+    farm().execute(&format!(
         "0s environment production approvals=1 of=ada
          1s admit R1 ship(to=production) {BY_CI} group=g queues
          2s admit R2 build ship(to=production) {BY_CI} group=g queues
@@ -180,7 +180,7 @@ fn a_queue_waits_for_a_run_that_came_back_behind_and_not_for_a_release_that_is_n
          6s complete L2 success
          6s show queue  -> job-3"
     ));
-    released().tell(&format!(
+    released().execute(&format!(
         "{}
          1h admit P1 ship(to=production,digest=a) {BY_CI} group=g queues
          1h admit P2 ship(to=production,digest=b) {BY_CI} group=g queues
@@ -190,8 +190,8 @@ fn a_queue_waits_for_a_run_that_came_back_behind_and_not_for_a_release_that_is_n
 }
 
 #[test]
-fn nor_does_a_run_wait_in_it_that_cannot_give_its_group_back() {
-    farm().tell(&format!(
+fn run_holding_a_lock_does_not_wait_for_earlier_requests() {
+    farm().execute(&format!(
         "0s environment production approvals=1 of=ada
          1s admit R1 ship(to=production) {BY_CI} group=g queues
          2s admit R2 c:(group=h,fast,needed) more {BY_CI} group=g queues
@@ -202,9 +202,9 @@ fn nor_does_a_run_wait_in_it_that_cannot_give_its_group_back() {
 }
 
 #[test]
-fn where_all_stay_in_line_none_passes_one_that_asks() {
+fn queue_max_waits_for_an_earlier_request_awaiting_approval() {
     for (of_job, of_run) in [(",group=g,queues", ""), ("", "group=g queues")] {
-        farm().tell(&format!(
+        farm().execute(&format!(
             "0s environment production approvals=1 of=ada
              1s admit R1 ship(to=production{of_job}) {BY_CI} {of_run}
              2s admit R2 ship(to=production{of_job}) {BY_CI} {of_run}
@@ -220,8 +220,8 @@ fn where_all_stay_in_line_none_passes_one_that_asks() {
 }
 
 #[test]
-fn where_all_stay_in_line_none_passes_one_that_waits_at_a_gate_which_it_has_not() {
-    farm().tell(&format!(
+fn queue_max_waits_for_an_earlier_run_at_another_environment() {
+    farm().execute(&format!(
         "0s environment canary approvals=1 of=ada \n 0s environment production approvals=1 of=ada
          1s admit R1 try(to=canary,needed) more {BY_CI} group=g queues
          2s admit R2 ship(to=production,group=j,queues) {BY_CI} group=g queues
@@ -241,13 +241,13 @@ fn where_all_stay_in_line_none_passes_one_that_waits_at_a_gate_which_it_has_not(
 }
 
 #[test]
-fn an_earlier_run_holds_a_later_one_until_the_same_job_has_been_at_that_environment() {
+fn earlier_run_blocks_a_later_run_while_it_may_still_deploy() {
     for (earlier, queue) in [
         ("ship(skipped) gate(to=canary,needed) more", ""),
         ("ship(to=canary,needed) more", ""),
         ("gate(to=canary)", "job-2"),
     ] {
-        farm().tell(&format!(
+        farm().execute(&format!(
             "0s environment canary approvals=1 of=ada \n 0s environment production
              1s admit R1 {earlier} {BY_CI} group=g queues
              2s admit R2 ship(to=production) {BY_CI} group=g queues
@@ -257,8 +257,8 @@ fn an_earlier_run_holds_a_later_one_until_the_same_job_has_been_at_that_environm
 }
 
 #[test]
-fn a_run_that_was_passed_in_its_group_does_not_deploy_over_the_later_one() {
-    farm().tell(&format!(
+fn overtaken_run_does_not_deploy_over_the_later_run() {
+    farm().execute(&format!(
         "0s environment canary wait=1h \n 0s environment production
          1s admit R1 try(to=canary,needed) more {BY_CI} group=g
          2s admit R2 ship(to=production) {BY_CI} group=g
@@ -274,13 +274,13 @@ fn a_run_that_was_passed_in_its_group_does_not_deploy_over_the_later_one() {
 }
 
 #[test]
-fn a_retry_goes_over_what_was_asked_for_before_it_and_not_after() {
+fn retry_overrides_earlier_deployments_but_not_later_ones() {
     let retry = "retry run-1 Q2 \n 3s extend run-1 r=2 seen=0 more";
     let later = format!(
         "admit R2 ship(to=production) {BY_CI} group=g \n 3s assign job-2 agent-1 \n 3s complete L1 success"
     );
     for (first, second, queue) in [(&*later, retry, "job-3 job-4"), (retry, &later, "job-4")] {
-        farm().tell(&format!(
+        farm().execute(&format!(
             "0s environment canary wait=1h \n 0s environment production \n 0s environment staging
              1s admit R1 try(to=canary,needed) more {BY_CI} group=g
              1s cancel run-1 Q1
@@ -297,9 +297,9 @@ fn a_retry_goes_over_what_was_asked_for_before_it_and_not_after() {
 }
 
 #[test]
-fn a_run_that_has_begun_keeps_its_place_in_line_unless_the_next_one_cancels() {
+fn started_run_stays_queued_unless_cancel_in_progress_is_set() {
     for (cancels, want) in [("", "queued"), ("cancels", "cancelled cancelled")] {
-        farm().tell(&format!(
+        farm().execute(&format!(
             "0s environment production approvals=1 of=ada
              1s admit R1 build ship(to=production) {BY_CI} group=g
              1s assign job-1 agent-1
@@ -314,9 +314,9 @@ fn a_run_that_has_begun_keeps_its_place_in_line_unless_the_next_one_cancels() {
 }
 
 #[test]
-fn a_promotion_supersedes_no_job_of_its_own() {
+fn promotion_does_not_supersede_jobs_of_its_own_run() {
     let flags = "to=staging,digest=a,order=ci,supersede";
-    released().tell(&format!(
+    released().execute(&format!(
         "1s admit R4 web({flags}) assets({flags},beside) {BY_CI}
          1s assign job-4 agent-1
          2s complete L4 success
@@ -325,8 +325,8 @@ fn a_promotion_supersedes_no_job_of_its_own() {
 }
 
 #[test]
-fn a_rollback_passes_what_has_not_begun() {
-    two_live().tell(&format!(
+fn rollback_overtakes_deployments_that_have_not_started() {
+    two_live().execute(&format!(
         "3s admit R6 ship(to=staging,digest=c) {BY_CI}
          4s admit R7 ship(to=staging,digest=a,back=ci) {BY_CI}
          4s show queue  -> job-7
@@ -335,12 +335,12 @@ fn a_rollback_passes_what_has_not_begun() {
          5s show live staging  -> a b(returned) a
          5s show queue  -> job-6"
     ));
-    two_live().tell(&format!(
+    two_live().execute(&format!(
         "3s admit R6 ship(to=staging,digest=c) {BY_CI}
          4s admit R7 ship(to=staging,digest=a,back=ci,supersede) {BY_CI}
          4s show job-6  -> cancelled cancelled"
     ));
-    two_live().tell(&format!(
+    two_live().execute(&format!(
         "3s admit R6 build {BY_CI} group=g queues
          3s admit R7 build {BY_CI} group=g queues
          4s admit R8 ship(to=staging,digest=a,back=ci) {BY_CI} group=g queues
@@ -351,11 +351,11 @@ fn a_rollback_passes_what_has_not_begun() {
 }
 
 #[test]
-fn a_rollback_that_is_stuck_knows_which_stuck_release_it_leaves() {
+fn stuck_rollback_remembers_the_stuck_release_it_was_leaving() {
     // Job 7 requests release `c` again, and request 5 is the rollback.
     let stuck = || {
         let mut stage = two_live();
-        stage.tell(&format!(
+        stage.execute(&format!(
             "{}
              3s complete L6 failure user
              4s admit R7 ship(to=staging,digest=c,order=ci) {BY_CI}
@@ -377,9 +377,9 @@ fn a_rollback_that_is_stuck_knows_which_stuck_release_it_leaves() {
         again("") + "\n 25h complete L8 success",
         "25h settle 5 new by=ci".to_owned(),
     ] {
-        stuck().tell(&format!("{way} \n 25h show job-7  -> cancelled cancelled"));
+        stuck().execute(&format!("{way} \n 25h show job-7  -> cancelled cancelled"));
     }
     let mut stage = stuck();
-    stage.tell("25h settle 5 old by=ci \n 25h show live staging  -> a b c [b returned]");
-    assert_eq!(way_back(&stage), "b");
+    stage.execute("25h settle 5 old by=ci \n 25h show live staging  -> a b c [b returned]");
+    assert_eq!(rollback_target(&stage), "b");
 }

@@ -21,7 +21,7 @@ const TWO_ATTEMPTS: &str = "
 #[test]
 fn every_attempt_counts_once_in_the_month_of_its_end_and_outlives_its_run() {
     let mut stage = Stage::default();
-    stage.tell(TWO_ATTEMPTS);
+    stage.execute(TWO_ATTEMPTS);
     let (now, run) = (stage.state.now(), RunId::from_counter(1));
     let project = stage.state.run(run).unwrap().definition.request.project.clone();
     stage.apply(now, Proposal::RetireRuns { runs: vec![run] }).unwrap();
@@ -34,16 +34,16 @@ fn every_attempt_counts_once_in_the_month_of_its_end_and_outlives_its_run() {
 }
 
 #[test]
-fn nothing_is_counted_while_the_first_version_may_come_back() {
+fn no_usage_is_recorded_at_level_one() {
     let mut stage = Stage::at_level(1);
-    stage.tell(TWO_ATTEMPTS);
+    stage.execute(TWO_ATTEMPTS);
     let refused = stage.apply(stage.state.now(), slots(&["spot"]));
     assert_eq!(refused, Err(Rejection::FeatureLevel { level: 2, current: 1 }));
     assert_eq!(stage.state.usage.len(), 0);
 }
 
 #[test]
-fn a_month_that_is_full_loses_no_time_and_the_oldest_months_go_first() {
+fn full_month_uses_an_overflow_row_and_old_months_are_evicted() {
     assert_eq!(USAGE_PER_MONTH_MAX, 5);
     let mut stage = Stage::default();
     let month = |number: u64| Timestamp::from_ms((number * 61 + 20) * 12 * 3_600_000);

@@ -1,25 +1,25 @@
 //! Tests of the live release and the rollback target after deployments without a rollout, retries,
 //! cancellations and manual resolution.
 
-use super::rollouts::{live, released, roll, way_back};
+use super::rollouts::{live, released, roll, rollback_target};
 use crate::testkit::Stage;
 
 /// A farm in which jobs 4 and 5 have made `a` and then `b` live in staging.
 pub(super) fn two_live() -> Stage {
     let mut stage = released();
-    stage.tell(&format!("{} \n {}", live("1s", 4, "digest=a"), live("2s", 5, "digest=b")));
+    stage.execute(&format!("{} \n {}", live("1s", 4, "digest=a"), live("2s", 5, "digest=b")));
     stage
 }
 
 #[test]
-fn a_rollback_that_is_finished_by_hand_is_one_and_a_retry_is_none() {
+fn stuck_rollback_can_be_settled_manually_but_not_retried() {
     let stuck = roll("3s", 6, "digest=a,back=ci", "shifting") + "\n 3s complete L6 failure user";
-    two_live().tell(&format!(
+    two_live().execute(&format!(
         "{stuck}
          4s settle 3 new by=ci
          4s show live staging  -> a b(returned) a [a live]"
     ));
-    two_live().tell(&format!(
+    two_live().execute(&format!(
         "{stuck}
          4s retry run-6 T1
          4s show why job-6  -> a rollback cannot be retried; run `stead rollback staging --to app@sha256:aaaaaaaa`"
@@ -27,8 +27,8 @@ fn a_rollback_that_is_finished_by_hand_is_one_and_a_retry_is_none() {
 }
 
 #[test]
-fn jobs_before_and_behind_a_rollout_do_not_make_its_release_live() {
-    two_live().tell(
+fn jobs_before_and_after_a_rollout_do_not_make_its_release_live() {
+    two_live().execute(
         "3s admit R6 more migrate(needed,to=staging,digest=c) seed(needed,to=staging,digest=c) trust=trusted by=ci
          3s assign job-6 agent-1
          3s complete L6 success
@@ -47,8 +47,8 @@ fn jobs_before_and_behind_a_rollout_do_not_make_its_release_live() {
 }
 
 #[test]
-fn a_job_that_is_no_deployment_changes_nothing_also_in_a_rollback() {
-    two_live().tell(&format!(
+fn auxiliary_job_changes_no_history_even_in_a_rollback() {
+    two_live().execute(&format!(
         "{}
          3s complete L6 failure user
          4s admit R7 migrate(to=staging,digest=b,beside,back=ci) trust=trusted by=ci
@@ -60,8 +60,8 @@ fn a_job_that_is_no_deployment_changes_nothing_also_in_a_rollback() {
 }
 
 #[test]
-fn what_was_live_before_such_a_job_stays_so() {
-    two_live().tell(
+fn release_that_was_already_live_stays_live_when_a_rollout_is_requested() {
+    two_live().execute(
         "3s admit R6 more migrate(needed,to=staging,digest=b) trust=trusted by=ci
          3s assign job-6 agent-1
          4s complete L6 success
@@ -71,28 +71,28 @@ fn what_was_live_before_such_a_job_stays_so() {
 }
 
 #[test]
-fn from_a_job_that_failed_without_a_rollout_the_way_back_is_what_is_live() {
+fn failed_deployment_without_a_rollout_rolls_back_to_the_live_release() {
     // In the second case, the failed job had the release that was already live.
     for (digest, want) in [("c", "b"), ("b", "a")] {
         let mut stage = two_live();
-        stage.tell(&format!(
+        stage.execute(&format!(
             "3s admit R6 ship(to=staging,digest={digest}) trust=trusted by=ci
              3s assign job-6 agent-1
              4s complete L6 failure user"
         ));
-        assert_eq!(way_back(&stage), want);
-        stage.tell(
+        assert_eq!(rollback_target(&stage), want);
+        stage.execute(
             "5s admit R7 ship(to=staging,digest=b,order=ci) trust=trusted by=ci
              5s assign job-7 agent-1
              5s complete L7 success",
         );
-        assert_eq!(way_back(&stage), "a");
+        assert_eq!(rollback_target(&stage), "a");
     }
 }
 
 #[test]
-fn a_promotion_that_is_cancelled_bars_nothing_that_was_good() {
-    two_live().tell(&format!(
+fn cancelled_promotion_does_not_mark_its_release_as_rolled_back() {
+    two_live().execute(&format!(
         "{}
          3s cancel run-6 C1
          3s phase L6 2 returned
@@ -102,9 +102,9 @@ fn a_promotion_that_is_cancelled_bars_nothing_that_was_good() {
 }
 
 #[test]
-fn a_retry_for_another_job_undoes_no_rollback() {
+fn retry_for_another_job_does_not_undo_a_rollback() {
     let mut stage = released();
-    stage.tell(&format!(
+    stage.execute(&format!(
         "{}
          2s admit R5 ship(to=staging,digest=b) other trust=trusted by=ci
          2s assign job-5 agent-1 job-6 agent-1
@@ -121,9 +121,9 @@ fn a_retry_for_another_job_undoes_no_rollback() {
 }
 
 #[test]
-fn what_passes_in_a_retry_does_not_speak_for_a_release_of_before_and_the_newest_run_counts() {
+fn retry_results_count_only_for_a_rebuilt_release() {
     let mut stage = released();
-    stage.tell(
+    stage.execute(
         "1s admit R4 test pack trust=trusted by=ci
          1s assign job-4 agent-1 job-5 agent-1
          1s complete L4 failure user
@@ -142,7 +142,7 @@ fn what_passes_in_a_retry_does_not_speak_for_a_release_of_before_and_the_newest_
         stage.state.find_release(project, None, named).expect(named).1.clone()
     };
     assert!(!stage.state.has_passed(&find(&stage, "sha256:dddddddd"), "test"));
-    stage.tell("4s extend run-4 r=1 pack \n 4s assign job-7 agent-1 \n 4s made L8 app d");
+    stage.execute("4s extend run-4 r=1 pack \n 4s assign job-7 agent-1 \n 4s made L8 app d");
     assert!(stage.state.has_passed(&find(&stage, "sha256:dddddddd"), "test"));
     assert_eq!(stage.state.releases(project).count(), 5, "it is the same one");
     assert_eq!(find(&stage, "app").definition.digest, "sha256:eeeeeeee");

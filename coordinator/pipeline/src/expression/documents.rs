@@ -11,48 +11,48 @@ use super::value::Value;
 
 /// Maximum number of cached documents. `CACHED_SIZE_RANGE` ends at 1 MiB, the maximum size of an
 /// output.
-const KEPT_MAX: usize = 4;
-const KEPT_BYTES: RangeInclusive<usize> = 512..=1 << 20;
+const ENTRIES_MAX: usize = 4;
+const CACHED_SIZE_RANGE: RangeInclusive<usize> = 512..=1 << 20;
 
 /// An LRU cache of JSON texts and their parsed values, most recently used first. Clones share the
 /// cache.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Documents(Arc<Mutex<VecDeque<Document>>>);
+pub(crate) struct JsonCache(Arc<Mutex<VecDeque<Document>>>);
 
 type Document = (Arc<str>, Value);
 
-impl Documents {
+impl JsonCache {
     /// Parses `text`, or returns the cached value. All callers share the same arrays and objects,
     /// so use `Value::deep_copy` wherever identity is observable.
     pub(super) fn read(&self, text: &Arc<str>) -> Result<Value, ExpressionError> {
-        if !KEPT_BYTES.contains(&text.len()) {
+        if !CACHED_SIZE_RANGE.contains(&text.len()) {
             return from_json(text);
         }
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = kept.iter().position(|(known, _)| Arc::ptr_eq(known, text) || known == text);
-        let value = match at.and_then(|at| kept.remove(at)) {
+        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let at = entries.iter().position(|(known, _)| Arc::ptr_eq(known, text) || known == text);
+        let value = match at.and_then(|at| entries.remove(at)) {
             Some((_, value)) => value,
             None => from_json(text)?,
         };
-        kept.push_front((text.clone(), value.clone()));
-        kept.truncate(KEPT_MAX);
+        entries.push_front((text.clone(), value.clone()));
+        entries.truncate(ENTRIES_MAX);
         Ok(value)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Contexts, Nothing, evaluate};
+    use super::super::{Contexts, NullHost, evaluate};
     use super::*;
 
     #[test]
-    fn a_text_is_read_once_and_nobody_can_tell() {
-        let mut contexts = Contexts::with(Documents::default());
+    fn json_is_parsed_once_without_changing_identity_comparisons() {
+        let mut contexts = Contexts::with_json_cache(JsonCache::default());
         for (name, json) in [("a", r#"[{"os": ["linux"]}]"#), ("b", r#"[{"os": ["plan9"]}]"#)] {
             contexts.set(name, Value::string(format!("{json:1000}")));
         }
-        contexts.set("matrix", evaluate("fromJSON(a)[0]", &contexts, &Nothing).unwrap());
-        let value = |expression| evaluate(expression, &contexts, &Nothing).unwrap();
+        contexts.set("matrix", evaluate("fromJSON(a)[0]", &contexts, &NullHost).unwrap());
+        let value = |expression| evaluate(expression, &contexts, &NullHost).unwrap();
         for (expression, want) in [
             ("fromJSON(a) == fromJSON(a)", "false"),
             ("fromJSON(a)[0].os == matrix.os", "false"),

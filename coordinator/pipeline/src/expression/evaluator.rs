@@ -6,22 +6,22 @@ use std::sync::Arc;
 use super::error::ExpressionError;
 use super::function::{self, Function};
 use super::lexer::Comparison;
-use super::memory::Memory;
+use super::memory::MemoryBudget;
 use super::parser::Expr;
 use super::value::{Array, Value, loosely_equal, order};
-use super::{Contexts, World};
+use super::{Contexts, ExpressionHost};
 
 pub(super) struct Evaluator<'a> {
     pub(super) contexts: &'a Contexts,
-    pub(super) world: &'a dyn World,
-    pub(super) memory: Memory,
+    pub(super) host: &'a dyn ExpressionHost,
+    pub(super) memory: MemoryBudget,
 }
 
 impl Evaluator<'_> {
     pub(super) fn evaluate(&self, tree: &Expr) -> Result<Value, ExpressionError> {
-        let value = self.shared(tree)?;
-        Ok(if self.contexts.documents.is_some() && is_of_json(tree) {
-            value.apart()
+        let value = self.evaluate_shared(tree)?;
+        Ok(if self.contexts.json_cache.is_some() && comes_from_json(tree) {
+            value.deep_copy()
         } else {
             value
         })
@@ -29,7 +29,7 @@ impl Evaluator<'_> {
 
     /// Evaluates `tree` without copying cached `fromJSON` results, which other evaluations may
     /// share. Use this only for a value that is about to be indexed or filtered.
-    fn shared(&self, tree: &Expr) -> Result<Value, ExpressionError> {
+    fn evaluate_shared(&self, tree: &Expr) -> Result<Value, ExpressionError> {
         let before = self.memory.live.get();
         let value = self.node(tree)?;
         // Release the operands' memory, and charge only for the result.
@@ -51,30 +51,30 @@ impl Evaluator<'_> {
             }
             Expr::Index { of, index } => {
                 let index = self.evaluate(index)?;
-                Ok(select(&self.shared(of)?, &index))
+                Ok(select(&self.evaluate_shared(of)?, &index))
             }
-            Expr::Filter { of } => Ok(filter(&self.shared(of)?)),
+            Expr::Filter { of } => Ok(filter(&self.evaluate_shared(of)?)),
             Expr::Not(operand) => Ok(Value::Bool(!self.evaluate(operand)?.is_truthy())),
             Expr::Compare { comparison, left, right } => {
                 let (left, right) = (self.evaluate(left)?, self.evaluate(right)?);
                 Ok(Value::Bool(compare(*comparison, &left, &right)))
             }
-            Expr::All(operands) => self.first(operands, false),
-            Expr::Any(operands) => self.first(operands, true),
+            Expr::All(operands) => self.short_circuit(operands, false),
+            Expr::Any(operands) => self.short_circuit(operands, true),
             Expr::Call { function: Function::Case, arguments, .. } => self.case(arguments),
             Expr::Call { function, arguments, .. } => {
                 let arguments: Result<Vec<_>, _> =
                     arguments.iter().map(|argument| self.evaluate(argument)).collect();
-                match (function, &arguments?[..], &self.contexts.documents) {
+                match (function, &arguments?[..], &self.contexts.json_cache) {
                     (Function::FromJson, [Value::String(text)], Some(known)) => known.read(text),
-                    (_, all, _) => function::call(*function, all, self.world, &self.memory),
+                    (_, all, _) => function::call(*function, all, self.host, &self.memory),
                 }
             }
         }
     }
 
     /// Returns the first operand whose truthiness equals `wanted`, or else the last operand.
-    fn first(&self, operands: &[Expr], wanted: bool) -> Result<Value, ExpressionError> {
+    fn short_circuit(&self, operands: &[Expr], wanted: bool) -> Result<Value, ExpressionError> {
         let mut last = Value::Null;
         for operand in operands {
             last = self.evaluate(operand)?;
@@ -103,9 +103,9 @@ impl Evaluator<'_> {
 }
 
 /// Whether `tree` yields the result of `fromJSON`, or part of that result.
-fn is_of_json(tree: &Expr) -> bool {
+fn comes_from_json(tree: &Expr) -> bool {
     match tree {
-        Expr::Index { of, .. } | Expr::Filter { of } => is_of_json(of),
+        Expr::Index { of, .. } | Expr::Filter { of } => comes_from_json(of),
         _ => matches!(tree, Expr::Call { function: Function::FromJson, .. }),
     }
 }
@@ -169,11 +169,11 @@ fn compare(comparison: Comparison, left: &Value, right: &Value) -> bool {
 /// they are shared with the contexts.
 fn size(value: &Value) -> usize {
     /// Overhead of a .NET object, in bytes.
-    const OBJECT: usize = 24;
+    const OBJECT_OVERHEAD: usize = 24;
     match value {
-        Value::Null | Value::Bool(_) | Value::Number(_) => OBJECT,
-        Value::String(string) => OBJECT + 2 * string.chars().count(),
-        Value::Array(array) => OBJECT + array.items.len() * size_of::<Value>(),
-        Value::Object(object) => OBJECT + object.len() * 4 * size_of::<Value>(),
+        Value::Null | Value::Bool(_) | Value::Number(_) => OBJECT_OVERHEAD,
+        Value::String(string) => OBJECT_OVERHEAD + 2 * string.chars().count(),
+        Value::Array(array) => OBJECT_OVERHEAD + array.items.len() * size_of::<Value>(),
+        Value::Object(object) => OBJECT_OVERHEAD + object.len() * 4 * size_of::<Value>(),
     }
 }

@@ -2,9 +2,9 @@
 
 use std::ops::RangeInclusive;
 
-use super::World;
+use super::ExpressionHost;
 use super::error::ExpressionError;
-use super::memory::Memory;
+use super::memory::MemoryBudget;
 use super::value::{Value, fold_case, loosely_equal};
 
 /// Maximum number of arguments in a call, as on GitHub.
@@ -28,7 +28,7 @@ pub(crate) enum Function {
 }
 
 /// The name and arity of each function. Error messages list the functions in this order.
-const KNOWN: [(&str, Function, RangeInclusive<usize>); 13] = [
+const SIGNATURES: [(&str, Function, RangeInclusive<usize>); 13] = [
     ("always", Function::Always, 0..=0),
     ("cancelled", Function::Cancelled, 0..=0),
     ("case", Function::Case, 3..=ARGUMENTS_MAX),
@@ -46,7 +46,7 @@ const KNOWN: [(&str, Function, RangeInclusive<usize>); 13] = [
 
 impl Function {
     /// Whether the function's result can contain text from its arguments.
-    pub(crate) const fn gives_text(self) -> bool {
+    pub(crate) const fn propagates_text(self) -> bool {
         matches!(self, Self::Case | Self::Format | Self::FromJson | Self::Join | Self::ToJson)
     }
 
@@ -79,13 +79,14 @@ impl Functions {
 
     /// The names of the available functions.
     pub(crate) fn names(self) -> impl Iterator<Item = &'static str> {
-        KNOWN.into_iter().map(|(name, ..)| name).filter(move |name| self.find(name).is_some())
+        SIGNATURES.into_iter().map(|(name, ..)| name).filter(move |name| self.find(name).is_some())
     }
 
     /// Looks up an available function by its case-insensitive name. Returns the function and its
     /// arity.
     pub(super) fn find(self, name: &str) -> Option<(Function, RangeInclusive<usize>)> {
-        let (_, function, arity) = KNOWN.into_iter().find(|it| it.0.eq_ignore_ascii_case(name))?;
+        let (_, function, arity) =
+            SIGNATURES.into_iter().find(|it| it.0.eq_ignore_ascii_case(name))?;
         if function == Function::HashFiles && !self.hash_files {
             return None;
         }
@@ -102,18 +103,22 @@ impl Functions {
 pub(super) fn call(
     function: Function,
     arguments: &[Value],
-    world: &dyn World,
-    memory: &Memory,
+    host: &dyn ExpressionHost,
+    memory: &MemoryBudget,
 ) -> Result<Value, ExpressionError> {
     let argument = |at: usize| arguments.get(at).unwrap_or(&Value::Null);
     let texts = || arguments.iter().map(Value::to_text).collect::<Vec<_>>();
     let value = match function {
         Function::Contains => Value::Bool(contains(argument(0), argument(1))),
         Function::StartsWith => {
-            Value::Bool(in_any_case(argument(0), argument(1), |text, part| text.starts_with(part)))
+            Value::Bool(test_ignoring_case(argument(0), argument(1), |text, part| {
+                text.starts_with(part)
+            }))
         }
         Function::EndsWith => {
-            Value::Bool(in_any_case(argument(0), argument(1), |text, part| text.ends_with(part)))
+            Value::Bool(test_ignoring_case(argument(0), argument(1), |text, part| {
+                text.ends_with(part)
+            }))
         }
         Function::Format => {
             let format = argument(0).to_text();
@@ -123,12 +128,12 @@ pub(super) fn call(
         Function::ToJson => Value::string(argument(0).to_pretty_json()),
         Function::FromJson => from_json(&argument(0).to_text())?,
         Function::HashFiles => {
-            Value::string(world.hash_files(&texts()).map_err(ExpressionError::evaluation)?)
+            Value::string(host.hash_files(&texts()).map_err(ExpressionError::evaluation)?)
         }
         Function::Always => Value::Bool(true),
-        Function::Cancelled => Value::Bool(world.cancelled()),
-        Function::Failure => Value::Bool(world.failure(&texts())),
-        Function::Success => Value::Bool(world.success(&texts())),
+        Function::Cancelled => Value::Bool(host.cancelled()),
+        Function::Failure => Value::Bool(host.failure(&texts())),
+        Function::Success => Value::Bool(host.success(&texts())),
         Function::Case => Value::Null,
     };
     Ok(value)
@@ -137,12 +142,12 @@ pub(super) fn call(
 fn contains(search: &Value, item: &Value) -> bool {
     match search {
         Value::Array(array) => array.items().iter().any(|member| loosely_equal(item, member)),
-        _ => in_any_case(search, item, |text, part| text.contains(part)),
+        _ => test_ignoring_case(search, item, |text, part| text.contains(part)),
     }
 }
 
 /// Applies `test` to both values as case-folded strings. Returns false for arrays and objects.
-fn in_any_case(text: &Value, part: &Value, test: fn(&str, &str) -> bool) -> bool {
+fn test_ignoring_case(text: &Value, part: &Value, test: fn(&str, &str) -> bool) -> bool {
     let primitive = text.is_primitive() && part.is_primitive();
     primitive && test(&fold_case(&text.to_text()), &fold_case(&part.to_text()))
 }
@@ -152,7 +157,7 @@ fn in_any_case(text: &Value, part: &Value, test: fn(&str, &str) -> bool) -> bool
 fn format_text(
     format: &str,
     arguments: &[Value],
-    memory: &Memory,
+    memory: &MemoryBudget,
 ) -> Result<String, ExpressionError> {
     let invalid = || {
         let message = format!("The following format string is invalid: {format}");
@@ -195,7 +200,7 @@ fn format_text(
 fn join(
     items: &Value,
     separator: Option<&Value>,
-    memory: &Memory,
+    memory: &MemoryBudget,
 ) -> Result<String, ExpressionError> {
     let Value::Array(array) = items else {
         return Ok(if items.is_primitive() { items.to_text() } else { String::new() });

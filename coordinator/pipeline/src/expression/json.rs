@@ -32,7 +32,7 @@ fn strict(text: &str) -> String {
     while let Some(first) = rest.chars().next() {
         let mut after = &rest[first.len_utf8()..];
         match first {
-            '"' | '\'' => after = quoted(after, first, &mut strict),
+            '"' | '\'' => after = copy_string_literal(after, first, &mut strict),
             '/' if after.starts_with('/') => after = after.trim_start_matches(|it| it != '\n'),
             '/' if after.starts_with('*') => {
                 after = after[1..].split_once("*/").map_or("", |it| it.1);
@@ -71,7 +71,7 @@ fn strict(text: &str) -> String {
 
 /// Appends a string literal to `strict`. `text` starts just after the opening `quote`. Returns the
 /// text after the closing quote.
-fn quoted<'a>(text: &'a str, quote: char, strict: &mut String) -> &'a str {
+fn copy_string_literal<'a>(text: &'a str, quote: char, strict: &mut String) -> &'a str {
     let mut characters = text.chars();
     strict.push('"');
     while let Some(character) = characters.next() {
@@ -107,7 +107,7 @@ mod tests {
     use crate::expression::Value;
 
     #[test]
-    fn what_githubs_runner_reads_is_read() {
+    fn accepts_the_json_dialect_of_githubs_runner() {
         let shown = |json| Value::from_json(&json).to_pretty_json();
         for (text, same) in [
             ("['a', 'b \"c\" \\' é']", r#"["a", "b \"c\" ' é"]"#),

@@ -168,7 +168,7 @@ impl Lexer<'_> {
     fn word(&mut self) -> Result<(), ExpressionError> {
         let end = self.end(|c| !is_boundary(c));
         let text = self.text(end);
-        if !is_word(&text) {
+        if !is_identifier(&text) {
             return Err(self.unexpected(end));
         }
         let after_dot =
@@ -213,7 +213,7 @@ fn is_boundary(c: char) -> bool {
 }
 
 /// Whether `text` is a valid name for a context, function or property.
-pub(crate) fn is_word(text: &str) -> bool {
+pub(crate) fn is_identifier(text: &str) -> bool {
     let mut chars = text.chars();
     let first = chars.next().is_some_and(|c| c.is_ascii_alphabetic() || c == '_');
     first && chars.all(|c| c.is_ascii_alphanumeric() || c == '_' || c == '-')

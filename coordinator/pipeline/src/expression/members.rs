@@ -24,11 +24,11 @@ impl Members {
     /// `${{ }}` is optional. Malformed expressions are ignored, because they cannot be evaluated
     /// either.
     pub(crate) fn read(&mut self, text: &str, is_condition: bool, context: &str) {
-        self.read_beyond(None, text, is_condition, context);
+        self.read_ignoring_property(None, text, is_condition, context);
     }
 
     /// Like `read`, but ignores accesses that read only the given `property` of a member.
-    pub(crate) fn read_beyond(
+    pub(crate) fn read_ignoring_property(
         &mut self,
         property: Option<&str>,
         text: &str,
@@ -45,7 +45,7 @@ impl Members {
         }
     }
 
-    fn read_expression(&mut self, source: &str, context: &str, beyond: Option<&str>) {
+    fn read_expression(&mut self, source: &str, context: &str, ignored_property: Option<&str>) {
         // Fast path: most expressions do not mention the context.
         if !source
             .as_bytes()
@@ -61,9 +61,10 @@ impl Members {
             if is_property || !is_it {
                 continue;
             }
-            let (name, rest) = accessed(&tokens[at + 1..]);
+            let (name, rest) = split_accessor(&tokens[at + 1..]);
             match name {
-                _ if beyond.is_some() && accessed(rest).0.as_deref() == beyond => (),
+                _ if ignored_property.is_some()
+                    && split_accessor(rest).0.as_deref() == ignored_property => {}
                 Some(name) => drop(self.named.insert(name)),
                 None => self.all = true,
             }
@@ -73,7 +74,7 @@ impl Members {
 
 /// Parses a leading `.name`, `['name']` or `.*`. Returns the lowercase name, if any, and the
 /// remaining tokens.
-fn accessed(tokens: &[Token]) -> (Option<String>, &[Token]) {
+fn split_accessor(tokens: &[Token]) -> (Option<String>, &[Token]) {
     match tokens {
         [dot, word, rest @ ..] if is(dot, Symbol::Dot) => {
             ((word.kind == TokenKind::Word).then(|| word.text.to_lowercase()), rest)
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_members_that_a_text_reads_are_found_however_they_are_written() {
+    fn finds_members_in_every_access_syntax() {
         for (text, want) in [
             ("secrets.A", ""),
             ("${{ secrets.A }}-${{ Secrets . b }}", "a b"),

@@ -7,12 +7,12 @@ use super::error::ExpressionError;
 /// Tracks the bytes held by an evaluation's live values. Sizes are counted as in .NET, at two bytes
 /// per character, so that the limit rejects the same expressions as GitHub does.
 #[derive(Debug)]
-pub(super) struct Memory {
+pub(super) struct MemoryBudget {
     max: usize,
     pub(super) live: Cell<usize>,
 }
 
-impl Memory {
+impl MemoryBudget {
     pub(super) fn new(max: usize) -> Self {
         Self { max, live: Cell::new(0) }
     }

@@ -16,21 +16,21 @@ mod unknown;
 mod value;
 mod why;
 
-pub(crate) use documents::Documents;
+pub(crate) use documents::JsonCache;
 use evaluator::Evaluator;
 use function::Functions;
-pub(crate) use lexer::{LENGTH_MAX, is_word};
+pub(crate) use lexer::{LENGTH_MAX, is_identifier};
 pub(crate) use members::Members;
-use memory::Memory;
+use memory::MemoryBudget;
 use parser::Scope;
 use template::{ConditionText, Piece};
 
 pub use error::{ErrorKind, ExpressionError};
 pub use json::read as read_json;
-pub(crate) use unknown::could_hold;
+pub(crate) use unknown::could_be_true;
 pub use value::{Array, Object, Value};
 pub(crate) use value::{fold_case, loosely_equal};
-pub(crate) use why::why_false;
+pub(crate) use why::explain_false;
 
 /// The combined status of the preceding steps or jobs, as tested by `success()`, `failure()` and
 /// `cancelled()`.
@@ -43,7 +43,7 @@ pub enum Status {
 }
 
 /// Supplies the external state that the status functions and `hashFiles` depend on.
-pub trait World {
+pub trait ExpressionHost {
     /// On an agent, the status of the current job. In the planner, the combined status of all
     /// direct and transitive `needs`.
     fn status(&self) -> Status;
@@ -76,9 +76,9 @@ pub trait World {
 
 /// The host for expressions that have no access to a status or to files, which means outside steps
 /// and a job's `if`.
-pub(crate) struct Nothing;
+pub(crate) struct NullHost;
 
-impl World for Nothing {
+impl ExpressionHost for NullHost {
     fn status(&self) -> Status {
         Status::Success
     }
@@ -93,7 +93,7 @@ impl World for Nothing {
 #[derive(Clone, Debug, Default)]
 pub struct Contexts {
     named: Vec<(String, Value)>,
-    documents: Option<Documents>,
+    json_cache: Option<JsonCache>,
 }
 
 impl Contexts {
@@ -102,8 +102,8 @@ impl Contexts {
     }
 
     /// Creates an empty set of contexts in which `fromJSON` uses the given cache.
-    pub(crate) const fn with(documents: Documents) -> Self {
-        Self { named: Vec::new(), documents: Some(documents) }
+    pub(crate) const fn with_json_cache(documents: JsonCache) -> Self {
+        Self { named: Vec::new(), json_cache: Some(documents) }
     }
 
     /// Sets a context, replacing any existing context with that name. Names are case-insensitive.
@@ -145,20 +145,20 @@ const TEMPLATE_BYTES_MAX: usize = 10 << 20;
 pub fn evaluate(
     expression: &str,
     contexts: &Contexts,
-    world: &dyn World,
+    host: &dyn ExpressionHost,
 ) -> Result<Value, ExpressionError> {
-    evaluate_within(expression, contexts, world, EXPRESSION_BYTES_MAX)
+    evaluate_with_limit(expression, contexts, host, EXPRESSION_BYTES_MAX)
 }
 
-fn evaluate_within(
+fn evaluate_with_limit(
     expression: &str,
     contexts: &Contexts,
-    world: &dyn World,
+    host: &dyn ExpressionHost,
     bytes_max: usize,
 ) -> Result<Value, ExpressionError> {
     match parse(expression, contexts)? {
         None => Ok(Value::Null),
-        Some(tree) => evaluate_tree(expression, &tree, contexts, world, bytes_max),
+        Some(tree) => evaluate_tree(expression, &tree, contexts, host, bytes_max),
     }
 }
 
@@ -171,10 +171,10 @@ fn evaluate_tree(
     expression: &str,
     tree: &parser::Expr,
     contexts: &Contexts,
-    world: &dyn World,
+    host: &dyn ExpressionHost,
     bytes_max: usize,
 ) -> Result<Value, ExpressionError> {
-    let evaluator = Evaluator { contexts, world, memory: Memory::new(bytes_max) };
+    let evaluator = Evaluator { contexts, host, memory: MemoryBudget::new(bytes_max) };
     evaluator.evaluate(tree).map_err(|error| error.within(expression, 0))
 }
 
@@ -187,11 +187,11 @@ fn evaluate_tree(
 pub fn interpolate(
     text: &str,
     contexts: &Contexts,
-    world: &dyn World,
+    host: &dyn ExpressionHost,
 ) -> Result<Value, ExpressionError> {
     let pieces = template::pieces(text)?;
     let value = |source: &str, start| {
-        evaluate_within(source, contexts, world, TEMPLATE_BYTES_MAX)
+        evaluate_with_limit(source, contexts, host, TEMPLATE_BYTES_MAX)
             .map_err(|error| error.within(source, start))
     };
     if let [Piece::Expression { source, start }] = pieces.as_slice() {
@@ -213,11 +213,14 @@ pub fn interpolate(
     Ok(Value::string(whole))
 }
 
-fn mixed_asks_for_status(text: &str, contexts: &Contexts) -> Result<bool, ExpressionError> {
+fn template_calls_status_function(
+    text: &str,
+    contexts: &Contexts,
+) -> Result<bool, ExpressionError> {
     for piece in template::pieces(text)? {
         if let Piece::Expression { source, start } = piece {
             let tree = parse(source, contexts).map_err(|error| error.within(source, start))?;
-            if tree.is_some_and(|tree| tree.asks_for_status()) {
+            if tree.is_some_and(|tree| tree.calls_status_function()) {
                 return Ok(true);
             }
         }
@@ -234,24 +237,24 @@ fn mixed_asks_for_status(text: &str, contexts: &Contexts) -> Result<bool, Expres
 pub fn condition(
     text: &str,
     contexts: &Contexts,
-    world: &dyn World,
+    host: &dyn ExpressionHost,
 ) -> Result<bool, ExpressionError> {
     let (source, start) = match template::condition_text(text)? {
-        ConditionText::Empty => return Ok(world.success(&[])),
+        ConditionText::Empty => return Ok(host.success(&[])),
         ConditionText::Expression { source, start } => (source, start),
         ConditionText::Mixed => {
-            let starts = mixed_asks_for_status(text, contexts)? || world.success(&[]);
-            return Ok(starts && interpolate(text, contexts, world)?.is_truthy());
+            let starts = template_calls_status_function(text, contexts)? || host.success(&[]);
+            return Ok(starts && interpolate(text, contexts, host)?.is_truthy());
         }
     };
     let value = || {
         let Some(tree) = parse(source, contexts)? else {
-            return Ok(world.success(&[]));
+            return Ok(host.success(&[]));
         };
-        if !tree.asks_for_status() && !world.success(&[]) {
+        if !tree.calls_status_function() && !host.success(&[]) {
             return Ok(false);
         }
-        let value = evaluate_tree(source, &tree, contexts, world, TEMPLATE_BYTES_MAX)?;
+        let value = evaluate_tree(source, &tree, contexts, host, TEMPLATE_BYTES_MAX)?;
         Ok(value.is_truthy())
     };
     value().map_err(|error: ExpressionError| error.within(source, start))
@@ -267,11 +270,11 @@ pub fn entries(
     name: &str,
     text: &str,
     contexts: &Contexts,
-    world: &dyn World,
+    host: &dyn ExpressionHost,
 ) -> Result<Vec<(String, String)>, ExpressionError> {
-    let value = interpolate(text, contexts, world)?;
+    let value = interpolate(text, contexts, host)?;
     if !template::is_insert(name) {
-        return Ok(vec![(interpolate(name, contexts, world)?.to_text(), value.to_text())]);
+        return Ok(vec![(interpolate(name, contexts, host)?.to_text(), value.to_text())]);
     }
     let Value::Object(object) = &value else {
         let message =
@@ -290,15 +293,15 @@ pub fn entries(
 pub fn stage_condition(
     text: &str,
     contexts: &Contexts,
-    world: &dyn World,
+    host: &dyn ExpressionHost,
 ) -> Result<bool, ExpressionError> {
     match template::condition_text(text)? {
         ConditionText::Empty => Ok(true),
         ConditionText::Expression { source, start } => {
-            let value = evaluate_within(source, contexts, world, TEMPLATE_BYTES_MAX);
+            let value = evaluate_with_limit(source, contexts, host, TEMPLATE_BYTES_MAX);
             Ok(value.map_err(|error| error.within(source, start))?.is_truthy())
         }
-        ConditionText::Mixed => Ok(interpolate(text, contexts, world)?.is_truthy()),
+        ConditionText::Mixed => Ok(interpolate(text, contexts, host)?.is_truthy()),
     }
 }
 

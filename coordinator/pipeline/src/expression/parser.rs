@@ -97,7 +97,7 @@ impl Parser<'_> {
             operands.push(next);
         }
         let tree = if symbol == Symbol::And { Expr::All(operands) } else { Expr::Any(operands) };
-        self.deeper(tree, depth)
+        self.with_depth(tree, depth)
     }
 
     fn equality(&mut self) -> Parsed {
@@ -117,7 +117,7 @@ impl Parser<'_> {
             let (right, right_depth) = operand(self)?;
             let (left, right) = (Box::new(tree), Box::new(right));
             (tree, depth) =
-                self.deeper(Expr::Compare { comparison, left, right }, depth.max(right_depth))?;
+                self.with_depth(Expr::Compare { comparison, left, right }, depth.max(right_depth))?;
         }
         Ok((tree, depth))
     }
@@ -127,7 +127,7 @@ impl Parser<'_> {
             return self.access();
         }
         let (tree, depth) = self.nested(Self::unary)?;
-        self.deeper(Expr::Not(Box::new(tree)), depth)
+        self.with_depth(Expr::Not(Box::new(tree)), depth)
     }
 
     /// Parses a primary expression followed by any property accesses, indexes and filters.
@@ -146,7 +146,7 @@ impl Parser<'_> {
             } else {
                 return Ok((tree, depth));
             };
-            (tree, depth) = self.deeper(of, depth)?;
+            (tree, depth) = self.with_depth(of, depth)?;
         }
     }
 
@@ -235,7 +235,7 @@ impl Parser<'_> {
             let what = "Even number of parameters supplied, requires an odd number of parameters";
             return Err(error(what, name));
         }
-        self.deeper(Expr::Call { function, arguments }, depth)
+        self.with_depth(Expr::Call { function, arguments }, depth)
     }
 
     /// Runs `parse` one nesting level deeper, enforcing `DEPTH_MAX`.
@@ -251,7 +251,7 @@ impl Parser<'_> {
 
     /// Pairs `tree` with its depth, which is one more than its children's `depth`. Enforces
     /// `DEPTH_MAX`.
-    fn deeper(&self, tree: Expr, depth: usize) -> Parsed {
+    fn with_depth(&self, tree: Expr, depth: usize) -> Parsed {
         if depth >= DEPTH_MAX { Err(self.too_deep()) } else { Ok((tree, depth + 1)) }
     }
 
@@ -319,7 +319,7 @@ impl Expr {
 
     /// Whether the expression calls a status function. A function name inside a string literal does
     /// not count.
-    pub(crate) fn asks_for_status(&self) -> bool {
+    pub(crate) fn calls_status_function(&self) -> bool {
         let mut found = false;
         self.visit(&mut |node| {
             found |= matches!(node, Self::Call { function, .. } if function.is_status());

@@ -62,7 +62,7 @@ pub(crate) fn pieces(text: &str) -> Result<Vec<Piece<'_>>, ExpressionError> {
 }
 
 /// Whether `text` consists of exactly one expression. Also true if `text` is malformed.
-pub(crate) fn may_be_lone(text: &str) -> bool {
+pub(crate) fn may_be_single_expression(text: &str) -> bool {
     matches!(pieces(text).as_deref(), Ok([Piece::Expression { .. }]) | Err(_))
 }
 

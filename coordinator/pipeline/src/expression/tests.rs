@@ -4,10 +4,10 @@
 use proptest::prelude::*;
 use serde_json::json;
 
-use super::{Contexts, ErrorKind, Status, Value, World, condition, evaluate, interpolate};
+use super::{Contexts, ErrorKind, ExpressionHost, Status, Value, condition, evaluate, interpolate};
 
 #[test]
-fn operators_coerce_as_they_do_elsewhere() {
+fn operators_coerce_types_like_github() {
     check(&[
         ("'ABC' == 'abc'", "true"),
         ("'1' == 1", "true"),
@@ -57,7 +57,7 @@ fn access_finds_properties_indexes_and_filters() {
 }
 
 #[test]
-fn functions_work_in_any_case() {
+fn function_names_are_case_insensitive() {
     check(&[
         ("CONTAINS('Hello', 'ELL')", "true"),
         ("startsWith('Hello', 'he') && endsWith('Hello', 'LO')", "true"),
@@ -79,7 +79,7 @@ fn functions_work_in_any_case() {
 }
 
 #[test]
-fn mistakes_have_a_kind_and_a_position() {
+fn errors_have_a_kind_and_a_position() {
     for (expression, kind, position, message) in [
         ("1 == ", ErrorKind::Parsing, 2, "Unexpected end of expression: '=='"),
         ("a.b", ErrorKind::Parsing, 0, "Unrecognized named-value: 'a'"),
@@ -104,7 +104,7 @@ fn mistakes_have_a_kind_and_a_position() {
             "case predicate must evaluate to a boolean value",
         ),
     ] {
-        let error = evaluate(expression, &contexts(), &Told(Status::Success)).unwrap_err();
+        let error = evaluate(expression, &contexts(), &FakeHost(Status::Success)).unwrap_err();
         let found = (error.kind, error.position, error.message.as_str());
         assert_eq!(found, (kind, position, message), "{expression}");
     }
@@ -120,8 +120,9 @@ fn depth_length_and_memory_are_bounded() {
     assert_eq!(failure(&nested("toJSON(", ")", 60)), depth);
     assert_eq!(failure(&format!("list{}", ".a".repeat(60))), depth);
     assert_eq!(failure(&format!("1{}", " == 1".repeat(60))), depth);
-    evaluate(&nested("(", ")", 40), &contexts(), &Told(Status::Success)).unwrap();
-    evaluate(&format!("1{}", " || 1".repeat(2_000)), &contexts(), &Told(Status::Success)).unwrap();
+    evaluate(&nested("(", ")", 40), &contexts(), &FakeHost(Status::Success)).unwrap();
+    evaluate(&format!("1{}", " || 1".repeat(2_000)), &contexts(), &FakeHost(Status::Success))
+        .unwrap();
     assert_eq!(failure(&"1".repeat(21_001)), "Exceeded max expression length 21000");
     let memory = "The maximum allowed memory size was exceeded";
     let tens = |inner: &str| format!("format('{}', {inner})", "{0}".repeat(10));
@@ -141,15 +142,15 @@ fn a_text_that_is_one_expression_keeps_its_type() {
         ("${{ 'it''s' }}!", "'it''s!'"),
         ("$ {{ 1 }} }}", "'$ {{ 1 }} }}'"),
     ] {
-        let value = interpolate(text, &contexts(), &Told(Status::Success)).unwrap();
+        let value = interpolate(text, &contexts(), &FakeHost(Status::Success)).unwrap();
         assert_eq!(describe(&value), wanted, "{text}");
     }
-    let error = interpolate("ä ${{ oh }}", &contexts(), &Told(Status::Success)).unwrap_err();
+    let error = interpolate("ä ${{ oh }}", &contexts(), &FakeHost(Status::Success)).unwrap_err();
     assert_eq!((error.offset, error.position), (6, 1));
 }
 
 #[test]
-fn a_condition_without_a_status_function_asks_for_success_first() {
+fn a_condition_without_a_status_function_implies_success() {
     for (text, success, failure, cancelled) in [
         ("", true, false, false),
         ("true", true, false, false),
@@ -168,30 +169,30 @@ fn a_condition_without_a_status_function_asks_for_success_first() {
         ("${{ false }}\n", true, false, false),
         ("false\n", false, false, false),
     ] {
-        let outcome = |status| condition(text, &contexts(), &Told(status)).unwrap();
+        let outcome = |status| condition(text, &contexts(), &FakeHost(status)).unwrap();
         let found =
             (outcome(Status::Success), outcome(Status::Failure), outcome(Status::Cancelled));
         assert_eq!(found, (success, failure, cancelled), "{text}");
     }
     // The condition is not evaluated if the implicit `success()` is false.
-    assert!(!condition("fromJSON('bad')", &contexts(), &Told(Status::Failure)).unwrap());
-    condition("fromJSON('bad')", &contexts(), &Told(Status::Success)).unwrap_err();
+    assert!(!condition("fromJSON('bad')", &contexts(), &FakeHost(Status::Failure)).unwrap());
+    condition("fromJSON('bad')", &contexts(), &FakeHost(Status::Success)).unwrap_err();
 }
 
 proptest! {
     #[test]
     fn no_text_makes_the_evaluator_panic(text in ".{0,60}") {
-        drop(evaluate(&text, &contexts(), &Told(Status::Success)));
-        drop(interpolate(&format!("{text}${{{{{text}}}}}"), &contexts(), &Told(Status::Success)));
-        drop(condition(&text, &contexts(), &Told(Status::Failure)));
+        drop(evaluate(&text, &contexts(), &FakeHost(Status::Success)));
+        drop(interpolate(&format!("{text}${{{{{text}}}}}"), &contexts(), &FakeHost(Status::Success)));
+        drop(condition(&text, &contexts(), &FakeHost(Status::Failure)));
     }
 
     #[test]
-    fn no_row_of_tokens_makes_the_evaluator_panic(
+    fn no_token_sequence_makes_the_evaluator_panic(
         tokens in prop::collection::vec(prop::sample::select(TOKENS), 0..25),
     ) {
-        drop(evaluate(&tokens.join(" "), &contexts(), &Told(Status::Success)));
-        drop(evaluate(&tokens.concat(), &contexts(), &Told(Status::Success)));
+        drop(evaluate(&tokens.join(" "), &contexts(), &FakeHost(Status::Success)));
+        drop(evaluate(&tokens.concat(), &contexts(), &FakeHost(Status::Success)));
     }
 
     #[test]
@@ -205,7 +206,7 @@ proptest! {
     }
 
     #[test]
-    fn json_survives_the_way_through_a_value(items in prop::collection::vec(".{0,8}", 0..6)) {
+    fn json_round_trips_through_a_value(items in prop::collection::vec(".{0,8}", 0..6)) {
         let json = json!({"items": items, "n": 1, "deep": {"b": [true, null, 1.5]}});
         let value = Value::from_json(&json);
         prop_assert_eq!(&value.to_json(), &json);
@@ -224,7 +225,7 @@ const TOKENS: &[&str] = &[
 /// arrays and objects are given by type name.
 fn check(table: &[(&str, &str)]) {
     for (expression, wanted) in table {
-        match evaluate(expression, &contexts(), &Told(Status::Success)) {
+        match evaluate(expression, &contexts(), &FakeHost(Status::Success)) {
             Ok(value) => assert_eq!(describe(&value), *wanted, "{expression}"),
             Err(error) => panic!("{expression}: {error}"),
         }
@@ -232,7 +233,7 @@ fn check(table: &[(&str, &str)]) {
 }
 
 fn failure(expression: &str) -> String {
-    evaluate(expression, &contexts(), &Told(Status::Success)).unwrap_err().message
+    evaluate(expression, &contexts(), &FakeHost(Status::Success)).unwrap_err().message
 }
 
 fn describe(value: &Value) -> String {
@@ -254,9 +255,9 @@ fn contexts() -> Contexts {
 }
 
 /// A host with a fixed status, whose `hashFiles` echoes its patterns.
-struct Told(Status);
+struct FakeHost(Status);
 
-impl World for Told {
+impl ExpressionHost for FakeHost {
     fn status(&self) -> Status {
         self.0
     }

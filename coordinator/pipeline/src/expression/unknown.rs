@@ -3,16 +3,16 @@
 use super::parser::Expr;
 use super::template::{self, ConditionText};
 use super::why::name;
-use super::{Contexts, TEMPLATE_BYTES_MAX, World, evaluate_tree, parse};
+use super::{Contexts, ExpressionHost, TEMPLATE_BYTES_MAX, evaluate_tree, parse};
 
 /// Whether a false condition could be true if the values at the `unknown` paths were different.
 ///
 /// A path is a context or one of its members, such as `inputs` or `github.actor`. An operand of
 /// `&&`, `||` or `!` that reads an unknown value may be either true or false.
-pub(crate) fn could_hold(
+pub(crate) fn could_be_true(
     text: &str,
     contexts: &Contexts,
-    world: &dyn World,
+    host: &dyn ExpressionHost,
     unknown: &[&str],
 ) -> bool {
     let Ok(ConditionText::Expression { source, .. }) = template::condition_text(text) else {
@@ -23,10 +23,10 @@ pub(crate) fn could_hold(
         if reads(node, unknown) {
             return None;
         }
-        let value = evaluate_tree(source, node, contexts, world, TEMPLATE_BYTES_MAX);
+        let value = evaluate_tree(source, node, contexts, host, TEMPLATE_BYTES_MAX);
         value.ok().map(|it| it.is_truthy())
     };
-    (tree.asks_for_status() || world.success(&[])) && truth(&tree, &operand) != Some(false)
+    (tree.calls_status_function() || host.success(&[])) && truth(&tree, &operand) != Some(false)
 }
 
 /// Evaluates `node` in three-valued logic, where `None` means unknown.
@@ -69,11 +69,11 @@ fn reads(node: &Expr, paths: &[&str]) -> bool {
 mod tests {
     use serde_json::json;
 
-    use super::super::Nothing;
+    use super::super::NullHost;
     use super::*;
 
     #[test]
-    fn a_condition_could_hold_only_if_no_known_operand_rules_it_out() {
+    fn a_condition_could_be_true_unless_a_known_operand_prevents_it() {
         let contexts = Contexts::from_json(&json!({"github": {"actor": "bo", "ref": "main"}}));
         for (text, want) in [
             ("github.actor == 'ada'", true),
@@ -86,7 +86,11 @@ mod tests {
             ("github.actor == 'ada' && failure()", false),
             ("!(github.actor == 'bo' || github.ref == 'main')", false),
         ] {
-            assert_eq!(could_hold(text, &contexts, &Nothing, &["github.actor"]), want, "{text}");
+            assert_eq!(
+                could_be_true(text, &contexts, &NullHost, &["github.actor"]),
+                want,
+                "{text}"
+            );
         }
     }
 }

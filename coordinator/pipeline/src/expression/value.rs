@@ -143,15 +143,15 @@ fn fold_char(c: char) -> char {
 
 impl Value {
     /// Copies the value recursively, so that every array and object in the copy has a new identity.
-    pub(super) fn apart(&self) -> Self {
+    pub(super) fn deep_copy(&self) -> Self {
         match self {
             Self::Array(array) => {
-                let items = array.items.iter().map(Self::apart).collect();
+                let items = array.items.iter().map(Self::deep_copy).collect();
                 Self::Array(Arc::new(Array { items, filtered: array.filtered }))
             }
             Self::Object(object) => {
                 let mut object = Object::clone(object);
-                object.entries.iter_mut().for_each(|(_, value)| *value = value.apart());
+                object.entries.iter_mut().for_each(|(_, value)| *value = value.deep_copy());
                 Self::object(object)
             }
             Self::Null | Self::Bool(_) | Self::Number(_) | Self::String(_) => self.clone(),
@@ -346,12 +346,12 @@ fn quote(text: &str) -> String {
 
 /// 2^53, up to which an `f64` represents every integer exactly. Whole numbers up to this size are
 /// written as JSON integers.
-const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
+const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
 #[allow(clippy::cast_possible_truncation, reason = "whole and in range")]
 fn number_to_json(number: f64) -> serde_json::Value {
     let negative_zero = number == 0.0 && number.is_sign_negative();
-    if number.fract() == 0.0 && number.abs() <= WHOLE_MAX && !negative_zero {
+    if number.fract() == 0.0 && number.abs() <= EXACT_INTEGER_MAX && !negative_zero {
         return (number as i64).into();
     }
     serde_json::Number::from_f64(number)
@@ -363,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_found_alike_however_many_there_are() {
+    fn key_lookup_is_the_same_with_and_without_an_index() {
         for others in [0, UNINDEXED_MAX - 2, UNINDEXED_MAX, 3 * UNINDEXED_MAX] {
             for (empty, folds) in [(Object::new(), true), (Object::case_sensitive(), false)] {
                 let mut object = empty;

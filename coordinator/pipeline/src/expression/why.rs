@@ -2,11 +2,11 @@
 
 use std::cell::Cell;
 
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 
 use super::parser::Expr;
 use super::template::{self, ConditionText};
-use super::{Contexts, TEMPLATE_BYTES_MAX, Value, World, evaluate_tree, parse};
+use super::{Contexts, ExpressionHost, TEMPLATE_BYTES_MAX, Value, evaluate_tree, parse};
 
 /// Maximum number of values in an explanation. Each value and each name is truncated to
 /// `VALUE_BYTES_MAX` bytes.
@@ -16,52 +16,56 @@ const VALUE_BYTES_MAX: usize = 60;
 /// Maximum number of subexpressions that an explanation evaluates again. `DEPTH_MAX` limits their
 /// depth. Both limits are needed because each subexpression may cost as much as the whole
 /// condition.
-const LOOKS_MAX: u32 = 24;
+const EVALUATIONS_MAX: u32 = 24;
 const DEPTH_MAX: u32 = 4;
 
 /// Describes the values that made a condition false, such as "`github.ref` is `refs/heads/topic`".
 /// Returns `None` if the condition was never evaluated because the implicit `success()` was false.
-pub(crate) fn why_false(text: &str, contexts: &Contexts, world: &dyn World) -> Option<Vec<String>> {
+pub(crate) fn explain_false(
+    text: &str,
+    contexts: &Contexts,
+    host: &dyn ExpressionHost,
+) -> Option<Vec<String>> {
     let (source, tree) = match template::condition_text(text) {
         Ok(ConditionText::Expression { source, .. }) => (source, parse(source, contexts).ok()),
         _ => (text, None),
     };
-    let Some(tree) = tree.flatten() else { return world.success(&[]).then(Vec::new) };
-    if !tree.asks_for_status() && !world.success(&[]) {
+    let Some(tree) = tree.flatten() else { return host.success(&[]).then(Vec::new) };
+    if !tree.calls_status_function() && !host.success(&[]) {
         return None;
     }
-    let looks = Cell::new(LOOKS_MAX);
+    let looks = Cell::new(EVALUATIONS_MAX);
     let value = |node: &Expr| {
         looks.set(looks.get().checked_sub(1)?);
-        evaluate_tree(source, node, contexts, world, TEMPLATE_BYTES_MAX).ok()
+        evaluate_tree(source, node, contexts, host, TEMPLATE_BYTES_MAX).ok()
     };
-    let mut told = Vec::new();
-    tell((&tree, 0), Asked::WhetherEmpty, &value, &mut told);
-    Some(told)
+    let mut reasons = Vec::new();
+    collect_reasons((&tree, 0), ValueTest::IsEmpty, &value, &mut reasons);
+    Some(reasons)
 }
 
 /// How a condition tests a value. An explanation reveals no more of a string than the test needs,
 /// because the string may be a password.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Asked {
-    WhetherEmpty,
+enum ValueTest {
+    IsEmpty,
     /// The value is compared with a literal in the workflow, which suggests that it is one of a
     /// fixed set of choices.
-    WhetherWord,
+    EqualsLiteral,
     /// Any other test. The string is revealed only if it comes from the forge or is a job's result.
-    More,
+    Other,
 }
 
-fn tell(
+fn collect_reasons(
     (node, depth): (&Expr, u32),
-    asked: Asked,
+    asked: ValueTest,
     value: &dyn Fn(&Expr) -> Option<Value>,
-    told: &mut Vec<String>,
+    reasons: &mut Vec<String>,
 ) {
-    if told.len() == VALUES_MAX || depth > DEPTH_MAX {
+    if reasons.len() == VALUES_MAX || depth > DEPTH_MAX {
         return;
     }
-    let mut below = |node: &Expr, asked| tell((node, depth + 1), asked, value, told);
+    let mut below = |node: &Expr, asked| collect_reasons((node, depth + 1), asked, value, reasons);
     match node {
         Expr::Context { .. } | Expr::Index { .. } | Expr::Filter { .. } => {
             let Some(name) = name(node) else { return };
@@ -69,31 +73,38 @@ fn tell(
             let is_given = ["inputs", "client_payload"].iter().any(|it| lower.contains(it));
             let is_open = lower.starts_with("github.") && !is_given
                 || matches!(Vec::from_iter(lower.split('.'))[..], ["needs", _, "result"]);
-            let shows = asked == Asked::WhetherWord || asked == Asked::More && is_open;
-            let said = value(node)
-                .map(|it| format!("`{}` is {}", head(&name, VALUE_BYTES_MAX), shown(&it, shows)));
-            told.extend(said.filter(|it| !told.contains(it)));
+            let reveal = asked == ValueTest::EqualsLiteral || asked == ValueTest::Other && is_open;
+            let said = value(node).map(|it| {
+                format!(
+                    "`{}` is {}",
+                    truncate_utf8(&name, VALUE_BYTES_MAX),
+                    describe_value(&it, reveal)
+                )
+            });
+            reasons.extend(said.filter(|it| !reasons.contains(it)));
         }
         Expr::Literal(_) => (),
-        Expr::Not(of) => below(of, Asked::WhetherEmpty),
+        Expr::Not(of) => below(of, ValueTest::IsEmpty),
         Expr::Compare { comparison, left, right } => {
             let is_choice = comparison.is_equality();
             let asked = |other: &Expr| match other {
-                Expr::Literal(word) if word.is_truthy() && is_choice => Asked::WhetherWord,
-                Expr::Literal(word) if !word.is_truthy() => Asked::WhetherEmpty,
-                _ => Asked::More,
+                Expr::Literal(word) if word.is_truthy() && is_choice => ValueTest::EqualsLiteral,
+                Expr::Literal(word) if !word.is_truthy() => ValueTest::IsEmpty,
+                _ => ValueTest::Other,
             };
             below(left, asked(right));
             below(right, asked(left));
         }
-        Expr::Call { arguments, .. } => arguments.iter().for_each(|node| below(node, Asked::More)),
+        Expr::Call { arguments, .. } => {
+            arguments.iter().for_each(|node| below(node, ValueTest::Other))
+        }
         // Explain the first operand that short-circuits the result, or all operands if none does.
         Expr::All(nodes) | Expr::Any(nodes) => {
             let decides = matches!(node, Expr::Any(_));
             let first =
                 nodes.iter().find(|node| value(node).is_some_and(|it| it.is_truthy() == decides));
             let nodes = first.map_or(&nodes[..], std::slice::from_ref);
-            nodes.iter().for_each(|node| below(node, Asked::WhetherEmpty));
+            nodes.iter().for_each(|node| below(node, ValueTest::IsEmpty));
         }
     }
 }
@@ -112,11 +123,11 @@ pub(super) fn name(node: &Expr) -> Option<String> {
     }
 }
 
-fn shown(value: &Value, shows: bool) -> String {
+fn describe_value(value: &Value, reveal: bool) -> String {
     let text = match value {
         Value::Null => return "not set".to_owned(),
         Value::Object(_) => return "an object".to_owned(),
-        Value::Array(array) if shows => {
+        Value::Array(array) if reveal => {
             let items = array.items().iter().take(VALUE_BYTES_MAX).map(Value::to_text);
             format!("[{}]", Vec::from_iter(items).join(", "))
         }
@@ -127,11 +138,11 @@ fn shown(value: &Value, shows: bool) -> String {
         Value::String(text) if matches!(&**text, "true" | "false") => {
             return format!("the string `{text}`");
         }
-        Value::Bool(truth) if shows => return format!("the boolean `{truth}`"),
-        Value::String(_) if !shows => return "not empty".to_owned(),
+        Value::Bool(truth) if reveal => return format!("the boolean `{truth}`"),
+        Value::String(_) if !reveal => return "not empty".to_owned(),
         value => value.to_text(),
     };
-    let line = head(text.lines().next().unwrap_or_default(), VALUE_BYTES_MAX);
+    let line = truncate_utf8(text.lines().next().unwrap_or_default(), VALUE_BYTES_MAX);
     format!("`{line}{}`", if line.len() < text.len() { "…" } else { "" })
 }
 
@@ -139,11 +150,11 @@ fn shown(value: &Value, shows: bool) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::super::{Nothing, Status, condition};
+    use super::super::{NullHost, Status, condition};
     use super::*;
 
     #[test]
-    fn the_values_that_decided_are_told() {
+    fn explanation_lists_the_deciding_values() {
         let contexts = Contexts::from_json(&json!({
             "github": {"ref": "refs/heads/topic", "event_name": "push", "event": {
                 "message": "wip\n\n[skip]", "labels": [{"name": "bug"}, {"name": "docs"}],
@@ -187,15 +198,19 @@ mod tests {
                 "`inputs.a` is not set; `inputs.b` is not set; `inputs.c` is not set",
             ),
         ] {
-            assert_eq!(condition(text, &contexts, &Nothing), Ok(false), "{text}");
-            assert_eq!(why_false(text, &contexts, &Nothing).unwrap().join("; "), want, "{text}");
+            assert_eq!(condition(text, &contexts, &NullHost), Ok(false), "{text}");
+            assert_eq!(
+                explain_false(text, &contexts, &NullHost).unwrap().join("; "),
+                want,
+                "{text}"
+            );
         }
     }
 
     #[test]
-    fn a_deep_or_long_condition_is_not_evaluated_again_and_again() {
+    fn reevaluation_of_deep_or_long_conditions_is_bounded() {
         struct Counting(Cell<u32>);
-        impl World for Counting {
+        impl ExpressionHost for Counting {
             fn status(&self) -> Status {
                 Status::Success
             }
@@ -208,11 +223,11 @@ mod tests {
         let deep =
             (0..20).fold("hashFiles('a')".to_owned(), |it, _| format!("(({it}) && true) || false"));
         for (text, most) in
-            [(deep, DEPTH_MAX + 1), (["hashFiles('a')"; 100].join(" || "), LOOKS_MAX)]
+            [(deep, DEPTH_MAX + 1), (["hashFiles('a')"; 100].join(" || "), EVALUATIONS_MAX)]
         {
-            let world = Counting(Cell::new(0));
-            assert_eq!(why_false(&text, &Contexts::new(), &world), Some(Vec::new()));
-            assert!((1..=most).contains(&world.0.get()), "{} times: {text}", world.0.get());
+            let host = Counting(Cell::new(0));
+            assert_eq!(explain_false(&text, &Contexts::new(), &host), Some(Vec::new()));
+            assert!((1..=most).contains(&host.0.get()), "{} times: {text}", host.0.get());
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Parses and validates `action.yml` files.
 
-use super::names::Names;
+use super::names::NameSet;
 use super::reader::{Fields, Reader};
-use super::step::{self, Home};
+use super::step::{self, StepOwner};
 use super::yaml::Node;
 use super::{allowed, decode, lint, root};
 use crate::Diagnostic;
@@ -10,12 +10,12 @@ use crate::job::Text;
 use crate::metadata::{Action, ActionImage, ActionInput, Runs, Stages};
 
 /// Hint that describes the minimum content of an action.
-const SHAPE: &str =
+const MINIMUM_HINT: &str =
     "an action requires at least `runs`, as in `runs: {using: node24, main: index.js}`";
 
 /// The `using` values for JavaScript actions. They all run on the agent's single Node.js
 /// installation.
-const NODES: &[&str] = &["node12", "node16", "node20", "node24"];
+const NODE_RUNTIMES: &[&str] = &["node12", "node16", "node20", "node24"];
 
 /// Parses and validates an `action.yml`.
 ///
@@ -55,7 +55,7 @@ fn read(
     check: fn(&mut Reader<'_>, &Action),
 ) -> Result<(Action, Vec<Diagnostic>), Vec<Diagnostic>> {
     let text = decode(file, text)?;
-    let root = root(file, text, SHAPE)?;
+    let root = root(file, text, MINIMUM_HINT)?;
     let mut reader = Reader::new(file, text);
     let action = action(&mut reader, &root).inspect(|action| check(&mut reader, action));
     match action {
@@ -73,7 +73,7 @@ fn action(reader: &mut Reader<'_>, root: &Node) -> Option<Action> {
     // Other top-level keys are ignored, because only marketplace listings use them.
     let get = |name: &str| root.member(name);
     let Some(runs) = get("runs") else {
-        reader.error_with(root.place, "`runs` is missing", SHAPE);
+        reader.error_with_hint(root.place, "`runs` is missing", MINIMUM_HINT);
         return None;
     };
     Some(Action {
@@ -94,12 +94,12 @@ fn description(reader: &mut Reader<'_>, of: &Node) {
 }
 
 fn inputs(reader: &mut Reader<'_>, node: &Node) -> Vec<ActionInput> {
-    let (mut inputs, mut names) = (Vec::new(), Names::default());
+    let (mut inputs, mut names) = (Vec::new(), NameSet::default());
     if node.is_null() {
         return inputs;
     }
     for (key, value) in reader.mapping(node, "`inputs`").unwrap_or(&[]) {
-        let Some(name) = reader.name(key, "the input name") else { continue };
+        let Some(name) = reader.non_empty_literal(key, "the input name") else { continue };
         if !names.insert(&name) {
             reader.error(key.place, format!("input `{name}` is already defined"));
         }
@@ -129,7 +129,7 @@ fn outputs(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Text)> {
         return outputs;
     }
     for (key, value) in reader.mapping(node, "`outputs`").unwrap_or(&[]) {
-        let Some(name) = reader.name(key, "the output name") else { continue };
+        let Some(name) = reader.non_empty_literal(key, "the output name") else { continue };
         if value.is_null() || reader.mapping(value, &format!("output `{name}`")).is_none() {
             continue;
         }
@@ -145,18 +145,18 @@ fn outputs(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Text)> {
 fn runs(reader: &mut Reader<'_>, node: &Node) -> Option<Runs> {
     reader.mapping(node, "`runs`")?;
     let Some(using) = node.member("using") else {
-        reader.error_with(node.place, "`using` is missing in `runs`", SHAPE);
+        reader.error_with_hint(node.place, "`using` is missing in `runs`", MINIMUM_HINT);
         return None;
     };
-    let name = reader.name(using, "`using`")?.to_lowercase();
+    let name = reader.non_empty_literal(using, "`using`")?.to_lowercase();
     match name.as_str() {
         "composite" => composite(reader, node),
         "docker" => docker_runs(reader, node),
-        name if NODES.contains(&name) => node_runs(reader, node, name[4..].parse().ok()?),
+        name if NODE_RUNTIMES.contains(&name) => node_runs(reader, node, name[4..].parse().ok()?),
         _ => {
             let message = format!("unsupported value `{name}` for `using`");
             let hint = "expected `node24`, `node20`, `composite` or `docker`";
-            reader.error_with(using.place, message, hint);
+            reader.error_with_hint(using.place, message, hint);
             None
         }
     }
@@ -168,7 +168,7 @@ fn composite(reader: &mut Reader<'_>, node: &Node) -> Option<Runs> {
         reader.error(node.place, "`steps` is missing in `runs`");
         return None;
     };
-    let steps = step::read(reader, steps, Home::Composite);
+    let steps = step::read(reader, steps, StepOwner::Composite);
     Some(Runs::Composite { steps: steps.into_iter().map(|step| step.spec).collect() })
 }
 
@@ -176,14 +176,14 @@ fn node_runs(reader: &mut Reader<'_>, node: &Node, release: u32) -> Option<Runs>
     let known = ["using", "main", "pre", "pre-if", "post", "post-if"];
     let fields = reader.fields(node, "`runs` of a JavaScript action", &known, &[])?;
     let Some(main) = fields.get("main") else {
-        reader.error_with(
+        reader.error_with_hint(
             node.place,
             "`main` is missing in `runs`",
             "set `main` to the script to run",
         );
         return None;
     };
-    let main = reader.name(main, "`main`")?;
+    let main = reader.non_empty_literal(main, "`main`")?;
     Some(Runs::Node(Stages { main, node: release, ..stages(reader, &fields, ["pre", "post"]) }))
 }
 
@@ -194,17 +194,18 @@ fn docker_runs(reader: &mut Reader<'_>, node: &Node) -> Option<Runs> {
     let fields = reader.fields(node, "`runs` of a Docker action", &known, &[])?;
     let Some(image) = fields.get("image") else {
         let hint = "expected `Dockerfile` or `docker://IMAGE`";
-        reader.error_with(node.place, "`image` is missing in `runs`", hint);
+        reader.error_with_hint(node.place, "`image` is missing in `runs`", hint);
         return None;
     };
-    let image = reader.name(image, "`image`")?;
+    let image = reader.non_empty_literal(image, "`image`")?;
     let args = fields.get("args").map(|node| {
         let items = reader.sequence(node, "`args`").unwrap_or_default();
         let text = |item| reader.text(item, "`args`", allowed::IMAGE);
         items.iter().filter_map(text).collect()
     });
     let env = fields.get("env").map(|node| step::env(reader, node, allowed::IMAGE));
-    let main = fields.get("entrypoint").and_then(|node| reader.name(node, "`entrypoint`"));
+    let main =
+        fields.get("entrypoint").and_then(|node| reader.non_empty_literal(node, "`entrypoint`"));
     let image = ActionImage { image, args, env: env.unwrap_or_default() };
     let main = main.unwrap_or_default();
     Some(Runs::Docker(image, Stages { main, ..stages(reader, &fields, STAGES) }))
@@ -214,7 +215,7 @@ fn docker_runs(reader: &mut Reader<'_>, node: &Node) -> Option<Runs> {
 fn stages(reader: &mut Reader<'_>, fields: &Fields<'_>, names: [&str; 2]) -> Stages {
     let [pre, post] = names.map(|name| {
         let node = fields.get(name)?;
-        reader.name(node, &format!("`{name}`"))
+        reader.non_empty_literal(node, &format!("`{name}`"))
     });
     let [pre_if, post_if] = ["pre-if", "post-if"].map(|name| {
         let node = fields.get(name)?;

@@ -7,7 +7,7 @@ use super::allowed;
 use super::names::{Suggestions, list};
 use super::reader::{ERRORS_MAX, Fields, Reader, diagnostic};
 use super::step;
-use super::yaml::{Node, Place};
+use super::yaml::{Node, SourcePosition};
 use crate::Diagnostic;
 use crate::expression::fold_case;
 use crate::expression::template::has_expression;
@@ -18,10 +18,14 @@ use crate::uses::{RemoteAction, is_yaml};
 /// Parses a job's `uses`, `with` and `secrets`.
 pub(super) fn read(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call> {
     let node = fields.get("uses")?;
-    let workflow = reader.name(node, "`uses`")?;
+    let workflow = reader.non_empty_literal(node, "`uses`")?;
     if resolve("", &workflow).is_none() {
         let hint = "expected `./.github/workflows/FILE.yml` or `{org}/{repo}/PATH/FILE.yml@ref`";
-        reader.error_with(node.place, format!("invalid workflow reference `{workflow}`"), hint);
+        reader.error_with_hint(
+            node.place,
+            format!("invalid workflow reference `{workflow}`"),
+            hint,
+        );
         return None;
     }
     let with = fields.get("with").map(|node| given(reader, node, allowed::JOB));
@@ -29,7 +33,7 @@ pub(super) fn read(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call>
         None => CallSecrets::None,
         Some(node) if node.text().as_deref() == Some("inherit") => CallSecrets::Inherit,
         Some(node) if node.text().is_some_and(|it| !has_expression(&it)) => {
-            reader.wanted(node, "`secrets`", "`inherit` or a mapping");
+            reader.type_error(node, "`secrets`", "`inherit` or a mapping");
             CallSecrets::Inherit
         }
         Some(node) => CallSecrets::Given(given(reader, node, allowed::JOB_ENV)),
@@ -78,7 +82,8 @@ pub(super) fn resolve(file: &str, workflow: &str) -> Option<String> {
 /// Checks a call against the called workflow. Returns at most [`ERRORS_MAX`] errors.
 pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnostic> {
     let name = &call.workflow.value;
-    let error = |message, hint: &str| told_at(file, &call.workflow, message, Some(hint.to_owned()));
+    let error =
+        |message, hint: &str| error_at(file, &call.workflow, message, Some(hint.to_owned()));
     let Some(trigger) = called.on.iter().find(|trigger| trigger.event == "workflow_call") else {
         let message = format!("`{name}` is not a reusable workflow");
         return vec![error(message, "add `on: workflow_call` to the called workflow")];
@@ -87,7 +92,7 @@ pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnosti
     let undefined = |what: &str, (given, text): &(String, Text), known: Vec<&str>| {
         let hint = suggestions.did_you_mean(given, &known);
         let hint = hint.unwrap_or_else(|| format!("defined names: {}", list(known.into_iter())));
-        told_at(file, text, format!("{what} `{given}` is not defined in `{name}`"), Some(hint))
+        error_at(file, text, format!("{what} `{given}` is not defined in `{name}`"), Some(hint))
     };
     let folded =
         |given: &[(String, Text)]| BTreeSet::from_iter(given.iter().map(|it| fold_case(&it.0)));
@@ -98,13 +103,13 @@ pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnosti
             let known = trigger.inputs.iter().map(|it| it.name.as_str());
             return Some(undefined("input", entry, known.collect()));
         };
-        (!takes(input, &text.value)).then(|| {
+        (!accepts_value(input, &text.value)).then(|| {
             let wanted = match input.kind {
                 InputKind::Boolean => "`true` or `false`",
                 _ => "a number",
             };
             let message = format!("input `{given}` must be {wanted}, found `{}`", text.value);
-            told_at(file, text, message, None)
+            error_at(file, text, message, None)
         })
     });
     let given_inputs = folded(&call.with);
@@ -140,13 +145,13 @@ pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnosti
 }
 
 /// Creates an error at the source position of `at`.
-pub(super) fn told_at(file: &str, at: &Text, message: String, hint: Option<String>) -> Diagnostic {
-    diagnostic(file, Place { line: at.line, column: at.column }, message, hint, false)
+pub(super) fn error_at(file: &str, at: &Text, message: String, hint: Option<String>) -> Diagnostic {
+    diagnostic(file, SourcePosition { line: at.line, column: at.column }, message, hint, false)
 }
 
 /// Whether `value` is valid for the input's type. Expressions are checked later, when they are
 /// evaluated.
-fn takes(input: &Input, value: &str) -> bool {
+fn accepts_value(input: &Input, value: &str) -> bool {
     has_expression(value)
         || match input.kind {
             InputKind::Boolean => value == "true" || value == "false",

@@ -21,7 +21,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, allowed: Allowed) -> Op
     let fields = reader.fields(node, "`concurrency`", &known, &[])?;
     let Some(group) = fields.get("group") else {
         let hint = "set `group: NAME`; runs or jobs in the same group run one at a time";
-        reader.error_with(node.place, "`group` is missing in `concurrency`", hint);
+        reader.error_with_hint(node.place, "`group` is missing in `concurrency`", hint);
         return None;
     };
     let group = self::group(reader, group, "`group`", allowed)?;
@@ -32,14 +32,14 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, allowed: Allowed) -> Op
     if let Some(node) = fields.get("queue") {
         match node.text().as_deref() {
             Some(text) if matches!(text, "single" | "max") || has_expression(text) => {
-                queue = reader.full_text(node, "`queue`", allowed);
+                queue = reader.non_empty_text(node, "`queue`", allowed);
             }
-            _ => reader.wanted(node, "`queue`", "`single` or `max`"),
+            _ => reader.type_error(node, "`queue`", "`single` or `max`"),
         }
         let always =
             |node: &Node| matches!(node.kind, Kind::Scalar { value: Value::Bool(true), .. });
         if queue.as_ref().is_some_and(|it| it.value == "max") && cancels.is_some_and(always) {
-            reader.error_with(
+            reader.error_with_hint(
                 node.place,
                 "`queue: max` cannot be combined with `cancel-in-progress: true`",
                 "`queue: max` makes runs or jobs wait in order instead of cancelling them",
@@ -50,7 +50,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, allowed: Allowed) -> Op
 }
 
 fn group(reader: &mut Reader<'_>, node: &Node, what: &str, allowed: Allowed) -> Option<Text> {
-    let group = reader.full_text(node, what, allowed)?;
+    let group = reader.non_empty_text(node, what, allowed)?;
     let chars = group.value.chars().count();
     if chars > GROUP_CHARS_MAX && !has_expression(&group.value) {
         let message =

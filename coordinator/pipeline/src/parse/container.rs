@@ -1,7 +1,7 @@
 //! Parses a job's `container:` and `services:`.
 
 use super::allowed;
-use super::names::Names;
+use super::names::NameSet;
 use super::reader::Reader;
 use super::step;
 use super::yaml::{Kind, Node};
@@ -11,7 +11,7 @@ use crate::pipeline::Container;
 const KNOWN: [&str; 6] = ["image", "env", "credentials", "options", "ports", "volumes"];
 
 /// Keys that are valid for services but not for the job container.
-const OF_SERVICES: [&str; 2] = ["entrypoint", "command"];
+const SERVICE_ONLY_KEYS: [&str; 2] = ["entrypoint", "command"];
 
 /// Parses `container:`, which is either an image or a mapping. An empty image means no container.
 pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Option<Container> {
@@ -27,24 +27,24 @@ pub(super) fn services(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Con
     if node.text().is_some_and(|text| text.is_empty()) && !node.is_null() {
         return Vec::new();
     }
-    if Reader::lone_expression(node).is_some() {
+    if Reader::single_expression(node).is_some() {
         // A single expression supplies all services. It is stored as the image of one unnamed
         // service.
         let image = reader.text(node, "`services`", allowed::JOB);
         let all = image.map(|image| Container { image, ..Container::default() });
         return all.map(|all| (String::new(), all)).into_iter().collect();
     }
-    let (mut services, mut names) = (Vec::new(), Names::default());
-    let known = [&KNOWN[..], &OF_SERVICES].concat();
+    let (mut services, mut names) = (Vec::new(), NameSet::default());
+    let known = [&KNOWN[..], &SERVICE_ONLY_KEYS].concat();
     for (key, value) in reader.mapping(node, "`services`").unwrap_or_default() {
-        let Some(name) = reader.name(key, "the service name") else { continue };
+        let Some(name) = reader.non_empty_literal(key, "the service name") else { continue };
         if !names.insert(&name) {
             reader.error(key.place, format!("service `{name}` is already defined"));
         }
         let service = match value.kind {
             Kind::Mapping(_) => mapping(reader, value, "a service", &known),
             _ => {
-                let image = reader.full_text(value, "the service image", allowed::JOB);
+                let image = reader.non_empty_text(value, "the service image", allowed::JOB);
                 image.map(|image| Container { image, ..Container::default() })
             }
         };
@@ -64,7 +64,7 @@ fn mapping(reader: &mut Reader<'_>, node: &Node, what: &str, known: &[&str]) -> 
     };
     // An empty string means no container, just like an expression that evaluates to an empty
     // string.
-    let read = if image.is_null() { Reader::full_text } else { Reader::text };
+    let read = if image.is_null() { Reader::non_empty_text } else { Reader::text };
     let image = read(reader, image, "`image`", allowed::JOB)?;
     let env = fields.get("env").map(|node| step::env(reader, node, allowed::CONTAINER_ENV));
     let mut text = |name: &str| {
@@ -75,11 +75,11 @@ fn mapping(reader: &mut Reader<'_>, node: &Node, what: &str, known: &[&str]) -> 
     let mut texts = |name: &str| -> Vec<Text> {
         let Some(node) = fields.get(name) else { return Vec::new() };
         let what = format!("`{name}`");
-        if Reader::lone_expression(node).is_some() {
+        if Reader::single_expression(node).is_some() {
             return reader.text(node, &what, allowed::JOB).into_iter().collect();
         }
         let items = reader.sequence(node, &what).unwrap_or_default();
-        items.iter().filter_map(|item| reader.full_text(item, &what, allowed::JOB)).collect()
+        items.iter().filter_map(|item| reader.non_empty_text(item, &what, allowed::JOB)).collect()
     };
     let (ports, volumes) = (texts("ports"), texts("volumes"));
     let spec = ContainerSpec {
@@ -103,7 +103,7 @@ fn credentials(reader: &mut Reader<'_>, node: &Node) -> Option<(Text, Text)> {
             reader.error(node.place, format!("`{name}` is missing in `credentials`"));
             return None;
         };
-        reader.full_text(node, &format!("`{name}`"), allowed::CREDENTIALS)
+        reader.non_empty_text(node, &format!("`{name}`"), allowed::CREDENTIALS)
     });
     Some((name?, password?))
 }

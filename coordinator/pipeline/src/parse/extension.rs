@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_model::duration_s;
 use steading_model::limits::PRIORITY_MAX;
+use steading_model::parse_duration_s;
 use steading_model::{Resources, Spot};
 
 use super::allowed;
@@ -22,7 +22,7 @@ const JOB_KEYS: &[&str] = &["priority", "resources", "spot", "deadline", "retry"
 /// Step-level keys. On a workflow or job, they get a specific error instead of "unknown key".
 const STEP_KEYS: &[&str] = &["cache", "mounts"];
 
-const GITHUB_FOLDER: &str = ".github/workflows/";
+const GITHUB_WORKFLOWS_DIRECTORY: &str = ".github/workflows/";
 
 /// The warning for `x-steading` in a file under `.github/workflows`.
 pub const NOT_FOR_GITHUB: &str = "GitHub rejects a workflow that contains `x-steading`";
@@ -41,8 +41,8 @@ fn fields<'n>(
     known: &[&str],
     later: &[&str],
 ) -> Option<Fields<'n>> {
-    let is_told = reader.warnings.iter().any(|one| one.message == NOT_FOR_GITHUB);
-    if reader.file.contains(GITHUB_FOLDER) && !is_told {
+    let already_warned = reader.warnings.iter().any(|one| one.message == NOT_FOR_GITHUB);
+    if reader.file.contains(GITHUB_WORKFLOWS_DIRECTORY) && !already_warned {
         let hint =
             "to run this workflow on GitHub too, move these settings to `.steading/overlay.yml`";
         reader.warning(node.place, NOT_FOR_GITHUB, hint);
@@ -107,16 +107,16 @@ fn apply_job_fields(reader: &mut Reader<'_>, fields: &Fields<'_>, job: &mut Pars
     job.job.retries = retries(reader, fields).or(job.job.retries);
     job.job.repeatable = repeatable(reader, fields).or(job.job.repeatable);
     if let Some(node) = fields.get("repeatable").filter(|_| job.job.environment.is_some()) {
-        reader.error_with(
+        reader.error_with_hint(
             node.place,
             "`repeatable` does not apply to a job with an `environment`",
             "a deployment is retried automatically only if it uses `steading/rollout`",
         );
     }
     if let Some(node) = fields.get("release") {
-        job.job.release = reader.full_text(node, "`release`", allowed::JOB);
+        job.job.release = reader.non_empty_text(node, "`release`", allowed::JOB);
         if job.job.environment.is_none() {
-            reader.error_with(
+            reader.error_with_hint(
                 node.place,
                 "`release` requires the job to have an `environment` to deploy to",
                 "for example, `environment: production`",
@@ -131,14 +131,14 @@ fn spot(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Spot> {
     let text = node.text().unwrap_or_default();
     let found = all.into_iter().find(|spot| spot.as_str() == text);
     if found.is_none() {
-        reader.wanted(node, "`spot`", "`prefer`, `only` or `never`");
+        reader.type_error(node, "`spot`", "`prefer`, `only` or `never`");
     }
     found
 }
 
 fn deadline_ms(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<u64> {
     let node = fields.get("deadline")?;
-    let seconds = node.text().as_deref().and_then(duration_s).filter(|&seconds| seconds > 0);
+    let seconds = node.text().as_deref().and_then(parse_duration_s).filter(|&seconds| seconds > 0);
     let ms = seconds.and_then(|seconds| seconds.checked_mul(1_000));
     if ms.is_none() {
         reader.error(node.place, "`deadline` must be a duration, such as `30m`, `24h` or `7d`");
@@ -248,12 +248,15 @@ fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
         return cached.then(|| CacheSpec { whole: true, ..CacheSpec::default() });
     }
     if !matches!(node.kind, Kind::Mapping(_)) {
-        reader.wanted(node, "`cache`", "`true` or a mapping of inputs and outputs");
+        reader.type_error(node, "`cache`", "`true` or a mapping of inputs and outputs");
         return None;
     }
     let fields = reader.fields(node, "`cache`", CACHE_KEYS, &["mounts", "scope"])?;
     let mut strings = |name: &str| {
-        fields.get(name).map(|node| reader.names(node, &format!("`{name}`"))).unwrap_or_default()
+        fields
+            .get(name)
+            .map(|node| reader.non_empty_literals(node, &format!("`{name}`")))
+            .unwrap_or_default()
     };
     let (inputs, outputs) = (strings("inputs"), strings("outputs"));
     let (env, tools, secrets) = (strings("env"), strings("tools"), strings("secrets"));
@@ -269,7 +272,7 @@ fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
     }
     let whole = fields.get("inputs").is_none();
     if whole && fields.get("outputs").is_some() {
-        reader.error_with(
+        reader.error_with_hint(
             node.place,
             "`cache` has `outputs` but no `inputs`",
             "set `inputs: []` if the step reads no files, or `inputs: ['**']` if it reads the \
@@ -298,7 +301,7 @@ fn isolation(reader: &mut Reader<'_>, node: &Node) -> bool {
         Some("optional") => true,
         Some("required") => false,
         _ => {
-            reader.wanted(node, "`isolation`", "`required` or `optional`");
+            reader.type_error(node, "`isolation`", "`required` or `optional`");
             false
         }
     }
@@ -312,12 +315,16 @@ fn check_patterns(reader: &mut Reader<'_>, fields: &Fields<'_>, name: &str, patt
         let leaves = path.split('/').any(|part| part == "..");
         if path.is_empty() || path.starts_with('/') || leaves {
             let message = format!("pattern `{pattern}` in `{name}` points outside the workspace");
-            reader.error_with(place, message, "use a path relative to the workspace");
+            reader.error_with_hint(place, message, "use a path relative to the workspace");
         }
         if name == "inputs" && pattern.starts_with('?') {
             let message =
                 format!("invalid input `{pattern}`: only `outputs` can be marked optional");
-            reader.error_with(place, message, "remove the `?`; a missing input is not an error");
+            reader.error_with_hint(
+                place,
+                message,
+                "remove the `?`; a missing input is not an error",
+            );
         }
     }
 }
@@ -328,7 +335,7 @@ fn network(reader: &mut Reader<'_>, node: &Node) -> Option<u64> {
     }
     let fields = reader.fields(node, "`network`", &["max-age"], &[])?;
     let age = fields.get("max-age")?;
-    let seconds = age.text().as_deref().and_then(duration_s).filter(|&seconds| seconds > 0);
+    let seconds = age.text().as_deref().and_then(parse_duration_s).filter(|&seconds| seconds > 0);
     if seconds.is_none() {
         reader.error(age.place, "`max-age` must be a duration, such as `30m`, `24h` or `7d`");
     }
@@ -355,7 +362,7 @@ pub(super) fn check_cached_steps(
             let missing: BTreeSet<&str> =
                 used.filter(|name| !named.contains(&fold_case(name))).map(String::as_str).collect();
             if !missing.is_empty() {
-                reader.error_with(
+                reader.error_with_hint(
                     step.place,
                     format!(
                         "this cached step can read undeclared secrets: {}",
@@ -382,14 +389,14 @@ pub(super) fn apply_overlay(
     }
     let Some(sections) = reader.mapping(overlay, "the overlay") else { return };
     for (key, section) in sections {
-        let Some(name) = reader.name(key, "the file name") else { continue };
+        let Some(name) = reader.non_empty_literal(key, "the file name") else { continue };
         if !is_same_file(&name, file) {
             // Top-level keys that start with `x-` conventionally hold YAML anchors.
             if !is_yaml(&name) && !name.starts_with("x-") {
                 reader.warning(
                     key.place,
                     format!("`{name}` is not a workflow file, so this section is ignored"),
-                    SECTIONS,
+                    SECTIONS_HINT,
                 );
             }
             continue;
@@ -417,9 +424,10 @@ pub(super) fn check_sections(
     let sections =
         Some(overlay).filter(|it| !it.is_null()).and_then(|it| reader.mapping(it, "the overlay"));
     for (key, _) in sections.unwrap_or_default() {
-        let Some(name) = reader.name(key, "the file name") else { continue };
+        let Some(name) = reader.non_empty_literal(key, "the file name") else { continue };
         if is_yaml(&name) && !files.iter().any(|file| is_same_file(&name, file)) && !exists(&name) {
-            let hint = reader.did_you_mean(&name, files).unwrap_or_else(|| SECTIONS.to_owned());
+            let hint =
+                reader.did_you_mean(&name, files).unwrap_or_else(|| SECTIONS_HINT.to_owned());
             reader.warning(
                 key.place,
                 format!("workflow `{name}` not found, so this section is ignored"),
@@ -429,7 +437,7 @@ pub(super) fn check_sections(
     }
 }
 
-const SECTIONS: &str =
+const SECTIONS_HINT: &str =
     "the overlay's top-level keys are workflow paths, such as `.github/workflows/ci.yml:`";
 
 /// Whether the overlay key `name` refers to `file`. Overlay keys are relative to the repository,
@@ -447,11 +455,11 @@ fn overlay_job(
     jobs: &mut [ParsedJob],
     positions: &BTreeMap<String, usize>,
 ) {
-    let Some(name) = reader.name(key, "the job id") else { return };
+    let Some(name) = reader.non_empty_literal(key, "the job id") else { return };
     let Some(job) = positions.get(&fold_case(&name)).and_then(|at| jobs.get_mut(*at)) else {
         let message = format!("job `{name}` not found in the workflow");
         match reader.did_you_mean(&name, jobs.iter().map(|it| &it.job.key)) {
-            Some(hint) => reader.error_with(key.place, message, hint),
+            Some(hint) => reader.error_with_hint(key.place, message, hint),
             None => reader.error(key.place, message),
         }
         return;
@@ -462,7 +470,7 @@ fn overlay_job(
     apply_job_fields(reader, &fields, job);
     let Some(steps) = fields.get("steps") else { return };
     for (key, section) in reader.mapping(steps, "`steps`").unwrap_or(&[]) {
-        let Some(selector) = reader.name(key, "the step id or name") else { continue };
+        let Some(selector) = reader.non_empty_literal(key, "the step id or name") else { continue };
         match select(&job.steps, &selector).as_slice() {
             [at] => apply_to_step(reader, section, &mut job.steps[*at].spec),
             [] => {
@@ -471,7 +479,7 @@ fn overlay_job(
                     job.steps.iter().filter_map(|step| Some(&step.spec.name.as_ref()?.value));
                 let hint = reader.did_you_mean(&selector, names);
                 let hint = hint.as_deref().unwrap_or("give the step an `id` or a `name`");
-                reader.error_with(key.place, message, hint);
+                reader.error_with_hint(key.place, message, hint);
             }
             several => {
                 let lines: Vec<String> =
@@ -481,7 +489,7 @@ fn overlay_job(
                     "select the step by a unique `id`; the steps are on lines {}",
                     lines.join(", ")
                 );
-                reader.error_with(key.place, message, hint);
+                reader.error_with_hint(key.place, message, hint);
             }
         }
     }

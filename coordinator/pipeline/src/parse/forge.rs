@@ -5,7 +5,7 @@
 //! so that keys added by a forge are never rejected.
 
 use serde_json::{Map, Value, json};
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 
 use super::yaml::{Kind, Node};
 use super::{decode, tree};
@@ -13,12 +13,12 @@ use crate::expression::Members;
 use crate::expression::template::has_expression;
 use crate::uses::{ActionReference, GITHUB, NativeAction};
 
-const OF_WORKFLOW: [&str; 2] = ["name", "env"];
-const OF_JOB: [&str; 8] =
+const WORKFLOW_KEYS: [&str; 2] = ["name", "env"];
+const JOB_KEYS: [&str; 8] =
     ["name", "if", "env", "outputs", "timeout-minutes", "container", "services", "steps"];
 
 /// Aliases that Gitea and Forgejo accept for the `github` context.
-const CONTEXTS: [&str; 3] = ["gitea", "forgejo", "forge"];
+const GITHUB_CONTEXT_ALIASES: [&str; 3] = ["gitea", "forgejo", "forge"];
 
 /// Members of the `github` context that the Gitea and Forgejo runners also expose in the `env`
 /// context.
@@ -64,7 +64,7 @@ pub struct ForgePipeline {
 /// # Errors
 ///
 /// Returns a message for the workflow's author that explains why the job cannot run.
-pub fn of_forge(
+pub fn convert_forge_job(
     file: &str,
     payload: &[u8],
     needs: &[&str],
@@ -85,16 +85,16 @@ pub fn of_forge(
         ));
     }
     let matrix = job["strategy"].get("matrix").filter(|it| !it.is_null());
-    let mut strategy = kept(&job["strategy"], &["matrix", "fail-fast"]);
+    let mut strategy = non_empty_members(&job["strategy"], &["matrix", "fail-fast"]);
     strategy.get_mut("fail-fast").into_iter().for_each(unquote);
     let job_name = job["name"].as_str().unwrap_or(key).to_owned();
     // The forges' runners take each default from the job, and fall back to the workflow.
-    let defaults =
-        [&root, job].map(|it| kept(&it["defaults"]["run"], &["shell", "working-directory"]));
+    let defaults = [&root, job]
+        .map(|it| non_empty_members(&it["defaults"]["run"], &["shell", "working-directory"]));
     let defaults = Map::from_iter(defaults.into_iter().flatten());
     let lacks_matrix = matrix.is_none() && reads_matrix(job, false);
     let condition_reads_matrix = reads_matrix(&job["if"], true);
-    let mut job = kept(job, &OF_JOB);
+    let mut job = non_empty_members(job, &JOB_KEYS);
     job.extend((!defaults.is_empty()).then(|| ("defaults".to_owned(), json!({"run": defaults}))));
     job.extend(matrix.map(|_| ("strategy".to_owned(), strategy.into())));
     job.get_mut("timeout-minutes").into_iter().for_each(unquote);
@@ -110,7 +110,7 @@ pub fn of_forge(
         |key: &&str| ((*key).to_owned(), json!({"runs-on": labels, "steps": [{"run": ":"}]}));
     let mut jobs: Map<String, Value> = needs.iter().map(ended).collect();
     jobs.insert(key.clone(), job.into());
-    let mut pipeline = kept(&root, &OF_WORKFLOW);
+    let mut pipeline = non_empty_members(&root, &WORKFLOW_KEYS);
     pipeline.extend([("on".to_owned(), json!("push")), ("jobs".to_owned(), jobs.into())]);
     let mut pipeline = Value::from(pipeline);
     rename_contexts(&mut pipeline, false);
@@ -125,7 +125,7 @@ pub fn of_forge(
             format!(
                 "{file}: {}\n  in: {}{hint}",
                 it.message,
-                head(line.trim().trim_end_matches(','), 200)
+                truncate_utf8(line.trim().trim_end_matches(','), 200)
             )
         });
         told.collect::<Vec<_>>().join("\n")
@@ -175,7 +175,7 @@ fn to_json(node: &Node, is_text: bool) -> Value {
 
 /// Copies the given keys, except those with empty values. The forges send absent keys as empty
 /// values.
-fn kept(from: &Value, keys: &[&str]) -> Map<String, Value> {
+fn non_empty_members(from: &Value, keys: &[&str]) -> Map<String, Value> {
     let is_empty = |value: &Value| value.is_null() || *value == json!({}) || *value == json!("");
     let members = keys.iter().map(|key| ((*key).to_owned(), from[key].clone()));
     members.filter(|(_, value)| !is_empty(value)).collect()
@@ -226,7 +226,7 @@ fn inputs(on: &Value, github: &Value) -> Value {
 
 fn rename_contexts(value: &mut Value, is_condition: bool) {
     match value {
-        Value::String(text) => *text = renamed(text, is_condition && !has_expression(text)),
+        Value::String(text) => *text = replace_aliases(text, is_condition && !has_expression(text)),
         Value::Array(items) => items.iter_mut().for_each(|item| rename_contexts(item, false)),
         Value::Object(members) => {
             // Treat `if` as a condition only in a job or step. In `with` and `env`, `if` is an
@@ -242,8 +242,9 @@ fn rename_contexts(value: &mut Value, is_condition: bool) {
 
 /// Rewrites an action's metadata for a Gitea or Forgejo job, replacing those forges' aliases for
 /// the `github` context inside `${{ }}`.
-pub fn action_of_forge(text: Vec<u8>) -> Vec<u8> {
-    String::from_utf8(text).map_or_else(|it| it.into_bytes(), |it| renamed(&it, false).into_bytes())
+pub fn convert_forge_action(text: Vec<u8>) -> Vec<u8> {
+    String::from_utf8(text)
+        .map_or_else(|it| it.into_bytes(), |it| replace_aliases(&it, false).into_bytes())
 }
 
 /// Recognizes `env.GITHUB_*` references such as `env.GITHUB_SHA`, which these forges treat as
@@ -257,7 +258,7 @@ fn variable<'a>(word: &str, behind: &'a str) -> Option<(&'static str, &'a str)> 
 
 /// Replaces the forges' context aliases with `github` in expressions. String literals and property
 /// names are left unchanged. `inside` is true if `text` starts inside an expression.
-fn renamed(text: &str, mut inside: bool) -> String {
+fn replace_aliases(text: &str, mut inside: bool) -> String {
     let is_word = |c: char| c.is_alphanumeric() || "_-".contains(c);
     let (mut out, mut rest) = (String::new(), text);
     while let Some(first) = rest.chars().next() {
@@ -268,7 +269,8 @@ fn renamed(text: &str, mut inside: bool) -> String {
             _ => first.len_utf8(),
         };
         let (piece, behind) = rest.split_at(len);
-        let is_context = inside && CONTEXTS.iter().any(|name| piece.eq_ignore_ascii_case(name));
+        let is_context =
+            inside && GITHUB_CONTEXT_ALIASES.iter().any(|name| piece.eq_ignore_ascii_case(name));
         let is_first = inside && !out.trim_end().ends_with('.');
         if let Some((member, behind)) = variable(piece, behind).filter(|_| is_first) {
             (out, rest) = (format!("{out}github.{member}"), behind);
@@ -286,7 +288,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_forges_names_of_the_context_are_renamed_in_expressions_alone() {
+    fn context_aliases_are_replaced_only_in_expressions() {
         for (text, want) in [
             ("gitea.ref ${{ gitea.ref }} forge", "gitea.ref ${{ github.ref }} forge"),
             (
@@ -303,13 +305,13 @@ mod tests {
             ),
             ("${{ steps.gitea-x.outputs.a }} ${{ '", "${{ steps.gitea-x.outputs.a }} ${{ '"),
         ] {
-            assert_eq!(renamed(text, false), want);
+            assert_eq!(replace_aliases(text, false), want);
         }
-        assert_eq!(renamed("gitea.ref == 'gitea'", true), "github.ref == 'gitea'");
+        assert_eq!(replace_aliases("gitea.ref == 'gitea'", true), "github.ref == 'gitea'");
     }
 
     #[test]
-    fn a_forges_job_parses_with_what_it_needs_and_without_what_the_forge_has_done() {
+    fn a_converted_job_keeps_only_the_keys_for_a_runner() {
         let payload = "
 name: ci
 on: {workflow_dispatch: {inputs: {fast: {type: boolean}, who: {default: me}}}}
@@ -333,26 +335,30 @@ jobs:
             &["linux".to_owned()][..],
             &json!({"event_name": "workflow_dispatch", "event": {"inputs": {"fast": "true"}}}),
         );
-        let made = of_forge("ci.yml", payload.as_bytes(), &["build"], given).unwrap();
+        let made = convert_forge_job("ci.yml", payload.as_bytes(), &["build"], given).unwrap();
         assert_eq!(made.inputs, json!({"fast": true, "who": "me"}));
         let pipeline = crate::parse("ci.yml", made.text.as_bytes(), None).unwrap().pipeline;
         let [_, job] = &pipeline.jobs[..] else { panic!("{}", made.text) };
         assert!(job.environment.is_none() && pipeline.concurrency.is_none());
         let defaults = [&job.defaults.shell, &job.defaults.working_directory];
         assert_eq!(defaults.map(|it| &*it.as_ref().unwrap().value), ["sh", "sub"]);
-        assert_eq!(job.steps[0].label(), Some(crate::job::ACTIONS_LABEL));
+        assert_eq!(job.steps[0].required_label(), Some(crate::job::ACTIONS_LABEL));
 
         assert!(made.text.contains("\"3.10\"") && made.text.contains("\"007\""), "{}", made.text);
         let pushed = (given.0, &json!({"event_name": "push"}));
         assert_eq!(
-            of_forge("ci.yml", payload.as_bytes(), &["build"], pushed).unwrap().inputs,
+            convert_forge_job("ci.yml", payload.as_bytes(), &["build"], pushed).unwrap().inputs,
             json!({})
         );
 
         let wrong = b"jobs: {a: {steps: [{run: x, if: secrets.A}]}}";
-        let said = of_forge("ci.yml", wrong, &[], given).unwrap_err();
+        let said = convert_forge_job("ci.yml", wrong, &[], given).unwrap_err();
         assert!(said.contains("in: \"if\": \"secrets.A\""), "{said}");
         let calls = b"jobs: {a: {uses: ./b.yml}}";
-        assert!(of_forge("ci.yml", calls, &[], given).unwrap_err().contains("calls the workflow"));
+        assert!(
+            convert_forge_job("ci.yml", calls, &[], given)
+                .unwrap_err()
+                .contains("calls the workflow")
+        );
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::names::list;
 use super::reader::Reader;
-use super::yaml::Place;
+use super::yaml::SourcePosition;
 use crate::expression::fold_case;
 use crate::pipeline::Job;
 
@@ -18,7 +18,7 @@ pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
     let mut edges: Vec<Vec<usize>> = vec![Vec::new(); jobs.len()];
     for (at, job) in jobs.iter_mut().enumerate() {
         for need in &mut job.needs {
-            let place = Place { line: need.line, column: need.column };
+            let place = SourcePosition { line: need.line, column: need.column };
             match index.get(&fold_case(&need.key)) {
                 Some(&to) => {
                     need.key.clone_from(&keys[to]);
@@ -28,7 +28,7 @@ pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
                     let hint =
                         reader.did_you_mean(&need.key, &keys).unwrap_or_else(|| defined.clone());
                     let message = format!("job `{}` needs unknown job `{}`", job.key, need.key);
-                    reader.error_with(place, message, hint);
+                    reader.error_with_hint(place, message, hint);
                 }
             }
         }
@@ -37,14 +37,13 @@ pub(super) fn check(reader: &mut Reader<'_>, jobs: &mut [Job]) {
         let job = &jobs[cycle[0]];
         let next = &keys[cycle[1 % cycle.len()]];
         let need = job.needs.iter().find(|need| need.key == *next);
-        let place = need.map_or(Place { line: job.line, column: job.column }, |need| Place {
-            line: need.line,
-            column: need.column,
+        let place = need.map_or(SourcePosition { line: job.line, column: job.column }, |need| {
+            SourcePosition { line: need.line, column: need.column }
         });
         let mut names: Vec<&str> = cycle.iter().map(|&at| keys[at].as_str()).collect();
         names.push(names[0]);
         let message = format!("dependency cycle in `needs`: {}", names.join(" → "));
-        reader.error_with(place, message, "remove one of these dependencies");
+        reader.error_with_hint(place, message, "remove one of these dependencies");
     }
 }
 

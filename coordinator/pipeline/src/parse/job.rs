@@ -12,14 +12,14 @@ use super::names::list;
 use super::parsed::ParsedJob;
 use super::reader::{Fields, Reader};
 use super::rights;
-use super::step::{self, Home};
+use super::step::{self, StepOwner};
 use super::yaml::{Kind, Node};
 use crate::expression::Value;
-use crate::expression::template::{has_expression, is_insert, may_be_lone};
+use crate::expression::template::{has_expression, is_insert, may_be_single_expression};
 use crate::job::Text;
 use crate::pipeline::{self, Defaults, Environment, Job, Need, RunsOn, Strategy};
 
-const KNOWN: &[&str] = &[
+const JOB_KEYS: &[&str] = &[
     "name",
     "needs",
     "if",
@@ -43,7 +43,7 @@ const KNOWN: &[&str] = &[
 ];
 
 /// The valid keys of a job that calls a reusable workflow.
-const OF_CALLER: &[&str] = &[
+const CALLER_KEYS: &[&str] = &[
     "name",
     "uses",
     "with",
@@ -64,12 +64,14 @@ pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<P
     if node.member("uses").is_some() {
         return caller(reader, name, key, node);
     }
-    let fields = reader.fields(node, "a job", KNOWN, &[])?;
+    let fields = reader.fields(node, "a job", JOB_KEYS, &[])?;
     let first = reader.references.len();
     let env = fields.get("env").map(|node| step::env(reader, node, allowed::JOB_ENV));
     let env_secrets = lint::secrets(&reader.references[first..]);
-    let steps =
-        fields.get("steps").map(|node| step::read(reader, node, Home::Job)).unwrap_or_default();
+    let steps = fields
+        .get("steps")
+        .map(|node| step::read(reader, node, StepOwner::Job))
+        .unwrap_or_default();
     if fields.get("steps").is_none() {
         reader.warning(
             key.place,
@@ -119,7 +121,7 @@ pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<P
 /// Parses a job with `uses`. The called workflow is resolved later, after the whole file has been
 /// validated.
 fn caller(reader: &mut Reader<'_>, name: String, key: &Node, node: &Node) -> Option<ParsedJob> {
-    let fields = reader.fields(node, "a job with `uses`", OF_CALLER, &[])?;
+    let fields = reader.fields(node, "a job with `uses`", CALLER_KEYS, &[])?;
     let first = reader.references.len();
     let call = call::read(reader, &fields);
     let mut job = Job { call, ..common(reader, name, key, &fields) };
@@ -159,7 +161,7 @@ fn environment(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Environme
     let fields = reader.fields(node, "`environment`", &["name", "url", "deployment"], &[])?;
     let Some(name) = fields.get("name") else {
         let hint = "for example, `environment: {name: production}`";
-        reader.error_with(node.place, "`name` is missing in `environment`", hint);
+        reader.error_with_hint(node.place, "`name` is missing in `environment`", hint);
         return None;
     };
     let name = reader.text(name, "`name`", allowed::JOB)?;
@@ -179,25 +181,25 @@ fn snapshot(reader: &mut Reader<'_>, fields: &Fields<'_>) {
         "agents are not created from images, so no image is built",
     );
     if !matches!(node.kind, Kind::Mapping(_)) {
-        reader.full_text(node, "`snapshot`", allowed::JOB);
+        reader.non_empty_text(node, "`snapshot`", allowed::JOB);
         return;
     }
     let known = ["image-name", "if", "version"];
     let Some(fields) = reader.fields(node, "`snapshot`", &known, &[]) else { return };
     match fields.get("image-name") {
-        Some(name) => drop(reader.full_text(name, "`image-name`", allowed::JOB)),
+        Some(name) => drop(reader.non_empty_text(name, "`image-name`", allowed::JOB)),
         None => reader.error(node.place, "`image-name` is missing in `snapshot`"),
     }
     if let Some(node) = fields.get("if") {
         reader.condition(node, allowed::STEP_IF);
     }
     let Some(node) = fields.get("version") else { return };
-    let Some(version) = reader.full_text(node, "`version`", allowed::JOB) else { return };
+    let Some(version) = reader.non_empty_text(node, "`version`", allowed::JOB) else { return };
     let major = version.value.strip_suffix(".*");
     let good = major.is_some_and(|major| major.parse::<u32>().is_ok());
     if !good && !has_expression(&version.value) {
         let message = format!("invalid snapshot version `{}`", version.value);
-        reader.error_with(node.place, message, "expected a major version, as in `2.*`");
+        reader.error_with_hint(node.place, message, "expected a major version, as in `2.*`");
     }
 }
 
@@ -220,7 +222,7 @@ fn needs(reader: &mut Reader<'_>, node: &Node) -> Vec<Need> {
     let items = reader.one_or_more(node, "`needs`");
     let mut needs: Vec<Need> = Vec::new();
     for item in items {
-        let Some(key) = reader.name(item, "`needs`") else { continue };
+        let Some(key) = reader.non_empty_literal(item, "`needs`") else { continue };
         if needs.iter().any(|need| need.key.eq_ignore_ascii_case(&key)) {
             continue;
         }
@@ -232,7 +234,7 @@ fn needs(reader: &mut Reader<'_>, node: &Node) -> Vec<Need> {
 fn runs_on(reader: &mut Reader<'_>, fields: &Fields<'_>) -> RunsOn {
     let Some(node) = fields.get("runs-on") else {
         let hint = "for example, `runs-on: ubuntu-latest`";
-        reader.error_with(fields.place, "`runs-on` is missing in this job", hint);
+        reader.error_with_hint(fields.place, "`runs-on` is missing in this job", hint);
         return RunsOn::default();
     };
     if !matches!(node.kind, Kind::Mapping(_)) {
@@ -246,7 +248,7 @@ fn runs_on(reader: &mut Reader<'_>, fields: &Fields<'_>) -> RunsOn {
     }
     let group = fields.get("group");
     let group = group.and_then(|node| {
-        let group = reader.full_text(node, "`group`", allowed::JOB)?;
+        let group = reader.non_empty_text(node, "`group`", allowed::JOB)?;
         check_group(reader, node, &group.value);
         Some(group)
     });
@@ -264,7 +266,7 @@ fn check_group(reader: &mut Reader<'_>, node: &Node, group: &str) {
     };
     if !good && !has_expression(group) {
         let hint = "expected a name, optionally prefixed with `organization/` or `enterprise/`";
-        reader.error_with(node.place, format!("invalid runner group `{group}`"), hint);
+        reader.error_with_hint(node.place, format!("invalid runner group `{group}`"), hint);
     }
 }
 
@@ -274,15 +276,15 @@ fn labels(reader: &mut Reader<'_>, node: &Node, what: &str) -> Vec<Text> {
         reader.error(node.place, format!("{what} must contain at least one label"));
     }
     let label = |item: &Node| {
-        let label = reader.full_text(item, what, allowed::JOB)?;
-        lint::mistyped(reader, item.place, &label.value);
+        let label = reader.non_empty_text(item, what, allowed::JOB)?;
+        lint::mistyped_label(reader, item.place, &label.value);
         Some(label)
     };
     items.iter().filter_map(label).collect()
 }
 
 fn strategy(reader: &mut Reader<'_>, node: &Node) -> Strategy {
-    if let Some(source) = Reader::lone_expression(node) {
+    if let Some(source) = Reader::single_expression(node) {
         let computed = reader.text(node, "`strategy`", allowed::STRATEGY);
         let member = |name: &str| Some(member_of(&source, name, node));
         let matrix = member("matrix").map(pipeline::Node::String);
@@ -364,8 +366,8 @@ fn expression(
 ) -> Option<pipeline::Node> {
     let text = node.text().unwrap_or_default();
     // Malformed expressions pass this check and are reported when the text is parsed.
-    if !may_be_lone(&text) {
-        reader.wanted(node, what, wanted);
+    if !may_be_single_expression(&text) {
+        reader.type_error(node, what, wanted);
         return None;
     }
     reader.text(node, what, allowed::STRATEGY).map(pipeline::Node::String)
@@ -397,10 +399,10 @@ fn tree(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
 
 /// Parses the `defaults:` of a job or of the workflow. Only a job's defaults may contain
 /// expressions.
-pub(super) fn defaults(reader: &mut Reader<'_>, node: &Node, of_job: bool) -> Defaults {
+pub(super) fn defaults(reader: &mut Reader<'_>, node: &Node, is_job_level: bool) -> Defaults {
     let run = reader.fields(node, "`defaults`", &["run"], &[]);
     let Some(run) = run.and_then(|fields| fields.get("run")) else { return Defaults::default() };
-    if let Some(source) = Reader::lone_expression(run).filter(|_| of_job) {
+    if let Some(source) = Reader::single_expression(run).filter(|_| is_job_level) {
         reader.text(run, "`defaults.run`", allowed::JOB_DEFAULTS);
         let member = |name: &str| Some(member_of(&source, name, run));
         let (shell, working_directory) = (member("shell"), member("working-directory"));
@@ -413,10 +415,10 @@ pub(super) fn defaults(reader: &mut Reader<'_>, node: &Node, of_job: bool) -> De
     let mut text = |name: &str| {
         let node = fields.get(name)?;
         let what = format!("`{name}`");
-        if of_job {
-            return reader.full_text(node, &what, allowed::JOB_DEFAULTS);
+        if is_job_level {
+            return reader.non_empty_text(node, &what, allowed::JOB_DEFAULTS);
         }
-        let value = reader.name(node, &what)?;
+        let value = reader.non_empty_literal(node, &what)?;
         Some(node.place.text(value))
     };
     let (shell, working_directory) = (text("shell"), text("working-directory"));
@@ -429,7 +431,7 @@ pub(super) fn defaults(reader: &mut Reader<'_>, node: &Node, of_job: bool) -> De
 fn outputs(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Text)> {
     let mut outputs = Vec::new();
     for (key, value) in reader.mapping(node, "`outputs`").unwrap_or(&[]) {
-        let Some(name) = reader.name(key, "the output name") else { continue };
+        let Some(name) = reader.non_empty_literal(key, "the output name") else { continue };
         if let Some(text) = reader.text(value, &format!("`{name}`"), allowed::OUTPUTS) {
             outputs.push((name, text));
         }

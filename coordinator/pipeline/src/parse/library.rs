@@ -6,11 +6,11 @@ use std::sync::Arc;
 
 use steading_model::limits::{CALLED_FILES_MAX, JOBS_PER_RUN_MAX};
 
-use super::call::{self, told_at};
-use super::lock::{self, LOCK_FILE, Lock, count_workflows};
+use super::call::{self, error_at};
+use super::lock::{self, LOCK_FILE, LockFile, count_workflows};
 use super::reader::{ERRORS_MAX, diagnostic};
-use super::yaml::Place;
-use super::{Called, read_file, tree};
+use super::yaml::SourcePosition;
+use super::{CalledWorkflows, read_file, tree};
 use crate::Diagnostic;
 use crate::job::Text;
 use crate::pipeline::{Call, Job, Pipeline};
@@ -39,13 +39,13 @@ pub fn calls(file: &str, text: &[u8]) -> Vec<String> {
 /// # Errors
 ///
 /// Returns the first error from `text_of`.
-pub fn gather<E>(
+pub fn gather_called_workflows<E>(
     file: &str,
     text: &[u8],
     text_of: &mut dyn FnMut(&str) -> Result<Option<String>, E>,
-) -> Result<Called, E> {
+) -> Result<CalledWorkflows, E> {
     let mut called =
-        Called::from_iter(text_of(LOCK_FILE)?.map(|lock| (LOCK_FILE.to_owned(), lock)));
+        CalledWorkflows::from_iter(text_of(LOCK_FILE)?.map(|lock| (LOCK_FILE.to_owned(), lock)));
     let (mut open, mut asked) = (calls(file, text), BTreeSet::new());
     // Stop at one file over the limit, which is enough for the parser to report the error.
     while let Some(name) = open.pop().filter(|_| count_workflows(called.keys()) <= CALLED_FILES_MAX)
@@ -55,7 +55,8 @@ pub fn gather<E>(
             && let Some(text) = text_of(&name)?
         {
             open.extend(calls(&name, text.as_bytes()));
-            if let Some((_, lock)) = lock::of_others(&name).filter(|it| asked.insert(it.1.clone()))
+            if let Some((_, lock)) =
+                lock::remote_lock_file(&name).filter(|it| asked.insert(it.1.clone()))
             {
                 called.extend(text_of(&lock)?.filter(|it| !it.is_empty()).map(|it| (lock, it)));
             }
@@ -73,22 +74,26 @@ struct Size {
     bytes: usize,
 }
 
-pub(super) struct Library<'a> {
-    texts: &'a Called,
+pub(super) struct CallResolver<'a> {
+    texts: &'a CalledWorkflows,
     overlay: Option<&'a [u8]>,
-    lock: &'a Lock,
+    lock: &'a LockFile,
     known: BTreeMap<String, (Arc<Pipeline>, Size)>,
     /// The stack of workflows being resolved, starting with the submitted workflow.
-    open: Vec<String>,
+    stack: Vec<String>,
     pub(super) warnings: Vec<Diagnostic>,
     /// If true, a missing workflow from another repository is an error. Otherwise it is a warning.
-    pub(super) is_whole: bool,
+    pub(super) require_remote: bool,
 }
 
-impl<'a> Library<'a> {
-    pub(super) fn new(texts: &'a Called, overlay: Option<&'a [u8]>, lock: &'a Lock) -> Self {
+impl<'a> CallResolver<'a> {
+    pub(super) fn new(
+        texts: &'a CalledWorkflows,
+        overlay: Option<&'a [u8]>,
+        lock: &'a LockFile,
+    ) -> Self {
         let (known, open, warnings) = (BTreeMap::new(), Vec::new(), Vec::new());
-        Self { texts, overlay, lock, known, open, warnings, is_whole: true }
+        Self { texts, overlay, lock, known, stack: open, warnings, require_remote: true }
     }
 
     /// Attaches the called workflow to every call in the submitted workflow, recursively.
@@ -102,7 +107,7 @@ impl<'a> Library<'a> {
             let message =
                 format!("too many called workflows: {count}, the limit is {CALLED_FILES_MAX}");
             let file = pipeline.file.as_str();
-            return Err(vec![diagnostic(file, Place::default(), message, None, false)]);
+            return Err(vec![diagnostic(file, SourcePosition::default(), message, None, false)]);
         }
         self.attach(pipeline, bytes)?;
         let mut errors = Vec::new();
@@ -113,17 +118,17 @@ impl<'a> Library<'a> {
     fn attach(&mut self, pipeline: &mut Pipeline, bytes: usize) -> Result<Size, Vec<Diagnostic>> {
         let mut size = Size { levels: 1, jobs: 0, bytes };
         let (file, mut errors) = (pipeline.file.clone(), Vec::new());
-        self.open.push(file.clone());
+        self.stack.push(file.clone());
         for job in &mut pipeline.jobs {
             let Some(mut call) = job.call.take() else {
                 size.jobs += 1;
                 continue;
             };
             let name = call::resolve(&file, &call.workflow.value).unwrap_or_default();
-            if !self.is_whole && name.contains('@') && !self.texts.contains_key(&name) {
+            if !self.require_remote && name.contains('@') && !self.texts.contains_key(&name) {
                 let message = format!("called workflow `{}` was not checked", call.workflow.value);
                 let hint = "a workflow in another repository is only fetched for a run".to_owned();
-                let told = told_at(&file, &call.workflow, message, Some(hint));
+                let told = error_at(&file, &call.workflow, message, Some(hint));
                 self.warnings.push(Diagnostic { warning: true, ..told });
                 job.call = Some(call);
                 continue;
@@ -134,8 +139,8 @@ impl<'a> Library<'a> {
                     size.jobs = size.jobs.saturating_add(its.jobs);
                     size.bytes = size.bytes.saturating_add(its.bytes);
                     errors.extend(call::check(&file, &call, &called));
-                    if let Some(why) = too_much(size) {
-                        errors.push(told_at(&file, &call.workflow, why, None));
+                    if let Some(why) = exceeded_limit(size) {
+                        errors.push(error_at(&file, &call.workflow, why, None));
                     }
                     call.pipeline = called;
                 }
@@ -146,7 +151,7 @@ impl<'a> Library<'a> {
                 break;
             }
         }
-        self.open.pop();
+        self.stack.pop();
         if errors.is_empty() { Ok(size) } else { Err(errors) }
     }
 
@@ -156,21 +161,21 @@ impl<'a> Library<'a> {
         workflow: &Text,
     ) -> Result<(Arc<Pipeline>, Size), Vec<Diagnostic>> {
         let wrong = |message: String, hint: &str| {
-            Err(vec![told_at(caller, workflow, message, Some(hint.to_owned()))])
+            Err(vec![error_at(caller, workflow, message, Some(hint.to_owned()))])
         };
         let written = &workflow.value;
         let name = call::resolve(caller, written).unwrap_or_default();
         if let Some(known) = self.known.get(&name) {
             return Ok(known.clone());
         }
-        if self.open.contains(&name) {
+        if self.stack.contains(&name) {
             return wrong(
                 format!("`{written}` calls itself"),
                 "reusable workflows cannot be recursive",
             );
         }
         // This check only bounds the recursion. The exact depth is computed bottom-up in `attach`.
-        if self.open.len() > LEVELS_MAX {
+        if self.stack.len() > LEVELS_MAX {
             return wrong(too_deep(), "call the innermost workflows from a higher level");
         }
         let Some(text) = self.texts.get(&name) else {
@@ -186,11 +191,13 @@ impl<'a> Library<'a> {
             };
             return wrong(format!("called workflow `{written}` not found"), hint);
         };
-        let theirs = lock::of_others(&name)
-            .map(|(path, lock)| Ok::<_, Vec<_>>((path, Lock::find(self.texts, &lock)?)));
+        let theirs = lock::remote_lock_file(&name)
+            .map(|(path, lock)| Ok::<_, Vec<_>>((path, LockFile::find(self.texts, &lock)?)));
         let theirs = theirs.transpose()?;
-        let locked =
-            self.lock.of(&name).or_else(|| theirs.as_ref().and_then(|(path, it)| it.of(path)));
+        let locked = self
+            .lock
+            .commits_for(&name)
+            .or_else(|| theirs.as_ref().and_then(|(path, it)| it.commits_for(path)));
         let read = read_file(&name, text.as_bytes(), self.overlay, locked);
         let read = read.and_then(|(mut read, told)| {
             self.warnings.extend(told);
@@ -199,7 +206,7 @@ impl<'a> Library<'a> {
         });
         let found = read.map_err(|mut errors| {
             let message = format!("called workflow `{written}` has errors");
-            errors.push(told_at(caller, workflow, message, None));
+            errors.push(error_at(caller, workflow, message, None));
             errors
         })?;
         self.known.insert(name, found.clone());
@@ -211,7 +218,7 @@ fn too_deep() -> String {
     format!("reusable workflows are nested more than {LEVELS_MAX} levels deep")
 }
 
-fn too_much(size: Size) -> Option<String> {
+fn exceeded_limit(size: Size) -> Option<String> {
     if size.levels > LEVELS_MAX {
         Some(too_deep())
     } else if size.jobs > JOBS_PER_RUN_MAX {
@@ -266,7 +273,7 @@ fn exceeds(
     wants: &Permissions,
     most: &Permissions,
 ) -> Option<Diagnostic> {
-    let beyond = wants.beyond(most);
+    let beyond = wants.exceeding(most);
     let (scope, wanted, given) = beyond.first()?;
     let (wanted, given) = (wanted.as_str(), given.as_str());
     let message = format!(
@@ -275,5 +282,5 @@ fn exceeds(
         call.workflow.value, job.key
     );
     let hint = format!("set `permissions: {{{scope}: {wanted}}}` on the calling job");
-    Some(told_at(file, &call.workflow, message, Some(hint)))
+    Some(error_at(file, &call.workflow, message, Some(hint)))
 }

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::names::meant_by;
+use super::names::suggest_label;
 use super::reader::{Reader, WARNINGS_MAX};
 use super::reference::Reference;
-use super::yaml::Place;
+use super::yaml::SourcePosition;
 use crate::expression::LENGTH_MAX;
 use crate::expression::template::has_expression;
 use crate::job::StepSpec;
@@ -45,7 +45,7 @@ const UNTRUSTED: &[&[&str]] = &[
 pub(super) fn injections(reader: &mut Reader<'_>, first: usize) {
     let found: Vec<Reference> = reader.references[first..]
         .iter()
-        .filter(|reference| reference.is_shown && is_untrusted(reference))
+        .filter(|reference| reference.reaches_result && is_untrusted(reference))
         .cloned()
         .collect();
     for reference in found {
@@ -84,10 +84,10 @@ const TRUSTED_OWNERS: &[&str] = &["actions", "github"];
 
 /// Warns about an action that is referenced by branch or tag and not pinned by a lock file. If the
 /// lock file lists the workflow but not the action, this is an error instead.
-pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAction) {
+pub(super) fn unpinned(reader: &mut Reader<'_>, place: SourcePosition, action: &RemoteAction) {
     if let Some(locked) = reader.locked {
         if !action.is_pinned() && !locked.contains_key(&action.locked_name()) {
-            reader.error_with(
+            reader.error_with_hint(
                 place,
                 format!("`{action}` is not in {LOCK_FILE}, which lists this workflow"),
                 "regenerate the lock file, or pin the action to a full 40-character commit SHA",
@@ -107,7 +107,11 @@ pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAct
 
 /// Warns if a built-in action is referenced by a ref that probably does not exist upstream.
 /// Steading never resolves the ref, so the mistake would only surface on GitHub.
-pub(super) fn no_release(reader: &mut Reader<'_>, place: Place, action: &RemoteAction) {
+pub(super) fn unreleased_ref(
+    reader: &mut Reader<'_>,
+    place: SourcePosition,
+    action: &RemoteAction,
+) {
     let name = action.reference.rsplit('/').next().unwrap_or_default();
     let is_release = name
         .split('-')
@@ -127,8 +131,8 @@ pub(super) fn no_release(reader: &mut Reader<'_>, place: Place, action: &RemoteA
 
 /// Warns about a likely typo in a standard runner label. On a farm, such a job would stay queued
 /// for a day.
-pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
-    if let Some(meant) = meant_by(label) {
+pub(super) fn mistyped_label(reader: &mut Reader<'_>, place: SourcePosition, label: &str) {
+    if let Some(meant) = suggest_label(label) {
         let message = format!("`{label}` is not a standard GitHub runner label");
         reader.warning(place, message, format!("did you mean `{meant}`?"));
     }
@@ -136,7 +140,7 @@ pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
 
 /// Warns about a script that is too long for GitHub. GitHub compiles a script with expressions into
 /// one `format` call, which is subject to the expression length limit.
-pub(super) fn too_long(reader: &mut Reader<'_>, place: Place, script: &str) {
+pub(super) fn script_too_long(reader: &mut Reader<'_>, place: SourcePosition, script: &str) {
     if script.chars().count() > LENGTH_MAX && has_expression(script) {
         reader.warning(
             place,
@@ -150,7 +154,7 @@ pub(super) fn too_long(reader: &mut Reader<'_>, place: Place, script: &str) {
 }
 
 /// Warns about an out-of-range number in a cron field.
-pub(super) fn never_due(reader: &mut Reader<'_>, place: Place, cron: &str) {
+pub(super) fn cron_out_of_range(reader: &mut Reader<'_>, place: SourcePosition, cron: &str) {
     let fields = [
         ("minute", 0..=59),
         ("hour", 0..=23),
@@ -174,7 +178,7 @@ pub(super) fn never_due(reader: &mut Reader<'_>, place: Place, cron: &str) {
 }
 
 /// Warns about a `workflow_call` secret named `GITHUB_TOKEN`.
-pub(super) fn reserved(reader: &mut Reader<'_>, place: Place, secret: &str) {
+pub(super) fn reserved_secret(reader: &mut Reader<'_>, place: SourcePosition, secret: &str) {
     if secret.eq_ignore_ascii_case("github_token") {
         let message = format!("GitHub rejects a secret named `{secret}`");
         reader.warning(
@@ -192,7 +196,7 @@ pub(super) fn unknown(
     first: usize,
     context: &str,
     known: &[&str],
-) -> Vec<(Place, String)> {
+) -> Vec<(SourcePosition, String)> {
     let is_known = |name: &str| name == "*" || known.iter().any(|it| it.eq_ignore_ascii_case(name));
     let of_context = reader.references[first..].iter().filter(|it| it.path[0] == context);
     let named = of_context.filter_map(|it| Some((it.place, it.path.get(1)?.clone())));
@@ -221,7 +225,7 @@ pub(super) fn secrets(references: &[Reference]) -> BTreeSet<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn what_runs_here_and_not_on_github_is_warned_of() {
+    fn warns_about_workflows_that_github_would_not_run() {
         let long = "x".repeat(21_000);
         for (on, script, want) in [
             ("schedule: [cron: '*/90 0-23 1,31 JAN-12 0-7']", "a", ""),

@@ -7,17 +7,17 @@
 use std::collections::BTreeSet;
 
 use super::reader::diagnostic;
-use super::yaml::{Kind, Place};
-use super::{Called, decode, tree};
+use super::yaml::{Kind, SourcePosition};
+use super::{CalledWorkflows, decode, tree};
 use crate::Diagnostic;
-use crate::uses::{Locked, RemoteAction, is_yaml};
+use crate::uses::{LockedCommits, RemoteAction, is_yaml};
 
 /// Path of the lock file, relative to the repository root.
 pub const LOCK_FILE: &str = ".github/workflows/actions.lock";
 
 /// For a workflow in another repository, returns its path in that repository and the
 /// `CalledWorkflows` key of that repository's lock file.
-pub(super) fn of_others(workflow: &str) -> Option<(String, String)> {
+pub(super) fn remote_lock_file(workflow: &str) -> Option<(String, String)> {
     let workflow: RemoteAction = workflow.parse().ok().filter(|_| !is_yaml(workflow))?;
     let path = workflow.path.clone();
     Some((path, RemoteAction { path: LOCK_FILE.to_owned(), ..workflow }.to_string()))
@@ -32,25 +32,25 @@ pub fn count_workflows<'a>(names: impl Iterator<Item = &'a String>) -> usize {
 
 /// A parsed lock file. The default value locks nothing.
 #[derive(Debug, Default)]
-pub(super) struct Lock {
+pub(super) struct LockFile {
     /// The workflows that the lock file covers. Every unpinned action in these workflows must have
     /// an entry.
     workflows: BTreeSet<String>,
-    commits: Locked,
+    commits: LockedCommits,
 }
 
-impl Lock {
+impl LockFile {
     /// Parses the lock file with the key `file`. A missing file locks nothing.
     ///
     /// # Errors
     ///
     /// Fails if the file is malformed, because the intended commits are then unknown.
-    pub(super) fn find(texts: &Called, file: &str) -> Result<Self, Vec<Diagnostic>> {
+    pub(super) fn find(texts: &CalledWorkflows, file: &str) -> Result<Self, Vec<Diagnostic>> {
         let Some(text) = texts.get(file) else { return Ok(Self::default()) };
         let Some(root) = tree(file, decode(file, text.as_bytes())?)? else {
             return Ok(Self::default());
         };
-        let wrong = |place: Place, message: String| {
+        let wrong = |place: SourcePosition, message: String| {
             let hint = Some("regenerate the lock file with the tool that created it".to_owned());
             vec![diagnostic(file, place, message, hint, false)]
         };
@@ -62,7 +62,7 @@ impl Lock {
         }
         let members = |name: &str| root.member(name).map(|node| node.members()).unwrap_or_default();
         let workflows = members("workflows").iter().filter_map(|(file, _)| file.text()).collect();
-        let mut commits = Locked::new();
+        let mut commits = LockedCommits::new();
         for (key, about) in members("dependencies") {
             let name = key.text().unwrap_or_default();
             let action: RemoteAction = name
@@ -81,7 +81,7 @@ impl Lock {
     }
 
     /// The pinned commits for a workflow, or `None` if the lock file does not cover the workflow.
-    pub(super) fn of(&self, file: &str) -> Option<&Locked> {
+    pub(super) fn commits_for(&self, file: &str) -> Option<&LockedCommits> {
         self.workflows.contains(file).then_some(&self.commits)
     }
 }
@@ -106,7 +106,7 @@ mod tests {
     const CI: &str = ".github/workflows/ci.yml";
 
     #[test]
-    fn a_workflow_of_the_lock_file_knows_the_commits_of_its_actions() {
+    fn the_lock_file_pins_the_actions_of_listed_workflows() {
         let commit = "a".repeat(40);
         let lock = format!(
             "version: v0.0.3\nworkflows:\n  {CI}: [Me/Tool@v1]\ndependencies:\n  \
@@ -116,11 +116,11 @@ mod tests {
             let text = format!(
                 "on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: [{{uses: '{uses}'}}]}}}}"
             );
-            let called = Called::from([(LOCK_FILE.to_owned(), lock.to_owned())]);
+            let called = CalledWorkflows::from([(LOCK_FILE.to_owned(), lock.to_owned())]);
             parse_with(file, text.as_bytes(), None, &called)
         };
         let parsed = parse(CI, &lock, "me/tool/sub@v1").unwrap();
-        let want = Locked::from([("me/tool@v1".to_owned(), commit)]);
+        let want = LockedCommits::from([("me/tool@v1".to_owned(), commit)]);
         assert_eq!(parsed.pipeline.locked, Some(want));
         assert_eq!(parsed.warnings, [], "it cannot change without a file changing");
 

@@ -31,23 +31,23 @@ use steading_model::limits::{JOBS_PER_RUN_MAX, PIPELINE_BYTES_MAX};
 use crate::Diagnostic;
 use crate::import::OVERLAY_FILE;
 use crate::pipeline::Pipeline;
-use crate::uses::Locked;
+use crate::uses::LockedCommits;
 pub use action::{check_action, parse_action};
 pub use extension::NOT_FOR_GITHUB;
-pub use forge::{ForgePipeline, action_of_forge, of_forge};
-use library::Library;
-pub use library::{calls, gather};
-use lock::Lock;
+pub use forge::{ForgePipeline, convert_forge_action, convert_forge_job};
+use library::CallResolver;
+pub use library::{calls, gather_called_workflows};
+use lock::LockFile;
 pub use lock::{LOCK_FILE, count_workflows};
 pub use names::did_you_mean;
-pub(crate) use names::meant_by;
+pub(crate) use names::suggest_label;
 use parsed::ParsedJob;
 use reader::{Fields, Reader, diagnostic};
 pub use trigger::is_event;
-use yaml::{Node, Place};
+use yaml::{Node, SourcePosition};
 
 /// The source text of reusable workflows, keyed by repository path or by `OWNER/REPO/PATH@REF`.
-pub type Called = BTreeMap<String, String>;
+pub type CalledWorkflows = BTreeMap<String, String>;
 
 /// A successfully parsed workflow and its warnings.
 #[derive(Clone, Debug, PartialEq)]
@@ -62,7 +62,7 @@ pub struct Parsed {
 /// # Errors
 ///
 /// Returns a message in the form `LINE:COLUMN: message`.
-pub fn yaml_texts(text: &str) -> Result<serde_json::Value, String> {
+pub fn yaml_to_json_strings(text: &str) -> Result<serde_json::Value, String> {
     fn json(node: &Node) -> serde_json::Value {
         match &node.kind {
             yaml::Kind::Scalar { .. } if node.is_null() => serde_json::Value::Null,
@@ -89,7 +89,7 @@ pub fn parse(
     pipeline: &[u8],
     overlay: Option<&[u8]>,
 ) -> Result<Parsed, Vec<Diagnostic>> {
-    parse_with(file, pipeline, overlay, &Called::new())
+    parse_with(file, pipeline, overlay, &CalledWorkflows::new())
 }
 
 /// Like [`parse`], but resolves reusable workflows from `called`. See [`calls`].
@@ -101,7 +101,7 @@ pub fn parse_with(
     file: &str,
     pipeline: &[u8],
     overlay: Option<&[u8]>,
-    called: &Called,
+    called: &CalledWorkflows,
 ) -> Result<Parsed, Vec<Diagnostic>> {
     parse_all(file, pipeline, overlay, (called, true))
 }
@@ -112,11 +112,11 @@ pub fn parse_with(
 /// # Errors
 ///
 /// Same as [`parse_with`].
-pub fn parse_here(
+pub fn parse_local_only(
     file: &str,
     pipeline: &[u8],
     overlay: Option<&[u8]>,
-    called: &Called,
+    called: &CalledWorkflows,
 ) -> Result<Parsed, Vec<Diagnostic>> {
     parse_all(file, pipeline, overlay, (called, false))
 }
@@ -125,13 +125,13 @@ fn parse_all(
     file: &str,
     pipeline: &[u8],
     overlay: Option<&[u8]>,
-    (called, is_whole): (&Called, bool),
+    (called, require_remote): (&CalledWorkflows, bool),
 ) -> Result<Parsed, Vec<Diagnostic>> {
-    let lock = Lock::find(called, LOCK_FILE)?;
-    let (mut parsed, mut warnings) = read_file(file, pipeline, overlay, lock.of(file))?;
+    let lock = LockFile::find(called, LOCK_FILE)?;
+    let (mut parsed, mut warnings) = read_file(file, pipeline, overlay, lock.commits_for(file))?;
     if parsed.jobs.iter().any(|job| job.call.is_some()) {
-        let mut library = Library::new(called, overlay, &lock);
-        library.is_whole = is_whole;
+        let mut library = CallResolver::new(called, overlay, &lock);
+        library.require_remote = require_remote;
         library.complete(&mut parsed, pipeline.len())?;
         warnings.append(&mut library.warnings);
     }
@@ -143,18 +143,18 @@ fn read_file(
     file: &str,
     pipeline: &[u8],
     overlay: Option<&[u8]>,
-    locked: Option<&Locked>,
+    locked: Option<&LockedCommits>,
 ) -> Result<(Pipeline, Vec<Diagnostic>), Vec<Diagnostic>> {
     let text = decode(file, pipeline)?;
-    let root = root(file, text, SHAPE)?;
+    let root = root(file, text, MINIMUM_HINT)?;
     let mut reader = Reader::new(file, text);
     reader.locked = locked;
     let (mut parsed, mut jobs, secrets) = workflow(&mut reader, &root);
-    (parsed.locked, parsed.unfolded_bytes) = (reader.locked.cloned(), root.unfolded_bytes());
+    (parsed.locked, parsed.expanded_bytes) = (reader.locked.cloned(), root.expanded_bytes());
     if let Some(overlay) = overlay {
         let text = decode(OVERLAY_FILE, overlay)?;
         if let Some(root) = tree(OVERLAY_FILE, text)? {
-            parsed.unfolded_bytes += root.unfolded_bytes();
+            parsed.expanded_bytes += root.expanded_bytes();
             let mut overlay = Reader::new(OVERLAY_FILE, text);
             extension::apply_overlay(&mut overlay, &root, file, &mut parsed, &mut jobs);
             reader.errors.append(&mut overlay.errors);
@@ -207,12 +207,12 @@ fn decode<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Vec<Diagnostic>> {
             "the file is too large: {} bytes, the limit is {PIPELINE_BYTES_MAX}",
             bytes.len()
         );
-        return Err(vec![diagnostic(file, Place::default(), message, None, false)]);
+        return Err(vec![diagnostic(file, SourcePosition::default(), message, None, false)]);
     }
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let before = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
         let column = before.chars().rev().take_while(|&c| c != '\n').count() + 1;
-        let place = Place::at(before.matches('\n').count() + 1, column);
+        let place = SourcePosition::at(before.matches('\n').count() + 1, column);
         let hint = Some("save the file as UTF-8".to_owned());
         vec![diagnostic(file, place, "invalid UTF-8".to_owned(), hint, false)]
     })?;
@@ -229,12 +229,12 @@ fn tree(file: &str, text: &str) -> Result<Option<Node>, Vec<Diagnostic>> {
 /// Like [`tree`], but rejects an empty file. `shape` is the hint that describes the minimum
 /// content.
 fn root(file: &str, text: &str, shape: &str) -> Result<Node, Vec<Diagnostic>> {
-    let (start, hint) = (Place { line: 1, column: 1 }, Some(shape.to_owned()));
+    let (start, hint) = (SourcePosition { line: 1, column: 1 }, Some(shape.to_owned()));
     let empty = || vec![diagnostic(file, start, "the file is empty".to_owned(), hint, false)];
     tree(file, text)?.ok_or_else(empty)
 }
 
-const KNOWN: &[&str] = &[
+const WORKFLOW_KEYS: &[&str] = &[
     "name",
     "run-name",
     "description",
@@ -249,19 +249,19 @@ const KNOWN: &[&str] = &[
 ];
 
 /// Hint that describes the minimum content of a workflow.
-const SHAPE: &str =
+const MINIMUM_HINT: &str =
     "a workflow requires at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`";
 
 /// Parses the top level of a workflow. Returns the workflow without its jobs, the jobs, and the
 /// secrets that the top-level `env` reads.
 fn workflow(reader: &mut Reader<'_>, root: &Node) -> (Pipeline, Vec<ParsedJob>, BTreeSet<String>) {
     let mut pipeline = Pipeline::default();
-    let Some(fields) = reader.fields(root, "a workflow", KNOWN, &[]) else {
+    let Some(fields) = reader.fields(root, "a workflow", WORKFLOW_KEYS, &[]) else {
         return (pipeline, Vec::new(), BTreeSet::new());
     };
     for name in ["on", "jobs"] {
         if fields.get(name).is_none() {
-            reader.error_with(root.place, format!("`{name}` is missing"), SHAPE);
+            reader.error_with_hint(root.place, format!("`{name}` is missing"), MINIMUM_HINT);
         }
     }
     pipeline.name = fields.get("name").and_then(|node| reader.literal(node, "`name`"));
@@ -292,7 +292,7 @@ fn jobs(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Vec<ParsedJob> {
     let Some(node) = fields.get("jobs") else { return Vec::new() };
     let Some(entries) = reader.mapping(node, "`jobs`") else { return Vec::new() };
     if entries.is_empty() {
-        reader.error_with(node.place, "`jobs` must contain at least one job", SHAPE);
+        reader.error_with_hint(node.place, "`jobs` must contain at least one job", MINIMUM_HINT);
     }
     if entries.len() > JOBS_PER_RUN_MAX {
         let message = format!("too many jobs: {}, the limit is {JOBS_PER_RUN_MAX}", entries.len());

@@ -5,7 +5,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use crate::expression::fold_case;
-use crate::job::USUAL_LABELS;
+use crate::job::DEFAULT_LABELS;
 
 /// Maximum number of names listed in one message.
 const LISTED_MAX: usize = 30;
@@ -72,10 +72,10 @@ pub fn did_you_mean<S: AsRef<str>>(name: &str, known: &[S]) -> Option<String> {
 /// Returns the standard runner label that is one typo away from `label`. Labels with different
 /// digits are different releases rather than typos. One-word labels are never suggested, because a
 /// similar word may be a custom label.
-pub(crate) fn meant_by(label: &str) -> Option<&'static str> {
+pub(crate) fn suggest_label(label: &str) -> Option<&'static str> {
     let digits = |text: &str| text.replace(|c: char| !c.is_ascii_digit(), "");
     let is_near = |it: &&str| digits(it) == digits(label) && distance(label, it) == 1;
-    USUAL_LABELS.into_iter().filter(|it| it.contains('-')).find(is_near)
+    DEFAULT_LABELS.into_iter().filter(|it| it.contains('-')).find(is_near)
 }
 
 /// The edit distance between two strings, counting insertions, deletions, substitutions and swaps
@@ -104,11 +104,11 @@ fn distance(from: &str, to: &str) -> usize {
 
 /// A case-insensitive set of names.
 #[derive(Debug, Default)]
-pub(super) struct Names {
+pub(super) struct NameSet {
     seen: BTreeSet<String>,
 }
 
-impl Names {
+impl NameSet {
     /// Adds a name. Returns false if the name was already present.
     pub(super) fn insert(&mut self, name: &str) -> bool {
         self.seen.insert(fold_case(name))
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slip_in_a_label_is_told_from_another_machine() {
+    fn label_typos_are_distinguished_from_custom_labels() {
         for (label, want) in [
             ("ubuntu-lastest", Some("ubuntu-latest")),
             ("ubunut-latest", Some("ubuntu-latest")),
@@ -141,7 +141,7 @@ mod tests {
             ("macos-latest", None),
             ("hosta", None),
         ] {
-            assert_eq!(meant_by(label), want, "{label}");
+            assert_eq!(suggest_label(label), want, "{label}");
         }
     }
 }

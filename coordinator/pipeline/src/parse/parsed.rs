@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::yaml::Place;
+use super::yaml::SourcePosition;
 use crate::expression::fold_case;
 use crate::job::StepSpec;
 use crate::pipeline::Job;
@@ -20,17 +20,17 @@ pub(super) struct ParsedJob {
 #[derive(Debug)]
 pub(super) struct ParsedStep {
     pub(super) spec: StepSpec,
-    pub(super) place: Place,
+    pub(super) place: SourcePosition,
     /// The secrets that the step's own expressions read.
     pub(super) secrets: BTreeSet<String>,
     /// For the wait step that ends a `parallel` block, the number of preceding steps in the block.
     /// Otherwise 0.
-    pub(super) beside: usize,
+    pub(super) parallel_count: usize,
 }
 
 impl ParsedStep {
-    pub(super) fn new(spec: StepSpec, place: Place) -> Self {
-        Self { spec, place, secrets: BTreeSet::new(), beside: 0 }
+    pub(super) fn new(spec: StepSpec, place: SourcePosition) -> Self {
+        Self { spec, place, secrets: BTreeSet::new(), parallel_count: 0 }
     }
 }
 

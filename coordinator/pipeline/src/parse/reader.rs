@@ -6,12 +6,12 @@ use crate::expression::parser::{self, Scope};
 use crate::expression::template::{self, ConditionText, Piece};
 use crate::expression::{ExpressionError, Value};
 use crate::job::Text;
-use crate::uses::Locked;
+use crate::uses::LockedCommits;
 
 use super::allowed::Allowed;
 use super::names::{Suggestions, list};
-use super::reference::{Reference, tell_references};
-use super::yaml::{Kind, Node, Place};
+use super::reference::{Reference, visit_references};
+use super::yaml::{Kind, Node, SourcePosition};
 
 /// Maximum number of errors reported, as on GitHub.
 pub(super) const ERRORS_MAX: usize = 10;
@@ -40,7 +40,7 @@ pub(super) struct Reader<'a> {
     /// The context references in all expressions read so far.
     pub(super) references: Vec<Reference>,
     /// The pinned action commits, if a lock file covers this workflow.
-    pub(super) locked: Option<&'a Locked>,
+    pub(super) locked: Option<&'a LockedCommits>,
     precise_places: usize,
     suggestions: Suggestions,
     /// The number of errors beyond [`ERRORS_KEPT_MAX`].
@@ -49,15 +49,15 @@ pub(super) struct Reader<'a> {
 
 /// The key under which Steading's own settings go. `STEP_EXTENSION_KEYS` lists those that apply to
 /// a step.
-const OWN: &str = "x-steading";
-const OWN_KEYS: [&str; 1] = ["cache"];
+const EXTENSION_KEY: &str = "x-steading";
+const STEP_EXTENSION_KEYS: [&str; 1] = ["cache"];
 pub(super) const CACHE_KEYS: &[&str] =
     &["inputs", "outputs", "env", "tools", "secrets", "network", "strict", "isolation"];
 
 /// The recognized entries of a YAML mapping.
 #[derive(Debug)]
 pub(super) struct Fields<'n> {
-    pub(super) place: Place,
+    pub(super) place: SourcePosition,
     entries: Vec<(String, &'n Node, &'n Node)>,
 }
 
@@ -67,7 +67,7 @@ impl<'n> Fields<'n> {
     }
 
     /// The source position of the key `name`.
-    pub(super) fn key_place(&self, name: &str) -> Option<Place> {
+    pub(super) fn key_place(&self, name: &str) -> Option<SourcePosition> {
         self.entries.iter().find(|(key, ..)| key == name).map(|(_, key, _)| key.place)
     }
 }
@@ -77,14 +77,14 @@ impl<'a> Reader<'a> {
         Self { file, lines: text.lines().collect(), ..Self::default() }
     }
 
-    pub(super) fn error(&mut self, place: Place, message: impl Into<String>) {
-        self.error_with(place, message, "");
+    pub(super) fn error(&mut self, place: SourcePosition, message: impl Into<String>) {
+        self.error_with_hint(place, message, "");
     }
 
     /// Records an error with a hint. An empty hint is omitted.
-    pub(super) fn error_with(
+    pub(super) fn error_with_hint(
         &mut self,
-        place: Place,
+        place: SourcePosition,
         message: impl Into<String>,
         hint: impl Into<String>,
     ) {
@@ -98,7 +98,7 @@ impl<'a> Reader<'a> {
 
     pub(super) fn warning(
         &mut self,
-        place: Place,
+        place: SourcePosition,
         message: impl Into<String>,
         hint: impl Into<String>,
     ) {
@@ -124,7 +124,13 @@ impl<'a> Reader<'a> {
             let more = self.errors.len() - ERRORS_MAX + self.more_errors;
             self.errors.truncate(ERRORS_MAX);
             let message = format!("and {more} more errors");
-            self.errors.push(diagnostic(self.file, Place::default(), message, None, false));
+            self.errors.push(diagnostic(
+                self.file,
+                SourcePosition::default(),
+                message,
+                None,
+                false,
+            ));
         }
         let mut errors = std::mem::take(&mut self.errors);
         errors.append(&mut self.into_warnings());
@@ -158,7 +164,7 @@ impl<'a> Reader<'a> {
             } else if template::has_expression(&name) {
                 self.expression_not_allowed(key.place);
             } else {
-                let below = [(OWN, &OWN_KEYS[..]), ("cache", CACHE_KEYS)];
+                let below = [(EXTENSION_KEY, &STEP_EXTENSION_KEYS[..]), ("cache", CACHE_KEYS)];
                 let above = below
                     .iter()
                     .find(|(above, keys)| known.contains(above) && keys.contains(&name.as_str()));
@@ -166,14 +172,16 @@ impl<'a> Reader<'a> {
                     Some((it, _)) => {
                         format!("move the key under `{it}`, as in `{it}: {{{name}: …}}`")
                     }
-                    None if name == OWN && known.iter().any(|it| OWN_KEYS.contains(it)) => {
-                        format!("remove `{OWN}` and put its keys directly at this level")
+                    None if name == EXTENSION_KEY
+                        && known.iter().any(|it| STEP_EXTENSION_KEYS.contains(it)) =>
+                    {
+                        format!("remove `{EXTENSION_KEY}` and put its keys directly at this level")
                     }
                     None => self
                         .did_you_mean(&name, known)
                         .unwrap_or_else(|| format!("valid keys: {}", list(known.iter().copied()))),
                 };
-                self.error_with(key.place, format!("unknown key `{name}` in {what}"), hint);
+                self.error_with_hint(key.place, format!("unknown key `{name}` in {what}"), hint);
             }
         }
         Some(Fields { place: node.place, entries })
@@ -183,7 +191,7 @@ impl<'a> Reader<'a> {
         if let Kind::Mapping(entries) = &node.kind {
             return Some(entries);
         }
-        self.wanted(node, what, "a mapping");
+        self.type_error(node, what, "a mapping");
         None
     }
 
@@ -191,7 +199,7 @@ impl<'a> Reader<'a> {
         if let Kind::Sequence(items) = &node.kind {
             return Some(items);
         }
-        self.wanted(node, what, "a sequence");
+        self.type_error(node, what, "a sequence");
         None
     }
 
@@ -201,25 +209,25 @@ impl<'a> Reader<'a> {
             Kind::Sequence(items) => items,
             Kind::Scalar { .. } if !node.is_null() => std::slice::from_ref(node),
             Kind::Scalar { .. } | Kind::Mapping(_) => {
-                self.wanted(node, what, "a string or a sequence of strings");
+                self.type_error(node, what, "a string or a sequence of strings");
                 &[]
             }
         }
     }
 
-    pub(super) fn wanted(&mut self, node: &Node, what: &str, wanted: &str) {
+    pub(super) fn type_error(&mut self, node: &Node, what: &str, wanted: &str) {
         let found = node.describe();
         self.error(node.place, format!("{what} must be {wanted}, found {found}"));
     }
 
-    pub(super) fn expression_not_allowed(&mut self, place: Place) {
-        self.error_with(place, "an expression is not allowed here", "use a literal value");
+    pub(super) fn expression_not_allowed(&mut self, place: SourcePosition) {
+        self.error_with_hint(place, "an expression is not allowed here", "use a literal value");
     }
 
     /// Reads a scalar that must not contain expressions.
     pub(super) fn literal(&mut self, node: &Node, what: &str) -> Option<String> {
         let Some(text) = node.text() else {
-            self.wanted(node, what, "a string");
+            self.type_error(node, what, "a string");
             return None;
         };
         if template::has_expression(&text) {
@@ -230,7 +238,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a non-empty scalar that must not contain expressions.
-    pub(super) fn name(&mut self, node: &Node, what: &str) -> Option<String> {
+    pub(super) fn non_empty_literal(&mut self, node: &Node, what: &str) -> Option<String> {
         let text = self.literal(node, what)?;
         if text.is_empty() {
             self.error(node.place, format!("{what} must not be empty"));
@@ -244,7 +252,7 @@ impl<'a> Reader<'a> {
         if let Kind::Scalar { value: Value::Bool(bool), .. } = node.kind {
             return Some(bool);
         }
-        self.wanted(node, what, "`true` or `false`");
+        self.type_error(node, what, "`true` or `false`");
         None
     }
 
@@ -266,13 +274,13 @@ impl<'a> Reader<'a> {
                 self.check_text(node, &name, allowed);
                 Some(name)
             }
-            _ => self.name(node, what),
+            _ => self.non_empty_literal(node, what),
         }
     }
 
     /// If the scalar is exactly one expression, returns its source without `${{ }}`. Reports no
     /// diagnostics.
-    pub(super) fn lone_expression(node: &Node) -> Option<String> {
+    pub(super) fn single_expression(node: &Node) -> Option<String> {
         let text = node.text()?;
         match template::pieces(&text).as_deref() {
             Ok([Piece::Expression { source, .. }]) => Some(source.trim().to_owned()),
@@ -281,15 +289,15 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads one or more non-empty literal strings.
-    pub(super) fn names(&mut self, node: &Node, what: &str) -> Vec<String> {
+    pub(super) fn non_empty_literals(&mut self, node: &Node, what: &str) -> Vec<String> {
         let items = self.one_or_more(node, what);
-        items.iter().filter_map(|item| self.name(item, what)).collect()
+        items.iter().filter_map(|item| self.non_empty_literal(item, what)).collect()
     }
 
     /// Reads a scalar and validates any expressions in it.
     pub(super) fn text(&mut self, node: &Node, what: &str, allowed: Allowed) -> Option<Text> {
         let Some(value) = node.text() else {
-            self.wanted(node, what, "a string");
+            self.type_error(node, what, "a string");
             return None;
         };
         self.check_text(node, &value, allowed);
@@ -297,7 +305,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Like [`Self::text`], but rejects an empty string.
-    pub(super) fn full_text(&mut self, node: &Node, what: &str, allowed: Allowed) -> Option<Text> {
+    pub(super) fn non_empty_text(
+        &mut self,
+        node: &Node,
+        what: &str,
+        allowed: Allowed,
+    ) -> Option<Text> {
         let text = self.text(node, what, allowed)?;
         if text.value.is_empty() {
             self.error(node.place, format!("{what} must not be empty"));
@@ -344,8 +357,8 @@ impl<'a> Reader<'a> {
     ) -> Option<Text> {
         let text = self.text(node, what, allowed)?;
         let Kind::Scalar { value: literal, .. } = &node.kind else { return None };
-        if !fits(literal) && !template::may_be_lone(&text.value) {
-            self.wanted(node, what, wanted);
+        if !fits(literal) && !template::may_be_single_expression(&text.value) {
+            self.type_error(node, what, wanted);
             return None;
         }
         Some(text)
@@ -354,7 +367,7 @@ impl<'a> Reader<'a> {
     /// Reads and validates an `if:` condition.
     pub(super) fn condition(&mut self, node: &Node, allowed: Allowed) -> Option<Text> {
         let Some(value) = node.text() else {
-            self.wanted(node, "`if`", "an expression");
+            self.type_error(node, "`if`", "an expression");
             return None;
         };
         match template::condition_text(&value) {
@@ -401,7 +414,7 @@ impl<'a> Reader<'a> {
         let scope = Scope { is_context: &is_context, functions: allowed.functions };
         match parser::parse(source, &scope) {
             Ok(Some(tree)) => {
-                tell_references(&tree, &mut |path, position, is_shown| {
+                visit_references(&tree, &mut |path, position, reaches_result| {
                     let place = self.place_within(node, value, start + position);
                     // If an expression does not name the secret that it reads, the job receives all
                     // secrets.
@@ -414,7 +427,7 @@ impl<'a> Reader<'a> {
                             hint,
                         );
                     }
-                    self.references.push(Reference { path, place, is_shown });
+                    self.references.push(Reference { path, place, reaches_result });
                 })
             }
             Ok(None) => (),
@@ -430,26 +443,26 @@ impl<'a> Reader<'a> {
         allowed: Allowed,
     ) {
         let place = self.place_within(node, value, error.offset);
-        let said = |what: &str| error.message.starts_with(what);
-        let hint = if said("Unrecognized named-value") {
+        let message_starts_with = |what: &str| error.message.starts_with(what);
+        let hint = if message_starts_with("Unrecognized named-value") {
             format!("contexts available here: {}", list(allowed.contexts.iter().copied()))
-        } else if said("Unrecognized function") {
+        } else if message_starts_with("Unrecognized function") {
             format!("functions available here: {}", list(allowed.functions.names()))
         } else if error.message.contains('"') {
             "use single quotes for strings in expressions".to_owned()
-        } else if said("Unexpected end of expression") {
+        } else if message_starts_with("Unexpected end of expression") {
             "expected a value or a closing bracket".to_owned()
-        } else if said(template::UNCLOSED) || said(template::EMPTY) {
+        } else if message_starts_with(template::UNCLOSED) || message_starts_with(template::EMPTY) {
             "write an expression as `${{ … }}`".to_owned()
         } else {
             "run `stead expr 'EXPRESSION'` to test an expression".to_owned()
         };
-        self.error_with(place, format!("invalid expression: {}", error.message), hint);
+        self.error_with_hint(place, format!("invalid expression: {}", error.message), hint);
     }
 
     /// Finds the source position of the character at `offset` in a scalar. Falls back to the start
     /// of the scalar for folded or escaped text.
-    fn place_within(&mut self, node: &Node, value: &str, offset: usize) -> Place {
+    fn place_within(&mut self, node: &Node, value: &str, offset: usize) -> SourcePosition {
         self.precise_places += 1;
         if self.precise_places > PRECISE_PLACES_MAX {
             return node.place;
@@ -467,7 +480,7 @@ impl<'a> Reader<'a> {
                 if text.trim_start() == source.trim_start() && !source.trim().is_empty() {
                     let indent =
                         text.chars().count() - source.chars().count().min(text.chars().count());
-                    return Place::at(line, indent + in_line + 1);
+                    return SourcePosition::at(line, indent + in_line + 1);
                 }
             }
             return node.place;
@@ -483,7 +496,7 @@ impl<'a> Reader<'a> {
         let written = rest.chars().skip(quote).collect::<String>();
         if written.starts_with(value.trim_end()) {
             let line = usize::try_from(node.place.line).unwrap_or(0);
-            return Place::at(line, start + quote + offset + 1);
+            return SourcePosition::at(line, start + quote + offset + 1);
         }
         node.place
     }
@@ -491,7 +504,7 @@ impl<'a> Reader<'a> {
 
 pub(super) fn diagnostic(
     file: &str,
-    place: Place,
+    place: SourcePosition,
     mut message: String,
     hint: Option<String>,
     warning: bool,
@@ -500,6 +513,6 @@ pub(super) fn diagnostic(
         message.truncate(end);
         message.push('…');
     }
-    let Place { line, column } = place;
+    let SourcePosition { line, column } = place;
     Diagnostic { file: file.to_owned(), line, column, message, hint, warning }
 }

@@ -1,6 +1,6 @@
 //! Extracts context references from expressions, for use by the lints.
 
-use super::yaml::Place;
+use super::yaml::SourcePosition;
 use crate::expression::Value;
 use crate::expression::parser::Expr;
 
@@ -9,34 +9,39 @@ use crate::expression::parser::Expr;
 #[derive(Clone, Debug)]
 pub(super) struct Reference {
     pub(super) path: Vec<String>,
-    pub(super) place: Place,
+    pub(super) place: SourcePosition,
     /// True if the referenced text can appear in the expression's result, rather than only being
     /// tested.
-    pub(super) is_shown: bool,
+    pub(super) reaches_result: bool,
 }
 
 /// A callback that receives a reference's path, its offset in the expression, and whether its text
 /// can reach the result.
-type Found<'a> = dyn FnMut(Vec<String>, usize, bool) + 'a;
+type ReferenceVisitor<'a> = dyn FnMut(Vec<String>, usize, bool) + 'a;
 
 /// Calls `found` for each reference in `tree`. Only the full path of each access chain is reported.
-pub(super) fn tell_references(tree: &Expr, found: &mut Found<'_>) {
+pub(super) fn visit_references(tree: &Expr, found: &mut ReferenceVisitor<'_>) {
     collect(tree, false, true, found);
 }
 
-fn collect(tree: &Expr, within_longer: bool, is_shown: bool, found: &mut Found<'_>) {
+fn collect(
+    tree: &Expr,
+    within_longer: bool,
+    reaches_result: bool,
+    found: &mut ReferenceVisitor<'_>,
+) {
     let reference = reference(tree);
     let is_reference = reference.is_some();
     if let Some((path, position)) = reference.filter(|_| !within_longer) {
-        found(path, position, is_shown);
+        found(path, position, reaches_result);
     }
     match tree {
         Expr::Literal(_) | Expr::Context { .. } => (),
         Expr::Index { of, index } => {
-            collect(of, is_reference, is_shown, found);
+            collect(of, is_reference, reaches_result, found);
             collect(index, false, false, found);
         }
-        Expr::Filter { of } => collect(of, is_reference, is_shown, found),
+        Expr::Filter { of } => collect(of, is_reference, reaches_result, found),
         Expr::Not(of) => collect(of, false, false, found),
         Expr::Compare { left, right, .. } => {
             collect(left, false, false, found);
@@ -45,15 +50,15 @@ fn collect(tree: &Expr, within_longer: bool, is_shown: bool, found: &mut Found<'
         // An operand of `&&` other than the last reaches the result only if it is falsy.
         Expr::All(nodes) => {
             for (at, node) in nodes.iter().enumerate() {
-                collect(node, false, is_shown && at + 1 == nodes.len(), found);
+                collect(node, false, reaches_result && at + 1 == nodes.len(), found);
             }
         }
         Expr::Any(nodes) => {
-            nodes.iter().for_each(|node| collect(node, false, is_shown, found));
+            nodes.iter().for_each(|node| collect(node, false, reaches_result, found));
         }
         Expr::Call { function, arguments } => {
-            let is_shown = is_shown && function.gives_text();
-            arguments.iter().for_each(|node| collect(node, false, is_shown, found));
+            let reaches_result = reaches_result && function.propagates_text();
+            arguments.iter().for_each(|node| collect(node, false, reaches_result, found));
         }
     }
 }

@@ -19,7 +19,7 @@ pub(super) fn permissions(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Optio
                 Some(Permissions::all(Level::Write))
             }
             _ => {
-                reader.wanted(node, "`permissions`", "`read-all`, `write-all` or a mapping");
+                reader.type_error(node, "`permissions`", "`read-all`, `write-all` or a mapping");
                 None
             }
         };
@@ -36,7 +36,7 @@ pub(super) fn permissions(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Optio
                 let message = format!("invalid value `{text}` for permission `{scope}`");
                 let hint =
                     format!("valid values: {}", list(levels.iter().map(|level| level.as_str())));
-                reader.error_with(node.place, message, hint);
+                reader.error_with_hint(node.place, message, hint);
             }
         }
     }
@@ -46,12 +46,16 @@ pub(super) fn permissions(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Optio
 /// Parses the `cache-mode:` of a workflow or job.
 pub(super) fn cache_mode(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<CacheMode> {
     let node = fields.get("cache-mode")?;
-    let text = reader.name(node, "`cache-mode`")?;
+    let text = reader.non_empty_literal(node, "`cache-mode`")?;
     let found = CacheMode::ALL.into_iter().find(|mode| mode.as_str() == text);
     if found.is_none() {
         let hint =
             format!("valid values: {}", list(CacheMode::ALL.iter().map(|mode| mode.as_str())));
-        reader.error_with(node.place, format!("invalid value `{text}` for `cache-mode`"), hint);
+        reader.error_with_hint(
+            node.place,
+            format!("invalid value `{text}` for `cache-mode`"),
+            hint,
+        );
     }
     found
 }

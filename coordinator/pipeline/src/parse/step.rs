@@ -6,12 +6,12 @@ use std::collections::BTreeMap;
 
 use steading_model::limits::STEPS_PER_JOB_MAX;
 
-use super::names::Names;
+use super::names::NameSet;
 use super::parsed::ParsedStep;
 use super::reader::{Fields, Reader};
 use super::yaml::{Kind, Node};
 use super::{allowed, extension, lint};
-use crate::expression::is_word;
+use crate::expression::is_identifier;
 use crate::expression::template::{INSERT, is_insert};
 use crate::job::{EnvLayer, StepKind, StepSpec};
 use crate::uses::ActionReference;
@@ -35,14 +35,14 @@ pub(super) const ID_CHARS_MAX: usize = 100;
 
 /// The kind of definition that contains a step, which determines the valid keys and contexts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Home {
+pub(super) enum StepOwner {
     Job,
     /// A composite action. Its steps have fewer keys and contexts, and `run` steps must specify a
     /// shell.
     Composite,
 }
 
-impl Home {
+impl StepOwner {
     const fn common(self) -> &'static [&'static str] {
         match self {
             Self::Job => COMMON,
@@ -67,14 +67,14 @@ impl Home {
 }
 
 /// Reads the steps of a job or of a composite action.
-pub(super) fn read(reader: &mut Reader<'_>, node: &Node, home: Home) -> Vec<ParsedStep> {
+pub(super) fn read(reader: &mut Reader<'_>, node: &Node, owner: StepOwner) -> Vec<ParsedStep> {
     let Some(items) = reader.sequence(node, "`steps`") else { return Vec::new() };
-    let mut names = Names::default();
+    let mut names = NameSet::default();
     let mut steps: Vec<ParsedStep> = Vec::new();
     for item in items {
-        match control::key_of(item).filter(|_| home == Home::Job) {
+        match control::key_of(item).filter(|_| owner == StepOwner::Job) {
             Some(key) => control::read(reader, item, key, &mut names, &mut steps),
-            None => steps.extend(step(reader, item, &mut names, home)),
+            None => steps.extend(step(reader, item, &mut names, owner)),
         }
     }
     if steps.len() > STEPS_PER_JOB_MAX {
@@ -82,23 +82,28 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, home: Home) -> Vec<Pars
         reader.error(node.place, message);
         return Vec::new();
     }
-    make_up_ids(&mut steps, &mut names);
-    control::name_groups(&mut steps);
+    generate_ids(&mut steps, &mut names);
+    control::resolve_parallel_waits(&mut steps);
     steps
 }
 
-fn step(reader: &mut Reader<'_>, node: &Node, names: &mut Names, home: Home) -> Option<ParsedStep> {
-    let known: Vec<&str> = [home.common(), RUN, USES].concat();
-    let texts = home.texts();
+fn step(
+    reader: &mut Reader<'_>,
+    node: &Node,
+    names: &mut NameSet,
+    owner: StepOwner,
+) -> Option<ParsedStep> {
+    let known: Vec<&str> = [owner.common(), RUN, USES].concat();
+    let texts = owner.texts();
     let errors = reader.errors.len();
     let fields = reader.fields(node, "a step", &known, &[])?;
-    let has_more_to_say = reader.errors.len() > errors;
+    let has_key_errors = reader.errors.len() > errors;
     let first = reader.references.len();
-    let kind = kind(reader, &fields, has_more_to_say, home)?;
+    let kind = kind(reader, &fields, has_key_errors, owner)?;
     let mut spec = StepSpec {
         id: fields.get("id").and_then(|node| id(reader, node, names)).unwrap_or_default(),
         name: fields.get("name").and_then(|node| reader.text(node, "`name`", texts)),
-        condition: fields.get("if").and_then(|node| reader.condition(node, home.conditions())),
+        condition: fields.get("if").and_then(|node| reader.condition(node, owner.conditions())),
         env: fields.get("env").map(|node| env(reader, node, texts)).unwrap_or_default(),
         continue_on_error: fields
             .get("continue-on-error")
@@ -123,13 +128,13 @@ fn kind(
     reader: &mut Reader<'_>,
     fields: &Fields<'_>,
     explained: bool,
-    home: Home,
+    owner: StepOwner,
 ) -> Option<StepKind> {
-    let texts = home.texts();
+    let texts = owner.texts();
     match (fields.get("run"), fields.get("uses")) {
         (Some(_), Some(_)) => {
             let place = fields.key_place("uses").unwrap_or(fields.place);
-            reader.error_with(
+            reader.error_with_hint(
                 place,
                 "a step cannot have both `run` and `uses`",
                 "split it into two steps",
@@ -147,19 +152,19 @@ fn kind(
             let first = reader.references.len();
             let script = reader.text(run, "`run`", texts)?;
             lint::injections(reader, first);
-            lint::too_long(reader, run.place, &script.value);
+            lint::script_too_long(reader, run.place, &script.value);
             let shell =
-                fields.get("shell").and_then(|node| reader.full_text(node, "`shell`", texts));
+                fields.get("shell").and_then(|node| reader.non_empty_text(node, "`shell`", texts));
             match (&shell, fields.get("shell")) {
                 // Check the shell only in jobs. An action may have steps for other operating
                 // systems, guarded by an `if`.
-                (Some(shell), Some(node)) if home == Home::Job => {
+                (Some(shell), Some(node)) if owner == StepOwner::Job => {
                     check_shell(reader, node, &shell.value);
                 }
-                (_, None) if home == Home::Composite => {
+                (_, None) if owner == StepOwner::Composite => {
                     let hint = "every `run` step of a composite action requires a shell, such as \
                          `shell: bash`";
-                    reader.error_with(fields.place, "`shell` is missing in this step", hint);
+                    reader.error_with_hint(fields.place, "`shell` is missing in this step", hint);
                 }
                 _ => (),
             }
@@ -171,7 +176,7 @@ fn kind(
         (None, Some(uses)) => {
             misplaced(reader, fields, "shell", "uses");
             misplaced(reader, fields, "working-directory", "uses");
-            let action = reader.name(uses, "`uses`")?;
+            let action = reader.non_empty_literal(uses, "`uses`")?;
             check_action(reader, uses, &action);
             let first = reader.references.len();
             let with = fields.get("with").map(|node| env(reader, node, texts));
@@ -204,7 +209,7 @@ pub(super) fn check_shell(reader: &mut Reader<'_>, node: &Node, shell: &str) {
         reader.warning(node.place, message, "the step fails on other operating systems");
         return;
     }
-    reader.error_with(
+    reader.error_with_hint(
         node.place,
         format!("unknown shell `{shell}`"),
         "expected `bash`, `sh`, `python`, `pwsh`, or a command with `{0}` in place of the \
@@ -217,10 +222,10 @@ fn check_action(reader: &mut Reader<'_>, node: &Node, action: &str) {
     match action.parse() {
         Ok(ActionReference::Remote(remote)) => lint::unpinned(reader, node.place, &remote),
         Ok(ActionReference::Native { original, .. }) => {
-            lint::no_release(reader, node.place, &original)
+            lint::unreleased_ref(reader, node.place, &original)
         }
         Ok(_) => (),
-        Err(error) => reader.error_with(node.place, error.to_string(), error.hint()),
+        Err(error) => reader.error_with_hint(node.place, error.to_string(), error.hint()),
     }
 }
 
@@ -228,7 +233,7 @@ fn check_action(reader: &mut Reader<'_>, node: &Node, action: &str) {
 /// supply the whole mapping.
 pub(super) fn env(reader: &mut Reader<'_>, node: &Node, allowed: allowed::Allowed) -> EnvLayer {
     const WHAT: &str = "`env` or `with`";
-    if Reader::lone_expression(node).is_some() {
+    if Reader::single_expression(node).is_some() {
         let text = reader.text(node, WHAT, allowed);
         return text.into_iter().map(|text| (INSERT.to_owned(), text)).collect();
     }
@@ -239,8 +244,8 @@ pub(super) fn env(reader: &mut Reader<'_>, node: &Node, allowed: allowed::Allowe
             layer.extend(env(reader, value, allowed));
             continue;
         }
-        if is_insert(&name) && Reader::lone_expression(value).is_none() {
-            reader.wanted(value, "the value of `${{ insert }}`", "a mapping or an expression");
+        if is_insert(&name) && Reader::single_expression(value).is_none() {
+            reader.type_error(value, "the value of `${{ insert }}`", "a mapping or an expression");
             continue;
         }
         if let Some(text) = reader.text(value, &format!("`{name}`"), allowed) {
@@ -250,14 +255,14 @@ pub(super) fn env(reader: &mut Reader<'_>, node: &Node, allowed: allowed::Allowe
     layer
 }
 
-fn id(reader: &mut Reader<'_>, node: &Node, names: &mut Names) -> Option<String> {
-    let id = reader.name(node, "`id`")?;
+fn id(reader: &mut Reader<'_>, node: &Node, names: &mut NameSet) -> Option<String> {
+    let id = reader.non_empty_literal(node, "`id`")?;
     if !check_id(reader, node, &id) {
         return None;
     }
     if !names.insert(&id) {
         let message = format!("step id `{id}` is already used in this job");
-        reader.error_with(node.place, message, "step ids must be unique, ignoring case");
+        reader.error_with_hint(node.place, message, "step ids must be unique, ignoring case");
         return None;
     }
     Some(id)
@@ -267,14 +272,18 @@ fn id(reader: &mut Reader<'_>, node: &Node, names: &mut Names) -> Option<String>
 pub(super) fn check_id(reader: &mut Reader<'_>, node: &Node, id: &str) -> bool {
     let hint =
         "an id must start with a letter or `_` and contain only letters, digits, `_` and `-`";
-    if !is_word(id) {
-        reader.error_with(node.place, format!("invalid id `{id}`"), hint);
+    if !is_identifier(id) {
+        reader.error_with_hint(node.place, format!("invalid id `{id}`"), hint);
     } else if id.chars().count() >= ID_CHARS_MAX {
         let message = format!("id is too long: {} characters", id.chars().count());
-        reader.error_with(node.place, message, format!("use fewer than {ID_CHARS_MAX} characters"));
+        reader.error_with_hint(
+            node.place,
+            message,
+            format!("use fewer than {ID_CHARS_MAX} characters"),
+        );
     } else if id.starts_with("__") {
         let message = format!("id `{id}` must not start with `__`");
-        reader.error_with(node.place, message, "this prefix is reserved for generated ids");
+        reader.error_with_hint(node.place, message, "this prefix is reserved for generated ids");
     } else {
         return true;
     }
@@ -283,7 +292,7 @@ pub(super) fn check_id(reader: &mut Reader<'_>, node: &Node, id: &str) -> bool {
 
 /// Generates IDs such as `__run` and `__actions_checkout` for steps without one. Duplicates get a
 /// numeric suffix, as in `__run_2`.
-fn make_up_ids(steps: &mut [ParsedStep], names: &mut Names) {
+fn generate_ids(steps: &mut [ParsedStep], names: &mut NameSet) {
     let specs = steps.iter_mut().map(|step| &mut step.spec);
     // The highest suffix used so far for each base name.
     let mut counts = BTreeMap::new();

@@ -154,7 +154,7 @@ fn every_mistake_in_a_job_has_a_position_and_a_hint() {
 }
 
 #[test]
-fn bad_expressions_are_pointed_at() {
+fn invalid_expressions_report_their_position() {
     let job = |rest: &str| format!("on: push\njobs:\n  a:\n    runs-on: x\n{rest}");
     for (rest, wanted) in [
         (
@@ -207,7 +207,7 @@ fn bad_expressions_are_pointed_at() {
 }
 
 #[test]
-fn a_circle_of_needs_is_named() {
+fn a_dependency_cycle_is_reported() {
     check(
         &format!(
             "on: push\njobs:\n  a:\n    needs: c\n    runs-on: x\n{STEPS}  b:\n    needs: [A]\n    runs-on: x\n{STEPS}  c:\n    needs: b\n    runs-on: x\n{STEPS}"
@@ -217,7 +217,7 @@ fn a_circle_of_needs_is_named() {
 }
 
 #[test]
-fn what_is_known_but_not_built_is_refused_by_name() {
+fn unsupported_keys_are_rejected_by_name() {
     for (step, what) in [
         ("{run: x, x-steading: {spot: never}}", "5:35: `spot`"),
         ("{run: x, x-steading: {cache: {inputs: [], mounts: []}}}", "5:55: `mounts`"),
@@ -228,7 +228,7 @@ fn what_is_known_but_not_built_is_refused_by_name() {
 }
 
 #[test]
-fn steps_that_wait_for_others_say_for_whom() {
+fn background_control_steps_are_validated() {
     for (steps, wanted) in [
         ("{id: a, run: x, background: true}, {wait: A}, {wait-all: }, {cancel: a}", ""),
         ("{parallel: [{run: x}, {uses: actions/checkout@v6}]}, {wait-all: true}", ""),
@@ -242,18 +242,19 @@ fn steps_that_wait_for_others_say_for_whom() {
     ] {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: x\n    steps: [{steps}]\n");
         let parsed = parse("ci.yml", text.as_bytes(), None);
-        let told = match parsed {
+        let diagnostics = match parsed {
             Ok(parsed) => parsed.warnings,
             Err(errors) => errors,
         };
-        let told: Vec<String> = told.iter().map(ToString::to_string).collect();
-        let is_told = told.first().is_some_and(|it| it.starts_with(&format!("ci.yml:{wanted}")));
-        assert!(is_told || told.is_empty() && wanted.is_empty(), "{told:?}");
+        let diagnostics: Vec<String> = diagnostics.iter().map(ToString::to_string).collect();
+        let is_reported =
+            diagnostics.first().is_some_and(|it| it.starts_with(&format!("ci.yml:{wanted}")));
+        assert!(is_reported || diagnostics.is_empty() && wanted.is_empty(), "{diagnostics:?}");
     }
 }
 
 #[test]
-fn mistakes_in_containers_are_told() {
+fn invalid_containers_are_reported() {
     for (rest, wanted) in [
         ("container: {env: {}}", "5:16: `image` is missing in `container`"),
         ("container: {image: x, ports: 80}", "5:34: `ports` must be a sequence, found a number"),
@@ -277,7 +278,7 @@ fn mistakes_in_containers_are_told() {
 }
 
 #[test]
-fn ten_errors_are_told_and_the_rest_counted() {
+fn ten_errors_are_reported_and_the_rest_counted() {
     let text = format!(
         "on: push\n{}jobs: {{a: {{runs-on: x, steps: []}}}}\n",
         (0..15).map(|n| format!("k{n}: 1\n")).collect::<String>()
@@ -289,7 +290,7 @@ fn ten_errors_are_told_and_the_rest_counted() {
 }
 
 #[test]
-fn warnings_are_told_after_the_errors() {
+fn warnings_are_reported_after_errors() {
     let text = "on: push
 jobs:
   a:
@@ -301,11 +302,12 @@ jobs:
       - uses: actions/setup-node@v4
       - uses: some
 ";
-    let told = parse("ci.yml", text.as_bytes(), None).unwrap_err();
-    let told: Vec<_> = told.iter().map(|one| (one.warning, one.line, &one.message[..])).collect();
+    let diagnostics = parse("ci.yml", text.as_bytes(), None).unwrap_err();
+    let diagnostics: Vec<_> =
+        diagnostics.iter().map(|one| (one.warning, one.line, &one.message[..])).collect();
     let stranger = "`github.head_ref` is untrusted input, and using it directly in a script allows script injection";
     assert_eq!(
-        told,
+        diagnostics,
         [
             (false, 10, "invalid action reference `some`"),
             (true, 6, stranger),
@@ -315,7 +317,7 @@ jobs:
 }
 
 #[test]
-fn files_made_to_be_slow_are_read_in_time() {
+fn pathological_files_are_parsed_quickly() {
     let head = "on: push\njobs:\n  a:\n    runs-on: x\n";
     let script = |line: &str| format!("{head}    steps:\n      - run: |\n{}", line.repeat(15_000));
     let keys: String = (0..60_000).map(|n| format!("    k{n}: 1\n")).collect();
@@ -328,14 +330,14 @@ fn files_made_to_be_slow_are_read_in_time() {
         format!("on: push\njobs:\n{jobs}"),
     ] {
         assert!(text.len() < 1 << 20);
-        let told = parse("ci.yml", text.as_bytes(), None);
-        let told = told.map_or_else(|errors| errors, |parsed| parsed.warnings);
-        assert!((10..=120).contains(&told.len()), "{}", told.len());
+        let diagnostics = parse("ci.yml", text.as_bytes(), None);
+        let diagnostics = diagnostics.map_or_else(|errors| errors, |parsed| parsed.warnings);
+        assert!((10..=120).contains(&diagnostics.len()), "{}", diagnostics.len());
     }
 }
 
 #[test]
-fn files_that_are_no_text_or_too_large_are_refused() {
+fn binary_and_oversized_files_are_rejected() {
     let text = b"on: push\nname: \xc3\xa4\xff\n";
     let errors = parse("ci.yml", text, None).unwrap_err();
     assert_eq!(errors[0].to_string(), "ci.yml:2:8: invalid UTF-8 (save the file as UTF-8)");
@@ -348,7 +350,7 @@ fn files_that_are_no_text_or_too_large_are_refused() {
 
 /// The YAML specification forbids this indentation, but other parsers accept it.
 #[test]
-fn within_brackets_and_quotes_a_line_may_begin_anywhere() {
+fn indentation_is_ignored_inside_brackets_and_quotes() {
     let text = "on: push
 jobs:
   a:
@@ -399,14 +401,14 @@ fn yaml_bombs_are_refused_in_time() {
 #[test]
 fn aliases_repeat_values() {
     let text = "on: push\njobs:\n  a: &a\n    runs-on: x\n    steps: [{run: one}]\n  b: *a\n";
-    let pipeline = good(text);
+    let pipeline = parse_ok(text);
     assert_eq!(pipeline.jobs[0].steps, pipeline.jobs[1].steps);
 }
 
 #[test]
-fn scalars_are_read_as_the_core_schema_says() {
+fn scalars_follow_the_yaml_core_schema() {
     let text = "on: push\nenv: {A: 3.10, B: 0o14, C: 12_345, D: yes, E: True, F: ~, G: '1.0', H: 0x1F, I: 1e3, J: .5}\njobs: {a: {runs-on: x, steps: []}}\n";
-    let env = good(text).env;
+    let env = parse_ok(text).env;
     let values: Vec<&str> = env.iter().map(|(_, text)| text.value.as_str()).collect();
     assert_eq!(values, ["3.1", "12", "12_345", "yes", "true", "", "1.0", "31", "1000", "0.5"]);
 }
@@ -423,7 +425,7 @@ fn triggers_and_inputs_are_kept() {
       plain:
 jobs: {a: {runs-on: x, steps: []}}
 ";
-    let pipeline = good(text);
+    let pipeline = parse_ok(text);
     assert_eq!(Vec::from_iter(pipeline.on.iter().map(|it| &it.event))[0], "push");
     assert_eq!(pipeline.on[0].filters[1].patterns, ["src/**"]);
     let inputs = pipeline.inputs("workflow_dispatch");
@@ -434,7 +436,7 @@ jobs: {a: {runs-on: x, steps: []}}
 }
 
 /// A workflow that uses most features. It is pure ASCII, so tests can cut it at any byte.
-const WHOLE: &str = "name: all
+const FULL_WORKFLOW: &str = "name: all
 on:
   push: {branches: [main]}
   workflow_dispatch: {inputs: {a: {type: boolean, default: true}}}
@@ -475,8 +477,8 @@ jobs:
 ";
 
 #[test]
-fn the_whole_pipeline_is_good() {
-    good(WHOLE);
+fn the_full_featured_workflow_parses() {
+    parse_ok(FULL_WORKFLOW);
 }
 
 /// Asserts that parsing fails with exactly the expected error.
@@ -491,7 +493,7 @@ fn check(text: &str, wanted: &str) {
     }
 }
 
-fn good(text: &str) -> Pipeline {
+fn parse_ok(text: &str) -> Pipeline {
     let errors = |errors: Vec<crate::Diagnostic>| -> Pipeline { panic!("{}\n{text}", errors[0]) };
     parse("ci.yml", text.as_bytes(), None).map_or_else(errors, |parsed| parsed.pipeline)
 }

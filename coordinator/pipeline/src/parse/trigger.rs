@@ -1,6 +1,6 @@
 //! Parses `on:`, including event filters and the inputs of `workflow_dispatch` and `workflow_call`.
 
-use super::names::{Names, list};
+use super::names::{NameSet, list};
 use super::reader::{Fields, Reader};
 use super::yaml::{Kind, Node};
 use super::{allowed, lint};
@@ -11,7 +11,7 @@ use crate::pipeline::{EventFilter, Input, InputKind, Trigger};
 
 /// The schema of an event: its name, its activity types, and the filters that it accepts besides
 /// `types`.
-struct Event {
+struct EventSchema {
     name: &'static str,
     types: &'static [&'static str],
     filters: &'static [&'static str],
@@ -21,8 +21,8 @@ const fn event(
     name: &'static str,
     types: &'static [&'static str],
     filters: &'static [&'static str],
-) -> Event {
-    Event { name, types, filters }
+) -> EventSchema {
+    EventSchema { name, types, filters }
 }
 
 const BRANCHES: &[&str] = &["branches", "branches-ignore"];
@@ -92,7 +92,7 @@ const CHANGES: &[&str] = &["created", "edited", "deleted"];
 
 /// All events in the pinned dialect. `schedule`, `workflow_dispatch` and `workflow_call` have their
 /// own keys, which are parsed separately.
-const EVENTS: &[Event] = &[
+const EVENTS: &[EventSchema] = &[
     event("branch_protection_rule", CHANGES, &[]),
     event("check_run", &["completed", "created", "rerequested", "requested_action"], &[]),
     event("check_suite", &["completed"], &[]),
@@ -167,17 +167,17 @@ pub fn is_event(name: &str) -> bool {
 }
 
 fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Option<Trigger> {
-    let text = reader.name(name, "the event name")?;
+    let text = reader.non_empty_literal(name, "the event name")?;
     let Some(known) = EVENTS.iter().find(|event| event.name == text) else {
         let names: Vec<&str> = EVENTS.iter().map(|event| event.name).collect();
         let hint = reader.did_you_mean(&text, &names).unwrap_or_default();
-        reader.error_with(name.place, format!("unknown event `{text}`"), hint);
+        reader.error_with_hint(name.place, format!("unknown event `{text}`"), hint);
         return None;
     };
     let mut trigger = Trigger { event: text, ..Trigger::default() };
     // `push:` with no value is the event without filters.
     let mut config = config.filter(|config| !config.is_null()).cloned();
-    config.iter_mut().filter(|_| known.name != "workflow_call").for_each(spell);
+    config.iter_mut().filter(|_| known.name != "workflow_call").for_each(numbers_to_strings);
     match (known.name, &config) {
         ("schedule", Some(config)) => schedule(reader, config, &mut trigger),
         ("schedule", None) => {
@@ -193,12 +193,14 @@ fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Optio
 
 /// Replaces numbers with their source text, so that the branch `3.10` does not become `3.1`.
 /// GitHub's schema does the same for `on` with `coerce-raw`.
-fn spell(node: &mut Node) {
+fn numbers_to_strings(node: &mut Node) {
     match &mut node.kind {
         Kind::Scalar { value, digits: Some(digits), .. } => *value = Value::string(&**digits),
         Kind::Scalar { .. } => (),
-        Kind::Sequence(items) => items.iter_mut().for_each(spell),
-        Kind::Mapping(entries) => entries.iter_mut().for_each(|(_, value)| spell(value)),
+        Kind::Sequence(items) => items.iter_mut().for_each(numbers_to_strings),
+        Kind::Mapping(entries) => {
+            entries.iter_mut().for_each(|(_, value)| numbers_to_strings(value))
+        }
     }
 }
 
@@ -210,7 +212,7 @@ const IGNORED_MAX: usize = 20;
 ///
 /// Two keys remain errors: a misplaced `inputs`, as in the conformance tests of GitHub's language
 /// services, and `<<`, which may hide filters.
-fn lenient<'n>(
+fn lenient_fields<'n>(
     reader: &mut Reader<'_>,
     node: &'n Node,
     what: &str,
@@ -231,13 +233,13 @@ fn lenient<'n>(
     reader.fields(node, what, &Vec::from_iter(all), &[])
 }
 
-fn filters(reader: &mut Reader<'_>, event: &Event, config: &Node, trigger: &mut Trigger) {
+fn filters(reader: &mut Reader<'_>, event: &EventSchema, config: &Node, trigger: &mut Trigger) {
     let what = format!("`{}`", event.name);
     let mut known = event.filters.to_vec();
     if !event.types.is_empty() {
         known.push("types");
     }
-    let Some(fields) = lenient(reader, config, &what, &known) else { return };
+    let Some(fields) = lenient_fields(reader, config, &what, &known) else { return };
     for name in known {
         let Some(node) = fields.get(name) else { continue };
         // An empty filter is ignored. The exception is `tags` without `branches`, because a
@@ -247,7 +249,7 @@ fn filters(reader: &mut Reader<'_>, event: &Event, config: &Node, trigger: &mut 
             reader.warning(place, format!("`{name}` is empty and has no effect"), "remove the key");
             continue;
         }
-        let patterns = reader.names(node, &format!("`{name}`"));
+        let patterns = reader.non_empty_literals(node, &format!("`{name}`"));
         if name == "types" && !event.types.is_empty() {
             check_types(reader, event, node, &patterns);
         }
@@ -260,10 +262,10 @@ fn filters(reader: &mut Reader<'_>, event: &Event, config: &Node, trigger: &mut 
         }
         trigger.filters.push(EventFilter { name: name.to_owned(), patterns });
     }
-    one_of(reader, &fields, &what);
+    check_exclusive_filters(reader, &fields, &what);
 }
 
-fn check_types(reader: &mut Reader<'_>, event: &Event, node: &Node, types: &[String]) {
+fn check_types(reader: &mut Reader<'_>, event: &EventSchema, node: &Node, types: &[String]) {
     for name in types {
         if !event.types.contains(&name.as_str()) {
             let hint = reader
@@ -276,7 +278,7 @@ fn check_types(reader: &mut Reader<'_>, event: &Event, node: &Node, types: &[Str
 }
 
 /// Warns if a filter and its `-ignore` counterpart are both set.
-fn one_of(reader: &mut Reader<'_>, fields: &Fields<'_>, what: &str) {
+fn check_exclusive_filters(reader: &mut Reader<'_>, fields: &Fields<'_>, what: &str) {
     for (name, ignore) in
         [("branches", "branches-ignore"), ("tags", "tags-ignore"), ("paths", "paths-ignore")]
     {
@@ -295,21 +297,22 @@ fn one_of(reader: &mut Reader<'_>, fields: &Fields<'_>, what: &str) {
 fn schedule(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
     let (mut patterns, mut zones) = (Vec::new(), Vec::new());
     for item in reader.sequence(config, "`schedule`").unwrap_or(&[]) {
-        let Some(fields) = lenient(reader, item, "`schedule`", &["cron", "timezone"]) else {
+        let Some(fields) = lenient_fields(reader, item, "`schedule`", &["cron", "timezone"]) else {
             continue;
         };
-        let zone = fields.get("timezone").and_then(|zone| reader.name(zone, "`timezone`"));
+        let zone =
+            fields.get("timezone").and_then(|zone| reader.non_empty_literal(zone, "`timezone`"));
         let Some(node) = fields.get("cron") else {
             reader.error(item.place, "`cron` is missing");
             continue;
         };
-        let Some(cron) = reader.name(node, "`cron`") else { continue };
+        let Some(cron) = reader.non_empty_literal(node, "`cron`") else { continue };
         if !is_cron(&cron) {
             let message = format!("invalid cron expression `{cron}`");
             let hint = "expected five fields: minute, hour, day of month, month, day of week";
-            reader.error_with(node.place, message, hint);
+            reader.error_with_hint(node.place, message, hint);
         }
-        lint::never_due(reader, node.place, &cron);
+        lint::cron_out_of_range(reader, node.place, &cron);
         patterns.push(cron);
         zones.push(zone.unwrap_or_default());
     }
@@ -327,7 +330,9 @@ fn is_cron(text: &str) -> bool {
 }
 
 fn dispatch(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
-    let Some(fields) = lenient(reader, config, "`workflow_dispatch`", &["inputs"]) else { return };
+    let Some(fields) = lenient_fields(reader, config, "`workflow_dispatch`", &["inputs"]) else {
+        return;
+    };
     if let Some(node) = fields.get("inputs").filter(|node| !node.is_null()) {
         trigger.inputs = inputs(reader, node, false);
     }
@@ -341,8 +346,8 @@ fn call(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
     }
     if let Some(node) = fields.get("secrets").filter(|node| !node.is_null()) {
         for (key, value) in reader.mapping(node, "`secrets`").unwrap_or(&[]) {
-            let Some(name) = reader.name(key, "the secret name") else { continue };
-            lint::reserved(reader, key.place, &name);
+            let Some(name) = reader.non_empty_literal(key, "the secret name") else { continue };
+            lint::reserved_secret(reader, key.place, &name);
             let known = ["description", "required"];
             let fields =
                 (!value.is_null()).then(|| reader.fields(value, "the secret", &known, &[]));
@@ -353,7 +358,7 @@ fn call(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
     if let Some(node) = fields.get("outputs").filter(|node| !node.is_null()) {
         for (key, value) in reader.mapping(node, "`outputs`").unwrap_or(&[]) {
             let known = ["description", "value"];
-            let Some(name) = reader.name(key, "the output name") else { continue };
+            let Some(name) = reader.non_empty_literal(key, "the output name") else { continue };
             let Some(fields) = reader.fields(value, "the output", &known, &[]) else { continue };
             match fields.get("value") {
                 Some(value) => {
@@ -370,9 +375,9 @@ const INPUT_KEYS: &[&str] =
     &["description", "type", "required", "default", "options", "deprecationMessage"];
 
 fn inputs(reader: &mut Reader<'_>, node: &Node, called: bool) -> Vec<Input> {
-    let (mut inputs, mut names) = (Vec::new(), Names::default());
+    let (mut inputs, mut names) = (Vec::new(), NameSet::default());
     for (key, value) in reader.mapping(node, "`inputs`").unwrap_or(&[]) {
-        let Some(name) = reader.name(key, "the input name") else { continue };
+        let Some(name) = reader.non_empty_literal(key, "the input name") else { continue };
         if !names.insert(&name) {
             reader.error(key.place, format!("input `{name}` is already defined"));
         }
@@ -382,7 +387,7 @@ fn inputs(reader: &mut Reader<'_>, node: &Node, called: bool) -> Vec<Input> {
         }
         let fields = match called {
             true => reader.fields(value, "the input", INPUT_KEYS, &[]),
-            false => lenient(reader, value, "the input", INPUT_KEYS),
+            false => lenient_fields(reader, value, "the input", INPUT_KEYS),
         };
         inputs.extend(fields.and_then(|fields| input(reader, name, &fields, called)));
     }
@@ -424,7 +429,7 @@ fn input(
 }
 
 fn input_kind(reader: &mut Reader<'_>, node: &Node, called: bool) -> Option<InputKind> {
-    let text = reader.name(node, "`type`")?;
+    let text = reader.non_empty_literal(node, "`type`")?;
     let kind = match text.as_str() {
         "string" => Some(InputKind::String),
         "boolean" => Some(InputKind::Boolean),
@@ -439,7 +444,7 @@ fn input_kind(reader: &mut Reader<'_>, node: &Node, called: bool) -> Option<Inpu
     let message = format!("unknown input type `{text}`");
     if called {
         let hint = "expected `string`, `boolean` or `number`";
-        reader.error_with(node.place, message, hint);
+        reader.error_with_hint(node.place, message, hint);
         return None;
     }
     // GitHub accepts any type name, and shows a text field for unknown types.
@@ -457,7 +462,7 @@ fn default_value(
     called: bool,
 ) -> Option<serde_json::Value> {
     let Kind::Scalar { value, .. } = &node.kind else {
-        reader.wanted(node, "`default`", "a string, a boolean or a number");
+        reader.type_error(node, "`default`", "a string, a boolean or a number");
         return None;
     };
     let text = value.to_text();

@@ -21,24 +21,24 @@ const NODES_MAX: usize = 300_000;
 const TEXT_BYTES_MAX: usize = 10 << 20;
 
 /// Part of the YAML library's error message for an under-indented line inside brackets or quotes.
-const INDENTATION: &str = "invalid indentation";
+const INDENTATION_ERROR: &str = "invalid indentation";
 
 /// Part of the YAML library's error message for a comment without a preceding space.
-const SPACE: &str = "comments must be separated";
+const COMMENT_SPACING_ERROR: &str = "comments must be separated";
 
 /// Maximum number of lines per file that are repaired to work around these errors. An
 /// under-indented line is shifted right by `MOVED_BY` columns.
-const MOVED_MAX: usize = 100;
+const REPAIRS_MAX: usize = 100;
 const MOVED_BY: u32 = 100;
 
 /// A source position, with 1-based line and column.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct SourcePosition {
     pub(super) line: u32,
     pub(super) column: u32,
 }
 
-impl Place {
+impl SourcePosition {
     pub(super) fn at(line: usize, column: usize) -> Self {
         let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
         Self { line: number(line), column: number(column) }
@@ -54,7 +54,7 @@ impl Place {
 #[derive(Clone, Debug)]
 pub(super) struct Node {
     pub(super) kind: Kind,
-    pub(super) place: Place,
+    pub(super) place: SourcePosition,
     /// The number of nodes in this subtree, including this node.
     nodes: usize,
     /// The bytes of scalar text in this subtree.
@@ -78,14 +78,14 @@ pub(super) enum Kind {
 /// A YAML syntax error or an exceeded limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct YamlError {
-    pub(super) place: Place,
+    pub(super) place: SourcePosition,
     pub(super) message: String,
     pub(super) hint: Option<&'static str>,
 }
 
 impl Node {
     /// Approximate size of this node's source text with all aliases expanded.
-    pub(super) fn unfolded_bytes(&self) -> usize {
+    pub(super) fn expanded_bytes(&self) -> usize {
         self.bytes + self.nodes * ": ".len()
     }
 
@@ -156,7 +156,8 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
             // Other parsers ignore indentation inside brackets and quotes, so indent the line and
             // retry.
             Err(error)
-                if error.message.contains(INDENTATION) && moved.len() + spaced < MOVED_MAX =>
+                if error.message.contains(INDENTATION_ERROR)
+                    && moved.len() + spaced < REPAIRS_MAX =>
             {
                 let mut line = error.place.line;
                 first.get_or_insert_with(|| error.clone());
@@ -170,7 +171,7 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
                 if !moved.insert(line) {
                     return Err(first.unwrap_or(error));
                 }
-                let lines = lines.get_or_insert_with(|| in_lines(text));
+                let lines = lines.get_or_insert_with(|| split_lines(text));
                 let Some(line) = lines.get_mut(line as usize - 1) else {
                     return Err(first.unwrap_or(error));
                 };
@@ -178,9 +179,12 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
             }
             // Other parsers also accept a comment directly after a quote or bracket, so insert a
             // space and retry.
-            Err(error) if error.message.contains(SPACE) && moved.len() + spaced < MOVED_MAX => {
+            Err(error)
+                if error.message.contains(COMMENT_SPACING_ERROR)
+                    && moved.len() + spaced < REPAIRS_MAX =>
+            {
                 spaced += 1;
-                let lines = lines.get_or_insert_with(|| in_lines(text));
+                let lines = lines.get_or_insert_with(|| split_lines(text));
                 let line = lines.get_mut(error.place.line as usize - 1);
                 if line.and_then(|line| put_space(line, error.place.column)).is_none() {
                     return Err(first.unwrap_or(error));
@@ -188,7 +192,9 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
             }
             // This error is unrelated to the repairs, because all earlier brackets and quotes were
             // closed.
-            Err(error) if is_its_own(&error) && moved.last() < Some(&error.place.line) => {
+            Err(error)
+                if is_independent_error(&error) && moved.last() < Some(&error.place.line) =>
+            {
                 return Err(error);
             }
             // Prefer the original error, because an unnecessary repair may have caused this one.
@@ -203,11 +209,11 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
     }
 }
 
-fn is_its_own(error: &YamlError) -> bool {
-    !error.message.starts_with(NOT_YAML) || error.message.contains(IN_TEXT)
+fn is_independent_error(error: &YamlError) -> bool {
+    !error.message.starts_with(NOT_YAML) || error.message.contains(COLON_IN_STRING_ERROR)
 }
 
-fn in_lines(text: &str) -> Vec<String> {
+fn split_lines(text: &str) -> Vec<String> {
     text.split_inclusive('\n').map(str::to_owned).collect()
 }
 
@@ -218,15 +224,15 @@ fn put_space(line: &mut String, column: u32) -> Option<()> {
 }
 
 /// Maps a position in the repaired text back to the original file.
-fn put_back(place: Place, moved: &BTreeSet<u32>) -> Place {
+fn put_back(place: SourcePosition, moved: &BTreeSet<u32>) -> SourcePosition {
     let by = if moved.contains(&place.line) { MOVED_BY } else { 0 };
-    Place { column: place.column.saturating_sub(by).max(1), ..place }
+    SourcePosition { column: place.column.saturating_sub(by).max(1), ..place }
 }
 
 const NOT_YAML: &str = "invalid YAML";
 
 /// Part of the YAML library's error message for `: ` inside an unquoted string.
-const IN_TEXT: &str = "mapping values are not allowed";
+const COLON_IN_STRING_ERROR: &str = "mapping values are not allowed";
 
 fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
     let (mut builder, source) = (Builder::default(), Source::new(text));
@@ -237,7 +243,7 @@ fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
         let (mut event, span) = event.map_err(|error| YamlError {
             place: place(error.marker()),
             message: format!("{NOT_YAML}: {}", error.info()),
-            hint: Some(match error.info().contains(IN_TEXT) {
+            hint: Some(match error.info().contains(COLON_IN_STRING_ERROR) {
                 true => "quote a value that contains `: `, or write it as a `|` block",
                 false if error.info().starts_with("unexpected character") => {
                     "quote a value that starts with this character"
@@ -253,7 +259,7 @@ fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
             source.restore(text);
             let is_block = matches!(style, ScalarStyle::Literal | ScalarStyle::Folded);
             if is_block && !text.trim().is_empty() {
-                place = source.below(place).unwrap_or(place);
+                place = source.block_start(place).unwrap_or(place);
             }
             if is_block && span.end.index() >= open_end && text.ends_with('\n') {
                 text.to_mut().pop();
@@ -264,17 +270,17 @@ fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
     Ok(builder.root)
 }
 
-fn place(marker: &Marker) -> Place {
-    Place::at(marker.line(), marker.col() + 1)
+fn place(marker: &Marker) -> SourcePosition {
+    SourcePosition::at(marker.line(), marker.col() + 1)
 }
 
-fn fail(place: Place, message: impl Into<String>) -> YamlError {
+fn fail(place: SourcePosition, message: impl Into<String>) -> YamlError {
     YamlError { place, message: message.into(), hint: None }
 }
 
 #[derive(Default)]
 struct Builder {
-    open: Vec<Open>,
+    open: Vec<OpenCollection>,
     anchors: BTreeMap<usize, Node>,
     root: Option<Node>,
     documents: usize,
@@ -283,8 +289,8 @@ struct Builder {
 }
 
 /// A sequence or mapping that is still being parsed.
-struct Open {
-    place: Place,
+struct OpenCollection {
+    place: SourcePosition,
     anchor: usize,
     contents: Contents,
 }
@@ -295,7 +301,7 @@ enum Contents {
 }
 
 impl Builder {
-    fn event(&mut self, event: Event<'_>, place: Place) -> Result<(), YamlError> {
+    fn event(&mut self, event: Event<'_>, place: SourcePosition) -> Result<(), YamlError> {
         match event {
             Event::Nothing | Event::StreamStart | Event::StreamEnd | Event::DocumentEnd => Ok(()),
             Event::DocumentStart(_) => {
@@ -336,17 +342,22 @@ impl Builder {
         }
     }
 
-    fn open(&mut self, place: Place, anchor: usize, contents: Contents) -> Result<(), YamlError> {
+    fn open(
+        &mut self,
+        place: SourcePosition,
+        anchor: usize,
+        contents: Contents,
+    ) -> Result<(), YamlError> {
         if self.open.len() == DEPTH_MAX {
             let message = format!("YAML is nested more than {DEPTH_MAX} levels deep");
             return Err(fail(place, message));
         }
-        self.open.push(Open { place, anchor, contents });
+        self.open.push(OpenCollection { place, anchor, contents });
         Ok(())
     }
 
     fn close(&mut self) -> Result<(), YamlError> {
-        let Some(Open { place, anchor, contents }) = self.open.pop() else {
+        let Some(OpenCollection { place, anchor, contents }) = self.open.pop() else {
             return Ok(());
         };
         let (kind, nodes, bytes) = match contents {
@@ -435,14 +446,14 @@ fn core_tag(tag: &Tag) -> Option<&str> {
     tag.suffix.strip_prefix(CORE).filter(|_| tag.handle.is_empty())
 }
 
-fn check_tag(tag: Option<&Tag>, wanted: &str, place: Place) -> Result<(), YamlError> {
+fn check_tag(tag: Option<&Tag>, wanted: &str, place: SourcePosition) -> Result<(), YamlError> {
     match tag {
         Some(tag) if core_tag(tag) != Some(wanted) => Err(unknown_tag(tag, place)),
         _ => Ok(()),
     }
 }
 
-fn unknown_tag(tag: &Tag, place: Place) -> YamlError {
+fn unknown_tag(tag: &Tag, place: SourcePosition) -> YamlError {
     let message = format!("the tag `{}{}` is not supported", tag.handle, tag.suffix);
     // A bare `!` is rejected too. YAML would drop it, which would invert the meaning of
     // `run: ! grep`.
@@ -455,7 +466,7 @@ fn resolve(
     text: &str,
     style: ScalarStyle,
     tag: Option<&Tag>,
-    place: Place,
+    place: SourcePosition,
 ) -> Result<Value, YamlError> {
     let Some(tag) = tag else {
         return Ok(if style == ScalarStyle::Plain {

@@ -2,28 +2,28 @@
 
 use std::collections::BTreeSet;
 
-use super::planner::{Planner, verbatim};
+use super::planner::{Planner, escape_expressions};
 use crate::StoredSpec;
 use crate::credentials::SecretNames;
 use crate::expression::Value;
 use crate::job::{EnvLayer, JobSpec, SecretScope, Text};
 use crate::pipeline::Job;
-use crate::stored::Shared;
+use crate::stored::SharedValue;
 
 /// The spec fields that are identical for all legs of a job.
-pub(super) struct Alike {
+pub(super) struct SharedSpec {
     /// Each shared value, with the JSON pointer to its location in the spec.
-    members: Vec<(String, Shared)>,
+    members: Vec<(String, SharedValue)>,
     env_layers: usize,
     reads_secrets: Option<BTreeSet<String>>,
     /// The secrets that reach a step which can have side effects.
     pub(super) secrets_given: SecretNames,
 }
 
-impl Alike {
+impl SharedSpec {
     /// Whether any shared value is stored as a separate blob.
     pub(super) fn has_parts(&self) -> bool {
-        self.members.iter().any(|(_, shared)| matches!(shared, Shared::Part(_)))
+        self.members.iter().any(|(_, shared)| matches!(shared, SharedValue::Part(_)))
     }
 
     /// Serializes a leg's spec by combining its own fields with the shared fields.
@@ -35,8 +35,13 @@ impl Alike {
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn alike(&self, job: &'a Job, needs: &Value, legs: usize) -> Result<Alike, String> {
-        let (ledger, submission) = (&self.ledger, self.submission);
+    pub(super) fn shared_spec(
+        &self,
+        job: &'a Job,
+        needs: &Value,
+        legs: usize,
+    ) -> Result<SharedSpec, String> {
+        let (ledger, submission) = (&self.budget, self.submission);
         // The `env` of the workflow, the submission and the job, in that order. Later layers
         // override earlier layers.
         let mut env = Vec::new();
@@ -45,29 +50,29 @@ impl<'a> Planner<'a> {
         }
         if !submission.env.is_empty() {
             let given = submission.env.iter().map(|(name, value)| {
-                let text = Text { value: verbatim(value), ..Text::default() };
+                let text = Text { value: escape_expressions(value), ..Text::default() };
                 (name.clone(), text)
             });
-            env.push(ledger.share_made(&given.collect::<EnvLayer>(), legs)?);
+            env.push(ledger.share_computed(&given.collect::<EnvLayer>(), legs)?);
         }
         if !job.env.is_empty() {
             env.push(ledger.share(&job.env, legs)?);
         }
         let env_layers = env.len();
-        let github = ledger.share(submission.github, legs)?.naming_job(&job.key);
+        let github = ledger.share(submission.github, legs)?.with_job_key(&job.key);
         let mut members = vec![
             ("/contexts/github".to_owned(), github.map_err(|error| error.to_string())?),
             ("/contexts/vars".to_owned(), ledger.share(submission.vars, legs)?),
-            ("/contexts/inputs".to_owned(), ledger.share_made(&self.inputs.to_json(), legs)?),
-            ("/contexts/needs".to_owned(), ledger.share_made(&needs.to_json(), legs)?),
+            ("/contexts/inputs".to_owned(), ledger.share_computed(&self.inputs.to_json(), legs)?),
+            ("/contexts/needs".to_owned(), ledger.share_computed(&needs.to_json(), legs)?),
             ("/steps".to_owned(), ledger.share(&job.steps, legs)?),
             ("/outputs".to_owned(), ledger.share(&job.outputs, legs)?),
         ];
         let env = env.into_iter().enumerate();
         members.extend(env.map(|(layer, shared)| (format!("/env/{layer}"), shared)));
-        if !self.within.secrets.is_empty() {
-            let scopes: Vec<&SecretScope> = self.within.secrets.iter().map(|one| &**one).collect();
-            members.push(("/secrets".to_owned(), ledger.share_made(&scopes, legs)?));
+        if !self.scope.secrets.is_empty() {
+            let scopes: Vec<&SecretScope> = self.scope.secrets.iter().map(|one| &**one).collect();
+            members.push(("/secrets".to_owned(), ledger.share_computed(&scopes, legs)?));
         }
         if let Some(locked) = &self.pipeline.locked {
             members.push(("/locked".to_owned(), ledger.share(locked, legs)?));
@@ -76,7 +81,7 @@ impl<'a> Planner<'a> {
         let steps = Vec::from_iter(job.steps.iter().filter(|step| step.can_have_side_effects()));
         let container = job.container.as_ref().map(|it| &it.spec.env);
         let secrets_given = SecretNames::read_by(&(&self.pipeline.env, &job.env, container, steps));
-        Ok(Alike { members, env_layers, reads_secrets, secrets_given })
+        Ok(SharedSpec { members, env_layers, reads_secrets, secrets_given })
     }
 
     /// Lowercase names of the secrets that the job reads, or `None` if they cannot be determined

@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
 use std::rc::Rc;
 
-use super::fate::{Fate, is_of, outermost};
-use super::ledger::Ledger;
-use super::part::with_called;
+use super::fate::{JobDisposition, is_job_or_callee, top_level_job_id};
+use super::ledger::PlanBudget;
+use super::part::with_called_jobs;
 use super::planner::Planner;
-use super::refusal::refusal;
+use super::refusal::condition_verdict;
 use super::results::Results;
-use super::{PlannedJob, SoFar, Verdict, plan_pipeline};
+use super::{PlannedJob, RunProgress, Verdict, plan_pipeline};
 use crate::pipeline::{Job, Pipeline};
 
 /// Key of the extra job that fails when a requested job was excluded. No job in a workflow can have
@@ -45,13 +45,12 @@ impl Planner<'_> {
         results: &Results<'_>,
         jobs: impl Iterator<Item = &'j Job>,
     ) {
-        for job in jobs.filter(|job| self.wanted_legs.is_computed(job)) {
+        for job in jobs.filter(|job| self.leg_filter.is_computed(job)) {
             let contexts = self.contexts(&results.needs_context(&job.needs));
-            if refusal(self, results, job, &contexts).is_none()
-                && let Ok(spread) = self.spread(job, &contexts)
+            if condition_verdict(self, results, job, &contexts).is_none()
+                && let Ok(spread) = self.expand_strategy(job, &contexts)
             {
-                self.wanted_legs
-                    .note(job, &Vec::from_iter(spread.legs.iter().flat_map(|it| &it.1)));
+                self.leg_filter.note(job, &Vec::from_iter(spread.legs.iter().flat_map(|it| &it.1)));
             }
         }
     }
@@ -62,22 +61,31 @@ impl Planner<'_> {
     ///
     /// Returns the reason as an error instead if the run has not been created yet and would run
     /// nothing.
-    pub(super) fn check_has_run(
+    pub(super) fn check_requested_jobs_ran(
         &self,
-        so_far: SoFar<'_>,
-        earlier: &[Fate<'_>],
+        so_far: RunProgress<'_>,
+        earlier: &[JobDisposition<'_>],
         last: &mut Vec<PlannedJob>,
     ) -> Result<(), String> {
-        let legs = &self.wanted_legs;
-        if with_called(self.pipeline.jobs.iter(), |_| true).iter().any(|it| legs.is_computed(it)) {
+        let legs = &self.leg_filter;
+        if with_called_jobs(self.pipeline.jobs.iter(), |_| true)
+            .iter()
+            .any(|it| legs.is_computed(it))
+        {
             // Walk the workflow again only now that this plan is known to be the last. Otherwise
             // every plan would evaluate all earlier matrices.
-            let mut again = Planner::new(self.submission, Rc::new(Ledger::new(self.submission)));
-            (again.chosen, again.wanted_legs) = (self.chosen.clone(), Rc::clone(legs));
-            legs.is_noting.set(true);
-            plan_pipeline(&again, SoFar { memo: &RefCell::default(), ..so_far }, &mut Vec::new());
+            let mut again =
+                Planner::new(self.submission, Rc::new(PlanBudget::new(self.submission)));
+            (again.chosen, again.leg_filter) = (self.chosen.clone(), Rc::clone(legs));
+            legs.is_recording.set(true);
+            plan_pipeline(
+                &again,
+                RunProgress { memo: &RefCell::default(), ..so_far },
+                &mut Vec::new(),
+            );
         }
-        let all = Vec::from_iter(earlier.iter().copied().chain(last.iter().map(Fate::of)));
+        let all =
+            Vec::from_iter(earlier.iter().copied().chain(last.iter().map(JobDisposition::of)));
         let Some((why, job)) = self.missed(&all).zip(self.pipeline.jobs.first()) else {
             return Ok(());
         };
@@ -86,20 +94,21 @@ impl Planner<'_> {
         }
         if all.iter().all(|it| it.key != MISSED) {
             let (key, name) = (MISSED.to_owned(), MISSED_NAME.to_owned());
-            last.push(PlannedJob { key, name, ..self.decided(job, Verdict::Fail(why)) });
+            last.push(PlannedJob { key, name, ..self.planned_job(job, Verdict::Fail(why)) });
         }
         Ok(())
     }
 
-    fn missed(&self, all: &[Fate<'_>]) -> Option<String> {
-        let (part, jobs) = (self.submission.part, &self.pipeline.jobs);
+    fn missed(&self, all: &[JobDisposition<'_>]) -> Option<String> {
+        let (part, jobs) = (self.submission.selection, &self.pipeline.jobs);
         if part.is_whole() {
-            let cause = self.cause(all, all.iter().collect(), jobs.iter())?;
+            let cause = self.exclusion_cause(all, all.iter().collect(), jobs.iter())?;
             return Some(format!("no job can run here: {cause}"));
         }
         let by_id = part.jobs.iter().find_map(|key| {
-            let own = all.iter().filter(|it| outermost(it.key) == key).collect();
-            let cause = self.cause(all, own, jobs.iter().filter(|job| job.key == *key))?;
+            let own = all.iter().filter(|it| top_level_job_id(it.key) == key).collect();
+            let cause =
+                self.exclusion_cause(all, own, jobs.iter().filter(|job| job.key == *key))?;
             let is_itself = cause.starts_with(&format!("`{key}` "));
             Some(if is_itself { cause } else { format!("`{key}` cannot run: {cause}") })
         });
@@ -108,17 +117,18 @@ impl Planner<'_> {
         by_id.or_else(|| values.find_map(|(key, value)| self.missed_value(all, key, value)))
     }
 
-    fn missed_value(&self, all: &[Fate<'_>], key: &str, value: &str) -> Option<String> {
-        let having = with_called(self.pipeline.jobs.iter(), |_| true);
-        let having = having.into_iter().filter(|job| self.wanted_legs.may_have(job, key, value));
+    fn missed_value(&self, all: &[JobDisposition<'_>], key: &str, value: &str) -> Option<String> {
+        let having = with_called_jobs(self.pipeline.jobs.iter(), |_| true);
+        let having = having.into_iter().filter(|job| self.leg_filter.may_have(job, key, value));
         let having = BTreeSet::from_iter(having.map(from_ref));
         let has = |job: &Job| having.contains(&from_ref(job));
         let own = Vec::from_iter(all.iter().filter(|it| it.is_of(self.pipeline, has)));
-        let is_owner = |job: &&Job| with_called([*job].into_iter(), |_| true).into_iter().any(has);
+        let is_owner =
+            |job: &&Job| with_called_jobs([*job].into_iter(), |_| true).into_iter().any(has);
         let owners = || self.pipeline.jobs.iter().filter(is_owner);
-        let is_unseen = self.wanted_legs.unwritten.contains(&(key, value))
+        let is_unseen = self.leg_filter.computed_only.contains(&(key, value))
             && own.iter().all(|it| it.skipped.is_some());
-        match self.cause(all, own, owners()) {
+        match self.exclusion_cause(all, own, owners()) {
             Some(cause) => Some(format!("no matrix job with `{key}={value}` can run: {cause}")),
             // No matrix that could confirm the value was evaluated, so the value may be a typo.
             None if is_unseen && all.iter().all(|it| !it.has_failed) => {
@@ -130,24 +140,27 @@ impl Planner<'_> {
 
     /// Explains which exclusion prevents all of `own` from running. `owners` are the top-level jobs
     /// that `own` belong to or are called by.
-    fn cause<'j>(
+    fn exclusion_cause<'j>(
         &'j self,
-        all: &[Fate<'_>],
-        mut own: Vec<&Fate<'_>>,
+        all: &[JobDisposition<'_>],
+        mut own: Vec<&JobDisposition<'_>>,
         owners: impl Iterator<Item = &'j Job>,
     ) -> Option<String> {
         if own.iter().any(|it| it.skipped.is_none()) {
             return None;
         }
-        own.retain(|it| it.is_left_out());
-        let missed = BTreeSet::from_iter(own.iter().map(|it| outermost(it.key)));
-        let before = self.before(all, owners.filter(|job| missed.contains(&*job.key)))?;
-        let told = |it: &Fate<'_>| Some(format!("`{}` is excluded ({})", it.key, it.own_reason()?));
+        own.retain(|it| it.is_excluded());
+        let missed = BTreeSet::from_iter(own.iter().map(|it| top_level_job_id(it.key)));
+        let before =
+            self.upstream_dispositions(all, owners.filter(|job| missed.contains(&*job.key)))?;
+        let told = |it: &JobDisposition<'_>| {
+            Some(format!("`{}` is excluded ({})", it.key, it.own_reason()?))
+        };
         // Follow the chain of recorded reasons first, because the other excluded jobs may be
         // irrelevant.
-        let next = |it: &&Fate<'_>| {
+        let next = |it: &&JobDisposition<'_>| {
             let need = it.depends_on()?;
-            before.iter().copied().find(|it| it.is_left_out() && is_of(it.key, &need))
+            before.iter().copied().find(|it| it.is_excluded() && is_job_or_callee(it.key, &need))
         };
         let way = std::iter::successors(own.first().copied(), next).take(FOLLOWED_MAX);
         way.chain(own.iter().chain(&before).copied()).find_map(told)
@@ -155,11 +168,11 @@ impl Planner<'_> {
 
     /// The dispositions of the given top-level jobs and of all their transitive `needs`. Returns
     /// `None` if any of them failed.
-    fn before<'j, 'f>(
+    fn upstream_dispositions<'j, 'f>(
         &'j self,
-        all: &'f [Fate<'f>],
+        all: &'f [JobDisposition<'f>],
         jobs: impl Iterator<Item = &'j Job>,
-    ) -> Option<Vec<&'f Fate<'f>>> {
+    ) -> Option<Vec<&'f JobDisposition<'f>>> {
         let by_key = BTreeMap::from_iter(self.pipeline.jobs.iter().map(|job| (&job.key, job)));
         let (mut open, mut keys) = (Vec::from_iter(jobs), BTreeSet::new());
         while let Some(job) = open.pop() {
@@ -167,12 +180,12 @@ impl Planner<'_> {
                 open.extend(job.needs.iter().filter_map(|need| by_key.get(&need.key)));
             }
         }
-        let fates = all.iter().filter(|it| keys.contains(outermost(it.key)));
+        let fates = all.iter().filter(|it| keys.contains(top_level_job_id(it.key)));
         fates.map(|it| (!it.has_failed).then_some(it)).collect()
     }
 }
 
-impl Fate<'_> {
+impl JobDisposition<'_> {
     /// Whether this job or one of its callers satisfies `is_such`. A key that was truncated to a
     /// digest cannot be resolved, and is assumed to match.
     fn is_of(&self, mut pipeline: &Pipeline, is_such: impl Fn(&Job) -> bool) -> bool {
@@ -185,6 +198,6 @@ impl Fate<'_> {
         }
         // A skipped call represents all jobs of the called workflow.
         self.skipped.is_some()
-            && with_called(pipeline.jobs.iter(), |_| true).into_iter().any(is_such)
+            && with_called_jobs(pipeline.jobs.iter(), |_| true).into_iter().any(is_such)
     }
 }

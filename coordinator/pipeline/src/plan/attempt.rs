@@ -13,11 +13,11 @@ use crate::expression::{Contexts, Members, Object, Value};
 use crate::pipeline::{Call, Job, Node, Pipeline};
 
 /// The members of `github` that a retry can change.
-const OF_ATTEMPT: &[&str] = &["run_attempt", "triggering_actor"];
+const ATTEMPT_MEMBERS: &[&str] = &["run_attempt", "triggering_actor"];
 
 /// The run attempt in which the jobs of one key were queued.
 #[derive(Clone, Copy, Debug)]
-pub struct Queued<'a> {
+pub struct QueuedAttempt<'a> {
     pub key: &'a str,
     /// The earliest run attempt in which any leg of the key was last queued.
     pub attempt: u32,
@@ -31,61 +31,66 @@ pub struct Queued<'a> {
 /// - An expression that the planner evaluates for the job reads the attempt number or the
 ///   triggering actor.
 pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
-    pipeline.way(key).any(|(_, job)| {
+    pipeline.call_chain(key).any(|(_, job)| {
         let Job { condition, runs_on, timeout_minutes, continue_on_error, strategy, .. } = job;
         let own = [&runs_on.group, timeout_minutes, continue_on_error].into_iter().flatten();
         let called = job.call.iter().flat_map(|it| &it.pipeline.concurrency);
         let groups = job.concurrency.iter().chain(called).flat_map(|it| {
             std::iter::once(&it.group).chain(&it.cancel_in_progress).chain(&it.queue)
         });
-        own.chain(&runs_on.labels).chain(groups).any(|it| asks(&it.value, false, OF_ATTEMPT))
-            || condition.as_ref().is_some_and(|it| asks(&it.value, true, OF_ATTEMPT))
-            || strategy.matrix.as_ref().is_some_and(|it| node_asks(it, OF_ATTEMPT))
-            || job
-                .call
-                .as_ref()
-                .is_some_and(|it| strategy.max_parallel.is_some() || inputs_ask(it, OF_ATTEMPT))
+        own.chain(&runs_on.labels)
+            .chain(groups)
+            .any(|it| text_reads(&it.value, false, ATTEMPT_MEMBERS))
+            || condition.as_ref().is_some_and(|it| text_reads(&it.value, true, ATTEMPT_MEMBERS))
+            || strategy.matrix.as_ref().is_some_and(|it| node_reads(it, ATTEMPT_MEMBERS))
+            || job.call.as_ref().is_some_and(|it| {
+                strategy.max_parallel.is_some() || inputs_read(it, ATTEMPT_MEMBERS)
+            })
     })
 }
 
 /// Whether the inputs or the matrix of any caller of this job depend on the attempt.
-pub fn is_called_by_attempt(pipeline: &Pipeline, key: &str) -> bool {
-    is_called_by(pipeline, key, OF_ATTEMPT)
+pub fn call_depends_on_attempt(pipeline: &Pipeline, key: &str) -> bool {
+    call_depends_on(pipeline, key, ATTEMPT_MEMBERS)
 }
 
 /// Whether the inputs or the matrix of any caller of this job depend on the user who retries.
-pub(super) fn is_called_by_actor(pipeline: &Pipeline, key: &str) -> bool {
-    is_called_by(pipeline, key, &["triggering_actor"])
+pub(super) fn call_depends_on_actor(pipeline: &Pipeline, key: &str) -> bool {
+    call_depends_on(pipeline, key, &["triggering_actor"])
 }
 
-fn is_called_by(pipeline: &Pipeline, key: &str, names: &[&str]) -> bool {
-    pipeline.way(key).any(|(_, job)| {
-        let matrix_asks = || job.strategy.matrix.as_ref().is_some_and(|it| node_asks(it, names));
-        job.call.as_ref().is_some_and(|it| inputs_ask(it, names) || matrix_asks())
+fn call_depends_on(pipeline: &Pipeline, key: &str, names: &[&str]) -> bool {
+    pipeline.call_chain(key).any(|(_, job)| {
+        let matrix_reads = || job.strategy.matrix.as_ref().is_some_and(|it| node_reads(it, names));
+        job.call.as_ref().is_some_and(|it| inputs_read(it, names) || matrix_reads())
     })
 }
 
 /// Whether `text` reads one of the given members of the `github` context.
-fn asks(text: &str, is_condition: bool, names: &[&str]) -> bool {
+fn text_reads(text: &str, is_condition: bool, names: &[&str]) -> bool {
     let mut members = Members::default();
     members.read(text, is_condition, "github");
     names.iter().any(|name| members.has(name))
 }
 
-fn node_asks(node: &Node, names: &[&str]) -> bool {
+fn node_reads(node: &Node, names: &[&str]) -> bool {
     match node {
         Node::Literal(..) => false,
-        Node::String(text) => asks(&text.value, false, names),
-        Node::Sequence(items, _) => items.iter().any(|it| node_asks(it, names)),
+        Node::String(text) => text_reads(&text.value, false, names),
+        Node::Sequence(items, _) => items.iter().any(|it| node_reads(it, names)),
         Node::Mapping(members, _) => members
             .iter()
-            .any(|(key, value)| asks(&key.value, false, names) || node_asks(value, names)),
+            .any(|(key, value)| text_reads(&key.value, false, names) || node_reads(value, names)),
     }
 }
 
-fn inputs_ask(call: &Call, names: &[&str]) -> bool {
+fn inputs_read(call: &Call, names: &[&str]) -> bool {
     let defaults = call.pipeline.inputs(CALL).iter().filter_map(|it| it.default.as_ref()?.as_str());
-    call.with.iter().map(|(_, text)| &*text.value).chain(defaults).any(|it| asks(it, false, names))
+    call.with
+        .iter()
+        .map(|(_, text)| &*text.value)
+        .chain(defaults)
+        .any(|it| text_reads(it, false, names))
 }
 
 impl<'a> Planner<'a> {
@@ -101,7 +106,7 @@ impl<'a> Planner<'a> {
                 github.insert("triggering_actor", actor);
             }
             contexts.set("github", Value::object(github));
-            if let Some(inputs) = self.within.earlier_inputs.get(&attempt) {
+            if let Some(inputs) = self.scope.earlier_inputs.get(&attempt) {
                 contexts.set("inputs", inputs.clone());
             }
         }
@@ -120,18 +125,18 @@ impl<'a> Planner<'a> {
         let attempts = self.queued(keys).map(|it| it.attempt).filter(|it| Some(*it) != now);
         let attempts = BTreeSet::from_iter(attempts);
         if attempts.is_empty()
-            || self.within.earlier_inputs.is_empty() && !inputs_ask(call, OF_ATTEMPT)
+            || self.scope.earlier_inputs.is_empty() && !inputs_read(call, ATTEMPT_MEMBERS)
         {
             return Ok(BTreeMap::new());
         }
-        let inputs = |it| Ok((it, self.inputs_of(call, &self.contexts_in(Some(it), contexts))?));
+        let inputs = |it| Ok((it, self.call_inputs(call, &self.contexts_in(Some(it), contexts))?));
         attempts.into_iter().map(inputs).collect()
     }
 
     /// The attempt in which this calling job's matrix was first evaluated.
     pub(super) fn attempt_of_matrix(&self, job: &Job) -> Option<u32> {
         let first = |end| {
-            let keys = format!("{}{}{end}", self.within.keys, job.key);
+            let keys = format!("{}{}{end}", self.scope.key_prefix, job.key);
             self.queued(&keys).map(|it| it.attempt).min()
         };
         first(':').or_else(|| first('/'))
@@ -139,10 +144,10 @@ impl<'a> Planner<'a> {
 
     /// The latest attempt in which this called workflow ran a job.
     pub(super) fn attempt_of_outputs(&self) -> Option<u32> {
-        self.queued(&self.within.keys).map(|it| (it.runs, it.attempt)).max().map(|it| it.1)
+        self.queued(&self.scope.key_prefix).map(|it| (it.runs, it.attempt)).max().map(|it| it.1)
     }
 
-    fn queued(&self, keys: &str) -> impl Iterator<Item = &'a Queued<'a>> {
+    fn queued(&self, keys: &str) -> impl Iterator<Item = &'a QueuedAttempt<'a>> {
         let all = self.submission.run.map_or(&[][..], |run| run.queued);
         let from = all.partition_point(|it| it.key < keys);
         all[from..].iter().take_while(move |it| it.key.starts_with(keys))

@@ -20,11 +20,11 @@ use std::rc::Rc;
 use steading_model::Conclusion;
 
 use super::inputs::CALL;
-use super::lock::Standing;
-use super::planner::{Halt, Planner, Within};
-use super::refusal::refusal;
+use super::lock::LockState;
+use super::planner::{CallScope, Halt, Planner};
+use super::refusal::condition_verdict;
 use super::results::{self, JobResult, Results};
-use super::{Planned, PlannedJob, SoFar, Verdict, plan_pipeline};
+use super::{PlannedJob, RunProgress, Verdict, WorkflowPlan, plan_pipeline};
 use crate::expression::{Contexts, Object, Value};
 use crate::job::{Callers, SecretScope};
 use crate::matrix::Combination;
@@ -33,7 +33,7 @@ use crate::rights::{ID_TOKEN, Level};
 
 /// The result of planning one reusable workflow call.
 #[derive(Default)]
-pub(super) struct Called {
+pub(super) struct CallPlan {
     pub(super) complete: bool,
     pub(super) result: Option<JobResult>,
 }
@@ -48,37 +48,37 @@ pub(super) fn plan_call<'a>(
     results: &Results<'a>,
     (job, call): (&'a Job, &'a Call),
     needed: bool,
-    so_far: SoFar<'_>,
+    so_far: RunProgress<'_>,
     jobs: &mut Vec<PlannedJob>,
-) -> Called {
+) -> CallPlan {
     let needs = results.needs_context(&job.needs);
     let contexts = planner.contexts(&needs);
     let spread = planner.callees((job, call), &contexts, &needs, needed);
-    let has_begun = |callee: &Planner<'_>| callee.has_begun(so_far.created);
-    let refused = refusal(planner, results, job, &contexts);
+    let has_started = |callee: &Planner<'_>| callee.has_started(so_far.created);
+    let refused = condition_verdict(planner, results, job, &contexts);
     let halt = match planner.halt() {
         // A call whose `if` is still true, as with `always()`, is meant to run regardless of
         // `fail-fast`.
-        Halt::Stopped if refused.is_none() => Halt::No,
+        Halt::FailFast if refused.is_none() => Halt::No,
         halt => halt,
     };
     // A call that has started continues, even if its `if` has since become false.
     let verdict = match &spread {
-        Ok(spread) if spread.callees.iter().any(has_begun) => None,
+        Ok(spread) if spread.callees.iter().any(has_started) => None,
         _ => refused,
     };
-    let verdict = verdict.or_else(|| spread.as_ref().ok()?.none_is_wanted.clone());
+    let verdict = verdict.or_else(|| spread.as_ref().ok()?.verdict_if_unselected.clone());
     let mut spread = match (verdict, spread) {
         (None, Ok(spread)) => spread,
         (verdict, spread) => {
             let failure = || Verdict::Fail(spread.err().unwrap_or_default());
             let result = decide(planner, (job, needed), verdict.unwrap_or_else(failure), jobs);
-            return Called { complete: true, result };
+            return CallPlan { complete: true, result };
         }
     };
     let failed = Vec::from_iter(spread.callees.iter().map(|callee| callee.has_failed(so_far)));
     let mut failures = failed.iter().filter(|failed| **failed).count();
-    let (mut complete, mut running, mut lacks) = (true, 0, None);
+    let (mut complete, mut running, mut output_error) = (true, 0, None);
     let mut legs: Vec<Option<JobResult>> = Vec::with_capacity(spread.callees.len());
     let deploys = LazyCell::new(|| call.has_environment());
     let never_begun = |conclusion| JobResult {
@@ -95,12 +95,12 @@ pub(super) fn plan_call<'a>(
     };
     let mut is_held_back = false;
     for (callee, has_failed) in spread.callees.iter_mut().zip(failed) {
-        if planner.ledger.refusal().is_some() {
-            return Called::default();
+        if planner.budget.rejection().is_some() {
+            return CallPlan::default();
         }
         let stops = spread.fail_fast && failures > usize::from(has_failed);
         is_held_back |= legs.last().and_then(Option::as_ref).is_some_and(holds_back);
-        if (stops || is_held_back) && !has_begun(callee) {
+        if (stops || is_held_back) && !has_started(callee) {
             legs.push(Some(never_begun(Conclusion::Cancelled)));
             continue;
         }
@@ -124,19 +124,21 @@ pub(super) fn plan_call<'a>(
         };
         complete &= planned.complete;
         let result = planned.results.conclusion().map(|conclusion| {
-            let is_in_part = planned.results.is_in_part();
+            let is_in_part = planned.results.is_partial();
             let is_withheld = conclusion == Conclusion::Cancelled
                 && (planned.results.is_withheld() || callee.halt() != Halt::No && *deploys);
             match callee.outputs(&planned.results) {
-                Ok(outputs) => JobResult { conclusion, outputs, is_in_part, is_withheld },
+                Ok(outputs) => {
+                    JobResult { conclusion, outputs, is_partial: is_in_part, is_withheld }
+                }
                 Err(_) if is_in_part || !needed || conclusion == Conclusion::Failure => {
-                    JobResult { is_in_part, is_withheld, ..JobResult::bare(conclusion) }
+                    JobResult { is_partial: is_in_part, is_withheld, ..JobResult::bare(conclusion) }
                 }
                 Err(_) if conclusion == Conclusion::Cancelled || callee.halt() != Halt::No => {
                     JobResult { is_withheld, ..JobResult::bare(Conclusion::Cancelled) }
                 }
                 Err(why) => {
-                    lacks.get_or_insert(why);
+                    output_error.get_or_insert(why);
                     JobResult::bare(Conclusion::Failure)
                 }
             }
@@ -147,13 +149,13 @@ pub(super) fn plan_call<'a>(
         legs.push(result);
     }
     let legs: Option<Vec<JobResult>> = legs.into_iter().collect();
-    let result = legs.and_then(|legs| match lacks {
+    let result = legs.and_then(|legs| match output_error {
         // An output could not be evaluated. Dependents must not run with wrong outputs, and only a
         // job can fail the run, so add a failed job.
         Some(why) => decide(planner, (job, needed), Verdict::Fail(why), jobs),
-        None => Some(results::of_calls(legs)),
+        None => Some(results::combine_call_legs(legs)),
     });
-    Called { complete, result }
+    CallPlan { complete, result }
 }
 
 /// Plans one leg of a call, provided that the leg holds its concurrency groups. Otherwise returns
@@ -163,20 +165,20 @@ fn plan_callee<'a>(
     callee: &mut Planner<'a>,
     caller: &Job,
     (halt, stops): (Halt, bool),
-    so_far: SoFar<'_>,
+    so_far: RunProgress<'_>,
     jobs: &mut Vec<PlannedJob>,
-) -> Result<Planned<'a>, Option<Conclusion>> {
-    let (standing, is_lost) = callee.standing(caller, so_far);
-    callee.within.halt = Some(match halt {
-        Halt::No | Halt::Stopped if is_lost => Halt::Lost,
-        Halt::No if stops => Halt::Stopped,
+) -> Result<WorkflowPlan<'a>, Option<Conclusion>> {
+    let (standing, is_lost) = callee.lock_state(caller, so_far);
+    callee.scope.halt = Some(match halt {
+        Halt::No | Halt::FailFast if is_lost => Halt::Superseded,
+        Halt::No if stops => Halt::FailFast,
         halt => halt,
     });
     let wanted = match standing {
-        Standing::Holds => None,
-        Standing::Wants(lock) => Some(*lock),
-        Standing::Waits => return Err(None),
-        Standing::Refused(conclusion) => return Err(Some(conclusion)),
+        LockState::Held => None,
+        LockState::Required(lock) => Some(*lock),
+        LockState::Waiting => return Err(None),
+        LockState::Refused(conclusion) => return Err(Some(conclusion)),
     };
     let before = jobs.len();
     let planned = plan_pipeline(callee, so_far, jobs);
@@ -199,16 +201,16 @@ fn decide(
     verdict: Verdict,
     jobs: &mut Vec<PlannedJob>,
 ) -> Option<JobResult> {
-    planner.ledger.add_jobs(1);
-    jobs.push(PlannedJob { needed, ..planner.decided(job, verdict) });
-    JobResult::of_decided(&jobs[jobs.len() - 1..])
+    planner.budget.add_jobs(1);
+    jobs.push(PlannedJob { needed, ..planner.planned_job(job, verdict) });
+    JobResult::without_running(&jobs[jobs.len() - 1..])
 }
 
 /// One planner for the called workflow per leg of the calling job's matrix.
 pub(super) struct Callees<'a> {
     pub(super) callees: Vec<Planner<'a>>,
     /// The verdict for the calling job if `--matrix` selects none of its legs.
-    none_is_wanted: Option<Verdict>,
+    verdict_if_unselected: Option<Verdict>,
     fail_fast: bool,
     max_parallel: u32,
 }
@@ -221,7 +223,8 @@ impl<'a> Planner<'a> {
         needs: &Value,
         needed: bool,
     ) -> Result<Callees<'a>, String> {
-        let spread = self.spread(job, &self.contexts_in(self.attempt_of_matrix(job), contexts))?;
+        let spread =
+            self.expand_strategy(job, &self.contexts_in(self.attempt_of_matrix(job), contexts))?;
         // The legs' results are needed if legs wait for each other, or if a failure in one leg can
         // stop later jobs of another.
         let has_later =
@@ -230,7 +233,7 @@ impl<'a> Planner<'a> {
         let may_stop = spread.fail_fast && spread.legs.len() > 1 && (has_later || may_wait);
         let needed = needed || spread.max_parallel > 0 || may_stop;
         let legs = Vec::from_iter(spread.legs.iter().zip(0_u32..));
-        let legs = self.wanted_legs.wanted(job, legs, |((_, matrix), _)| matrix.as_ref());
+        let legs = self.leg_filter.filter_legs(job, legs, |((_, matrix), _)| matrix.as_ref());
         let none_is_wanted = legs.as_ref().err().cloned();
         let callees = legs.into_iter().flatten().map(|((strategy, matrix), leg)| {
             let matrix_context = matrix.as_ref().map_or(Value::Null, Combination::context);
@@ -239,23 +242,23 @@ impl<'a> Planner<'a> {
             contexts.set("matrix", matrix_context.clone());
             let of_caller = [("needs", needs), ("strategy", strategy), ("matrix", &matrix_context)];
             let keys = match spread.has_matrix {
-                true => format!("{}{}:{leg}/", self.within.keys, job.key),
-                false => format!("{}{}/", self.within.keys, job.key),
+                true => format!("{}{}:{leg}/", self.scope.key_prefix, job.key),
+                false => format!("{}{}/", self.scope.key_prefix, job.key),
             };
-            let Callers { jobs, legs } = self.within.callers.clone().unwrap_or_default();
+            let Callers { jobs, legs } = self.scope.callers.clone().unwrap_or_default();
             let short = |text: String| blake3::hash(text.as_bytes()).to_hex()[..16].to_owned();
             let (jobs, legs) = (
                 short(jobs + &job.key),
                 short(format!("{legs}{} {}", job.key, matrix_context.to_json())),
             );
-            let mut within = Within {
+            let mut within = CallScope {
                 callers: Some(Callers { jobs, legs }),
                 earlier_inputs: self.earlier_inputs(call, &keys, &contexts)?,
-                keys,
-                names: self.full_name(&self.name(job, &contexts, matrix.as_ref())?) + " / ",
+                key_prefix: keys,
+                name_prefix: self.full_name(&self.name(job, &contexts, matrix.as_ref())?) + " / ",
                 needed,
                 halt: None,
-                secrets: self.within.secrets.clone(),
+                secrets: self.scope.secrets.clone(),
                 permissions: self.permissions(job),
                 without_identity: self
                     .permissions(job)
@@ -264,41 +267,44 @@ impl<'a> Planner<'a> {
                 group: None,
                 locks: Vec::new(),
                 resources: self.resources(job),
-                priority: job.priority.or(self.within.priority),
-                spot: job.spot.or(self.within.spot),
-                deadline_ms: job.deadline_ms.or(self.within.deadline_ms),
-                retries: job.retries.or(self.within.retries),
-                repeatable: job.repeatable.or(self.within.repeatable),
+                priority: job.priority.or(self.scope.priority),
+                spot: job.spot.or(self.scope.spot),
+                deadline_ms: job.deadline_ms.or(self.scope.deadline_ms),
+                retries: job.retries.or(self.scope.retries),
+                repeatable: job.repeatable.or(self.scope.repeatable),
             };
             // Count the name prefix toward the plan's size, because it may be long and each leg has
             // its own.
-            self.ledger.add_bytes(within.names.len())?;
+            self.budget.add_bytes(within.name_prefix.len())?;
             if let Some(scope) = self.secret_scope(call, &of_caller) {
-                self.ledger.add_bytes(scope.contexts.to_string().len())?;
+                self.budget.add_bytes(scope.contexts.to_string().len())?;
                 within.secrets.push(Rc::new(scope));
             }
-            let mut callee =
-                self.of_called(&call.pipeline, self.inputs_of(call, &contexts)?, within);
+            let mut callee = self.for_called_workflow(
+                &call.pipeline,
+                self.call_inputs(call, &contexts)?,
+                within,
+            );
             callee.matrices.extend(spread.positions.get(leg as usize).cloned());
             let callers = job.concurrency.as_ref().map(|it| self.group(it, &contexts));
             let own = call.pipeline.concurrency.as_ref();
             let own = own.map(|it| callee.group(it, &callee.contexts(&Value::Null)));
             let groups = [callers, own].into_iter().flatten().filter_map(Result::transpose);
             let mut groups = groups.collect::<Result<Vec<_>, _>>()?;
-            if groups.len() == 1 && call.pipeline.is_one_job() {
-                callee.within.group = groups.pop();
-            } else if !groups.is_empty() && !callee.has_whole_keys() {
+            if groups.len() == 1 && call.pipeline.is_single_plain_job() {
+                callee.scope.group = groups.pop();
+            } else if !groups.is_empty() && !callee.keeps_key_prefix() {
                 let why = "the ids of the calling jobs are too long to be used with `concurrency`; \
                      shorten them";
-                return Err(self.wrong(&call.workflow, why));
+                return Err(self.error_at(&call.workflow, why));
             }
-            callee.within.locks = groups;
+            callee.scope.locks = groups;
             Ok(callee)
         });
         let callees = callees.collect::<Result<_, String>>()?;
         Ok(Callees {
             callees,
-            none_is_wanted,
+            verdict_if_unselected: none_is_wanted,
             fail_fast: spread.fail_fast,
             max_parallel: spread.max_parallel,
         })
@@ -325,17 +331,17 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether any job of this called workflow has failed without `continue-on-error`.
-    fn has_failed(&self, so_far: SoFar<'_>) -> bool {
-        let keys = &self.within.keys;
+    fn has_failed(&self, so_far: RunProgress<'_>) -> bool {
+        let keys = &self.scope.key_prefix;
         let own = so_far.ended.range(keys.clone()..).take_while(|it| it.0.starts_with(keys));
         own.flat_map(|it| it.1)
             .any(|it| it.conclusion == Conclusion::Failure && !it.continue_on_error)
     }
 
     /// Whether any job of this called workflow has been created.
-    fn has_begun(&self, created: &BTreeSet<String>) -> bool {
-        let keys = &self.within.keys;
-        if self.has_whole_keys() {
+    fn has_started(&self, created: &BTreeSet<String>) -> bool {
+        let keys = &self.scope.key_prefix;
+        if self.keeps_key_prefix() {
             let first = created.range(keys.clone()..).next();
             return first.is_some_and(|key| key.starts_with(keys));
         }
@@ -347,7 +353,8 @@ impl<'a> Planner<'a> {
             let needs = Value::object(Object::new());
             let callees = self.callees((job, call), &self.contexts(&needs), &needs, false);
             created.contains(&self.key(&job.key))
-                || callees.is_ok_and(|these| these.callees.iter().any(|one| one.has_begun(created)))
+                || callees
+                    .is_ok_and(|these| these.callees.iter().any(|one| one.has_started(created)))
         })
     }
 
@@ -363,7 +370,7 @@ impl<'a> Planner<'a> {
             if !value.is_primitive() {
                 let why =
                     format!("output `{name}` must be a string; convert the value with `toJSON`");
-                return Err(self.wrong(text, why));
+                return Err(self.error_at(text, why));
             }
             Ok((name.clone(), value.to_text()))
         });

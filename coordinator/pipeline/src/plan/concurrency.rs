@@ -10,17 +10,17 @@ impl Planner<'_> {
     /// Evaluates a `concurrency:` setting. Returns `None` if the group's name is empty.
     pub(super) fn group(
         &self,
-        wants: &Concurrency,
+        setting: &Concurrency,
         contexts: &Contexts,
     ) -> Result<Option<Group>, String> {
-        let value = self.value("concurrency", &wants.group, contexts)?;
+        let value = self.value("concurrency", &setting.group, contexts)?;
         let mut group = Group::default();
-        if let Some(text) = &wants.queue {
+        if let Some(text) = &setting.queue {
             group.queue_all = match &*self.value("queue", text, contexts)?.to_text() {
                 "" | "single" => false,
                 "max" => true,
                 other => {
-                    return Err(self.wrong(
+                    return Err(self.error_at(
                         text,
                         format!("`queue` must be `single` or `max`, found `{other}`"),
                     ));
@@ -28,12 +28,12 @@ impl Planner<'_> {
             };
         }
         match &value {
-            Value::Object(object) => self.computed(&wants.group, object, &mut group)?,
+            Value::Object(object) => self.computed(&setting.group, object, &mut group)?,
             other => group.name = other.to_text(),
         }
-        if wants.cancel_in_progress.is_some() {
+        if setting.cancel_in_progress.is_some() {
             let cancels =
-                self.boolean("cancel-in-progress", &wants.cancel_in_progress, contexts)?;
+                self.boolean("cancel-in-progress", &setting.cancel_in_progress, contexts)?;
             group.cancel_in_progress = cancels.unwrap_or(false);
         }
         group.name = group.name.trim().to_lowercase();
@@ -50,7 +50,7 @@ impl Planner<'_> {
             other => {
                 let why =
                     format!("`cancel-in-progress` must be `true` or `false`, found `{other}`");
-                return Err(self.wrong(at, why));
+                return Err(self.error_at(at, why));
             }
         };
         group.queue_all |= member("queue") == "max";

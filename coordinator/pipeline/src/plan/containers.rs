@@ -1,6 +1,6 @@
 //! Evaluates a job's container and its service containers.
 
-use super::planner::{Planner, verbatim};
+use super::planner::{Planner, escape_expressions};
 use crate::expression::{Contexts, Object, Value};
 use crate::job::{ContainerSpec, Text};
 use crate::pipeline::{Container, Job};
@@ -40,7 +40,7 @@ impl Planner<'_> {
             other if other.to_text().is_empty() => Ok(Vec::new()),
             other => {
                 let other = other.to_text();
-                Err(self.wrong(given, format!("`services` must be a mapping, found `{other}`")))
+                Err(self.error_at(given, format!("`services` must be a mapping, found `{other}`")))
             }
         }
     }
@@ -48,26 +48,28 @@ impl Planner<'_> {
     fn container(
         &self,
         what: &str,
-        wants: &Container,
+        setting: &Container,
         contexts: &Contexts,
     ) -> Result<Option<ContainerSpec>, String> {
-        Ok(match self.value(what, &wants.image, contexts)? {
-            given @ Value::Object(_) => one(&given, &wants.image),
-            image => named(ContainerSpec { image: image.to_text(), ..wants.spec.clone() }),
+        Ok(match self.value(what, &setting.image, contexts)? {
+            given @ Value::Object(_) => one(&given, &setting.image),
+            image => {
+                normalize_image(ContainerSpec { image: image.to_text(), ..setting.spec.clone() })
+            }
         })
     }
 }
 
 /// Converts an expression's result, either an image or an object, into a container.
 fn one(given: &Value, at: &Text) -> Option<ContainerSpec> {
-    named(match given {
-        Value::Object(given) => given_by(given, at),
+    normalize_image(match given {
+        Value::Object(given) => spec_from_object(given, at),
         image => ContainerSpec { image: image.to_text(), ..ContainerSpec::default() },
     })
 }
 
 /// Strips any `docker://` prefix from the image. Returns `None` if the image is empty.
-fn named(mut spec: ContainerSpec) -> Option<ContainerSpec> {
+fn normalize_image(mut spec: ContainerSpec) -> Option<ContainerSpec> {
     if let Some(name) = spec.image.strip_prefix("docker://") {
         spec.image = name.to_owned();
     }
@@ -76,8 +78,8 @@ fn named(mut spec: ContainerSpec) -> Option<ContainerSpec> {
 
 /// Converts an object into a container. The strings are escaped, so that the agent does not
 /// evaluate them again.
-fn given_by(object: &Object, at: &Text) -> ContainerSpec {
-    let text = |value: &Value| Text { value: verbatim(&value.to_text()), ..at.clone() };
+fn spec_from_object(object: &Object, at: &Text) -> ContainerSpec {
+    let text = |value: &Value| Text { value: escape_expressions(&value.to_text()), ..at.clone() };
     let one = |name: &str| object.get(name).map(text);
     let many = |name: &str| match object.get(name) {
         Some(Value::Array(items)) => items.items().iter().map(text).collect(),

@@ -24,7 +24,7 @@ pub fn dependencies<'k>(
     for key in keys.filter(|key| key.contains('/')) {
         let mut prefix = String::new();
         // If a truncated key does not resolve to a job, only its callers' `needs` apply.
-        for (part, job) in pipeline.way(key) {
+        for (part, job) in pipeline.call_chain(key) {
             let (needed, caller) = (needs(&prefix, job), format!("{prefix}{}", job.key));
             nodes.entry(key.to_owned()).or_default().extend(needed.iter().cloned());
             if job.call.is_some() {
@@ -46,7 +46,7 @@ mod tests {
     use crate::parse_with;
 
     #[test]
-    fn called_jobs_stand_between_what_their_caller_needs_and_who_needs_it() {
+    fn called_jobs_sit_between_the_callers_needs_and_dependents() {
         let text = "on: push
 jobs:
   a: {runs-on: x, steps: []}

@@ -1,10 +1,10 @@
 //! Evaluates the environment that a job deploys to, and the release that it deploys.
 
 use steading_model::Spot;
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 
-use super::planner::{Planner, verbatim};
-use super::{Deploys, PlannedJob};
+use super::planner::{Planner, escape_expressions};
+use super::{PlannedDeployment, PlannedJob};
 use crate::expression::{Contexts, Value};
 use crate::job::{EnvironmentSpec, NATIVES_LABEL, StepKind, Text};
 use crate::pipeline::Job;
@@ -16,7 +16,7 @@ const NAMED_BYTES_MAX: usize = 400;
 impl PlannedJob {
     /// Marks the job as a deployment. It then never runs on a spot machine, or on an agent too old
     /// to support environment `vars`.
-    pub(super) fn deploying(mut self, deploys: Deploys) -> Self {
+    pub(super) fn with_deployment(mut self, deploys: PlannedDeployment) -> Self {
         if !self.labels.iter().any(|it| it == NATIVES_LABEL) {
             self.labels.push(NATIVES_LABEL.to_owned());
         }
@@ -31,28 +31,30 @@ impl Planner<'_> {
         job: &Job,
         contexts: &Contexts,
     ) -> Result<Option<EnvironmentSpec>, String> {
-        let Some(wants) = &job.environment else { return Ok(None) };
-        let value = self.value("environment", &wants.name, contexts)?;
+        let Some(setting) = &job.environment else { return Ok(None) };
+        let value = self.value("environment", &setting.name, contexts)?;
         let (name, url) = match &value {
             Value::Object(object) if object.get("name").is_some() => {
                 let member = |name: &str| object.get(name).map(Value::to_text);
                 // Escape the URL, so that the agent does not evaluate the expression's result
                 // again.
-                let url = member("url")
-                    .map(|value| Text { value: verbatim(&value), ..wants.name.clone() });
+                let url = member("url").map(|value| Text {
+                    value: escape_expressions(&value),
+                    ..setting.name.clone()
+                });
                 (member("name").unwrap_or_default(), url)
             }
             // Ignoring the invalid value would run the job without the environment's approval
             // rules.
             Value::Object(_) | Value::Array(_) => {
                 let why = "`environment` evaluates to an array or a mapping without `name`";
-                return Err(self.wrong(&wants.name, why));
+                return Err(self.error_at(&setting.name, why));
             }
-            other => (other.to_text(), wants.url.clone()),
+            other => (other.to_text(), setting.url.clone()),
         };
         if let Some(text) = job.release.as_ref().filter(|_| name.is_empty()) {
             let why = "the job deploys a release, but its `environment` evaluates to an empty name";
-            return Err(self.wrong(text, why));
+            return Err(self.error_at(text, why));
         }
         let vars =
             self.submission.environment_vars.get(&name.to_lowercase()).cloned().unwrap_or_default();
@@ -65,18 +67,18 @@ impl Planner<'_> {
         job: &Job,
         environment: &EnvironmentSpec,
         contexts: &Contexts,
-    ) -> Result<Deploys, String> {
+    ) -> Result<PlannedDeployment, String> {
         let release = self.release(job, contexts)?;
         let one_way = rollout_steps(job).flatten().any(|(name, it)| {
             name.eq_ignore_ascii_case("returns") && it.value.trim().eq_ignore_ascii_case("false")
         });
-        let environment = head(&environment.name, NAMED_BYTES_MAX).to_lowercase();
+        let environment = truncate_utf8(&environment.name, NAMED_BYTES_MAX).to_lowercase();
         let deployment = job.environment.as_ref().and_then(|it| it.deployment.as_ref());
         let deployment =
             deployment.map(|text| self.value("deployment", text, contexts)).transpose()?;
         let deployment = deployment.and_then(|it| it.to_text().to_lowercase().parse().ok());
         let rolls_out = rollout_steps(job).next().is_some();
-        Ok(Deploys { environment, release, rolls_out, one_way, deployment })
+        Ok(PlannedDeployment { environment, release, rolls_out, one_way, deployment })
     }
 
     /// The release that the job names in `x-steading`, or an empty string if it names none.
@@ -91,7 +93,7 @@ impl Planner<'_> {
                 "`release` must be a name or a digest of 1 to {NAMED_BYTES_MAX} bytes, \
                  found {bytes} bytes"
             );
-            return Err(self.wrong(text, why));
+            return Err(self.error_at(text, why));
         }
         Ok(release)
     }

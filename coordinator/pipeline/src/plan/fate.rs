@@ -17,26 +17,26 @@ pub(super) const RUNS_ON: &str = "it runs on";
 pub(super) const DEPENDS_ON: &str = "it depends on";
 
 /// Whether `key` is the job `id` or a job that `id` calls.
-pub fn is_of(key: &str, id: &str) -> bool {
+pub fn is_job_or_callee(key: &str, id: &str) -> bool {
     key.strip_prefix(id).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', ':']))
 }
 
 /// The top-level job ID in a key: the job's own ID, or the ID of its outermost caller.
-pub fn outermost(key: &str) -> &str {
+pub fn top_level_job_id(key: &str) -> &str {
     key.split(['/', ':']).next().unwrap_or(key)
 }
 
 /// Removes the callers' leg numbers from a key, so that `call:2/test` becomes `call/test`.
-pub fn of_any_leg(key: &str) -> String {
-    Vec::from_iter(key.split('/').map(outermost)).join("/")
+pub fn without_leg_numbers(key: &str) -> String {
+    Vec::from_iter(key.split('/').map(top_level_job_id)).join("/")
 }
 
 /// Whether the user's `selector` matches the key or name of a job, or of one of its callers.
-pub fn is_meant(said: &str, key: &str, name: &str) -> bool {
+pub fn matches_selector(selector: &str, key: &str, name: &str) -> bool {
     let is_called = |rest: &str| key.contains('/') && rest.starts_with(" / ");
-    name.strip_prefix(said).is_some_and(|rest| rest.is_empty() || is_called(rest))
-        || is_of(key, said)
-        || is_of(&of_any_leg(key), said)
+    name.strip_prefix(selector).is_some_and(|rest| rest.is_empty() || is_called(rest))
+        || is_job_or_callee(key, selector)
+        || is_job_or_callee(&without_leg_numbers(key), selector)
 }
 
 /// Returns the indexes of the `(key, name)` pairs that the user's `selector` refers to. The first
@@ -48,24 +48,25 @@ pub fn is_meant(said: &str, key: &str, name: &str) -> bool {
 ///
 /// While the run is `in_progress`, a single such leg is not treated as a matrix, because a job with
 /// exactly that name may still be created.
-pub fn meant(said: &str, jobs: &[(&str, &str)], goes_on: bool) -> Vec<usize> {
+pub fn select_jobs(selector: &str, jobs: &[(&str, &str)], in_progress: bool) -> Vec<usize> {
     let is_leg = |key: &str| {
-        !goes_on || key.contains(':') || jobs.iter().filter(|it| it.0 == key).nth(1).is_some()
+        !in_progress || key.contains(':') || jobs.iter().filter(|it| it.0 == key).nth(1).is_some()
     };
     let by = |way: &dyn Fn(&str, &str) -> bool| {
         let found = Vec::from_iter((0..jobs.len()).filter(|at| way(jobs[*at].0, jobs[*at].1)));
         Some(found).filter(|it| !it.is_empty())
     };
-    let is_of_matrix = |name: &str| name.strip_prefix(said).is_some_and(|it| it.starts_with(" ("));
-    by(&|key, name| is_meant(said, key, name))
-        .or_else(|| by(&|key, _| key.eq_ignore_ascii_case(said)))
+    let is_of_matrix =
+        |name: &str| name.strip_prefix(selector).is_some_and(|it| it.starts_with(" ("));
+    by(&|key, name| matches_selector(selector, key, name))
+        .or_else(|| by(&|key, _| key.eq_ignore_ascii_case(selector)))
         .or_else(|| by(&|key, name| is_of_matrix(name) && is_leg(key)))
         .unwrap_or_default()
 }
 
 /// The outcome of a job, as far as it matters for a plan that excludes jobs.
 #[derive(Clone, Copy, Debug)]
-pub struct Fate<'a> {
+pub struct JobDisposition<'a> {
     pub key: &'a str,
     /// The reason why the job was skipped, or `None` if it was not skipped.
     pub skipped: Option<&'a str>,
@@ -73,10 +74,10 @@ pub struct Fate<'a> {
     pub has_failed: bool,
 }
 
-impl<'a> Fate<'a> {
+impl<'a> JobDisposition<'a> {
     pub(super) fn of(job: &'a PlannedJob) -> Self {
         let skipped = match &job.verdict {
-            Verdict::Skip(why) | Verdict::LeaveOut(why) => Some(why.as_str()),
+            Verdict::Skip(why) | Verdict::Exclude(why) => Some(why.as_str()),
             _ => None,
         };
         let has_failed = matches!(job.verdict, Verdict::Fail(_)) && !job.continue_on_error;
@@ -84,7 +85,7 @@ impl<'a> Fate<'a> {
     }
 
     /// Whether the job was skipped although it would run in a full run on a fully equipped farm.
-    pub(super) fn is_left_out(&self) -> bool {
+    pub(super) fn is_excluded(&self) -> bool {
         self.own_reason().is_some() || self.skipped.is_some_and(|why| why.starts_with(DEPENDS_ON))
     }
 

@@ -14,7 +14,7 @@ const INPUT_BYTES: usize = 128;
 impl Planner<'_> {
     /// Builds the `inputs` context of a called workflow from `with` and the declared defaults,
     /// converted to the declared types.
-    pub(super) fn inputs_of(&self, call: &Call, contexts: &Contexts) -> Result<Value, String> {
+    pub(super) fn call_inputs(&self, call: &Call, contexts: &Contexts) -> Result<Value, String> {
         let mut inputs = Object::new();
         for input in call.pipeline.inputs(CALL) {
             let given =
@@ -33,7 +33,7 @@ impl Planner<'_> {
                         _ => typed(input, value),
                     };
                     typed.map_err(|want| {
-                        self.wrong(text, format!("input `{}` must be {want}", input.name))
+                        self.error_at(text, format!("input `{}` must be {want}", input.name))
                     })?
                 }
                 (None, Some(serde_json::Value::String(text))) if has_expression(text) => {
@@ -41,7 +41,7 @@ impl Planner<'_> {
                     let value = self.value("default", &text, contexts)?;
                     typed(input, value).map_err(|want| {
                         let why = format!("the default of input `{}` must be {want}", input.name);
-                        self.wrong(&text, why)
+                        self.error_at(&text, why)
                     })?
                 }
                 (None, Some(default)) => Value::from_json(default),
@@ -57,7 +57,7 @@ impl Planner<'_> {
         }
         // GitHub also exposes the inputs of a manual run to called workflows at any depth
         // (actions/runner issues 1976 and 2274).
-        if let Value::Object(of_run) = &self.inputs_of_run
+        if let Value::Object(of_run) = &self.run_inputs
             && self.submission.github["event_name"] == "workflow_dispatch"
         {
             for (name, value) in of_run.entries() {
@@ -68,10 +68,10 @@ impl Planner<'_> {
         }
         let mut bytes = 0;
         for (name, value) in inputs.entries() {
-            self.ledger.add_bytes(name.len() + INPUT_BYTES)?;
+            self.budget.add_bytes(name.len() + INPUT_BYTES)?;
             if let Value::String(text) = value {
                 bytes += text.len();
-                self.ledger.add_input(text, bytes)?;
+                self.budget.add_input(text, bytes)?;
             }
         }
         Ok(Value::object(inputs))

@@ -6,7 +6,7 @@ use steading_model::limits::LABELS_MAX;
 
 use super::planner::Planner;
 use crate::expression::{Contexts, Value};
-use crate::job::{BACKGROUND_LABEL, OWN_LABELS, StepSpec, Text};
+use crate::job::{BACKGROUND_LABEL, CAPABILITY_LABELS, StepSpec, Text};
 use crate::pipeline::{Job, RunsOn};
 
 /// Prefix of the label that represents a runner group.
@@ -35,17 +35,18 @@ impl Planner<'_> {
         }
         let at = job.runs_on.labels.first().or(group.as_ref()).cloned().unwrap_or_default();
         if labels.is_empty() {
-            return Err(self.wrong(&at, "`runs-on` evaluates to no labels"));
+            return Err(self.error_at(&at, "`runs-on` evaluates to no labels"));
         }
-        let max = LABELS_MAX - OWN_LABELS.len();
+        let max = LABELS_MAX - CAPABILITY_LABELS.len();
         if labels.len() > max {
             let count = labels.len();
-            return Err(self.wrong(
+            return Err(self.error_at(
                 &at,
                 format!("`runs-on` has too many labels: {count}, the limit is {max}"),
             ));
         }
-        let mut own: BTreeSet<&str> = job.steps.iter().filter_map(StepSpec::label).collect();
+        let mut own: BTreeSet<&str> =
+            job.steps.iter().filter_map(StepSpec::required_label).collect();
         own.extend(job.steps.iter().any(StepSpec::is_concurrent).then_some(BACKGROUND_LABEL));
         labels.extend(own.into_iter().map(str::to_owned));
         Ok(labels)
@@ -56,7 +57,7 @@ impl Planner<'_> {
     fn check_labels(&self, last: &Text, found: &[String]) -> Result<(), String> {
         if found.iter().any(|label| ["", GROUP_PREFIX].contains(&label.trim())) {
             let why = format!("`runs-on`: `{}` evaluates to an empty label", last.value);
-            return Err(self.wrong(last, why));
+            return Err(self.error_at(last, why));
         }
         Ok(())
     }

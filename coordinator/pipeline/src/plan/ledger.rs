@@ -14,8 +14,8 @@ use steading_model::Digest;
 use steading_model::limits::JOBS_PER_RUN_MAX;
 
 use super::Submission;
-use crate::expression::{Documents, Members};
-use crate::stored::Shared;
+use crate::expression::{JsonCache, Members};
+use crate::stored::SharedValue;
 
 /// Maximum size of one plan in bytes, including its specs, shared blobs, names and labels.
 const PLAN_BYTES_MAX: usize = if cfg!(test) { 16 << 20 } else { 256 << 20 };
@@ -37,62 +37,62 @@ const SHARED_INPUTS_BYTES_MAX: usize = 1 << 20;
 const SHARED_INPUTS_DIVISOR: usize = 4;
 
 /// Members of `github` that differ from run to run.
-const OF_THE_RUN: [&str; 3] = ["run_id", "run_number", "run_attempt"];
+const RUN_IDENTITY_MEMBERS: [&str; 3] = ["run_id", "run_number", "run_attempt"];
 
 /// Tracks the limits and shared blobs of one plan. The planners of all its workflows use the same
 /// instance.
 #[derive(Debug)]
-pub(super) struct Ledger<'a> {
+pub(super) struct PlanBudget<'a> {
     file: &'a str,
     /// How many jobs may still be planned.
-    room: Cell<usize>,
-    bytes: Cell<usize>,
+    jobs_remaining: Cell<usize>,
+    bytes_remaining: Cell<usize>,
     /// The reason why the plan was rejected.
-    refusal: OnceCell<String>,
+    rejection: OnceCell<String>,
     parts: RefCell<BTreeMap<Digest, Arc<[u8]>>>,
     /// Serialized values from the submission, keyed by the value's address and the number of specs
     /// that use it.
-    shared: RefCell<BTreeMap<(usize, usize), Shared>>,
+    shared: RefCell<BTreeMap<(usize, usize), SharedValue>>,
     /// Large input strings that have been counted, keyed by address. Holding the `Arc` prevents the
     /// address from being reused.
     texts: RefCell<BTreeMap<usize, Arc<str>>>,
-    pub(super) documents: Documents,
+    pub(super) json_cache: JsonCache,
     /// The keys of which an earlier plan excluded at least one leg.
-    left_out: BTreeSet<&'a str>,
+    excluded_keys: BTreeSet<&'a str>,
     is_run_known: bool,
-    asks_for_run: Cell<bool>,
+    needs_run_identity: Cell<bool>,
 }
 
-impl<'a> Ledger<'a> {
+impl<'a> PlanBudget<'a> {
     pub(super) fn new(submission: &Submission<'a>) -> Self {
         let fates = submission.run.iter().flat_map(|run| run.fates);
         Self {
             file: &submission.pipeline.file,
-            room: Cell::new(JOBS_PER_RUN_MAX.saturating_sub(submission.jobs)),
-            bytes: Cell::new(PLAN_BYTES_MAX),
-            refusal: OnceCell::new(),
+            jobs_remaining: Cell::new(JOBS_PER_RUN_MAX.saturating_sub(submission.jobs)),
+            bytes_remaining: Cell::new(PLAN_BYTES_MAX),
+            rejection: OnceCell::new(),
             parts: RefCell::default(),
             shared: RefCell::default(),
             texts: RefCell::default(),
-            documents: Documents::default(),
-            left_out: fates.filter(|it| it.is_left_out()).map(|it| it.key).collect(),
+            json_cache: JsonCache::default(),
+            excluded_keys: fates.filter(|it| it.is_excluded()).map(|it| it.key).collect(),
             is_run_known: submission.run.is_some(),
-            asks_for_run: Cell::new(false),
+            needs_run_identity: Cell::new(false),
         }
     }
 
     /// The reason why the plan was rejected, if it was. Planning stops as soon as this is set.
-    pub(super) fn refusal(&self) -> Option<&String> {
-        self.refusal.get()
+    pub(super) fn rejection(&self) -> Option<&String> {
+        self.rejection.get()
     }
 
-    pub(super) fn was_left_out(&self, key: &str) -> bool {
-        self.left_out.contains(key)
+    pub(super) fn was_excluded(&self, key: &str) -> bool {
+        self.excluded_keys.contains(key)
     }
 
     /// Whether an expression read the run's identity before the run existed.
-    pub(super) fn asks_for_run(&self) -> bool {
-        self.asks_for_run.get()
+    pub(super) fn needs_run_identity(&self) -> bool {
+        self.needs_run_identity.get()
     }
 
     pub(super) fn into_parts(self) -> BTreeMap<Digest, Arc<[u8]>> {
@@ -100,8 +100,8 @@ impl<'a> Ledger<'a> {
     }
 
     /// Checks that this many more jobs fit within the limit. Call this before building the jobs.
-    pub(super) fn check_room(&self, jobs: usize) -> Result<(), String> {
-        if jobs <= self.room.get() {
+    pub(super) fn check_job_limit(&self, jobs: usize) -> Result<(), String> {
+        if jobs <= self.jobs_remaining.get() {
             return Ok(());
         }
         Err(self.refuse(format!("the run has more than {JOBS_PER_RUN_MAX} jobs")))
@@ -109,8 +109,8 @@ impl<'a> Ledger<'a> {
 
     /// Counts newly planned jobs, and rejects the plan if they exceed the limit.
     pub(super) fn add_jobs(&self, jobs: usize) {
-        if self.check_room(jobs).is_ok() {
-            self.room.set(self.room.get() - jobs);
+        if self.check_job_limit(jobs).is_ok() {
+            self.jobs_remaining.set(self.jobs_remaining.get() - jobs);
         }
     }
 
@@ -124,9 +124,9 @@ impl<'a> Ledger<'a> {
     }
 
     pub(super) fn add_bytes(&self, bytes: usize) -> Result<(), String> {
-        match self.bytes.get().checked_sub(bytes) {
+        match self.bytes_remaining.get().checked_sub(bytes) {
             Some(rest) => {
-                self.bytes.set(rest);
+                self.bytes_remaining.set(rest);
                 Ok(())
             }
             None => {
@@ -137,15 +137,15 @@ impl<'a> Ledger<'a> {
     }
 
     fn refuse(&self, why: String) -> String {
-        self.refusal.get_or_init(|| format!("{}: {why}", self.file)).clone()
+        self.rejection.get_or_init(|| format!("{}: {why}", self.file)).clone()
     }
 
     /// Records whether an expression that is about to be evaluated needs the run's identity.
     pub(super) fn note_expression(&self, text: &str, is_condition: bool) {
-        if !self.is_run_known && !self.asks_for_run.get() {
+        if !self.is_run_known && !self.needs_run_identity.get() {
             let mut members = Members::default();
             members.read(text, is_condition, "github");
-            self.asks_for_run.set(OF_THE_RUN.iter().any(|name| members.has(name)));
+            self.needs_run_identity.set(RUN_IDENTITY_MEMBERS.iter().any(|name| members.has(name)));
         }
     }
 
@@ -155,32 +155,32 @@ impl<'a> Ledger<'a> {
         &self,
         value: &'a T,
         copies: usize,
-    ) -> Result<Shared, String> {
+    ) -> Result<SharedValue, String> {
         let known = (std::ptr::from_ref(value).addr(), copies);
         if let Some(shared) = self.shared.borrow().get(&known) {
             return Ok(shared.clone());
         }
-        let shared = self.share_made(value, copies)?;
+        let shared = self.share_computed(value, copies)?;
         self.shared.borrow_mut().insert(known, shared.clone());
         Ok(shared)
     }
 
     /// Serializes a computed value for use in `copies` specs, either inline or as a separate blob.
-    pub(super) fn share_made<T: Serialize>(
+    pub(super) fn share_computed<T: Serialize>(
         &self,
         value: &T,
         copies: usize,
-    ) -> Result<Shared, String> {
+    ) -> Result<SharedValue, String> {
         let json = serde_json::to_vec(value).map_err(|error| error.to_string())?;
         let bytes_max = COPIES_BYTES_MAX / copies.max(1);
         if json.len() < bytes_max.clamp(PART_BYTES_MIN, PART_BYTES_MAX) {
-            return Ok(Shared::Small(json.into()));
+            return Ok(SharedValue::Inline(json.into()));
         }
         let digest = Digest { hash: blake3::hash(&json).into(), size: json.len() as u64 };
         if !self.parts.borrow().contains_key(&digest) {
             self.add_bytes(json.len())?;
             self.parts.borrow_mut().insert(digest, json.into());
         }
-        Ok(Shared::Part(digest))
+        Ok(SharedValue::Part(digest))
     }
 }

@@ -1,11 +1,11 @@
 //! Expands a job whose `needs` have finished into its matrix legs, and builds the spec of each leg.
 
-use super::alike::Alike;
+use super::alike::SharedSpec;
 use super::planner::{Planner, literal_name};
 use super::{PlannedJob, Verdict};
 use crate::expression::template::{has_expression, is_insert};
 use crate::expression::{Contexts, Object, Value};
-use crate::job::OWN_LABELS;
+use crate::job::CAPABILITY_LABELS;
 use crate::job::{CONTAINERS_LABEL, DIALECT, JobSpec, MatrixPosition, PARTS_LABEL, Text};
 use crate::matrix::{self, Combination};
 use crate::pipeline::{Defaults, Job, Node, Strategy};
@@ -21,7 +21,7 @@ const TIMEOUT_MINUTES_MAX: f64 = 35.0 * 24.0 * 60.0;
 const LEG_NAME_CHARS_MAX: usize = 100;
 
 /// An evaluated `strategy`. Each leg has its `strategy` context and its matrix combination.
-pub(super) struct Spread {
+pub(super) struct ExpandedStrategy {
     pub(super) legs: Vec<(Value, Option<Combination>)>,
     pub(super) fail_fast: bool,
     /// 0 means no limit.
@@ -39,20 +39,21 @@ impl<'a> Planner<'a> {
         contexts: &Contexts,
         needs: &Value,
     ) -> Result<Vec<PlannedJob>, String> {
-        let Spread { legs, fail_fast, max_parallel, has_matrix, positions } =
-            self.spread(job, contexts)?;
+        let ExpandedStrategy { legs, fail_fast, max_parallel, has_matrix, positions } =
+            self.expand_strategy(job, contexts)?;
         let legs = Vec::from_iter(legs.into_iter().enumerate());
-        let legs = match self.wanted_legs.wanted(job, legs, |(_, (_, matrix))| matrix.as_ref()) {
+        let legs = match self.leg_filter.filter_legs(job, legs, |(_, (_, matrix))| matrix.as_ref())
+        {
             Ok(legs) => legs,
-            Err(verdict) => return Ok(vec![self.decided(job, verdict)]),
+            Err(verdict) => return Ok(vec![self.planned_job(job, verdict)]),
         };
-        self.ledger.check_room(legs.len())?;
-        let alike = self.alike(job, needs, legs.len())?;
+        self.budget.check_job_limit(legs.len())?;
+        let alike = self.shared_spec(job, needs, legs.len())?;
         let legs = legs.iter().zip(0_u32..);
         legs.map(|((index, (strategy, matrix)), leg)| {
             let mut planned =
                 self.leg(job, contexts, &alike, strategy, matrix.as_ref(), positions.get(*index))?;
-            self.ledger.add_bytes(planned.bytes())?;
+            self.budget.add_bytes(planned.bytes())?;
             planned.leg = leg;
             planned.fail_fast = fail_fast && has_matrix;
             planned.max_parallel = max_parallel;
@@ -62,10 +63,14 @@ impl<'a> Planner<'a> {
     }
 
     /// Evaluates a job's `strategy` and expands its matrix.
-    pub(super) fn spread(&self, job: &Job, contexts: &Contexts) -> Result<Spread, String> {
+    pub(super) fn expand_strategy(
+        &self,
+        job: &Job,
+        contexts: &Contexts,
+    ) -> Result<ExpandedStrategy, String> {
         let strategy = &job.strategy;
         if let Some(text) = &strategy.computed {
-            let wrong = |why: &str| Err(self.wrong(text, format!("`strategy` {why}")));
+            let wrong = |why: &str| Err(self.error_at(text, format!("`strategy` {why}")));
             let Value::Object(given) = self.value("strategy", text, contexts)? else {
                 return wrong("must be a mapping; convert a JSON string with `fromJSON`");
             };
@@ -81,7 +86,7 @@ impl<'a> Planner<'a> {
             let value = self.node(node, contexts)?;
             let is_absent = strategy.computed.is_some() && matches!(value, Value::Null);
             if !is_absent {
-                let wrong = |why| self.wrong(position(node), why);
+                let wrong = |why| self.error_at(position(node), why);
                 // If `exclude` removes every combination, GitHub's runner creates one job without a
                 // matrix (`WorkflowTemplateEvaluator.cs`).
                 combinations = Some(matrix::combinations(&value).map_err(wrong)?)
@@ -110,14 +115,20 @@ impl<'a> Planner<'a> {
             (Value::object(context), matrix)
         });
         let max_parallel = max_parallel.unwrap_or(0);
-        Ok(Spread { legs: legs.collect(), fail_fast, max_parallel, has_matrix, positions })
+        Ok(ExpandedStrategy {
+            legs: legs.collect(),
+            fail_fast,
+            max_parallel,
+            has_matrix,
+            positions,
+        })
     }
 
     fn leg(
         &self,
         job: &Job,
         contexts: &Contexts,
-        alike: &Alike,
+        alike: &SharedSpec,
         strategy: &Value,
         matrix: Option<&Combination>,
         position: Option<&MatrixPosition>,
@@ -130,8 +141,10 @@ impl<'a> Planner<'a> {
         let minutes = minutes.unwrap_or(TIMEOUT_MINUTES).min(TIMEOUT_MINUTES_MAX);
         if minutes <= 0.0 {
             let at = job.timeout_minutes.clone().unwrap_or_default();
-            return Err(self
-                .wrong(&at, format!("`timeout-minutes` must be greater than 0, found {minutes}")));
+            return Err(self.error_at(
+                &at,
+                format!("`timeout-minutes` must be greater than 0, found {minutes}"),
+            ));
         }
         let continue_on_error =
             self.boolean("continue-on-error", &job.continue_on_error, &contexts)?.unwrap_or(false);
@@ -141,20 +154,23 @@ impl<'a> Planner<'a> {
         let mut labels = self.labels(job, &contexts)?;
         let concurrency = match &job.concurrency {
             Some(wants) => self.group(wants, &contexts)?,
-            None => self.within.group.clone(),
+            None => self.scope.group.clone(),
         };
-        if let Some(verdict) = self.foreign(&labels)? {
-            return Ok(PlannedJob { name, ..self.decided(job, verdict) });
+        if let Some(verdict) = self.exclude_for_labels(&labels)? {
+            return Ok(PlannedJob { name, ..self.planned_job(job, verdict) });
         }
         let environment = self.environment(job, &contexts)?;
-        if let Some(verdict) = environment.as_ref().and_then(|one| self.stranger(&one.name)) {
-            return Ok(PlannedJob { name, ..self.decided(job, verdict) });
+        if let Some(verdict) =
+            environment.as_ref().and_then(|one| self.exclude_for_environment(&one.name))
+        {
+            return Ok(PlannedJob { name, ..self.planned_job(job, verdict) });
         }
         let deploys =
             environment.as_ref().map(|it| self.deploys(job, it, &contexts)).transpose()?;
         // Containers see the environment's `vars`, because GitHub evaluates containers on the
         // runner, like steps.
-        if let Some(vars) = environment.as_ref().and_then(|it| it.vars_over(self.submission.vars)) {
+        if let Some(vars) = environment.as_ref().and_then(|it| it.merged_vars(self.submission.vars))
+        {
             contexts.set("vars", vars);
         }
         let (container, services) = self.containers(job, &contexts)?;
@@ -167,7 +183,7 @@ impl<'a> Planner<'a> {
             file: self.file().to_owned(),
             key: job.key.clone(),
             name: name.clone(),
-            callers: self.within.callers.clone(),
+            callers: self.scope.callers.clone(),
             matrices: self.matrices.iter().chain(position).cloned().collect(),
             source: self.submission.source.to_owned(),
             git: self.submission.git.to_owned(),
@@ -186,7 +202,7 @@ impl<'a> Planner<'a> {
             environment,
             runs_on: labels
                 .iter()
-                .filter(|label| !OWN_LABELS.contains(&label.as_str()))
+                .filter(|label| !CAPABILITY_LABELS.contains(&label.as_str()))
                 .cloned()
                 .collect(),
             container,
@@ -195,14 +211,14 @@ impl<'a> Planner<'a> {
                 let levels = permissions.iter();
                 levels.map(|(scope, level)| (scope.to_owned(), level.as_str().to_owned())).collect()
             }),
-            repeatable: job.repeatable.or(self.within.repeatable),
+            repeatable: job.repeatable.or(self.scope.repeatable),
             cache_mode: self.cache_mode(job),
             ..JobSpec::default()
         };
         if spec.container.is_some() || !spec.services.is_empty() {
             labels.push(CONTAINERS_LABEL.to_owned());
         }
-        let credentials = spec.credentials(&alike.secrets_given, !self.within.secrets.is_empty());
+        let credentials = spec.credentials(&alike.secrets_given, !self.scope.secrets.is_empty());
         let verdict = Verdict::Run(alike.write(spec)?);
         if alike.has_parts() {
             labels.push(PARTS_LABEL.to_owned());
@@ -213,9 +229,9 @@ impl<'a> Planner<'a> {
             continue_on_error,
             credentials,
             concurrency,
-            ..self.decided(job, verdict)
+            ..self.planned_job(job, verdict)
         };
-        Ok(deploys.into_iter().fold(decided, PlannedJob::deploying))
+        Ok(deploys.into_iter().fold(decided, PlannedJob::with_deployment))
     }
 
     /// Computes a leg's display name. A literal name gets the matrix values appended, whereas a
@@ -277,9 +293,8 @@ impl<'a> Planner<'a> {
                                 .for_each(|(key, value)| object.insert(key, value.clone()));
                         }
                         _ => {
-                            return Err(
-                                self.wrong(key, "the value of `${{ insert }}` must be an object")
-                            );
+                            return Err(self
+                                .error_at(key, "the value of `${{ insert }}` must be an object"));
                         }
                     }
                 }

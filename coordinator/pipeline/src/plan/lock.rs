@@ -6,16 +6,16 @@
 use steading_model::Conclusion;
 
 use super::planner::Planner;
-use super::{Group, PlannedJob, SoFar, Verdict};
+use super::{Group, PlannedJob, RunProgress, Verdict};
 use crate::pipeline::Job;
 
 /// The state of a call's concurrency locks.
-pub(super) enum Standing {
+pub(super) enum LockState {
     /// The call holds all of its locks, or needs none.
-    Holds,
+    Held,
     /// This lock job must be created and acquired before any job of the call runs.
-    Wants(Box<PlannedJob>),
-    Waits,
+    Required(Box<PlannedJob>),
+    Waiting,
     /// A lock job ended with this conclusion before it acquired its group.
     Refused(Conclusion),
 }
@@ -23,18 +23,20 @@ pub(super) enum Standing {
 impl Planner<'_> {
     /// Returns the lock state of a called workflow, and whether another member of a group has
     /// cancelled a lock that the call held.
-    pub(super) fn standing(&self, caller: &Job, so_far: SoFar<'_>) -> (Standing, bool) {
+    pub(super) fn lock_state(&self, caller: &Job, so_far: RunProgress<'_>) -> (LockState, bool) {
         let (mut key, mut is_lost) = (self.key(""), false);
-        for group in &self.within.locks {
+        for group in &self.scope.locks {
             match so_far.ended.get(&key).and_then(|legs| legs.first()) {
                 Some(it) if it.conclusion == Conclusion::Success => is_lost |= it.class.is_some(),
-                Some(it) => return (Standing::Refused(it.conclusion), is_lost),
-                None if so_far.created.contains(&key) => return (Standing::Waits, is_lost),
-                None => return (Standing::Wants(self.lock(caller, key, group).into()), is_lost),
+                Some(it) => return (LockState::Refused(it.conclusion), is_lost),
+                None if so_far.created.contains(&key) => return (LockState::Waiting, is_lost),
+                None => {
+                    return (LockState::Required(self.lock(caller, key, group).into()), is_lost);
+                }
             }
             key.push('/');
         }
-        (Standing::Holds, is_lost)
+        (LockState::Held, is_lost)
     }
 
     fn lock(&self, caller: &Job, key: String, group: &Group) -> PlannedJob {
@@ -44,7 +46,7 @@ impl Planner<'_> {
             needed: true,
             fail_fast: true,
             concurrency: Some(group.clone()),
-            ..self.decided(caller, Verdict::Lock)
+            ..self.planned_job(caller, Verdict::Lock)
         }
     }
 }

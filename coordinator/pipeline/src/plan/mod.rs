@@ -35,16 +35,19 @@ use steading_model::{Conclusion, Digest, Resources, Spot};
 use crate::expression::Value;
 use crate::job::EndedJob;
 use crate::pipeline::{Job, Pipeline};
-pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
+pub use attempt::{QueuedAttempt, call_depends_on_attempt, needs_new_plan};
 pub use dependencies::dependencies;
-pub use fate::{Fate, is_meant, is_of, meant, of_any_leg, outermost};
-use ledger::Ledger;
-pub use part::Part;
+pub use fate::{
+    JobDisposition, is_job_or_callee, matches_selector, select_jobs, top_level_job_id,
+    without_leg_numbers,
+};
+use ledger::PlanBudget;
+pub use part::JobSelection;
 use planner::Planner;
-use refusal::{outlives_cancel, refusal};
-pub use replaced::Replaced;
+use refusal::{condition_verdict, outlives_cancel};
+pub use replaced::ReplacedJob;
 use results::{JobResult, Results};
-pub use walk::Memo;
+pub use walk::PlanMemo;
 use walk::{Walk, results_so_far};
 
 /// The submitted workflow and all other inputs to the planner, apart from job results.
@@ -67,21 +70,21 @@ pub struct Submission<'a> {
     /// Variables from `--env K=V`, which override the workflow's `env`.
     pub env: &'a [(String, String)],
     /// The run being planned, or `None` if the run has not been created yet.
-    pub run: Option<RunName<'a>>,
+    pub run: Option<RunInfo<'a>>,
     /// The number of jobs that the run already has.
     pub jobs: usize,
     /// True if the run is being cancelled. Only jobs whose `if` allows this, as with `always()` or
     /// `cancelled()`, then start.
     pub cancelled: bool,
-    pub site: Site<'a>,
-    pub part: &'a Part,
+    pub site: ExecutionSite<'a>,
+    pub selection: &'a JobSelection,
 }
 
 impl Submission<'_> {
     /// Whether jobs may be excluded even though their `if` is true. This happens in local runs and
     /// partial runs.
-    pub fn leaves_out(&self) -> bool {
-        matches!(self.site, Site::Alone(_)) || !self.part.is_whole()
+    pub fn may_exclude_jobs(&self) -> bool {
+        matches!(self.site, ExecutionSite::LocalMachine(_)) || !self.selection.is_whole()
     }
 }
 
@@ -90,22 +93,22 @@ impl Submission<'_> {
 /// Expressions that the planner evaluates see the identity in the `github` context. Job specs omit
 /// it, so that identical jobs of different runs have identical specs.
 #[derive(Clone, Copy, Debug)]
-pub struct RunName<'a> {
+pub struct RunInfo<'a> {
     pub id: &'a str,
     /// The run's attempt number, which starts at 1 and increases with each retry.
     pub attempt: u32,
     /// The user who last retried the run, if that is not the submitter.
     pub retried_by: Option<&'a str>,
     /// For a retried run, the attempt in which each job key was queued, sorted by key.
-    pub queued: &'a [Queued<'a>],
+    pub queued: &'a [QueuedAttempt<'a>],
     /// The dispositions of all jobs so far, if the submission [may exclude
     /// jobs](Submission::may_exclude_jobs). [`plan_next`] needs only the skipped jobs here.
-    pub fates: &'a [Fate<'a>],
+    pub fates: &'a [JobDisposition<'a>],
     /// The jobs that a retry removed and that have no successor yet, sorted by key.
-    pub replaced: &'a [Replaced<'a>],
+    pub replaced: &'a [ReplacedJob<'a>],
 }
 
-impl<'a> RunName<'a> {
+impl<'a> RunInfo<'a> {
     /// Describes a run that has no jobs from an earlier attempt.
     pub const fn new(id: &'a str, attempt: u32) -> Self {
         Self { id, attempt, retried_by: None, queued: &[], fates: &[], replaced: &[] }
@@ -114,19 +117,19 @@ impl<'a> RunName<'a> {
 
 /// Where the planned jobs will run.
 #[derive(Clone, Copy, Debug, Default)]
-pub enum Site<'a> {
+pub enum ExecutionSite<'a> {
     /// The workflow is only being checked and will not run.
     #[default]
-    Nowhere,
+    CheckOnly,
     /// The jobs run on a farm that is shared with other runs.
     Farm,
-    Alone(&'a Alone),
+    LocalMachine(&'a LocalMachine),
 }
 
 /// A developer's machine during `stead run`. It has no other runs, and no other agent will ever
 /// join.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Alone {
+pub struct LocalMachine {
     /// The environments that the user allowed. A job with any other environment is excluded, along
     /// with its dependents.
     pub environments: Vec<String>,
@@ -147,7 +150,7 @@ pub struct Plan {
     pub complete: bool,
     /// True if an expression read the run's identity but the submission had no run. The plan is
     /// then invalid, and must be computed again with `Submission::run` set.
-    pub asks_for_run: bool,
+    pub needs_run_identity: bool,
 }
 
 /// A job to create. All of its `needs` have finished.
@@ -174,7 +177,7 @@ pub struct PlannedJob {
     /// `None` if the job cannot have side effects.
     pub credentials: Option<crate::credentials::Credentials>,
     pub concurrency: Option<Group>,
-    pub deploys: Option<Deploys>,
+    pub deploys: Option<PlannedDeployment>,
     /// True if the job's `if` is also true in a cancelled run.
     pub outlives_cancel: bool,
     pub verdict: Verdict,
@@ -193,7 +196,7 @@ pub struct Group {
 
 /// The deployment that a job with an environment requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Deploys {
+pub struct PlannedDeployment {
     /// The environment's name in lowercase.
     pub environment: String,
     /// The value of `x-steading.release`, or an empty string.
@@ -216,7 +219,7 @@ pub enum Verdict {
     Skip(String),
     /// Record the job as skipped, although it would run in a full run on a fully equipped farm.
     /// Holds the reason, in a form that [`JobDisposition`] recognizes.
-    LeaveOut(String),
+    Exclude(String),
     /// The job would have started, but another leg of a caller's matrix failed or the call was
     /// cancelled. The job is recorded as cancelled, so that a retry plans it again.
     Stop(String),
@@ -243,7 +246,7 @@ pub fn plan(
     created: &BTreeSet<String>,
 ) -> Result<Plan, String> {
     let all_fates = || submission.run.map(|run| run.fates.to_vec()).unwrap_or_default();
-    plan_next(submission, ended, created, &mut Memo::default(), all_fates)
+    plan_next(submission, ended, created, &mut PlanMemo::default(), all_fates)
 }
 
 /// Plans the same jobs as [`plan`], but skips the work that `memo` has recorded in the run's
@@ -256,45 +259,50 @@ pub fn plan_next<'f>(
     submission: &Submission<'_>,
     ended: &BTreeMap<String, Vec<EndedJob>>,
     created: &BTreeSet<String>,
-    memo: &mut Memo,
-    all_fates: impl FnOnce() -> Vec<Fate<'f>>,
+    memo: &mut PlanMemo,
+    all_fates: impl FnOnce() -> Vec<JobDisposition<'f>>,
 ) -> Result<Plan, String> {
     let mut jobs = Vec::new();
     let shared = RefCell::new(std::mem::take(memo));
-    let so_far = SoFar { ended, created, memo: &shared };
-    let ledger = Rc::new(Ledger::new(submission));
+    let run_progress = RunProgress { ended, created, memo: &shared };
+    let ledger = Rc::new(PlanBudget::new(submission));
     let complete = {
         let mut planner = Planner::new(submission, Rc::clone(&ledger));
-        planner.chosen = submission.part.chosen(submission.pipeline)?;
-        planner.wanted_legs =
-            Rc::new(submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?);
-        let Planned { complete, results } = plan_pipeline(&planner, so_far, &mut jobs);
-        rollouts::defer_to_rollouts(submission, &results, so_far, &mut jobs);
-        if complete && submission.leaves_out() && !submission.cancelled && !ledger.asks_for_run() {
-            planner.check_has_run(so_far, &all_fates(), &mut jobs)?;
+        planner.chosen = submission.selection.chosen(submission.pipeline)?;
+        planner.leg_filter = Rc::new(
+            submission.selection.check_matrix(submission.pipeline, planner.chosen.as_ref())?,
+        );
+        let WorkflowPlan { complete, results } = plan_pipeline(&planner, run_progress, &mut jobs);
+        rollouts::defer_to_rollouts(submission, &results, run_progress, &mut jobs);
+        if complete
+            && submission.may_exclude_jobs()
+            && !submission.cancelled
+            && !ledger.needs_run_identity()
+        {
+            planner.check_requested_jobs_ran(run_progress, &all_fates(), &mut jobs)?;
         }
         complete
     };
-    if let Some(why) = ledger.refusal() {
+    if let Some(why) = ledger.rejection() {
         return Err(why.clone());
     }
     *memo = shared.into_inner();
-    let asks_for_run = ledger.asks_for_run();
-    let parts = Rc::into_inner(ledger).map(Ledger::into_parts).unwrap_or_default();
+    let asks_for_run = ledger.needs_run_identity();
+    let parts = Rc::into_inner(ledger).map(PlanBudget::into_parts).unwrap_or_default();
     let jobs = replaced::with_successors(jobs, submission.run.map_or(&[], |run| run.replaced));
-    Ok(Plan { jobs, parts, complete, asks_for_run })
+    Ok(Plan { jobs, parts, complete, needs_run_identity: asks_for_run })
 }
 
 /// The jobs that the run has created and finished so far, by run-wide key.
 #[derive(Clone, Copy, Debug)]
-struct SoFar<'a> {
+struct RunProgress<'a> {
     ended: &'a BTreeMap<String, Vec<EndedJob>>,
     created: &'a BTreeSet<String>,
-    memo: &'a RefCell<Memo>,
+    memo: &'a RefCell<PlanMemo>,
 }
 
 /// The result of planning one workflow.
-struct Planned<'a> {
+struct WorkflowPlan<'a> {
     /// Whether every job of the workflow has been created or planned.
     complete: bool,
     results: Results<'a>,
@@ -303,25 +311,31 @@ struct Planned<'a> {
 /// Plans the jobs of one workflow, and the jobs of the workflows that it calls.
 fn plan_pipeline<'a>(
     planner: &Planner<'a>,
-    so_far: SoFar<'_>,
+    run_progress: RunProgress<'_>,
     jobs: &mut Vec<PlannedJob>,
-) -> Planned<'a> {
-    let mut walk = Walk::resume(planner, so_far);
+) -> WorkflowPlan<'a> {
+    let mut walk = Walk::resume(planner, run_progress);
     let mut complete = true;
     loop {
-        let uncreated = walk.next_uncreated(planner, so_far);
+        let uncreated = walk.next_uncreated(planner, run_progress);
         if uncreated.is_empty() {
             break;
         }
         for at in uncreated {
-            if planner.ledger.refusal().is_some() {
-                return Planned { complete: false, results: walk.results };
+            if planner.budget.rejection().is_some() {
+                return WorkflowPlan { complete: false, results: walk.results };
             }
             let (job, needed) = (&planner.pipeline.jobs[at], walk.is_needed(planner, at));
             if let Some(call) = &job.call {
                 let before = jobs.len();
-                let called =
-                    call::plan_call(planner, &walk.results, (job, call), needed, so_far, jobs);
+                let called = call::plan_call(
+                    planner,
+                    &walk.results,
+                    (job, call),
+                    needed,
+                    run_progress,
+                    jobs,
+                );
                 complete &= called.complete;
                 if let Some(result) = called.result {
                     // Jobs of this plan do not exist until the plan is accepted.
@@ -333,20 +347,20 @@ fn plan_pipeline<'a>(
             for leg in &mut legs {
                 leg.needed = needed;
             }
-            if let Some(result) = JobResult::of_decided(&legs) {
+            if let Some(result) = JobResult::without_running(&legs) {
                 walk.end(at, result, false);
             }
-            planner.ledger.add_jobs(legs.len());
+            planner.budget.add_jobs(legs.len());
             jobs.extend(legs);
         }
     }
-    complete &= walk.finish(planner, so_far);
+    complete &= walk.finish(planner, run_progress);
     let results = walk.results;
-    if complete && planner.wanted_legs.is_noting.get() {
+    if complete && planner.leg_filter.is_recording.get() {
         let chosen = planner.pipeline.jobs.iter().filter(|job| planner.is_chosen(job));
         planner.note_computed_legs(&results, chosen);
     }
-    Planned { complete, results }
+    WorkflowPlan { complete, results }
 }
 
 /// Evaluates the concurrency group of the whole run.
@@ -359,18 +373,18 @@ fn plan_pipeline<'a>(
 /// Returns a message with the position of the invalid `concurrency`.
 pub fn run_group(submission: &Submission<'_>) -> Result<Option<Group>, String> {
     let Some(wants) = &submission.pipeline.concurrency else { return Ok(None) };
-    let planner = Planner::new(submission, Rc::new(Ledger::new(submission)));
+    let planner = Planner::new(submission, Rc::new(PlanBudget::new(submission)));
     let group = planner.group(wants, &planner.contexts(&Value::Null))?;
     // A partial run does not do the work of a full run, so it must not cancel or replace another
     // run.
     let waiting = |group| Group { cancel_in_progress: false, queue_all: true, ..group };
-    Ok(if submission.part.is_whole() { group } else { group.map(waiting) })
+    Ok(if submission.selection.is_whole() { group } else { group.map(waiting) })
 }
 
 /// Evaluates `run-name`. Errors yield `None`, because a bad name must not reject the run.
 pub fn run_name(submission: &Submission<'_>) -> Option<String> {
     let text = submission.pipeline.run_name.as_ref()?;
-    let planner = Planner::new(submission, Rc::new(Ledger::new(submission)));
+    let planner = Planner::new(submission, Rc::new(PlanBudget::new(submission)));
     Some(planner.value("run-name", text, &planner.contexts(&Value::Null)).ok()?.to_text())
 }
 
@@ -378,11 +392,11 @@ pub fn run_name(submission: &Submission<'_>) -> Option<String> {
 fn plan_job<'a>(planner: &Planner<'a>, results: &Results<'_>, job: &'a Job) -> Vec<PlannedJob> {
     let needs = results.needs_context(&job.needs);
     let contexts = planner.contexts(&needs);
-    if let Some(verdict) = refusal(planner, results, job, &contexts) {
-        return vec![planner.decided(job, verdict)];
+    if let Some(verdict) = condition_verdict(planner, results, job, &contexts) {
+        return vec![planner.planned_job(job, verdict)];
     }
     let legs = planner.legs(job, &contexts, &needs);
-    let mut legs = legs.unwrap_or_else(|why| vec![planner.decided(job, Verdict::Fail(why))]);
+    let mut legs = legs.unwrap_or_else(|why| vec![planner.planned_job(job, Verdict::Fail(why))]);
     let outlives = outlives_cancel(results, job, &contexts);
     legs.iter_mut().for_each(|leg| leg.outlives_cancel = outlives);
     legs
@@ -396,7 +410,7 @@ impl PlannedJob {
         let verdict = match &self.verdict {
             Verdict::Run(spec) => spec.len(),
             Verdict::Skip(why)
-            | Verdict::LeaveOut(why)
+            | Verdict::Exclude(why)
             | Verdict::Stop(why)
             | Verdict::Fail(why) => why.len(),
             Verdict::Lock => 0,
@@ -410,7 +424,7 @@ impl Verdict {
     const fn conclusion(&self) -> Option<Conclusion> {
         match self {
             Self::Run(_) | Self::Lock => None,
-            Self::Skip(_) | Self::LeaveOut(_) => Some(Conclusion::Skipped),
+            Self::Skip(_) | Self::Exclude(_) => Some(Conclusion::Skipped),
             Self::Stop(_) => Some(Conclusion::Cancelled),
             Self::Fail(_) => Some(Conclusion::Failure),
         }

@@ -26,7 +26,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
 
 use serde::{Deserialize, Serialize};
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 
 use super::Verdict;
 use super::fate::NO_LEG;
@@ -37,7 +37,7 @@ use crate::pipeline::{Job, Node, Pipeline};
 
 /// The jobs and matrix legs selected for a run. The default selects the whole workflow.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Part {
+pub struct JobSelection {
     /// The IDs of the jobs to run, together with their `needs`. Empty selects all jobs.
     pub jobs: Vec<String>,
     /// The allowed values for each matrix key. A key restricts only those jobs whose matrix has the
@@ -49,7 +49,7 @@ pub struct Part {
 const VALUES_BYTES_MAX: usize = 400;
 
 /// Formats the selection as command-line options. The default selection is an empty string.
-impl std::fmt::Display for Part {
+impl std::fmt::Display for JobSelection {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let jobs = self.jobs.iter().map(|job| format!("--job {job}"));
         let legs = self.matrix.iter().flat_map(|(key, values)| {
@@ -59,7 +59,7 @@ impl std::fmt::Display for Part {
     }
 }
 
-impl Part {
+impl JobSelection {
     /// Whether the whole workflow is selected.
     pub fn is_whole(&self) -> bool {
         self.jobs.is_empty() && self.matrix.is_empty()
@@ -109,22 +109,24 @@ impl Part {
         &'a self,
         pipeline: &Pipeline,
         chosen: Option<&BTreeSet<&str>>,
-    ) -> Result<Legs<'a>, String> {
-        let mut legs = Legs { matrix: Vec::from_iter(&self.matrix), ..Legs::default() };
+    ) -> Result<LegFilter<'a>, String> {
+        let mut legs = LegFilter { matrix: Vec::from_iter(&self.matrix), ..LegFilter::default() };
         if self.matrix.is_empty() {
             return Ok(legs);
         }
         let own = pipeline.jobs.iter().filter(|job| chosen.is_none_or(|it| it.contains(&*job.key)));
         let named = own.clone().filter(|job| chosen.is_none() || self.jobs.contains(&job.key));
-        let named = with_called(named, |_| true);
+        let named = with_called_jobs(named, |_| true);
         let (jobs, fitting) =
-            (with_called(own.clone(), |_| true), with_called(own, |it| legs.fits(it)));
+            (with_called_jobs(own.clone(), |_| true), with_called_jobs(own, |it| legs.fits(it)));
         for (key, wanted) in &self.matrix {
-            let (all, of_fitting) = (Written::of(&jobs, key), Written::of(&fitting, key));
+            let (all, of_fitting) =
+                (LiteralValues::of(&jobs, key), LiteralValues::of(&fitting, key));
             // If the key were a typo, every leg of the literal matrices would run, regardless of
             // the expression's result or whether it is ever evaluated.
-            let is_written =
-                |job: &&Job| job.strategy.matrix.is_some() && !Written::of(&[job], key).is_open;
+            let is_written = |job: &&Job| {
+                job.strategy.matrix.is_some() && !LiteralValues::of(&[job], key).is_open
+            };
             if all.is_open && !all.is_named && named.iter().any(is_written) {
                 return Err(format!(
                     "no matrix in the workflow has a literal key `{key}`; if an expression \
@@ -142,7 +144,7 @@ impl Part {
                 match check_value(&all.values, key, value) {
                     Err(why) if !all.is_open => return Err(why),
                     Ok(()) if together().is_ok() => (),
-                    _ if of_fitting.is_open => legs.unwritten.push((key, value)),
+                    _ if of_fitting.is_open => legs.computed_only.push((key, value)),
                     _ => together()?,
                 }
             }
@@ -152,7 +154,7 @@ impl Part {
 }
 
 /// Collects the jobs that satisfy `counts`, and recursively the called jobs that satisfy it.
-pub(super) fn with_called<'j>(
+pub(super) fn with_called_jobs<'j>(
     own: impl Iterator<Item = &'j Job>,
     counts: impl Fn(&Job) -> bool,
 ) -> Vec<&'j Job> {
@@ -168,21 +170,21 @@ pub(super) fn with_called<'j>(
 
 /// Applies the `--matrix` selection to the legs of a run's jobs.
 #[derive(Debug, Default)]
-pub(super) struct Legs<'a> {
+pub(super) struct LegFilter<'a> {
     matrix: Vec<(&'a String, &'a Vec<String>)>,
     /// Selected key-value pairs that only an expression could produce.
-    pub(super) unwritten: Vec<(&'a str, &'a str)>,
+    pub(super) computed_only: Vec<(&'a str, &'a str)>,
     /// True during the extra walk over the run that fills `computed`.
-    pub(super) is_noting: Cell<bool>,
+    pub(super) is_recording: Cell<bool>,
     /// The selected key-value pairs that each computed matrix contained, keyed by the job's
     /// address.
     computed: RefCell<BTreeMap<usize, BTreeSet<(&'a str, &'a str)>>>,
 }
 
-impl Legs<'_> {
+impl LegFilter<'_> {
     /// Whether an expression in the job's matrix could produce a selected value.
     pub(super) fn is_computed(&self, job: &Job) -> bool {
-        self.matrix.iter().any(|(key, _)| Written::of(&[job], key).is_open)
+        self.matrix.iter().any(|(key, _)| LiteralValues::of(&[job], key).is_open)
     }
 
     /// Records which selected values a computed matrix contained.
@@ -199,7 +201,7 @@ impl Legs<'_> {
     /// Whether the job has a leg with this value, either literally or from an expression. An
     /// expression that was never evaluated is assumed to match.
     pub(super) fn may_have(&self, job: &Job, key: &str, value: &str) -> bool {
-        let own = Written::of(&[job], key);
+        let own = LiteralValues::of(&[job], key);
         match self.computed.borrow().get(&from_ref(job).addr()) {
             Some(has) => has.contains(&(key, value)) || !having(&own.values, value).is_empty(),
             None => own.may_have(value),
@@ -207,7 +209,7 @@ impl Legs<'_> {
     }
 
     /// Filters a job's legs by the selection. If no leg remains, returns the verdict for the job.
-    pub(super) fn wanted<T>(
+    pub(super) fn filter_legs<T>(
         &self,
         job: &Job,
         mut legs: Vec<T>,
@@ -222,8 +224,8 @@ impl Legs<'_> {
                 .enumerate()
                 .filter_map(|(at, leg)| Some((at, value_of(matrix(leg)?, key)?)));
             let (places, values): (Vec<usize>, Vec<Value>) = column.unzip();
-            for (_, value) in self.unwritten.iter().filter(|it| it.0 == *key) {
-                if Written::of(&[job], key).is_open {
+            for (_, value) in self.computed_only.iter().filter(|it| it.0 == *key) {
+                if LiteralValues::of(&[job], key).is_open {
                     check_value(&values, key, value).map_err(Verdict::Fail)?;
                 }
             }
@@ -233,7 +235,8 @@ impl Legs<'_> {
             let having = wanted.iter().flat_map(|it| having(&values, it));
             let having = BTreeSet::from_iter(having.map(|at| places[at]));
             is_wanted.iter_mut().enumerate().for_each(|(leg, it)| *it &= having.contains(&leg));
-            instead = instead.or_else(|| having.is_empty().then(|| told(key, &values)));
+            instead =
+                instead.or_else(|| having.is_empty().then(|| describe_available(key, &values)));
         }
         let mut is_wanted = is_wanted.into_iter();
         legs.retain(|_| is_wanted.next().unwrap_or(true));
@@ -244,30 +247,30 @@ impl Legs<'_> {
             )),
             // A value that appears in no literal matrix may be a typo. Fail here, because a
             // dependent job would never get to check the value.
-            Some(there) if !self.unwritten.is_empty() => Err(Verdict::Fail(format!(
+            Some(there) if !self.computed_only.is_empty() => Err(Verdict::Fail(format!(
                 "no matrix combination matches `--matrix`; available: {there}"
             ))),
-            Some(there) => Err(Verdict::LeaveOut(format!("{NO_LEG}; available: {there}"))),
+            Some(there) => Err(Verdict::Exclude(format!("{NO_LEG}; available: {there}"))),
         }
     }
 
     /// Whether the job could have a selected leg, judging by the workflow file alone.
     fn fits(&self, job: &Job) -> bool {
         self.matrix.iter().all(|(key, wanted)| {
-            let own = Written::of(&[job], key);
+            let own = LiteralValues::of(&[job], key);
             own.values.is_empty() || wanted.iter().any(|value| own.may_have(value))
         })
     }
 }
 
 /// The literal values of `key` in the job's matrix.
-pub(super) fn written(job: &Job, key: &str) -> Vec<String> {
-    Vec::from_iter(Written::of(&[job], key).values.iter().map(text))
+pub(super) fn literal_values(job: &Job, key: &str) -> Vec<String> {
+    Vec::from_iter(LiteralValues::of(&[job], key).values.iter().map(text))
 }
 
 /// The static information that workflow files give about one matrix key.
 #[derive(Debug, Default)]
-struct Written {
+struct LiteralValues {
     values: Vec<Value>,
     /// True if an expression could produce further values.
     is_open: bool,
@@ -275,7 +278,7 @@ struct Written {
     is_named: bool,
 }
 
-impl Written {
+impl LiteralValues {
     fn of(jobs: &[&Job], key: &str) -> Self {
         let mut all = Self::default();
         jobs.iter().for_each(|job| all.add_matrix(job, key));
@@ -299,7 +302,7 @@ impl Written {
                         }
                     }
                 }
-                name if rest_of(key, name).is_some() => {
+                name if path_after(key, name).is_some() => {
                     let items = self.items(node);
                     self.add_values(name, items, key);
                 }
@@ -309,11 +312,11 @@ impl Written {
     }
 
     fn add_values(&mut self, name: &str, nodes: &[Node], key: &str) {
-        let Some(rest) = rest_of(key, name) else { return };
+        let Some(rest) = path_after(key, name) else { return };
         self.is_named = true;
         for node in nodes {
             match node.literal() {
-                Some(value) => self.values.extend(within(&value, rest)),
+                Some(value) => self.values.extend(member_at_path(&value, rest)),
                 None => self.is_open = true,
             }
         }
@@ -337,9 +340,10 @@ impl Written {
 fn check_value(values: &[Value], key: &str, wanted: &str) -> Result<(), String> {
     match values {
         [] => Err(format!("no matrix has the key `{key}`")),
-        _ if having(values, wanted).is_empty() => {
-            Err(format!("no matrix job has `{key}={wanted}`; available: {}", told(key, values)))
-        }
+        _ if having(values, wanted).is_empty() => Err(format!(
+            "no matrix job has `{key}={wanted}`; available: {}",
+            describe_available(key, values)
+        )),
         _ => Ok(()),
     }
 }
@@ -359,13 +363,13 @@ fn having(values: &[Value], wanted: &str) -> Vec<usize> {
 }
 
 /// Formats the available values of `key` for an error message.
-fn told(key: &str, values: &[Value]) -> String {
+fn describe_available(key: &str, values: &[Value]) -> String {
     let pair = |value: &Value| match value {
         Value::Object(_) => format!("`{key}.NAME=VALUE` for any field of `{}`", text(value)),
         _ => format!("`{key}={}`", text(value)),
     };
     let there = Vec::from_iter(BTreeSet::from_iter(values.iter().map(pair))).join(", ");
-    head(&there, VALUES_BYTES_MAX).to_owned()
+    truncate_utf8(&there, VALUES_BYTES_MAX).to_owned()
 }
 
 fn text(value: &Value) -> String {
@@ -377,12 +381,12 @@ fn text(value: &Value) -> String {
 
 fn value_of(leg: &Combination, key: &str) -> Option<Value> {
     let (name, rest) = key.split_once('.').unwrap_or((key, ""));
-    leg.get(key).cloned().or_else(|| within(leg.get(name)?, rest))
+    leg.get(key).cloned().or_else(|| member_at_path(leg.get(name)?, rest))
 }
 
 /// Returns the member path in `key` after the matrix variable `name`, or `None` if `key` refers to
 /// another variable.
-fn rest_of<'k>(key: &'k str, name: &str) -> Option<&'k str> {
+fn path_after<'k>(key: &'k str, name: &str) -> Option<&'k str> {
     let (first, rest) = key.split_once('.').unwrap_or((key, ""));
     if key.eq_ignore_ascii_case(name) {
         Some("")
@@ -392,7 +396,7 @@ fn rest_of<'k>(key: &'k str, name: &str) -> Option<&'k str> {
 }
 
 /// Follows a dotted path such as `b.c` into `value`. An empty path returns `value` itself.
-fn within(value: &Value, path: &str) -> Option<Value> {
+fn member_at_path(value: &Value, path: &str) -> Option<Value> {
     let member = |value: Value, name| match value {
         Value::Object(object) => object.get(name).cloned(),
         _ => None,

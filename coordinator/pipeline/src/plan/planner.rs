@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::rc::Rc;
 
-use steading_model::limits::{NAME_BYTES_MAX, head};
+use steading_model::limits::{NAME_BYTES_MAX, truncate_utf8};
 use steading_model::{Resources, Spot};
 
-use super::ledger::Ledger;
-use super::part::Legs;
-use super::{Alone, Group, PlannedJob, Site, Submission, Verdict};
+use super::ledger::PlanBudget;
+use super::part::LegFilter;
+use super::{ExecutionSite, Group, LocalMachine, PlannedJob, Submission, Verdict};
 use crate::expression::template::has_expression;
-use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
+use crate::expression::{Contexts, NullHost, Object, Value, interpolate};
 use crate::job::{Callers, MatrixPosition, SecretScope, Text};
 use crate::pipeline::{Job, Pipeline};
 use crate::rights::{CacheMode, ID_TOKEN, Level, Permissions};
@@ -24,27 +24,27 @@ const KEY_DIGEST_DIGITS: usize = 32;
 pub(super) struct Planner<'a> {
     pub(super) submission: &'a Submission<'a>,
     pub(super) pipeline: &'a Pipeline,
-    pub(super) within: Within,
+    pub(super) scope: CallScope,
     /// The positions of the calling jobs in their matrices, outermost first.
     pub(super) matrices: Vec<MatrixPosition>,
     pub(super) github: Value,
     pub(super) inputs: Value,
-    pub(super) inputs_of_run: Value,
+    pub(super) run_inputs: Value,
     vars: Value,
-    pub(super) ledger: Rc<Ledger<'a>>,
+    pub(super) budget: Rc<PlanBudget<'a>>,
     /// The keys of the selected jobs in this workflow. `None` selects all jobs.
     pub(super) chosen: Option<BTreeSet<&'a str>>,
-    pub(super) wanted_legs: Rc<Legs<'a>>,
+    pub(super) leg_filter: Rc<LegFilter<'a>>,
 }
 
 /// The prefixes and settings that a called workflow inherits from its callers. The submitted
 /// workflow uses the default value.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Within {
+pub(super) struct CallScope {
     /// The prefix of job keys, such as `deploy/`, or `deploy:2/` for the third leg of a matrix.
-    pub(super) keys: String,
+    pub(super) key_prefix: String,
     /// The prefix of job names, such as `Deploy / `.
-    pub(super) names: String,
+    pub(super) name_prefix: String,
     pub(super) callers: Option<Callers>,
     /// True if another job or leg depends on the call's result.
     pub(super) needed: bool,
@@ -77,13 +77,13 @@ pub(super) enum Halt {
     No,
     Cancelled,
     /// Another leg of a caller's matrix has failed.
-    Stopped,
+    FailFast,
     /// A newer run or job in the same concurrency group has cancelled this call.
-    Lost,
+    Superseded,
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(submission: &'a Submission<'a>, ledger: Rc<Ledger<'a>>) -> Self {
+    pub(super) fn new(submission: &'a Submission<'a>, ledger: Rc<PlanBudget<'a>>) -> Self {
         let inputs = Value::from_json(submission.inputs);
         let mut github = Value::from_json(submission.github);
         if let (Value::Object(known), Some(run)) = (&github, submission.run) {
@@ -100,38 +100,43 @@ impl<'a> Planner<'a> {
         Self {
             submission,
             pipeline: submission.pipeline,
-            within: Within::default(),
+            scope: CallScope::default(),
             matrices: Vec::new(),
             github,
             inputs: inputs.clone(),
-            inputs_of_run: inputs,
+            run_inputs: inputs,
             vars: Value::from_json(submission.vars),
-            ledger,
+            budget: ledger,
             chosen: None,
-            wanted_legs: Rc::default(),
+            leg_filter: Rc::default(),
         }
     }
 
     /// Creates the planner for a called workflow.
-    pub(super) fn of_called(&self, pipeline: &'a Pipeline, inputs: Value, within: Within) -> Self {
+    pub(super) fn for_called_workflow(
+        &self,
+        pipeline: &'a Pipeline,
+        inputs: Value,
+        within: CallScope,
+    ) -> Self {
         Self {
             submission: self.submission,
             pipeline,
-            within,
+            scope: within,
             matrices: self.matrices.clone(),
             github: self.github.clone(),
             inputs,
-            inputs_of_run: self.inputs_of_run.clone(),
+            run_inputs: self.run_inputs.clone(),
             vars: self.vars.clone(),
-            ledger: Rc::clone(&self.ledger),
+            budget: Rc::clone(&self.budget),
             chosen: None,
-            wanted_legs: Rc::clone(&self.wanted_legs),
+            leg_filter: Rc::clone(&self.leg_filter),
         }
     }
 
     /// The contexts available to a job before its matrix is expanded.
     pub(super) fn contexts(&self, needs: &Value) -> Contexts {
-        let mut contexts = Contexts::with(self.ledger.documents.clone());
+        let mut contexts = Contexts::with_json_cache(self.budget.json_cache.clone());
         contexts.set("github", self.github.clone());
         contexts.set("inputs", self.inputs.clone());
         contexts.set("vars", self.vars.clone());
@@ -141,8 +146,8 @@ impl<'a> Planner<'a> {
 
     /// Builds a planned job with the given verdict and the scheduling settings that need no
     /// evaluation.
-    pub(super) fn decided(&self, job: &Job, verdict: Verdict) -> PlannedJob {
-        let within = &self.within;
+    pub(super) fn planned_job(&self, job: &Job, verdict: Verdict) -> PlannedJob {
+        let within = &self.scope;
         // The most specific setting wins: the job, then its workflow, then the caller.
         let own = Some(self.pipeline.priority).filter(|priority| *priority != 0);
         let priority = job.priority.or(own).or(within.priority);
@@ -170,10 +175,10 @@ impl<'a> Planner<'a> {
 
     /// Returns a job's run-wide key. An overlong key is truncated and ends in a digest.
     pub(super) fn key(&self, job: &str) -> String {
-        let mut key = format!("{}{job}", self.within.keys);
+        let mut key = format!("{}{job}", self.scope.key_prefix);
         if key.len() > NAME_BYTES_MAX {
             let digest = blake3::hash(key.as_bytes()).to_hex();
-            key.truncate(head(&key, NAME_BYTES_MAX - KEY_DIGEST_DIGITS - 1).len());
+            key.truncate(truncate_utf8(&key, NAME_BYTES_MAX - KEY_DIGEST_DIGITS - 1).len());
             key.push('-');
             key.push_str(&digest[..KEY_DIGEST_DIGITS]);
         }
@@ -181,21 +186,23 @@ impl<'a> Planner<'a> {
     }
 
     pub(super) fn full_name(&self, name: &str) -> String {
-        format!("{}{name}", self.within.names)
+        format!("{}{name}", self.scope.name_prefix)
     }
 
     pub(super) const fn is_needed(&self) -> bool {
-        self.within.needed
+        self.scope.needed
     }
 
     /// The CPU and memory that the job requests.
     pub(super) fn resources(&self, job: &Job) -> Resources {
         let own = Some(job.resources).filter(|it| *it != Resources::default());
-        let asked = own.unwrap_or(self.within.resources);
+        let asked = own.unwrap_or(self.scope.resources);
         match self.submission.site {
             // Cap each resource at the machine's capacity, because a local run will never get a
             // larger machine.
-            Site::Alone(Alone { resources: Some(all), .. }) => asked.minus(asked.minus(*all)),
+            ExecutionSite::LocalMachine(LocalMachine { resources: Some(all), .. }) => {
+                asked.minus(asked.minus(*all))
+            }
             _ => asked,
         }
     }
@@ -204,8 +211,8 @@ impl<'a> Planner<'a> {
     /// sets any.
     pub(super) fn permissions(&self, job: &Job) -> Option<Permissions> {
         let own = job.permissions.as_ref().or(self.pipeline.permissions.as_ref());
-        let mut permissions = own.or(self.within.permissions.as_ref())?.clone();
-        if self.within.without_identity {
+        let mut permissions = own.or(self.scope.permissions.as_ref())?.clone();
+        if self.scope.without_identity {
             permissions.set(ID_TOKEN, Level::None);
         }
         Some(permissions)
@@ -213,20 +220,20 @@ impl<'a> Planner<'a> {
 
     /// The job's cache mode. A called workflow never gets more access than its caller.
     pub(super) fn cache_mode(&self, job: &Job) -> Option<CacheMode> {
-        match (job.cache_mode.or(self.pipeline.cache_mode), self.within.cache_mode) {
-            (Some(own), Some(given)) => Some(own.and(given)),
+        match (job.cache_mode.or(self.pipeline.cache_mode), self.scope.cache_mode) {
+            (Some(own), Some(given)) => Some(own.intersect(given)),
             (own, given) => own.or(given),
         }
     }
 
     pub(super) fn halt(&self) -> Halt {
         let of_run = if self.submission.cancelled { Halt::Cancelled } else { Halt::No };
-        self.within.halt.unwrap_or(of_run)
+        self.scope.halt.unwrap_or(of_run)
     }
 
     /// Whether the key prefix is short enough to survive when job keys are truncated.
-    pub(super) fn has_whole_keys(&self) -> bool {
-        self.within.keys.len() + KEY_DIGEST_DIGITS < NAME_BYTES_MAX
+    pub(super) fn keeps_key_prefix(&self) -> bool {
+        self.scope.key_prefix.len() + KEY_DIGEST_DIGITS < NAME_BYTES_MAX
     }
 
     pub(super) fn file(&self) -> &str {
@@ -234,7 +241,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Formats an error message with the prefix `FILE:LINE:COLUMN`, like a parser diagnostic.
-    pub(super) fn wrong(&self, at: &Text, why: impl Display) -> String {
+    pub(super) fn error_at(&self, at: &Text, why: impl Display) -> String {
         match at.line {
             0 => format!("{}: {why}", self.file()),
             line => format!("{}:{line}:{}: {why}", self.file(), at.column),
@@ -247,9 +254,9 @@ impl<'a> Planner<'a> {
         text: &Text,
         contexts: &Contexts,
     ) -> Result<Value, String> {
-        self.ledger.note_expression(&text.value, false);
-        interpolate(&text.value, contexts, &Nothing)
-            .map_err(|error| self.wrong(text, format!("`{what}`: {error}")))
+        self.budget.note_expression(&text.value, false);
+        interpolate(&text.value, contexts, &NullHost)
+            .map_err(|error| self.error_at(text, format!("`{what}`: {error}")))
     }
 
     /// Evaluates an optional boolean setting. Returns `None` if the setting is absent or evaluates
@@ -268,7 +275,7 @@ impl<'a> Planner<'a> {
             "false" => Ok(Some(false)),
             other => {
                 Err(self
-                    .wrong(text, format!("`{what}` must be `true` or `false`, found `{other}`")))
+                    .error_at(text, format!("`{what}` must be `true` or `false`, found `{other}`")))
             }
         }
     }
@@ -288,7 +295,7 @@ impl<'a> Planner<'a> {
         }
         let number = Value::string(value.as_str()).to_number();
         if number.is_nan() {
-            return Err(self.wrong(text, format!("`{what}` must be a number, found `{value}`")));
+            return Err(self.error_at(text, format!("`{what}` must be a number, found `{value}`")));
         }
         Ok(Some(number))
     }
@@ -300,7 +307,7 @@ pub(super) fn literal_name(job: &Job) -> &str {
 }
 
 /// Escapes a string so that interpolating it yields the original string.
-pub(super) fn verbatim(value: &str) -> String {
+pub(super) fn escape_expressions(value: &str) -> String {
     if has_expression(value) {
         format!("${{{{ '{}' }}}}", value.replace('\'', "''"))
     } else {

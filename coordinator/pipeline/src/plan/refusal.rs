@@ -24,7 +24,7 @@ use super::Verdict;
 use super::fate::DEPENDS_ON;
 use super::planner::{Halt, Planner};
 use super::results::{Ancestors, Results};
-use crate::expression::{self, Contexts, Members, World as _};
+use crate::expression::{self, Contexts, ExpressionHost as _, Members};
 use crate::job::Text;
 use crate::pipeline::Job;
 
@@ -37,16 +37,17 @@ pub(super) fn outlives_cancel(results: &Results<'_>, job: &Job, contexts: &Conte
 
 /// Evaluates the job's `if`. Returns the verdict for a job that must not start, or `None` if the
 /// job may start.
-pub(super) fn refusal(
+pub(super) fn condition_verdict(
     planner: &Planner<'_>,
     results: &Results<'_>,
     job: &Job,
     contexts: &Contexts,
 ) -> Option<Verdict> {
     let halt = planner.halt();
-    let ancestors = Ancestors::new(results, job, matches!(halt, Halt::Cancelled | Halt::Lost));
+    let ancestors =
+        Ancestors::new(results, job, matches!(halt, Halt::Cancelled | Halt::Superseded));
     let condition = job.condition.as_ref().map_or("", |text| text.value.as_str());
-    planner.ledger.note_expression(condition, true);
+    planner.budget.note_expression(condition, true);
     let would_run = || {
         expression::condition(condition, contexts, &Ancestors::new(results, job, false))
             .unwrap_or(true)
@@ -54,19 +55,23 @@ pub(super) fn refusal(
     match expression::condition(condition, contexts, &ancestors) {
         // Record the job as cancelled, because nothing else might show that the call did not finish
         // its work.
-        Ok(false) if halt == Halt::Lost => Some(Verdict::Stop(
+        Ok(false) if halt == Halt::Superseded => Some(Verdict::Stop(
             "the calling job was cancelled by a newer run or job in the same concurrency group"
                 .to_owned(),
         )),
         // Record the job as cancelled. If it were only skipped, the jobs that already succeeded
         // would make the call look successful.
-        Ok(false) if halt == Halt::Cancelled && !planner.within.keys.is_empty() && would_run() => {
+        Ok(false)
+            if halt == Halt::Cancelled && !planner.scope.key_prefix.is_empty() && would_run() =>
+        {
             Some(Verdict::Stop("the run was cancelled".to_owned()))
         }
         Ok(false) => planner
             .kept_failure(job, contexts, &ancestors)
             .or_else(|| Some(skipped(planner, results, (job, condition), contexts, &ancestors))),
-        Ok(true) if results.is_behind_withheld(job) && !outlives_cancel(results, job, contexts) => {
+        Ok(true)
+            if results.depends_on_withheld(job) && !outlives_cancel(results, job, contexts) =>
+        {
             let why = "an upstream job with an environment was cancelled, and this job's `if` does \
                  not allow it to run after a cancellation";
             Some(Verdict::Skip(why.to_owned()))
@@ -75,20 +80,20 @@ pub(super) fn refusal(
             // `fail-fast` cancelled nothing that a `cancelled()` job would have to undo. The job
             // therefore needs a true `if` here, and must also follow a failure or survive a
             // cancellation.
-            let tidies = || ancestors.failure(&[]) || outlives_cancel(results, job, contexts);
+            let is_cleanup = || ancestors.failure(&[]) || outlives_cancel(results, job, contexts);
             let why = "another matrix job failed and `fail-fast` is enabled";
-            (halt == Halt::Stopped && !tidies()).then(|| Verdict::Stop(why.to_owned()))
+            (halt == Halt::FailFast && !is_cleanup()).then(|| Verdict::Stop(why.to_owned()))
         }
         Err(error) => {
             let at = job.condition.clone().unwrap_or_default();
-            Some(Verdict::Fail(planner.wrong(&at, format!("`if`: {error}"))))
+            Some(Verdict::Fail(planner.error_at(&at, format!("`if`: {error}"))))
         }
     }
 }
 
 /// Returns a hint for an `if` that tests a job's result but is overridden by the implicit
 /// `success()`.
-fn remedy(condition: &str) -> &'static str {
+fn status_function_hint(condition: &str) -> &'static str {
     match condition.contains(".result") {
         true => "; to run it anyway, add `always()`, `failure()` or `!cancelled()` to its `if`",
         false => "",
@@ -104,40 +109,44 @@ fn skipped(
     ancestors: &Ancestors<'_, '_>,
 ) -> Verdict {
     let is_false = |contexts, ancestors| {
-        let values = expression::why_false(condition, contexts, ancestors)?;
+        let values = expression::explain_false(condition, contexts, ancestors)?;
         let colon = if values.is_empty() { "" } else { ": " };
         Some(format!("its `if` is false{colon}{}", values.join(", ")))
     };
-    let (whole, whole_contexts) =
-        (ancestors.as_whole(), planner.contexts(&results.needs_as_whole(&job.needs)));
+    let (whole, whole_contexts) = (
+        ancestors.assume_full_run(),
+        planner.contexts(&results.needs_context_for_full_run(&job.needs)),
+    );
     let (mut read, mut beyond_results) = (Members::default(), Members::default());
     read.read(condition, true, "needs");
-    beyond_results.read_beyond(Some("result"), condition, true, "needs");
+    beyond_results.read_ignoring_property(Some("result"), condition, true, "needs");
     let needs = || job.needs.iter().map(|need| need.key.as_str());
     let why = is_false(&whole_contexts, &whole);
     // The condition may depend on an output that an excluded job never wrote, even if a job that
     // did run passes the output on.
     let mut writers = needs().filter(|it| why.is_some() && beyond_results.has(&it.to_lowercase()));
-    let unknown = writers.find_map(|it| results.unwritten_for(it));
-    let asked = needs().find(|it| results.is_left_out(it) && read.has(&it.to_lowercase()));
-    let need = unknown.or(asked).or(results.left_out_before(job));
+    let unknown = writers.find_map(|it| results.excluded_output_source(it));
+    let asked = needs().find(|it| results.is_excluded(it) && read.has(&it.to_lowercase()));
+    let need = unknown.or(asked).or(results.excluded_upstream(job));
     let holds = || expression::condition(condition, &whole_contexts, &whole).unwrap_or(true);
     let seen = || is_false(contexts, ancestors);
     Verdict::Skip(match (need, why) {
         (Some(need), _) if unknown.is_some() || holds() => {
             let why = format!("{DEPENDS_ON} `{need}`, which was fully or partly excluded");
-            let left_out = needs().filter(|it| results.is_left_out(it)).chain([need]);
-            let hint = planner.own_legs(results, left_out.filter_map(|it| results.job(it)));
+            let left_out = needs().filter(|it| results.is_excluded(it)).chain([need]);
+            let hint = planner.local_legs_hint(results, left_out.filter_map(|it| results.job(it)));
             // Drop a hint that would be truncated, because a partial list of options would do
             // something else.
             let hint = hint.filter(|it| why.len() + it.len() <= OUTCOME_MESSAGE_BYTES_MAX);
             let more = hint.or_else(|| Some(format!("; {}", seen()?)));
-            return Verdict::LeaveOut(why + more.as_deref().unwrap_or(remedy(condition)));
+            return Verdict::Exclude(
+                why + more.as_deref().unwrap_or(status_function_hint(condition)),
+            );
         }
         (Some(need), Some(why)) if asked.is_some() => {
             seen().unwrap_or_else(|| format!("even if `{need}` had run, {why}"))
         }
         (_, Some(why)) => why,
-        (_, None) => whole.why_no_success() + remedy(condition),
+        (_, None) => whole.why_no_success() + status_function_hint(condition),
     })
 }

@@ -7,16 +7,16 @@
 
 use std::collections::BTreeSet;
 
-use super::attempt::is_called_by_actor;
+use super::attempt::call_depends_on_actor;
 use super::planner::Planner;
 use super::results::Ancestors;
-use super::{PlannedJob, Verdict, is_of};
-use crate::expression::{Contexts, could_hold};
+use super::{PlannedJob, Verdict, is_job_or_callee};
+use crate::expression::{Contexts, could_be_true};
 use crate::pipeline::Job;
 
 /// A job that a retry removed, and that has no successor yet.
 #[derive(Clone, Copy, Debug)]
-pub struct Replaced<'a> {
+pub struct ReplacedJob<'a> {
     pub key: &'a str,
     /// The job's name, if the job has attempts that a successor can inherit.
     pub name: Option<&'a str>,
@@ -41,19 +41,22 @@ impl Planner<'_> {
             return None;
         }
         let mut unknown = vec!["github.triggering_actor"];
-        if is_called_by_actor(self.submission.pipeline, &self.within.keys) {
+        if call_depends_on_actor(self.submission.pipeline, &self.scope.key_prefix) {
             unknown.push("inputs");
         }
         let why = "the job did not succeed in an earlier attempt, and its `if` does not let this \
              user re-run it (`github.triggering_actor`); ask a user whom the `if` allows to retry \
              the run";
-        could_hold(&condition.value, contexts, ancestors, &unknown)
+        could_be_true(&condition.value, contexts, ancestors, &unknown)
             .then(|| Verdict::Fail(why.to_owned()))
     }
 }
 
 /// Expands each placeholder in `jobs` into one job for each earlier job that has attempts.
-pub(super) fn with_successors(jobs: Vec<PlannedJob>, replaced: &[Replaced<'_>]) -> Vec<PlannedJob> {
+pub(super) fn with_successors(
+    jobs: Vec<PlannedJob>,
+    replaced: &[ReplacedJob<'_>],
+) -> Vec<PlannedJob> {
     if replaced.is_empty() {
         return jobs;
     }
@@ -85,9 +88,11 @@ pub(super) fn with_successors(jobs: Vec<PlannedJob>, replaced: &[Replaced<'_>]) 
 
 /// The earlier jobs with this key, and the earlier jobs of the workflow that this key calls.
 fn replaced_by<'r, 'a>(
-    replaced: &'r [Replaced<'a>],
+    replaced: &'r [ReplacedJob<'a>],
     key: &'r str,
-) -> impl Iterator<Item = &'r Replaced<'a>> {
+) -> impl Iterator<Item = &'r ReplacedJob<'a>> {
     let from = &replaced[replaced.partition_point(|it| it.key < key)..];
-    from.iter().take_while(move |it| it.key.starts_with(key)).filter(move |it| is_of(it.key, key))
+    from.iter()
+        .take_while(move |it| it.key.starts_with(key))
+        .filter(move |it| is_job_or_callee(it.key, key))
 }

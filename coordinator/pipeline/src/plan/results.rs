@@ -8,7 +8,7 @@ use steading_model::{Conclusion, FailureClass};
 
 use super::progress::Progress;
 use super::{PlannedJob, Verdict};
-use crate::expression::{Nothing, Object, Status, Value, World};
+use crate::expression::{ExpressionHost, NullHost, Object, Status, Value};
 use crate::job::EndedJob;
 use crate::pipeline::{Job, Need, Pipeline};
 
@@ -22,7 +22,7 @@ pub(super) struct JobResult {
     pub(super) conclusion: Conclusion,
     pub(super) outputs: BTreeMap<String, String>,
     /// True if one of the job's legs, or a job that it calls, was excluded.
-    pub(super) is_in_part: bool,
+    pub(super) is_partial: bool,
     /// True if the job is cancelled, and one of its legs or called jobs has an environment and was
     /// cancelled for a reason other than a timeout.
     ///
@@ -34,27 +34,27 @@ pub(super) struct JobResult {
 impl JobResult {
     /// Creates a result without outputs.
     pub(super) const fn bare(conclusion: Conclusion) -> Self {
-        Self { conclusion, outputs: BTreeMap::new(), is_in_part: false, is_withheld: false }
+        Self { conclusion, outputs: BTreeMap::new(), is_partial: false, is_withheld: false }
     }
 
     /// The result of a job that the planner has decided without running it. Returns `None` if any
     /// leg is going to run.
-    pub(super) fn of_decided(legs: &[PlannedJob]) -> Option<Self> {
+    pub(super) fn without_running(legs: &[PlannedJob]) -> Option<Self> {
         let ends = legs.iter().map(|leg| Some((leg.verdict.conclusion()?, leg.continue_on_error)));
-        let conclusion = of_legs(ends.collect::<Option<Vec<_>>>()?.into_iter());
-        let is_in_part = legs.iter().any(|leg| matches!(leg.verdict, Verdict::LeaveOut(_)));
-        Some(Self { is_in_part, ..Self::bare(conclusion) })
+        let conclusion = combine_conclusions(ends.collect::<Option<Vec<_>>>()?.into_iter());
+        let is_partial = legs.iter().any(|leg| matches!(leg.verdict, Verdict::Exclude(_)));
+        Some(Self { is_partial, ..Self::bare(conclusion) })
     }
 
     /// Whether the job counts as skipped only because of an exclusion.
-    fn is_left_out(&self) -> bool {
-        self.is_in_part && self.conclusion == Conclusion::Skipped
+    fn is_excluded(&self) -> bool {
+        self.is_partial && self.conclusion == Conclusion::Skipped
     }
 
     /// The conclusion that dependents see. With `assume_full_run`, an excluded job counts as
     /// successful.
-    fn seen(&self, as_whole: bool) -> Conclusion {
-        if as_whole && self.is_left_out() { Conclusion::Success } else { self.conclusion }
+    fn visible_conclusion(&self, assume_full_run: bool) -> Conclusion {
+        if assume_full_run && self.is_excluded() { Conclusion::Success } else { self.conclusion }
     }
 }
 
@@ -85,7 +85,7 @@ struct Upstream {
     /// True if any of the jobs neither succeeded nor was excluded.
     imperfect: bool,
     /// The position of the nearest excluded job.
-    left_out: Option<usize>,
+    excluded: Option<usize>,
 }
 
 impl Upstream {
@@ -94,12 +94,12 @@ impl Upstream {
             failed: self.failed || other.failed,
             withheld: self.withheld || other.withheld,
             imperfect: self.imperfect || other.imperfect,
-            left_out: self.left_out.or(other.left_out),
+            excluded: self.excluded.or(other.excluded),
         }
     }
 
-    const fn went_well(self, as_whole: bool) -> bool {
-        !self.imperfect && (as_whole || self.left_out.is_none())
+    const fn went_well(self, assume_full_run: bool) -> bool {
+        !self.imperfect && (assume_full_run || self.excluded.is_none())
     }
 }
 
@@ -125,13 +125,13 @@ impl<'a> Results<'a> {
         self.progress.settled.values().chain(self.unsettled.values()).map(|it| &it.result)
     }
 
-    pub(super) fn is_left_out(&self, key: &str) -> bool {
-        self.result(key).is_some_and(JobResult::is_left_out)
+    pub(super) fn is_excluded(&self, key: &str) -> bool {
+        self.result(key).is_some_and(JobResult::is_excluded)
     }
 
     /// Whether any part of the workflow was excluded.
-    pub(super) fn is_in_part(&self) -> bool {
-        self.all().any(|it| it.is_in_part)
+    pub(super) fn is_partial(&self) -> bool {
+        self.all().any(|it| it.is_partial)
     }
 
     /// Whether any job of the workflow [is withheld](JobResult::is_withheld).
@@ -140,21 +140,21 @@ impl<'a> Results<'a> {
     }
 
     /// Whether any direct or transitive dependency of `job` [is withheld](JobResult::is_withheld).
-    pub(super) fn is_behind_withheld(&self, job: &Job) -> bool {
+    pub(super) fn depends_on_withheld(&self, job: &Job) -> bool {
         self.upstream(job).withheld
     }
 
     /// Returns an excluded job that `job` needs, directly or transitively.
-    pub(super) fn left_out_before(&self, job: &Job) -> Option<&'a str> {
-        Some(self.pipeline.jobs.get(self.upstream(job).left_out?)?.key.as_str())
+    pub(super) fn excluded_upstream(&self, job: &Job) -> Option<&'a str> {
+        Some(self.pipeline.jobs.get(self.upstream(job).excluded?)?.key.as_str())
     }
 
     /// Returns an excluded job whose absence may have changed the outputs of `key`.
-    pub(super) fn unwritten_for(&self, key: &str) -> Option<&'a str> {
+    pub(super) fn excluded_output_source(&self, key: &str) -> Option<&'a str> {
         let (job, result) = (self.job(key)?, self.result(key)?);
         match result.conclusion {
-            Conclusion::Skipped => result.is_in_part.then_some(job.key.as_str()),
-            _ => self.left_out_before(job),
+            Conclusion::Skipped => result.is_partial.then_some(job.key.as_str()),
+            _ => self.excluded_upstream(job),
         }
     }
 
@@ -169,8 +169,8 @@ impl<'a> Results<'a> {
         let own = Upstream {
             failed: result.conclusion == Conclusion::Failure,
             withheld: result.is_withheld,
-            imperfect: result.seen(true) != Conclusion::Success,
-            left_out: result.is_left_out().then_some(at),
+            imperfect: result.visible_conclusion(true) != Conclusion::Success,
+            excluded: result.is_excluded().then_some(at),
         };
         let ended = Ended { result, upstream: own.and(self.upstream(&self.pipeline.jobs[at])) };
         if is_settled {
@@ -198,14 +198,14 @@ impl<'a> Results<'a> {
 
     /// The `needs` context as if every excluded job had succeeded. The outputs of those jobs remain
     /// unknown.
-    pub(super) fn needs_as_whole(&self, needs: &[Need]) -> Value {
+    pub(super) fn needs_context_for_full_run(&self, needs: &[Need]) -> Value {
         self.context(needs.iter().map(|need| need.key.as_str()), true)
     }
 
-    fn context<'k>(&self, keys: impl Iterator<Item = &'k str>, as_whole: bool) -> Value {
+    fn context<'k>(&self, keys: impl Iterator<Item = &'k str>, assume_full_run: bool) -> Value {
         let members = keys.filter_map(|key| {
             let ended = self.result(key)?;
-            let result = Value::string(ended.seen(as_whole).as_str());
+            let result = Value::string(ended.visible_conclusion(assume_full_run).as_str());
             let outputs = Value::strings(&ended.outputs);
             Some((
                 key,
@@ -219,32 +219,33 @@ impl<'a> Results<'a> {
 /// Combines the results of a call's legs. Outputs from successful legs take precedence. If any
 /// called job was excluded, success becomes skipped, so that dependents do not build on partial
 /// results.
-pub(super) fn of_calls(mut legs: Vec<JobResult>) -> JobResult {
-    let is_in_part = legs.iter().any(|leg| leg.is_in_part);
+pub(super) fn combine_call_legs(mut legs: Vec<JobResult>) -> JobResult {
+    let is_partial = legs.iter().any(|leg| leg.is_partial);
     legs.sort_by_key(|leg| leg.conclusion == Conclusion::Success);
     let conclusion = match summary(legs.iter().map(|leg| (leg.conclusion, false))) {
-        Conclusion::Success if is_in_part => Conclusion::Skipped,
+        Conclusion::Success if is_partial => Conclusion::Skipped,
         other => other,
     };
     JobResult {
         conclusion,
         outputs: last_written(legs.iter().flat_map(|leg| &leg.outputs)),
-        is_in_part,
+        is_partial,
         is_withheld: conclusion == Conclusion::Cancelled && legs.iter().any(|leg| leg.is_withheld),
     }
 }
 
 /// Combines the results of a job's legs, given in the order in which they finished. For each
 /// output, the last non-empty value wins.
-pub(super) fn summarise(job: &Job, legs: &[EndedJob], is_in_part: bool) -> JobResult {
-    let conclusion = of_legs(legs.iter().map(|leg| (leg.conclusion, leg.continue_on_error)));
+pub(super) fn summarise(job: &Job, legs: &[EndedJob], is_partial: bool) -> JobResult {
+    let conclusion =
+        combine_conclusions(legs.iter().map(|leg| (leg.conclusion, leg.continue_on_error)));
     let was_cancelled = |leg: &EndedJob| {
         leg.conclusion == Conclusion::Cancelled && leg.class != Some(FailureClass::Timeout)
     };
     JobResult {
         conclusion,
         outputs: last_written(legs.iter().flat_map(|leg| &leg.outputs)),
-        is_in_part,
+        is_partial,
         is_withheld: job.environment.is_some()
             && conclusion == Conclusion::Cancelled
             && legs.iter().any(was_cancelled),
@@ -265,7 +266,7 @@ fn last_written<'o>(
 
 /// Combines the conclusions of a job's legs. If any leg was excluded, success becomes skipped, so
 /// that dependents do not build on partial results.
-fn of_legs(legs: impl Iterator<Item = (Conclusion, bool)> + Clone) -> Conclusion {
+fn combine_conclusions(legs: impl Iterator<Item = (Conclusion, bool)> + Clone) -> Conclusion {
     let left_out = legs.clone().any(|(conclusion, _)| conclusion == Conclusion::Skipped);
     match summary(legs) {
         Conclusion::Success if left_out => Conclusion::Skipped,
@@ -293,24 +294,28 @@ pub(super) struct Ancestors<'r, 'a> {
     results: &'r Results<'a>,
     job: &'r Job,
     cancelled: bool,
-    as_whole: bool,
+    assume_full_run: bool,
 }
 
 impl<'r, 'a> Ancestors<'r, 'a> {
     pub(super) const fn new(results: &'r Results<'a>, job: &'r Job, cancelled: bool) -> Self {
-        Self { results, job, cancelled, as_whole: false }
+        Self { results, job, cancelled, assume_full_run: false }
     }
 
     /// Returns a view in which every excluded job counts as successful.
-    pub(super) const fn as_whole(&self) -> Self {
-        Self { as_whole: true, ..*self }
+    pub(super) const fn assume_full_run(&self) -> Self {
+        Self { assume_full_run: true, ..*self }
     }
 
     /// Explains to the user why `success()` is false.
     pub(super) fn why_no_success(&self) -> String {
         let worst = |job: &Job| {
             let ended = job.needs.iter().filter_map(|need| {
-                let how = match self.results.result(&need.key)?.seen(self.as_whole) {
+                let how = match self
+                    .results
+                    .result(&need.key)?
+                    .visible_conclusion(self.assume_full_run)
+                {
                     Conclusion::Success => return None,
                     Conclusion::Failure => (0, "failed"),
                     Conclusion::Cancelled => (1, "was cancelled"),
@@ -324,7 +329,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
             let needed = job.needs.iter().filter_map(|need| self.results.job(&need.key));
             needed
                 .take(LOOKED_BACK_MAX)
-                .find(|job| !self.results.upstream(job).went_well(self.as_whole))
+                .find(|job| !self.results.upstream(job).went_well(self.assume_full_run))
         };
         let mut way =
             std::iter::successors(Some(self.job), before).take(LOOKED_BACK_MAX).enumerate();
@@ -339,7 +344,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
     }
 
     /// The conclusions of those `named` jobs that this job needs, directly or transitively.
-    fn of(&self, named: &[String]) -> Vec<Conclusion> {
+    fn conclusions_of(&self, named: &[String]) -> Vec<Conclusion> {
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());
         let mut open: Vec<&Need> = self.job.needs.iter().collect();
         while let Some(need) = open.pop() {
@@ -348,7 +353,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
             if seen.insert(key) {
                 open.extend(self.results.job(key).into_iter().flat_map(|job| &job.needs));
                 if named.iter().any(|job| job.eq_ignore_ascii_case(key)) {
-                    found.push(result.seen(self.as_whole));
+                    found.push(result.visible_conclusion(self.assume_full_run));
                 }
             }
         }
@@ -356,7 +361,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
     }
 }
 
-impl World for Ancestors<'_, '_> {
+impl ExpressionHost for Ancestors<'_, '_> {
     fn status(&self) -> Status {
         if self.cancelled {
             Status::Cancelled
@@ -368,21 +373,23 @@ impl World for Ancestors<'_, '_> {
     }
 
     fn hash_files(&self, patterns: &[String]) -> Result<String, String> {
-        Nothing.hash_files(patterns)
+        NullHost.hash_files(patterns)
     }
 
     fn success(&self, jobs: &[String]) -> bool {
         !self.cancelled
             && match jobs {
-                [] => self.results.upstream(self.job).went_well(self.as_whole),
-                jobs => self.of(jobs).iter().all(|result| *result == Conclusion::Success),
+                [] => self.results.upstream(self.job).went_well(self.assume_full_run),
+                jobs => {
+                    self.conclusions_of(jobs).iter().all(|result| *result == Conclusion::Success)
+                }
             }
     }
 
     fn failure(&self, jobs: &[String]) -> bool {
         match jobs {
             [] => self.results.upstream(self.job).failed,
-            jobs => self.of(jobs).contains(&Conclusion::Failure),
+            jobs => self.conclusions_of(jobs).contains(&Conclusion::Failure),
         }
     }
 }

@@ -13,10 +13,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use super::environment::rollout_steps;
-use super::ledger::Ledger;
-use super::planner::{Planner, Within};
+use super::ledger::PlanBudget;
+use super::planner::{CallScope, Planner};
 use super::results::Results;
-use super::{PlannedJob, SoFar, Submission, results_so_far};
+use super::{PlannedJob, RunProgress, Submission, results_so_far};
 use crate::expression::Value;
 use crate::matrix::Combination;
 use crate::pipeline::Job;
@@ -29,7 +29,7 @@ type Rollouts = BTreeMap<String, BTreeSet<String>>;
 pub(super) fn defer_to_rollouts(
     submission: &Submission<'_>,
     results: &Results<'_>,
-    so_far: SoFar<'_>,
+    so_far: RunProgress<'_>,
     jobs: &mut [PlannedJob],
 ) {
     let deploys = jobs.iter_mut().filter_map(|job| job.deploys.as_mut());
@@ -40,7 +40,7 @@ pub(super) fn defer_to_rollouts(
         return;
     }
     // The lookahead uses its own budget, so that it cannot make the plan exceed a limit.
-    let planner = Planner::new(submission, Rc::new(Ledger::new(submission)));
+    let planner = Planner::new(submission, Rc::new(PlanBudget::new(submission)));
     let mut rollouts = Rollouts::new();
     find(&planner, results, so_far, &mut rollouts);
     for it in undecided {
@@ -52,24 +52,29 @@ pub(super) fn defer_to_rollouts(
 }
 
 /// Adds the rollouts of one workflow and of the workflows that it calls.
-fn find(planner: &Planner<'_>, results: &Results<'_>, so_far: SoFar<'_>, found: &mut Rollouts) {
+fn find(
+    planner: &Planner<'_>,
+    results: &Results<'_>,
+    so_far: RunProgress<'_>,
+    found: &mut Rollouts,
+) {
     for job in planner.pipeline.jobs.iter().filter(|job| has_rollout(job)) {
-        planner.ledger.add_jobs(1);
-        if planner.ledger.refusal().is_some() {
+        planner.budget.add_jobs(1);
+        if planner.budget.rejection().is_some() {
             return;
         }
         let needs = results.needs_context(&job.needs);
         let mut contexts = planner.contexts(&needs);
         if let Some(call) = &job.call {
             let without_inputs =
-                || planner.of_called(&call.pipeline, Value::Null, Within::default());
+                || planner.for_called_workflow(&call.pipeline, Value::Null, CallScope::default());
             let callees = planner.callees((job, call), &contexts, &needs, false);
             for callee in callees.map_or_else(|_| vec![without_inputs()], |it| it.callees) {
                 find(&callee, &results_so_far(&callee, so_far), so_far, found);
             }
             continue;
         }
-        let spread = planner.spread(job, &contexts);
+        let spread = planner.expand_strategy(job, &contexts);
         for (strategy, matrix) in spread.map_or_else(|_| vec![(Value::Null, None)], |it| it.legs) {
             contexts.set("strategy", strategy);
             contexts.set("matrix", matrix.as_ref().map_or(Value::Null, Combination::context));

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::json;
 use steading_model::Conclusion;
 
-use super::{Alone, Group, Plan, Site, Submission, Verdict, plan, run_group};
+use super::{ExecutionSite, Group, LocalMachine, Plan, Submission, Verdict, plan, run_group};
 use crate::job::{EndedJob, StepKind};
 use crate::{StoredSpec, parse_with};
 
@@ -16,7 +16,7 @@ mod deploys;
 mod matrices;
 
 #[test]
-fn jobs_without_needs_start_and_others_wait_for_all_of_theirs() {
+fn a_job_starts_once_all_its_needs_have_finished() {
     check(
         "on: push
 jobs:
@@ -33,7 +33,7 @@ jobs:
 }
 
 #[test]
-fn a_skipped_or_failed_ancestor_skips_what_follows_unless_it_says_otherwise() {
+fn a_skipped_or_failed_ancestor_skips_dependents_without_a_status_function() {
     check(
         "on: push
 jobs:
@@ -63,7 +63,7 @@ jobs:
 }
 
 #[test]
-fn a_failure_that_may_be_counts_as_success() {
+fn a_failure_with_continue_on_error_counts_as_success() {
     check(
         "on: push
 jobs:
@@ -76,7 +76,7 @@ jobs:
 }
 
 #[test]
-fn in_a_cancelled_run_only_what_asks_for_it_starts() {
+fn a_cancelled_run_starts_only_always_and_cancelled_jobs() {
     check(
         "on: push
 jobs:
@@ -92,7 +92,7 @@ jobs:
 }
 
 #[test]
-fn a_call_of_which_a_cancel_has_kept_a_job_from_running_is_no_success() {
+fn a_call_cut_short_by_cancellation_does_not_succeed() {
     let caller = "on: push
 jobs:
   ci: {uses: ./p.yml}
@@ -106,16 +106,16 @@ jobs:
         let called = format!(
             "on: workflow_call\njobs:\n  build: {{{job}}}\n  test: {{needs: build, if: {condition}, {job}}}"
         );
-        let mut run = Story::calling(caller, &[("p.yml", &called)]);
+        let mut run = Scenario::calling(caller, &[("p.yml", &called)]);
         run.plan();
-        run.happens("cancel");
-        run.happens("ci/build success");
+        run.apply_event("cancel");
+        run.apply_event("ci/build success");
         assert_eq!(describe(&run.plan()), want);
     }
 }
 
 #[test]
-fn only_its_own_retry_repeats_a_job_with_an_environment() {
+fn a_job_with_an_environment_does_not_inherit_retries() {
     let jobs = "jobs:
   a: {runs-on: x, steps: []}
   b: {runs-on: x, environment: prod, steps: []}
@@ -123,15 +123,15 @@ fn only_its_own_retry_repeats_a_job_with_an_environment() {
 ";
     let caller = "on: push\njobs: {all: {uses: ./p.yml, x-steading: {retry: 2}}}";
     for mut run in [
-        Story::new(&format!("on: push\nx-steading: {{retry: 2}}\n{jobs}")),
-        Story::calling(caller, &[("p.yml", &format!("on: workflow_call\n{jobs}"))]),
+        Scenario::new(&format!("on: push\nx-steading: {{retry: 2}}\n{jobs}")),
+        Scenario::calling(caller, &[("p.yml", &format!("on: workflow_call\n{jobs}"))]),
     ] {
         assert_eq!(Vec::from_iter(run.plan().jobs.iter().map(|it| it.retries)), [2, 0, 1]);
     }
 }
 
 #[test]
-fn a_job_whose_time_was_over_is_cancelled_to_those_who_need_it() {
+fn dependents_see_a_timed_out_job_as_cancelled() {
     check(
         "on: push
 jobs:
@@ -147,7 +147,7 @@ jobs:
 }
 
 #[test]
-fn an_if_that_cannot_be_evaluated_fails_its_job_and_names_the_place() {
+fn an_invalid_if_fails_its_job_with_a_position() {
     check(
         "on: push
 jobs:
@@ -178,8 +178,8 @@ jobs:
     steps: [{run: a}]
   b: {runs-on: x, needs: a, if: always(), steps: [{run: b}]}
 ";
-    let mut story = Story::new(pipeline);
-    story.plan();
+    let mut scenario = Scenario::new(pipeline);
+    scenario.plan();
     let leg = |leg, conclusion, value: &str| EndedJob {
         leg,
         conclusion,
@@ -189,8 +189,8 @@ jobs:
     };
     // The legs are listed in completion order, which differs from their leg order.
     let legs = vec![leg(1, Conclusion::Cancelled, "one"), leg(0, Conclusion::Failure, "zero")];
-    story.ended.insert("a".to_owned(), legs);
-    let plan = story.plan();
+    scenario.ended.insert("a".to_owned(), legs);
+    let plan = scenario.plan();
     let needs = specs(&plan).next().unwrap().contexts["needs"].clone();
     assert_eq!(needs, json!({"a": {"result": "failure", "outputs": {"o": "zero"}}}));
 }
@@ -225,8 +225,8 @@ fn groups_are_named_by_expressions() {
         let text = format!(
             "on: push\nconcurrency: {concurrency}\njobs: {{a: {{runs-on: x, steps: []}}}}\n"
         );
-        let mut story = Story::new(&text);
-        let group = story.with_submission(run_group);
+        let mut scenario = Scenario::new(&text);
+        let group = scenario.with_submission(run_group);
         let group = group.as_ref().map(|group| match group {
             Some(Group { name, cancel_in_progress, queue_all }) => {
                 (name.as_str(), *cancel_in_progress, *queue_all)
@@ -313,19 +313,19 @@ jobs:
 
 /// Runs a scenario in which each line has the form `EVENTS -> EXPECTED PLAN`. The event
 /// `JOB CONCLUSION [continue] [OUTPUT=VALUE]…` finishes every leg of a job.
-fn check(pipeline: &str, story: &str) {
-    let mut run = Story::new(pipeline);
-    for line in story.lines().filter(|line| !line.trim().is_empty()) {
+fn check(pipeline: &str, scenario: &str) {
+    let mut run = Scenario::new(pipeline);
+    for line in scenario.lines().filter(|line| !line.trim().is_empty()) {
         let (happens, wanted) = line.split_once("->").expect("a story line has an arrow");
         for event in happens.split(';').map(str::trim).filter(|event| !event.is_empty()) {
-            run.happens(event);
+            run.apply_event(event);
         }
         assert_eq!(describe(&run.plan()), wanted.trim(), "after {:?}", happens.trim());
     }
 }
 
 fn first_plan(pipeline: &str) -> Plan {
-    Story::new(pipeline).plan()
+    Scenario::new(pipeline).plan()
 }
 
 fn specs(plan: &Plan) -> impl Iterator<Item = crate::job::JobSpec> {
@@ -348,7 +348,7 @@ fn describe(plan: &Plan) -> String {
             match &job.verdict {
                 Verdict::Run(_) => format!("run {}{more}", job.name),
                 Verdict::Skip(_) => format!("skip {}", job.name),
-                Verdict::LeaveOut(why) => format!("leave out {} ({why})", job.name),
+                Verdict::Exclude(why) => format!("leave out {} ({why})", job.name),
                 Verdict::Lock => format!("lock {}", job.key),
                 Verdict::Stop(_) => format!("stop {}", job.name),
                 Verdict::Fail(why) => format!("fail {} ({why})", job.name),
@@ -358,17 +358,17 @@ fn describe(plan: &Plan) -> String {
     format!("{}{}", jobs.join(", "), if plan.complete { "; complete" } else { "" })
 }
 
-struct Story {
+struct Scenario {
     pipeline: crate::Pipeline,
     ended: BTreeMap<String, Vec<EndedJob>>,
     created: BTreeSet<String>,
     cancelled: bool,
     /// True to plan a local run instead of a run on a farm.
-    is_alone: bool,
-    memo: crate::Memo,
+    is_local: bool,
+    memo: crate::PlanMemo,
 }
 
-impl Story {
+impl Scenario {
     fn new(text: &str) -> Self {
         Self::calling(text, &[])
     }
@@ -384,12 +384,12 @@ impl Story {
             ended,
             created,
             cancelled: false,
-            is_alone: false,
-            memo: crate::Memo::default(),
+            is_local: false,
+            memo: crate::PlanMemo::default(),
         }
     }
 
-    fn happens(&mut self, event: &str) {
+    fn apply_event(&mut self, event: &str) {
         if event == "cancel" {
             self.cancelled = true;
             return;
@@ -410,8 +410,11 @@ impl Story {
 
     fn with_submission<T>(&mut self, then: impl FnOnce(&Submission<'_>) -> T) -> T {
         let known = ["Test".to_owned()];
-        let alone =
-            Alone { environments: known.to_vec(), labels: vec!["x".to_owned()], resources: None };
+        let alone = LocalMachine {
+            environments: known.to_vec(),
+            labels: vec!["x".to_owned()],
+            resources: None,
+        };
         then(&Submission {
             pipeline: &self.pipeline,
             source: "00/0",
@@ -425,10 +428,10 @@ impl Story {
             run: None,
             jobs: 0,
             cancelled: self.cancelled,
-            part: &Default::default(),
-            site: match self.is_alone {
-                true => Site::Alone(&alone),
-                false => Site::Farm,
+            selection: &Default::default(),
+            site: match self.is_local {
+                true => ExecutionSite::LocalMachine(&alone),
+                false => ExecutionSite::Farm,
             },
         })
     }
@@ -451,7 +454,7 @@ impl Story {
             // As in the state machine, a job that never runs finishes immediately.
             let conclusion = match job.verdict {
                 Verdict::Run(_) | Verdict::Lock => continue,
-                Verdict::Skip(_) | Verdict::LeaveOut(_) => Conclusion::Skipped,
+                Verdict::Skip(_) | Verdict::Exclude(_) => Conclusion::Skipped,
                 Verdict::Stop(_) => Conclusion::Cancelled,
                 Verdict::Fail(_) => Conclusion::Failure,
             };

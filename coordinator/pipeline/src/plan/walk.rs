@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::SoFar;
+use super::RunProgress;
 use super::planner::{Halt, Planner};
 use super::progress::Progress;
 use super::results::{Ended, JobResult, Results, summarise};
@@ -14,14 +14,14 @@ use crate::pipeline::Job;
 /// Discarding the cache is always safe. It must be discarded if a finished job changes, as in a
 /// retry.
 #[derive(Debug, Default)]
-pub struct Memo {
+pub struct PlanMemo {
     /// The progress of each workflow, keyed by the prefix of its job keys. An entry is valid only
     /// while the halt state stays the same, because the results of calls depend on that state.
     workflows: BTreeMap<String, (Halt, Arc<Progress<Ended>>)>,
 }
 
 /// The results of one workflow's finished jobs, excluding its calls.
-pub(super) fn results_so_far<'a>(planner: &Planner<'a>, so_far: SoFar<'_>) -> Results<'a> {
+pub(super) fn results_so_far<'a>(planner: &Planner<'a>, so_far: RunProgress<'_>) -> Results<'a> {
     let mut results = Results::new(planner.pipeline, start(planner));
     for (at, job) in planner.pipeline.jobs.iter().enumerate() {
         if let Some(result) = result_of(planner, so_far, job) {
@@ -50,8 +50,8 @@ pub(super) struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    pub(super) fn resume(planner: &Planner<'a>, so_far: SoFar<'_>) -> Self {
-        let known = so_far.memo.borrow_mut().workflows.remove(&planner.within.keys);
+    pub(super) fn resume(planner: &Planner<'a>, so_far: RunProgress<'_>) -> Self {
+        let known = so_far.memo.borrow_mut().workflows.remove(&planner.scope.key_prefix);
         let known = known.filter(|(halt, _)| *halt == planner.halt());
         let progress = known.map_or_else(|| start(planner), |(_, progress)| progress);
         Self {
@@ -63,9 +63,9 @@ impl<'a> Walk<'a> {
     }
 
     /// Stores the progress in the memo. Returns whether the walk has reached every chosen job.
-    pub(super) fn finish(&self, planner: &Planner<'_>, so_far: SoFar<'_>) -> bool {
+    pub(super) fn finish(&self, planner: &Planner<'_>, so_far: RunProgress<'_>) -> bool {
         let progress = (planner.halt(), Arc::clone(&self.results.progress));
-        so_far.memo.borrow_mut().workflows.insert(planner.within.keys.clone(), progress);
+        so_far.memo.borrow_mut().workflows.insert(planner.scope.key_prefix.clone(), progress);
         self.unvisited == 0
     }
 
@@ -73,7 +73,7 @@ impl<'a> Walk<'a> {
     pub(super) fn next_uncreated(
         &mut self,
         planner: &Planner<'_>,
-        so_far: SoFar<'_>,
+        so_far: RunProgress<'_>,
     ) -> BTreeSet<usize> {
         let mut uncreated = BTreeSet::new();
         while let Some(at) = self.ready.pop_first() {
@@ -113,7 +113,7 @@ fn start(planner: &Planner<'_>) -> Arc<Progress<Ended>> {
     Arc::new(Progress::new(&planner.pipeline.jobs, |job| planner.is_chosen(job)))
 }
 
-fn result_of(planner: &Planner<'_>, so_far: SoFar<'_>, job: &Job) -> Option<JobResult> {
+fn result_of(planner: &Planner<'_>, so_far: RunProgress<'_>, job: &Job) -> Option<JobResult> {
     let key = planner.key(&job.key);
-    Some(summarise(job, so_far.ended.get(&key)?, planner.ledger.was_left_out(&key)))
+    Some(summarise(job, so_far.ended.get(&key)?, planner.budget.was_excluded(&key)))
 }

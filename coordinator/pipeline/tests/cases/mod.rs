@@ -4,20 +4,20 @@
 use steading_pipeline::parse;
 
 #[test]
-fn every_case_is_accepted_or_refused_as_it_says() {
+fn every_case_is_accepted_or_rejected_as_expected() {
     let (mut passed, mut failures) = (0, Vec::new());
     for (number, line) in include_str!("workflows.txt").lines().enumerate() {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
-        let told = match check(line) {
+        let actual = match check(line) {
             Ok(()) => {
                 passed += 1;
                 continue;
             }
-            Err(told) => told,
+            Err(actual) => actual,
         };
-        failures.push(format!("line {}: {line}\n    {told}", number + 1));
+        failures.push(format!("line {}: {line}\n    {actual}", number + 1));
     }
     println!("{passed} cases pass, {} fail", failures.len());
     assert!(failures.is_empty(), "{}", failures.join("\n"));
@@ -38,10 +38,10 @@ fn check(line: &str) -> Result<(), String> {
         }
         other => panic!("`{other}` is no place for a case"),
     };
-    let told = match parse("ci.yml", file.as_bytes(), None) {
+    let actual = match parse("ci.yml", file.as_bytes(), None) {
         Ok(_) => "good".to_owned(),
         Err(errors) => errors[0].to_string(),
     };
-    let same = if wanted == "good" { told == wanted } else { told.contains(wanted) };
-    if same { Ok(()) } else { Err(told) }
+    let same = if wanted == "good" { actual == wanted } else { actual.contains(wanted) };
+    if same { Ok(()) } else { Err(actual) }
 }

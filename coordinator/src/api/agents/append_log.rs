@@ -11,7 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::AgentsService;
-use crate::api::{Answers, convert};
+use crate::api::{ResponseStream, convert};
 use crate::auth::Caller;
 use crate::blocking::blocking;
 use crate::leadership::Term;
@@ -27,7 +27,7 @@ impl AgentsService {
         caller: Caller,
         inbound: Streaming<v1::LogAppend>,
         term: Term,
-    ) -> Answers<v1::LogAck> {
+    ) -> ResponseStream<v1::LogAck> {
         let Self { replica, logs, tasks, stop, .. } = self.clone();
         let (sender, receiver) = mpsc::channel(BATCH_MAX);
         // Appends that arrive while the disk is busy accumulate here and form the next batch.
@@ -39,7 +39,7 @@ impl AgentsService {
                     () = receive(inbound, &queue) => (),
                     () = queue.closed() => (),
                     () = stop.cancelled() => (),
-                    refusal = term.over() => {
+                    refusal = term.ended() => {
                         // If the channel is full, the agent just sees the stream end.
                         let _ = refused.try_send(Err(refusal));
                     }
@@ -91,7 +91,9 @@ fn write(
         v1::LogAck { lease: append.lease, stream: append.stream, durable: 0, refused: false };
     convert::check_len("`data`", append.data.len(), LOG_CHUNK_BYTES_MAX)?;
     // Another agent's lease is refused in the same way as an expired lease.
-    let Some(job) = caller.holds(state, lease).ok().and_then(|()| state.leased_job(lease)) else {
+    let Some(job) =
+        caller.check_holds_lease(state, lease).ok().and_then(|()| state.leased_job(lease))
+    else {
         ack.refused = true;
         return Ok(ack);
     };

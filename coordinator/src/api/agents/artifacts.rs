@@ -7,17 +7,17 @@ use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::AgentsService;
-use crate::access::cache::may_bring_along;
+use crate::access::cache::may_import_legacy_blobs;
 use crate::api::errors::lease_stale;
-use crate::api::{Answer, convert};
+use crate::api::{RpcResult, convert};
 use crate::auth;
 
 impl AgentsService {
-    pub(super) async fn recorded(
+    pub(super) async fn handle_record_artifact(
         &self,
         request: Request<v1::RecordArtifactRequest>,
-    ) -> Answer<v1::RecordArtifactResponse> {
-        let (_, lease) = self.held(&request, request.get_ref().lease)?;
+    ) -> RpcResult<v1::RecordArtifactResponse> {
+        let (_, lease) = self.check_lease(&request, request.get_ref().lease)?;
         let (caller, request) = (auth::caller(&request)?, request.into_inner());
         let v1::Artifact { name, root_digest, files, bytes } =
             request.artifact.ok_or_else(|| Status::invalid_argument("`artifact` is missing"))?;
@@ -30,7 +30,7 @@ impl AgentsService {
         let lacked = || documents.front().publish(function, vec![root]);
         // Older agents upload to the undivided cache namespace. Copy the tree from there, as for
         // job results.
-        if may_bring_along(&self.replica.view(), &caller) && !lacked().await?.is_empty() {
+        if may_import_legacy_blobs(&self.replica.view(), &caller) && !lacked().await?.is_empty() {
             let copied = documents.front().copy_tree_from(Space::UNDIVIDED, function, root).await;
             copied.map_err(|error| Status::unavailable(error.to_string()))?;
         }
@@ -41,7 +41,7 @@ impl AgentsService {
                  is too small"
             )));
         }
-        if documents.front().origin().is_none() {
+        if documents.front().durable_store().is_none() {
             // Without an object store, nothing protects the artifact's files from eviction until
             // the artifact is recorded. Check that they are all still present.
             let front = documents.front().clone();
@@ -57,24 +57,24 @@ impl AgentsService {
         }
         let state = self.replica.view();
         let run = state.leased_job(lease).map(|job| job.run);
-        let mut there = run.into_iter().flat_map(|run| state.artifacts_of(run));
-        let was_removed = there.any(|(known, artifact)| *known == *name && artifact.files == 0);
+        let mut existing = run.into_iter().flat_map(|run| state.artifacts_of(run));
+        let was_removed = existing.any(|(known, artifact)| *known == *name && artifact.files == 0);
         let overwrite = was_removed || request.overwrite.unwrap_or(true);
         let proposal = Proposal::RecordArtifact { lease, name, root, files, bytes, overwrite };
         self.replica.propose(proposal).await?;
         Ok(Response::new(v1::RecordArtifactResponse {}))
     }
 
-    pub(super) async fn listed(
+    pub(super) async fn handle_list_artifacts(
         &self,
         request: Request<v1::ListRunArtifactsRequest>,
-    ) -> Answer<v1::ListArtifactsResponse> {
+    ) -> RpcResult<v1::ListArtifactsResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let lease = convert::lease(request.into_inner().lease)?;
         // The barrier ensures that the list includes every acknowledged upload.
         let state = self.replica.view_after_barrier().await?;
-        caller.holds(&state, lease)?;
+        caller.check_holds_lease(&state, lease)?;
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         Ok(Response::new(convert::artifacts(&state, job.run)))
     }

@@ -12,24 +12,24 @@ use tonic::{Request, Response, Status};
 
 use super::AgentsService;
 use crate::access::cache::claim_scope;
-use crate::answer::stops;
+use crate::answer::shutting_down;
 use crate::api::errors::lease_stale;
-use crate::api::{Answer, convert};
+use crate::api::{RpcResult, convert};
 use crate::auth;
-use crate::claims::{Claims, Decision, Wait};
+use crate::claims::{ClaimWaiters, Decision, Wait};
 use crate::leadership::Term;
 use crate::replica::ProposeError;
 
 impl AgentsService {
-    pub(super) async fn claimed(
+    pub(super) async fn handle_claim_action(
         &self,
         request: Request<v1::ClaimActionRequest>,
-    ) -> Answer<v1::ClaimActionResponse> {
+    ) -> RpcResult<v1::ClaimActionResponse> {
         let term = self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         let lease = convert::lease(request.lease)?;
-        caller.holds(&self.replica.view(), lease)?;
+        caller.check_holds_lease(&self.replica.view(), lease)?;
         let action = convert::parse("action_digest", &request.action_digest)?;
         let scope = self.scope(lease, &request.scope)?;
         if self.is_in_quarantine(lease) {
@@ -51,11 +51,11 @@ impl AgentsService {
         Ok(Response::new(v1::ClaimActionResponse { decision: Some(decision) }))
     }
 
-    pub(super) async fn resolved(
+    pub(super) async fn handle_resolve_claim(
         &self,
         request: Request<v1::ResolveClaimRequest>,
-    ) -> Answer<v1::ResolveClaimResponse> {
-        let (_, lease) = self.held(&request, request.get_ref().lease)?;
+    ) -> RpcResult<v1::ResolveClaimResponse> {
+        let (_, lease) = self.check_lease(&request, request.get_ref().lease)?;
         let request = request.into_inner();
         let action = convert::parse("action_digest", &request.action_digest)?;
         let resolution = match request.resolution {
@@ -66,14 +66,14 @@ impl AgentsService {
             Some(WireResolution::Abandoned(_)) => Resolution::Abandoned,
             None => return Err(Status::invalid_argument("`resolution` is missing")),
         };
-        let (scope, is_doubted) = match self.scope(lease, &request.scope) {
+        let (scope, must_abandon) = match self.scope(lease, &request.scope) {
             // A quarantined agent's failure reports are as untrusted as its results.
             Ok(scope) => (scope, self.is_in_quarantine(lease)),
             // The project may have stopped sharing its trusted scope since the claim was granted.
             // Abandon the claim, or trusted runs would keep waiting for it.
             Err(refusal) => (self.shared_scope(lease, &request.scope).ok_or(refusal)?, true),
         };
-        let resolution = if is_doubted { Resolution::Abandoned } else { resolution };
+        let resolution = if must_abandon { Resolution::Abandoned } else { resolution };
         let proposal = Proposal::ResolveClaim { scope, action, lease, resolution };
         match self.replica.propose(proposal).await {
             // `ClaimNotHeld` means that an earlier try of this request already resolved the claim.
@@ -129,15 +129,15 @@ impl AgentsService {
         tokio::select! {
             decision = decided => Ok(decision.unwrap_or(Decision::AskAgain)),
             // The next leader will decide the claim.
-            refusal = term.over() => Err(refusal),
-            () = self.stop.cancelled() => Err(stops()),
+            refusal = term.ended() => Err(refusal),
+            () = self.stop.cancelled() => Err(shutting_down()),
         }
     }
 }
 
 /// Unregisters a waiter when its request ends or is cancelled. The receiver must be dropped first.
 struct ForgetOnDrop<'a> {
-    claims: &'a Claims,
+    claims: &'a ClaimWaiters,
     wait: &'a Wait,
 }
 

@@ -13,38 +13,38 @@ use tonic::{Request, Response, Status};
 use super::AgentsService;
 use crate::access::cache::check_quarantine;
 use crate::answer::invalid;
-use crate::api::Answer;
+use crate::api::RpcResult;
 use crate::api::errors::lease_stale;
 use crate::blocking::blocking;
 use crate::caches::Scope;
-use crate::shares::Asker;
+use crate::shares::Requester;
 
 impl AgentsService {
-    pub(super) async fn found(
+    pub(super) async fn handle_find_cache(
         &self,
         request: Request<v1::FindCacheRequest>,
-    ) -> Answer<v1::FindCacheResponse> {
-        let scope = self.cache_scope(self.held(&request, request.get_ref().lease)?).await?;
+    ) -> RpcResult<v1::FindCacheResponse> {
+        let scope = self.cache_scope(self.check_lease(&request, request.get_ref().lease)?).await?;
         let entry = self.caches.find(&scope, request.into_inner()).await?;
         Ok(Response::new(v1::FindCacheResponse { entry }))
     }
 
-    pub(super) async fn saved(
+    pub(super) async fn handle_save_cache(
         &self,
         request: Request<v1::SaveCacheRequest>,
-    ) -> Answer<v1::SaveCacheResponse> {
-        let scope = self.cache_scope(self.held(&request, request.get_ref().lease)?).await?;
+    ) -> RpcResult<v1::SaveCacheResponse> {
+        let scope = self.cache_scope(self.check_lease(&request, request.get_ref().lease)?).await?;
         check_quarantine(&self.replica.view(), &scope.agent)?;
         let entry = request.into_inner().entry.ok_or_else(|| invalid("`entry` is missing"))?;
         let created = self.caches.save(&scope, entry).await?;
         Ok(Response::new(v1::SaveCacheResponse { taken: !created }))
     }
 
-    pub(super) fn shared(
+    pub(super) fn handle_share_tree(
         &self,
         request: &Request<v1::ShareTreeRequest>,
     ) -> Result<Vec<v1::Holder>, Status> {
-        let (state, lease) = self.held(request, request.get_ref().lease)?;
+        let (state, lease) = self.check_lease(request, request.get_ref().lease)?;
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let found = state.run(job.run).zip(job.agent.and_then(|agent| state.agent(agent)));
         let (run, agent) = found.ok_or_else(lease_stale)?;
@@ -54,7 +54,7 @@ impl AgentsService {
             return Ok(Vec::new());
         }
         let address = request.extensions().get::<Peer>().map(|peer| peer.address.ip());
-        let asker = Asker { agent, address, space: run.definition.space() };
+        let asker = Requester { agent, address, space: run.definition.space() };
         self.shares.share(
             (&state, &self.sessions.taking_work()),
             asker,
@@ -72,7 +72,7 @@ impl AgentsService {
             .ok_or_else(|| Status::not_found("the job's run no longer exists"))?;
         let agent = job.agent.and_then(|agent| state.agent(agent)).ok_or_else(lease_stale)?;
         let (project, tenancy) = (&run.definition.request.project, run.definition.tenancy.as_ref());
-        let scope = if let Some(hire) = state.hire(run.id) {
+        let scope = if let Some(hire) = state.ephemeral_runner(run.id) {
             let unknown = || {
                 Status::permission_denied(
                     "cannot use the cache: the forge has not identified this job",

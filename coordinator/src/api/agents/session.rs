@@ -21,42 +21,42 @@ use tonic::{Status, Streaming};
 
 use super::AgentsService;
 use crate::api::errors::displaced;
-use crate::api::{Answers, convert, fleet, stream};
+use crate::api::{ResponseStream, convert, fleet, stream};
 use crate::auth::Caller;
 use crate::leadership::Term;
-use crate::offers::Offered;
+use crate::offers::OfferOutcome;
 use crate::replica::ProposeError;
 use crate::sessions::{Notice, Session};
 
 /// Maximum number of messages buffered for a slow agent.
-const SENT_MAX: usize = 256;
+const SEND_BUFFER_MAX: usize = 256;
 /// Time limit for the agent's `Hello` on a new connection.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the session blocks on preparing an offer before it moves the work to the background.
-const IN_TURN_MAX: Duration = Duration::from_millis(100);
+const INLINE_OFFER_TIMEOUT: Duration = Duration::from_millis(100);
 /// Maximum number of renewals and accepts waiting for the next read barrier. An agent sends one
 /// renewal every three seconds and one accept per offer.
-const WAITING_MAX: usize = 4_096;
+const PENDING_RENEWALS_MAX: usize = 4_096;
 
 /// Why a session ended: the connection was lost, or an error must be sent to the agent.
 enum End {
-    Gone,
-    Told(Status),
+    Disconnected,
+    Error(Status),
 }
 
 impl From<Status> for End {
     fn from(status: Status) -> Self {
-        Self::Told(status)
+        Self::Error(status)
     }
 }
 
 /// A `Renew` or `Accept` message that is waiting for a read barrier.
-struct Asked {
+struct RenewalRequest {
     sequence: u64,
     leases: Vec<Lease>,
 }
 
-type Making = Pin<Box<dyn Future<Output = (Lease, Offered)> + Send>>;
+type PendingOffer = Pin<Box<dyn Future<Output = (Lease, OfferOutcome)> + Send>>;
 
 type Barrier = Pin<Box<dyn Future<Output = Result<(), ProposeError>> + Send>>;
 
@@ -64,18 +64,18 @@ type Sender = stream::Sender<v1::CoordinatorMessage>;
 
 impl AgentsService {
     /// Spawns a task that runs the session, and returns its outgoing messages.
-    pub(super) fn converse(
+    pub(super) fn spawn_session(
         &self,
         caller: Caller,
         inbound: Streaming<v1::AgentMessage>,
         term: Term,
-    ) -> Answers<v1::CoordinatorMessage> {
+    ) -> ResponseStream<v1::CoordinatorMessage> {
         let service = self.clone();
         let converse = async move |sender| match run(&service, &caller, inbound, &sender).await {
-            End::Gone => Ok(()),
-            End::Told(status) => Err(status),
+            End::Disconnected => Ok(()),
+            End::Error(status) => Err(status),
         };
-        stream::spawn((&self.tasks, self.stop.clone()), SENT_MAX, term.over(), converse)
+        stream::spawn((&self.tasks, self.stop.clone()), SEND_BUFFER_MAX, term.ended(), converse)
     }
 }
 
@@ -88,20 +88,20 @@ async fn run(
     let mut hello = match tokio::time::timeout(HELLO_TIMEOUT, inbound.next()).await {
         Ok(Some(Ok(v1::AgentMessage { message: Some(FromAgent::Hello(hello)) }))) => hello,
         Ok(Some(Ok(_))) => {
-            return End::Told(Status::invalid_argument(
+            return End::Error(Status::invalid_argument(
                 "the first message of a session must be `Hello`",
             ));
         }
-        Ok(Some(Err(_)) | None) => return End::Gone,
-        Err(_) => return End::Told(Status::deadline_exceeded("timed out waiting for `Hello`")),
+        Ok(Some(Err(_)) | None) => return End::Disconnected,
+        Err(_) => return End::Error(Status::deadline_exceeded("timed out waiting for `Hello`")),
     };
     // If `Hello` has no name, use the certificate's name, so that the agent ID is still checked
     // against the caller.
     match caller.agent() {
         Some(name) if hello.name.is_empty() => hello.name = name.to_owned(),
         Some(_) | None => {
-            if let Err(status) = caller.speaks_for(&hello.name) {
-                return End::Told(status);
+            if let Err(status) = caller.check_acts_as(&hello.name) {
+                return End::Error(status);
             }
         }
     }
@@ -112,39 +112,40 @@ async fn run(
     if let Some(known) = service.replica.view().agent(agent)
         && (known.incarnation > incarnation || !is_named(known, &hello.name))
     {
-        return End::Told(not_current(known, &hello.name));
+        return End::Error(not_current(known, &hello.name));
     }
     // Open the session before reading the state, so that every lease granted later arrives as a
     // notice.
     let session = service.sessions.open(agent, incarnation);
     let known = hello.running.iter().map(convert::lease_of).collect();
     let (waiting, making) = (Vec::new(), FuturesUnordered::new());
-    let mut connected = Connected { service, sender, session, agent, waiting, known, making };
+    let mut connected =
+        ActiveSession { service, sender, session, agent, waiting, known, pending_offers: making };
     if let Err(end) = connected.welcome(incarnation, &hello.name).await {
         return end;
     }
     tracing::info!(%agent, %incarnation, "agent connected");
-    let end = connected.converse(inbound).await;
+    let end = connected.serve(inbound).await;
     tracing::info!(%agent, %incarnation, "agent disconnected");
     end
 }
 
-struct Connected<'a> {
+struct ActiveSession<'a> {
     service: &'a AgentsService,
     sender: &'a Sender,
     session: Session,
     agent: AgentId,
     /// Renewals received since the last read barrier started.
-    waiting: Vec<Asked>,
+    waiting: Vec<RenewalRequest>,
     /// Leases that the agent already holds or was offered on this connection. Prevents duplicate
     /// offers.
     known: BTreeSet<Lease>,
     /// Offers whose preparation is delayed by the disk or the object store, at most one per lease.
     /// They run in the background so that they cannot delay renewals.
-    making: FuturesUnordered<Making>,
+    pending_offers: FuturesUnordered<PendingOffer>,
 }
 
-impl Connected<'_> {
+impl ActiveSession<'_> {
     /// Sends the agent its complete set of leases, then offers the leases that the agent is not
     /// running yet.
     async fn welcome(&mut self, incarnation: Incarnation, name: &str) -> Result<(), End> {
@@ -154,16 +155,16 @@ impl Connected<'_> {
             Some(agent) if agent.incarnation == incarnation && is_named(agent, name) => {
                 let idle = state.leases_of(self.agent).next().is_none();
                 if agent.removed && idle {
-                    return Err(End::Told(was_removed()));
+                    return Err(End::Error(was_removed()));
                 }
                 // The agent was retired after a long absence. It gets no jobs until it registers
                 // again, and it has no leases to lose by doing so.
                 if agent.retired && !agent.removed && idle {
-                    return Err(End::Told(unknown_agent()));
+                    return Err(End::Error(unknown_agent()));
                 }
             }
-            Some(agent) => return Err(End::Told(not_current(agent, name))),
-            None => return Err(End::Told(unknown_agent())),
+            Some(agent) => return Err(End::Error(not_current(agent, name))),
+            None => return Err(End::Error(unknown_agent())),
         }
         let held: Vec<&Job> = state.leases_of(self.agent).collect();
         let leases = || held.iter().filter_map(|job| job.lease());
@@ -172,14 +173,14 @@ impl Connected<'_> {
             leases: leases().map(convert::wire_lease).collect(),
             cancelling: cancelling.map(convert::wire_lease).collect(),
             endpoints: fleet::endpoints(&state),
-            empty: state.agent(self.agent).and_then(|agent| fleet::empty(&state, agent)),
+            empty: state.agent(self.agent).and_then(|agent| fleet::drain_request(&state, agent)),
         };
         let leases: Vec<Lease> = leases().collect();
         let forced = held.iter().filter(|job| state.is_forced(job)).filter_map(|job| job.lease());
         let forced: Vec<Lease> = forced.collect();
-        self.tell(ToAgent::Welcome(welcome)).await?;
+        self.send(ToAgent::Welcome(welcome)).await?;
         for lease in forced {
-            self.pass_on_cancel(lease).await?;
+            self.send_cancel(lease).await?;
         }
         for lease in leases {
             self.offer(lease).await?;
@@ -187,32 +188,32 @@ impl Connected<'_> {
         Ok(())
     }
 
-    async fn converse(&mut self, mut inbound: Streaming<v1::AgentMessage>) -> End {
+    async fn serve(&mut self, mut inbound: Streaming<v1::AgentMessage>) -> End {
         // One quorum round confirms all renewals that were received before the round started.
-        let mut wave: Option<(Barrier, Vec<Asked>)> = None;
+        let mut batch: Option<(Barrier, Vec<RenewalRequest>)> = None;
         loop {
-            if wave.is_none() && !self.waiting.is_empty() {
+            if batch.is_none() && !self.waiting.is_empty() {
                 let replica = self.service.replica.clone();
                 let barrier = Box::pin(async move { replica.read_barrier().await });
-                wave = Some((barrier, std::mem::take(&mut self.waiting)));
+                batch = Some((barrier, std::mem::take(&mut self.waiting)));
             }
             let step = tokio::select! {
                 () = self.session.close.cancelled() => {
-                    Err(End::Told(Status::aborted("a newer session of this agent replaced this \
+                    Err(End::Error(Status::aborted("a newer session of this agent replaced this \
                          session")))
                 }
-                passed = passed(&mut wave) => match passed {
-                    (Ok(()), asked) => self.renew(asked).await,
+                barrier_result = barrier_result(&mut batch) => match barrier_result {
+                    (Ok(()), renewals) => self.renew(renewals).await,
                     // A leader that cannot confirm its leadership must not renew leases.
-                    (Err(error), _) => Err(End::Told(error.into())),
+                    (Err(error), _) => Err(End::Error(error.into())),
                 },
-                Some(notice) = self.session.outbox.recv() => self.pass_on(notice).await,
-                Some((lease, offered)) = self.making.next(), if !self.making.is_empty() => {
-                    self.offered(lease, offered).await
+                Some(notice) = self.session.outbox.recv() => self.forward_notice(notice).await,
+                Some((lease, offered)) = self.pending_offers.next(), if !self.pending_offers.is_empty() => {
+                    self.send_offer(lease, offered).await
                 }
                 message = inbound.next() => match message {
-                    Some(Ok(message)) => self.heard(message).await,
-                    Some(Err(_)) | None => Err(End::Gone),
+                    Some(Ok(message)) => self.handle_message(message).await,
+                    Some(Err(_)) | None => Err(End::Disconnected),
                 },
             };
             if let Err(end) = step {
@@ -221,16 +222,16 @@ impl Connected<'_> {
         }
     }
 
-    async fn heard(&mut self, message: v1::AgentMessage) -> Result<(), End> {
+    async fn handle_message(&mut self, message: v1::AgentMessage) -> Result<(), End> {
         match message.message {
             Some(FromAgent::Renew(renew)) => {
                 let leases = renew.leases.iter().map(convert::lease_of).collect();
-                self.ask(Asked { sequence: renew.sequence, leases })
+                self.queue_renewal(RenewalRequest { sequence: renew.sequence, leases })
             }
             Some(FromAgent::Accept(accept)) => {
                 let leases = vec![convert::lease(accept.lease)?];
                 self.session.accepted();
-                self.ask(Asked { sequence: accept.sequence, leases })
+                self.queue_renewal(RenewalRequest { sequence: accept.sequence, leases })
             }
             Some(FromAgent::Decline(decline)) => {
                 let lease = convert::lease(decline.lease)?;
@@ -238,7 +239,7 @@ impl Connected<'_> {
                 self.session.declined(&decline.reason);
                 // An agent can decline only its own leases.
                 if is_held_by(&self.service.replica.view(), lease, self.agent) {
-                    give_back(self.service, lease).await;
+                    release_unstarted(self.service, lease).await;
                 }
                 Ok(())
             }
@@ -258,10 +259,10 @@ impl Connected<'_> {
                 Ok(())
             }
             Some(FromAgent::Unfit(unfit)) => {
-                self.session.is_unfit(&unfit.reason);
+                self.session.set_unhealthy(&unfit.reason);
                 Ok(())
             }
-            Some(FromAgent::Hello(_)) => Err(End::Told(Status::invalid_argument(
+            Some(FromAgent::Hello(_)) => Err(End::Error(Status::invalid_argument(
                 "received a second `Hello` in the same session",
             ))),
             // Ignore message types from newer agents.
@@ -269,24 +270,24 @@ impl Connected<'_> {
         }
     }
 
-    fn ask(&mut self, asked: Asked) -> Result<(), End> {
-        if self.waiting.len() >= WAITING_MAX {
-            return Err(End::Told(Status::resource_exhausted("too many pending lease renewals")));
+    fn queue_renewal(&mut self, renewals: RenewalRequest) -> Result<(), End> {
+        if self.waiting.len() >= PENDING_RENEWALS_MAX {
+            return Err(End::Error(Status::resource_exhausted("too many pending lease renewals")));
         }
-        self.waiting.push(asked);
+        self.waiting.push(renewals);
         Ok(())
     }
 
     /// Renews and acknowledges the leases that the agent still holds. The deadline is extended
     /// before the acknowledgement is sent, so a lease never lasts longer on the agent than on the
     /// coordinator.
-    async fn renew(&mut self, asked: Vec<Asked>) -> Result<(), End> {
+    async fn renew(&mut self, renewals: Vec<RenewalRequest>) -> Result<(), End> {
         let state = self.service.replica.view();
         // A removed agent's leases are not renewed. They end when the agent releases them, or
         // expire soon.
         let removed = state.agent(self.agent).is_some_and(|agent| agent.removed);
-        let mut answers = Vec::with_capacity(asked.len());
-        for Asked { sequence, leases } in asked {
+        let mut answers = Vec::with_capacity(renewals.len());
+        for RenewalRequest { sequence, leases } in renewals {
             let (held, refused): (Vec<Lease>, Vec<Lease>) =
                 leases.into_iter().partition(|lease| is_held_by(&state, *lease, self.agent));
             // Omit leases that have been selected for expiry, and leases that expired after `state`
@@ -304,30 +305,30 @@ impl Connected<'_> {
         self.known.retain(|lease| state.leased_job(*lease).is_some());
         drop(state);
         for answer in answers {
-            self.tell(ToAgent::Renewed(answer)).await?;
+            self.send(ToAgent::Renewed(answer)).await?;
         }
         Ok(())
     }
 
-    async fn pass_on(&mut self, notice: Notice) -> Result<(), End> {
+    async fn forward_notice(&mut self, notice: Notice) -> Result<(), End> {
         match notice {
             Notice::Offer(lease) => self.offer(lease).await,
             Notice::Revoke(lease) => {
                 let leases = vec![convert::wire_lease(lease)];
-                self.tell(ToAgent::Revoke(v1::Revoke { leases })).await
+                self.send(ToAgent::Revoke(v1::Revoke { leases })).await
             }
-            Notice::Cancel(lease) => self.pass_on_cancel(lease).await,
-            Notice::Empty => {
+            Notice::Cancel(lease) => self.send_cancel(lease).await,
+            Notice::DrainChanged => {
                 let state = self.service.replica.view();
                 let agent = state.agent(self.agent);
                 // The removed agent has no leases to release first, so end the session now.
                 if agent.is_some_and(|agent| agent.removed)
                     && state.leases_of(self.agent).next().is_none()
                 {
-                    return Err(End::Told(was_removed()));
+                    return Err(End::Error(was_removed()));
                 }
-                let empty = agent.and_then(|agent| fleet::empty(&state, agent));
-                self.tell(ToAgent::Empty(empty.unwrap_or_default())).await
+                let empty = agent.and_then(|agent| fleet::drain_request(&state, agent));
+                self.send(ToAgent::Empty(empty.unwrap_or_default())).await
             }
         }
     }
@@ -338,51 +339,51 @@ impl Connected<'_> {
             return Ok(());
         }
         let offers = self.service.offers.clone();
-        let mut making: Making = Box::pin(async move { (lease, offers.offer(lease).await) });
+        let mut making: PendingOffer = Box::pin(async move { (lease, offers.offer(lease).await) });
         // Jobs start in the order of their offers, so wait briefly for this offer before preparing
         // the next. Do not wait if earlier offers show that the store is slow.
-        let made = match self.making.is_empty() {
-            true => tokio::time::timeout(IN_TURN_MAX, &mut making).await.ok(),
+        let made = match self.pending_offers.is_empty() {
+            true => tokio::time::timeout(INLINE_OFFER_TIMEOUT, &mut making).await.ok(),
             false => (&mut making).now_or_never(),
         };
         if let Some((lease, offered)) = made {
-            return self.offered(lease, offered).await;
+            return self.send_offer(lease, offered).await;
         }
-        self.making.push(making);
+        self.pending_offers.push(making);
         Ok(())
     }
 
-    async fn offered(&mut self, lease: Lease, offered: Offered) -> Result<(), End> {
+    async fn send_offer(&mut self, lease: Lease, offered: OfferOutcome) -> Result<(), End> {
         let state = self.service.replica.view();
         if !is_held_by(&state, lease, self.agent) {
             return Ok(());
         }
         match offered {
-            Offered::Ready(offer) => self.tell(ToAgent::Offer(offer)).await?,
-            Offered::Nothing => return Ok(()),
-            Offered::NotNow => {
-                self.session.rest();
-                give_back(self.service, lease).await;
+            OfferOutcome::Ready(offer) => self.send(ToAgent::Offer(offer)).await?,
+            OfferOutcome::Nothing => return Ok(()),
+            OfferOutcome::Unavailable => {
+                self.session.back_off();
+                release_unstarted(self.service, lease).await;
                 return Ok(());
             }
         }
         // The agent ignored any cancellation that arrived before the offer, so send it again.
         if state.is_cancelling(lease) {
-            return self.pass_on_cancel(lease).await;
+            return self.send_cancel(lease).await;
         }
         Ok(())
     }
 
-    async fn pass_on_cancel(&mut self, lease: Lease) -> Result<(), End> {
+    async fn send_cancel(&mut self, lease: Lease) -> Result<(), End> {
         let state = self.service.replica.view();
         let force = state.leased_job(lease).is_some_and(|job| state.is_forced(job));
         let lease = Some(convert::wire_lease(lease));
-        self.tell(ToAgent::Cancel(v1::Cancel { lease, force })).await
+        self.send(ToAgent::Cancel(v1::Cancel { lease, force })).await
     }
 
-    async fn tell(&mut self, message: ToAgent) -> Result<(), End> {
+    async fn send(&mut self, message: ToAgent) -> Result<(), End> {
         let message = v1::CoordinatorMessage { message: Some(message) };
-        self.sender.send(Ok(message)).await.map_err(|_| End::Gone)
+        self.sender.send(Ok(message)).await.map_err(|_| End::Disconnected)
     }
 }
 
@@ -391,7 +392,7 @@ fn was_removed() -> Status {
 }
 
 /// Releases the lease, which returns the job to the queue.
-async fn give_back(service: &AgentsService, lease: Lease) {
+async fn release_unstarted(service: &AgentsService, lease: Lease) {
     // The failure class is irrelevant, because the job never started.
     let (class, started) = (FailureClass::Preempted, false);
     match service.replica.propose(Proposal::ReleaseLease { lease, class, started }).await {
@@ -403,15 +404,15 @@ async fn give_back(service: &AgentsService, lease: Lease) {
 
 /// Waits for the read barrier in progress and returns the renewals that it covers. Never completes
 /// if there is no barrier.
-async fn passed(
-    wave: &mut Option<(Barrier, Vec<Asked>)>,
-) -> (Result<(), ProposeError>, Vec<Asked>) {
-    let Some((barrier, _)) = wave else {
+async fn barrier_result(
+    batch: &mut Option<(Barrier, Vec<RenewalRequest>)>,
+) -> (Result<(), ProposeError>, Vec<RenewalRequest>) {
+    let Some((barrier, _)) = batch else {
         return std::future::pending().await;
     };
-    let passed = barrier.await;
-    let asked = wave.take().map(|(_, asked)| asked);
-    (passed, asked.unwrap_or_default())
+    let barrier_result = barrier.await;
+    let renewals = batch.take().map(|(_, renewals)| renewals);
+    (barrier_result, renewals.unwrap_or_default())
 }
 
 /// Whether `name` from a `Hello` matches the registered agent. An empty name matches any agent.

@@ -2,17 +2,17 @@
 
 use steading_core::{LEVEL_TENTH, Tenancy};
 use steading_model::{Digest, Trust};
-use steading_pipeline::Site;
+use steading_pipeline::ExecutionSite;
 use steading_proto::v1;
 use tonic::Status;
 
 use super::PipelinesService;
-use crate::access::cache::may_bring_along;
+use crate::access::cache::may_import_legacy_blobs;
 use crate::access::{self, Permit};
 use crate::auth::Caller;
-use crate::intake::admission::{Sources, admit, answered};
+use crate::intake::admission::{Sources, admit, existing_run};
 use crate::intake::documents::Documents;
-use crate::intake::submission::Received;
+use crate::intake::submission::ValidatedRequest;
 use crate::intake::trust;
 
 impl PipelinesService {
@@ -24,27 +24,27 @@ impl PipelinesService {
         request: v1::SubmitRequest,
     ) -> Result<v1::SubmitResponse, Status> {
         let Self { replica, documents, prices, .. } = self;
-        let received = Received::from_wire(request)?;
+        let received = ValidatedRequest::from_wire(request)?;
         let permit = access::open(replica, caller, &received.project).await?;
         let principal = permit.principal()?;
         let body = body_digest(documents, &received);
-        if let Some(run) = answered(replica, prices, &received, &principal, &body)? {
+        if let Some(run) = existing_run(replica, prices, &received, &principal, &body)? {
             return Ok(v1::SubmitResponse { run_id: run.counter(), ..Default::default() });
         }
         // Skip the feature level check for `stead run`, where no older coordinator can become
         // leader.
-        if !received.submission.part.is_whole() && matches!(documents.site(), Site::Farm) {
+        if !received.submission.part.is_whole() && matches!(documents.site(), ExecutionSite::Farm) {
             access::current_at(replica, LEVEL_TENTH, "does not support partial runs").await?;
         }
-        let (tenancy, told) = tenancy(documents, &permit, &received)?;
+        let (tenancy, trust_notice) = tenancy(documents, &permit, &received)?;
         let sources = Sources {
             are_local: self.sources_are_local,
-            may_be_undivided: tenancy.is_some() && may_bring_along(&replica.view(), caller),
+            may_be_undivided: tenancy.is_some() && may_import_legacy_blobs(&replica.view(), caller),
         };
-        let of_cap = prices.warning(&replica.view(), &received.project);
+        let cap_warning = prices.warning(&replica.view(), &received.project);
         let (run, warnings) =
             admit(replica, documents, sources, (principal, body, tenancy), received).await?;
-        let notice = Vec::from_iter(told.into_iter().chain(of_cap)).join("; ");
+        let notice = Vec::from_iter(trust_notice.into_iter().chain(cap_warning)).join("; ");
         Ok(v1::SubmitResponse { run_id: run.counter(), warnings, notice })
     }
 }
@@ -54,23 +54,23 @@ impl PipelinesService {
 fn tenancy(
     documents: &Documents,
     permit: &Permit,
-    received: &Received,
+    received: &ValidatedRequest,
 ) -> Result<(Option<Tenancy>, Option<String>), Status> {
     let Some(project) = permit.row() else {
         let is_foreign = received.trust_max == Trust::Foreign;
-        return if is_foreign { Err(access::upgrade_first()) } else { Ok((None, None)) };
+        return if is_foreign { Err(access::projects_unsupported()) } else { Ok((None, None)) };
     };
     // `stead run` is always trusted, because its only agent and cache belong to the user.
-    if matches!(documents.site(), Site::Alone(_)) {
+    if matches!(documents.site(), ExecutionSite::LocalMachine(_)) {
         return Ok((Some(Tenancy::new(project.id, Trust::Trusted, false, "")), None));
     }
-    let (tenancy, told) = trust::tenancy(project, permit.rights().vouch, received)?;
-    Ok((Some(tenancy), told))
+    let (tenancy, trust_notice) = trust::tenancy(project, permit.rights().vouch, received)?;
+    Ok((Some(tenancy), trust_notice))
 }
 
 /// Computes the digest that identifies a request's content. It covers the plaintext of secrets,
 /// because their ciphertext differs each time.
-fn body_digest(documents: &Documents, received: &Received) -> Digest {
+fn body_digest(documents: &Documents, received: &ValidatedRequest) -> Digest {
     let submission = received.submission.to_bytes();
     let mut parts: Vec<&[u8]> = vec![&submission];
     for (name, value) in &received.secrets {
@@ -79,5 +79,5 @@ fn body_digest(documents: &Documents, received: &Received) -> Digest {
     let trust_max = received.trust_max.to_string();
     parts.extend((received.trust_max != Trust::Trusted).then_some(trust_max.as_bytes()));
     let size = parts.iter().map(|part| part.len() as u64).sum();
-    Digest { hash: documents.sealer().body_name(&parts), size }
+    Digest { hash: documents.sealer().request_mac(&parts), size }
 }

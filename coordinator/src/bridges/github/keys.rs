@@ -13,21 +13,21 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use steading_base::since_epoch;
-use steading_proto::forge::{ForgeError, Method, Url, ask, request};
+use steading_proto::forge::{ForgeError, Method, Url, request, send_json};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::oidc::sign_claims;
 
 /// How long an installation token is reused. GitHub expires it after an hour.
-const INSTALLATION_TOKEN: Duration = Duration::from_secs(50 * 60);
+const INSTALLATION_TOKEN_TTL: Duration = Duration::from_secs(50 * 60);
 
 /// How long before its expiry the Actions service token is renewed, in seconds.
 const RENEW_BEFORE_S: u64 = 60;
 
 /// Maximum number of tries with a new registration token, which GitHub may reject at first.
-const SHOWN_MAX: u32 = 4;
-const SHOW_AGAIN: Duration = Duration::from_millis(250);
+const REGISTRATION_TRIES_MAX: u32 = 4;
+const REGISTRATION_BACKOFF: Duration = Duration::from_millis(250);
 
 pub(in crate::bridges) struct Keys {
     /// Base URL of the REST API.
@@ -100,7 +100,7 @@ impl Key {
 
 impl Keys {
     pub(super) fn new(url: &Url, app: &str, key: String) -> anyhow::Result<Self> {
-        let (api, scope) = places(url)?;
+        let (api, scope) = api_and_scope(url)?;
         let (url, key) = (url.to_string(), Key::new(app, key)?);
         Ok(Self { api, url, scope, key, installation: Mutex::default(), service: Mutex::default() })
     }
@@ -132,21 +132,24 @@ impl Keys {
         let mut known = self.service.lock().await;
         let soon = since_epoch().as_secs() + RENEW_BEFORE_S;
         if let Some(service) =
-            known.as_ref().filter(|it| end_s(&it.token).is_none_or(|end| end > soon))
+            known.as_ref().filter(|it| expiry_s(&it.token).is_none_or(|end| end > soon))
         {
             return Ok(service.clone());
         }
         let path = format!("{}/actions/runners/registration-token", self.scope);
         let Token { token } = self.rest(Method::POST, &path).await?;
-        let (url, mut shown) = (format!("{}/actions/runner-registration", self.api), 1);
+        let (url, mut tries) = (format!("{}/actions/runner-registration", self.api), 1);
         loop {
             let request = request(Method::POST, &url)?
                 .header("authorization", format!("RemoteAuth {token}"))
                 .json(&json!({"url": self.url, "runner_event": "register"}));
-            match ask::<Service>(request).await {
-                Err(error) if matches!(error.status(), Some(401 | 403)) && shown < SHOWN_MAX => {
-                    tokio::time::sleep(SHOW_AGAIN * shown).await;
-                    shown += 1;
+            match send_json::<Service>(request).await {
+                Err(error)
+                    if matches!(error.status(), Some(401 | 403))
+                        && tries < REGISTRATION_TRIES_MAX =>
+                {
+                    tokio::time::sleep(REGISTRATION_BACKOFF * tries).await;
+                    tries += 1;
                 }
                 answer => return Ok(known.insert(answer?).clone()),
             }
@@ -182,7 +185,7 @@ impl Keys {
         let Installation { id } = self.rest_as(&signed, Method::GET, &path).await?;
         let path = format!("app/installations/{id}/access_tokens");
         let Token { token } = self.rest_as(&signed, Method::POST, &path).await?;
-        Ok(known.insert((token, Instant::now() + INSTALLATION_TOKEN)).0.clone())
+        Ok(known.insert((token, Instant::now() + INSTALLATION_TOKEN_TTL)).0.clone())
     }
 
     async fn rest_as<T: DeserializeOwned>(
@@ -194,12 +197,12 @@ impl Keys {
         let is_post = method == Method::POST;
         let request = request(method, &format!("{}/{path}", self.api))?.bearer_auth(token);
         let request = request.header("accept", "application/vnd.github+json");
-        ask(if is_post { request.json(&json!({})) } else { request }).await
+        send_json(if is_post { request.json(&json!({})) } else { request }).await
     }
 }
 
 /// Derives the REST API's base URL and the scope's path prefix from the bridge's URL.
-fn places(url: &Url) -> anyhow::Result<(String, String)> {
+fn api_and_scope(url: &Url) -> anyhow::Result<(String, String)> {
     let host = url.host_str().unwrap_or_default().trim_start_matches("www.");
     let api = match host == "github.com" || host.ends_with(".ghe.com") {
         true => format!("https://api.{host}"),
@@ -219,7 +222,7 @@ fn places(url: &Url) -> anyhow::Result<(String, String)> {
 }
 
 /// Reads a JSON Web Token's expiry time, in seconds since the Unix epoch.
-fn end_s(token: &str) -> Option<u64> {
+fn expiry_s(token: &str) -> Option<u64> {
     let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
     serde_json::from_slice::<Value>(&claims).ok()?["exp"].as_u64()
 }
@@ -229,15 +232,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_kind_of_github_has_its_api() {
+    fn api_url_and_scope_are_derived_for_every_github_edition() {
         for (url, api, scope) in [
             ("https://github.com/acme", "https://api.github.com", "orgs/acme"),
             ("https://www.github.com/acme/web", "https://api.github.com", "repos/acme/web"),
             ("https://acme.ghe.com/enterprises/e", "https://api.acme.ghe.com", "enterprises/e"),
             ("https://git.example:8443/acme", "https://git.example:8443/api/v3", "orgs/acme"),
         ] {
-            assert_eq!(places(&url.parse().unwrap()).unwrap(), (api.into(), scope.into()));
+            assert_eq!(api_and_scope(&url.parse().unwrap()).unwrap(), (api.into(), scope.into()));
         }
-        assert!(places(&"https://github.com".parse().unwrap()).is_err());
+        assert!(api_and_scope(&"https://github.com".parse().unwrap()).is_err());
     }
 }

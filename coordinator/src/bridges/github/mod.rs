@@ -13,11 +13,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use steading_core::NewBridge;
-use steading_proto::forge::{ForgeError, Method, RequestBuilder, Url, ask, request};
+use steading_proto::forge::{ForgeError, Method, RequestBuilder, Url, request, send_json};
 use tokio::sync::{Mutex, OnceCell};
 
 use super::Removal;
-use crate::cache::Cache;
+use crate::cache::WeightedLru;
 use keys::Keys;
 pub(crate) use keys::check_key;
 pub(super) use runs::Rerun;
@@ -30,7 +30,7 @@ const VERSION: &str = "api-version=6.0-preview";
 const GROUP_DEFAULT: u64 = 1;
 
 /// Maximum number of cached workflow runs. The cache lets one request serve all jobs of a run.
-const RUNS_KNOWN_MAX: usize = 1_000;
+const CACHED_RUNS_MAX: usize = 1_000;
 
 #[derive(Debug)]
 pub(super) struct GitHub {
@@ -41,8 +41,8 @@ pub(super) struct GitHub {
     /// Scale set IDs by label.
     sets: Mutex<BTreeMap<String, u64>>,
     /// The latest statistics received on each label's session.
-    heard: parking_lot::Mutex<BTreeMap<String, Statistics>>,
-    pub(super) runs: Cache<(String, u64), runs::WorkflowRun>,
+    session_statistics: parking_lot::Mutex<BTreeMap<String, Statistics>>,
+    pub(super) runs: WeightedLru<(String, u64), runs::WorkflowRun>,
 }
 
 /// Identifies a scale set session, so that the next leader can resume or close it.
@@ -82,8 +82,8 @@ impl GitHub {
             group_name: bridge.group.clone(),
             group: OnceCell::new(),
             sets: Mutex::default(),
-            heard: Default::default(),
-            runs: Cache::new(RUNS_KNOWN_MAX),
+            session_statistics: Default::default(),
+            runs: WeightedLru::new(CACHED_RUNS_MAX),
         })
     }
 
@@ -102,7 +102,7 @@ impl GitHub {
         struct Set {
             statistics: Option<Statistics>,
         }
-        let Set { statistics } = self.of_set(label, Method::GET, "", None).await?;
+        let Set { statistics } = self.call_scale_set(label, Method::GET, "", None).await?;
         let lacks = || {
             ForgeError::Unreadable(
                 "GitHub's scale set response, which has no statistics,".to_owned(),
@@ -110,12 +110,14 @@ impl GitHub {
         };
         // Fall back to the session's statistics. GitHub's own listener uses only those, so the
         // scale set response is not guaranteed to have any.
-        let it = statistics.or_else(|| self.heard.lock().get(label).copied()).ok_or_else(lacks)?;
+        let it = statistics
+            .or_else(|| self.session_statistics.lock().get(label).copied())
+            .ok_or_else(lacks)?;
         Ok(it.total_assigned_jobs.saturating_sub(it.total_running_jobs))
     }
 
-    pub(super) fn hear(&self, label: &str, statistics: Option<Statistics>) {
-        self.heard.lock().extend(statistics.map(|it| (label.to_owned(), it)));
+    pub(super) fn record_statistics(&self, label: &str, statistics: Option<Statistics>) {
+        self.session_statistics.lock().extend(statistics.map(|it| (label.to_owned(), it)));
     }
 
     /// Creates the just-in-time configuration for an ephemeral runner. Returns `None` if a runner
@@ -131,9 +133,13 @@ impl GitHub {
             config: String,
         }
         let body = json!({"name": name, "workFolder": "_work"});
-        let make = || self.of_set::<Made>(label, Method::POST, "/generatejitconfig", Some(&body));
+        let make =
+            || self.call_scale_set::<Made>(label, Method::POST, "/generatejitconfig", Some(&body));
         let made = match make().await {
-            Err(error) if error.status() == Some(409) || error.says("AgentExistsException") => {
+            Err(error)
+                if error.status() == Some(409)
+                    || error.message_contains("AgentExistsException") =>
+            {
                 if self.remove(name).await? == Removal::Busy {
                     return Ok(None);
                 }
@@ -147,7 +153,7 @@ impl GitHub {
     pub(super) async fn remove(&self, name: &str) -> Result<Removal, ForgeError> {
         let Some(id) = self.runner(name).await? else { return Ok(Removal::Gone) };
         match self.call::<Value>(Method::DELETE, &format!("{RUNNERS}/{id}"), &[], None).await {
-            Err(error) if error.says("JobStillRunningException") => Ok(Removal::Busy),
+            Err(error) if error.message_contains("JobStillRunningException") => Ok(Removal::Busy),
             Err(error) if error.status() != Some(404) => Err(error),
             Ok(_) | Err(_) => Ok(Removal::Gone),
         }
@@ -159,17 +165,21 @@ impl GitHub {
     }
 
     /// Closes a session. With `delete_set`, also deletes its scale set.
-    pub(super) async fn close(&self, name: &SessionName, for_good: bool) -> Result<(), ForgeError> {
+    pub(super) async fn close(
+        &self,
+        name: &SessionName,
+        delete_set: bool,
+    ) -> Result<(), ForgeError> {
         let set = format!("{SETS}/{}", name.set);
         let session = format!("{set}/sessions/{}", name.id);
-        for path in [Some(session), for_good.then_some(set)].into_iter().flatten() {
+        for path in [Some(session), delete_set.then_some(set)].into_iter().flatten() {
             match self.call::<Value>(Method::DELETE, &path, &[], None).await {
                 // Statuses 400 and 404 mean that the session or scale set is already gone.
                 Err(error) if !matches!(error.status(), Some(400 | 404)) => return Err(error),
                 Ok(_) | Err(_) => (),
             }
         }
-        if for_good {
+        if delete_set {
             self.sets.lock().await.retain(|_, set| *set != name.set);
         }
         Ok(())
@@ -177,18 +187,18 @@ impl GitHub {
 
     /// Calls an endpoint under the label's scale set, and recreates the scale set if it no longer
     /// exists.
-    async fn of_set<T: DeserializeOwned>(
+    async fn call_scale_set<T: DeserializeOwned>(
         &self,
         label: &str,
         method: Method,
         below: &str,
         body: Option<&Value>,
     ) -> Result<T, ForgeError> {
-        let set = self.set(label).await?;
+        let set = self.scale_set_id(label).await?;
         match self.call(method.clone(), &format!("{SETS}/{set}{below}"), &[], body).await {
             Err(error) if error.status() == Some(404) => {
                 self.forget_set(set).await;
-                let set = self.set(label).await?;
+                let set = self.scale_set_id(label).await?;
                 self.call(method, &format!("{SETS}/{set}{below}"), &[], body).await
             }
             answer => answer,
@@ -200,7 +210,7 @@ impl GitHub {
     }
 
     /// Returns the ID of the label's scale set, creating the scale set if necessary.
-    pub(super) async fn set(&self, label: &str) -> Result<u64, ForgeError> {
+    pub(super) async fn scale_set_id(&self, label: &str) -> Result<u64, ForgeError> {
         let mut sets = self.sets.lock().await;
         if let Some(set) = sets.get(label) {
             return Ok(*set);
@@ -234,7 +244,7 @@ impl GitHub {
                     call: format!("the lookup of runner group `{name}`"),
                     status: 404,
                     said: "runner group not found: create it in GitHub's settings".to_owned(),
-                    rest: None,
+                    retry_after: None,
                 })
             }
         };
@@ -263,9 +273,10 @@ impl GitHub {
         let mut is_again = false;
         loop {
             let service = self.keys.service().await?;
-            let request = to_service(method.clone(), &service.url, path, query)?;
+            let request = service_request(method.clone(), &service.url, path, query)?;
             let request = request.bearer_auth(&service.token);
-            match ask(if let Some(body) = body { request.json(body) } else { request }).await {
+            match send_json(if let Some(body) = body { request.json(body) } else { request }).await
+            {
                 Err(error) if error.status() == Some(401) && !is_again => {
                     self.keys.forget(&service.token).await;
                     is_again = true;
@@ -276,7 +287,7 @@ impl GitHub {
     }
 }
 
-pub(super) fn to_service(
+pub(super) fn service_request(
     method: Method,
     service: &str,
     path: &str,

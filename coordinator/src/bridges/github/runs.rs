@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_job_runs_again_with_a_lost_one_unless_its_label_allows_it() {
+    fn rerun_repeats_other_jobs_only_if_their_label_allows_it() {
         let job = |conclusion: &str, label: &str, minute: u32| Job {
             conclusion: Some(conclusion.into()),
             runner_name: Some(format!("runner-{minute}")),
@@ -161,13 +161,13 @@ mod tests {
             (job("cancelled", "acme-spot", 21), true),
             (job("failure", "acme-spot", 21), false),
         ] {
-            let said =
+            let case =
                 format!("{:?} {:?} {:?}", beside.conclusion, beside.labels, beside.started_at);
             let jobs = [job("failure", "acme-spot", 20), beside];
             assert_eq!(
                 may_run_again(&jobs, |it| it == "runner-20", |it| it == "acme-spot"),
                 may,
-                "{said}"
+                "{case}"
             );
         }
     }

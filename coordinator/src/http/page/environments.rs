@@ -10,22 +10,27 @@ use steading_proto::v1::vote_request::Word;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::parts::{Sign, ago, message, place};
-use super::{ANSWER_BYTES_MAX, BUSY_MS, CALM_MS, Page, Visitor};
+use super::parts::{StatusIcon, ago, message, ref_and_commit};
+use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, RESPONSE_BYTES_MAX, UserRequest};
 use crate::http::{Fields, Response, see_other};
 
 const RELEASES_SHOWN: u32 = 40;
 
-impl Visitor<'_> {
+impl UserRequest<'_> {
     fn promotion(&self) -> PromotionClient<Channel> {
-        PromotionClient::new(self.door.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        PromotionClient::new(self.server.channel.clone())
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     pub(super) async fn environments(&self, project: &v1::Project) -> Result<Page, Status> {
         let name = &project.name;
         let request = v1::ListEnvironmentsRequest { project: name.clone() };
-        let all =
-            self.promotion().list_environments(self.ask(request)).await?.into_inner().environments;
+        let all = self
+            .promotion()
+            .list_environments(self.request(request))
+            .await?
+            .into_inner()
+            .environments;
         self.json.note_all("environments", &all);
         let body = html! {
             @if all.is_empty() { p.quiet { "No environments yet. A project manager can create one with " code { "stead environment apply FILE" } "." } }
@@ -43,7 +48,7 @@ impl Visitor<'_> {
         let next = vec![format!("stead environment list --project {name}")];
         Ok(Page {
             next,
-            live_ms: if is_busy { BUSY_MS } else { CALM_MS },
+            refresh_ms: if is_busy { ACTIVE_REFRESH_MS } else { IDLE_REFRESH_MS },
             ..Page::tab(name, "Environments", body)
         })
     }
@@ -64,7 +69,7 @@ impl Visitor<'_> {
             word,
             reason: "submitted in the web UI".to_owned(),
         };
-        self.promotion().vote(self.ask(vote)).await?;
+        self.promotion().vote(self.request(vote)).await?;
         see_other(&format!("/projects/{project}/environments"))
     }
 
@@ -80,13 +85,14 @@ impl Visitor<'_> {
             before: query.number("before"),
             page_size: RELEASES_SHOWN,
         };
-        let all = self.promotion().list_releases(self.ask(request)).await?.into_inner().releases;
+        let all =
+            self.promotion().list_releases(self.request(request)).await?.into_inner().releases;
         self.json.note_all("releases", &all);
         let body = html! {
             @if all.is_empty() { p.quiet { "No releases yet. To create one, add a step with " code { "uses: steading/release" } " to a workflow." } } @else {
                 ul.rows { @for it in &all {
                     li id={ "release-" (it.number) } {
-                        (if it.live.is_empty() { Sign::Skipped } else { Sign::Passed })
+                        (if it.live.is_empty() { StatusIcon::Skipped } else { StatusIcon::Passed })
                         div { span.name { (it.name) } " · " bdi { (it.title) } (facts(it)) }
                         div.when { (ago(it.at_ms)) }
                     }
@@ -98,7 +104,7 @@ impl Visitor<'_> {
             all.first()
                 .map(|it| format!("stead release get release-{} --project {name}", it.number)),
         );
-        Ok(Page { next, live_ms: CALM_MS, ..Page::tab(name, "Releases", body) })
+        Ok(Page { next, refresh_ms: IDLE_REFRESH_MS, ..Page::tab(name, "Releases", body) })
     }
 }
 
@@ -114,7 +120,7 @@ fn request(project: &str, it: &v1::DeployRequest) -> Html {
     html! {
         div.card id={ (it.kind) "-" (it.number) } {
             p {
-                (if it.stage == "asks" { Sign::Asks } else { Sign::Waits }) " " strong { "request-" (it.number) } ": " (kind) " "
+                (if it.stage == "asks" { StatusIcon::AwaitingApproval } else { StatusIcon::Waiting }) " " strong { "request-" (it.number) } ": " (kind) " "
                 @if let Some(release) = &it.release { strong { (release.name) } " · " bdi { (release.title) } } @else { bdi { (it.title) } }
                 @if it.run_id > 0 { " · job " bdi { (it.job_name) } " of " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
             }
@@ -122,7 +128,7 @@ fn request(project: &str, it: &v1::DeployRequest) -> Html {
             @if !it.commit.is_empty() && it.release.as_ref().is_none_or(|release| release.commit != it.commit) { p.facts { span { "The deployment job runs from commit " code { (it.commit) } } } }
             @if !it.given.is_empty() { p.facts { bdi { "Workflow: " (it.given) } } }
             @if !it.live_commit.is_empty() {
-                p.facts { span { "Changes since the live commit " (place("", &it.live_commit)) ":" } @if !it.compare_url.is_empty() { a href=(it.compare_url) { "View all changes" } } }
+                p.facts { span { "Changes since the live commit " (ref_and_commit("", &it.live_commit)) ":" } @if !it.compare_url.is_empty() { a href=(it.compare_url) { "View all changes" } } }
                 ul { @for commit in &it.commits { li { bdi { (commit) } } } }
             }
             @if !it.rules.is_empty() { p { "Requested policy: " (message(&it.rules)) } }
@@ -152,7 +158,7 @@ fn facts(it: &v1::Release) -> Html {
     };
     html! {
         p.facts {
-            code { (it.digest) } (place(&it.r#ref, &it.commit)) span { (trust) } a href={ "/runs/" (it.run_id) } { "Built by run-" (it.run_id) }
+            code { (it.digest) } (ref_and_commit(&it.r#ref, &it.commit)) span { (trust) } a href={ "/runs/" (it.run_id) } { "Built by run-" (it.run_id) }
             @if !it.image.is_empty() { span { (it.image) } }
             @if !it.live.is_empty() { span.green { "Live in " (it.live.join(", ")) } }
         }
@@ -167,12 +173,12 @@ fn target((project, environment): (&str, &str), it: &v1::Target) -> Html {
     let (live, rollout) =
         (it.history.first(), it.rollout.as_ref().filter(|it| it.phase() != Phase::Live));
     let sign = match rollout.map(v1::Rollout::phase) {
-        None => Sign::Passed,
-        Some(Phase::Stuck) => Sign::Failed,
-        Some(Phase::Returned | Phase::Stopped) => Sign::Forgiven,
-        Some(_) => Sign::Runs,
+        None => StatusIcon::Passed,
+        Some(Phase::Stuck) => StatusIcon::Failed,
+        Some(Phase::Returned | Phase::Stopped) => StatusIcon::FailureAllowed,
+        Some(_) => StatusIcon::Running,
     };
-    let stay = |it: &v1::Stay| html! { code title=(it.digest) { (format!("{:.19}", it.digest)) } (place("", &it.commit)) bdi { (it.title) } };
+    let stay = |it: &v1::Stay| html! { code title=(it.digest) { (format!("{:.19}", it.digest)) } (ref_and_commit("", &it.commit)) bdi { (it.title) } };
     html! {
         li id={ "target-" (environment) "/" (it.name) } {
             (sign)
@@ -180,13 +186,13 @@ fn target((project, environment): (&str, &str), it: &v1::Target) -> Html {
                 span.name { (it.name) }
                 p.facts { @if let Some(live) = live { (stay(live)) } @else { "Nothing is deployed" } }
                 @if let Some(it) = rollout {
-                    p.note.error[sign == Sign::Failed] {
+                    p.note.error[sign == StatusIcon::Failed] {
                         code { (format!("{:.19}", it.new)) } " " (phase_label(it.phase()))
-                        @if sign == Sign::Runs { " (" (it.weight) "% of traffic)" }
+                        @if sign == StatusIcon::Running { " (" (it.weight) "% of traffic)" }
                         @if !it.why.is_empty() { ": " (message(&it.why)) }
                         @if it.run_id > 0 { " " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
                     }
-                    @if sign == Sign::Failed { pre { (it.by_hand) "\nstead environment settle request-" (it.request) " --serves old --project " (project) } }
+                    @if sign == StatusIcon::Failed { pre { (it.by_hand) "\nstead environment settle request-" (it.request) " --serves old --project " (project) } }
                 }
                 @if it.history.len() > 1 {
                     details { summary.quiet { (counted(it.history.len() as u64 - 1, "earlier deployment")) } @for it in &it.history[1..] { p.facts { (stay(it)) (ago(it.since_ms)) @if it.returned { span.red { "Rolled back" } } } } }

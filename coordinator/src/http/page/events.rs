@@ -7,8 +7,8 @@ use steading_proto::v1;
 use steading_proto::v1::event::State;
 use tonic::Status;
 
-use super::parts::{Sign, ago, either, message, place, trail};
-use super::{BUSY_MS, CALM_MS, Page, Visitor, runs};
+use super::parts::{StatusIcon, ago, either, message, ref_and_commit, trail};
+use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, UserRequest, runs};
 use crate::http::{Fields, Response, see_other};
 
 const EVENTS_SHOWN: u32 = 40;
@@ -16,7 +16,7 @@ const EVENTS_SHOWN: u32 = 40;
 /// Prefix of the form fields that hold a workflow's inputs.
 const INPUT: &str = "input.";
 
-impl Visitor<'_> {
+impl UserRequest<'_> {
     async fn list_events(
         &self,
         project: &v1::Project,
@@ -28,7 +28,8 @@ impl Visitor<'_> {
             before,
             page_size: EVENTS_SHOWN,
         };
-        let events = self.happenings().list_events(self.ask(request)).await?.into_inner().events;
+        let events =
+            self.events_client().list_events(self.request(request)).await?.into_inner().events;
         self.json.note_all("events", &events);
         Ok(events)
     }
@@ -57,7 +58,7 @@ impl Visitor<'_> {
             }
             @if let Some(last) = events.get(EVENTS_SHOWN as usize - 1) { p { a href={ "?before=" (last.number) } { "Older events" } } }
         };
-        Ok(Page { live_ms: CALM_MS, ..Page::tab(name, "Triggers", body) })
+        Ok(Page { refresh_ms: IDLE_REFRESH_MS, ..Page::tab(name, "Triggers", body) })
     }
 
     pub(super) async fn event(&self, project: &v1::Project, number: u64) -> Result<Page, Status> {
@@ -108,14 +109,18 @@ impl Visitor<'_> {
         Ok(Page {
             trail,
             next: Vec::from_iter(asks.then(|| format!("stead approve {number} --project {name}"))),
-            live_ms: if sign(&it) == Sign::Runs { BUSY_MS } else { CALM_MS },
+            refresh_ms: if sign(&it) == StatusIcon::Running {
+                ACTIVE_REFRESH_MS
+            } else {
+                IDLE_REFRESH_MS
+            },
             ..Page::new(&title(&it), body)
         })
     }
 
     /// The name of the forge that hosts `repository`: `GitHub`, `Gitea` or `Forgejo`.
     fn forge_name(&self, repository: &str) -> String {
-        let state = self.door.events.replica.view();
+        let state = self.server.events.replica.view();
         let account =
             state.repository(repository).and_then(|it| state.account(&it.definition.forge));
         account.map_or_else(|| "the forge".to_owned(), |it| it.forge.to_string())
@@ -132,15 +137,19 @@ impl Visitor<'_> {
             number,
             commit: form.text("commit"),
         };
-        self.happenings().approve_event(self.ask(request)).await?;
+        self.events_client().approve_event(self.request(request)).await?;
         see_other(&format!("/projects/{project}/events/{number}"))
     }
 
     pub(super) async fn workflows(&self, project: &v1::Project) -> Result<Page, Status> {
         let name = &project.name;
         let request = v1::ListWorkflowsRequest { project: name.clone() };
-        let workflows =
-            self.happenings().list_workflows(self.ask(request)).await?.into_inner().workflows;
+        let workflows = self
+            .events_client()
+            .list_workflows(self.request(request))
+            .await?
+            .into_inner()
+            .workflows;
         self.json.note_all("workflows", &workflows);
         let body = html! {
             @if workflows.is_empty() { p.quiet { "No workflows found on the default branch. Run " code { "stead project check " (name) } " to find out why." } }
@@ -176,7 +185,7 @@ impl Visitor<'_> {
             // different values creates a new request.
             request_id: blake3::hash(format!("{form:?}").as_bytes()).to_hex().to_string(),
         };
-        let event = self.happenings().dispatch(self.ask(request)).await?.into_inner();
+        let event = self.events_client().dispatch(self.request(request)).await?.into_inner();
         see_other(&format!("/projects/{project}/events/{}", event.number))
     }
 }
@@ -201,13 +210,13 @@ fn form(project: &str, workflow: &v1::Workflow) -> Html {
     }
 }
 
-fn sign(event: &v1::Event) -> Sign {
+fn sign(event: &v1::Event) -> StatusIcon {
     match event.state() {
-        State::Asks => Sign::Asks,
-        State::Failed => Sign::Failed,
-        State::Done if event.run_ids.is_empty() => Sign::Skipped,
-        State::Done => Sign::Started,
-        State::Waits | State::Imports | State::Unspecified => Sign::Runs,
+        State::Asks => StatusIcon::AwaitingApproval,
+        State::Failed => StatusIcon::Failed,
+        State::Done if event.run_ids.is_empty() => StatusIcon::Skipped,
+        State::Done => StatusIcon::Started,
+        State::Waits | State::Imports | State::Unspecified => StatusIcon::Running,
     }
 }
 
@@ -225,7 +234,7 @@ fn title(event: &v1::Event) -> String {
 
 fn facts(it: &v1::Event) -> Html {
     html! {
-        span { "Event " (it.number) } (place(&it.r#ref, &it.commit))
+        span { "Event " (it.number) } (ref_and_commit(&it.r#ref, &it.commit))
         span { (it.kind) " " (it.activity) @if !it.actor.is_empty() { " by " bdi { (it.actor) } } @if it.cause == "poll" { ", detected by polling" } }
     }
 }

@@ -7,30 +7,30 @@ use steading_proto::v1::agent_info::State;
 use steading_proto::v1::fleet_client::FleetClient;
 use tonic::Status;
 
-use super::parts::{Sign, ago, message, query_of, took};
-use super::{CALM_MS, Page, Visitor};
+use super::parts::{StatusIcon, ago, message, query_of, took};
+use super::{IDLE_REFRESH_MS, Page, UserRequest};
 use crate::http::Fields;
 
-impl Visitor<'_> {
+impl UserRequest<'_> {
     pub(super) async fn farm(&self, query: &Fields) -> Result<Page, Status> {
         let (mut fleet, mut insights) =
-            (FleetClient::new(self.door.channel.clone()), self.insights());
+            (FleetClient::new(self.server.channel.clone()), self.insights());
         let request =
             v1::ListAgentsRequest { page_token: query.text("after"), ..Default::default() };
         let (fleet, queue) = tokio::try_join!(
-            fleet.list_agents(self.ask(request)),
-            insights.list_queue(self.ask(v1::ListQueueRequest {}))
+            fleet.list_agents(self.request(request)),
+            insights.list_queue(self.request(v1::ListQueueRequest {}))
         )?;
         let (fleet, queue) = (fleet.into_inner(), queue.into_inner());
         self.json.note("fleet", &fleet);
         self.json.note("queue", &queue);
-        let leader = self.door.events.replica.standing().borrow().leader;
+        let leader = self.server.events.replica.raft_status().borrow().leader;
         let body = html! {
             h1 { "Agents" }
             p #leader .facts { @if let Some(leader) = leader { "Leader: coordinator " (leader) } }
             h2 { "Queue" }
             @if queue.jobs.is_empty() { p.quiet { "No jobs are queued in your projects." } } @else { ul.rows { @for it in &queue.jobs { li id={ "job-" (it.job_id) } {
-                (Sign::Waits)
+                (StatusIcon::Waiting)
                 div { a.name href={ "/runs/" (it.run_id) "?job=" (it.job_id) } { (it.name) } p.facts { span { (it.project) } span { "run-" (it.run_id) } bdi { (message(&it.why)) } } }
                 div.when { (took(it.queued_ms, 0)) }
             } } } }
@@ -61,7 +61,7 @@ impl Visitor<'_> {
             }
         };
         Ok(Page {
-            live_ms: CALM_MS,
+            refresh_ms: IDLE_REFRESH_MS,
             next: vec!["stead status".to_owned(), "stead agents".to_owned()],
             ..Page::new("Agents", body)
         })
@@ -70,7 +70,8 @@ impl Visitor<'_> {
     pub(super) async fn deliveries(&self, project: &v1::Project) -> Result<Page, Status> {
         let name = &project.name;
         let request = v1::ListWorkflowsRequest { project: name.clone() };
-        let all = self.happenings().list_webhooks(self.ask(request)).await?.into_inner().webhooks;
+        let all =
+            self.events_client().list_webhooks(self.request(request)).await?.into_inner().webhooks;
         self.json.note_all("webhooks", &all);
         let body = html! {
             p.quiet { "Deliveries to notification webhooks. For incoming events, see " a href={ "/projects/" (name) "/events" } { "Triggers" } "." }
@@ -90,7 +91,7 @@ impl Visitor<'_> {
             "stead notify {} --project {name}",
             if all.is_empty() { "add NAME URL" } else { "list" }
         )];
-        Ok(Page { live_ms: CALM_MS, next, ..Page::tab(name, "Notifications", body) })
+        Ok(Page { refresh_ms: IDLE_REFRESH_MS, next, ..Page::tab(name, "Notifications", body) })
     }
 }
 
@@ -109,10 +110,10 @@ fn status(agent: &v1::AgentInfo) -> String {
     format!("{state}{}", if agent.connected { "" } else { ", offline" })
 }
 
-fn delivery_status(state: &str) -> (Sign, &'static str) {
+fn delivery_status(state: &str) -> (StatusIcon, &'static str) {
     match state {
-        "waits" => (Sign::Waits, "Pending"),
-        "delivered" => (Sign::Passed, "Delivered"),
-        _ => (Sign::Failed, "Failed"),
+        "waits" => (StatusIcon::Waiting, "Pending"),
+        "delivered" => (StatusIcon::Passed, "Delivered"),
+        _ => (StatusIcon::Failed, "Failed"),
     }
 }

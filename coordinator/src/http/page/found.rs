@@ -3,15 +3,15 @@
 use maud::html;
 use steading_base::now_ms;
 use steading_model::counted;
-use steading_model::{duration_s, duration_text};
+use steading_model::{format_duration_ms, parse_duration_s};
 use steading_proto::v1;
 use tonic::Status;
 
-use super::parts::{address, ago, either, origin, place, query_of, tests};
-use super::{Page, Visitor};
+use super::parts::{ago, cache_source, either, log_url, query_of, ref_and_commit, tests};
+use super::{Page, UserRequest};
 use crate::http::{Fields, ansi};
 
-impl Visitor<'_> {
+impl UserRequest<'_> {
     pub(super) async fn tests(
         &self,
         project: &v1::Project,
@@ -23,7 +23,7 @@ impl Visitor<'_> {
             r#ref: query.text("branch").trim().to_owned(),
             run_id,
         };
-        let it = self.insights().list_tests(self.ask(request)).await?.into_inner();
+        let it = self.insights().list_tests(self.request(request)).await?.into_inner();
         self.json.note("tests", &it);
         let body = html! {
             form.inline { input name="branch" value=(it.r#ref.trim_start_matches("refs/heads/")) aria-label="Branch"; button { "Show" } }
@@ -53,8 +53,8 @@ impl Visitor<'_> {
             &project.name,
             ["q", "job", "branch", "since"].map(|it| query.text(it).trim().to_owned()),
         );
-        let since_ms =
-            duration_s(&since).map_or(0, |s| now_ms().saturating_sub(s.saturating_mul(1_000)));
+        let since_ms = parse_duration_s(&since)
+            .map_or(0, |s| now_ms().saturating_sub(s.saturating_mul(1_000)));
         let request = v1::SearchLogsRequest {
             project: name.clone(),
             query: words.clone(),
@@ -66,7 +66,7 @@ impl Visitor<'_> {
         };
         let mut found = None;
         if !words.is_empty() {
-            let it = self.insights().search_logs(self.ask(request)).await?.into_inner();
+            let it = self.insights().search_logs(self.request(request)).await?.into_inner();
             self.json.note("found", found.insert(it));
         }
         let body = html! {
@@ -83,8 +83,8 @@ impl Visitor<'_> {
                 @for log in found.hits.chunk_by(|one, other| (one.of, one.stream) == (other.of, other.stream)) {
                     @let (it, of) = (&log[0], log[0].of.unwrap_or_default());
                     section.hits {
-                        p.facts { a href={ "/runs/" (of.run_id) } { "run-" (of.run_id) } bdi { (it.job) } bdi { (it.step) } (place(&it.r#ref, "")) (ago(it.created_ms)) }
-                        div.source { @for it in log { div { a.number href={ (address(&of, it.stream)) "&line=" (it.line) "#L" (it.line) } { (it.line) } samp { (ansi::render(&it.text)) } } } }
+                        p.facts { a href={ "/runs/" (of.run_id) } { "run-" (of.run_id) } bdi { (it.job) } bdi { (it.step) } (ref_and_commit(&it.r#ref, "")) (ago(it.created_ms)) }
+                        div.source { @for it in log { div { a.number href={ (log_url(&of, it.stream)) "&line=" (it.line) "#L" (it.line) } { (it.line) } samp { (ansi::render(&it.text)) } } } }
                     }
                 }
                 @if found.lost { p { "Some logs are missing from storage and were not searched." } }
@@ -102,7 +102,7 @@ impl Visitor<'_> {
     pub(super) async fn cache(&self, project: &v1::Project) -> Result<Page, Status> {
         let name = &project.name;
         let request = v1::ListCachedRequest { project: name.clone() };
-        let all = self.insights().list_cached(self.ask(request)).await?.into_inner();
+        let all = self.insights().list_cached(self.request(request)).await?.into_inner();
         self.json.note("cached", &all);
         let body = html! {
             p.quiet { "Cached steps from " (counted(all.runs.into(), "recent run")) ", sorted by time saved." }
@@ -111,11 +111,11 @@ impl Visitor<'_> {
                 div {
                     bdi.name { (it.name) }
                     p.facts {
-                        span { "Built in " (duration_text(it.took_ms)) " on " (either(&it.agent, "an unknown agent")) @if it.run_id > 0 { " by " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } } }
-                        (ago(it.executed_ms)) span { "Cache key " code { (it.action.get(..12).unwrap_or_default()) } } @if !it.why.is_empty() { span { (origin(it)) } }
+                        span { "Built in " (format_duration_ms(it.took_ms)) " on " (either(&it.agent, "an unknown agent")) @if it.run_id > 0 { " by " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } } }
+                        (ago(it.executed_ms)) span { "Cache key " code { (it.action.get(..12).unwrap_or_default()) } } @if !it.why.is_empty() { span { (cache_source(it)) } }
                     }
                 }
-                div.when { (counted(it.hits.into(), "hit")) " " br; "saved " (duration_text(it.saved_ms)) }
+                div.when { (counted(it.hits.into(), "hit")) " " br; "saved " (format_duration_ms(it.saved_ms)) }
             } } } }
         };
         Ok(Page { next: vec!["stead cache stats".to_owned()], ..Page::tab(name, "Cache", body) })

@@ -5,7 +5,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::StatusCode;
 use maud::{Html, html};
-use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM, turn_of};
+use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM, execution_order};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1::pipelines_client::PipelinesClient;
 use steading_proto::v1::{self, Conclusion};
@@ -13,9 +13,10 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::parts::{
-    OF_THE_JOB, Sign, address, annotations, either, message, origin, place, took, trail_of,
+    JOB_LOG_SEGMENT, StatusIcon, annotations, cache_source, either, log_url, message,
+    ref_and_commit, took, trail_of,
 };
-use super::{BUSY_MS, CALM_MS, Page, Visitor};
+use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, UserRequest};
 use crate::http::{Fields, Response, ansi, markdown, see_other, with_body};
 use crate::insights::cached_step;
 use crate::lines::failed_step;
@@ -31,16 +32,20 @@ const LINES_AT_FAILURE: u64 = 42;
 struct Step {
     stream: u32,
     name: String,
-    sign: Sign,
+    sign: StatusIcon,
     cached: bool,
     times_ms: (u64, u64),
 }
 
 pub(super) fn stream_of(step: &str) -> Option<u32> {
-    if step == OF_THE_JOB { Some(JOB_LOG_STREAM) } else { step.parse::<u32>().ok()?.checked_sub(1) }
+    if step == JOB_LOG_SEGMENT {
+        Some(JOB_LOG_STREAM)
+    } else {
+        step.parse::<u32>().ok()?.checked_sub(1)
+    }
 }
 
-impl Visitor<'_> {
+impl UserRequest<'_> {
     /// The target of a failing commit status: the first failing line, or the nearest page to it.
     /// Returns `None` if no failed job can be shown.
     ///
@@ -51,7 +56,7 @@ impl Visitor<'_> {
         let failed = run
             .jobs
             .iter()
-            .filter(|job| Sign::of_job(job) == Sign::Failed)
+            .filter(|job| StatusIcon::of_job(job) == StatusIcon::Failed)
             // Prefer jobs that started, because the others have no log.
             .min_by_key(|job| (job.attempt == 0, job.finished_ms));
         // Skip a job that a retry failed without starting it. Its log belongs to the previous
@@ -63,14 +68,14 @@ impl Visitor<'_> {
         let attempt = self.attempt(of).await?;
         let stream = failed_step(&attempt.1);
         let address = Some(match stream {
-            Some(stream) => format!("{}#failure", address(&of, stream)),
+            Some(stream) => format!("{}#failure", log_url(&of, stream)),
             None => format!("/runs/{run_id}/jobs/{}", job.job_id),
         });
         Ok(Some(Page { address, ..self.view(of, attempt, stream, &Fields::default()).await? }))
     }
 
     async fn attempt(&self, of: v1::GetAttemptRequest) -> Result<(v1::Attempt, JobResult), Status> {
-        let attempt = self.pipelines().get_attempt(self.ask(of)).await?.into_inner();
+        let attempt = self.pipelines().get_attempt(self.request(of)).await?.into_inner();
         let result = serde_json::from_slice(&attempt.result).unwrap_or_default();
         Ok((attempt, result))
     }
@@ -96,16 +101,16 @@ impl Visitor<'_> {
             (v1::GetAttemptRequest { attempt: attempt.attempt, ..of }, steps(&attempt, &result));
         let (run, job) = (attempt.run.unwrap_or_default(), attempt.job.unwrap_or_default());
         let (is_last, failed) =
-            (of.attempt == job.attempt, steps.iter().find(|it| it.sign == Sign::Failed));
+            (of.attempt == job.attempt, steps.iter().find(|it| it.sign == StatusIcon::Failed));
         let said = |step: &&Step| {
-            step.sign == Sign::Runs
+            step.sign == StatusIcon::Running
                 || step.stream < STAGES_FROM && attempt.streams.contains_key(&step.stream)
         };
         let step = match stream {
             Some(stream) => steps.iter().find(|it| it.stream == stream),
             // If the job timed out, the cancelled step is the step that was running.
             None => failed
-                .or_else(|| steps.iter().find(|it| it.sign == Sign::Cancelled))
+                .or_else(|| steps.iter().find(|it| it.sign == StatusIcon::Cancelled))
                 .or_else(|| steps.iter().rfind(said))
                 .or(steps.first()),
         };
@@ -125,47 +130,51 @@ impl Visitor<'_> {
             .and_then(|it| cached_step(it, (0, "")));
         let mut notes = None;
         if !result.annotations.is_empty() {
-            let it = self.insights().list_annotations(self.ask(of)).await?.into_inner();
+            let it = self.insights().list_annotations(self.request(of)).await?.into_inner();
             self.json.note("annotations", notes.insert(it));
         }
         self.json.put("result", || serde_json::json!(result));
         self.json.note("run", &run);
         self.json.note("job", &job);
         let earlier = if attempt.succeeded {
-            Sign::Passed
+            StatusIcon::Passed
         } else {
-            failed.map_or(Sign::Cancelled, |it| it.sign)
+            failed.map_or(StatusIcon::Cancelled, |it| it.sign)
         };
-        let sign = if is_last { Sign::of_job(&job) } else { earlier };
+        let sign = if is_last { StatusIcon::of_job(&job) } else { earlier };
         let (name, why) = (either(&job.name, &job.key), either(&job.message, &job.waiting));
         let body = html! {
             div.top { h1 { (sign) bdi { (name) } } (buttons) }
             p.facts {
-                bdi { (either(&run.title, &run.name)) } (place(&run.r#ref, &run.sha))
+                bdi { (either(&run.title, &run.name)) } (ref_and_commit(&run.r#ref, &run.sha))
                 @if is_last && job.started_ms == 0 && job.attempt > 0 { span { "Showing the previous attempt" } }
                 @else if is_last && !job.agent.is_empty() { span { "Agent: " (job.agent) } (took(job.started_ms, job.finished_ms)) }
                 @let url = &result.environment_url;
                 @if markdown::is_web(url) { a href=(url) { bdi { (url) } } } @else if !url.is_empty() { bdi { (url) } }
             }
-            @if is_last && !why.is_empty() { p.note.error[sign == Sign::Failed] { (message(why)) } }
+            @if is_last && !why.is_empty() { p.note.error[sign == StatusIcon::Failed] { (message(why)) } }
             div.job {
-                nav aria-label="Job" { (beside(&of, &job, (&steps, step), &result)) p { a href={ "/runs/" (of.run_id) } { "All jobs in run-" (of.run_id) } } }
+                nav aria-label="Job" { (sidebar(&of, &job, (&steps, step), &result)) p { a href={ "/runs/" (of.run_id) } { "All jobs in run-" (of.run_id) } } }
                 div {
-                    @if let Some(it) = &cached { p.facts { span { (origin(it)) } } }
+                    @if let Some(it) = &cached { p.facts { span { (cache_source(it)) } } }
                     (log?)
                     @if let Some(all) = &notes { (annotations(all)) }
                     @if !result.summary.is_empty() { h2 #summary { "Summary" } div.card { (markdown::render(&result.summary)) } }
                 }
             }
         };
-        let live_ms = if matches!(sign, Sign::Runs | Sign::Waits) { BUSY_MS } else { CALM_MS };
+        let live_ms = if matches!(sign, StatusIcon::Running | StatusIcon::Waiting) {
+            ACTIVE_REFRESH_MS
+        } else {
+            IDLE_REFRESH_MS
+        };
         let heard = 1 + job.steps.len() as u64 + attempt.streams.values().sum::<u64>();
         Ok(Page {
             trail: trail_of(&run),
             next: vec![format!("stead logs run-{} job-{}", of.run_id, of.job_id)],
-            live_ms,
-            heard: if sign == Sign::Runs { heard } else { 0 },
-            ..Page::new(&format!("{} {name}", sign.looks().0), body)
+            refresh_ms: live_ms,
+            progress: if sign == StatusIcon::Running { heard } else { 0 },
+            ..Page::new(&format!("{} {name}", sign.appearance().0), body)
         })
     }
 
@@ -175,15 +184,17 @@ impl Visitor<'_> {
         (job, step): (&str, &Step),
         query: &Fields,
     ) -> Result<Html, Status> {
-        let (line, has_failed) =
-            (query.number::<u64>("line"), matches!(step.sign, Sign::Failed | Sign::Forgiven));
+        let (line, has_failed) = (
+            query.number::<u64>("line"),
+            matches!(step.sign, StatusIcon::Failed | StatusIcon::FailureAllowed),
+        );
         let marked = line..=query.number::<u64>("to").max(line);
         let from = match query.number("from") {
             0 if line > 0 => line.saturating_sub(LINES_BEFORE).max(1),
             from => from,
         };
         let failure = has_failed && query.get("end").is_none();
-        let is_first = failure && from == 0 && !self.is_again && self.json.0.is_none();
+        let is_first = failure && from == 0 && !self.is_refresh && self.json.0.is_none();
         let request = v1::ReadLinesRequest {
             attempt: Some(of),
             stream: step.stream,
@@ -192,9 +203,9 @@ impl Visitor<'_> {
             count: if is_first { LINES_AT_FAILURE } else { LINES } as u32,
             find: String::new(),
         };
-        let log = self.pipelines().read_lines(self.ask(request)).await?.into_inner();
+        let log = self.pipelines().read_lines(self.request(request)).await?.into_inner();
         self.json.note("log", &log);
-        let (here, next) = (address(&of, step.stream), log.from + log.lines.len() as u64);
+        let (here, next) = (log_url(&of, step.stream), log.from + log.lines.len() as u64);
         Ok(html! {
             div.bar {
                 h2 { (step.sign) " " bdi { (step.name) } span.quiet aria-hidden="true" { " · " bdi { (job) } } }
@@ -203,7 +214,7 @@ impl Visitor<'_> {
                 @if log.from > 1 { a href={ (here) "&from=1" } { "Start" } }
                 @if log.total > 0 { a href={ (here) "&end#end" } { "End" } a href={ (here) "&raw" } { "Raw log" } }
             }
-            div.log.follows[from == 0 && step.sign == Sign::Runs].short[is_first && log.total > LINES_AT_FAILURE] {
+            div.log.follows[from == 0 && step.sign == StatusIcon::Running].short[is_first && log.total > LINES_AT_FAILURE] {
                 @if log.from > 1 { p { a href={ (here) "&from=" (log.from.saturating_sub(LINES).max(1)) "#end" } { "Earlier lines" } } }
                 @for (number, text) in (log.from..).zip(&log.lines) {
                     @let is_failing = has_failed && number == log.failing;
@@ -212,10 +223,10 @@ impl Visitor<'_> {
                         // keyboard navigation useless.
                         a.number id=[is_failing.then_some("failure")] tabindex=[(!is_failing).then_some(-1)] autofocus[is_failing && is_first]
                             href={ (here) "&from=" (log.from) "&line=" (number) "#L" (number) } { (number) }
-                        (shown(text))
+                        (render_line(text))
                     }
                 }
-                @if log.total == 0 && log.notice.is_empty() { p.quiet { @if step.sign == Sign::Runs { "No output yet." } @else { "This step produced no output, or its log is no longer available." } } }
+                @if log.total == 0 && log.notice.is_empty() { p.quiet { @if step.sign == StatusIcon::Running { "No output yet." } @else { "This step produced no output, or its log is no longer available." } } }
                 @if (1..=log.total).contains(&next) { p { a href={ (here) "&from=" (next) } { "Later lines" } } }
             }
             @if !log.notice.is_empty() { p.note.error { "Warning: " (log.notice) } }
@@ -237,8 +248,14 @@ impl Visitor<'_> {
             find: message.to_owned(),
             ..Default::default()
         };
-        let step = address(&of, stream);
-        see_other(&match self.pipelines().read_lines(self.ask(request)).await?.into_inner().found {
+        let step = log_url(&of, stream);
+        see_other(&match self
+            .pipelines()
+            .read_lines(self.request(request))
+            .await?
+            .into_inner()
+            .found
+        {
             0 => step,
             line => format!("{step}&line={line}#L{line}"),
         })
@@ -264,8 +281,8 @@ impl Visitor<'_> {
             offsets,
             ..Default::default()
         };
-        let chunks = PipelinesClient::new(self.door.patient.clone())
-            .read_log(self.ask(request))
+        let chunks = PipelinesClient::new(self.server.download_channel.clone())
+            .read_log(self.request(request))
             .await?
             .into_inner();
         let frames = chunks
@@ -286,7 +303,7 @@ fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
         let outcome =
             Conclusion::from_str_name(&format!("CONCLUSION_{}", it.outcome.to_uppercase()))
                 .unwrap_or_default();
-        let sign = Sign::of(outcome, Sign::Skipped).unless(it.conclusion != it.outcome);
+        let sign = StatusIcon::of(outcome, StatusIcon::Skipped).unless(it.conclusion != it.outcome);
         Step {
             stream: it.index,
             name: it.name.clone(),
@@ -298,7 +315,7 @@ fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
     let running =
         attempt.job.iter().filter(|job| job.attempt == attempt.attempt && result.steps.is_empty());
     let running = running.flat_map(|job| &job.steps).map(|it| {
-        let sign = Sign::of(it.conclusion(), Sign::Runs).unless(it.forgiven);
+        let sign = StatusIcon::of(it.conclusion(), StatusIcon::Running).unless(it.forgiven);
         Step {
             stream: it.index,
             name: it.name.clone(),
@@ -314,20 +331,20 @@ fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
         .copied()
         .filter(|it| steps.iter().all(|step| step.stream != *it))
         .collect();
-    others.sort_by_key(|it| turn_of(*it));
+    others.sort_by_key(|it| execution_order(*it));
     steps.extend(others.into_iter().map(|stream| {
         let name = if stream == JOB_LOG_STREAM {
             "Set up job".to_owned()
         } else {
             format!("Step {}", u64::from(stream) + 1)
         };
-        Step { stream, name, sign: Sign::Logged, cached: false, times_ms: (0, 0) }
+        Step { stream, name, sign: StatusIcon::Logged, cached: false, times_ms: (0, 0) }
     }));
     steps
 }
 
 /// Renders the sidebar: the steps, links to annotations and the summary, and the attempts.
-fn beside(
+fn sidebar(
     of: &v1::GetAttemptRequest,
     job: &v1::Job,
     (steps, current): (&[Step], Option<&Step>),
@@ -338,8 +355,8 @@ fn beside(
         ol.steps {
             @for it in steps {
                 @let is_current = current.is_some_and(|current| current.stream == it.stream);
-                li { a href={ (address(of, it.stream)) @if it.sign == Sign::Failed { "#failure" } } aria-current=[is_current.then_some("step")] {
-                    (it.sign) bdi { (it.name) } span.quiet { @if it.cached { "Cached" } @else if it.sign != Sign::Skipped { (took(it.times_ms.0, it.times_ms.1)) } }
+                li { a href={ (log_url(of, it.stream)) @if it.sign == StatusIcon::Failed { "#failure" } } aria-current=[is_current.then_some("step")] {
+                    (it.sign) bdi { (it.name) } span.quiet { @if it.cached { "Cached" } @else if it.sign != StatusIcon::Skipped { (took(it.times_ms.0, it.times_ms.1)) } }
                 } }
             }
         }
@@ -356,7 +373,7 @@ fn beside(
 }
 
 /// Renders a log line, replacing markers such as `##[error]` with styled labels.
-fn shown(line: &str) -> Html {
+fn render_line(line: &str) -> Html {
     let (class, word, rest) = match line.strip_prefix("##[").and_then(|it| it.split_once(']')) {
         Some(("error", rest)) => ("red", "Error: ", rest),
         Some(("warning", rest)) => ("yellow", "Warning: ", rest),

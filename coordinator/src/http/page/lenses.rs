@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Html, html};
 use steading_model::counted;
-use steading_model::duration_text;
-use steading_pipeline::outermost;
+use steading_model::format_duration_ms;
+use steading_pipeline::top_level_job_id;
 use steading_proto::v1::{self, span::Kind};
 
-use super::parts::{Sign, either, kind_label, message, query_of, took};
+use super::parts::{StatusIcon, either, kind_label, message, query_of, took};
 use crate::http::Fields;
-use crate::insights::kind_word;
+use crate::insights::span_class;
 
 /// Each view's URL parameter value and label.
-pub(super) const LENSES: [(&str, &str); 3] =
+pub(super) const JOB_VIEWS: [(&str, &str); 3] =
     [("tree", "Tree"), ("waterfall", "Waterfall"), ("graph", "Graph")];
 
 /// Number of jobs shown unless the user requests all of them.
@@ -36,10 +36,10 @@ const STEP: (usize, usize) = (168, 40);
 pub(super) struct Row<'a> {
     pub(super) job: &'a v1::Job,
     pub(super) time: &'a v1::JobTimeline,
-    pub(super) sign: Sign,
+    pub(super) sign: StatusIcon,
 }
 
-pub(super) struct Lens<'a> {
+pub(super) struct JobView<'a> {
     pub(super) name: &'static str,
     run: &'a v1::Run,
     all: &'a v1::Timeline,
@@ -48,22 +48,22 @@ pub(super) struct Lens<'a> {
     rows: Vec<Row<'a>>,
     selected: u64,
     /// The job name filter, in lower case.
-    part: String,
+    name_filter: String,
 }
 
-impl<'a> Lens<'a> {
+impl<'a> JobView<'a> {
     pub(super) fn new(run: &'a v1::Run, all: &'a v1::Timeline, query: &'a Fields) -> Self {
         let mut rows = Vec::from_iter(run.jobs.iter().zip(&all.jobs).map(|(job, time)| Row {
             job,
             time,
-            sign: Sign::of_job(job),
+            sign: StatusIcon::of_job(job),
         }));
         let took_ms = |job: &v1::Job| {
             job.finished_ms.saturating_sub(job.started_ms) * u64::from(job.started_ms > 0)
         };
         rows.sort_by_key(|it| {
             (
-                it.sign != Sign::Failed,
+                it.sign != StatusIcon::Failed,
                 !it.time.critical,
                 it.sign,
                 Reverse(took_ms(it.job)),
@@ -71,9 +71,18 @@ impl<'a> Lens<'a> {
             )
         });
         let asked = rows.iter().find(|it| it.job.job_id == query.number::<u64>("job"));
-        let name = LENSES.iter().find(|it| query.get("lens") == Some(it.0)).unwrap_or(&LENSES[0]).0;
+        let name =
+            JOB_VIEWS.iter().find(|it| query.get("lens") == Some(it.0)).unwrap_or(&JOB_VIEWS[0]).0;
         let selected = asked.or(rows.first()).map_or(0, |it| it.job.job_id);
-        Self { name, run, all, query, selected, part: query.text("q").trim().to_lowercase(), rows }
+        Self {
+            name,
+            run,
+            all,
+            query,
+            selected,
+            name_filter: query.text("q").trim().to_lowercase(),
+            rows,
+        }
     }
 
     pub(super) fn selected(&self) -> Option<&Row<'a>> {
@@ -89,7 +98,7 @@ impl<'a> Lens<'a> {
     }
 
     pub(super) fn render(&self) -> Html {
-        let wanted = Vec::from_iter(self.rows.iter().filter(|it| self.wants(it)));
+        let wanted = Vec::from_iter(self.rows.iter().filter(|it| self.matches_filter(it)));
         let most = if self.query.get("all").is_some() { usize::MAX } else { JOBS_SHOWN };
         // Always show the critical path, however many jobs have failed.
         let shown = wanted
@@ -109,19 +118,19 @@ impl<'a> Lens<'a> {
         }
     }
 
-    fn wants(&self, it: &Row<'_>) -> bool {
+    fn matches_filter(&self, it: &Row<'_>) -> bool {
         let is_so = match self.query.get("only") {
-            Some("failed") => matches!(it.sign, Sign::Failed | Sign::Forgiven),
-            Some("running") => it.sign == Sign::Runs,
-            Some("waiting") => it.sign == Sign::Waits,
+            Some("failed") => matches!(it.sign, StatusIcon::Failed | StatusIcon::FailureAllowed),
+            Some("running") => it.sign == StatusIcon::Running,
+            Some("waiting") => it.sign == StatusIcon::Waiting,
             Some("critical") => it.time.critical,
             Some(_) | None => true,
         };
         is_so
-            && (self.part.is_empty()
+            && (self.name_filter.is_empty()
                 || [&it.job.name, &it.job.key]
                     .iter()
-                    .any(|it| it.to_lowercase().contains(&self.part)))
+                    .any(|it| it.to_lowercase().contains(&self.name_filter)))
     }
 
     fn select(&self, Row { job, .. }: &Row<'_>) -> Html {
@@ -133,33 +142,40 @@ impl<'a> Lens<'a> {
     /// failed jobs come first.
     fn tree(&self, wanted: &[&Row<'_>], shown: &[&Row<'_>]) -> Html {
         let mut groups: BTreeMap<&str, (Vec<&Row<'_>>, Vec<&Row<'_>>)> = BTreeMap::new();
-        wanted.iter().for_each(|it| groups.entry(outermost(&it.job.key)).or_default().0.push(it));
-        shown.iter().for_each(|it| groups.entry(outermost(&it.job.key)).or_default().1.push(it));
+        wanted
+            .iter()
+            .for_each(|it| groups.entry(top_level_job_id(&it.job.key)).or_default().0.push(it));
+        shown
+            .iter()
+            .for_each(|it| groups.entry(top_level_job_id(&it.job.key)).or_default().1.push(it));
         let mut groups =
             Vec::from_iter(groups.into_iter().filter(|it| it.1.0.len() > 1 || !it.1.1.is_empty()));
         groups.sort_by_cached_key(|(_, (all, _))| {
-            (all.iter().all(|it| it.sign != Sign::Failed), all.iter().map(|it| it.job.job_id).min())
+            (
+                all.iter().all(|it| it.sign != StatusIcon::Failed),
+                all.iter().map(|it| it.job.job_id).min(),
+            )
         });
-        groups.iter_mut().for_each(|it| it.1.1.sort_by_key(|it| it.sign != Sign::Failed));
-        let planned = BTreeSet::from_iter(self.rows.iter().map(|it| outermost(&it.job.key)));
+        groups.iter_mut().for_each(|it| it.1.1.sort_by_key(|it| it.sign != StatusIcon::Failed));
+        let planned = BTreeSet::from_iter(self.rows.iter().map(|it| top_level_job_id(&it.job.key)));
         let later = self.all.needs.iter().filter(|it| {
             self.run.finished_ms == 0
                 && wanted.len() == self.rows.len()
-                && !planned.contains(outermost(&it.key))
+                && !planned.contains(top_level_job_id(&it.key))
         });
         html! {
             ul.rows {
                 @for (key, (all, shown)) in &groups {
                     @if let [only] = all[..] { (self.leaf(only)) } @else {
-                        @let signs = all.iter().fold(BTreeMap::<Sign, usize>::new(), |mut signs, it| { *signs.entry(it.sign).or_default() += 1; signs });
-                        li.group id={ "group-" (all.iter().map(|it| it.job.job_id).min().unwrap_or(0)) } { details open[shown.iter().any(|it| it.sign == Sign::Failed || it.job.job_id == self.selected)] {
-                            summary { bdi.name { (key) } span.quiet { @for (sign, count) in &signs { " " (sign) " " (count) " " (sign.looks().2) } } }
+                        @let signs = all.iter().fold(BTreeMap::<StatusIcon, usize>::new(), |mut signs, it| { *signs.entry(it.sign).or_default() += 1; signs });
+                        li.group id={ "group-" (all.iter().map(|it| it.job.job_id).min().unwrap_or(0)) } { details open[shown.iter().any(|it| it.sign == StatusIcon::Failed || it.job.job_id == self.selected)] {
+                            summary { bdi.name { (key) } span.quiet { @for (sign, count) in &signs { " " (sign) " " (count) " " (sign.appearance().2) } } }
                             ul.rows { @for it in shown { (self.leaf(it)) } }
                             @if all.len() > shown.len() { p.quiet { (all.len() - shown.len()) " more. " a.soft href=(self.link("q", key)) { "Filter by this group" } } }
                         } }
                     }
                 }
-                @for it in later.take(JOBS_SHOWN) { li { (Sign::Waits) div { bdi.name { (it.key) } p.facts { "Needs: " (it.needs.join(", ")) } } } }
+                @for it in later.take(JOBS_SHOWN) { li { (StatusIcon::Waiting) div { bdi.name { (it.key) } p.facts { "Needs: " (it.needs.join(", ")) } } } }
             }
         }
     }
@@ -179,7 +195,7 @@ impl<'a> Lens<'a> {
                         @if job.steps_cached > 0 { span { (counted(job.steps_cached.into(), "cached step")) } }
                     }
                 }
-                div.when { (took(job.started_ms, job.finished_ms)) " " a.to-log href={ "/runs/" (self.run.run_id) "/jobs/" (job.job_id) @if it.sign == Sign::Failed { "#failure" } } { "Log" } }
+                div.when { (took(job.started_ms, job.finished_ms)) " " a.to-log href={ "/runs/" (self.run.run_id) "/jobs/" (job.job_id) @if it.sign == StatusIcon::Failed { "#failure" } } { "Log" } }
             }
         }
     }
@@ -188,7 +204,7 @@ impl<'a> Lens<'a> {
     /// SVG attributes, because the content security policy forbids inline styles.
     fn waterfall(&self, shown: &mut [&Row<'_>]) -> Html {
         shown.sort_by_key(|it| {
-            (it.job.queued_ms, it.sign == Sign::Waits, it.job.started_ms, it.job.job_id)
+            (it.job.queued_ms, it.sign == StatusIcon::Waiting, it.job.started_ms, it.job.job_id)
         });
         let (began, all_ms) =
             (self.run.created_ms, self.all.until_ms.saturating_sub(self.run.created_ms).max(1));
@@ -198,20 +214,20 @@ impl<'a> Lens<'a> {
         let last = shown.iter().rposition(|it| it.time.critical).unwrap_or(0);
         html! {
             p.facts {
-                @for kind in [Kind::Waited, Kind::Fetched, Kind::Ran, Kind::Hit, Kind::Shared, Kind::Uploaded, Kind::Repeated] { span { span.key.(kind_word(kind)) {} (kind_label(kind)) } }
+                @for kind in [Kind::Waited, Kind::Fetched, Kind::Ran, Kind::Hit, Kind::Shared, Kind::Uploaded, Kind::Repeated] { span { span.key.(span_class(kind)) {} (kind_label(kind)) } }
                 span { span.key.path {} "Critical path" }
             }
             div.falls {
-                div.scale.took { span {} div { @for quarter in 0..=4 { span { (duration_text(all_ms * quarter / 4)) } } } }
+                div.scale.took { span {} div { @for quarter in 0..=4 { span { (format_duration_ms(all_ms * quarter / 4)) } } } }
                 @for (row, it) in shown.iter().enumerate() {
                     @let from = shown[..row].iter().rfind(|it| it.time.critical).filter(|_| row <= last).map(|it| end(it));
                     div id={ "fall-" (it.job.job_id) } .selected[it.job.job_id == self.selected] {
                         span { (it.sign) " " (self.select(it)) }
                         svg.ours aria-hidden="true" {
                             @for span in it.time.spans.iter().take(SPANS_SHOWN) {
-                                @let (word, ms) = (kind_word(span.kind()), span.until_ms - span.from_ms);
+                                @let (word, ms) = (span_class(span.kind()), span.until_ms - span.from_ms);
                                 rect.(word) x=(at(span.from_ms)) y="5" width=(share(ms.max(all_ms / 400))) height="13" {
-                                    title { (kind_label(span.kind())) " " (duration_text(ms)) @if !span.text.is_empty() { ": " (span.text.replace('`', "")) } }
+                                    title { (kind_label(span.kind())) " " (format_duration_ms(ms)) @if !span.text.is_empty() { ": " (span.text.replace('`', "")) } }
                                 }
                             }
                             @if let Some(from) = from { line x1=(at(from)) x2=(at(from)) y1="0" y2=(if it.time.critical { "21" } else { "100%" }) {} }
@@ -243,8 +259,8 @@ impl<'a> Lens<'a> {
         let rank = |key: &&str| {
             legs.get(key).map(|it| {
                 (
-                    it.iter().all(|it| !self.wants(it)),
-                    it[0].sign != Sign::Failed,
+                    it.iter().all(|it| !self.matches_filter(it)),
+                    it[0].sign != StatusIcon::Failed,
                     !it[0].time.critical,
                 )
             })
@@ -291,14 +307,14 @@ impl<'a> Lens<'a> {
                 } }
                 @for (key, (x, y)) in columns.iter().flatten().map(|key| (key, places[key])) {
                     @let legs = legs.get(key).map_or(&[][..], Vec::as_slice);
-                    @let sign = legs.iter().map(|it| it.sign).min().unwrap_or(Sign::Waits);
-                    @let to = if *key == middle.job.key { Some(middle) } else { legs.iter().find(|it| self.wants(it)).or(legs.first()).copied() };
+                    @let sign = legs.iter().map(|it| it.sign).min().unwrap_or(StatusIcon::Waiting);
+                    @let to = if *key == middle.job.key { Some(middle) } else { legs.iter().find(|it| self.matches_filter(it)).or(legs.first()).copied() };
                     @let name = if legs.len() > 1 { format!("{} × {key}", legs.len()) } else { (*key).to_owned() };
-                    a.soft.dim[!legs.is_empty() && legs.iter().all(|it| !self.wants(it))] href=[to.map(|it| self.link("job", &it.job.job_id.to_string()))]
+                    a.soft.dim[!legs.is_empty() && legs.iter().all(|it| !self.matches_filter(it))] href=[to.map(|it| self.link("job", &it.job.job_id.to_string()))]
                         aria-current=[(*key == middle.job.key).then_some("true")] {
-                        title { (name) ": " (sign.looks().2) }
+                        title { (name) ": " (sign.appearance().2) }
                         rect x=(x) y=(y) width=(BOX.0) height=(BOX.1) rx="6" {}
-                        text x=(x + 8) y=(y + 20) { tspan.(sign.looks().1) { (sign.looks().0) } " " (short(&name)) }
+                        text x=(x + 8) y=(y + 20) { tspan.(sign.appearance().1) { (sign.appearance().0) } " " (short(&name)) }
                     }
                 }
             } }
@@ -324,7 +340,7 @@ fn short(key: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn boxes_of_called_jobs_keep_what_tells_them_apart() {
+    fn shortened_keys_of_called_jobs_keep_their_suffix() {
         let keys = ["integration-tests:1/unit", "integration-tests-of-all", "call/unit"];
         assert_eq!(keys.map(super::short), ["integ…ests:1/unit", "integration-test…", "call/unit"]);
     }

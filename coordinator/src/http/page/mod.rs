@@ -30,7 +30,7 @@ mod runs;
 
 use hyper::StatusCode;
 use maud::{DOCTYPE, Html, html};
-use steading_core::Visit;
+use steading_core::WebSession;
 use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
 use steading_proto::v1::insights_client::InsightsClient;
@@ -39,28 +39,28 @@ use steading_proto::v1::projects_client::ProjectsClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{Door, Fields, Response, STYLE, call, see_other, whole};
+use super::{Fields, Response, STYLE, WebServer, bytes_response, call, see_other};
 use json::Json;
 pub use json::json_of;
 
 /// Maximum size of a gRPC response, in bytes. Large enough for a run with all its jobs, or a job's
 /// result.
-const ANSWER_BYTES_MAX: usize = 80 << 20;
+const RESPONSE_BYTES_MAX: usize = 80 << 20;
 
 /// Refresh interval of a page with work in progress, in milliseconds. Other live pages use
 /// `IDLE_REFRESH_MS`.
-const BUSY_MS: u32 = 1_000;
-const CALM_MS: u32 = 3_000;
+const ACTIVE_REFRESH_MS: u32 = 1_000;
+const IDLE_REFRESH_MS: u32 = 3_000;
 
 /// One request from a signed-in user. Each page is a method of this type.
-pub(super) struct Visitor<'a> {
-    door: &'a Door,
+pub(super) struct UserRequest<'a> {
+    server: &'a WebServer,
     name: String,
     /// The user's identity, as `ROLE/ID`.
     who: String,
     json: Json,
     /// Whether the page's script is refreshing a page that is already displayed.
-    is_again: bool,
+    is_refresh: bool,
 }
 
 pub(super) struct Page {
@@ -70,11 +70,11 @@ pub(super) struct Page {
     pub(super) trail: Vec<(String, String)>,
     pub(super) body: Html,
     /// Delay until the page's script refreshes the page, in milliseconds. 0 disables refreshing.
-    pub(super) live_ms: u32,
+    pub(super) refresh_ms: u32,
     /// A counter that grows with the progress that agents have reported, or 0 if nothing is
     /// running. A new leader starts without progress, so the script keeps its current content until
     /// the counter catches up.
-    pub(super) heard: u64,
+    pub(super) progress: u64,
     /// CLI commands to suggest at the bottom of the page.
     pub(super) next: Vec<String>,
     /// The page's permanent URL, if it differs from the requested URL. The script uses it for
@@ -82,14 +82,19 @@ pub(super) struct Page {
     pub(super) address: Option<String>,
 }
 
-impl<'a> Visitor<'a> {
-    pub(super) fn new(door: &'a Door, visit: &Visit, query: &Fields, wants_json: bool) -> Self {
+impl<'a> UserRequest<'a> {
+    pub(super) fn new(
+        server: &'a WebServer,
+        visit: &WebSession,
+        query: &Fields,
+        wants_json: bool,
+    ) -> Self {
         let json = Json(wants_json.then(Default::default));
         let (name, who) = (visit.name.clone(), format!("{}/{}", visit.role, visit.name));
-        Self { door, name, who, json, is_again: query.get("again").is_some() }
+        Self { server, name, who, json, is_refresh: query.get("again").is_some() }
     }
 
-    pub(super) async fn answer(
+    pub(super) async fn route(
         &self,
         path: &[&str],
         query: &Fields,
@@ -100,7 +105,7 @@ impl<'a> Visitor<'a> {
         let page = match (path, form) {
             ([""], None) => self.all_runs(query).await?,
             (["projects", project, view @ ..], None) => {
-                self.of_project(project, view, query).await?
+                self.project_page(project, view, query).await?
             }
             (["projects", project, "events", event, "approve"], Some(form)) => {
                 return self.approve(project, number(event)?, form).await;
@@ -130,8 +135,8 @@ impl<'a> Visitor<'a> {
                 };
                 let stream = match step {
                     [] => None,
-                    ["steps", step] => Some(job::stream_of(step).ok_or_else(nowhere)?),
-                    _ => return Err(nowhere()),
+                    ["steps", step] => Some(job::stream_of(step).ok_or_else(page_not_found)?),
+                    _ => return Err(page_not_found()),
                 };
                 match (stream, query.get("find")) {
                     (Some(stream), _) if query.get("raw").is_some() => {
@@ -143,13 +148,18 @@ impl<'a> Visitor<'a> {
                     _ => self.job(attempt, stream, query).await?,
                 }
             }
-            _ => return Err(nowhere()),
+            _ => return Err(page_not_found()),
         };
-        Ok(page.respond(self.door, Some(self)))
+        Ok(page.respond(self.server, Some(self)))
     }
 
     /// Routes to one of a project's pages. The project is fetched only if the page exists.
-    async fn of_project(&self, name: &str, view: &[&str], query: &Fields) -> Result<Page, Status> {
+    async fn project_page(
+        &self,
+        name: &str,
+        view: &[&str],
+        query: &Fields,
+    ) -> Result<Page, Status> {
         let project = self.project(name);
         match view {
             [] => self.runs(&project.await?, query).await,
@@ -162,31 +172,33 @@ impl<'a> Visitor<'a> {
             ["deliveries"] => self.deliveries(&project.await?).await,
             ["environments"] => self.environments(&project.await?).await,
             ["releases"] => self.releases(&project.await?, query).await,
-            _ => Err(nowhere()),
+            _ => Err(page_not_found()),
         }
     }
 
-    fn ask<T>(&self, message: T) -> tonic::Request<T> {
+    fn request<T>(&self, message: T) -> tonic::Request<T> {
         call(&self.who, message)
     }
 
     fn pipelines(&self) -> PipelinesClient<Channel> {
-        PipelinesClient::new(self.door.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        PipelinesClient::new(self.server.channel.clone())
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     fn insights(&self) -> InsightsClient<Channel> {
-        InsightsClient::new(self.door.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+        InsightsClient::new(self.server.channel.clone())
+            .max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    fn happenings(&self) -> EventsClient<Channel> {
-        EventsClient::new(self.door.channel.clone()).max_decoding_message_size(ANSWER_BYTES_MAX)
+    fn events_client(&self) -> EventsClient<Channel> {
+        EventsClient::new(self.server.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Returns the first page of projects, or only the project `name` if that is not empty.
     async fn projects(&self, name: &str) -> Result<Vec<v1::Project>, Status> {
         let request =
-            self.ask(v1::ListProjectsRequest { name: name.to_owned(), ..Default::default() });
-        Ok(ProjectsClient::new(self.door.channel.clone())
+            self.request(v1::ListProjectsRequest { name: name.to_owned(), ..Default::default() });
+        Ok(ProjectsClient::new(self.server.channel.clone())
             .list_projects(request)
             .await?
             .into_inner()
@@ -203,9 +215,9 @@ impl<'a> Visitor<'a> {
     }
 
     /// Renders an error page.
-    pub(super) fn trouble(&self, status: &Status) -> Response {
+    pub(super) fn error_response(&self, status: &Status) -> Response {
         self.json.put("error", || status.message().into());
-        Page::trouble(status).respond(self.door, Some(self))
+        Page::error(status).respond(self.server, Some(self))
     }
 }
 
@@ -216,8 +228,8 @@ impl Page {
             title: title.to_owned(),
             trail: Vec::new(),
             body,
-            live_ms: 0,
-            heard: 0,
+            refresh_ms: 0,
+            progress: 0,
             next: Vec::new(),
             address: None,
         }
@@ -229,7 +241,7 @@ impl Page {
         Self { trail: parts::trail(project), ..Self::new(&format!("{tab} · {project}"), body) }
     }
 
-    pub(super) fn trouble(status: &Status) -> Self {
+    pub(super) fn error(status: &Status) -> Self {
         let (code, title) = match status.code() {
             Code::NotFound => (StatusCode::NOT_FOUND, "Not found"),
             Code::Unauthenticated => (StatusCode::UNAUTHORIZED, "Sign in"),
@@ -243,17 +255,17 @@ impl Page {
         let body = html! { h1 { (title) } p.note { (parts::message(status.message())) } p { a href="/" { "All runs" } } };
         Self {
             status: code,
-            live_ms: if code.is_server_error() { BUSY_MS } else { 0 },
+            refresh_ms: if code.is_server_error() { ACTIVE_REFRESH_MS } else { 0 },
             ..Self::new(title, body)
         }
     }
 
-    pub(super) fn respond(self, door: &Door, visitor: Option<&Visitor<'_>>) -> Response {
-        let mark = &*door.files_mark;
+    pub(super) fn respond(self, server: &WebServer, visitor: Option<&UserRequest<'_>>) -> Response {
+        let mark = &*server.files_hash;
         if let Some(all) = visitor.and_then(|it| it.json.0.as_ref()) {
             let mut all = std::mem::take(&mut *all.lock());
             all.insert("next".to_owned(), self.next.into());
-            return whole(
+            return bytes_response(
                 self.status,
                 "application/json",
                 serde_json::Value::from(all).to_string().into(),
@@ -266,11 +278,11 @@ impl Page {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) " · Steading" }
-                    @if !visitor.is_some_and(|it| it.is_again) { style { (Html::from_already_escaped_const(STYLE)) } }
+                    @if !visitor.is_some_and(|it| it.is_refresh) { style { (Html::from_already_escaped_const(STYLE)) } }
                     link rel="icon" href={ "/files/icon.svg?v=" (mark) };
                     script defer src={ "/files/page.js?v=" (mark) } {}
                 }
-                body.trouble[self.status.is_server_error()] data-live=(self.live_ms) data-address=[&self.address] {
+                body.trouble[self.status.is_server_error()] data-live=(self.refresh_ms) data-address=[&self.address] {
                     a.skip href="#main" { "Skip to content" }
                     header {
                         nav aria-label="Breadcrumb" {
@@ -284,21 +296,21 @@ impl Page {
                         }
                     }
                     p #away role="status" hidden { "Cannot reach the farm. This page may be out of date." }
-                    main #main data-heard=(self.heard) {
+                    main #main data-heard=(self.progress) {
                         (self.body)
                         @if !self.next.is_empty() { p.facts.next { "Related commands:" @for it in &self.next { code { (it) } } } }
                     }
                 }
             }
         };
-        whole(self.status, "text/html; charset=utf-8", page.into_string().into())
+        bytes_response(self.status, "text/html; charset=utf-8", page.into_string().into())
     }
 }
 
 fn number(text: &str) -> Result<u64, Status> {
-    text.parse().ok().filter(|it| *it > 0).ok_or_else(nowhere)
+    text.parse().ok().filter(|it| *it > 0).ok_or_else(page_not_found)
 }
 
-fn nowhere() -> Status {
+fn page_not_found() -> Status {
     Status::not_found("this page does not exist")
 }

@@ -4,24 +4,24 @@ use form_urlencoded::Serializer;
 use maud::{Html, html};
 use steading_base::now_ms;
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_model::{Timestamp, duration_text};
+use steading_model::{Timestamp, format_duration_ms};
 use steading_proto::v1::span::Kind;
 use steading_proto::v1::{self, Conclusion};
 
 use crate::http::ansi;
-use crate::insights::kind_word;
-use crate::lines::sought;
+use crate::insights::span_class;
+use crate::lines::annotation_search_text;
 
 /// The status icon of a run, job, step or event. Each status has its own shape, so that the icons
 /// do not depend on colour.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Sign {
+pub(super) enum StatusIcon {
     Failed,
     /// Failed, but allowed to fail, as with `continue-on-error`.
-    Forgiven,
-    Asks,
-    Runs,
-    Waits,
+    FailureAllowed,
+    AwaitingApproval,
+    Running,
+    Waiting,
     Cancelled,
     Passed,
     /// An event that started runs, regardless of their results.
@@ -31,7 +31,7 @@ pub(super) enum Sign {
     Logged,
 }
 
-impl Sign {
+impl StatusIcon {
     /// The icon for a conclusion. `open` is used if there is no conclusion yet.
     pub(super) const fn of(conclusion: Conclusion, open: Self) -> Self {
         match conclusion {
@@ -44,22 +44,23 @@ impl Sign {
     }
 
     pub(super) fn of_job(job: &v1::Job) -> Self {
-        let open = if job.status() == v1::job::Status::Running { Self::Runs } else { Self::Waits };
+        let open =
+            if job.status() == v1::job::Status::Running { Self::Running } else { Self::Waiting };
         Self::of(job.conclusion(), open).unless(job.continue_on_error)
     }
 
     pub(super) fn unless(self, is_forgiven: bool) -> Self {
-        if self == Self::Failed && is_forgiven { Self::Forgiven } else { self }
+        if self == Self::Failed && is_forgiven { Self::FailureAllowed } else { self }
     }
 
     /// The icon's symbol, CSS colour class and text label.
-    pub(super) const fn looks(self) -> (&'static str, &'static str, &'static str) {
+    pub(super) const fn appearance(self) -> (&'static str, &'static str, &'static str) {
         match self {
             Self::Failed => ("✗", "red", "failed"),
-            Self::Forgiven => ("!", "yellow", "failed (allowed)"),
-            Self::Asks => ("?", "yellow", "waiting for approval"),
-            Self::Runs => ("●", "blue", "running"),
-            Self::Waits => ("○", "quiet", "waiting"),
+            Self::FailureAllowed => ("!", "yellow", "failed (allowed)"),
+            Self::AwaitingApproval => ("?", "yellow", "waiting for approval"),
+            Self::Running => ("●", "blue", "running"),
+            Self::Waiting => ("○", "quiet", "waiting"),
             Self::Cancelled => ("⊘", "quiet", "cancelled"),
             Self::Passed => ("✓", "green", "passed"),
             Self::Skipped => ("–", "quiet", "skipped"),
@@ -69,9 +70,9 @@ impl Sign {
     }
 }
 
-impl maud::ToHtml for Sign {
+impl maud::ToHtml for StatusIcon {
     fn append_html_to(&self, output: &mut maud::Output) {
-        let (shape, colour, word) = self.looks();
+        let (shape, colour, word) = self.appearance();
         output.push(
             html! { span.sign.(colour) role="img" aria-label=(word) title=(word) { (shape) } },
         );
@@ -116,15 +117,17 @@ pub(super) fn ago(ms: u64) -> Html {
 pub(super) fn took(started_ms: u64, finished_ms: u64) -> Html {
     let text = match (started_ms, finished_ms) {
         (0, _) => String::new(),
-        (_, 0) => duration_text(now_ms().saturating_sub(started_ms).max(1_000) / 1_000 * 1_000)
-            .replace(".0s", "s"),
-        _ => duration_text(finished_ms.saturating_sub(started_ms)),
+        (_, 0) => {
+            format_duration_ms(now_ms().saturating_sub(started_ms).max(1_000) / 1_000 * 1_000)
+                .replace(".0s", "s")
+        }
+        _ => format_duration_ms(finished_ms.saturating_sub(started_ms)),
     };
     html! { span.took { (text) } }
 }
 
 /// Renders a ref and a commit in short form, such as `main` or `#12` and the first eight digits.
-pub(super) fn place(git_ref: &str, commit: &str) -> Html {
+pub(super) fn ref_and_commit(git_ref: &str, commit: &str) -> Html {
     let pull = git_ref.strip_prefix("refs/pull/").and_then(|it| it.split('/').next());
     let name = ["refs/heads/", "refs/tags/"].iter().find_map(|kind| git_ref.strip_prefix(kind));
     html! {
@@ -164,12 +167,12 @@ pub(super) const fn kind_label(kind: Kind) -> &'static str {
 
 /// The step name in URLs for the job's own log stream. Real steps are numbered from 1, as in
 /// `stead logs`.
-pub(super) const OF_THE_JOB: &str = "job";
+pub(super) const JOB_LOG_SEGMENT: &str = "job";
 
 /// The URL of a step's log. It includes the attempt, so it shows the same log after a retry.
-pub(super) fn address(of: &v1::GetAttemptRequest, stream: u32) -> String {
+pub(super) fn log_url(of: &v1::GetAttemptRequest, stream: u32) -> String {
     let step = if stream == JOB_LOG_STREAM {
-        OF_THE_JOB.to_owned()
+        JOB_LOG_SEGMENT.to_owned()
     } else {
         (u64::from(stream) + 1).to_string()
     };
@@ -184,8 +187,8 @@ pub(super) fn query_of(pairs: &[(&str, &str)]) -> String {
 }
 
 /// Describes where a cached step's result came from, or why the step missed the cache.
-pub(super) fn origin(it: &v1::CachedStep) -> Html {
-    let word = kind_word(it.kind());
+pub(super) fn cache_source(it: &v1::CachedStep) -> Html {
+    let word = span_class(it.kind());
     html! {
         @if it.kind() == Kind::Ran {
             (message(either(&it.why, "cache miss: no earlier execution of this step was found")))
@@ -194,7 +197,7 @@ pub(super) fn origin(it: &v1::CachedStep) -> Html {
             @if it.run_id > 0 { @if it.kind() == Kind::Shared { " in " } @else { " from " } a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
             @if !it.agent.is_empty() { " on " (it.agent) }
             @if it.executed_ms > 0 { ", " (ago(it.executed_ms)) }
-            @if it.saved_ms > 0 { "; saved " (duration_text(it.saved_ms)) }
+            @if it.saved_ms > 0 { "; saved " (format_duration_ms(it.saved_ms)) }
         }
     }
 }
@@ -205,7 +208,7 @@ pub(super) fn annotations(all: &v1::Annotations) -> Html {
         h2 #annotations { "Annotations" }
         @for it in &all.annotations {
             div.note.error[it.level == "error"] {
-                a href={ (address(&it.of.unwrap_or_default(), it.stream)) "&" (Serializer::new(String::new()).append_pair("find", sought(&it.message)).finish()) } { (either(&it.title, either(&it.level, "annotation"))) }
+                a href={ (log_url(&it.of.unwrap_or_default(), it.stream)) "&" (Serializer::new(String::new()).append_pair("find", annotation_search_text(&it.message)).finish()) } { (either(&it.title, either(&it.level, "annotation"))) }
                 @if !it.file.is_empty() { " " code { (it.file) @if it.line > 0 { ":" (it.line) } } }
                 br; (it.message)
                 @if !it.source.is_empty() {
@@ -218,11 +221,11 @@ pub(super) fn annotations(all: &v1::Annotations) -> Html {
 }
 
 /// Renders a list of tests. `with_messages` adds each test's latest failure message.
-pub(super) fn tests(all: &[v1::Test], says: bool) -> Html {
+pub(super) fn tests(all: &[v1::Test], with_messages: bool) -> Html {
     html! {
         ul.rows { @for it in all {
             li {
-                (if it.since_run_id > 0 { Sign::Failed } else { Sign::Passed })
+                (if it.since_run_id > 0 { StatusIcon::Failed } else { StatusIcon::Passed })
                 div {
                     bdi.name { (it.name) }
                     p.facts {
@@ -234,9 +237,9 @@ pub(super) fn tests(all: &[v1::Test], says: bool) -> Html {
                         @else if it.since_run_id > 0 { span { "Failing since " a href={ "/runs/" (it.since_run_id) } { "run-" (it.since_run_id) } } }
                         @if let Some(of) = it.failure { a href={ "/runs/" (of.run_id) "/jobs/" (of.job_id) "?attempt=" (of.attempt) "#failure" } { "Last failure" } }
                     }
-                    @if says && !it.message.is_empty() { pre { @for line in it.message.lines() { (ansi::render(line)) "\n" } } }
+                    @if with_messages && !it.message.is_empty() { pre { @for line in it.message.lines() { (ansi::render(line)) "\n" } } }
                 }
-                div.when { (duration_text(it.us / 1_000)) }
+                div.when { (format_duration_ms(it.us / 1_000)) }
             }
         } }
     }

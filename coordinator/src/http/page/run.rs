@@ -8,39 +8,40 @@ use hyper::StatusCode;
 use hyper::header::{self, HeaderValue};
 use maud::{Html, html};
 use steading_model::counted;
-use steading_model::{Digest, duration_text};
+use steading_model::{Digest, format_duration_ms};
 use steading_proto::v1;
 use tonic::Status;
 use tonic::body::Body;
 
-use super::lenses::{LENSES, Lens, Row};
+use super::lenses::{JOB_VIEWS, JobView, Row};
 use super::parts::{
-    Sign, ago, annotations, either, kind_label, message, origin, query_of, tests, took, trail_of,
+    StatusIcon, ago, annotations, cache_source, either, kind_label, message, query_of, tests, took,
+    trail_of,
 };
 use super::runs::{facts, sign};
-use super::{BUSY_MS, CALM_MS, Page, Visitor};
+use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, UserRequest};
 use crate::http::{Fields, Response, call, with_body};
-use crate::insights::kind_word;
+use crate::insights::span_class;
 
 /// Maximum number of failed tests and summaries shown for a run, and of spans and cached steps for
 /// a job.
 const SHOWN_MAX: usize = 20;
 
-impl Visitor<'_> {
+impl UserRequest<'_> {
     pub(super) async fn run(&self, run_id: u64, query: &Fields) -> Result<Page, Status> {
         let (mut insights, mut pipelines) = (self.insights(), self.pipelines());
         let (all, artifacts) = tokio::try_join!(
-            insights.get_timeline(self.ask(v1::GetRunRequest { run_id })),
-            pipelines.list_artifacts(self.ask(v1::ListArtifactsRequest { run_id }))
+            insights.get_timeline(self.request(v1::GetRunRequest { run_id })),
+            pipelines.list_artifacts(self.request(v1::ListArtifactsRequest { run_id }))
         )?;
         let (mut all, v1::ListArtifactsResponse { artifacts, evicted }) =
             (all.into_inner(), artifacts.into_inner());
         self.json.note("timeline", &all);
         self.json.note_all("artifacts", &artifacts);
         let run = all.run.take().unwrap_or_default();
-        let (lens, sign) = (Lens::new(&run, &all, query), sign(&run));
-        let (left, buttons) = tokio::join!(self.left(&run, &all), self.buttons(&run));
-        let failed = run.jobs.iter().find(|job| Sign::of_job(job) == Sign::Failed);
+        let (lens, sign) = (JobView::new(&run, &all, query), sign(&run));
+        let (left, buttons) = tokio::join!(self.job_reports(&run, &all), self.buttons(&run));
+        let failed = run.jobs.iter().find(|job| StatusIcon::of_job(job) == StatusIcon::Failed);
         let body = html! {
             div.top {
                 h1 { (sign) bdi { (either(&run.title, &run.name)) } }
@@ -60,8 +61,8 @@ impl Visitor<'_> {
             (chooser(&lens, query))
             div.lens { div { (lens.render()) } @if let Some(it) = lens.selected() { (panel(run_id, it)) } }
             p #sums .facts.took {
-                span { (counted(run.jobs.len() as u64, "job")) } span { (duration_text(all.slot_ms)) " on agents" } span { (duration_text(all.queued_ms)) " in the queue" }
-                span { (duration_text(all.saved_ms)) " saved by the cache" }
+                span { (counted(run.jobs.len() as u64, "job")) } span { (format_duration_ms(all.slot_ms)) " on agents" } span { (format_duration_ms(all.queued_ms)) " in the queue" }
+                span { (format_duration_ms(all.saved_ms)) " saved by the cache" }
             }
             (left?)
             @if !artifacts.is_empty() || !evicted.is_empty() {
@@ -75,8 +76,8 @@ impl Visitor<'_> {
         next.push(format!(
             "stead {} run-{run_id}",
             match sign {
-                Sign::Runs => "watch",
-                Sign::Passed | Sign::Skipped => "explain",
+                StatusIcon::Running => "watch",
+                StatusIcon::Passed | StatusIcon::Skipped => "explain",
                 _ => "retry",
             }
         ));
@@ -85,26 +86,35 @@ impl Visitor<'_> {
                 .then(|| format!("stead artifacts get run-{run_id} --dir artifacts")),
         );
         let heard = run.jobs.iter().filter(|job| job.finished_ms > 0 || !job.steps.is_empty());
-        let (live_ms, heard) =
-            if sign == Sign::Runs { (BUSY_MS, 1 + heard.count() as u64) } else { (CALM_MS, 0) };
-        let title = format!("{} {}", sign.looks().0, either(&run.title, &run.name));
-        Ok(Page { trail: trail_of(&run), live_ms, heard, next, ..Page::new(&title, body) })
+        let (live_ms, heard) = if sign == StatusIcon::Running {
+            (ACTIVE_REFRESH_MS, 1 + heard.count() as u64)
+        } else {
+            (IDLE_REFRESH_MS, 0)
+        };
+        let title = format!("{} {}", sign.appearance().0, either(&run.title, &run.name));
+        Ok(Page {
+            trail: trail_of(&run),
+            refresh_ms: live_ms,
+            progress: heard,
+            next,
+            ..Page::new(&title, body)
+        })
     }
 
     /// Renders the run's test results, annotations and links to summaries.
-    async fn left(&self, run: &v1::Run, all: &v1::Timeline) -> Result<Html, Status> {
+    async fn job_reports(&self, run: &v1::Run, all: &v1::Timeline) -> Result<Html, Status> {
         let (run_id, sum) = (run.run_id, |of: fn(&v1::JobTimeline) -> u32| {
             all.jobs.iter().map(|it| u64::from(of(it))).sum::<u64>()
         });
         let (passed, failed, mut report, mut notes) =
             (sum(|it| it.tests_passed), sum(|it| it.tests_failed), None, None);
         if failed > 0 {
-            let request = self.ask(v1::ListTestsRequest { run_id, ..Default::default() });
+            let request = self.request(v1::ListTestsRequest { run_id, ..Default::default() });
             let it = self.insights().list_tests(request).await?.into_inner();
             self.json.note("tests", report.insert(it));
         }
         if sum(|it| it.annotations) > 0 {
-            let request = self.ask(v1::GetAttemptRequest { run_id, ..Default::default() });
+            let request = self.request(v1::GetAttemptRequest { run_id, ..Default::default() });
             let it = self.insights().list_annotations(request).await?.into_inner();
             self.json.note("annotations", notes.insert(it));
         }
@@ -137,7 +147,7 @@ impl Visitor<'_> {
             path: query.text("path"),
             offset: 0,
         };
-        let first = self.insights().read_artifact(self.ask(wanted.clone())).await?.into_inner();
+        let first = self.insights().read_artifact(self.request(wanted.clone())).await?.into_inner();
         let Ok(digest) = first.digest.parse::<Digest>() else {
             self.json.note("folder", &first);
             let title = format!("{}/{}", wanted.name, wanted.path);
@@ -153,7 +163,7 @@ impl Visitor<'_> {
                 vec![format!("stead artifacts get run-{run_id} --dir artifacts")],
             );
             return Ok(
-                Page { trail, next, ..Page::new(&title, body) }.respond(self.door, Some(self))
+                Page { trail, next, ..Page::new(&title, body) }.respond(self.server, Some(self))
             );
         };
         let name = wanted
@@ -192,10 +202,10 @@ impl Visitor<'_> {
 }
 
 /// Renders the tabs for the job views and their shared filter.
-fn chooser(lens: &Lens<'_>, query: &Fields) -> Html {
+fn chooser(lens: &JobView<'_>, query: &Fields) -> Html {
     html! {
         div.chooser {
-            nav.tabs aria-label="Job views" { @for (name, text) in LENSES {
+            nav.tabs aria-label="Job views" { @for (name, text) in JOB_VIEWS {
                 a.soft href=(lens.link("lens", name)) aria-current=[(name == lens.name).then_some("page")] { (text) }
             } }
             form.inline {
@@ -215,15 +225,15 @@ fn panel(run_id: u64, Row { job, time, sign }: &Row<'_>) -> Html {
         aside.card aria-label="Selected job" {
             p { (sign) " " strong { bdi { (either(&job.name, &job.key)) } } }
             p.facts {
-                a href={ "/runs/" (run_id) "/jobs/" (job.job_id) @if *sign == Sign::Failed { "#failure" } } { "View log" }
+                a href={ "/runs/" (run_id) "/jobs/" (job.job_id) @if *sign == StatusIcon::Failed { "#failure" } } { "View log" }
                 span { "job-" (job.job_id) } @if !job.agent.is_empty() { span { "Agent: " (job.agent) } } @if time.critical { span { "On the critical path" } }
             }
-            @if !job.message.is_empty() { p.red[*sign == Sign::Failed] { (message(&job.message)) } }
+            @if !job.message.is_empty() { p.red[*sign == StatusIcon::Failed] { (message(&job.message)) } }
             dl.took { @for it in time.spans.iter().take(SHOWN_MAX) {
-                dt { span.key.(kind_word(it.kind())) {} (kind_label(it.kind())) " " (duration_text(it.until_ms - it.from_ms)) }
+                dt { span.key.(span_class(it.kind())) {} (kind_label(it.kind())) " " (format_duration_ms(it.until_ms - it.from_ms)) }
                 dd { bdi { @if matches!(it.kind(), v1::span::Kind::Waited | v1::span::Kind::Repeated) { (message(&it.text)) } @else { (it.text) } } }
             } }
-            @for it in time.cached.iter().take(SHOWN_MAX) { p { bdi { (it.name) } br; span.quiet { (origin(it)) } } }
+            @for it in time.cached.iter().take(SHOWN_MAX) { p { bdi { (it.name) } br; span.quiet { (cache_source(it)) } } }
         }
     }
 }

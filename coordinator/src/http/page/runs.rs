@@ -4,13 +4,13 @@ use maud::{Html, html};
 use steading_proto::v1;
 use tonic::{Code, Status};
 
-use super::parts::{Sign, ago, either, place, tabs, took, trail};
-use super::{CALM_MS, Page, Visitor};
+use super::parts::{StatusIcon, ago, either, ref_and_commit, tabs, took, trail};
+use super::{IDLE_REFRESH_MS, Page, UserRequest};
 use crate::http::{Fields, Response, see_other};
 
 const RUNS_SHOWN: u32 = 40;
 
-impl Visitor<'_> {
+impl UserRequest<'_> {
     pub(super) async fn all_runs(&self, query: &Fields) -> Result<Page, Status> {
         let (projects, runs) = tokio::try_join!(self.projects(""), self.list("", query))?;
         self.json.note_all("projects", &projects);
@@ -23,12 +23,16 @@ impl Visitor<'_> {
             h2 { "Runs" }
             (runs)
         };
-        Ok(Page { live_ms: CALM_MS, ..Page::new("Runs", body) })
+        Ok(Page { refresh_ms: IDLE_REFRESH_MS, ..Page::new("Runs", body) })
     }
 
     pub(super) async fn runs(&self, project: &v1::Project, query: &Fields) -> Result<Page, Status> {
         let body = html! { (tabs(&project.name, "Runs")) (self.list(&project.name, query).await?) };
-        Ok(Page { trail: trail(&project.name), live_ms: CALM_MS, ..Page::new(&project.name, body) })
+        Ok(Page {
+            trail: trail(&project.name),
+            refresh_ms: IDLE_REFRESH_MS,
+            ..Page::new(&project.name, body)
+        })
     }
 
     async fn list(&self, project: &str, query: &Fields) -> Result<Html, Status> {
@@ -38,7 +42,7 @@ impl Visitor<'_> {
             page_token: query.text("before"),
             open: false,
         };
-        let list = self.pipelines().list_runs(self.ask(request)).await?.into_inner();
+        let list = self.pipelines().list_runs(self.request(request)).await?.into_inner();
         self.json.note("list", &list);
         Ok(html! {
             @if list.runs.is_empty() {
@@ -51,15 +55,15 @@ impl Visitor<'_> {
     }
 
     pub(super) async fn get_run(&self, run_id: u64) -> Result<v1::Run, Status> {
-        Ok(self.pipelines().get_run(self.ask(v1::GetRunRequest { run_id })).await?.into_inner())
+        Ok(self.pipelines().get_run(self.request(v1::GetRunRequest { run_id })).await?.into_inner())
     }
 
     /// Renders the button that applies to the run's state, if the user may use it.
     pub(super) async fn buttons(&self, run: &v1::Run) -> Html {
         let (verb, text) = match sign(run) {
-            Sign::Runs if !run.cancelling => ("cancel", "Cancel run"),
-            Sign::Runs => ("force", "Force cancel, including always() jobs"),
-            Sign::Failed | Sign::Cancelled if run.event_name != "import" => {
+            StatusIcon::Running if !run.cancelling => ("cancel", "Cancel run"),
+            StatusIcon::Running => ("force", "Force cancel, including always() jobs"),
+            StatusIcon::Failed | StatusIcon::Cancelled if run.event_name != "import" => {
                 ("retry", "Re-run failed jobs")
             }
             _ => return html! {},
@@ -70,9 +74,9 @@ impl Visitor<'_> {
         // Require confirmation if this button replaces one that was just clicked, so that a double
         // click cannot trigger both.
         let first = match sign(run) {
-            Sign::Runs if run.cancelling => Some("Force cancel…"),
-            Sign::Runs if run.retries > 0 => Some("Cancel run…"),
-            Sign::Cancelled => Some("Re-run…"),
+            StatusIcon::Running if run.cancelling => Some("Force cancel…"),
+            StatusIcon::Running if run.retries > 0 => Some("Cancel run…"),
+            StatusIcon::Cancelled => Some("Re-run…"),
             _ => None,
         };
         html! {
@@ -89,7 +93,7 @@ impl Visitor<'_> {
             force,
             ..Default::default()
         };
-        match self.pipelines().cancel_run(self.ask(request)).await {
+        match self.pipelines().cancel_run(self.request(request)).await {
             // `FAILED_PRECONDITION` means that the run has already ended, which its page will show.
             Err(status) if status.code() != Code::FailedPrecondition => Err(status),
             Ok(_) | Err(_) => see_other(&format!("/runs/{run_id}")),
@@ -100,13 +104,13 @@ impl Visitor<'_> {
     pub(super) async fn retry(&self, run_id: u64, form: &Fields) -> Result<Response, Status> {
         let request_id = format!("retry-{run_id}-{}", form.number::<u32>("retries"));
         let request = v1::RetryRunRequest { run_id, request_id, redeploy: false };
-        self.pipelines().retry_run(self.ask(request)).await?;
+        self.pipelines().retry_run(self.request(request)).await?;
         see_other(&format!("/runs/{run_id}"))
     }
 }
 
-pub(super) fn sign(run: &v1::Run) -> Sign {
-    Sign::of(run.conclusion(), Sign::Runs)
+pub(super) fn sign(run: &v1::Run) -> StatusIcon {
+    StatusIcon::of(run.conclusion(), StatusIcon::Running)
 }
 
 pub(super) fn row(run: &v1::Run, with_project: bool) -> Html {
@@ -129,9 +133,9 @@ pub(super) fn row(run: &v1::Run, with_project: bool) -> Html {
 
 pub(super) fn facts(run: &v1::Run) -> Html {
     html! {
-        (place(&run.r#ref, &run.sha))
+        (ref_and_commit(&run.r#ref, &run.sha))
         span { (run.event_name) @if !run.actor.is_empty() { " by " bdi { (run.actor) } } }
         @if !run.part.is_empty() { span { "Partial run: " bdi { (run.part) } } }
-        @if run.cancelling && sign(run) == Sign::Runs { span { "Cancelling" } }
+        @if run.cancelling && sign(run) == StatusIcon::Running { span { "Cancelling" } }
     }
 }

@@ -28,7 +28,7 @@ use steading_model::{Digest, DigestFunction, RunId};
 use tonic::Status;
 
 use super::words::{self, BLOCK_BYTES, Query};
-use crate::blocking::giving_way;
+use crate::blocking::at_low_priority;
 use crate::insights::Insights;
 use crate::replica::Replica;
 
@@ -42,7 +42,7 @@ const FILTERS_BYTES_MAX: usize = 64 << 20;
 const ALL_BYTES_MAX: u64 = 8 << 30;
 /// Interval between scans for finished runs. Each pass indexes at most `RUNS_PER_PASS` runs.
 const PERIOD: Duration = Duration::from_secs(2);
-const RUNS_AT_ONCE: usize = 100;
+const RUNS_PER_PASS: usize = 100;
 
 /// A section of one log that consists of whole lines.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ record! { Table { version, git_ref, pieces, lost } }
 pub(super) struct Filters(File, u64);
 
 impl Filters {
-    pub(super) fn pass(&self, piece: &Piece, query: &Query) -> bool {
+    pub(super) fn may_match(&self, piece: &Piece, query: &Query) -> bool {
         let may_have = |hash: u64| {
             let (mut block, at) = (
                 [0; BLOCK_BYTES],
@@ -140,10 +140,10 @@ impl Insights {
     /// Builds a table without filters, in which each log is a single piece.
     pub(super) fn table(&self, state: &State, run: &Run) -> Result<Table, Status> {
         let (mut pieces, mut lost) = (Vec::new(), Vec::new());
-        for it in self.ended(state, run, |_| true)? {
-            lost.extend(it.left.is_lost.then(|| it.job.id.counter()));
+        for it in self.ended_attempts(state, run, |_| true)? {
+            lost.extend(it.summary.is_lost.then(|| it.job.id.counter()));
             let logs = it
-                .left
+                .summary
                 .result
                 .logs
                 .iter()
@@ -165,11 +165,11 @@ impl Insights {
 
     /// Indexes finished runs while this coordinator leads, and deletes the indexes of deleted runs.
     /// Safe to cancel at any point.
-    pub(crate) async fn keep_indexes(self, replica: Replica) -> anyhow::Result<()> {
+    pub(crate) async fn run_indexer(self, replica: Replica) -> anyhow::Result<()> {
         let (this, mut seen) = (self.clone(), None);
         let mut known = blocking(move || this.indexes()).await?;
         loop {
-            let (state, leads) = (replica.view(), replica.standing().borrow().leads);
+            let (state, leads) = (replica.view(), replica.raft_status().borrow().leads);
             // Catch up first, or a lagging coordinator would delete the indexes of runs that it has
             // not seen yet.
             if seen == Some((state.version(), leads))
@@ -232,7 +232,7 @@ impl Insights {
         let is_due = |run: &&Run| {
             leads && run.has_ended() && known.get(&run.id).is_none_or(|it| it.0 != run.version)
         };
-        let due = Vec::from_iter(state.runs_newest_first().filter(is_due).take(RUNS_AT_ONCE));
+        let due = Vec::from_iter(state.runs_newest_first().filter(is_due).take(RUNS_PER_PASS));
         for run in &due {
             let bytes = if used < ALL_BYTES_MAX {
                 self.write_index(state, run)?
@@ -242,14 +242,14 @@ impl Insights {
             used += bytes;
             known.insert(run.id, (run.version, bytes));
         }
-        Ok(due.len() == RUNS_AT_ONCE)
+        Ok(due.len() == RUNS_PER_PASS)
     }
 
     /// Writes the run's index and returns its size in bytes.
     fn write_index(&self, state: &State, run: &Run) -> Result<u64, Status> {
         let (mut table, mut filters) = (self.table(state, run)?, Vec::new());
         // Indexing must not count as a use, which would delay the logs' eviction.
-        let front = self.documents.of(run.definition.space()).front().lent();
+        let front = self.documents.of(run.definition.space()).front().untracked();
         for mut rest in std::mem::take(&mut table.pieces) {
             if filters.len() < FILTERS_BYTES_MAX
                 && let Some(file) = front.open_blocking(DigestFunction::Blake3, &rest.blob)?
@@ -271,7 +271,7 @@ impl Insights {
                         filters.len() < FILTERS_BYTES_MAX
                     })
                 };
-                let _ = if is_short { read() } else { giving_way(read) };
+                let _ = if is_short { read() } else { at_low_priority(read) };
             }
             table.pieces.extend((rest.len > 0).then_some(rest));
         }

@@ -18,10 +18,10 @@ use index::{Piece, in_pieces};
 use words::Query;
 
 /// After this time, a search returns its hits so far with a token to continue.
-const SEARCH_MAX: Duration = Duration::from_millis(800);
+const SEARCH_TIME_LIMIT: Duration = Duration::from_millis(800);
 /// Hits per page if the request gives no page size. The next constants limit the hits per page and
 /// per log.
-const HITS_USUAL: usize = 10;
+const HITS_DEFAULT: usize = 10;
 const HITS_MAX: usize = 100;
 const HITS_OF_A_LOG_MAX: usize = 5;
 /// Bytes of a matching line returned on each side of the matched word.
@@ -33,7 +33,7 @@ impl Insights {
         state: &State,
         wanted: &v1::SearchLogsRequest,
     ) -> Result<v1::SearchLogsResponse, Status> {
-        let query = Query::read(&wanted.query).ok_or_else(|| {
+        let query = Query::parse(&wanted.query).ok_or_else(|| {
             Status::invalid_argument(
                 "invalid query: expected at least one word to search for and at most 500 bytes",
             )
@@ -50,7 +50,7 @@ impl Insights {
             Ok(_) | Err(_) => return Err(Status::invalid_argument("invalid `page_token`")),
         };
         let size = if wanted.page_size == 0 {
-            HITS_USUAL
+            HITS_DEFAULT
         } else {
             HITS_MAX.min(wanted.page_size as usize)
         };
@@ -82,7 +82,7 @@ impl Insights {
         for run in runs_of(state, &wanted.project, first.saturating_add(1))
             .filter(|it| times.contains(&it.created.as_ms()))
         {
-            if began.elapsed() > SEARCH_MAX && run.id.counter() < first {
+            if began.elapsed() > SEARCH_TIME_LIMIT && run.id.counter() < first {
                 return stop(hits, run, [0; 3], (0, 0));
             }
             let (table, filters) = match self.index(run) {
@@ -112,13 +112,14 @@ impl Insights {
                 for piece in log.iter().filter(|it| it.offset + it.len > from.0) {
                     if lines.len() < HITS_OF_A_LOG_MAX
                         && stopped.is_none()
-                        && filters.as_ref().is_none_or(|it| it.pass(piece, &query))
+                        && filters.as_ref().is_none_or(|it| it.may_match(piece, &query))
                     {
                         let at = from.max((piece.offset, piece.lines));
                         let at = self.scan((run, piece, at), (&query, began), &mut lines)?;
                         lost.set(lost.get() || at.is_none());
                         let at = at.unwrap_or((u64::MAX, 0));
-                        stopped = (began.elapsed() > SEARCH_MAX && lines.len() < HITS_OF_A_LOG_MAX)
+                        stopped = (began.elapsed() > SEARCH_TIME_LIMIT
+                            && lines.len() < HITS_OF_A_LOG_MAX)
                             .then_some(at);
                     }
                 }
@@ -133,7 +134,7 @@ impl Insights {
                         ..hit.clone()
                     }));
                 }
-                if hits.len() >= size || began.elapsed() > SEARCH_MAX && from.0 < u64::MAX {
+                if hits.len() >= size || began.elapsed() > SEARCH_TIME_LIMIT && from.0 < u64::MAX {
                     return stop(hits, run, place(&log[0]), stopped.unwrap_or((u64::MAX, 0)));
                 }
             }
@@ -151,7 +152,7 @@ impl Insights {
         (query, began): (&Query, Instant),
         found: &mut Vec<(u64, String)>,
     ) -> Result<Option<(u64, u64)>, Status> {
-        let front = self.documents.of(run.definition.space()).front().lent();
+        let front = self.documents.of(run.definition.space()).front().untracked();
         let Some(file) = front.open_blocking(DigestFunction::Blake3, &piece.blob)? else {
             return Ok(None);
         };
@@ -177,17 +178,17 @@ impl Insights {
             }
             before += memchr_iter(b'\n', bytes).count() as u64;
             offset += bytes.len() as u64;
-            found.len() < HITS_OF_A_LOG_MAX && began.elapsed() <= SEARCH_MAX
+            found.len() < HITS_OF_A_LOG_MAX && began.elapsed() <= SEARCH_TIME_LIMIT
         })?;
         Ok(Some((offset, before)))
     }
 
     /// Builds a hit for `log`, without its line, text and ref.
     fn hit(&self, state: &State, run: &Run, log: &Piece) -> Result<v1::LogHit, Status> {
-        let ended = self.ended(state, run, |job| job.id.counter() == log.job)?;
+        let ended = self.ended_attempts(state, run, |job| job.id.counter() == log.job)?;
         let it = ended.iter().find(|it| it.attempt == log.attempt);
         let step =
-            it.and_then(|it| it.left.result.steps.iter().find(|step| step.index == log.stream));
+            it.and_then(|it| it.summary.result.steps.iter().find(|step| step.index == log.stream));
         Ok(v1::LogHit {
             of: Some(v1::GetAttemptRequest {
                 run_id: run.id.counter(),

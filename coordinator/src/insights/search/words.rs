@@ -30,18 +30,19 @@ const FILTER_BYTES_MAX: usize = 64 << 10;
 /// U+00BF and U+2000 to U+2BFF count as separators.
 pub(super) fn words(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
-        while let len @ 1.. = between(text) {
+        while let len @ 1.. = separator_len(text) {
             text = text.get(len..)?;
         }
         let word;
-        (word, text) = text
-            .split_at((0..text.len()).find(|at| between(&text[*at..]) > 0).unwrap_or(text.len()));
+        (word, text) = text.split_at(
+            (0..text.len()).find(|at| separator_len(&text[*at..]) > 0).unwrap_or(text.len()),
+        );
         Some(word).filter(|it| !it.is_empty())
     })
 }
 
 /// The length in bytes of the word separator at the start of `text`, or 0.
-fn between(text: &[u8]) -> usize {
+fn separator_len(text: &[u8]) -> usize {
     match text {
         [] | [b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'_', ..] => 0,
         // ECMA-48 5.4: parameters, then one final byte.
@@ -127,7 +128,7 @@ pub(super) struct Query {
 
 impl Query {
     /// Parses a query. Returns `None` if it is too long or requires no word.
-    pub(super) fn read(text: &str) -> Option<Self> {
+    pub(super) fn parse(text: &str) -> Option<Self> {
         if text.len() > QUERY_BYTES_MAX {
             return None;
         }
@@ -183,11 +184,11 @@ mod tests {
             ("31merror", false),
             ("cart -\"is 20\"", false),
         ] {
-            assert_eq!(Query::read(query).unwrap().matches(line), want, "{query}");
+            assert_eq!(Query::parse(query).unwrap().matches(line), want, "{query}");
         }
         let line = "🎉one ❌\u{fe0f}two 错误：three。\x1b(Bfour";
-        assert!(Query::read("one two 错误 three four").unwrap().matches(line.as_bytes()));
-        assert!(["", "-a", "::"].iter().all(|it| Query::read(it).is_none()));
+        assert!(Query::parse("one two 错误 three four").unwrap().matches(line.as_bytes()));
+        assert!(["", "-a", "::"].iter().all(|it| Query::parse(it).is_none()));
     }
 
     #[test]

@@ -5,11 +5,11 @@ use steading_cas::{ActionCache, Store, StoreOptions};
 use super::*;
 
 #[test]
-fn a_pipeline_is_read_again_for_any_other_text_and_for_another_project() {
+fn workflow_cache_misses_for_changed_text_or_another_project() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions { bytes_max: 1 << 20, durable: false };
     let store = Store::open(dir.path(), options).unwrap();
-    let front = Front::new(store.clone(), ActionCache::open(&store).unwrap(), None);
+    let front = TieredStore::new(store.clone(), ActionCache::open(&store).unwrap(), None);
     let sealer = Sealer::open(&dir.path().join("key")).unwrap();
     let documents = Arc::new(Documents::new(front, sealer, None));
     let text = "on: push\njobs: {a: {runs-on: x, steps: [{run: make}]}}";

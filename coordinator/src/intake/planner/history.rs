@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use steading_core::{Job, Outcome, Run, State};
 use steading_model::{Conclusion, FailureClass, JobId, RunId};
 use steading_pipeline::job::EndedJob;
-use steading_pipeline::{Fate, Memo, Plan, Submission};
+use steading_pipeline::{JobDisposition, Plan, PlanMemo, Submission};
 
 use super::Results;
 use crate::intake::documents::{DocumentError, ProjectDocuments};
@@ -62,7 +62,7 @@ pub(super) struct History {
     locks: BTreeSet<String>,
     output_bytes: usize,
     results: Results,
-    memo: Memo,
+    memo: PlanMemo,
 }
 
 impl History {
@@ -80,12 +80,12 @@ impl History {
         for job in state.jobs_of_changed_since(run.id, self.version) {
             let key = &job.definition.key;
             if self.results.ended.contains_key(key) {
-                self.memo = Memo::default();
+                self.memo = PlanMemo::default();
             }
             self.results.created.insert(key.clone());
             self.legs.entry(key.clone()).or_default().insert(job.id);
             self.skipped.extend(fate(job).skipped.map(|_| job.id));
-            self.locks.extend(job.definition.locks().map(|_| key.clone()));
+            self.locks.extend(job.definition.lock_prefix().map(|_| key.clone()));
             changed.insert(key.clone());
         }
         for key in changed {
@@ -108,7 +108,7 @@ impl History {
     }
 
     /// The outcomes of the run's skipped jobs, in the form that the planner takes.
-    pub(super) fn skipped<'a>(&self, state: &'a State) -> Vec<Fate<'a>> {
+    pub(super) fn skipped<'a>(&self, state: &'a State) -> Vec<JobDisposition<'a>> {
         self.skipped.iter().filter_map(|id| state.job(*id)).map(fate).collect()
     }
 
@@ -124,10 +124,10 @@ impl History {
     }
 }
 
-fn fate(job: &Job) -> Fate<'_> {
+fn fate(job: &Job) -> JobDisposition<'_> {
     let skipped = job.outcome().filter(|it| it.conclusion == Conclusion::Skipped);
     let skipped = skipped.map(|it| &*it.message);
-    Fate { key: &job.definition.key, skipped, has_failed: job.fails_its_run() }
+    JobDisposition { key: &job.definition.key, skipped, has_failed: job.fails_its_run() }
 }
 
 fn ended_job(

@@ -7,7 +7,7 @@ use steading_core::{Concurrency, Credentials, NewJob, Outcome};
 use steading_model::codec::Encode as _;
 use steading_model::limits::{
     GROUP_NAME_BYTES_MAX, JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, OUTCOME_MESSAGE_BYTES_MAX,
-    head,
+    truncate_utf8,
 };
 use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
 use steading_pipeline::{Group, PlannedJob, Verdict};
@@ -21,7 +21,7 @@ pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
     match &mut job.verdict {
         Verdict::Run(spec) => Some(std::mem::take(spec).into()),
         Verdict::Skip(_)
-        | Verdict::LeaveOut(_)
+        | Verdict::Exclude(_)
         | Verdict::Stop(_)
         | Verdict::Fail(_)
         | Verdict::Lock => None,
@@ -32,7 +32,7 @@ pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
 const SECRET_NAMES_BYTES_MAX: usize = 256;
 
 /// Fails a job whose row would be too large, so that the rest of the plan is still accepted.
-pub(super) fn fitting(mut job: NewJob) -> NewJob {
+pub(super) fn fail_if_too_large(mut job: NewJob) -> NewJob {
     let max = JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX;
     // The outcome does not count towards the size of the job's definition.
     let decided = job.decided.take();
@@ -50,9 +50,7 @@ pub(super) fn fitting(mut job: NewJob) -> NewJob {
 pub(super) fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
     let decided = match job.verdict {
         Verdict::Run(_) | Verdict::Lock => None,
-        Verdict::Skip(why) | Verdict::LeaveOut(why) => {
-            Some(outcome(Conclusion::Skipped, None, why))
-        }
+        Verdict::Skip(why) | Verdict::Exclude(why) => Some(outcome(Conclusion::Skipped, None, why)),
         Verdict::Stop(why) => {
             Some(outcome(Conclusion::Cancelled, Some(FailureClass::Cancelled), why))
         }
@@ -77,7 +75,7 @@ pub(super) fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
         concurrency: job.concurrency.map(concurrency),
         deploy: None,
         outlives_cancel: job.outlives_cancel,
-        goes_back: false,
+        is_rollback: false,
         credentials: job.credentials.map(credentials),
     }
 }
@@ -95,12 +93,12 @@ fn credentials(planned: steading_pipeline::credentials::Credentials) -> Arc<Cred
 fn name(whole: &str) -> String {
     let (callers, own) = whole.rsplit_once(" / ").unwrap_or_default();
     if whole.len() <= JOB_NAME_BYTES_MAX || callers.len() <= CALLERS_BYTES_MAX {
-        return head(whole, JOB_NAME_BYTES_MAX).to_owned();
+        return truncate_utf8(whole, JOB_NAME_BYTES_MAX).to_owned();
     }
-    let own = head(own, JOB_NAME_BYTES_MAX / 3);
-    let end = &callers[head(callers, callers.len() - JOB_NAME_BYTES_MAX / 5).len()..];
+    let own = truncate_utf8(own, JOB_NAME_BYTES_MAX / 3);
+    let end = &callers[truncate_utf8(callers, callers.len() - JOB_NAME_BYTES_MAX / 5).len()..];
     let rest = format!("...{end} / {own}");
-    format!("{}{rest}", head(callers, JOB_NAME_BYTES_MAX - rest.len()))
+    format!("{}{rest}", truncate_utf8(callers, JOB_NAME_BYTES_MAX - rest.len()))
 }
 
 /// Converts a concurrency group. A name that is too long for a row is truncated and made unique
@@ -110,7 +108,7 @@ pub(super) fn concurrency(group: Group) -> Concurrency {
     if name.len() > GROUP_NAME_BYTES_MAX {
         let digest = steading_cas::hash::digest_of(DigestFunction::Blake3, name.as_bytes());
         let digest = format!("…{:.32}", digest.to_string());
-        name = head(&name, GROUP_NAME_BYTES_MAX - digest.len()).to_owned() + &digest;
+        name = truncate_utf8(&name, GROUP_NAME_BYTES_MAX - digest.len()).to_owned() + &digest;
     }
     Concurrency { group: name, cancel_in_progress, queue_all }
 }
@@ -120,7 +118,7 @@ pub(super) fn outcome(
     class: Option<FailureClass>,
     message: String,
 ) -> Outcome {
-    Outcome::decided(conclusion, class, head(&message, OUTCOME_MESSAGE_BYTES_MAX))
+    Outcome::decided(conclusion, class, truncate_utf8(&message, OUTCOME_MESSAGE_BYTES_MAX))
 }
 
 /// The digest of the empty blob, used as the specification of a job that never runs.
@@ -133,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn jobs_of_a_caller_with_a_long_name_keep_their_own() {
+    fn truncation_keeps_a_called_jobs_own_name() {
         let long = "x".repeat(100);
         assert_eq!(
             name(&format!("{long}y / test (1)")),

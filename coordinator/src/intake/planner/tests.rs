@@ -1,6 +1,6 @@
 //! Tests how large plans are split into chunks and how names are truncated.
 
-use steading_model::limits::head;
+use steading_model::limits::truncate_utf8;
 
 use super::*;
 
@@ -18,7 +18,7 @@ fn a_large_plan_is_cut_between_keys() {
         (&[("a", 3), ("b", 2), ("c", 2)], &[3, 4]),
         (&[("a", 4), ("b", 4)], &[4, 4]),
     ] {
-        let chunks = by_keys(plan(keys), 4);
+        let chunks = chunk_by_key(plan(keys), 4);
         let lens: Vec<usize> = chunks.iter().map(Vec::len).collect();
         assert_eq!(lens, want, "{keys:?}");
     }
@@ -26,7 +26,7 @@ fn a_large_plan_is_cut_between_keys() {
 
 #[test]
 fn a_name_is_cut_between_characters() {
-    assert_eq!(head("häh", 2), "h");
-    assert_eq!(head("häh", 3), "hä");
-    assert_eq!(head("häh", 9), "häh");
+    assert_eq!(truncate_utf8("häh", 2), "h");
+    assert_eq!(truncate_utf8("häh", 3), "hä");
+    assert_eq!(truncate_utf8("häh", 9), "häh");
 }

@@ -19,7 +19,7 @@ const REFUSED_TICKS: u64 = 8_000 / TICK_MS;
 
 /// A reason why a replica should not be the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Bar {
+pub enum LeadershipBar {
     /// The clock is far from the other replicas' clocks, so it must not timestamp entries.
     Clock,
     /// The disk is nearly full.
@@ -30,19 +30,19 @@ pub enum Bar {
 
 /// Whether a replica may start an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stand {
+pub(super) enum Candidacy {
     /// The normal election timeout applies.
-    Freely,
+    Allowed,
     /// The replica must not start an election yet.
     HoldBack,
     /// The wait has just ended. Stagger the election timeout, because other replicas may have
     /// waited equally long.
-    NowOrLater,
+    Staggered,
 }
 
 /// The bars that are currently set, and the related timers.
 #[derive(Debug, Default)]
-pub(super) struct Bars {
+pub(super) struct LeadershipBars {
     clock: bool,
     disk: bool,
     origin: bool,
@@ -54,12 +54,12 @@ pub(super) struct Bars {
     next_offer: u64,
 }
 
-impl Bars {
-    pub(super) const fn set(&mut self, why: Bar, barred: bool) {
+impl LeadershipBars {
+    pub(super) const fn set(&mut self, why: LeadershipBar, barred: bool) {
         match why {
-            Bar::Clock => self.clock = barred,
-            Bar::Disk => self.disk = barred,
-            Bar::Origin => self.origin = barred,
+            LeadershipBar::Clock => self.clock = barred,
+            LeadershipBar::Disk => self.disk = barred,
+            LeadershipBar::Origin => self.origin = barred,
         }
     }
 
@@ -73,22 +73,22 @@ impl Bars {
     }
 
     /// Decides whether the replica may start an election. Call this once per tick.
-    pub(super) fn stand(&mut self, leaderless: bool) -> Stand {
+    pub(super) fn candidacy(&mut self, leaderless: bool) -> Candidacy {
         self.leaderless = if leaderless { self.leaderless + 1 } else { 0 };
-        let patience = match (self.clock, self.disk || self.origin) {
+        let wait_ticks = match (self.clock, self.disk || self.origin) {
             (true, _) => CLOCKLESS_TICKS_MAX,
             (false, true) => LEADERLESS_TICKS_MAX,
-            (false, false) => return Stand::Freely,
+            (false, false) => return Candidacy::Allowed,
         };
-        match self.leaderless.cmp(&patience) {
-            Less => Stand::HoldBack,
-            Equal => Stand::NowOrLater,
-            Greater => Stand::Freely,
+        match self.leaderless.cmp(&wait_ticks) {
+            Less => Candidacy::HoldBack,
+            Equal => Candidacy::Staggered,
+            Greater => Candidacy::Allowed,
         }
     }
 
     /// Chooses the next target for a leadership transfer, in round-robin order.
-    pub(super) fn next_of(&mut self, others: &[u64], tick: u64) -> Option<u64> {
+    pub(super) fn next_transfer_target(&mut self, others: &[u64], tick: u64) -> Option<u64> {
         if tick < self.next_offer || others.is_empty() {
             return None;
         }
@@ -107,34 +107,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_is_wrong_is_better_than_no_leader_and_a_full_disk_sooner() {
-        let patience = |why| {
-            let mut bars = Bars::default();
+    fn barred_replica_campaigns_after_a_leaderless_timeout() {
+        let wait_ticks = |why| {
+            let mut bars = LeadershipBars::default();
             bars.set(why, true);
-            let asked: Vec<_> = (0..1_000).map(|_| bars.stand(true)).collect();
-            let patience = asked.iter().take_while(|stand| **stand == Stand::HoldBack).count();
-            assert_eq!(asked[patience], Stand::NowOrLater);
-            assert!(asked[patience + 1..].iter().all(|stand| *stand == Stand::Freely));
-            patience as u64 + 1
+            let asked: Vec<_> = (0..1_000).map(|_| bars.candidacy(true)).collect();
+            let wait_ticks =
+                asked.iter().take_while(|stand| **stand == Candidacy::HoldBack).count();
+            assert_eq!(asked[wait_ticks], Candidacy::Staggered);
+            assert!(asked[wait_ticks + 1..].iter().all(|stand| *stand == Candidacy::Allowed));
+            wait_ticks as u64 + 1
         };
-        assert_eq!(patience(Bar::Disk), LEADERLESS_TICKS_MAX);
-        assert_eq!(patience(Bar::Clock), CLOCKLESS_TICKS_MAX);
-        let mut bars = Bars::default();
-        bars.set(Bar::Disk, true);
-        let mut led = (0..10 * LEADERLESS_TICKS_MAX).map(|_| bars.stand(false));
-        assert!(led.all(|stand| stand == Stand::HoldBack), "somebody leads");
+        assert_eq!(wait_ticks(LeadershipBar::Disk), LEADERLESS_TICKS_MAX);
+        assert_eq!(wait_ticks(LeadershipBar::Clock), CLOCKLESS_TICKS_MAX);
+        let mut bars = LeadershipBars::default();
+        bars.set(LeadershipBar::Disk, true);
+        let mut led = (0..10 * LEADERLESS_TICKS_MAX).map(|_| bars.candidacy(false));
+        assert!(led.all(|stand| stand == Candidacy::HoldBack), "somebody leads");
         // Clearing one bar leaves the other in effect.
-        bars.set(Bar::Clock, false);
-        assert_eq!(bars.stand(true), Stand::HoldBack);
-        bars.set(Bar::Disk, false);
-        assert!(!bars.any() && bars.stand(true) == Stand::Freely);
+        bars.set(LeadershipBar::Clock, false);
+        assert_eq!(bars.candidacy(true), Candidacy::HoldBack);
+        bars.set(LeadershipBar::Disk, false);
+        assert!(!bars.any() && bars.candidacy(true) == Candidacy::Allowed);
     }
 
     #[test]
     fn leadership_is_offered_to_all_in_turn_and_then_kept_for_a_while() {
-        let mut bars = Bars::default();
-        let offers = |bars: &mut Bars, ids: &[u64], ticks: std::ops::Range<u64>| {
-            ticks.filter_map(|tick| Some((tick, bars.next_of(ids, tick)?))).collect::<Vec<_>>()
+        let mut bars = LeadershipBars::default();
+        let offers = |bars: &mut LeadershipBars, ids: &[u64], ticks: std::ops::Range<u64>| {
+            ticks
+                .filter_map(|tick| Some((tick, bars.next_transfer_target(ids, tick)?)))
+                .collect::<Vec<_>>()
         };
         let round = |at| vec![(at, 3), (at + 1, 1), (at + 2, 2)];
         let second = 2 + REFUSED_TICKS;
@@ -142,6 +145,6 @@ mod tests {
         assert_eq!(offers(&mut bars, &[3, 1, 2], second..2 * REFUSED_TICKS), round(second));
         let third = second + 2 + REFUSED_TICKS;
         assert_eq!(offers(&mut bars, &[1], third..third + 2), [(third, 1)]);
-        assert_eq!(bars.next_of(&[], u64::MAX), None);
+        assert_eq!(bars.next_transfer_target(&[], u64::MAX), None);
     }
 }

@@ -17,7 +17,7 @@ const REMEMBERED_MAX: usize = 4096;
 
 /// The value of the state's hash chain after each recent entry.
 #[derive(Debug)]
-pub(super) struct Chains {
+pub(super) struct RecentChains {
     last: VecDeque<(u64, [u8; 32])>,
     /// The index of the last comparison that was applied or proposed.
     compared: u64,
@@ -25,7 +25,7 @@ pub(super) struct Chains {
     raised: u64,
 }
 
-impl Chains {
+impl RecentChains {
     pub(super) fn new(index: u64, chain: [u8; 32]) -> Self {
         Self { last: VecDeque::from([(index, chain)]), compared: index, raised: 0 }
     }
@@ -50,15 +50,15 @@ impl Node {
             return None;
         }
         let (index, level) = (self.applied.index, self.state.feature_level());
-        let known = || match self.state.feature_level_known() {
-            Some(level) => level.min(self.known),
+        let known = || match self.state.supported_feature_level() {
+            Some(level) => level.min(self.known_level),
             // A lone replica that has not recorded its supported level uses the level of its
             // binary.
-            None if self.is_alone() => self.known,
+            None if self.is_alone() => self.known_level,
             None => level,
         };
         let waits = || self.state.pending_upgrade().is_some();
-        if self.known > level && index > self.chains.raised && known() > level && !waits() {
+        if self.known_level > level && index > self.chains.raised && known() > level && !waits() {
             let level = known();
             self.chains.raised = index;
             return Some(Proposal::SetFeatureLevel { level });
@@ -75,7 +75,8 @@ impl Node {
     /// comparable if a different version computed part of it, either locally or in a received
     /// snapshot.
     fn chain_is_common(&self) -> bool {
-        self.hashed_by == self.known && self.state.chain_is_common(self.raw.raft.id, self.known)
+        self.hashed_by == self.known_level
+            && self.state.is_chain_comparable(self.raw.raft.id, self.known_level)
     }
 
     /// If `proposal` is a chain comparison, checks the leader's chain against this replica's.

@@ -17,15 +17,17 @@ use super::super::ProposeError;
 use super::super::membership::Membership;
 use super::super::snapshot::Header;
 use super::super::wal::Position;
-use super::returning::{ANSWER, ASK};
-use super::{Bar, Chains, ELECTION_TICKS, HEARTBEAT_TICKS, Node, Output, ReplicaError};
+use super::returning::{STARTUP_QUERY, STARTUP_RESPONSE};
+use super::{
+    ELECTION_TICKS, HEARTBEAT_TICKS, LeadershipBar, Node, Output, RecentChains, ReplicaError,
+};
 
 /// Delivers the outcome of a membership change to its caller.
-pub(crate) type Ended = oneshot::Sender<Result<(), ProposeError>>;
+pub(crate) type ChangeWaiter = oneshot::Sender<Result<(), ProposeError>>;
 
 /// A replica's current view of leadership, with diagnostics for when no leader exists.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct RaftStatus {
     pub term: u64,
     /// The current leader, which may be this replica.
     pub leader: Option<u64>,
@@ -34,7 +36,7 @@ pub struct Standing {
     pub leads: bool,
     /// A voter whose directory was restored from a copy. It does not vote until other replicas
     /// confirm its log.
-    pub put_back: Option<u64>,
+    pub restored_voter: Option<u64>,
     /// True if this replica's directory is a copy that has not been confirmed as complete. This is
     /// known at startup, before the membership is.
     pub is_copy: bool,
@@ -43,7 +45,7 @@ pub struct Standing {
     /// The number of other voters that have stopped permanently.
     pub stopped_count: usize,
     /// True if elections keep failing although other replicas are reachable.
-    pub busy: bool,
+    pub elections_failing: bool,
 }
 
 /// The leader's view of a member's replication progress.
@@ -54,13 +56,13 @@ pub struct Progress {
     /// True if the member sent a message within the last election timeout.
     pub active: bool,
     /// True if the member reported that it has stopped permanently.
-    pub condemned: bool,
+    pub stopped_permanently: bool,
 }
 
 /// The state of the cluster as seen by one replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct GroupStatus {
-    pub standing: Standing,
+pub struct ClusterView {
+    pub standing: RaftStatus,
     pub term: u64,
     pub commit: u64,
     pub applied: u64,
@@ -75,12 +77,12 @@ pub struct GroupStatus {
 
 /// A received snapshot that has been verified and stored under its staged name.
 #[derive(Debug)]
-pub(crate) struct Staged {
+pub(crate) struct StagedSnapshot {
     pub(crate) header: Header,
     pub(crate) state: State,
 }
 
-impl Staged {
+impl StagedSnapshot {
     /// Returns the position and membership at which the log restarts.
     pub(super) fn restart(&self) -> (Position, ConfState) {
         (self.header.at, (&self.header.membership).into())
@@ -90,14 +92,14 @@ impl Staged {
 #[cfg(feature = "testkit")]
 impl Node {
     pub(crate) const fn is_back(&self) -> bool {
-        !self.memory.holds_back()
+        !self.startup_check.is_pending()
     }
 
     pub(crate) const fn applied(&self) -> Position {
         self.applied
     }
 
-    pub(crate) fn raw(&mut self) -> &mut raft::RawNode<super::super::log::Log> {
+    pub(crate) fn raw(&mut self) -> &mut raft::RawNode<super::super::log::RaftStorage> {
         &mut self.raw
     }
 }
@@ -110,7 +112,7 @@ impl Node {
 
     /// Whether the node needs no ticks, because it is the leader and the only member. The last
     /// member of a shrunken cluster still needs ticks until it has elected itself.
-    pub(crate) fn is_timeless(&self) -> bool {
+    pub(crate) fn needs_no_ticks(&self) -> bool {
         self.raw.raft.state == StateRole::Leader && self.is_alone()
     }
 
@@ -127,41 +129,41 @@ impl Node {
         rest.is_ok_and(|rest| rest.iter().all(is_normal))
     }
 
-    pub(crate) fn standing(&self) -> Standing {
+    pub(crate) fn raft_status(&self) -> RaftStatus {
         let raft = &self.raw.raft;
         let leads = raft.state == StateRole::Leader && self.leads == raft.term;
         let votes = |id: &u64| raft.prs().conf().voters().contains(*id);
-        Standing {
+        RaftStatus {
             term: raft.term,
             leader: (raft.leader_id != raft::INVALID_ID).then_some(raft.leader_id),
             leads,
-            put_back: self.memory.put_back(raft.id).filter(votes),
-            is_copy: self.memory.put_back(raft.id) == Some(raft.id),
-            stopped: self.memory.stopped().find(votes),
-            stopped_count: self.memory.stopped().filter(votes).count(),
-            busy: self.patience.stretch() > 1,
+            restored_voter: self.startup_check.restored_replica(raft.id).filter(votes),
+            is_copy: self.startup_check.restored_replica(raft.id) == Some(raft.id),
+            stopped: self.startup_check.stopped().find(votes),
+            stopped_count: self.startup_check.stopped().filter(votes).count(),
+            elections_failing: self.election_backoff.stretch() > 1,
         }
     }
 
-    pub(crate) fn status(&self) -> GroupStatus {
+    pub(crate) fn status(&self) -> ClusterView {
         let raft = &self.raw.raft;
         let leads = raft.state == StateRole::Leader;
         let progress = raft.prs().iter().filter(|_| leads).map(|(id, progress)| {
-            let active = *id == raft.id || self.is_heard(*id);
+            let active = *id == raft.id || self.is_recently_active(*id);
             (
                 *id,
                 Progress {
                     matched: progress.matched,
                     active,
-                    condemned: self.memory.is_condemned(*id),
+                    stopped_permanently: self.startup_check.has_stopped_permanently(*id),
                 },
             )
         });
         let membership = self.membership();
         let have_heard = raft.prs().iter().filter(|(_, it)| it.committed_index >= self.changed_at);
         let holds = raft.prs().has_quorum(&have_heard.map(|(id, _)| *id).collect());
-        GroupStatus {
-            standing: self.standing(),
+        ClusterView {
+            standing: self.raft_status(),
             term: raft.term,
             commit: raft.raft_log.committed,
             applied: self.applied.index,
@@ -184,15 +186,17 @@ impl Node {
             // Requests are forwarded to the leader over gRPC, so these messages are never expected
             // from a peer.
             MessageType::MsgPropose | MessageType::MsgTransferLeader => return,
-            MessageType::MsgTimeoutNow if self.bars.any() || self.memory.holds_back() => return,
-            ASK => return self.asked(message),
-            ANSWER => return self.answered(&message),
+            MessageType::MsgTimeoutNow if self.bars.any() || self.startup_check.is_pending() => {
+                return;
+            }
+            STARTUP_QUERY => return self.handle_query(message),
+            STARTUP_RESPONSE => return self.handle_response(&message),
             MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
-                if self.memory.refuses(&message) =>
+                if self.startup_check.refuses(&message) =>
             {
                 return;
             }
-            MessageType::MsgRequestPreVote if self.goes_before(&message) => return,
+            MessageType::MsgRequestPreVote if self.outranks_candidate(&message) => return,
             MessageType::MsgHeartbeat if message.term >= raft.term => {
                 let (leader, commit) = (message.from, message.commit);
                 let last = raft.raft_log.last_index();
@@ -225,7 +229,7 @@ impl Node {
     /// [`ReplicaError`]. The replica must then stop.
     pub(crate) fn install(
         &mut self,
-        staged: Staged,
+        staged: StagedSnapshot,
         message: Message,
         output: &mut Output,
     ) -> Result<(), ReplicaError> {
@@ -253,12 +257,12 @@ impl Node {
 
     fn deliver(&mut self, message: Message) {
         let (from, kind) = (message.from, message.get_msg_type());
-        if self.is_deaf_to(from) {
+        if self.should_ignore(from) {
             return;
         }
         if self.raw.raft.prs().get(from).is_some() {
-            self.heard.insert(from, self.ticks);
-            self.memory.heard(&message);
+            self.last_heard.insert(from, self.ticks);
+            self.startup_check.record_term(&message);
         }
         if let Err(error) = self.raw.step(message) {
             tracing::debug!(from, ?kind, %error, "dropped a Raft message");
@@ -277,7 +281,7 @@ impl Node {
     }
 
     /// Discards the snapshot at `index` because it is corrupt.
-    pub(crate) fn snapshot_rotten(&mut self, index: u64) {
+    pub(crate) fn snapshot_corrupt(&mut self, index: u64) {
         self.raw.mut_store().forget_snapshot(index);
     }
 
@@ -304,10 +308,9 @@ impl Node {
             return Vec::new();
         }
         let membership = self.membership();
-        let others = raft
-            .prs()
-            .iter()
-            .filter(|(id, _)| **id != raft.id && self.is_heard(**id) && membership.votes(**id));
+        let others = raft.prs().iter().filter(|(id, _)| {
+            **id != raft.id && self.is_recently_active(**id) && membership.votes(**id)
+        });
         let mut others: Vec<_> = others.map(|(id, progress)| (progress.matched, *id)).collect();
         others.sort_unstable_by(|one, two| two.cmp(one));
         others.into_iter().map(|(_, id)| id).collect()
@@ -318,13 +321,13 @@ impl Node {
     /// A leader with a disk or object store problem offers leadership to a different voter on each
     /// call, because a target may itself be barred. For a skewed clock, `membership_policy` chooses
     /// the target, because it knows which clocks are correct.
-    pub(crate) fn bar(&mut self, why: Bar, barred: bool) {
+    pub(crate) fn bar(&mut self, why: LeadershipBar, barred: bool) {
         self.bars.set(why, barred);
-        if !barred || why == Bar::Clock || self.raw.raft.lead_transferee.is_some() {
+        if !barred || why == LeadershipBar::Clock || self.raw.raft.lead_transferee.is_some() {
             return;
         }
         let others = self.successors();
-        if let Some(to) = self.bars.next_of(&others, self.ticks) {
+        if let Some(to) = self.bars.next_transfer_target(&others, self.ticks) {
             self.transfer(Some(to));
         }
     }
@@ -333,7 +336,7 @@ impl Node {
     pub(crate) fn change_members(
         &mut self,
         change: &ConfChangeV2,
-        ended: Ended,
+        ended: ChangeWaiter,
         output: &mut Output,
     ) {
         if self.raw.raft.state != StateRole::Leader {
@@ -387,7 +390,7 @@ impl Node {
             index: entry.index,
             source: DecodeError::Invalid("membership change"),
         })?;
-        self.raw.mut_store().keep_commit(entry.index)?;
+        self.raw.mut_store().persist_commit(entry.index)?;
         let changed = match self.raw.apply_conf_change(&change) {
             Ok(state) => {
                 self.raw.mut_store().set_conf_state(state);
@@ -445,7 +448,7 @@ impl Node {
     pub(super) fn staged_for(
         &mut self,
         snapshot: &Snapshot,
-    ) -> Result<Option<Staged>, ReplicaError> {
+    ) -> Result<Option<StagedSnapshot>, ReplicaError> {
         let staged = self.staged.take();
         if snapshot.is_empty() {
             // Raft did not need the snapshot.
@@ -464,15 +467,15 @@ impl Node {
 
     /// Replaces the state with the snapshot's state. The log must already restart durably at the
     /// snapshot's position.
-    pub(super) fn go_over_to(&mut self, staged: Staged, output: &mut Output) {
-        let Staged { header, state } = staged;
+    pub(super) fn adopt_snapshot(&mut self, staged: StagedSnapshot, output: &mut Output) {
+        let StagedSnapshot { header, state } = staged;
         tracing::info!(index = header.at.index, term = header.at.term, "snapshot.installed");
         self.now = self.now.max(state.now());
         self.state = state;
         self.applied = header.at;
-        self.chains = Chains::new(header.at.index, self.state.chain());
+        self.chains = RecentChains::new(header.at.index, self.state.chain());
         self.hashed_by = header.hashed_by;
-        self.keeping.replaced(header.at);
+        self.checkpoints.replaced(header.at);
         (output.applied, output.members) = (true, true);
     }
 }

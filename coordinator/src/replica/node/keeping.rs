@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use steading_core::State;
 
 use super::super::image::BATCH_ROWS_MAX;
-use super::super::keeper::{Job, Kept, Writes};
+use super::super::keeper::{Job, JobOutcome, Writes};
 use super::super::membership::Membership;
 use super::super::snapshot::Header;
 use super::super::wal::Position;
@@ -13,7 +13,7 @@ use super::{Node, ReplicaError};
 
 /// Thresholds for writing checkpoints and snapshots.
 #[derive(Clone, Copy, Debug)]
-pub struct Cadence {
+pub struct CheckpointPolicy {
     /// A checkpoint is due after this many entries.
     pub checkpoint_entries: u64,
     /// A checkpoint is due this long after the first unsaved change.
@@ -24,8 +24,8 @@ pub struct Cadence {
 
 /// The state of checkpoint and snapshot scheduling.
 #[derive(Debug)]
-pub(super) struct Keeping {
-    cadence: Cadence,
+pub(super) struct CheckpointSchedule {
+    cadence: CheckpointPolicy,
     keeps_image: bool,
     /// True while the checkpointer is running a job.
     busy: bool,
@@ -56,12 +56,12 @@ pub(super) struct Keeping {
 const CHECKPOINT_WRITES: usize = BATCH_ROWS_MAX / 2;
 
 /// Backoff after a failed snapshot, since each attempt writes the whole state.
-const FAILED_MS: u64 = 5_000;
+const SNAPSHOT_RETRY_MS: u64 = 5_000;
 
 impl Node {
     /// See [`crate::replica::Options::keeps_image`].
     pub(crate) const fn set_keeps_image(&mut self, keeps_image: bool) {
-        self.keeping.keeps_image = keeps_image;
+        self.checkpoints.keeps_image = keeps_image;
     }
 
     /// Whether the log should be sealed when the replica is next idle.
@@ -80,13 +80,13 @@ impl Node {
 
     /// Returns the checkpointer's next job, unless a job is already running. `clock_ms` may come
     /// from any monotonic clock.
-    pub(crate) fn due(&mut self, clock_ms: u64) -> Option<Job> {
-        let keeping = &mut self.keeping;
+    pub(crate) fn next_storage_job(&mut self, clock_ms: u64) -> Option<Job> {
+        let keeping = &mut self.checkpoints;
         if keeping.busy {
             return None;
         }
         if std::mem::take(&mut keeping.failed) {
-            keeping.snapshot_at_ms = clock_ms + FAILED_MS;
+            keeping.snapshot_at_ms = clock_ms + SNAPSHOT_RETRY_MS;
         }
         let may_try = clock_ms >= keeping.snapshot_at_ms;
         let log = self.raw.raft.raft_log.store.bytes();
@@ -100,14 +100,17 @@ impl Node {
             Job::Adopt(at)
         } else if !keeping.remove.is_empty() {
             Job::Remove(std::mem::take(&mut keeping.remove))
-        } else if may_try && (self.raw.store().take_wanted() || log >= keeping.snapshot_at_bytes) {
+        } else if may_try
+            && (self.raw.store().take_snapshot_wanted() || log >= keeping.snapshot_at_bytes)
+        {
             Job::Snapshot { header: header(), state: Box::new(self.state.clone()) }
         } else if keeping.checkpoint_is_due(clock_ms, &self.state) {
             let meta = header();
             (keeping.entries, keeping.since_ms) = (0, None);
             // Always take the pending writes, so that they do not accumulate in memory.
             let changes = self.state.take_writes();
-            let (state, remembered) = (|| Box::new(self.state.clone()), self.memory.remembered());
+            let (state, remembered) =
+                (|| Box::new(self.state.clone()), self.startup_check.records_to_save());
             match (keeping.keeps_image, keeping.whole) {
                 (true, true) => Job::Checkpoint { meta, writes: Writes::All(state()), remembered },
                 (true, false) => {
@@ -121,55 +124,55 @@ impl Node {
         } else {
             return None;
         };
-        self.keeping.busy = true;
+        self.checkpoints.busy = true;
         Some(job)
     }
 
     /// Returns the milliseconds until a time-based checkpoint becomes due, if one is pending.
     pub(crate) fn due_in_ms(&self, clock_ms: u64) -> Option<u64> {
-        let due = self.keeping.since_ms? + self.keeping.cadence.checkpoint_ms;
-        (!self.keeping.busy).then(|| due.saturating_sub(clock_ms))
+        let due = self.checkpoints.since_ms? + self.checkpoints.cadence.checkpoint_ms;
+        (!self.checkpoints.busy).then(|| due.saturating_sub(clock_ms))
     }
 
     /// Saves the records about peers directly. The checkpointer must not be writing them at the
     /// same time.
-    pub(crate) fn remember(&self) {
-        if let Some(remembered) = self.memory.remembered() {
-            remembered.keep();
+    pub(crate) fn save_peer_records(&self) {
+        if let Some(remembered) = self.startup_check.records_to_save() {
+            remembered.save();
         }
     }
 
     /// Handles the result of the checkpointer's job.
-    pub(crate) fn kept(&mut self, kept: Kept) {
-        let replaced = std::mem::take(&mut self.keeping.replaced);
-        self.keeping.busy = false;
+    pub(crate) fn finish_storage_job(&mut self, kept: JobOutcome) {
+        let replaced = std::mem::take(&mut self.checkpoints.replaced);
+        self.checkpoints.busy = false;
         match kept {
-            Kept::Checkpoint { done } => self.keeping.whole = !done || replaced,
+            JobOutcome::Checkpoint { done } => self.checkpoints.whole = !done || replaced,
             // This snapshot is older than the received snapshot at which the log now starts.
-            Kept::Snapshot { .. } if replaced => (),
-            Kept::Snapshot { made, covered } => {
-                let cadence = self.keeping.cadence.snapshot_bytes;
+            JobOutcome::Snapshot { .. } if replaced => (),
+            JobOutcome::Snapshot { made, covered } => {
+                let cadence = self.checkpoints.cadence.snapshot_bytes;
                 let alone = self.is_alone();
                 let log = self.raw.mut_store();
                 if let Some(header) = made {
                     log.compact(header.at, (&header.membership).into(), alone);
-                    self.keeping.snapshot_at_bytes = cadence;
-                    self.keeping.whole &= self.keeping.keeps_image;
+                    self.checkpoints.snapshot_at_bytes = cadence;
+                    self.checkpoints.whole &= self.checkpoints.keeps_image;
                 } else {
-                    self.keeping.snapshot_at_bytes = log.bytes() + cadence;
-                    self.keeping.failed = true;
+                    self.checkpoints.snapshot_at_bytes = log.bytes() + cadence;
+                    self.checkpoints.failed = true;
                 }
                 if let Some(covered) = covered {
-                    self.keeping.remove = self.raw.mut_store().cut(covered.index);
+                    self.checkpoints.remove = self.raw.mut_store().cut(covered.index);
                 }
             }
-            Kept::Removed => (),
+            JobOutcome::Removed => (),
         }
     }
 }
 
-impl Keeping {
-    pub(super) const fn new(cadence: Cadence, image_is_current: bool) -> Self {
+impl CheckpointSchedule {
+    pub(super) const fn new(cadence: CheckpointPolicy, image_is_current: bool) -> Self {
         Self {
             cadence,
             keeps_image: true,
@@ -196,7 +199,7 @@ impl Keeping {
     }
 
     /// Makes a checkpoint due immediately.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn request_checkpoint(&mut self) {
         self.entries = self.entries.max(self.cadence.checkpoint_entries).max(1);
     }
 

@@ -16,7 +16,7 @@
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, StateRole};
 
-use super::bars::Stand;
+use super::bars::Candidacy;
 use super::{ELECTION_TICKS, HEARTBEAT_TICKS, Node, TICK_MS};
 
 /// Multipliers for the election timeout, indexed by the number of recent false timeouts. The
@@ -34,17 +34,17 @@ const FORGOTTEN_LATE_TICKS: u64 = 30_000 / TICK_MS;
 
 /// Delay before the first candidate campaigns after the leader's process exits, so that the other
 /// replicas notice the exit too. Each further candidate waits `EXIT_STAGGER_TICKS` longer.
-const OVER_TICKS: usize = 2;
-const OVER_TURN_TICKS: usize = 3;
+const EXIT_DELAY_TICKS: usize = 2;
+const EXIT_STAGGER_TICKS: usize = 3;
 
 /// Maximum duration of a leadership transfer, during which Raft accepts no proposals.
 const OFFER_TICKS_MAX: u64 = 1_000 / TICK_MS;
 
 /// The state of the adaptive election timeout.
 #[derive(Debug, Default)]
-pub(super) struct Patience {
+pub(super) struct ElectionBackoff {
     /// The number of recent false timeouts.
-    given_up: usize,
+    false_timeouts: usize,
     /// The tick of the last timeout.
     last: u64,
     /// Consecutive ticks with a leader since the last timeout or decay.
@@ -52,33 +52,33 @@ pub(super) struct Patience {
     /// Number of ticks for which the current leadership transfer has been running.
     offered: u64,
     /// The term and tick of this replica's first campaign since it last had a leader.
-    stood: Option<(u64, u64)>,
+    first_campaign: Option<(u64, u64)>,
 }
 
-impl Patience {
+impl ElectionBackoff {
     /// Returns the current multiplier for the election timeout.
     pub(super) fn stretch(&self) -> u64 {
-        STRETCHES[self.given_up.min(STRETCHES.len() - 1)]
+        STRETCHES[self.false_timeouts.min(STRETCHES.len() - 1)]
     }
 
     /// Advances by one tick. `led` is true if a leader is known.
     fn pass(&mut self, led: bool) {
         self.led = if led { self.led + 1 } else { 0 };
-        self.stood = self.stood.filter(|_| !led);
+        self.first_campaign = self.first_campaign.filter(|_| !led);
         let forgotten =
             if self.stretch() == 1 { FORGOTTEN_SOON_TICKS } else { FORGOTTEN_LATE_TICKS };
         if self.led >= forgotten {
             self.led = 0;
-            self.given_up = self.given_up.saturating_sub(1);
+            self.false_timeouts = self.false_timeouts.saturating_sub(1);
         }
     }
 
     /// Records an election timeout at `tick`. `was_false` is true if other replicas were in fact
     /// reachable.
-    fn gave_up(&mut self, tick: u64, vain: bool) {
+    fn record_timeout(&mut self, tick: u64, was_false: bool) {
         (self.last, self.led) = (tick, 0);
-        if vain {
-            self.given_up = (self.given_up + 1).min(STRETCHES.len() - 1);
+        if was_false {
+            self.false_timeouts = (self.false_timeouts + 1).min(STRETCHES.len() - 1);
         }
     }
 }
@@ -87,7 +87,7 @@ impl Node {
     /// Advances the node by one tick.
     pub(crate) fn tick(&mut self) {
         self.ticks += 1;
-        if self.listen() {
+        if self.tick_startup_check() {
             return;
         }
         self.note_acknowledged();
@@ -96,19 +96,19 @@ impl Node {
         let raft = &mut self.raw.raft;
         // A candidate resets its election timer, so also check whether a leader is known.
         let leaderless = raft.leader_id == INVALID_ID || raft.election_elapsed > ELECTION_TICKS;
-        let stand = self.bars.stand(leaderless);
-        match if self.memory.holds_back() { Stand::HoldBack } else { stand } {
-            Stand::HoldBack if raft.state != StateRole::Leader => {
+        let stand = self.bars.candidacy(leaderless);
+        match if self.startup_check.is_pending() { Candidacy::HoldBack } else { stand } {
+            Candidacy::HoldBack if raft.state != StateRole::Leader => {
                 // Hold the timer above the minimum election timeout but below this replica's own.
                 // The replica then grants votes but does not campaign.
                 raft.set_randomized_election_timeout(2 * ELECTION_TICKS - 1);
                 raft.election_elapsed = raft.election_elapsed.min(ELECTION_TICKS + 1);
             }
-            Stand::NowOrLater => {
+            Candidacy::Staggered => {
                 let turn = raft.id % (ELECTION_TICKS as u64 - 2);
                 raft.set_randomized_election_timeout(ELECTION_TICKS + 2 + turn as usize);
             }
-            Stand::HoldBack | Stand::Freely => (),
+            Candidacy::HoldBack | Candidacy::Allowed => (),
         }
     }
 
@@ -117,12 +117,12 @@ impl Node {
         let raft = &mut self.raw.raft;
         let (leads, led) = (raft.state == StateRole::Leader, raft.leader_id != INVALID_ID);
         let offers = raft.lead_transferee.is_some();
-        self.patience.offered = if offers { self.patience.offered + 1 } else { 0 };
-        if self.patience.offered > OFFER_TICKS_MAX {
+        self.election_backoff.offered = if offers { self.election_backoff.offered + 1 } else { 0 };
+        if self.election_backoff.offered > OFFER_TICKS_MAX {
             raft.abort_leader_transfer();
         }
-        self.patience.pass(led);
-        if !self.ticks.is_multiple_of(self.patience.stretch()) {
+        self.election_backoff.pass(led);
+        if !self.ticks.is_multiple_of(self.election_backoff.stretch()) {
             if leads && self.ticks.is_multiple_of(HEARTBEAT_TICKS as u64) {
                 self.raw.ping();
             }
@@ -134,17 +134,18 @@ impl Node {
             return;
         }
         let term = self.raw.raft.term;
-        if !leads && self.patience.stood.is_none_or(|(stood, _)| stood != term) {
-            self.patience.stood = Some((term, self.ticks));
+        if !leads && self.election_backoff.first_campaign.is_none_or(|(stood, _)| stood != term) {
+            self.election_backoff.first_campaign = Some((term, self.ticks));
         }
         // The timeout was false if other replicas sent messages since the last one. One sender is
         // enough if a leader existed. Without a leader, a quorum must be reachable, or a longer
         // timeout would not help.
-        let others = self.heard.values().filter(|at| **at > self.patience.last).count();
+        let others =
+            self.last_heard.values().filter(|at| **at > self.election_backoff.last).count();
         let enough = if led { 1 } else { (self.membership().voters.len() / 2).max(1) };
-        let before = self.patience.stretch();
-        self.patience.gave_up(self.ticks, others >= enough);
-        let stretch = self.patience.stretch();
+        let before = self.election_backoff.stretch();
+        self.election_backoff.record_timeout(self.ticks, others >= enough);
+        let stretch = self.election_backoff.stretch();
         if stretch > before {
             let timeout_ms = ELECTION_TICKS as u64 * TICK_MS * stretch;
             tracing::warn!(
@@ -160,23 +161,23 @@ impl Node {
     /// If that member was the leader, the election starts early: first on the voter with the lowest
     /// ID, then on the others in turn. The election follows the normal rules, so a false report has
     /// no effect while the other replicas still hear from the leader.
-    pub(crate) fn is_over(&mut self, member: u64) {
+    pub(crate) fn member_exited(&mut self, member: u64) {
         let voters = self.membership().voters;
-        let had_better_not = self.bars.any() || self.memory.holds_back();
+        let must_not_lead = self.bars.any() || self.startup_check.is_pending();
         let raft = &mut self.raw.raft;
         let is_led = raft.leader_id == member && raft.state == StateRole::Follower;
         // The report is repeated after every failed connection attempt, so handle only the first.
         if !is_led || raft.election_elapsed >= ELECTION_TICKS {
             return;
         }
-        if had_better_not {
+        if must_not_lead {
             // This replica does not campaign, but grants votes immediately.
             raft.set_randomized_election_timeout(2 * ELECTION_TICKS - 1);
             raft.election_elapsed = ELECTION_TICKS;
             return;
         }
         let before = voters.iter().filter(|id| **id != member && **id < raft.id).count();
-        let wait = (OVER_TICKS + before * OVER_TURN_TICKS).min(ELECTION_TICKS - 1);
+        let wait = (EXIT_DELAY_TICKS + before * EXIT_STAGGER_TICKS).min(ELECTION_TICKS - 1);
         raft.set_randomized_election_timeout(ELECTION_TICKS + wait);
         raft.election_elapsed = ELECTION_TICKS;
     }
@@ -191,21 +192,22 @@ impl Node {
     /// - Only the replica with the lower ID ignores the other.
     /// - A replica whose log is behind always responds.
     /// - A replica always responds from its second campaign on.
-    pub(super) fn goes_before(&self, asks: &Message) -> bool {
-        let (raft, timeout) = (&self.raw.raft, ELECTION_TICKS as u64 * self.patience.stretch());
+    pub(super) fn outranks_candidate(&self, asks: &Message) -> bool {
+        let (raft, timeout) =
+            (&self.raw.raft, ELECTION_TICKS as u64 * self.election_backoff.stretch());
         let is_first_try = |(term, tick)| term == raft.term && self.ticks < tick + timeout;
         raft.state == StateRole::PreCandidate
             && (raft.id < asks.from && asks.term == raft.term + 1)
             && (asks.log_term, asks.index)
                 <= (raft.raft_log.last_term(), raft.raft_log.last_index())
-            && self.patience.stood.is_some_and(is_first_try)
+            && self.election_backoff.first_campaign.is_some_and(is_first_try)
     }
 
     /// Whether the member sent a message within the last election timeout. Raft's own activity
     /// flags are unsuitable, because each quorum check resets them.
-    pub(super) fn is_heard(&self, id: u64) -> bool {
-        let timeout = ELECTION_TICKS as u64 * self.patience.stretch();
-        self.heard.get(&id).is_some_and(|at| self.ticks <= at + timeout)
+    pub(super) fn is_recently_active(&self, id: u64) -> bool {
+        let timeout = ELECTION_TICKS as u64 * self.election_backoff.stretch();
+        self.last_heard.get(&id).is_some_and(|at| self.ticks <= at + timeout)
     }
 }
 
@@ -214,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_gives_others_up_in_vain_becomes_patient_and_forgets_it_slowly() {
+    fn false_timeouts_stretch_the_timeout_and_decay_slowly() {
         // Leaders fail occasionally, with stable periods in between.
         check("1 wait=250 led=6 1 wait=250 led=6 1 led=6 1 led=6 1 led=6 1 wait=250");
         // Leaders fail in quick succession, each with a failed election.
@@ -234,7 +236,7 @@ mod tests {
     /// - `led=4`: four seconds with a leader
     /// - `wait=250`: asserts that the minimum election timeout is 250 ms
     fn check(story: &str) {
-        let (mut patience, mut tick) = (Patience::default(), 0);
+        let (mut patience, mut tick) = (ElectionBackoff::default(), 0);
         for word in story.split(' ') {
             let (what, number) = word.split_once('=').unwrap_or(("vain", word));
             let number: u64 = number.parse().expect("a number");
@@ -246,7 +248,7 @@ mod tests {
                 }
                 _ => (0..number).for_each(|_| {
                     tick += 10;
-                    patience.gave_up(tick, what == "vain");
+                    patience.record_timeout(tick, what == "vain");
                 }),
             }
         }

@@ -35,14 +35,14 @@ use raft::eraftpb::{Message, MessageType};
 use raft::{INVALID_ID, StateRole};
 
 use super::super::membership::Membership;
-use super::super::recall::{Others, Recall, Remembered};
+use super::super::recall::{PeerRecordStore, PeerRecords, UnsavedRecords};
 use super::{ELECTION_TICKS, Node, Output, ReplicaError, TICK_MS};
 
 /// How long to wait for peers that may be offline.
-const PATIENCE_TICKS: u64 = 2_000 / TICK_MS;
+const PEER_TIMEOUT_TICKS: u64 = 2_000 / TICK_MS;
 
 /// Interval between queries to peers that have not responded.
-const ASK_TICKS: u64 = 4;
+const QUERY_TICKS: u64 = 4;
 
 /// Interval between error logs while the replica waits for its peers.
 const COMPLAIN_TICKS: u64 = 60_000 / TICK_MS;
@@ -59,45 +59,45 @@ const TERMS_SKIPPED_MAX: u64 = 1 << 16;
 ///
 /// With `reject`, the message is instead a notice that a replica has stopped permanently: the
 /// replica in `commit_term`, or the sender if that field is 0.
-pub(super) const ASK: MessageType = MessageType::MsgCheckQuorum;
-pub(super) const ANSWER: MessageType = MessageType::MsgBeat;
+pub(super) const STARTUP_QUERY: MessageType = MessageType::MsgCheckQuorum;
+pub(super) const STARTUP_RESPONSE: MessageType = MessageType::MsgBeat;
 
 /// Whether the message announces that its own sender has stopped permanently.
-pub(crate) fn is_last_word(message: &Message) -> bool {
-    message.get_msg_type() == ASK && message.reject && message.commit_term == 0
+pub(crate) fn is_stop_notice(message: &Message) -> bool {
+    message.get_msg_type() == STARTUP_QUERY && message.reject && message.commit_term == 0
 }
 
 /// This replica's records about its peers, and the progress of its startup check.
 #[derive(Debug, Default)]
-pub(crate) struct Memory {
+pub(crate) struct StartupCheck {
     /// `None` for a replica that never has peers.
-    recall: Option<Recall>,
-    others: Others,
+    recall: Option<PeerRecordStore>,
+    others: PeerRecords,
     /// True if the directory was restored from a copy and has not been confirmed as complete.
     copied: bool,
     /// A peer whose startup query reported that its directory is a copy.
     other_copied: Option<u64>,
     /// `None` once the check has finished and the replica participates fully.
-    returning: Option<Returning>,
+    returning: Option<CheckProgress>,
 }
 
 /// The term and index of a log's last entry. A greater value means a more up-to-date log.
-type End = (u64, u64);
+type LogEnd = (u64, u64);
 
 #[derive(Debug, Default)]
-struct Returning {
+struct CheckProgress {
     /// The random ID of this process.
     start: u64,
     /// Ticks spent in the current phase.
     ticks: u64,
     /// The term and log end that each responding peer reported.
-    heard: BTreeMap<u64, (u64, End)>,
+    heard: BTreeMap<u64, (u64, LogEnd)>,
     /// The most up-to-date log end. Set once enough peers have responded.
-    best: Option<End>,
+    best: Option<LogEnd>,
 }
 
-impl Memory {
-    pub(crate) fn new(recall: Recall, others: Others, copied: bool) -> Self {
+impl StartupCheck {
+    pub(crate) fn new(recall: PeerRecordStore, others: PeerRecords, copied: bool) -> Self {
         Self { recall: Some(recall), others, copied, ..Self::default() }
     }
 
@@ -108,23 +108,23 @@ impl Memory {
         #[cfg(feature = "testkit")]
         let returns = returns
             && !steading_core::mutation::is_on(steading_core::mutation::Mutation::TrustOldDisks);
-        self.returning = returns.then(|| Returning { start, ..Returning::default() });
+        self.returning = returns.then(|| CheckProgress { start, ..CheckProgress::default() });
         returns
     }
 
     /// Whether the check still prevents this replica from campaigning.
-    pub(super) const fn holds_back(&self) -> bool {
+    pub(super) const fn is_pending(&self) -> bool {
         self.returning.is_some()
     }
 
     /// Whether `member` has stopped permanently.
-    pub(super) fn is_condemned(&self, member: u64) -> bool {
+    pub(super) fn has_stopped_permanently(&self, member: u64) -> bool {
         self.others.get(&member).is_some_and(|known| known.condemned)
     }
 
     /// Returns a replica, possibly `me`, that cannot vote because its directory was restored from a
     /// copy.
-    pub(super) fn put_back(&self, me: u64) -> Option<u64> {
+    pub(super) fn restored_replica(&self, me: u64) -> Option<u64> {
         if self.copied { Some(me) } else { self.other_copied }
     }
 
@@ -142,7 +142,7 @@ impl Memory {
     }
 
     /// Records the term of a peer's message. The peer stored that term durably before sending.
-    pub(super) fn heard(&mut self, message: &Message) {
+    pub(super) fn record_term(&mut self, message: &Message) {
         self.other_copied.take_if(|other| *other == message.from);
         // Pre-vote messages carry a future term that the sender has not stored.
         let ahead = [MessageType::MsgRequestPreVote, MessageType::MsgRequestPreVoteResponse];
@@ -153,54 +153,56 @@ impl Memory {
     }
 
     /// Returns the records to save, or `None` until the check has finished.
-    pub(super) fn remembered(&self) -> Option<Remembered> {
-        if self.holds_back() {
+    pub(super) fn records_to_save(&self) -> Option<UnsavedRecords> {
+        if self.is_pending() {
             return None;
         }
         let (others, copied) = (self.others.clone(), self.copied);
-        Some(Remembered { recall: self.recall.clone()?, others, copied })
+        Some(UnsavedRecords { recall: self.recall.clone()?, others, copied })
     }
 }
 
 impl Node {
     /// Advances the startup check by one tick. Returns true while the replica must not take part in
     /// Raft.
-    pub(super) fn listen(&mut self) -> bool {
-        let Some(mut returning) = self.memory.returning.take() else { return false };
+    pub(super) fn tick_startup_check(&mut self) -> bool {
+        let Some(mut returning) = self.startup_check.returning.take() else { return false };
         returning.ticks += 1;
         let best = match returning.best {
             Some(best) => best,
-            None if self.has_heard_enough(&returning) => self.speak(&mut returning),
+            None if self.has_enough_responses(&returning) => {
+                self.start_participating(&mut returning)
+            }
             None => {
-                self.ask(&returning);
-                self.memory.returning = Some(returning);
+                self.query_peers(&returning);
+                self.startup_check.returning = Some(returning);
                 return true;
             }
         };
         if self.raw.raft.leader_id != INVALID_ID {
             returning.ticks = 0;
         }
-        let given_up = returning.ticks > PATIENCE_TICKS && !self.memory.copied;
+        let given_up = returning.ticks > PEER_TIMEOUT_TICKS && !self.startup_check.copied;
         if self.end_of_log() >= best || given_up {
             // Save at once, so that a restart does not treat later entries as missing from a copy.
-            if std::mem::take(&mut self.memory.copied) {
-                self.remember();
+            if std::mem::take(&mut self.startup_check.copied) {
+                self.save_peer_records();
             }
         } else {
-            self.memory.returning = Some(returning);
+            self.startup_check.returning = Some(returning);
         }
         false
     }
 
-    fn has_heard_enough(&self, returning: &Returning) -> bool {
+    fn has_enough_responses(&self, returning: &CheckProgress) -> bool {
         let (membership, me) = (self.membership(), self.raw.raft.id);
         let heard = |id: &u64| returning.heard.contains_key(id);
         let nobody = voters(&membership).all(|id| id == me);
         let enough = [&membership.voters, &membership.voters_outgoing]
             .into_iter()
             .all(|voters| suffices(voters, me, heard));
-        let late = returning.ticks > PATIENCE_TICKS;
-        if late && self.memory.copied && !nobody && returning.ticks % COMPLAIN_TICKS == 1 {
+        let late = returning.ticks > PEER_TIMEOUT_TICKS;
+        if late && self.startup_check.copied && !nobody && returning.ticks % COMPLAIN_TICKS == 1 {
             let missing: Vec<u64> =
                 voters(&membership).filter(|id| *id != me && !heard(id)).collect();
             tracing::error!(
@@ -210,11 +212,11 @@ impl Node {
                  remove this coordinator and rejoin with an empty data directory"
             );
         }
-        (enough && !nobody) || (late && (nobody || !self.memory.copied))
+        (enough && !nobody) || (late && (nobody || !self.startup_check.copied))
     }
 
     /// Starts participating in Raft, and returns the most up-to-date log end that was reported.
-    fn speak(&mut self, returning: &mut Returning) -> End {
+    fn start_participating(&mut self, returning: &mut CheckProgress) -> LogEnd {
         let (membership, own) = (self.membership(), self.end_of_log());
         let raft = &mut self.raw.raft;
         let all = voters(&membership).all(|id| id == raft.id || returning.heard.contains_key(&id));
@@ -239,43 +241,46 @@ impl Node {
         if raft.vote == INVALID_ID {
             raft.vote = raft.id;
         }
-        let best = returning.heard.values().map(|(_, end)| *end).fold(own, End::max);
+        let best = returning.heard.values().map(|(_, end)| *end).fold(own, LogEnd::max);
         (returning.best, returning.ticks) = (Some(best), 0);
         best
     }
 
-    fn ask(&mut self, returning: &Returning) {
-        if returning.ticks % ASK_TICKS != 1 {
+    fn query_peers(&mut self, returning: &CheckProgress) {
+        if returning.ticks % QUERY_TICKS != 1 {
             return;
         }
         let me = self.raw.raft.id;
         for to in voters(&self.membership()) {
             if to != me && !returning.heard.contains_key(&to) {
-                self.question(to, returning.start);
+                self.send_query(to, returning.start);
             }
         }
     }
 
-    fn question(&mut self, to: u64, start: u64) {
-        let mut question = self.letter(ASK, to);
+    fn send_query(&mut self, to: u64, start: u64) {
+        let mut question = self.new_message(STARTUP_QUERY, to);
         question.context = Bytes::copy_from_slice(&start.to_le_bytes());
-        question.request_snapshot = u64::from(self.memory.copied);
+        question.request_snapshot = u64::from(self.startup_check.copied);
         self.raw.raft.msgs.push(question);
     }
 
     /// Whether messages from `member` must be ignored. During the check, an unknown sender is also
     /// queried, because it may know more than the recorded voters.
-    pub(super) fn is_deaf_to(&mut self, member: u64) -> bool {
-        let silent = self.memory.returning.as_ref().filter(|returning| returning.best.is_none());
-        let Some(returning) = silent else { return self.memory.is_condemned(member) };
+    pub(super) fn should_ignore(&mut self, member: u64) -> bool {
+        let silent =
+            self.startup_check.returning.as_ref().filter(|returning| returning.best.is_none());
+        let Some(returning) = silent else {
+            return self.startup_check.has_stopped_permanently(member);
+        };
         if !returning.heard.contains_key(&member) {
-            self.question(member, returning.start);
+            self.send_query(member, returning.start);
         }
         true
     }
 
     /// Handles a peer's startup query, or a notice that a replica has stopped permanently.
-    pub(super) fn asked(&mut self, question: Message) {
+    pub(super) fn handle_query(&mut self, question: Message) {
         let from = question.from;
         if question.reject {
             if question.commit_term == self.raw.raft.id {
@@ -283,27 +288,27 @@ impl Node {
                 return;
             }
             let from = if question.commit_term == 0 { from } else { question.commit_term };
-            if self.memory.is_condemned(from) {
+            if self.startup_check.has_stopped_permanently(from) {
                 return;
             }
             tracing::error!(
                 replica = from,
                 "a coordinator has stopped permanently: see its log, and remove it from the cluster"
             );
-            self.memory.others.entry(from).or_default().condemned = true;
-            self.memory.other_copied.take_if(|other| *other == from);
-            return self.keeping.hurry();
+            self.startup_check.others.entry(from).or_default().condemned = true;
+            self.startup_check.other_copied.take_if(|other| *other == from);
+            return self.checkpoints.request_checkpoint();
         }
         if question.request_snapshot != 0 {
-            self.memory.other_copied = Some(from);
+            self.startup_check.other_copied = Some(from);
         }
-        let known = self.memory.others.get(&from).copied().unwrap_or_default();
-        let mut answer = self.letter(ANSWER, from);
+        let known = self.startup_check.others.get(&from).copied().unwrap_or_default();
+        let mut answer = self.new_message(STARTUP_RESPONSE, from);
         (answer.commit_term, answer.reject_hint) = (known.term, known.index);
         answer.reject = known.condemned;
         answer.context = question.context;
         self.raw.raft.msgs.push(answer);
-        self.tell_of_stopped(from);
+        self.send_stop_notices(from);
     }
 
     /// Periodically repeats the stop notices to the leader and to the stopped replicas themselves.
@@ -316,15 +321,15 @@ impl Node {
         let (leader, me) = (self.raw.raft.leader_id, self.raw.raft.id);
         let leader = Some(leader).filter(|id| ![INVALID_ID, me].contains(id));
         for to in self.stopped_voters().into_iter().chain(leader) {
-            self.tell_of_stopped(to);
+            self.send_stop_notices(to);
         }
     }
 
     /// Sends `to` a notice for each permanently stopped voter, in case it missed the original
     /// notices.
-    fn tell_of_stopped(&mut self, to: u64) {
+    fn send_stop_notices(&mut self, to: u64) {
         for id in self.stopped_voters() {
-            let mut word = self.letter(ASK, to);
+            let mut word = self.new_message(STARTUP_QUERY, to);
             (word.reject, word.commit_term) = (true, id);
             self.raw.raft.msgs.push(word);
         }
@@ -332,14 +337,14 @@ impl Node {
 
     fn stopped_voters(&self) -> Vec<u64> {
         let conf = self.raw.raft.prs().conf();
-        self.memory.stopped().filter(|id| conf.voters().contains(*id)).collect()
+        self.startup_check.stopped().filter(|id| conf.voters().contains(*id)).collect()
     }
 
     /// Handles the response to a startup query, and fails the node if the response proves data
     /// loss.
-    pub(super) fn answered(&mut self, answer: &Message) {
+    pub(super) fn handle_response(&mut self, answer: &Message) {
         let (from, term, (_, last)) = (answer.from, self.raw.raft.term, self.end_of_log());
-        let Some(returning) = &mut self.memory.returning else { return };
+        let Some(returning) = &mut self.startup_check.returning else { return };
         if returning.best.is_some() || answer.context[..] != returning.start.to_le_bytes() {
             return;
         }
@@ -358,7 +363,7 @@ impl Node {
                 "coordinator {from} saw this coordinator in term {had}, but the local disk \
                  records only term {term}"
             )
-        } else if self.memory.copied && answer.commit > last {
+        } else if self.startup_check.copied && answer.commit > last {
             let commit = answer.commit;
             format!(
                 "the data directory was restored from a copy that ends at entry {last}, but the \
@@ -370,7 +375,7 @@ impl Node {
         self.failed = Some(ReplicaError::Forgot { what });
     }
 
-    fn letter(&self, kind: MessageType, to: u64) -> Message {
+    fn new_message(&self, kind: MessageType, to: u64) -> Message {
         let mut letter = Message::default();
         letter.set_msg_type(kind);
         (letter.from, letter.to, letter.term) = (self.raw.raft.id, to, self.raw.raft.term);
@@ -380,7 +385,7 @@ impl Node {
     }
 
     /// Returns the end of the log on disk.
-    fn end_of_log(&self) -> End {
+    fn end_of_log(&self) -> LogEnd {
         let last = self.raw.store().last();
         (last.term, last.index)
     }
@@ -392,7 +397,7 @@ impl Node {
             return;
         }
         for (id, progress) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
-            let known = self.memory.others.entry(*id).or_default();
+            let known = self.startup_check.others.entry(*id).or_default();
             known.index = known.index.max(progress.matched.min(raft.raft_log.committed));
         }
     }
@@ -412,15 +417,19 @@ impl Node {
 
     /// If `error` means data loss, records that this replica must never start again, and notifies
     /// the other voters.
-    pub(super) fn condemn(&mut self, error: &ReplicaError, output: &mut Output) {
+    pub(super) fn stop_permanently(&mut self, error: &ReplicaError, output: &mut Output) {
         let (ReplicaError::Forgot { .. } | ReplicaError::Lost { .. }) = error else { return };
-        let written = self.memory.recall.as_ref().map(|recall| recall.condemn(&error.to_string()));
+        let written = self
+            .startup_check
+            .recall
+            .as_ref()
+            .map(|recall| recall.write_verdict(&error.to_string()));
         if let Some(Err(error)) = written {
             tracing::error!(%error, "cannot record that this coordinator has stopped permanently");
         }
         let me = self.raw.raft.id;
         let last_words = voters(&self.membership()).filter(|id| *id != me).map(|to| {
-            let mut word = self.letter(ASK, to);
+            let mut word = self.new_message(STARTUP_QUERY, to);
             word.reject = true;
             word
         });
@@ -456,7 +465,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn enough_is_one_of_every_majority() {
+    fn responses_must_intersect_every_majority() {
         for (voters, enough) in [(1, 0), (2, 1), (3, 2), (4, 2), (5, 3), (7, 4)] {
             let all: Vec<u64> = (1..=voters).collect();
             for heard in 0..voters {

@@ -9,13 +9,13 @@ use steading_model::Timestamp;
 use steading_model::codec::Encode;
 use tokio::sync::oneshot;
 
-use super::super::identity::{Identity, Joined};
+use super::super::identity::{Identity, ReplicaIds};
 use super::super::membership::Membership;
 use super::super::open::StartError;
-use super::super::policy::{Change, as_seen, due, may_leave, to_raft};
+use super::super::policy::{Change, build_view, may_leave, next_change, to_raft};
 use super::super::snapshot::{self, Header};
 use super::super::testkit::Layout;
-use super::super::wal::{Position, Promise, Wal, WalOptions};
+use super::super::wal::{Position, SavedHardState, Wal, WalOptions};
 use super::Member;
 
 /// The position at which a simulated cluster's log starts, after a snapshot that every founding
@@ -24,7 +24,7 @@ const GENESIS: Position = Position { index: 2, term: 1 };
 
 /// The kind of membership action that a leader took.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kept {
+pub enum MembershipAction {
     Learner,
     LearnerLeft,
     Voters,
@@ -82,8 +82,8 @@ impl Member {
     }
 
     /// Returns the identity for a member that joins the simulated cluster.
-    pub fn joined(replica_id: u64, storage_id: String) -> Joined {
-        Joined { cluster_id: Identity::first(names(0)).cluster_id, replica_id, storage_id }
+    pub fn joined(replica_id: u64, storage_id: String) -> ReplicaIds {
+        ReplicaIds { cluster_id: Identity::first(names(0)).cluster_id, replica_id, storage_id }
     }
 
     /// Creates the directory of the founding member `id`, as if all `voters` had joined the cluster
@@ -101,7 +101,7 @@ impl Member {
             frame_bytes: layout.frame_bytes,
             background: false,
         };
-        let promise = Promise { term: GENESIS.term, vote: 0, commit: GENESIS.index };
+        let hard_state = SavedHardState { term: GENESIS.term, vote: 0, commit: GENESIS.index };
         let snapshots = layout.dir.join("snapshots");
         for dir in [&layout.dir, &snapshots] {
             let failed = |source| StartError::Io { path: dir.clone(), source };
@@ -112,13 +112,13 @@ impl Member {
         let (chain, hashed_by) = (state.chain(), level);
         let header = Header { at: GENESIS, membership, chain, hashed_by };
         snapshot::write(&*layout.vfs, &snapshots, &header, &state)?;
-        Wal::create(Arc::clone(&layout.vfs), options, GENESIS, promise)?;
+        Wal::create(Arc::clone(&layout.vfs), options, GENESIS, hard_state)?;
         Ok(identity.store(&*layout.vfs, &layout.dir)?)
     }
 
     /// Makes the member behave like a version that supports at most this feature level. Returns
     /// false if the cluster is already at a higher level.
-    pub fn know(&mut self, level: u32) -> bool {
+    pub fn set_supported_level(&mut self, level: u32) -> bool {
         self.node.set_known_level(level).is_ok()
     }
 
@@ -131,7 +131,7 @@ impl Member {
     }
 
     /// Proposes the next membership change, if this member is the leader and a change is needed.
-    pub fn keep_group(&mut self) -> Option<Kept> {
+    pub fn reconcile_membership(&mut self) -> Option<MembershipAction> {
         let pending = self.change.as_mut().map(oneshot::Receiver::try_recv);
         if matches!(pending, Some(Err(oneshot::error::TryRecvError::Empty))) {
             return None;
@@ -139,17 +139,17 @@ impl Member {
         self.change = None;
         let status = self.node.status();
         let leader = status.standing.leader.filter(|_| status.standing.leads)?;
-        let group = as_seen(leader, status, self.node.state(), &BTreeSet::new());
-        let change = due(&group)?;
+        let group = build_view(leader, status, self.node.state(), &BTreeSet::new());
+        let change = next_change(&group)?;
         let kept = match &change {
             Change::Transfer(to) => {
                 self.node.transfer(Some(*to));
-                return Some(Kept::HandedOver);
+                return Some(MembershipAction::HandedOver);
             }
-            Change::AddLearner(_) => Kept::Learner,
-            Change::RemoveLearner(_) => Kept::LearnerLeft,
-            Change::Voters { .. } => Kept::Voters,
-            Change::LeaveJoint => Kept::JointLeft,
+            Change::AddLearner(_) => MembershipAction::Learner,
+            Change::RemoveLearner(_) => MembershipAction::LearnerLeft,
+            Change::Voters { .. } => MembershipAction::Voters,
+            Change::LeaveJoint => MembershipAction::JointLeft,
         };
         let (ended, answer) = oneshot::channel();
         self.change = Some(answer);
@@ -163,7 +163,7 @@ impl Member {
         let Some(leader) = status.standing.leader.filter(|_| status.standing.leads) else {
             return false;
         };
-        may_leave(&as_seen(leader, status, self.node.state(), &BTreeSet::new()), replica)
+        may_leave(&build_view(leader, status, self.node.state(), &BTreeSet::new()), replica)
     }
 
     /// Whether the member has finished its startup check and participates fully.

@@ -17,20 +17,22 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::{options, register};
-use crate::replica::{Joined, ProposeError, Replica, ReplicaThread, Shipped, Started};
+use crate::replica::{
+    ProposeError, Replica, ReplicaIds, ReplicaThread, SnapshotOutcome, StartedReplica,
+};
 
 /// Timeout for every wait in these tests.
-const PATIENCE: Duration = Duration::from_secs(60);
-const LOOK_PERIOD: Duration = Duration::from_millis(10);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn three_replicas_go_on_when_the_leader_is_lost_and_take_it_back() {
+async fn cluster_survives_leader_loss_and_the_old_leader_rejoins() {
     let root = tempfile::tempdir().unwrap();
-    let (mut group, first) = Group::found(root.path());
+    let (mut group, first) = TestCluster::found(root.path());
     let one = register(&first, "one").await;
     group.become_three(root.path()).await;
     register(&first, "two").await;
-    group.knows(3, "two").await;
+    group.wait_for_agent(3, "two").await;
     let follower = group.replica(2);
     assert_eq!(follower.read_barrier().await, Err(ProposeError::NotLeader));
     register(&first, "seen").await;
@@ -47,21 +49,21 @@ async fn three_replicas_go_on_when_the_leader_is_lost_and_take_it_back() {
     register(&heir, "three").await;
 
     group.start(1, &root.path().join("1"), None);
-    group.knows(1, "three").await;
+    group.wait_for_agent(1, "three").await;
     let now = group.replica(1);
     assert_eq!(now.propose(super::agent_named("late")).await, Err(ProposeError::NotLeader));
     group.hand_over_to(1).await;
     register(&now, "four").await;
-    group.knows(2, "four").await;
+    group.wait_for_agent(2, "four").await;
     assert_eq!(group.replica(2).view().chain(), now.view().chain());
     group.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_one_of_a_group_leads_also_after_a_restart() {
+async fn last_remaining_voter_leads_after_a_restart() {
     let root = tempfile::tempdir().unwrap();
     let dir = root.path().join("1");
-    let (mut group, first) = Group::found(root.path());
+    let (mut group, first) = TestCluster::found(root.path());
     register(&first, "one").await;
     group.become_three(root.path()).await;
     // After this restart, the replica's image records three voters.
@@ -76,36 +78,36 @@ async fn the_last_one_of_a_group_leads_also_after_a_restart() {
     group.stop(1).await;
     group.start(1, &dir, None);
     let alone = group.replica(1);
-    let mut standing = alone.standing();
-    let leads = tokio::time::timeout(PATIENCE, standing.wait_for(|now| now.leads)).await;
+    let mut standing = alone.raft_status();
+    let leads = tokio::time::timeout(TIMEOUT, standing.wait_for(|now| now.leads)).await;
     leads.expect("it leads").unwrap();
     register(&alone, "two").await;
     group.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_fell_behind_takes_the_snapshot_also_after_a_restart() {
+async fn lagging_replica_installs_snapshot_and_survives_restart() {
     let root = tempfile::tempdir().unwrap();
-    let (mut group, first) = Group::found(root.path());
+    let (mut group, first) = TestCluster::found(root.path());
     register(&first, "one").await;
     let dir = root.path().join("2");
     let joined = group.joined(2);
     group.start(2, &dir, Some(joined.clone()));
     first.change_membership(add_learner(2)).await.unwrap();
-    group.knows(2, "one").await;
+    group.wait_for_agent(2, "one").await;
     group.stop(2).await;
 
     for number in 0..300 {
         register(&first, &format!("agent-{number}")).await;
     }
     group.start(2, &dir, Some(joined.clone()));
-    group.knows(2, "agent-299").await;
+    group.wait_for_agent(2, "agent-299").await;
     register(&first, "last").await;
-    group.knows(2, "last").await;
+    group.wait_for_agent(2, "last").await;
     group.stop(2).await;
 
     group.start(2, &dir, Some(joined));
-    group.knows(2, "last").await;
+    group.wait_for_agent(2, "last").await;
     assert_eq!(group.replica(2).view().chain(), first.view().chain());
     // The directory cannot be reused under another replica ID.
     group.stop(2).await;
@@ -115,9 +117,9 @@ async fn one_that_fell_behind_takes_the_snapshot_also_after_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_is_cut_off_comes_again_and_leaves_nothing_behind() {
+async fn truncated_snapshot_is_resent_and_leaves_no_files() {
     let root = tempfile::tempdir().unwrap();
-    let (mut group, first) = Group::found(root.path());
+    let (mut group, first) = TestCluster::found(root.path());
     for number in 0..300 {
         register(&first, &format!("agent-{number}")).await;
     }
@@ -125,31 +127,31 @@ async fn a_snapshot_that_is_cut_off_comes_again_and_leaves_nothing_behind() {
     let dir = root.path().join("2");
     group.start(2, &dir, Some(group.joined(2)));
     first.change_membership(add_learner(2)).await.unwrap();
-    group.knows(2, "agent-299").await;
+    group.wait_for_agent(2, "agent-299").await;
     assert_eq!(group.cuts.load(Ordering::Relaxed), 0, "it was cut off twice");
     register(&first, "last").await;
-    group.knows(2, "last").await;
+    group.wait_for_agent(2, "last").await;
     assert_eq!(group.replica(2).view().chain(), first.view().chain());
     let left = || {
         let left = std::fs::read_dir(dir.join("snapshots")).unwrap();
         left.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect::<Vec<_>>()
     };
     // A received snapshot gets its final name shortly after it is applied.
-    let mut looks = tokio::time::interval(LOOK_PERIOD);
+    let mut looks = tokio::time::interval(POLL_INTERVAL);
     let settled = async {
         while left().iter().any(|name| !name.ends_with(".snap")) {
             looks.tick().await;
         }
     };
-    let settled = tokio::time::timeout(PATIENCE, settled).await;
+    let settled = tokio::time::timeout(TIMEOUT, settled).await;
     assert!(settled.is_ok() && left().len() <= 2, "{:?}", left());
     group.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_rotted_is_made_anew_for_who_needs_it() {
+async fn corrupt_snapshot_is_recreated_for_a_follower() {
     let root = tempfile::tempdir().unwrap();
-    let (mut group, first) = Group::found(root.path());
+    let (mut group, first) = TestCluster::found(root.path());
     for number in 0..300 {
         register(&first, &format!("agent-{number}")).await;
     }
@@ -157,7 +159,7 @@ async fn a_snapshot_that_rotted_is_made_anew_for_who_needs_it() {
         first.change_membership(add_learner(id)).await.unwrap();
     }
     group.start(2, &root.path().join("2"), Some(group.joined(2)));
-    group.knows(2, "agent-299").await;
+    group.wait_for_agent(2, "agent-299").await;
     // Corrupt the snapshots. No later write triggers a new snapshot by itself.
     for snapshot in std::fs::read_dir(root.path().join("1/snapshots")).unwrap() {
         let path = snapshot.unwrap().path();
@@ -167,14 +169,14 @@ async fn a_snapshot_that_rotted_is_made_anew_for_who_needs_it() {
         std::fs::write(&path, bytes).unwrap();
     }
     group.start(3, &root.path().join("3"), Some(group.joined(3)));
-    group.knows(3, "agent-299").await;
+    group.wait_for_agent(3, "agent-299").await;
     assert_eq!(group.replica(3).view().chain(), first.view().chain());
     group.stop_all().await;
 }
 
 /// A test cluster: the replicas by ID, and the tasks that deliver their messages.
 #[derive(Default)]
-struct Group {
+struct TestCluster {
     /// The number of upcoming snapshot transfers to truncate.
     cuts: Arc<AtomicUsize>,
     members: Arc<Mutex<BTreeMap<u64, Replica>>>,
@@ -182,7 +184,7 @@ struct Group {
     carriers: JoinSet<()>,
 }
 
-impl Group {
+impl TestCluster {
     /// Creates a cluster with a single replica.
     fn found(root: &Path) -> (Self, Replica) {
         let mut group = Self::default();
@@ -198,7 +200,7 @@ impl Group {
             let joined = self.joined(id);
             self.start(id, &root.join(id.to_string()), Some(joined));
             first.change_membership(add_learner(id)).await.unwrap();
-            self.knows(id, "one").await;
+            self.wait_for_agent(id, "one").await;
         }
         // Promote both at once, so that the cluster never has exactly two voters.
         first.change_membership(make_voters(&[2, 3])).await.unwrap();
@@ -209,12 +211,13 @@ impl Group {
         }
     }
 
-    fn start(&mut self, id: u64, dir: &Path, joined: Option<Joined>) {
+    fn start(&mut self, id: u64, dir: &Path, joined: Option<ReplicaIds>) {
         self.start_with(id, options_of(dir, joined));
     }
 
     fn start_with(&mut self, id: u64, options: super::Options) {
-        let Started { replica, thread, notices: _, outbound } = Replica::start(options).unwrap();
+        let StartedReplica { replica, thread, notices: _, outbound } =
+            Replica::start(options).unwrap();
         assert_eq!(replica.id(), id);
         self.members.lock().unwrap().insert(id, replica.clone());
         self.threads.insert(id, thread);
@@ -222,17 +225,17 @@ impl Group {
         self.carriers.spawn(carry(replica, outbound, members, cuts));
     }
 
-    fn joined(&self, replica_id: u64) -> Joined {
+    fn joined(&self, replica_id: u64) -> ReplicaIds {
         let first = self.replica(1);
         let cluster_id = first.cluster_id().to_owned();
-        Joined { cluster_id, replica_id, storage_id: format!("{replica_id:032x}") }
+        ReplicaIds { cluster_id, replica_id, storage_id: format!("{replica_id:032x}") }
     }
 
     fn replica(&self, id: u64) -> Replica {
         self.members.lock().unwrap()[&id].clone()
     }
 
-    async fn knows(&self, id: u64, agent: &str) {
+    async fn wait_for_agent(&self, id: u64, agent: &str) {
         let replica = self.replica(id);
         let mut changes = replica.changes();
         changes.wait_for(|_| replica.view().agent_by_name(agent).is_some()).await.unwrap();
@@ -240,11 +243,12 @@ impl Group {
 
     /// Waits until one of `ids` is the leader, and returns its ID.
     async fn leader_of(&self, ids: &[u64]) -> u64 {
-        let mut standing = self.replica(ids[0]).standing();
+        let mut standing = self.replica(ids[0]).raft_status();
         loop {
-            let led = |now: &super::super::Standing| now.leader.is_some_and(|id| ids.contains(&id));
+            let led =
+                |now: &super::super::RaftStatus| now.leader.is_some_and(|id| ids.contains(&id));
             let leader = standing.wait_for(led).await.unwrap().leader.unwrap();
-            let mut its = self.replica(leader).standing();
+            let mut its = self.replica(leader).raft_status();
             let decided = its.wait_for(|now| now.leads || now.leader != Some(leader));
             if decided.await.unwrap().leads {
                 return leader;
@@ -269,7 +273,7 @@ impl Group {
                 let _ = self.replica(leader).transfer(Some(id)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, hand_over).await.expect("it takes the lead");
+        tokio::time::timeout(TIMEOUT, hand_over).await.expect("it takes the lead");
     }
 
     async fn stop(&mut self, id: u64) {
@@ -302,7 +306,7 @@ async fn carry(
                 let index = message.get_snapshot().get_metadata().index;
                 let shipped = match member {
                     Some(member) => ship(&from, &member, message, &cuts).await,
-                    None => Shipped::Lost,
+                    None => SnapshotOutcome::Lost,
                 };
                 from.report_snapshot(to, index, shipped).await;
             } else if member.is_none_or(|member| member.step(message).is_err()) {
@@ -312,26 +316,31 @@ async fn carry(
     }
 }
 
-async fn ship(from: &Replica, to: &Replica, message: Message, cuts: &AtomicUsize) -> Shipped {
+async fn ship(
+    from: &Replica,
+    to: &Replica,
+    message: Message,
+    cuts: &AtomicUsize,
+) -> SnapshotOutcome {
     let index = message.get_snapshot().get_metadata().index;
     let (Ok(mut file), Ok(mut incoming)) = (from.open_snapshot(index), to.incoming_snapshot())
     else {
-        return Shipped::Lost;
+        return SnapshotOutcome::Lost;
     };
     let less = |left: usize| left.checked_sub(1);
     if cuts.try_update(Ordering::Relaxed, Ordering::Relaxed, less).is_ok() {
         let half = file.metadata().unwrap().len() / 2;
         std::io::copy(&mut file.take(half), &mut incoming).unwrap();
-        return Shipped::Lost;
+        return SnapshotOutcome::Lost;
     }
     std::io::copy(&mut file, &mut incoming).unwrap();
     match to.install_snapshot(incoming, message).await {
-        Ok(()) => Shipped::Taken,
-        Err(_) => Shipped::Refused,
+        Ok(()) => SnapshotOutcome::Accepted,
+        Err(_) => SnapshotOutcome::Refused,
     }
 }
 
-fn options_of(dir: &Path, joined: Option<Joined>) -> super::Options {
+fn options_of(dir: &Path, joined: Option<ReplicaIds>) -> super::Options {
     super::Options { join: joined, ..options(dir) }
 }
 

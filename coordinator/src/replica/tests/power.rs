@@ -17,31 +17,31 @@ use steading_model::codec::Encode;
 use tokio::sync::oneshot;
 
 use crate::replica::image_memory::MemStore;
-use crate::replica::keeper::{Job, Keeper};
+use crate::replica::keeper::{Checkpointer, Job};
 use crate::replica::membership::Membership;
-use crate::replica::node::{ELECTION_TICKS, Node, Output, Staged};
-use crate::replica::open::{Opened, Place, open};
+use crate::replica::node::{ELECTION_TICKS, Node, Output, StagedSnapshot};
+use crate::replica::open::{OpenParams, Opened, open};
 use crate::replica::sim_fs::{Dice, Faults, SimFs};
 use crate::replica::vfs::{Vfs, read_all};
 use crate::replica::wal::Position;
-use crate::replica::{Cadence, Joined, ProposeError, ReplicaError, snapshot};
+use crate::replica::{CheckpointPolicy, ProposeError, ReplicaError, ReplicaIds, snapshot};
 
 const CLUSTER: &str = "07070707070707070707070707070707";
 
-const STORIES: u64 = 60;
+const SCENARIOS: u64 = 60;
 
 const STEPS: u32 = 2000;
 
 #[test]
-fn what_was_acknowledged_survives_power_cuts_of_any_members() {
-    let mut seen = Seen::default();
-    for seed in 1..=STORIES {
-        let story = Story::run(seed, STEPS);
-        seen.acknowledged += story.acknowledged.len();
-        seen.cuts += story.seen.cuts;
-        seen.snapshots += story.seen.snapshots;
-        seen.leaders += story.leaders.len();
-        seen.failures += story.seen.failures;
+fn acknowledged_proposals_survive_power_failures() {
+    let mut seen = FaultCounts::default();
+    for seed in 1..=SCENARIOS {
+        let scenario = Scenario::run(seed, STEPS);
+        seen.acknowledged += scenario.acknowledged.len();
+        seen.cuts += scenario.seen.cuts;
+        seen.snapshots += scenario.seen.snapshots;
+        seen.leaders += scenario.leaders.len();
+        seen.failures += scenario.seen.failures;
     }
     // Check that the simulation actually exercised the faults.
     assert!(seen.acknowledged > 500 && seen.cuts > 300, "{seen:?}");
@@ -50,7 +50,7 @@ fn what_was_acknowledged_survives_power_cuts_of_any_members() {
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct FaultCounts {
     acknowledged: usize,
     cuts: usize,
     snapshots: usize,
@@ -64,7 +64,7 @@ type Answer = oneshot::Receiver<Result<Vec<Effect>, ProposeError>>;
 struct Member {
     fs: SimFs,
     store: MemStore,
-    live: Option<(Node, Keeper)>,
+    live: Option<(Node, Checkpointer)>,
     /// The checkpointer's current job.
     job: Option<Job>,
     /// The number of disk errors already accounted for.
@@ -74,7 +74,7 @@ struct Member {
     group: Option<(u64, Membership)>,
 }
 
-struct Story {
+struct Scenario {
     seed: u64,
     dice: Dice,
     clock_ms: u64,
@@ -87,22 +87,22 @@ struct Story {
     /// The leader of each term, which must be unique.
     leaders: BTreeMap<u64, u64>,
     calm: bool,
-    seen: Seen,
+    seen: FaultCounts,
 }
 
-impl Story {
+impl Scenario {
     fn run(seed: u64, steps: u32) -> Self {
-        let mut story = Self::begin(seed);
+        let mut scenario = Self::begin(seed);
         for _ in 0..steps {
-            story.step();
+            scenario.step();
         }
-        story.settle();
-        story
+        scenario.settle();
+        scenario
     }
 
     fn begin(seed: u64) -> Self {
         let members = (1..=4).map(|id| (id, Member::default())).collect();
-        let mut story = Self {
+        let mut scenario = Self {
             seed,
             dice: Dice::new(seed),
             clock_ms: 0,
@@ -113,12 +113,12 @@ impl Story {
             chains: BTreeMap::new(),
             leaders: BTreeMap::new(),
             calm: false,
-            seen: Seen::default(),
+            seen: FaultCounts::default(),
         };
         for id in 1..=4 {
-            story.start(id);
+            scenario.start(id);
         }
-        story
+        scenario
     }
 
     fn step(&mut self) {
@@ -308,8 +308,8 @@ impl Story {
         let Some((node, keeper)) = &mut member.live else { return };
         // A job spans two calls, so that other events can occur while it runs.
         match member.job.take() {
-            Some(job) => node.kept(keeper.run(job)),
-            None => member.job = node.due(clock_ms),
+            Some(job) => node.finish_storage_job(keeper.run(job)),
+            None => member.job = node.next_storage_job(clock_ms),
         }
     }
 
@@ -331,18 +331,22 @@ impl Story {
             member.fs.power_cycle(&mut self.dice);
             self.seen.cuts += 1;
         }
-        let joined = Joined {
+        let joined = ReplicaIds {
             cluster_id: CLUSTER.to_owned(),
             replica_id: id,
             storage_id: format!("{id:032x}"),
         };
-        let place = Place {
+        let place = OpenParams {
             vfs: Arc::new(member.fs.clone()),
             dir: dir(),
             segment_bytes: 2 << 10,
             frame_bytes: 512,
             background: false,
-            cadence: Cadence { checkpoint_entries: 7, checkpoint_ms: 500, snapshot_bytes: 1500 },
+            cadence: CheckpointPolicy {
+                checkpoint_entries: 7,
+                checkpoint_ms: 500,
+                snapshot_bytes: 1500,
+            },
             join: (id != 1).then_some(joined),
             recalls: false,
         };
@@ -453,14 +457,14 @@ fn changes(all: &[(u64, ConfChangeType)]) -> ConfChangeV2 {
     change
 }
 
-fn receive(fs: &SimFs, bytes: &[u8], at: Position) -> Option<Staged> {
+fn receive(fs: &SimFs, bytes: &[u8], at: Position) -> Option<StagedSnapshot> {
     let snapshots = dir().join("snapshots");
     let incoming = snapshots.join(format!("0{}", snapshot::INCOMING));
     let mut file = fs.create(&incoming).ok()?;
     file.write_at(0, bytes).ok()?;
     file.sync_all().ok()?;
     let (header, state) = snapshot::stage(fs, &snapshots, &incoming, at).ok()?;
-    Some(Staged { header, state })
+    Some(StagedSnapshot { header, state })
 }
 
 fn dir() -> PathBuf {

@@ -10,23 +10,23 @@ use crate::replica::open::{StartError, read_snapshot};
 use crate::replica::sim_fs::SimFs;
 use crate::replica::snapshot::{self, Header};
 use crate::replica::vfs::{RealFs, Vfs as _};
-use crate::replica::wal::{Position, Promise, Recovered};
+use crate::replica::wal::{Position, Recovered, SavedHardState};
 
 /// The log is truncated up to the older of the two kept snapshots, so that snapshot must be intact.
 #[test]
-fn a_snapshot_that_rotted_is_not_what_the_log_reaches_back_to() {
+fn log_is_never_truncated_up_to_a_corrupt_snapshot() {
     let fs = disk();
     let paths: Vec<PathBuf> = [5, 7, 9].map(|index| write(&fs, index)).to_vec();
-    rot(&fs, &paths[1]);
+    corrupt(&fs, &paths[1]);
     assert_eq!(snapshot::prune(&fs, dir(), at(9)).unwrap(), Some(at(5)));
     assert_eq!(kept(&fs), [9, 5]);
 
-    rot(&fs, &paths[0]);
+    corrupt(&fs, &paths[0]);
     write(&fs, 11);
     assert_eq!(snapshot::prune(&fs, dir(), at(11)).unwrap(), Some(at(9)));
-    rot(&fs, &paths[2]);
+    corrupt(&fs, &paths[2]);
     write(&fs, 13);
-    rot(&fs, &dir().join(format!("{:016}-{:08}.snap", 11, 1)));
+    corrupt(&fs, &dir().join(format!("{:016}-{:08}.snap", 11, 1)));
     assert_eq!(snapshot::prune(&fs, dir(), at(13)).unwrap(), None, "then the log is not cut");
     assert_eq!(kept(&fs), [13]);
 }
@@ -49,11 +49,11 @@ fn a_snapshot_that_cannot_be_read_now_is_not_removed() {
 /// Only the first replica may start from an empty state at the genesis position. Any other replica
 /// would become a second cluster with the same ID.
 #[test]
-fn only_the_founder_goes_back_to_the_beginning() {
+fn only_the_first_replica_may_start_from_genesis() {
     let fs = disk();
     let base = at(1);
-    let promise = Promise { term: 1, vote: 0, commit: 1 };
-    let recovered = Recovered { base, entries: Vec::new(), promise, torn: false };
+    let hard_state = SavedHardState { term: 1, vote: 0, commit: 1 };
+    let recovered = Recovered { base, entries: Vec::new(), hard_state, torn: false };
     let founder = Identity::first([7; 32]);
     let (meta, state) = read_snapshot(&fs, dir(), &recovered, &founder).unwrap();
     assert_eq!((meta.membership, state.chain()), (Membership::single(1), State::default().chain()));
@@ -83,7 +83,7 @@ fn write(fs: &SimFs, index: u64) -> PathBuf {
     snapshot::write(fs, dir(), &header, &state).unwrap()
 }
 
-fn rot(fs: &SimFs, path: &Path) {
+fn corrupt(fs: &SimFs, path: &Path) {
     fs.damage(path, |bytes| *bytes.last_mut().unwrap() ^= 1);
 }
 

@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use steading_model::Timestamp;
 
-use crate::replica::Cadence;
+use crate::replica::CheckpointPolicy;
 use crate::replica::node::{ELECTION_TICKS, TICK_MS};
 use crate::replica::sim_fs::{Dice, SimFs};
-use crate::replica::sim_member::{Letter, Member};
+use crate::replica::sim_member::{Member, SimMessage};
 use crate::replica::testkit::{Layout, MemStore};
 
 const MEMBERS: [u64; 3] = [1, 2, 3];
@@ -19,7 +19,7 @@ const SEEDS: u64 = 4;
 const SECOND: u64 = 1_000 / TICK_MS;
 
 #[test]
-fn a_group_that_is_always_late_keeps_a_leader_all_the_same() {
+fn cluster_with_constant_delays_keeps_a_leader() {
     // Arguments: the one-way delay in milliseconds, and the longest allowed time without a commit
     // in seconds.
     check(0..=0, 1);
@@ -33,7 +33,7 @@ fn a_group_that_is_always_late_keeps_a_leader_all_the_same() {
 fn check(late_ms: RangeInclusive<u64>, seconds_max: u64) {
     let mut longest = 0;
     for seed in 1..=SEEDS {
-        let mut group = Group::found(seed, &late_ms);
+        let mut group = DelayedCluster::found(seed, &late_ms);
         group.run(30 * SECOND);
         group.pause = 0;
         group.run(60 * SECOND);
@@ -47,11 +47,11 @@ fn check(late_ms: RangeInclusive<u64>, seconds_max: u64) {
 fn leaders_that_die_one_after_another_are_replaced_as_soon_as_the_first() {
     let mut waits = Vec::new();
     for seed in 1..=SEEDS {
-        let mut group = Group::found(seed, &(0..=0));
+        let mut group = DelayedCluster::found(seed, &(0..=0));
         group.run(5 * SECOND);
         for _ in 0..10 {
             let dead = group.leader().expect("somebody leads");
-            group.members.get_mut(&dead).expect("it is there").stands = true;
+            group.members.get_mut(&dead).expect("it is there").is_suspended = true;
             let begun = group.now;
             while group.leader().is_none_or(|leader| leader == dead) {
                 group.tick();
@@ -59,7 +59,7 @@ fn leaders_that_die_one_after_another_are_replaced_as_soon_as_the_first() {
             }
             waits.push(group.now - begun);
             group.run(SECOND);
-            group.members.get_mut(&dead).expect("it is there").stands = false;
+            group.members.get_mut(&dead).expect("it is there").is_suspended = false;
             group.run(5 * SECOND);
         }
     }
@@ -72,24 +72,24 @@ fn leaders_that_die_one_after_another_are_replaced_as_soon_as_the_first() {
 }
 
 #[test]
-fn a_leader_whose_process_ends_is_replaced_at_once_and_one_that_is_only_said_to_have_stays() {
+fn exited_leader_is_replaced_quickly_and_false_reports_are_harmless() {
     let mut waits = Vec::new();
     for seed in 1..=SEEDS {
-        let mut group = Group::found(seed, &(0..=0));
+        let mut group = DelayedCluster::found(seed, &(0..=0));
         group.run(5 * SECOND);
         let leader = group.leader().expect("somebody leads");
         let others = MEMBERS.into_iter().filter(|id| *id != leader).collect::<Vec<_>>();
         for minute in 0..60 {
             let wrong = others[minute % others.len()];
-            group.with(wrong, |member| member.is_over(leader));
+            group.with(wrong, |member| member.member_exited(leader));
             group.run(SECOND);
             assert_eq!(group.leader(), Some(leader), "seed {seed}");
         }
         // Both followers learn of the exit, one tick apart.
-        group.members.get_mut(&leader).expect("it is there").stands = true;
+        group.members.get_mut(&leader).expect("it is there").is_suspended = true;
         let begun = group.now;
         for other in others {
-            group.with(other, |member| member.is_over(leader));
+            group.with(other, |member| member.member_exited(leader));
             group.tick();
         }
         while group.leader().is_none() {
@@ -103,29 +103,31 @@ fn a_leader_whose_process_ends_is_replaced_at_once_and_one_that_is_only_said_to_
 }
 
 #[test]
-fn a_slow_network_has_no_election_in_vain() {
+fn slow_network_causes_no_unnecessary_elections() {
     // One-way delays in milliseconds, typical of links between zones, regions and continents.
     for late_ms in [0..=25, 25..=50, 50..=100] {
         let (mut waits, mut terms) = (Vec::new(), Vec::new());
         for seed in 1..=5 * SEEDS {
-            let mut group = Group::found(seed, &late_ms);
+            let mut group = DelayedCluster::found(seed, &late_ms);
             group.run(5 * SECOND);
             let (leader, term) = (group.leader().expect("somebody leads"), group.term());
             let others = Vec::from_iter(MEMBERS.into_iter().filter(|id| *id != leader));
             // False exit reports reach each follower in turn, as when a middlebox refuses
             // connections.
             for wrong in others.iter().cycle().take(6) {
-                group.with(*wrong, |member| member.is_over(leader));
+                group.with(*wrong, |member| member.member_exited(leader));
                 group.run(SECOND);
             }
             assert_eq!(group.term(), term, "seed {seed}, {late_ms:?} ms late");
             // The leader now really exits. After its last messages arrive, each connection attempt
             // reports the exit.
-            group.members.get_mut(&leader).expect("it is there").stands = true;
+            group.members.get_mut(&leader).expect("it is there").is_suspended = true;
             let begun = group.now;
             group.run(late_ms.end() / TICK_MS);
             while group.leader().is_none() {
-                others.iter().for_each(|other| group.with(*other, |member| member.is_over(leader)));
+                others
+                    .iter()
+                    .for_each(|other| group.with(*other, |member| member.member_exited(leader)));
                 group.tick();
                 assert!(group.now - begun < 60 * SECOND, "seed {seed}: nobody leads");
             }
@@ -138,18 +140,20 @@ fn a_slow_network_has_no_election_in_vain() {
 }
 
 #[test]
-fn who_had_better_not_lead_does_not_begin_to_when_the_leader_s_process_ends() {
+fn barred_replica_does_not_campaign_when_the_leader_exits() {
     for seed in 1..=SEEDS {
-        let mut group = Group::found(seed, &(0..=0));
+        let mut group = DelayedCluster::found(seed, &(0..=0));
         group.run(5 * SECOND);
         let leader = group.leader().expect("somebody leads");
         let others = MEMBERS.into_iter().filter(|id| *id != leader).collect::<Vec<_>>();
         group.with(others[0], |member| member.bar_disk(true));
-        group.members.get_mut(&leader).expect("it is there").stands = true;
+        group.members.get_mut(&leader).expect("it is there").is_suspended = true;
         let begun = group.now;
         // Each connection attempt reports the exit again.
         while group.leader().is_none() {
-            others.iter().for_each(|other| group.with(*other, |member| member.is_over(leader)));
+            others
+                .iter()
+                .for_each(|other| group.with(*other, |member| member.member_exited(leader)));
             group.tick();
             assert!(group.now - begun < 60 * SECOND, "seed {seed}: nobody leads");
         }
@@ -157,13 +161,13 @@ fn who_had_better_not_lead_does_not_begin_to_when_the_leader_s_process_ends() {
     }
 }
 
-struct Group {
+struct DelayedCluster {
     now: u64,
     dice: Dice,
     late_ticks: RangeInclusive<u64>,
-    members: BTreeMap<u64, One>,
+    members: BTreeMap<u64, DelayedMember>,
     /// Messages in transit with their senders, keyed by arrival tick and send order.
-    letters: BTreeMap<(u64, u64), (u64, Letter)>,
+    letters: BTreeMap<(u64, u64), (u64, SimMessage)>,
     sent: u64,
     /// The highest applied index on any member, and the tick at which it was reached.
     applied: (u64, u64),
@@ -171,18 +175,18 @@ struct Group {
     pause: u64,
 }
 
-struct One {
+struct DelayedMember {
     member: Member,
     /// True while the member's process is suspended.
-    stands: bool,
+    is_suspended: bool,
     /// The arrival tick of the last message to each recipient, so that messages stay in order.
     last: BTreeMap<u64, u64>,
 }
 
-impl Group {
+impl DelayedCluster {
     fn found(seed: u64, late_ms: &RangeInclusive<u64>) -> Self {
         let one = |id: u64| {
-            let cadence = Cadence {
+            let cadence = CheckpointPolicy {
                 checkpoint_entries: 1 << 20,
                 checkpoint_ms: 1 << 30,
                 snapshot_bytes: 1 << 30,
@@ -197,7 +201,7 @@ impl Group {
             Member::found(&layout, id, &MEMBERS, steading_core::FEATURE_LEVEL).unwrap();
             let store = Box::new(MemStore::default());
             let member = Member::open(&layout, store, None, seed * 10 + id).unwrap();
-            (id, One { member, stands: false, last: BTreeMap::new() })
+            (id, DelayedMember { member, is_suspended: false, last: BTreeMap::new() })
         };
         Self {
             now: 0,
@@ -217,7 +221,7 @@ impl Group {
 
     /// Returns the running member that leads in the highest term.
     fn leader(&self) -> Option<u64> {
-        let running = self.members.iter().filter(|(_, one)| !one.stands);
+        let running = self.members.iter().filter(|(_, one)| !one.is_suspended);
         let leaders = running.filter_map(|(id, one)| Some((one.member.leads()?, *id)));
         leaders.max().map(|(_, id)| id)
     }
@@ -264,7 +268,7 @@ impl Group {
 
     /// Runs an action on a running member, and queues the messages that it sends.
     fn with(&mut self, id: u64, run: impl FnOnce(&mut Member)) {
-        let Some(one) = self.members.get_mut(&id).filter(|one| !one.stands) else { return };
+        let Some(one) = self.members.get_mut(&id).filter(|one| !one.is_suspended) else { return };
         run(&mut one.member);
         let happened = one.member.process().unwrap();
         let early = one.member.sent_early();

@@ -16,12 +16,12 @@ use steading_model::codec::{Decode, DecodeError, Encode, Reader};
 use super::super::identity::Identity;
 use super::super::image::Image;
 use super::super::membership::Membership;
-use super::super::node::{decode_wave, encode_wave};
+use super::super::node::{decode_batch, encode_batch};
 use super::super::sim_fs::SimFs;
 use super::super::snapshot::{self, Header};
 use super::super::testkit::MemStore;
 use super::super::vfs::Vfs as _;
-use super::super::wal::{LogId, Position, Promise, Record, frame};
+use super::super::wal::{LogId, Position, Record, SavedHardState, frame};
 use crate::backup::{self, Manifest};
 use crate::replica::policy::{Change, to_raft};
 use corpus::{Corpus, Fill, from_hex};
@@ -67,14 +67,19 @@ fn what_was_stored_is_read_as_what_it_was() {
 
 fn log(corpus: &mut Corpus) {
     let records: &[fn(&mut Fill) -> Record] = &[
-        |f| Record::Segment { number: f.n(), size: f.n(), last: position(f), promise: promise(f) },
+        |f| Record::Segment {
+            number: f.n(),
+            size: f.n(),
+            last: position(f),
+            hard_state: promise(f),
+        },
         |f| Record::Entry {
             at: position(f),
             kind: 2,
             context: Bytes::from(f.text()),
             data: Bytes::from(f.text()),
         },
-        |f| Record::Promise(promise(f)),
+        |f| Record::SavedHardState(promise(f)),
         |f| Record::Cut(position(f)),
         |f| Record::Restart(position(f)),
     ];
@@ -146,11 +151,11 @@ struct Wave {
 impl File for Wave {
     fn write(&self) -> Vec<u8> {
         let proposals: Vec<Vec<u8>> = self.proposals.iter().map(Encode::to_bytes).collect();
-        encode_wave(self.now, proposals.iter().map(Vec::as_slice))
+        encode_batch(self.now, proposals.iter().map(Vec::as_slice))
     }
 
     fn read(bytes: &[u8]) -> Option<Self> {
-        let (now, proposals) = decode_wave(bytes, FEATURE_LEVEL).ok()?;
+        let (now, proposals) = decode_batch(bytes, FEATURE_LEVEL).ok()?;
         Some(Self { now, proposals })
     }
 }
@@ -269,8 +274,8 @@ fn position(f: &mut Fill) -> Position {
     Position { index: f.n(), term: f.n() }
 }
 
-fn promise(f: &mut Fill) -> Promise {
-    Promise { term: f.n(), vote: f.n(), commit: f.n() }
+fn promise(f: &mut Fill) -> SavedHardState {
+    SavedHardState { term: f.n(), vote: f.n(), commit: f.n() }
 }
 
 fn time(f: &mut Fill) -> Timestamp {

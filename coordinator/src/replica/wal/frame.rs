@@ -50,7 +50,7 @@ pub struct Position {
 
 /// Raft's hard state: the data besides entries that must survive a restart.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Promise {
+pub struct SavedHardState {
     pub term: u64,
     pub vote: u64,
     pub commit: u64,
@@ -60,11 +60,11 @@ pub struct Promise {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Record {
     /// The first record of each segment, with the log's position and hard state at that point.
-    Segment { number: u64, size: u64, last: Position, promise: Promise },
+    Segment { number: u64, size: u64, last: Position, hard_state: SavedHardState },
     /// The next log entry.
     Entry { at: Position, kind: u8, context: Bytes, data: Bytes },
     /// A new hard state.
-    Promise(Promise),
+    SavedHardState(SavedHardState),
     /// Discards the entries after this position, because they conflict with a new leader's log.
     Cut(Position),
     /// Discards all earlier entries. The log continues after this position, which is that of a
@@ -198,7 +198,7 @@ impl Decode for Position {
     }
 }
 
-impl Encode for Promise {
+impl Encode for SavedHardState {
     fn encode(&self, out: &mut Vec<u8>) {
         self.term.encode(out);
         self.vote.encode(out);
@@ -206,7 +206,7 @@ impl Encode for Promise {
     }
 }
 
-impl Decode for Promise {
+impl Decode for SavedHardState {
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Ok(Self {
             term: u64::decode(reader)?,
@@ -219,12 +219,12 @@ impl Decode for Promise {
 impl Encode for Record {
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Segment { number, size, last, promise } => {
+            Self::Segment { number, size, last, hard_state } => {
                 out.push(1);
                 number.encode(out);
                 size.encode(out);
                 last.encode(out);
-                promise.encode(out);
+                hard_state.encode(out);
             }
             Self::Entry { at, kind, context, data } => {
                 out.push(2);
@@ -233,9 +233,9 @@ impl Encode for Record {
                 encode_bytes(out, context);
                 encode_bytes(out, data);
             }
-            Self::Promise(promise) => {
+            Self::SavedHardState(hard_state) => {
                 out.push(3);
-                promise.encode(out);
+                hard_state.encode(out);
             }
             Self::Cut(after) => {
                 out.push(4);
@@ -257,7 +257,7 @@ impl Decode for Record {
                 number: u64::decode(reader)?,
                 size: u64::decode(reader)?,
                 last: Position::decode(reader)?,
-                promise: Promise::decode(reader)?,
+                hard_state: SavedHardState::decode(reader)?,
             },
             2 => Self::Entry {
                 at: Position::decode(reader)?,
@@ -265,7 +265,7 @@ impl Decode for Record {
                 context: Bytes::copy_from_slice(reader.bytes()?),
                 data: Bytes::copy_from_slice(reader.bytes()?),
             },
-            3 => Self::Promise(Promise::decode(reader)?),
+            3 => Self::SavedHardState(SavedHardState::decode(reader)?),
             4 => Self::Cut(Position::decode(reader)?),
             5 => Self::Restart(Position::decode(reader)?),
             number => {

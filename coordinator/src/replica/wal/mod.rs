@@ -38,14 +38,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use steading_base::{FileError, if_there, io_error};
+use steading_base::{FileError, if_exists, io_error};
 use steading_model::codec::Encode;
 
-pub use frame::{LogId, Position, Promise, Record};
+pub use frame::{LogId, Position, Record, SavedHardState};
 pub use recover::Recovered;
 
 use super::vfs::{Vfs, VfsFile};
-use segment::{Next, path_of};
+use segment::{NextSegment, path_of};
 
 /// The payload size at which a write is split into another frame. The last entry of a frame may
 /// exceed it.
@@ -126,10 +126,10 @@ pub struct Wal {
     /// True if a later frame records that the last write was synced.
     sealed: bool,
     last: Position,
-    promise: Promise,
+    hard_state: SavedHardState,
     /// The number and starting log position of every segment, oldest first.
     segments: VecDeque<(u64, Position)>,
-    next: Next,
+    next: NextSegment,
     buffer: Vec<u8>,
 }
 
@@ -144,7 +144,7 @@ impl Wal {
         vfs: Arc<dyn Vfs>,
         options: WalOptions,
         base: Position,
-        promise: Promise,
+        hard_state: SavedHardState,
     ) -> Result<Self, WalError> {
         vfs.create_dir(&options.dir).map_err(io_error("make", &options.dir))?;
         let size = options.bytes_of(1);
@@ -160,9 +160,9 @@ impl Wal {
             synced: 0,
             sealed: true,
             last: base,
-            promise,
+            hard_state,
             segments: VecDeque::from([(1, base)]),
-            next: Next::None,
+            next: NextSegment::None,
             buffer: Vec::new(),
         };
         wal.frame_segment();
@@ -219,8 +219,8 @@ impl Wal {
     }
 
     /// Sets the hard state that the next seal or segment header records.
-    pub const fn promise(&mut self, promise: Promise) {
-        self.promise = promise;
+    pub const fn hard_state(&mut self, hard_state: SavedHardState) {
+        self.hard_state = hard_state;
     }
 
     /// Appends a frame that proves that the last write was synced.
@@ -234,7 +234,7 @@ impl Wal {
         }
         self.sync()?;
         let mut payload = Vec::new();
-        Record::Promise(self.promise).encode(&mut payload);
+        Record::SavedHardState(self.hard_state).encode(&mut payload);
         self.frame(&payload)?;
         self.flush()?;
         self.sync()?;
@@ -279,7 +279,7 @@ impl Wal {
             number: self.number,
             size: self.size,
             last: self.last,
-            promise: self.promise,
+            hard_state: self.hard_state,
         };
         self.seq += 1;
         frame::write(&mut self.buffer, self.options.id, self.seq, self.synced, |out| {
@@ -293,7 +293,7 @@ impl Wal {
         self.at += self.buffer.len() as u64;
         self.buffer.clear();
         if self.at > self.size / 2 && self.next.is_none() {
-            self.next = Next::begin(&self.vfs, &self.options, self.number + 1)?;
+            self.next = NextSegment::begin(&self.vfs, &self.options, self.number + 1)?;
         }
         Ok(())
     }
@@ -319,7 +319,7 @@ impl Wal {
     fn note(&mut self, record: &Record) {
         match record {
             Record::Entry { at, .. } | Record::Cut(at) | Record::Restart(at) => self.last = *at,
-            Record::Promise(promise) => self.promise = *promise,
+            Record::SavedHardState(hard_state) => self.hard_state = *hard_state,
             Record::Segment { .. } => (),
         }
     }
@@ -344,7 +344,7 @@ impl Drop for Wal {
 /// [`WalError::Io`]. A later truncation deletes the remaining segments.
 pub fn remove_segments(vfs: &dyn Vfs, paths: &[PathBuf]) -> Result<(), WalError> {
     for path in paths {
-        if_there(vfs.remove(path)).map_err(io_error("remove", path))?;
+        if_exists(vfs.remove(path)).map_err(io_error("remove", path))?;
         if let Some(dir) = path.parent() {
             vfs.sync_dir(dir).map_err(io_error("sync", dir))?;
         }

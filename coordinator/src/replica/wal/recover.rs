@@ -8,8 +8,8 @@ use std::sync::Arc;
 use steading_base::io_error;
 
 use super::super::vfs::{Vfs, VfsFile};
-use super::frame::{self, ALIGN, Position, Promise, Record};
-use super::segment::{Next, number_of, path_of, zero};
+use super::frame::{self, ALIGN, Position, Record, SavedHardState};
+use super::segment::{NextSegment, number_of, path_of, zero};
 use super::{SEGMENT_BYTES_MIN, Wal, WalError, WalOptions};
 
 /// Size of each read from a segment file.
@@ -22,7 +22,7 @@ pub struct Recovered {
     pub base: Position,
     /// The entries after `base`, without gaps.
     pub entries: Vec<Record>,
-    pub promise: Promise,
+    pub hard_state: SavedHardState,
     /// True if a torn tail was found and erased.
     pub torn: bool,
 }
@@ -58,7 +58,7 @@ impl Segment {
 }
 
 /// The state of a scan through the log's frames.
-struct Reading {
+struct LogScan {
     recovered: Recovered,
     segments: VecDeque<(u64, Position)>,
     last: Position,
@@ -83,11 +83,11 @@ impl Wal {
     pub fn open(vfs: Arc<dyn Vfs>, options: WalOptions) -> Result<(Self, Recovered), WalError> {
         let mut files = read_segments(&*vfs, &options)?;
         let reading = read(&options, &files)?;
-        let (at, size) = settle(&*vfs, &options, &mut files, &reading)?;
+        let (at, size) = repair_tail(&*vfs, &options, &mut files, &reading)?;
         // At most one preallocated segment follows the active segment.
         let next = match files.split_off(reading.active + 1).pop() {
-            Some(next) => Next::Ready(next.file, next.bytes.len() as u64),
-            None => Next::None,
+            Some(next) => NextSegment::Ready(next.file, next.bytes.len() as u64),
+            None => NextSegment::None,
         };
         let Some(active) = files.pop() else {
             return Err(missing(&options.dir, "no segments found"));
@@ -102,7 +102,7 @@ impl Wal {
             synced: reading.seq,
             sealed: reading.proven == reading.seq,
             last: reading.last,
-            promise: reading.recovered.promise,
+            hard_state: reading.recovered.hard_state,
             segments: reading.segments,
             next,
             buffer: Vec::new(),
@@ -131,7 +131,7 @@ fn read_segments(vfs: &dyn Vfs, options: &WalOptions) -> Result<Vec<Segment>, Wa
 }
 
 /// Reads all intact frames in sequence, and then checks that the remainder is not corruption.
-fn read(options: &WalOptions, files: &[Segment]) -> Result<Reading, WalError> {
+fn read(options: &WalOptions, files: &[Segment]) -> Result<LogScan, WalError> {
     let id = options.id;
     let Some(oldest) = files.first() else {
         return Err(missing(&options.dir, "no segments found"));
@@ -142,11 +142,11 @@ fn read(options: &WalOptions, files: &[Segment]) -> Result<Reading, WalError> {
             "the oldest segment does not start with a frame of this log",
         ));
     };
-    let mut reading = Reading {
+    let mut reading = LogScan {
         recovered: Recovered {
             base: Position::default(),
             entries: Vec::new(),
-            promise: Promise::default(),
+            hard_state: SavedHardState::default(),
             torn: false,
         },
         segments: VecDeque::new(),
@@ -177,11 +177,11 @@ fn read(options: &WalOptions, files: &[Segment]) -> Result<Reading, WalError> {
         .iter()
         .find(|(seq, position, _)| *seq > reading.proven && *position == reading.active)
         .map_or(reading.end, |(_, _, at)| *at);
-    reading.judge(options, files)?;
+    reading.check_tail(options, files)?;
     Ok(reading)
 }
 
-impl Reading {
+impl LogScan {
     /// Applies the records of the next frame.
     fn frame(
         &mut self,
@@ -210,7 +210,7 @@ impl Reading {
     fn record(&mut self, segment: &Segment, record: Record) -> Result<(), &'static str> {
         let entries = &mut self.recovered.entries;
         match record {
-            Record::Segment { number, size, last, promise } => {
+            Record::Segment { number, size, last, hard_state } => {
                 if number != segment.number {
                     return Err("a segment's number does not match its file name");
                 }
@@ -219,7 +219,7 @@ impl Reading {
                 }
                 if self.segments.is_empty() {
                     (self.recovered.base, self.last) = (last, last);
-                    self.recovered.promise = promise;
+                    self.recovered.hard_state = hard_state;
                 } else if last != self.last {
                     return Err("a segment does not start where the previous segment ends");
                 }
@@ -235,7 +235,7 @@ impl Reading {
                 self.last = at;
                 entries.push(record);
             }
-            Record::Promise(promise) => self.recovered.promise = promise,
+            Record::SavedHardState(hard_state) => self.recovered.hard_state = hard_state,
             Record::Cut(after) => {
                 if after.index > self.last.index {
                     return Err("a truncation point is beyond the end of the log");
@@ -260,7 +260,7 @@ impl Reading {
     }
 
     /// Fails if a frame after the last intact frame proves that more frames were once on the disk.
-    fn judge(&mut self, options: &WalOptions, files: &[Segment]) -> Result<(), WalError> {
+    fn check_tail(&mut self, options: &WalOptions, files: &[Segment]) -> Result<(), WalError> {
         for (position, segment) in files.iter().enumerate().skip(self.active) {
             let from = if position == self.active { self.end } else { 0 };
             let rest = if segment.used > from { &segment.bytes[from..] } else { &[] };
@@ -281,11 +281,11 @@ impl Reading {
 /// Repairs the end of the log. Erases the torn tail, rewrites frames that are not proven synced,
 /// deletes unused segments, and syncs. Returns the offset of the next frame and the active
 /// segment's size.
-fn settle(
+fn repair_tail(
     vfs: &dyn Vfs,
     options: &WalOptions,
     files: &mut Vec<Segment>,
-    reading: &Reading,
+    reading: &LogScan,
 ) -> Result<(u64, u64), WalError> {
     let keep = reading.active + 1;
     // Keep one fully preallocated segment. Any other segment is re-created when needed.

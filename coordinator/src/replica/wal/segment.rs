@@ -15,18 +15,18 @@ use super::{WalError, WalOptions};
 const ZERO_WRITE_BYTES: usize = 64 << 10;
 
 /// A preallocated segment's file and size.
-pub(super) type Made = (Box<dyn VfsFile>, u64);
+pub(super) type PreparedSegment = (Box<dyn VfsFile>, u64);
 
 /// The preallocation state of the segment after the active one.
 #[derive(Debug, Default)]
-pub(super) enum Next {
+pub(super) enum NextSegment {
     #[default]
     None,
     Ready(Box<dyn VfsFile>, u64),
-    Making(JoinHandle<Result<Made, WalError>>),
+    Making(JoinHandle<Result<PreparedSegment, WalError>>),
 }
 
-impl Next {
+impl NextSegment {
     pub(super) const fn is_none(&self) -> bool {
         matches!(self, Self::None)
     }
@@ -54,7 +54,7 @@ impl Next {
 
     /// Waits for the preallocation. Returns `None` if it failed or never started, and the caller
     /// must then create the segment.
-    pub(super) fn finish(self) -> Option<Made> {
+    pub(super) fn finish(self) -> Option<PreparedSegment> {
         match self {
             Self::None => None,
             Self::Ready(file, size) => Some((file, size)),

@@ -16,11 +16,11 @@ fn entries_come_back_as_they_were_written() {
     let fs = SimFs::new();
     let mut wal = create(&fs);
     wal.append(&[entry(1, 1, b"a"), entry(2, 1, b"b")], true).unwrap();
-    let promise = Promise { term: 3, vote: 1, commit: 2 };
-    wal.append(&[entry(3, 3, b"c"), Record::Promise(promise)], true).unwrap();
+    let hard_state = SavedHardState { term: 3, vote: 1, commit: 2 };
+    wal.append(&[entry(3, 3, b"c"), Record::SavedHardState(hard_state)], true).unwrap();
     let found = reopen(&fs, wal);
     assert_eq!(texts(&found), ["a", "b", "c"]);
-    assert_eq!(found.promise, promise);
+    assert_eq!(found.hard_state, hard_state);
     assert!(!found.torn);
 }
 
@@ -34,7 +34,7 @@ fn a_conflicting_suffix_is_gone_after_a_cut() {
 }
 
 #[test]
-fn a_restart_voids_what_was_before() {
+fn restart_record_discards_earlier_entries() {
     let fs = SimFs::new();
     let mut wal = create(&fs);
     wal.append(&[entry(1, 1, b"a")], true).unwrap();
@@ -73,7 +73,7 @@ fn an_entry_larger_than_a_segment_has_one_of_its_own() {
 }
 
 #[test]
-fn a_frame_of_a_torn_tail_does_not_come_back_behind_a_later_write() {
+fn torn_tail_frame_does_not_reappear_after_a_later_write() {
     let fs = SimFs::new();
     let mut wal = create(&fs);
     wal.append(&[entry(1, 1, b"acknowledged")], true).unwrap();
@@ -95,7 +95,7 @@ fn a_frame_of_a_torn_tail_does_not_come_back_behind_a_later_write() {
 }
 
 #[test]
-fn what_a_killed_process_wrote_is_made_durable_before_it_is_believed() {
+fn recovery_syncs_frames_written_by_a_killed_process() {
     let fs = SimFs::new();
     let mut wal = create(&fs);
     wal.append(&[entry(1, 1, b"written, not synced")], false).unwrap();
@@ -196,8 +196,8 @@ fn zeros_in_a_large_segment_hide_neither_entries_nor_damage() {
 #[test]
 fn a_new_log_is_small_and_its_segments_grow() {
     let (fs, options) = (SimFs::new(), WalOptions { segment_bytes: 10 << 20, ..options() });
-    let (base, promise) = Default::default();
-    let mut wal = Wal::create(Arc::new(fs.clone()), options.clone(), base, promise).unwrap();
+    let (base, hard_state) = Default::default();
+    let mut wal = Wal::create(Arc::new(fs.clone()), options.clone(), base, hard_state).unwrap();
     let written = Vec::from_iter((1..=26).map(|index| entry(index, 1, &vec![1; 500_000])));
     written.chunks(1).for_each(|one| wal.append(one, true).unwrap());
     drop(wal);
@@ -207,17 +207,18 @@ fn a_new_log_is_small_and_its_segments_grow() {
 }
 
 #[test]
-fn a_segment_that_does_not_fit_leaves_the_room_to_others() {
+fn failed_preallocation_deletes_the_partial_segment() {
     let fs = SimFs::new();
     let options = WalOptions { segment_bytes: 3 << 20, ..options() };
     fs.create_dir(&options.dir).unwrap();
     fs.set_faults(Faults { capacity: Some(2 << 20), ..Faults::default() });
-    assert!(Next::begin(&(Arc::new(fs.clone()) as Arc<dyn Vfs>), &options, 2).is_err());
+    assert!(NextSegment::begin(&(Arc::new(fs.clone()) as Arc<dyn Vfs>), &options, 2).is_err());
     assert_eq!(fs.bytes(&segment(2)), None);
 }
 
 fn create(fs: &SimFs) -> Wal {
-    Wal::create(Arc::new(fs.clone()), options(), Position::default(), Promise::default()).unwrap()
+    Wal::create(Arc::new(fs.clone()), options(), Position::default(), SavedHardState::default())
+        .unwrap()
 }
 
 fn reopen(fs: &SimFs, wal: Wal) -> Recovered {

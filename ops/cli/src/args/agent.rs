@@ -112,7 +112,7 @@ pub struct Agent {
     ///
     /// Without this option, the agent still downloads cached files from other agents, but does not
     /// serve its own files to them.
-    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    #[arg(long, value_name = "ADDRESS", value_parser = parse_address)]
     pub cache_listen: Option<SocketAddr>,
     /// Address that other agents use to connect to this agent's --cache-listen port, as
     /// https://HOST:PORT [default: the agent's address as seen by the coordinators]
@@ -152,7 +152,7 @@ impl Agent {
     /// `stead agent drain` as a command that starts an agent.
     #[must_use]
     pub fn with_environment(mut self, variable: impl Fn(&str) -> Option<String>) -> Self {
-        let or = |said: Option<String>, name| said.or_else(|| variable(name));
+        let or = |option: Option<String>, name| option.or_else(|| variable(name));
         self.coordinator = or(self.coordinator, "STEADING_COORDINATOR");
         self.join = or(self.join, "STEADING_TOKEN");
         self.gce_metadata_host = or(self.gce_metadata_host, "GCE_METADATA_HOST");
@@ -160,7 +160,7 @@ impl Agent {
     }
 }
 
-fn address(text: &str) -> Result<SocketAddr, &'static str> {
+fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
     text.parse().map_err(|_| "expected an IP address and a port, such as 0.0.0.0:7001")
 }
 

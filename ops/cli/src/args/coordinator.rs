@@ -8,7 +8,7 @@ use clap::Args;
 use super::LogFormat;
 
 /// Note that is printed together with the command line for starting an additional coordinator.
-pub const ALIKE: &str = "note: also pass the same --config, --issuer, --pools, --backup-store and \
+pub const SAME_OPTIONS_NOTE: &str = "note: also pass the same --config, --issuer, --pools, --backup-store and \
      --http options as on the other coordinators, because only the current leader's settings take \
      effect";
 

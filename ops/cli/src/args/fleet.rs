@@ -7,15 +7,15 @@ use crate::examples::examples;
 
 // `stead agent` takes either a subcommand or the options for starting an agent.
 #[derive(Args, Debug)]
-pub struct AgentOf {
+pub struct AgentArgs {
     #[command(subcommand)]
-    pub verb: Option<AgentVerb>,
+    pub verb: Option<AgentCommand>,
     #[command(flatten)]
     pub serve: Option<Agent>,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum AgentVerb {
+pub enum AgentCommand {
     /// Stop assigning jobs to an agent, and move its unfinished jobs to other agents after a
     /// deadline
     #[command(after_help = examples![
@@ -27,10 +27,10 @@ pub enum AgentVerb {
     Drain(Drain),
     /// Stop assigning jobs to an agent, and let its running jobs finish
     #[command(after_help = examples!["stead agent cordon build-1"])]
-    Cordon(AgentNamed),
+    Cordon(AgentTarget),
     /// Resume assigning jobs to a cordoned or drained agent
     #[command(after_help = examples!["stead agent uncordon build-1"])]
-    Uncordon(AgentNamed),
+    Uncordon(AgentTarget),
     /// Remove an agent permanently; its name cannot be used again
     ///
     /// The agent gets no new jobs. Its running jobs are stopped and rescheduled on other agents. If
@@ -40,11 +40,11 @@ pub enum AgentVerb {
     /// agent's access immediately, run `stead deny agent/NAME`. To take an agent out of service
     /// temporarily, use `stead agent drain` instead.
     #[command(after_help = examples!["stead agent remove build-1"])]
-    Remove(AgentNamed),
+    Remove(AgentTarget),
 }
 
 #[derive(Args, Debug)]
-pub struct AgentNamed {
+pub struct AgentTarget {
     /// Agent name, as listed by `stead agents`
     pub name: String,
     #[command(flatten)]
@@ -57,7 +57,7 @@ pub struct AgentNamed {
 #[derive(Args, Debug)]
 pub struct Drain {
     #[command(flatten)]
-    pub agent: AgentNamed,
+    pub agent: AgentTarget,
     /// Time to let running jobs finish, such as 90s, 30m or 2h, or `none` for no limit
     ///
     /// At the deadline, remaining jobs are stopped and rescheduled on other agents. Deployment jobs

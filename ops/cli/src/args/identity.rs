@@ -34,11 +34,11 @@ pub struct Login {
 #[derive(Args, Debug)]
 pub struct Token {
     #[command(subcommand)]
-    pub verb: TokenVerb,
+    pub verb: TokenCommand,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum TokenVerb {
+pub enum TokenCommand {
     /// Create a join token and print it
     #[command(after_help = examples![
         "# Let up to 10 agents join the pool `linux` within an hour",

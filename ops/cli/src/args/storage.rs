@@ -4,12 +4,12 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::Coordinated;
+use super::FarmOrLocalArgs;
 
 #[derive(Args, Debug)]
 pub struct Backup {
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Also write the key that decrypts the farm's secrets, to FILE.keys
     #[arg(long)]
     pub include_keys: bool,

@@ -21,7 +21,8 @@ use crate::exit::Failure;
 
 /// Selects all files except the credentials, logs and job workspaces that a previously used runner
 /// has written to its directory.
-const NOT_TAKEN: [&str; 6] = ["**", "!.runner*", "!.credentials*", "!.env", "!_work", "!_diag"];
+const RUNNER_FILE_PATTERNS: [&str; 6] =
+    ["**", "!.runner*", "!.credentials*", "!.env", "!_work", "!_diag"];
 
 pub(super) async fn upload(
     farm: &Coordinators,
@@ -31,7 +32,8 @@ pub(super) async fn upload(
 ) -> Result<v1::ForgeRunner, Failure> {
     let scratch = tempfile::tempdir().context("cannot create a temporary directory")?;
     let (from, to) = (file.to_owned(), scratch.path().to_owned());
-    let taken = blocking(move || take(forge, &from, &to)).await.map_err(anyhow::Error::from)?;
+    let taken =
+        blocking(move || snapshot_runner(forge, &from, &to)).await.map_err(anyhow::Error::from)?;
     let (local, root) = taken
         .with_context(|| format!("cannot use `{}` as a runner", file.display()))
         .map_err(Failure::Usage)?;
@@ -46,7 +48,7 @@ pub(super) async fn upload(
 
 /// Unpacks or copies the runner into a new blob store under `scratch`, and returns the store and
 /// the tree's digest. Performs blocking I/O.
-fn take(forge: Forge, file: &Path, scratch: &Path) -> anyhow::Result<(Store, Digest)> {
+fn snapshot_runner(forge: Forge, file: &Path, scratch: &Path) -> anyhow::Result<(Store, Digest)> {
     let files = scratch.join("files");
     fs::create_dir(&files)?;
     let folder = if fs::metadata(file)?.is_dir() { file } else { &files };
@@ -78,6 +80,6 @@ fn take(forge: Forge, file: &Path, scratch: &Path) -> anyhow::Result<(Store, Dig
     );
     let store =
         Store::open(&scratch.join("cas"), StoreOptions { bytes_max: u64::MAX, durable: false })?;
-    let root = snapshot_dir(&store, folder, &Patterns::parse(&NOT_TAKEN)?, None)?.root;
+    let root = snapshot_dir(&store, folder, &Patterns::parse(&RUNNER_FILE_PATTERNS)?, None)?.root;
     Ok((store, root))
 }

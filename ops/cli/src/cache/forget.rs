@@ -43,7 +43,7 @@ pub(super) async fn run(args: &Forget) -> Result<(), Failure> {
         &v1::ForgetRequest { project: args.project.clone(), entries, delete: args.delete };
     let coordinators = context::require(&args.farm)?.coordinators;
     let what = format!("clear cache entries of project `{}`", args.project);
-    let count = coordinators.ask(&what, request, CacheClient::forget).await?.entries;
+    let count = coordinators.request(&what, request, CacheClient::forget).await?.entries;
     let entries = if count == 1 { "entry" } else { "entries" };
     let project = &args.project;
     out::line(match args.delete {

@@ -11,8 +11,8 @@ use steading_proto::v1::fleet_client::FleetClient;
 use crate::args::Farm;
 use crate::context;
 use crate::exit::Failure;
-use crate::out::tell_line;
-use crate::reach::Reach;
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
 use crate::services::Pipelines;
 use crate::text::{clean, count, date, row, since_ms};
 use crate::{fleet, follow, out};
@@ -43,7 +43,7 @@ pub struct Quarantine {
 }
 
 /// A run with a job that ran on the quarantined agent or may have used that agent's cache entries.
-struct Affected {
+struct AffectedRun {
     run: v1::Run,
     /// The name of each affected job, and the reason why the job is affected.
     jobs: Vec<(String, String)>,
@@ -57,14 +57,14 @@ struct Affected {
 ///
 /// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn run(args: &Quarantine) -> Result<(), Failure> {
-    let reach = Reach::from(context::require(&args.farm)?);
-    let coordinators = &reach.coordinators;
+    let farm = FarmHandle::from(context::require(&args.farm)?);
+    let coordinators = &farm.coordinators;
     if let Some(agent) = args.agent.clone().filter(|_| args.lift || args.since.is_some()) {
         let request = v1::SetQuarantineRequest { agent, since_ms: args.since };
-        coordinators.ask("set the quarantine", &request, FleetClient::set_quarantine).await?;
+        coordinators.request("set the quarantine", &request, FleetClient::set_quarantine).await?;
     }
     let request = v1::ListQuarantinesRequest {};
-    let all = coordinators.ask("list quarantines", &request, FleetClient::list_quarantines);
+    let all = coordinators.request("list quarantines", &request, FleetClient::list_quarantines);
     let all = all.await?.quarantines;
     match args.agent.clone() {
         None => list(&all, args.json),
@@ -86,18 +86,18 @@ pub(crate) async fn run(args: &Quarantine) -> Result<(), Failure> {
                 out::line(format_args!(
                     "ignoring cache entries that agent `{agent}` wrote since {since} UTC"
                 ))?;
-                tell_line!(
+                eprintln_wrapped!(
                     "note: the agent still receives jobs and their secrets; if it is compromised, \
                      run `stead agent remove {agent}` and rotate the secrets of the runs below"
                 );
             }
-            if fleet::all(&reach.coordinators).await?.0.iter().all(|it| it.name != agent) {
-                tell_line!(
+            if fleet::all(&farm.coordinators).await?.0.iter().all(|it| it.name != agent) {
+                eprintln_wrapped!(
                     "warning: no agent named `{}` is registered; `stead agents` lists the agents",
                     clean(&agent)
                 );
             }
-            tell(&affected(&reach, its).await?, args.json)
+            print_affected_runs(&affected(&farm, its).await?, args.json)
         }
     }
 }
@@ -113,9 +113,9 @@ fn list(all: &[v1::Quarantine], json: bool) -> Result<(), Failure> {
     out::table(&rows, &[], "no quarantined agents")
 }
 
-fn tell(affected: &[Affected], json: bool) -> Result<(), Failure> {
+fn print_affected_runs(affected: &[AffectedRun], json: bool) -> Result<(), Failure> {
     if json {
-        return affected.iter().try_for_each(|Affected { run, jobs, artifacts }| {
+        return affected.iter().try_for_each(|AffectedRun { run, jobs, artifacts }| {
             let jobs: Vec<_> =
                 jobs.iter().map(|(job, why)| json!({"job": job, "why": why})).collect();
             let (id, project) = (RunId::from_counter(run.run_id).to_string(), &run.project);
@@ -126,7 +126,7 @@ fn tell(affected: &[Affected], json: bool) -> Result<(), Failure> {
         "{} may be affected (only retained runs were checked)",
         count(affected.len() as u64, "run")
     ))?;
-    for Affected { run, jobs, artifacts } in affected {
+    for AffectedRun { run, jobs, artifacts } in affected {
         out::line(format_args!(
             "{} in project {}",
             RunId::from_counter(run.run_id),
@@ -144,28 +144,30 @@ fn tell(affected: &[Affected], json: bool) -> Result<(), Failure> {
 
 /// Finds the affected runs, newest first. Skips runs that finished before the quarantine period
 /// began.
-async fn affected(reach: &Reach, of: &v1::Quarantine) -> Result<Vec<Affected>, Failure> {
+async fn affected(farm: &FarmHandle, of: &v1::Quarantine) -> Result<Vec<AffectedRun>, Failure> {
     let (mut affected, mut page_token) = (Vec::new(), String::new());
     let is_later = |finished_ms: u64| finished_ms == 0 || finished_ms >= of.since_ms;
     loop {
         let request =
             v1::ListRunsRequest { page_size: PAGE_SIZE, page_token, ..Default::default() };
-        let page = reach.ask("list the runs", &request, Pipelines::list_runs).await?;
+        let page = farm.request("list the runs", &request, Pipelines::list_runs).await?;
         for run in page.runs.iter().filter(|run| is_later(run.finished_ms)) {
             let id = RunId::from_counter(run.run_id);
-            let run = match reach.run(id).await {
+            let run = match farm.run(id).await {
                 // Retention has deleted the run since it was listed.
                 Err(Failure::Usage(_)) => continue,
                 run => run?,
             };
             let mut jobs = Vec::new();
             for job in run.jobs.iter().filter(|job| is_later(job.finished_ms)) {
-                jobs.extend(doubt(reach, &run, job, of).await.map(|why| (job.name.clone(), why)));
+                jobs.extend(
+                    affected_reason(farm, &run, job, of).await.map(|why| (job.name.clone(), why)),
+                );
             }
             if !jobs.is_empty() {
-                let artifacts = follow::list_artifacts(&reach.coordinators, id).await?.artifacts;
+                let artifacts = follow::list_artifacts(&farm.coordinators, id).await?.artifacts;
                 let artifacts = artifacts.into_iter().map(|artifact| artifact.name).collect();
-                affected.push(Affected { run, jobs, artifacts });
+                affected.push(AffectedRun { run, jobs, artifacts });
             }
         }
         page_token = page.next_page_token;
@@ -176,7 +178,12 @@ async fn affected(reach: &Reach, of: &v1::Quarantine) -> Result<Vec<Affected>, F
 }
 
 /// Returns the reason why the job's last attempt is affected by the quarantine, if it is affected.
-async fn doubt(reach: &Reach, run: &v1::Run, job: &v1::Job, of: &v1::Quarantine) -> Option<String> {
+async fn affected_reason(
+    farm: &FarmHandle,
+    run: &v1::Run,
+    job: &v1::Job,
+    of: &v1::Quarantine,
+) -> Option<String> {
     if job.agent == of.agent {
         return Some(format!("ran on `{}`", of.agent));
     }
@@ -184,7 +191,7 @@ async fn doubt(reach: &Reach, run: &v1::Run, job: &v1::Job, of: &v1::Quarantine)
         return None;
     }
     let unknown = || Some("had cache hits from an unknown agent".to_owned());
-    let Some(result) = reach.result(run, job).await else { return unknown() };
+    let Some(result) = farm.result(run, job).await else { return unknown() };
     let writer = format!("agent/{}", of.agent);
     let is_its = |step: &&StepResult| {
         step.hit.as_ref().is_some_and(|hit| hit.writer == writer && hit.written_ms >= of.since_ms)
@@ -202,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_read_as_it_is_printed_and_as_logs_have_it() {
+    fn since_accepts_dates_rfc3339_times_and_durations() {
         for (text, want) in [
             ("2026-11-21 06:31:27", "2026-11-21 06:31:27"),
             ("2026-11-21T08:31:27+02:00", "2026-11-21 06:31:27"),

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn the_group_is_a_table_for_people_and_an_object_for_programs() {
+fn cluster_status_renders_as_table_and_json() {
     let status = group();
     assert_eq!(
         as_text(&status),
@@ -23,7 +23,7 @@ fn the_group_is_a_table_for_people_and_an_object_for_programs() {
 }
 
 #[test]
-fn a_coordinator_that_was_replaced_at_its_place_is_shown_to_programs_only() {
+fn replaced_coordinator_appears_only_in_json() {
     let mut status = group();
     let endpoint = status.members[2].endpoint.clone();
     status.members[3].endpoint = endpoint.clone();
@@ -50,35 +50,35 @@ fn a_coordinator_that_was_replaced_at_its_place_is_shown_to_programs_only() {
 }
 
 #[test]
-fn to_force_is_proposed_to_whoever_did_not_say_it() {
+fn force_is_suggested_only_if_not_already_passed() {
     let refused = || tonic::Status::failed_precondition("it is the only voter");
-    assert_eq!(not_removed(refused(), true).to_string(), "it is the only voter");
-    assert!(not_removed(refused(), false).to_string().ends_with("or pass --force"));
+    assert_eq!(removal_failure(refused(), true).to_string(), "it is the only voter");
+    assert!(removal_failure(refused(), false).to_string().ends_with("or pass --force"));
 }
 
 #[test]
-fn the_line_to_join_names_the_leader_first_and_nobody_who_left() {
+fn join_command_lists_leader_first_and_omits_removed_members() {
     assert_eq!(
-        line_to_join(&group()),
+        join_command(&group()),
         "stead coordinator --data-dir DIR --listen ADDRESS --insecure-loopback \
          --object-store DIR|URL --join http://127.0.0.1:2,http://127.0.0.1:1,http://127.0.0.1:4"
     );
 }
 
 #[test]
-fn the_line_to_join_over_mtls_has_a_token() {
+fn join_command_for_mtls_includes_a_token() {
     let mut group = group();
     for member in &mut group.members {
         member.endpoint = format!("https://c{}:7000", member.replica_id);
     }
     assert_eq!(
-        line_to_join(&group),
+        join_command(&group),
         "stead coordinator --data-dir DIR --listen https://HOST:PORT --object-store DIR|URL \
          --join https://c2:7000,https://c1:7000,https://c4:7000 --token TOKEN  \
          # get TOKEN from `stead token create --role coordinator`"
     );
     group.backup = Some(Default::default());
-    assert!(line_to_join(&group).contains("TOKEN --backup-store DIR|URL --recovery-key-file"));
+    assert!(join_command(&group).contains("TOKEN --backup-store DIR|URL --recovery-key-file"));
 }
 
 fn group() -> v1::ClusterStatus {

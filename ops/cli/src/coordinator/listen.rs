@@ -78,7 +78,7 @@ pub(super) enum Address {
 }
 
 impl Address {
-    pub(super) fn read(text: &str, insecure_loopback: bool) -> Result<Self, Failure> {
+    pub(super) fn parse(text: &str, insecure_loopback: bool) -> Result<Self, Failure> {
         if let Ok(Endpoint::Unix(path)) = text.parse() {
             return Ok(Self::Unix(path));
         }
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_text_stays_on_this_machine_and_loopback_has_to_be_allowed() {
+    fn plaintext_requires_unix_socket_or_explicit_loopback() {
         check("unix:/run/s", false, "Unix(\"/run/s\")");
         check("unix:rel", false, "Unix(\"rel\")");
         check("127.0.0.1:0", true, "Loopback(127.0.0.1:0)");
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_socket_that_nobody_listens_on_is_replaced_and_a_file_is_not() {
+    async fn stale_socket_is_replaced_but_regular_file_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("s");
         drop(bind_unix(&path).await.unwrap());
@@ -141,7 +141,7 @@ mod tests {
     }
 
     fn check(text: &str, insecure_loopback: bool, want: &str) {
-        let got = match Address::read(text, insecure_loopback) {
+        let got = match Address::parse(text, insecure_loopback) {
             Ok(address) => format!("{address:?}"),
             Err(error) => error.to_string(),
         };

@@ -7,7 +7,7 @@ use tokio::net::TcpListener;
 use crate::args;
 use crate::exit::Failure;
 
-pub(super) struct Page {
+pub(super) struct WebListener {
     pub(super) listener: TcpListener,
     pub(super) certificate: Option<HttpCertificate>,
     /// The URL of the bound address.
@@ -15,7 +15,7 @@ pub(super) struct Page {
 }
 
 /// Binds the `--http` address. Returns `None` if the option was not passed.
-pub(super) async fn bind(args: &args::Coordinator) -> Result<Option<Page>, Failure> {
+pub(super) async fn bind(args: &args::Coordinator) -> Result<Option<WebListener>, Failure> {
     let Some(address) = args.http else { return Ok(None) };
     let read = |chain: &std::path::PathBuf| {
         HttpCertificate::read(chain.clone(), args.http_key.as_ref().unwrap_or(chain).clone())
@@ -36,5 +36,5 @@ pub(super) async fn bind(args: &args::Coordinator) -> Result<Option<Page>, Failu
         true => format!("https://{bound}").trim_end_matches(":443").to_owned(),
         false => format!("http://{bound}").trim_end_matches(":80").to_owned(),
     };
-    Ok(Some(Page { listener, certificate, url }))
+    Ok(Some(WebListener { listener, certificate, url }))
 }

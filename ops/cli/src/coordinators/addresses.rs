@@ -13,10 +13,10 @@ use super::Coordinators;
 
 /// Timeout for fetching the cluster's members. The timeout is short because callers can continue
 /// without the list.
-const ADDRESSES_MAX: Duration = Duration::from_secs(5);
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Whether the coordinator is currently a voter or a learner.
-pub fn takes_part(member: &v1::ClusterMember) -> bool {
+pub fn is_active_member(member: &v1::ClusterMember) -> bool {
     matches!(member.role(), Role::Voter | Role::Learner)
 }
 
@@ -24,29 +24,33 @@ pub fn takes_part(member: &v1::ClusterMember) -> bool {
 ///
 /// The list is empty if the request times out or any coordinator has no HTTPS endpoint. With
 /// `outside_cluster`, the list is also empty if any endpoint is an internal Kubernetes name.
-pub(crate) async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
-    present(&members(coordinators).await, for_people)
+pub(crate) async fn discover_endpoints(
+    coordinators: &Coordinators,
+    outside_cluster: bool,
+) -> Vec<String> {
+    present(&members(coordinators).await, outside_cluster)
 }
 
 pub(super) async fn members(coordinators: &Coordinators) -> Vec<v1::ClusterMember> {
     let request = v1::GetClusterStatusRequest {};
-    let asked = coordinators.call(ADDRESSES_MAX, &request, ClusterClient::get_cluster_status);
-    let group = tokio::time::timeout(ADDRESSES_MAX, asked).await;
+    let asked = coordinators.call(DISCOVERY_TIMEOUT, &request, ClusterClient::get_cluster_status);
+    let group = tokio::time::timeout(DISCOVERY_TIMEOUT, asked).await;
     group.ok().and_then(Result::ok).unwrap_or_default().members
 }
 
-fn present(members: &[v1::ClusterMember], for_people: bool) -> Vec<String> {
-    let all =
-        Vec::from_iter(members.iter().filter(|it| takes_part(it)).map(|it| it.endpoint.clone()));
+fn present(members: &[v1::ClusterMember], outside_cluster: bool) -> Vec<String> {
+    let all = Vec::from_iter(
+        members.iter().filter(|it| is_active_member(it)).map(|it| it.endpoint.clone()),
+    );
     let serves = |it: &String| {
-        steading_proto::tls::authority(it).is_ok() && !(for_people && it.contains(".svc"))
+        steading_proto::tls::authority(it).is_ok() && !(outside_cluster && it.contains(".svc"))
     };
     if all.iter().all(serves) { all } else { Vec::new() }
 }
 
 /// Adds new coordinators to a context file and removes those that have left the cluster. Endpoints
 /// that the farm does not list are kept, because they may point to a load balancer.
-pub(super) fn note(context: &Path, members: &[v1::ClusterMember]) {
+pub(super) fn save_endpoints(context: &Path, members: &[v1::ClusterMember]) {
     if let Err(error) = update(context, members) {
         tracing::debug!(%error, "cannot update the addresses in the context file");
     }

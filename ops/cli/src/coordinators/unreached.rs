@@ -4,18 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 /// Maps each error message to the endpoints that failed with that message.
-pub(super) type ByCause = BTreeMap<String, BTreeSet<String>>;
+pub(super) type EndpointsByCause = BTreeMap<String, BTreeSet<String>>;
 
 /// Lists all failed endpoints, grouped by cause. The source is the most recent error.
 #[derive(Debug, thiserror::Error)]
 #[error("{all}")]
-pub(super) struct Unreached {
+pub(super) struct AllEndpointsFailed {
     all: String,
     source: io::Error,
 }
 
-impl Unreached {
-    pub(super) fn new(by_cause: &ByCause, source: io::Error) -> Self {
+impl AllEndpointsFailed {
+    pub(super) fn new(by_cause: &EndpointsByCause, source: io::Error) -> Self {
         let all = by_cause.iter().map(|(cause, endpoints)| {
             format!("{}: {cause}", Vec::from_iter(endpoints.iter().cloned()).join(", "))
         });

@@ -14,21 +14,21 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::{Child as Process, ChildStdin, Command};
 use tokio::task::JoinSet;
 
-use crate::signals::END_WITH_STDIN;
+use crate::signals::END_WITH_STDIN_VAR;
 
 /// Timeout for a child to print its listen addresses. A joining coordinator first waits for the
 /// other coordinators.
-const LISTENING_MAX: Duration = Duration::from_secs(60);
+const LISTEN_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Environment variable that passes the join token to a child.
-const TOKEN: &str = "STEADING_TOKEN";
+const TOKEN_VAR: &str = "STEADING_TOKEN";
 
 /// Prefix of the line on which a coordinator prints a listen address.
-const LISTENING: &str = "listening on ";
+const LISTENING_PREFIX: &str = "listening on ";
 
 /// The command that starts a child process.
 #[derive(Clone, Debug)]
-pub struct Start {
+pub struct ChildCommand {
     /// The child's name, which is also used for its log file and its data directory.
     pub name: String,
     pub program: String,
@@ -53,7 +53,7 @@ pub struct Child {
 /// Maximum number of unread stdout lines. Further lines are written only to the log file.
 const LINES_MAX: usize = 16;
 
-impl Start {
+impl ChildCommand {
     /// Starts the child process. The join token is passed in the environment, because other users
     /// can see a process's arguments.
     ///
@@ -66,12 +66,12 @@ impl Start {
         let copy = tokio::fs::File::from_std(log.try_clone().with_context(failed)?);
         let mut command = Command::new(&self.program);
         match token {
-            Some(token) => command.env(TOKEN, token),
-            None => command.env_remove(TOKEN),
+            Some(token) => command.env(TOKEN_VAR, token),
+            None => command.env_remove(TOKEN_VAR),
         };
         let mut process = command
             .args(&self.arguments)
-            .env(END_WITH_STDIN, "1")
+            .env(END_WITH_STDIN_VAR, "1")
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
@@ -81,7 +81,7 @@ impl Start {
             .kill_on_drop(true)
             .spawn()
             .with_context(failed)?;
-        let (said, lines) = tokio::sync::mpsc::channel(LINES_MAX);
+        let (line_sender, lines) = tokio::sync::mpsc::channel(LINES_MAX);
         let mut copying = JoinSet::new();
         if let Some(out) = process.stdout.take() {
             copying.spawn(async move {
@@ -89,7 +89,7 @@ impl Start {
                 while let Ok(Some(line)) = out.next_line().await {
                     // A failure to write the log must not stop the farm.
                     let _ = copy.write_all(format!("{line}\n").as_bytes()).await;
-                    let _ = said.try_send(line);
+                    let _ = line_sender.try_send(line);
                 }
             });
         }
@@ -114,11 +114,11 @@ impl Child {
         let read = async {
             while addresses.len() < count {
                 let line = lines.recv().await?;
-                addresses.extend(line.strip_prefix(LISTENING).map(str::to_owned));
+                addresses.extend(line.strip_prefix(LISTENING_PREFIX).map(str::to_owned));
             }
             Some(())
         };
-        match tokio::time::timeout(LISTENING_MAX, read).await {
+        match tokio::time::timeout(LISTEN_TIMEOUT, read).await {
             Ok(Some(())) => Ok(addresses),
             Ok(None) => bail!("{} exited before it started listening", self.name),
             Err(_) => bail!("timed out waiting for {} to start listening", self.name),
@@ -130,20 +130,20 @@ impl Child {
     /// # Errors
     ///
     /// Any error from the operating system.
-    pub async fn ended(&mut self) -> io::Result<ExitStatus> {
+    pub async fn wait(&mut self) -> io::Result<ExitStatus> {
         self.process.wait().await
     }
 
     /// Sends SIGTERM, and kills the process if it has not exited within `grace_period`. Returns
     /// whether the process exited in time.
-    pub async fn stop(mut self, patience: Duration) -> bool {
+    pub async fn stop(mut self, grace_period: Duration) -> bool {
         let Some(pid) = self.pid().and_then(|pid| i32::try_from(pid).ok()) else { return true };
         let pid = Pid::from_raw(pid);
         // Also send SIGCONT, because a suspended process does not handle SIGTERM. Ignore errors,
         // because the process may have exited.
         let _ = kill(pid, Signal::SIGTERM);
         let _ = kill(pid, Signal::SIGCONT);
-        let stopped = tokio::time::timeout(patience, self.process.wait()).await.is_ok();
+        let stopped = tokio::time::timeout(grace_period, self.process.wait()).await.is_ok();
         if !stopped {
             // Ignore errors, because the process may have just exited.
             let _ = self.process.kill().await;

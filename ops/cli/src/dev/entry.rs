@@ -21,14 +21,14 @@ use crate::coordinators::Coordinators;
 const TOKEN_TTL: Duration = Duration::from_secs(300);
 
 /// How long token creation waits for the cluster to have a leader.
-const TOKEN_MAX: Duration = Duration::from_secs(60);
+const TOKEN_REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The name in the user's certificate.
 const USER: &str = "dev";
 
 /// Creates join tokens through the coordinators' admin sockets.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct TokenIssuer {
     sockets: Coordinators,
 }
 
@@ -47,7 +47,7 @@ pub enum Admission {
     },
 }
 
-impl Entry {
+impl TokenIssuer {
     /// Creates an issuer that can use any of the given admin sockets.
     pub fn new(sockets: impl Iterator<Item = PathBuf>) -> Self {
         let sockets = sockets.map(Endpoint::Unix).collect();
@@ -68,7 +68,8 @@ impl Entry {
             uses: 1,
             ttl_ms: u64::try_from(TOKEN_TTL.as_millis())?,
         };
-        let made = self.sockets.call(TOKEN_MAX, &request, IdentitiesClient::create_token);
+        let made =
+            self.sockets.call(TOKEN_REQUEST_TIMEOUT, &request, IdentitiesClient::create_token);
         let made = made.await.map_err(|status| anyhow::anyhow!("{}", status.message()));
         Ok(made.context("cannot create a join token")?.token)
     }
@@ -85,7 +86,7 @@ impl Entry {
                 self.token(v1::Role::Coordinator, "").await.map(Some)
             }
             Admission::Agent { name, identity }
-                if !IdentityFiles::exist(identity) || admission.is_over() =>
+                if !IdentityFiles::exist(identity) || admission.is_expired() =>
             {
                 self.token(v1::Role::Agent, name).await.map(Some)
             }
@@ -110,11 +111,11 @@ impl Entry {
 impl Admission {
     /// Whether the process's certificate has expired, so that the process cannot renew it. Always
     /// false for a coordinator, which can renew an expired certificate.
-    pub fn is_over(&self) -> bool {
+    pub fn is_expired(&self) -> bool {
         match self {
             Self::Founder | Self::Coordinator { .. } => false,
             Self::Agent { identity, .. } => {
-                Identity::load(identity).is_ok_and(|identity| tls::is_over(&identity))
+                Identity::load(identity).is_ok_and(|identity| tls::has_expired(&identity))
             }
         }
     }

@@ -22,20 +22,20 @@ use steading_proto::v1::cluster_member::Role;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::connect::failure;
+use crate::connect::rpc_failure;
 use crate::context::{self, Context};
 use crate::coordinator::ADMIN_SOCKET;
-use crate::exit::{Ended, Failure};
+use crate::exit::{Failure, Outcome};
 use crate::local;
 use crate::out;
 use crate::signals::Signals;
 use crate::text::{count, quoted_path};
-use child::Start;
-use entry::{Admission, Entry};
-use running::{Part, Running, pid};
+use child::ChildCommand;
+use entry::{Admission, TokenIssuer};
+use running::{FarmProcess, ProcessSupervisor, pid_suffix};
 
 /// File in the farm's directory that stores each coordinator's listen address.
-const ADDRESSES: &str = "addresses.json";
+const ADDRESSES_FILE: &str = "addresses.json";
 
 /// Permissions of the farm's directory, and of any parent directories that are created when running
 /// as root.
@@ -45,19 +45,19 @@ const DIR_MODE: u32 = 0o711;
 const ANY_ADDRESS: &str = "https://127.0.0.1:0";
 
 /// Subdirectory of the farm's directory that holds the user's certificate.
-const IDENTITY: &str = "identity";
+const IDENTITY_DIR: &str = "identity";
 
 /// The operating system's limit on the length of a Unix socket path, in bytes.
 const SOCKET_PATH_BYTES_MAX: usize = 107;
 
 /// Maximum number of queued status messages about the farm's processes.
-const SAID_MAX: usize = 64;
+const STATUS_QUEUE_MAX: usize = 64;
 
 /// Timeout for the coordinators to form a cluster.
-const GROUP_MAX: Duration = Duration::from_secs(60);
+const CLUSTER_FORMATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Interval between status checks while the cluster forms.
-const LOOK_PERIOD: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(clap::Args, Debug)]
 pub struct Dev {
@@ -87,7 +87,7 @@ pub struct Dev {
 
 /// The trial farm's directory and the settings for starting its processes.
 #[derive(Debug)]
-struct Farm {
+struct TrialFarm {
     dir: PathBuf,
     program: String,
     args: Dev,
@@ -102,11 +102,11 @@ struct Farm {
 /// # Errors
 ///
 /// [`Failure`] if the farm does not start or its directory is unusable.
-pub(crate) async fn run(args: Dev) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Dev) -> Result<Outcome, Failure> {
     let mut signals = Signals::catch()?;
-    let mut farm = Farm::new(args)?;
-    let (say, mut said) = mpsc::channel(SAID_MAX);
-    let mut running = Running::new(say);
+    let mut farm = TrialFarm::new(args)?;
+    let (status_sender, mut status_receiver) = mpsc::channel(STATUS_QUEUE_MAX);
+    let mut running = ProcessSupervisor::new(status_sender);
     // `Ok(false)` means that a signal interrupted the startup. The processes that have already
     // started are stopped below.
     let started = tokio::select! {
@@ -114,41 +114,42 @@ pub(crate) async fn run(args: Dev) -> Result<Ended, Failure> {
         () = signals.next() => Ok(false),
     };
     let served = match started {
-        Ok(true) => farm.tell().map(|()| true),
+        Ok(true) => farm.print_instructions().map(|()| true),
         Ok(false) | Err(_) => started,
     };
     while let Ok(true) = served {
         tokio::select! {
             () = signals.next() => break,
-            Some(line) = said.recv() => out::line(line)?,
+            Some(line) = status_receiver.recv() => out::line(line)?,
         }
     }
     tokio::select! {
         () = running.stop() => (),
-        () = signals.next() => return Ok(Ended::Interrupted),
+        () = signals.next() => return Ok(Outcome::Interrupted),
     }
-    while let Ok(line) = said.try_recv() {
+    while let Ok(line) = status_receiver.try_recv() {
         out::line(line)?;
     }
-    served.map(|_| Ended::Success)
+    served.map(|_| Outcome::Success)
 }
 
-impl Farm {
+impl TrialFarm {
     fn new(args: Dev) -> Result<Self, Failure> {
         let dir = std::path::absolute(&args.dir)?;
         if nix::unistd::Uid::effective().is_root() {
-            make_way(&dir)?;
+            create_traversable_parents(&dir)?;
         }
-        local::make_state(&dir).with_context(|| format!("cannot create `{}`", dir.display()))?;
+        local::create_state_dir(&dir)
+            .with_context(|| format!("cannot create `{}`", dir.display()))?;
         // Jobs that run as separate users must be able to traverse this directory. Each coordinator
         // and agent keeps its own subdirectory private.
         let open = std::fs::Permissions::from_mode(DIR_MODE);
         std::fs::set_permissions(&dir, open)?;
         let lock = local::lock(&dir)?;
         let program = crate::host::program()?.remove(0);
-        let addresses: BTreeMap<String, String> = match std::fs::read(dir.join(ADDRESSES)) {
+        let addresses: BTreeMap<String, String> = match std::fs::read(dir.join(ADDRESSES_FILE)) {
             Ok(bytes) => serde_json::from_slice(&bytes)
-                .with_context(|| format!("cannot read `{}`", dir.join(ADDRESSES).display()))?,
+                .with_context(|| format!("cannot read `{}`", dir.join(ADDRESSES_FILE).display()))?,
             Err(_) => BTreeMap::new(),
         };
         let farm = Self { dir, program, args, addresses, _lock: lock };
@@ -178,7 +179,7 @@ impl Farm {
         Ok(())
     }
 
-    async fn start(&mut self, running: &mut Running) -> Result<(), Failure> {
+    async fn start(&mut self, running: &mut ProcessSupervisor) -> Result<(), Failure> {
         // Start existing cluster members first, because new coordinators join through them.
         let mut numbers: Vec<u32> = (1..=self.args.coordinators).collect();
         numbers.sort_by_key(|number| !is_member(&self.data_dir(*number)));
@@ -188,14 +189,14 @@ impl Farm {
         }
         self.write_context()?;
         let (entry, at) = (self.entry(), self.addresses.values().cloned().collect::<Vec<_>>());
-        let identity = entry.admit_user(&at, &self.dir.join(IDENTITY)).await?;
-        running.keep_user(entry, identity, at);
-        self.wait_for_group().await?;
+        let identity = entry.admit_user(&at, &self.dir.join(IDENTITY_DIR)).await?;
+        running.renew_user_certificate(entry, identity, at);
+        self.wait_for_cluster().await?;
         for number in 1..=self.args.agents {
             let part = self.agent(number);
             let child = part.start().await?;
-            out::line(format_args!("{} started{}", part.start.name, pid(&child)))?;
-            running.keep_agent(part, child);
+            out::line(format_args!("{} started{}", part.start.name, pid_suffix(&child)))?;
+            running.supervise_agent(part, child);
         }
         Ok(())
     }
@@ -204,7 +205,7 @@ impl Farm {
         &mut self,
         number: u32,
         founds: bool,
-        running: &mut Running,
+        running: &mut ProcessSupervisor,
     ) -> Result<(), Failure> {
         let name = coordinator_name(number);
         let mut child = self.coordinator(number, founds).start().await?;
@@ -214,25 +215,30 @@ impl Farm {
             format!("cannot start a coordinator (see `{}`)", self.log(&name).display())
         })?;
         if let Some(address) = at.into_iter().next() {
-            out::line(format_args!("{name} listens on {address}{}", pid(&child)))?;
+            out::line(format_args!("{name} listens on {address}{}", pid_suffix(&child)))?;
             self.addresses.insert(name, address);
         }
         let text = serde_json::to_vec_pretty(&self.addresses).map_err(anyhow::Error::from)?;
-        std::fs::write(self.dir.join(ADDRESSES), text)?;
+        std::fs::write(self.dir.join(ADDRESSES_FILE), text)?;
         // Rebuild the arguments with the assigned address, so that a restarted coordinator listens
         // on the same port.
-        running.keep_coordinator(self.coordinator(number, false), child);
+        running.supervise_coordinator(self.coordinator(number, false), child);
         Ok(())
     }
 
     /// Builds the command for a coordinator. The coordinator reuses its previous address, or gets a
     /// free port on its first start.
-    fn coordinator(&self, number: u32, founds: bool) -> Part {
+    fn coordinator(&self, number: u32, founds: bool) -> FarmProcess {
         let name = coordinator_name(number);
         let data_dir = self.data_dir(number);
         let address = self.addresses.get(&name).map_or(ANY_ADDRESS, String::as_str);
-        let mut arguments = words(["coordinator", "--data-dir", &self.path(&name)]);
-        arguments.extend(words(["--listen", address, "--object-store", &self.path("origin")]));
+        let mut arguments = owned_strings(["coordinator", "--data-dir", &self.path(&name)]);
+        arguments.extend(owned_strings([
+            "--listen",
+            address,
+            "--object-store",
+            &self.path("origin"),
+        ]));
         arguments.push("--commit-upgrades".to_owned());
         if let Some(http) = self.args.http {
             arguments.push(format!("--http-url=http://{http}"));
@@ -249,31 +255,31 @@ impl Farm {
         self.part(name, arguments, admission)
     }
 
-    fn agent(&self, number: u32) -> Part {
+    fn agent(&self, number: u32) -> FarmProcess {
         let name = format!("agent-{number}");
-        let mut arguments = words(["agent", "--coordinator", &self.endpoints("")]);
-        arguments.extend(words(["--data-dir", &self.path(&name), "--name", &name]));
+        let mut arguments = owned_strings(["agent", "--coordinator", &self.endpoints("")]);
+        arguments.extend(owned_strings(["--data-dir", &self.path(&name), "--name", &name]));
         if let Some(slots) = self.args.slots {
             arguments.extend(["--slots".to_owned(), slots.to_string()]);
         }
         let chooses_user = |it: &String| it.split('=').next() == Some("--user");
         if !nix::unistd::geteuid().is_root() && !self.args.of_agents.iter().any(chooses_user) {
             // A trial farm has one user, so its agents may serve every project.
-            arguments.extend(words(["--user", "self"]));
+            arguments.extend(owned_strings(["--user", "self"]));
         }
         let identity = self.dir.join(&name).join("identity");
         arguments.extend(self.args.of_agents.iter().cloned());
         self.part(name.clone(), arguments, Admission::Agent { name, identity })
     }
 
-    fn part(&self, name: String, arguments: Vec<String>, admission: Admission) -> Part {
+    fn part(&self, name: String, arguments: Vec<String>, admission: Admission) -> FarmProcess {
         let log = self.log(&name);
-        let start = Start { name, program: self.program.clone(), arguments, log };
-        Part { start, admission, entry: self.entry() }
+        let start = ChildCommand { name, program: self.program.clone(), arguments, log };
+        FarmProcess { start, admission, entry: self.entry() }
     }
 
-    fn entry(&self) -> Entry {
-        Entry::new((1..=self.args.coordinators).map(|number| self.socket(number)))
+    fn entry(&self) -> TokenIssuer {
+        TokenIssuer::new((1..=self.args.coordinators).map(|number| self.socket(number)))
     }
 
     fn data_dir(&self, number: u32) -> PathBuf {
@@ -304,17 +310,17 @@ impl Farm {
 
     fn write_context(&self) -> Result<(), Failure> {
         let coordinators = self.addresses.values().cloned().collect();
-        let context = Context { coordinators, identity: Some(IDENTITY.into()) };
+        let context = Context { coordinators, identity: Some(IDENTITY_DIR.into()) };
         Ok(context::store(&self.context(), &context)?)
     }
 
     /// Waits until all coordinators are voters. With an even number of coordinators, one may remain
     /// a non-voter.
-    async fn wait_for_group(&self) -> Result<(), Failure> {
+    async fn wait_for_cluster(&self) -> Result<(), Failure> {
         let wanted = (self.args.coordinators - 1) / 2 * 2 + 1;
         let named = context::load(&self.context())?;
         let mut cluster = ClusterClient::new(named.coordinators.channel());
-        let deadline = Instant::now() + GROUP_MAX;
+        let deadline = Instant::now() + CLUSTER_FORMATION_TIMEOUT;
         loop {
             let status = cluster.get_cluster_status(v1::GetClusterStatusRequest {}).await;
             let status = match status {
@@ -332,14 +338,14 @@ impl Farm {
                 Err(status) => status,
             };
             if Instant::now() > deadline {
-                return Err(failure("form the cluster", status));
+                return Err(rpc_failure("form the cluster", status));
             }
-            tokio::time::sleep(LOOK_PERIOD).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Prints instructions for using the farm.
-    fn tell(&self) -> Result<(), Failure> {
+    fn print_instructions(&self) -> Result<(), Failure> {
         let context = quoted_path(&self.context());
         out::prose(format!(
             "{} and {} are running in {}; killed processes restart automatically; press Ctrl-C to \
@@ -354,7 +360,7 @@ impl Farm {
                  '*=https://github.com'`",
             )?;
         }
-        let name = context::CONTEXT;
+        let name = context::CONTEXT_VAR;
         out::line(format_args!("to use this farm in this shell, run `export {name}={context}`"))?;
         out::line("to submit a workflow, run this command in its repository:")?;
         out::line(format_args!("stead submit --wait --context {context}"))
@@ -363,7 +369,7 @@ impl Farm {
 
 /// Creates the parent directories of `dir`, and checks that all users can traverse them. Agents
 /// that run as root run jobs as separate users.
-fn make_way(dir: &Path) -> Result<(), Failure> {
+fn create_traversable_parents(dir: &Path) -> Result<(), Failure> {
     let Some(above) = dir.parent() else { return Ok(()) };
     let failed = || format!("cannot create the parent directories of `{}`", dir.display());
     let closed = steading_agent::closed_to_others(above).with_context(failed)?;
@@ -391,6 +397,6 @@ fn coordinator_name(number: u32) -> String {
     format!("coordinator-{number}")
 }
 
-fn words<const N: usize>(words: [&str; N]) -> Vec<String> {
-    words.map(str::to_owned).into()
+fn owned_strings<const N: usize>(owned_strings: [&str; N]) -> Vec<String> {
+    owned_strings.map(str::to_owned).into()
 }

@@ -11,69 +11,80 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::child::{Child, Start};
-use super::entry::{Admission, Entry};
+use super::child::{Child, ChildCommand};
+use super::entry::{Admission, TokenIssuer};
 
 /// Interval between checks for certificates that have expired or are due for renewal. A machine
 /// that was suspended for days has missed its scheduled renewals.
-const CERTIFICATE_PERIOD: Duration = Duration::from_secs(60);
+const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Initial and maximum delay before a process is restarted.
-const RESTART_MIN: Duration = Duration::from_millis(200);
-const RESTART_MAX: Duration = Duration::from_secs(5);
+const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// The restart delay is reset if the process ran for at least this long.
-const RAN_WELL: Duration = Duration::from_secs(10);
+const STABLE_UPTIME: Duration = Duration::from_secs(10);
 
 /// How long an agent and a coordinator may take to stop. An agent has to stop its jobs first.
-const AGENT_STOP_MAX: Duration = Duration::from_secs(20);
-const COORDINATOR_STOP_MAX: Duration = Duration::from_secs(15);
+const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const COORDINATOR_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A coordinator or agent of the trial farm: its command, and the means to get a join token for it.
 #[derive(Debug)]
-pub struct Part {
-    pub start: Start,
+pub struct FarmProcess {
+    pub start: ChildCommand,
     pub admission: Admission,
-    pub entry: Entry,
+    pub entry: TokenIssuer,
 }
 
 /// The tasks that supervise the farm's processes.
 #[derive(Debug)]
-pub struct Running {
+pub struct ProcessSupervisor {
     /// The task that renews the user's certificate.
     user: JoinSet<()>,
     agents: JoinSet<()>,
     stop_agents: CancellationToken,
     coordinators: JoinSet<()>,
     stop_coordinators: CancellationToken,
-    say: mpsc::Sender<String>,
+    report: mpsc::Sender<String>,
 }
 
-impl Running {
+impl ProcessSupervisor {
     /// Creates a supervisor without processes. Status messages are sent to `report`.
-    pub fn new(say: mpsc::Sender<String>) -> Self {
+    pub fn new(report: mpsc::Sender<String>) -> Self {
         Self {
             user: JoinSet::new(),
             agents: JoinSet::new(),
             stop_agents: CancellationToken::new(),
             coordinators: JoinSet::new(),
             stop_coordinators: CancellationToken::new(),
-            say,
+            report,
         }
     }
 
-    pub fn keep_user(&mut self, entry: Entry, identity: Arc<Identity>, at: Vec<String>) {
-        self.user.spawn(keep_user(entry, identity, at, self.say.clone()));
+    pub fn renew_user_certificate(
+        &mut self,
+        entry: TokenIssuer,
+        identity: Arc<Identity>,
+        at: Vec<String>,
+    ) {
+        self.user.spawn(renew_user_certificate(entry, identity, at, self.report.clone()));
     }
 
-    pub fn keep_agent(&mut self, part: Part, child: Child) {
+    pub fn supervise_agent(&mut self, part: FarmProcess, child: Child) {
         let stop = self.stop_agents.clone();
-        self.agents.spawn(keep(part, child, AGENT_STOP_MAX, self.say.clone(), stop));
+        self.agents.spawn(supervise(part, child, AGENT_STOP_TIMEOUT, self.report.clone(), stop));
     }
 
-    pub fn keep_coordinator(&mut self, part: Part, child: Child) {
+    pub fn supervise_coordinator(&mut self, part: FarmProcess, child: Child) {
         let stop = self.stop_coordinators.clone();
-        self.coordinators.spawn(keep(part, child, COORDINATOR_STOP_MAX, self.say.clone(), stop));
+        self.coordinators.spawn(supervise(
+            part,
+            child,
+            COORDINATOR_STOP_TIMEOUT,
+            self.report.clone(),
+            stop,
+        ));
     }
 
     /// Stops all processes. Agents stop first, so that they can return their leases to the
@@ -87,7 +98,7 @@ impl Running {
     }
 }
 
-impl Part {
+impl FarmProcess {
     /// Starts the process, with a join token if it needs one.
     ///
     /// # Errors
@@ -102,86 +113,86 @@ impl Part {
 
 /// Renews the user's certificate whenever renewal is due. Uses a new join token, which works even
 /// after the certificate has expired.
-async fn keep_user(
-    entry: Entry,
+async fn renew_user_certificate(
+    entry: TokenIssuer,
     identity: Arc<Identity>,
     at: Vec<String>,
-    say: mpsc::Sender<String>,
+    report: mpsc::Sender<String>,
 ) {
     loop {
-        tokio::time::sleep(CERTIFICATE_PERIOD).await;
+        tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
         // Reload the certificate, because a `stead` command may already have renewed it.
-        if identity.reload().is_ok() && !tls::is_due(&identity) {
+        if identity.reload().is_ok() && !tls::is_renewal_due(&identity) {
             continue;
         }
         if let Err(error) = entry.admit_user(&at, identity.dir()).await {
             // Drop the message if the queue is full or closed.
-            let _ = say.try_send(format!("cannot renew your certificate: {error:#}"));
+            let _ = report.try_send(format!("cannot renew your certificate: {error:#}"));
         }
     }
 }
 
 /// Restarts a process whenever it exits or its certificate expires, until `stop` is cancelled.
-async fn keep(
-    part: Part,
+async fn supervise(
+    part: FarmProcess,
     mut child: Child,
-    patience: Duration,
-    say: mpsc::Sender<String>,
+    grace_period: Duration,
+    report: mpsc::Sender<String>,
     stop: CancellationToken,
 ) {
     let name = &part.start.name;
     // Drop the message if the queue is full or closed.
-    let say = |line: String| drop(say.try_send(line));
-    let mut pause = RESTART_MIN;
+    let report = |line: String| drop(report.try_send(line));
+    let mut pause = RESTART_DELAY_MIN;
     loop {
         let began = Instant::now();
         tokio::select! {
             () = stop.cancelled() => {
-                if !child.stop(patience).await {
-                    say(format!("{name} did not stop in time and was killed"));
+                if !child.stop(grace_period).await {
+                    report(format!("{name} did not stop in time and was killed"));
                 }
                 return;
             }
-            ended = child.ended() => {
+            ended = child.wait() => {
                 let how = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
                 let log = part.start.log.display();
-                say(format!("{name} exited ({how}) and will be restarted; see `{log}`"));
+                report(format!("{name} exited ({how}) and will be restarted; see `{log}`"));
             }
-            () = certificate_over(&part.admission) => {
-                say(format!("the certificate of {name} has expired; restarting {name} to get a new \
+            () = certificate_expired(&part.admission) => {
+                report(format!("the certificate of {name} has expired; restarting {name} to get a new \
                      one"));
-                child.stop(patience).await;
+                child.stop(grace_period).await;
             }
         }
-        if began.elapsed() > RAN_WELL {
-            pause = RESTART_MIN;
+        if began.elapsed() > STABLE_UPTIME {
+            pause = RESTART_DELAY_MIN;
         }
         child = loop {
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
                 return;
             }
-            pause = (pause * 2).min(RESTART_MAX);
+            pause = (pause * 2).min(RESTART_DELAY_MAX);
             let started = stop.run_until_cancelled(part.start()).await;
             match started {
                 None => return,
                 Some(Ok(child)) => break child,
-                Some(Err(error)) => say(format!("cannot restart {name}: {error:#}")),
+                Some(Err(error)) => report(format!("cannot restart {name}: {error:#}")),
             }
         };
-        say(format!("{name} restarted{}", pid(&child)));
+        report(format!("{name} restarted{}", pid_suffix(&child)));
     }
 }
 
-async fn certificate_over(admission: &Admission) {
+async fn certificate_expired(admission: &Admission) {
     loop {
-        tokio::time::sleep(CERTIFICATE_PERIOD).await;
-        if admission.is_over() {
+        tokio::time::sleep(CERTIFICATE_CHECK_INTERVAL).await;
+        if admission.is_expired() {
             return;
         }
     }
 }
 
 /// Formats the process ID for a status message, so that the user can send signals to the process.
-pub fn pid(child: &Child) -> String {
-    child.pid().map(|pid| format!(", pid {pid}")).unwrap_or_default()
+pub fn pid_suffix(child: &Child) -> String {
+    child.pid().map(|pid_suffix| format!(", pid {pid_suffix}")).unwrap_or_default()
 }

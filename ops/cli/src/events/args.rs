@@ -4,22 +4,22 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::args::{Coordinated, Of};
+use crate::args::{FarmOrLocalArgs, ProjectArgs};
 use crate::examples::examples;
 
 #[derive(Args, Debug)]
 pub struct Forge {
     #[command(subcommand)]
-    pub verb: ForgeVerb,
+    pub verb: ForgeCommand,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ForgeVerb {
+pub enum ForgeCommand {
     /// Connect a forge (a GitHub, Gitea or Forgejo server), or update its settings
     ///
     /// When you update a forge, options that you omit keep their values.
@@ -82,7 +82,7 @@ pub struct Events {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=500))]
     pub limit: u32,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Args, Debug)]
@@ -99,19 +99,19 @@ pub struct Dispatch {
     #[arg(long = "input", short, value_name = "KEY=VALUE")]
     pub inputs: Vec<String>,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Args, Debug)]
 pub struct Notify {
     #[command(subcommand)]
-    pub verb: NotifyVerb,
+    pub verb: NotifyCommand,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum NotifyVerb {
+pub enum NotifyCommand {
     /// Create or replace a notification webhook, and print its signing secret
     #[command(after_help = examples![
         "# Post failures and recoveries on `main` to Slack",

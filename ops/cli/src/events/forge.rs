@@ -7,21 +7,21 @@ use serde_json::json;
 use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
 
-use super::args::{Connection, Forge, ForgeVerb};
+use super::args::{Connection, Forge, ForgeCommand};
 use super::{events, wait};
-use crate::connect::FIRST_ANSWER_MAX;
+use crate::connect::FIRST_RESPONSE_TIMEOUT;
 use crate::exit::Failure;
 use crate::given::duration_ms;
-use crate::out::tell_line;
-use crate::reach::Reach;
-use crate::text::{clean, row, table_sparing};
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
+use crate::text::{clean, row, table_with_optional_columns};
 use crate::{offered, out};
 
 /// Adds, lists or removes forges.
 pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<(), Failure> {
-    let farm = Reach::farm(&coordinated).await?;
-    let (forges, said) = match verb {
-        ForgeVerb::Add { name, kind, url, token_file, bot } => {
+    let farm = FarmHandle::farm(&coordinated).await?;
+    let (forges, message) = match verb {
+        ForgeCommand::Add { name, kind, url, token_file, bot } => {
             let token = token_file.as_deref().map(token).transpose()?.unwrap_or_default();
             let request = v1::SetForgeRequest {
                 name,
@@ -30,7 +30,7 @@ pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<()
                 token,
                 bot,
             };
-            let it = farm.ask("add the forge", &request, EventsClient::set_forge).await?;
+            let it = farm.request("add the forge", &request, EventsClient::set_forge).await?;
             let user = if it.user.is_empty() {
                 String::new()
             } else {
@@ -41,31 +41,31 @@ pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<()
             } else {
                 String::new()
             };
-            let said = format!("forge `{}` is connected to {}{user}{next}\n", it.name, it.url);
-            (vec![it], said)
+            let message = format!("forge `{}` is connected to {}{user}{next}\n", it.name, it.url);
+            (vec![it], message)
         }
-        ForgeVerb::Remove { name } => {
+        ForgeCommand::Remove { name } => {
             let request = v1::RemoveForgeRequest { name };
-            let it = farm.ask("remove the forge", &request, EventsClient::remove_forge).await?;
+            let it = farm.request("remove the forge", &request, EventsClient::remove_forge).await?;
             (vec![it], format!("removed forge `{}` and its token\n", request.name))
         }
-        ForgeVerb::List => {
+        ForgeCommand::List => {
             let request = v1::ListForgesRequest {};
             let all =
-                farm.ask("list the forges", &request, EventsClient::list_forges).await?.forges;
+                farm.request("list the forges", &request, EventsClient::list_forges).await?.forges;
             let mut rows = vec![row(["FORGE", "KIND", "URL", "REPOSITORIES"])];
             rows.extend(
                 all.iter().map(|it| row([&it.name, &it.kind, &it.url, &it.repositories.join(",")])),
             );
-            let mut said = if all.is_empty() {
+            let mut message = if all.is_empty() {
                 "no forges yet; see `stead forge add --help`\n".to_owned()
             } else {
-                table_sparing(&rows, &["KIND"])
+                table_with_optional_columns(&rows, &["KIND"])
             };
-            said.extend(
+            message.extend(
                 all.iter().flat_map(|it| &it.problems).map(|it| format!("- {}\n", clean(it))),
             );
-            (all, said)
+            (all, message)
         }
     };
     for it in forges.iter().filter(|_| json) {
@@ -73,14 +73,14 @@ pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<()
             json!({"name": it.name, "kind": it.kind, "url": it.url, "bot": it.bot, "repositories": it.repositories, "problems": it.problems}),
         )?;
     }
-    out::print(if json { "" } else { &said })
+    out::print(if json { "" } else { &message })
 }
 
 /// Returns one line for each persistent forge problem. The list is empty if the caller is not an
 /// admin or the farm's version predates forges.
-pub(crate) async fn problems(farm: &Reach) -> Vec<String> {
+pub(crate) async fn problems(farm: &FarmHandle) -> Vec<String> {
     let request = v1::ListForgesRequest {};
-    let all = farm.coordinators.call(FIRST_ANSWER_MAX, &request, EventsClient::list_forges);
+    let all = farm.coordinators.call(FIRST_RESPONSE_TIMEOUT, &request, EventsClient::list_forges);
     let problems = all.await.unwrap_or_default().forges.into_iter().flat_map(|it| it.problems);
     problems.map(|it| format!("{}; see ops/runbooks/checks.md", clean(&it))).collect()
 }
@@ -88,7 +88,7 @@ pub(crate) async fn problems(farm: &Reach) -> Vec<String> {
 /// Connects the repository `FORGE:OWNER/NAME` to the project, and waits until the farm has read the
 /// default branch.
 pub(crate) async fn connect(
-    farm: &Reach,
+    farm: &FarmHandle,
     project: &str,
     (forge, name): (&str, &str),
     how: &Connection,
@@ -102,9 +102,9 @@ pub(crate) async fn connect(
         poll_ms,
         without_hook: how.no_hook,
     };
-    let added = farm.ask("add the repository", &request, EventsClient::add_repository).await?;
+    let added = farm.request("add the repository", &request, EventsClient::add_repository).await?;
     if !added.hook_problem.is_empty() && added.hook_secret.is_empty() {
-        tell_line!(
+        eprintln_wrapped!(
             "warning: cannot create the webhook: {}\n  \
              hint: run this command again later; until then, the farm polls the repository",
             clean(&added.hook_problem)
@@ -134,32 +134,32 @@ pub(crate) async fn connect(
 
 /// Prints the checks for everything that a push needs in order to get a commit status. Returns
 /// whether all checks passed.
-pub(crate) async fn check(farm: &Reach, project: &str, json: bool) -> Result<bool, Failure> {
+pub(crate) async fn check(farm: &FarmHandle, project: &str, json: bool) -> Result<bool, Failure> {
     let request = v1::CheckProjectRequest { project: project.to_owned() };
     let findings =
-        farm.ask("check the project", &request, EventsClient::check_project).await?.findings;
+        farm.request("check the project", &request, EventsClient::check_project).await?.findings;
     let texts = |missing| {
         findings
             .iter()
             .filter(move |it| it.is_missing == missing)
-            .map(|it| offered::within(&it.text))
+            .map(|it| offered::rewrite_commands(&it.text))
     };
-    let is_well = texts(true).next().is_none();
+    let is_complete = texts(true).next().is_none();
     if json {
         out::line(
-            json!({"well": is_well, "missing": Vec::from_iter(texts(true)), "found": Vec::from_iter(texts(false))}),
+            json!({"well": is_complete, "missing": Vec::from_iter(texts(true)), "found": Vec::from_iter(texts(false))}),
         )?;
-        return Ok(is_well);
+        return Ok(is_complete);
     }
     texts(false).try_for_each(|text| out::line(format_args!("ok       {}", clean(&text))))?;
     texts(true).try_for_each(|text| out::line(format_args!("MISSING  {}", clean(&text))))?;
-    if is_well {
+    if is_complete {
         out::line(
             "setup is complete: the next push will get a commit status, and you can follow its run \
              with `stead web`",
         )?;
     }
-    Ok(is_well)
+    Ok(is_complete)
 }
 
 /// Reads the token from a file, or from stdin for `-`. Errors omit the file name, because the user

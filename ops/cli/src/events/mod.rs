@@ -17,18 +17,18 @@ pub use args::{Connection, Dispatch, Events, Forge, Notify};
 pub(crate) use forge::{check, connect, forge, problems};
 pub(crate) use notify::notify;
 
-use crate::args::Of;
-use crate::exit::{Ended, Failure};
-use crate::out::tell_line;
-use crate::reach::Reach;
-use crate::text::{clean, date, row, table_sparing};
+use crate::args::ProjectArgs;
+use crate::exit::{Failure, Outcome};
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
+use crate::text::{clean, date, row, table_with_optional_columns};
 use crate::{offered, out, pairs};
 
 /// Timeout and polling interval for waiting until an event has been processed.
-const WAIT_MAX: Duration = Duration::from_secs(60);
-const LOOK: Duration = Duration::from_millis(100);
+const EVENT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A note is printed if the event is still pending after this long.
-const QUIET_MAX: Duration = Duration::from_secs(5);
+const PENDING_NOTE_DELAY: Duration = Duration::from_secs(5);
 
 /// Lists a project's events.
 ///
@@ -36,7 +36,7 @@ const QUIET_MAX: Duration = Duration::from_secs(5);
 ///
 /// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
-    let farm = Reach::farm(&of.coordinated).await?;
+    let farm = FarmHandle::farm(&of.coordinated).await?;
     let request = v1::ListEventsRequest {
         project: of.project.clone(),
         page_size: limit,
@@ -82,30 +82,37 @@ pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
             of.project
         )),
         (false, false) => {
-            out::print(table_sparing(&rows, &["AT (UTC)", "BY"]))?;
+            out::print(table_with_optional_columns(&rows, &["AT (UTC)", "BY"]))?;
             notes.into_iter().try_for_each(out::line)
         }
     }
 }
 
 /// Approves an event from a fork, and prints the runs that the event starts.
-pub(crate) async fn approve(event: u64, commit: Option<String>, of: Of) -> Result<Ended, Failure> {
-    let farm = Reach::farm(&of.coordinated).await?;
+pub(crate) async fn approve(
+    event: u64,
+    commit: Option<String>,
+    of: ProjectArgs,
+) -> Result<Outcome, Failure> {
+    let farm = FarmHandle::farm(&of.coordinated).await?;
     let request = v1::ApproveEventRequest {
         project: of.project.clone(),
         number: event,
         commit: commit.unwrap_or_default(),
     };
-    let event = farm.ask("approve the event", &request, EventsClient::approve_event).await?;
-    let event = follow(&farm, &of, event).await?;
-    Ok(if event.state() == State::Failed { Ended::RunFailed } else { Ended::Success })
+    let event = farm.request("approve the event", &request, EventsClient::approve_event).await?;
+    let event = wait_and_report(&farm, &of, event).await?;
+    Ok(if event.state() == State::Failed { Outcome::RunFailed } else { Outcome::Success })
 }
 
 /// Triggers a workflow manually, and prints the ID of the new run.
 pub(crate) async fn dispatch(
     Dispatch { file, git_ref, repository, inputs, of }: Dispatch,
-) -> Result<Ended, Failure> {
-    let (inputs, farm) = (pairs::names("input", &inputs)?, Reach::farm(&of.coordinated).await?);
+) -> Result<Outcome, Failure> {
+    let (inputs, farm) = (
+        pairs::parse_case_insensitive("input", &inputs)?,
+        FarmHandle::farm(&of.coordinated).await?,
+    );
     let (r#ref, repository) = (git_ref.unwrap_or_default(), repository.unwrap_or_default());
     let request = v1::DispatchRequest {
         project: of.project.clone(),
@@ -115,24 +122,28 @@ pub(crate) async fn dispatch(
         inputs,
         request_id: steading_base::uuid(),
     };
-    let event = farm.ask("start the workflow", &request, EventsClient::dispatch).await?;
-    match follow(&farm, &of, event).await? {
-        event if event.state() == State::Failed => Ok(Ended::RunFailed),
+    let event = farm.request("start the workflow", &request, EventsClient::dispatch).await?;
+    match wait_and_report(&farm, &of, event).await? {
+        event if event.state() == State::Failed => Ok(Outcome::RunFailed),
         event if event.state() == State::Done && event.run_ids.is_empty() => {
             Err(Failure::Printed("no run was started".into()))
         }
-        _ => Ok(Ended::Success),
+        _ => Ok(Outcome::Success),
     }
 }
 
 /// Waits up to `EVENT_WAIT_TIMEOUT` for the event to be processed, and prints the result.
-async fn follow(farm: &Reach, of: &Of, event: v1::Event) -> Result<v1::Event, Failure> {
+async fn wait_and_report(
+    farm: &FarmHandle,
+    of: &ProjectArgs,
+    event: v1::Event,
+) -> Result<v1::Event, Failure> {
     let (number, mut waited) = (event.number, std::pin::pin!(wait(farm, &of.project, event)));
     let list = || offered::command(&format!("stead events --project {}", of.project));
-    let event = match tokio::time::timeout(QUIET_MAX, &mut waited).await {
+    let event = match tokio::time::timeout(PENDING_NOTE_DELAY, &mut waited).await {
         Ok(event) => event?,
         Err(_) => {
-            tell_line!(
+            eprintln_wrapped!(
                 "event {number} is still pending, and continues even if you interrupt this \
                  command; `{}` shows why",
                 list()
@@ -155,22 +166,29 @@ async fn follow(farm: &Reach, of: &Of, event: v1::Event) -> Result<v1::Event, Fa
     Ok(event)
 }
 
-async fn wait(farm: &Reach, project: &str, mut event: v1::Event) -> Result<v1::Event, Failure> {
+async fn wait(
+    farm: &FarmHandle,
+    project: &str,
+    mut event: v1::Event,
+) -> Result<v1::Event, Failure> {
     let request = v1::ListEventsRequest {
         project: project.to_owned(),
         number: event.number,
         ..Default::default()
     };
-    let until = Instant::now() + WAIT_MAX;
+    let until = Instant::now() + EVENT_WAIT_TIMEOUT;
     while matches!(event.state(), State::Waits | State::Imports) && Instant::now() < until {
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
         event = events(farm, &request).await?.pop().unwrap_or_default();
     }
     Ok(event)
 }
 
-async fn events(farm: &Reach, request: &v1::ListEventsRequest) -> Result<Vec<v1::Event>, Failure> {
-    Ok(farm.ask("list events", request, EventsClient::list_events).await?.events)
+async fn events(
+    farm: &FarmHandle,
+    request: &v1::ListEventsRequest,
+) -> Result<Vec<v1::Event>, Failure> {
+    Ok(farm.request("list events", request, EventsClient::list_events).await?.events)
 }
 
 fn state(event: &v1::Event) -> &'static str {

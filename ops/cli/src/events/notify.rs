@@ -4,21 +4,21 @@ use serde_json::json;
 use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
 
-use super::args::{Notify, NotifyVerb};
+use super::args::{Notify, NotifyCommand};
 use crate::exit::Failure;
 use crate::out;
-use crate::reach::Reach;
+use crate::reach::FarmHandle;
 use crate::text::{clean, row};
 
 /// Adds, lists or removes webhooks.
 pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<(), Failure> {
-    let (farm, project) = (Reach::farm(&of.coordinated).await?, of.project.clone());
+    let (farm, project) = (FarmHandle::farm(&of.coordinated).await?, of.project.clone());
     let request = match verb {
-        NotifyVerb::List => return list(&farm, project, of.json).await,
-        NotifyVerb::Remove { name } => {
+        NotifyCommand::List => return list(&farm, project, of.json).await,
+        NotifyCommand::Remove { name } => {
             v1::SetWebhookRequest { project, name, ..Default::default() }
         }
-        NotifyVerb::Add { name, url, on, refs, body } => {
+        NotifyCommand::Add { name, url, on, refs, body } => {
             let url = if url == "-" { steading_base::read_text(std::io::stdin())? } else { url };
             if url.trim().is_empty() {
                 return Err(Failure::usage("the webhook URL is empty"));
@@ -26,7 +26,8 @@ pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<(), Failure> {
             v1::SetWebhookRequest { project, name, url, on, refs, body: body.unwrap_or_default() }
         }
     };
-    let secret = farm.ask("update the webhook", &request, EventsClient::set_webhook).await?.secret;
+    let secret =
+        farm.request("update the webhook", &request, EventsClient::set_webhook).await?.secret;
     match (of.json, secret.is_empty()) {
         (true, true) => out::line(json!({"name": request.name, "secret": "", "removed": true})),
         (true, false) => out::line(json!({"name": request.name, "secret": secret})),
@@ -43,9 +44,10 @@ pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<(), Failure> {
     }
 }
 
-async fn list(farm: &Reach, project: String, as_json: bool) -> Result<(), Failure> {
+async fn list(farm: &FarmHandle, project: String, as_json: bool) -> Result<(), Failure> {
     let request = v1::ListWorkflowsRequest { project };
-    let all = farm.ask("list the webhooks", &request, EventsClient::list_webhooks).await?.webhooks;
+    let all =
+        farm.request("list the webhooks", &request, EventsClient::list_webhooks).await?.webhooks;
     let mut rows = vec![row(["WEBHOOK", "HOST", "ON", "REFS", "WAITING", "LAST DELIVERY"])];
     // A delivery for an audit event has no run.
     let run = |id: u64| (id > 0).then(|| format!("run-{id}"));

@@ -10,7 +10,7 @@ use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use crate::connect::{Backoff, FIRST_ANSWER_MAX, failure, is_transient};
+use crate::connect::{Backoff, FIRST_RESPONSE_TIMEOUT, is_transient, rpc_failure};
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 
@@ -33,12 +33,12 @@ pub enum Input {
         attempt: u32,
     },
     /// The run no longer exists on the farm.
-    Broken(Failure),
+    RunLost(Failure),
     /// The farm rejected the request, for example because the caller's access was revoked. The run
     /// may still be in progress.
     Refused(Failure),
     /// The farm has been unreachable for too long. The run may still be in progress.
-    Away(Failure),
+    Unreachable(Failure),
 }
 
 /// Streams the run's events until the run finishes or the receiver is dropped.
@@ -47,13 +47,13 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
     let mut backoff = Backoff::default();
     loop {
         let request = v1::WatchRunRequest { run_id, token };
-        let (connection, mut first_heard) = (coordinators.connection(), None);
+        let (connection, mut first_event_at) = (coordinators.connection(), None);
         let passed = async {
             let mut stream = coordinators.pipelines().watch_run(request).await?.into_inner();
             while let Some(event) = stream.message().await? {
                 // Every stream starts with an event, even if nothing has changed, so only a newer
                 // token counts as progress.
-                first_heard.get_or_insert_with(Instant::now);
+                first_event_at.get_or_insert_with(Instant::now);
                 if event.token > token {
                     backoff.reset();
                 }
@@ -67,22 +67,24 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
             Err(tonic::Status::unavailable("the coordinator closed the event stream"))
         };
         let Err(status) = passed.await else { return };
-        if let Some(since) = first_heard {
-            backoff.note_stream(since.elapsed());
+        if let Some(since) = first_event_at {
+            backoff.record_stream_duration(since.elapsed());
         }
-        coordinators.refused(connection, &status);
-        if !is_transient(&status) || !backoff.wait_after(&status, coordinators.away_max()).await {
+        coordinators.report_error(connection, &status);
+        if !is_transient(&status)
+            || !backoff.wait_after(&status, coordinators.outage_timeout()).await
+        {
             // Ignore the error if the receiver has been dropped.
-            let _ = to.send(broken(&coordinators, status)).await;
+            let _ = to.send(stream_failure(&coordinators, status)).await;
             return;
         }
     }
 }
 
 /// Converts the final error of the event stream into a message for the display loop.
-fn broken(at: &Coordinators, status: tonic::Status) -> Input {
+fn stream_failure(at: &Coordinators, status: tonic::Status) -> Input {
     if status.code() == tonic::Code::NotFound {
-        return Input::Broken(Failure::Farm(anyhow::anyhow!(
+        return Input::RunLost(Failure::Farm(anyhow::anyhow!(
             "the farm has lost the run, or retention has deleted it: {}\n  \
              hint: check that this is the coordinator that accepted the run, and that its data \
              directory has not changed",
@@ -91,17 +93,17 @@ fn broken(at: &Coordinators, status: tonic::Status) -> Input {
     }
     let what = "follow the run, which may still be in progress";
     match is_transient(&status) {
-        true if at.is_of_local_run() => Input::Away(
+        true if at.is_local_run() => Input::Unreachable(
             anyhow::anyhow!("cannot follow the run: its `stead run` process has exited").into(),
         ),
-        true => Input::Away(failure(what, status)),
-        false => Input::Refused(failure(what, status)),
+        true => Input::Unreachable(rpc_failure(what, status)),
+        false => Input::Refused(rpc_failure(what, status)),
     }
 }
 
 /// Selects the log to read.
 #[derive(Clone, Copy, Debug)]
-pub struct LogOf {
+pub struct LogSelector {
     pub run: u64,
     pub job: u64,
     /// The attempt number, or 0 for the latest attempt.
@@ -113,17 +115,17 @@ pub struct LogOf {
 }
 
 /// Returns the size in bytes of each log stream of a finished attempt.
-pub fn ends(result: &JobResult) -> HashMap<u32, u64> {
+pub fn stream_sizes(result: &JobResult) -> HashMap<u32, u64> {
     let size = |text: &String| text.parse::<Digest>().map_or(0, |digest| digest.size);
     result.logs.iter().map(|(stream, digest)| (*stream, size(digest))).collect()
 }
 
 /// Streams an attempt's log to the display loop. A read error only causes a warning.
-pub(crate) async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<Input>) {
-    let LogOf { job, attempt, .. } = of;
+pub(crate) async fn log(coordinators: Coordinators, of: LogSelector, to: mpsc::Sender<Input>) {
+    let LogSelector { job, attempt, .. } = of;
     let (chunks, mut received) = mpsc::channel(INPUTS_MAX);
-    let mut place = Place::default();
-    let read = read_log(coordinators, of, &mut place, chunks);
+    let mut position = LogPosition::default();
+    let read = read_log(coordinators, of, &mut position, chunks);
     // This future owns the receiver, so that the reader stops when this future finishes.
     let pass = async move {
         while let Some(mut chunk) = received.recv().await {
@@ -158,8 +160,8 @@ pub(crate) async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<
 /// [`Coordinators::outage_timeout`] when following.
 pub(crate) async fn read_log(
     coordinators: Coordinators,
-    of: LogOf,
-    place: &mut Place,
+    of: LogSelector,
+    position: &mut LogPosition,
     to: mpsc::Sender<v1::LogChunk>,
 ) -> Result<(), tonic::Status> {
     let mut backoff = Backoff::default();
@@ -168,9 +170,9 @@ pub(crate) async fn read_log(
             run_id: of.run,
             job_id: of.job,
             attempt: of.attempt,
-            offsets: place.offsets.clone(),
+            offsets: position.offsets.clone(),
             follow: of.follow,
-            offsets_attempt: place.attempt,
+            offsets_attempt: position.attempt,
         };
         let connection = coordinators.connection();
         let passed = async {
@@ -182,7 +184,7 @@ pub(crate) async fn read_log(
                 if of.stream.is_some_and(|only| only != chunk.stream) && !is_of_all {
                     continue;
                 }
-                let new = if is_notice { Some(chunk) } else { place.unseen(chunk) };
+                let new = if is_notice { Some(chunk) } else { position.unseen(chunk) };
                 let Some(chunk) = new else { continue };
                 if to.send(chunk).await.is_err() {
                     break;
@@ -191,8 +193,8 @@ pub(crate) async fn read_log(
             Ok(())
         };
         let Err(status) = passed.await else { return Ok(()) };
-        coordinators.refused(connection, &status);
-        let bound = if of.follow { coordinators.away_max() } else { FIRST_ANSWER_MAX };
+        coordinators.report_error(connection, &status);
+        let bound = if of.follow { coordinators.outage_timeout() } else { FIRST_RESPONSE_TIMEOUT };
         if !is_transient(&status) || !backoff.wait_after(&status, bound).await {
             return Err(status);
         }
@@ -201,14 +203,14 @@ pub(crate) async fn read_log(
 
 /// The position up to which a log has been read.
 #[derive(Clone, Debug, Default)]
-pub struct Place {
+pub struct LogPosition {
     /// The attempt that the offsets refer to, or 0 if nothing has been read.
     pub attempt: u32,
     /// The next byte offset of each stream. Offsets restart at 0 for each attempt.
     pub offsets: HashMap<u32, u64>,
 }
 
-impl Place {
+impl LogPosition {
     /// Returns the part of `chunk` that has not been read before, and advances the stream's offset.
     fn unseen(&mut self, mut chunk: v1::LogChunk) -> Option<v1::LogChunk> {
         if self.attempt != chunk.attempt {
@@ -247,7 +249,7 @@ mod tests {
 
     /// Checks a sequence of chunks, given as (attempt, stream, offset, data, expected new part).
     fn check(chunks: &[(u32, u32, u64, &str, &str)]) {
-        let mut place = Place::default();
+        let mut position = LogPosition::default();
         for (attempt, stream, offset, data, want) in chunks {
             let chunk = v1::LogChunk {
                 stream: *stream,
@@ -256,7 +258,7 @@ mod tests {
                 attempt: *attempt,
                 ..Default::default()
             };
-            let got = place.unseen(chunk).map_or("-".to_owned(), |chunk| {
+            let got = position.unseen(chunk).map_or("-".to_owned(), |chunk| {
                 format!("{}:{}", chunk.offset, String::from_utf8_lossy(&chunk.data))
             });
             assert_eq!(got, *want);

@@ -7,7 +7,7 @@ use steading_pipeline::job::{JobResult, StepResult};
 use steading_proto::v1;
 use tokio::sync::mpsc;
 
-use super::feed::{self, INPUTS_MAX, LogOf, Place};
+use super::feed::{self, INPUTS_MAX, LogPosition, LogSelector};
 use crate::coordinators::Coordinators;
 use crate::screen::tail;
 
@@ -18,7 +18,7 @@ const TAIL_LINES: usize = 30;
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// Timeout for reading the log. After a timeout, the step is shown with whatever has been read.
-const TAIL_WAIT: Duration = Duration::from_secs(10);
+const TAIL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the last lines of the step's log, and whether earlier lines were omitted.
 pub(super) async fn last_lines(
@@ -27,11 +27,11 @@ pub(super) async fn last_lines(
     result: &JobResult,
     step: &StepResult,
 ) -> (String, bool) {
-    let mut offsets = feed::ends(result);
+    let mut offsets = feed::stream_sizes(result);
     let end = step.failed_at.or(offsets.get(&step.index).copied());
     let from = end.map_or(0, |end| end.saturating_sub(TAIL_BYTES));
     offsets.insert(step.index, from);
-    let of = LogOf {
+    let of = LogSelector {
         run: run.counter(),
         job: job.job_id,
         attempt: job.attempt,
@@ -59,10 +59,10 @@ pub(super) async fn last_lines(
             }
         }
     };
-    let mut place = Place { attempt: job.attempt, offsets };
+    let mut place = LogPosition { attempt: job.attempt, offsets };
     let read = feed::read_log(at.clone(), of, &mut place, chunks);
     let both = async { tokio::join!(read, collect) };
-    match tokio::time::timeout(TAIL_WAIT, both).await {
+    match tokio::time::timeout(TAIL_TIMEOUT, both).await {
         Ok((Ok(()), ())) => (),
         Ok((Err(status), ())) => {
             tracing::warn!(

@@ -16,49 +16,49 @@ use std::time::{Duration, Instant};
 use steading_cas::Blobs;
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Digest, RunId, Space, limits};
-use steading_pipeline::job::{JobResult, StepResult, failed_by};
+use steading_pipeline::job::{JobResult, StepResult, step_failure_message};
 use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
-use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, refusal};
-use crate::coordinators::{Coordinators, with_blobs};
+use crate::connect::{FIRST_RESPONSE_TIMEOUT, OUTAGE_TIMEOUT, precondition_failure};
+use crate::coordinators::{Coordinators, retry_blob_operation};
 use crate::exit::Failure;
-use crate::follow::ends::{Due, Ends};
-use crate::follow::feed::{INPUTS_MAX, Input, LogOf};
+use crate::follow::ends::{OutputItem, OutputOrder};
+use crate::follow::feed::{INPUTS_MAX, Input, LogSelector};
 use crate::follow::last::last_lines;
-use crate::follow::waits::Waits;
-use crate::out::tell_line;
+use crate::follow::waits::WaitNotices;
+use crate::out::eprintln_wrapped;
 use crate::screen::render::{
-    STEPS_NAMED_MAX, agent_line, annotation_line, as_progress, cached_line, executed_again,
-    failed_line, failed_step, is_among, job_line, step_line,
+    LISTED_STEPS_MAX, agent_line, annotation_line, as_progress, cache_miss_lines, cached_line,
+    failed_line, failed_step, is_in_log_tail, job_line, step_line,
 };
-use crate::screen::{Lines, Screen};
+use crate::screen::{LineBuffer, Screen};
 use crate::services::Pipelines;
 use crate::signals::Signals;
-use crate::summary::{Left, Summary, cancelled_steps, failed_steps};
+use crate::summary::{RunDetails, Summary, cancelled_steps, failed_steps};
 use crate::text::clean;
 
-pub use over::{Options, Over};
-pub use view::{Change, View};
+pub use over::{FollowOptions, FollowResult};
+pub use view::{Change, RunState};
 
 /// Refresh interval of the progress lines.
 const TICK: Duration = Duration::from_millis(100);
 
 /// Git's exit code for fatal errors.
-const GIT_FAILED: i32 = 128;
+const GIT_FATAL_EXIT_CODE: i32 = 128;
 
 /// How long to retry fetching a job's result while the farm is unreachable.
-const RESULT_WAIT: Duration = Duration::from_secs(20);
+const RESULT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Timeout for a request whose response is used only for a hint.
-const HINT_WAIT: Duration = Duration::from_secs(2);
+const HINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long to wait for a cancelled run to finish. This covers the grace periods from SIGINT to
 /// SIGKILL, and the five minutes that GitHub allows for `always()` steps.
-const CANCEL_WAIT: Duration = Duration::from_millis(
+const CANCEL_TIMEOUT: Duration = Duration::from_millis(
     limits::INTERRUPT_GRACE_MS + limits::TERM_GRACE_MS + 5 * 60 * 1000 + 15_000,
 );
 
@@ -71,10 +71,10 @@ pub(crate) async fn follow(
     coordinators: Coordinators,
     blobs: Blobs,
     run: RunId,
-    options: Options,
+    options: FollowOptions,
     screen: &mut Screen,
     signals: &mut Signals,
-) -> Result<Over, Failure> {
+) -> Result<FollowResult, Failure> {
     let (to, mut inputs) = mpsc::channel(INPUTS_MAX);
     let mut feeds = JoinSet::new();
     feeds.spawn(feed::events(coordinators.clone(), run.counter(), to.clone()));
@@ -96,25 +96,25 @@ pub(crate) async fn follow(
         run,
         options,
         screen,
-        view: View::of(run.counter()),
-        lines: Lines::default(),
-        readers: BTreeMap::new(),
-        ending: BTreeSet::new(),
-        ends: Ends::default(),
-        reasons: BTreeSet::new(),
+        view: RunState::new(run.counter()),
+        lines: LineBuffer::default(),
+        streamed_attempts: BTreeMap::new(),
+        awaiting_log_end: BTreeSet::new(),
+        ordering: OutputOrder::default(),
+        printed_skip_reasons: BTreeSet::new(),
         feeds,
         to,
         interrupt,
         cancelled_at: None,
-        waits: Waits::default(),
-        is_away: false,
-        left: Left::default(),
+        waits: WaitNotices::default(),
+        is_unreachable: false,
+        details: RunDetails::default(),
         began: Instant::now(),
     };
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut abandoned = false;
-    while !follower.is_over() {
+    while !follower.is_finished() {
         tokio::select! {
             biased;
             () = signals.next() => {
@@ -127,12 +127,12 @@ pub(crate) async fn follow(
                 }
                 follower.cancel();
             }
-            Some(input) = inputs.recv() => follower.take(input).await?,
+            Some(input) = inputs.recv() => follower.handle_input(input).await?,
             _ = ticks.tick() => {
                 follower.tick();
                 // Give up sooner if the farm has not confirmed the cancellation. A caller that sent
                 // SIGTERM does not send a second signal.
-                let most = if follower.view.run().cancelling { CANCEL_WAIT } else { FIRST_ANSWER_MAX };
+                let most = if follower.view.run().cancelling { CANCEL_TIMEOUT } else { FIRST_RESPONSE_TIMEOUT };
                 if follower.cancelled_at.is_some_and(|at| at.elapsed() > most) {
                     abandoned = true;
                     break;
@@ -140,28 +140,34 @@ pub(crate) async fn follow(
             }
         }
     }
-    abandoned |= follower.is_away;
+    abandoned |= follower.is_unreachable;
     follower.screen.clear();
-    let rest = follower.ends.due(|_, _| true);
-    follower.tell(rest);
-    if follower.left.has_summary {
-        let command = format!("view the job summaries: stead summary{}", follower.options.asked);
+    let rest = follower.ordering.take_ready(|_, _| true);
+    follower.print_items(rest);
+    if follower.details.has_summary {
+        let command = format!("view the job summaries: stead summary{}", follower.options.run_args);
         follower.screen.line(command);
     }
     let interrupted = follower.cancelled_at.is_some();
-    let mut left = follower.left;
+    let mut left = follower.details;
     if !abandoned {
-        let bound = if follower.options.json { AWAY_MAX } else { HINT_WAIT };
+        let bound = if follower.options.json { OUTAGE_TIMEOUT } else { HINT_TIMEOUT };
         match tokio::time::timeout(bound, list_artifacts(&follower.coordinators, run)).await {
             Ok(Ok(all)) => {
                 left.artifacts = Some(all.artifacts.into_iter().map(|it| it.name).collect())
             }
             // Only warn, because the run's result is more important than its list of artifacts.
-            Ok(Err(error)) if follower.options.json => tell_line!("warning: {error}"),
+            Ok(Err(error)) if follower.options.json => eprintln_wrapped!("warning: {error}"),
             Ok(Err(_)) | Err(_) => (),
         }
     }
-    Ok(Over { view: follower.view, interrupted, abandoned, options: follower.options, left })
+    Ok(FollowResult {
+        view: follower.view,
+        interrupted,
+        abandoned,
+        options: follower.options,
+        details: left,
+    })
 }
 
 /// Lists the run's artifacts and the names of its evicted artifacts.
@@ -174,7 +180,7 @@ pub(crate) async fn list_artifacts(
     run: RunId,
 ) -> Result<v1::ListArtifactsResponse, Failure> {
     let request = v1::ListArtifactsRequest { run_id: run.counter() };
-    coordinators.ask("list the artifacts", &request, Pipelines::list_artifacts).await
+    coordinators.request("list the artifacts", &request, Pipelines::list_artifacts).await
 }
 
 /// Requests cancellation of the run, and retries until the farm has recorded the request.
@@ -190,8 +196,8 @@ pub(crate) async fn cancel(
 ) -> Result<(), Failure> {
     let (run_id, request_id) = (run.counter(), steading_base::uuid());
     let request = v1::CancelRunRequest { run_id, request_id, reason: why.to_owned(), force };
-    let cancelled = at.call(AWAY_MAX, &request, Pipelines::cancel_run);
-    cancelled.await.map_err(|status| refusal("cancel the run", status))?;
+    let cancelled = at.call(OUTAGE_TIMEOUT, &request, Pipelines::cancel_run);
+    cancelled.await.map_err(|status| precondition_failure("cancel the run", status))?;
     Ok(())
 }
 
@@ -199,32 +205,32 @@ struct Follower<'a> {
     coordinators: Coordinators,
     blobs: Blobs,
     run: RunId,
-    options: Options,
+    options: FollowOptions,
     screen: &'a mut Screen,
-    view: View,
-    lines: Lines,
+    view: RunState,
+    lines: LineBuffer,
     /// Maps a job ID to the attempt whose log is being streamed.
-    readers: BTreeMap<u64, u32>,
+    streamed_attempts: BTreeMap<u64, u32>,
     /// Finished jobs whose logs are still being streamed.
-    ending: BTreeSet<u64>,
-    ends: Ends,
+    awaiting_log_end: BTreeSet<u64>,
+    ordering: OutputOrder,
     /// The skip reasons that have been printed, as (job key, message). A matrix prints each reason
     /// only for its first job.
-    reasons: BTreeSet<(String, String)>,
+    printed_skip_reasons: BTreeSet<(String, String)>,
     feeds: JoinSet<()>,
     to: mpsc::Sender<Input>,
     interrupt: CancellationToken,
     cancelled_at: Option<Instant>,
-    waits: Waits,
+    waits: WaitNotices,
     /// True if the farm has been unreachable for too long to continue.
-    is_away: bool,
-    left: Left,
+    is_unreachable: bool,
+    details: RunDetails,
     began: Instant,
 }
 
 impl Follower<'_> {
-    fn is_over(&self) -> bool {
-        self.is_away || self.view.is_over() && self.ending.is_empty()
+    fn is_finished(&self) -> bool {
+        self.is_unreachable || self.view.is_finished() && self.awaiting_log_end.is_empty()
     }
 
     fn cancel(&mut self) {
@@ -237,25 +243,26 @@ impl Follower<'_> {
     }
 
     fn tick(&mut self) {
-        self.tell_due();
-        self.screen.print(self.lines.overdue(Instant::now(), |job| self.view.name(job)));
+        self.print_ready();
+        self.screen.print(self.lines.flush_overdue(Instant::now(), |job| self.view.name(job)));
         if self.screen.is_live() {
             let (waiting, running) = self.view.waiting_and_running();
             self.screen.tick(waiting, running, self.cancelled_at.is_some());
         }
     }
 
-    fn tell_due(&mut self) {
-        let due =
-            self.ends.due(|job, step| self.screen.is_live() || self.view.has_begun(job, step));
-        self.tell(due);
+    fn print_ready(&mut self) {
+        let due = self
+            .ordering
+            .take_ready(|job, step| self.screen.is_live() || self.view.has_begun(job, step));
+        self.print_items(due);
     }
 
-    fn tell(&mut self, due: Vec<Due>) {
+    fn print_items(&mut self, due: Vec<OutputItem>) {
         for it in due {
             match it {
-                Due::End(line) => self.screen.line(line),
-                Due::Log(job, chunk) => {
+                OutputItem::End(line) => self.screen.line(line),
+                OutputItem::Log(job, chunk) => {
                     let text =
                         self.lines.push(&self.view.name(job), job, chunk.stream, &chunk.data);
                     self.screen.print(text);
@@ -264,7 +271,7 @@ impl Follower<'_> {
         }
     }
 
-    async fn take(&mut self, input: Input) -> Result<(), Failure> {
+    async fn handle_input(&mut self, input: Input) -> Result<(), Failure> {
         match input {
             Input::Event(event) => {
                 let was_cancelling = self.view.run().cancelling;
@@ -272,36 +279,38 @@ impl Follower<'_> {
                     self.show(change).await;
                 }
                 let is_news =
-                    !was_cancelling && self.cancelled_at.is_none() && !self.view.is_over();
+                    !was_cancelling && self.cancelled_at.is_none() && !self.view.is_finished();
                 if self.view.run().cancelling && is_news {
                     self.screen.line(format!("{} is being cancelled", self.run));
                 }
             }
-            Input::Log { job, chunk } => self.ends.hold_log(job, chunk),
+            Input::Log { job, chunk } => self.ordering.push_log(job, chunk),
             Input::LogEnd { job, attempt } => {
-                if self.readers.get(&job) == Some(&attempt) {
-                    self.readers.remove(&job);
-                    if self.ending.remove(&job) {
+                if self.streamed_attempts.get(&job) == Some(&attempt) {
+                    self.streamed_attempts.remove(&job);
+                    if self.awaiting_log_end.remove(&job) {
                         self.finish(job).await;
                     }
                 }
             }
-            Input::Broken(failure) => return Err(failure),
+            Input::RunLost(failure) => return Err(failure),
             Input::Refused(failure) => {
                 if self.options.json {
                     let wall_ms = self.began.elapsed().as_millis() as u64;
                     let summary = Summary::new(self.view.run(), self.view.jobs(), wall_ms);
-                    crate::out::line(summary.with(self.left.clone(), &self.options.asked).json())?;
+                    crate::out::line(
+                        summary.with_details(self.details.clone(), &self.options.run_args).json(),
+                    )?;
                 }
                 return Err(failure);
             }
-            Input::Away(failure) => {
+            Input::Unreachable(failure) => {
                 self.screen.clear();
-                crate::exit::tell(&failure);
-                self.is_away = true;
+                crate::exit::print_error(&failure);
+                self.is_unreachable = true;
             }
         }
-        self.tell_due();
+        self.print_ready();
         Ok(())
     }
 
@@ -310,41 +319,46 @@ impl Follower<'_> {
             Change::Started { job } => self.job_started(job),
             Change::Step { job, step } => {
                 let line = step_line(&self.view.name(job), &step);
-                match self.readers.contains_key(&job) {
-                    _ if self.screen.is_live() || self.view.is_kept(job) => (),
-                    true => self.ends.hold(job, step.index, line),
+                match self.streamed_attempts.contains_key(&job) {
+                    _ if self.screen.is_live() || self.view.finished_before_retry(job) => (),
+                    true => self.ordering.push_step_result(job, step.index, line),
                     false => self.screen.line(line),
                 }
             }
             Change::StepWaits { .. } if self.screen.is_live() => (),
             Change::StepWaits { job, step } => {
-                self.tell_due();
+                self.print_ready();
                 self.screen.line(step_line(&self.view.name(job), &step));
             }
-            Change::Moved { job } => {
+            Change::Progressed { job } => {
                 if let Some(job) = self.view.job(job) {
-                    self.screen.job_runs(job);
+                    self.screen.update_job(job);
                 }
             }
-            Change::Again { job } => {
+            Change::Retrying { job } => {
                 // Flush the old attempt's output now, so that it is not mistaken for output of the
                 // next attempt.
-                let due = self.ends.logs_of(job).into_iter().chain(self.ends.of(job)).collect();
-                self.tell(due);
-                self.screen.job_rests(job);
+                let due = self
+                    .ordering
+                    .take_job_logs(job)
+                    .into_iter()
+                    .chain(self.ordering.take_job_results(job))
+                    .collect();
+                self.print_items(due);
+                self.screen.remove_job(job);
                 let name = self.view.name(job);
                 let why = clean(self.view.job(job).map_or("", |job| &job.requeued));
                 let last = if why.is_empty() { "" } else { "; previous attempt: " };
                 self.screen.prose(&format!("{name}  retrying{last}{why}"));
             }
             Change::Waits { job } => {
-                self.waits.of_job(self.screen, &self.view, job, &self.options.asked);
+                self.waits.print_job_waiting(self.screen, &self.view, job, &self.options.run_args);
             }
-            Change::ReadsTools => self.waits.for_tools(self.screen),
+            Change::ScanningTools => self.waits.print_tool_scan(self.screen),
             Change::Done { job } => {
-                self.screen.job_rests(job);
-                if self.readers.contains_key(&job) {
-                    self.ending.insert(job);
+                self.screen.remove_job(job);
+                if self.streamed_attempts.contains_key(&job) {
+                    self.awaiting_log_end.insert(job);
                 } else {
                     self.finish(job).await;
                 }
@@ -359,10 +373,16 @@ impl Follower<'_> {
             let name = clean(&job.name).into_owned();
             self.screen.line(format!("{name}  attempt {attempt}"));
         }
-        if self.options.verbose && self.readers.insert(id, attempt).is_none_or(|old| old < attempt)
+        if self.options.verbose
+            && self.streamed_attempts.insert(id, attempt).is_none_or(|old| old < attempt)
         {
-            let of =
-                LogOf { run: self.run.counter(), job: id, attempt, stream: None, follow: true };
+            let of = LogSelector {
+                run: self.run.counter(),
+                job: id,
+                attempt,
+                stream: None,
+                follow: true,
+            };
             self.feeds.spawn(feed::log(self.coordinators.clone(), of, self.to.clone()));
         }
     }
@@ -371,11 +391,11 @@ impl Follower<'_> {
     async fn finish(&mut self, id: u64) {
         let Some(mut job) = self.view.job(id).cloned() else { return };
         let name = self.view.name(id);
-        let logs = self.ends.logs_of(id);
-        self.tell(logs);
+        let logs = self.ordering.take_job_logs(id);
+        self.print_items(logs);
         self.screen.print(self.lines.finish(&name, id));
-        let ends = self.ends.of(id);
-        self.tell(ends);
+        let ends = self.ordering.take_job_results(id);
+        self.print_items(ends);
         let result = self.result(&job).await;
         let is_unread = result.is_none() && !job.result_digest.is_empty();
         let result = result.unwrap_or_default();
@@ -390,32 +410,34 @@ impl Follower<'_> {
             }
             None => (),
         }
-        if !self.screen.is_live() && !self.view.is_kept(id) {
-            let told = |step: &&StepResult| self.view.is_told(id, step.index);
-            for step in result.steps.iter().filter(|step| !told(step)) {
+        if !self.screen.is_live() && !self.view.finished_before_retry(id) {
+            let was_shown = |step: &&StepResult| self.view.is_step_reported(id, step.index);
+            for step in result.steps.iter().filter(|step| !was_shown(step)) {
                 self.screen.line(step_line(&name, &as_progress(step)));
             }
         }
-        self.left.add(id, &result);
+        self.details.add(id, &result);
         let is_of_a_step = |text: &str| failed_steps(&result).any(|step| step.message == text);
         let (failed, is_shown) =
             (self.failed_with_tails(&job, &result).await, !self.options.verbose);
         for it in &result.annotations {
             let is_below = it.file.is_none() && is_of_a_step(&it.message)
-                || is_shown && failed.iter().any(|(_, (tail, _))| is_among(it, tail));
+                || is_shown && failed.iter().any(|(_, (tail, _))| is_in_log_tail(it, tail));
             if !is_below {
                 self.screen.prose(&annotation_line(&name, it));
             }
         }
         let is_skipped = job.conclusion() == v1::Conclusion::Skipped;
-        let is_known = is_skipped && !self.reasons.insert((job.key.clone(), job.message.clone()));
-        let is_told_below =
-            failed_steps(&result).any(|step| job.message == failed_by(&step.name, &step.message));
-        if is_known || is_told_below || is_of_a_step(&job.message) {
+        let is_known =
+            is_skipped && !self.printed_skip_reasons.insert((job.key.clone(), job.message.clone()));
+        let is_shown_below = failed_steps(&result)
+            .any(|step| job.message == step_failure_message(&step.name, &step.message));
+        if is_known || is_shown_below || is_of_a_step(&job.message) {
             job.message.clear();
         }
-        let kept = if self.view.is_kept(id) { " (from before the retry)" } else { "" };
-        self.screen.verdicts(&format!("{}{kept}\n", job_line(&job)));
+        let kept =
+            if self.view.finished_before_retry(id) { " (from before the retry)" } else { "" };
+        self.screen.print_results(&format!("{}{kept}\n", job_line(&job)));
         if let Some(line) = agent_line(&job) {
             self.screen.prose(&line);
         }
@@ -423,7 +445,7 @@ impl Follower<'_> {
             self.screen.line(format!("  url: {}", clean(&result.environment_url)));
         }
         if is_unread {
-            self.left.unread.push(format!("job-{id}"));
+            self.details.unread.push(format!("job-{id}"));
             self.screen
                 .prose("  cannot read the job's result; its steps and annotations are not shown");
         }
@@ -437,9 +459,9 @@ impl Follower<'_> {
             self.screen.line(step_line("", &as_progress(step)));
         }
         // In verbose mode, the streamed log has already explained the cache misses.
-        let mut again = executed_again(&result).filter(|_| !self.options.verbose);
-        again.by_ref().take(STEPS_NAMED_MAX).for_each(|it| self.screen.prose(&format!("  {it}")));
-        let named = || format!("{} {}", self.options.asked, self.view.word_for(&job));
+        let mut again = cache_miss_lines(&result).filter(|_| !self.options.verbose);
+        again.by_ref().take(LISTED_STEPS_MAX).for_each(|it| self.screen.prose(&format!("  {it}")));
+        let named = || format!("{} {}", self.options.run_args, self.view.job_argument(&job));
         if let more @ 1.. = again.count() {
             self.screen.line(format!("  and {more} more: stead explain{}", named()));
         }
@@ -466,7 +488,7 @@ impl Follower<'_> {
         for step in failed_steps(result).chain(hung) {
             // In verbose mode the log has already been shown. Fetch its tail only to look for a
             // hint about a Git failure.
-            let tail = match !self.options.verbose || step.exit_code == Some(GIT_FAILED) {
+            let tail = match !self.options.verbose || step.exit_code == Some(GIT_FATAL_EXIT_CODE) {
                 true => last_lines((&self.coordinators, self.run), job, result, step).await,
                 false => (String::new(), false),
             };
@@ -479,8 +501,8 @@ impl Follower<'_> {
     /// the run.
     async fn result(&self, job: &v1::Job) -> Option<JobResult> {
         let digest: Digest = job.result_digest.parse().ok()?;
-        let blobs = self.blobs.of(Space::from_number(self.view.run().project_number));
-        match with_blobs(RESULT_WAIT, || blobs.get(&digest)).await {
+        let blobs = self.blobs.for_space(Space::from_number(self.view.run().project_number));
+        match retry_blob_operation(RESULT_TIMEOUT, || blobs.get(&digest)).await {
             Ok(Some(bytes)) => serde_json::from_slice(&bytes).ok(),
             Ok(None) => None,
             Err(error) => {

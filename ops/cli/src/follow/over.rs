@@ -3,19 +3,19 @@
 use steading_model::{Conclusion, FailureClass};
 use steading_proto::v1;
 
-use super::view::View;
-use crate::exit::Ended;
-use crate::summary::Left;
+use super::view::RunState;
+use crate::exit::Outcome;
+use crate::summary::RunDetails;
 
 /// Options for following a run.
 #[derive(Debug)]
-pub struct Options {
+pub struct FollowOptions {
     /// Whether to stream the full logs.
     pub verbose: bool,
     /// Whether SIGINT and SIGTERM cancel the run. Otherwise they only stop following the run.
     pub cancel_on_signal: bool,
     /// Arguments that select this run in suggested commands, such as ` --data-dir state run-7`.
-    pub asked: String,
+    pub run_args: String,
     /// Whether `--json` was passed. The JSON summary includes the artifact list, so that request
     /// gets a longer timeout.
     pub json: bool,
@@ -23,33 +23,33 @@ pub struct Options {
 
 /// The last known state of a run after following has stopped.
 #[derive(Debug)]
-pub struct Over {
-    pub view: View,
+pub struct FollowResult {
+    pub view: RunState,
     /// True if this process received a signal.
     pub interrupted: bool,
     /// True if following stopped before the run finished: after a second signal, a cancellation
     /// timeout or a farm outage. Jobs may still be running.
     pub abandoned: bool,
-    pub options: Options,
-    pub left: Left,
+    pub options: FollowOptions,
+    pub details: RunDetails,
 }
 
-impl Over {
+impl FollowResult {
     /// The outcome that determines the exit code.
-    pub fn ended(&self) -> Ended {
+    pub fn outcome(&self) -> Outcome {
         if self.interrupted {
-            return Ended::Interrupted;
+            return Outcome::Interrupted;
         }
         match self.view.run().conclusion().to_model() {
-            Some(Conclusion::Success) => Ended::Success,
-            None => Ended::FarmFailed,
-            _ if self.is_the_farms_fault() => Ended::FarmFailed,
-            _ => Ended::RunFailed,
+            Some(Conclusion::Success) => Outcome::Success,
+            None => Outcome::FarmFailed,
+            _ if self.is_infrastructure_failure() => Outcome::FarmFailed,
+            _ => Outcome::RunFailed,
         }
     }
 
     /// Whether every job that failed the run had an infrastructure failure.
-    fn is_the_farms_fault(&self) -> bool {
+    fn is_infrastructure_failure(&self) -> bool {
         let failed = self
             .view
             .jobs()

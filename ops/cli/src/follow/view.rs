@@ -14,27 +14,27 @@ const NAME_BYTES_MAX: usize = 36;
 
 /// The state of a run, built from its watch events.
 #[derive(Debug, Default)]
-pub struct View {
+pub struct RunState {
     run: v1::Run,
-    jobs: BTreeMap<u64, Known>,
+    jobs: BTreeMap<u64, TrackedJob>,
     /// The most recently displayed reason for a waiting job.
     waiting: String,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct TrackedJob {
     job: v1::Job,
     /// The latest attempt whose start has been reported.
-    started: u32,
+    started_attempt: u32,
     /// The latest attempt that has been reported as being retried.
-    over: u32,
+    retried_attempt: u32,
     /// An attempt number and the start time of that attempt's first step, in milliseconds since the
     /// Unix epoch.
     began: Option<(u32, u64)>,
     /// The steps of the current attempt whose results have been reported.
-    told: BTreeSet<u32>,
+    reported_steps: BTreeSet<u32>,
     /// The steps that have been reported as waiting for another job.
-    waited: BTreeSet<u32>,
+    waiting_steps: BTreeSet<u32>,
     /// Whether the job's result has been reported.
     done: bool,
 }
@@ -50,20 +50,20 @@ pub enum Change {
     StepWaits { job: u64, step: v1::StepProgress },
     /// A cached step is scanning the machine's installed tools. Repeated for each event until the
     /// scan finishes.
-    ReadsTools,
+    ScanningTools,
     /// A running job was updated. Only the job's progress line shows this change.
-    Moved { job: u64 },
+    Progressed { job: u64 },
     /// An attempt has ended, and the job will be retried.
-    Again { job: u64 },
+    Retrying { job: u64 },
     /// A job is blocked on something that may never become available, such as a matching agent.
     Waits { job: u64 },
     /// The job has finished.
     Done { job: u64 },
 }
 
-impl View {
+impl RunState {
     /// Creates the state for a run before any event has arrived.
-    pub fn of(run_id: u64) -> Self {
+    pub fn new(run_id: u64) -> Self {
         Self { run: v1::Run { run_id, ..v1::Run::default() }, ..Self::default() }
     }
 
@@ -101,10 +101,10 @@ impl View {
 
     /// The argument that selects exactly this job in a command. This is its name if the name is short
     /// and unambiguous, and otherwise its ID.
-    pub fn word_for(&self, job: &v1::Job) -> String {
+    pub fn job_argument(&self, job: &v1::Job) -> String {
         let is_meant = |it: &v1::Job| {
             it.key.eq_ignore_ascii_case(&job.name)
-                || steading_pipeline::is_meant(&job.name, &it.key, &it.name)
+                || steading_pipeline::matches_selector(&job.name, &it.key, &it.name)
         };
         let is_alone = || !self.jobs().any(|it| it.job_id != job.job_id && is_meant(it));
         let name = quoted(&job.name);
@@ -124,41 +124,41 @@ impl View {
             matches!(job.status(), v1::job::Status::Queued | v1::job::Status::Running)
         });
         let running = self.jobs().filter(|job| job.status() == v1::job::Status::Running);
-        let running = running.filter(|job| is_under_way(job)).count();
+        let running = running.filter(|job| has_started_steps(job)).count();
         (unfinished.count() - running, running)
     }
 
     /// Whether the step's result has been reported.
-    pub fn is_told(&self, id: u64, step: u32) -> bool {
-        self.jobs.get(&id).is_some_and(|known| known.told.contains(&step))
+    pub fn is_step_reported(&self, id: u64, step: u32) -> bool {
+        self.jobs.get(&id).is_some_and(|known| known.reported_steps.contains(&step))
     }
 
     /// Whether the job finished before the run was retried and is not being run again.
-    pub fn is_kept(&self, id: u64) -> bool {
+    pub fn finished_before_retry(&self, id: u64) -> bool {
         let is_done = |job: &&v1::Job| job.status() == v1::job::Status::Done;
         self.job(id).filter(is_done).is_some_and(|job| job.finished_ms < self.run.retried_ms)
     }
 
     /// Whether the step has been reported as waiting for another job.
     pub fn has_waited(&self, id: u64, step: u32) -> bool {
-        self.jobs.get(&id).is_some_and(|known| known.waited.contains(&step))
+        self.jobs.get(&id).is_some_and(|known| known.waiting_steps.contains(&step))
     }
 
     /// Whether an event has shown that the step started.
     pub fn has_begun(&self, id: u64, step: u32) -> bool {
         let has = |job: &v1::Job| job.steps.iter().any(|it| it.index == step);
-        self.is_told(id, step) || self.job(id).is_some_and(has)
+        self.is_step_reported(id, step) || self.job(id).is_some_and(has)
     }
 
     /// Whether the run has finished, which implies that all of its jobs have finished.
-    pub fn is_over(&self) -> bool {
+    pub fn is_finished(&self) -> bool {
         self.run.conclusion() != v1::Conclusion::Unspecified
     }
 }
 
 /// Whether the job has started its steps. A job that is assigned to an agent but has no steps yet
 /// still counts as waiting.
-fn is_under_way(job: &v1::Job) -> bool {
+fn has_started_steps(job: &v1::Job) -> bool {
     match job.status() {
         v1::job::Status::Running => !job.steps.is_empty(),
         // After a retry, a job can finish without having started.
@@ -167,7 +167,7 @@ fn is_under_way(job: &v1::Job) -> bool {
     }
 }
 
-impl Known {
+impl TrackedJob {
     fn apply(
         &mut self,
         id: u64,
@@ -194,31 +194,37 @@ impl Known {
             return;
         }
         // If an agent is free, the next attempt can start before any event shows the job as queued.
-        let is_over = status == v1::job::Status::Queued || job.attempt > self.started;
+        let is_over = status == v1::job::Status::Queued || job.attempt > self.started_attempt;
         // If several attempts end without starting, report only the first retry.
         let is_first =
-            self.started == 0 && self.job.requeued.is_empty() && !job.requeued.is_empty();
-        if is_over && self.started > self.over || is_first && status != v1::job::Status::Done {
-            self.over = self.started;
-            changes.push(Change::Again { job: id });
+            self.started_attempt == 0 && self.job.requeued.is_empty() && !job.requeued.is_empty();
+        if is_over && self.started_attempt > self.retried_attempt
+            || is_first && status != v1::job::Status::Done
+        {
+            self.retried_attempt = self.started_attempt;
+            changes.push(Change::Retrying { job: id });
         }
-        if job.attempt > self.started && is_under_way(&job) {
-            self.started = job.attempt;
-            self.told.clear();
-            self.waited.clear();
+        if job.attempt > self.started_attempt && has_started_steps(&job) {
+            self.started_attempt = job.attempt;
+            self.reported_steps.clear();
+            self.waiting_steps.clear();
             changes.push(Change::Started { job: id });
         }
         for step in &job.steps {
             let ended = step.status() == v1::step_progress::Status::Done;
-            if ended && job.attempt == self.started && self.told.insert(step.index) {
+            if ended
+                && job.attempt == self.started_attempt
+                && self.reported_steps.insert(step.index)
+            {
                 changes.push(Change::Step { job: id, step: step.clone() });
             }
-            if step.status() == v1::step_progress::Status::Waiting && self.waited.insert(step.index)
+            if step.status() == v1::step_progress::Status::Waiting
+                && self.waiting_steps.insert(step.index)
             {
                 changes.push(Change::StepWaits { job: id, step: step.clone() });
             }
             if step.status() == v1::step_progress::Status::ReadsTools {
-                changes.push(Change::ReadsTools);
+                changes.push(Change::ScanningTools);
             }
         }
         // When a concurrency group's queue advances, report the change only for the first job in
@@ -235,8 +241,8 @@ impl Known {
                 self.done = true;
                 changes.push(Change::Done { job: id });
             }
-            v1::job::Status::Running if self.started == job.attempt => {
-                changes.push(Change::Moved { job: id });
+            v1::job::Status::Running if self.started_attempt == job.attempt => {
+                changes.push(Change::Progressed { job: id });
             }
             // The job is assigned to an agent but has not started its steps.
             v1::job::Status::Running => (),
@@ -265,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_ended_between_two_events_is_told_whole() {
+    fn job_that_finishes_between_events_reports_all_changes() {
         check(&[(Status::Done, 1, &[true], "started step0 done")]);
     }
 
@@ -289,19 +295,19 @@ mod tests {
     }
 
     #[test]
-    fn attempts_that_never_begin_are_told_once() {
-        let mut view = View::default();
+    fn attempts_that_never_start_are_reported_once() {
+        let mut view = RunState::default();
         for (attempt, requeued, want) in [(0, "", 0), (1, "why", 1), (2, "why", 0)] {
             let (status, requeued) = (Status::Queued.into(), requeued.to_owned());
             let jobs = vec![v1::Job { status, attempt, requeued, ..Default::default() }];
             let told = view.apply(v1::WatchRunEvent { jobs, ..Default::default() });
-            assert_eq!(told, vec![Change::Again { job: 0 }; want], "attempt {attempt}");
+            assert_eq!(told, vec![Change::Retrying { job: 0 }; want], "attempt {attempt}");
         }
     }
 
     #[test]
-    fn each_job_says_that_it_waits_and_one_that_their_line_moves() {
-        let mut view = View::default();
+    fn queue_progress_is_reported_for_only_one_waiting_job() {
+        let mut view = RunState::default();
         for (waiting, want) in
             [("held by a", 3), ("held by b", 1), ("held by b", 0), ("held by a", 1)]
         {
@@ -320,7 +326,7 @@ mod tests {
     }
 
     fn check(events: &[(Status, u32, &[bool], &str)]) {
-        let mut view = View::default();
+        let mut view = RunState::default();
         for (at, (status, attempt, steps, want)) in events.iter().enumerate() {
             let steps = steps.iter().zip(0..).map(|(done, index)| v1::StepProgress {
                 index,
@@ -350,10 +356,10 @@ mod tests {
             Change::Started { .. } => "started".to_owned(),
             Change::Step { step, .. } => format!("step{}", step.index),
             Change::StepWaits { step, .. } => format!("waits{}", step.index),
-            Change::Moved { .. } => "moved".to_owned(),
-            Change::Again { .. } => "again".to_owned(),
+            Change::Progressed { .. } => "moved".to_owned(),
+            Change::Retrying { .. } => "again".to_owned(),
             Change::Waits { .. } => "waits".to_owned(),
-            Change::ReadsTools => "reads tools".to_owned(),
+            Change::ScanningTools => "reads tools".to_owned(),
             Change::Done { .. } => "done".to_owned(),
         }
     }

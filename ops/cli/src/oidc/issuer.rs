@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use steading_proto::tls::audience_of;
+use steading_proto::tls::default_audience;
 use steading_proto::v1;
 use steading_proto::v1::oidc_client::OidcClient;
 
-use super::{ask, client};
+use super::{client, send_with_retries};
 use crate::args::Farm;
-use crate::connect::in_doubt;
+use crate::connect::ambiguous_failure;
 use crate::examples::examples;
 use crate::exit::Failure;
 use crate::text::{self, clean, row};
@@ -21,7 +21,7 @@ use crate::{given, out, pairs};
 #[derive(Args, Debug)]
 pub struct Issuer {
     #[command(subcommand)]
-    verb: Verb,
+    verb: IssuerCommand,
     #[command(flatten)]
     farm: Farm,
     /// Print one JSON object per line
@@ -30,7 +30,7 @@ pub struct Issuer {
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum IssuerCommand {
     /// Add an issuer, so that another CI system's jobs can authenticate with OIDC tokens that have
     /// the given claims
     ///
@@ -110,31 +110,39 @@ struct Add {
 /// [`Failure`] if the issuer's keys cannot be loaded or the farm rejects the request.
 pub(crate) async fn run(Issuer { verb, farm, json }: Issuer) -> Result<(), Failure> {
     match verb {
-        Verb::Add(args) => add(args, &farm, json).await,
-        Verb::List => {
+        IssuerCommand::Add(args) => add(args, &farm, json).await,
+        IssuerCommand::List => {
             let request = v1::ListIssuersRequest {};
-            list(ask(&farm, "list the issuers", &request, OidcClient::list_issuers).await?, json)
+            list(
+                send_with_retries(&farm, "list the issuers", &request, OidcClient::list_issuers)
+                    .await?,
+                json,
+            )
         }
-        Verb::Refresh { url, keys } => {
+        IssuerCommand::Refresh { url, keys } => {
             let jwks = jwks(&url, keys.as_deref()).await.map_err(Failure::Usage)?;
             let request = v1::SetIssuerKeysRequest { url: url.clone(), jwks };
             let all =
-                ask(&farm, "update the keys", &request, OidcClient::set_issuer_keys).await?.issuers;
+                send_with_retries(&farm, "update the keys", &request, OidcClient::set_issuer_keys)
+                    .await?
+                    .issuers;
             let ids = all.into_values().find(|it| it.url == url).unwrap_or_default().key_ids;
-            let said = format!("{url} now has {}", text::count(ids.len() as u64, "key"));
-            out::answer(json, json!({ "url": url, "key_ids": ids }), said)
+            let message = format!("{url} now has {}", text::count(ids.len() as u64, "key"));
+            out::result(json, json!({ "url": url, "key_ids": ids }), message)
         }
-        Verb::Remove { name } => {
+        IssuerCommand::Remove { name } => {
             let request = v1::SetIssuerRequest { name: name.clone(), ..Default::default() };
             let removed = client(&farm)?.set_issuer(request).await;
-            removed.map_err(|status| in_doubt("remove the issuer", status, "stead issuer list"))?;
+            removed.map_err(|status| {
+                ambiguous_failure("remove the issuer", status, "stead issuer list")
+            })?;
             out::done(json, &name, "removed", format!("removed issuer {name}"))
         }
     }
 }
 
 async fn add(args: Add, farm: &Farm, json: bool) -> Result<(), Failure> {
-    let claims = pairs::read("claim", &args.claims)?;
+    let claims = pairs::parse_pairs("claim", &args.claims)?;
     if claims.len() < args.claims.len() {
         return Err(Failure::usage(
             "the same claim is given more than once\n  hint: add a separate issuer for each value",
@@ -154,7 +162,8 @@ async fn add(args: Add, farm: &Farm, json: bool) -> Result<(), Failure> {
         ..Default::default()
     };
     let request = v1::SetIssuerRequest { name, issuer: Some(issuer), jwks };
-    let mut all = ask(farm, "add the issuer", &request, OidcClient::set_issuer).await?;
+    let mut all =
+        send_with_retries(farm, "add the issuer", &request, OidcClient::set_issuer).await?;
     if json {
         all.issuers.retain(|name, _| *name == request.name);
         return list(all, json);
@@ -165,7 +174,7 @@ async fn add(args: Add, farm: &Farm, json: bool) -> Result<(), Failure> {
          STEADING_COORDINATOR and:"
     );
     out::line(format_args!("STEADING_PIN={}", clean(&pin)))?;
-    if !audience.is_empty() && pin.parse().map(audience_of).as_ref() != Ok(&audience) {
+    if !audience.is_empty() && pin.parse().map(default_audience).as_ref() != Ok(&audience) {
         out::line(format_args!("STEADING_AUDIENCE={audience}"))?;
     }
     Ok(())

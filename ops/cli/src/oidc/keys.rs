@@ -9,19 +9,19 @@ use serde_json::json;
 use steading_proto::v1;
 use steading_proto::v1::oidc_client::OidcClient;
 
-use super::{ask, client};
+use super::{client, send_with_retries};
 use crate::args::Farm;
-use crate::connect::in_doubt;
+use crate::connect::ambiguous_failure;
 use crate::examples::examples;
 use crate::exit::Failure;
 use crate::out;
-use crate::out::tell_line;
+use crate::out::eprintln_wrapped;
 use crate::text::{self, clean, row};
 
 #[derive(Args, Debug)]
 pub struct Keys {
     #[command(subcommand)]
-    verb: Verb,
+    verb: KeysCommand,
     #[command(flatten)]
     farm: Farm,
     /// Print one JSON object per line
@@ -30,7 +30,7 @@ pub struct Keys {
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
+enum KeysCommand {
     /// Write the OIDC discovery document and public keys to a directory, which you then serve at
     /// the URL from `stead coordinator --issuer`
     #[command(after_help = examples![
@@ -86,36 +86,38 @@ enum Verb {
 ///
 /// [`Failure`] if the farm rejects the request or the files cannot be written.
 pub(crate) async fn run(Keys { verb, farm, json }: Keys) -> Result<(), Failure> {
-    let get = || ask(&farm, "read the keys", &v1::GetKeysRequest {}, OidcClient::get_keys);
+    let get =
+        || send_with_retries(&farm, "read the keys", &v1::GetKeysRequest {}, OidcClient::get_keys);
     match &verb {
-        Verb::Publish { dir } => publish(&get().await?, dir, json),
-        Verb::List => list(&get().await?, json),
-        Verb::Export(args) => crate::promotion::export_keys(&farm, args, json).await,
-        Verb::Rotate { dir: None, stolen_since, .. } => {
+        KeysCommand::Publish { dir } => publish(&get().await?, dir, json),
+        KeysCommand::List => list(&get().await?, json),
+        KeysCommand::Export(args) => crate::promotion::export_keys(&farm, args, json).await,
+        KeysCommand::Rotate { dir: None, stolen_since, .. } => {
             crate::promotion::rotate_key(&farm, *stolen_since, json).await
         }
-        Verb::Rotate { dir: Some(dir), now, .. } => {
+        KeysCommand::Rotate { dir: Some(dir), now, .. } => {
             // Publish the current keys first to check that `dir` is writable. A key that cannot be
             // published must never sign tokens.
-            publish_quietly(&get().await?, dir)?;
+            write_documents(&get().await?, dir)?;
             let keys = client(&farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;
-            let keys = keys.map_err(|it| in_doubt("rotate the keys", it, "stead keys list"))?;
+            let keys =
+                keys.map_err(|it| ambiguous_failure("rotate the keys", it, "stead keys list"))?;
             publish(keys.get_ref(), dir, json)
         }
     }
 }
 
 fn publish(keys: &v1::Keys, dir: &Path, json: bool) -> Result<(), Failure> {
-    publish_quietly(keys, dir)?;
+    write_documents(keys, dir)?;
     list(keys, json)?;
     let (dir, issuer) = (dir.display(), clean(&keys.issuer));
-    tell_line!(
+    eprintln_wrapped!(
         "serve `{dir}/.well-known` at {issuer}/.well-known with the content type application/json"
     );
     Ok(())
 }
 
-fn publish_quietly(keys: &v1::Keys, dir: &Path) -> Result<(), Failure> {
+fn write_documents(keys: &v1::Keys, dir: &Path) -> Result<(), Failure> {
     let folder = dir.join(".well-known");
     for document in &keys.documents {
         let path = folder.join(Path::new(&document.path).file_name().unwrap_or_default());

@@ -11,13 +11,13 @@ use crate::exit::Failure;
 use crate::{args, context};
 
 /// Sends a request that is safe to repeat, and retries transient errors.
-async fn ask<R: Clone, T>(
+async fn send_with_retries<R: Clone, T>(
     farm: &args::Farm,
     what: &str,
     request: &R,
     method: impl AsyncFn(&mut OidcClient<Channel>, R) -> Result<tonic::Response<T>, tonic::Status>,
 ) -> Result<T, Failure> {
-    context::require(farm)?.coordinators.ask(what, request, method).await
+    context::require(farm)?.coordinators.request(what, request, method).await
 }
 
 /// A client without retries, for requests that are not safe to repeat.

@@ -28,21 +28,21 @@ pub fn check_inputs(payload: &[u8], form: &Trigger) -> Result<(), Failure> {
 
 /// Adds the fields of `synthetic` that are missing from `given`. Returns whether any field was
 /// added.
-pub fn complete(given: &mut Value, mut made_up: Value) -> bool {
+pub fn complete(given: &mut Value, mut synthetic: Value) -> bool {
     // Never merge into these objects, because the result would mix two different repositories or
     // users.
     for whole in ["repository", "sender"].into_iter().filter(|it| given.get(it).is_some()) {
-        made_up.as_object_mut().map(|it| it.remove(whole));
+        synthetic.as_object_mut().map(|it| it.remove(whole));
     }
-    add(given, made_up)
+    merge_missing(given, synthetic)
 }
 
-fn add(given: &mut Value, made_up: Value) -> bool {
-    let (Value::Object(given), Value::Object(made_up)) = (given, made_up) else { return false };
+fn merge_missing(given: &mut Value, synthetic: Value) -> bool {
+    let (Value::Object(given), Value::Object(synthetic)) = (given, synthetic) else { return false };
     let mut has_added = false;
-    for (key, value) in made_up {
+    for (key, value) in synthetic {
         has_added |= match given.get_mut(&key) {
-            Some(own) => add(own, value),
+            Some(own) => merge_missing(own, value),
             None => given.insert(key, value).is_none(),
         };
     }
@@ -56,12 +56,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_given_stays_though_it_is_null_or_empty() {
-        let made_up =
+    fn provided_fields_are_kept_even_if_null_or_empty() {
+        let synthetic =
             json!({"a": {"b": 1, "c": 1}, "d": {"e": 1}, "f": [1], "sender": {"login": "me"}});
         let mut given = json!({"a": {"b": 2}, "d": null, "f": [], "sender": {}});
-        assert!(complete(&mut given, made_up.clone()));
+        assert!(complete(&mut given, synthetic.clone()));
         assert_eq!(given, json!({"a": {"b": 2, "c": 1}, "d": null, "f": [], "sender": {}}));
-        assert!(!complete(&mut given, made_up));
+        assert!(!complete(&mut given, synthetic));
     }
 }

@@ -3,18 +3,18 @@
 use super::*;
 
 #[test]
-fn a_commit_is_told_alike_by_its_branch_and_by_its_name_whatever_the_settings() {
+fn commit_is_read_identically_via_branch_and_revision() {
     let dir = repository();
     let dir = dir.path();
     let signature = "\ngpgsig -----BEGIN SSH SIGNATURE-----\n -----END SSH SIGNATURE-----\n\n";
     let signed = git(dir, &["cat-file", "commit", "HEAD"]).unwrap().replacen("\n\n", signature, 1);
     std::fs::write(dir.join("signed"), signed).unwrap();
     let id = git(dir, &["hash-object", "-w", "-t", "commit", "signed"]).unwrap();
-    gits(dir, &format!("update-ref HEAD {}", id.trim()));
-    gits(dir, "config log.showSignature true; config i18n.logOutputEncoding latin1");
-    let head = Known::of(dir, "", "origin").head.unwrap();
+    run_git_commands(dir, &format!("update-ref HEAD {}", id.trim()));
+    run_git_commands(dir, "config log.showSignature true; config i18n.logOutputEncoding latin1");
+    let head = GitInfo::read(dir, "", "origin").head.unwrap();
     assert_eq!([&head["id"], &head["message"]], [id.trim(), "café\n\nmore"]);
-    assert_eq!(Known::of(dir, "HEAD", "origin").head, Some(head));
+    assert_eq!(GitInfo::read(dir, "HEAD", "origin").head, Some(head));
 }
 
 #[test]
@@ -26,9 +26,9 @@ fn the_default_branch_and_a_tag_that_is_checked_out_are_found() {
         ("checkout v1", "main", Some("refs/tags/v1")),
         ("commit --allow-empty -m two", "main", None),
     ] {
-        gits(dir.path(), commands);
+        run_git_commands(dir.path(), commands);
         assert_eq!(
-            Known::of(dir.path(), "", "origin").default_branch.unwrap(),
+            GitInfo::read(dir.path(), "", "origin").default_branch.unwrap(),
             default,
             "{commands}"
         );
@@ -37,57 +37,57 @@ fn the_default_branch_and_a_tag_that_is_checked_out_are_found() {
 }
 
 #[test]
-fn a_push_begins_where_origin_is_and_a_pull_request_at_the_default_branch() {
+fn push_starts_at_remote_branch_and_pull_request_at_default_branch() {
     let dir = repository();
     let id = || git(dir.path(), &["rev-parse", "HEAD"]).unwrap().trim().to_owned();
     let played = |name: &str, r#ref: &str| {
         let (event_name, r#ref) = (name.to_owned(), r#ref.to_owned());
         payload(
             &v1::SubmitRequest { event_name, r#ref, ..Default::default() },
-            Known::of(dir.path(), "", "origin"),
+            GitInfo::read(dir.path(), "", "origin"),
             &[],
         )
     };
     let before = |r#ref| played("push", r#ref)["before"].clone();
     let base = id();
-    gits(
+    run_git_commands(
         dir.path(),
         "update-ref refs/remotes/origin/master HEAD; commit --allow-empty -m unpushed",
     );
-    gits(
+    run_git_commands(
         dir.path(),
         "checkout -b a; commit --allow-empty -m two; update-ref refs/remotes/origin/a HEAD",
     );
-    assert_eq!(before("refs/heads/a"), SHA_NONE, "nobody knows where it was before");
+    assert_eq!(before("refs/heads/a"), NULL_SHA, "nobody knows where it was before");
     let pushed = id();
-    gits(dir.path(), "commit --allow-empty -m three");
-    assert_eq!([before("refs/heads/a"), before("refs/tags/v1")], [&pushed, SHA_NONE]);
+    run_git_commands(dir.path(), "commit --allow-empty -m three");
+    assert_eq!([before("refs/heads/a"), before("refs/tags/v1")], [&pushed, NULL_SHA]);
     assert_eq!(played("pull_request", "")["pull_request"]["base"]["sha"], base);
     let is_in_base =
-        |commit: &str| Known::of(dir.path(), "", "origin").is_in_base(dir.path(), commit);
+        |commit: &str| GitInfo::read(dir.path(), "", "origin").is_in_base(dir.path(), commit);
     assert!(is_in_base(&base) && !is_in_base(&pushed));
-    gits(dir.path(), "commit --allow-empty -m four");
+    run_git_commands(dir.path(), "commit --allow-empty -m four");
     let messages = |r#ref| {
         let commits = played("push", r#ref)["commits"].as_array().unwrap().clone();
         Value::from_iter(commits.iter().map(|it| it["message"].clone()))
     };
     assert_eq!(messages("refs/heads/a"), json!(["three", "four"]));
     assert_eq!(messages("refs/tags/v1"), json!(["four"]));
-    gits(dir.path(), "reset --hard HEAD~3");
-    assert_eq!(before("refs/heads/a"), SHA_NONE, "origin is ahead");
+    run_git_commands(dir.path(), "reset --hard HEAD~3");
+    assert_eq!(before("refs/heads/a"), NULL_SHA, "origin is ahead");
 }
 
 #[test]
 fn a_push_and_a_release_name_their_ref() {
-    assert_eq!(ref_of("push", br#"{"ref":"refs/tags/v1"}"#).unwrap(), "refs/tags/v1");
-    assert_eq!(ref_of("release", br#"{"release":{"tag_name":"v"}}"#).unwrap(), "refs/tags/v");
+    assert_eq!(payload_ref("push", br#"{"ref":"refs/tags/v1"}"#).unwrap(), "refs/tags/v1");
+    assert_eq!(payload_ref("release", br#"{"release":{"tag_name":"v"}}"#).unwrap(), "refs/tags/v");
 }
 
 #[test]
-fn a_queue_and_a_new_tag_name_their_ref_and_filters_look_at_the_payloads_branch() {
+fn refs_and_branch_filters_use_the_payload() {
     let queue = r#"{"merge_group":{"head_ref":"refs/heads/q","base_ref":"refs/heads/main"}}"#;
-    assert_eq!(ref_of("merge_group", queue.as_bytes()).unwrap(), "refs/heads/q");
-    assert_eq!(ref_of("create", br#"{"ref":"v","ref_type":"tag"}"#).unwrap(), "refs/tags/v");
+    assert_eq!(payload_ref("merge_group", queue.as_bytes()).unwrap(), "refs/heads/q");
+    assert_eq!(payload_ref("create", br#"{"ref":"v","ref_type":"tag"}"#).unwrap(), "refs/tags/v");
     let text =
         "on: {merge_group: {branches: [main]}, workflow_run: {workflows: [a], branches: [main]}}
 jobs: {a: {runs-on: x, steps: []}}";
@@ -105,7 +105,7 @@ jobs: {a: {runs-on: x, steps: []}}";
             ..Default::default()
         };
         assert_eq!(
-            not_started(&request, payload.as_bytes(), &on, None).is_none(),
+            trigger_mismatch(&request, payload.as_bytes(), &on, None).is_none(),
             starts,
             "{payload}"
         );
@@ -113,8 +113,8 @@ jobs: {a: {runs-on: x, steps: []}}";
 }
 
 #[test]
-fn a_pull_request_is_built_as_it_would_be_merged() {
-    let of = |name: &str, payload: Value| ref_of(name, payload.to_string().as_bytes());
+fn open_pull_request_uses_its_merge_ref() {
+    let of = |name: &str, payload: Value| payload_ref(name, payload.to_string().as_bytes());
     let request = json!({"number": 7, "pull_request": {"base": {"ref": "next"}}});
     assert_eq!(of("pull_request", request.clone()).unwrap(), "refs/pull/7/merge");
     assert_eq!(of("pull_request_target", request).unwrap(), "refs/heads/next");
@@ -135,14 +135,14 @@ fn a_payload_has_githubs_shape() {
         sha: "abc".to_owned(),
         ..Default::default()
     };
-    let payload = payload(&request, Known::default(), &[]);
+    let payload = payload(&request, GitInfo::default(), &[]);
     assert_eq!(payload["ref"], "refs/heads/main");
     assert_eq!(payload["head_commit"]["id"], "abc");
     assert_eq!(payload["repository"]["owner"]["login"], "acme");
 }
 
 /// Runs a list of Git commands that are separated by `; `.
-pub fn gits(folder: &Path, commands: &str) {
+pub fn run_git_commands(folder: &Path, commands: &str) {
     for command in commands.split("; ") {
         let words = format!("-c user.name=a -c user.email=a@b {command}");
         git(folder, &words.split(' ').collect::<Vec<_>>()).expect(command);
@@ -153,6 +153,6 @@ pub fn gits(folder: &Path, commands: &str) {
 pub fn repository() -> tempfile::TempDir {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join(".git")).unwrap();
-    gits(dir.path(), "init -b master; commit --allow-empty -m café -m more");
+    run_git_commands(dir.path(), "init -b master; commit --allow-empty -m café -m more");
     dir
 }

@@ -4,22 +4,22 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::args::{Coordinated, Of};
+use crate::args::{FarmOrLocalArgs, ProjectArgs};
 use crate::examples::examples;
 
 #[derive(Args, Debug)]
 pub struct Project {
     #[command(subcommand)]
-    pub verb: ProjectVerb,
+    pub verb: ProjectCommand,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ProjectVerb {
+pub enum ProjectCommand {
     /// List the projects that you can read
     #[command(after_help = examples!["stead project list"])]
     List,
@@ -145,16 +145,16 @@ pub enum OwnResults {
 #[derive(Args, Debug)]
 pub struct Grant {
     #[command(subcommand)]
-    pub verb: GrantVerb,
+    pub verb: GrantCommand,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum GrantVerb {
+pub enum GrantCommand {
     /// List your own grants and the grants in projects that you manage
     #[command(after_help = examples!["stead grant list", "stead grant list --project web"])]
     List {
@@ -229,17 +229,17 @@ pub enum Right {
 #[derive(Args, Debug)]
 pub struct Secret {
     #[command(subcommand)]
-    pub verb: SecretVerb,
+    pub verb: SecretCommand,
     /// Manage the secrets of this environment instead of the project; in jobs that deploy to the
     /// environment, they override project secrets of the same name
     #[arg(long, value_name = "NAME", global = true, display_order = 100)]
     pub environment: Option<String>,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum SecretVerb {
+pub enum SecretCommand {
     /// List the names and ages of secrets; values cannot be read back
     #[command(after_help = examples![
         "stead secret list --project web",
@@ -280,17 +280,17 @@ pub enum SecretVerb {
 #[derive(Args, Debug)]
 pub struct Variable {
     #[command(subcommand)]
-    pub verb: VariableVerb,
+    pub verb: VariableCommand,
     /// Manage the variables of this environment instead of the project; in jobs that deploy to the
     /// environment, they override project variables of the same name
     #[arg(long, value_name = "NAME", global = true, display_order = 100)]
     pub environment: Option<String>,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum VariableVerb {
+pub enum VariableCommand {
     /// List variables and their values
     #[command(after_help = examples!["stead variable list --project web"])]
     List,

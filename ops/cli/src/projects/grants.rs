@@ -5,12 +5,12 @@ use steading_core::ANY;
 use steading_proto::v1;
 use steading_proto::v1::projects_client::ProjectsClient;
 
-use super::args::{Grant, GrantVerb, Grantee, Right};
+use super::args::{Grant, GrantCommand, Grantee, Right};
 use super::{print_table, right, rights, with_farm};
 use crate::exit::Failure;
 use crate::out;
-use crate::out::tell_line;
-use crate::reach::Reach;
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
 use crate::text::{clean, date, row, table};
 
 /// Lists, adds or removes grants.
@@ -20,8 +20,8 @@ use crate::text::{clean, date, row, table};
 /// [`Failure`] if no farm is selected or the farm rejects the request.
 pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<(), Failure> {
     with_farm(&coordinated, async |farm| match verb {
-        GrantVerb::List { project } => list(farm, project.unwrap_or_default(), json).await,
-        GrantVerb::Add { of, right, vouch, yes } => {
+        GrantCommand::List { project } => list(farm, project.unwrap_or_default(), json).await,
+        GrantCommand::Add { of, right, vouch, yes } => {
             let right = match right {
                 Right::Read => v1::Right::Read,
                 Right::Run => v1::Right::Run,
@@ -33,18 +33,18 @@ pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<()
                     == (&request.client, &request.project, request.right, vouch)
             };
             if request.client == ANY && !yes {
-                check_losses(&tried(farm, &request).await?, json)?;
+                check_losses(&dry_run(farm, &request).await?, json)?;
             }
             let had = json && all(farm, String::new()).await?.iter().any(is_it);
-            tell(&request, &set(farm, &request).await?, json.then_some(!had))
+            print_change(&request, &set(farm, &request).await?, json.then_some(!had))
         }
-        GrantVerb::Remove { of, yes } => remove(farm, request(of), yes, json).await,
+        GrantCommand::Remove { of, yes } => remove(farm, request(of), yes, json).await,
     })
     .await
 }
 
 /// A warning for `stead status` if every client can run workflows in every project.
-pub(crate) async fn wildcard_warning(farm: &Reach) -> Option<String> {
+pub(crate) async fn wildcard_warning(farm: &FarmHandle) -> Option<String> {
     // Ignore errors, because a farm that predates projects cannot list grants.
     let grants = all(farm, ANY.to_owned()).await.ok()?;
     let is_wildcard =
@@ -56,12 +56,12 @@ pub(crate) async fn wildcard_warning(farm: &Reach) -> Option<String> {
     })
 }
 
-async fn all(farm: &Reach, project: String) -> Result<Vec<v1::Grant>, Failure> {
+async fn all(farm: &FarmHandle, project: String) -> Result<Vec<v1::Grant>, Failure> {
     let request = v1::ListGrantsRequest { project };
-    Ok(farm.ask("list grants", &request, ProjectsClient::list_grants).await?.grants)
+    Ok(farm.request("list grants", &request, ProjectsClient::list_grants).await?.grants)
 }
 
-async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> {
+async fn list(farm: &FarmHandle, project: String, json: bool) -> Result<(), Failure> {
     let mut rows = vec![row(["NAME", "PROJECT", "PERMISSIONS", "BY", "SINCE"])];
     for it in all(farm, project).await? {
         if json {
@@ -78,13 +78,13 @@ async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> 
 }
 
 async fn remove(
-    farm: &Reach,
+    farm: &FarmHandle,
     request: v1::SetGrantRequest,
     yes: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let would = tried(farm, &request).await?;
-    if !would.existed {
+    let preview = dry_run(farm, &request).await?;
+    if !preview.existed {
         return Err(Failure::usage(format!(
             "`{}` has no direct grant in project `{}`\n  \
              hint: `stead grant list` shows the existing grants",
@@ -93,18 +93,18 @@ async fn remove(
         )));
     }
     if request.client == ANY && !yes {
-        check_losses(&would, json)?;
+        check_losses(&preview, json)?;
     }
-    tell(&request, &set(farm, &request).await?, json.then_some(true))
+    print_change(&request, &set(farm, &request).await?, json.then_some(true))
 }
 
 /// Fails with a list of the clients that would lose permissions, if there are any. A user who
 /// changes the wildcard grant cannot otherwise see who depends on it.
-fn check_losses(would: &v1::SetGrantResponse, json: bool) -> Result<(), Failure> {
+fn check_losses(preview: &v1::SetGrantResponse, json: bool) -> Result<(), Failure> {
     match json {
-        _ if would.losses.is_empty() => return Ok(()),
-        true => out::line(json!({ "changed": false, "losses": losses_json(would) }))?,
-        false => out::print(losses("WOULD KEEP", would))?,
+        _ if preview.losses.is_empty() => return Ok(()),
+        true => out::line(json!({ "changed": false, "losses": losses_json(preview) }))?,
+        false => out::print(losses("WOULD KEEP", preview))?,
     }
     Err(Failure::usage(
         "the listed clients would lose permissions; nothing was changed\n  \
@@ -115,7 +115,7 @@ fn check_losses(would: &v1::SetGrantResponse, json: bool) -> Result<(), Failure>
 
 /// Prints the result of a grant change. `changed` is `Some` only for JSON output, and is true if
 /// the grant differs from the previous one.
-fn tell(
+fn print_change(
     request: &v1::SetGrantRequest,
     answer: &v1::SetGrantResponse,
     changed: Option<bool>,
@@ -125,7 +125,7 @@ fn tell(
     if gives && answer.name_is_new {
         let create =
             crate::offered::command(&format!("stead token create --role client --name {name}"));
-        tell_line!(
+        eprintln_wrapped!(
             "note: no client has joined as `{name}` yet; the name is now reserved, so joining \
              requires a token for this name: `{create}`"
         );
@@ -173,13 +173,16 @@ fn request(Grantee { name, project }: Grantee) -> v1::SetGrantRequest {
     v1::SetGrantRequest { client, project, ..Default::default() }
 }
 
-async fn set(farm: &Reach, request: &v1::SetGrantRequest) -> Result<v1::SetGrantResponse, Failure> {
-    farm.ask("change the grant", request, ProjectsClient::set_grant).await
+async fn set(
+    farm: &FarmHandle,
+    request: &v1::SetGrantRequest,
+) -> Result<v1::SetGrantResponse, Failure> {
+    farm.request("change the grant", request, ProjectsClient::set_grant).await
 }
 
 /// Previews the effect of a grant change without applying it.
-async fn tried(
-    farm: &Reach,
+async fn dry_run(
+    farm: &FarmHandle,
     request: &v1::SetGrantRequest,
 ) -> Result<v1::SetGrantResponse, Failure> {
     set(farm, &v1::SetGrantRequest { dry_run: true, ..request.clone() }).await

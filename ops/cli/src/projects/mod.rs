@@ -11,16 +11,16 @@ use steading_proto::v1;
 use steading_proto::v1::change_project_request::List;
 use steading_proto::v1::projects_client::ProjectsClient;
 
-use args::{Forks, OwnResults, ProjectVerb, Settings};
+use args::{Forks, OwnResults, ProjectCommand, Settings};
 pub use args::{Grant, Project, Secret, Variable};
 pub(crate) use grants::{grant, wildcard_warning};
-pub(crate) use open::{Wanted, may_be_mistyped, open};
+pub(crate) use open::{RequiredFeatures, open, warn_possible_typo};
 pub(crate) use values::{secret, variable};
 
-use crate::args::Coordinated;
-use crate::exit::{Ended, Failure};
-use crate::out::tell_line;
-use crate::reach::Reach;
+use crate::args::FarmOrLocalArgs;
+use crate::exit::{Failure, Outcome};
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
 use crate::text::{clean, count, full_ref, row, table};
 use crate::{events, out};
 
@@ -31,38 +31,40 @@ use crate::{events, out};
 /// [`Failure`] if no farm is selected or the farm rejects the request.
 pub(crate) async fn project(
     Project { verb, coordinated, json }: Project,
-) -> Result<Ended, Failure> {
-    let mut is_well = true;
+) -> Result<Outcome, Failure> {
+    let mut is_complete = true;
     with_farm(&coordinated, async |farm| match verb {
-        ProjectVerb::List => list(farm, json).await,
-        ProjectVerb::Show { name } => show(&one(farm, &name).await?, json),
-        ProjectVerb::Check { name } => {
-            events::check(farm, &name, json).await.map(|it| is_well = it)
+        ProjectCommand::List => list(farm, json).await,
+        ProjectCommand::Show { name } => show(&get_project(farm, &name).await?, json),
+        ProjectCommand::Check { name } => {
+            events::check(farm, &name, json).await.map(|it| is_complete = it)
         }
-        ProjectVerb::Add { name, settings } => {
+        ProjectCommand::Add { name, settings } => {
             let request = v1::OpenProjectRequest { name: name.clone() };
             let known =
-                farm.ask("create the project", &request, ProjectsClient::open_project).await?;
+                farm.request("create the project", &request, ProjectsClient::open_project).await?;
             let done = set(farm, name.clone(), (known.repositories, settings), json).await;
             if done.is_err() && !known.configured {
-                tell_line!(
+                eprintln_wrapped!(
                     "note: project `{name}` was created without these settings; run the command \
                      again, or remove the project with `stead project remove {name}`"
                 );
             }
             done
         }
-        ProjectVerb::Set { name, settings } => set(farm, name, (Vec::new(), settings), json).await,
-        ProjectVerb::Remove { name, yes } => remove(farm, name, yes, json).await,
+        ProjectCommand::Set { name, settings } => {
+            set(farm, name, (Vec::new(), settings), json).await
+        }
+        ProjectCommand::Remove { name, yes } => remove(farm, name, yes, json).await,
     })
     .await?;
-    Ok(if is_well { Ended::Success } else { Ended::FarmFailed })
+    Ok(if is_complete { Outcome::Success } else { Outcome::FarmFailed })
 }
 
 /// Applies `settings` to a project, and connects any repositories of the form `FORGE:OWNER/NAME`.
 /// `kept` lists existing repositories to keep in addition to those in `settings`.
 async fn set(
-    farm: &Reach,
+    farm: &FarmHandle,
     name: String,
     (kept, mut settings): (Vec<String>, Settings),
     json: bool,
@@ -93,7 +95,7 @@ async fn set(
     }
 }
 
-async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
+async fn list(farm: &FarmHandle, json: bool) -> Result<(), Failure> {
     let mut rows =
         vec![row(["PROJECT", "PERMISSIONS", "RUNNING", "QUEUED", "RUNS", "REPOSITORIES"])];
     for it in all(farm).await? {
@@ -118,14 +120,14 @@ async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
     )
 }
 
-pub(crate) async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure> {
+pub(crate) async fn get_project(farm: &FarmHandle, name: &str) -> Result<v1::Project, Failure> {
     let request = v1::ListProjectsRequest { name: name.to_owned(), ..Default::default() };
     let found = projects(farm, &request).await?.projects.into_iter().find(|it| it.name == name);
     found.ok_or_else(|| Failure::usage(format!("project `{}` not found", clean(name))))
 }
 
 /// Fetches all projects that the caller may read.
-pub(crate) async fn all(farm: &Reach) -> Result<Vec<v1::Project>, Failure> {
+pub(crate) async fn all(farm: &FarmHandle) -> Result<Vec<v1::Project>, Failure> {
     let (mut all, mut request) = (Vec::new(), v1::ListProjectsRequest::default());
     loop {
         let page = projects(farm, &request).await?;
@@ -139,14 +141,14 @@ pub(crate) async fn all(farm: &Reach) -> Result<Vec<v1::Project>, Failure> {
 
 /// Fetches one page of projects.
 async fn projects(
-    farm: &Reach,
+    farm: &FarmHandle,
     request: &v1::ListProjectsRequest,
 ) -> Result<v1::ListProjectsResponse, Failure> {
-    farm.ask("list projects", request, ProjectsClient::list_projects).await
+    farm.request("list projects", request, ProjectsClient::list_projects).await
 }
 
 /// A warning for `stead status` if branch runs write to the trusted cache of some project.
-pub(crate) async fn sharing_warning(farm: &Reach) -> Option<String> {
+pub(crate) async fn sharing_warning(farm: &FarmHandle) -> Option<String> {
     let projects = all(farm).await.ok()?;
     let sharing = projects.iter().filter(|it| !it.own_apart);
     let names = Vec::from_iter(sharing.map(|it| format!("`{}`", clean(&it.name)))).join(", ");
@@ -158,7 +160,11 @@ pub(crate) async fn sharing_warning(farm: &Reach) -> Option<String> {
     })
 }
 
-async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Project, Failure> {
+async fn change(
+    farm: &FarmHandle,
+    name: String,
+    settings: Settings,
+) -> Result<v1::Project, Failure> {
     let Settings { slots, queued, requests, kept, .. } = settings;
     // An empty string clears the list, and an omitted option leaves the list unchanged.
     let list = |items: Vec<String>, full: fn(&str) -> String| {
@@ -173,11 +179,11 @@ async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Pr
         own_apart: settings.own_results.map(|it| it == OwnResults::Apart),
         limits: Some(v1::ProjectLimits { slots, queued, requests, kept }),
     };
-    farm.ask("change the project", &request, ProjectsClient::change_project).await
+    farm.request("change the project", &request, ProjectsClient::change_project).await
 }
 
-async fn remove(farm: &Reach, name: String, yes: bool, json: bool) -> Result<(), Failure> {
-    let it = one(farm, &name).await?;
+async fn remove(farm: &FarmHandle, name: String, yes: bool, json: bool) -> Result<(), Failure> {
+    let it = get_project(farm, &name).await?;
     let jobs = count(u64::from(it.jobs_running + it.jobs_queued), "job");
     let runs = format!("{} ({jobs} in progress)", count(it.runs.into(), "run"));
     if !yes {
@@ -189,7 +195,7 @@ async fn remove(farm: &Reach, name: String, yes: bool, json: bool) -> Result<(),
         )));
     }
     let request = v1::RemoveProjectRequest { name: name.clone() };
-    farm.ask("remove the project", &request, ProjectsClient::remove_project).await?;
+    farm.request("remove the project", &request, ProjectsClient::remove_project).await?;
     match json {
         true => out::line(json!({ "name": name, "removed": true })),
         false => out::line(format_args!("removed project `{name}` and its {runs}")),
@@ -243,10 +249,10 @@ fn as_json(it: &v1::Project) -> Value {
 /// Runs the closure on the selected farm, or on the state of `stead run` if `--data-dir` was
 /// passed.
 async fn with_farm(
-    coordinated: &Coordinated,
-    verb: impl AsyncFnOnce(&Reach) -> Result<(), Failure>,
+    coordinated: &FarmOrLocalArgs,
+    verb: impl AsyncFnOnce(&FarmHandle) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    Reach::farm(coordinated).await?.ask_and_stop(verb).await
+    FarmHandle::farm(coordinated).await?.run_and_stop(verb).await
 }
 
 fn right(right: v1::Right) -> Option<String> {
@@ -258,6 +264,6 @@ fn rights(has: v1::Right, vouch: bool) -> String {
 }
 
 /// Prints the table, unless the caller has already printed the rows as JSON.
-fn print_table(rows: &[Vec<String>], json: bool, without: &str) -> Result<(), Failure> {
-    if json { Ok(()) } else { out::table(rows, &[], without) }
+fn print_table(rows: &[Vec<String>], json: bool, empty_message: &str) -> Result<(), Failure> {
+    if json { Ok(()) } else { out::table(rows, &[], empty_message) }
 }

@@ -14,52 +14,56 @@ use steading_model::limits::VALUE_BYTES_MAX;
 use steading_proto::v1::projects_client::ProjectsClient;
 use steading_proto::v1::{self, ValueKind};
 
-use super::args::{Secret, SecretVerb, Variable, VariableVerb};
+use super::args::{Secret, SecretCommand, Variable, VariableCommand};
 use super::{print_table, with_farm};
-use crate::args::Of;
-use crate::exit::{Ended, Failure};
+use crate::args::ProjectArgs;
+use crate::exit::{Failure, Outcome};
 use crate::out;
-use crate::reach::Reach;
+use crate::reach::FarmHandle;
 use crate::signals::Signals;
 use crate::text::{clean, count, row};
 
 /// How long to wait for further pasted input after the first line, in milliseconds.
-const PASTE_MS: u16 = 100;
+const PASTE_TIMEOUT_MS: u16 = 100;
 
 /// Maximum number of characters of a variable's value in the table.
-const SHOWN_MAX: usize = 30;
+const VALUE_CHARS_MAX: usize = 30;
 
 /// Lists, sets or removes secrets.
 ///
 /// # Errors
 ///
 /// [`Failure`] if no farm is selected, the farm rejects the request, or the value cannot be read.
-pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<Ended, Failure> {
+pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<Outcome, Failure> {
     let kind = ValueKind::Secret;
-    let repeatable = matches!(verb, SecretVerb::Set { repeatable: true, .. });
+    let repeatable = matches!(verb, SecretCommand::Set { repeatable: true, .. });
     let (name, value, trusted_only) = match verb {
-        SecretVerb::List => return list(&of, kind, environment).await.map(|()| Ended::Success),
-        SecretVerb::Remove { name } => (name, None, None),
+        SecretCommand::List => {
+            return list(&of, kind, environment).await.map(|()| Outcome::Success);
+        }
+        SecretCommand::Remove { name } => (name, None, None),
         // Reject `NAME=VALUE`, which would leave the secret in the shell history. The error must
         // not repeat the argument.
-        SecretVerb::Set { name, .. } if name.contains('=') => {
+        SecretCommand::Set { name, .. } if name.contains('=') => {
             return Err(Failure::usage(
                 "the secret name must not contain `=`\n  \
                  hint: pass only the name, and provide the value on stdin or with --from-file",
             ));
         }
-        SecretVerb::Set { name, from_file: Some(file), trusted_only, .. } => {
-            (name, Some(of_file(&file)?), trusted_only)
+        SecretCommand::Set { name, from_file: Some(file), trusted_only, .. } => {
+            (name, Some(read_from_file(&file)?), trusted_only)
         }
-        SecretVerb::Set { name, from_file: None, trusted_only, .. } => {
-            let Some(value) = of_stdin(&name).await? else { return Ok(Ended::Interrupted) };
+        SecretCommand::Set { name, from_file: None, trusted_only, .. } => {
+            let Some(value) = read_from_stdin(&name).await? else {
+                return Ok(Outcome::Interrupted);
+            };
             (name, Some(value), trusted_only)
         }
     };
-    let name = within(environment, name);
+    let name = qualified_name(environment, name);
     set(&of, v1::SetValueRequest { name, value, trusted_only, repeatable, ..request(&of, kind) })
         .await?;
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }
 
 /// Lists, sets or removes variables.
@@ -70,24 +74,35 @@ pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<E
 pub(crate) async fn variable(Variable { verb, environment, of }: Variable) -> Result<(), Failure> {
     let kind = ValueKind::Variable;
     let (name, value) = match verb {
-        VariableVerb::List => return list(&of, kind, environment).await,
-        VariableVerb::Set { name, value } => (name, Some(value)),
-        VariableVerb::Remove { name } => (name, None),
+        VariableCommand::List => return list(&of, kind, environment).await,
+        VariableCommand::Set { name, value } => (name, Some(value)),
+        VariableCommand::Remove { name } => (name, None),
     };
-    set(&of, v1::SetValueRequest { name: within(environment, name), value, ..request(&of, kind) })
-        .await
+    set(
+        &of,
+        v1::SetValueRequest {
+            name: qualified_name(environment, name),
+            value,
+            ..request(&of, kind)
+        },
+    )
+    .await
 }
 
-async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(), Failure> {
+async fn list(
+    of: &ProjectArgs,
+    kind: ValueKind,
+    environment: Option<String>,
+) -> Result<(), Failure> {
     let request = v1::ListValuesRequest {
         project: of.project.clone(),
         kind: kind.into(),
         environment: environment.unwrap_or_default(),
     };
     let is_secret = kind == ValueKind::Secret;
-    with_farm(&of.coordinated, async |farm: &Reach| {
+    with_farm(&of.coordinated, async |farm: &FarmHandle| {
         let what = format!("list {}s", noun(kind));
-        let listed = farm.ask(&what, &request, ProjectsClient::list_values).await?;
+        let listed = farm.request(&what, &request, ProjectsClient::list_values).await?;
         let mut rows =
             vec![row(["NAME", if is_secret { "AVAILABLE TO" } else { "VALUE" }, "AGE", "BY"])];
         for it in listed.values {
@@ -104,19 +119,23 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(
                 }
             } else {
                 object["value"] = it.value.as_str().into();
-                let more = it.value.chars().nth(SHOWN_MAX).map(|_| '…');
-                it.value.chars().take(SHOWN_MAX).chain(more).collect()
+                let more = it.value.chars().nth(VALUE_CHARS_MAX).map(|_| '…');
+                it.value.chars().take(VALUE_CHARS_MAX).chain(more).collect()
             };
             if of.json {
                 out::line(object)?;
             }
             rows.push(row([&it.name, &second, &age(age_ms), &it.by]));
         }
-        let (noun, place) = (noun(kind), place(&request.environment));
-        print_table(&rows, of.json, &format!("project `{}` has no {noun}s{place}", of.project))?;
+        let (noun, environment_suffix) = (noun(kind), environment_suffix(&request.environment));
+        print_table(
+            &rows,
+            of.json,
+            &format!("project `{}` has no {noun}s{environment_suffix}", of.project),
+        )?;
         if !listed.environments.is_empty() && !of.json {
             let names = clean(&listed.environments.join("`, `")).to_string();
-            out::tell(format!(
+            out::eprint_wrapped(format!(
                 "note: these environments have their own {noun}s, which `--environment` lists: \
                  `{names}`\n"
             ));
@@ -126,18 +145,18 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(
     .await
 }
 
-async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
+async fn set(of: &ProjectArgs, request: v1::SetValueRequest) -> Result<(), Failure> {
     let (kind, project) = (request.kind(), &of.project);
     let (noun, name) = (noun(kind), clean(&request.name).to_ascii_uppercase());
     let (environment, own) = name.rsplit_once('/').unwrap_or(("", &name));
-    let place = place(environment);
-    with_farm(&of.coordinated, async |farm: &Reach| {
+    let environment_suffix = environment_suffix(environment);
+    with_farm(&of.coordinated, async |farm: &FarmHandle| {
         let what = format!("change the {noun}");
-        let set = farm.ask(&what, &request, ProjectsClient::set_value);
+        let set = farm.request(&what, &request, ProjectsClient::set_value);
         let v1::SetValueResponse { existed, open_to_all, trusted_only, project_is_new } =
             set.await?;
         if project_is_new {
-            super::open::may_be_mistyped(project);
+            super::open::warn_possible_typo(project);
         }
         let done = match (request.value.is_some(), existed) {
             (true, false) => "set",
@@ -145,13 +164,13 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
             (false, true) => "removed",
             (false, false) => {
                 return Err(Failure::usage(format!(
-                    "project `{project}` has no {noun} `{own}`{place}; see `stead {noun} list`"
+                    "project `{project}` has no {noun} `{own}`{environment_suffix}; see `stead {noun} list`"
                 )));
             }
         };
         let is_new_secret = kind == ValueKind::Secret && request.value.is_some();
-        if is_new_secret && open_to_all && !trusted_only && farm.left_in().is_none() {
-            out::tell(crate::offered::within(&format!(
+        if is_new_secret && open_to_all && !trusted_only && farm.local_state_dir().is_none() {
+            out::eprint_wrapped(crate::offered::rewrite_commands(&format!(
                 "warning: every user of the farm can run jobs in project `{project}`, and a job \
                  can print this secret\n  \
                  hint: review the grants with `stead grant list`; `stead grant remove '*' \
@@ -166,36 +185,36 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
         } else {
             String::new()
         };
-        out::line(format_args!("{done} {noun} `{own}`{place} of project `{project}`{whose}"))
+        out::line(format_args!("{done} {noun} `{own}`{environment_suffix} of project `{project}`{whose}"))
     })
     .await
 }
 
-fn place(environment: &str) -> String {
+fn environment_suffix(environment: &str) -> String {
     match environment {
         "" => String::new(),
         name => format!(" in environment `{}`", clean(name).to_ascii_lowercase()),
     }
 }
 
-fn within(environment: Option<String>, name: String) -> String {
+fn qualified_name(environment: Option<String>, name: String) -> String {
     Vec::from_iter(environment.into_iter().chain([name])).join("/")
 }
 
-fn request(of: &Of, kind: ValueKind) -> v1::SetValueRequest {
+fn request(of: &ProjectArgs, kind: ValueKind) -> v1::SetValueRequest {
     v1::SetValueRequest { project: of.project.clone(), kind: kind.into(), ..Default::default() }
 }
 
-fn of_file(file: &Path) -> Result<String, Failure> {
-    let read = File::open(file).and_then(bounded);
+fn read_from_file(file: &Path) -> Result<String, Failure> {
+    let read = File::open(file).and_then(read_value);
     read.map_err(|error| Failure::usage(format!("cannot read `{}`: {error}", file.display())))
 }
 
 /// Reads a secret from stdin. On a terminal, prompts for one line with echo disabled. Returns
 /// `None` if the user interrupts the prompt.
-async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
+async fn read_from_stdin(name: &str) -> Result<Option<String>, Failure> {
     let read = match tcgetattr(io::stdin()).ok().filter(|_| io::stdin().is_terminal()) {
-        None => blocking(|| bounded(io::stdin())).await,
+        None => blocking(|| read_value(io::stdin())).await,
         Some(shown) => {
             let mut signals = Signals::catch()?;
             let mut unseen = shown.clone();
@@ -209,7 +228,7 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
             unseen.local_flags.remove(LocalFlags::ICANON);
             tcsetattr(io::stdin(), SetArg::TCSANOW, &unseen).map_err(anyhow::Error::from)?;
             let stdin = io::stdin();
-            let more = poll(&mut [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)], PASTE_MS);
+            let more = poll(&mut [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)], PASTE_TIMEOUT_MS);
             tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &shown).map_err(anyhow::Error::from)?;
             eprintln!();
             let Some(line) = line else { return Ok(None) };
@@ -229,7 +248,7 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
 }
 
 /// Reads a value of at most `VALUE_BYTES_MAX` bytes, plus a trailing line ending.
-fn bounded(from: impl Read) -> io::Result<String> {
+fn read_value(from: impl Read) -> io::Result<String> {
     let mut bytes = Vec::new();
     if from.take(VALUE_BYTES_MAX as u64 + 3).read_to_end(&mut bytes)? > VALUE_BYTES_MAX + 2 {
         return Err(io::Error::other("the value is larger than 48 KiB"));

@@ -4,20 +4,20 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::args::{Coordinated, Of};
+use crate::args::{FarmOrLocalArgs, ProjectArgs};
 use crate::examples::examples;
 use crate::text::since_ms;
 
 #[derive(Args, Debug)]
 pub struct Environment {
     #[command(subcommand)]
-    pub verb: EnvironmentVerb,
+    pub verb: EnvironmentCommand,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum EnvironmentVerb {
+pub enum EnvironmentCommand {
     /// List environments with their live (currently deployed) releases and pending deployment
     /// requests
     #[command(after_help = examples!["stead environment list --project web"])]
@@ -84,16 +84,16 @@ pub enum EnvironmentVerb {
 #[derive(Args, Debug)]
 pub struct Person {
     #[command(subcommand)]
-    pub verb: PersonVerb,
+    pub verb: PersonCommand,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
     /// Print one JSON object per line
     #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum PersonVerb {
+pub enum PersonCommand {
     /// List person records, each with one human's certificates, forge (GitHub, Gitea or Forgejo)
     /// logins and email addresses
     #[command(after_help = examples!["stead person list"])]
@@ -139,7 +139,7 @@ pub struct Aliases {
 // Options of `stead approve` that confirm a deployment request or choose a decision other than
 // approval.
 #[derive(Args, Debug)]
-pub struct Word {
+pub struct DecisionArgs {
     /// Only proceed if the release to be deployed has this digest or digest prefix; skips the
     /// confirmation prompt
     #[arg(long, value_name = "DIGEST")]
@@ -174,9 +174,9 @@ pub struct Promote {
     /// Environment to deploy to
     pub environment: String,
     #[command(flatten)]
-    pub how: Order,
+    pub how: DeployArgs,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Args, Debug)]
@@ -191,13 +191,13 @@ pub struct Rollback {
     #[arg(long, value_name = "DIGEST")]
     pub to: Option<String>,
     #[command(flatten)]
-    pub how: Order,
+    pub how: DeployArgs,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Args, Debug)]
-pub struct Order {
+pub struct DeployArgs {
     /// If another rollout (a gradual deployment) is in progress in the environment, roll it back
     /// instead of waiting for it to finish
     #[arg(long)]
@@ -210,13 +210,13 @@ pub struct Order {
 #[derive(Args, Debug)]
 pub struct Release {
     #[command(subcommand)]
-    pub verb: ReleaseVerb,
+    pub verb: ReleaseCommand,
     #[command(flatten)]
-    pub of: Of,
+    pub of: ProjectArgs,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ReleaseVerb {
+pub enum ReleaseCommand {
     /// List releases, newest first, with the environments in which each is currently deployed
     #[command(after_help = examples!["stead release list --project web"])]
     List {
@@ -298,7 +298,7 @@ pub struct Verify {
     #[arg(long)]
     pub json: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
 }
 
 #[derive(Args, Debug)]
@@ -331,5 +331,5 @@ pub struct Audit {
     #[arg(long)]
     pub seal: bool,
     #[command(flatten)]
-    pub coordinated: Coordinated,
+    pub coordinated: FarmOrLocalArgs,
 }

@@ -6,26 +6,26 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 use steading_coordinator::json_of;
-use steading_model::duration_s;
+use steading_model::parse_duration_s;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::rollout::Phase;
 use steading_proto::v1::vote_request::Word;
 
-use super::args::{Environment, EnvironmentVerb};
+use super::args::{Environment, EnvironmentCommand};
 use super::votes::{describe, stage};
-use super::{environments_of, print, request_number};
-use crate::args::Of;
+use super::{list_environments, print, request_number};
+use crate::args::ProjectArgs;
 use crate::exit::Failure;
 use crate::out;
-use crate::out::tell_line;
-use crate::reach::Reach;
-use crate::text::{date, row, table_sparing};
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
+use crate::text::{date, row, table_with_optional_columns};
 
 /// An environment's definition in a YAML file for `stead environment apply`.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct Written {
+struct EnvironmentFile {
     name: String,
     refs: Vec<String>,
     after: BTreeMap<String, String>,
@@ -45,17 +45,17 @@ struct Approvals {
 
 /// Lists, shows, changes or removes environments.
 pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result<(), Failure> {
-    let farm = Reach::farm(&of.coordinated).await?;
+    let farm = FarmHandle::farm(&of.coordinated).await?;
     let find = async |name: &str| {
-        let all = environments_of(&farm, &of.project).await?;
+        let all = list_environments(&farm, &of.project).await?;
         all.into_iter().find(|it| it.name == name.to_lowercase()).ok_or_else(|| {
             Failure::usage(format!("project `{}` has no environment `{name}`", of.project))
         })
     };
     match verb {
-        EnvironmentVerb::List => list(&environments_of(&farm, &of.project).await?, &of),
-        EnvironmentVerb::Show { name } => show(&find(&name).await?, &of),
-        EnvironmentVerb::Add { name } => match find(&name).await {
+        EnvironmentCommand::List => list(&list_environments(&farm, &of.project).await?, &of),
+        EnvironmentCommand::Show { name } => show(&find(&name).await?, &of),
+        EnvironmentCommand::Add { name } => match find(&name).await {
             Ok(it) if it.policy != Some(v1::Policy::default()) => Err(Failure::usage(format!(
                 "environment `{name}` already exists and has rules\n  \
                  hint: change the rules with `stead environment apply`"
@@ -63,8 +63,10 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
             Err(failure @ Failure::Farm(_)) => Err(failure),
             Ok(_) | Err(_) => apply(&farm, &of, name, Some(v1::Policy::default())).await,
         },
-        EnvironmentVerb::Remove { name } => apply(&farm, &of, find(&name).await?.name, None).await,
-        EnvironmentVerb::Apply { files } => {
+        EnvironmentCommand::Remove { name } => {
+            apply(&farm, &of, find(&name).await?.name, None).await
+        }
+        EnvironmentCommand::Apply { files } => {
             let read = |file: &Path| {
                 read(file).map_err(|why| Failure::usage(format!("{}: {why}", file.display())))
             };
@@ -75,7 +77,7 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
             }
             Ok(())
         }
-        EnvironmentVerb::Settle { request, serves } => {
+        EnvironmentCommand::Settle { request, serves } => {
             let word = if serves == "new" { Word::ServesNew } else { Word::ServesOld }.into();
             let request = v1::VoteRequest {
                 project: of.project.clone(),
@@ -83,22 +85,22 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
                 word,
                 ..Default::default()
             };
-            let all = farm.ask("resolve the stuck rollout", &request, PromotionClient::vote);
+            let all = farm.request("resolve the stuck rollout", &request, PromotionClient::vote);
             list(&all.await?.environments, &of)
         }
     }
 }
 
 async fn apply(
-    farm: &Reach,
-    of: &Of,
+    farm: &FarmHandle,
+    of: &ProjectArgs,
     name: String,
     policy: Option<v1::Policy>,
 ) -> Result<(), Failure> {
     let name = name.to_lowercase();
     // The project may not exist yet. The next request creates the project if the caller is allowed
     // to.
-    let known = match environments_of(farm, &of.project).await {
+    let known = match list_environments(farm, &of.project).await {
         Err(Failure::Usage(_)) => None,
         all => Some(all?),
     };
@@ -110,11 +112,11 @@ async fn apply(
         revision: before.map_or(0, |it| it.revision),
     };
     let all = farm
-        .ask("change the environment", &request, PromotionClient::apply_environment)
+        .request("change the environment", &request, PromotionClient::apply_environment)
         .await?
         .environments;
     if known.is_none() {
-        crate::projects::may_be_mistyped(&of.project);
+        crate::projects::warn_possible_typo(&of.project);
     }
     let after = all.iter().find(|it| it.name == name);
     if of.json {
@@ -131,7 +133,7 @@ async fn apply(
         .flat_map(|it| it.after_ms.keys())
         .filter(|other| all.iter().all(|it| it.name != **other));
     unknown.for_each(|other| {
-        tell_line!(
+        eprintln_wrapped!(
             "warning: nothing can be deployed to `{name}` until environment `{other}` from its \
              `after` rule exists"
         )
@@ -157,19 +159,19 @@ async fn apply(
 
 fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
     let text = steading_base::read_text_file(file).map_err(|it| it.to_string())?;
-    let all = match steading_pipeline::yaml_texts(&text)? {
+    let all = match steading_pipeline::yaml_to_json_strings(&text)? {
         Value::Array(all) => all,
         one => vec![one],
     };
     let ms = |text: &str| {
-        duration_s(text).and_then(|it| it.checked_mul(1_000)).ok_or_else(|| {
+        parse_duration_s(text).and_then(|it| it.checked_mul(1_000)).ok_or_else(|| {
             format!("invalid duration `{text}`: expected a value such as 0s, 10m, 2h or 1d")
         })
     };
     let one = |it: Value| {
         let hint =
             |error| format!("{error}\n  hint: `stead environment apply --help` shows an example");
-        let Written { name, refs, after, jobs, approvals, wait, closed, workflow } =
+        let EnvironmentFile { name, refs, after, jobs, approvals, wait, closed, workflow } =
             serde_json::from_value(it).map_err(hint)?;
         let after_ms = after
             .into_iter()
@@ -188,7 +190,7 @@ fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
     all.into_iter().map(one).collect()
 }
 
-fn list(all: &[v1::Environment], of: &Of) -> Result<(), Failure> {
+fn list(all: &[v1::Environment], of: &ProjectArgs) -> Result<(), Failure> {
     if of.json {
         return all.iter().try_for_each(|it| out::line(json_of(it)));
     }
@@ -218,9 +220,9 @@ fn list(all: &[v1::Environment], of: &Of) -> Result<(), Failure> {
         let rollouts =
             it.targets.iter().filter_map(|target| Some((&target.name, target.rollout.as_ref()?)));
         notes.extend(
-            rollouts
-                .filter(|it| it.1.phase() != Phase::Live)
-                .map(|(name, rollout)| format!("- {}, {name}: {}", it.name, standing(rollout))),
+            rollouts.filter(|it| it.1.phase() != Phase::Live).map(|(name, rollout)| {
+                format!("- {}, {name}: {}", it.name, rollout_status(rollout))
+            }),
         );
         let open = it.requests.iter().filter(|it| it.stage != "deploys");
         notes.extend(open.map(|one| {
@@ -233,11 +235,11 @@ fn list(all: &[v1::Environment], of: &Of) -> Result<(), Failure> {
             )
         }));
     }
-    out::print(table_sparing(&rows, &["COMMIT"]))?;
+    out::print(table_with_optional_columns(&rows, &["COMMIT"]))?;
     print(notes)
 }
 
-fn show(it: &v1::Environment, of: &Of) -> Result<(), Failure> {
+fn show(it: &v1::Environment, of: &ProjectArgs) -> Result<(), Failure> {
     if of.json {
         return out::line(json_of(it));
     }
@@ -252,7 +254,7 @@ fn show(it: &v1::Environment, of: &Of) -> Result<(), Failure> {
     for target in &it.targets {
         lines.extend([String::new(), target.name.clone()]);
         for rollout in target.rollout.iter().filter(|it| it.phase() != Phase::Live) {
-            lines.push(format!("  {}", standing(rollout)));
+            lines.push(format!("  {}", rollout_status(rollout)));
             if rollout.phase() == Phase::Stuck {
                 lines.push(match (&*rollout.by_hand, rollout.weight) {
                     ("", 0) => {
@@ -291,7 +293,7 @@ fn show(it: &v1::Environment, of: &Of) -> Result<(), Failure> {
     print(lines)
 }
 
-fn standing(it: &v1::Rollout) -> String {
+fn rollout_status(it: &v1::Rollout) -> String {
     let word = match it.phase() {
         Phase::Returning => "rolling back".to_owned(),
         Phase::Returned => "rolled back".to_owned(),

@@ -7,8 +7,8 @@ use steading_proto::v1::promotion_client::PromotionClient;
 use super::args::ExportKeys;
 use crate::args::Farm;
 use crate::exit::Failure;
-use crate::out::tell_line;
-use crate::reach::Reach;
+use crate::out::eprintln_wrapped;
+use crate::reach::FarmHandle;
 use crate::text::date;
 use crate::{context, out};
 
@@ -16,7 +16,7 @@ use crate::{context, out};
 /// reads only one key.
 pub(crate) async fn export_keys(farm: &Farm, args: &ExportKeys, json: bool) -> Result<(), Failure> {
     let project = if args.shared { "" } else { &args.project };
-    let mut all = keys(&Reach::from(context::require(farm)?), project).await?;
+    let mut all = keys(&FarmHandle::from(context::require(farm)?), project).await?;
     // A project has no keys of its own until the farm's upgrade to feature level 14 is committed.
     if all.iter().any(|key| key.trusted.is_some()) {
         all.retain(|key| key.trusted.is_some_and(|trusted| trusted != args.untrusted));
@@ -30,10 +30,10 @@ pub(crate) async fn rotate_key(
     stolen_since_ms: Option<u64>,
     json: bool,
 ) -> Result<(), Failure> {
-    let farm = Reach::from(context::require(farm)?);
+    let farm = FarmHandle::from(context::require(farm)?);
     let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
-    farm.ask("rotate the keys", &request, PromotionClient::rotate_release_key).await?;
-    tell_line!(
+    farm.request("rotate the keys", &request, PromotionClient::rotate_release_key).await?;
+    eprintln_wrapped!(
         "send the output of `stead keys export --project NAME` to everyone who verifies a \
          project's releases; `stead release get` now signs provenance with the new key, and \
          `stead release attach` updates the provenance in image registries"
@@ -48,18 +48,18 @@ pub(crate) async fn rotate_key(
 
 /// The farm's shared keys, followed by the keys of `project` unless it is empty.
 pub(super) async fn keys(
-    farm: &Reach,
+    farm: &FarmHandle,
     project: &str,
 ) -> Result<Vec<v1::release_keys::Key>, Failure> {
     let request = v1::GetReleaseKeysRequest { project: project.to_owned() };
-    let all = farm.ask("read the keys", &request, PromotionClient::get_release_keys);
+    let all = farm.request("read the keys", &request, PromotionClient::get_release_keys);
     Ok(all.await?.keys)
 }
 
 fn print(all: &[v1::release_keys::Key], json: bool) -> Result<(), Failure> {
     for key in all.iter().rev() {
         match key.stolen_since_ms {
-            Some(ms) => tell_line!(
+            Some(ms) => eprintln_wrapped!(
                 "omitted key {:.12}, which may have been compromised since {} UTC",
                 key.id,
                 date(ms)

@@ -12,16 +12,18 @@ use steading_coordinator::json_of;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 
-pub use args::{Audit, Environment, ExportKeys, Person, Promote, Release, Rollback, Verify, Word};
+pub use args::{
+    Audit, DecisionArgs, Environment, ExportKeys, Person, Promote, Release, Rollback, Verify,
+};
 pub(crate) use environments::environment;
 pub(crate) use keys::{export_keys, rotate_key};
 pub(crate) use releases::release;
 pub(crate) use verify::verify;
 pub(crate) use votes::{person, vote};
 
-use crate::args::{Of, Watch};
-use crate::exit::{Ended, Failure};
-use crate::reach::Reach;
+use crate::args::{ProjectArgs, Watch};
+use crate::exit::{Failure, Outcome};
+use crate::reach::FarmHandle;
 use crate::text::clean;
 use crate::{out, watch};
 
@@ -32,24 +34,25 @@ use crate::{out, watch};
 /// [`Failure`] if the farm is unreachable or rejects the request.
 pub(crate) async fn promote(
     Promote { release, environment, how, of }: Promote,
-) -> Result<Ended, Failure> {
-    order(v1::PromoteRequest { environment, release, ..Default::default() }, how, of).await
+) -> Result<Outcome, Failure> {
+    start_deployment(v1::PromoteRequest { environment, release, ..Default::default() }, how, of)
+        .await
 }
 
 /// Starts a run that rolls an environment back to an earlier release.
 pub(crate) async fn rollback(
     Rollback { environment, name, to, how, of }: Rollback,
-) -> Result<Ended, Failure> {
+) -> Result<Outcome, Failure> {
     let release = Vec::from_iter(name.into_iter().chain(to)).join("@");
     let request = v1::PromoteRequest { environment, release, rollback: true, ..Default::default() };
-    order(request, how, of).await
+    start_deployment(request, how, of).await
 }
 
 /// Prints the audit trail, oldest record first.
 pub(crate) async fn audit(
     Audit { since, project, seal, coordinated }: Audit,
 ) -> Result<(), Failure> {
-    let farm = Reach::farm(&coordinated).await?;
+    let farm = FarmHandle::farm(&coordinated).await?;
     let project = project.unwrap_or_default();
     let mut request = v1::ReadAuditRequest { project, since_ms: since, seal, ..Default::default() };
     let mut pages = Vec::new();
@@ -57,7 +60,7 @@ pub(crate) async fn audit(
     let read = async {
         loop {
             let page =
-                farm.ask("read the audit trail", &request, PromotionClient::read_audit).await?;
+                farm.request("read the audit trail", &request, PromotionClient::read_audit).await?;
             pages.push(page.records);
             if page.next_page_token.is_empty() {
                 return Ok(());
@@ -70,15 +73,19 @@ pub(crate) async fn audit(
     read
 }
 
-async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<Ended, Failure> {
-    let farm = Reach::farm(&of.coordinated).await?;
+async fn start_deployment(
+    request: v1::PromoteRequest,
+    how: args::DeployArgs,
+    of: ProjectArgs,
+) -> Result<Outcome, Failure> {
+    let farm = FarmHandle::farm(&of.coordinated).await?;
     let request = v1::PromoteRequest {
         project: of.project,
         supersede: how.supersede,
         request_id: steading_base::uuid(),
         ..request
     };
-    let answer = farm.ask("start the workflow", &request, PromotionClient::promote).await?;
+    let answer = farm.request("start the workflow", &request, PromotionClient::promote).await?;
     let (run, release) = (format!("run-{}", answer.run_id), answer.release.unwrap_or_default());
     eprintln!(
         "deploying {} {:.19} (commit {:.8}) to {}",
@@ -88,32 +95,35 @@ async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<
         clean(&request.environment)
     );
     if how.wait {
-        let Of { coordinated, json, .. } = of;
+        let ProjectArgs { coordinated, json, .. } = of;
         return watch::run(Watch { run: Some(run), coordinated, verbose: false, json, web: false })
             .await;
     }
     match of.json {
         true => out::line(
-            serde_json::json!({"run": run, "release": json_of(&release), "next": [format!("stead watch{} {run}", farm.arguments)]}),
+            serde_json::json!({"run": run, "release": json_of(&release), "next": [format!("stead watch{} {run}", farm.farm_options)]}),
         )?,
         false => out::line(run)?,
     }
-    Ok(Ended::Success)
+    Ok(Outcome::Success)
 }
 
-async fn environments_of(farm: &Reach, project: &str) -> Result<Vec<v1::Environment>, Failure> {
+async fn list_environments(
+    farm: &FarmHandle,
+    project: &str,
+) -> Result<Vec<v1::Environment>, Failure> {
     let request = v1::ListEnvironmentsRequest { project: project.to_owned() };
-    let all = farm.ask("list the environments", &request, PromotionClient::list_environments);
+    let all = farm.request("list the environments", &request, PromotionClient::list_environments);
     Ok(all.await?.environments)
 }
 
 /// Returns one line for each environment with a stuck rollout, in all projects that the caller may
 /// read. After a stuck rollout, the farm cannot determine which release is serving traffic.
-pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
+pub(crate) async fn problems(farm: &FarmHandle) -> Result<Vec<String>, Failure> {
     let mut lines = Vec::new();
     for project in crate::projects::all(farm).await? {
         // Ignore errors, because the project may have been removed since it was listed.
-        for it in environments_of(farm, &project.name).await.unwrap_or_default() {
+        for it in list_environments(farm, &project.name).await.unwrap_or_default() {
             let is_stuck = |it: &v1::Rollout| it.phase() == v1::rollout::Phase::Stuck;
             if it.targets.iter().filter_map(|it| it.rollout.as_ref()).any(is_stuck) {
                 let show = format!("stead environment show {} --project {}", it.name, project.name);
@@ -128,7 +138,7 @@ pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
 fn print(lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
     lines
         .into_iter()
-        .try_for_each(|line| out::line(crate::offered::within(&clean(line.trim_end()))))
+        .try_for_each(|line| out::line(crate::offered::rewrite_commands(&clean(line.trim_end()))))
 }
 
 /// Parses a deployment request ID such as `request-7` or `7`.

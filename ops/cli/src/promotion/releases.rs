@@ -7,40 +7,40 @@ use steading_model::Space;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 
-use super::args::{Release, ReleaseVerb};
+use super::args::{Release, ReleaseCommand};
 use super::print;
-use crate::artifacts::{not_written, write_out};
+use crate::artifacts::{download_failure, download_tree};
 use crate::exit::Failure;
 use crate::out;
-use crate::reach::Reach;
-use crate::text::{date, row, table_sparing};
+use crate::reach::FarmHandle;
+use crate::text::{date, row, table_with_optional_columns};
 
 /// Runs a `stead release` subcommand.
 pub(crate) async fn release(Release { verb, of }: Release) -> Result<(), Failure> {
-    let farm = Reach::farm(&of.coordinated).await?;
+    let farm = FarmHandle::farm(&of.coordinated).await?;
     let (named, page_size) = match &verb {
-        ReleaseVerb::List { limit } => ("", *limit),
-        ReleaseVerb::Show { release }
-        | ReleaseVerb::Get { release, .. }
-        | ReleaseVerb::Attach { release, .. } => (release.as_str(), 1),
+        ReleaseCommand::List { limit } => ("", *limit),
+        ReleaseCommand::Show { release }
+        | ReleaseCommand::Get { release, .. }
+        | ReleaseCommand::Attach { release, .. } => (release.as_str(), 1),
     };
     let v1::Releases { releases, project_number } =
         releases(&farm, &of.project, named, page_size).await?;
     let it = releases.first().cloned().unwrap_or_default();
     let lines = match verb {
-        ReleaseVerb::List { .. } if releases.is_empty() => {
+        ReleaseCommand::List { .. } if releases.is_empty() => {
             vec!["no releases yet; create one with a `uses: steading/release` step".to_owned()]
         }
-        ReleaseVerb::List { .. } => list(&releases),
+        ReleaseCommand::List { .. } => list(&releases),
         _ if it.provenance.is_empty() => return Err(Failure::usage("no release specified")),
-        ReleaseVerb::Show { .. } => show(&it),
-        ReleaseVerb::Get { dir, .. } => {
+        ReleaseCommand::Show { .. } => show(&it),
+        ReleaseCommand::Get { dir, .. } => {
             get(&farm, (Space::from_number(project_number), &it), &dir).await?
         }
-        ReleaseVerb::Attach { .. } if it.image.is_empty() => {
+        ReleaseCommand::Attach { .. } if it.image.is_empty() => {
             return Err(Failure::usage(format!("release `{}` is not an image", it.name)));
         }
-        ReleaseVerb::Attach { to, .. } => {
+        ReleaseCommand::Attach { to, .. } => {
             let image = format!("{}@{}", to.as_ref().unwrap_or(&it.image), it.digest);
             Box::pin(steading_agent::attach(&image, it.provenance.as_bytes(), &[])).await?;
             vec![format!("attached the provenance to {image}")]
@@ -51,7 +51,7 @@ pub(crate) async fn release(Release { verb, of }: Release) -> Result<(), Failure
 
 /// Fetches the releases that match `named`, or the newest releases if `named` is empty.
 pub(super) async fn releases(
-    farm: &Reach,
+    farm: &FarmHandle,
     project: &str,
     named: &str,
     page_size: u32,
@@ -62,7 +62,7 @@ pub(super) async fn releases(
         before: 0,
         page_size,
     };
-    farm.ask("list the releases", &request, PromotionClient::list_releases).await
+    farm.request("list the releases", &request, PromotionClient::list_releases).await
 }
 
 fn list(all: &[v1::Release]) -> Vec<String> {
@@ -79,7 +79,10 @@ fn list(all: &[v1::Release]) -> Vec<String> {
             &it.live.join(","),
         ])
     }));
-    table_sparing(&rows, &["CREATED (UTC)", "COMMIT"]).lines().map(str::to_owned).collect()
+    table_with_optional_columns(&rows, &["CREATED (UTC)", "COMMIT"])
+        .lines()
+        .map(str::to_owned)
+        .collect()
 }
 
 fn show(it: &v1::Release) -> Vec<String> {
@@ -100,11 +103,12 @@ fn show(it: &v1::Release) -> Vec<String> {
 }
 
 async fn get(
-    farm: &Reach,
+    farm: &FarmHandle,
     (space, it): (Space, &v1::Release),
     dir: &Path,
 ) -> Result<Vec<String>, Failure> {
-    let (name, mut written) = (crate::artifacts::folder_of(&it.name)?.display(), Vec::new());
+    let (name, mut written) =
+        (crate::artifacts::artifact_dir_name(&it.name)?.display(), Vec::new());
     for (root, to) in
         [(&it.files, dir.join(name.to_string())), (&it.sboms, dir.join(format!("{name}.sbom")))]
             .into_iter()
@@ -120,9 +124,9 @@ async fn get(
         }
         let tree = v1::Artifact { root_digest: root.clone(), ..Default::default() };
         let blobs = farm.coordinators.downloads().unwrap_or_else(|| farm.blobs.clone());
-        write_out(&blobs.of(space), &tree, to.clone(), true)
+        download_tree(&blobs.for_space(space), &tree, to.clone(), true)
             .await
-            .map_err(|it| not_written(it, "cannot fetch the release".to_owned()))?;
+            .map_err(|it| download_failure(it, "cannot fetch the release".to_owned()))?;
         written.push(to.display().to_string());
     }
     let file = dir.join(format!("{name}.intoto.jsonl"));

@@ -15,27 +15,29 @@ use super::args::Verify;
 use super::keys::keys;
 use super::print;
 use super::releases::releases;
-use crate::exit::{Ended, Failure};
+use crate::exit::{Failure, Outcome};
 use crate::out;
-use crate::reach::Reach;
+use crate::reach::FarmHandle;
 use crate::text::{clean, full_ref};
 
-const ENDING: &str = ".intoto.jsonl";
+const PROVENANCE_SUFFIX: &str = ".intoto.jsonl";
 
 /// Maximum size of a provenance or key file, in bytes.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Verifies the subject against its provenance. Exits with code 1 if verification fails.
-pub(crate) async fn verify(mut args: Verify) -> Result<Ended, Failure> {
-    let ((sum, files), envelopes) =
-        (sum_of(&args.subject).map_err(Failure::Usage)?, envelopes(&args).map_err(Failure::Usage)?);
+pub(crate) async fn verify(mut args: Verify) -> Result<Outcome, Failure> {
+    let ((sum, files), envelopes) = (
+        subject_digest(&args.subject).map_err(Failure::Usage)?,
+        envelopes(&args).map_err(Failure::Usage)?,
+    );
     let (farm, known) = match &args.key {
         Some(file) => {
             let keys = read(file).and_then(|it| read_pem(&it)).map_err(Failure::Usage)?;
             (None, Vec::from_iter(keys.into_iter().map(|it| (it, None))))
         }
         None => {
-            let farm = Reach::farm(&args.coordinated).await?;
+            let farm = FarmHandle::farm(&args.coordinated).await?;
             let project = args.project.get_or_insert_with(|| "default".to_owned());
             let known = Vec::from_iter(
                 keys(&farm, project)
@@ -61,10 +63,10 @@ pub(crate) async fn verify(mut args: Verify) -> Result<Ended, Failure> {
         let judged = async {
             let (payload, key) =
                 open(envelope.as_bytes(), IN_TOTO, &public).with_context(|| used.clone())?;
-            let statement = judge(&payload, (&sum, files), &args)?;
+            let statement = check_statement(&payload, (&sum, files), &args)?;
             if let Some((farm, since_ms)) = farm.as_ref().zip(known[key].1) {
                 ensure!(
-                    was_made_before(farm, (&payload, &statement), since_ms, &public).await,
+                    was_recorded_before(farm, (&payload, &statement), since_ms, &public).await,
                     "the signing key is marked as stolen, and the farm has no record of this \
                      release from before the theft"
                 );
@@ -72,8 +74,10 @@ pub(crate) async fn verify(mut args: Verify) -> Result<Ended, Failure> {
             Ok(statement)
         };
         match judged.await {
-            Ok(statement) if args.json => return out::line(statement).map(|()| Ended::Success),
-            Ok(statement) => return print(told(&statement, &sum)).map(|()| Ended::Success),
+            Ok(statement) if args.json => return out::line(statement).map(|()| Outcome::Success),
+            Ok(statement) => {
+                return print(format_statement(&statement, &sum)).map(|()| Outcome::Success);
+            }
             Err(why) => refused = why,
         }
     }
@@ -82,7 +86,7 @@ pub(crate) async fn verify(mut args: Verify) -> Result<Ended, Failure> {
     if args.json {
         out::line(crate::exit::as_json(&why, &[], 1))?;
     }
-    Ok(Ended::RunFailed)
+    Ok(Outcome::RunFailed)
 }
 
 /// Checks a signed statement against the subject's digest and the command-line constraints, and
@@ -90,7 +94,7 @@ pub(crate) async fn verify(mut args: Verify) -> Result<Ended, Failure> {
 ///
 /// `files` is the number of files if the subject is a directory. A directory must contain the whole
 /// release.
-fn judge(
+fn check_statement(
     payload: &[u8],
     (sum, files): (&str, Option<usize>),
     args: &Verify,
@@ -117,7 +121,7 @@ fn judge(
         ),
         "the directory contains only part of the release"
     );
-    let said = |name: &str| {
+    let workflow_field = |name: &str| {
         definition["externalParameters"]["workflow"][name].as_str().unwrap_or("(unknown)")
     };
     ensure!(
@@ -133,23 +137,25 @@ fn judge(
         "the release belongs to a different project: {project}"
     );
     ensure!(
-        args.repository.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(said("repository"))),
+        args.repository
+            .as_ref()
+            .is_none_or(|it| it.eq_ignore_ascii_case(workflow_field("repository"))),
         "the release was built from a different repository: {}",
-        said("repository")
+        workflow_field("repository")
     );
     let pattern = args.git_ref.as_deref().map(full_ref);
     ensure!(
-        pattern.is_none_or(|it| steading_core::matches(&it, said("ref"))),
+        pattern.is_none_or(|it| steading_core::matches(&it, workflow_field("ref"))),
         "the release was built from a different ref: {}",
-        said("ref")
+        workflow_field("ref")
     );
     Ok(it)
 }
 
 /// Whether the farm recorded a release with exactly this statement before `since_ms`. A stolen
 /// signing key cannot alter the farm's records.
-async fn was_made_before(
-    farm: &Reach,
+async fn was_recorded_before(
+    farm: &FarmHandle,
     (payload, statement): (&[u8], &Value),
     since_ms: u64,
     keys: &[Vec<u8>],
@@ -170,7 +176,7 @@ async fn was_made_before(
     })
 }
 
-fn told(statement: &Value, sum: &str) -> Vec<String> {
+fn format_statement(statement: &Value, sum: &str) -> Vec<String> {
     let text = |pointer: &str| {
         statement["predicate"].pointer(pointer).and_then(Value::as_str).unwrap_or("unknown")
     };
@@ -200,7 +206,7 @@ fn told(statement: &Value, sum: &str) -> Vec<String> {
 /// - Directory with one file: the digest of that file.
 /// - Other directory: the digest of its file list in `sha256sum` format.
 /// - Image: the digest in the image reference.
-fn sum_of(subject: &str) -> anyhow::Result<(String, Option<usize>)> {
+fn subject_digest(subject: &str) -> anyhow::Result<(String, Option<usize>)> {
     let (root, mut sums) = (Path::new(subject), Vec::new());
     let of_file = |path: &Path| {
         std::fs::File::open(path)
@@ -249,14 +255,14 @@ fn envelopes(args: &Verify) -> anyhow::Result<String> {
     for folder in subject.ancestors().skip(1) {
         let names = folder.read_dir().into_iter().flatten().flatten().map(|it| it.path());
         let found = Vec::from_iter(
-            names.filter(|it| it.is_file() && it.to_string_lossy().ends_with(ENDING)),
+            names.filter(|it| it.is_file() && it.to_string_lossy().ends_with(PROVENANCE_SUFFIX)),
         );
         if !found.is_empty() {
             return Ok(found.iter().map(|it| read(it)).collect::<Result<Vec<_>, _>>()?.join("\n"));
         }
     }
     bail!(
-        "no *{ENDING} file found next to the subject or in a parent directory (registries are not \
+        "no *{PROVENANCE_SUFFIX} file found next to the subject or in a parent directory (registries are not \
          queried)\n  \
          hint: download the provenance with `stead release get`, and pass it with --provenance \
          FILE"

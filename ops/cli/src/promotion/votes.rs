@@ -9,12 +9,12 @@ use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::vote_request::Word as Wire;
 
-use super::args::{Aliases, Person, PersonVerb, Word};
-use super::{environments_of, print, request_number};
-use crate::args::Of;
+use super::args::{Aliases, DecisionArgs, Person, PersonCommand};
+use super::{list_environments, print, request_number};
+use crate::args::ProjectArgs;
 use crate::exit::Failure;
 use crate::out;
-use crate::reach::{Reach, run_id};
+use crate::reach::{FarmHandle, run_id};
 use crate::text::{count, date};
 
 /// Shows a deployment request, or the open requests of a run, and submits the user's decision on
@@ -22,12 +22,12 @@ use crate::text::{count, date};
 pub(crate) async fn vote(
     what: &str,
     commit: Option<String>,
-    word: Word,
-    of: Of,
+    word: DecisionArgs,
+    of: ProjectArgs,
 ) -> Result<(), Failure> {
-    let (farm, Word { digest, yes, withdraw, reject, emergency, sign_off }) =
-        (Reach::farm(&of.coordinated).await?, word);
-    let (said, reason, verb) = match (reject, emergency) {
+    let (farm, DecisionArgs { digest, yes, withdraw, reject, emergency, sign_off }) =
+        (FarmHandle::farm(&of.coordinated).await?, word);
+    let (decision, reason, verb) = match (reject, emergency) {
         (Some(reason), _) => (Wire::Reject, reason, "reject"),
         (_, Some(reason)) => (Wire::Emergency, reason, "declare an emergency for"),
         _ if withdraw => (Wire::Withdraw, String::new(), "withdraw your approval of"),
@@ -39,19 +39,19 @@ pub(crate) async fn vote(
     } else {
         (0, request_number(what)?)
     };
-    let is_meant = |it: &v1::DeployRequest| {
+    let is_selected = |it: &v1::DeployRequest| {
         (it.kind == "emergency") == sign_off
             && (it.number == number || run > 0 && it.run_id == run && it.stage != "deploys")
     };
-    let all = environments_of(&farm, &of.project).await?;
+    let all = list_environments(&farm, &of.project).await?;
     // When approving a whole run, skip requests that need no approvals. Those requests are waiting
     // for another condition.
-    let meant =
+    let selected =
         all.iter().flat_map(|it| it.requests.iter().map(move |request| (&it.name, request)));
-    let meant = Vec::from_iter(meant.filter(|it| {
-        is_meant(it.1) && (run == 0 || said != Wire::Approve || it.1.approvals_needed > 0)
+    let selected = Vec::from_iter(selected.filter(|it| {
+        is_selected(it.1) && (run == 0 || decision != Wire::Approve || it.1.approvals_needed > 0)
     }));
-    if meant.is_empty() {
+    if selected.is_empty() {
         return Err(Failure::usage(format!(
             "project `{0}` has no request to {verb} that matches {what}\n  \
              hint: `stead environment list --project {0}` lists its open requests; --project \
@@ -59,7 +59,7 @@ pub(crate) async fn vote(
             of.project
         )));
     }
-    for (environment, it) in &meant {
+    for (environment, it) in &selected {
         describe(environment, it).iter().for_each(|line| eprintln!("{}", crate::text::clean(line)));
         let fits = |given: &Option<String>, own: &str| {
             let given = given.as_deref().map(|it| it.trim_start_matches("sha256:"));
@@ -80,47 +80,49 @@ pub(crate) async fn vote(
     let is_sure = yes
         || digest.is_some()
         || commit.is_some()
-        || matches!(said, Wire::Withdraw | Wire::Reject);
-    if !is_sure && !confirmed(&format!("{verb} {}", count(meant.len() as u64, "request"))).await? {
+        || matches!(decision, Wire::Withdraw | Wire::Reject);
+    if !is_sure
+        && !confirmed(&format!("{verb} {}", count(selected.len() as u64, "request"))).await?
+    {
         return Err(Failure::usage(
             "not confirmed, so nothing was changed\n  \
              hint: pass `--yes` or `--digest DIGEST` to skip the confirmation prompt",
         ));
     }
-    for (environment, it) in meant {
+    for (environment, it) in selected {
         let request = v1::VoteRequest {
             project: of.project.clone(),
             request: it.number,
             subject: it.subject.clone(),
-            word: said.into(),
+            word: decision.into(),
             reason: reason.clone(),
         };
         let all = farm
-            .ask(&format!("{verb} the request"), &request, PromotionClient::vote)
+            .request(&format!("{verb} the request"), &request, PromotionClient::vote)
             .await?
             .environments;
         let after = all
             .iter()
             .flat_map(|it| &it.requests)
             .find(|one| one.number == it.number && one.kind == it.kind);
-        let standing = match after {
+        let status_text = match after {
             Some(it) if it.kind == "change" => {
                 format!("has {} of {} approvals", it.approved_by.len(), it.approvals_needed)
             }
             Some(it) if it.stage == "asks" => format!("is still waiting: {}", it.lacks.join("; ")),
             Some(it) => format!("can proceed; follow it with `stead watch run-{}`", it.run_id),
-            None if said == Wire::SignOff => "is signed off".to_owned(),
-            None if it.kind == "change" && said == Wire::Approve => {
+            None if decision == Wire::SignOff => "is signed off".to_owned(),
+            None if it.kind == "change" && decision == Wire::Approve => {
                 format!("is approved: {}", it.rules)
             }
-            None if said == Wire::Reject => "is rejected".to_owned(),
+            None if decision == Wire::Reject => "is rejected".to_owned(),
             None => "is closed".to_owned(),
         };
         match of.json {
             true => out::line(
                 serde_json::json!({"number": it.number, "environment": environment, "request": after.map(json_of)}),
             )?,
-            false => print([format!("request-{} {standing}", it.number)])?,
+            false => print([format!("request-{} {status_text}", it.number)])?,
         }
     }
     Ok(())
@@ -128,15 +130,16 @@ pub(crate) async fn vote(
 
 /// Lists persons, or adds or removes a person's linked identities.
 pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result<(), Failure> {
-    let farm = Reach::farm(&coordinated).await?;
+    let farm = FarmHandle::farm(&coordinated).await?;
     let set = async |person: v1::Person| {
-        farm.ask("list or update persons", &person, PromotionClient::set_person)
+        farm.request("list or update persons", &person, PromotionClient::set_person)
             .await
             .map(|it| it.persons)
     };
-    let (mut all, adds) = (set(v1::Person::default()).await?, matches!(verb, PersonVerb::Add(_)));
-    if let PersonVerb::Add(Aliases { name, cert, forge, mail })
-    | PersonVerb::Remove(Aliases { name, cert, forge, mail }) = verb
+    let (mut all, adds) =
+        (set(v1::Person::default()).await?, matches!(verb, PersonCommand::Add(_)));
+    if let PersonCommand::Add(Aliases { name, cert, forge, mail })
+    | PersonCommand::Remove(Aliases { name, cert, forge, mail }) = verb
     {
         let of_kind = |kind: &str, all: Vec<String>| {
             Vec::from_iter(all.iter().map(|it| {
@@ -194,31 +197,31 @@ pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String>
     let run = if it.run_id > 0 { format!(", run-{}", it.run_id) } else { String::new() };
     let mut lines =
         vec![format!("request-{} for {environment}: {}{run}, {}", it.number, it.kind, stage(it))];
-    let mut say = |name: &str, text: &str| {
+    let mut add_field = |name: &str, text: &str| {
         lines.extend((!text.trim().is_empty()).then(|| format!("  {name:10} {text}")))
     };
-    say("job", &it.job_name);
+    add_field("job", &it.job_name);
     if let Some(release) = &it.release {
         let v1::Release { name, trust, run_id, image, .. } = release;
-        say("release", &format!("{name} (trust: {trust}), built by run-{run_id} {image}"));
-        say("digest", release.digest.trim_start_matches("sha256:"));
-        say("commit", &format!("{:.8} {}", release.commit, release.title));
-        say("passed", &release.passed.join(", "));
+        add_field("release", &format!("{name} (trust: {trust}), built by run-{run_id} {image}"));
+        add_field("digest", release.digest.trim_start_matches("sha256:"));
+        add_field("commit", &format!("{:.8} {}", release.commit, release.title));
+        add_field("passed", &release.passed.join(", "));
         if !release.not_passed.is_empty() {
             let jobs = release.not_passed.join(", ");
-            say("other jobs", &format!("{jobs} (not finished, skipped or failed)"));
+            add_field("other jobs", &format!("{jobs} (not finished, skipped or failed)"));
         }
     }
     if it.release.as_ref().is_none_or(|release| release.commit != it.commit) {
         let name = if it.release.is_some() { "scripts" } else { "commit" };
-        say(name, &format!("{:.8} {}", it.commit, it.title));
+        add_field(name, &format!("{:.8} {}", it.commit, it.title));
     }
-    say("workflow", &it.given);
-    say("live now", &format!("{:.8}", it.live_commit));
-    it.commits.iter().for_each(|commit| say("new commit", commit));
-    say("compare", &it.compare_url);
-    say("rules", &it.rules);
-    say(
+    add_field("workflow", &it.given);
+    add_field("live now", &format!("{:.8}", it.live_commit));
+    it.commits.iter().for_each(|commit| add_field("new commit", commit));
+    add_field("compare", &it.compare_url);
+    add_field("rules", &it.rules);
+    add_field(
         "warning",
         if it.one_way {
             "the rollout sets `returns: false`, so it cannot be rolled back"
@@ -226,9 +229,9 @@ pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String>
             ""
         },
     );
-    say("emergency", &it.emergency);
-    say("approved", &it.approved_by.join(", "));
-    it.lacks.iter().for_each(|lack| say("waiting", lack));
+    add_field("emergency", &it.emergency);
+    add_field("approved", &it.approved_by.join(", "));
+    it.lacks.iter().for_each(|lack| add_field("waiting", lack));
     lines
 }
 

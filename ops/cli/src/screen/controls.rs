@@ -12,14 +12,14 @@ use crate::text::clean;
 const RESET: &str = "\x1b[0m";
 
 /// The prefix of runner markers such as `##[group]`.
-const MARK: &[u8] = b"##[";
+const MARKER_PREFIX: &[u8] = b"##[";
 
 /// Maximum number of bytes buffered from an unfinished line that starts with a marker.
-const MARKED_BYTES_MAX: usize = 64;
+const MARKER_LINE_BYTES_MAX: usize = 64;
 
 /// Splits a line into a readable replacement for its leading marker and the rest of the line.
 /// Returns `None` for `##[endgroup]`, which is not displayed.
-pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
+pub(super) fn split_marker(line: &[u8]) -> Option<(&'static str, &[u8])> {
     const WORDS: [(&[u8], &str); 5] = [
         (b"##[group]", "▸ "),
         (b"##[error]", "error: "),
@@ -42,33 +42,34 @@ pub fn last_drawn(line: &[u8]) -> Vec<u8> {
 ///
 /// The filter keeps carriage returns, so that the terminal can redraw lines. A chunk may end in the
 /// middle of a character or a control sequence.
-pub struct Harmless {
+pub struct TerminalFilter {
     parser: Parser,
-    kept: Kept,
+    kept: FilteredText,
     /// The start of the current line, buffered while the line may still begin with a marker.
-    begun: Option<Vec<u8>>,
+    line_start: Option<Vec<u8>>,
 }
 
-impl Harmless {
+impl TerminalFilter {
     pub fn new() -> Self {
-        let kept = Kept { passes: Passes::Erasing, ..Kept::default() };
-        Self { parser: Parser::new(), kept, begun: Some(Vec::new()) }
+        let kept = FilteredText { allowed: AllowedSequences::Erasing, ..FilteredText::default() };
+        Self { parser: Parser::new(), kept, line_start: Some(Vec::new()) }
     }
 
     /// Filters the next chunk and returns the bytes to display.
-    pub fn pass(&mut self, part: &[u8]) -> Vec<u8> {
+    pub fn filter_chunk(&mut self, part: &[u8]) -> Vec<u8> {
         let mut shown = Vec::with_capacity(part.len());
         for piece in part.split_inclusive(|byte| b"\r\n".contains(byte)) {
             let end = piece.last().filter(|byte| b"\r\n".contains(byte));
             let text = &piece[..piece.len() - usize::from(end.is_some())];
             let mut is_shown = true;
-            match &mut self.begun {
+            match &mut self.line_start {
                 None => self.parser.advance(&mut self.kept, text),
                 Some(begun) => {
                     begun.extend_from_slice(text);
-                    let may_be_marked = begun.iter().zip(MARK).all(|(own, mark)| own == mark);
-                    if end.is_some() || !may_be_marked || begun.len() > MARKED_BYTES_MAX {
-                        is_shown = self.begin();
+                    let may_be_marked =
+                        begun.iter().zip(MARKER_PREFIX).all(|(own, mark)| own == mark);
+                    if end.is_some() || !may_be_marked || begun.len() > MARKER_LINE_BYTES_MAX {
+                        is_shown = self.flush_line_start();
                     }
                 }
             }
@@ -83,16 +84,16 @@ impl Harmless {
     /// Ends the current line. Returns any buffered text and a colour reset, and discards an
     /// unterminated control sequence so that it cannot swallow later output.
     pub fn end(&mut self) -> Vec<u8> {
-        self.begin();
-        let Kept { text, is_coloured, .. } = std::mem::replace(self, Self::new()).kept;
+        self.flush_line_start();
+        let FilteredText { text, is_coloured, .. } = std::mem::replace(self, Self::new()).kept;
         (text + if is_coloured { RESET } else { "" }).into_bytes()
     }
 
     /// Passes the buffered start of the line to the parser. Returns whether the line should be
     /// displayed.
-    fn begin(&mut self) -> bool {
-        let begun = self.begun.take().unwrap_or_default();
-        let Some((word, rest)) = in_words(&begun) else { return false };
+    fn flush_line_start(&mut self) -> bool {
+        let begun = self.line_start.take().unwrap_or_default();
+        let Some((word, rest)) = split_marker(&begun) else { return false };
         self.kept.text.push_str(word);
         self.parser.advance(&mut self.kept, rest);
         true
@@ -101,8 +102,8 @@ impl Harmless {
 
 /// Removes all control sequences, including colours, and replaces line breaks with spaces. Used for
 /// table cells.
-pub fn plain(text: &str) -> String {
-    let mut kept = Kept { passes: Passes::Nothing, ..Kept::default() };
+pub fn strip_escape_sequences(text: &str) -> String {
+    let mut kept = FilteredText { allowed: AllowedSequences::Nothing, ..FilteredText::default() };
     Parser::new().advance(&mut kept, text.replace(['\r', '\n'], " ").as_bytes());
     clean(&kept.text).into_owned()
 }
@@ -114,7 +115,7 @@ fn only_colours(text: &[u8]) -> (Vec<u8>, bool) {
     if !text.iter().any(may_control) {
         return (text.to_vec(), !text.trim_ascii().is_empty());
     }
-    let mut kept = Kept::default();
+    let mut kept = FilteredText::default();
     Parser::new().advance(&mut kept, text);
     if kept.is_coloured {
         kept.text.push_str(RESET);
@@ -124,7 +125,7 @@ fn only_colours(text: &[u8]) -> (Vec<u8>, bool) {
 
 /// The control sequences that the filter keeps. Each level includes the previous levels.
 #[derive(Default, PartialEq, PartialOrd)]
-enum Passes {
+enum AllowedSequences {
     Nothing,
     #[default]
     Colours,
@@ -133,14 +134,14 @@ enum Passes {
 }
 
 #[derive(Default)]
-struct Kept {
+struct FilteredText {
     text: String,
     has_text: bool,
     is_coloured: bool,
-    passes: Passes,
+    allowed: AllowedSequences,
 }
 
-impl Perform for Kept {
+impl Perform for FilteredText {
     fn print(&mut self, letter: char) {
         if !letter.is_control() {
             self.text.push(letter);
@@ -154,11 +155,11 @@ impl Perform for Kept {
 
     fn csi_dispatch(&mut self, params: &Params, marks: &[u8], is_cut: bool, action: char) {
         let needs = match action {
-            'm' => Passes::Colours,
-            'K' => Passes::Erasing,
+            'm' => AllowedSequences::Colours,
+            'K' => AllowedSequences::Erasing,
             _ => return,
         };
-        if self.passes >= needs && marks.is_empty() && !is_cut {
+        if self.allowed >= needs && marks.is_empty() && !is_cut {
             let written =
                 |parts: &[u16]| Vec::from_iter(parts.iter().map(u16::to_string)).join(":");
             let all = Vec::from_iter(params.iter().map(written)).join(";");
@@ -175,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_all_controls_only_colours_stay_and_none_outlasts_its_line() {
+    fn only_colours_are_kept_and_reset_at_end_of_line() {
         for (line, want) in [
             ("\x1b[1;38:5:9mred\x1b[m\tplain °", "\x1b[1;38:5:9mred\x1b[0m\tplain °"),
             ("\x1b[32mopen", "\x1b[32mopen\x1b[0m"),
@@ -189,19 +190,20 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_has_the_words_of_a_link_and_not_its_address() {
+    fn hyperlink_is_reduced_to_its_text() {
         let line = "\x1b[31msee\x1b[0m\t\x1b]8;;https://example.com\x07E42\x1b]8;;\x07\rnow";
-        assert_eq!(plain(line), "see E42 now");
+        assert_eq!(strip_escape_sequences(line), "see E42 now");
     }
 
     #[test]
-    fn a_terminal_gets_the_same_wherever_a_log_is_cut() {
+    fn filter_output_is_independent_of_chunk_boundaries() {
         let log = "##[group]a\n# b\n##[endgroup]\n##[error]c ##[error]\n1%\r\x1b[K2%\x1b]0;no end\r\n\x1b[38;5;208m✓ ok\x1b[2J\n\n##".as_bytes();
         let want = "▸ a\n# b\nerror: c ##[error]\n1%\r\x1b[0K2%\r\n\x1b[38;5;208m✓ ok\x1b[0m\n\n##";
         for size in 1..=log.len() {
-            let mut harmless = Harmless::new();
-            let mut shown = Vec::from_iter(log.chunks(size).flat_map(|part| harmless.pass(part)));
-            shown.extend(harmless.end());
+            let mut filter = TerminalFilter::new();
+            let mut shown =
+                Vec::from_iter(log.chunks(size).flat_map(|part| filter.filter_chunk(part)));
+            shown.extend(filter.end());
             assert_eq!(String::from_utf8_lossy(&shown), want, "in parts of {size}");
         }
     }

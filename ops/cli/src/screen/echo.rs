@@ -11,24 +11,24 @@ use nix::unistd::{getpgrp, tcgetpgrp};
 /// Disables the terminal's `ECHOCTL` flag until dropped. If the process is killed first, the
 /// terminal still echoes all ordinary input.
 #[derive(Debug)]
-pub struct Plain(OwnedFd);
+pub struct EchoGuard(OwnedFd);
 
-impl Plain {
+impl EchoGuard {
     /// Disables `ECHOCTL`. Returns `None` if the flag is already off or cannot be changed.
-    pub fn at(terminal: impl AsFd) -> Option<Self> {
+    pub fn new(terminal: impl AsFd) -> Option<Self> {
         let terminal = terminal.as_fd().try_clone_to_owned().ok()?;
-        spell_out(&terminal, false).map(|()| Self(terminal))
+        set_control_echo(&terminal, false).map(|()| Self(terminal))
     }
 }
 
-impl Drop for Plain {
+impl Drop for EchoGuard {
     fn drop(&mut self) {
-        spell_out(&self.0, true);
+        set_control_echo(&self.0, true);
     }
 }
 
 /// Sets or clears `ECHOCTL`. Returns `None` if the flag was not changed.
-fn spell_out(terminal: &OwnedFd, wanted: bool) -> Option<()> {
+fn set_control_echo(terminal: &OwnedFd, wanted: bool) -> Option<()> {
     // A background process that changes terminal settings would be stopped by SIGTTOU.
     if tcgetpgrp(terminal).is_ok_and(|group| group != getpgrp()) {
         return None;
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_interrupt_moves_the_cursor_only_when_nothing_is_live() {
+    fn ctrl_c_is_echoed_only_after_the_guard_is_dropped() {
         let terminal = nix::pty::openpty(None, None).unwrap();
         let echo_of_interrupt = || {
             nix::unistd::write(&terminal.master, b"\x03").unwrap();
@@ -54,7 +54,7 @@ mod tests {
             let length = nix::unistd::read(&terminal.master, &mut echo).unwrap();
             echo[..length].to_vec()
         };
-        let plain = Plain::at(&terminal.slave).unwrap();
+        let plain = EchoGuard::new(&terminal.slave).unwrap();
         assert_eq!(echo_of_interrupt(), b"\x03");
         drop(plain);
         assert!(echo_of_interrupt().starts_with(b"^"));

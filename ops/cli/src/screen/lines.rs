@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use super::controls::{in_words, last_drawn};
+use super::controls::{last_drawn, split_marker};
 
 /// Maximum size of a buffered unfinished line, in bytes. Longer lines are printed in parts, so that
 /// output without newlines still appears.
@@ -11,14 +11,14 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum time that an unfinished line is buffered. A prompt without a newline can explain why a
 /// job hangs.
-const HELD_MAX: Duration = Duration::from_secs(10);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of characters shown from a line whose start was not read.
-const END_CHARS_MAX: usize = 400;
+const TRUNCATED_LINE_CHARS_MAX: usize = 400;
 
 /// Buffers the unfinished line of each log stream of each job.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct LineBuffer {
     /// The unfinished lines by (job, stream). `None` means that the line was flushed before its
     /// newline arrived.
     unfinished: BTreeMap<(u64, u32), Option<Vec<u8>>>,
@@ -26,7 +26,7 @@ pub struct Lines {
     since: BTreeMap<u64, Instant>,
 }
 
-impl Lines {
+impl LineBuffer {
     /// Appends log bytes, and returns the completed lines with `prefix` added.
     pub fn push(&mut self, prefix: &str, job: u64, stream: u32, data: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(data.len() + prefix.len() + 4);
@@ -59,9 +59,9 @@ impl Lines {
     }
 
     /// Flushes the unfinished lines that have been buffered for longer than `FLUSH_TIMEOUT`.
-    pub fn overdue(&mut self, now: Instant, prefix_of: impl Fn(u64) -> String) -> Vec<u8> {
+    pub fn flush_overdue(&mut self, now: Instant, prefix_of: impl Fn(u64) -> String) -> Vec<u8> {
         let (mut out, mut late) = (Vec::new(), self.since.clone());
-        late.retain(|_, since| now.saturating_duration_since(*since) > HELD_MAX);
+        late.retain(|_, since| now.saturating_duration_since(*since) > FLUSH_TIMEOUT);
         for job in late.into_keys() {
             self.since.remove(&job);
             self.end_lines(&mut out, &prefix_of(job), job);
@@ -88,7 +88,7 @@ impl Lines {
 }
 
 fn write_line(out: &mut Vec<u8>, prefix: &str, line: &[u8]) {
-    if let Some((word, rest)) = in_words(&last_drawn(line)) {
+    if let Some((word, rest)) = split_marker(&last_drawn(line)) {
         for part in [prefix.as_bytes(), b" | ", word.as_bytes(), rest, b"\n"] {
             out.extend_from_slice(part);
         }
@@ -106,7 +106,10 @@ pub fn tail(bytes: &[u8], lines_max: usize, whole: bool) -> (String, bool) {
         // The first line of a partial log is truncated, unless a carriage return redrew the line.
         match at == 0 && !whole && !line.contains('\r') {
             true => {
-                let begin = drawn.char_indices().nth_back(END_CHARS_MAX - 1).map_or(0, |it| it.0);
+                let begin = drawn
+                    .char_indices()
+                    .nth_back(TRUNCATED_LINE_CHARS_MAX - 1)
+                    .map_or(0, |it| it.0);
                 format!("…{}\n", &drawn[begin..])
             }
             false => drawn + "\n",
@@ -121,7 +124,7 @@ mod tests {
 
     #[test]
     fn lines_of_two_jobs_never_mix() {
-        let mut lines = Lines::default();
+        let mut lines = LineBuffer::default();
         assert_eq!(lines.push("a", 1, 0, b"one\r\ntw"), b"a | one\n");
         assert_eq!(lines.push("b", 2, 0, b"x\ny"), b"b | x\n");
         assert_eq!(lines.push("a", 1, 0, b"o\n\n"), b"a | two\na | \n");
@@ -131,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_line_that_a_step_leaves_unfinished_comes_before_those_of_the_next() {
-        let mut lines = Lines::default();
+        let mut lines = LineBuffer::default();
         assert_eq!(lines.push("a", 1, 0, b"1.2.3"), b"");
         assert_eq!(lines.push("a", 1, 1, b"second\nthi"), b"a | 1.2.3\na | second\n");
         assert_eq!(lines.push("a", 1, 0, b"late\n"), b"a | late\n");
@@ -139,26 +142,26 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_line_that_was_shown_for_its_age_is_no_empty_line() {
-        let mut lines = Lines::default();
+    fn late_newline_after_timed_flush_prints_no_empty_line() {
+        let mut lines = LineBuffer::default();
         lines.push("a", 1, 0, b"wait...");
-        let later = Instant::now() + 2 * HELD_MAX;
-        assert_eq!(lines.overdue(later, |_| "a".to_owned()), b"a | wait...\n");
+        let later = Instant::now() + 2 * FLUSH_TIMEOUT;
+        assert_eq!(lines.flush_overdue(later, |_| "a".to_owned()), b"a | wait...\n");
         assert_eq!(lines.push("a", 1, 0, b"\n\ndone\n"), b"a | \na | done\n");
     }
 
     #[test]
-    fn nothing_that_a_job_draws_moves_the_cursor() {
-        let mut lines = Lines::default();
+    fn job_output_cannot_move_the_cursor() {
+        let mut lines = LineBuffer::default();
         let drawn = b"10%\r\x1b[2K100%\x1b[?25h\r\r\n\x1b[1;31mred\x1b[0m\n";
         assert_eq!(lines.push("a", 1, 0, drawn), b"a | 100%\na | \x1b[1;31mred\x1b[0m\n");
     }
 
     #[test]
-    fn the_runners_marks_are_words_wherever_a_log_is_cut() {
+    fn markers_are_replaced_regardless_of_chunk_boundaries() {
         let log = b"##[group]Build\n##[warning]old\n##[endgroup]\r\n##[endgroup]Build\n##[other]a ##[error]b\n";
         for size in 1..=log.len() {
-            let mut lines = Lines::default();
+            let mut lines = LineBuffer::default();
             let shown = Vec::from_iter(log.chunks(size).flat_map(|it| lines.push("a", 1, 0, it)));
             let want = "a | ▸ Build\na | warning: old\na | ##[other]a ##[error]b\n";
             assert_eq!(String::from_utf8_lossy(&shown), want, "in parts of {size}");
@@ -167,29 +170,29 @@ mod tests {
 
     #[test]
     fn a_line_without_end_is_shown_in_parts() {
-        let mut lines = Lines::default();
+        let mut lines = LineBuffer::default();
         let part = vec![b'x'; LINE_BYTES_MAX + 1];
         assert_eq!(lines.push("a", 1, 0, &part).len(), part.len() + 5);
         assert_eq!(lines.finish("a", 1), b"");
     }
 
     #[test]
-    fn a_question_without_an_end_of_line_is_shown_after_a_while() {
-        let (mut lines, began) = (Lines::default(), Instant::now());
+    fn prompt_without_newline_is_flushed_after_a_timeout() {
+        let (mut lines, began) = (LineBuffer::default(), Instant::now());
         assert_eq!(lines.push("a", 1, 0, b"start\nGo on? "), b"a | start\n");
-        let mut at = |now| lines.overdue(now, |_| "a".to_owned());
+        let mut at = |now| lines.flush_overdue(now, |_| "a".to_owned());
         assert_eq!(at(began), b"");
-        assert_eq!(at(Instant::now() + 2 * HELD_MAX), b"a | Go on? \n");
-        assert_eq!(at(Instant::now() + 4 * HELD_MAX), b"");
+        assert_eq!(at(Instant::now() + 2 * FLUSH_TIMEOUT), b"a | Go on? \n");
+        assert_eq!(at(Instant::now() + 4 * FLUSH_TIMEOUT), b"");
     }
 
     #[test]
-    fn a_tail_is_the_last_lines_and_of_a_long_one_its_end() {
+    fn tail_returns_last_lines_and_shortens_a_truncated_line() {
         assert_eq!(tail(b"a\nb\nc\n", 2, true), ("b\nc\n".to_owned(), true));
         assert_eq!(tail(b"a\nb", 2, true), ("a\nb\n".to_owned(), false));
         assert_eq!(tail(b"alf\nb\n", 1, false), ("b\n".to_owned(), true));
         assert_eq!(tail(b"%\r9%: full\nb\n", 2, false).0, "9%: full\nb\n");
-        let end = "é".repeat(END_CHARS_MAX);
+        let end = "é".repeat(TRUNCATED_LINE_CHARS_MAX);
         assert_eq!(tail(format!("more{end}\nb").as_bytes(), 2, false).0, format!("…{end}\nb\n"));
         assert_eq!(tail(b"1%\r9%\x1b[2J\n", 2, true), ("9%\n".to_owned(), false));
         assert_eq!(tail(b"", 2, true), (String::new(), false));

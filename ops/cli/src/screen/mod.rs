@@ -13,10 +13,10 @@ use std::time::Instant;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use steading_proto::v1;
 
-pub use controls::{Harmless, plain};
-pub use lines::{Lines, tail};
+pub use controls::{TerminalFilter, strip_escape_sequences};
+pub use lines::{LineBuffer, tail};
 
-use crate::text::{columns, folded};
+use crate::text::{columns, wrap_lines};
 
 /// Maximum number of progress lines, chosen to fit a small terminal. Further running jobs are shown
 /// as a count.
@@ -34,22 +34,22 @@ pub enum Stream {
 #[derive(Debug)]
 pub struct Screen {
     stream: Stream,
-    live: Option<Live>,
+    live: Option<ProgressLines>,
     has_colour: bool,
 }
 
 #[derive(Debug)]
-struct Live {
+struct ProgressLines {
     bars: MultiProgress,
-    jobs: BTreeMap<u64, Bar>,
+    jobs: BTreeMap<u64, JobProgress>,
     /// The last line, which counts the waiting jobs and the running jobs that have no progress
     /// line.
     rest: ProgressBar,
-    _echo: Option<echo::Plain>,
+    _echo: Option<echo::EchoGuard>,
 }
 
 #[derive(Debug)]
-struct Bar {
+struct JobProgress {
     /// The job's progress line, or `None` while all lines are in use.
     bar: Option<ProgressBar>,
     job: v1::Job,
@@ -67,7 +67,7 @@ impl Screen {
         // See <https://no-color.org>.
         let has_colour =
             terminal && !dumb && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty());
-        Self { stream, live: (terminal && !dumb).then(|| Live::new(stream)), has_colour }
+        Self { stream, live: (terminal && !dumb).then(|| ProgressLines::new(stream)), has_colour }
     }
 
     /// Creates a screen without progress lines or colours, even on a terminal.
@@ -115,14 +115,14 @@ impl Screen {
 
     fn folded(&self, lines: &str) -> String {
         match self.stream {
-            Stream::Stdout => folded(lines, columns(std::io::stdout())),
-            Stream::Stderr => folded(lines, columns(std::io::stderr())),
+            Stream::Stdout => wrap_lines(lines, columns(std::io::stdout())),
+            Stream::Stderr => wrap_lines(lines, columns(std::io::stderr())),
         }
     }
 
     /// Prints job result lines, and colours their leading status symbols if the terminal supports
     /// colour.
-    pub fn verdicts(&self, lines: &str) {
+    pub fn print_results(&self, lines: &str) {
         let lines = &self.folded(lines);
         match self.has_colour {
             true => self.print(render::coloured(lines)),
@@ -131,14 +131,14 @@ impl Screen {
     }
 
     /// Adds or updates the progress line of a running job.
-    pub fn job_runs(&mut self, job: &v1::Job) {
+    pub fn update_job(&mut self, job: &v1::Job) {
         if let Some(live) = &mut self.live {
-            live.job_runs(job);
+            live.update_job(job);
         }
     }
 
     /// Removes a job's progress line.
-    pub fn job_rests(&mut self, job: u64) {
+    pub fn remove_job(&mut self, job: u64) {
         if let Some(live) = &mut self.live
             && let Some(bar) = live.jobs.remove(&job).and_then(|it| it.bar)
         {
@@ -164,7 +164,7 @@ impl Screen {
     }
 }
 
-impl Live {
+impl ProgressLines {
     fn new(stream: Stream) -> Self {
         let bars = MultiProgress::with_draw_target(match stream {
             Stream::Stdout => ProgressDrawTarget::stdout(),
@@ -172,29 +172,29 @@ impl Live {
         });
         let rest = bars.add(ProgressBar::new_spinner().with_style(style("{wide_msg}")));
         let _echo = match stream {
-            Stream::Stdout => echo::Plain::at(std::io::stdout()),
-            Stream::Stderr => echo::Plain::at(std::io::stderr()),
+            Stream::Stdout => echo::EchoGuard::new(std::io::stdout()),
+            Stream::Stderr => echo::EchoGuard::new(std::io::stderr()),
         };
         Self { bars, jobs: BTreeMap::new(), rest, _echo }
     }
 
-    fn job_runs(&mut self, job: &v1::Job) {
+    fn update_job(&mut self, job: &v1::Job) {
         if let Some(known) = self.jobs.get_mut(&job.job_id) {
             if known.job.attempt != job.attempt {
                 known.since = Instant::now();
             }
             known.job = job.clone();
         } else {
-            let bar = Bar { bar: None, job: job.clone(), since: Instant::now() };
+            let bar = JobProgress { bar: None, job: job.clone(), since: Instant::now() };
             self.jobs.insert(job.job_id, bar);
         }
     }
 
     fn tick(&mut self, waiting: usize, running: usize, cancelling: bool) {
         // Subtract two columns for the spinner.
-        let room = columns(std::io::stdout()).min(columns(std::io::stderr())).saturating_sub(2);
+        let width = columns(std::io::stdout()).min(columns(std::io::stderr())).saturating_sub(2);
         let mut lines = self.jobs.values().filter(|it| it.bar.is_some()).count();
-        for Bar { bar, job, since } in self.jobs.values_mut() {
+        for JobProgress { bar, job, since } in self.jobs.values_mut() {
             if bar.is_none() && lines < LIVE_LINES_MAX {
                 let new = ProgressBar::new_spinner().with_style(style("{spinner} {wide_msg}"));
                 *bar = Some(self.bars.insert_before(&self.rest, new));
@@ -202,16 +202,16 @@ impl Live {
             }
             let Some(bar) = bar else { continue };
             let elapsed = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-            bar.set_message(render::live_line(job, elapsed, cancelling, room));
+            bar.set_message(render::live_line(job, elapsed, cancelling, width));
             bar.tick();
         }
         let unseen = running.saturating_sub(lines);
-        self.rest.set_message(rest_line(unseen, waiting));
+        self.rest.set_message(overflow_line(unseen, waiting));
         self.rest.tick();
     }
 }
 
-fn rest_line(unseen: usize, waiting: usize) -> String {
+fn overflow_line(unseen: usize, waiting: usize) -> String {
     match (unseen, waiting) {
         (0, 0) => String::new(),
         (0, waiting) => format!("  {waiting} waiting"),
@@ -234,14 +234,14 @@ mod tests {
     fn a_terminal_has_one_line_per_running_job() {
         let (mut screen, term) = in_memory();
         for id in 1..=2 {
-            screen.job_runs(&job(id));
+            screen.update_job(&job(id));
         }
         screen.tick(3, 2, false);
         let lines = contents(&term);
         assert!(lines[0].contains("job 1"), "{lines:?}");
         assert!(lines[1].contains("job 2"), "{lines:?}");
         assert_eq!(lines[2], "  3 waiting");
-        screen.job_rests(1);
+        screen.remove_job(1);
         screen.tick(0, 1, true);
         let lines = contents(&term);
         assert!(lines[0].contains("job 2  (run cancelled)"), "{lines:?}");
@@ -252,20 +252,20 @@ mod tests {
     fn jobs_beyond_the_terminals_rows_are_counted() {
         let (mut screen, term) = in_memory();
         for id in 1..=20 {
-            screen.job_runs(&job(id));
+            screen.update_job(&job(id));
         }
         screen.tick(5, 20, false);
         let lines = contents(&term);
         assert_eq!(lines.len(), LIVE_LINES_MAX + 1);
         assert_eq!(lines[LIVE_LINES_MAX], "  4 more running, 5 waiting");
-        screen.job_rests(1);
+        screen.remove_job(1);
         screen.tick(5, 19, false);
         assert!(contents(&term)[LIVE_LINES_MAX - 1].contains("job 17"), "it gets the free line");
     }
 
     fn in_memory() -> (Screen, InMemoryTerm) {
         let term = InMemoryTerm::new(40, 80);
-        let live = Live::new(Stream::Stderr);
+        let live = ProgressLines::new(Stream::Stderr);
         live.bars.set_draw_target(ProgressDrawTarget::term_like(Box::new(term.clone())));
         (Screen { has_colour: false, stream: Stream::Stderr, live: Some(live) }, term)
     }

@@ -8,19 +8,19 @@ use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{Annotation, JobResult, PROCESS_FAILED, StepResult};
 use steading_proto::v1;
 
-use super::controls::in_words;
-use crate::summary::mark;
+use super::controls::split_marker;
+use crate::summary::status_symbol;
 use crate::text::{clean, count, duration};
 
 /// Maximum number of steps per job whose cache hits or misses are listed. `stead explain` lists
 /// every miss.
-pub const STEPS_NAMED_MAX: usize = 3;
+pub const LISTED_STEPS_MAX: usize = 3;
 
 /// Maximum number of undeclared input files that a hint lists.
-const NAMED_MAX: usize = 20;
+const LISTED_FILES_MAX: usize = 20;
 
 /// Minimum terminal width at which a progress line shows the full reason for a wait.
-const WIDE: usize = 110;
+const WIDE_TERMINAL_COLUMNS: usize = 110;
 
 /// Width reserved for the elapsed time, such as `  12m34s`.
 const CLOCK_CHARS: usize = 8;
@@ -35,20 +35,20 @@ pub fn step_line(job: &str, step: &v1::StepProgress) -> String {
         Some(Conclusion::Failure) => "failed",
         Some(Conclusion::Cancelled) => "cancelled",
         Some(Conclusion::Skipped) => "skipped",
-        None => waits(step).unwrap_or("ended"),
+        None => wait_reason(step).unwrap_or("ended"),
     };
     let took = if end == "skipped" { "" } else { took.as_str() };
-    let cached = whence(step.cached, end.starts_with("failed"));
+    let cached = cache_suffix(step.cached, end.starts_with("failed"));
     let words = [end, took, cached].into_iter().filter(|word| !word.is_empty());
     let words: Vec<&str> = words.collect();
-    format!("{}  {} … {}", clean(job), called(step.index, &step.name), words.join(" "))
+    format!("{}  {} … {}", clean(job), step_title(step.index, &step.name), words.join(" "))
 }
 
 /// The suffix for a step that this job did not execute.
 ///
 /// Failures are never cached. A failed step that is marked as cached got its result from a
 /// concurrent job that ran the same step.
-pub const fn whence(is_cached: bool, has_failed: bool) -> &'static str {
+pub const fn cache_suffix(is_cached: bool, has_failed: bool) -> &'static str {
     match (is_cached, has_failed) {
         (true, true) => "(shared with another job)",
         (true, false) => "(cached)",
@@ -57,7 +57,7 @@ pub const fn whence(is_cached: bool, has_failed: bool) -> &'static str {
 }
 
 /// Describes the wait if the step is waiting for another job.
-pub fn waits(step: &v1::StepProgress) -> Option<&'static str> {
+pub fn wait_reason(step: &v1::StepProgress) -> Option<&'static str> {
     let what = match step.index {
         ..STAGES_FROM => "waiting for the same step in another job",
         _ => "waiting for another job",
@@ -66,13 +66,13 @@ pub fn waits(step: &v1::StepProgress) -> Option<&'static str> {
 }
 
 /// The last unfinished step of a running job.
-pub fn under_way(job: &v1::Job) -> Option<&v1::StepProgress> {
+pub fn current_step(job: &v1::Job) -> Option<&v1::StepProgress> {
     let open = job.steps.iter().rfind(|step| step.status() != v1::step_progress::Status::Done);
     open.filter(|_| job.status() != v1::job::Status::Done)
 }
 
 /// Formats a step's number and name, such as `step 2 Link`. Pre- and post-steps have no number.
-pub fn called(index: u32, name: &str) -> String {
+pub fn step_title(index: u32, name: &str) -> String {
     let number = if index < STAGES_FROM { format!("step {} ", index + 1) } else { String::new() };
     number + &clean(name)
 }
@@ -95,7 +95,7 @@ pub fn as_progress(step: &StepResult) -> v1::StepProgress {
 /// Formats a job's result, such as `✓ build  1.5s, 1 step executed, 2 cached`.
 pub fn job_line(job: &v1::Job) -> String {
     let conclusion = job.conclusion().to_model();
-    let mut line = format!("{} {}", mark(conclusion), clean(&job.name));
+    let mut line = format!("{} {}", status_symbol(conclusion), clean(&job.name));
     match conclusion {
         Some(Conclusion::Success) | None => (),
         Some(Conclusion::Failure) if job.continue_on_error => line.push_str("  failure (allowed)"),
@@ -110,7 +110,9 @@ pub fn job_line(job: &v1::Job) -> String {
             let _ = write!(line, " executed, {} cached", job.steps_cached);
         }
     }
-    if conclusion != Some(Conclusion::Success) && !steading_core::names_no_cause(&job.message) {
+    if conclusion != Some(Conclusion::Success)
+        && !steading_core::is_generic_cancel_message(&job.message)
+    {
         let _ = write!(line, ": {}", clean(&job.message));
     }
     line
@@ -121,7 +123,7 @@ pub fn job_line(job: &v1::Job) -> String {
 pub fn agent_line(job: &v1::Job) -> Option<String> {
     let class = job.failure_class().to_model()?;
     let may_be_to_blame =
-        class.is_loss() || matches!(class, FailureClass::Config | FailureClass::Oom);
+        class.may_be_agent_fault() || matches!(class, FailureClass::Config | FailureClass::Oom);
     let is_of_a_farm = !["", crate::host::AGENT_NAME].contains(&&*job.agent);
     (may_be_to_blame && is_of_a_farm).then(|| format!("  agent: {}", clean(&job.agent)))
 }
@@ -132,7 +134,7 @@ pub fn coloured(lines: &str) -> String {
         [(Conclusion::Success, 32), (Conclusion::Failure, 31), (Conclusion::Cancelled, 33)];
     let colour = |line: &str| {
         colours.iter().find_map(|(conclusion, colour)| {
-            let mark = mark(Some(*conclusion));
+            let mark = status_symbol(Some(*conclusion));
             Some(format!("\x1b[{colour}m{mark}\x1b[0m{}", line.strip_prefix(mark)?))
         })
     };
@@ -145,8 +147,10 @@ pub fn coloured(lines: &str) -> String {
 /// Formats a running job's progress line with its name, current step and elapsed time. The names
 /// are shortened to fit `columns`.
 pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool, columns: usize) -> String {
-    let running = under_way(job);
-    let why = running.and_then(waits).map(|why| if columns < WIDE { "waiting" } else { why });
+    let running = current_step(job);
+    let why = running
+        .and_then(wait_reason)
+        .map(|why| if columns < WIDE_TERMINAL_COLUMNS { "waiting" } else { why });
     let mut end = why.map_or_else(String::new, |why| format!(" ({why})"));
     if job.attempt > 1 {
         let _ = write!(end, "  attempt {}", job.attempt);
@@ -155,13 +159,13 @@ pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool, columns: usiz
         end.push_str("  (run cancelled)");
     }
     let _ = write!(end, "  {}", duration(elapsed_ms));
-    let step =
-        running.map_or_else(String::new, |step| format!("  {}", called(step.index, &step.name)));
+    let step = running
+        .map_or_else(String::new, |step| format!("  {}", step_title(step.index, &step.name)));
     // Reserve a fixed width for the elapsed time, so that the names do not shift as the time grows.
-    let room = columns.saturating_sub(end.len().max(CLOCK_CHARS));
+    let width = columns.saturating_sub(end.len().max(CLOCK_CHARS));
     let name =
-        shortened(&clean(&job.name), (room / 2).max(room.saturating_sub(step.chars().count())));
-    format!("{name}{}{end}", shortened(&step, room.saturating_sub(name.chars().count())))
+        shortened(&clean(&job.name), (width / 2).max(width.saturating_sub(step.chars().count())));
+    format!("{name}{}{end}", shortened(&step, width.saturating_sub(name.chars().count())))
 }
 
 /// Shortens `text` by removing its middle, because the names of matrix jobs differ at the end.
@@ -176,7 +180,7 @@ fn shortened(text: &str, chars_max: usize) -> String {
 
 /// Formats a failed step's name and the reason for its failure.
 pub fn failed_line(step: &StepResult) -> String {
-    format!("  {}: {}", called(step.index, &step.name), why(step))
+    format!("  {}: {}", step_title(step.index, &step.name), why(step))
 }
 
 /// Formats the details below a failed step: its last log lines, any hints, and the command that
@@ -195,15 +199,15 @@ pub fn failed_step(
     let end = format!("{PROCESS_FAILED} {}.\n", step.message);
     let lines = tail.strip_suffix(&end).unwrap_or(tail).lines();
     let lines = lines.filter(|it| is_shown && it.strip_prefix("##[error]") != Some(&step.message));
-    for (word, rest) in lines.filter_map(|line| in_words(line.as_bytes())) {
+    for (word, rest) in lines.filter_map(|line| split_marker(line.as_bytes())) {
         let _ = writeln!(text, "    {word}{}", String::from_utf8_lossy(rest));
     }
     if !step.undeclared.is_empty() {
         text.push_str("  the step's output mentions files that are not declared as inputs:\n");
-        for file in step.undeclared.iter().take(NAMED_MAX) {
+        for file in step.undeclared.iter().take(LISTED_FILES_MAX) {
             let _ = writeln!(text, "    {}", clean(file));
         }
-        if let Some(more) = step.undeclared.len().checked_sub(NAMED_MAX + 1) {
+        if let Some(more) = step.undeclared.len().checked_sub(LISTED_FILES_MAX + 1) {
             let _ = writeln!(text, "    and {} more", more + 1);
         }
         text.push_str("  hint: a cached step can read only the files in its `cache.inputs`\n");
@@ -222,7 +226,7 @@ pub fn failed_step(
 }
 
 /// Whether `tail` already contains the annotation's full text.
-pub fn is_among(annotation: &Annotation, tail: &str) -> bool {
+pub fn is_in_log_tail(annotation: &Annotation, tail: &str) -> bool {
     let Annotation { level, message, file: None, title: None, .. } = annotation else {
         return false;
     };
@@ -273,10 +277,11 @@ pub fn annotation_line(job: &str, annotation: &Annotation) -> String {
 
 /// Returns one line for each cacheable step that ran again and succeeded. The line explains why the
 /// step ran, as in `step 2 Link: cache miss: …` or `not cached: …`.
-pub fn executed_again(result: &JobResult) -> impl Iterator<Item = String> {
+pub fn cache_miss_lines(result: &JobResult) -> impl Iterator<Item = String> {
     let again = |step: &&StepResult| step.cacheable && step.outcome == "success";
-    let told = result.steps.iter().filter(again).filter(|step| !step.message.is_empty());
-    told.map(|step| format!("{}: {}", called(step.index, &step.name), clean(&step.message)))
+    let explained = result.steps.iter().filter(again).filter(|step| !step.message.is_empty());
+    explained
+        .map(|step| format!("{}: {}", step_title(step.index, &step.name), clean(&step.message)))
 }
 
 /// Lists a job's cached steps and the time that the cache saved, such as
@@ -288,7 +293,7 @@ pub fn cached_line(result: &JobResult) -> Option<String> {
         let shared = if is_shared { " (shared with another job)" } else { "" };
         format!("{}{shared}", clean(&step.name))
     };
-    let mut names = Vec::from_iter(cached().take(STEPS_NAMED_MAX).map(named));
+    let mut names = Vec::from_iter(cached().take(LISTED_STEPS_MAX).map(named));
     let more = cached().count() - names.len();
     names.extend((more > 0).then(|| format!("{more} more")));
     let spent = cached().map(|step| step.finished_ms.saturating_sub(step.started_ms));
@@ -332,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cached_is_named_with_what_it_saved() {
+    fn cached_line_lists_steps_and_time_saved() {
         let mut result = JobResult::default();
         for (name, cached, shared, want) in [
             ("a", false, false, None),

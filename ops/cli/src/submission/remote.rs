@@ -10,7 +10,7 @@ use crate::{find, played};
 /// The repository's `owner/name` according to its remote URL, or `local/DIRECTORY` if there is no
 /// usable remote.
 pub(super) fn repository(source: &Path, remote: Option<&str>) -> String {
-    remote.and_then(name_of).unwrap_or_else(|| {
+    remote.and_then(owner_and_name).unwrap_or_else(|| {
         let folder = source.file_name().map(|name| name.to_string_lossy().into_owned());
         format!("local/{}", folder.unwrap_or_else(|| "source".to_owned()))
     })
@@ -24,7 +24,7 @@ pub(super) fn name(source: &Path) -> String {
 /// Returns the name and the config section of the forge's remote. This is the only remote if there
 /// is just one, and otherwise `origin` or `upstream`.
 fn section(source: &Path) -> Option<(String, String)> {
-    let config = GitDirs::of(find::repository_of(source)?).common.join("config");
+    let config = GitDirs::of(find::repository_root(source)?).common.join("config");
     let config = std::fs::read_to_string(config).ok()?;
     let sections = config.split("[remote \"").skip(1).filter_map(|it| it.split_once("\"]"));
     let (name, section) = match &sections.collect::<Vec<_>>()[..] {
@@ -45,9 +45,9 @@ pub(super) fn remote(source: &Path) -> Option<String> {
         .take_while(|line| !line.starts_with('['))
         .find_map(|line| line.trim().strip_prefix("url")?.trim_start().strip_prefix('='))?
         .trim();
-    if !url_of(url).is_empty() {
+    if !clone_url(url).is_empty() {
         // An SSH alias for GitHub can look like a host name, as `github.work` does.
-        let is_ssh = !url.starts_with("http") && url_of(url).starts_with("https://");
+        let is_ssh = !url.starts_with("http") && clone_url(url).starts_with("https://");
         let resolved = (is_ssh && !url.contains("github.com")).then(|| resolve_alias(url));
         let on_github = resolved.flatten().filter(|it| it.starts_with("https://github.com/"));
         return on_github.or_else(|| Some(url.to_owned()));
@@ -56,12 +56,12 @@ pub(super) fn remote(source: &Path) -> Option<String> {
     // token, which must be removed.
     let long = played::git(source, &["remote", "get-url", "--", &name]);
     let long = long.as_deref().map_or(url, str::trim);
-    let long = Some(url_of(long)).filter(|it| !it.is_empty()).or_else(|| resolve_alias(long));
+    let long = Some(clone_url(long)).filter(|it| !it.is_empty()).or_else(|| resolve_alias(long));
     long.filter(|it| !it.contains(['?', '@'])).or_else(|| Some(url.to_owned()))
 }
 
 /// Returns the last two path components of a URL as `owner/name`.
-pub(crate) fn name_of(url: &str) -> Option<String> {
+pub(crate) fn owner_and_name(url: &str) -> Option<String> {
     let path = url.trim_end_matches('/').trim_end_matches(".git");
     let mut parts = path.rsplit(['/', ':', '@']);
     let (name, owner) = (parts.next()?, parts.next()?);
@@ -72,7 +72,7 @@ pub(crate) fn name_of(url: &str) -> Option<String> {
 ///
 /// SSH URLs become HTTPS URLs, because jobs do not have the user's SSH keys but may have a token.
 /// Returns an empty string if the host is an alias from the user's SSH configuration.
-pub(crate) fn url_of(remote: &str) -> String {
+pub(crate) fn clone_url(remote: &str) -> String {
     let of_host = |host: &str, path: &str| match host.contains('.') {
         true => format!("https://{host}{path}"),
         false => String::new(),
@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_remote_is_found_from_a_worktree_under_any_name_and_without_its_token() {
+    fn remote_is_found_from_a_worktree_and_stripped_of_credentials() {
         let dir = played::tests::repository();
         for (commands, want) in [
             ("worktree add linked; remote add up f:a/b", Some("https://f/a/b")),
@@ -125,7 +125,7 @@ mod tests {
             ("remote add upstream /u", Some("/u")),
             ("remote add origin /d", Some("/d")),
         ] {
-            played::tests::gits(dir.path(), commands);
+            played::tests::run_git_commands(dir.path(), commands);
             assert_eq!(remote(&dir.path().join("linked")).as_deref(), want, "{commands}");
         }
     }
@@ -140,12 +140,12 @@ mod tests {
             ("anvil", None),
         ];
         for (url, want) in table {
-            assert_eq!(name_of(url).as_deref(), want, "{url}");
+            assert_eq!(owner_and_name(url).as_deref(), want, "{url}");
         }
     }
 
     #[test]
-    fn jobs_find_the_repository_without_a_persons_keys() {
+    fn clone_url_needs_no_user_credentials() {
         for (remote, want) in [
             ("git@forge.example:acme/anvil.git", "https://forge.example/acme/anvil.git"),
             ("ssh://git@forge.example:22/acme/anvil", "https://forge.example/acme/anvil"),
@@ -155,7 +155,7 @@ mod tests {
             ("git@work:a/b.git", ""),
             ("../a:b", "../a:b"),
         ] {
-            assert_eq!(url_of(remote), want, "{remote}");
+            assert_eq!(clone_url(remote), want, "{remote}");
         }
     }
 }

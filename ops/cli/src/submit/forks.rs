@@ -7,8 +7,8 @@ use serde_json::Value;
 use steading_pipeline::event::is_untrusted;
 
 use crate::args::Trust;
-use crate::guest::variable;
-use crate::submission::{name_of, url_of};
+use crate::guest::non_empty_env_var;
+use crate::submission::{clone_url, owner_and_name};
 
 /// Environment variables that are set only for a pull request from a fork.
 const FORK_FLAGS: [&str; 3] = [
@@ -49,24 +49,27 @@ const EVENT_PATH: &str = "GITHUB_EVENT_PATH";
 
 /// Returns the reason why the submission must be untrusted, if the environment shows one. `trust`
 /// is the value of `--trust`.
-pub(super) fn distrust(trust: Option<Trust>) -> Option<String> {
-    let flag = |name: &&str| variable(name).is_some_and(|it| !it.eq_ignore_ascii_case("false"));
+pub(super) fn untrusted_reason(trust: Option<Trust>) -> Option<String> {
+    let flag =
+        |name: &&str| non_empty_env_var(name).is_some_and(|it| !it.eq_ignore_ascii_case("false"));
     let fork = |name| {
         Some(format!("{name} shows that this CI job builds untrusted code, such as a fork's"))
     };
     if let Some(name) = FORK_FLAGS.into_iter().find(flag) {
         return fork(name);
     }
-    let payload = variable(EVENT_PATH).and_then(|path| std::fs::read(path).ok());
+    let payload = non_empty_env_var(EVENT_PATH).and_then(|path| std::fs::read(path).ok());
     let payload = payload.and_then(|bytes| serde_json::from_slice::<Value>(&bytes).ok());
-    let own = variable("GITHUB_REPOSITORY").unwrap_or_default();
+    let own = non_empty_env_var("GITHUB_REPOSITORY").unwrap_or_default();
     if payload.as_ref().is_some_and(|payload| is_untrusted(payload, &own)) {
         return fork(EVENT_PATH);
     }
     let mut is_source_known = payload.is_some();
     for (source, target) in REPOSITORIES {
         // For a push, the Jenkins GitLab plugin sets the source and leaves the target empty.
-        let Some((from, to)) = variable(source).zip(variable(target)) else { continue };
+        let Some((from, to)) = non_empty_env_var(source).zip(non_empty_env_var(target)) else {
+            continue;
+        };
         if !is_same_repository(&from, &to) {
             return fork(source);
         }
@@ -74,7 +77,7 @@ pub(super) fn distrust(trust: Option<Trust>) -> Option<String> {
     }
     let name = PULL_REQUEST_FLAGS.into_iter().find(flag)?;
     // Gerrit also sets the change number for the build that runs after the change is merged.
-    let is_merged = variable("GERRIT_EVENT_TYPE").is_some_and(|it| it == "change-merged");
+    let is_merged = non_empty_env_var("GERRIT_EVENT_TYPE").is_some_and(|it| it == "change-merged");
     (!is_source_known && !is_merged && trust.is_none()).then(|| {
         format!(
             "{name} shows a pull request, but not its source repository; if it is not from a \
@@ -89,8 +92,8 @@ fn is_same_repository(one: &str, other: &str) -> bool {
     // compared between different forms, because a server's SSH and HTTPS paths may differ.
     let are_web_urls = [one, other].iter().all(|it| it.starts_with("http") && it.contains("://"));
     let [one, other] = [one, other].map(|it| match are_web_urls {
-        true => url_of(it).trim_end_matches('/').trim_end_matches(".git").to_owned(),
-        false => name_of(it).unwrap_or_else(|| it.to_owned()),
+        true => clone_url(it).trim_end_matches('/').trim_end_matches(".git").to_owned(),
+        false => owner_and_name(it).unwrap_or_else(|| it.to_owned()),
     });
     one.eq_ignore_ascii_case(&other)
 }

@@ -9,7 +9,7 @@ use super::Cli;
 use crate::args::Host;
 
 /// Options of `act`, each with a hint about the equivalent in `stead`.
-const OF_ACT: [(&[&str], &str); 7] = [
+const ACT_OPTION_HINTS: [(&[&str], &str); 7] = [
     (&["-W", "--workflows"], "pass the file or directory as an argument, as in `stead run ci.yml`"),
     (&["-e", "--eventpath"], "use `--event NAME --event-payload FILE`"),
     (&["-s"], "use `--secret NAME`"),
@@ -31,46 +31,50 @@ const OF_ACT: [(&[&str], &str); 7] = [
 /// - Hides values that may be secrets.
 /// - Explains that an option of `stead run` does not apply to `stead submit`, where clap would only
 ///   suggest a similar spelling.
-pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
+pub fn add_usage_hints(mut error: clap::Error, subcommand: &OsStr) -> clap::Error {
     // Remove clap's tip about passing `--` before a value. File names and run IDs do not start with
     // a dash, although search terms can.
     let tips = error.get(ContextKind::Suggested).map(ToString::to_string).unwrap_or_default();
-    if tips.contains("as a value, use '--") && verb != "search" {
+    if tips.contains("as a value, use '--") && subcommand != "search" {
         error.remove(ContextKind::Suggested);
     }
-    if let Some(tip) = tip(&error, &verb.to_string_lossy()) {
+    if let Some(tip) = tip(&error, &subcommand.to_string_lossy()) {
         error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
-    let said = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let argument = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     // Hide the whole value, because a password cannot be located reliably in a malformed URL.
     let value = error.get(ContextKind::InvalidValue).map(ToString::to_string).unwrap_or_default();
-    if said.starts_with("--actions ") && value.contains([':', '@']) {
+    if argument.starts_with("--actions ") && value.contains([':', '@']) {
         error.insert(ContextKind::InvalidValue, ContextValue::String("***".to_owned()));
     }
-    if verb == "secret" && error.kind() == ErrorKind::UnknownArgument && !said.starts_with('-') {
+    if subcommand == "secret"
+        && error.kind() == ErrorKind::UnknownArgument
+        && !argument.starts_with('-')
+    {
         let why =
             "unexpected argument; `stead secret set` reads the value from stdin or --from-file\n";
         return clap::Error::raw(error.kind(), why);
     }
     let of_run = Host::augment_args(clap::Command::new("run"));
-    let is_of_run = of_run.get_arguments().any(|it| it.get_long() == said.strip_prefix("--"));
-    if verb != "submit" || !is_of_run {
+    let is_of_run = of_run.get_arguments().any(|it| it.get_long() == argument.strip_prefix("--"));
+    if subcommand != "submit" || !is_of_run {
         return error;
     }
-    let why = format!("`{said}` applies only to `stead run`; a farm runs jobs on its own agents\n");
+    let why =
+        format!("`{argument}` applies only to `stead run`; a farm runs jobs on its own agents\n");
     clap::Error::raw(error.kind(), why)
 }
 
-fn tip(error: &clap::Error, verb: &str) -> Option<String> {
+fn tip(error: &clap::Error, subcommand: &str) -> Option<String> {
     let word = error.get(ContextKind::InvalidSubcommand);
-    let said = word.or(error.get(ContextKind::InvalidArg))?.to_string();
-    if let Some((_, tip)) = OF_ACT.iter().find(|(flags, _)| flags.contains(&&*said))
-        && ["run", "submit"].contains(&verb)
+    let argument = word.or(error.get(ContextKind::InvalidArg))?.to_string();
+    if let Some((_, tip)) = ACT_OPTION_HINTS.iter().find(|(flags, _)| flags.contains(&&*argument))
+        && ["run", "submit"].contains(&subcommand)
     {
         return Some((*tip).to_owned());
     }
-    match (verb, &*said) {
+    match (subcommand, &*argument) {
         ("run", "--wait") => {
             return Some("omit `--wait`: `stead run` always waits for the run".to_owned());
         }
@@ -81,15 +85,16 @@ fn tip(error: &clap::Error, verb: &str) -> Option<String> {
     }
     let mut all = Cli::command();
     all.build();
-    let (known, plural) = (all.find_subcommand(verb)?, format!("{}s", verb.trim_end_matches('s')));
+    let (known, plural) =
+        (all.find_subcommand(subcommand)?, format!("{}s", subcommand.trim_end_matches('s')));
     let lists = all.find_subcommand(&plural).is_some_and(|it| !it.has_subcommands());
-    if lists && ["list", "ls"].contains(&&*said) {
+    if lists && ["list", "ls"].contains(&&*argument) {
         return Some(format!("to list {plural}, run `stead {plural}`"));
     }
-    if said == "--project" && known.get_positionals().any(|it| it.get_id() == "run") {
+    if argument == "--project" && known.get_positionals().any(|it| it.get_id() == "run") {
         return Some("omit `--project`: run IDs are unique across the farm".to_owned());
     }
     let shown = known.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
     let words = Vec::from_iter(shown.map(clap::Command::get_name)).join(", ");
-    word.map(|_| format!("the subcommands of `stead {verb}` are: {words}"))
+    word.map(|_| format!("the subcommands of `stead {subcommand}` are: {words}"))
 }

@@ -5,7 +5,7 @@ use clap::Parser as _;
 use super::Cli;
 
 #[test]
-fn manifests_and_units_say_only_what_it_takes() {
+fn manifests_and_systemd_units_use_valid_arguments() {
     let read = |path: &str| {
         let path = format!("{}/../{path}", env!("CARGO_MANIFEST_DIR"));
         std::fs::read_to_string(path).unwrap()

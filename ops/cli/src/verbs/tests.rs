@@ -10,7 +10,7 @@ fn the_command_line_is_consistent() {
 }
 
 #[test]
-fn a_verbs_own_help_begins_with_its_line_in_the_list_of_all() {
+fn subcommand_help_starts_with_its_top_level_description() {
     let (listed, mut built) = (Cli::command(), Cli::command());
     built.build();
     for (listed, built) in listed.get_subcommands().zip(built.get_subcommands()) {
@@ -20,7 +20,7 @@ fn a_verbs_own_help_begins_with_its_line_in_the_list_of_all() {
 }
 
 #[test]
-fn a_verb_has_json_unless_it_serves_or_prints_something_else() {
+fn only_known_subcommands_lack_the_json_option() {
     fn without(verb: &Command, above: &str) -> Vec<String> {
         let name = format!("{above} {}", verb.get_name());
         let below = Vec::from_iter(verb.get_subcommands().filter(|it| it.get_name() != "help"));
@@ -35,7 +35,7 @@ fn a_verb_has_json_unless_it_serves_or_prints_something_else() {
 }
 
 #[test]
-fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
+fn valid_command_lines_parse_and_invalid_ones_fail() {
     let valid = [
         "run",
         "run .",
@@ -120,7 +120,7 @@ fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
 }
 
 #[test]
-fn bad_usage_says_what_would_do() {
+fn usage_errors_suggest_a_fix() {
     for (verb, rest, want) in [
         ("submit", "--slots 2", "`--slots` applies only to `stead run`"),
         ("submit", "--jsno", "--json"),
@@ -133,10 +133,11 @@ fn bad_usage_says_what_would_do() {
         ("token", "add", "`stead token` are: create, list"),
         ("agent", "--data-dir d --cache-listen 7001", "as 0.0.0.0:7001"),
     ] {
-        let said = explained(parse(&format!("{verb} {rest}")).unwrap_err(), verb.as_ref());
-        assert!(said.to_string().contains(want), "{said}");
+        let hinted = add_usage_hints(parse(&format!("{verb} {rest}")).unwrap_err(), verb.as_ref());
+        assert!(hinted.to_string().contains(want), "{hinted}");
     }
-    let tips = |verb: &str| explained(parse(&format!("{verb} -l")).unwrap_err(), verb.as_ref());
+    let tips =
+        |verb: &str| add_usage_hints(parse(&format!("{verb} -l")).unwrap_err(), verb.as_ref());
     assert_eq!(["run", "search"].map(|it| tips(it).to_string().contains("'-- -l'")), [false, true]);
 }
 

@@ -2,7 +2,7 @@
 //! lacks.
 
 use super::{commit, git, pipeline, repository};
-use crate::support::{Place, Said};
+use crate::support::{CommandOutput, TestDir};
 
 const COMMIT: &str = "git -c user.name=t -c user.email=t@example.org commit -q";
 const OWN_REF: &str = "- {uses: actions/checkout@v6, id: it, with: {ref: '${{ github.ref }}'}}
@@ -25,8 +25,8 @@ fn a_checkout_with_a_ref_or_tags_sees_what_an_earlier_job_pushed() {
     );
     let build = pipeline(&build).replace("on: push\njobs:\n  a:\n", "  b:\n    needs: a\n");
     clone.place.write("ci.yml", pipeline(&release) + &build);
-    let said = clone.run().ended(0).said("| has bumped unpushed");
-    said.said("| tags v1.0 v2 and v1.0 v2, still a.");
+    let said = clone.run().assert_exit(0).assert_contains("| has bumped unpushed");
+    said.assert_contains("| tags v1.0 v2 and v1.0 v2, still a.");
 }
 
 #[test]
@@ -35,24 +35,41 @@ fn a_checkout_with_a_ref_never_drops_local_work() {
     clone.place.write("ci.yml", pipeline(OWN_REF));
     clone.push_from_elsewhere("a", "theirs");
     clone.place.write("b", "uncommitted\n");
-    clone.run().ended(0).said("has moved on `origin`").said("| has theirs uncommitted");
+    clone
+        .run()
+        .assert_exit(0)
+        .assert_contains("has moved on `origin`")
+        .assert_contains("| has theirs uncommitted");
     // The events of `stead promote` and `stead rollback` contain a `release` object.
     clone.place.write(".git/event.json", r#"{"release": {"name": "Roll back"}}"#);
     clone.place.replace("ci.yml", "on: push", "on: [push, workflow_dispatch]");
     let rollback =
         "run ci.yml -v --host-env --event workflow_dispatch --event-payload .git/event.json";
-    clone.place.run(&Vec::from_iter(rollback.split(' '))).ended(0).said("| has a uncommitted");
+    clone
+        .place
+        .run(&Vec::from_iter(rollback.split(' ')))
+        .assert_exit(0)
+        .assert_contains("| has a uncommitted");
     clone.place.write("a", "mine\n");
-    clone.run().ended(1).said("cannot be combined with the run's uncommitted changes");
+    clone
+        .run()
+        .assert_exit(1)
+        .assert_contains("cannot be combined with the run's uncommitted changes");
     commit(&clone.place, "diverged");
-    clone.run().ended(1).said("cannot be combined with the run's unpushed commits");
+    clone
+        .run()
+        .assert_exit(1)
+        .assert_contains("cannot be combined with the run's unpushed commits");
     // After this fetch, `origin` has no commits that the clone has not seen.
     git(&clone.place, &["fetch", "-q"]);
     clone.place.write("b", "edited\n");
-    clone.run().ended(0).said("| has mine edited");
+    clone.run().assert_exit(0).assert_contains("| has mine edited");
     drop(clone.forge);
     let offline = clone.place.run(&["run", "ci.yml", "--verbose", "--host-env"]);
-    offline.ended(0).said("cannot read `origin`").said("| has mine edited");
+    offline
+        .assert_exit(0)
+        .assert_contains("cannot read `origin`")
+        .assert_contains("| has mine edited");
 }
 
 #[test]
@@ -74,7 +91,7 @@ fn a_second_checkout_keeps_settings_tags_and_remotes_but_no_branches() {
          {check}"
     );
     clone.place.write("ci.yml", pipeline(&steps));
-    clone.run().ended(0);
+    clone.run().assert_exit(0);
 }
 
 #[test]
@@ -87,11 +104,17 @@ fn a_checkout_with_files_that_a_fresh_clone_lacks_cannot_push() {
     );
     clone.place.write("ci.yml", pipeline(&steps));
     clone.place.write("notes", "private\n");
-    clone.run().ended(1).said("push-refused-because-the-checkout-has-uncommitted-changes");
+    clone
+        .run()
+        .assert_exit(1)
+        .assert_contains("push-refused-because-the-checkout-has-uncommitted-changes");
     for (filter, reason) in [("crypt", "decrypted-or-filtered-files"), ("lfs", "lfs-files")] {
         git(&clone.place, &["config", &format!("filter.{filter}.clean"), "tr a-z A-Z"]);
         clone.commit(".gitattributes", &format!("notes filter={filter}"));
-        clone.run().ended(1).said(&format!("push-refused-because-the-checkout-has-{reason}"));
+        clone
+            .run()
+            .assert_exit(1)
+            .assert_contains(&format!("push-refused-because-the-checkout-has-{reason}"));
     }
     assert_eq!(git(&clone.place, &["ls-remote", "origin", "auto"]), "");
 }
@@ -108,10 +131,10 @@ fn a_step_that_fetches_branches_to_compare_them_sees_unpushed_commits() {
         - run: git fetch --no-tags --depth=100 origin main topic
         - run: echo changed $(git diff --name-only refs/remotes/origin/main...refs/remotes/origin/topic).";
     clone.place.write("ci.yml", pipeline(steps));
-    clone.run().ended(0).said("| changed b c.");
+    clone.run().assert_exit(0).assert_contains("| changed b c.");
     clone.push_from_elsewhere("d", "theirs");
     git(&clone.forge, &["-C", "o/r", "branch", "--force", "topic", "main"]);
-    clone.run().ended(0).said("| changed b c.");
+    clone.run().assert_exit(0).assert_contains("| changed b c.");
 }
 
 #[test]
@@ -125,7 +148,7 @@ fn a_pull_with_rebase_keeps_unpushed_commits() {
              - run: echo has $(git ls-files b d)."
         );
         clone.place.write("ci.yml", pipeline(&steps));
-        clone.run().ended(0).said(&format!("| has {files}."));
+        clone.run().assert_exit(0).assert_contains(&format!("| has {files}."));
     };
     check("", "b");
     check("git fetch &&", "b");
@@ -142,7 +165,7 @@ fn a_fetch_shows_newer_commits_to_a_run_that_is_behind_origin() {
     let steps = "- uses: actions/checkout@v6
         - run: git fetch && git cat-file -e origin/main:d";
     clone.place.write("ci.yml", pipeline(steps));
-    clone.run().ended(0);
+    clone.run().assert_exit(0);
 }
 
 #[test]
@@ -153,19 +176,19 @@ fn a_second_checkout_drops_the_ssh_command_of_the_first() {
         - uses: actions/checkout@v6
         - run: '! git config core.sshCommand'";
     clone.place.write("ci.yml", pipeline(steps));
-    clone.run().ended(0);
+    clone.run().assert_exit(0);
 }
 
 /// A clone that has pushed `main` and `v1.0` to a local bare repository. The workflow file is
 /// excluded from Git.
 struct Cloned {
-    place: Place,
-    forge: Place,
+    place: TestDir,
+    forge: TestDir,
 }
 
 impl Cloned {
     fn new() -> Self {
-        let clone = Self { place: repository(), forge: Place::empty() };
+        let clone = Self { place: repository(), forge: TestDir::empty() };
         git(&clone.forge, &["init", "-q", "--bare", "-b", "main", "o/r"]);
         git(&clone.place, &["remote", "add", "origin", &clone.url()]);
         git(&clone.place, &["push", "-q", "origin", "main", "v1.0"]);
@@ -183,7 +206,7 @@ impl Cloned {
     }
 
     fn push_from_elsewhere(&self, file: &str, text: &str) {
-        let other = Place::empty();
+        let other = TestDir::empty();
         git(&other, &["clone", "-q", &self.url(), "."]);
         other.write(file, format!("{text}\n"));
         commit(&other, text);
@@ -192,7 +215,7 @@ impl Cloned {
 
     /// Runs the workflow with `--host-env`, which lets jobs reach the remote in the host's
     /// temporary directory.
-    fn run(&self) -> Said {
+    fn run(&self) -> CommandOutput {
         self.place.run(&["run", "ci.yml", "--verbose", "--host-env"])
     }
 }

@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 use super::{Farm, start_coordinator};
-use crate::support::{Place, Said, seen_by_jobs};
+use crate::support::{CommandOutput, TestDir, job_visible_dir};
 
 /// How long a test waits for the farm before it fails.
-const PATIENCE: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Configuration with the smallest blob store that a coordinator accepts (64 MiB).
 const SMALL_STORE: &str = r#"{"store_bytes_max": 67108864}"#;
 
 #[test]
 fn a_live_log_gives_way_before_the_disk_is_low_and_is_reported_as_truncated() {
-    let (place, shared) = (Place::empty(), seen_by_jobs());
+    let (place, shared) = (TestDir::empty(), job_visible_dir());
     // Set the low-disk threshold just below the disk's current free space.
     let disk = nix::sys::statvfs::statvfs(place.path()).unwrap();
     let low = disk.blocks_available() * disk.fragment_size() / 10 * 9;
@@ -22,28 +22,30 @@ fn a_live_log_gives_way_before_the_disk_is_low_and_is_reported_as_truncated() {
     let go = shared.path().join("go");
     let wait = format!("echo first words; until [ -e {} ]; do sleep 0.05; done", go.display());
     place.write("p.yml", workflow(&format!("{{run: '{wait}'}}")));
-    stead(&farm, &place, "submit p.yml").ended(0);
+    stead(&farm, &place, "submit p.yml").assert_exit(0);
     let live = until(
         || stead(&farm, &place, "logs 1"),
         |it| it.err.contains("truncated") || it.out.contains("first words\n"),
     );
-    live.ended(0).said("the live log is truncated");
+    live.assert_exit(0).assert_contains("the live log is truncated");
 
     farm.kill_and_start_agent();
     std::fs::write(go, "").unwrap();
-    stead(&farm, &place, "watch 1").ended(0);
-    stead(&farm, &place, "logs 1 --attempt 1").ended(3).said("the log is truncated");
-    let whole = stead(&farm, &place, "logs 1").ended(0).said("first words\n");
+    stead(&farm, &place, "watch 1").assert_exit(0);
+    stead(&farm, &place, "logs 1 --attempt 1")
+        .assert_exit(3)
+        .assert_contains("the log is truncated");
+    let whole = stead(&farm, &place, "logs 1").assert_exit(0).assert_contains("first words\n");
     assert_eq!(whole.err, "");
 }
 
 #[test]
 fn a_log_larger_than_the_local_store_is_kept_whole_in_the_object_store() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let mut farm = start(&place, SMALL_STORE, &["--object-store", "store"]);
     let print = "yes $(printf %09999d 0) | head -c 65M; printf \"THE %s\" END";
     place.write("p.yml", workflow(&format!("{{run: '{print}'}}")));
-    stead(&farm, &place, "submit p.yml").ended(0);
+    stead(&farm, &place, "submit p.yml").assert_exit(0);
     until(|| stead(&farm, &place, "runs"), |it| it.out.contains("success"));
     // Delete the live log files to simulate a different coordinator.
     farm.kill_coordinator();
@@ -58,56 +60,68 @@ fn a_log_larger_than_the_local_store_is_kept_whole_in_the_object_store() {
 
 #[test]
 fn a_project_evicts_only_its_own_artifacts_and_they_leave_the_list() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let farm = start(&place, SMALL_STORE, &[]);
     place.write("p.yml", upload("head -c 14M /dev/urandom"));
     for project in ["quiet", "noisy", "noisy", "noisy", "noisy"] {
-        stead(&farm, &place, &format!("submit p.yml --wait --project {project}")).ended(0);
+        stead(&farm, &place, &format!("submit p.yml --wait --project {project}")).assert_exit(0);
     }
-    stead(&farm, &place, "artifacts get 1 --dir got").ended(0).said("artifact out: 1 file");
-    let listed = stead(&farm, &place, "artifacts list 2 --json").ended(0).said("was evicted");
+    stead(&farm, &place, "artifacts get 1 --dir got")
+        .assert_exit(0)
+        .assert_contains("artifact out: 1 file");
+    let listed = stead(&farm, &place, "artifacts list 2 --json")
+        .assert_exit(0)
+        .assert_contains("was evicted");
     assert_eq!(listed.out, "");
-    stead(&farm, &place, "artifacts get 2 --dir got").ended(3).said("was evicted");
+    stead(&farm, &place, "artifacts get 2 --dir got").assert_exit(3).assert_contains("was evicted");
 }
 
 #[test]
 fn a_run_that_has_just_finished_outlasts_its_projects_limit() {
-    let (farm, place) = (Farm::start(), Place::empty());
+    let (farm, place) = (Farm::start(), TestDir::empty());
     place.write("p.yml", upload("echo built"));
-    stead(&farm, &place, "project add p --kept 1").ended(0);
+    stead(&farm, &place, "project add p --kept 1").assert_exit(0);
     for _ in 0..3 {
-        stead(&farm, &place, "submit p.yml --wait --project p").ended(0);
+        stead(&farm, &place, "submit p.yml --wait --project p").assert_exit(0);
     }
-    stead(&farm, &place, "artifacts get 1 --dir got").ended(0).said("artifact out: 1 file");
+    stead(&farm, &place, "artifacts get 1 --dir got")
+        .assert_exit(0)
+        .assert_contains("artifact out: 1 file");
 }
 
 #[test]
 fn a_farm_backs_itself_up_into_its_object_store_without_the_secrets_key() {
-    let place = Place::empty();
+    let place = TestDir::empty();
     let farm = start(&place, "{}", &["--object-store", "store"]);
     let status = until(|| stead(&farm, &place, "status"), |it| !it.out.contains("no backup yet"));
-    status.said("last backup");
-    stead(&farm, &place, "cache gc --delete").ended(0);
+    status.assert_contains("last backup");
+    stead(&farm, &place, "cache gc --delete").assert_exit(0);
     let clusters = std::fs::read_dir(farm.place.path().join("store/backups")).unwrap();
     let files = clusters.flat_map(|it| std::fs::read_dir(it.unwrap().path()).unwrap());
     assert!(files.map(|it| it.unwrap().path()).all(|it| it.extension().unwrap() != "keys"));
     let restore = "restore --backup-store store --object-store store --take-over --data-dir new";
-    farm.place.run(&Vec::from_iter(restore.split(' '))).ended(0).said("fetched backup");
+    farm.place
+        .run(&Vec::from_iter(restore.split(' ')))
+        .assert_exit(0)
+        .assert_contains("fetched backup");
 }
 
 /// Starts a farm with this configuration, which is written to `config.json` in `place`.
-fn start(place: &Place, config: &str, options: &[&str]) -> Farm {
+fn start(place: &TestDir, config: &str, options: &[&str]) -> Farm {
     let config = place.write("config.json", config);
     Farm::with(&[options, &["--config", config.to_str().unwrap()]].concat())
 }
 
-fn stead(farm: &Farm, place: &Place, words: &str) -> Said {
+fn stead(farm: &Farm, place: &TestDir, words: &str) -> CommandOutput {
     place.run(&Vec::from_iter(words.split(' ').chain(["--coordinator", &farm.endpoint])))
 }
 
 /// Repeats a command until `is_done` accepts its output.
-fn until(run: impl Fn() -> Said, is_done: impl Fn(&Said) -> bool) -> Said {
-    let deadline = Instant::now() + PATIENCE;
+fn until(
+    run: impl Fn() -> CommandOutput,
+    is_done: impl Fn(&CommandOutput) -> bool,
+) -> CommandOutput {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let said = run();
         if is_done(&said) {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use steading_capabilities::skip;
 
-use super::{Place, Said};
+use super::{CommandOutput, TestDir};
 
 /// A fake `node` that runs actions as shell scripts, so that tests work on machines without
 /// Node.js.
@@ -14,7 +14,7 @@ const NODE: &str = "#!/bin/sh\n[ \"$1\" = --version ] && echo v24.0.0 && exit\n.
 
 /// A directory of action repositories, with helpers to run workflows that use them.
 pub struct Forge {
-    pub place: Place,
+    pub place: TestDir,
 }
 
 impl Forge {
@@ -30,7 +30,7 @@ impl Forge {
             skip("node", "Node.js 20 or later is not installed");
             return None;
         }
-        Some(Self { place: Place::empty() })
+        Some(Self { place: TestDir::empty() })
     }
 
     /// Commits `files` to `repository` and points `tag` at the new commit.
@@ -52,7 +52,7 @@ impl Forge {
 
     /// Runs a workflow with one job, `a`, that has the YAML keys in `job`. Node.js actions run as
     /// shell scripts through the fake `node`.
-    pub fn run_job(&self, job: &str) -> Said {
+    pub fn run_job(&self, job: &str) -> CommandOutput {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    {job}\n");
         self.place.write("src/p.yml", text);
         let node = self.fake_node();
@@ -71,7 +71,7 @@ impl Forge {
     }
 
     /// Runs a workflow with one job that has the given steps.
-    pub fn run(&self, steps: &str) -> Said {
+    pub fn run(&self, steps: &str) -> CommandOutput {
         let head = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n";
         self.run_pipeline(&format!("{head}{steps}"))
     }
@@ -83,21 +83,21 @@ impl Forge {
         String::from_utf8(said.unwrap().stdout).unwrap().trim().to_owned()
     }
 
-    pub fn run_pipeline(&self, text: &str) -> Said {
+    pub fn run_pipeline(&self, text: &str) -> CommandOutput {
         self.run_file("p.yml", text)
     }
 
     /// Like `run_pipeline`, but the steps can access the forge's directory.
-    pub fn run_beside(&self, text: &str) -> Said {
+    pub fn run_with_host_env(&self, text: &str) -> CommandOutput {
         self.run_with("p.yml", text, &["--host-env"])
     }
 
     /// Writes the workflow to `file` in the source directory and runs the workflow.
-    pub fn run_file(&self, file: &str, text: &str) -> Said {
+    pub fn run_file(&self, file: &str, text: &str) -> CommandOutput {
         self.run_with(file, text, &[])
     }
 
-    fn run_with(&self, file: &str, text: &str, more: &[&str]) -> Said {
+    fn run_with(&self, file: &str, text: &str, more: &[&str]) -> CommandOutput {
         let file = format!("src/{file}");
         self.place.write(&file, text);
         let source = format!("*={}", self.place.path().join("forge").display());
@@ -107,7 +107,7 @@ impl Forge {
 }
 
 /// Asserts that stdout contains all `texts` in the given order.
-pub fn check_order(said: &Said, texts: &[&str]) {
+pub fn check_order(said: &CommandOutput, texts: &[&str]) {
     let mut from = 0;
     for text in texts {
         let found = said.out[from..].find(text);

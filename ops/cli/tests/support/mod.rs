@@ -12,18 +12,18 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 /// A temporary directory for one test, deleted on drop.
-pub struct Place {
+pub struct TestDir {
     dir: tempfile::TempDir,
 }
 
 /// The exit code, stdout and stderr of a finished command.
-pub struct Said {
+pub struct CommandOutput {
     pub code: Option<i32>,
     pub out: String,
     pub err: String,
 }
 
-impl Place {
+impl TestDir {
     /// Creates an empty temporary directory.
     pub fn empty() -> Self {
         Self { dir: tempfile::tempdir().unwrap() }
@@ -85,16 +85,16 @@ impl Place {
 
     /// Runs `stead` in this directory to completion. Fails the test if `stead` panics or is killed
     /// by a signal.
-    pub fn run(&self, words: &[&str]) -> Said {
+    pub fn run(&self, words: &[&str]) -> CommandOutput {
         let output = self.stead(words).output().unwrap();
         assert_eq!(output.status.signal(), None, "stead {words:?} died of a signal");
-        let said = Said::of(output);
+        let said = CommandOutput::of(output);
         assert!(!said.err.contains("panicked"), "stead {words:?} panicked: {}", said.err);
         said
     }
 }
 
-impl Said {
+impl CommandOutput {
     pub fn of(output: Output) -> Self {
         Self {
             code: output.status.code(),
@@ -109,19 +109,19 @@ impl Said {
     }
 
     /// Asserts that the command exited with `code`.
-    pub fn ended(self, code: i32) -> Self {
+    pub fn assert_exit(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self}");
         self
     }
 
     /// Asserts that stdout or stderr contains `text`.
-    pub fn said(self, text: &str) -> Self {
+    pub fn assert_contains(self, text: &str) -> Self {
         assert!(self.out.contains(text) || self.err.contains(text), "no `{text}` in {self}");
         self
     }
 }
 
-impl std::fmt::Display for Said {
+impl std::fmt::Display for CommandOutput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "exit {:?}\n--- stdout\n{}--- stderr\n{}", self.code, self.out, self.err)
     }
@@ -144,7 +144,7 @@ fn copy(from: &Path, to: &Path) {
 
 /// Reserves a port for a server that starts later. The socket stays bound without listening, so the
 /// kernel does not assign the port to anyone else as an ephemeral port.
-pub fn kept_port() -> u16 {
+pub fn reserve_port() -> u16 {
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.set_reuseaddr(true).unwrap();
     socket.bind(([0, 0, 0, 0], 0).into()).unwrap();
@@ -153,7 +153,7 @@ pub fn kept_port() -> u16 {
 
 /// Waits until the child's stdout contains all `texts`, calls `then`, and waits for the child to
 /// exit.
-pub fn wait_for(mut child: Child, texts: &[&str], then: impl FnOnce()) -> Said {
+pub fn wait_for(mut child: Child, texts: &[&str], then: impl FnOnce()) -> CommandOutput {
     let mut out = BufReader::new(child.stdout.take().unwrap());
     let (mut seen, mut line) = (String::new(), String::new());
     while !texts.iter().all(|text| seen.contains(text)) {
@@ -163,12 +163,12 @@ pub fn wait_for(mut child: Child, texts: &[&str], then: impl FnOnce()) -> Said {
     }
     then();
     out.read_to_string(&mut seen).unwrap();
-    Said { out: seen, ..Said::of(child.wait_with_output().unwrap()) }
+    CommandOutput { out: seen, ..CommandOutput::of(child.wait_with_output().unwrap()) }
 }
 
 /// Creates a temporary directory that jobs can see. Jobs have a private `/tmp` and `/var/tmp`, so
 /// the home directory is used if Cargo's target directory is under either path.
-pub fn seen_by_jobs() -> tempfile::TempDir {
+pub fn job_visible_dir() -> tempfile::TempDir {
     let built = std::fs::canonicalize(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let is_hidden = ["/tmp", "/var/tmp"].iter().any(|it| built.starts_with(it));
     tempfile::tempdir_in(std::env::home_dir().filter(|_| is_hidden).unwrap_or(built)).unwrap()

@@ -37,7 +37,7 @@ fn a_record_is_read_by_older_and_newer_code() {
 }
 
 #[test]
-fn a_value_has_one_spelling() {
+fn a_value_has_one_encoding() {
     assert_eq!(u64::from_bytes(&[0x80, 0x00]), Err(DecodeError::Integer));
     assert_eq!(u64::from_bytes(&u64::MAX.to_bytes()), Ok(u64::MAX));
     assert_eq!(bool::from_bytes(&[2]), Err(DecodeError::Integer));
@@ -57,7 +57,7 @@ type Mixed = ((u64, i32), (BTreeMap<String, u32>, (BTreeSet<u16>, Vec<Option<boo
 
 proptest! {
     #[test]
-    fn what_is_written_is_read_back(
+    fn values_round_trip(
         number in any::<u64>(),
         signed in any::<i32>(),
         map in btree_map(".{0,4}", any::<u32>(), 0..5),
@@ -75,7 +75,7 @@ proptest! {
     }
 
     #[test]
-    fn no_two_spellings_are_of_one_value(bytes in vec(prop_oneof![0u8..4, any::<u8>()], 0..24)) {
+    fn accepted_bytes_are_always_canonical(bytes in vec(prop_oneof![0u8..4, any::<u8>()], 0..24)) {
         if let Ok(value) = Mixed::from_bytes(&bytes) {
             prop_assert_eq!(value.to_bytes(), bytes);
         }
@@ -96,7 +96,7 @@ proptest! {
     }
 
     #[test]
-    fn nouns_are_read_back(job in any::<u64>(), attempt in any::<u32>(), hash in any::<[u8; 32]>()) {
+    fn model_types_round_trip(job in any::<u64>(), attempt in any::<u32>(), hash in any::<[u8; 32]>()) {
         let work = Work { job: JobId::from_counter(job), attempt };
         prop_assert_eq!(Work::from_bytes(&work.to_bytes()), Ok(work));
         let digest = Digest { hash, size: job };
@@ -115,7 +115,7 @@ fn a_map_out_of_order_is_refused() {
 }
 
 #[test]
-fn a_name_that_no_client_may_choose_is_not_read_either() {
+fn an_invalid_project_name_fails_to_decode() {
     let bad = "two words".to_owned().to_bytes();
     assert_eq!(ProjectName::from_bytes(&bad), Err(DecodeError::Invalid("project name")));
 }

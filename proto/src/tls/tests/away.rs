@@ -18,7 +18,7 @@ fn made_in(cluster: &str, farm: &Farm, days: u32) -> Farm {
 }
 
 #[tokio::test]
-async fn a_coordinator_believes_one_that_joined_later_and_none_that_was_retired_or_is_forgotten() {
+async fn a_coordinator_trusts_newer_cas_but_not_retired_or_forgotten_ones() {
     let farm = Farm::new();
     let [forgotten, known, later, retired] = [9, 5, 1, 1].map(|days| made_ago(&farm, days));
     let mut server = farm.files(farm.leaf("spiffe://c0ffee/coordinator/1", DAY));
@@ -30,7 +30,7 @@ async fn a_coordinator_believes_one_that_joined_later_and_none_that_was_retired_
         files.certificates.extend([by].iter().chain(above).map(|it| it.ca.pem()));
         stored(&files)
     };
-    meet(&server, &below(&later, &[], "coordinator/4")).await.unwrap();
+    handshake(&server, &below(&later, &[], "coordinator/4")).await.unwrap();
     refused(&server, &below(&later, &[], "admin/a")).await;
     for gone in [&forgotten, &retired, &made_in("beef", &farm, 1)] {
         refused(&server, &below(gone, &[], "coordinator/2")).await;
@@ -39,14 +39,14 @@ async fn a_coordinator_believes_one_that_joined_later_and_none_that_was_retired_
 }
 
 #[tokio::test]
-async fn what_a_retired_ca_signed_is_known_to_coordinators_only_once_its_time_is_over() {
+async fn a_retired_cas_certificate_is_accepted_only_after_it_expires() {
     let (farm, retired) = (Farm::new(), Farm::new());
     let mut server = farm.files(farm.leaf("spiffe://c0ffee/coordinator/1", DAY));
     server.retired = retired.ca.pem();
     let (server, ada) = (stored(&server), "spiffe://c0ffee/client/ada");
-    let peer = meet(&server, &farm.identity(retired.leaf(ada, (-48, -24)))).await.unwrap();
+    let peer = handshake(&server, &farm.identity(retired.leaf(ada, (-48, -24)))).await.unwrap();
     let shown = peer.certified.unwrap();
-    assert!(shown.is_by(retired.ca.der()) && !shown.is_by(farm.ca.der()));
+    assert!(shown.is_issued_by(retired.ca.der()) && !shown.is_issued_by(farm.ca.der()));
     assert_eq!(shown.not_after.as_ms(), 0, "no clock that is put back makes it good");
     refused(&server, &farm.identity(retired.leaf(ada, DAY))).await;
 }

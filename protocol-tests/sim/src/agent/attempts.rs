@@ -4,7 +4,7 @@
 use steading_core::{Lease, Outcome, Proposal, Resolution};
 use steading_model::{Conclusion, Digest, FailureClass, StepCounts};
 
-use super::{FENCE_MAX, FROZEN_MAX, Held, Phase, RELEASE_WAIT};
+use super::{FENCE_MAX, FROZEN_MAX, Held, Phase, RELEASE_TIMEOUT};
 use crate::calls::Purpose;
 use crate::dag;
 use crate::net::Peer;
@@ -29,48 +29,48 @@ impl World {
                 return;
             };
             if held.cancel || held.stop {
-                self.give_back(agent, lease, FailureClass::Preempted, false);
+                self.release_lease(agent, lease, FailureClass::Preempted, false);
                 continue;
             }
-            let takes = match self.stormy {
+            let takes = match self.injecting_faults {
                 true => self.plan.job_us_min + self.dice.below(self.plan.job_us_max),
                 false => 10 * MS + self.dice.below(S),
             };
             if self.dice.chance(1, 4) {
                 self.claim(agent, lease);
             }
-            self.go_on(agent, lease, takes);
+            self.run_or_thaw_job(agent, lease, takes);
         }
     }
 
     /// Starts or thaws a job that has `left` of its running time remaining. The job stays frozen if
     /// its lease has expired or the machine is paused.
-    pub(crate) fn go_on(&mut self, agent: usize, lease: Lease, left: Us) {
+    pub(crate) fn run_or_thaw_job(&mut self, agent: usize, lease: Lease, left: Us) {
         let now = self.now;
         let this = &mut self.agents[agent];
-        let local = this.local(now);
+        let local = this.to_local_time(now);
         let machine_paused = this.machine_paused && this.is_paused(now);
         let Some(held) = this.held.get_mut(&lease) else { return };
         if held.deadline <= local || machine_paused {
             held.phase = Phase::Frozen { left, since: local };
-            return self.later(agent, FROZEN_MAX, AgentEvent::Supervise(lease));
+            return self.schedule_agent_event(agent, FROZEN_MAX, AgentEvent::Supervise(lease));
         }
         held.turn += 1;
         let turn = held.turn;
         held.phase = Phase::Running { ends: now + left };
-        self.trace.tell(now, || format!("agent {agent} runs {lease:?}"));
-        self.later(agent, left, AgentEvent::JobEnd { lease, turn });
+        self.trace.log(now, || format!("agent {agent} runs {lease:?}"));
+        self.schedule_agent_event(agent, left, AgentEvent::JobEnd { lease, turn });
         self.supervise_later(agent, lease);
-        self.runs(agent, lease);
+        self.mark_running(agent, lease);
     }
 
     pub(crate) fn supervise_later(&mut self, agent: usize, lease: Lease) {
         let this = &self.agents[agent];
         let Some(held) = this.held.get(&lease) else { return };
-        let at = this.global(held.deadline);
+        let at = this.to_global_time(held.deadline);
         let late = self.dice.below(FENCE_MAX);
         let after = at.saturating_sub(self.now) + late;
-        self.later(agent, after, AgentEvent::Supervise(lease));
+        self.schedule_agent_event(agent, after, AgentEvent::Supervise(lease));
     }
 
     /// Models the supervisor's deadline check: freezes a job whose lease has expired, and releases
@@ -78,22 +78,22 @@ impl World {
     pub(crate) fn supervise(&mut self, agent: usize, lease: Lease) {
         let now = self.now;
         let this = &mut self.agents[agent];
-        let local = this.local(now);
+        let local = this.to_local_time(now);
         let Some(held) = this.held.get_mut(&lease) else { return };
         match held.phase {
             Phase::Running { ends } if held.deadline <= local => {
                 held.phase = Phase::Frozen { left: ends.saturating_sub(now), since: local };
                 held.turn += 1;
-                self.saw(Seen::Frozen);
-                self.trace.tell(now, || format!("agent {agent} freezes {lease:?}"));
-                self.rests(agent, lease);
-                self.later(agent, FROZEN_MAX, AgentEvent::Supervise(lease));
+                self.count_event(Seen::Frozen);
+                self.trace.log(now, || format!("agent {agent} freezes {lease:?}"));
+                self.mark_not_running(agent, lease);
+                self.schedule_agent_event(agent, FROZEN_MAX, AgentEvent::Supervise(lease));
             }
             Phase::Frozen { since, .. } if local >= since + FROZEN_MAX => {
-                self.give_back(agent, lease, FailureClass::AgentLost, true);
+                self.release_lease(agent, lease, FailureClass::AgentLost, true);
             }
             Phase::Frozen { .. } => {
-                self.later(agent, FROZEN_MAX / 4, AgentEvent::Supervise(lease));
+                self.schedule_agent_event(agent, FROZEN_MAX / 4, AgentEvent::Supervise(lease));
             }
             _ => (),
         }
@@ -106,7 +106,7 @@ impl World {
             return;
         }
         let (cancel, stop) = (held.cancel, held.stop);
-        self.rests(agent, lease);
+        self.mark_not_running(agent, lease);
         if self.agents[agent].is_paused(self.now) {
             // Deliver the event when the agent resumes. The job's processes have already exited.
             let life = self.agents[agent].life;
@@ -115,10 +115,10 @@ impl World {
             return;
         }
         if stop {
-            return self.give_back(agent, lease, FailureClass::Preempted, true);
+            return self.release_lease(agent, lease, FailureClass::Preempted, true);
         }
         if self.dice.chance(1, 40) {
-            return self.give_back(agent, lease, FailureClass::AgentLost, true);
+            return self.release_lease(agent, lease, FailureClass::AgentLost, true);
         }
         let (conclusion, class) = match self.dice.below(20) {
             _ if cancel => (Conclusion::Cancelled, Some(FailureClass::Cancelled)),
@@ -137,29 +137,29 @@ impl World {
             self.resolve(agent, lease);
         }
         let success = conclusion == Conclusion::Success;
-        self.over(agent, lease);
+        self.mark_job_over(agent, lease);
         let proposal = Proposal::CompleteAttempt { lease, outcome };
         let purpose = Purpose::Complete { lease, success };
-        self.ask(Peer::Agent(agent), purpose, proposal, Us::MAX);
+        self.start_call(Peer::Agent(agent), purpose, proposal, Us::MAX);
         self.start_jobs(agent);
     }
 
     /// Marks the job's processes as exited and releases the lease.
-    pub(crate) fn give_back(
+    pub(crate) fn release_lease(
         &mut self,
         agent: usize,
         lease: Lease,
         class: FailureClass,
         started: bool,
     ) {
-        self.rests(agent, lease);
-        self.over(agent, lease);
+        self.mark_not_running(agent, lease);
+        self.mark_job_over(agent, lease);
         let proposal = Proposal::ReleaseLease { lease, class, started };
-        let until = self.now + RELEASE_WAIT;
-        self.ask(Peer::Agent(agent), Purpose::Release(lease), proposal, until);
+        let until = self.now + RELEASE_TIMEOUT;
+        self.start_call(Peer::Agent(agent), Purpose::Release(lease), proposal, until);
     }
 
-    pub(crate) fn over(&mut self, agent: usize, lease: Lease) {
+    pub(crate) fn mark_job_over(&mut self, agent: usize, lease: Lease) {
         if let Some(held) = self.agents[agent].held.get_mut(&lease) {
             held.phase = Phase::Over;
             held.turn += 1;
@@ -167,7 +167,7 @@ impl World {
     }
 
     /// Handles a refused or revoked lease by killing the job without reporting a result.
-    pub(crate) fn refuse(&mut self, agent: usize, lease: Lease) {
+    pub(crate) fn handle_refused_lease(&mut self, agent: usize, lease: Lease) {
         // Half of the time, keep pending reports for this lease, to model a report that is already
         // in flight.
         let stubborn = self.dice.chance(1, 2);
@@ -178,7 +178,7 @@ impl World {
         });
         let phase = self.agents[agent].held.get(&lease).map(|held| &held.phase);
         if matches!(phase, Some(Phase::Running { .. } | Phase::Frozen { .. })) {
-            self.saw(Seen::JobsKilled);
+            self.count_event(Seen::JobsKilled);
         }
         self.kill(agent, lease);
         self.start_jobs(agent);
@@ -193,7 +193,7 @@ impl World {
             Phase::Running { .. } => {
                 held.phase = Phase::Dying;
                 held.turn += 1;
-                self.later(agent, takes, AgentEvent::Gone { lease });
+                self.schedule_agent_event(agent, takes, AgentEvent::Gone { lease });
             }
             Phase::Dying => (),
             Phase::Waiting | Phase::Frozen { .. } | Phase::Over => {
@@ -206,14 +206,14 @@ impl World {
         let takes = self.dice.below(3 * S);
         let Some(held) = self.agents[agent].held.get_mut(&lease) else { return };
         if !std::mem::replace(&mut held.cancel, true) {
-            self.end_soon(agent, lease, takes);
+            self.terminate_job(agent, lease, takes);
         }
         self.start_jobs(agent);
     }
 
     /// Models SIGTERM: the job ends after at most `within` of running time. For a frozen job, that
     /// time starts when it thaws.
-    pub(crate) fn end_soon(&mut self, agent: usize, lease: Lease, within: Us) {
+    pub(crate) fn terminate_job(&mut self, agent: usize, lease: Lease, within: Us) {
         let now = self.now;
         let Some(held) = self.agents[agent].held.get_mut(&lease) else { return };
         match &mut held.phase {
@@ -222,7 +222,7 @@ impl World {
                 let after = ends.saturating_sub(now);
                 held.turn += 1;
                 let turn = held.turn;
-                self.later(agent, after, AgentEvent::JobEnd { lease, turn });
+                self.schedule_agent_event(agent, after, AgentEvent::JobEnd { lease, turn });
             }
             Phase::Frozen { left, .. } => *left = (*left).min(within),
             Phase::Waiting | Phase::Dying | Phase::Over => (),
@@ -230,7 +230,7 @@ impl World {
     }
 
     /// Removes a finished lease from the agent, then starts waiting jobs or completes a shutdown.
-    pub(crate) fn let_go(&mut self, agent: usize, lease: Lease) {
+    pub(crate) fn forget_lease(&mut self, agent: usize, lease: Lease) {
         self.agents[agent].held.remove(&lease);
         self.start_jobs(agent);
         self.leave_if_empty(agent);
@@ -240,7 +240,7 @@ impl World {
         let action = Digest { hash: [3; 32], size: self.dice.below(3) };
         let proposal = Proposal::ClaimAction { scope: dag::project(), action, lease };
         let until = self.now + 5 * S;
-        self.ask(Peer::Agent(agent), Purpose::Claim, proposal, until);
+        self.start_call(Peer::Agent(agent), Purpose::Claim, proposal, until);
     }
 
     pub(crate) fn resolve(&mut self, agent: usize, lease: Lease) {
@@ -252,6 +252,6 @@ impl World {
         };
         let scope = dag::project();
         let proposal = Proposal::ResolveClaim { scope, action, lease, resolution };
-        self.ask(Peer::Agent(agent), Purpose::Resolve, proposal, self.now + S);
+        self.start_call(Peer::Agent(agent), Purpose::Resolve, proposal, self.now + S);
     }
 }

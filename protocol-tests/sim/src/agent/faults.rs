@@ -2,11 +2,11 @@
 
 use steading_core::{Lease, Proposal};
 
-use super::{HAND_BACK_WAIT, Held, NOTICE, Phase, RESERVE};
+use super::{HAND_BACK_TIMEOUT, Held, PREEMPTION_NOTICE, Phase, SHUTDOWN_RESERVE};
 use crate::calls::Purpose;
 use crate::net::Peer;
 use crate::queue::{MS, S, Us};
-use crate::shell::Say;
+use crate::shell::AgentMessage;
 use crate::tally::Seen;
 use crate::world::{AgentEvent, Event, Packet, World};
 
@@ -16,11 +16,11 @@ impl World {
         if !self.agents[agent].up {
             return;
         }
-        self.saw(Seen::AgentKilled);
-        self.agent_is_gone(agent, true);
+        self.count_event(Seen::AgentKilled);
+        self.mark_agent_down(agent, true);
         let leases: Vec<Lease> = self.agents[agent].held.keys().copied().collect();
         leases.into_iter().for_each(|lease| self.kill(agent, lease));
-        self.later(agent, down, AgentEvent::Start);
+        self.schedule_agent_event(agent, down, AgentEvent::Start);
     }
 
     /// Models the loss of the agent's machine, including all of its jobs.
@@ -28,21 +28,21 @@ impl World {
         if !self.agents[agent].up {
             return;
         }
-        self.saw(Seen::MachineLost);
+        self.count_event(Seen::MachineLost);
         let told = self.dice.chance(1, 3);
-        self.machine_goes(agent, told, down);
+        self.shut_down_machine(agent, told, down);
     }
 
-    fn machine_goes(&mut self, agent: usize, told: bool, down: Us) {
-        self.agent_is_gone(agent, told);
+    fn shut_down_machine(&mut self, agent: usize, told: bool, down: Us) {
+        self.mark_agent_down(agent, told);
         for lease in std::mem::take(&mut self.agents[agent].held).into_keys() {
-            self.rests(agent, lease);
+            self.mark_not_running(agent, lease);
         }
-        self.later(agent, down, AgentEvent::Start);
+        self.schedule_agent_event(agent, down, AgentEvent::Start);
     }
 
-    pub(crate) fn agent_is_gone(&mut self, agent: usize, told: bool) {
-        self.trace.tell(self.now, || format!("agent {agent} is gone"));
+    pub(crate) fn mark_agent_down(&mut self, agent: usize, told: bool) {
+        self.trace.log(self.now, || format!("agent {agent} is gone"));
         let this = &mut self.agents[agent];
         this.life += 1;
         this.up = false;
@@ -64,9 +64,9 @@ impl World {
         }
         this.paused_until = now + lasts;
         this.machine_paused = machine;
-        self.audit.tally.saw(if machine { Seen::MachinePaused } else { Seen::AgentPaused });
+        self.audit.tally.record(if machine { Seen::MachinePaused } else { Seen::AgentPaused });
         let this = &mut self.agents[agent];
-        let local = this.local(now);
+        let local = this.to_local_time(now);
         let mut stopped = Vec::new();
         if machine {
             for (lease, held) in &mut this.held {
@@ -77,8 +77,8 @@ impl World {
                 }
             }
         }
-        stopped.into_iter().for_each(|lease| self.rests(agent, lease));
-        self.later(agent, lasts, AgentEvent::Wake);
+        stopped.into_iter().for_each(|lease| self.mark_not_running(agent, lease));
+        self.schedule_agent_event(agent, lasts, AgentEvent::Wake);
     }
 
     pub(crate) fn wake_agent(&mut self, agent: usize) {
@@ -92,17 +92,17 @@ impl World {
                     _ => None,
                 })
                 .collect();
-            frozen.into_iter().for_each(|(lease, left)| self.go_on(agent, lease, left));
+            frozen.into_iter().for_each(|(lease, left)| self.run_or_thaw_job(agent, lease, left));
         }
         for event in inbox {
             match event {
                 // These messages arrived during the pause, so a later network partition must not
                 // block them.
-                Event::Flow { conn, flow, .. } => self.arrived(conn, flow),
+                Event::SessionMessage { conn, flow, .. } => self.arrived(conn, flow),
                 Event::Arrive { to, packet: Packet::Told { call, told, hint }, .. } => {
-                    self.told(to, call, told, hint);
+                    self.handle_response(to, call, told, hint);
                 }
-                event => self.happen(event),
+                event => self.handle_event(event),
             }
         }
     }
@@ -115,11 +115,11 @@ impl World {
             return;
         }
         this.draining = true;
-        this.back_after = down;
-        self.audit.tally.saw(Seen::Preempted);
-        self.say(agent, Say::Drain);
-        self.later(agent, NOTICE - RESERVE, AgentEvent::Stop);
-        self.later(agent, NOTICE, AgentEvent::Taken);
+        this.restart_delay = down;
+        self.audit.tally.record(Seen::Preempted);
+        self.send_to_coordinator(agent, AgentMessage::Drain);
+        self.schedule_agent_event(agent, PREEMPTION_NOTICE - SHUTDOWN_RESERVE, AgentEvent::Stop);
+        self.schedule_agent_event(agent, PREEMPTION_NOTICE, AgentEvent::Taken);
         self.hand_back(agent);
         self.leave_if_empty(agent);
     }
@@ -132,22 +132,22 @@ impl World {
         let waits =
             |(lease, held): (&Lease, &Held)| (held.phase == Phase::Waiting).then_some(*lease);
         let leases: Vec<Lease> = this.held.iter().filter_map(waits).collect();
-        leases.iter().for_each(|lease| self.over(agent, *lease));
+        leases.iter().for_each(|lease| self.mark_job_over(agent, *lease));
         let proposal = Proposal::HandBack {
             agent: id,
             incarnation,
             leases: leases.clone(),
-            window_ms: Some(NOTICE / MS),
+            window_ms: Some(PREEMPTION_NOTICE / MS),
             preempted: true,
         };
-        let until = self.now + HAND_BACK_WAIT;
-        self.ask(Peer::Agent(agent), Purpose::HandBack(leases), proposal, until);
+        let until = self.now + HAND_BACK_TIMEOUT;
+        self.start_call(Peer::Agent(agent), Purpose::HandBack(leases), proposal, until);
     }
 
     /// Forgets the leases after a `HandBack` call completes or times out. After a timeout, the
     /// leases expire on the coordinator.
     pub(crate) fn handed_back(&mut self, agent: usize, leases: Vec<Lease>) {
-        leases.into_iter().for_each(|lease| self.let_go(agent, lease));
+        leases.into_iter().for_each(|lease| self.forget_lease(agent, lease));
         self.leave_if_empty(agent);
     }
 
@@ -159,7 +159,7 @@ impl World {
             let takes = self.dice.below(3 * S);
             if let Some(held) = self.agents[agent].held.get_mut(&lease) {
                 held.stop = true;
-                self.end_soon(agent, lease, takes);
+                self.terminate_job(agent, lease, takes);
             }
         }
     }
@@ -175,7 +175,7 @@ impl World {
 
     /// Shuts down the agent and its machine, and schedules their restart.
     pub(crate) fn leave(&mut self, agent: usize) {
-        let down = self.agents[agent].back_after;
-        self.machine_goes(agent, true, down);
+        let down = self.agents[agent].restart_delay;
+        self.shut_down_machine(agent, true, down);
     }
 }

@@ -5,7 +5,7 @@ use steading_coordinator::replica::{ReplicaError, StartError};
 
 use crate::net::Peer;
 use crate::queue::{MS, S, Us};
-use crate::shell::Shell;
+use crate::shell::CoordinatorModel;
 use crate::world::{Event, World};
 
 impl World {
@@ -16,11 +16,11 @@ impl World {
     /// are also acceptable. Any other error is a violation.
     pub(super) fn stopped(&mut self, replica: usize, error: &ReplicaError) {
         if matches!(error, ReplicaError::Level { .. }) {
-            return self.is_too_old(replica);
+            return self.upgrade_outdated_replica(replica);
         }
         let host = &self.hosts[replica];
-        if host.lacks.is_some() && matches!(error, ReplicaError::Forgot { .. }) {
-            self.trace.tell(self.now, || format!("replica {replica} stops for good: {error}"));
+        if host.may_lack_through.is_some() && matches!(error, ReplicaError::Forgot { .. }) {
+            self.trace.log(self.now, || format!("replica {replica} stops for good: {error}"));
             let down = self.hosts[replica].down_us;
             return self.crash(replica, down);
         }
@@ -29,7 +29,7 @@ impl World {
             let what = format!("replica {} stopped: {error:?}", host.id);
             return self.ensure(Err(what));
         }
-        self.trace.tell(self.now, || format!("replica {replica} stops: {error:?}"));
+        self.trace.log(self.now, || format!("replica {replica} stops: {error:?}"));
         let down = self.hosts[replica].down_us;
         self.crash(replica, down);
     }
@@ -43,15 +43,15 @@ impl World {
         host.life += 1;
         host.inbox.clear();
         host.ticks_missed = 0;
-        host.kept_at = 0;
+        host.checkpoint_done_tick = 0;
         host.busy_until = 0;
         host.calls.clear();
-        host.shell = Shell::default();
+        host.shell = CoordinatorModel::default();
         if !host.fs.is_off() {
             host.fs.kill();
         }
         let life = host.life;
-        self.trace.tell(self.now, || format!("replica {replica} is down for {} ms", down / MS));
+        self.trace.log(self.now, || format!("replica {replica} is down for {} ms", down / MS));
         self.queue.push(self.now + down, Event::Restart { replica, life });
         self.break_conns(Peer::Replica(replica));
     }
@@ -64,7 +64,7 @@ impl World {
             return;
         }
         if host.is_empty {
-            return self.ask_admission(replica);
+            return self.request_admission(replica);
         }
         if host.fs.is_off() {
             host.fs.power_cycle(&mut self.dice);
@@ -78,22 +78,24 @@ impl World {
         let flipped = if excused { None } else { host.flipped.take() };
         match opened {
             Ok(mut member) => {
-                let is_new_enough = member.know(host.knows);
+                let is_new_enough = member.set_supported_level(host.supported_level);
                 host.member = Some(member);
                 if !is_new_enough {
                     host.flipped = flipped;
-                    return self.is_too_old(replica);
+                    return self.upgrade_outdated_replica(replica);
                 }
                 host.failures = host.fs.failures();
                 let life = host.life;
                 let first = 1 + self.dice.below(self.plan.tick_us);
-                self.trace.tell(self.now, || format!("replica {replica} is up"));
+                self.trace.log(self.now, || format!("replica {replica} is up"));
                 self.queue.push(self.now + first, Event::Tick { replica, life });
                 let audited = self.compare(replica);
                 self.ensure(audited);
                 self.announce(replica);
             }
-            Err(StartError::Condemned { .. }) if host.lacks.is_some() => self.give_up(replica),
+            Err(StartError::Condemned { .. }) if host.may_lack_through.is_some() => {
+                self.replace_rolled_back_disk(replica)
+            }
             Err(_) if excused || flipped.is_some() => {
                 let life = host.life;
                 self.queue.push(self.now + S, Event::Restart { replica, life });
@@ -104,13 +106,13 @@ impl World {
             }
         }
         if let Some(last) = flipped {
-            self.flip_met(replica, last);
+            self.check_restart_after_bit_flip(replica, last);
         }
     }
 
     fn compare(&mut self, replica: usize) -> Result<(), String> {
         let Some(member) = &self.hosts[replica].member else { return Ok(()) };
-        self.audit.compare(member.applied(), member.state().chain())?;
-        self.audit.same(member.applied(), member.state())
+        self.audit.check_chain(member.applied(), member.state().chain())?;
+        self.audit.check_state(member.applied(), member.state())
     }
 }

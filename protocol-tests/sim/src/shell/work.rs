@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use steading_coordinator::Look;
+use steading_coordinator::DeadlineCheck;
 use steading_coordinator::replica::ProposeError;
 use steading_coordinator::replica::sim_fs::Dice;
 use steading_coordinator::replica::testkit::Answer;
@@ -11,11 +11,11 @@ use steading_core::{Proposal, Rejection, placement};
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_model::{AgentId, Incarnation, RunId};
 
-use super::{FINISHED_KEPT, PLANS_MAX, Pending, Session, Shell, View};
+use super::{CoordinatorModel, FINISHED_KEPT, PLANS_MAX, Pending, Session, View};
 use crate::dag;
 use crate::queue::MS;
 
-impl Shell {
+impl CoordinatorModel {
     pub(crate) fn planned(&mut self, run: RunId, mut later: Vec<Proposal>, answer: Answer) {
         self.planning.remove(&run);
         match answer {
@@ -45,8 +45,8 @@ impl Shell {
     /// itself the leader, if any.
     pub(crate) fn work(&mut self, view: View<'_>, leads: Option<u64>, dice: &mut Dice) {
         if !self.expiring
-            && let Look::Overdue { term, leases } =
-                self.book.look(view.time(), ASSIGNMENTS_PER_PROPOSAL_MAX)
+            && let DeadlineCheck::Overdue { term, leases } =
+                self.lease_tracker.check(view.time(), ASSIGNMENTS_PER_PROPOSAL_MAX)
         {
             // Expire leases only in the term that found them overdue, because another leader may
             // have renewed them since.
@@ -55,7 +55,7 @@ impl Shell {
                 let overdue = leases.clone();
                 self.propose(Proposal::ExpireLeases { leases }, Pending::Expire(overdue));
             } else {
-                self.book.not_expired(view.time(), &leases);
+                self.lease_tracker.not_expired(view.time(), &leases);
             }
         }
         self.plan(view, dice);
@@ -81,7 +81,7 @@ impl Shell {
             return;
         }
         let takes_work = |(_, session): &(&AgentId, &Session)| {
-            session.welcomed && !session.draining && session.rests_until <= view.now
+            session.welcomed && !session.draining && session.backoff_until <= view.now
         };
         let agents: BTreeSet<(AgentId, Incarnation)> = self
             .sessions

@@ -1,7 +1,7 @@
 //! Simulated session connections between agents and replicas. Like TCP, a connection delivers
 //! messages in order until it breaks.
 
-use super::{Conn, Event, Flow, World};
+use super::{Conn, Event, SessionMessage, World};
 use crate::host::Input;
 use crate::net::Peer;
 use crate::queue::Us;
@@ -25,15 +25,21 @@ impl World {
     }
 
     /// Sends a message on connection `number`. `down` is true for messages to the agent.
-    pub(crate) fn flow(&mut self, number: u64, down: bool, flow: Flow, delay: Us) {
-        let takes = delay + self.net.weather.delay(&mut self.dice);
+    pub(crate) fn send_on_connection(
+        &mut self,
+        number: u64,
+        down: bool,
+        flow: SessionMessage,
+        delay: Us,
+    ) {
+        let takes = delay + self.net.conditions.delay(&mut self.dice);
         let Some(conn) = self.conns.get_mut(&number) else { return };
         let arrives = &mut conn.arrives[usize::from(down)];
         *arrives = (self.now + takes).max(*arrives + 1);
-        self.queue.push(*arrives, Event::Flow { conn: number, down, flow });
+        self.queue.push(*arrives, Event::SessionMessage { conn: number, down, flow });
     }
 
-    pub(crate) fn flowed(&mut self, number: u64, down: bool, flow: Flow) {
+    pub(crate) fn receive_on_connection(&mut self, number: u64, down: bool, flow: SessionMessage) {
         let Some(conn) = self.conns.get_mut(&number) else { return };
         let (agent, replica) = (conn.agent, conn.replica);
         let (from, to) = (Peer::Agent(agent), Peer::Replica(replica));
@@ -44,24 +50,24 @@ impl World {
             conn.held[usize::from(down)].push_back(flow);
             return;
         }
-        self.trace.tell(self.now, || format!("{from:?} to {to:?} on {number}: {flow:?}"));
+        self.trace.log(self.now, || format!("{from:?} to {to:?} on {number}: {flow:?}"));
         self.arrived(number, flow);
     }
 
     /// Delivers a message to its receiver, regardless of any current partition.
-    pub(crate) fn arrived(&mut self, number: u64, flow: Flow) {
+    pub(crate) fn arrived(&mut self, number: u64, flow: SessionMessage) {
         let Some(conn) = self.conns.get(&number) else { return };
         let replica = conn.replica;
         match flow {
-            Flow::Say(say) => {
+            SessionMessage::Say(say) => {
                 if self.hosts[replica].life == conn.replica_life {
                     self.input(replica, Input::Say { conn: number, say });
                 } else {
                     self.drop_conn(number, End::Broken, None);
                 }
             }
-            Flow::Hear(hear) => self.hear(conn.agent, number, hear),
-            Flow::End(end, hint) => self.drop_conn(number, end, hint),
+            SessionMessage::Hear(hear) => self.handle_coordinator_message(conn.agent, number, hear),
+            SessionMessage::End(end, hint) => self.drop_conn(number, end, hint),
         }
     }
 
@@ -80,7 +86,7 @@ impl World {
             }
         }
         for (number, down, flow) in released {
-            self.flowed(number, down, flow);
+            self.receive_on_connection(number, down, flow);
         }
     }
 
@@ -90,8 +96,8 @@ impl World {
         if let Some(conn) = self.conns.get(&number)
             && self.agents[conn.agent].is_paused(self.now)
         {
-            let flow = Flow::End(end, hint);
-            let event = Event::Flow { conn: number, down: true, flow };
+            let flow = SessionMessage::End(end, hint);
+            let event = Event::SessionMessage { conn: number, down: true, flow };
             self.agents[conn.agent].inbox.push(event);
             return;
         }
@@ -102,7 +108,7 @@ impl World {
     }
 
     /// Whether the replica would answer a keepalive ping on this connection.
-    pub(crate) fn answers(&self, number: u64) -> bool {
+    pub(crate) fn answers_pings(&self, number: u64) -> bool {
         let Some(conn) = self.conns.get(&number) else { return false };
         let (agent, replica) = (Peer::Agent(conn.agent), Peer::Replica(conn.replica));
         let host = &self.hosts[conn.replica];
@@ -136,7 +142,12 @@ impl World {
                 // Usually the replica's machine resets the connection immediately. Otherwise the
                 // agent must detect the failure through missed pings.
                 _ if self.dice.chance(3, 4) => {
-                    self.flow(number, true, Flow::End(End::Broken, None), 0);
+                    self.send_on_connection(
+                        number,
+                        true,
+                        SessionMessage::End(End::Broken, None),
+                        0,
+                    );
                 }
                 _ => (),
             }

@@ -15,7 +15,7 @@ use steading_proto::{reapi, reapi_digest};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::super::tests::bucket::{Bucket, Dice, Weather};
+use super::super::tests::bucket::{FakeBucket, NetworkFaults, SeededRng};
 use super::*;
 use crate::entry::{ActionEntry, encode};
 use crate::hash::digest_of;
@@ -27,18 +27,18 @@ const RESULTS_FOR: Duration = Duration::from_secs(2 * 24 * 3_600);
 const DAYS: usize = 9;
 const TREES: u64 = 6;
 
-const OF_CLIENTS: Weather =
-    Weather { ms: 300, fails: 150, stalls: 100, stall: Duration::from_secs(40) };
-const OF_COLLECTORS: Weather =
-    Weather { ms: 100, fails: 1_500, stalls: 600, stall: Duration::from_secs(100) };
-const OF_OLD_LEADERS: Weather =
-    Weather { stalls: 60, stall: Duration::from_secs(50 * 3_600), ..OF_COLLECTORS };
+const CLIENT_FAULTS: NetworkFaults =
+    NetworkFaults { ms: 300, fails: 150, stalls: 100, stall: Duration::from_secs(40) };
+const COLLECTOR_FAULTS: NetworkFaults =
+    NetworkFaults { ms: 100, fails: 1_500, stalls: 600, stall: Duration::from_secs(100) };
+const OLD_LEADER_FAULTS: NetworkFaults =
+    NetworkFaults { stalls: 60, stall: Duration::from_secs(50 * 3_600), ..COLLECTOR_FAULTS };
 
 #[test]
-fn nothing_that_a_root_reaches_is_ever_deleted_and_all_else_in_the_end() {
-    let (seeds, mut all) = (Dice::seeds(150), Counts::default());
+fn reachable_blobs_survive_and_garbage_is_eventually_deleted() {
+    let (seeds, mut all) = (SeededRng::seeds(150), Counts::default());
     for seed in seeds.clone() {
-        let counts = play(seed, false).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        let counts = simulate(seed, false).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
         all = Counts {
             named: all.named + counts.named,
             deleted: all.deleted + counts.deleted,
@@ -51,21 +51,21 @@ fn nothing_that_a_root_reaches_is_ever_deleted_and_all_else_in_the_end() {
 }
 
 #[test]
-fn a_root_that_is_left_out_on_purpose_is_found() {
-    let found = (0..50).find_map(|seed| Some((seed, play(seed, true).err()?)));
+fn simulation_detects_an_omitted_root() {
+    let found = (0..50).find_map(|seed| Some((seed, simulate(seed, true).err()?)));
     let (seed, wrong) = found.expect("no seed found it");
     println!("seed {seed}: {wrong}");
     assert!(wrong.contains("is gone"), "{wrong}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_push_that_pauses_over_two_collections_goes_on_or_is_told_what_to_send_again() {
+async fn paused_push_keeps_its_blobs_or_finds_them_missing() {
     for (pause, passes, is_kept) in [(HOUR * 11, 2, true), (DAY, 2, true), (DAY, 3, false)] {
-        let bucket = Bucket::new(0);
-        let (origin, blobs) = (bucket.origin(Weather::default()), tree(0));
+        let bucket = FakeBucket::new(0);
+        let (origin, blobs) = (bucket.durable_store(NetworkFaults::default()), tree(0));
         origin.put(Blake3, blobs.clone()).await.unwrap();
         sleep(DAY).await;
-        assert_eq!(collect(&origin).await.unreached.blobs, blobs.len() as u64, "condemned");
+        assert_eq!(collect(&origin).await.unreachable.blobs, blobs.len() as u64, "condemned");
         sleep(HOUR * 20).await;
         // The push starts and finds that every blob already exists.
         assert_eq!(origin.missing(Blake3, &digests(0)).await.unwrap(), []);
@@ -81,9 +81,9 @@ async fn a_push_that_pauses_over_two_collections_goes_on_or_is_told_what_to_send
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_pass_that_is_told_to_deletes_and_a_result_stays_while_it_is_used() {
-    let bucket = Bucket::new(0);
-    let origin = bucket.origin(Weather::default());
+async fn dry_run_predicts_collection_and_used_results_are_kept() {
+    let bucket = FakeBucket::new(0);
+    let origin = bucket.durable_store(NetworkFaults::default());
     for number in [0, 3] {
         origin.put(Blake3, tree(number)).await.unwrap();
         put_result(&origin, number).await.unwrap();
@@ -91,13 +91,13 @@ async fn only_a_pass_that_is_told_to_deletes_and_a_result_stays_while_it_is_used
     let mut told = Vec::new();
     for _ in 0..5 {
         sleep(DAY).await;
-        assert!(origin.entry("s", Blake3, &root(0)).await.unwrap().is_some());
+        assert!(origin.get_entry("s", Blake3, &root(0)).await.unwrap().is_some());
         let before = bucket.paths().await;
-        let pass = origin.begin_pass(Purpose::Tell, RESULTS_FOR).await.unwrap();
+        let pass = origin.begin_gc_pass(GcMode::DryRun, RESULTS_FOR).await.unwrap();
         let would = pass.run(&BTreeMap::new()).await.unwrap().remove(&Space::UNDIVIDED).unwrap();
         assert_eq!(bucket.paths().await, before);
         assert_eq!(collect(&origin).await, would, "it does what it told");
-        told.push((would.results_old, would.unreached.blobs, would.due.blobs));
+        told.push((would.results_expired, would.unreachable.blobs, would.due.blobs));
     }
     assert_eq!(told, [(0, 0, 0), (1, 10, 0), (0, 0, 10), (0, 0, 0), (0, 0, 0)]);
     assert_eq!(check(&bucket, 0).await, Ok(()));
@@ -112,36 +112,38 @@ struct Counts {
 
 #[derive(Clone)]
 struct World {
-    bucket: Bucket,
+    bucket: FakeBucket,
     /// The numbers of the trees that are GC roots.
     roots: Arc<Mutex<BTreeSet<u64>>>,
     counts: Arc<Mutex<Counts>>,
     /// Deliberately omits tree 0 from the roots passed to the garbage collector.
-    forgets: bool,
+    omits_root: bool,
 }
 
-fn play(seed: u64, forgets: bool) -> Result<Counts, String> {
+fn simulate(seed: u64, omits_root: bool) -> Result<Counts, String> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
         let (roots, counts) = (Arc::default(), Arc::default());
-        Box::pin(World { bucket: Bucket::new(seed), roots, counts, forgets }.play()).await
+        Box::pin(World { bucket: FakeBucket::new(seed), roots, counts, omits_root }.simulate())
+            .await
     })
 }
 
 impl World {
-    async fn play(self) -> Result<Counts, String> {
-        let (bucket, dice) = (&self.bucket, &self.bucket.dice);
-        let mut origins = [(); 3].map(|()| bucket.origin(OF_CLIENTS));
+    async fn simulate(self) -> Result<Counts, String> {
+        let (bucket, dice) = (&self.bucket, &self.bucket.rng);
+        let mut origins = [(); 3].map(|()| bucket.durable_store(CLIENT_FAULTS));
         let mut actors = JoinSet::new();
         for day in 0..DAYS {
             if dice.one_in(3) {
-                origins[dice.below(3) as usize] = bucket.origin(OF_CLIENTS);
+                origins[dice.below(3) as usize] = bucket.durable_store(CLIENT_FAULTS);
             }
-            self.roots.lock().retain(|number| self.forgets && *number == 0 || dice.one_in(3));
-            actors.spawn(self.clone().collector(OF_COLLECTORS));
+            self.roots.lock().retain(|number| self.omits_root && *number == 0 || dice.one_in(3));
+            actors.spawn(self.clone().collector(COLLECTOR_FAULTS));
             if dice.one_in(2) {
                 actors.spawn(
-                    self.clone().collector([OF_COLLECTORS, OF_OLD_LEADERS][dice.below(2) as usize]),
+                    self.clone()
+                        .collector([COLLECTOR_FAULTS, OLD_LEADER_FAULTS][dice.below(2) as usize]),
                 );
             }
             for _ in 0..if day == 0 { 6 } else { dice.below(4) } {
@@ -149,7 +151,7 @@ impl World {
             }
             sleep(HOUR).await;
             self.check().await?;
-            let pardons = origins[0].list_objects(&[FOLDER, PARDONS]).await.unwrap_or_default();
+            let pardons = origins[0].list_objects(&[GC_DIR, RESCUES_DIR]).await.unwrap_or_default();
             self.counts.lock().pardons += pardons.len() as u64;
             sleep(DAY - HOUR).await;
             while let Some(ended) = actors.try_join_next() {
@@ -160,7 +162,7 @@ impl World {
         self.check().await?;
         for _ in 0..6 {
             sleep(DAY).await;
-            collect(&bucket.origin(Weather::default())).await;
+            collect(&bucket.durable_store(NetworkFaults::default())).await;
         }
         match &bucket.paths().await[..] {
             [] => Ok(*self.counts.lock()),
@@ -168,13 +170,13 @@ impl World {
         }
     }
 
-    async fn collector(self, weather: Weather) -> Result<(), String> {
-        let (origin, dice) = (self.bucket.origin(weather), &self.bucket.dice);
+    async fn collector(self, weather: NetworkFaults) -> Result<(), String> {
+        let (origin, dice) = (self.bucket.durable_store(weather), &self.bucket.rng);
         sleep(Duration::from_millis(dice.below(2_000))).await;
         let pass = async {
-            let pass = origin.begin_pass(Purpose::Collect, RESULTS_FOR).await?;
+            let pass = origin.begin_gc_pass(GcMode::Collect, RESULTS_FOR).await?;
             let mut roots = self.roots.lock().clone();
-            roots.retain(|number| !self.forgets || *number != 0);
+            roots.retain(|number| !self.omits_root || *number != 0);
             let roots = roots.into_iter().map(|number| Root::Tree(root(number))).collect();
             pass.run(&BTreeMap::from([(Space::UNDIVIDED, roots)])).await
         };
@@ -188,13 +190,13 @@ impl World {
 
     /// Simulates a client that checks, uploads and references a tree, each through a random
     /// coordinator. The client gives up if a request fails.
-    async fn client(self, origins: [Origin; 3]) -> Result<(), String> {
-        let dice = &self.bucket.dice;
+    async fn client(self, origins: [DurableStore; 3]) -> Result<(), String> {
+        let dice = &self.bucket.rng;
         let any = || &origins[dice.below(3) as usize];
         let number = dice.below(TREES);
         sleep(Duration::from_millis(dice.below(5_000))).await;
         if dice.one_in(4) {
-            return any().entry("s", Blake3, &root(number)).await.map_or(Ok(()), |_| Ok(()));
+            return any().get_entry("s", Blake3, &root(number)).await.map_or(Ok(()), |_| Ok(()));
         }
         let (began, all) = (Instant::now(), digests(number));
         let Ok(missing) = any().missing(Blake3, &all).await else { return Ok(()) };
@@ -226,9 +228,10 @@ impl World {
     }
 
     async fn check(&self) -> Result<(), String> {
-        let origin = self.bucket.origin(Weather::default());
+        let origin = self.bucket.durable_store(NetworkFaults::default());
         for number in 0..TREES {
-            let result = origin.read(&origin.entry_path("s", Blake3, &root(number))).await.unwrap();
+            let result =
+                origin.read_small(&origin.entry_path("s", Blake3, &root(number))).await.unwrap();
             if result.is_some() || self.roots.lock().contains(&number) {
                 check(&self.bucket, number).await?;
             }
@@ -237,8 +240,8 @@ impl World {
     }
 }
 
-async fn check(bucket: &Bucket, number: u64) -> Result<(), String> {
-    let origin = bucket.origin(Weather::default());
+async fn check(bucket: &FakeBucket, number: u64) -> Result<(), String> {
+    let origin = bucket.durable_store(NetworkFaults::default());
     for (digest, bytes) in tree(number) {
         if origin.read_blob(Blake3, &digest).await.unwrap() != Some(bytes) {
             return Err(format!("{digest} of tree {number} is gone"));
@@ -247,8 +250,8 @@ async fn check(bucket: &Bucket, number: u64) -> Result<(), String> {
     Ok(())
 }
 
-async fn collect(origin: &Origin) -> Tally {
-    let pass = origin.begin_pass(Purpose::Collect, RESULTS_FOR).await.unwrap();
+async fn collect(origin: &DurableStore) -> GcStats {
+    let pass = origin.begin_gc_pass(GcMode::Collect, RESULTS_FOR).await.unwrap();
     Box::pin(pass.run(&BTreeMap::new()))
         .await
         .unwrap()
@@ -256,7 +259,7 @@ async fn collect(origin: &Origin) -> Tally {
         .unwrap_or_default()
 }
 
-async fn put_result(origin: &Origin, number: u64) -> Result<(), OriginError> {
+async fn put_result(origin: &DurableStore, number: u64) -> Result<(), DurableStoreError> {
     let root_directory_digest = Some(reapi_digest(&root(number)));
     let output_directories =
         vec![reapi::OutputDirectory { root_directory_digest, ..<_>::default() }];

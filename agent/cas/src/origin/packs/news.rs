@@ -20,13 +20,13 @@ use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 use tokio::time::Instant;
 
-use super::super::{Origin, OriginError, TRANSFERS_MAX, object_error};
-use super::{FOLDER, Pack, Place};
+use super::super::{DurableStore, DurableStoreError, TRANSFERS_MAX, object_error};
+use super::{PACKS_DIR, Pack, PackLocation};
 
-const NEWS: &str = "news";
+const LOG_DIR: &str = "news";
 
 /// Number of records from one snapshot record to the next.
-const WHOLE_EVERY: u64 = if cfg!(test) { 5 } else { 1_000 };
+const SNAPSHOT_INTERVAL: u64 = if cfg!(test) { 5 } else { 1_000 };
 
 /// How long a coordinator assumes that a record or pack that it has read or written still exists.
 /// This is far below the garbage collector's grace period of one day.
@@ -37,33 +37,33 @@ const TRIES_MAX: usize = 100;
 
 /// The live packs of one cache namespace and digest function.
 #[derive(Debug, Default)]
-pub(super) struct Shelf {
-    places: RwLock<Places>,
+pub(super) struct PackCatalog {
+    places: RwLock<BlobLocations>,
     /// Locked while reading or appending to the pack log.
     log: tokio::sync::Mutex<Log>,
     /// Number of log refreshes that have started.
-    looks: AtomicU64,
+    refreshes: AtomicU64,
     /// Packs that have been written but not yet recorded in the log.
-    unsaid: Mutex<Vec<(Pack, Instant)>>,
+    unlogged: Mutex<Vec<(Pack, Instant)>>,
 }
 
 /// The locations of packed blobs, keyed by a 64-bit hash of the digest. An entry takes about 30
 /// bytes.
 #[derive(Debug, Default)]
-struct Places {
-    first: HashMap<u64, Place>,
+struct BlobLocations {
+    first: HashMap<u64, PackLocation>,
     /// Additional locations of blobs that are in more than one pack.
-    further: Vec<(u64, Place)>,
+    duplicates: Vec<(u64, PackLocation)>,
 }
 
-impl Places {
-    fn change(&mut self, mut new: Vec<(u64, Place)>, gone: &BTreeSet<Pack>) {
+impl BlobLocations {
+    fn change(&mut self, mut new: Vec<(u64, PackLocation)>, gone: &BTreeSet<Pack>) {
         if !gone.is_empty() {
             self.first.retain(|_, (pack, _)| !gone.contains(pack));
-            new.extend(self.further.drain(..).filter(|(_, (pack, _))| !gone.contains(pack)));
+            new.extend(self.duplicates.drain(..).filter(|(_, (pack, _))| !gone.contains(pack)));
         }
         for (blob, place) in new {
-            self.further.extend(self.first.insert(blob, place).map(|before| (blob, before)));
+            self.duplicates.extend(self.first.insert(blob, place).map(|before| (blob, before)));
         }
     }
 }
@@ -74,7 +74,7 @@ struct Log {
     next: u64,
     packs: BTreeSet<Pack>,
     /// The sequence number and start time of the last completed refresh.
-    looked: Option<(u64, Instant)>,
+    last_refresh: Option<(u64, Instant)>,
 }
 
 #[derive(Debug, Default)]
@@ -83,125 +83,130 @@ struct Record {
     gone: Vec<Pack>,
 }
 
-impl Origin {
+impl DurableStore {
     /// Looks up a blob's location in the packs loaded so far.
-    pub(in super::super) fn place_of(
+    pub(in super::super) fn pack_location(
         &self,
         function: DigestFunction,
         digest: &Digest,
-    ) -> Option<Place> {
-        let shelf = self.may_be_packed(digest).then(|| self.shelf(function))?;
-        shelf.places.read().first.get(&self.short(digest)).copied()
+    ) -> Option<PackLocation> {
+        let catalog = self.may_be_packed(digest).then(|| self.catalog(function))?;
+        catalog.places.read().first.get(&self.short_hash(digest)).copied()
     }
 
     /// Reads new log records, so that every pack acknowledged before this call is loaded.
     /// Concurrent callers share one request.
-    pub(in super::super) async fn hear_news(
+    pub(in super::super) async fn refresh_pack_log(
         &self,
         function: DigestFunction,
-    ) -> Result<(), OriginError> {
-        let shelf = self.shelf(function);
-        let begun = shelf.looks.load(Ordering::SeqCst);
-        let mut log = shelf.log.lock().await;
-        if log.looked.is_some_and(|(look, _)| look >= begun) {
+    ) -> Result<(), DurableStoreError> {
+        let catalog = self.catalog(function);
+        let begun = catalog.refreshes.load(Ordering::SeqCst);
+        let mut log = catalog.log.lock().await;
+        if log.last_refresh.is_some_and(|(look, _)| look >= begun) {
             return Ok(());
         }
-        self.follow(function, &shelf, &mut log).await
+        self.catch_up(function, &catalog, &mut log).await
     }
 
     /// Returns the current set of live packs.
-    pub(in super::super) async fn packs_now(
+    pub(in super::super) async fn live_packs(
         &self,
         function: DigestFunction,
-    ) -> Result<BTreeSet<Pack>, OriginError> {
+    ) -> Result<BTreeSet<Pack>, DurableStoreError> {
         if self.0.dir.is_none() {
-            self.hear_news(function).await?;
+            self.refresh_pack_log(function).await?;
         }
-        Ok(self.shelf(function).log.lock().await.packs.clone())
+        Ok(self.catalog(function).log.lock().await.packs.clone())
     }
 
     /// Whether `name`, relative to the packs directory, is a log record that a later snapshot has
     /// superseded.
-    pub(in super::super) async fn is_old_news(&self, function: DigestFunction, name: &str) -> bool {
-        let newest = self.shelf(function).log.lock().await.next.saturating_sub(1);
-        let number = name.strip_prefix(NEWS).and_then(|it| it.strip_prefix('/')?.parse().ok());
-        number.is_some_and(|number: u64| number < last_whole(newest))
+    pub(in super::super) async fn is_superseded_record(
+        &self,
+        function: DigestFunction,
+        name: &str,
+    ) -> bool {
+        let newest = self.catalog(function).log.lock().await.next.saturating_sub(1);
+        let number = name.strip_prefix(LOG_DIR).and_then(|it| it.strip_prefix('/')?.parse().ok());
+        number.is_some_and(|number: u64| number < last_snapshot(newest))
     }
 
     /// Appends a record that adds the packs in `new` and removes the packs in `gone`. The record
     /// also includes the packs of concurrent callers.
-    pub(super) async fn announce(
+    pub(super) async fn append_to_pack_log(
         &self,
         function: DigestFunction,
         new: &[Pack],
         gone: &[Pack],
-    ) -> Result<(), OriginError> {
-        let (shelf, since) = (self.shelf(function), Instant::now());
-        shelf.unsaid.lock().extend(new.iter().map(|pack| (*pack, since)));
-        let mut log = shelf.log.lock().await;
+    ) -> Result<(), DurableStoreError> {
+        let (catalog, since) = (self.catalog(function), Instant::now());
+        catalog.unlogged.lock().extend(new.iter().map(|pack| (*pack, since)));
+        let mut log = catalog.log.lock().await;
         let mut is_behind = false;
         for _ in 0..TRIES_MAX {
-            if is_behind || log.looked.is_none_or(|(_, at)| at.elapsed() >= SAFE_FOR) {
-                self.follow(function, &shelf, &mut log).await?;
+            if is_behind || log.last_refresh.is_none_or(|(_, at)| at.elapsed() >= SAFE_FOR) {
+                self.catch_up(function, &catalog, &mut log).await?;
             }
             if since.elapsed() >= SAFE_FOR {
                 break;
             }
-            let is_said = |pack: &Pack| log.packs.contains(pack);
+            let is_logged = |pack: &Pack| log.packs.contains(pack);
             let new: Vec<Pack> = {
-                let mut unsaid = shelf.unsaid.lock();
-                unsaid.retain(|(pack, at)| !is_said(pack) && at.elapsed() < SAFE_FOR);
-                if !gone.iter().any(is_said) && !unsaid.iter().any(|(pack, _)| new.contains(pack)) {
+                let mut unsaid = catalog.unlogged.lock();
+                unsaid.retain(|(pack, at)| !is_logged(pack) && at.elapsed() < SAFE_FOR);
+                if !gone.iter().any(is_logged) && !unsaid.iter().any(|(pack, _)| new.contains(pack))
+                {
                     return Ok(());
                 }
                 unsaid.iter().map(|(pack, _)| *pack).collect()
             };
             let mut record = Record { new, gone: gone.to_vec() };
-            if log.next.is_multiple_of(WHOLE_EVERY) {
+            if log.next.is_multiple_of(SNAPSHOT_INTERVAL) {
                 record.new.extend(log.packs.iter().filter(|pack| !gone.contains(pack)));
             }
-            let path = self.news_path(function, log.next);
+            let path = self.record_path(function, log.next);
             is_behind = !self.create(&path, record.to_text().into()).await?;
             if !is_behind {
                 let next = log.next;
-                self.take_in(function, &shelf, &mut log, (next, vec![record])).await?;
+                self.apply_records(function, &catalog, &mut log, (next, vec![record])).await?;
             }
         }
-        Err(OriginError::Busy("too many conflicts while updating the list of blob packs"))
+        Err(DurableStoreError::Busy("too many conflicts while updating the list of blob packs"))
     }
 
-    async fn follow(
+    async fn catch_up(
         &self,
         function: DigestFunction,
-        shelf: &Shelf,
+        catalog: &PackCatalog,
         log: &mut Log,
-    ) -> Result<(), OriginError> {
-        let look = (shelf.looks.fetch_add(1, Ordering::SeqCst), Instant::now());
+    ) -> Result<(), DurableStoreError> {
+        let look = (catalog.refreshes.fetch_add(1, Ordering::SeqCst), Instant::now());
         for _ in 0..TRIES_MAX {
-            let Some(records) = self.unread(function, log).await? else { break };
+            let Some(records) = self.read_new_records(function, log).await? else { break };
             // If a pack is missing, it may have been rewritten since, so read further records.
-            if self.take_in(function, shelf, log, records).await? {
+            if self.apply_records(function, catalog, log, records).await? {
                 break;
             }
         }
-        log.looked = Some(look);
+        log.last_refresh = Some(look);
         Ok(())
     }
 
     /// Reads the new records. Returns the number of the first record along with the records.
-    async fn unread(
+    async fn read_new_records(
         &self,
         function: DigestFunction,
         log: &Log,
-    ) -> Result<Option<(u64, Vec<Record>)>, OriginError> {
-        let (folder, next) = (self.news_folder(function), self.news_path(function, log.next));
-        let is_current = log.looked.is_some_and(|(_, at)| at.elapsed() < SAFE_FOR);
+    ) -> Result<Option<(u64, Vec<Record>)>, DurableStoreError> {
+        let (folder, next) = (self.log_dir(function), self.record_path(function, log.next));
+        let is_current = log.last_refresh.is_some_and(|(_, at)| at.elapsed() < SAFE_FOR);
         if is_current && self.size(&next).await?.is_none() {
             return Ok(None);
         }
         let mut listed = match log.next.checked_sub(1) {
             Some(last) => {
-                self.0.objects.list_with_offset(Some(&folder), &self.news_path(function, last))
+                self.0.objects.list_with_offset(Some(&folder), &self.record_path(function, last))
             }
             None => self.0.objects.list(Some(&folder)),
         };
@@ -211,11 +216,11 @@ impl Origin {
             newest = newest.max(object.location.filename().and_then(|it| it.parse::<u64>().ok()));
         }
         let Some(newest) = newest.filter(|newest| *newest >= log.next) else { return Ok(None) };
-        let first = log.next.max(last_whole(newest));
+        let first = log.next.max(last_snapshot(newest));
         let read = |number| async move {
-            let path = self.news_path(function, number);
-            let record = self.read_any(&path).await?.and_then(|it| Record::parse(&it));
-            record.ok_or_else(|| OriginError::Damaged { path: path.to_string() })
+            let path = self.record_path(function, number);
+            let record = self.read_unbounded(&path).await?.and_then(|it| Record::parse(&it));
+            record.ok_or_else(|| DurableStoreError::Damaged { path: path.to_string() })
         };
         let records = stream::iter(first..=newest).map(read).buffered(TRANSFERS_MAX);
         Ok(Some((first, records.try_collect().await?)))
@@ -223,14 +228,15 @@ impl Origin {
 
     /// Applies records to the catalog. Returns whether every added pack was found. The future can
     /// safely be dropped at any time.
-    async fn take_in(
+    async fn apply_records(
         &self,
         function: DigestFunction,
-        shelf: &Shelf,
+        catalog: &PackCatalog,
         log: &mut Log,
         (first, records): (u64, Vec<Record>),
-    ) -> Result<bool, OriginError> {
-        let (next, is_whole) = (first + records.len() as u64, first.is_multiple_of(WHOLE_EVERY));
+    ) -> Result<bool, DurableStoreError> {
+        let (next, is_whole) =
+            (first + records.len() as u64, first.is_multiple_of(SNAPSHOT_INTERVAL));
         let (mut new, mut gone) = (BTreeSet::new(), BTreeSet::new());
         for record in records {
             new.extend(record.new);
@@ -239,7 +245,7 @@ impl Origin {
         if is_whole {
             gone.extend(log.packs.difference(&new));
         }
-        shelf.unsaid.lock().retain(|(pack, _)| !gone.contains(pack));
+        catalog.unlogged.lock().retain(|(pack, _)| !gone.contains(pack));
         new.retain(|pack| !gone.contains(pack) && !log.packs.contains(pack));
         gone.retain(|pack| log.packs.contains(pack));
         let mut indexes = stream::iter(new.clone())
@@ -251,31 +257,31 @@ impl Origin {
             are_there &= index.is_some();
             let mut at = 0_u32;
             for digest in index.into_iter().flatten() {
-                places.push((self.short(&digest), (pack, at)));
+                places.push((self.short_hash(&digest), (pack, at)));
                 at = at.saturating_add(digest.size as u32);
             }
         }
-        shelf.places.write().change(places, &gone);
+        catalog.places.write().change(places, &gone);
         let is_first = log.next == 0;
         log.next = next;
         log.packs.extend(new);
         if !gone.is_empty() {
             log.packs.retain(|pack| !gone.contains(pack));
-            self.0.known.clear();
+            self.0.presence.clear();
         }
         if !gone.is_empty() || is_first && first > 0 {
-            self.remove_copies(function, log.packs.clone()).await;
+            self.prune_cached_indexes(function, log.packs.clone()).await;
         }
         Ok(are_there)
     }
 
     /// Deletes the cached indexes of all packs that are not in `live`.
-    async fn remove_copies(&self, function: DigestFunction, but: BTreeSet<Pack>) {
-        let Some(dir) = self.copies(function) else { return };
+    async fn prune_cached_indexes(&self, function: DigestFunction, live: BTreeSet<Pack>) {
+        let Some(dir) = self.index_cache_dir(function) else { return };
         off_thread(move || {
             for copy in std::fs::read_dir(dir).into_iter().flatten().flatten() {
                 let pack = copy.file_name().to_str().and_then(Pack::parse);
-                if pack.is_none_or(|pack| !but.contains(&pack)) {
+                if pack.is_none_or(|pack| !live.contains(&pack)) {
                     let _ = std::fs::remove_file(copy.path());
                 }
             }
@@ -283,21 +289,21 @@ impl Origin {
         .await;
     }
 
-    fn shelf(&self, function: DigestFunction) -> Arc<Shelf> {
-        Arc::clone(self.0.packs.shelves.lock().entry((self.1, function)).or_default())
+    fn catalog(&self, function: DigestFunction) -> Arc<PackCatalog> {
+        Arc::clone(self.0.packs.catalogs.lock().entry((self.1, function)).or_default())
     }
 
-    fn news_folder(&self, function: DigestFunction) -> ObjectPath {
-        self.path_in_space(FOLDER, [function.as_str(), NEWS])
+    fn log_dir(&self, function: DigestFunction) -> ObjectPath {
+        self.path_in_space(PACKS_DIR, [function.as_str(), LOG_DIR])
     }
 
-    fn news_path(&self, function: DigestFunction, number: u64) -> ObjectPath {
-        self.news_folder(function).join(format!("{number:020}"))
+    fn record_path(&self, function: DigestFunction, number: u64) -> ObjectPath {
+        self.log_dir(function).join(format!("{number:020}"))
     }
 }
 
-const fn last_whole(number: u64) -> u64 {
-    number - number % WHOLE_EVERY
+const fn last_snapshot(number: u64) -> u64 {
+    number - number % SNAPSHOT_INTERVAL
 }
 
 impl Record {

@@ -18,13 +18,13 @@ use object_store::{
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::origin::Origin;
+use crate::origin::DurableStore;
 
 /// A seeded random number generator (SplitMix64). Clones share the same state.
 #[derive(Clone, Debug)]
-pub(crate) struct Dice(Arc<AtomicU64>);
+pub(crate) struct SeededRng(Arc<AtomicU64>);
 
-impl Dice {
+impl SeededRng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(Arc::new(AtomicU64::new(seed.wrapping_mul(0xd134_2543_de82_ef95))))
     }
@@ -53,7 +53,7 @@ impl Dice {
 /// The faults injected into each request and each response. Each takes up to `ms` milliseconds. One
 /// in `fails` fails, and one in `stalls` stalls for up to `stall`.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Weather {
+pub(crate) struct NetworkFaults {
     pub(crate) ms: u64,
     pub(crate) fails: u64,
     pub(crate) stalls: u64,
@@ -61,35 +61,35 @@ pub(crate) struct Weather {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Bucket {
+pub(crate) struct FakeBucket {
     pub(crate) objects: Arc<InMemory>,
-    pub(crate) dice: Dice,
+    pub(crate) rng: SeededRng,
     dates: Arc<Mutex<HashMap<Path, Instant>>>,
     began: Instant,
     requests: Arc<AtomicU64>,
     /// The current and the peak number of requests in transit.
-    at_once: Arc<(AtomicU64, AtomicU64)>,
-    weather: Weather,
+    peak_concurrency: Arc<(AtomicU64, AtomicU64)>,
+    faults: NetworkFaults,
 }
 
-impl Bucket {
+impl FakeBucket {
     pub(crate) fn new(seed: u64) -> Self {
         let (objects, dates, requests) = (Arc::default(), Arc::default(), Arc::default());
-        let (began, weather) = (Instant::now(), Weather::default());
+        let (began, faults) = (Instant::now(), NetworkFaults::default());
         Self {
             objects,
-            dice: Dice::new(seed),
+            rng: SeededRng::new(seed),
             dates,
             began,
             requests,
-            at_once: Arc::default(),
-            weather,
+            peak_concurrency: Arc::default(),
+            faults,
         }
     }
 
     /// Returns an object store handle with empty caches, like that of a newly started coordinator.
-    pub(crate) fn origin(&self, weather: Weather) -> Origin {
-        let origin = Origin::over(Arc::new(Self { weather, ..self.clone() }), "farm");
+    pub(crate) fn durable_store(&self, faults: NetworkFaults) -> DurableStore {
+        let origin = DurableStore::with_backend(Arc::new(Self { faults, ..self.clone() }), "farm");
         origin.begin_packing();
         origin
     }
@@ -100,8 +100,8 @@ impl Bucket {
     }
 
     /// Returns and resets the peak number of concurrent requests.
-    pub(crate) fn at_once(&self) -> u64 {
-        self.at_once.1.swap(0, Ordering::Relaxed)
+    pub(crate) fn peak_concurrency(&self) -> u64 {
+        self.peak_concurrency.1.swap(0, Ordering::Relaxed)
     }
 
     /// Lists the paths of all loose blobs and packs.
@@ -115,7 +115,7 @@ impl Bucket {
 
     async fn request<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         self.requests.fetch_add(1, Ordering::Relaxed);
-        let (now, most) = &*self.at_once;
+        let (now, most) = &*self.peak_concurrency;
         most.fetch_max(now.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
         let arrived = self.travel().await;
         now.fetch_sub(1, Ordering::Relaxed);
@@ -125,12 +125,12 @@ impl Bucket {
     }
 
     async fn travel(&self) -> Result<()> {
-        let Weather { ms, fails, stalls, stall } = self.weather;
-        let ms = if self.dice.one_in(stalls) { stall.as_millis() as u64 } else { ms };
+        let NetworkFaults { ms, fails, stalls, stall } = self.faults;
+        let ms = if self.rng.one_in(stalls) { stall.as_millis() as u64 } else { ms };
         if ms > 0 {
-            tokio::time::sleep(Duration::from_millis(self.dice.below(ms))).await;
+            tokio::time::sleep(Duration::from_millis(self.rng.below(ms))).await;
         }
-        match self.dice.one_in(fails) {
+        match self.rng.one_in(fails) {
             true => Err(object_store::Error::Generic { store: "test", source: "lost".into() }),
             false => Ok(()),
         }
@@ -143,14 +143,14 @@ impl Bucket {
     }
 }
 
-impl fmt::Display for Bucket {
+impl fmt::Display for FakeBucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("bucket")
     }
 }
 
 #[tonic::async_trait]
-impl ObjectStore for Bucket {
+impl ObjectStore for FakeBucket {
     async fn put_opts(&self, path: &Path, bytes: PutPayload, how: PutOptions) -> Result<PutResult> {
         self.request(async {
             let put = self.objects.put_opts(path, bytes, how).await?;

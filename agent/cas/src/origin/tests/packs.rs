@@ -1,19 +1,19 @@
 //! Tests packs and multipart transfers in a bucket: request counts, concurrent writers and
 //! corruption.
 
-use super::bucket::{Bucket, Weather};
+use super::bucket::{FakeBucket, NetworkFaults};
 use super::*;
 
 #[tokio::test]
-async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
-    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+async fn thousands_of_small_blobs_need_only_a_few_requests() {
+    let (bucket, dir) = (FakeBucket::new(0), tempfile::tempdir().unwrap());
     let [one, other] = ["one", "other"].map(|name| coordinator(&bucket, &dir, name));
     let blobs = numbered(0..3_000);
     let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
     assert_eq!(other.missing(Blake3, digests.clone()).await.unwrap().len(), 3_000);
     one.put_hashed(Blake3, blobs).await.unwrap();
     assert_eq!(other.missing(Blake3, digests.clone()).await.unwrap(), [], "at once");
-    let _pin = other.bring(Blake3, &digests).await.unwrap();
+    let _pin = other.fetch(Blake3, &digests).await.unwrap();
     assert_eq!(other.store().missing(Blake3, &digests), []);
     let requests = bucket.requests();
     assert!(requests < 20, "{requests}");
@@ -25,7 +25,7 @@ async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
     one.put_action("s", Blake3, &digests[0], entry.clone()).await.unwrap();
     let third = coordinator(&bucket, &dir, "third");
     bucket.requests();
-    assert_eq!(third.action("s", Blake3, &digests[0]).await.unwrap(), Some(entry));
+    assert_eq!(third.get_action("s", Blake3, &digests[0]).await.unwrap(), Some(entry));
     assert_eq!(bucket.requests(), 2, "it is read; and dated anew, for this bucket lives in 1970");
 
     // After a restart, the coordinator reads the pack indexes from its disk.
@@ -36,7 +36,7 @@ async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
 
 #[tokio::test]
 async fn erased_blob_leaves_its_pack_unless_a_tree_reaches_it() {
-    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+    let (bucket, dir) = (FakeBucket::new(0), tempfile::tempdir().unwrap());
     let one = coordinator(&bucket, &dir, "one");
     let mut blobs = numbered(0..100);
     let [secret, shared] = [blobs[10].0, blobs[20].0];
@@ -53,7 +53,7 @@ async fn erased_blob_leaves_its_pack_unless_a_tree_reaches_it() {
     one.erase([secret, shared].into(), [Root::Tree(root)]).await.unwrap();
 
     let other = coordinator(&bucket, &dir, "other");
-    let _pin = other.bring(Blake3, &digests).await.unwrap();
+    let _pin = other.fetch(Blake3, &digests).await.unwrap();
     for front in [&one, &other] {
         assert_eq!(front.store().missing(Blake3, &digests), [secret]);
     }
@@ -63,10 +63,10 @@ async fn erased_blob_leaves_its_pack_unless_a_tree_reaches_it() {
 
 #[tokio::test(start_paused = true)]
 async fn a_large_blob_that_many_send_at_once_is_written_once() {
-    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+    let (bucket, dir) = (FakeBucket::new(0), tempfile::tempdir().unwrap());
     let one = coordinator(&bucket, &dir, "one");
     let digest = one.store().put(Blake3, &vec![7; blobs::PART_BYTES + 1]).unwrap();
-    assert_eq!(one.origin().unwrap().missing(Blake3, &[digest]).await.unwrap(), [digest]);
+    assert_eq!(one.durable_store().unwrap().missing(Blake3, &[digest]).await.unwrap(), [digest]);
     bucket.requests();
     let all = (0..6).map(|_| one.publish(Blake3, vec![digest]));
     assert_eq!(futures_util::future::try_join_all(all).await.unwrap().concat(), []);
@@ -75,22 +75,25 @@ async fn a_large_blob_that_many_send_at_once_is_written_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_parts_of_a_large_blob_are_asked_for_side_by_side() {
-    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+async fn parts_of_a_large_blob_are_fetched_concurrently() {
+    let (bucket, dir) = (FakeBucket::new(0), tempfile::tempdir().unwrap());
     let [one, other] = ["one", "other"].map(|name| coordinator(&bucket, &dir, name));
     let bytes = Bytes::from(vec![7; 2 * blobs::PART_BYTES + 1]);
     let digest = digest_of(Blake3, &bytes);
     one.put_hashed(Blake3, vec![(digest, bytes)]).await.unwrap();
-    let (store, slow) = (other.store(), bucket.origin(Weather { ms: 1_000, ..Weather::default() }));
-    let far = Front::new(store.clone(), ActionCache::open(store).unwrap(), Some(slow));
-    bucket.at_once();
-    let _pin = far.bring(Blake3, &[digest]).await.unwrap();
-    assert_eq!((bucket.at_once(), store.contains(Blake3, &digest)), (3, true));
+    let (store, slow) = (
+        other.store(),
+        bucket.durable_store(NetworkFaults { ms: 1_000, ..NetworkFaults::default() }),
+    );
+    let far = TieredStore::new(store.clone(), ActionCache::open(store).unwrap(), Some(slow));
+    bucket.peak_concurrency();
+    let _pin = far.fetch(Blake3, &[digest]).await.unwrap();
+    assert_eq!((bucket.peak_concurrency(), store.contains(Blake3, &digest)), (3, true));
 }
 
 #[tokio::test]
-async fn a_result_is_refused_whose_folders_are_huge_or_full_of_nothing() {
-    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+async fn result_with_oversized_or_digestless_directories_is_rejected() {
+    let (bucket, dir) = (FakeBucket::new(0), tempfile::tempdir().unwrap());
     let front = coordinator(&bucket, &dir, "one");
     // A `Directory` whose files have no digests, and a `Tree` that contains this directory.
     let folder = [0x0a, 0].repeat(50_000);
@@ -117,23 +120,24 @@ async fn a_result_is_refused_whose_folders_are_huge_or_full_of_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_coordinators_pack_at_once_all_of_them_find() {
-    let bucket = Bucket::new(1);
-    let origins = [(); 3].map(|()| bucket.origin(Weather { ms: 30, ..Weather::default() }));
+async fn concurrently_written_packs_are_visible_to_all_coordinators() {
+    let bucket = FakeBucket::new(1);
+    let origins = [(); 3]
+        .map(|()| bucket.durable_store(NetworkFaults { ms: 30, ..NetworkFaults::default() }));
     let put = |at: u32| origins[at as usize % 3].put(Blake3, numbered(at * 10..at * 10 + 10));
     futures_util::future::try_join_all((0..60).map(put)).await.unwrap();
     let all: Vec<Digest> = numbered(0..600).into_iter().map(|(digest, _)| digest).collect();
-    for origin in origins.iter().chain([&bucket.origin(Weather::default())]) {
+    for origin in origins.iter().chain([&bucket.durable_store(NetworkFaults::default())]) {
         assert_eq!(origin.missing(Blake3, &all).await.unwrap(), []);
     }
     assert_eq!(bucket.paths().await.len(), 60);
 }
 
 #[tokio::test]
-async fn of_a_pack_that_rots_the_rest_stays_and_what_is_lost_may_come_again() {
+async fn corrupt_pack_keeps_intact_blobs_and_accepts_reuploads() {
     for (damage, lost) in [("a byte", 1), ("its end", 10), ("all", 10)] {
-        let bucket = Bucket::new(0);
-        let [one, other] = [(); 2].map(|()| bucket.origin(Weather::default()));
+        let bucket = FakeBucket::new(0);
+        let [one, other] = [(); 2].map(|()| bucket.durable_store(NetworkFaults::default()));
         let blobs = numbered(0..10);
         let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
         one.put(Blake3, blobs.clone()).await.unwrap();
@@ -147,7 +151,7 @@ async fn of_a_pack_that_rots_the_rest_stays_and_what_is_lost_may_come_again() {
             bucket.objects.delete(&pack).await.unwrap();
         }
         assert_eq!(other.read_blob(Blake3, &digests[0]).await.unwrap(), None, "{damage}");
-        assert!(other.is_in_doubt());
+        assert!(other.has_recent_loss());
         assert_eq!(other.missing(Blake3, &digests).await.unwrap(), digests[..lost], "{damage}");
         other.put(Blake3, blobs.clone()).await.unwrap();
         for (digest, bytes) in blobs {
@@ -157,9 +161,9 @@ async fn of_a_pack_that_rots_the_rest_stays_and_what_is_lost_may_come_again() {
 }
 
 #[tokio::test]
-async fn blobs_from_before_packs_are_named_without_being_sent_again() {
-    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
-    let earlier = Origin::over(Arc::new(bucket.clone()), "farm");
+async fn loose_blobs_from_before_packing_are_still_found() {
+    let (bucket, dir) = (FakeBucket::new(0), tempfile::tempdir().unwrap());
+    let earlier = DurableStore::with_backend(Arc::new(bucket.clone()), "farm");
     earlier.put(Blake3, numbered(0..100)).await.unwrap();
     assert_eq!(bucket.paths().await.len(), 100, "not before all coordinators can read packs");
     let digests: Vec<Digest> = numbered(0..101).into_iter().map(|(digest, _)| digest).collect();
@@ -172,9 +176,9 @@ fn numbered(numbers: std::ops::Range<u32>) -> Vec<(Digest, Bytes)> {
     bytes.map(|bytes| (digest_of(Blake3, &bytes), bytes)).collect()
 }
 
-fn coordinator(bucket: &Bucket, dir: &TempDir, name: &str) -> Front {
+fn coordinator(bucket: &FakeBucket, dir: &TempDir, name: &str) -> TieredStore {
     let options = StoreOptions { bytes_max: 1 << 30, durable: false };
     let store = Store::open(&dir.path().join(name), options).unwrap();
     let actions = ActionCache::open(&store).unwrap();
-    Front::new(store, actions, Some(bucket.origin(Weather::default())))
+    TieredStore::new(store, actions, Some(bucket.durable_store(NetworkFaults::default())))
 }

@@ -13,16 +13,16 @@ use tonic::service::Routes;
 use tower::ServiceExt as _;
 
 use super::*;
-use crate::origin::tests::bucket::Dice;
-use crate::peer::ask::PIECE_MAX;
-use crate::peer::lend::Lender;
+use crate::origin::tests::bucket::SeededRng;
+use crate::peer::ask::PIECE_TIMEOUT;
+use crate::peer::lend::PeerServer;
 use crate::peer::ticket;
 use crate::server::services;
-use crate::server::tests::Anybody;
-use crate::{ActionCache, Front, StoreOptions};
+use crate::server::tests::AllowAll;
+use crate::{ActionCache, StoreOptions, TieredStore};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Manner {
+enum PeerBehavior {
     HasAll,
     EvictedHalf,
     Busy,
@@ -36,31 +36,33 @@ enum Manner {
     IsGone,
 }
 
-use Manner::{Busy, Drips, EvictedHalf, FallsSilent, Hangs, HasAll, IsGone, Lies, LosesPower};
+use PeerBehavior::{
+    Busy, Drips, EvictedHalf, FallsSilent, Hangs, HasAll, IsGone, Lies, LosesPower,
+};
 
 #[tokio::test(start_paused = true)]
-async fn whatever_holders_do_all_comes_and_soon() {
-    let stage = Stage::new();
-    let seeds = Dice::seeds(200);
+async fn all_blobs_arrive_promptly_however_peers_misbehave() {
+    let stage = Fixture::new();
+    let seeds = SeededRng::seeds(200);
     for seed in seeds.clone() {
-        let dice = Dice::new(seed);
+        let dice = SeededRng::new(seed);
         let all = [HasAll, EvictedHalf, Busy, Lies, Hangs, Drips, LosesPower, FallsSilent, IsGone];
-        let manners: Vec<Manner> =
+        let behaviors: Vec<PeerBehavior> =
             (0..dice.below(4)).map(|_| all[dice.below(9) as usize]).collect();
         let mut wanted: Vec<Digest> =
             stage.small.iter().copied().filter(|_| dice.one_in(2)).collect();
         wanted.extend(stage.large.iter().filter(|_| dice.one_in(25)));
-        let (took, sent, blamed) = stage.fetch(seed, &manners, &wanted).await;
+        let (took, sent, blamed) = stage.fetch(seed, &behaviors, &wanted).await;
         let story =
-            format!("seed {seed}: {manners:?} took {took:?}, requests at {sent:?}, {blamed:?}");
-        let stalls = manners.iter().filter(|it| matches!(it, Drips | FallsSilent)).count() as u32;
-        assert!(took <= BEGIN_MAX * 4 + PIECE_MAX * 2 * stalls, "{story}");
-        assert!(sent.is_empty() || !manners.contains(&HasAll), "{story}");
+            format!("seed {seed}: {behaviors:?} took {took:?}, requests at {sent:?}, {blamed:?}");
+        let stalls = behaviors.iter().filter(|it| matches!(it, Drips | FallsSilent)).count() as u32;
+        assert!(took <= FIRST_BYTE_TIMEOUT * 4 + PIECE_TIMEOUT * 2 * stalls, "{story}");
+        assert!(sent.is_empty() || !behaviors.contains(&HasAll), "{story}");
         for (number, fault) in blamed {
-            let is_fair = match manners[number] {
+            let is_fair = match behaviors[number] {
                 HasAll | EvictedHalf | Busy => false,
                 Lies => true,
-                Hangs | Drips | LosesPower | FallsSilent | IsGone => fault != Fault::WrongBytes,
+                Hangs | Drips | LosesPower | FallsSilent | IsGone => fault != PeerFault::WrongBytes,
             };
             assert!(is_fair, "{story}");
         }
@@ -69,63 +71,67 @@ async fn whatever_holders_do_all_comes_and_soon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_lies_and_who_is_not_there_is_left_alone() {
-    let stage = Stage::new();
-    for (seed, (manner, fault)) in [
-        (Lies, Some(Fault::WrongBytes)),
-        (IsGone, Some(Fault::Unreachable)),
-        (LosesPower, Some(Fault::Unreachable)),
+async fn corrupt_and_unreachable_peers_are_reported_and_skipped() {
+    let stage = Fixture::new();
+    for (seed, (behavior, fault)) in [
+        (Lies, Some(PeerFault::WrongBytes)),
+        (IsGone, Some(PeerFault::Unreachable)),
+        (LosesPower, Some(PeerFault::Unreachable)),
         (EvictedHalf, None),
         (Busy, None),
     ]
     .into_iter()
     .enumerate()
     {
-        let (took, sent, blamed) = stage.fetch(seed as u64, &[manner], &stage.large).await;
-        assert_eq!((took, blamed.get(&0).copied()), (Duration::ZERO, fault), "{manner:?}");
-        assert_eq!(sent.len(), if manner == EvictedHalf { 1 } else { 2 }, "{manner:?}");
+        let (took, sent, blamed) = stage.fetch(seed as u64, &[behavior], &stage.large).await;
+        assert_eq!((took, blamed.get(&0).copied()), (Duration::ZERO, fault), "{behavior:?}");
+        assert_eq!(sent.len(), if behavior == EvictedHalf { 1 } else { 2 }, "{behavior:?}");
     }
     let (took, sent, blamed) = stage.fetch(9, &[Hangs], &stage.large).await;
-    assert_eq!((took, sent.len(), blamed[&0]), (BEGIN_MAX, 2, Fault::Late));
+    assert_eq!((took, sent.len(), blamed[&0]), (FIRST_BYTE_TIMEOUT, 2, PeerFault::Late));
     let (took, sent, blamed) = stage.fetch(10, &[FallsSilent], &stage.large).await;
-    assert_eq!(blamed[&0], Fault::Late);
-    assert_eq!((took, sent.len()), (PIECE_MAX, 2), "both large blobs were under way at once");
+    assert_eq!(blamed[&0], PeerFault::Late);
+    assert_eq!((took, sent.len()), (PIECE_TIMEOUT, 2), "both large blobs were under way at once");
     let (took, sent, _) = stage.fetch(11, &[Drips], &stage.large).await;
-    assert!(sent.len() == 2 && took > PIECE_MAX, "each piece was in time, and not all of them");
+    assert!(sent.len() == 2 && took > PIECE_TIMEOUT, "each piece was in time, and not all of them");
 }
 
 #[tokio::test(start_paused = true)]
-async fn one_batch_finds_out_that_a_holder_is_silent_while_the_others_go_on() {
-    let stage = Stage::new();
+async fn only_one_batch_waits_for_a_silent_peer() {
+    let stage = Fixture::new();
     let put = |number| stage.full.put(Blake3, &vec![number; BATCH_BYTES_MAX / 2]).unwrap();
     let batches = Vec::from_iter((0..12).map(put));
     let (_, sent, _) = stage.fetch(0, &[Hangs, Hangs], &batches).await;
-    assert_eq!((sent.len(), &sent[..10]), (12, &[FIRST_WORD_MAX; 10][..]));
+    assert_eq!((sent.len(), &sent[..10]), (12, &[FIRST_RESPONSE_WAIT; 10][..]));
     let (_, sent, _) = stage.fetch(1, &[Hangs, HasAll], &batches).await;
     assert!(sent.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_election_is_waited_for_and_an_operator_only_by_who_insists() {
+async fn storage_failures_are_retried_only_when_outlasting_outages() {
     let lasting =
         [Status::unavailable("it cannot write"), Status::resource_exhausted("it is full")];
     let [read_only, full] = lasting.map(|mut it| {
-        it.metadata_mut().insert(crate::failure::OUT_OF_ORDER, 1.into());
+        it.metadata_mut().insert(crate::failure::STORAGE_FAILURE, 1.into());
         it
     });
     for (said, waits) in
         [(Status::unavailable("no leader"), true), (read_only, false), (full, false)]
     {
         let refuses = tower::service_fn(move |_| std::future::ready(Ok(said.clone().into_http())));
-        let (remote, began) = (RemoteBlobs::new(refuses, String::new()).patient(), Instant::now());
+        let (remote, began) =
+            (RemoteBlobs::new(refuses, String::new()).outlasting_elections(), Instant::now());
         crate::Blobs::Remote(remote.clone()).put("a layer".into()).await.unwrap_err();
         assert_eq!(began.elapsed() > Duration::ZERO, waits);
-        crate::Blobs::Remote(remote.insisting()).put("an artifact".into()).await.unwrap_err();
+        crate::Blobs::Remote(remote.outlasting_outages())
+            .put("an artifact".into())
+            .await
+            .unwrap_err();
         assert!((60..80).contains(&began.elapsed().as_secs()));
     }
 }
 
-struct Stage {
+struct Fixture {
     _dir: tempfile::TempDir,
     full: Store,
     half: Store,
@@ -137,23 +143,23 @@ struct Stage {
 }
 
 #[derive(Debug, Default)]
-struct Named {
-    holders: Mutex<Vec<Holder>>,
-    blamed: Mutex<BTreeMap<usize, Fault>>,
+struct FakePeers {
+    holders: Mutex<Vec<SourcePeer>>,
+    blamed: Mutex<BTreeMap<usize, PeerFault>>,
 }
 
 #[tonic::async_trait]
-impl Peers for Named {
-    async fn share(&self, _: Digest) -> Vec<Holder> {
+impl Peers for FakePeers {
+    async fn share(&self, _: Digest) -> Vec<SourcePeer> {
         std::mem::take(&mut self.holders.lock())
     }
 
-    async fn blame(&self, holder: &Holder, fault: Fault) {
+    async fn report_fault(&self, holder: &SourcePeer, fault: PeerFault) {
         assert!(self.blamed.lock().insert(holder.name.parse().unwrap(), fault).is_none(), "once");
     }
 }
 
-impl Stage {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions { bytes_max: 64 << 20, durable: false };
@@ -166,8 +172,8 @@ impl Stage {
         };
         let small = (0..40).map(|number| put(number, 2_000)).collect();
         let large = (0..2).map(|number| put(number, BATCH_BYTES_MAX + 1)).collect();
-        let front = Front::new(all.clone(), ActionCache::open(&all).unwrap(), None);
-        let served = services(front, Arc::new(Anybody));
+        let front = TieredStore::new(all.clone(), ActionCache::open(&all).unwrap(), None);
+        let served = services(front, Arc::new(AllowAll));
         let coordinator = Routes::new(served.cas).add_service(served.streams);
         Self { full: all, half, coordinator, _dir: dir, asker, small, large }
     }
@@ -177,25 +183,27 @@ impl Stage {
     async fn fetch(
         &self,
         seed: u64,
-        manners: &[Manner],
+        behaviors: &[PeerBehavior],
         wanted: &[Digest],
-    ) -> (Duration, Vec<Duration>, BTreeMap<usize, Fault>) {
-        let holder = |(number, manner): (usize, &Manner)| {
-            let store = if *manner == EvictedHalf { &self.half } else { &self.full };
-            let (lender, manner) = (Lender::new(store, [7; 32]), *manner);
+    ) -> (Duration, Vec<Duration>, BTreeMap<usize, PeerFault>) {
+        let holder = |(number, behavior): (usize, &PeerBehavior)| {
+            let store = if *behavior == EvictedHalf { &self.half } else { &self.full };
+            let (lender, behavior) = (PeerServer::new(store, [7; 32]), *behavior);
             let tasks = Mutex::new(tokio::task::JoinSet::new());
             let dial = move || {
                 let ((near, to_asker), (to_holder, far)) = (duplex(1 << 20), duplex(1 << 20));
                 tasks.lock().spawn(lender.clone().serve(Box::new(far), "a".to_owned()));
-                tasks.lock().spawn(relay(manner, to_asker, to_holder));
+                tasks.lock().spawn(relay(behavior, to_asker, to_holder));
                 async { Ok(near) }
             };
             let ticket = ticket(&[7; 32], Space::UNDIVIDED, "a", steading_base::now_ms());
-            Holder::new(number.to_string(), Lines::new(dial, ticket))
+            SourcePeer::new(number.to_string(), PeerClient::new(dial, ticket))
         };
-        let holders = Mutex::new(manners.iter().enumerate().map(holder).collect());
-        let (named, sent) =
-            (Arc::new(Named { holders, ..Named::default() }), Arc::new(Mutex::new(Vec::new())));
+        let holders = Mutex::new(behaviors.iter().enumerate().map(holder).collect());
+        let (named, sent) = (
+            Arc::new(FakePeers { holders, ..FakePeers::default() }),
+            Arc::new(Mutex::new(Vec::new())),
+        );
         let (routes, times, began) = (self.coordinator.clone(), Arc::clone(&sent), Instant::now());
         let coordinator = tower::service_fn(move |request| {
             times.lock().push(began.elapsed());
@@ -203,7 +211,7 @@ impl Stage {
         });
         let remote =
             RemoteBlobs::new(coordinator, String::new()).with_peers(Arc::clone(&named) as _);
-        let store = self.asker.of(Space::from_number(seed + 1));
+        let store = self.asker.for_space(Space::from_number(seed + 1));
         let _pin = store.pin(Blake3, wanted);
         Box::pin(remote.fetch(&store, wanted, Some(self.small[0]))).await.unwrap();
         assert!(wanted.iter().all(|it| store.get(Blake3, it).unwrap().is_some()), "seed {seed}");
@@ -212,9 +220,13 @@ impl Stage {
 }
 
 /// Relays traffic between a client and a peer, and applies `behavior` to the peer's responses.
-async fn relay(manner: Manner, asker: DuplexStream, holder: DuplexStream) -> std::io::Result<()> {
+async fn relay(
+    behavior: PeerBehavior,
+    asker: DuplexStream,
+    holder: DuplexStream,
+) -> std::io::Result<()> {
     let ((mut asked, mut to_asker), (mut answer, mut to_holder)) = (split(asker), split(holder));
-    if manner == Busy {
+    if behavior == Busy {
         loop {
             let mut request = vec![0; asked.read_u32().await? as usize];
             asked.read_exact(&mut request).await?;
@@ -223,13 +235,13 @@ async fn relay(manner: Manner, asker: DuplexStream, holder: DuplexStream) -> std
     }
     let down = async {
         // Number of bytes relayed correctly. An offset of 1,000 lies inside the first blob.
-        let good = match manner {
+        let good = match behavior {
             IsGone | Hangs => 0,
             Lies | Drips | LosesPower | FallsSilent => 1_000,
             HasAll | EvictedHalf | Busy => u64::MAX,
         };
         copy(&mut (&mut answer).take(good), &mut to_asker).await?;
-        match manner {
+        match behavior {
             Hangs | FallsSilent => std::future::pending().await,
             Lies => {
                 to_asker.write_u8(!answer.read_u8().await?).await?;

@@ -15,13 +15,13 @@ use tower::ServiceExt as _;
 
 use super::*;
 use crate::server::services;
-use crate::server::tests::Anybody;
-use crate::{ActionCache, Blobs, Front, StoreOptions};
+use crate::server::tests::AllowAll;
+use crate::{ActionCache, Blobs, StoreOptions, TieredStore};
 
 const CHUNKS: usize = 5;
 
 #[derive(Clone, Copy, PartialEq)]
-enum Line {
+enum LinkBehavior {
     Carries,
     /// The connection fails after two chunks.
     Breaks,
@@ -33,14 +33,14 @@ enum Line {
     LeadsElsewhere,
 }
 
-use Line::{Breaks, Carries, Garbles, LeadsElsewhere, Resets};
+use LinkBehavior::{Breaks, Carries, Garbles, LeadsElsewhere, Resets};
 
 #[tokio::test(start_paused = true)]
-async fn a_download_goes_on_where_it_broke_off_with_any_coordinator() {
-    for (lines, chunks) in
+async fn download_resumes_from_any_coordinator() {
+    for (links, chunks) in
         [(&[Breaks, Breaks, LeadsElsewhere], CHUNKS), (&[Garbles, Carries, Carries], 2 * CHUNKS)]
     {
-        let stage = Stage::new(lines);
+        let stage = Fixture::new(links);
         let digest = stage.far.put(Blake3, &blob()).unwrap();
         let _pin = stage.blobs.ensure_local(&[digest]).await.unwrap();
         assert!(stage.near.get(Blake3, &digest).unwrap().unwrap() == blob());
@@ -49,14 +49,14 @@ async fn a_download_goes_on_where_it_broke_off_with_any_coordinator() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upload_goes_on_with_the_coordinator_that_has_its_beginning() {
-    for (lines, chunks) in [
+async fn upload_resumes_at_the_coordinator_with_the_partial_data() {
+    for (links, chunks) in [
         (&[Breaks, Breaks, Carries], CHUNKS),
         (&[Resets, Resets, Carries], CHUNKS),
         (&[Breaks, LeadsElsewhere, LeadsElsewhere], 2 + 1 + CHUNKS),
         (&[Garbles, Carries, Carries], 2 * CHUNKS),
     ] {
-        let stage = Stage::new(lines);
+        let stage = Fixture::new(links);
         let digest = stage.near.put(Blake3, &blob()).unwrap();
         stage.blobs.upload(&[digest]).await.unwrap();
         assert!(stage.far.get(Blake3, &digest).unwrap().unwrap() == blob());
@@ -66,7 +66,7 @@ async fn an_upload_goes_on_with_the_coordinator_that_has_its_beginning() {
 
 #[tokio::test(start_paused = true)]
 async fn a_download_that_is_given_up_leaves_nothing() {
-    let stage = Stage::new(&[Breaks]);
+    let stage = Fixture::new(&[Breaks]);
     let digest = stage.far.put(Blake3, &blob()).unwrap();
     stage.blobs.ensure_local(&[digest]).await.unwrap_err();
     assert_eq!((stage.chunks.load(Ordering::SeqCst), stage.near.bytes()), (2, 0));
@@ -76,7 +76,7 @@ fn blob() -> Vec<u8> {
     Vec::from_iter((1..=CHUNKS).map(|number| vec![number as u8; CHUNK_BYTES])).concat()
 }
 
-struct Stage {
+struct Fixture {
     _dir: tempfile::TempDir,
     near: Store,
     far: Store,
@@ -85,24 +85,24 @@ struct Stage {
     chunks: Arc<AtomicUsize>,
 }
 
-impl Stage {
+impl Fixture {
     /// `links` gives the behaviour of each successive stream. After the last entry, the server is
     /// unavailable.
-    fn new(lines: &'static [Line]) -> Self {
+    fn new(links: &'static [LinkBehavior]) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let options = StoreOptions { bytes_max: 64 << 20, durable: false };
         let [near, far] =
             ["near", "far"].map(|it| Store::open(&dir.path().join(it), options).unwrap());
-        let front = Front::new(far.clone(), ActionCache::open(&far).unwrap(), None);
+        let front = TieredStore::new(far.clone(), ActionCache::open(&far).unwrap(), None);
         let coordinators = [front.clone(), front].map(|front| {
-            let served = services(front, Arc::new(Anybody));
+            let served = services(front, Arc::new(AllowAll));
             Routes::new(served.cas).add_service(served.streams)
         });
-        let (lines, chunks) = (Arc::new(Mutex::new(lines.iter())), Arc::default());
+        let (links, chunks) = (Arc::new(Mutex::new(links.iter())), Arc::default());
         let counted = Arc::clone(&chunks);
         let way = tower::service_fn(move |request: Request<Body>| {
             let is_stream = ["/Read", "/Write"].iter().any(|it| request.uri().path().ends_with(it));
-            let line = if is_stream { lines.lock().next().copied() } else { Some(Carries) };
+            let line = if is_stream { links.lock().next().copied() } else { Some(Carries) };
             let coordinator = coordinators[usize::from(line == Some(LeadsElsewhere))].clone();
             let counted = Arc::clone(&counted);
             async move {
@@ -116,12 +116,12 @@ impl Stage {
                 Ok(answer.map(|body| carried(body, line, counted)))
             }
         });
-        let remote = RemoteBlobs::new(way, String::new()).patient();
+        let remote = RemoteBlobs::new(way, String::new()).outlasting_elections();
         Self { blobs: Blobs::Tiered { local: near.clone(), remote }, _dir: dir, near, far, chunks }
     }
 }
 
-fn carried(body: Body, line: Line, chunks: Arc<AtomicUsize>) -> Body {
+fn carried(body: Body, line: LinkBehavior, chunks: Arc<AtomicUsize>) -> Body {
     let frames = BodyStream::new(body).zip(stream::iter(0..)).map(move |(frame, number)| {
         if number >= 2 && matches!(line, Breaks | Garbles) {
             return Err(Status::unavailable("the line broke"));

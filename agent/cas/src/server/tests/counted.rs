@@ -5,7 +5,7 @@ use steading_proto::reapi::action_cache_client::ActionCacheClient;
 use super::*;
 
 #[tokio::test]
-async fn no_request_has_more_entries_than_the_largest_has_digests() {
+async fn request_with_too_many_entries_is_rejected() {
     let farm = Farm::start().await;
     let requests = vec![<_>::default(); 262_145];
     let batch = reapi::BatchUpdateBlobsRequest { requests, ..<_>::default() };
@@ -25,7 +25,7 @@ async fn no_request_has_more_entries_than_the_largest_has_digests() {
 }
 
 #[test]
-fn the_links_of_a_folder_are_counted_too() {
+fn symlinks_count_toward_the_directory_entry_limit() {
     let one = reapi::Directory { symlinks: vec![<_>::default()], ..<_>::default() };
     let bytes = one.encode_to_vec().repeat(524_289);
     let refused = tree::decode_directory(&digest_of(Blake3, &bytes), &bytes).unwrap_err();

@@ -7,7 +7,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::*;
 
 #[tokio::test]
-async fn an_upload_goes_on_from_a_call_whose_end_the_server_has_not_seen() {
+async fn resumed_upload_takes_over_from_a_call_that_is_still_open() {
     let farm = Farm::start().await;
     let digest = digest_of(Blake3, b"one two");
     let name = format!("uploads/u/blobs/blake3/{digest}");

@@ -6,20 +6,20 @@ use std::os::unix::ffi::OsStrExt as _;
 
 use steading_model::Digest;
 
-use super::super::git::Tracked;
+use super::super::git::IndexEntry;
 use super::super::index::{self, Filtered, Row};
 use super::super::memory::Pack;
 use super::super::{SourceError, is_below};
-use super::{FUNCTION, Taking};
-use crate::name::{os, text_of};
+use super::{FUNCTION, HistoryCapture};
+use crate::name::{to_os_name, to_tree_name};
 use crate::source::files;
-use crate::tree::{Entry, Folder};
+use crate::tree::{Directory, Entry};
 
 /// The text that shows that a `.gitattributes` file configures a filter.
-const FILTER: &[u8] = b"filter=";
+const FILTER_ATTRIBUTE: &[u8] = b"filter=";
 
 /// The first line of a Git LFS pointer file, and the maximum size of such a file.
-const POINTER: &[u8] = b"version https://git-lfs.github.com/spec/v1\n";
+const LFS_POINTER_PREFIX: &[u8] = b"version https://git-lfs.github.com/spec/v1\n";
 const POINTER_BYTES_MAX: u64 = 1024;
 
 /// A larger file with a non-LFS filter is assumed to have been changed by the filter, without
@@ -35,11 +35,11 @@ pub(super) struct Index {
     pub(super) filtered: Filtered,
 }
 
-impl Taking<'_> {
+impl HistoryCapture<'_> {
     /// Builds the index of the snapshot's `files`.
-    pub(super) fn index(&self, files: &Folder) -> Result<Index, SourceError> {
-        let tracked: HashMap<Cow<'_, str>, Tracked<'_>> = Tracked::all(&self.state.index)
-            .map(|tracked| (text_of(tracked.path), tracked))
+    pub(super) fn index(&self, files: &Directory) -> Result<Index, SourceError> {
+        let tracked: HashMap<Cow<'_, str>, IndexEntry<'_>> = IndexEntry::all(&self.state.index)
+            .map(|tracked| (to_tree_name(tracked.path), tracked))
             .collect();
         let (mut rows, mut new) = (Vec::new(), Vec::new());
         let mut links = Vec::new();
@@ -48,7 +48,7 @@ impl Taking<'_> {
                 Entry::File(file) if file.executable => index::EXECUTABLE,
                 Entry::File(_) => index::FILE,
                 Entry::Symlink { .. } => index::SYMLINK,
-                Entry::Folder(_) => return,
+                Entry::Directory(_) => return,
             };
             let is_below = |folder: &String| is_below(path, folder.trim_end_matches('/'));
             if self.state.nested.iter().any(is_below) {
@@ -66,13 +66,13 @@ impl Taking<'_> {
             let (path, filtered) = (path.to_owned(), Filtered::No);
             rows.push(Row { path, mode, object, skipped: false, filtered });
         });
-        let changes = self.hash(&mut rows, &new, &links)?;
+        let changes = self.hash_changes(&mut rows, &new, &links)?;
         self.find_filtered(files, &mut rows)?;
         // Add the entries that have no file in the snapshot: submodules, and files omitted by a
         // sparse checkout.
         for (path, tracked) in tracked {
             let submodule =
-                tracked.mode == "160000" && matches!(files.get(&path), Some(Entry::Folder(_)));
+                tracked.mode == "160000" && matches!(files.get(&path), Some(Entry::Directory(_)));
             let skipped = tracked.skipped && files.get(&path).is_none();
             if (submodule || skipped)
                 && let Ok(mode) = u32::from_str_radix(tracked.mode, 8)
@@ -94,7 +94,7 @@ impl Taking<'_> {
 
     /// Marks the files that one of the user's Git filters, such as Git LFS, has changed. A job's
     /// Git may lack the filter and would see these files as modified.
-    fn find_filtered(&self, files: &Folder, rows: &mut [Row]) -> Result<(), SourceError> {
+    fn find_filtered(&self, files: &Directory, rows: &mut [Row]) -> Result<(), SourceError> {
         let mut digests = Vec::new();
         files.visit(&mut |path, entry| match entry {
             Entry::File(file) if path.rsplit('/').next() == Some(".gitattributes") => {
@@ -104,17 +104,20 @@ impl Taking<'_> {
         });
         let filters = |digest: &Digest| {
             let text = self.store.get(FUNCTION, digest).ok().flatten();
-            text.is_some_and(|text| text.windows(FILTER.len()).any(|part| part == FILTER))
+            text.is_some_and(|text| {
+                text.windows(FILTER_ATTRIBUTE.len()).any(|part| part == FILTER_ATTRIBUTE)
+            })
         };
         if !digests.iter().any(filters) {
             return Ok(());
         }
         let mut paths: Vec<u8> = Vec::new();
-        rows.iter().for_each(|row| paths.extend([os(&row.path).as_bytes(), b"\0"].concat()));
-        let told =
+        rows.iter()
+            .for_each(|row| paths.extend([to_os_name(&row.path).as_bytes(), b"\0"].concat()));
+        let output =
             self.git.run_with("check-attr", &["--stdin", "-z", "filter"], self.bytes(&paths)?)?;
         // Each record has three fields: the path, `filter`, and the attribute's value.
-        let values = told.split(|byte| *byte == 0).skip(2).step_by(3);
+        let values = output.split(|byte| *byte == 0).skip(2).step_by(3);
         for (row, value) in rows.iter_mut().zip(values) {
             let Some(Entry::File(file)) = files.get(&row.path) else { continue };
             let bytes = |most| {
@@ -122,15 +125,18 @@ impl Taking<'_> {
                     (file.digest.size <= most).then(|| self.store.get(FUNCTION, &file.digest));
                 bytes?.ok()?
             };
-            let is_object = |it: &[u8]| index::name_of_blob(it, &row.object) == row.object;
+            let is_object = |it: &[u8]| index::blob_object_id(it, &row.object) == row.object;
             row.filtered = match value {
                 b"unspecified" | b"unset" | b"set" => Filtered::No,
-                b"lfs" if bytes(POINTER_BYTES_MAX).is_some_and(|it| it.starts_with(POINTER)) => {
+                b"lfs"
+                    if bytes(POINTER_BYTES_MAX)
+                        .is_some_and(|it| it.starts_with(LFS_POINTER_PREFIX)) =>
+                {
                     Filtered::No
                 }
-                b"lfs" => Filtered::Large,
+                b"lfs" => Filtered::Lfs,
                 _ if bytes(COMPARED_BYTES_MAX).is_some_and(|it| is_object(&it)) => Filtered::No,
-                _ => Filtered::Otherwise,
+                _ => Filtered::Other,
             };
         }
         Ok(())
@@ -138,7 +144,7 @@ impl Taking<'_> {
 
     /// Computes the object IDs of changed files and symbolic links, applying the repository's
     /// filters to the files. Returns a pack of the new objects.
-    fn hash(
+    fn hash_changes(
         &self,
         rows: &mut [Row],
         new: &[(usize, String)],
@@ -169,7 +175,7 @@ impl Taking<'_> {
             let mut paths = Vec::with_capacity(links.len());
             for (at, target) in links {
                 let path = self.scratch.join(format!("link-{at}"));
-                std::fs::write(&path, os(target).as_bytes()).map_err(scratch)?;
+                std::fs::write(&path, to_os_name(target).as_bytes()).map_err(scratch)?;
                 paths.push(quoted(&path.to_string_lossy()));
             }
             hash(links, paths, &["--no-filters"])?;

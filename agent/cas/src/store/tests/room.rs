@@ -6,11 +6,11 @@ use std::sync::atomic::AtomicUsize;
 use steading_capabilities::skip;
 
 use super::*;
-use crate::held_tree;
-use crate::tree::{Entry, FileEntry, Folder, Materialize, materialize, save};
+use crate::pin_local_tree;
+use crate::tree::{Directory, Entry, FileEntry, Materialize, materialize, save};
 
 #[test]
-fn small_blobs_fill_neither_the_disk_nor_its_inodes_unseen() {
+fn small_blobs_are_accounted_by_blocks_and_inodes() {
     let bytes_max = 4 << 20;
     let (dir, store) = store(bytes_max);
     store.wait_scanned();
@@ -27,7 +27,7 @@ fn small_blobs_fill_neither_the_disk_nor_its_inodes_unseen() {
 }
 
 #[test]
-fn what_is_on_its_way_counts() {
+fn writes_in_progress_count_toward_the_limit() {
     let (_dir, store) = store(10 << 20);
     store.wait_scanned();
     let digest = store.put(BLAKE3, &vec![1; 8 << 20]).unwrap();
@@ -40,7 +40,7 @@ fn what_is_on_its_way_counts() {
 }
 
 #[test]
-fn no_look_up_forgets_a_blob_that_is_being_put() {
+fn concurrent_lookup_does_not_unindex_a_blob_being_written() {
     const BLOBS: usize = 5_000;
     let (_dir, store) = store(u64::MAX);
     store.wait_scanned();
@@ -67,34 +67,34 @@ fn no_look_up_forgets_a_blob_that_is_being_put() {
 }
 
 #[test]
-fn room_is_made_of_what_was_not_used_for_longest() {
+fn freeing_space_evicts_least_recently_used_blobs() {
     let (_dir, store) = store(u64::MAX);
     store.wait_scanned();
     let [old, pinned, new] = [1, 2, 3].map(|byte| store.put(BLAKE3, &vec![byte; 1 << 20]).unwrap());
     let _pin = store.pin(BLAKE3, &[pinned]);
-    store.make_room(1);
+    store.free_space(1);
     assert_eq!(store.missing(BLAKE3, &[old, pinned, new]), [old]);
-    store.make_room(u64::MAX);
+    store.free_space(u64::MAX);
     assert_eq!(store.missing(BLAKE3, &[old, pinned, new]), [old, new]);
 }
 
 #[test]
-fn what_comes_in_pieces_is_kept_until_it_was_needed_as_a_whole() {
+fn pinning_handle_protects_blobs_until_dropped() {
     let (_dir, store) = store(u64::MAX);
     store.wait_scanned();
     let [other, known] = [1, 2].map(|byte| store.put(BLAKE3, &vec![byte; 1 << 20]).unwrap());
-    let keeping = store.keeping();
+    let keeping = store.pinning();
     assert!(keeping.contains(BLAKE3, &known));
     let new = keeping.clone().put(BLAKE3, &vec![3; 1 << 20]).unwrap();
-    store.make_room(u64::MAX);
+    store.free_space(u64::MAX);
     assert_eq!(store.missing(BLAKE3, &[other, known, new]), [other]);
     drop(keeping);
-    store.make_room(u64::MAX);
+    store.free_space(u64::MAX);
     assert_eq!(store.missing(BLAKE3, &[known, new]), [known, new]);
 }
 
 #[test]
-fn what_comes_to_a_full_disk_takes_the_place_of_what_was_not_used_for_longest() {
+fn write_to_a_full_disk_evicts_old_blobs() {
     let Some(disk) = SmallDisk::mount() else { return };
     let other = TempDir::new().unwrap();
     let options = StoreOptions { bytes_max: 1 << 30, durable: false };
@@ -120,7 +120,7 @@ fn what_comes_to_a_full_disk_takes_the_place_of_what_was_not_used_for_longest() 
 }
 
 #[test]
-fn a_jobs_files_take_the_place_of_old_blobs_unless_these_are_nowhere_else() {
+fn materializing_on_a_full_disk_evicts_only_from_a_cache() {
     for (bytes_max, has_room) in [(1 << 30, true), (u64::MAX, false)] {
         let Some(disk) = SmallDisk::mount() else { return };
         let options = StoreOptions { bytes_max, durable: false };
@@ -129,9 +129,10 @@ fn a_jobs_files_take_the_place_of_old_blobs_unless_these_are_nowhere_else() {
         let old = store.put(BLAKE3, &vec![0; 3 << 20]).unwrap();
         let digest = store.put(BLAKE3, &vec![1; 3 << 20]).unwrap();
         let file = Entry::File(FileEntry { digest, executable: false, mode: None });
-        let root = save(&store, &Folder { entries: [("f".to_owned(), file)].into(), mode: None });
+        let root =
+            save(&store, &Directory { entries: [("f".to_owned(), file)].into(), mode: None });
         let root = root.unwrap().root;
-        let _pin = held_tree(&store, &root).unwrap();
+        let _pin = pin_local_tree(&store, &root).unwrap();
         let dest = disk.0.join("workspace");
         fs::create_dir(&dest).unwrap();
         let written = materialize(&store, &root, &dest, &Materialize::WRITABLE);
@@ -141,7 +142,7 @@ fn a_jobs_files_take_the_place_of_old_blobs_unless_these_are_nowhere_else() {
 }
 
 #[test]
-fn holes_take_no_room_wherever_a_file_goes() {
+fn sparse_files_stay_sparse_in_store_and_workspace() {
     let dir = TempDir::new().unwrap();
     for size in [3 << 20, 80 << 20] {
         let mut content = vec![0; size];
@@ -161,7 +162,7 @@ fn holes_take_no_room_wherever_a_file_goes() {
         writer.commit().unwrap();
         for (at, store) in [(here, by_file), (there, in_pieces)] {
             let file = Entry::File(FileEntry { digest, executable: false, mode: None });
-            let folder = Folder { entries: [("f".to_owned(), file)].into(), mode: None };
+            let folder = Directory { entries: [("f".to_owned(), file)].into(), mode: None };
             let root = save(&store, &folder).unwrap().root;
             let dest = at.path().join("workspace");
             materialize(&store, &root, &dest, &Materialize::WRITABLE).unwrap();
@@ -174,14 +175,14 @@ fn holes_take_no_room_wherever_a_file_goes() {
 }
 
 #[test]
-fn others_put_while_much_is_taken_back() {
+fn large_rollback_does_not_block_other_writes() {
     let (_dir, store) = store(u64::MAX);
     store.wait_scanned();
     let blobs: Vec<Vec<u8>> = (0..5_000_u32).map(|n| n.to_le_bytes().to_vec()).collect();
-    let digests = store.on_trial().put_many(BLAKE3, blobs.iter().map(Vec::as_slice)).unwrap();
+    let digests = store.provisional().put_many(BLAKE3, blobs.iter().map(Vec::as_slice)).unwrap();
     let all = store.len();
     std::thread::scope(|scope| {
-        scope.spawn(|| store.take_back(BLAKE3, &digests));
+        scope.spawn(|| store.roll_back(BLAKE3, &digests));
         while store.len() == all {
             std::thread::yield_now();
         }

@@ -8,18 +8,18 @@ use super::*;
 const SIZES: [usize; 2] = [100, 3 << 20];
 
 #[test]
-fn a_blob_that_rotted_while_the_store_was_closed_is_missing_whoever_asks() {
+fn blob_corrupted_while_closed_is_missing_for_every_accessor() {
     type Ask = fn(&Store, &Digest) -> bool;
     let asks: [(&str, Ask); 6] = [
         ("contains", |store, digest| store.contains(BLAKE3, digest)),
         ("missing", |store, digest| store.missing(BLAKE3, &[*digest]).is_empty()),
         ("open", |store, digest| store.open_blob(BLAKE3, digest).unwrap().is_some()),
         ("get", |store, digest| store.get(BLAKE3, digest).unwrap().is_some()),
-        ("lent", |store, digest| store.lent().get(BLAKE3, digest).unwrap().is_some()),
+        ("lent", |store, digest| store.untracked().get(BLAKE3, digest).unwrap().is_some()),
         ("link", |store, digest| {
             let dir = TempDir::new().unwrap();
             let folder = open_dir(dir.path()).unwrap();
-            store.link(digest, false, folder.as_fd(), "name").unwrap() == Linked::Yes
+            store.link(digest, false, folder.as_fd(), "name").unwrap() == LinkOutcome::Created
         }),
     ];
     for size in SIZES {
@@ -35,29 +35,29 @@ fn a_blob_that_rotted_while_the_store_was_closed_is_missing_whoever_asks() {
 }
 
 #[tokio::test]
-async fn a_blob_that_is_read_without_a_thread_is_checked_all_the_same() {
+async fn nonblocking_read_also_verifies_the_blob() {
     let (dir, store, digest) = reopened_with_rot(SIZES[0], true);
     let rotten = fs::read(file_of(&dir, &digest)).unwrap();
     let digest = store.put(BLAKE3, &vec![b'n'; rotten.len()]).unwrap();
-    assert_eq!(store.read(BLAKE3, digest).await.unwrap().unwrap(), vec![b'n'; rotten.len()]);
+    assert_eq!(store.get_async(BLAKE3, digest).await.unwrap().unwrap(), vec![b'n'; rotten.len()]);
     fs::remove_file(file_of(&dir, &digest)).unwrap();
     fs::write(file_of(&dir, &digest), rotten).unwrap();
-    assert_eq!(store.read(BLAKE3, digest).await.unwrap(), None);
+    assert_eq!(store.get_async(BLAKE3, digest).await.unwrap(), None);
     assert!(!file_of(&dir, &digest).exists());
 }
 
 #[test]
-fn a_blob_that_rots_after_it_was_lent_is_not_lent_again() {
+fn blob_corrupted_after_serving_a_peer_is_not_served_again() {
     let (dir, store) = store(u64::MAX);
     let digest = store.put(BLAKE3, b"whole").unwrap();
-    assert_eq!(store.lent().get(BLAKE3, &digest).unwrap().unwrap(), &b"whole"[..]);
+    assert_eq!(store.untracked().get(BLAKE3, &digest).unwrap().unwrap(), &b"whole"[..]);
     overwrite(&file_of(&dir, &digest), b"whale");
-    assert_eq!(store.lent().get(BLAKE3, &digest).unwrap(), None);
+    assert_eq!(store.untracked().get(BLAKE3, &digest).unwrap(), None);
     assert!(!file_of(&dir, &digest).exists());
 }
 
 #[test]
-fn a_put_replaces_what_rotted() {
+fn put_replaces_a_corrupt_blob() {
     type Put = fn(&Store, &Path, &[u8]);
     let puts: [(&str, Put); 3] = [
         ("put", |store, _, bytes| {
@@ -90,9 +90,9 @@ fn the_executable_file_of_a_blob_is_made_again_after_a_restart() {
     let out = TempDir::new().unwrap();
     let folder = open_dir(out.path()).unwrap();
     let link = |store: &Store, name: &str| store.link(&digest, true, folder.as_fd(), name);
-    assert_eq!(link(&store, "before").unwrap(), Linked::Yes);
+    assert_eq!(link(&store, "before").unwrap(), LinkOutcome::Created);
     drop(store);
-    let twin = twin_of(&dir, &digest);
+    let twin = executable_copy_of(&dir, &digest);
     overwrite(&twin, b"#!/bin/no");
     for scanned in [false, true] {
         let store = Store::open(dir.path(), OPTIONS).unwrap();
@@ -100,7 +100,7 @@ fn the_executable_file_of_a_blob_is_made_again_after_a_restart() {
             store.wait_scanned();
         }
         let name = format!("after-{scanned}");
-        assert_eq!(link(&store, &name).unwrap(), Linked::Yes);
+        assert_eq!(link(&store, &name).unwrap(), LinkOutcome::Created);
         assert_eq!(fs::read(out.path().join(name)).unwrap(), b"#!/bin/sh");
         drop(store);
         overwrite(&twin, b"#!/bin/no");
@@ -125,16 +125,16 @@ fn content(size: usize) -> Vec<u8> {
     (0..size).map(|at| at as u8).collect()
 }
 
-fn twin_of(dir: &TempDir, digest: &Digest) -> PathBuf {
+fn executable_copy_of(dir: &TempDir, digest: &Digest) -> PathBuf {
     let path = file_of(dir, digest);
     path.with_file_name(format!("{}.x", path.file_name().unwrap().to_str().unwrap()))
 }
 
 #[test]
-fn what_is_put_on_trial_while_the_store_is_listed_can_be_taken_back() {
+fn provisional_blob_written_during_the_scan_can_be_rolled_back() {
     let dir = tempfile::tempdir().unwrap();
     let options = StoreOptions { bytes_max: 1 << 30, durable: false };
-    let store = Store::open(dir.path(), options).unwrap().on_trial();
+    let store = Store::open(dir.path(), options).unwrap().provisional();
     let done = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -144,7 +144,7 @@ fn what_is_put_on_trial_while_the_store_is_listed_can_be_taken_back() {
         });
         let stays = (0..500).find(|_| {
             let digest = store.put(DigestFunction::Blake3, b"a secret").unwrap();
-            store.take_back(DigestFunction::Blake3, &[digest]);
+            store.roll_back(DigestFunction::Blake3, &[digest]);
             store.contains(DigestFunction::Blake3, &digest)
         });
         done.store(true, Ordering::Relaxed);
@@ -153,14 +153,14 @@ fn what_is_put_on_trial_while_the_store_is_listed_can_be_taken_back() {
 }
 
 #[test]
-fn what_others_do_to_the_files_of_an_open_store_is_seen_and_a_put_mends_it() {
+fn external_damage_is_detected_and_repaired_by_put() {
     type Harm = fn(&TempDir, &Digest);
     fn remove(dir: &TempDir, below: &str) {
         fs::remove_dir_all(dir.path().join(below)).unwrap();
     }
     let harms: [(&str, bool, Harm); 6] = [
         ("written", false, |dir, it| overwrite(&file_of(dir, it), b"whale")),
-        ("program written", true, |dir, it| overwrite(&twin_of(dir, it), b"whale")),
+        ("program written", true, |dir, it| overwrite(&executable_copy_of(dir, it), b"whale")),
         ("removed", false, |dir, it| fs::remove_file(file_of(dir, it)).unwrap()),
         ("no blobs", false, |dir, _| remove(dir, "blobs")),
         ("no tmp", true, |dir, _| remove(dir, "tmp")),

@@ -2,55 +2,55 @@
 //! filter.
 
 use super::*;
-use crate::memo::Wanted;
+use crate::memo::FileToHash;
 use crate::sys::FileStamp;
 
 #[test]
 fn layers_replace_files_and_join_folders() {
-    let farm = Farm::new();
-    farm.write("a", "old", 0o644);
-    farm.write("d/x", "x", 0o644);
-    farm.write("e", "file", 0o644);
-    let base = farm.capture(&["**"]);
-    let above = Farm { dir: TempDir::new().unwrap(), ..farm.share() };
+    let fixture = Fixture::new();
+    fixture.write("a", "old", 0o644);
+    fixture.write("d/x", "x", 0o644);
+    fixture.write("e", "file", 0o644);
+    let base = fixture.capture(&["**"]);
+    let above = Fixture { dir: TempDir::new().unwrap(), ..fixture.share() };
     above.write("a", "new", 0o755);
     above.write("d/y", "y", 0o644);
     above.write("e/now/a/folder", "f", 0o644);
     let layer = above.capture(&["**"]);
-    let mut merged = load(&farm.store, &base.root).unwrap();
-    merged.merge(load(&farm.store, &layer.root).unwrap());
-    let merged = save(&farm.store, &merged).unwrap();
+    let mut merged = load(&fixture.store, &base.root).unwrap();
+    merged.merge(load(&fixture.store, &layer.root).unwrap());
+    let merged = save(&fixture.store, &merged).unwrap();
     assert_eq!(
-        farm.paths(&merged.root),
+        fixture.paths(&merged.root),
         ["a", "d/", "d/x", "d/y", "e/", "e/now/", "e/now/a/", "e/now/a/folder"]
     );
     // Materializing one tree over the other gives the same result.
     let out = TempDir::new().unwrap();
     for root in [&base.root, &layer.root] {
-        materialize(&farm.store, root, out.path(), &Materialize::WRITABLE).unwrap();
+        materialize(&fixture.store, root, out.path(), &Materialize::WRITABLE).unwrap();
     }
-    assert_eq!(farm.capture_of(out.path(), &["**"]), merged);
+    assert_eq!(fixture.capture_of(out.path(), &["**"]), merged);
 }
 
 #[test]
-fn an_applied_layer_leaves_nothing_of_what_its_step_saw_and_removed() {
-    let farm = Farm::new();
-    farm.write("out/new.o", "new", 0o644);
-    let layer = farm.capture(&["**"]);
-    let target = Farm { dir: TempDir::new().unwrap(), ..farm.share() };
+fn layer_removes_only_paths_that_its_step_saw_and_removed() {
+    let fixture = Fixture::new();
+    fixture.write("out/new.o", "new", 0o644);
+    let layer = fixture.capture(&["**"]);
+    let target = Fixture { dir: TempDir::new().unwrap(), ..fixture.share() };
     target.write("out/old.o", "old", 0o444);
     target.write("out/deep/old.o", "old", 0o444);
     target.write("out/keep.txt", "keep", 0o644);
     target.write("src/a.c", "a", 0o644);
     let replaced = Patterns::parse(&["out", "!out/keep.txt"]).unwrap();
-    let given = load(&farm.store, &target.capture(&["**"]).root).unwrap();
+    let given = load(&fixture.store, &target.capture(&["**"]).root).unwrap();
     target.write("out/of others", "", 0o644);
     target.write("out/deep/.git/HEAD", "", 0o644);
-    let (dest, made) = (target.dir.path(), load(&farm.store, &layer.root).unwrap());
+    let (dest, made) = (target.dir.path(), load(&fixture.store, &layer.root).unwrap());
     let change =
         Change { given: &given, chosen: &Patterns::all(), made: &made, replaced: &replaced };
     apply_layer(
-        &farm.store,
+        &fixture.store,
         &layer.root,
         &Dir::open(dest).unwrap(),
         &change,
@@ -66,15 +66,15 @@ fn an_applied_layer_leaves_nothing_of_what_its_step_saw_and_removed() {
 }
 
 #[test]
-fn a_written_tree_has_one_time_and_what_comes_later_is_not_older() {
-    let farm = Farm::new();
+fn materialized_tree_has_one_timestamp_and_later_files_are_not_older() {
+    let fixture = Fixture::new();
     for number in 0..1_000 {
-        farm.write(&format!("src/{}/{number}.c", number % 7), "int x;", 0o644);
+        fixture.write(&format!("src/{}/{number}.c", number % 7), "int x;", 0o644);
     }
-    symlink("src", farm.dir.path().join("link")).unwrap();
-    let tree = farm.capture(&["**"]);
+    symlink("src", fixture.dir.path().join("link")).unwrap();
+    let tree = fixture.capture(&["**"]);
     let out = TempDir::new().unwrap();
-    materialize(&farm.store, &tree.root, out.path(), &Materialize::WRITABLE).unwrap();
+    materialize(&fixture.store, &tree.root, out.path(), &Materialize::WRITABLE).unwrap();
     let times: BTreeSet<i64> = times_in(out.path()).into_values().collect();
     assert_eq!(times.len(), 1);
     fs::write(out.path().join("main.o"), "").unwrap();
@@ -83,38 +83,38 @@ fn a_written_tree_has_one_time_and_what_comes_later_is_not_older() {
 
 #[test]
 fn all_times_come_back_as_they_were_captured() {
-    let farm = Farm::new();
+    let fixture = Fixture::new();
     for (path, time) in
         [("in/a.c", -5), ("in/b/c.h", 1_000_000_001), ("z", 1_700_000_000_123_456_789)]
     {
-        farm.write(path, path, 0o644);
-        date(&farm.dir.path().join(path), time);
+        fixture.write(path, path, 0o644);
+        date(&fixture.dir.path().join(path), time);
     }
-    symlink("z", farm.dir.path().join("in/link")).unwrap();
-    date(&farm.dir.path().join("in/b"), 3);
-    date(&farm.dir.path().join("in"), 2);
-    let captured = farm.capture_all();
-    assert_eq!(captured.times, times_in(farm.dir.path()));
+    symlink("z", fixture.dir.path().join("in/link")).unwrap();
+    date(&fixture.dir.path().join("in/b"), 3);
+    date(&fixture.dir.path().join("in"), 2);
+    let captured = fixture.capture_all();
+    assert_eq!(captured.times, times_in(fixture.dir.path()));
     assert_eq!((captured.times["in/a.c"], captured.times["in/b"]), (-5, 3));
     let out = TempDir::new().unwrap();
     let options = Materialize { mtime: Mtime::Each(&captured.times), ..EXACT };
-    materialize(&farm.store, &captured.summary.root, out.path(), &options).unwrap();
+    materialize(&fixture.store, &captured.summary.root, out.path(), &options).unwrap();
     assert_eq!(times_in(out.path()), captured.times);
 }
 
 #[test]
 fn a_layer_changes_what_its_step_changed_and_nothing_else() {
-    let farm = Farm::new();
+    let fixture = Fixture::new();
     let paths = ["d/below", "d/server.log", "same", "touched", "edited", "closed", "gone"];
-    paths.iter().for_each(|path| farm.write(path, "1234", 0o644));
-    let (dest, given) = (farm.dir.path(), farm.capture_all());
+    paths.iter().for_each(|path| fixture.write(path, "1234", 0o644));
+    let (dest, given) = (fixture.dir.path(), fixture.capture_all());
     let inode = |path: &str| fs::metadata(dest.join(path)).map(|about| about.ino()).unwrap();
     let before = paths[..6].iter().map(|path| inode(path)).collect::<Vec<_>>();
 
-    let sandbox = farm.share();
+    let sandbox = fixture.share();
     let options = Materialize { mtime: Mtime::Each(&given.times), ..EXACT };
     let (step, root) = (sandbox.dir.path(), &given.summary.root);
-    materialize(&farm.store, root, step, &options).unwrap();
+    materialize(&fixture.store, root, step, &options).unwrap();
     date(&step.join("touched"), 7);
     // Change the content but restore the modification time.
     sandbox.write("edited", "4321", 0o644);
@@ -127,18 +127,19 @@ fn a_layer_changes_what_its_step_changed_and_nothing_else() {
 
     let mut log = fs::File::options().append(true).open(dest.join("d/server.log")).unwrap();
     io::Write::write_all(&mut log, b"56").unwrap();
-    farm.write("d/of others", "", 0o644);
-    farm.write("out/of others", "", 0o644);
+    fixture.write("d/of others", "", 0o644);
+    fixture.write("out/of others", "", 0o644);
     let all = Patterns::all();
-    let change = Change { given: &given.folder, chosen: &all, made: &made.folder, replaced: &all };
+    let change =
+        Change { given: &given.directory, chosen: &all, made: &made.directory, replaced: &all };
     let changed = |(path, time): &(&String, &i64)| {
         let is_new = |entry| change.is_new(path, entry);
-        given.times.get(*path) != Some(*time) || made.folder.get(path).is_some_and(is_new)
+        given.times.get(*path) != Some(*time) || made.directory.get(path).is_some_and(is_new)
     };
     let times: Times =
         made.times.iter().filter(changed).map(|(path, time)| (path.clone(), *time)).collect();
     let options = Materialize { mtime: Mtime::Each(&times), ..EXACT };
-    apply_layer(&farm.store, &made.summary.root, &Dir::open(dest).unwrap(), &change, &options)
+    apply_layer(&fixture.store, &made.summary.root, &Dir::open(dest).unwrap(), &change, &options)
         .unwrap();
     io::Write::write_all(&mut log, b"78").unwrap();
 
@@ -154,38 +155,43 @@ fn a_layer_changes_what_its_step_changed_and_nothing_else() {
 }
 
 #[test]
-fn a_folder_closed_to_its_owner_comes_back_closed_and_can_be_written_over() {
-    let farm = Farm::new();
-    farm.write("mod/cache/a.go", "a", 0o444);
-    farm.write("mod/shared", "s", 0o640);
+fn read_only_directory_is_restored_and_can_be_overwritten() {
+    let fixture = Fixture::new();
+    fixture.write("mod/cache/a.go", "a", 0o444);
+    fixture.write("mod/shared", "s", 0o640);
     for (path, mode) in [("mod/cache", 0o555), ("mod", 0o2770)] {
-        fs::set_permissions(farm.dir.path().join(path), fs::Permissions::from_mode(mode)).unwrap();
+        fs::set_permissions(fixture.dir.path().join(path), fs::Permissions::from_mode(mode))
+            .unwrap();
     }
-    let layer = farm.capture_all();
+    let layer = fixture.capture_all();
     let out = TempDir::new().unwrap();
     let all = Patterns::all();
-    let change =
-        Change { given: &Folder::default(), chosen: &all, made: &layer.folder, replaced: &all };
+    let change = Change {
+        given: &Directory::default(),
+        chosen: &all,
+        made: &layer.directory,
+        replaced: &all,
+    };
     let dest = Dir::open(out.path()).unwrap();
     for _ in 0..2 {
-        apply_layer(&farm.store, &layer.summary.root, &dest, &change, &EXACT).unwrap();
-        assert_eq!(describe(out.path()), describe(farm.dir.path()));
+        apply_layer(&fixture.store, &layer.summary.root, &dest, &change, &EXACT).unwrap();
+        assert_eq!(describe(out.path()), describe(fixture.dir.path()));
     }
 }
 
 #[test]
-fn a_tree_of_others_brings_no_setuid_file() {
-    let farm = Farm::new();
-    farm.write("tool", "t", 0o4755);
-    let tree = farm.capture_all().summary;
+fn default_options_strip_the_setuid_bit() {
+    let fixture = Fixture::new();
+    fixture.write("tool", "t", 0o4755);
+    let tree = fixture.capture_all().summary;
     let out = TempDir::new().unwrap();
-    materialize(&farm.store, &tree.root, out.path(), &Materialize::WRITABLE).unwrap();
+    materialize(&fixture.store, &tree.root, out.path(), &Materialize::WRITABLE).unwrap();
     assert_eq!(fs::metadata(out.path().join("tool")).unwrap().mode() & 0o7777, 0o755);
 }
 
 #[test]
-fn what_is_refused_is_in_no_tree_however_large_it_is() {
-    let farm = Farm::new();
+fn rejected_content_of_any_size_is_never_stored() {
+    let fixture = Fixture::new();
     let all = Patterns::all();
     let refuse = |path: &str, _: Option<&Digest>, content: &mut dyn io::Read| {
         let mut text = path.to_owned();
@@ -195,90 +201,90 @@ fn what_is_refused_is_in_no_tree_however_large_it_is() {
     let options = CaptureOptions {
         patterns: &all,
         modes: Modes::All,
-        memo: None,
+        hash_cache: None,
         refuse: Some(&refuse),
         bytes_max: None,
     };
-    let store = farm.store.on_trial();
+    let store = fixture.store.provisional();
     // This file is stored before the rejected file is reached, and must then be rolled back.
     let large = "large".repeat(100_000);
-    farm.write("a", &large, 0o600);
+    fixture.write("a", &large, 0o600);
     let large = crate::hash::digest_of(BLAKE3, large.as_bytes());
     let refused = |path: &str| {
-        let captured = capture(&store, farm.dir.path(), &options);
+        let captured = capture(&store, fixture.dir.path(), &options);
         matches!(captured, Err(TreeError::Refused { path: ref it }) if it == path)
     };
     for length in [1, 200 << 10, 2 << 20] {
         let content = format!("{}hunter2", "x".repeat(length));
         let digest = crate::hash::digest_of(BLAKE3, content.as_bytes());
-        farm.write("deep/password", &content, 0o600);
+        fixture.write("deep/password", &content, 0o600);
         assert!(refused("deep/password"), "{length}");
         assert!(!store.contains(BLAKE3, &digest), "{length}");
         assert!(!store.contains(BLAKE3, &large), "{length}");
         // The content may have been stored before it was known to be secret.
         store.put(BLAKE3, content.as_bytes()).unwrap();
         assert!(refused("deep/password"), "{length}");
-        store.take_back(BLAKE3, &[digest]);
+        store.roll_back(BLAKE3, &[digest]);
         assert!(!store.contains(BLAKE3, &digest), "{length}");
         // A rollback defers to a pin, and never removes a blob that a regular handle has written.
-        let other = farm.store.keeping().on_trial();
+        let other = fixture.store.pinning().provisional();
         other.put(BLAKE3, content.as_bytes()).unwrap();
-        store.take_back(BLAKE3, &[digest]);
+        store.roll_back(BLAKE3, &[digest]);
         assert!(store.contains(BLAKE3, &digest), "{length}");
         drop(other);
         assert!(!store.contains(BLAKE3, &digest), "{length}");
         store.put(BLAKE3, content.as_bytes()).unwrap();
-        farm.store.put(BLAKE3, content.as_bytes()).unwrap();
-        store.take_back(BLAKE3, &[digest]);
+        fixture.store.put(BLAKE3, content.as_bytes()).unwrap();
+        store.roll_back(BLAKE3, &[digest]);
         assert!(store.contains(BLAKE3, &digest), "{length}");
     }
-    fs::remove_file(farm.dir.path().join("deep/password")).unwrap();
-    symlink("hunter2", farm.dir.path().join("deep/link")).unwrap();
+    fs::remove_file(fixture.dir.path().join("deep/password")).unwrap();
+    symlink("hunter2", fixture.dir.path().join("deep/link")).unwrap();
     assert!(refused("deep/link"));
-    fs::remove_file(farm.dir.path().join("deep/link")).unwrap();
-    farm.write("deep/hunter2", "", 0o644);
+    fs::remove_file(fixture.dir.path().join("deep/link")).unwrap();
+    fixture.write("deep/hunter2", "", 0o644);
     assert!(refused("deep/hunter2"));
-    fs::remove_file(farm.dir.path().join("deep/hunter2")).unwrap();
-    fs::create_dir(farm.dir.path().join("deep/hunter2")).unwrap();
+    fs::remove_file(fixture.dir.path().join("deep/hunter2")).unwrap();
+    fs::create_dir(fixture.dir.path().join("deep/hunter2")).unwrap();
     assert!(refused("deep/hunter2"));
 }
 
 #[test]
-fn a_capture_tells_what_the_store_lacked() {
-    let farm = Farm::new();
-    farm.write("a", "new", 0o644);
-    farm.write("b", &"large and new".repeat(100_000), 0o644);
-    let first = farm.capture_all();
+fn capture_reports_newly_stored_blobs() {
+    let fixture = Fixture::new();
+    fixture.write("a", "new", 0o644);
+    fixture.write("b", &"large and new".repeat(100_000), 0o644);
+    let first = fixture.capture_all();
     assert_eq!(first.added.len(), 3, "two files and a folder");
-    assert_eq!(farm.capture_all().added, []);
+    assert_eq!(fixture.capture_all().added, []);
 }
 
 #[test]
 fn a_file_that_changes_while_it_is_read_is_read_again() {
-    let farm = Farm::new();
-    farm.write("log", "half", 0o644);
-    let root = crate::sys::open_root(farm.dir.path()).unwrap();
-    let wanted = Wanted { path: "log".to_owned(), stamp: FileStamp::default(), mode: 0o644 };
+    let fixture = Fixture::new();
+    fixture.write("log", "half", 0o644);
+    let root = crate::sys::open_root(fixture.dir.path()).unwrap();
+    let wanted = FileToHash { path: "log".to_owned(), stamp: FileStamp::default(), mode: 0o644 };
     let reads = std::sync::atomic::AtomicU32::new(0);
     let capture = |writes: u32| {
         let inspect = |_: &str, _: &[u8]| {
             let read = reads.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             if read < writes {
-                farm.write("log", "full", 0o644);
-                date(&farm.dir.path().join("log"), i64::from(read));
+                fixture.write("log", "full", 0o644);
+                date(&fixture.dir.path().join("log"), i64::from(read));
             }
             Ok(())
         };
-        let (dir, wanted) = (farm.dir.path(), std::slice::from_ref(&wanted));
-        let hashing = Hashing {
-            store: &farm.store,
+        let (dir, wanted) = (fixture.dir.path(), std::slice::from_ref(&wanted));
+        let hashing = FileHasher {
+            store: &fixture.store,
             root: &root,
             dir,
             wanted,
             inspect: &inspect,
             refuse: None,
         };
-        hashing.store_wanted(None)
+        hashing.store_files(None)
     };
     let stored = capture(1).unwrap();
     assert_eq!(stored.digests, [crate::hash::digest_of(BLAKE3, b"full")]);
@@ -290,8 +296,8 @@ fn a_file_that_changes_while_it_is_read_is_read_again() {
 fn a_growing_file_is_cut_at_its_first_length_and_an_overwritten_one_is_read_again() {
     use std::os::unix::fs::FileExt as _;
 
-    let farm = Farm::new();
-    let path = farm.dir.path().join("log");
+    let fixture = Fixture::new();
+    let path = fixture.dir.path().join("log");
     for size in [10, 2 << 20] {
         for (byte, write_at) in [(b'a', size), (b'b', 0)] {
             let mut want = vec![byte; size];
@@ -303,20 +309,20 @@ fn a_growing_file_is_cut_at_its_first_length_and_an_overwritten_one_is_read_agai
                 Ok::<_, StoreError>(())
             };
             let mut file = fs::File::open(&path).unwrap();
-            let digest = farm.store.put_growing_file(BLAKE3, &mut file, &path, &write).unwrap();
+            let digest = fixture.store.put_growing_file(BLAKE3, &mut file, &path, &write).unwrap();
             want.get_mut(write_at).into_iter().for_each(|it| *it = b'!');
             assert_eq!(digest, crate::hash::digest_of(BLAKE3, &want), "{size} {write_at}");
         }
     }
 }
 
-impl Farm {
+impl Fixture {
     fn capture_all(&self) -> Capture {
         let patterns = Patterns::all();
         let options = CaptureOptions {
             patterns: &patterns,
             modes: Modes::All,
-            memo: None,
+            hash_cache: None,
             refuse: None,
             bytes_max: None,
         };
@@ -343,20 +349,21 @@ fn times_in(dir: &Path) -> Times {
 }
 
 #[test]
-fn what_a_step_did_not_see_of_a_folder_stays_and_closed_folders_are_no_obstacle() {
-    let farm = Farm::new();
+fn layer_keeps_unseen_files_and_removes_from_read_only_directories() {
+    let fixture = Fixture::new();
     for path in ["a/1.c", "a/x.h", "a/q/2.c", "a/q/keep", "a/r/3.c"] {
-        farm.write(path, path, 0o644);
+        fixture.write(path, path, 0o644);
     }
-    let closed = farm.dir.path().join("a/r");
+    let closed = fixture.dir.path().join("a/r");
     fs::set_permissions(&closed, fs::Permissions::from_mode(0o555)).unwrap();
     let chosen = Patterns::parse(&["a/**/*.c"]).unwrap();
-    let given = load(&farm.store, &farm.capture(&["a/**/*.c"]).root).unwrap();
-    let made = Folder::default();
-    let nothing = save(&farm.store, &made).unwrap().root;
-    let dest = Dir::open(farm.dir.path()).unwrap();
+    let given = load(&fixture.store, &fixture.capture(&["a/**/*.c"]).root).unwrap();
+    let made = Directory::default();
+    let nothing = save(&fixture.store, &made).unwrap().root;
+    let dest = Dir::open(fixture.dir.path()).unwrap();
     let change = Change { given: &given, chosen: &chosen, made: &made, replaced: &Patterns::all() };
-    apply_layer(&farm.store, &nothing, &dest, &change, &EXACT).unwrap();
-    let left: Vec<String> = describe(farm.dir.path()).into_iter().map(|(path, _)| path).collect();
+    apply_layer(&fixture.store, &nothing, &dest, &change, &EXACT).unwrap();
+    let left: Vec<String> =
+        describe(fixture.dir.path()).into_iter().map(|(path, _)| path).collect();
     assert_eq!(left, ["a", "a/q", "a/q/keep", "a/x.h"]);
 }

@@ -130,7 +130,7 @@ fn what_stood_in_a_folders_place_while_it_was_read_is_not_remembered() {
 #[test]
 fn a_reading_that_is_cancelled_gives_no_digest_and_is_not_lost() {
     let ((memos, tools), (no_memos, _)) = (tools(), tools());
-    let many = 2 * threads::for_files() * TAKE_FILES;
+    let many = 2 * threads::file_thread_count() * TAKE_FILES;
     (0..many).for_each(|number| fs::write(tools.path().join(format!("lib/{number}")), "").unwrap());
     let (looked, cancel) = (look(tools.path(), None).unwrap(), CancellationToken::new());
     cancel.cancel();

@@ -142,7 +142,7 @@ fn many_files_and_large_ones_ask_for_what_they_say_and_no_more() {
 }
 
 /// The job's next step has to find the same.
-fn words_in(script: &str, dir: &Path, inside: &str, inputs: &Folder) -> BTreeSet<String> {
+fn words_in(script: &str, dir: &Path, inside: &str, inputs: &Directory) -> BTreeSet<String> {
     let (place, all) = (tempfile::tempdir().unwrap(), Patterns::all());
     let options = steading_cas::StoreOptions { bytes_max: 1 << 30, durable: false };
     let (store, heard) = (Store::open(place.path(), options).unwrap(), Heard::default());
@@ -153,8 +153,8 @@ fn words_in(script: &str, dir: &Path, inside: &str, inputs: &Folder) -> BTreeSet
     found
 }
 
-fn inputs(dir: &Path, files: &[(&str, &str)]) -> Folder {
-    let mut inputs = Folder::default();
+fn inputs(dir: &Path, files: &[(&str, &str)]) -> Directory {
+    let mut inputs = Directory::default();
     for (path, text) in files {
         fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
         fs::write(dir.join(path), text).unwrap();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use steading_cas::tree::Folder;
+use steading_cas::tree::Directory;
 
 /// Programs that look for a Python on PATH, wherever they are installed themselves.
 const FIND_PYTHON: &str = "hatch meson nox pdm pipenv pipx poetry tox uv uvx virtualenv";
@@ -17,7 +17,7 @@ const BUILDERS: &str = "cmake cpack ctest gmake make meson ninja";
 /// More words of a step that says these. `text_of` reads an input.
 pub(super) fn unsaid(
     words: &BTreeSet<String>,
-    inputs: &Folder,
+    inputs: &Directory,
     mut text_of: impl FnMut(&str) -> Option<String>,
 ) -> Vec<String> {
     let says_any = |list: &str| list.split(' ').any(|word| words.contains(word));

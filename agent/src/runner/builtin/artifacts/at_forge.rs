@@ -16,7 +16,7 @@ use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_cas::tree::TreeSummary;
 use steading_model::DigestFunction;
-use steading_proto::forge::{ForgeError, Method, RequestBuilder, ask, request};
+use steading_proto::forge::{ForgeError, Method, RequestBuilder, request, send_json};
 use steading_proto::v1;
 
 use super::super::super::state::JobState;
@@ -26,7 +26,7 @@ const SERVICE: &str = "twirp/github.actions.results.api.v1.ArtifactService";
 
 /// Prefix of the placeholder digest for an artifact that is stored on the forge. The forge's
 /// artifact ID follows it.
-pub(super) const NUMBERED: &str = "forge:";
+pub(super) const FORGE_ID_PREFIX: &str = "forge:";
 
 /// Upload block size in bytes, the same as in GitHub's client.
 const BLOCK_BYTES: u64 = 8 << 20;
@@ -34,22 +34,22 @@ const ARCHIVE_BYTES_MAX: u64 = 10 << 30;
 
 /// Timeout for an API call. `TRANSFER_TIMEOUT` applies to uploading a block or downloading an
 /// archive.
-const CALL_MAX: Duration = Duration::from_secs(60);
-const TRANSFER_MAX: Duration = Duration::from_secs(3_600);
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Maximum number of attempts for a call while the forge is unavailable. The delay starts at
 /// `INITIAL_BACKOFF` and doubles.
 const TRIES_MAX: u32 = 7;
-const PAUSE: Duration = Duration::from_secs(1);
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
 
-pub(super) struct AtForge {
+pub(super) struct ForgeArtifacts {
     server: String,
     token: String,
     run: String,
     scratch: std::path::PathBuf,
 }
 
-impl AtForge {
+impl ForgeArtifacts {
     /// Returns a client for the job's forge, or `None` if the job does not come from a forge's CI.
     pub(super) fn of(state: &JobState<'_>) -> Option<Self> {
         Some(Self {
@@ -67,7 +67,8 @@ impl AtForge {
             listed => listed?,
         };
         let all = listed["artifacts"].as_array().into_iter().flatten();
-        let named = all.filter_map(|it| Some(numbered(it["name"].as_str()?, &it["databaseId"])));
+        let named =
+            all.filter_map(|it| Some(forge_artifact(it["name"].as_str()?, &it["databaseId"])));
         // Drop names that are unsafe to use as a directory name.
         Ok(named
             .filter(|it| !it.name.contains('/') && !matches!(&*it.name, "" | "." | ".."))
@@ -79,7 +80,7 @@ impl AtForge {
     pub(super) async fn put(
         &self,
         blobs: &Blobs,
-        (name, taken): (&str, &TreeSummary),
+        (name, summary): (&str, &TreeSummary),
         replaces: bool,
     ) -> anyhow::Result<v1::Artifact> {
         if self.list().await?.iter().any(|it| it.name == name) {
@@ -90,11 +91,11 @@ impl AtForge {
             );
             self.call("DeleteArtifact", json!({"name": name})).await?;
         }
-        if taken.files == 0 {
-            return Ok(artifact_of(name, taken));
+        if summary.files == 0 {
+            return Ok(artifact_of(name, summary));
         }
         let store = blobs.local().cloned().context("this agent has no local blob store")?;
-        let (root, scratch) = (taken.root, self.scratch.clone());
+        let (root, scratch) = (summary.root, self.scratch.clone());
         let pack = move || {
             let digest = zipped::pack(&store, &root, &scratch)?;
             let file = store.open_blob(DigestFunction::Blake3, &digest)?;
@@ -128,15 +129,15 @@ impl AtForge {
             .await?;
         let hash = format!("sha256:{}", hex::encode(hash.finalize()));
         let whole = json!({"name": name, "size": size.to_string(), "hash": hash});
-        Ok(numbered(name, &self.call("FinalizeArtifact", whole).await?["artifactId"]))
+        Ok(forge_artifact(name, &self.call("FinalizeArtifact", whole).await?["artifactId"]))
     }
 
     /// Downloads an artifact into the local store, and returns a record that refers to the stored
     /// tree.
-    pub(super) async fn bring(&self, blobs: &Blobs, name: &str) -> anyhow::Result<v1::Artifact> {
+    pub(super) async fn download(&self, blobs: &Blobs, name: &str) -> anyhow::Result<v1::Artifact> {
         let signed = self.call("GetSignedArtifactURL", json!({"name": name})).await?;
         let url = signed["signedUrl"].as_str().context("the forge returned no download URL")?;
-        let got = request(Method::GET, url)?.timeout(TRANSFER_MAX).send().await;
+        let got = request(Method::GET, url)?.timeout(TRANSFER_TIMEOUT).send().await;
         let mut got = got.and_then(|it| it.error_for_status()).map_err(|it| it.without_url())?;
         let (mut archive, mut size) = (tempfile::tempfile_in(&self.scratch)?, 0);
         while let Some(bytes) = got.chunk().await.map_err(|it| it.without_url())? {
@@ -156,32 +157,34 @@ impl AtForge {
         body["workflow_run_backend_id"] = self.run.clone().into();
         let url = format!("{}/{SERVICE}/{method}", self.server);
         // Finalizing needs the longer timeout, because the forge copies the whole artifact.
-        let time = if method == "FinalizeArtifact" { TRANSFER_MAX } else { CALL_MAX };
-        patiently(
+        let time = if method == "FinalizeArtifact" { TRANSFER_TIMEOUT } else { CALL_TIMEOUT };
+        with_retries(
             || Ok(request(Method::POST, &url)?.timeout(time).bearer_auth(&self.token).json(&body)),
-            ask,
+            send_json,
         )
         .await
     }
 }
 
-fn numbered(name: &str, number: &Value) -> v1::Artifact {
-    let root_digest = format!("{NUMBERED}{}", number.as_str().unwrap_or_default());
+fn forge_artifact(name: &str, number: &Value) -> v1::Artifact {
+    let root_digest = format!("{FORGE_ID_PREFIX}{}", number.as_str().unwrap_or_default());
     v1::Artifact { name: name.to_owned(), root_digest, ..v1::Artifact::default() }
 }
 
 async fn upload(url: &str, bytes: bytes::Bytes) -> Result<(), ForgeError> {
-    let put = || Ok(request(Method::PUT, url)?.timeout(TRANSFER_MAX).body(bytes.clone()));
-    patiently(put, ask::<Value>).await.map(drop)
+    let put = || Ok(request(Method::PUT, url)?.timeout(TRANSFER_TIMEOUT).body(bytes.clone()));
+    with_retries(put, send_json::<Value>).await.map(drop)
 }
 
-async fn patiently<T, F: Future<Output = Result<T, ForgeError>>>(
+async fn with_retries<T, F: Future<Output = Result<T, ForgeError>>>(
     make: impl Fn() -> Result<RequestBuilder, ForgeError>,
     call: impl Fn(RequestBuilder) -> F,
 ) -> Result<T, ForgeError> {
     for tries in 0..TRIES_MAX - 1 {
         match call(make()?).await {
-            Err(error) if error.is_passing() => tokio::time::sleep(PAUSE * (1 << tries)).await,
+            Err(error) if error.is_transient() => {
+                tokio::time::sleep(INITIAL_BACKOFF * (1 << tries)).await
+            }
             done => return done,
         }
     }

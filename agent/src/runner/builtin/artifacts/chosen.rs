@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use nix::sys::stat::{SFlag, fstat};
 use steading_cas::tree::{
-    Entry, Folder, PatternError, Patterns, TreeError, capture_file, capture_followed,
+    Directory, Entry, PatternError, Patterns, TreeError, capture_file, capture_followed,
 };
 use steading_cas::{Dir, Store};
 use tokio_util::sync::CancellationToken;
@@ -22,7 +22,7 @@ use crate::workspace::Workspace;
 
 /// An error in selecting or reading an artifact's files.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ChosenError {
+pub(super) enum SelectionError {
     #[error(transparent)]
     Pattern(#[from] PatternError),
     #[error(transparent)]
@@ -43,14 +43,14 @@ pub(super) enum ChosenError {
 
 /// The parsed patterns of a `path` input.
 #[derive(Clone, Debug)]
-pub(super) struct Chosen {
+pub(super) struct FileSelection {
     /// Patterns over absolute paths as seen by steps, without the leading `/`.
     patterns: Patterns,
     /// The paths at which the search starts. None is inside another.
-    searched: Vec<PathBuf>,
+    search_roots: Vec<PathBuf>,
 }
 
-impl Chosen {
+impl FileSelection {
     /// Parses a `path` input. If `hidden` is true, dotfiles and the contents of dot directories are
     /// included.
     pub(super) fn parse(
@@ -58,12 +58,12 @@ impl Chosen {
         hidden: bool,
         workspace: &Path,
         home: Option<&Path>,
-    ) -> Result<Self, ChosenError> {
+    ) -> Result<Self, SelectionError> {
         let (mut rows, mut begins) = (Vec::new(), Vec::new());
         let lines = text.lines().map(str::trim);
         for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
             let path = line.trim_start_matches('!').trim();
-            check(path).map_err(ChosenError::Way)?;
+            check(path).map_err(SelectionError::Way)?;
             let exclude = (line.len() - line.trim_start_matches('!').len()) % 2 == 1;
             let parts = parts_of(path, workspace, home);
             if !exclude {
@@ -97,32 +97,32 @@ impl Chosen {
             rows.extend(tops.iter().map(below));
         }
         let searched = begins.iter().map(|names| Path::new("/").join(names.join("/"))).collect();
-        Ok(Self { patterns: Patterns::parse(&rows)?, searched })
+        Ok(Self { patterns: Patterns::parse(&rows)?, search_roots: searched })
     }
 
     /// Stores the selected files and returns their tree, which is empty if nothing matches. Fails
     /// early if `stop` is cancelled.
-    pub(super) fn take(
+    pub(super) fn capture(
         &self,
         store: &Store,
         workspace: &Workspace,
         stop: &CancellationToken,
-    ) -> Result<Folder, ChosenError> {
-        let mut all = Folder::default();
+    ) -> Result<Directory, SelectionError> {
+        let mut all = Directory::default();
         let root = self.root(workspace);
-        for begin in &self.searched {
+        for begin in &self.search_roots {
             let Some(found) = open(workspace, begin)? else { continue };
             let path = begin.to_string_lossy();
             let path = path.trim_start_matches('/');
             let entry = if is_folder(&found) {
-                let outside = workspace.outside(begin);
+                let outside = workspace.host_path(begin);
                 let patterns = self.patterns.below(path);
-                let (dir, stopped) = (Dir::of(found, outside), || stop.is_cancelled());
+                let (dir, stopped) = (Dir::from_fd(found, outside), || stop.is_cancelled());
                 let folder = capture_followed(store, &dir, &patterns, workspace, &stopped)?;
                 if folder.entries.is_empty() {
                     continue;
                 }
-                Entry::Folder(folder)
+                Entry::Directory(folder)
             } else if self.patterns.matches(path) {
                 capture_file(store, found, begin)?
             } else {
@@ -130,7 +130,7 @@ impl Chosen {
             };
             let inside = begin.strip_prefix(&root).unwrap_or(begin).to_string_lossy();
             match entry {
-                Entry::Folder(folder) if inside.is_empty() => all = folder,
+                Entry::Directory(folder) if inside.is_empty() => all = folder,
                 entry => all.insert(&inside, entry)?,
             }
         }
@@ -139,10 +139,10 @@ impl Chosen {
 
     /// Returns the directory that paths in the artifact are relative to.
     fn root(&self, workspace: &Workspace) -> PathBuf {
-        let mut searched = self.searched.iter();
+        let mut searched = self.search_roots.iter();
         let first = searched.next().cloned().unwrap_or_default();
         let is_folder = || matches!(open(workspace, &first), Ok(Some(found)) if is_folder(&found));
-        if self.searched.len() == 1 && !is_folder() {
+        if self.search_roots.len() == 1 && !is_folder() {
             return first.parent().map(Path::to_owned).unwrap_or_default();
         }
         searched.fold(first, |root, path| {
@@ -153,9 +153,9 @@ impl Chosen {
 }
 
 /// Opens `path`, given as seen by steps.
-fn open(workspace: &Workspace, path: &Path) -> Result<Option<OwnedFd>, ChosenError> {
-    let failed = |source| ChosenError::Open { path: path.to_owned(), source };
-    open_for(workspace, &workspace.outside(path)).map_err(failed)
+fn open(workspace: &Workspace, path: &Path) -> Result<Option<OwnedFd>, SelectionError> {
+    let failed = |source| SelectionError::Open { path: path.to_owned(), source };
+    open_for(workspace, &workspace.host_path(path)).map_err(failed)
 }
 
 fn is_folder(opened: &OwnedFd) -> bool {
@@ -173,7 +173,7 @@ mod tests {
     /// The expected files follow the README, tests and source of `actions/upload-artifact`.
     #[test]
     fn an_artifact_has_the_files_that_it_would_have_on_github() {
-        let made = Made::new();
+        let fixture = Fixture::new();
         for (paths, files) in [
             // A single path selects a directory's contents or one file.
             ("dist", "a.txt b.tmp lib/c.txt lib/d.tmp"),
@@ -231,61 +231,64 @@ mod tests {
             ("links/file", "file"),
             ("links/broken", ""),
         ] {
-            assert_eq!(made.taken(paths, false), files, "{paths:?}");
+            assert_eq!(fixture.taken(paths, false), files, "{paths:?}");
         }
         let many = String::from_iter((0..990).map(|number| format!("none{number}\n")));
-        assert_eq!(made.taken(&(many + "shown"), false), "shown/f");
-        assert_eq!(made.taken("shown", true), ".env f sub/.x/y");
-        assert_eq!(made.taken(".hidden", true), "f");
+        assert_eq!(fixture.taken(&(many + "shown"), false), "shown/f");
+        assert_eq!(fixture.taken("shown", true), ".env f sub/.x/y");
+        assert_eq!(fixture.taken(".hidden", true), "f");
     }
 
     #[test]
-    fn no_artifact_has_itself_within_it() {
-        let made = Made::new();
-        let at = made.workspace.dir();
+    fn symlink_to_an_ancestor_is_not_followed_recursively() {
+        let fixture = Fixture::new();
+        let at = fixture.workspace.dir();
         std::fs::create_dir_all(at.join("up/sub")).unwrap();
         std::fs::write(at.join("up/only"), "").unwrap();
         symlink("../..", at.join("up/sub/to")).unwrap();
-        assert_eq!(made.taken("up/**/only", false), "only");
-        assert_eq!(made.taken("up/**/a.txt", false), "sub/to/dist/a.txt");
+        assert_eq!(fixture.taken("up/**/only", false), "only");
+        assert_eq!(fixture.taken("up/**/a.txt", false), "sub/to/dist/a.txt");
     }
 
     /// Steps may see their directories at different paths than the host does.
     #[test]
-    fn links_lead_where_they_lead_for_steps() {
-        let made = Made::new();
-        let workspace = made.workspace.clone().placed(true);
-        symlink("/runner/work/w/dist/lib", made.workspace.dir().join("one")).unwrap();
-        symlink("/runner/work/w/one", made.workspace.dir().join("two")).unwrap();
-        let chosen = Chosen::parse("two/c.txt", false, &workspace.seen().workspace, None).unwrap();
-        let taken = chosen.take(&made.store, &workspace, &CancellationToken::new()).unwrap();
+    fn symlinks_resolve_as_steps_see_them() {
+        let fixture = Fixture::new();
+        let workspace = fixture.workspace.clone().with_mounts(true);
+        symlink("/runner/work/w/dist/lib", fixture.workspace.dir().join("one")).unwrap();
+        symlink("/runner/work/w/one", fixture.workspace.dir().join("two")).unwrap();
+        let chosen =
+            FileSelection::parse("two/c.txt", false, &workspace.step_paths().workspace, None)
+                .unwrap();
+        let taken = chosen.capture(&fixture.store, &workspace, &CancellationToken::new()).unwrap();
         assert!(taken.get("c.txt").is_some(), "{taken:?}");
     }
 
     #[test]
     fn a_search_may_begin_at_the_root() {
-        let made = Made::new();
+        let fixture = Fixture::new();
         for hidden in [false, true] {
-            let chosen = Chosen::parse("/et[bc]/passw?", hidden, &made.workspace.dir(), None);
+            let chosen =
+                FileSelection::parse("/et[bc]/passw?", hidden, &fixture.workspace.dir(), None);
             let stop = CancellationToken::new();
-            let taken = chosen.unwrap().take(&made.store, &made.workspace, &stop).unwrap();
+            let taken = chosen.unwrap().capture(&fixture.store, &fixture.workspace, &stop).unwrap();
             assert!(taken.get("etc/passwd").is_some(), "hidden: {hidden}, {taken:?}");
         }
     }
 
     #[test]
-    fn an_upload_that_nobody_waits_for_ends() {
-        let (made, stop) = (Made::new(), CancellationToken::new());
-        let chosen = Chosen::parse("dist", false, &made.workspace.dir(), None).unwrap();
+    fn cancelled_upload_stops_early() {
+        let (fixture, stop) = (Fixture::new(), CancellationToken::new());
+        let chosen = FileSelection::parse("dist", false, &fixture.workspace.dir(), None).unwrap();
         stop.cancel();
-        chosen.take(&made.store, &made.workspace, &stop).expect_err("it ends early");
+        chosen.capture(&fixture.store, &fixture.workspace, &stop).expect_err("it ends early");
     }
 
     /// The layout resembles a monorepo in which each package links to its dependencies.
     #[test]
-    fn an_upload_through_folders_that_lead_to_one_another_ends_and_says_why() {
-        let made = Made::new();
-        let all = made.workspace.dir().join("all");
+    fn cross_linked_directories_hit_the_symlink_limit() {
+        let fixture = Fixture::new();
+        let all = fixture.workspace.dir().join("all");
         for at in 1..15 {
             let folder = all.join(at.to_string());
             std::fs::create_dir_all(&folder).unwrap();
@@ -293,8 +296,8 @@ mod tests {
                 symlink(format!("../{}", at + 1), folder.join(link.to_string())).unwrap();
             }
         }
-        let chosen = Chosen::parse("all", false, &made.workspace.dir(), None).unwrap();
-        let take = || chosen.take(&made.store, &made.workspace, &CancellationToken::new());
+        let chosen = FileSelection::parse("all", false, &fixture.workspace.dir(), None).unwrap();
+        let take = || chosen.capture(&fixture.store, &fixture.workspace, &CancellationToken::new());
         assert!(take().unwrap().entries.is_empty(), "each is searched once where none has a file");
 
         std::fs::write(all.join("14/index.js"), "").unwrap();
@@ -302,14 +305,14 @@ mod tests {
         assert!(error.starts_with("followed symlinks to more than 10000 directories"), "{error}");
     }
 
-    struct Made {
+    struct Fixture {
         _dir: tempfile::TempDir,
         store: Store,
         workspace: Workspace,
         home: PathBuf,
     }
 
-    impl Made {
+    impl Fixture {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let options = StoreOptions { bytes_max: 1 << 30, durable: false };
@@ -349,13 +352,13 @@ mod tests {
         fn taken(&self, paths: &str, hidden: bool) -> String {
             let at = self.workspace.dir();
             let paths = paths.replace("WORKSPACE", &at.to_string_lossy());
-            let chosen = Chosen::parse(&paths, hidden, &at, Some(&self.home)).unwrap();
+            let chosen = FileSelection::parse(&paths, hidden, &at, Some(&self.home)).unwrap();
             let mut files = Vec::new();
             let stop = CancellationToken::new();
-            let taken = chosen.take(&self.store, &self.workspace, &stop).unwrap();
+            let taken = chosen.capture(&self.store, &self.workspace, &stop).unwrap();
             taken.visit(&mut |path, entry| match entry {
                 Entry::File(_) => files.push(path.to_owned()),
-                Entry::Folder(folder) => assert!(!folder.entries.is_empty(), "{path}"),
+                Entry::Directory(folder) => assert!(!folder.entries.is_empty(), "{path}"),
                 Entry::Symlink { .. } => panic!("{path} is a link"),
             });
             files.sort();

@@ -15,7 +15,7 @@ const REGEX_BYTES_MAX: usize = 128 << 10;
 /// Backtracking limit for matching one name.
 const BACKTRACKS_MAX: usize = 20_000;
 
-const TOO_MUCH: &str = "the pattern is too long or too complex";
+const TOO_COMPLEX: &str = "the pattern is too long or too complex";
 
 /// Returns the artifacts whose names match the pattern. A leading `!` always negates the whole
 /// pattern, so a `(` directly after it is literal.
@@ -28,30 +28,30 @@ pub(super) fn matching(text: &str, all: Vec<Artifact>) -> Result<Vec<Artifact>, 
         builder.backtrack_limit(BACKTRACKS_MAX).build().map_err(|error| unusable(&error))
     });
     let (plain, hidden) = (plain?, hidden?);
-    let mut meant = Vec::new();
+    let mut matches = Vec::new();
     for artifact in all {
         let regex = if artifact.name.starts_with('.') { &hidden } else { &plain };
         if regex.is_match(&artifact.name).map_err(|error| unusable(&error))? != all_but {
-            meant.push(artifact);
+            matches.push(artifact);
         }
     }
-    Ok(meant)
+    Ok(matches)
 }
 
 /// Translates a pattern to regular expressions. Returns all alternatives, and the subset that may
 /// match names starting with a dot.
 fn regexes(text: &str) -> Result<[Vec<String>; 2], &'static str> {
     if text.len() > BYTES_MAX || text.matches('(').count() > BRACKETS_MAX {
-        return Err(TOO_MUCH);
+        return Err(TOO_COMPLEX);
     }
     let (mut done, mut hidden, mut bytes) = (Vec::new(), Vec::new(), 0);
-    for text in expand(text).ok_or(TOO_MUCH)? {
+    for text in expand(text).ok_or(TOO_COMPLEX)? {
         // Artifact names contain no directories.
         let glob = text.trim_start_matches("**/");
         let regex = regex_of(glob)?;
         bytes += regex.len();
         if bytes > REGEX_BYTES_MAX {
-            return Err(TOO_MUCH);
+            return Err(TOO_COMPLEX);
         }
         if glob.starts_with('.') || glob.contains("(.") || glob.contains("|.") {
             hidden.push(regex.clone());
@@ -92,7 +92,7 @@ fn regex_of(glob: &str) -> Result<String, &'static str> {
             c => regex += &escape(&c.to_string()),
         }
     }
-    if regex.len() > REGEX_BYTES_MAX { Err(TOO_MUCH) } else { Ok(regex) }
+    if regex.len() > REGEX_BYTES_MAX { Err(TOO_COMPLEX) } else { Ok(regex) }
 }
 
 /// Translates a character class. `text` starts after the `[`. Returns the class and the remaining

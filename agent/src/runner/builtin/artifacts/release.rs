@@ -13,18 +13,18 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::super::super::end::StepEnd;
-use super::super::super::given::Work;
+use super::super::super::given::StepContext;
 use super::super::super::state::path_text;
-use super::super::process::{Start, own};
+use super::super::process::{HelperProcess, self_command};
 use super::super::{Done, With, flag, input};
-use super::chosen::{Chosen, ChosenError};
-use super::{absolute, cache_end, home_of, put};
+use super::chosen::{FileSelection, SelectionError};
+use super::{absolute, home_of, storage_failure, write_artifact};
 use crate::native::deploy::REGISTRY;
 
 /// Timeout for one registry subcommand, including all of its requests.
-const REGISTRY_MAX: Duration = Duration::from_secs(300);
+const REGISTRY_TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(in super::super) async fn release(mut work: Work<'_, '_, '_>, with: &With) -> Done {
+pub(in super::super) async fn release(mut work: StepContext<'_, '_, '_>, with: &With) -> Done {
     let cancel = work.cancel;
     let text = |name| input(with, name).unwrap_or_default();
     let (name, path, image, hidden) =
@@ -60,14 +60,14 @@ pub(in super::super) async fn release(mut work: Work<'_, '_, '_>, with: &With) -
         .into_iter()
         .filter(|it| !it.1.is_empty())
     {
-        *tree = until(cancel, upload(&mut work, paths, hidden)).await?.root.to_string();
+        *tree = unless_cancelled(cancel, upload(&mut work, paths, hidden)).await?.root.to_string();
     }
     let agents = work.host.agents.clone();
     let made = agents.call(&request, async |_, it| {
         PromotionClient::new(agents.cluster().clone()).make_release(it).await
     });
-    let release = until(cancel, async { made.await.map_err(refused) }).await?;
-    let end = told(&mut work, &release)?;
+    let release = unless_cancelled(cancel, async { made.await.map_err(rpc_failure) }).await?;
+    let end = release_outputs(&mut work, &release)?;
     if attaches {
         let provenance = end.outputs.iter().find(|it| it.0 == "provenance").map_or("", |it| &it.1);
         let words = ["attach", &request.image, provenance]
@@ -78,7 +78,7 @@ pub(in super::super) async fn release(mut work: Work<'_, '_, '_>, with: &With) -
     Ok(end)
 }
 
-pub(in super::super) async fn download(mut work: Work<'_, '_, '_>, with: &With) -> Done {
+pub(in super::super) async fn download(mut work: StepContext<'_, '_, '_>, with: &With) -> Done {
     let cancel = work.cancel;
     let request = v1::FindReleaseRequest {
         lease: Some(work.host.lease),
@@ -88,12 +88,12 @@ pub(in super::super) async fn download(mut work: Work<'_, '_, '_>, with: &With) 
     let found = agents.call(&request, async |_, it| {
         PromotionClient::new(agents.cluster().clone()).find_release(it).await
     });
-    let release = until(cancel, async { found.await.map_err(refused) }).await?;
+    let release = unless_cancelled(cancel, async { found.await.map_err(rpc_failure) }).await?;
     if !release.files.is_empty() {
         let home = home_of(work.state, work.host);
         let to = absolute(
             input(with, "path").unwrap_or("."),
-            &work.state.workspace.seen().workspace,
+            &work.state.workspace.step_paths().workspace,
             home.as_deref(),
         );
         let files = v1::Artifact {
@@ -101,47 +101,55 @@ pub(in super::super) async fn download(mut work: Work<'_, '_, '_>, with: &With) 
             root_digest: release.files.clone(),
             ..Default::default()
         };
-        until(cancel, put(work.state, work.host, &files, (to, false))).await?;
+        unless_cancelled(cancel, write_artifact(work.state, work.host, &files, (to, false)))
+            .await?;
         work.state.downloaded.extend(release.files.parse::<steading_model::Digest>());
     }
-    told(&mut work, &release)
+    release_outputs(&mut work, &release)
 }
 
 async fn upload(
-    work: &mut Work<'_, '_, '_>,
+    work: &mut StepContext<'_, '_, '_>,
     paths: &str,
     hidden: bool,
 ) -> Result<TreeSummary, StepEnd> {
     let (home, workspace) = (home_of(work.state, work.host), work.state.workspace.clone());
-    let chosen = Chosen::parse(paths, hidden, &workspace.seen().workspace, home.as_deref())
-        .map_err(|error| failed(&error.to_string()))?;
-    let (blobs, stop) = (work.host.blobs.keeping().insisting(), CancellationToken::new());
+    let chosen =
+        FileSelection::parse(paths, hidden, &workspace.step_paths().workspace, home.as_deref())
+            .map_err(|error| failed(&error.to_string()))?;
+    let (blobs, stop) = (work.host.blobs.pinning().outlasting_outages(), CancellationToken::new());
     let (store, _stopped) = (
-        blobs.local().cloned().ok_or_else(|| cache_end("this agent has no local blob store"))?,
+        blobs
+            .local()
+            .cloned()
+            .ok_or_else(|| storage_failure("this agent has no local blob store"))?,
         stop.clone().drop_guard(),
     );
     let taken = work
         .state
         .blocking(move || {
-            Ok::<_, ChosenError>(save(&store, &chosen.take(&store, &workspace, &stop)?)?)
+            Ok::<_, SelectionError>(save(&store, &chosen.capture(&store, &workspace, &stop)?)?)
         })
         .await;
     let taken = taken
-        .map_err(|error| cache_end(&error.to_string()))?
-        .map_err(|error| failed(&steading_base::in_one_line(&error)))?;
+        .map_err(|error| storage_failure(&error.to_string()))?
+        .map_err(|error| failed(&steading_base::format_error_chain(&error)))?;
     if taken.files == 0 {
         return Err(failed(&format!("no files match `{paths}`")));
     }
     blobs
         .upload_tree(&taken.root)
         .await
-        .map_err(|error| cache_end(&format!("cannot store the release: {error}")))?;
+        .map_err(|error| storage_failure(&format!("cannot store the release: {error}")))?;
     Ok(taken)
 }
 
 /// Writes the release's provenance file, and returns a successful result with the release's details
 /// as outputs.
-fn told(work: &mut Work<'_, '_, '_>, it: &v1::Release) -> Result<StepEnd, StepEnd> {
+fn release_outputs(
+    work: &mut StepContext<'_, '_, '_>,
+    it: &v1::Release,
+) -> Result<StepEnd, StepEnd> {
     let file = work.state.workspace.put_shared(
         &format!("{}.intoto.jsonl", it.name),
         format!("{}\n", it.provenance).as_bytes(),
@@ -165,18 +173,18 @@ fn told(work: &mut Work<'_, '_, '_>, it: &v1::Release) -> Result<StepEnd, StepEn
     })
 }
 
-async fn registry(work: &mut Work<'_, '_, '_>, words: &[&str]) -> Result<String, StepEnd> {
-    let start = Start {
-        argv: own(&[&[REGISTRY], words].concat()),
+async fn registry(work: &mut StepContext<'_, '_, '_>, words: &[&str]) -> Result<String, StepEnd> {
+    let start = HelperProcess {
+        argv: self_command(&[&[REGISTRY], words].concat()),
         env: Vec::new(),
-        timeout: REGISTRY_MAX,
+        timeout: REGISTRY_TIMEOUT,
         is_quiet: true,
         cancel: work.cancel,
     };
     work.run(start).await.map_err(|end| end.context("steading/release: registry request failed"))
 }
 
-async fn until<T>(
+async fn unless_cancelled<T>(
     cancel: &CancellationToken,
     work: impl Future<Output = Result<T, StepEnd>>,
 ) -> Result<T, StepEnd> {
@@ -186,7 +194,7 @@ async fn until<T>(
         .unwrap_or_else(|| Err(StepEnd::new(Conclusion::Cancelled, "cancelled")))
 }
 
-fn refused(status: Status) -> StepEnd {
+fn rpc_failure(status: Status) -> StepEnd {
     match status.code() {
         tonic::Code::Unimplemented => {
             failed("the coordinators do not support releases; upgrade them")

@@ -9,9 +9,9 @@ use steading_base::blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::super::super::Host;
-use super::super::super::end::{StepEnd, end_of};
+use super::super::super::end::{StepEnd, result_of_exit};
 use super::super::super::output::StepOutput;
-use super::inputs::{Checkout, config};
+use super::inputs::{Checkout, config_failure};
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
@@ -19,12 +19,12 @@ use crate::workspace::Workspace;
 /// Number of attempts for a network operation. The delay between attempts is `LOCAL_RETRY_DELAY` in
 /// a local run and `FARM_RETRY_DELAY` on a farm.
 pub(super) const FETCH_TRIES: u32 = 3;
-const FETCH_PAUSE: Duration = Duration::from_secs(3);
-const PATIENT_PAUSE: Duration = Duration::from_secs(15);
+const LOCAL_RETRY_DELAY: Duration = Duration::from_secs(3);
+const FARM_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Whether Git itself exited with an error, as opposed to being cancelled, timed out, killed or
 /// lost.
-pub(super) fn refused(end: &StepEnd) -> bool {
+pub(super) fn exited_with_error(end: &StepEnd) -> bool {
     end.exit.is_some_and(|exit| exit.code.is_some() && !exit.cancelled && !exit.timed_out)
 }
 
@@ -34,42 +34,45 @@ pub(super) struct Git<'g, 'h> {
     pub(super) checkout: &'g Checkout,
     pub(super) output: &'g mut StepOutput,
     pub(super) env: Vec<(String, String)>,
-    pub(super) folder: PathBuf,
+    pub(super) directory: PathBuf,
     pub(super) workspace: &'g Workspace,
     /// True to use the job container's Git instead of the host's.
-    pub(super) is_contained: bool,
+    pub(super) in_container: bool,
     pub(super) timeout: Option<Duration>,
     pub(super) cancel: &'g CancellationToken,
     /// Stderr of the most recent failed `capture` call.
-    pub(super) complaint: String,
+    pub(super) last_stderr: String,
 }
 
 impl Git<'_, '_> {
-    pub(super) async fn try_again(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
+    pub(super) async fn run_with_retries(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
         for _ in 1..FETCH_TRIES {
             match self.run(arguments).await {
-                Err(end) if refused(&end) => self.pause().await,
+                Err(end) if exited_with_error(&end) => self.pause().await,
                 ended => return ended,
             }
         }
-        self.run(arguments).await.map_err(|end| self.given_up(end))
+        self.run(arguments).await.map_err(|end| self.add_credentials_hint(end))
     }
 
-    pub(super) async fn ask_again(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
+    pub(super) async fn capture_with_retries(
+        &mut self,
+        arguments: &[&str],
+    ) -> Result<String, StepEnd> {
         for _ in 1..FETCH_TRIES {
-            match self.ask(arguments).await {
-                Err(end) if refused(&end) => self.pause().await,
+            match self.capture(arguments).await {
+                Err(end) if exited_with_error(&end) => self.pause().await,
                 ended => return ended,
             }
         }
-        self.ask(arguments).await.map_err(|end| self.given_up(end))
+        self.capture(arguments).await.map_err(|end| self.add_credentials_hint(end))
     }
 
     /// Adds a hint about credentials to the final error. For a private repository, Git reports only
     /// "not found" or a failure to prompt for a user name.
-    fn given_up(&self, mut end: StepEnd) -> StepEnd {
+    fn add_credentials_hint(&self, mut end: StepEnd) -> StepEnd {
         let has_token = self.env.iter().any(|(_, it)| it.ends_with(".extraheader"));
-        if !refused(&end) {
+        if !exited_with_error(&end) {
             return end;
         }
         if self.checkout.ssh.is_some() {
@@ -83,7 +86,8 @@ impl Git<'_, '_> {
     }
 
     pub(super) async fn pause(&mut self) {
-        let pause = if self.host.library.is_patient() { PATIENT_PAUSE } else { FETCH_PAUSE };
+        let pause =
+            if self.host.library.is_patient() { FARM_RETRY_DELAY } else { LOCAL_RETRY_DELAY };
         self.output.line(&format!("Waiting {} seconds before trying again", pause.as_secs()));
         let _ = self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
@@ -91,34 +95,36 @@ impl Git<'_, '_> {
     pub(super) async fn run(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
         self.output.line(&format!("[command]git {}", arguments.join(" ")));
         let command = self.command(arguments);
-        let (supervisor, command) = place(self.host, self.workspace, self.is_contained, command);
+        let (supervisor, command) =
+            choose_supervisor(self.host, self.workspace, self.in_container, command);
         let exit = supervisor.run(command, self.output, self.cancel).await;
-        self.judge(arguments, exit)
+        self.check_exit(arguments, exit)
     }
 
     /// Runs Git and returns its stdout without logging it. Stderr is logged only on failure.
-    pub(super) async fn ask(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
-        let (command, mut answer) = (self.command(arguments), Answer::default());
-        let (supervisor, command) = place(self.host, self.workspace, self.is_contained, command);
+    pub(super) async fn capture(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
+        let (command, mut answer) = (self.command(arguments), CapturedOutput::default());
+        let (supervisor, command) =
+            choose_supervisor(self.host, self.workspace, self.in_container, command);
         let exit = supervisor.run(command, &mut answer, self.cancel).await;
-        let judged = self.judge(arguments, exit);
+        let judged = self.check_exit(arguments, exit);
         if judged.is_err() {
-            self.output.write(Stream::Err, &answer.complaint);
-            self.complaint = String::from_utf8_lossy(&answer.complaint).into_owned();
+            self.output.write(Stream::Err, &answer.stderr);
+            self.last_stderr = String::from_utf8_lossy(&answer.stderr).into_owned();
         }
-        judged.map(|()| String::from_utf8_lossy(&answer.text).into_owned())
+        judged.map(|()| String::from_utf8_lossy(&answer.stdout).into_owned())
     }
 
     /// Whether the host's Git can run as the container's user. That user may be unable to access
     /// the directory on the host, and ssh rejects a user ID that has no name.
-    pub(super) async fn works_on_machine(&mut self) -> bool {
+    pub(super) async fn works_on_host(&mut self) -> bool {
         let user = self.workspace.user().filter(|_| self.checkout.ssh.is_some());
         if let Some((id, _)) = user
             && matches!(blocking(move || User::from_uid(id.into())).await, Ok(Ok(None)))
         {
             return false;
         }
-        let (command, mut answer) = (self.command(&["--version"]), Answer::default());
+        let (command, mut answer) = (self.command(&["--version"]), CapturedOutput::default());
         let exit = self.host.supervisor.run(command, &mut answer, self.cancel).await;
         !matches!(exit, Err(SupervisorError::NotStarted { .. }))
     }
@@ -128,14 +134,14 @@ impl Git<'_, '_> {
         Command {
             argv: argv.collect(),
             env: self.env.clone(),
-            cwd: self.folder.clone(),
+            cwd: self.directory.clone(),
             user: self.workspace.user(),
             timeout: self.timeout,
             ..Command::default()
         }
     }
 
-    fn judge(
+    fn check_exit(
         &self,
         arguments: &[&str],
         exit: Result<Exit, SupervisorError>,
@@ -143,17 +149,17 @@ impl Git<'_, '_> {
         match exit {
             Ok(exit) if exit.succeeded() => Ok(()),
             Ok(exit) => {
-                let end = end_of(exit, self.timeout);
+                let end = result_of_exit(exit, self.timeout);
                 let what = arguments.iter().find(|word| {
                     !word.starts_with('-')
                         && word.bytes().all(|b| b.is_ascii_lowercase() || b == b'-')
                 });
                 Err(end.context(&format!("git {}", what.unwrap_or(&""))))
             }
-            Err(SupervisorError::NotStarted { reason, .. }) => Err(config(&format!(
+            Err(SupervisorError::NotStarted { reason, .. }) => Err(config_failure(&format!(
                 "actions/checkout: cannot run git ({reason}), which is needed for content that \
                  is not in the run's source; install git {}",
-                if self.is_contained { "in the job's image" } else { "on this agent" }
+                if self.in_container { "in the job's image" } else { "on this agent" }
             ))),
             Err(error) => Err(StepEnd::lost(error)),
         }
@@ -161,7 +167,7 @@ impl Git<'_, '_> {
 }
 
 /// Returns the supervisor to run Git under, and `command` with the matching user and groups.
-fn place<'h>(
+fn choose_supervisor<'h>(
     host: &'h mut Host<'_>,
     workspace: &Workspace,
     is_contained: bool,
@@ -170,24 +176,24 @@ fn place<'h>(
     if !is_contained {
         return (host.supervisor, command);
     }
-    let (supervisor, Command { user, groups, .. }) = host.place_of_steps(workspace);
+    let (supervisor, Command { user, groups, .. }) = host.step_supervisor(workspace);
     (supervisor, Command { user, groups, ..command })
 }
 
 /// Maximum number of bytes captured from each of Git's output streams.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const CAPTURE_BYTES_MAX: usize = 64 << 20;
 
 /// The captured stdout and stderr of a Git command.
 #[derive(Default)]
-struct Answer {
-    text: Vec<u8>,
-    complaint: Vec<u8>,
+struct CapturedOutput {
+    stdout: Vec<u8>,
+    stderr: Vec<u8>,
 }
 
-impl OutputSink for Answer {
+impl OutputSink for CapturedOutput {
     fn write(&mut self, stream: Stream, bytes: &[u8]) {
-        let said = if stream == Stream::Out { &mut self.text } else { &mut self.complaint };
-        let room = ANSWER_BYTES_MAX.saturating_sub(said.len());
-        said.extend_from_slice(&bytes[..bytes.len().min(room)]);
+        let buffer = if stream == Stream::Out { &mut self.stdout } else { &mut self.stderr };
+        let remaining = CAPTURE_BYTES_MAX.saturating_sub(buffer.len());
+        buffer.extend_from_slice(&bytes[..bytes.len().min(remaining)]);
     }
 }

@@ -16,28 +16,28 @@ pub(super) struct Checkout {
     pub(super) repository: String,
     /// The ref or commit that Git must fetch, if the checkout is not of the run's source. An empty
     /// string means the default branch.
-    pub(super) elsewhere: Option<String>,
+    pub(super) remote_ref: Option<String>,
     /// The commit that `remote_ref` pointed to when the run started.
-    pub(super) at: Option<String>,
+    pub(super) pinned_commit: Option<String>,
     /// The ref under which the run's source is checked out.
-    pub(super) named: String,
+    pub(super) source_ref: String,
     /// The run's own branch or tag, if `ref` names it. The checkout follows it to its newest commit.
     pub(super) follows: Option<String>,
     /// The head branch of a synthetic pull request. It stays at the run's commit regardless of
     /// `origin`.
-    pub(super) pulled: Option<String>,
+    pub(super) synthetic_pr_branch: Option<String>,
     /// The head commit of the run's pull request.
     pub(super) pull_head: Option<String>,
     /// The job has `needs`, so an earlier job may have pushed.
     pub(super) has_earlier_jobs: bool,
     /// The checkout directory, relative to the workspace.
-    pub(super) inside: PathBuf,
+    pub(super) path: PathBuf,
     pub(super) clean: bool,
     pub(super) depth: Depth,
     /// The URL of the `origin` remote.
     pub(super) url: String,
     /// True if the source has no remote, so `url` is a placeholder.
-    pub(super) is_nowhere: bool,
+    pub(super) has_no_remote: bool,
     /// The HTTP origin that receives the token. It is also set when an SSH key is used, because
     /// submodules may need the token.
     pub(super) origin: Option<String>,
@@ -79,14 +79,14 @@ impl Checkout {
         let parts: Vec<&str> = repository.split('/').collect();
         let plain = |part: &&str| !["", ".", "..", ".git"].contains(part) && !part.starts_with('-');
         if given.is_some() && (parts.len() != 2 || !parts.iter().all(plain)) {
-            return Err(config(&format!(
+            return Err(config_failure(&format!(
                 "actions/checkout: invalid `repository`: expected `owner/name`, found \
                  `{repository}`"
             )));
         }
         let git_ref = input(with, "ref").unwrap_or_default();
         if git_ref.starts_with('-') || git_ref.contains(char::is_whitespace) {
-            return Err(config(&format!(
+            return Err(config_failure(&format!(
                 "actions/checkout: invalid `ref`: `{git_ref}` is not a valid Git ref"
             )));
         }
@@ -96,16 +96,16 @@ impl Checkout {
         let server = input(with, "github-server-url").map(|it| it.trim_end_matches('/').to_owned());
         let forge = state.github_member("server_url").unwrap_or_default();
         let ours = match server.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(&forge)) {
-            true => names_of_source(state, !token.is_empty() || ssh.is_some())
+            true => source_ref_names(state, !token.is_empty() || ssh.is_some())
                 .any(|known| known == git_ref),
             // On another server, a branch with the same name may point to any commit.
             false => state.github_member("sha").is_some_and(|it| it == git_ref),
         };
         let own = repository.eq_ignore_ascii_case(&own);
         if !(own && git_ref.is_empty() || flag(with, "allow-unsafe-pr-checkout", false))
-            && is_of_a_fork(&state.spec.contexts["github"], &repository, git_ref)
+            && is_untrusted_fork_checkout(&state.spec.contexts["github"], &repository, git_ref)
         {
-            return Err(config(&format!(
+            return Err(config_failure(&format!(
                 "actions/checkout: refusing to check out fork pull request code (`{repository}` \
                  at `{git_ref}`) because this event has access to the base repository's secrets; \
                  use the `pull_request` event, or set `allow-unsafe-pr-checkout: true` if no \
@@ -160,7 +160,7 @@ impl Checkout {
         let is_nowhere =
             own && repository.starts_with("local/") && known.is_none() && server.is_none();
         if is_nowhere && !is_the_runs {
-            return Err(config(&format!(
+            return Err(config_failure(&format!(
                 "actions/checkout: cannot fetch `{git_ref}` because the source repository has no \
                  remote; add a remote, or check out that ref locally and run again"
             )));
@@ -168,7 +168,7 @@ impl Checkout {
         let server = server.unwrap_or(forge);
         let server = server.trim_end_matches('/');
         let url = known.unwrap_or_else(|| format!("{server}/{repository}"));
-        let with_key = by_ssh(&url, server, input(with, "ssh-user").unwrap_or("git"));
+        let with_key = ssh_url(&url, server, input(with, "ssh-user").unwrap_or("git"));
         let path = input(with, "path").unwrap_or(".");
         let sparse = input(with, "sparse-checkout").unwrap_or_default();
         let submodules = match input(with, "submodules").map(str::to_ascii_lowercase).as_deref() {
@@ -177,21 +177,21 @@ impl Checkout {
             _ => Submodules::No,
         };
         Ok(Self {
-            elsewhere,
-            at,
-            named,
+            remote_ref: elsewhere,
+            pinned_commit: at,
+            source_ref: named,
             follows,
-            pulled,
+            synthetic_pr_branch: pulled,
             pull_head,
             has_earlier_jobs: state.spec.contexts["needs"]
                 .as_object()
                 .is_some_and(|it| !it.is_empty()),
-            inside: destination(&state.workspace.seen().workspace, path)?,
+            path: destination(&state.workspace.step_paths().workspace, path)?,
             clean: flag(with, "clean", true),
             depth: depth(with),
             origin: origin(&url),
             url: with_key.filter(|_| ssh.is_some() && !is_nowhere).unwrap_or(url),
-            is_nowhere,
+            has_no_remote: is_nowhere,
             token,
             ssh,
             // Unlike the other boolean inputs, an empty value means false.
@@ -216,14 +216,14 @@ impl Checkout {
     }
 
     /// Whether the result depends on the current state of `origin`, and not only on the run's commit.
-    pub(super) fn asks_origin(&self) -> bool {
-        !self.is_nowhere && (self.follows.is_some() || self.depth.tags)
+    pub(super) fn depends_on_origin(&self) -> bool {
+        !self.has_no_remote && (self.follows.is_some() || self.depth.tags)
     }
 
     /// Returns the checkout directory as seen by steps. Like Git's paths, it has no trailing slash.
-    pub(super) fn folder(&self, state: &JobState<'_>) -> PathBuf {
-        let mut folder = state.workspace.seen().workspace.clone();
-        folder.extend(self.inside.components());
+    pub(super) fn directory(&self, state: &JobState<'_>) -> PathBuf {
+        let mut folder = state.workspace.step_paths().workspace.clone();
+        folder.extend(self.path.components());
         folder
     }
 }
@@ -238,7 +238,7 @@ fn origin(url: &str) -> Option<String> {
 
 /// Converts a repository's HTTP(S) URL to its SSH address. The port and any path prefix of `server`
 /// are dropped.
-fn by_ssh(url: &str, server: &str, user: &str) -> Option<String> {
+fn ssh_url(url: &str, server: &str, user: &str) -> Option<String> {
     let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
     let (place, path) = rest.split_once('/')?;
     let host = place.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
@@ -249,7 +249,7 @@ fn by_ssh(url: &str, server: &str, user: &str) -> Option<String> {
 }
 
 /// Returns the `ref` values for which a checkout uses the run's source.
-fn names_of_source(state: &JobState<'_>, may_push: bool) -> impl Iterator<Item = String> {
+fn source_ref_names(state: &JobState<'_>, may_push: bool) -> impl Iterator<Item = String> {
     let github = &state.spec.contexts["github"];
     let (event, pull) = (&github["event"], &github["event"]["pull_request"]);
     // A fork's branch can have the same name as a branch of the base repository.
@@ -267,7 +267,7 @@ fn names_of_source(state: &JobState<'_>, may_push: bool) -> impl Iterator<Item =
 
 /// Whether the checkout would fetch a fork's pull request code during a privileged event. The
 /// original action refuses this since v7, and in the latest release of each earlier major version.
-fn is_of_a_fork(github: &Value, repository: &str, git_ref: &str) -> bool {
+fn is_untrusted_fork_checkout(github: &Value, repository: &str, git_ref: &str) -> bool {
     let event = &github["event"];
     let (pull, run) = (&event["pull_request"], &event["workflow_run"]);
     let (from, commits) = match (github["event_name"].as_str(), run["event"].as_str()) {
@@ -318,17 +318,20 @@ fn destination(workspace: &Path, path: &str) -> Result<PathBuf, StepEnd> {
         match part {
             Component::Normal(name) => inside.push(name),
             Component::CurDir => (),
-            _ => return Err(leaves(relative)),
+            _ => return Err(outside_workspace_failure(relative)),
         }
     }
     Ok(inside)
 }
 
-pub(super) fn leaves(path: &Path) -> StepEnd {
-    config(&format!("actions/checkout: `path: {}` is outside the workspace", path.display()))
+pub(super) fn outside_workspace_failure(path: &Path) -> StepEnd {
+    config_failure(&format!(
+        "actions/checkout: `path: {}` is outside the workspace",
+        path.display()
+    ))
 }
 
-pub(super) fn config(message: &str) -> StepEnd {
+pub(super) fn config_failure(message: &str) -> StepEnd {
     StepEnd::failed(FailureClass::Config, message)
 }
 
@@ -337,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_by_ssh_has_neither_port_nor_path_of_its_server() {
+    fn ssh_url_drops_the_servers_port_and_path_prefix() {
         for (url, want) in [
             ("https://forge.example/o/r", Some("git@forge.example:o/r.git")),
             ("http://forge.example:3000/a/o/r.git/", Some("git@forge.example:a/o/r.git")),
@@ -346,7 +349,7 @@ mod tests {
             ("https://[::1]:8443/o/r", Some("git@[::1]:o/r.git")),
             ("/srv/o/r", None),
         ] {
-            assert_eq!(by_ssh(url, "https://forge.example/gitea", "git").as_deref(), want);
+            assert_eq!(ssh_url(url, "https://forge.example/gitea", "git").as_deref(), want);
         }
     }
 }

@@ -17,10 +17,10 @@ use steading_cas::source::{Depth, Upstream};
 use steading_model::FailureClass;
 
 use super::super::super::end::StepEnd;
-use super::Written;
-use super::git::{FETCH_TRIES, Git, refused};
+use super::CheckoutProgress;
+use super::git::{FETCH_TRIES, Git, exited_with_error};
 use super::programs::{BRANCHES, TAGS};
-use crate::uses::stays;
+use crate::uses::is_permanent_or_auth_error;
 
 /// How long a checkout without credentials waits for `origin` to list its refs.
 const ANONYMOUS_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -36,7 +36,7 @@ const FETCH: [&str; 7] = [
     "--no-recurse-submodules",
 ];
 
-const BRING: &str = "to include the history in the run's source, set the checkout inputs in the \
+const HISTORY_HINT: &str = "to include the history in the run's source, set the checkout inputs in the \
     workflow file itself and start the run from a clone that has that history";
 
 /// The part of the remote's history that a checkout may lack.
@@ -53,13 +53,16 @@ enum Missing {
 impl Git<'_, '_> {
     /// Updates the checkout from `origin`. Returns the checked-out commit if it differs from the
     /// run's commit.
-    pub(super) async fn catch_up(&mut self, written: &Written) -> Result<Option<String>, StepEnd> {
+    pub(super) async fn catch_up(
+        &mut self,
+        written: &CheckoutProgress,
+    ) -> Result<Option<String>, StepEnd> {
         let checkout = self.checkout;
         if written.lacks_history {
             self.fetch_history(Missing::Ancestors).await?;
         }
         let needs_refs = checkout.depth.tags && !written.lacks_history;
-        if checkout.is_nowhere || !needs_refs && checkout.follows.is_none() {
+        if checkout.has_no_remote || !needs_refs && checkout.follows.is_none() {
             return Ok(None);
         }
         let name = checkout.follows.as_deref().unwrap_or("HEAD");
@@ -95,7 +98,7 @@ impl Git<'_, '_> {
         if is_bounded {
             self.timeout = Some(ANONYMOUS_WAIT_MAX);
         }
-        let listed = self.ask(&arguments).await;
+        let listed = self.capture(&arguments).await;
         self.timeout = timeout;
         let end = match listed {
             Ok(listed) => return Ok(Some(listed)),
@@ -103,11 +106,11 @@ impl Git<'_, '_> {
         };
         let lacks_git = end.exit.is_none() && end.class == Some(FailureClass::Config);
         let is_silent = is_bounded && end.exit.is_some_and(|exit| exit.timed_out);
-        if !refused(&end) && !lacks_git && !is_silent {
+        if !exited_with_error(&end) && !lacks_git && !is_silent {
             return Err(end);
         }
-        if has_credentials && !lacks_git && !stays(&self.complaint) {
-            return self.ask_again(&arguments).await.map(Some);
+        if has_credentials && !lacks_git && !is_permanent_or_auth_error(&self.last_stderr) {
+            return self.capture_with_retries(&arguments).await.map(Some);
         }
         if has_credentials || checkout.has_earlier_jobs {
             self.output.warning(STALE);
@@ -122,7 +125,7 @@ impl Git<'_, '_> {
     async fn fetch_history(&mut self, missing: Missing) -> Result<(), StepEnd> {
         let deepens = missing == Missing::Ancestors;
         let Depth { commits, tags } = self.checkout.depth;
-        let commit = self.ask(&["rev-parse", "HEAD"]).await?;
+        let commit = self.capture(&["rev-parse", "HEAD"]).await?;
         let commit = commit.trim();
         // This maximum depth is equivalent to `--unshallow`.
         let depth = format!("--depth={}", if commits == 0 { i32::MAX as u32 } else { commits });
@@ -133,19 +136,23 @@ impl Git<'_, '_> {
         arguments.extend((commits == 0).then_some(BRANCHES));
         arguments.extend(tags.then_some(TAGS));
         let format = "--format=%(refname) %(objectname)";
-        let own = self.checkout.named.replacen("refs/heads/", "refs/remotes/origin/", 1);
-        let pulled = self.checkout.pulled.as_ref().map(|it| format!("refs/remotes/origin/{it}"));
+        let own = self.checkout.source_ref.replacen("refs/heads/", "refs/remotes/origin/", 1);
+        let pulled = self
+            .checkout
+            .synthetic_pr_branch
+            .as_ref()
+            .map(|it| format!("refs/remotes/origin/{it}"));
         let own = Vec::from_iter([&*own].into_iter().chain(pulled.as_deref()));
-        let before = self.ask(&[&["for-each-ref", format, "--"], &own[..]].concat()).await?;
+        let before = self.capture(&[&["for-each-ref", format, "--"], &own[..]].concat()).await?;
         match deepens {
             true => self.fetch_or_warn(&arguments).await?,
-            false => drop(self.ask_again(&arguments).await?),
+            false => drop(self.capture_with_retries(&arguments).await?),
         }
         // Keep the run's own branch or tag at the run's commit, even if it has moved on the remote.
         let before = before.lines().filter_map(|line| line.split_once(' '));
         for (name, object) in before.filter(|(name, _)| own.contains(name)) {
             let there = ["rev-parse", "--quiet", "--verify", &format!("{name}^{{commit}}")];
-            if !self.ask(&there).await.is_ok_and(|it| it.trim() == commit) {
+            if !self.capture(&there).await.is_ok_and(|it| it.trim() == commit) {
                 // This may fail, for example if the remote has a branch `fix/a` and the run's
                 // branch is `fix`.
                 self.succeeds(&["update-ref", name, object]).await?;
@@ -157,20 +164,23 @@ impl Git<'_, '_> {
     /// Fetches missing history. On a farm, retries during an outage and then fails. In a local run,
     /// warns immediately and continues.
     async fn fetch_or_warn(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
-        let insists = self.host.library.is_patient() && !self.checkout.is_nowhere;
+        let insists = self.host.library.is_patient() && !self.checkout.has_no_remote;
         for left in (0..FETCH_TRIES).rev() {
-            match self.ask(arguments).await {
+            match self.capture(arguments).await {
                 Ok(_) => break,
-                Err(end) if !refused(&end) => return Err(end),
-                Err(_) if !insists || stays(&self.complaint) => {
+                Err(end) if !exited_with_error(&end) => return Err(end),
+                Err(_) if !insists || is_permanent_or_auth_error(&self.last_stderr) => {
                     self.output.warning(&format!(
                         "the checkout has less history or fewer tags than requested, and git \
-                         cannot fetch the rest; {BRING}"
+                         cannot fetch the rest; {HISTORY_HINT}"
                     ));
                     break;
                 }
                 Err(end) if left == 0 => {
-                    return Err(StepEnd { message: format!("{}; {BRING}", end.message), ..end });
+                    return Err(StepEnd {
+                        message: format!("{}; {HISTORY_HINT}", end.message),
+                        ..end
+                    });
                 }
                 Err(_) => self.pause().await,
             }
@@ -185,7 +195,7 @@ impl Git<'_, '_> {
         tip: &str,
         upstream: &Upstream,
     ) -> Result<Option<String>, StepEnd> {
-        let commit = self.ask(&["rev-parse", "HEAD"]).await?.trim().to_owned();
+        let commit = self.capture(&["rev-parse", "HEAD"]).await?.trim().to_owned();
         let last_seen = match upstream {
             Upstream::Forge => Some(&*commit),
             Upstream::Tracked(tracked) => Some(&**tracked),
@@ -200,8 +210,9 @@ impl Git<'_, '_> {
         let depth = format!("--depth={commits}");
         let mut arguments = FETCH.to_vec();
         arguments.extend((is_pushed && commits > 0).then_some(&*depth));
-        self.ask_again(&[&arguments[..], &["--refmap=", "origin", name]].concat()).await?;
-        let tip = self.ask(&["rev-parse", "FETCH_HEAD^{commit}"]).await?.trim().to_owned();
+        self.capture_with_retries(&[&arguments[..], &["--refmap=", "origin", name]].concat())
+            .await?;
+        let tip = self.capture(&["rev-parse", "FETCH_HEAD^{commit}"]).await?.trim().to_owned();
         let conflict = |work: &str| {
             StepEnd::failure(format!(
                 "actions/checkout: `{name}` has new commits on `origin` that cannot be combined \
@@ -231,7 +242,8 @@ impl Git<'_, '_> {
             return Err(conflict("uncommitted changes"));
         }
         let local = name.replacen("refs/heads/", "refs/remotes/origin/", 1);
-        self.ask(&["-c", "core.hooksPath=/dev/null", "update-ref", &local, "FETCH_HEAD"]).await?;
+        self.capture(&["-c", "core.hooksPath=/dev/null", "update-ref", &local, "FETCH_HEAD"])
+            .await?;
         let moved =
             format!("`{name}` has moved on `origin`: checked out {tip} instead of {commit}");
         if is_from_forge {
@@ -245,8 +257,8 @@ impl Git<'_, '_> {
     /// Runs Git and returns whether it exited with 0. Returns an error if Git did not run to
     /// completion.
     async fn succeeds(&mut self, arguments: &[&str]) -> Result<bool, StepEnd> {
-        match self.ask(arguments).await {
-            Err(end) if !refused(&end) => Err(end),
+        match self.capture(arguments).await {
+            Err(end) if !exited_with_error(&end) => Err(end),
             ended => Ok(ended.is_ok()),
         }
     }

@@ -7,12 +7,12 @@ use steading_cas::source::Depth;
 use steading_model::is_commit;
 
 use super::super::super::end::StepEnd;
-use super::super::super::given::{Work, add_to_path};
+use super::super::super::given::{StepContext, add_to_path};
 use super::super::super::state::path_text;
-use super::git::{Git, refused};
-use super::inputs::{Checkout, Submodules, config};
+use super::git::{Git, exited_with_error};
+use super::inputs::{Checkout, Submodules, config_failure};
 use super::token::{self, Include, header};
-use super::{Written, ssh};
+use super::{CheckoutProgress, ssh};
 
 pub(super) const BRANCHES: &str = "+refs/heads/*:refs/remotes/origin/*";
 pub(super) const TAGS: &str = "+refs/tags/*:refs/tags/*";
@@ -23,24 +23,24 @@ const RENEW: &str = include_str!("renew.sh");
 type Outputs = Vec<(String, String)>;
 
 /// Git settings through which later steps find the checkout's credentials.
-struct Kept {
+struct PersistedCredentials {
     includes: Vec<Include>,
     /// The value of `core.sshCommand`.
     ssh: Option<String>,
 }
 
 pub(super) async fn run(
-    mut work: Work<'_, '_, '_>,
+    mut work: StepContext<'_, '_, '_>,
     checkout: &Checkout,
-    written: &Written,
+    written: &CheckoutProgress,
 ) -> Result<Outputs, StepEnd> {
     let state = &mut work.state;
     let more = !checkout.sparse.is_empty() || checkout.lfs || checkout.submodules != Submodules::No;
-    let fetches = written.lacks_history || checkout.asks_origin();
-    if checkout.elsewhere.is_none() && (!more && !fetches || state.spec.git.is_empty()) {
+    let fetches = written.lacks_history || checkout.depends_on_origin();
+    if checkout.remote_ref.is_none() && (!more && !fetches || state.spec.git.is_empty()) {
         return match checkout.sparse.is_empty() {
             true => Ok(Outputs::new()),
-            false => Err(config(
+            false => Err(config_failure(
                 "actions/checkout: `sparse-checkout` requires the run's source to include a Git \
                  repository",
             )),
@@ -48,62 +48,63 @@ pub(super) async fn run(
     }
     if state.spec.steps.iter().any(|step| step.cache.is_some()) {
         let mark =
-            format!("{} {:?} {:?}", checkout.url.clone(), checkout.elsewhere, checkout.sparse);
+            format!("{} {:?} {:?}", checkout.url.clone(), checkout.remote_ref, checkout.sparse);
         state.history.begin_processes(*blake3::hash(mark.as_bytes()).as_bytes()).await;
     }
     let env = environment(&work, checkout, &work.host.environment)?;
     let container = work.host.containers.steps.as_ref();
     let within = container.map(|it| environment(&work, checkout, &it.environment)).transpose()?;
-    let Work { state, host, given, output, cancel } = work;
-    let folder = checkout.folder(state);
-    let (workspace, timeout) = (state.workspace, given.timeout);
+    let StepContext { state, host, resolved, output, cancel } = work;
+    let folder = checkout.directory(state);
+    let (workspace, timeout) = (state.workspace, resolved.timeout);
     let mut git = Git {
         host,
         checkout,
         output,
         env,
-        folder,
+        directory: folder,
         workspace,
-        is_contained: false,
+        in_container: false,
         timeout,
         cancel,
-        complaint: String::new(),
+        last_stderr: String::new(),
     };
     if let Some(env) = within
-        && !git.works_on_machine().await
+        && !git.works_on_host().await
     {
-        (git.is_contained, git.env) = (true, env);
+        (git.in_container, git.env) = (true, env);
     }
-    let includes = token::keep(state, checkout)?;
+    let includes = token::persist(state, checkout)?;
     // During the checkout, Git gets the token only from the environment. If the token were also in
     // its config file, git-lfs 3.7.1 would send two headers, because it ignores the empty
     // `http.extraHeader` that resets earlier values.
     token::write(state, checkout, "")?;
     ssh::write(state, checkout)?;
     let ssh = ssh::command(state, checkout).filter(|_| checkout.persist_credentials);
-    let done = check_out(git, &Kept { includes, ssh }, written).await;
-    let kept = ssh::forget(state, checkout).and(token::keep(state, checkout));
-    done.and_then(|outputs| kept.map(|_| outputs))
+    let done = check_out(git, &PersistedCredentials { includes, ssh }, written).await;
+    let persisted =
+        ssh::remove_unpersisted_keys(state, checkout).and(token::persist(state, checkout));
+    done.and_then(|outputs| persisted.map(|_| outputs))
 }
 
 async fn check_out(
     mut git: Git<'_, '_>,
-    kept: &Kept,
-    written: &Written,
+    persisted: &PersistedCredentials,
+    written: &CheckoutProgress,
 ) -> Result<Outputs, StepEnd> {
     let checkout = git.checkout;
-    let Some(wanted) = &checkout.elsewhere else {
+    let Some(wanted) = &checkout.remote_ref else {
         let newer = git.catch_up(written).await?;
-        git.leave_out().await?;
-        git.bring_files(kept, false).await?;
+        git.apply_sparse_checkout().await?;
+        git.fetch_lfs_and_submodules(persisted, false).await?;
         return Ok(Outputs::from_iter(newer.map(|commit| ("commit".to_owned(), commit))));
     };
-    git.begin(kept).await?;
+    git.init_repository(persisted).await?;
     let (name, start) = git.fetch(wanted).await?;
     if !checkout.clean && git.is_sparse().await {
         git.run(&["sparse-checkout", "disable"]).await?;
     }
-    git.leave_out().await?;
+    git.apply_sparse_checkout().await?;
     if checkout.lfs {
         git.run(&["lfs", "install", "--local"]).await?;
     }
@@ -116,8 +117,8 @@ async fn check_out(
         None => arguments.push(&name),
     }
     git.run(&arguments).await?;
-    git.bring_files(kept, true).await?;
-    let commit = git.ask(&["log", "-1", "--format=%H"]).await?.trim().to_owned();
+    git.fetch_lfs_and_submodules(persisted, true).await?;
+    let commit = git.capture(&["log", "-1", "--format=%H"]).await?.trim().to_owned();
     let named = if is_commit(wanted) { "" } else { wanted.as_str() };
     let named = if wanted.is_empty() { format!("refs/heads/{name}") } else { named.to_owned() };
     git.output.line(&format!("Checked out {} at {commit}", checkout.repository));
@@ -127,15 +128,15 @@ async fn check_out(
 /// Builds Git's environment: the step's variables, plus credential settings that Git's subprocesses
 /// inherit.
 fn environment(
-    work: &Work<'_, '_, '_>,
+    work: &StepContext<'_, '_, '_>,
     checkout: &Checkout,
-    of_place: &BTreeMap<String, String>,
+    base: &BTreeMap<String, String>,
 ) -> Result<Vec<(String, String)>, StepEnd> {
-    let Work { state, given, .. } = work;
-    let mut env = of_place.clone();
-    env.extend(given.env.clone());
+    let StepContext { state, resolved, .. } = work;
+    let mut env = base.clone();
+    env.extend(resolved.env.clone());
     add_to_path(&mut env, work);
-    if let Some(above) = state.workspace.seen().workspace.parent() {
+    if let Some(above) = state.workspace.step_paths().workspace.parent() {
         env.insert("GIT_CEILING_DIRECTORIES".to_owned(), path_text(above));
     }
     env.insert("GIT_TERMINAL_PROMPT".to_owned(), "0".to_owned());
@@ -161,7 +162,7 @@ fn environment(
 
 impl Git<'_, '_> {
     /// Initializes the repository and configures its `origin` remote and credentials.
-    async fn begin(&mut self, kept: &Kept) -> Result<(), StepEnd> {
+    async fn init_repository(&mut self, persisted: &PersistedCredentials) -> Result<(), StepEnd> {
         let url = self.checkout.url.clone();
         self.run(&["init", "--quiet", "."]).await?;
         // Set the URL instead of adding a remote, because `clean: false` may keep an earlier
@@ -171,13 +172,13 @@ impl Git<'_, '_> {
         self.run(&["config", "--local", "gc.auto", "0"]).await?;
         // Without this, Git 2.54 repacks in the background despite `gc.auto=0`.
         self.run(&["config", "--local", "maintenance.auto", "false"]).await?;
-        if let Some(ssh) = &kept.ssh {
+        if let Some(ssh) = &persisted.ssh {
             self.run(&["config", "--local", "core.sshCommand", ssh]).await?;
         } else if !self.checkout.clean && !self.checkout.persist_credentials {
             // Ignore the error, because the setting usually does not exist.
-            let _ = self.ask(&["config", "--local", "--unset", "core.sshCommand"]).await;
+            let _ = self.capture(&["config", "--local", "--unset", "core.sshCommand"]).await;
         }
-        for Include { condition, path } in &kept.includes {
+        for Include { condition, path } in &persisted.includes {
             self.run(&["config", "--local", &format!("includeIf.{condition}.path"), path]).await?;
         }
         Ok(())
@@ -203,12 +204,12 @@ impl Git<'_, '_> {
         };
         // An earlier checkout may have left a shallow repository.
         let is_shallow = commits == 0
-            && self.ask(&["rev-parse", "--is-shallow-repository"]).await?.trim() == "true";
-        let from = self.checkout.at.as_ref().unwrap_or(&wanted);
-        if self.checkout.at.is_some() && commits == 0 {
+            && self.capture(&["rev-parse", "--is-shallow-repository"]).await?.trim() == "true";
+        let from = self.checkout.pinned_commit.as_ref().unwrap_or(&wanted);
+        if self.checkout.pinned_commit.is_some() && commits == 0 {
             // Fetch all branches separately first. The branch may have moved past the pinned
             // commit, and two refspecs cannot update the same ref.
-            self.try_again(
+            self.run_with_retries(
                 &[&["fetch", "--no-tags", "origin"][..], &[&specs[0], &specs[1]]].concat(),
             )
             .await?;
@@ -226,7 +227,7 @@ impl Git<'_, '_> {
             specs.push(format!("+{wanted}{more}:{wanted}{more}"));
         }
         let mut arguments = vec!["-c", "protocol.version=2", "fetch", "--no-tags"];
-        arguments.extend(self.checkout.at.is_none().then_some("--prune"));
+        arguments.extend(self.checkout.pinned_commit.is_none().then_some("--prune"));
         arguments.push("--no-recurse-submodules");
         arguments.extend(is_shallow.then_some("--unshallow"));
         if self.checkout.progress {
@@ -244,7 +245,7 @@ impl Git<'_, '_> {
         }
         arguments.push("origin");
         arguments.extend(specs.iter().map(String::as_str));
-        self.try_again(&arguments).await?;
+        self.run_with_retries(&arguments).await?;
 
         if let Some(branch) = named("refs/heads/") {
             let start = format!("refs/remotes/origin/{branch}");
@@ -259,34 +260,41 @@ impl Git<'_, '_> {
     /// Resolves a short name to a full ref on the remote, preferring a branch over a tag.
     async fn full_name(&mut self, name: &str) -> Result<String, StepEnd> {
         let names = ["refs/heads/", "refs/tags/"].map(|kind| format!("{kind}{name}"));
-        let told =
-            self.ask_again(&["ls-remote", "--quiet", "origin", &names[0], &names[1]]).await?;
-        let there = |full: &String| told.lines().any(|line| line.split('\t').nth(1) == Some(full));
+        let listing = self
+            .capture_with_retries(&["ls-remote", "--quiet", "origin", &names[0], &names[1]])
+            .await?;
+        let there =
+            |full: &String| listing.lines().any(|line| line.split('\t').nth(1) == Some(full));
         let repository = &self.checkout.repository;
         names.into_iter().find(there).ok_or_else(|| {
-            config(&format!(
+            config_failure(&format!(
                 "actions/checkout: no branch or tag named `{name}` found in `{repository}`"
             ))
         })
     }
 
     async fn default_branch(&mut self) -> Result<String, StepEnd> {
-        let told = self.ask_again(&["ls-remote", "--quiet", "--symref", "origin", "HEAD"]).await?;
-        let branch = told.lines().find_map(|line| line.strip_prefix("ref: ")?.split('\t').next());
+        let listing = self
+            .capture_with_retries(&["ls-remote", "--quiet", "--symref", "origin", "HEAD"])
+            .await?;
+        let branch =
+            listing.lines().find_map(|line| line.strip_prefix("ref: ")?.split('\t').next());
         branch.map(str::to_owned).ok_or_else(|| {
             let repository = &self.checkout.repository;
-            config(&format!("actions/checkout: `{repository}` has no default branch; set `ref`"))
+            config_failure(&format!(
+                "actions/checkout: `{repository}` has no default branch; set `ref`"
+            ))
         })
     }
 
     /// Whether an earlier checkout left sparse checkout enabled.
     async fn is_sparse(&mut self) -> bool {
-        let asked = self.ask(&["config", "--default=false", "core.sparseCheckout"]).await;
+        let asked = self.capture(&["config", "--default=false", "core.sparseCheckout"]).await;
         asked.is_ok_and(|it| it.trim() == "true")
     }
 
     /// Applies the `sparse-checkout` input, if it is set.
-    async fn leave_out(&mut self) -> Result<(), StepEnd> {
+    async fn apply_sparse_checkout(&mut self) -> Result<(), StepEnd> {
         if self.checkout.sparse.is_empty() {
             return Ok(());
         }
@@ -307,19 +315,23 @@ impl Git<'_, '_> {
 
     /// Whether the contents of all LFS files are already present. A pull then only fills `.git`,
     /// and fails for files that were never pushed.
-    async fn has_large_files(&mut self) -> bool {
+    async fn has_all_lfs_files(&mut self) -> bool {
         let is_whole = |line: &str| line.split(' ').nth(1) == Some("*");
-        self.ask(&["lfs", "ls-files"]).await.is_ok_and(|all| all.lines().all(is_whole))
+        self.capture(&["lfs", "ls-files"]).await.is_ok_and(|all| all.lines().all(is_whole))
     }
 
     /// Fetches LFS files and submodules, if they are requested and missing.
-    async fn bring_files(&mut self, kept: &Kept, fetched: bool) -> Result<(), StepEnd> {
+    async fn fetch_lfs_and_submodules(
+        &mut self,
+        persisted: &PersistedCredentials,
+        fetched: bool,
+    ) -> Result<(), StepEnd> {
         if self.checkout.lfs {
             self.run(&["lfs", "install", "--local"]).await?;
-            if fetched || !self.has_large_files().await {
-                self.try_again(&["lfs", "pull", "origin"]).await?;
+            if fetched || !self.has_all_lfs_files().await {
+                self.run_with_retries(&["lfs", "pull", "origin"]).await?;
             } else if let Err(end) = self.run(&["lfs", "pull", "origin"]).await {
-                if !refused(&end) {
+                if !exited_with_error(&end) {
                     return Err(end);
                 }
                 self.output.line(
@@ -359,9 +371,9 @@ impl Git<'_, '_> {
             update.push(&depth);
         }
         update.extend(recursive);
-        self.try_again(&update).await?;
-        let include = kept.includes.first().map(|it| ["include.path", &it.path]);
-        let ssh = kept.ssh.as_ref().map(|it| ["core.sshCommand", it]);
+        self.run_with_retries(&update).await?;
+        let include = persisted.includes.first().map(|it| ["include.path", &it.path]);
+        let ssh = persisted.ssh.as_ref().map(|it| ["core.sshCommand", it]);
         for setting in include.iter().chain(&ssh) {
             let set = ["git", "config", "--local"];
             self.run(&[&["submodule", "--quiet", "foreach"], recursive, &set, setting].concat())

@@ -5,12 +5,12 @@ use super::super::super::end::StepEnd;
 use super::super::super::state::{JobState, path_text};
 use super::inputs::{Checkout, Ssh};
 use super::token::stem;
-use crate::containers::FILES_OF_IMAGES;
+use crate::containers::DOCKER_ACTION_FILE_COMMANDS;
 use crate::workspace::Workspace;
 
 /// GitHub's host key, from "GitHub's SSH key fingerprints" in its documentation:
 /// SHA256:+DiY3wvvV6TuJJhbpZisF/zLDA0zPMSvHdkr4UvCOqU.
-const GITHUB: &str =
+const GITHUB_HOST_KEY: &str =
     "github.com ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl";
 
 /// Returns the SSH command for Git. The command works both in ordinary steps and in Docker actions,
@@ -18,11 +18,12 @@ const GITHUB: &str =
 pub(super) fn command(state: &JobState<'_>, checkout: &Checkout) -> Option<String> {
     let ssh = checkout.ssh.as_ref()?;
     let name = name(checkout, ssh);
-    let ours = path_text(&state.workspace.seen().files).replace('\'', r"'\''");
+    let ours = path_text(&state.workspace.step_paths().files).replace('\'', r"'\''");
     // Escape the path for ssh, which parses quotes and expands tokens such as `%h`.
-    let said = ours.replace('%', "%%").replace('"', r#"\""#);
-    let folder =
-        format!("$(test -e '{ours}/{name}.key' && echo '{said}' || echo {FILES_OF_IMAGES})");
+    let escaped = ours.replace('%', "%%").replace('"', r#"\""#);
+    let folder = format!(
+        "$(test -e '{ours}/{name}.key' && echo '{escaped}' || echo {DOCKER_ACTION_FILE_COMMANDS})"
+    );
     let strict = if ssh.strict { " -o StrictHostKeyChecking=yes -o CheckHostIP=no" } else { "" };
     Some(format!(
         r#"ssh -o "IdentityFile=\"{folder}/{name}.key\"" -o "UserKnownHostsFile=\"{folder}/{name}.hosts\" \"$HOME/.ssh/known_hosts\""{strict}"#
@@ -32,7 +33,8 @@ pub(super) fn command(state: &JobState<'_>, checkout: &Checkout) -> Option<Strin
 /// Writes the key and known-hosts files that [`command`] refers to.
 pub(super) fn write(state: &JobState<'_>, checkout: &Checkout) -> Result<(), StepEnd> {
     let Some(ssh) = &checkout.ssh else { return Ok(()) };
-    let (key, hosts) = (format!("{}\n", ssh.key), format!("{}\n{GITHUB}\n", ssh.known_hosts));
+    let (key, hosts) =
+        (format!("{}\n", ssh.key), format!("{}\n{GITHUB_HOST_KEY}\n", ssh.known_hosts));
     for (end, text) in [("key", key), ("hosts", hosts)] {
         // Make the files private to the job's user, because ssh rejects a key that others can read.
         let put = state.workspace.put_shared(
@@ -49,7 +51,10 @@ pub(super) fn write(state: &JobState<'_>, checkout: &Checkout) -> Result<(), Ste
 
 /// With `persist-credentials: false`, removes the keys of every checkout into this directory.
 /// Submodules may still refer to an earlier checkout's key.
-pub(super) fn forget(state: &JobState<'_>, checkout: &Checkout) -> Result<(), StepEnd> {
+pub(super) fn remove_unpersisted_keys(
+    state: &JobState<'_>,
+    checkout: &Checkout,
+) -> Result<(), StepEnd> {
     if checkout.persist_credentials {
         return Ok(());
     }

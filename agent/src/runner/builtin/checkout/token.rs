@@ -15,7 +15,7 @@ use steading_cas::source::quoted;
 use super::super::super::end::StepEnd;
 use super::super::super::state::{JobState, path_text};
 use super::inputs::Checkout;
-use crate::containers::{FILES_OF_IMAGES, WORKSPACE_OF_IMAGES};
+use crate::containers::{DOCKER_ACTION_FILE_COMMANDS, DOCKER_ACTION_WORKSPACE};
 use crate::workspace::TOKEN_FILES;
 
 /// An `includeIf` entry in the repository's Git configuration.
@@ -40,27 +40,28 @@ impl Include {
 ///
 /// If no token is to be persisted, returns no entries and empties the file, because existing
 /// submodules may still include it from an earlier checkout.
-pub(super) fn keep(state: &JobState<'_>, checkout: &Checkout) -> Result<Vec<Include>, StepEnd> {
+pub(super) fn persist(state: &JobState<'_>, checkout: &Checkout) -> Result<Vec<Include>, StepEnd> {
     let line = header(state, checkout)?.filter(|_| checkout.persist_credentials);
     if line.is_none() && checkout.clean && checkout.persist_credentials {
         return Ok(Vec::new());
     }
-    let (folder, origin) = (checkout.folder(state), checkout.origin.as_deref().unwrap_or_default());
+    let (folder, origin) =
+        (checkout.directory(state), checkout.origin.as_deref().unwrap_or_default());
     let text = line.map(|it| format!("[http \"{origin}/\"]\n\textraheader = {}\n", quoted(&it)));
     let text = text.unwrap_or_default();
     let (name, file) = write(state, checkout, &text)?;
     if text.is_empty() {
         return Ok(Vec::new());
     }
-    let temp = &state.workspace.seen().temp;
+    let temp = &state.workspace.step_paths().temp;
     let names_it = format!("[include]\n\tpath = {}\n", quoted(&path_text(&file)));
     let put = |temp| state.workspace.replace_in(&temp, &name, names_it.as_bytes());
-    state.workspace.make_folder(temp).and_then(put).map_err(failed)?;
-    let in_images = Path::new(WORKSPACE_OF_IMAGES).join(&checkout.inside);
+    state.workspace.create_dir(temp).and_then(put).map_err(failed)?;
+    let in_images = Path::new(DOCKER_ACTION_WORKSPACE).join(&checkout.path);
     Ok(vec![
         Include::new(&folder, ".git", &temp.join(&name)),
         Include::new(&folder, ".git/worktrees/*", &temp.join(&name)),
-        Include::new(&in_images, ".git", &Path::new(FILES_OF_IMAGES).join(&name)),
+        Include::new(&in_images, ".git", &Path::new(DOCKER_ACTION_FILE_COMMANDS).join(&name)),
     ])
 }
 
@@ -77,7 +78,7 @@ pub(super) fn write(
 
 /// Returns the file name prefix of this checkout's credential files.
 pub(super) fn stem(checkout: &Checkout) -> String {
-    let folder = blake3::hash(checkout.inside.as_os_str().as_encoded_bytes()).to_hex();
+    let folder = blake3::hash(checkout.path.as_os_str().as_encoded_bytes()).to_hex();
     format!("{TOKEN_FILES}{folder:.16}")
 }
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use steading_model::duration_s;
+use steading_model::parse_duration_s;
 
 use super::super::super::end::StepEnd;
 use super::super::{With, flag, input};
@@ -14,8 +14,8 @@ const STEPS_MAX: usize = 20;
 
 /// The rollout is rolled back after this many consecutive probe failures, or after
 /// `RECENT_FAILURES_MAX` failures among the last ten probes.
-const IN_A_ROW_MAX: usize = 2;
-const OF_TEN_MAX: usize = 3;
+const CONSECUTIVE_FAILURES_MAX: usize = 2;
+const RECENT_FAILURES_MAX: usize = 3;
 
 /// Maximum value of any duration input.
 const DURATION_MAX: Duration = Duration::from_secs(7 * 86_400);
@@ -39,14 +39,14 @@ pub(super) struct Plan {
     pub(super) every: Duration,
     pub(super) settle: Duration,
     pub(super) adopt: bool,
-    pub(super) returns: bool,
+    pub(super) rolls_back: bool,
 }
 
 #[derive(Clone)]
 pub(super) enum Script {
-    Line(String),
+    Shell(String),
     /// A built-in implementation: a subcommand of the agent's binary, and the operation to run.
-    Ready(&'static str, &'static str),
+    BuiltIn(&'static str, &'static str),
 }
 
 impl Plan {
@@ -88,12 +88,12 @@ impl Plan {
             "steading/cloud-run" => Some(CLOUD_RUN),
             _ => None,
         };
-        let line = |name| input(with, name).map(|it| Script::Line(it.to_owned()));
-        let script = |name| line(name).or(ready.map(|it| Script::Ready(it, name)));
+        let line = |name| input(with, name).map(|it| Script::Shell(it.to_owned()));
+        let script = |name| line(name).or(ready.map(|it| Script::BuiltIn(it, name)));
         let time = |name: &str, usual: Duration| {
             let read = |text: &str| {
                 text.strip_suffix("ms").map_or_else(
-                    || duration_s(text).map(Duration::from_secs),
+                    || parse_duration_s(text).map(Duration::from_secs),
                     |it| it.parse().ok().map(Duration::from_millis),
                 )
             };
@@ -110,8 +110,8 @@ impl Plan {
         Ok(Self {
             steps,
             shift: ready.map_or_else(
-                || Script::Line(with["shift"].trim().to_owned()),
-                |it| Script::Ready(it, "shift"),
+                || Script::Shell(with["shift"].trim().to_owned()),
+                |it| Script::BuiltIn(it, "shift"),
             ),
             observe: script("observe"),
             check: line("check"),
@@ -121,7 +121,7 @@ impl Plan {
             every: time("every", Duration::from_secs(5))?.max(Duration::from_millis(10)),
             settle: time("settle", minute)?,
             adopt: flag(with, "adopt", false)?,
-            returns: flag(with, "returns", true)?,
+            rolls_back: flag(with, "returns", true)?,
         })
     }
 }
@@ -132,7 +132,7 @@ pub(super) struct Probes(VecDeque<bool>);
 
 impl Probes {
     /// Records a probe result. Returns the reason if the failures require a rollback.
-    pub(super) fn note(&mut self, has_failed: bool) -> Option<String> {
+    pub(super) fn record(&mut self, has_failed: bool) -> Option<String> {
         self.0.push_back(has_failed);
         self.0.drain(..self.0.len().saturating_sub(10));
         let (in_a_row, all) = (
@@ -140,8 +140,10 @@ impl Probes {
             self.0.iter().filter(|it| **it).count(),
         );
         match () {
-            () if in_a_row >= IN_A_ROW_MAX => Some(format!("{in_a_row} probes in a row failed")),
-            () if all >= OF_TEN_MAX => Some(format!("{all} of the last 10 probes failed")),
+            () if in_a_row >= CONSECUTIVE_FAILURES_MAX => {
+                Some(format!("{in_a_row} probes in a row failed"))
+            }
+            () if all >= RECENT_FAILURES_MAX => Some(format!("{all} of the last 10 probes failed")),
             () => None,
         }
     }
@@ -196,8 +198,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_probes_in_a_row_send_it_back_and_so_do_three_of_ten() {
-        for (story, back_at) in [
+    fn two_consecutive_or_three_of_ten_failures_trigger_a_rollback() {
+        for (results, back_at) in [
             ("x.x.......x.", None),
             ("..xx", Some(3)),
             ("x...x....x", Some(9)),
@@ -205,15 +207,15 @@ mod tests {
         ] {
             let mut probes = Probes::default();
             assert_eq!(
-                story.chars().position(|it| probes.note(it == 'x').is_some()),
+                results.chars().position(|it| probes.record(it == 'x').is_some()),
                 back_at,
-                "{story}"
+                "{results}"
             );
         }
     }
 
     #[test]
-    fn what_serves_is_read_as_scripts_print_it() {
+    fn observed_weights_are_parsed_from_script_output() {
         for (said, want) in [
             ("{}", Some("none")),
             (

@@ -10,11 +10,11 @@ use crate::native::deploy;
 const SHIFTS_MAX: u64 = 1_000;
 
 /// Maximum length in bytes of the command shown for a manual traffic shift.
-const BY_HAND_BYTES_MAX: usize = 2 << 10;
+const MANUAL_COMMAND_BYTES_MAX: usize = 2 << 10;
 
 impl Rollout<'_, '_, '_> {
     pub(super) fn variables(&self) -> Vec<(String, String)> {
-        let (at, orders) = (&self.at, &self.orders);
+        let (at, orders) = (&self.progress, &self.orders);
         let old = if at.old == at.new { "" } else { &at.old };
         let image = |repository: &str, digest: &str| {
             if repository.is_empty() || digest.is_empty() {
@@ -28,7 +28,7 @@ impl Rollout<'_, '_, '_> {
             ("OLD", old.to_owned()),
             ("WEIGHT", at.weight.to_string()),
             ("NUMBER", (self.work.host.lease.epoch * SHIFTS_MAX + self.shifts).to_string()),
-            ("PHASE", self.word()),
+            ("PHASE", self.phase_name()),
             ("NEW_HANDLE", at.new_handle.clone()),
             ("OLD_HANDLE", if old.is_empty() { String::new() } else { at.old_handle.clone() }),
             ("NEW_IMAGE", image(&orders.new_image, &at.new)),
@@ -43,21 +43,21 @@ impl Rollout<'_, '_, '_> {
     }
 
     /// Returns a shell command that repeats the failed shift manually from a checkout.
-    pub(super) fn by_hand(&self) -> String {
+    pub(super) fn manual_shift_command(&self) -> String {
         let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
         let command = match &self.plan.shift {
-            Script::Line(line) => format!("bash -ec {}", quoted(line)),
-            Script::Ready(program, verb) => format!("stead {program} {verb}"),
+            Script::Shell(line) => format!("bash -ec {}", quoted(line)),
+            Script::BuiltIn(program, verb) => format!("stead {program} {verb}"),
         };
         let words =
             self.variables().into_iter().map(|(name, it)| format!("{name}={} ", quoted(&it)));
         let line = self.work.state.secrets.mask(&(String::from_iter(words) + &command));
-        if line.len() <= BY_HAND_BYTES_MAX {
+        if line.len() <= MANUAL_COMMAND_BYTES_MAX {
             line
         } else {
             format!(
                 "the step's `shift` script with WEIGHT={} OLD={} NEW={}",
-                self.at.weight, self.at.old, self.at.new
+                self.progress.weight, self.progress.old, self.progress.new
             )
         }
     }

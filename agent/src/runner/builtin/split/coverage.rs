@@ -12,7 +12,7 @@
 use steading_pipeline::job::{JobSpec, MatrixAxis, MatrixPosition};
 use tonic::Status;
 
-use crate::uses::Pins;
+use crate::uses::RunPins;
 
 /// The part of a suite that one job is about to run.
 pub(super) struct Shard<'a> {
@@ -58,7 +58,7 @@ pub(super) fn strategy(spec: &JobSpec, name: &str, default: usize) -> usize {
 ///
 /// Fails if the coordinators are unreachable.
 pub(super) async fn find_gap(
-    pins: &Pins,
+    pins: &RunPins,
     matrices: &[MatrixPosition],
     shard: &Shard<'_>,
 ) -> Result<Option<String>, Status> {

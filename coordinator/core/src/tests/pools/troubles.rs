@@ -4,7 +4,7 @@
 use super::check;
 
 #[test]
-fn a_pool_whose_pods_never_start_keeps_no_other_from_growing() {
+fn pool_whose_pods_never_start_does_not_block_other_pools() {
     check(
         "0s   pool broken min=1 cpu=8000
          0s   pool p
@@ -17,7 +17,7 @@ fn a_pool_whose_pods_never_start_keeps_no_other_from_growing() {
 }
 
 #[test]
-fn a_pool_whose_pods_never_start_falls_back_and_asks_for_no_more() {
+fn pool_whose_pods_never_start_falls_back_and_stops_growing() {
     check(
         "0s   pool p spot fallback=stays
          0s   pool stays
@@ -30,7 +30,7 @@ fn a_pool_whose_pods_never_start_falls_back_and_asks_for_no_more() {
 }
 
 #[test]
-fn one_pod_that_is_late_beside_agents_that_work_is_no_reason_to_fall_back() {
+fn one_late_pod_among_working_agents_causes_no_fallback() {
     check(
         "0s   pool p spot fallback=stays
          0s   pool stays
@@ -55,7 +55,7 @@ fn a_pool_whose_pods_are_refused_falls_back() {
 }
 
 #[test]
-fn no_job_waits_for_pods_of_the_farm_before_a_restoration() {
+fn jobs_do_not_wait_for_pods_from_before_a_restore() {
     // To the restored farm, the old pods have another revision, and their agents never register.
     check(
         "0s   pool p
@@ -68,7 +68,7 @@ fn no_job_waits_for_pods_of_the_farm_before_a_restoration() {
 }
 
 #[test]
-fn a_machine_that_is_taken_before_its_pod_is_told_of_leaves_its_place_for_good() {
+fn preempted_pod_is_replaced_before_kubernetes_reports_it() {
     check(
         "0s   pool p max=1
          0s   ready p-1
@@ -84,7 +84,7 @@ fn a_machine_that_is_taken_before_its_pod_is_told_of_leaves_its_place_for_good()
 }
 
 #[test]
-fn a_lower_max_takes_pods_that_start_before_agents_that_work() {
+fn lowering_max_removes_starting_pods_before_busy_agents() {
     check(
         "0s   pool p
          0s   ready p-1
@@ -99,7 +99,7 @@ fn a_lower_max_takes_pods_that_start_before_agents_that_work() {
 }
 
 #[test]
-fn the_last_agent_does_not_go_for_a_pod_that_has_none() {
+fn last_agent_is_not_removed_for_a_pod_without_an_agent() {
     check(
         "0s   pool p min=1
          0s   ready p-1
@@ -112,7 +112,7 @@ fn the_last_agent_does_not_go_for_a_pod_that_has_none() {
 }
 
 #[test]
-fn the_only_agent_stays_until_a_new_template_has_brought_one() {
+fn only_agent_stays_until_the_new_template_works() {
     check(
         "0s   pool p min=1 max=4 idle=0
          0s   ready p-1
@@ -135,7 +135,7 @@ fn the_only_agent_stays_until_a_new_template_has_brought_one() {
 }
 
 #[test]
-fn an_agent_of_a_new_template_that_joins_and_falls_silent_replaces_none() {
+fn new_agent_that_disconnects_replaces_no_old_agent() {
     check(
         "0s   pool p min=1 max=4 idle=0
          0s   ready p-1
@@ -148,7 +148,7 @@ fn an_agent_of_a_new_template_that_joins_and_falls_silent_replaces_none() {
 }
 
 #[test]
-fn where_there_is_no_room_beside_them_one_agent_makes_way_for_a_new_template() {
+fn one_old_agent_is_evicted_if_new_pods_cannot_be_scheduled() {
     for (trial, waits) in [("pod p-4 unscheduled", "nothing"), ("refused p", "create p 1")] {
         let then = |done: &str| format!("{waits}, {done}").replace("nothing, ", "");
         check(&format!(
@@ -168,7 +168,7 @@ fn where_there_is_no_room_beside_them_one_agent_makes_way_for_a_new_template() {
 }
 
 #[test]
-fn of_busy_agents_one_makes_way_for_each_template_that_gets_no_room() {
+fn at_most_one_busy_agent_is_evicted_per_template() {
     check(
         "0s   pool p
          0s   ready p-1 p-2 p-3
@@ -195,7 +195,7 @@ fn of_busy_agents_one_makes_way_for_each_template_that_gets_no_room() {
 }
 
 #[test]
-fn an_agent_that_is_lost_has_not_made_way() {
+fn lost_agent_does_not_count_as_evicted_for_an_update() {
     check(
         "0s   pool p min=3
          0s   ready p-1 p-2 p-3 p-4
@@ -210,7 +210,7 @@ fn an_agent_that_is_lost_has_not_made_way() {
 }
 
 #[test]
-fn of_pools_that_are_alike_the_one_without_special_labels_grows() {
+fn pool_with_fewest_labels_grows_among_equal_pools() {
     check(
         "0s  pool gpu on=gpu
          0s  pool p
@@ -220,7 +220,7 @@ fn of_pools_that_are_alike_the_one_without_special_labels_grows() {
 }
 
 #[test]
-fn a_pod_that_never_finishes_terminating_holds_no_place() {
+fn terminating_pod_does_not_count_toward_max() {
     check(
         "0s  pool p max=1
          0s  ready p-1
@@ -235,7 +235,7 @@ fn a_pod_that_never_finishes_terminating_holds_no_place() {
 }
 
 #[test]
-fn a_pod_that_vanishes_with_its_job_holds_no_place() {
+fn vanished_pod_does_not_count_toward_max() {
     check(
         "0s  pool p max=1
          0s  agent p-00000000aa pool=p
@@ -247,7 +247,7 @@ fn a_pod_that_vanishes_with_its_job_holds_no_place() {
 }
 
 #[test]
-fn jobs_that_run_or_were_cancelled_want_no_pod_and_the_next_one_does() {
+fn running_and_cancelled_jobs_create_no_demand() {
     check(
         "0s  pool p
          0s  ready p-1
@@ -276,7 +276,7 @@ fn a_matrix_larger_than_the_pool_keeps_it_full() {
 }
 
 #[test]
-fn a_pool_whose_agents_come_and_die_falls_back_until_one_has_worked_for_a_while() {
+fn pool_with_crashing_agents_falls_back_until_one_is_stable() {
     check(
         "0s   pool a spot max=1 fallback=b
          0s   pool b
@@ -301,7 +301,7 @@ fn a_pool_whose_agents_come_and_die_falls_back_until_one_has_worked_for_a_while(
 }
 
 #[test]
-fn a_fallback_may_have_its_own_and_a_circle_of_them_ends() {
+fn fallbacks_chain_and_a_cycle_terminates() {
     check(
         "0s   pool a spot fallback=b
          0s   pool b fallback=c
@@ -320,7 +320,7 @@ fn a_fallback_may_have_its_own_and_a_circle_of_them_ends() {
 }
 
 #[test]
-fn the_slots_of_an_agent_that_jobs_keep_away_from_keep_no_pool_from_growing() {
+fn slots_of_an_agent_without_bash_do_not_block_growth() {
     check(
         "0s   pool p
          0s   agent A1 slots=9 on=steading.no-bash

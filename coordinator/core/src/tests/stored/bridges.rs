@@ -8,25 +8,27 @@ use steading_model::{Forge, Trust};
 use super::corpus::{Corpus, Fill};
 use super::proposals::{new_job, new_run, project_key};
 use super::{check_row, digest, lease, principal, run as run_id, time};
-use crate::{Bridge, BridgeLabel, ForgeJob, ForgeRunner, Hire, NewBridge, Proposal, Title};
+use crate::{
+    Bridge, BridgeLabel, EphemeralRunner, ForgeJob, ForgeRunner, NewBridge, Proposal, RunnerTitle,
+};
 
 pub(super) const PROPOSALS: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::SetBridge { name: f.text(), bridge: Some(bridge(f)), runner: Some(runner(f)) },
     |f| Proposal::RemoveBridge { name: f.text() },
-    |f| Proposal::NoteSession { bridge: f.text(), label: f.text(), session: Some(bytes(f)) },
-    |f| Proposal::Hire {
+    |f| Proposal::SetBridgeSession { bridge: f.text(), label: f.text(), session: Some(bytes(f)) },
+    |f| Proposal::ProvisionRunners {
         hire: Arc::new(hire(f)),
         hired: f.n(),
         count: f.small(),
         run: Arc::new(new_run(f)),
         job: Arc::new(new_job(f)),
     },
-    |f| Proposal::BeginHire {
+    |f| Proposal::BeginRunnerJob {
         lease: lease(f),
         job: Some(job(f)),
-        title: Some(Title { name: f.text(), link: f.text() }),
+        title: Some(RunnerTitle { name: f.text(), link: f.text() }),
     },
-    |f| Proposal::SettleHires { runs: vec![run_id(f)] },
+    |f| Proposal::SettleRunners { runs: vec![run_id(f)] },
 ];
 
 pub(super) fn check(corpus: &mut Corpus) {
@@ -36,7 +38,7 @@ pub(super) fn check(corpus: &mut Corpus) {
         Bridge {
             definition: Arc::new(bridge(f)),
             runner: Some(runner(f)),
-            hired: f.n(),
+            provisioned: f.n(),
             sessions: BTreeMap::from([(f.text(), bytes(f))]),
             removed,
         }
@@ -50,8 +52,8 @@ fn bridge(f: &mut Fill) -> NewBridge {
         forge: Forge::Gitea,
         url: f.text(),
         project: project_key(f),
-        labels: BTreeMap::from([(f.text(), BridgeLabel { spot, needs: vec![f.text()] })]),
-        most: f.small(),
+        labels: BTreeMap::from([(f.text(), BridgeLabel { spot, agent_labels: vec![f.text()] })]),
+        max_runners: f.small(),
         foreign,
         group: f.text(),
         app: f.text(),
@@ -65,10 +67,10 @@ fn runner(f: &mut Fill) -> ForgeRunner {
     ForgeRunner { root: digest(f), version: f.text(), since: time(f) }
 }
 
-fn hire(f: &mut Fill) -> Hire {
+fn hire(f: &mut Fill) -> EphemeralRunner {
     let [spot, begun] = f.flags();
     let (bridge, label, registration) = (f.text(), f.text(), bytes(f));
-    Hire { bridge, label, spot, registration, job: Some(job(f)), begun }
+    EphemeralRunner { bridge, label, spot, registration, job: Some(job(f)), begun }
 }
 
 fn job(f: &mut Fill) -> ForgeJob {

@@ -9,14 +9,15 @@ use super::proposals::{new_job, new_run, project_key};
 use super::{check_row, digest, principal, run, time};
 use crate::forges::Head;
 use crate::{
-    About, Account, Cause, Check, Delivery, Event, EventEnd, EventKey, Fate, Move, NewEvent,
-    NewRepository, Progress, Proposal, Report, Repository, Schedule, Visit, Webhook, Workflow,
+    About, Cause, Check, Delivery, DeliveryResult, Event, EventEnd, EventKey, ForgeAccount,
+    HeadUpdate, NewEvent, NewRepository, PendingStatus, Progress, Proposal, Repository, Schedule,
+    WebSession, Webhook, Workflow,
 };
 
 pub(super) const PROPOSALS: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::SetAccount { name: f.text(), account: Some(account(f)) },
     |f| Proposal::SetRepository { name: f.text(), repository: repository(f) },
-    |f| Proposal::NoteHeads {
+    |f| Proposal::UpdateHeads {
         repository: f.text(),
         moves: vec![moved(f)],
         is_all: f.flags::<1>()[0],
@@ -38,13 +39,13 @@ pub(super) const PROPOSALS: &[fn(&mut Fill) -> Proposal] = &[
             notes,
             failure: f.text(),
             workflows: Some(vec![workflow(f)]),
-            is_silent: f.flags::<3>()[2],
+            keeps_statuses: f.flags::<3>()[2],
         });
         Proposal::EndEvent { event: key(f), after: Some(run(f)), end }
     },
     |f| Proposal::SettleReports { reports: vec![(status(f), f.n())] },
-    |f| Proposal::Invite { link: f.text(), visit: visit(f) },
-    |f| Proposal::EndVisit { hash: f.text(), session: Some(f.text()) },
+    |f| Proposal::CreateSignInLink { link: f.text(), visit: visit(f) },
+    |f| Proposal::EndWebSession { hash: f.text(), session: Some(f.text()) },
     |f| Proposal::SetWebhook {
         project: project_key(f),
         name: f.text(),
@@ -61,10 +62,10 @@ pub(super) fn check(corpus: &mut Corpus) {
     corpus.check_variants(
         "Cause",
         &[
-            |_| Cause::Hook,
+            |_| Cause::Webhook,
             |_| Cause::Poll,
-            |f| Cause::Clock { schedule: f.small(), last: time(f) },
-            |_| Cause::Person,
+            |f| Cause::Schedule { schedule: f.small(), last: time(f) },
+            |_| Cause::User,
         ],
     );
     corpus.check_variants(
@@ -81,14 +82,14 @@ pub(super) fn check(corpus: &mut Corpus) {
         "About",
         &[
             |f| About::Run { run: run(f) },
-            |f| About::Words { conclusion: Some(Conclusion::Skipped), text: f.text() },
+            |f| About::Text { conclusion: Some(Conclusion::Skipped), text: f.text() },
         ],
     );
     check_row(corpus, Fill::text, account);
     check_row(corpus, Fill::text, |f| Repository {
         definition: Arc::new(repository(f)),
-        is_known: f.flags::<2>()[1],
-        listed: f.n(),
+        heads_scanned: f.flags::<2>()[1],
+        workflows_event: f.n(),
     });
     check_row(
         corpus,
@@ -106,12 +107,17 @@ pub(super) fn check(corpus: &mut Corpus) {
         commit: f.text(),
         runs: vec![run(f)],
         notes: vec![f.text()],
-        is_told: f.flags::<2>()[1],
+        has_status: f.flags::<2>()[1],
     });
     check_row(
         corpus,
         |f| (f.text(), f.text(), f.text()),
-        |f| Report { event: f.n(), about: About::Run { run: run(f) }, at: time(f), version: f.n() },
+        |f| PendingStatus {
+            event: f.n(),
+            about: About::Run { run: run(f) },
+            at: time(f),
+            version: f.n(),
+        },
     );
     check_row(corpus, run, status);
     check_row(corpus, Fill::text, visit);
@@ -124,7 +130,7 @@ pub(super) fn check(corpus: &mut Corpus) {
             conclusion: Conclusion::Failure,
             retries: f.small(),
             at: time(f),
-            fate: Some(fate(f)),
+            result: Some(fate(f)),
             record: f.since(9, |f| Some((f.n(), Arc::default()))),
         },
     );
@@ -134,8 +140,8 @@ fn key(f: &mut Fill) -> EventKey {
     (ProjectId::from_counter(f.n()), f.n())
 }
 
-fn account(f: &mut Fill) -> Account {
-    Account {
+fn account(f: &mut Fill) -> ForgeAccount {
+    ForgeAccount {
         forge: Forge::Gitea,
         url: f.text(),
         sealed: f.text().into(),
@@ -152,12 +158,12 @@ fn repository(f: &mut Fill) -> NewRepository {
         id: f.n(),
         sealed: f.text().into(),
         poll_ms: f.n(),
-        hooked,
+        has_webhook: hooked,
     }
 }
 
-fn moved(f: &mut Fill) -> Move {
-    Move { head: f.text(), before: f.text(), after: f.text(), base: f.since(21, Fill::text) }
+fn moved(f: &mut Fill) -> HeadUpdate {
+    HeadUpdate { head: f.text(), before: f.text(), after: f.text(), base: f.since(21, Fill::text) }
 }
 
 fn event(f: &mut Fill) -> Arc<NewEvent> {
@@ -171,7 +177,7 @@ fn event(f: &mut Fill) -> Arc<NewEvent> {
         activity,
         git_ref,
         commit,
-        moved,
+        head_update: moved,
         pull,
         file,
         actor,
@@ -188,7 +194,7 @@ fn workflow(f: &mut Fill) -> Workflow {
     Workflow {
         file,
         name,
-        listens: vec![f.text()],
+        triggers: vec![f.text()],
         labels: vec![f.text()],
         inputs,
         schedules,
@@ -201,9 +207,9 @@ fn status(f: &mut Fill) -> Check {
     Check { repository: f.text(), commit: f.text(), context: f.text(), event: f.n(), given_up }
 }
 
-fn visit(f: &mut Fill) -> Visit {
+fn visit(f: &mut Fill) -> WebSession {
     let [is_link] = f.flags();
-    Visit { role: Role::Client, name: f.text(), key: Some(f.hash()), is_link, until: time(f) }
+    WebSession { role: Role::Client, name: f.text(), key: Some(f.hash()), is_link, until: time(f) }
 }
 
 fn webhook(f: &mut Fill) -> Webhook {
@@ -216,6 +222,6 @@ fn webhook(f: &mut Fill) -> Webhook {
     }
 }
 
-fn fate(f: &mut Fill) -> Fate {
-    Fate { delivered: f.flags::<1>()[0], answer: f.text() }
+fn fate(f: &mut Fill) -> DeliveryResult {
+    DeliveryResult { delivered: f.flags::<1>()[0], answer: f.text() }
 }

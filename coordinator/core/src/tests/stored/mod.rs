@@ -22,7 +22,7 @@ use crate::{ImageError, Lease, Member, Resolution, State, ValueKind};
 use corpus::{Corpus, Fill};
 
 #[test]
-fn what_was_stored_is_read_as_what_it_was() {
+fn stored_bytes_decode_to_their_original_values() {
     let mut corpus = Corpus::new(include_str!("corpus.txt"));
     names(&mut corpus);
     proposals::check(&mut corpus);

@@ -8,14 +8,14 @@ use super::corpus::{Corpus, Fill};
 use super::proposals::project_key;
 use super::{check_row, digest, epoch, job, lease, principal, run, time};
 use crate::deploys::{
-    Ballot, Deploy, DeployRequest, Emergency, Environment, Ledger, NewDeploy, NewRelease, Order,
-    Person, Phase, Policy, Record, Refusals, Release, ReleaseKey, RequestStage, Rollout, Source,
-    Standing, Stay, Target,
+    AuditRecord, Ballot, CommitSource, Deploy, DeployCounters, DeployOrder, DeployRequest,
+    DeployTarget, Emergency, Environment, HistoryEntry, NewDeploy, NewRelease, Person, Phase,
+    Policy, Refusals, Release, ReleaseKey, RequestStage, Rollout, RolloutStatus,
 };
 use crate::{Promotion, Proposal, Tenancy, Word};
 
 pub(super) const PROPOSALS: &[fn(&mut Fill) -> Proposal] =
-    &[|f| Promotion::NoteRefusal { by: principal(f), why: f.text() }.into()];
+    &[|f| Promotion::RecordRefusal { by: principal(f), why: f.text() }.into()];
 
 const PROMOTIONS: &[fn(&mut Fill) -> Promotion] = &[
     |f| Promotion::SetPerson { name: f.text(), aliases: [f.text()].into(), by: principal(f) },
@@ -62,14 +62,14 @@ const PROMOTIONS: &[fn(&mut Fill) -> Promotion] = &[
         sealed: f.text().into(),
     },
     |f| Promotion::SealAudit { before: f.text(), last: f.n(), segment: f.text() },
-    |f| Promotion::NoteRefusal { by: principal(f), why: f.text() },
+    |f| Promotion::RecordRefusal { by: principal(f), why: f.text() },
 ];
 
 pub(super) fn check(corpus: &mut Corpus) {
     use Phase::{
         Checking, Live, Observing, Returned, Returning, Shifting, Stopped, Stuck, Watching,
     };
-    use RequestStage::{Asks, Begun, Cleared, Met};
+    use RequestStage::{AwaitingRules, Cleared, RulesMet, Started};
     corpus.check_variants("Promotion", PROMOTIONS);
     corpus.check_variants(
         "Word",
@@ -81,7 +81,10 @@ pub(super) fn check(corpus: &mut Corpus) {
             |_| Word::SignOff,
         ],
     );
-    corpus.check_variants("RequestStage", &[|_| Asks, |_| Met, |_| Cleared, |_| Begun]);
+    corpus.check_variants(
+        "RequestStage",
+        &[|_| AwaitingRules, |_| RulesMet, |_| Cleared, |_| Started],
+    );
     corpus.check_variants(
         "Phase",
         &[
@@ -101,12 +104,12 @@ pub(super) fn check(corpus: &mut Corpus) {
 }
 
 fn of_people(corpus: &mut Corpus) {
-    check_row(corpus, Fill::n, |f| Ledger {
+    check_row(corpus, Fill::n, |f| DeployCounters {
         requests: f.n(),
         releases: f.n(),
         records: f.n(),
         segment: f.text(),
-        first_day: time(f),
+        setup_until: time(f),
     });
     check_row(corpus, Fill::text, |f| Person {
         aliases: [(f.text(), time(f))].into(),
@@ -118,7 +121,7 @@ fn of_people(corpus: &mut Corpus) {
         |f| Environment {
             policy: policy(f),
             revision: f.n(),
-            counts_from: [(f.text(), time(f))].into(),
+            approver_active_from: [(f.text(), time(f))].into(),
             open_until: time(f),
             change: Some((ballot(f), Some(policy(f)))),
             emergencies: [(f.n(), emergency(f))].into(),
@@ -135,12 +138,12 @@ fn of_people(corpus: &mut Corpus) {
             ballot: ballot(f),
             emergency: Some(emergency(f)),
             order: Some(order(f)),
-            stage: RequestStage::Met,
+            stage: RequestStage::RulesMet,
         },
     );
-    check_row(corpus, Fill::n, |f| Record {
+    check_row(corpus, Fill::n, |f| AuditRecord {
         at: time(f),
-        what: f.text(),
+        action: f.text(),
         by: f.text(),
         project: Some((f.text(), project(f))),
         fields: [(f.text(), f.text())].into(),
@@ -167,13 +170,13 @@ fn of_releases(corpus: &mut Corpus) {
     check_row(
         corpus,
         |f| (project(f), f.text(), f.text()),
-        |f| Target {
+        |f| DeployTarget {
             history: vec![stay(f)],
             rollout: Some(Rollout {
                 job: job(f),
                 new: stay(f),
-                said: (epoch(f), f.small()),
-                standing: standing(f),
+                last_report: (epoch(f), f.small()),
+                status: standing(f),
                 at: time(f),
                 is_rollback: f.since(10, |f| f.flags::<1>()[0]),
             }),
@@ -196,11 +199,11 @@ pub(super) fn deploy(f: &mut Fill) -> Arc<NewDeploy> {
         release: f.text(),
         source: source(f),
         rolls_out,
-        one_way,
-        opens,
+        irreversible: one_way,
+        creates_environment: opens,
         order: Some(order(f)),
-        given: f.text(),
-        is_beside: f.since(12, |_| rolls_out != opens),
+        description: f.text(),
+        is_auxiliary: f.since(12, |_| rolls_out != opens),
     })
 }
 
@@ -216,7 +219,7 @@ fn policy(f: &mut Fill) -> Policy {
         approvals: f.small(),
         approvers: [f.text()].into(),
         wait_ms: f.n(),
-        closed: vec![f.text()],
+        freezes: vec![f.text()],
         workflow: f.text(),
     }
 }
@@ -235,14 +238,14 @@ fn emergency(f: &mut Fill) -> Emergency {
     Emergency { by: principal(f), reason: f.text() }
 }
 
-fn source(f: &mut Fill) -> Source {
+fn source(f: &mut Fill) -> CommitSource {
     let [git_ref, commit, title, author] = [(); 4].map(|()| f.text());
-    Source { git_ref, commit, title, parties: [f.text()].into(), author }
+    CommitSource { git_ref, commit, title, parties: [f.text()].into(), author }
 }
 
-fn order(f: &mut Fill) -> Order {
+fn order(f: &mut Fill) -> DeployOrder {
     let [is_return, supersede] = f.flags();
-    Order { by: principal(f), is_return, supersede }
+    DeployOrder { by: principal(f), is_rollback: is_return, supersede }
 }
 
 fn release(f: &mut Fill) -> Arc<NewRelease> {
@@ -259,25 +262,25 @@ fn release(f: &mut Fill) -> Arc<NewRelease> {
     })
 }
 
-fn stay(f: &mut Fill) -> Stay {
+fn stay(f: &mut Fill) -> HistoryEntry {
     let [trusted, one_way, returned, by_its_own] = f.flags();
-    Stay {
+    HistoryEntry {
         release: f.n(),
         digest: f.text(),
         handle: f.text(),
         since: time(f),
         request: f.n(),
         trusted,
-        one_way,
-        returned,
-        by_its_own,
-        asked: f.since(17, |f| Some(time(f))),
+        irreversible: one_way,
+        rolled_back: returned,
+        deployed_from_own_commit: by_its_own,
+        requested_at: f.since(17, |f| Some(time(f))),
     }
 }
 
-fn standing(f: &mut Fill) -> Standing {
+fn standing(f: &mut Fill) -> RolloutStatus {
     let [old, old_handle, new_handle, why, by_hand] = [(); 5].map(|()| f.text());
-    Standing {
+    RolloutStatus {
         phase: Phase::Watching,
         step: f.small(),
         weight: f.small(),
@@ -285,6 +288,6 @@ fn standing(f: &mut Fill) -> Standing {
         old_handle,
         new_handle,
         why,
-        by_hand,
+        manual_command: by_hand,
     }
 }

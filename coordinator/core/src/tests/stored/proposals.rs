@@ -49,7 +49,7 @@ const RUNS: &[fn(&mut Fill) -> Proposal] = &[
             Some(Some(Concurrency { group: f.text(), cancel_in_progress: false, queue_all: true }))
         }),
     },
-    |f| Proposal::GiveUp { jobs: vec![job(f), job(f)] },
+    |f| Proposal::FailUnplaceable { jobs: vec![job(f), job(f)] },
 ];
 
 const WORK: &[fn(&mut Fill) -> Proposal] = &[
@@ -123,7 +123,7 @@ const GROUP: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::CompareChain { index: f.n(), chain: f.hash() },
     |f| Proposal::Probe { note: f.text() },
     |f| Proposal::RecordSlots { slot_ms_by_pool: BTreeMap::from([(f.text(), f.n())]) },
-    |f| Proposal::FoundAnew {
+    |f| Proposal::RestoreCluster {
         cluster_id: f.text(),
         held: f.since(6, |f| f.flags::<1>()[0]),
         age_ms: f.since(13, |f| f.n()),
@@ -157,7 +157,7 @@ const PROJECTS: &[fn(&mut Fill) -> Proposal] = &[
             queued: limits.then(|| f.small()),
             requests: limits.then(|| f.small()),
             kept: limits.then(|| f.small()),
-            own_apart: f.since(8, |_| lists.then_some(off)),
+            isolates_regular_runs: f.since(8, |_| lists.then_some(off)),
         };
         Proposal::ChangeProject { project: project_key(f), change, by: principal(f) }
     },
@@ -247,7 +247,7 @@ pub(super) fn new_job(f: &mut Fill) -> NewJob {
         concurrency: alone.then(|| concurrency(f)),
         deploy: f.since(9, |f| Some(super::promotion::deploy(f))),
         outlives_cancel: f.since(11, |_| needed),
-        goes_back: f.since(11, |_| !needed),
+        is_rollback: f.since(11, |_| !needed),
         credentials: f.since(18, |f| {
             needed.then(|| crate::Credentials { always: alone, secrets: vec![f.text()] }.into())
         }),

@@ -11,12 +11,12 @@ use super::{
     agent, check_row, digest, epoch, incarnation, job, lease, principal, project, request, run,
     time,
 };
-use crate::rows::{Answered, SetAside, Usage};
+use crate::rows::{AppliedRequest, SupersededJob, Usage};
 use crate::state::{Counters, Meta};
 use crate::{
-    Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, Enrolled, Grant, Group,
-    Job, JobCounts, JobStatus, Limits, Matrix, Member, Project, Quarantine, Replica, Rights, Run,
-    StaleResults, Token, Value, ValueKind, Waiter,
+    Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, EnrolledMember, Grant,
+    Group, Job, JobCounts, JobStatus, Limits, Matrix, Member, Project, Quarantine, Replica, Rights,
+    Run, StaleResults, Token, Value, ValueKind, Waiter,
 };
 
 pub(super) fn check(corpus: &mut Corpus) {
@@ -53,7 +53,7 @@ pub(super) fn check(corpus: &mut Corpus) {
     check_row(
         corpus,
         |f| (project(f), principal(f), request(f)),
-        |f| Answered { body: digest(f), run: run(f), at: time(f) },
+        |f| AppliedRequest { body: digest(f), run: run(f), at: time(f) },
     );
     check_row(
         corpus,
@@ -80,7 +80,7 @@ pub(super) fn check(corpus: &mut Corpus) {
     check_row(
         corpus,
         |f| (run(f), f.text(), job(f)),
-        |f| SetAside { name: Some(f.text()), attempts: [(f.n(), ended_attempt(f))].into() },
+        |f| SupersededJob { name: Some(f.text()), attempts: [(f.n(), ended_attempt(f))].into() },
     );
     check_row(corpus, job, |f| StaleResults {
         count: f.small(),
@@ -117,7 +117,7 @@ fn check_projects(corpus: &mut Corpus) {
             created: time(f),
             configured,
             removed,
-            own_apart: f.since(8, |f| f.flags::<4>()[3]),
+            isolates_regular_runs: f.since(8, |f| f.flags::<4>()[3]),
         }
     });
     check_row(
@@ -164,7 +164,11 @@ fn check_members(corpus: &mut Corpus) {
         redeemed: BTreeMap::from([(f.hash(), f.text())]),
     });
     check_row(corpus, Fill::text, |f| Denial { reason: f.text(), by: principal(f), at: time(f) });
-    check_row(corpus, Fill::text, |f| Enrolled { key: f.hash(), until: time(f), pool: f.text() });
+    check_row(corpus, Fill::text, |f| EnrolledMember {
+        key: f.hash(),
+        until: time(f),
+        pool: f.text(),
+    });
     check_row(corpus, |f| (f.text(), f.text(), f.text()), |f| Usage { slot_ms: f.n() });
 }
 
@@ -186,7 +190,7 @@ fn meta(f: &mut Fill) -> Meta {
         level: f.small(),
         chain_from: f.n(),
         upgraded: f.since(5, |f| f.flags::<1>()[0].then(|| time(f))),
-        held: f.since(6, |f| f.flags::<2>()[1]),
+        paused: f.since(6, |f| f.flags::<2>()[1]),
     }
 }
 
@@ -228,7 +232,7 @@ fn a_run(f: &mut Fill) -> Run {
         replan,
         retries: f.small(),
         retried: f.since(11, |f| replan.then(|| time(f))),
-        doubted: f.since(13, |_| stalled),
+        predates_restore: f.since(13, |_| stalled),
         retried_by: f.since(17, |f| Some(f.text().parse().unwrap())),
     }
 }
@@ -252,7 +256,7 @@ fn a_job(f: &mut Fill) -> Job {
         preemptions: f.small(),
         avoid_pool: avoids.then(|| f.text()),
         waits,
-        ahead: f.since(4, Fill::small),
+        fairness_penalty: f.since(4, Fill::small),
         run_attempt: f.since(16, |f| Some(f.small())),
         began_side_effects: f.since(18, |f| f.flags::<1>()[0]),
     }
@@ -274,7 +278,7 @@ fn an_agent(f: &mut Fill) -> Agent {
             since: time(f),
             deadline: ends.then(|| time(f)),
         }),
-        leaves: time(f),
+        shutdown_at: time(f),
         removed,
         earlier_starts: vec![f.n(), f.n()],
         project: f.since(22, |f| Some(project(f))),

@@ -1,9 +1,9 @@
 //! Parses the steps that control background steps: `wait`, `wait-all`, `cancel` and `parallel`.
 
-use super::Home;
+use super::StepOwner;
 use crate::expression::fold_case;
 use crate::job::{StepKind, StepSpec, Text};
-use crate::parse::names::Names;
+use crate::parse::names::NameSet;
 use crate::parse::parsed::ParsedStep;
 use crate::parse::reader::Reader;
 use crate::parse::yaml::Node;
@@ -26,7 +26,7 @@ pub(super) fn read(
     reader: &mut Reader<'_>,
     node: &Node,
     (key, name): (&'static str, &str),
-    names: &mut Names,
+    names: &mut NameSet,
     steps: &mut Vec<ParsedStep>,
 ) {
     let known: &[&str] = match key {
@@ -38,33 +38,34 @@ pub(super) fn read(
     };
     let Some(value) = fields.get(key) else { return };
     let what = format!("`{key}`");
-    let mut beside = 0;
+    let mut parallel_count = 0;
     let kind = match key {
         "parallel" => {
             for item in reader.sequence(value, &what).unwrap_or_default() {
                 if let Some((other, _)) = key_of(item) {
                     let message = format!("`{other}` is not allowed in `parallel`");
-                    reader.error_with(
+                    reader.error_with_hint(
                         item.place,
                         message,
                         "`parallel` can only contain `run` and `uses` steps",
                     );
-                } else if let Some(mut step) = super::step(reader, item, names, Home::Job) {
+                } else if let Some(mut step) = super::step(reader, item, names, StepOwner::Job) {
                     step.spec.background = true;
                     steps.push(step);
-                    beside += 1;
+                    parallel_count += 1;
                 }
             }
             StepKind::Wait { steps: Some(Vec::new()) }
         }
         "wait" => {
             let ids = reader.one_or_more(value, &what);
-            let ids: Vec<String> = ids.iter().filter_map(|id| reader.name(id, &what)).collect();
+            let ids: Vec<String> =
+                ids.iter().filter_map(|id| reader.non_empty_literal(id, &what)).collect();
             ids.iter().for_each(|id| check(reader, value, id, steps));
             StepKind::Wait { steps: Some(ids) }
         }
         "cancel" => {
-            let Some(id) = reader.name(value, &what) else { return };
+            let Some(id) = reader.non_empty_literal(value, &what) else { return };
             check(reader, value, &id, steps);
             StepKind::Cancel { step: id }
         }
@@ -75,7 +76,8 @@ pub(super) fn read(
             StepKind::Wait { steps: None }
         }
     };
-    let given = fields.get("name").and_then(|node| reader.text(node, "`name`", Home::Job.texts()));
+    let given =
+        fields.get("name").and_then(|node| reader.text(node, "`name`", StepOwner::Job.texts()));
     let name = Text { value: name.to_owned(), ..Text::default() };
     let spec = StepSpec {
         id: fields.get("id").and_then(|id| super::id(reader, id, names)).unwrap_or_default(),
@@ -85,7 +87,7 @@ pub(super) fn read(
     };
     let continues = fields.get("continue-on-error");
     if let Some(node) =
-        continues.filter(|node| reader.bool_text(node, &what, Home::Job.texts()).is_some())
+        continues.filter(|node| reader.bool_text(node, &what, StepOwner::Job.texts()).is_some())
     {
         let message = format!("`continue-on-error` has no effect on a `{key}` step, as on GitHub");
         reader.warning(
@@ -94,7 +96,7 @@ pub(super) fn read(
             "set `continue-on-error` on the background step instead",
         );
     }
-    steps.push(ParsedStep { beside, ..ParsedStep::new(spec, node.place) });
+    steps.push(ParsedStep { parallel_count, ..ParsedStep::new(spec, node.place) });
 }
 
 /// Warns if `id` does not refer to an earlier background step.
@@ -108,13 +110,14 @@ fn check(reader: &mut Reader<'_>, node: &Node, id: &str, before: &[ParsedStep]) 
 
 /// Fills in the step IDs that the end of each `parallel` block waits for. Call this after all steps
 /// have IDs.
-pub(super) fn name_groups(steps: &mut [ParsedStep]) {
+pub(super) fn resolve_parallel_waits(steps: &mut [ParsedStep]) {
     for at in 0..steps.len() {
-        let beside = steps[at].beside;
+        let parallel_count = steps[at].parallel_count;
         if let StepKind::Wait { steps: Some(_) } = &steps[at].spec.kind
-            && beside > 0
+            && parallel_count > 0
         {
-            let ids = steps[at - beside..at].iter().map(|step| step.spec.id.clone()).collect();
+            let ids =
+                steps[at - parallel_count..at].iter().map(|step| step.spec.id.clone()).collect();
             steps[at].spec.kind = StepKind::Wait { steps: Some(ids) };
         }
     }

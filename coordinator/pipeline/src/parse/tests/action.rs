@@ -5,7 +5,7 @@ use crate::action::{Action, ActionInput, Runs, Stages, check_action, parse_actio
 use crate::job::{StepKind, Text};
 
 #[test]
-fn inputs_and_steps_that_it_names_and_does_not_have_are_warned_of() {
+fn undefined_inputs_and_steps_produce_warnings() {
     let text = "inputs: {version: {}}
 outputs:
   good: {value: '${{ steps.Find.outputs.it }}'}
@@ -16,11 +16,12 @@ runs:
     - {id: find, shell: sh, run: 'echo ${{ inputs.VERSION }} ${{ inputs[env.A] }} ${{ toJSON(inputs) }}'}
     - {shell: sh, run: 'true', if: inputs.verison}
 ";
-    let said = check_action("action.yml", text.as_bytes()).unwrap();
-    let said =
-        Vec::from_iter(said.iter().map(|it| (it.line, &*it.message, it.hint.as_deref().unwrap())));
+    let warnings = check_action("action.yml", text.as_bytes()).unwrap();
+    let warnings = Vec::from_iter(
+        warnings.iter().map(|it| (it.line, &*it.message, it.hint.as_deref().unwrap())),
+    );
     assert_eq!(
-        said,
+        warnings,
         [
             (
                 4,
@@ -34,7 +35,7 @@ runs:
 
 #[test]
 fn a_javascript_action_is_read() {
-    let action = good(
+    let action = parse_ok(
         "name: 'Setup'
 description: 'uses ${{ nothing here is an expression }}'
 author: someone
@@ -75,7 +76,7 @@ branding: {icon: code, color: yellow}
 
 #[test]
 fn a_composite_action_is_read() {
-    let action = good(
+    let action = parse_ok(
         "name: both
 inputs: {flag: {default: 'true'}}
 outputs: {key: {description: x, value: '${{ steps.one.outputs.key }}'}}
@@ -104,8 +105,8 @@ runs:
 }
 
 #[test]
-fn an_action_that_is_an_image_is_read() {
-    let Runs::Docker(image, stages) = good(
+fn a_docker_action_is_read() {
+    let Runs::Docker(image, stages) = parse_ok(
         "runs:
   using: docker
   image: docker://alpine:3
@@ -126,12 +127,12 @@ fn an_action_that_is_an_image_is_read() {
     assert_eq!((image.image.as_str(), image.env.len()), ("docker://alpine:3", 1));
     assert_eq!((stages.main.as_str(), stages.pre.as_deref()), ("/main", Some("/before")));
     assert_eq!(stages.post.as_deref().zip(value(&stages.post_if)), Some(("/after", "failure()")));
-    let plain = good("runs: {using: docker, image: Dockerfile}").runs;
-    assert_eq!(plain, Action::of_image("Dockerfile".into()).runs);
+    let plain = parse_ok("runs: {using: docker, image: Dockerfile}").runs;
+    assert_eq!(plain, Action::from_image("Dockerfile".into()).runs);
 }
 
 #[test]
-fn mistakes_in_an_action_are_told() {
+fn invalid_actions_are_reported() {
     let step = |step: &str| format!("runs: {{using: composite, steps: [{step}]}}");
     for (text, wanted) in [
         (
@@ -187,7 +188,7 @@ fn value(text: &Option<Text>) -> Option<&str> {
     text.as_ref().map(|text| text.value.as_str())
 }
 
-fn good(text: &str) -> Action {
+fn parse_ok(text: &str) -> Action {
     let errors = |errors: Vec<Diagnostic>| -> Action { panic!("{}\n{text}", errors[0]) };
     parse_action("action.yml", text.as_bytes()).unwrap_or_else(errors)
 }

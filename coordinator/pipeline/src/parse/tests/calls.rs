@@ -1,7 +1,7 @@
 //! Tests parsing of reusable workflow calls, and of a job's permissions, environment and snapshot.
 
 use super::*;
-use crate::{CallSecrets, Called, calls, parse_with};
+use crate::{CallSecrets, CalledWorkflows, calls, parse_with};
 
 const CALLED: &str = "on:
   workflow_call:
@@ -12,7 +12,7 @@ jobs: {a: {runs-on: x, steps: []}, b: {runs-on: x, steps: []}}
 ";
 
 #[test]
-fn a_call_and_what_it_calls_have_to_fit() {
+fn a_call_must_match_the_called_workflows_interface() {
     let good = "with: {name: x}, secrets: inherit";
     for (call, wanted) in [
         (good.to_owned(), ""),
@@ -58,24 +58,25 @@ fn a_call_and_what_it_calls_have_to_fit() {
         ),
     ] {
         let text = format!("on: push\njobs:\n  a: {{uses: ./c.yml, {call}}}\n");
-        assert_eq!(told(&text, &[("c.yml", CALLED)]), wanted, "{call}");
+        assert_eq!(error_lines(&text, &[("c.yml", CALLED)]), wanted, "{call}");
     }
 }
 
 #[test]
-fn a_pipeline_weighs_what_its_aliases_stand_for_and_what_it_calls_once() {
+fn weight_expands_aliases_and_counts_each_called_workflow_once() {
     let long = "x".repeat(10_000);
     let text = format!(
         "on: workflow_call\njobs: {{a: {{runs-on: x, steps: [{{run: &long {long}}}, {{run: *long}}]}}}}"
     );
-    let called = Called::from(["c.yml", "d.yml"].map(|name| (name.to_owned(), text.clone())));
+    let called =
+        CalledWorkflows::from(["c.yml", "d.yml"].map(|name| (name.to_owned(), text.clone())));
     let text = "on: push\njobs: {a: {uses: ./c.yml}, b: {uses: ./c.yml}, c: {uses: ./d.yml}}";
     let pipeline = parse_with("ci.yml", text.as_bytes(), None, &called).unwrap().pipeline;
     assert_eq!(pipeline.weight() / long.len(), 4);
 }
 
 #[test]
-fn what_is_called_has_to_be_there_and_good() {
+fn a_called_workflow_must_exist_and_be_valid() {
     let job = |uses: &str| format!("on: push\njobs:\n  a: {{uses: {uses}}}\n");
     let of = |uses: &str| format!("on: workflow_call\njobs:\n  a: {{uses: {uses}}}\n");
     let plain = "on: workflow_call\njobs: {a: {runs-on: x, steps: []}}";
@@ -125,14 +126,14 @@ fn what_is_called_has_to_be_there_and_good() {
     ] {
         let called: Vec<(&str, &str)> =
             called.iter().map(|(path, text)| (*path, text.as_str())).collect();
-        assert_eq!(told(&job(uses), &called), wanted, "{uses} {called:?}");
+        assert_eq!(error_lines(&job(uses), &called), wanted, "{uses} {called:?}");
     }
 }
 
 #[test]
 fn calls_are_bounded() {
     let chain = |levels: usize| {
-        let mut called = Called::new();
+        let mut called = CalledWorkflows::new();
         for level in 1..levels {
             let uses = format!("on: workflow_call\njobs: {{a: {{uses: ./{}.yml}}}}", level + 1);
             called.insert(format!("{level}.yml"), uses);
@@ -164,7 +165,7 @@ fn calls_are_bounded() {
 }
 
 #[test]
-fn what_a_file_calls_is_found_without_reading_it_all() {
+fn calls_are_found_without_validating_the_file() {
     let text = "on: nothing
 jobs:
   a: {uses: ./.github/workflows/b.yml, no: 1}
@@ -182,7 +183,7 @@ jobs:
 }
 
 #[test]
-fn what_is_given_to_a_call_is_kept() {
+fn a_calls_inputs_and_secrets_are_kept() {
     let text = "on: push
 jobs:
   a: {uses: ./c.yml, with: {name: 1.50}, secrets: {key: '${{ secrets.a }}'}}
@@ -198,7 +199,7 @@ jobs:
 }
 
 #[test]
-fn rights_environments_and_snapshots_are_checked() {
+fn permissions_environments_and_snapshots_are_checked() {
     for (rest, wanted) in [
         ("cache-mode: read", ""),
         (
@@ -229,12 +230,12 @@ fn rights_environments_and_snapshots_are_checked() {
         ),
     ] {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: x\n    {rest}\n{STEPS}");
-        assert_eq!(told(&text, &[]), wanted, "{rest}");
+        assert_eq!(error_lines(&text, &[]), wanted, "{rest}");
     }
 }
 
 /// Parses the workflow and returns its errors, one per line.
-fn told(text: &str, called: &[(&str, &str)]) -> String {
+fn error_lines(text: &str, called: &[(&str, &str)]) -> String {
     let called = called.iter().map(|(path, text)| ((*path).to_owned(), (*text).to_owned()));
     match parse_with("ci.yml", text.as_bytes(), None, &called.collect()) {
         Ok(_) => String::new(),
@@ -249,6 +250,6 @@ fn told(text: &str, called: &[(&str, &str)]) -> String {
 fn a_call_with_thousands_of_unknown_inputs_gets_ten_errors() {
     let with = String::from_iter((0..2_000).map(|number| format!("input{number}: x, ")));
     let text = format!("on: push\njobs:\n  a: {{uses: ./c.yml, with: {{{with}name: x}}}}");
-    let called = Called::from([("c.yml".to_owned(), CALLED.to_owned())]);
+    let called = CalledWorkflows::from([("c.yml".to_owned(), CALLED.to_owned())]);
     assert_eq!(parse_with("ci.yml", text.as_bytes(), None, &called).unwrap_err().len(), 10);
 }

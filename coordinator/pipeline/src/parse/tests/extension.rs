@@ -9,7 +9,7 @@ fn caches_are_read_in_both_forms() {
         let text = format!(
             "on: push\njobs:\n  a:\n    runs-on: x\n    steps:\n      - run: x\n        x-steading: {{cache: {cache}}}\n"
         );
-        good(&text).jobs[0].steps[0].cache.clone()
+        parse_ok(&text).jobs[0].steps[0].cache.clone()
     };
     assert_eq!(step("true"), Some(CacheSpec { whole: true, ..CacheSpec::default() }));
     assert_eq!(step("false"), None);
@@ -33,7 +33,7 @@ fn caches_are_read_in_both_forms() {
 }
 
 #[test]
-fn mistakes_in_a_cache_are_told() {
+fn invalid_cache_settings_are_reported() {
     for (step, wanted) in [
         (
             "{run: x, x-steading: {cache: {output: [a]}}}",
@@ -67,11 +67,11 @@ fn mistakes_in_a_cache_are_told() {
         check(&format!("on: push\njobs:\n  a:\n    runs-on: x\n    steps: [{step}]\n"), wanted);
     }
     let named = "on: push\njobs:\n  a:\n    runs-on: x\n    env: {T: '${{ secrets.TOKEN }}'}\n    steps: [{run: x, x-steading: {cache: {secrets: [token]}}}]\n";
-    good(named);
+    parse_ok(named);
 }
 
 #[test]
-fn a_priority_is_worth_an_hour_at_most() {
+fn priority_is_clamped_to_sixty() {
     for (given, counts) in [("60", 60), ("-60", -60), ("1000", 60), ("-1000", -60)] {
         let text = format!(
             "on: push\njobs:\n  a: {{runs-on: x, steps: [], x-steading: {{priority: {given}}}}}\n"
@@ -83,7 +83,7 @@ fn a_priority_is_worth_an_hour_at_most() {
 }
 
 #[test]
-fn the_overlay_says_what_github_has_no_key_for() {
+fn the_overlay_applies_settings_to_jobs_and_steps() {
     let text = "on: push
 jobs:
   a:
@@ -139,7 +139,7 @@ other.yml: {jobs: {zzz: {}}}
 }
 
 #[test]
-fn dubious_things_are_warned_of() {
+fn suspicious_constructs_produce_warnings() {
     for (job, wanted) in [
         (
             "    steps: [{run: 'echo ${{ github.event.issue.title }}'}]\n",
@@ -192,9 +192,9 @@ proptest! {
 
     #[test]
     fn no_damaged_pipeline_makes_the_parser_panic(
-        cuts in prop::collection::vec((0..WHOLE.len(), 0..20_usize, "[a-z:{}\\[\\]$'\"&*!|>\\- \n]{0,4}"), 1..6),
+        cuts in prop::collection::vec((0..FULL_WORKFLOW.len(), 0..20_usize, "[a-z:{}\\[\\]$'\"&*!|>\\- \n]{0,4}"), 1..6),
     ) {
-        let mut text = WHOLE.to_owned();
+        let mut text = FULL_WORKFLOW.to_owned();
         for (at, length, instead) in cuts {
             let from = at.min(text.len());
             let to = (from + length).min(text.len());
@@ -205,7 +205,7 @@ proptest! {
 }
 
 #[test]
-fn concurrency_and_scheduling_are_read_or_refused_with_their_place() {
+fn concurrency_and_scheduling_settings_are_validated() {
     let text =
         |job: &str| format!("on: push\njobs:\n  a:\n    runs-on: x\n    {job}\n    steps: []\n");
     for (job, wanted) in [

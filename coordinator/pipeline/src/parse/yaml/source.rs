@@ -3,11 +3,11 @@
 
 use std::borrow::Cow;
 
-use super::Place;
+use super::SourcePosition;
 
 /// The first code point used as a placeholder for a control character. The placeholders are at the
 /// end of the private use area.
-const STAND_INS: u32 = 0x10_FF00;
+const PLACEHOLDER_BASE: u32 = 0x10_FF00;
 
 pub(super) struct Source<'t> {
     /// The text for the YAML library, with control characters replaced by placeholders. YAML
@@ -23,9 +23,9 @@ impl<'t> Source<'t> {
         let text = Some(text.trim_end_matches(' ')).filter(|it| it.ends_with('\n')).unwrap_or(text);
         let is_refused = |it: char| it.is_control() && !"\0\t\n\r\u{85}".contains(it);
         let stand_in =
-            |it: char| char::from_u32(STAND_INS + u32::from(it)).filter(|_| is_refused(it));
+            |it: char| char::from_u32(PLACEHOLDER_BASE + u32::from(it)).filter(|_| is_refused(it));
         let lines = text.lines().collect();
-        if !text.contains(is_refused) || text.contains(|it| u32::from(it) >= STAND_INS) {
+        if !text.contains(is_refused) || text.contains(|it| u32::from(it) >= PLACEHOLDER_BASE) {
             return Self { text: text.into(), lines };
         }
         Self { text: text.chars().map(|it| stand_in(it).unwrap_or(it)).collect(), lines }
@@ -33,16 +33,17 @@ impl<'t> Source<'t> {
 
     /// Turns the placeholders in a scalar back into control characters.
     pub(super) fn restore(&self, scalar: &mut Cow<'_, str>) {
-        let meant = |it: char| u32::from(it).checked_sub(STAND_INS).and_then(char::from_u32);
+        let meant = |it: char| u32::from(it).checked_sub(PLACEHOLDER_BASE).and_then(char::from_u32);
         if matches!(self.text, Cow::Owned(_)) {
             *scalar = scalar.chars().map(|it| meant(it).unwrap_or(it)).collect();
         }
     }
 
     /// Finds the start of a block scalar's text, given the position of its `|` or `>`.
-    pub(super) fn below(&self, header: Place) -> Option<Place> {
+    pub(super) fn block_start(&self, header: SourcePosition) -> Option<SourcePosition> {
         let mut lines = self.lines.iter().enumerate().skip(header.line as usize);
-        lines.find_map(|(at, line)| Some(Place::at(at + 1, line.find(|it| it != ' ')? + 1)))
+        lines
+            .find_map(|(at, line)| Some(SourcePosition::at(at + 1, line.find(|it| it != ' ')? + 1)))
     }
 }
 
@@ -51,7 +52,7 @@ mod tests {
     use super::super::read;
 
     #[test]
-    fn a_value_in_brackets_that_begins_like_a_block_wants_quotes() {
+    fn a_block_indicator_inside_brackets_suggests_quoting() {
         assert_eq!(
             read("v: [>=1]").unwrap_err().hint,
             Some("quote a value that starts with this character")

@@ -6,14 +6,14 @@ use std::fmt::Write as _;
 
 use serde_json::json;
 
-use super::{Story, plan, specs};
-use crate::plan::{Plan, RunName, Submission};
+use super::{Scenario, plan, specs};
+use crate::plan::{Plan, RunInfo, Submission};
 
 /// The largest event payload that is accepted from GitHub.
 const EVENT_BYTES: usize = 1 << 20;
 
 #[test]
-fn a_run_of_more_jobs_than_may_be_is_refused_as_a_whole() {
+fn a_run_with_too_many_jobs_is_rejected_entirely() {
     let legs = |jobs: usize| {
         let mut text = "on: push\njobs:\n".to_owned();
         for job in 0..jobs {
@@ -24,35 +24,35 @@ fn a_run_of_more_jobs_than_may_be_is_refused_as_a_whole() {
         }
         text
     };
-    assert_eq!(planned(&legs(40), &Given::default()).unwrap().jobs.len(), 10_000);
-    let refused = planned(&legs(41), &Given::default()).unwrap_err();
+    assert_eq!(planned(&legs(40), &Overrides::default()).unwrap().jobs.len(), 10_000);
+    let refused = planned(&legs(41), &Overrides::default()).unwrap_err();
     assert_eq!(refused, "ci.yml: the run has more than 10000 jobs");
     // Jobs from earlier plans count toward the limit.
-    assert!(planned(&legs(1), &Given { jobs: 9_751, ..Given::default() }).is_err());
-    assert!(planned(&legs(1), &Given { jobs: 9_750, ..Given::default() }).is_ok());
+    assert!(planned(&legs(1), &Overrides { jobs: 9_751, ..Overrides::default() }).is_err());
+    assert!(planned(&legs(1), &Overrides { jobs: 9_750, ..Overrides::default() }).is_ok());
 }
 
 #[test]
-fn a_chain_of_thousands_is_planned_without_as_many_calls_within_calls() {
+fn a_chain_of_thousands_of_jobs_is_planned_without_recursion() {
     let mut text = "on: push\njobs:\n  a0: {runs-on: x, if: false, steps: []}\n".to_owned();
     for job in 1..5_000 {
         writeln!(text, "  a{job}: {{runs-on: x, needs: a{}, steps: []}}", job - 1).unwrap();
     }
-    let plan = planned(&text, &Given::default()).unwrap();
+    let plan = planned(&text, &Overrides::default()).unwrap();
     assert_eq!((plan.jobs.len(), plan.complete), (5_000, true));
 }
 
 #[test]
-fn a_large_event_is_there_once_however_many_legs_see_it() {
+fn a_large_event_is_stored_once_for_all_legs() {
     let event = "x".repeat(EVENT_BYTES);
     let github = json!({"event": {"text": event}});
-    let given = Given { github: Some(github.clone()), ..Given::default() };
+    let overrides = Overrides { github: Some(github.clone()), ..Overrides::default() };
     let text = "on: push
 jobs:
   a: {runs-on: x, strategy: {matrix: {n: [1, 2, 3]}}, steps: [{run: a}]}
   b: {runs-on: x, steps: [{run: b}]}
 ";
-    let plan = planned(text, &given).unwrap();
+    let plan = planned(text, &overrides).unwrap();
     let own: usize = plan.jobs.iter().map(|job| job.bytes()).sum();
     assert!(own < 8 << 10, "{own} bytes for 4 jobs");
     assert_eq!(plan.parts.len(), 1);
@@ -65,14 +65,14 @@ jobs:
 }
 
 #[test]
-fn only_what_would_be_copied_often_asks_for_agents_that_know_parts() {
+fn only_large_or_often_copied_values_become_separate_blobs() {
     let has_parts = |event: usize, legs: &[u32]| {
         let github = json!({"event": {"text": "x".repeat(event)}});
-        let given = Given { github: Some(github), ..Given::default() };
+        let overrides = Overrides { github: Some(github), ..Overrides::default() };
         let matrix = format!("strategy: {{matrix: {{n: {legs:?}}}}}");
         let text =
             format!("on: push\njobs: {{a: {{runs-on: x, {matrix}, steps: [{{run: a}}]}}}}\n");
-        !planned(&text, &given).unwrap().parts.is_empty()
+        !planned(&text, &overrides).unwrap().parts.is_empty()
     };
     let legs: Vec<u32> = (0..250).collect();
     assert_eq!([50 << 10, 70 << 10].map(|event| has_parts(event, &[1])), [false, true]);
@@ -80,9 +80,9 @@ fn only_what_would_be_copied_often_asks_for_agents_that_know_parts() {
 }
 
 #[test]
-fn jobs_that_are_told_more_than_fits_into_memory_are_refused() {
+fn jobs_that_exceed_the_plan_size_limit_are_rejected() {
     let vars = Some(json!({"BIG": "x".repeat(4 * EVENT_BYTES)}));
-    let given = Given { vars, ..Given::default() };
+    let overrides = Overrides { vars, ..Overrides::default() };
     for job in [
         "matrix: {n: [1, 2, 3, 4, 5], text: ['${{ vars.BIG }}']}}, steps: []",
         "matrix: {n: [1, 2, 3, 4, 5]}}, name: '${{ vars.BIG }}', steps: []",
@@ -90,15 +90,15 @@ fn jobs_that_are_told_more_than_fits_into_memory_are_refused() {
         "matrix: {n: [1, 2, 3, 4, 5]}}, concurrency: '${{ vars.BIG }}', steps: []",
     ] {
         let text = format!("on: push\njobs:\n  a: {{runs-on: x, strategy: {{{job}}}\n");
-        let refused = planned(&text, &given).unwrap_err();
+        let refused = planned(&text, &overrides).unwrap_err();
         assert_eq!(refused, "ci.yml: the run's job definitions exceed 16 MiB in total", "{job}");
     }
 }
 
 #[test]
-fn calls_that_are_told_more_than_fits_into_memory_are_refused() {
+fn calls_that_exceed_the_plan_size_limit_are_rejected() {
     let vars = Some(json!({"BIG": "x".repeat(4 * EVENT_BYTES)}));
-    let given = Given { vars, ..Given::default() };
+    let overrides = Overrides { vars, ..Overrides::default() };
     let called = "on: {workflow_call: {inputs: {a: {type: string}}, secrets: {s: }}}
 jobs: {one: {runs-on: x, steps: []}}";
     for more in [
@@ -108,15 +108,16 @@ jobs: {one: {runs-on: x, steps: []}}";
     ] {
         let strategy = "strategy: {matrix: {n: [1, 2, 3, 4, 5], big: ['${{ vars.BIG }}']}}";
         let text = format!("on: push\njobs:\n  a: {{uses: ./c.yml, {strategy}, {more}}}\n");
-        let mut story = Story::calling(&text, &[("c.yml", called)]);
-        let refused = planned_of(&mut story, &given).unwrap_err();
+        let mut scenario = Scenario::calling(&text, &[("c.yml", called)]);
+        let refused = planned_of(&mut scenario, &overrides).unwrap_err();
         assert_eq!(refused, "ci.yml: the run's job definitions exceed 16 MiB in total", "{more}");
     }
 }
 
 #[test]
 fn an_input_that_all_legs_of_a_call_share_counts_less() {
-    let given = Given { vars: Some(json!({"BIG": "x".repeat(800 << 10)})), ..Given::default() };
+    let overrides =
+        Overrides { vars: Some(json!({"BIG": "x".repeat(800 << 10)})), ..Overrides::default() };
     let called = "on: {workflow_call: {inputs: {a: {type: string}, b: {type: string}}}}
 jobs: {one: {if: false, runs-on: x, steps: []}}";
     for (legs, inputs, fits) in [
@@ -128,8 +129,8 @@ jobs: {one: {if: false, runs-on: x, steps: []}}";
         let all = Vec::from_iter(0..legs);
         let rest = format!("strategy: {{matrix: {{n: {all:?}}}}}, with: {{{inputs}}}");
         let text = format!("on: push\njobs:\n  a: {{uses: ./c.yml, {rest}}}\n");
-        let mut story = Story::calling(&text, &[("c.yml", called)]);
-        assert_eq!(planned_of(&mut story, &given).is_ok(), fits, "{legs} with {inputs}");
+        let mut scenario = Scenario::calling(&text, &[("c.yml", called)]);
+        assert_eq!(planned_of(&mut scenario, &overrides).is_ok(), fits, "{legs} with {inputs}");
     }
 }
 
@@ -144,14 +145,14 @@ fn inputs_without_a_value_count_in_each_leg_too() {
         let text = format!(
             "on: push\njobs:\n  a: {{uses: ./c.yml, strategy: {{matrix: {{n: {all:?}}}}}}}"
         );
-        let mut story = Story::calling(&text, &[("c.yml", &called)]);
-        assert_eq!(planned_of(&mut story, &Given::default()).is_ok(), fits, "{legs}");
+        let mut scenario = Scenario::calling(&text, &[("c.yml", &called)]);
+        assert_eq!(planned_of(&mut scenario, &Overrides::default()).is_ok(), fits, "{legs}");
     }
 }
 
 #[test]
-fn a_plan_that_asks_which_run_it_is_waits_for_the_answer() {
-    let run = RunName::new("7", 2);
+fn a_plan_that_reads_the_run_id_requires_the_run() {
+    let run = RunInfo::new("7", 2);
     for (name, asks, told) in [
         ("${{ github . run_id }}", true, "7"),
         ("${{ github['run_number'] }}", true, "7"),
@@ -163,9 +164,13 @@ fn a_plan_that_asks_which_run_it_is_waits_for_the_answer() {
             "on: push\njobs: {{a: {{name: \"{name}\", runs-on: x, \
              steps: [{{run: '${{{{ github.run_id }}}}'}}]}}}}"
         );
-        assert_eq!(planned(&text, &Given::default()).unwrap().asks_for_run, asks, "{name}");
-        let plan = planned(&text, &Given { run: Some(run), ..Given::default() }).unwrap();
-        assert_eq!((plan.asks_for_run, plan.jobs[0].name.as_str()), (false, told));
+        assert_eq!(
+            planned(&text, &Overrides::default()).unwrap().needs_run_identity,
+            asks,
+            "{name}"
+        );
+        let plan = planned(&text, &Overrides { run: Some(run), ..Overrides::default() }).unwrap();
+        assert_eq!((plan.needs_run_identity, plan.jobs[0].name.as_str()), (false, told));
         // The spec omits the run ID, so that identical jobs of different runs share one spec.
         assert_eq!(specs(&plan).next().unwrap().contexts["github"].get("run_id"), None);
     }
@@ -187,7 +192,7 @@ fn a_job_gets_the_secrets_that_it_names() {
         ("run: echo ${{ toJSON(secrets) }}", "A B GITHUB_TOKEN"),
     ] {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: x\n    steps:\n    - {step}\n");
-        let plan = planned(&text, &Given::default()).unwrap();
+        let plan = planned(&text, &Overrides::default()).unwrap();
         let seen = specs(&plan).next().unwrap().visible_secrets(&run).unwrap();
         assert_eq!(seen.into_keys().collect::<Vec<_>>().join(" "), want, "{step}");
     }
@@ -195,24 +200,24 @@ fn a_job_gets_the_secrets_that_it_names() {
 
 /// Submission fields that a test overrides.
 #[derive(Default)]
-struct Given {
+struct Overrides {
     github: Option<serde_json::Value>,
     vars: Option<serde_json::Value>,
-    run: Option<RunName<'static>>,
+    run: Option<RunInfo<'static>>,
     jobs: usize,
 }
 
-fn planned(text: &str, given: &Given) -> Result<Plan, String> {
-    planned_of(&mut Story::new(text), given)
+fn planned(text: &str, overrides: &Overrides) -> Result<Plan, String> {
+    planned_of(&mut Scenario::new(text), overrides)
 }
 
-fn planned_of(story: &mut Story, given: &Given) -> Result<Plan, String> {
-    story.with_submission(|submission| {
+fn planned_of(scenario: &mut Scenario, overrides: &Overrides) -> Result<Plan, String> {
+    scenario.with_submission(|submission| {
         let submission = Submission {
-            github: given.github.as_ref().unwrap_or(submission.github),
-            vars: given.vars.as_ref().unwrap_or(submission.vars),
-            run: given.run,
-            jobs: given.jobs,
+            github: overrides.github.as_ref().unwrap_or(submission.github),
+            vars: overrides.vars.as_ref().unwrap_or(submission.vars),
+            run: overrides.run,
+            jobs: overrides.jobs,
             ..submission.clone()
         };
         plan(&submission, &BTreeMap::new(), &BTreeSet::new())
@@ -221,22 +226,22 @@ fn planned_of(story: &mut Story, given: &Given) -> Result<Plan, String> {
 
 #[test]
 fn a_plan_does_not_read_the_jobs_that_earlier_plans_have_settled() {
-    let mut story = Story::new(
+    let mut scenario = Scenario::new(
         "on: push
 jobs:
   a: {runs-on: x, steps: []}
   b: {runs-on: x, needs: a, if: always(), steps: []}
   c: {runs-on: x, needs: b, if: failure(), steps: []}",
     );
-    story.plan();
-    story.happens("a failure");
-    story.plan();
-    story.happens("b success");
-    let (mut ended, mut created) = (story.ended.clone(), story.created.clone());
+    scenario.plan();
+    scenario.apply_event("a failure");
+    scenario.plan();
+    scenario.apply_event("b success");
+    let (mut ended, mut created) = (scenario.ended.clone(), scenario.created.clone());
     ended.remove("a");
     created.remove("a");
-    let mut memo = std::mem::take(&mut story.memo);
+    let mut memo = std::mem::take(&mut scenario.memo);
     let next =
-        story.with_submission(|it| crate::plan_next(it, &ended, &created, &mut memo, Vec::new));
+        scenario.with_submission(|it| crate::plan_next(it, &ended, &created, &mut memo, Vec::new));
     assert_eq!(super::describe(&next.unwrap()), "run c; complete");
 }

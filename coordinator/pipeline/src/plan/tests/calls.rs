@@ -52,7 +52,7 @@ const PATH: &str = ".github/workflows/deploy.yml";
 
 #[test]
 fn a_called_pipeline_is_planned_within_its_caller() {
-    let mut run = Story::calling(CALLER, &[(PATH, CALLED)]);
+    let mut run = Scenario::calling(CALLER, &[(PATH, CALLED)]);
     for (happens, wanted) in [
         ("", "first"),
         ("first success where=north", "deploy/build"),
@@ -60,13 +60,13 @@ fn a_called_pipeline_is_planned_within_its_caller() {
         ("deploy/push success url=http://x", "last; complete"),
     ] {
         if !happens.is_empty() {
-            run.happens(happens);
+            run.apply_event(happens);
         }
         assert_eq!(keys(&run.plan()), wanted, "after `{happens}`");
     }
-    let mut skipped = Story::calling(CALLER, &[(PATH, CALLED)]);
+    let mut skipped = Scenario::calling(CALLER, &[(PATH, CALLED)]);
     skipped.plan();
-    skipped.happens("first failure");
+    skipped.apply_event("first failure");
     assert_eq!(describe(&skipped.plan()), "skip Deploy, skip last; complete");
 }
 
@@ -79,16 +79,16 @@ fn a_called_job_has_an_identity_only_if_every_caller_gives_one() {
         let caller = format!("on: push\n{outer}\njobs: {{a: {{uses: ./{PATH}}}}}");
         let between = format!("on: workflow_call\n{gives}\njobs: {{b: {{uses: ./{inner}}}}}");
         let called = format!("on: workflow_call\njobs: {{c: {{runs-on: x, steps: [], {job}}}}}");
-        let plan = Story::calling(&caller, &[(PATH, &between), (inner, &called)]).plan();
+        let plan = Scenario::calling(&caller, &[(PATH, &between), (inner, &called)]).plan();
         assert_eq!(specs(&plan).next().unwrap().has_identity(), want, "`{outer}`, `{job}`");
     }
 }
 
 #[test]
-fn a_called_job_has_what_its_caller_gives() {
-    let mut run = Story::calling(CALLER, &[(PATH, CALLED)]);
+fn a_called_job_inherits_its_callers_settings() {
+    let mut run = Scenario::calling(CALLER, &[(PATH, CALLED)]);
     run.plan();
-    run.happens("first success where=north");
+    run.apply_event("first success where=north");
     let plan = run.plan();
     let job = &plan.jobs[0];
     assert_eq!((&*job.name, &job.labels[..]), ("Deploy / build", &["north".to_owned()][..]));
@@ -108,7 +108,7 @@ fn a_called_job_has_what_its_caller_gives() {
     let wanted = [("GITHUB_TOKEN", "t"), ("KEY", "k")];
     assert!(seen.iter().map(|(n, v)| (&**n, &**v)).eq(wanted), "{seen:?}");
 
-    run.happens("deploy/build success");
+    run.apply_event("deploy/build success");
     let plan = run.plan();
     let spec = specs(&plan).next().unwrap();
     // A called job gets no more access than its caller, regardless of what it requests.
@@ -117,7 +117,7 @@ fn a_called_job_has_what_its_caller_gives() {
 }
 
 #[test]
-fn a_matrix_of_calls_is_as_many_pipelines() {
+fn a_matrix_call_plans_the_workflow_once_per_leg() {
     let caller = |strategy: &str| {
         format!(
             "on: push
@@ -135,24 +135,24 @@ jobs:
   one: {runs-on: x, steps: []}
   two: {runs-on: x, steps: []}
 ";
-    let mut all = Story::calling(&caller(""), &[("p.yml", called)]);
+    let mut all = Scenario::calling(&caller(""), &[("p.yml", called)]);
     assert_eq!(keys(&all.plan()), "d:0/one d:0/two d:1/one d:1/two d:2/one d:2/two");
     assert_eq!(keys(&all.plan()), "");
     for leg in 0..3 {
-        all.happens(&format!("d:{leg}/one success"));
+        all.apply_event(&format!("d:{leg}/one success"));
         assert_eq!(keys(&all.plan()), "");
-        all.happens(&format!("d:{leg}/two success"));
+        all.apply_event(&format!("d:{leg}/two success"));
     }
     assert_eq!(keys(&all.plan()), "last; complete");
 
-    let mut each = Story::calling(&caller("max-parallel: 1, "), &[("p.yml", called)]);
+    let mut each = Scenario::calling(&caller("max-parallel: 1, "), &[("p.yml", called)]);
     assert_eq!(describe(&each.plan()), "run d (a) / one, run d (a) / two");
-    each.happens("d:0/one success");
+    each.apply_event("d:0/one success");
     assert_eq!(keys(&each.plan()), "");
-    each.happens("d:0/two success");
+    each.apply_event("d:0/two success");
     assert_eq!(keys(&each.plan()), "d:1/one d:1/two");
-    each.happens("d:1/one failure");
-    each.happens("d:1/two success");
+    each.apply_event("d:1/one failure");
+    each.apply_event("d:1/two success");
     // `fail-fast` prevents the third leg from starting.
     assert_eq!(describe(&each.plan()), "skip last; complete");
 }
@@ -166,36 +166,36 @@ jobs:
   clean: {needs: deploy, if: always(), runs-on: x, steps: []}
   undo: {needs: test, if: failure() || cancelled(), runs-on: x, steps: []}
 ";
-    let story = |fails_fast: bool| {
+    let scenario = |fails_fast: bool| {
         let caller = format!(
             "on: push
 jobs:
   d: {{strategy: {{fail-fast: {fails_fast}, matrix: {{n: [a, b]}}}}, uses: ./p.yml}}
   last: {{needs: d, if: always(), name: 'by ${{{{ needs.d.outputs.by }}}}', runs-on: x, steps: []}}"
         );
-        let mut run = Story::calling(&caller, &[("p.yml", called)]);
+        let mut run = Scenario::calling(&caller, &[("p.yml", called)]);
         run.plan();
-        run.happens("d:1/test failure by=b");
-        run.happens("d:0/test success by=a");
+        run.apply_event("d:1/test failure by=b");
+        run.apply_event("d:0/test success by=a");
         run
     };
-    let mut fast = story(true);
-    let said = "stop d (a) / deploy, skip d (a) / undo, run d (a) / clean, \
+    let mut fast = scenario(true);
+    let described = "stop d (a) / deploy, skip d (a) / undo, run d (a) / clean, \
                 skip d (b) / deploy, run d (b) / undo, run d (b) / clean";
-    assert_eq!(describe(&fast.plan()), said);
+    assert_eq!(describe(&fast.plan()), described);
 
-    let mut each = story(false);
+    let mut each = scenario(false);
     assert_eq!(keys(&each.plan()), "d:0/deploy d:0/undo d:1/deploy d:1/undo d:1/clean");
-    each.happens("d:0/deploy success");
+    each.apply_event("d:0/deploy success");
     each.plan();
-    each.happens("d:0/clean success");
-    each.happens("d:1/clean success");
-    each.happens("d:1/undo success");
+    each.apply_event("d:0/clean success");
+    each.apply_event("d:1/clean success");
+    each.apply_event("d:1/undo success");
     assert_eq!(describe(&each.plan()), "run by a; complete");
 }
 
 #[test]
-fn in_a_leg_that_is_stopped_begins_what_a_cancel_would_let_begin() {
+fn a_stopped_leg_starts_only_jobs_that_survive_cancellation() {
     for (condition, what) in [
         ("always() && !failure() && !cancelled()", "stop"),
         ("github.actor != 'always()'", "stop"),
@@ -208,48 +208,51 @@ fn in_a_leg_that_is_stopped_begins_what_a_cancel_would_let_begin() {
 jobs: {{a: {{runs-on: x, steps: []}}, b: {{needs: a, if: \"{condition}\", runs-on: x, steps: []}}}}"
         );
         let caller = "on: push\njobs: {d: {strategy: {matrix: {n: [x, y]}}, uses: ./p.yml}}";
-        let mut run = Story::calling(caller, &[("p.yml", &called)]);
+        let mut run = Scenario::calling(caller, &[("p.yml", &called)]);
         run.plan();
-        run.happens("d:1/a failure");
-        run.happens("d:0/a success");
-        let said = describe(&run.plan());
-        assert!(said.starts_with(&format!("{what} d (x) / b")), "{condition}: {said}");
+        run.apply_event("d:1/a failure");
+        run.apply_event("d:0/a success");
+        let described = describe(&run.plan());
+        assert!(described.starts_with(&format!("{what} d (x) / b")), "{condition}: {described}");
     }
 }
 
 #[test]
-fn a_call_whose_output_cannot_be_made_fails_the_run_and_says_why() {
+fn a_call_with_an_invalid_output_fails_the_run() {
     let called =
         "on: {workflow_call: {outputs: {o: {value: '${{ fromJSON(jobs.a.outputs.o).x }}'}}}}
 jobs: {a: {runs-on: x, steps: []}}";
     let caller = "on: push\njobs: {c: {uses: ./p.yml}, z: {needs: c, runs-on: x, steps: []}}";
-    let mut run = Story::calling(caller, &[("p.yml", called)]);
+    let mut run = Scenario::calling(caller, &[("p.yml", called)]);
     run.plan();
-    run.happens("c/a success");
-    let said = describe(&run.plan());
-    assert!(said.starts_with("fail c (p.yml:1:") && said.ends_with("skip z; complete"), "{said}");
+    run.apply_event("c/a success");
+    let described = describe(&run.plan());
+    assert!(
+        described.starts_with("fail c (p.yml:1:") && described.ends_with("skip z; complete"),
+        "{described}"
+    );
     assert_eq!(describe(&run.plan()), "; complete");
 }
 
 #[test]
-fn what_has_begun_goes_on_in_a_cancelled_run() {
+fn a_started_call_continues_in_a_cancelled_run() {
     let called = "on: workflow_call
 jobs:
   one: {runs-on: x, steps: []}
   clean: {needs: one, if: always(), runs-on: x, steps: []}
 ";
     let caller = "on: push\njobs:\n  d: {uses: ./p.yml}\n  e: {needs: d, uses: ./p.yml}\n";
-    let mut run = Story::calling(caller, &[("p.yml", called)]);
+    let mut run = Scenario::calling(caller, &[("p.yml", called)]);
     assert_eq!(keys(&run.plan()), "d/one");
-    run.happens("cancel");
-    run.happens("d/one cancelled");
+    run.apply_event("cancel");
+    run.apply_event("d/one cancelled");
     assert_eq!(describe(&run.plan()), "run d / clean");
-    run.happens("d/clean success");
+    run.apply_event("d/clean success");
     assert_eq!(describe(&run.plan()), "skip e; complete");
 }
 
 #[test]
-fn the_keys_of_deep_calls_stay_short_and_apart() {
+fn the_keys_of_deep_calls_stay_short_and_unique() {
     let id = "a".repeat(99);
     let caller =
         format!("on: workflow_call\njobs: {{{id}: {{uses: ./1.yml}}, b: {{uses: ./1.yml}}}}");
@@ -257,7 +260,7 @@ fn the_keys_of_deep_calls_stay_short_and_apart() {
     let last = format!(
         "on: workflow_call\njobs: {{{id}: {{runs-on: x, steps: []}}, c: {{runs-on: x, steps: []}}}}"
     );
-    let mut run = Story::calling(&caller, &[("1.yml", &middle), ("2.yml", &last)]);
+    let mut run = Scenario::calling(&caller, &[("1.yml", &middle), ("2.yml", &last)]);
     let plan = run.plan();
     let keys: BTreeSet<&str> = plan.jobs.iter().map(|job| job.key.as_str()).collect();
     assert_eq!(keys.len(), 4);
@@ -267,34 +270,34 @@ fn the_keys_of_deep_calls_stay_short_and_apart() {
 }
 
 #[test]
-fn a_group_is_for_one_called_job_or_a_lock_before_several() {
+fn a_calls_group_needs_a_lock_only_for_several_jobs() {
     let one = "on: workflow_call\njobs: {a: {runs-on: x, steps: []}}";
     let two = "on: workflow_call\njobs: {a: {runs-on: x, steps: []}, b: {runs-on: x, steps: []}}";
     let caller = "on: push\njobs:\n  d: {uses: ./p.yml, concurrency: 'to ${{ github.ref }}'}\n";
-    let mut alone = Story::calling(caller, &[("p.yml", one)]);
+    let mut alone = Scenario::calling(caller, &[("p.yml", one)]);
     let group = alone.plan().jobs[0].concurrency.clone().unwrap();
     assert_eq!(group.name, "to refs/heads/main");
-    let mut run = Story::calling(caller, &[("p.yml", two)]);
+    let mut run = Scenario::calling(caller, &[("p.yml", two)]);
     assert_eq!(describe(&run.plan()), "lock d/");
     assert_eq!(describe(&run.plan()), "");
-    run.happens("d/ success");
+    run.apply_event("d/ success");
     assert_eq!(keys(&run.plan()), "d/a d/b; complete");
     let nothing = two.replace("steps: []", "if: false, steps: []");
-    let said = describe(&Story::calling(caller, &[("p.yml", &nothing)]).plan());
-    assert_eq!(said, "skip d / a, skip d / b; complete");
+    let described = describe(&Scenario::calling(caller, &[("p.yml", &nothing)]).plan());
+    assert_eq!(described, "skip d / a, skip d / b; complete");
 }
 
 #[test]
-fn legs_that_wait_for_their_group_hear_of_a_failure_and_a_teardown_keeps_its_place() {
+fn fail_fast_stops_legs_waiting_for_a_lock_except_cleanup() {
     let called = "on: workflow_call\nconcurrency: g
 jobs: {a: {runs-on: x, steps: []}, b: {if: always(), runs-on: x, steps: []}}";
     let caller = "on: push\njobs: {d: {strategy: {matrix: {n: [x, y]}}, uses: ./p.yml}}";
-    let mut run = Story::calling(caller, &[("p.yml", called)]);
+    let mut run = Scenario::calling(caller, &[("p.yml", called)]);
     assert!(run.plan().jobs.iter().all(|lock| lock.outlives_cancel));
-    run.happens("d:0/ success");
+    run.apply_event("d:0/ success");
     assert!(run.plan().jobs.iter().all(|job| job.needed));
-    run.happens("d:0/a failure");
-    run.happens("d:1/ success");
+    run.apply_event("d:0/a failure");
+    run.apply_event("d:1/ success");
     assert_eq!(describe(&run.plan()), "stop d (y) / a, run d (y) / b; complete");
 }
 
@@ -310,29 +313,29 @@ jobs:
 jobs:
   d: {uses: ./p.yml, concurrency: callers}
   z: {needs: d, if: always(), name: '${{ needs.d.result }}', runs-on: x, steps: []}";
-    let story = |second: &str| {
-        let mut run = Story::calling(caller, &[("p.yml", called)]);
+    let scenario = |second: &str| {
+        let mut run = Scenario::calling(caller, &[("p.yml", called)]);
         assert_eq!(describe(&run.plan()), "lock d/");
-        run.happens("d/ success");
+        run.apply_event("d/ success");
         assert_eq!(describe(&run.plan()), "lock d//");
-        run.happens(second);
+        run.apply_event(second);
         run
     };
-    assert_eq!(describe(&story("d// cancelled").plan()), "run cancelled; complete");
+    assert_eq!(describe(&scenario("d// cancelled").plan()), "run cancelled; complete");
 
-    let mut run = story("d// success");
+    let mut run = scenario("d// success");
     assert!(!run.plan().jobs[0].outlives_cancel);
-    run.happens("d/a success");
+    run.apply_event("d/a success");
     run.ended.get_mut("d/").unwrap()[0].class = Some(steading_model::FailureClass::Cancelled);
     let plan = run.plan();
     assert_eq!(describe(&plan), "stop d / b, run d / tidy");
     assert!(plan.jobs[1].outlives_cancel);
-    run.happens("d/tidy success");
+    run.apply_event("d/tidy success");
     assert_eq!(describe(&run.plan()), "run cancelled; complete");
 }
 
 #[test]
-fn a_job_asks_its_environment_and_on_a_persons_machine_runs_only_where_that_is_named() {
+fn a_local_run_excludes_jobs_with_unlisted_environments() {
     let text = "on: push
 jobs:
   known: {runs-on: x, steps: [], environment: test}
@@ -341,7 +344,7 @@ jobs:
   after: {runs-on: x, steps: [], needs: other}
 ";
     let asks = Vec::from_iter(
-        Story::new(text)
+        Scenario::new(text)
             .plan()
             .jobs
             .into_iter()
@@ -349,7 +352,7 @@ jobs:
     );
     let never = steading_model::Spot::Never;
     assert_eq!(asks, [Some(("test".into(), never)), None, Some(("prod".into(), never))]);
-    let mut local = Story { is_alone: true, ..Story::new(text) };
+    let mut local = Scenario { is_local: true, ..Scenario::new(text) };
     let plan = local.plan();
     assert_eq!(
         describe(&plan),
@@ -382,7 +385,7 @@ fn images_are_named_by_the_variables_of_the_jobs_environment() {
 }
 
 #[test]
-fn containers_may_come_from_expressions_and_to_none() {
+fn containers_may_come_from_expressions_or_be_empty() {
     let plan = first_plan(
         "on: push
 jobs:
@@ -462,11 +465,11 @@ proptest! {
         let files = [(PATH.to_owned(), called)].into();
         let parsed = parse_with("ci.yml", caller.as_bytes(), None, &files);
         let Ok(parsed) = parsed else { return Ok(()) };
-        let mut run = Story { pipeline: parsed.pipeline, ..Story::new(CALLED) };
+        let mut run = Scenario { pipeline: parsed.pipeline, ..Scenario::new(CALLED) };
         for _ in 0..10 {
             let plan = run.plan();
             for job in plan.jobs.iter().filter(|job| matches!(job.verdict, Verdict::Run(_))) {
-                run.happens(&format!("{} success where=north", job.key));
+                run.apply_event(&format!("{} success where=north", job.key));
             }
             if plan.complete {
                 return Ok(());
@@ -493,10 +496,10 @@ jobs:
   report: {runs-on: x, needs: second, if: always(), steps: []}
   deploy: {runs-on: x, needs: report, steps: []}";
     let called = "on: workflow_call\njobs: {it: {runs-on: x, steps: []}}";
-    let mut story = Story::calling(text, &[("c.yml", called)]);
+    let mut scenario = Scenario::calling(text, &[("c.yml", called)]);
     for end in ["first/it success", "second/it failure", "report success"] {
-        story.plan();
-        story.happens(end);
+        scenario.plan();
+        scenario.apply_event(end);
     }
-    assert_eq!(describe(&story.plan()), "skip deploy; complete");
+    assert_eq!(describe(&scenario.plan()), "skip deploy; complete");
 }

@@ -7,7 +7,7 @@ use super::*;
 
 const GATE: &str = "on: workflow_call\njobs: {it: {runs-on: x, environment: prod, steps: []}}";
 
-fn story(gate: &str) -> Story {
+fn scenario(gate: &str) -> Scenario {
     let behind = |key, needs, condition| {
         format!(
             "  {key}: {{runs-on: x, needs: {needs}, if: '${{{{ {condition} }}}}', steps: []}}\n"
@@ -21,16 +21,16 @@ fn story(gate: &str) -> Story {
     ];
     let text = format!("on: push\njobs:\n  gate: {{{gate}}}\n{}", jobs.concat());
     let two = "on: workflow_call\njobs: {more: {runs-on: x, steps: []}, it: {uses: ./.github/workflows/gate.yml}}";
-    let mut story = Story::calling(
+    let mut scenario = Scenario::calling(
         &text,
         &[(".github/workflows/gate.yml", GATE), (".github/workflows/two.yml", two)],
     );
-    story.plan();
-    story
+    scenario.plan();
+    scenario
 }
 
 #[test]
-fn only_what_would_run_in_a_cancelled_run_too_follows_it_unless_its_time_was_over() {
+fn a_cancelled_deployment_withholds_dependents_unless_it_timed_out() {
     let (withheld, as_on_github) =
         ("skip ship, skip undo, run tidy, skip tell; complete", "run ship, skip undo, run tidy");
     let timeout = Some(Timeout);
@@ -41,53 +41,54 @@ fn only_what_would_run_in_a_cancelled_run_too_follows_it_unless_its_time_was_ove
         ("runs-on: x, environment: prod, steps: []", "gate", timeout, as_on_github),
         ("runs-on: x, steps: []", "gate", None, as_on_github),
     ] {
-        let mut story = story(gate);
-        story.happens(&format!("{key} cancelled"));
-        story.ended.values_mut().flatten().for_each(|it| it.class = class);
-        let plan = describe(&story.plan());
+        let mut scenario = scenario(gate);
+        scenario.apply_event(&format!("{key} cancelled"));
+        scenario.ended.values_mut().flatten().for_each(|it| it.class = class);
+        let plan = describe(&scenario.plan());
         assert!(plan.ends_with(want), "{gate}: {plan}");
     }
 }
 
 #[test]
-fn nor_does_the_next_leg_of_a_call_begin_where_they_take_turns() {
+fn a_cancelled_deployment_holds_back_the_next_sequential_leg() {
     for (fast, begins) in [(true, false), (false, true)] {
         let strategy = format!("{{max-parallel: 1, fail-fast: {fast}, matrix: {{n: [1, 2]}}}}");
-        let mut story = story(&format!("uses: ./.github/workflows/gate.yml, strategy: {strategy}"));
-        story.happens("gate:0/it cancelled");
-        story.ended.values_mut().flatten().for_each(|it| it.class = Some(Timeout));
-        let plan = describe(&story.plan());
+        let mut scenario =
+            scenario(&format!("uses: ./.github/workflows/gate.yml, strategy: {strategy}"));
+        scenario.apply_event("gate:0/it cancelled");
+        scenario.ended.values_mut().flatten().for_each(|it| it.class = Some(Timeout));
+        let plan = describe(&scenario.plan());
         assert_eq!(plan.contains("run gate (2)"), begins, "{plan}");
         assert_eq!(plan.contains("skip ship"), !begins, "{plan}");
     }
 }
 
 #[test]
-fn but_one_that_has_begun_goes_to_its_end() {
+fn a_started_leg_finishes_after_another_deployment_is_cancelled() {
     let called = GATE.replace("{it:", "{smoke: {runs-on: x, needs: it, steps: []}, it:");
     let call =
         "uses: ./.github/workflows/gate.yml, strategy: {max-parallel: 2, matrix: {n: [1, 2]}}";
     let text = format!("on: push\njobs: {{gate: {{{call}}}}}");
-    let mut story = Story::calling(&text, &[(".github/workflows/gate.yml", &called)]);
-    story.plan();
-    story.happens("gate:0/it cancelled");
-    story.happens("gate:1/it success");
-    let plan = describe(&story.plan());
+    let mut scenario = Scenario::calling(&text, &[(".github/workflows/gate.yml", &called)]);
+    scenario.plan();
+    scenario.apply_event("gate:0/it cancelled");
+    scenario.apply_event("gate:1/it success");
+    let plan = describe(&scenario.plan());
     assert!(plan.contains("run gate (2) / smoke"), "{plan}");
 }
 
 #[test]
-fn unless_they_go_one_by_one_and_it_began_in_an_earlier_attempt() {
+fn a_sequential_leg_from_an_earlier_attempt_is_still_held_back() {
     let called = GATE.replace("{it: {", "{scan: {runs-on: x, steps: []}, it: {needs: scan, ");
     let call =
         "uses: ./.github/workflows/gate.yml, strategy: {max-parallel: 1, matrix: {n: [1, 2]}}";
     let text = format!("on: push\njobs: {{gate: {{{call}}}}}");
-    let mut story = Story::calling(&text, &[(".github/workflows/gate.yml", &called)]);
+    let mut scenario = Scenario::calling(&text, &[(".github/workflows/gate.yml", &called)]);
     for event in ["gate:0/scan success", "gate:0/it cancelled", "gate:1/scan success"] {
-        story.created.extend(event.split(' ').next().map(str::to_owned));
-        story.happens(event);
+        scenario.created.extend(event.split(' ').next().map(str::to_owned));
+        scenario.apply_event(event);
     }
-    let plan = describe(&story.plan());
+    let plan = describe(&scenario.plan());
     assert!(plan.contains("gate (2) / it") && !plan.contains("run "), "{plan}");
 }
 
@@ -127,9 +128,9 @@ jobs:
   migrate: {{runs-on: x, needs: build, environment: {environment}, x-steading: {{release: shop}}, steps: []}}
   later: {{needs: [build, migrate], if: false, {later}}}"
         );
-        let mut story = Story::calling(&text, &[("p.yml", &called)]);
-        story.plan();
-        story.happens("build success to=prod");
-        assert_eq!(story.plan().jobs.remove(0).deploys.unwrap().deployment, want, "{text}");
+        let mut scenario = Scenario::calling(&text, &[("p.yml", &called)]);
+        scenario.plan();
+        scenario.apply_event("build success to=prod");
+        assert_eq!(scenario.plan().jobs.remove(0).deploys.unwrap().deployment, want, "{text}");
     }
 }

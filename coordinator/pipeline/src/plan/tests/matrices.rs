@@ -53,7 +53,7 @@ jobs:
 }
 
 #[test]
-fn a_leg_is_named_by_all_values_down_to_a_hundred_characters() {
+fn leg_names_list_all_values_up_to_a_hundred_characters() {
     let long = "x".repeat(120);
     check(
         &format!(
@@ -109,7 +109,7 @@ jobs:
 }
 
 #[test]
-fn a_job_of_whose_matrix_all_is_excluded_runs_once_without() {
+fn a_fully_excluded_matrix_runs_once_without_a_matrix() {
     let strategy = "{matrix: {os: [1], exclude: [{os: 1}]}}";
     check(
         &format!("on: push\njobs:\n  a: {{runs-on: x, strategy: {strategy}, steps: [{{run: a}}]}}"),
@@ -168,7 +168,7 @@ fn a_matrix_of_too_many_legs_fails_before_it_is_built() {
 }
 
 #[test]
-fn each_leg_says_whether_it_is_a_deployment() {
+fn deployment_is_evaluated_per_leg() {
     let text = "on: push
 jobs:
   it:
@@ -177,7 +177,7 @@ jobs:
     runs-on: x
     steps: []
 ";
-    let legs = super::Story::new(text).plan().jobs.into_iter();
+    let legs = super::Scenario::new(text).plan().jobs.into_iter();
     assert_eq!(
         Vec::from_iter(legs.map(|it| it.deploys.unwrap().deployment)),
         [Some(true), Some(false)]
@@ -185,7 +185,7 @@ jobs:
 }
 
 #[test]
-fn a_computed_strategy_that_is_none_does_not_run_as_one_job() {
+fn an_invalid_computed_strategy_fails_the_job() {
     for (strategy, want) in [
         (r#"'{"matrix":{"n":[1,2]}}'"#, "must be a mapping"),
         (r#"fromJSON('{"include":[{"n":1}]}')"#, "has an unknown key; valid keys: `matrix`"),

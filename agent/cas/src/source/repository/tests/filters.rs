@@ -3,8 +3,8 @@
 use super::*;
 
 #[test]
-fn what_a_filter_wrote_is_unchanged_where_there_is_none() {
-    let person = Person::new();
+fn filtered_files_appear_unchanged_without_the_filter() {
+    let person = UserClone::new();
     person.git(&[
         "config",
         "filter.lfs.clean",
@@ -30,8 +30,8 @@ fn what_a_filter_wrote_is_unchanged_where_there_is_none() {
 }
 
 #[test]
-fn what_a_filter_has_decrypted_is_never_committed_and_what_it_left_alone_is_a_file_like_others() {
-    let person = Person::new();
+fn decrypted_files_are_never_committed_but_unfiltered_files_are() {
+    let person = UserClone::new();
     person.git(&["config", "filter.hide.clean", "tr a-z A-Z"]);
     person.commit(".gitattributes", "*.key filter=hide\n*.note filter=unknown\n");
     person.commit("a.key", "secret");
