@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use steading_cas::Store;
 use steading_model::Resources;
 
-use crate::limits;
-use crate::observed::Health;
-use crate::peers::PeerSettings;
+use crate::actions::fetch::ActionSettings;
+use crate::cluster::peers::PeerSettings;
+use crate::exec::limits;
+use crate::exec::uids;
 use crate::preemption::Preemption;
-use crate::uids;
-use crate::uses::ActionSettings;
+use crate::telemetry::Health;
 
 /// Settings of one agent. There are no defaults here, because the embedding program can choose
 /// better ones.

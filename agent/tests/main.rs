@@ -2,10 +2,10 @@
 //! alongside tests that use the CPU.
 #![allow(clippy::unwrap_used, reason = "what fails in a helper fails its test")]
 
-mod blobs;
 mod cached;
+mod fake_cas;
 mod runner;
 mod sandbox;
 mod session;
-mod steps;
+mod step_builders;
 mod supervisor;

@@ -6,15 +6,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use steading_agent::cached::platform::{Platform, memo_dir};
+use steading_agent::exec::supervisor::{Supervisor, boottime_ms};
 use steading_agent::logs::JobLogs;
 use steading_agent::runner::{CacheHost, ContainerSetup, Host, JobEnd, Signals, run};
 use steading_agent::sandbox::{Support, support};
-use steading_agent::supervisor::{Supervisor, boottime_ms};
 use steading_agent::{
     ActionLibrary, ActionSettings, Cluster, CoordinatorClient, JobContainers, RuntimeApi, Workspace,
 };
 use steading_capabilities::skip;
-use steading_cas::client::Actions;
+use steading_cas::client::actions::Actions;
 use steading_cas::tree::{Patterns, snapshot_dir};
 use steading_cas::{ActionCache, Blobs, Store, StoreOptions};
 use steading_model::{Conclusion, FailureClass};
@@ -22,7 +22,7 @@ use steading_pipeline::job::{CacheSpec, DIALECT, JobSpec, StepKind, StepSpec};
 use steading_proto::v1;
 use tempfile::TempDir;
 
-use crate::steps::{layer, run_step, text, uses};
+use crate::step_builders::{layer, run_step, text, uses};
 
 #[tokio::test]
 async fn steps_share_a_workspace_and_stop_at_the_first_failure() {

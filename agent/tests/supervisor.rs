@@ -3,9 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use steading_agent::limits::{Cgroups, Confinement, JobLimits};
+use steading_agent::exec::limits::{Cgroups, Confinement, JobLimits};
+use steading_agent::exec::supervisor::{Supervisor, boottime_ms};
 use steading_agent::process::{Command, Exit, Leftovers, OutputSink, Stream, SupervisorError};
-use steading_agent::supervisor::{Supervisor, boottime_ms};
 use steading_capabilities::skip;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

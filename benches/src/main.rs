@@ -5,21 +5,19 @@
 //!
 //! `cargo run --release -p steading-benches -- [--stead PATH] [MEASURE…]`
 
-mod act;
+mod act_comparison;
 mod cache;
-mod containers;
-mod disk;
-mod failover;
-mod farm;
-mod files;
-mod group;
-mod placement;
-mod replica;
+mod caches_and_artifacts;
+mod consensus;
+mod container_jobs;
+mod disk_baseline;
+mod job_placement;
+mod local_runs;
+mod metrics_scrape;
+mod project_fairness;
 mod report;
-mod runs;
-mod scrape;
-mod tree;
-mod turns;
+mod source_snapshot;
+mod submit_latency;
 
 use std::path::PathBuf;
 
@@ -71,19 +69,19 @@ fn main() -> anyhow::Result<()> {
         arguments.measures.is_empty() || arguments.measures.iter().any(|measure| measure == name)
     };
     let names = |name: &str| arguments.measures.iter().any(|measure| measure == name);
-    let disk = disk::measure(scratch.path())?;
+    let disk = disk_baseline::measure(scratch.path())?;
     report::print("disk", &disk.to_json());
     if wants("proposals") {
-        replica::proposals(scratch.path())?;
+        consensus::raft_proposals::proposals(scratch.path())?;
     }
     if wants("group") {
-        group::measure(scratch.path(), &disk)?;
+        consensus::raft_group::measure(scratch.path(), &disk)?;
     }
     if wants("placement") {
-        placement::measure()?;
+        job_placement::measure()?;
     }
     if wants("tree") {
-        tree::measure(scratch.path())?;
+        source_snapshot::measure(scratch.path())?;
     }
     let needs_stead = [
         "latency",
@@ -112,64 +110,64 @@ fn main() -> anyhow::Result<()> {
         );
     }
     let (stead, scratch) = (std::path::absolute(stead)?, std::path::absolute(scratch.path())?);
-    let pair = arguments.act.as_deref().map(|act| act::ActComparison {
+    let pair = arguments.act.as_deref().map(|act| act_comparison::ActComparison {
         stead: &stead,
         act,
         scratch: &scratch,
     });
     if wants("trivial") {
-        runs::trivial(&stead, &scratch)?;
-        pair.map_or(Ok(()), act::ActComparison::on_host)?;
+        local_runs::trivial(&stead, &scratch)?;
+        pair.map_or(Ok(()), act_comparison::ActComparison::on_host)?;
     }
     if wants("latency") {
-        farm::submit_to_start(&stead, &scratch, &disk)?;
+        submit_latency::submit_to_start(&stead, &scratch, &disk)?;
     }
     if wants("failover") {
-        failover::measure(&stead, &scratch)?;
+        consensus::leader_failover::measure(&stead, &scratch)?;
     }
     if names("once") {
-        failover::step_deduplication(&stead, &scratch)?;
+        consensus::leader_failover::step_deduplication(&stead, &scratch)?;
     }
     if wants("scrape") {
-        scrape::measure(&stead, &scratch)?;
+        metrics_scrape::measure(&stead, &scratch)?;
     }
     if wants("turns") {
-        turns::measure(&stead, &scratch)?;
+        project_fairness::measure(&stead, &scratch)?;
     }
     if wants("restored") {
-        files::cache_restore(&stead, &scratch)?;
+        caches_and_artifacts::cache_restore(&stead, &scratch)?;
     }
     if wants("whole") {
-        files::whole_workspace_step(&stead, &scratch)?;
+        caches_and_artifacts::whole_workspace_step(&stead, &scratch)?;
     }
     if wants("artifact") {
-        files::artifact(&stead, &scratch)?;
+        caches_and_artifacts::artifact(&stead, &scratch)?;
     }
     if names("containers") {
-        containers::measure(&stead, &scratch, &arguments.image)?;
+        container_jobs::measure(&stead, &scratch, &arguments.image)?;
         pair.map_or(Ok(()), |pair| pair.in_containers(&arguments.image))?;
     }
     if wants("thousand") {
-        runs::thousand_jobs(&stead, &scratch)?;
+        local_runs::thousand_jobs(&stead, &scratch)?;
     }
     if wants("busy") {
-        runs::during_disk_writeback(&stead, &scratch)?;
+        local_runs::during_disk_writeback(&stead, &scratch)?;
     }
     tokio::runtime::Runtime::new()?.block_on(Box::pin(async {
         if wants("peers") {
-            cache::peers::fetch(&stead, &scratch).await?;
+            cache::peer_transfers::fetch(&stead, &scratch).await?;
         }
         if wants("lookups") {
-            cache::lookups::measure(&stead, &scratch, &arguments.reapi).await?;
+            cache::reapi_lookups::measure(&stead, &scratch, &arguments.reapi).await?;
         }
         if wants("steps") {
-            cache::steps::measure(&stead, &scratch).await?;
+            cache::step_cache_hits::measure(&stead, &scratch).await?;
         }
         if names("bucket") {
-            cache::bucket::measure(&stead, &scratch, &arguments.bucket).await?;
+            cache::s3_bucket::measure(&stead, &scratch, &arguments.bucket).await?;
         }
         if names("crowd") {
-            cache::peers::concurrent_checkouts(&stead, &scratch).await?;
+            cache::peer_transfers::concurrent_checkouts(&stead, &scratch).await?;
         }
         Ok(())
     }))

@@ -354,7 +354,7 @@ impl Config {
         within(
             "transfer_bytes_max",
             self.transfer_bytes_max,
-            steading_cas::budget::BYTES_MIN,
+            steading_cas::transport::memory_budget::BYTES_MIN,
             u64::MAX,
         )?;
         if let Some(object_store) = &self.object_store {

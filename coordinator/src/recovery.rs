@@ -7,14 +7,15 @@ use anyhow::{Context as _, bail};
 use steading_base::blocking;
 use steading_core::{FEATURE_LEVEL, State, ValueKind};
 
-use crate::backup::{self, Manifest};
+use crate::auth::identity::{CA_DIR, IDENTITY_DIR};
+use crate::cluster::backup::{self, Manifest};
+use crate::cluster::{discovery, object_store_health, restore_takeover};
 use crate::config::ObjectStore;
-use crate::identity::{CA_DIR, IDENTITY_DIR};
-use crate::intake::secrets::{self, Sealer, SecretsError};
-use crate::promotion::signing::sha256;
+use crate::deploy::signing::sha256;
 pub use crate::replica::NewCluster;
 use crate::replica::{DirLock, Position, create_from_state, quarantine_path, salvage};
-use crate::{discovery, origin, run_objects, takeover};
+use crate::runs::intake::secrets::{self, Sealer, SecretsError};
+use crate::runs::run_objects;
 
 /// Segment size of the new cluster's Raft log. The configured size applies once the coordinator
 /// starts.
@@ -81,7 +82,7 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewCluster)>
                  If you then start the coordinator with --object-store, it uploads them"
             );
         }
-        origin::check(origin, &manifest.cluster_id).await?;
+        object_store_health::check(origin, &manifest.cluster_id).await?;
     }
     let at = Position { index: manifest.index.max(1), term: manifest.term.max(1) };
     let takes_over = restore.take_over;
@@ -95,7 +96,7 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewCluster)>
         // The directory may hold credentials from an interrupted attempt to join the old cluster.
         set_identity_aside(data_dir)?;
         if let Some(cluster) = &shared {
-            origin::expect(data_dir, cluster)?;
+            object_store_health::expect(data_dir, cluster)?;
         }
         Ok::<_, anyhow::Error>(create_from_state(
             &data_dir.join("replica"),
@@ -114,7 +115,8 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewCluster)>
                 .await?;
             origin.adopt(&founded.cluster_id).await?;
             if takes_over {
-                takeover::take_over(origin, &manifest.cluster_id, &founded.cluster_id).await?;
+                restore_takeover::take_over(origin, &manifest.cluster_id, &founded.cluster_id)
+                    .await?;
                 discovery::remove_record(origin).await?;
             }
             anyhow::Ok(())
@@ -139,7 +141,7 @@ pub async fn link_local_predecessor(
     cluster: &str,
     earlier: &str,
 ) -> anyhow::Result<()> {
-    if let Some(objects) = origin::local_objects(data_dir)? {
+    if let Some(objects) = object_store_health::local_objects(data_dir)? {
         run_objects::record_predecessor(&objects, cluster, earlier).await?;
     }
     Ok(())

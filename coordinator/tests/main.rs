@@ -2,9 +2,9 @@
 //! in parallel.
 #![allow(clippy::unwrap_used, reason = "a story that fails should fail loudly")]
 
-mod agent;
-mod farm;
-mod group;
+mod fake_agent;
 mod identity;
-mod memory;
-mod tenants;
+mod in_memory_server;
+mod project_isolation;
+mod raft_cluster;
+mod single_node;

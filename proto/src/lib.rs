@@ -3,20 +3,20 @@
 
 pub mod channel;
 mod convert;
-mod crowd;
 pub mod endpoint;
+mod error_reason;
+mod fair_slots;
 pub mod forge;
-pub mod layer;
-pub mod leader;
-mod reason;
+pub mod leader_hint;
+pub mod middleware;
 pub mod tls;
 
 pub use convert::{
     ConvertError, blob_digest, digest_function, reapi_batch_read, reapi_digest,
     reapi_digest_function,
 };
-pub use crowd::{FairSlots, address_block};
-pub use reason::Reason;
+pub use error_reason::Reason;
+pub use fair_slots::{FairSlots, address_block};
 
 /// Generated code for Steading's own gRPC services, in the package `steading.v1`.
 #[allow(

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 
 use steading_capabilities::skip;
 
-use crate::farm::poll_until;
+use crate::test_farm::poll_until;
 
 /// Timeout for a DevTools response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);

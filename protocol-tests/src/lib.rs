@@ -2,16 +2,16 @@
 //! production crate depends on this crate.
 
 pub mod browser;
-pub mod cluster;
-pub mod farm;
-pub mod found;
-pub mod gitea;
-pub mod jobs;
-pub mod machine;
-pub mod metadata;
-pub mod netns;
-pub mod other_version;
-pub mod ports;
-pub mod replica_kit;
+pub mod gitea_server;
+pub mod isolated_machine;
+pub mod job_workloads;
+pub mod kubernetes_stateful_set;
+pub mod leak_search;
+pub mod mock_gce_metadata;
+pub mod network_namespaces;
+pub mod port_allocation;
+pub mod replica_helpers;
 pub mod small_disk;
-pub mod stateful_set;
+pub mod test_cluster;
+pub mod test_farm;
+pub mod version_compatibility;

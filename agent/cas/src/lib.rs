@@ -16,54 +16,39 @@
 //! pulling images through the OCI protocol, and sharing one very large file between agents that are
 //! all still downloading it.
 
-mod actions;
-mod batches;
-mod blobs;
-pub mod budget;
+mod action_cache;
+mod action_entry;
+pub mod cache_proxy;
 pub mod client;
-pub mod compression;
-mod dir;
-pub mod door;
-mod durable;
-mod entry;
-mod failure;
-mod front;
+mod durable_store;
+pub mod fs;
 pub mod hash;
-mod holes;
-mod lists;
-mod memo;
-mod mounts;
-pub mod name;
-mod origin;
 pub mod peer;
-mod pieces;
-mod remote;
-mod remove;
 pub mod server;
 pub mod source;
 mod store;
-mod sys;
-pub mod threads;
+mod tiered_store;
+pub mod transport;
 pub mod tree;
-mod witness;
+pub mod util;
 
-pub use actions::{ActionCache, ActionCacheError, RESULT_BYTES_MAX};
-use batches::in_batches;
-pub use blobs::{Blobs, FetchedTree, pin_local_tree};
-pub use dir::{Dir, Kind, Usage, remove_tree, usage};
-pub use entry::ActionEntry;
-pub use failure::BlobsError;
-pub use front::{BlobFile, TieredStore};
-pub use holes::HoleSkippingReader;
-pub use mounts::{detach_below, mounts_below};
-pub use origin::{
+pub use action_cache::{ActionCache, ActionCacheError, RESULT_BYTES_MAX};
+pub use action_entry::ActionEntry;
+pub use client::blobs::{Blobs, FetchedTree, pin_local_tree};
+pub use client::error::BlobsError;
+pub use client::remote::outage_counter::OutageCounter;
+pub use client::remote::{MESSAGE_BYTES_MAX, PeerFault, Peers, RemoteBlobs, SourcePeer};
+pub use durable_store::{
     BlobTotals, DurableStore, DurableStoreError, GcMode, GcPass, GcStats, ListedObject, Root,
 };
-pub use pieces::read_small_body;
-pub use remote::outage::OutageCounter;
-pub use remote::{MESSAGE_BYTES_MAX, PeerFault, Peers, RemoteBlobs, SourcePeer};
+pub use fs::dir_handle::{Dir, Kind, Usage, remove_tree, usage};
+pub use fs::mounts::{detach_below, mounts_below};
+pub use fs::sparse_files::HoleSkippingReader;
+pub use fs::timestamp_trust::file_system_fingerprint;
 pub use store::{
     BlobWriter, GcRootsFn, Pin, Store, StoreError, StoreOptions, find_unwritable_directory,
     hash_reader,
 };
-pub use witness::file_system_fingerprint;
+pub use tiered_store::{BlobFile, TieredStore};
+pub use transport::message_buffers::read_small_body;
+use util::batches::in_batches;

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use steading_cas::ActionEntry;
-use steading_cas::client::{Actions, BATCH_LOOKUP_MAX};
+use steading_cas::client::actions::{Actions, BATCH_LOOKUP_MAX};
 use steading_model::Digest;
 use tokio::time::{Instant, timeout};
 

@@ -1,4 +1,4 @@
-//! What a cached step leaves around its workspace (see [`super::around`]), which goes with its
+//! What a cached step leaves around its workspace (see [`crate::cached::around`]), which goes with its
 //! sandbox. Without a cache later steps would find it.
 
 use std::collections::BTreeSet;
@@ -7,14 +7,14 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use steading_cas::name::to_os_name;
+use steading_cas::fs::name_encoding::to_os_name;
 use steading_cas::tree::{Directory, Entry, Patterns};
 
 use super::home::OWN;
 use super::key::{Key, shown};
 use super::platform::IN_TMP;
+use crate::exec::workspace::StepPaths;
 use crate::sandbox::HOME;
-use crate::workspace::StepPaths;
 
 /// Of these, what only saves time, also where a step names it.
 const SPARE: [&str; 5] =

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::AWAY_WAIT;
-use crate::agents::CoordinatorClient;
+use crate::cluster::client::CoordinatorClient;
 
 /// How long a step asks for a claim of a coordinator that is away. Its lease ends before.
 const CLAIM_WAIT: Duration = Duration::from_millis(FROZEN_MS_MAX);

@@ -17,7 +17,7 @@ use std::path::Path;
 use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
 use steading_cas::Dir;
-use steading_cas::name::to_os_name;
+use steading_cas::fs::name_encoding::to_os_name;
 use steading_cas::tree::Directory;
 
 use super::listed;

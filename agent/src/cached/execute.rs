@@ -30,9 +30,9 @@ use super::tee::Tee;
 use super::{
     COMMAND_FILE_BYTES_MAX, COMMAND_FILES, CachedError, Context, Request, STEADING_DIR, SideEffects,
 };
+use crate::exec::workspace::{EVENT_FILE, StepPaths};
 use crate::process::{Command, Exit, OutputSink};
 use crate::sandbox::{Bind, HOME, OUTER_ABOVE_JOB, OUTER_ID, Running, SUB_COMMAND, Spec, Support};
-use crate::workspace::{EVENT_FILE, StepPaths};
 
 /// Files of the host's `/etc` that a step with network needs. They say how to reach
 /// the network, not what is there, and are no part of the key.

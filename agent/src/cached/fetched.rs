@@ -10,9 +10,9 @@ use super::CachedError;
 use super::path::JobPath;
 use super::platform::{OF_JOBS, Platform};
 use super::secrets::{self, Given};
+use crate::exec::workspace::Workspace;
 use crate::mask::SecretScanner;
 use crate::sandbox::Bind;
-use crate::workspace::Workspace;
 
 /// A folder of the job outside of its workspace, or one file of such a folder.
 #[derive(Debug, Clone)]

@@ -19,11 +19,11 @@ use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent, WatchDe
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use steading_cas::Dir;
-use steading_cas::name::to_os_name;
+use steading_cas::fs::name_encoding::to_os_name;
 
 use super::around::Around;
 use super::decoys::undated;
-use crate::workspace::Workspace;
+use crate::exec::workspace::Workspace;
 
 /// Where the links lead. There is nothing.
 const NOWHERE: &str = "/steading/hidden";

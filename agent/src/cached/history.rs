@@ -23,8 +23,8 @@ use steading_pipeline::expression::{Contexts, Object, Value};
 
 use super::said::Heard;
 use super::secrets::Given;
-use crate::clock::nanoseconds;
 use crate::mask::Secrets;
+use crate::util::clock::nanoseconds;
 
 /// Nanoseconds of a second. Who writes a date down, an archive or a person, means whole ones.
 pub(super) const SECOND_NS: i64 = 1_000_000_000;

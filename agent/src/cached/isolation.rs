@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::platform::{Platform, machine_id};
-use crate::allowed;
 use crate::sandbox::{self, Support};
+use crate::util::probe_cache;
 
 /// Its value among the platform's properties. Without isolation a result is not kept, unless the pipeline asks for it
 /// by name; then it stays on this machine.
@@ -45,14 +45,14 @@ fn file(dir: &Path) -> PathBuf {
 
 fn found_out(program: &[String], dir: &Path, scratch: &Path) -> Support {
     let file = file(dir);
-    if allowed::is_cached(&file) {
+    if probe_cache::is_cached(&file) {
         return Support::Enforced;
     }
     // Without it the probe says what is missing.
     let _ = fs::create_dir_all(scratch);
     let support = sandbox::support(program, scratch);
     if support.is_enforced() {
-        allowed::remember(&file);
+        probe_cache::remember(&file);
     }
     support
 }

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use super::scan;
-use crate::disk::DiskSpace;
 use crate::process::Exit;
+use crate::util::disk_space::DiskSpace;
 
 /// How programs tell of a disk without room, which may have some again by now.
 const DISK_FULL: [&str; 2] = ["no space left on device", "disk quota exceeded"];

@@ -17,7 +17,7 @@ use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use steading_base::off_thread;
-use steading_cas::client::{Actions, ActionsError};
+use steading_cas::client::actions::{Actions, ActionsError};
 use steading_cas::{ActionEntry, Blobs};
 use steading_model::Digest;
 use steading_model::limits::STEPS_PER_JOB_MAX;

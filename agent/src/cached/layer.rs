@@ -12,9 +12,10 @@ use std::path::{Path, PathBuf};
 
 use nix::time::ClockId;
 use steading_base::io_error;
-use steading_cas::name::{to_os_name, to_tree_name};
+use steading_cas::Store;
+use steading_cas::fs::name_encoding::{to_os_name, to_tree_name};
 use steading_cas::tree::{self, CaptureOptions, DEPTH_MAX, Directory, Entry, Modes, TreeError};
-use steading_cas::{Store, threads};
+use steading_cas::util::threads;
 use steading_model::Digest;
 
 use super::decoys::Asked;
@@ -23,7 +24,7 @@ use super::key::Key;
 use super::order::{Given, Order};
 use super::unfit::MAKES_MUCH;
 use super::{CachedError, listed};
-use crate::clock::nanoseconds;
+use crate::util::clock::nanoseconds;
 
 /// Files that a thread takes out at a time. Threads in one folder wait for each other.
 const REMOVED_AT_ONCE: usize = 512;
@@ -42,7 +43,7 @@ pub(super) struct Made {
     pub moved: Vec<String>,
     /// What it looked for: a repository it does not see.
     pub asked: Asked,
-    /// What it opened of what it does not get: see [`super::hidden`].
+    /// What it opened of what it does not get: see [`crate::cached::hidden`].
     pub wanted: Option<PathBuf>,
     /// What it left outside of the workspace, and later steps would miss.
     pub beside: Option<String>,

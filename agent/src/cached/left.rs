@@ -6,12 +6,12 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
 use steading_cas::Kind;
-use steading_cas::name::to_tree_name;
+use steading_cas::fs::name_encoding::to_tree_name;
 
 use super::path::JobPath;
 use super::platform::normal;
 use super::said::Names;
-use crate::workspace::Workspace;
+use crate::exec::workspace::Workspace;
 
 /// Files of a folder on PATH that are looked into, and bytes of one.
 const WRAPPERS_MAX: usize = 10_000;

@@ -49,7 +49,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use steading_base::FileError;
-use steading_cas::client::{Actions, ActionsError};
+use steading_cas::client::actions::{Actions, ActionsError};
 use steading_cas::tree::{PatternError, TreeError};
 use steading_cas::{Blobs, BlobsError};
 use steading_model::Digest;
@@ -68,11 +68,11 @@ pub use run::run;
 pub use scopes::Scopes;
 pub(crate) use variables::steers_builds;
 
+use crate::exec::supervisor::Supervisor;
+use crate::exec::workspace::{EVENT_FILE, Workspace};
 use crate::mask::Secrets;
 use crate::process::{Exit, SupervisorError};
 use crate::sandbox::Support;
-use crate::supervisor::Supervisor;
-use crate::workspace::{EVENT_FILE, Workspace};
 
 /// Where the script and the command files are, inside.
 const STEADING_DIR: &str = "/steading";

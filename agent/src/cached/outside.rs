@@ -8,8 +8,8 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
-use steading_cas::name::to_os_name;
-use steading_cas::tree::braces::expand;
+use steading_cas::fs::name_encoding::to_os_name;
+use steading_cas::tree::brace_expansion::expand;
 use steading_cas::tree::{Directory, Entry, Patterns};
 use steading_cas::{Dir, Kind};
 

@@ -6,7 +6,7 @@ use std::path::{Component, Path, PathBuf};
 
 use steading_cas::Kind;
 
-use crate::workspace::{StepPaths, Workspace};
+use crate::exec::workspace::{StepPaths, Workspace};
 
 /// Most links that lead to one file: what Linux follows.
 const LINKS_MAX: usize = 40;

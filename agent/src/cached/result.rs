@@ -23,7 +23,7 @@ use crate::sandbox::HOME;
 /// Before the names of side effects among the output files.
 const EFFECTS_PREFIX: &str = ".steading/";
 
-/// Name of the effect that holds a layer's [`Order`](super::order::Order).
+/// Name of the effect that holds a layer's [`Order`](crate::cached::order::Order).
 pub(super) const ORDER: &str = "order";
 
 /// What an execution gave; its blobs are in the cache.

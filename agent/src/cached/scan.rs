@@ -7,7 +7,7 @@ use std::path::Path;
 
 use steading_cas::tree::Directory;
 
-use crate::workspace::Workspace;
+use crate::exec::workspace::Workspace;
 
 /// Most undeclared files that are told: more are one mistake.
 const UNDECLARED_MAX: usize = 20;

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use steading_base::{format_error_chain, io_error};
-use steading_cas::name::{to_os_name, to_tree_name};
+use steading_cas::fs::name_encoding::{to_os_name, to_tree_name};
 use steading_cas::tree::{Capture, DEPTH_MAX, Directory, Patterns, TreeError};
 use steading_cas::{BlobsError, Dir, HoleSkippingReader, Kind, Store, StoreError, StoreOptions};
 use steading_model::{Digest, DigestFunction};

@@ -13,9 +13,9 @@ use std::path::Path;
 
 use nix::unistd::Pid;
 
+use crate::exec::supervisor::descendants;
 use crate::sandbox::is_meant;
 use crate::sandbox::listening::{Listener, listeners, sockets_of};
-use crate::supervisor::descendants;
 
 /// What took requests when a job began.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::platform::Toolset;
 use super::{COMMAND_FILES, CachedError, Request, STEADING_DIR, event_inside};
+use crate::exec::workspace::StepPaths;
 use crate::mask::SecretScanner;
 use crate::sandbox::{HOME, USER};
-use crate::workspace::StepPaths;
 
 /// How variables begin by which the run and the machine speak of themselves.
 const PREFIXES: [&str; 2] = ["GITHUB_", "RUNNER_"];

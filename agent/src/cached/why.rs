@@ -1,5 +1,5 @@
 //! Why a step was executed again: what differs from its last execution on this machine, or what the farm
-//! knows of it ([`super::last`]), in one sentence. Only for people, so what cannot be read or written is left.
+//! knows of it ([`crate::cached::last`]), in one sentence. Only for people, so what cannot be read or written is left.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -23,9 +23,13 @@
 //! If only a bulk connection is lost, for example at a firewall, the agent notices after the long
 //! timeout.
 
-mod book;
-mod remembered;
-mod warm;
+pub(crate) mod client;
+pub(crate) mod connect;
+pub(crate) mod identity;
+mod leader_tracker;
+mod leader_watch;
+pub(crate) mod peers;
+mod saved_endpoints;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -35,9 +39,9 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
-use steading_cas::{budget, compression};
+use steading_cas::transport::{compression, memory_budget};
 use steading_proto::endpoint::EndpointError;
-use steading_proto::leader::{is_not_leader, leader_of};
+use steading_proto::leader_hint::{is_not_leader, leader_of};
 use steading_proto::{tls, v1};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -47,8 +51,8 @@ use tonic::transport::{Channel, Error};
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::connect::{Dial, is_transient};
-use book::LeaderTracker;
+use connect::{Dial, is_transient};
+use leader_tracker::LeaderTracker;
 
 /// Placeholder endpoint name for a cluster that was created from a single channel.
 const SINGLE_ENDPOINT: &str = "the coordinator";
@@ -356,7 +360,7 @@ impl Cluster {
                     self.update(|book| book.redirected(&endpoint, leader_of(&status)));
                 }
                 // Keep using a busy coordinator. Otherwise all agents would end up at the leader.
-                Some(status) if budget::is_busy(&status) => (),
+                Some(status) if memory_budget::is_busy(&status) => (),
                 // A coordinator that was removed or is partitioned from its peers returns this
                 // status indefinitely.
                 Some(status) if lane == Lane::Blobs && status.code() == Code::Unavailable => {
@@ -441,7 +445,7 @@ mod tests {
     async fn blob_and_log_connections_are_independent_of_the_session() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoints = [format!("http://{}", listener.local_addr().unwrap()), "unix:/b".into()];
-        let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, true)).unwrap();
+        let cluster = Cluster::new(endpoints.to_vec(), connect::dial(None, true)).unwrap();
         cluster.channel("unix:/b", Lane::Logs).unwrap();
         assert_eq!(cluster.lock().channels.len(), 2, "over a socket logs go with the session");
         let next = || tokio::time::timeout(Duration::from_secs(60), listener.accept());
@@ -460,7 +464,7 @@ mod tests {
     #[tokio::test]
     async fn blobs_do_not_wait_for_a_coordinator_that_is_gone() {
         let endpoints = vec!["unix:/none/a".to_owned(), "unix:/none/b".to_owned()];
-        let cluster = Cluster::new(endpoints.clone(), crate::connect::dial(None, false)).unwrap();
+        let cluster = Cluster::new(endpoints.clone(), connect::dial(None, false)).unwrap();
         let cut = || {
             cluster.channel(&endpoints[0], Lane::Blobs).unwrap();
             cluster.lock().bulk[&endpoints[0]].clone()
@@ -483,7 +487,7 @@ mod tests {
         let listener = UnixListener::bind(dir.path().join("a")).unwrap();
         let refuses = tower::service_fn(async |request: http::Request<Body>| {
             Ok::<_, std::convert::Infallible>(match request.uri().path() {
-                "/much" => budget::busy("no room").into_http(),
+                "/much" => memory_budget::busy("no room").into_http(),
                 _ => unavailable("no leader"),
             })
         });
@@ -491,7 +495,7 @@ mod tests {
         let mut server = tokio::task::JoinSet::new();
         server.spawn(tonic::transport::Server::builder().serve_with_incoming(refuses, incoming));
         let endpoints = ["a", "b"].map(|it| format!("unix:{}", dir.path().join(it).display()));
-        let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, false)).unwrap();
+        let cluster = Cluster::new(endpoints.to_vec(), connect::dial(None, false)).unwrap();
         endpoints.iter().for_each(|it| cluster.lock().tracker.connected(it, true));
         for (path, then) in [("/much", 0), ("/", 1)] {
             let request = http::Request::post(path).body(Body::empty()).unwrap();

@@ -15,19 +15,20 @@ use steading_model::FailureClass;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::engine::LocalImage;
-use super::errors::why;
-use super::made::{ContainerHandle, OPERATION_TIMEOUT};
-use super::network::{PROXIES, proxies};
-use super::options::Options;
-use super::own::PrivateEngine;
-use super::owner::{SUB_COMMAND as OWNER_COMMAND, USER_COMMAND};
-use super::{Containers, JobContainers, engine, mount, portable, text};
-use crate::limits::JobLimits;
+use super::engine_api::container_handle::{ContainerHandle, OPERATION_TIMEOUT};
+use super::engine_api::errors::why;
+use super::engine_api::network::{PROXIES, proxies};
+use super::image::pull;
+use super::image::pull::LocalImage;
+use super::private_engine::PrivateEngine;
+use super::spec::options::Options;
+use super::user_helpers::{SUB_COMMAND as OWNER_COMMAND, USER_COMMAND};
+use super::{Containers, JobContainers, mount, portable_binary, text};
+use crate::actions::fetch::PrepareError;
+use crate::exec::limits::JobLimits;
+use crate::exec::supervisor::{self, Supervisor};
+use crate::exec::workspace::Workspace;
 use crate::process::{Command, SupervisorError};
-use crate::supervisor::{self, Supervisor};
-use crate::uses::PrepareError;
-use crate::workspace::Workspace;
 
 /// An image sets this variable for its own programs. It is cleared for the supervisor.
 const PRELOAD: &str = "LD_PRELOAD";
@@ -139,7 +140,7 @@ impl Containers {
             let message = format!("cannot {what} a container from image `{image}`: {why}");
             PrepareError::new(class, message)
         };
-        let own = mount(&self.programs(), portable::MOUNT_POINT);
+        let own = mount(&self.programs(), portable_binary::MOUNT_POINT);
         mounts.push(Mount { read_only: Some(true), ..own });
         body.entrypoint = Some(vec![program.clone()]);
         body.cmd = Some(vec![supervisor::SUB_COMMAND.to_owned()]);
@@ -271,11 +272,11 @@ impl Containers {
     /// its ID and the job.
     pub(super) fn labels(&self) -> [(String, String); 4] {
         [
-            (engine::DATA_DIR_LABEL.to_owned(), text(&self.0.data_dir)),
-            (engine::HOST_LABEL.to_owned(), engine::host_id()),
-            (engine::DATA_DIR_ID_LABEL.to_owned(), self.0.data_dir_id.clone()),
+            (pull::DATA_DIR_LABEL.to_owned(), text(&self.0.data_dir)),
+            (pull::HOST_LABEL.to_owned(), pull::host_id()),
+            (pull::DATA_DIR_ID_LABEL.to_owned(), self.0.data_dir_id.clone()),
             (
-                engine::JOB_LABEL.to_owned(),
+                pull::JOB_LABEL.to_owned(),
                 self.1.as_ref().map_or(String::new(), |job| job.name.clone()),
             ),
         ]

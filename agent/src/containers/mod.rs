@@ -9,35 +9,18 @@
 //! entrypoint of some images must run as process 1. Services and networks therefore outlive a
 //! killed agent, and the `cleanup` module removes them later.
 
-mod asked;
-mod carried;
-mod client;
-mod compose;
+mod cleanup;
 mod container;
-mod door;
-mod engine;
-mod errors;
-mod images;
-mod left;
-mod listed;
-mod login;
-mod machine;
-mod made;
-mod network;
-mod options;
-mod outage;
-mod own;
-mod owner;
-mod places;
-mod podman_checks;
-mod portable;
-mod ports;
-mod project;
-mod rootless;
+mod engine_api;
+mod engine_outage;
+mod host_binaries;
+mod image;
+mod port_forwarder;
+mod portable_binary;
+mod private_engine;
 mod services;
-mod socket;
-mod sweep;
-mod wanted;
+mod spec;
+mod user_helpers;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -48,38 +31,42 @@ use std::time::Duration;
 
 use bollard::Docker;
 use futures_util::future::{join_all, try_join_all};
+use steading_pipeline::expression::{Object, Value};
 use tokio::sync::OnceCell;
 
+use crate::actions::fetch::{PrepareError, RunPins};
+use crate::exec::limits::JobLimits;
+use crate::exec::supervisor::LeaseHandle;
+use crate::exec::workspace::Workspace;
+use crate::mask::Secrets;
+use cleanup::compose_project::{ComposeProject, ComposeProjects};
 pub(crate) use container::Container;
 use container::ContainerSpec;
-pub(crate) use door::{SUB_COMMAND as DOOR_COMMAND, main as door_main};
-use engine::{LocalImage, LogCallback, PullContext};
-use images::TrackedImages;
-pub(crate) use login::known as login_for;
-pub(crate) use machine::HostEngine;
-use network::NetworkRemovals;
-pub(crate) use network::proxies;
-use options::Options;
-pub(crate) use options::split;
-use own::PrivateEngine;
-pub(crate) use own::{ENGINE_MOUNT_POINT, PrivateEngineSpec, probe_private_engine};
-pub(crate) use owner::{SUB_COMMAND as OWNER_COMMAND, USER_COMMAND, main as owner_main, user_main};
-pub(crate) use places::{
+pub(crate) use engine_api::host_engine::HostEngine;
+use engine_api::network::NetworkRemovals;
+pub(crate) use engine_api::network::proxies;
+pub(crate) use engine_api::unix_socket::{listen_in, short_socket_path};
+use image::eviction::TrackedImages;
+use image::pull::{LocalImage, LogCallback, PullContext};
+pub(crate) use image::registry_credentials::known as login_for;
+pub(crate) use port_forwarder::{SUB_COMMAND as DOOR_COMMAND, main as door_main};
+use private_engine::PrivateEngine;
+pub(crate) use private_engine::rootless_podman::{
+    SUB_COMMAND as ENGINE_COMMAND, main as engine_main,
+};
+pub(crate) use private_engine::{ENGINE_MOUNT_POINT, PrivateEngineSpec, probe_private_engine};
+use services::Service;
+pub(crate) use spec::mounts::{
     ActionMount, DOCKER_ACTION_FILE_COMMANDS, DOCKER_ACTION_WORKSPACE, to_step_path,
 };
-use places::{mount, mounts};
-pub(crate) use ports::{PortReservation, PortReservations};
-use project::{ComposeProject, ComposeProjects};
-pub(crate) use rootless::{SUB_COMMAND as ENGINE_COMMAND, main as engine_main};
-use services::Service;
-pub(crate) use socket::{listen_in, short_socket_path};
-pub(crate) use wanted::{ContainerRequest, JobContainerRequests};
-
-use crate::limits::JobLimits;
-use crate::mask::Secrets;
-use crate::supervisor::LeaseHandle;
-use crate::uses::{PrepareError, RunPins};
-use crate::workspace::Workspace;
+use spec::mounts::{mount, mounts};
+use spec::options::Options;
+pub(crate) use spec::options::split;
+pub(crate) use spec::ports::{PortReservation, PortReservations};
+pub(crate) use spec::request::{ContainerRequest, JobContainerRequests};
+pub(crate) use user_helpers::{
+    SUB_COMMAND as OWNER_COMMAND, USER_COMMAND, main as owner_main, user_main,
+};
 
 /// The default path at which Docker clients look for the engine's socket.
 const SOCKET: &str = "/var/run/docker.sock";
@@ -136,7 +123,7 @@ pub struct JobContainers {
     pub(crate) steps: Option<Container>,
     services: Vec<Service>,
     /// Detects a restart of the machine's engine while it runs the job's services.
-    lifeline: Option<outage::RestartDetector>,
+    lifeline: Option<engine_outage::RestartDetector>,
     /// The image of a service that may write files into the job's directories that the agent's user
     /// cannot delete.
     writer_image: Option<LocalImage>,
@@ -158,7 +145,7 @@ impl Containers {
     pub(crate) fn new(data_dir: &Path, machine: Option<HostEngine>) -> Self {
         let shared = Arc::new(Shared {
             data_dir: data_dir.to_owned(),
-            data_dir_id: sweep::data_dir_id(data_dir).unwrap_or_default(),
+            data_dir_id: cleanup::sweep::data_dir_id(data_dir).unwrap_or_default(),
             host_engine: machine,
             projects: Arc::default(),
             images: TrackedImages::new(data_dir),
@@ -179,7 +166,7 @@ impl Containers {
         let engine = match &self.0.host_engine {
             Some(machine) if machine.is_monitored => machine.connect().await.ok(),
             // Check even without a monitored engine, because earlier jobs may have used one.
-            Some(_) | None => machine::connect(PROBE_TIMEOUT).await.ok(),
+            Some(_) | None => engine_api::host_engine::connect(PROBE_TIMEOUT).await.ok(),
         };
         if let Some((engine, socket)) = engine {
             self.sweep(&engine, &socket).await;
@@ -302,7 +289,7 @@ impl JobContainers {
         let ready = async {
             let images = all.iter().flatten().map(|(wanted, options)| {
                 let login = (wanted.credentials.as_ref(), wanted.token.as_ref());
-                engine::pull(shelf, &wanted.image, &options.platform, login, pins)
+                image::pull::pull(shelf, &wanted.image, &options.platform, login, pins)
             });
             let wait = |port: u16, who: &str| {
                 // On a shared agent, the other job may belong to another tenant, so hide its name.
@@ -327,10 +314,10 @@ impl JobContainers {
         // recorded and can be removed.
         let Some(images) = images.transpose()? else { return Ok(false) };
         let (all, labels) = (all?, self.containers()?.labels().into());
-        let network = network::create(&engine, labels).await?;
+        let network = engine_api::network::create(&engine, labels).await?;
         self.network = Some(network);
         if self.private_engine.is_none() && !wanted.services.is_empty() {
-            self.lifeline = outage::RestartDetector::connect(&self.socket).await;
+            self.lifeline = engine_outage::RestartDetector::connect(&self.socket).await;
         }
 
         let (containers, ..) = self.job_scope.as_ref().expect("it was asked above");
@@ -339,7 +326,9 @@ impl JobContainers {
             plans.push((wanted, options, about));
         }
         let steps = wanted.steps.as_ref().map(|_| plans.remove(0));
-        let writer = plans.iter().find(|(_, options, _)| left::may_leave_files(options, workspace));
+        let writer = plans
+            .iter()
+            .find(|(_, options, _)| cleanup::service_files::may_leave_files(options, workspace));
         self.writer_image = writer.map(|(.., about)| about.clone());
         let (network, socket, share) = (self.network.as_deref(), &self.socket, self.share);
         let (project, own) = (&self.project, self.private_engine.as_deref());
@@ -447,7 +436,7 @@ impl JobContainers {
         let (containers, lease, pins) =
             self.job_scope.as_ref().expect("it was asked for the engine");
         let about = tokio::select! {
-            about = engine::pull(self.pull_context(&engine, say)?, image, "", (None, None), pins) => about?,
+            about = image::pull::pull(self.pull_context(&engine, say)?, image, "", (None, None), pins) => about?,
             () = &mut unwanted => return Ok(None),
         };
         let mut blueprint = ContainerSpec::new(
@@ -522,17 +511,19 @@ impl JobContainers {
         };
         let mut is_gone = steps && services.into_iter().all(|is_gone| is_gone);
         if let Some((image, engine)) = self.writer_image.as_ref().zip(self.engine.as_ref()) {
-            is_gone &=
-                Box::pin(left::restore_ownership(containers, engine, image, workspace)).await;
+            is_gone &= Box::pin(cleanup::service_files::restore_ownership(
+                containers, engine, image, workspace,
+            ))
+            .await;
         }
         let engine = match self.engine.clone() {
             Some(engine) => Some((engine, self.socket)),
             // Steps may have used the engine directly even though the job requested no containers.
-            None => machine::connect(PROBE_TIMEOUT).await.ok(),
+            None => engine_api::host_engine::connect(PROBE_TIMEOUT).await.ok(),
         };
         is_gone &= match &engine {
             Some((engine, socket)) => {
-                compose::remove(engine, socket, &shared.images, &own.name).await
+                cleanup::compose::remove(engine, socket, &shared.images, &own.name).await
             }
             None => false,
         };
@@ -549,4 +540,64 @@ impl JobContainers {
 
 fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
+}
+
+impl JobContainers {
+    /// Returns the engine's address in the format of `DOCKER_HOST`.
+    pub(crate) async fn address(&mut self) -> Result<String, PrepareError> {
+        self.engine().await?;
+        Ok(format!("unix://{}", self.socket.display()))
+    }
+
+    /// Whether the job has a private engine.
+    pub(crate) fn has_private_engine(&self) -> bool {
+        self.private_engine.is_some()
+    }
+
+    /// Makes the machine's `node` binary available in containers, and returns its path there.
+    pub(crate) async fn node(&self, node: &Path) -> Result<String, PrepareError> {
+        self.containers()?.copy_binary(node, "node").await
+    }
+
+    /// Makes the binary `name` from the machine's `path` available in containers, and returns its
+    /// path there. Returns `None` if that is not possible.
+    pub(crate) async fn tool(&self, name: &'static str, path: &str) -> Option<String> {
+        let program = std::env::split_paths(path).map(|dir| dir.join(name)).find(|it| it.is_file());
+        self.containers().ok()?.copy_binary(&program?, name).await.ok()
+    }
+
+    /// Returns the host UID and GID that must own the steps' files, or `None` for the agent's user.
+    pub(crate) fn user(&self) -> Option<(u32, u32)> {
+        if let (Some(own), Some(steps)) = (&self.private_engine, &self.steps) {
+            return Some(own.host_user(steps.user));
+        }
+        self.steps.as_ref().and_then(Container::runs_as)
+    }
+
+    /// Returns the `container` and `services` properties of the `job` expression context.
+    pub(crate) fn context(&self) -> Object {
+        let mut job = Object::new();
+        let Some(network) = &self.network else { return job };
+        let mut own = Object::new();
+        if let Some(steps) = &self.steps {
+            own.insert("id", Value::string(steps.id()));
+        }
+        own.insert("network", Value::string(network.as_str()));
+        job.insert("container", Value::object(own));
+        let mut services = Object::new();
+        for service in &self.services {
+            let mut one = Object::new();
+            one.insert("id", Value::string(service.id()));
+            one.insert("network", Value::string(network.as_str()));
+            one.insert("ports", Value::strings(&service.ports));
+            services.insert(&service.name, Value::object(one));
+        }
+        job.insert("services", Value::object(services));
+        job
+    }
+
+    /// Returns the end of each service's log, formatted for the job's log.
+    pub(crate) async fn service_logs(&self) -> Vec<String> {
+        join_all(self.services.iter().map(Service::log_group)).await
+    }
 }

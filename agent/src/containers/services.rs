@@ -15,14 +15,14 @@ use steading_model::FailureClass;
 use tokio::time::Instant;
 
 use super::container::ContainerSpec;
-use super::engine::{LocalImage, LogCallback};
-use super::errors::why;
-use super::made::{ContainerHandle, OPERATION_TIMEOUT};
-use super::options::{Options, split};
+use super::engine_api::container_handle::{ContainerHandle, OPERATION_TIMEOUT};
+use super::engine_api::errors::why;
+use super::image::pull::{LocalImage, LogCallback};
+use super::spec::options::{Options, split};
 use super::{ContainerRequest, Containers};
-use crate::limits::JobLimits;
+use crate::actions::fetch::PrepareError;
+use crate::exec::limits::JobLimits;
 use crate::sandbox::listening::listening_of;
-use crate::uses::PrepareError;
 
 /// How much of a service's log the engine keeps, and how much of its end appears in the job's log.
 const LOG_KEPT: &str = "10m";

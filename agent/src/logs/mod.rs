@@ -1,6 +1,6 @@
 //! Buffers the logs of one job attempt on disk until the coordinator has acknowledged them.
 
-mod ship;
+mod upload;
 
 use std::collections::BTreeMap;
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -15,7 +15,7 @@ use steading_model::limits::STEP_LOG_BYTES_MAX;
 use steading_pipeline::job::Annotation;
 use tokio::sync::watch;
 
-pub use ship::ship;
+pub use upload::ship;
 
 /// Appended to a log that reaches the size limit.
 const TRUNCATION_NOTICE: &[u8] = b"\n[steading] log truncated: it exceeds the limit of 256 MiB\n";

@@ -16,7 +16,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::spellings::{
+use super::secret_encodings::{
     SEARCHED_BYTES_MAX, SEARCHED_BYTES_MIN, for_each_spelling, public_spellings,
 };
 

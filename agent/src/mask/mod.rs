@@ -9,11 +9,11 @@
 //! buffer only the bytes that may match. Large secrets go into the much more compact `Fingerprints`
 //! table.
 
-mod automata;
 mod automaton;
 mod fingerprints;
-mod search;
-mod spellings;
+mod incremental_automata;
+mod scanner;
+mod secret_encodings;
 mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,11 +22,11 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use automata::{Automata, IncrementalAutomata};
 use fingerprints::Fingerprints;
-pub(crate) use search::{SecretScanner, Window, any_window};
-pub(crate) use spellings::SEARCHED_BYTES_MAX;
-use spellings::{collect_spellings, public_spellings};
+use incremental_automata::{Automata, IncrementalAutomata};
+pub(crate) use scanner::{SecretScanner, Window, any_window};
+pub(crate) use secret_encodings::SEARCHED_BYTES_MAX;
+use secret_encodings::{collect_spellings, public_spellings};
 pub(crate) use stream::MaskStream;
 
 /// Total size in bytes of the job's secrets that are matched with automata, smallest first. The

@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Secrets;
-use super::automata::Automata;
 use super::fingerprints::Cursor;
+use super::incremental_automata::Automata;
 
 pub(super) const MASK: &[u8] = b"***";
 

@@ -31,7 +31,7 @@ pub struct Preemption {
 impl Preemption {
     /// Waits until no notice is active. A service manager immediately restarts an agent that exited
     /// because of a notice, and the restarted agent must not accept jobs.
-    pub(crate) async fn wait_until_clear(&self, health: &crate::observed::Health) {
+    pub(crate) async fn wait_until_clear(&self, health: &crate::telemetry::Health) {
         let mut is_told = false;
         while let Some(notice) = self.active_notice().await {
             health

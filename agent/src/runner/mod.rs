@@ -3,77 +3,56 @@
 //! If GitHub's documentation and its runner disagree, Steading follows the runner. Tests can give
 //! jobs to the real runner through `protocol-tests/tests/bridges/service.mjs`.
 
-mod actions;
-mod background;
 mod builtin;
-mod cached;
-mod clock;
-mod commands;
-mod contained;
-mod door;
-mod effects;
-mod end;
-mod files;
-mod given;
-mod guard;
-mod hash_files;
-mod image;
-mod junit;
-mod matchers;
-mod merge;
-mod of_the_run;
+mod command_files;
+mod job;
+mod outcome;
 mod output;
-mod outputs;
-mod prepared;
-mod process;
-mod scope;
-mod shell;
-mod stages;
+mod reports;
 mod state;
 mod step;
-mod summary;
-mod turn;
-mod workflow;
+mod step_context;
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use steading_base::now_ms;
 use steading_cas::Blobs;
-use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
+use steading_model::limits::{JOB_LOG_STREAM, OUTPUT_BYTES_MAX, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::expression::Status;
 use steading_pipeline::job::{
-    Annotation, JobResult, JobSpec, StepResult, StepSpec, add_annotation, step_failure_message,
+    Annotation, JobResult, JobSpec, StepResult, StepSpec, Text, add_annotation,
+    step_failure_message,
 };
 use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
 
-pub use crate::mask::Secrets;
-pub use cached::CacheHost;
-use clock::Clock;
-pub(crate) use contained::evaluate_containers;
-use effects::written;
-pub use end::JobEnd;
-use end::{StepEnd, conclusion_of, job_timed_out};
-pub use guard::SideEffectGuard;
-use matchers::{Matchers, ProblemScanner};
-use output::{StepOutput, mask_annotation};
-pub(crate) use prepared::METADATA_FILES;
-use prepared::PreparedAction;
-use stages::Stages;
-use state::JobState;
-use turn::{CompletedStep, StepPosition};
-
-use crate::agents::CoordinatorClient;
+use crate::actions::fetch::{ActionLibrary, PrepareError};
+use crate::actions::runtime_api::{RuntimeApi, RuntimeApiAccess};
+use crate::cluster::client::CoordinatorClient;
 use crate::containers::JobContainers;
+use crate::exec::supervisor::Supervisor;
+use crate::exec::workspace::{EVENT_FILE, Workspace};
 use crate::logs::JobLogs;
+pub use crate::mask::Secrets;
 use crate::process::Command;
-use crate::results::{RuntimeApi, RuntimeApiAccess};
-use crate::supervisor::Supervisor;
-use crate::uses::{ActionLibrary, PrepareError};
-use crate::workspace::{EVENT_FILE, Workspace};
+use command_files::written;
+use job::pre_post_steps::Stages;
+pub(crate) use job::prepare_actions::METADATA_FILES;
+use job::prepare_actions::PreparedAction;
+use job::step_control::{CompletedStep, StepPosition};
+pub use outcome::JobEnd;
+use outcome::{StepEnd, conclusion_of, job_timed_out};
+use output::problem_matchers::{Matchers, ProblemScanner};
+use output::{StepOutput, mask_annotation};
+use state::JobState;
+pub(crate) use state::container_settings::evaluate_containers;
+use state::timeout_clock::Clock;
+pub use step::side_effect_guard::SideEffectGuard;
+pub use step::step_cache::CacheHost;
 
 /// Maximum total size in bytes of a job's step summaries. The summaries and annotations are limited
 /// because the job result is sent as one message. GitHub shows the summaries of 20 steps, of up to
@@ -167,8 +146,11 @@ pub async fn run(
     let debug = is_debug_enabled(spec, secret_values);
     host.runner.extend(debug.then(|| ("debug".to_owned(), "1".to_owned())));
     let mut state = JobState::new(spec, workspace, secrets, secret_values, &host.runner);
-    state.job_context =
-        workflow::with_workflow_identity(host.containers.context(), state.spec, host.lease);
+    state.job_context = state::workflow_identity::with_workflow_identity(
+        host.containers.context(),
+        state.spec,
+        host.lease,
+    );
     state.stop = signals.stop.clone();
     // Share the secrets so that service container logs, which are shown after the job ends, are
     // masked.
@@ -222,12 +204,12 @@ pub async fn run(
         job.state.scope.status = Status::Failure;
     }
     Box::pin(job.run_pre(&mut host)).await;
-    Box::pin(background::run_steps(&mut job, &mut host)).await;
+    Box::pin(job::background_steps::run_steps(&mut job, &mut host)).await;
     Box::pin(job.run_post(&mut host)).await;
     job.end.is_settled |= !signals.stop.is_cancelled();
     let at_once = signals.stop.is_cancelled() || signals.cancel.is_cancelled();
     if !at_once {
-        job.end.result.tests = Box::pin(junit::collect(
+        job.end.result.tests = Box::pin(reports::junit::collect(
             &job.state,
             (job.started_at.1, &job.end.result.steps),
             host.blobs,
@@ -369,7 +351,7 @@ impl Job<'_> {
         if summary.is_empty()
             || written(all) + written("\n") + written(summary) <= JOB_SUMMARY_BYTES_MAX
         {
-            summary::add(all, summary);
+            reports::step_summary::add(all, summary);
         } else {
             let line = format!(
                 "##[warning]step summary dropped: the job's summaries exceed the total limit of \
@@ -523,4 +505,89 @@ fn is_debug_enabled(spec: &JobSpec, secrets: &BTreeMap<String, String>) -> bool 
     let mut all = secrets.iter().map(|(name, value)| (name, value.as_str())).chain(vars);
     let found = all.find(|(name, _)| name.eq_ignore_ascii_case("ACTIONS_STEP_DEBUG"));
     found.is_some_and(|(_, value)| value.trim().eq_ignore_ascii_case("true"))
+}
+
+/// Maximum total size in bytes of a job's outputs. They are sent in one message.
+const JOB_OUTPUTS_BYTES_MAX: usize = 20 << 20;
+
+/// Maximum length of `environment.url`, in bytes.
+const URL_BYTES_MAX: usize = 4 << 10;
+
+impl Job<'_> {
+    /// Evaluates the job's outputs. As on GitHub, an evaluation error fails the job and discards
+    /// all outputs, and an output that may contain a secret is skipped.
+    async fn collect_outputs(&mut self) {
+        let values = match self.state.evaluate(values).await {
+            Ok(values) => values,
+            Err(error) => {
+                let message = format!("cannot evaluate the job's outputs: {error}");
+                self.annotate("error", &message);
+                if self.state.scope.status == Status::Success {
+                    self.state.scope.status = Status::Failure;
+                    self.failed_class = Some(FailureClass::Config);
+                    self.end.message = message;
+                }
+                return;
+            }
+        };
+        let mut bytes = 0;
+        // As on GitHub, an empty output is omitted.
+        for (name, value) in values.into_iter().filter(|(_, value)| !value.is_empty()) {
+            bytes += written(&value);
+            let why = if self.state.secrets.occur_in(&value) {
+                "it may contain a secret".to_owned()
+            } else if value.len() > OUTPUT_BYTES_MAX {
+                format!("it is too large ({} bytes)", value.len())
+            } else if bytes > JOB_OUTPUTS_BYTES_MAX {
+                format!("the job's outputs exceed the total limit of {JOB_OUTPUTS_BYTES_MAX} bytes")
+            } else {
+                self.end.result.outputs.insert(name, value);
+                continue;
+            };
+            self.annotate("warning", &format!("skipped output `{name}`: {why}"));
+        }
+    }
+
+    /// Evaluates `environment.url`. Unlike on GitHub, an evaluation error does not fail the job,
+    /// because the farm would then lose track of what is deployed.
+    async fn collect_environment_url(&mut self) {
+        if self.end.conclusion != Conclusion::Success
+            || environment_url_expression(&self.state).is_none()
+        {
+            return;
+        }
+        let why = match self.state.evaluate(url).await {
+            Err(error) => error.to_string(),
+            Ok(url) if self.state.secrets.occur_in(&url) => "it may contain a secret".to_owned(),
+            Ok(url) if url.len() > URL_BYTES_MAX => {
+                format!("it is too large ({} bytes)", url.len())
+            }
+            Ok(url) => return url.trim().clone_into(&mut self.end.result.environment_url),
+        };
+        self.annotate("warning", &format!("skipped `environment.url`: {why}"));
+    }
+
+    /// Adds a job-level annotation and writes it to the job's log.
+    fn annotate(&mut self, level: &str, message: &str) {
+        self.log(level, message);
+        let (level, message) = (level.to_owned(), message.to_owned());
+        self.end.result.annotations.push(Annotation { level, message, ..Annotation::default() });
+    }
+}
+
+fn values(state: &JobState<'_>) -> Result<BTreeMap<String, String>, String> {
+    let contexts = LazyCell::new(|| state.contexts(&state.env, ""));
+    let value = |text| state.text(text, &contexts).map_err(|error| error.to_string());
+    state.spec.outputs.iter().map(|(name, text)| Ok((name.clone(), value(text)?))).collect()
+}
+
+fn environment_url_expression<'a>(state: &'a JobState<'_>) -> Option<&'a Text> {
+    state.spec.environment.as_ref()?.url.as_ref()
+}
+
+fn url(state: &JobState<'_>) -> Result<String, String> {
+    let contexts = LazyCell::new(|| state.contexts(&state.env, ""));
+    let value =
+        environment_url_expression(state).map(|text| state.text(text, &contexts)).transpose();
+    value.map(Option::unwrap_or_default).map_err(|error| error.to_string())
 }

@@ -183,7 +183,7 @@ fn give_up_rights(outer_id: Option<u32>) -> Result<(), SandboxError> {
     set_dumpable(false).map_err(failed("cannot clear the process's dumpable flag"))?;
     set_no_new_privs().map_err(failed("cannot set `no_new_privs`"))?;
     // A kernel without filters has hardly keyrings either.
-    let _ = crate::keyrings::block_keyrings();
+    let _ = crate::process::keyring_filter::block_keyrings();
     Ok(())
 }
 

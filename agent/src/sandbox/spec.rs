@@ -57,7 +57,7 @@ pub struct Spec {
     /// Who the command is outside, where the agent may choose; none: [`OUTER_ID`].
     #[serde(default)]
     pub outer_id: Option<u32>,
-    /// Where to say what the command left running, see [`super::Running`].
+    /// Where to say what the command left running, see [`crate::sandbox::Running`].
     #[serde(default)]
     pub left_file: PathBuf,
 }

@@ -2,27 +2,14 @@
 //! that the leader offers.
 
 mod attempt;
-mod cleared;
-mod contained;
-mod departure;
-mod ends;
-mod environment;
-mod fitness;
-mod held;
-mod hired;
-mod home;
-mod import;
+mod ephemeral_runner;
+mod evacuation;
+mod host;
 mod job;
-mod kept;
-mod leftovers;
-mod named;
+mod leases;
 mod ports;
-mod progress;
-mod report;
-mod room;
-mod sight;
 mod slots;
-mod stored;
+mod source_fetch;
 mod stream;
 
 use std::collections::BTreeMap;
@@ -32,7 +19,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use steading_base::blocking;
-use steading_cas::client::Actions;
+use steading_cas::client::actions::Actions;
 use steading_cas::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions};
 use steading_pipeline::job::{
     ACTIONS_LABEL, BACKGROUND_LABEL, CONTAINERS_LABEL, EPHEMERAL_RUNNER_LABEL, IMPORT_LABEL,
@@ -45,28 +32,28 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::agents::{CoordinatorClient, Retry};
-use crate::backoff::{DISCONNECTED_WARN_AFTER, WARNING_INTERVAL};
+use crate::actions::fetch::ActionLibrary;
+use crate::actions::runtime_api::RuntimeApi;
 use crate::cached::platform::{Platform, memo_dir};
 use crate::cluster::Cluster;
+use crate::cluster::client::{CoordinatorClient, Retry};
+use crate::cluster::identity::AgentRejected;
+use crate::cluster::peers::PeerNetwork;
 use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};
 use crate::containers::{Containers, HostEngine};
-use crate::identity::AgentRejected;
-use crate::limits::Limits;
-use crate::peers::PeerNetwork;
-use crate::results::RuntimeApi;
-use crate::uses::ActionLibrary;
-use crate::workspace::Workspace;
+use crate::exec::limits::Limits;
+use crate::exec::workspace::Workspace;
+use crate::util::backoff::{DISCONNECTED_WARN_AFTER, WARNING_INTERVAL};
+pub use attempt::failed_workspaces::enter_script_path;
+use attempt::view_selection::ViewSupport;
 use attempt::warm_up_slot;
-use departure::Evacuation;
-use environment::{PATH_DEFAULT, inherited, install_sudo_stub};
-use held::HeldLeases;
-use home::DataDir;
-pub use home::check_unused;
-pub use kept::enter_script_path;
-use leftovers::{ProcessMatcher, TRACKING_VARIABLE};
-use room::DiskMonitor;
-use sight::ViewSupport;
+use evacuation::Evacuation;
+use host::data_dir::DataDir;
+pub use host::data_dir::check_unused;
+use host::disk_monitor::DiskMonitor;
+use host::environment::{PATH_DEFAULT, inherited, install_sudo_stub};
+use host::orphans::{ProcessMatcher, TRACKING_VARIABLE};
+use leases::HeldLeases;
 use slots::Slots;
 use stream::session;
 
@@ -99,7 +86,7 @@ struct Agent {
     platform: Arc<Platform>,
     agents: CoordinatorClient,
     held: HeldLeases,
-    report_batcher: ends::ReportBatcher,
+    report_batcher: attempt::report_batcher::ReportBatcher,
     slots: Slots,
     limits: Limits,
     view_support: ViewSupport,
@@ -116,7 +103,7 @@ struct Agent {
     library: ActionLibrary,
     containers: Containers,
     results: RuntimeApi,
-    program: hired::HookBinary,
+    program: ephemeral_runner::HookBinary,
     /// The directory with the stub that blocks `sudo`, if it is installed.
     sudo_stub_dir: Option<PathBuf>,
 }
@@ -178,11 +165,11 @@ pub async fn run_until(
         inherited: at_start,
         actions: open_actions(&config, &cluster)?,
         results: RuntimeApi::new(agents.clone(), config.data_dir.clone()),
-        program: hired::HookBinary::default(),
+        program: ephemeral_runner::HookBinary::default(),
         agents,
         peers: neighbours,
         held: HeldLeases::default(),
-        report_batcher: ends::ReportBatcher::default(),
+        report_batcher: attempt::report_batcher::ReportBatcher::default(),
         limits,
         library: ActionLibrary::new(config.actions.clone(), &config.data_dir),
         containers: Containers::new(

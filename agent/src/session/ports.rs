@@ -20,13 +20,13 @@ use steading_pipeline::job::{Annotation, JobSpec, StepKind};
 use steading_proto::v1::step_progress::Status;
 
 use super::Agent;
-use super::held::HeldLease;
 use super::job::Job;
+use super::leases::HeldLease;
 use crate::containers::PortReservation;
+use crate::exec::supervisor::descendants;
 use crate::logs::JobLogs;
 use crate::runner::JobEnd;
 use crate::sandbox::listening::{listeners, listening_of, sockets_of};
-use crate::supervisor::descendants;
 
 /// What stands before a port.
 const HOSTS: [&str; 4] = ["localhost:", "127.0.0.1:", "0.0.0.0:", "[::1]:"];

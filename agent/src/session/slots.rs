@@ -6,10 +6,10 @@ use std::ops::{Deref, DerefMut};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::exec::supervisor::Supervisor;
+use crate::exec::workspace::Workspace;
 use crate::process::{Leftovers, SupervisorError};
 use crate::sandbox::mounts::Changes;
-use crate::supervisor::Supervisor;
-use crate::workspace::Workspace;
 
 /// One slot: a directory and, if jobs have dedicated users, a user. A slot that cannot be cleaned
 /// after a job is retired and replaced by a new slot.

@@ -17,9 +17,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::attempt::attempt;
-use super::held::key;
+use super::leases::key;
 use super::{Agent, AgentIdentity};
-use crate::supervisor::boottime_ms;
+use crate::exec::supervisor::boottime_ms;
 
 /// Maximum number of messages queued for the coordinator.
 const OUTBOX_MAX: usize = 256;

@@ -3,7 +3,7 @@
 
 use steading_proto::v1::claim_action_response::{Decision, Failed};
 
-use super::farm::{Farm, Step, tree};
+use super::harness::{Farm, Step, tree};
 
 #[tokio::test]
 async fn claim_holder_reports_the_outcome() {

@@ -1,12 +1,12 @@
 //! Tests of the step cache, from key computation to restored outputs, with a real store, supervisor
 //! and sandbox.
 
-mod away;
 mod claims;
-mod coordinator;
-mod farm;
-mod room;
-mod seen;
+mod coordinator_outage;
+mod fake_coordinator;
+mod harness;
+mod key_coverage;
+mod low_disk_space;
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,7 +20,7 @@ use steading_pipeline::job::CacheSpec;
 use steading_proto::v1::claim_action_response::Decision;
 use tokio_util::sync::CancellationToken;
 
-use farm::{Farm, Step, open, path_env, text, tree};
+use harness::{Farm, Step, open, path_env, text, tree};
 
 #[tokio::test]
 async fn second_run_is_a_hit_with_identical_results() {
@@ -49,7 +49,7 @@ async fn second_run_is_a_hit_with_identical_results() {
 #[tokio::test]
 async fn tools_expose_nothing_that_the_job_user_cannot_access() {
     let Some(mut farm) = Farm::new().await else { return };
-    let Some(dir) = farm::public_tempdir() else { return };
+    let Some(dir) = harness::public_tempdir() else { return };
     let root = dir.path().to_owned();
     // A world-readable tool inside a private directory, like a tool in root's or another job's
     // home.
@@ -449,7 +449,7 @@ async fn without_namespaces_step_is_cached_only_on_request() {
     // Copy the cached tool digests, but not the cached results of kernel probes.
     let own = farm.dir.path().join("fp");
     fs::create_dir(&own).unwrap();
-    for memo in fs::read_dir(farm::memos()).unwrap().flatten() {
+    for memo in fs::read_dir(harness::memos()).unwrap().flatten() {
         if memo.path().extension().is_some_and(|it| it == "sum") {
             let _ = fs::copy(memo.path(), own.join(memo.file_name()));
         }

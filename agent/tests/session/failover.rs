@@ -1,6 +1,6 @@
 //! Tests of how an agent finds the leader and fails over to a new one.
 
-use steading_proto::leader::not_leader;
+use steading_proto::leader_hint::not_leader;
 
 use super::*;
 

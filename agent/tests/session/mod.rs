@@ -27,14 +27,14 @@ use tonic::{Request, Response, Status, Streaming};
 /// Timeout for an event that must happen.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-mod departures;
-mod disks;
+mod disk_space;
 mod failover;
-mod places;
-mod steps;
-mod stories;
+mod fixtures;
+mod job_isolation;
+mod job_lifecycle;
+mod shutdown_and_drain;
 
-use steps::{lease, leases, run_step, spec, text, uses};
+use fixtures::{lease, leases, run_step, spec, text, uses};
 
 /// A message or call from the agent.
 #[derive(Debug)]
@@ -266,7 +266,7 @@ impl Farm {
         let known = Arc::new(Mutex::new(CoordinatorState::default()));
         let coordinator = Coordinator { events: sender, state: known.clone() };
         let listener = UnixListener::bind(dir.path().join("socket")).unwrap();
-        let cache = crate::blobs::cache_services(&store);
+        let cache = crate::fake_cas::cache_services(&store);
         let mut config = config(dir.path(), &store);
         change(&mut config);
         let mut server = JoinSet::new();

@@ -1,10 +1,10 @@
 //! Cache benchmarks: object store latency, transfers between agents, REAPI lookups and step cache
 //! hits.
 
-pub(crate) mod bucket;
-pub(crate) mod lookups;
-pub(crate) mod peers;
-pub(crate) mod steps;
+pub(crate) mod peer_transfers;
+pub(crate) mod reapi_lookups;
+pub(crate) mod s3_bucket;
+pub(crate) mod step_cache_hits;
 
 use std::path::Path;
 use std::process::Command;

@@ -18,105 +18,65 @@ macro_rules! has_bug {
     };
 }
 
-mod agent;
-mod artifact;
-mod aside;
-mod attempt;
-mod bridge;
-mod claim;
-mod deletion;
-mod deploys;
-mod effect;
-mod events;
-mod explain;
-mod fleet;
-mod forges;
-mod group;
-mod hiring;
-mod identity;
-mod image;
-mod index;
-mod invariants;
-mod job;
-mod lease;
-mod level;
-mod limits;
-mod lock;
-mod members;
+mod auth;
+mod cluster;
+mod deploy;
+mod forge;
+mod machine;
 #[cfg(any(test, feature = "testkit"))]
 pub mod mutation;
-mod notes;
-mod oidc;
-mod outstanding;
 pub mod placement;
 pub mod pools;
 mod projects;
-mod promotion;
-mod proposal;
-mod quarantine;
-mod reads;
-mod refound;
-mod replica;
-mod retry;
-mod rows;
-mod run;
-mod share;
-mod side_effects;
-mod signers;
-mod state;
-mod table;
-mod tenancy;
+mod runs;
+mod scheduling;
 #[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
 #[cfg(test)]
 mod tests;
-mod usage;
-mod visits;
-mod webhooks;
-mod writes;
 
-pub use deploys::{
+pub use auth::membership::{REMOVED, serial_subject, subject};
+pub use auth::membership_rows::{Authority, Denial, EnrolledMember, Replica, Token};
+pub use auth::oidc_rows::{Issuer, PublicKey, Rotation, SigningKey};
+pub use auth::web_sessions::SESSION_MS;
+pub use cluster::feature_level::{
+    FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTEENTH, LEVEL_FOURTH, LEVEL_SECOND,
+    LEVEL_SIXTH, LEVEL_TENTH, LEVEL_THIRD, LEVEL_THIRTEENTH,
+};
+pub use cluster::replicas::FOUNDER;
+pub use cluster::restore::{EPOCHS_GAP, RUNS_GAP};
+pub use deploy::rows::{
     AuditRecord, Ballot, CommitSource, Deploy, DeployCounters, DeployOrder, DeployRequest,
     DeployTarget, Emergency, Environment, EnvironmentKey, HistoryEntry, NewDeploy, NewRelease,
     Person, Phase, Policy, Refusals, Release, ReleaseKey, RequestStage, Rollout, RolloutStatus,
 };
-pub use effect::{Effect, Rejection};
-pub use explain::{Explainer, Wait};
-pub use forges::{
+pub use deploy::{Unmet, alias_of, matches, topic_of};
+pub use forge::bridge_rows::{
+    Bridge, BridgeLabel, EphemeralRunner, ForgeJob, ForgeRunner, NewBridge, RunnerTitle,
+};
+pub use forge::rows::{
     About, Cause, Check, CheckKey, Delivery, DeliveryKey, DeliveryResult, Event, EventEnd,
     EventKey, ForgeAccount, HeadUpdate, NewEvent, NewRepository, PendingStatus, Progress,
     Repository, Schedule, WebSession, Webhook, Workflow,
 };
-pub use hiring::{
-    Bridge, BridgeLabel, EphemeralRunner, ForgeJob, ForgeRunner, NewBridge, RunnerTitle,
-};
-pub use identity::{REMOVED, serial_subject, subject};
-pub use image::ImageError;
-pub use index::Load;
-pub use job::is_generic_cancel_message;
-pub use level::{
-    FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTEENTH, LEVEL_FOURTH, LEVEL_SECOND,
-    LEVEL_SIXTH, LEVEL_TENTH, LEVEL_THIRD, LEVEL_THIRTEENTH,
-};
-pub use members::{Authority, Denial, EnrolledMember, Replica, Token};
-pub use promotion::{Unmet, alias_of, matches, topic_of};
-pub use proposal::{
+pub use machine::effect::{Effect, Rejection};
+pub use machine::index::Load;
+pub use machine::proposal::{
     Assignment, Concurrency, Credentials, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome,
     Promotion, Proposal, Request, Resolution, Word,
 };
-pub use refound::{EPOCHS_GAP, RUNS_GAP};
-pub use replica::FOUNDER;
-pub use rows::{
+pub use machine::rows::{
     Agent, Artifact, Cancel, Claim, ClaimKey, Deletion, Drain, EndedAttempt, Group, GroupKey, Job,
     JobCounts, JobStatus, Matrix, Member, Run, StaleResults, Waiter,
 };
-pub use side_effects::Repetition;
-pub use signers::{Issuer, PublicKey, Rotation, SigningKey};
-pub use state::State;
-pub use table::Write;
-pub use tenancy::{
+pub use machine::serialization::ImageError;
+pub use machine::state::State;
+pub use machine::table::Write;
+pub use projects::rows::{
     ANY, Grant, GrantKey, Limits, NewValue, PROJECT_DEFAULT, Project, ProjectChange, ProjectKey,
     Quarantine, Rights, Tenancy, Value, ValueKind,
 };
-pub use usage::{SlotTime, month_of};
-pub use visits::SESSION_MS;
+pub use projects::slot_usage::{SlotTime, month_of};
+pub use runs::job_lifecycle::is_generic_cancel_message;
+pub use runs::side_effects::Repetition;
+pub use scheduling::wait_explainer::{Explainer, Wait};

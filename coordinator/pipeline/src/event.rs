@@ -3,7 +3,7 @@
 use serde_json::Value;
 
 use crate::glob::Pattern;
-use crate::pipeline::Trigger;
+use crate::workflow::Trigger;
 
 /// Dependabot's login. Its runs are untrusted, because they run dependencies that nobody reviewed.
 pub const DEPENDABOT: &str = "dependabot[bot]";

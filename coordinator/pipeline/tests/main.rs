@@ -2,8 +2,8 @@
 //! separately.
 
 mod cases;
-mod damaged_files;
 mod expression_corpus;
+mod fuzz_workflows;
 mod public_actions;
 mod semantics;
 mod starter_workflows;

@@ -15,11 +15,11 @@ use tonic::{Request, Response, Status};
 
 use super::errors::lease_stale;
 use super::{RpcResult, convert};
-use crate::answer::{internal, invalid};
-use crate::blocking::blocking;
-use crate::bridges::{Bridges, JobIdentity, Link, Removal, TakenTask, check_key};
-use crate::intake::admission::check_source;
-use crate::{access, auth};
+use crate::auth::{self, access};
+use crate::forge::bridges::{Bridges, JobIdentity, Link, Removal, TakenTask, check_key};
+use crate::runs::intake::admission::check_source;
+use crate::util::blocking::blocking;
+use crate::util::rpc::{internal, invalid};
 
 /// Maximum number of labels per bridge. `NEEDS_MAX` limits the agent labels that each can require.
 const LABELS_MAX: usize = 16;

@@ -12,18 +12,19 @@ use steading_proto::v1::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
 use super::RpcResult;
-use crate::answer::invalid;
 use crate::auth::Caller;
-use crate::backup::AutomaticBackups;
-use crate::collector::GarbageCollector;
-use crate::disk::Disk;
-use crate::group::Declined;
-use crate::intake::documents::Documents;
-use crate::leadership::Leadership;
-use crate::peers::Peers;
-use crate::replica::policy::may_leave;
+use crate::auth::{self, access};
+use crate::cluster::backup::AutomaticBackups;
+use crate::cluster::membership_controller::Declined;
+use crate::cluster::peers::Peers;
+use crate::cluster::{membership_controller, object_store_health, upgrade};
+use crate::replica::membership_policy::may_leave;
 use crate::replica::{ProposeError, Replica};
-use crate::{access, auth, group, origin, upgrade};
+use crate::runs::intake::documents::Documents;
+use crate::storage::garbage_collector::GarbageCollector;
+use crate::util::disk_monitor::Disk;
+use crate::util::leadership::Leadership;
+use crate::util::rpc::invalid;
 
 /// How long a request waits for a membership change to commit.
 const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -71,7 +72,7 @@ impl Cluster for ClusterService {
         auth::principal(&request)?;
         self.leadership.term()?;
         let (front, cluster) = (self.documents.front(), self.replica.cluster_id());
-        let usable = origin::is_writable(front, cluster, &self.disk).await;
+        let usable = object_store_health::is_writable(front, cluster, &self.disk).await;
         let usable = usable.and_then(|()| {
             self.peers.store_mismatch.lock().as_ref().map_or(Ok(()), |it| Err(it.why.clone()))
         });
@@ -149,7 +150,7 @@ impl Cluster for ClusterService {
         let principal = auth::principal(&request)?;
         self.leadership.term()?;
         // The leader's own row may still show the feature level from before its upgrade.
-        self.propose(group::update(self.peers.me())).await?;
+        self.propose(membership_controller::update(self.peers.me())).await?;
         let state = self.replica.view();
         let present = || state.replicas().filter(|row| !row.removed);
         let level = present().map(|row| row.level).fold(state.feature_level(), u32::max);
@@ -198,7 +199,7 @@ impl Cluster for ClusterService {
         self.check_shares_object_store(&request.storage_id).await?;
         // Record the founding coordinator first, so that the others can find its address.
         if self.replica.view().replica(me.id).is_none() {
-            self.propose(group::update(me)).await?;
+            self.propose(membership_controller::update(me)).await?;
         }
         let v1::AdmitReplicaRequest { storage_id, endpoint, feature_level: level, .. } = request;
         if self.is_leaving(&storage_id) {
@@ -237,7 +238,8 @@ impl Cluster for ClusterService {
         let principal = auth::principal(&request)?;
         let v1::RemoveReplicaRequest { replica_id: id, force } = request.into_inner();
         self.leadership.term()?;
-        let seen = group::leader_view(&self.peers, &self.replica, &Declined::new()).await;
+        let seen =
+            membership_controller::leader_view(&self.peers, &self.replica, &Declined::new()).await;
         let seen = seen.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let is_removed = state.replica(id).ok_or_else(|| unknown(id))?.removed;
@@ -287,7 +289,9 @@ impl Cluster for ClusterService {
         let mut polls = 1..TARGET_POLLS_MAX;
         let group = loop {
             self.leadership.term()?;
-            let group = group::leader_view(&self.peers, &self.replica, &Declined::new()).await;
+            let group =
+                membership_controller::leader_view(&self.peers, &self.replica, &Declined::new())
+                    .await;
             let group = group.map_err(|error| self.refused(error))?;
             let is_silent = match to {
                 0 => group.successor().is_none() && group.membership.voters.len() > 1,

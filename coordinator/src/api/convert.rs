@@ -10,11 +10,11 @@ use steading_proto::forge::Url;
 use steading_proto::v1;
 use tonic::Status;
 
-use crate::answer::invalid;
-use crate::events::event_of;
-use crate::intake::documents::SubmissionSummary;
-use crate::intake::submission::RUN_ID_PLACEHOLDER;
-use crate::progress::Progress;
+use crate::forge::events::event_of;
+use crate::runs::intake::documents::SubmissionSummary;
+use crate::runs::intake::submission::RUN_ID_PLACEHOLDER;
+use crate::scheduler::progress::Progress;
+use crate::util::rpc::invalid;
 
 /// Converts a request's required `lease` field.
 pub(super) fn lease(wire: Option<v1::Lease>) -> Result<Lease, Status> {

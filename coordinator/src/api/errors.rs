@@ -1,12 +1,12 @@
 //! Maps internal errors to gRPC statuses, so that every service reports an error in the same way.
 
 use steading_core::Rejection;
-use steading_proto::leader::not_leader;
+use steading_proto::leader_hint::not_leader;
 use tonic::{Code, Status};
 
-use crate::intake::documents::DocumentError;
-use crate::intake::submission::SubmissionError;
 use crate::replica::ProposeError;
+use crate::runs::intake::documents::DocumentError;
+use crate::runs::intake::submission::SubmissionError;
 
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Self {

@@ -13,12 +13,12 @@ use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::{RpcResult, convert};
-use crate::access::{self, Permit};
-use crate::answer::{internal, invalid};
+use crate::auth::access::{self, Permit};
 use crate::auth::{self, secret_hash};
-use crate::events::forge::Api;
-use crate::events::{DispatchInput, Events};
+use crate::forge::events::forge_client::Api;
+use crate::forge::events::{DispatchInput, Events};
 use crate::replica::ProposeError;
+use crate::util::rpc::{internal, invalid};
 
 /// Events per page if the request gives no page size.
 const PAGE_SIZE_DEFAULT: u32 = 50;

@@ -15,10 +15,10 @@ use steading_proto::v1;
 use steading_proto::v1::wait::Kind;
 
 use super::convert::{UNRECORDED, superseded_attempts};
-use crate::intake::documents::ParsedSubmission;
-use crate::leadership::Leadership;
-use crate::pools::PoolsStatus;
-use crate::sessions::Sessions;
+use crate::runs::intake::documents::ParsedSubmission;
+use crate::scheduler::pools::PoolsStatus;
+use crate::scheduler::sessions::Sessions;
+use crate::util::leadership::Leadership;
 
 /// Explains why jobs wait, using the agent connections and pool status that this coordinator has.
 #[derive(Clone, Debug)]

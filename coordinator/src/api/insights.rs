@@ -11,8 +11,8 @@ use tonic::{Request, Response, Status};
 
 use super::pipelines::PipelinesService;
 use super::{RpcResult, convert};
-use crate::access::{self, Permit};
 use crate::auth;
+use crate::auth::access::{self, Permit};
 use crate::insights::Insights;
 
 /// Maximum number of waiting jobs in a `ListQueue` response.

@@ -8,15 +8,13 @@ mod convert;
 mod errors;
 pub(crate) mod events;
 pub(crate) mod explain;
-mod fleet;
+pub(crate) mod fleet;
 pub(crate) mod insights;
 pub(crate) mod oidc;
-pub(crate) mod operate;
 pub(crate) mod pipelines;
 pub(crate) mod projects;
 pub(crate) mod promotion;
-mod read_log;
+pub(crate) mod reader_limits;
 mod stream;
-mod watch;
 
-use crate::answer::{ResponseStream, RpcResult};
+use crate::util::rpc::{ResponseStream, RpcResult};

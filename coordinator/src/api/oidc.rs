@@ -14,14 +14,14 @@ use tonic::{Request, Response, Status};
 
 use super::errors::lease_stale;
 use super::{RpcResult, convert};
-use crate::answer::invalid;
-use crate::blocking::blocking;
+use crate::auth::identity::{SharedCredentials, token_time};
+use crate::auth::oidc::{self, Subject};
+use crate::auth::{self, access};
 use crate::config::check_issuer;
-use crate::identity::{SharedCredentials, token_time};
-use crate::intake::documents::Documents;
-use crate::oidc::{self, Subject};
 use crate::replica::Replica;
-use crate::{access, auth};
+use crate::runs::intake::documents::Documents;
+use crate::util::blocking::blocking;
+use crate::util::rpc::invalid;
 
 /// Maximum length of a token's audience, in bytes.
 const AUDIENCE_BYTES_MAX: usize = 1_024;

@@ -13,12 +13,12 @@ use steading_proto::v1::projects_server::Projects;
 use tonic::{Request, Response, Status};
 
 use super::RpcResult;
-use crate::access::{self, Permit};
-use crate::answer::{internal, invalid};
+use crate::auth::access::{self, Permit};
 use crate::auth::{self, Caller};
-use crate::intake::documents::Documents;
-use crate::intake::submission::is_entry_name;
 use crate::replica::{ProposeError, Replica};
+use crate::runs::intake::documents::Documents;
+use crate::runs::intake::submission::is_entry_name;
+use crate::util::rpc::{internal, invalid};
 
 /// Projects per page. Each project can take up to 13 KiB.
 const PAGE_SIZE: usize = 200;

@@ -10,11 +10,11 @@ use tonic::{Code, Request, Response, Status};
 
 use super::errors::lease_stale;
 use super::{RpcResult, convert};
-use crate::answer::invalid;
-use crate::promotion::signing::sha256;
-use crate::promotion::windows::FreezeWindow;
-use crate::promotion::{Promoter, views};
-use crate::{access, auth};
+use crate::auth::{self, access};
+use crate::deploy::freezes::FreezeWindow;
+use crate::deploy::signing::sha256;
+use crate::deploy::{Promoter, api_views};
+use crate::util::rpc::invalid;
 
 /// Releases per page if the request gives no page size.
 const PAGE_SIZE_DEFAULT: u32 = 50;
@@ -30,7 +30,7 @@ impl v1::promotion_server::Promotion for PromotionService {
     ) -> RpcResult<v1::Environments> {
         let (caller, state) = (auth::caller(&request)?, self.current().await?);
         let v1::ApplyEnvironmentRequest { project, name, policy, revision } = request.into_inner();
-        let (of, policy) = (project.parse().map_err(invalid)?, policy.map(views::policy_of));
+        let (of, policy) = (project.parse().map_err(invalid)?, policy.map(api_views::policy_of));
         policy
             .iter()
             .flat_map(|it| &it.freezes)
@@ -57,7 +57,7 @@ impl v1::promotion_server::Promotion for PromotionService {
                 by: by.clone(),
             })
             .await?;
-            Ok(views::environments(&self.0.replica.view(), &project, &by))
+            Ok(api_views::environments(&self.0.replica.view(), &project, &by))
         };
         self.audit_refusal(&by, applied.await).await
     }
@@ -68,7 +68,7 @@ impl v1::promotion_server::Promotion for PromotionService {
     ) -> RpcResult<v1::Environments> {
         let (state, project, by) =
             self.permit(auth::caller(&request)?, &request.get_ref().project, Right::Read).await?;
-        Ok(Response::new(views::environments(&state, &project, &by)))
+        Ok(Response::new(api_views::environments(&state, &project, &by)))
     }
 
     async fn vote(&self, request: Request<v1::VoteRequest>) -> RpcResult<v1::Environments> {
@@ -105,7 +105,7 @@ impl v1::promotion_server::Promotion for PromotionService {
         let voted = self
             .propose(change)
             .await
-            .map(|()| views::environments(&self.0.replica.view(), &project, &by));
+            .map(|()| api_views::environments(&self.0.replica.view(), &project, &by));
         self.audit_refusal(&by, voted).await
     }
 
@@ -121,7 +121,7 @@ impl v1::promotion_server::Promotion for PromotionService {
             .map(|(run, number)| {
                 let release = state
                     .release(project.id, number)
-                    .map(|it| views::release(&state, project.id, (number, it)));
+                    .map(|it| api_views::release(&state, project.id, (number, it)));
                 v1::PromoteResponse { run_id: run.counter(), release }
             });
         self.audit_refusal(&by, ordered).await
@@ -137,7 +137,7 @@ impl v1::promotion_server::Promotion for PromotionService {
         let releases = if release.is_empty() {
             let older = state.releases(project.id).rev().filter(|it| before == 0 || it.0 < before);
             let page = older.take(convert::page_size(page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX));
-            page.map(|it| views::release(&state, project.id, it)).collect()
+            page.map(|it| api_views::release(&state, project.id, it)).collect()
         } else {
             vec![
                 self.release_with_provenance((
@@ -277,7 +277,7 @@ impl v1::promotion_server::Promotion for PromotionService {
             lease,
             count,
             one_way,
-            standing: views::standing_of(rollout.unwrap_or_default()),
+            standing: api_views::standing_of(rollout.unwrap_or_default()),
         })
         .await?;
         let state = self.0.replica.view();
@@ -291,7 +291,7 @@ impl v1::promotion_server::Promotion for PromotionService {
             .ok()
             .filter(|_| !it.status.old.is_empty());
         Ok(Response::new(v1::RolloutOrders {
-            rollout: Some(views::rollout(&state, it)),
+            rollout: Some(api_views::rollout(&state, it)),
             environment: request.environment.clone(),
             name: new.name.clone(),
             new_image: new.image.clone(),
@@ -372,7 +372,7 @@ impl PromotionService {
             .ok_or_else(|| Status::not_found(Rejection::ProjectUnknown.to_string()))?;
         Ok(v1::Release {
             provenance: self.0.provenance(it).await?,
-            ..views::release(&state, project, (number, it))
+            ..api_views::release(&state, project, (number, it))
         })
     }
 

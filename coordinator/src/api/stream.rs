@@ -6,7 +6,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use crate::answer::{ResponseStream, shutting_down};
+use crate::util::rpc::{ResponseStream, shutting_down};
 
 pub(super) type Sender<T> = mpsc::Sender<Result<T, Status>>;
 

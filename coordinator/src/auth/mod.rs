@@ -5,9 +5,14 @@
 //! the table in `method_roles`, and stores the [`Caller`] in the request. Methods that are missing
 //! from the table cannot be called.
 
+pub(crate) mod access;
 mod connections;
-mod gate;
-mod table;
+pub(crate) mod identity;
+mod method_roles;
+mod middleware;
+pub(crate) mod oidc;
+#[cfg(test)]
+mod tests;
 
 use std::fmt;
 use std::sync::Arc;
@@ -20,8 +25,8 @@ use tonic::{Request, Status};
 use crate::replica::ProposeError;
 
 pub(crate) use connections::{Connections, Redirect};
-pub(crate) use gate::{Gate, Trust, may_renew_expired};
-pub use table::methods;
+pub use method_roles::methods;
+pub(crate) use middleware::{Gate, Trust, may_renew_expired};
 
 /// Metadata key that carries the original caller of a forwarded request, as `ROLE/ID`. It is
 /// trusted only from coordinators and on local connections.
@@ -207,6 +212,3 @@ pub(crate) fn secret_hash(secret: &str) -> String {
 pub(crate) fn is_reserved(name: &str) -> bool {
     name == LOCAL
 }
-
-#[cfg(test)]
-mod tests;

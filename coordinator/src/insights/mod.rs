@@ -5,9 +5,10 @@
 //!
 //! All queries block, so call them through [`Insights::work`].
 
-mod files;
-mod flaky;
+pub(crate) mod cost;
+mod run_files;
 mod search;
+mod test_history;
 mod timeline;
 
 use std::path::PathBuf;
@@ -21,10 +22,10 @@ use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-use crate::blocking::blocking;
-use crate::cache::WeightedLru;
-use crate::intake::documents::{Documents, SubmissionSummary, unless_gone};
-use crate::waited::WaitReasonSampler;
+use crate::runs::intake::documents::{Documents, SubmissionSummary, unless_gone};
+use crate::scheduler::wait_reasons::WaitReasonSampler;
+use crate::util::blocking::blocking;
+use crate::util::lru_cache::WeightedLru;
 pub(crate) use timeline::{cached_step, span_class};
 
 /// Approximate size of the cache of job results, in bytes.

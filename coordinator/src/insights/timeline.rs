@@ -14,7 +14,7 @@ use steading_proto::v1::{self, span::Kind};
 use tonic::Status;
 
 use super::{Insights, ResultSummary, runs_of};
-use crate::intake::documents::unless_gone;
+use crate::runs::intake::documents::unless_gone;
 
 /// Maximum length of a span's text, in bytes.
 const TEXT_BYTES_MAX: usize = 200;

@@ -6,36 +6,20 @@
 //! Every acknowledged proposal is synced to the write-ahead log first. The log and its snapshots
 //! are the source of truth, and the state image can always be rebuilt from them.
 
-mod clock;
-mod found;
-mod handle;
-mod identity;
-mod image;
-#[cfg(any(test, feature = "testkit"))]
-mod image_memory;
-mod image_sled;
-mod keeper;
-mod log;
+mod cluster_api;
+mod event_loop;
 mod membership;
+pub(crate) mod membership_policy;
 mod node;
-mod open;
-pub(crate) mod policy;
-mod reads;
-mod recall;
-mod salvage;
+mod read_barriers;
 #[cfg(any(test, feature = "testkit"))]
-mod sim_dice;
-#[cfg(any(test, feature = "testkit"))]
-pub mod sim_fs;
-#[cfg(feature = "testkit")]
-pub mod sim_member;
+pub mod simulation;
 mod slog_bridge;
-mod snapshot;
-#[cfg(any(test, feature = "testkit"))]
-pub mod testkit;
-mod thread;
-pub mod vfs;
-pub mod wal;
+mod startup;
+pub mod storage;
+#[cfg(test)]
+mod tests;
+mod wall_clock;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -50,24 +34,24 @@ use steading_model::codec::Encode;
 use steading_model::limits::PROPOSAL_BYTES_MAX;
 use tokio::sync::{RwLock, mpsc, oneshot, watch};
 
-pub(crate) use clock::Clock;
-pub use found::NewCluster;
-pub(crate) use found::create_from_state;
-pub use handle::{IncomingSnapshot, InstallError, SnapshotOutcome};
-pub(crate) use identity::node_file;
-pub use identity::{DirLock, FIRST_REPLICA, IdentityError, ReplicaIds, is_member};
-pub use image::ImageError;
-pub(crate) use image::quarantine_path;
+pub use cluster_api::{IncomingSnapshot, InstallError, SnapshotOutcome};
 pub use membership::Membership;
 pub(crate) use node::is_stop_notice;
 pub use node::{CheckpointPolicy, ClusterView, LeadershipBar, Progress, RaftStatus, ReplicaError};
-pub use open::StartError;
-pub(crate) use salvage::salvage;
-pub use snapshot::SnapshotError;
-pub(crate) use wal::Position;
+pub use startup::new_cluster::NewCluster;
+pub(crate) use startup::new_cluster::create_from_state;
+pub use startup::open::StartError;
+pub(crate) use startup::salvage::salvage;
+pub(crate) use storage::identity::node_file;
+pub use storage::identity::{DirLock, FIRST_REPLICA, IdentityError, ReplicaIds, is_member};
+pub use storage::snapshot::SnapshotError;
+pub use storage::state_image::ImageError;
+pub(crate) use storage::state_image::quarantine_path;
+pub(crate) use storage::write_ahead_log::Position;
+pub(crate) use wall_clock::Clock;
 
-use image_sled::SledStore;
-use thread::{ClusterChannels, EventLoop, Input};
+use event_loop::{ClusterChannels, EventLoop, Input};
+use storage::sled_store::SledStore;
 
 /// Maximum number of inputs queued for the replica thread. Further requests fail with
 /// [`ProposeError::Busy`].
@@ -243,25 +227,25 @@ impl Replica {
                 .map_err(|source| StartError::Image { path: image.clone(), source })?,
             false => SledStore::unopened(image.clone()),
         };
-        let place = open::OpenParams {
-            vfs: Arc::new(vfs::RealFs),
+        let place = startup::open::OpenParams {
+            vfs: Arc::new(storage::file_system::RealFs),
             dir: options.dir.clone(),
             segment_bytes: options.segment_bytes,
-            frame_bytes: wal::FRAME_BYTES,
+            frame_bytes: storage::write_ahead_log::FRAME_BYTES,
             background: true,
             cadence: options.cadence,
             join: options.join,
             recalls: options.recalls,
         };
-        let opened = open::open(&place, Box::new(store), random)?;
-        let open::Opened { mut node, keeper, identity } = opened;
+        let opened = startup::open::open(&place, Box::new(store), random)?;
+        let startup::open::Opened { mut node, keeper, identity } = opened;
         node.set_known_level(options.feature_level)?;
         node.set_keeps_image(options.keeps_image);
         if !options.keeps_image {
             // Remove an image left by an earlier version, now that startup has succeeded without
             // it.
             steading_base::if_exists(std::fs::remove_dir_all(&image))
-                .map_err(open::io_error(&image))?;
+                .map_err(startup::open::io_error(&image))?;
         }
         let names = ReplicaInfo { joined: identity.ids(), snapshots: keeper.snapshots.clone() };
 
@@ -270,7 +254,7 @@ impl Replica {
         let (jobs, job_queue) = sync_channel(1);
         let done = input.clone();
         let keeper_thread =
-            spawn("replica-keeper", move || thread::keep(keeper, &job_queue, &done))?;
+            spawn("replica-keeper", move || event_loop::keep(keeper, &job_queue, &done))?;
 
         let stop = Arc::new(AtomicBool::new(false));
         let rounds = Arc::new(AtomicU64::new(0));
@@ -412,6 +396,3 @@ fn spawn<T: Send + 'static>(
 fn random() -> Result<[u8; 32], StartError> {
     steading_base::random_bytes().map_err(|_| StartError::Random)
 }
-
-#[cfg(test)]
-mod tests;

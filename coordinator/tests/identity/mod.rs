@@ -1,7 +1,7 @@
 //! Tests authentication and authorization over mTLS with real certificates.
 
-mod departed;
-pub(crate) mod methods;
+mod delegation;
+pub(crate) mod rpc_roles;
 pub(crate) mod support;
 
 use std::sync::Arc;
@@ -168,7 +168,7 @@ async fn agent_cannot_use_another_agents_lease() {
     };
     let run = PipelinesClient::new(farm.channel(&client)).submit(submit).await.unwrap();
     let lease = offered(&farm, &one, id).await;
-    for denied in methods::lease_calls(lease) {
+    for denied in rpc_roles::lease_calls(lease) {
         let refused = denied(farm.channel(&other)).await.unwrap_err();
         // The error is the same as for a lease that does not exist.
         assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
@@ -215,32 +215,32 @@ async fn every_call_needs_a_member_of_the_right_role() {
     deny(&farm, &denied.current().certified.id.to_string()).await;
     let serial = farm.forged(&id("admin"), (-1, 24));
     deny(&farm, &format!("serial:{}", serial.current().certified.serial)).await;
-    methods::assert_all_methods_are_listed();
-    for (path, allowed) in methods::all() {
-        let code = methods::call(&stranger, path).await.code();
+    rpc_roles::assert_all_methods_are_listed();
+    for (path, allowed) in rpc_roles::all() {
+        let code = rpc_roles::call(&stranger, path).await.code();
         let want = if allowed == "stranger" { Code::Ok } else { Code::Unauthenticated };
         assert_eq!(code == Code::Unauthenticated, want == Code::Unauthenticated, "{path}");
         for (role, channel) in &members {
             let may = allowed == "stranger" || allowed.split(' ').any(|one| one == *role);
-            let code = methods::call(channel, path).await.code();
+            let code = rpc_roles::call(channel, path).await.code();
             assert_eq!(code != Code::PermissionDenied, may, "{role} on {path}: {code:?}");
         }
         // An expired certificate passes the TLS handshake so that a member can renew it, but the
         // call is unauthenticated.
-        assert_eq!(methods::call(&over, path).await.code(), Code::Unauthenticated, "{path}");
+        assert_eq!(rpc_roles::call(&over, path).await.code(), Code::Unauthenticated, "{path}");
         for (what, identity) in &unbelieved {
-            let code = methods::call(&farm.channel(identity), path).await.code();
+            let code = rpc_roles::call(&farm.channel(identity), path).await.code();
             let turned_away = [Code::Unavailable, Code::Unknown, Code::Internal, Code::Cancelled];
             assert!(turned_away.contains(&code), "{what} on {path}: {code:?}");
         }
         for identity in [&denied, &serial] {
-            let code = methods::call(&farm.channel(identity), path).await.code();
+            let code = rpc_roles::call(&farm.channel(identity), path).await.code();
             // The coordinator either closes the connection or returns a permission error.
             let codes = [Code::PermissionDenied, Code::Unavailable, Code::Unknown, Code::Cancelled];
             assert!(codes.contains(&code), "denied on {path}: {code:?}");
         }
     }
-    let unknown = methods::call(&members[3].1, "/steading.v1.Pipelines/Else").await;
+    let unknown = rpc_roles::call(&members[3].1, "/steading.v1.Pipelines/Else").await;
     assert_eq!(unknown.code(), Code::Unimplemented);
     farm.stop().await;
 }

@@ -17,8 +17,8 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tonic::transport::Channel;
 
-use crate::memory::InMemoryServer;
-pub(crate) use crate::memory::soon;
+use crate::in_memory_server::InMemoryServer;
+pub(crate) use crate::in_memory_server::soon;
 
 pub(crate) struct Farm {
     pub(crate) dir: TempDir,

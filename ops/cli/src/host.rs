@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use steading_model::Resources;
 use steading_pipeline::job::host_labels;
 
-use crate::exit::Failure;
+use crate::ui::exit::Failure;
 
 /// The name of the single agent of `stead run`, and of that agent's pool.
 pub const AGENT_NAME: &str = "local";
@@ -86,7 +86,7 @@ pub fn check_store(data_dir: &Path) -> Result<(), Failure> {
          hint: if `stead` previously ran here as another user, run: chown -R {} {}",
         closed.display(),
         nix::unistd::geteuid(),
-        crate::text::quoted_path(data_dir)
+        crate::ui::text::quoted_path(data_dir)
     )))
 }
 

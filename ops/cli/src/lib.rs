@@ -19,77 +19,18 @@ macro_rules! eprintln {
     ($($words:tt)*) => { eprint!("{}\n", format_args!($($words)*)) };
 }
 
-mod agent;
-mod approve;
 mod args;
-mod artifacts;
-mod backup;
-mod bridge;
-mod cache;
-mod cancel;
-mod changed;
-mod cluster;
-mod connect;
-mod context;
-mod coordinator;
-mod coordinators;
-mod cost;
-mod curl;
-mod delete;
-mod dev;
-mod diagnostics;
-mod doctor;
-mod door;
-mod events;
-mod examples;
-mod exit;
-mod explain;
-mod expr;
-mod find;
-mod fleet;
-mod follow;
-mod given;
-mod guest;
+mod client;
+mod commands;
+mod farm_handle;
 mod host;
-mod insights;
-mod leaving;
-mod lint;
-mod local;
-mod login;
-mod logs;
-mod observed;
-mod offered;
-mod oidc;
-mod out;
-mod pairs;
-mod part;
-mod played;
-mod pools;
-mod projects;
-mod promotion;
-mod reach;
-mod reference;
-mod retry;
-mod run;
-mod runs;
-mod screen;
-mod services;
+mod local_farm;
+mod logging;
+pub mod progress;
 mod signals;
-mod spool;
-mod states;
-mod status;
 mod submission;
-mod submit;
-mod summaries;
-mod summary;
-mod text;
-mod token;
-mod upgrade;
-mod verbs;
-mod visitors;
-mod warnings;
-mod watch;
-mod web;
+mod ui;
+mod workflow_files;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -100,8 +41,8 @@ use steading_coordinator::Coordinator;
 use steading_core::FEATURE_LEVEL;
 
 use crate::args::{AgentArgs, ArtifactsCommand};
-use crate::exit::{Failure, Outcome};
-use crate::verbs::{Cli, TopLevelCommand};
+use crate::commands::{Cli, TopLevelCommand};
+use crate::ui::exit::{Failure, Outcome};
 
 /// Number of Tokio worker threads. CPU-bound work and disk I/O run on separate threads.
 const RUNTIME_THREADS: usize = 2;
@@ -137,48 +78,49 @@ pub fn main_with_edition(edition: Edition) -> ExitCode {
     }
     // clap exits with code 2 on a parse error, which matches this program's code for usage errors.
     steading_proto::tls::install_crypto_provider();
-    let mut matches = verbs::command().try_get_matches().unwrap_or_else(|error| {
-        let error = verbs::add_usage_hints(error, &std::env::args_os().nth(1).unwrap_or_default());
-        let text = exit::redact_secrets(&error.to_string());
+    let mut matches = commands::command().try_get_matches().unwrap_or_else(|error| {
+        let error =
+            commands::add_usage_hints(error, &std::env::args_os().nth(1).unwrap_or_default());
+        let text = ui::exit::redact_secrets(&error.to_string());
         if error.use_stderr() && std::env::args_os().any(|word| word == "--json") {
             let first = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
             let sentence = Vec::from_iter(first.split_whitespace()).join(" ");
-            let _ = out::line(exit::as_json(&sentence, &[], 2));
+            let _ = ui::output::line(ui::exit::as_json(&sentence, &[], 2));
         }
         if error.use_stderr() && text != error.to_string() {
             clap::Error::raw(error.kind(), text.trim_start_matches("error: ")).exit()
         }
         error.exit()
     });
-    offered::record_invocation(Cli::command, &matches);
+    ui::suggested_commands::record_invocation(Cli::command, &matches);
     let json = wants_json(&matches);
     let cli = Cli::from_arg_matches_mut(&mut matches)
         .unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
-    warnings::start(match &cli.verb {
+    logging::start(match &cli.verb {
         TopLevelCommand::Coordinator(args) => Some(args.log_format),
         TopLevelCommand::Agent(AgentArgs { serve: Some(args), .. }) => Some(args.log_format),
         _ => None,
     });
     let outcome = match cli.verb {
-        TopLevelCommand::Lint(args) => lint::run(&args),
-        TopLevelCommand::Expr(args) => expr::run(&args),
-        TopLevelCommand::Completions(args) => reference::completions(&args),
-        TopLevelCommand::Man(args) => reference::man(&args),
+        TopLevelCommand::Lint(args) => commands::local::lint::run(&args),
+        TopLevelCommand::Expr(args) => commands::local::expr::run(&args),
+        TopLevelCommand::Completions(args) => commands::completions_and_man::completions(&args),
+        TopLevelCommand::Man(args) => commands::completions_and_man::man(&args),
         verb => run_async_command(verb, edition),
     };
-    let code = exit::code(&outcome);
+    let code = ui::exit::code(&outcome);
     let error = match &outcome {
         Ok(ended) => {
-            (*ended == Outcome::Interrupted).then(|| exit::as_json("interrupted", &[], code))
+            (*ended == Outcome::Interrupted).then(|| ui::exit::as_json("interrupted", &[], code))
         }
         Err(failure) => Some(failure.as_json(code)),
     };
     if let Some(error) = error
         && json
-        && !out::has_written_stdout()
+        && !ui::output::has_written_stdout()
     {
         // Ignore write errors, because the error has already been printed to stderr.
-        let _ = out::line(error);
+        let _ = ui::output::line(error);
     }
     ExitCode::from(code)
 }
@@ -203,7 +145,8 @@ fn run_async_command(verb: TopLevelCommand, edition: Edition) -> Result<Outcome,
         // possible outcomes return early.
         match verb {
             TopLevelCommand::Watch(args::Watch { web: true, run, coordinated, .. }) => {
-                Box::pin(web::show_run(&coordinated, run.as_deref(), None)).await?
+                Box::pin(commands::inspect::web::show_run(&coordinated, run.as_deref(), None))
+                    .await?
             }
             TopLevelCommand::Logs(args::Logs { web: true, run, job, coordinated, .. })
             | TopLevelCommand::Summary(args::Summary {
@@ -211,76 +154,137 @@ fn run_async_command(verb: TopLevelCommand, edition: Edition) -> Result<Outcome,
             })
             | TopLevelCommand::Explain(args::Explain {
                 web: true, run, job, coordinated, ..
-            }) => Box::pin(web::show_run(&coordinated, run.as_deref(), job)).await?,
+            }) => {
+                Box::pin(commands::inspect::web::show_run(&coordinated, run.as_deref(), job))
+                    .await?
+            }
             TopLevelCommand::Runs(args::Runs { web: true, project, coordinated, .. }) => {
                 let path = project
                     .filter(|it| !it.is_empty())
                     .map_or("/".to_owned(), |it| format!("/projects/{it}"));
-                Box::pin(web::show(&coordinated, &path)).await?
+                Box::pin(commands::inspect::web::show(&coordinated, &path)).await?
             }
-            TopLevelCommand::Run(args) => return Box::pin(run::run(args)).await,
+            TopLevelCommand::Run(args) => return Box::pin(commands::local::run::run(args)).await,
             TopLevelCommand::Coordinator(args) => {
-                return Box::pin(coordinator::run(args, edition)).await;
+                return Box::pin(commands::start::coordinator::run(args, edition)).await;
             }
             TopLevelCommand::Agent(args) => match (args.verb, args.serve) {
-                (Some(verb), _) => Box::pin(fleet::run(verb)).await?,
-                (None, Some(serve)) => return Box::pin(agent::run(serve)).await,
+                (Some(verb), _) => Box::pin(commands::agents::run(verb)).await?,
+                (None, Some(serve)) => return Box::pin(commands::start::agent::run(serve)).await,
                 (None, None) => return Err(Failure::usage("`stead agent` requires --data-dir")),
             },
-            TopLevelCommand::Cache(args) => Box::pin(cache::run(args)).await?,
-            TopLevelCommand::Door(args) => return Box::pin(door::run(args)).await,
-            TopLevelCommand::Agents(args) => Box::pin(fleet::list(args)).await?,
-            TopLevelCommand::Submit(args) => return Box::pin(submit::run(args)).await,
-            TopLevelCommand::Watch(args) => return Box::pin(watch::run(args)).await,
-            TopLevelCommand::Logs(args) => return Box::pin(logs::run(args)).await,
-            TopLevelCommand::Summary(args) => Box::pin(summaries::run(args)).await?,
-            TopLevelCommand::Runs(args) => Box::pin(runs::run(args)).await?,
-            TopLevelCommand::Cancel(args) => Box::pin(cancel::run(args)).await?,
-            TopLevelCommand::Delete(args) => Box::pin(delete::run(args)).await?,
-            TopLevelCommand::Explain(args) => Box::pin(explain::run(args)).await?,
-            TopLevelCommand::Retry(args) => return Box::pin(retry::run(args)).await,
-            TopLevelCommand::Dev(args) => return Box::pin(dev::run(args)).await,
-            TopLevelCommand::Doctor(args) => Box::pin(doctor::run(args)).await?,
-            TopLevelCommand::Status(args) => return Box::pin(status::run(args)).await,
-            TopLevelCommand::Cost(args) => Box::pin(cost::run(args)).await?,
-            TopLevelCommand::Cluster(args) => Box::pin(cluster::run(args)).await?,
+            TopLevelCommand::Cache(args) => Box::pin(commands::operate::cache::run(args)).await?,
+            TopLevelCommand::Door(args) => {
+                return Box::pin(commands::remote::door::run(args)).await;
+            }
+            TopLevelCommand::Agents(args) => Box::pin(commands::agents::list(args)).await?,
+            TopLevelCommand::Submit(args) => {
+                return Box::pin(commands::remote::submit::run(args)).await;
+            }
+            TopLevelCommand::Watch(args) => {
+                return Box::pin(commands::inspect::watch::run(args)).await;
+            }
+            TopLevelCommand::Logs(args) => {
+                return Box::pin(commands::inspect::logs::run(args)).await;
+            }
+            TopLevelCommand::Summary(args) => {
+                Box::pin(commands::inspect::summary::run(args)).await?
+            }
+            TopLevelCommand::Runs(args) => Box::pin(commands::inspect::runs::run(args)).await?,
+            TopLevelCommand::Cancel(args) => Box::pin(commands::remote::cancel::run(args)).await?,
+            TopLevelCommand::Delete(args) => Box::pin(commands::remote::delete::run(args)).await?,
+            TopLevelCommand::Explain(args) => {
+                Box::pin(commands::inspect::explain::run(args)).await?
+            }
+            TopLevelCommand::Retry(args) => {
+                return Box::pin(commands::remote::retry::run(args)).await;
+            }
+            TopLevelCommand::Dev(args) => return Box::pin(commands::start::dev::run(args)).await,
+            TopLevelCommand::Doctor(args) => Box::pin(commands::local::doctor::run(args)).await?,
+            TopLevelCommand::Status(args) => {
+                return Box::pin(commands::operate::status::run(args)).await;
+            }
+            TopLevelCommand::Cost(args) => Box::pin(commands::operate::cost::run(args)).await?,
+            TopLevelCommand::Cluster(args) => {
+                Box::pin(commands::operate::cluster::run(args)).await?
+            }
             TopLevelCommand::Artifacts(args) => match args.verb {
-                ArtifactsCommand::List(args) => Box::pin(artifacts::list(args)).await?,
-                ArtifactsCommand::Get(args) => return Box::pin(artifacts::get(args)).await,
+                ArtifactsCommand::List(args) => {
+                    Box::pin(commands::inspect::artifacts::list(args)).await?
+                }
+                ArtifactsCommand::Get(args) => {
+                    return Box::pin(commands::inspect::artifacts::get(args)).await;
+                }
             },
-            TopLevelCommand::Backup(args) => Box::pin(backup::create_backup(args)).await?,
-            TopLevelCommand::Restore(args) => return Box::pin(backup::restore(args)).await,
-            TopLevelCommand::Recover(args) => Box::pin(backup::recover(args)).await?,
-            TopLevelCommand::Project(args) => return Box::pin(projects::project(args)).await,
-            TopLevelCommand::Grant(args) => Box::pin(projects::grant(args)).await?,
-            TopLevelCommand::Secret(args) => return Box::pin(projects::secret(args)).await,
-            TopLevelCommand::Variable(args) => Box::pin(projects::variable(args)).await?,
-            TopLevelCommand::Forge(args) => Box::pin(events::forge(args)).await?,
-            TopLevelCommand::Events(args) => Box::pin(events::list(args)).await?,
-            TopLevelCommand::Approve(args) => return Box::pin(approve::run(args)).await,
-            TopLevelCommand::Dispatch(args) => return Box::pin(events::dispatch(args)).await,
-            TopLevelCommand::Environment(args) => Box::pin(promotion::environment(args)).await?,
-            TopLevelCommand::Person(args) => Box::pin(promotion::person(args)).await?,
-            TopLevelCommand::Promote(args) => return Box::pin(promotion::promote(args)).await,
-            TopLevelCommand::Rollback(args) => return Box::pin(promotion::rollback(args)).await,
-            TopLevelCommand::Release(args) => Box::pin(promotion::release(args)).await?,
-            TopLevelCommand::Verify(args) => return Box::pin(promotion::verify(args)).await,
-            TopLevelCommand::Audit(args) => Box::pin(promotion::audit(args)).await?,
-            TopLevelCommand::Web(args) => Box::pin(web::run(args)).await?,
-            TopLevelCommand::Notify(args) => Box::pin(events::notify(args)).await?,
-            TopLevelCommand::Search(args) => return Box::pin(insights::search(args)).await,
-            TopLevelCommand::Tests(args) => Box::pin(insights::tests(args)).await?,
-            TopLevelCommand::Bridge(args) => Box::pin(bridge::run(args)).await?,
-            TopLevelCommand::Token(args) => Box::pin(token::run(args)).await?,
-            TopLevelCommand::Deny(args) => Box::pin(token::deny(args)).await?,
-            TopLevelCommand::Allow(args) => Box::pin(token::allow(args)).await?,
-            TopLevelCommand::Keys(args) => Box::pin(oidc::keys::run(args)).await?,
-            TopLevelCommand::Issuer(args) => Box::pin(oidc::issuer::run(args)).await?,
-            TopLevelCommand::Login(args) => Box::pin(login::run(args)).await?,
-            TopLevelCommand::Lint(args) => return lint::run(&args),
-            TopLevelCommand::Expr(args) => return expr::run(&args),
-            TopLevelCommand::Completions(args) => return reference::completions(&args),
-            TopLevelCommand::Man(args) => return reference::man(&args),
+            TopLevelCommand::Backup(args) => {
+                Box::pin(commands::operate::backup::create_backup(args)).await?
+            }
+            TopLevelCommand::Restore(args) => {
+                return Box::pin(commands::operate::backup::restore(args)).await;
+            }
+            TopLevelCommand::Recover(args) => {
+                Box::pin(commands::operate::backup::recover(args)).await?
+            }
+            TopLevelCommand::Project(args) => {
+                return Box::pin(commands::setup::projects::project(args)).await;
+            }
+            TopLevelCommand::Grant(args) => {
+                Box::pin(commands::setup::projects::grant(args)).await?
+            }
+            TopLevelCommand::Secret(args) => {
+                return Box::pin(commands::setup::projects::secret(args)).await;
+            }
+            TopLevelCommand::Variable(args) => {
+                Box::pin(commands::setup::projects::variable(args)).await?
+            }
+            TopLevelCommand::Forge(args) => Box::pin(commands::setup::events::forge(args)).await?,
+            TopLevelCommand::Events(args) => Box::pin(commands::setup::events::list(args)).await?,
+            TopLevelCommand::Approve(args) => {
+                return Box::pin(commands::deploy::approve::run(args)).await;
+            }
+            TopLevelCommand::Dispatch(args) => {
+                return Box::pin(commands::setup::events::dispatch(args)).await;
+            }
+            TopLevelCommand::Environment(args) => {
+                Box::pin(commands::deploy::environment(args)).await?
+            }
+            TopLevelCommand::Person(args) => Box::pin(commands::deploy::person(args)).await?,
+            TopLevelCommand::Promote(args) => {
+                return Box::pin(commands::deploy::promote(args)).await;
+            }
+            TopLevelCommand::Rollback(args) => {
+                return Box::pin(commands::deploy::rollback(args)).await;
+            }
+            TopLevelCommand::Release(args) => Box::pin(commands::deploy::release(args)).await?,
+            TopLevelCommand::Verify(args) => return Box::pin(commands::deploy::verify(args)).await,
+            TopLevelCommand::Audit(args) => Box::pin(commands::deploy::audit(args)).await?,
+            TopLevelCommand::Web(args) => Box::pin(commands::inspect::web::run(args)).await?,
+            TopLevelCommand::Notify(args) => {
+                Box::pin(commands::setup::events::notify(args)).await?
+            }
+            TopLevelCommand::Search(args) => {
+                return Box::pin(commands::inspect::search_and_tests::search(args)).await;
+            }
+            TopLevelCommand::Tests(args) => {
+                Box::pin(commands::inspect::search_and_tests::tests(args)).await?
+            }
+            TopLevelCommand::Bridge(args) => Box::pin(commands::setup::bridge::run(args)).await?,
+            TopLevelCommand::Token(args) => Box::pin(commands::access::token::run(args)).await?,
+            TopLevelCommand::Deny(args) => Box::pin(commands::access::token::deny(args)).await?,
+            TopLevelCommand::Allow(args) => Box::pin(commands::access::token::allow(args)).await?,
+            TopLevelCommand::Keys(args) => {
+                Box::pin(commands::access::oidc::keys::run(args)).await?
+            }
+            TopLevelCommand::Issuer(args) => {
+                Box::pin(commands::access::oidc::issuer::run(args)).await?
+            }
+            TopLevelCommand::Login(args) => Box::pin(commands::remote::login::run(args)).await?,
+            TopLevelCommand::Lint(args) => return commands::local::lint::run(&args),
+            TopLevelCommand::Expr(args) => return commands::local::expr::run(&args),
+            TopLevelCommand::Completions(args) => {
+                return commands::completions_and_man::completions(&args);
+            }
+            TopLevelCommand::Man(args) => return commands::completions_and_man::man(&args),
         }
         Ok(Outcome::Success)
     });

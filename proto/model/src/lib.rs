@@ -8,25 +8,25 @@ pub mod codec;
 mod digest;
 mod forge;
 mod ids;
+mod job_attempt;
 pub mod labels;
 pub mod limits;
 mod name;
+mod pluralize;
 mod spiffe;
 mod tenancy;
-mod text;
 mod time;
-mod work;
 
 pub use digest::{Digest, DigestFunction, ParseDigestError, is_commit};
 pub use forge::{Forge, ParseForgeError};
 pub use ids::{AgentId, Epoch, Incarnation, JobId, ParseIdError, ProjectId, ReplicaId, RunId};
+pub use job_attempt::{
+    Conclusion, FailureClass, ParseConclusionError, Provisioning, Resources, Spot, StepCounts, Work,
+};
 pub use name::{ParseNameError, Principal, ProjectName, RequestId};
+pub use pluralize::counted;
 pub use spiffe::{ParseSpiffeError, Role, SpiffeId};
 pub use tenancy::{
     AcceptedJobs, Right, Space, Trust, UNTRUSTED_LABEL_PREFIX, is_untrusted_pool, plain_label,
 };
-pub use text::counted;
 pub use time::{Timestamp, format_duration_ms, parse_duration_s};
-pub use work::{
-    Conclusion, FailureClass, ParseConclusionError, Provisioning, Resources, Spot, StepCounts, Work,
-};

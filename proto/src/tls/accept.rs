@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use super::certificate::{now, parse_leaf};
 use super::connection::{Connection, Peer};
 use super::identity::Identity;
-use crate::crowd::{FairSlots, address_block};
+use crate::fair_slots::{FairSlots, address_block};
 
 /// How long a handshake is protected from eviction by newer handshakes from the same address.
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);

@@ -14,7 +14,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
 use super::certificate::{CertificateInfo, now};
-use super::pace::ThroughputMeter;
+use super::throughput::ThroughputMeter;
 
 /// The remote end of a connection. It is attached to the extensions of every request received on
 /// the connection.

@@ -17,10 +17,10 @@ use tonic::{Code, Status};
 
 use super::certificate::{SpkiHash, now};
 use super::connect::{ChannelError, channel, pinned_channel};
-use super::files::{FilesError, IdentityFiles};
 use super::identity::{ActiveCredentials, Identity, IdentityError};
-use super::token::JoinToken;
-use crate::leader::leader_of;
+use super::identity_files::{FilesError, IdentityFiles};
+use super::join_token::JoinToken;
+use crate::leader_hint::leader_of;
 use crate::v1;
 use crate::v1::join_client::JoinClient;
 
@@ -356,7 +356,7 @@ pub(super) async fn call_any_coordinator<R: Clone, T>(
         let transient = match status.code() {
             Code::Unavailable | Code::DeadlineExceeded => true,
             Code::Unknown | Code::Cancelled | Code::Internal => {
-                crate::leader::is_transport_error(&status)
+                crate::leader_hint::is_transport_error(&status)
             }
             _ => false,
         };

@@ -12,7 +12,7 @@ use steading_model::{Role, Timestamp};
 use tokio::sync::Mutex;
 
 use super::certificate::{CertificateError, CertificateInfo, SpkiHash};
-use super::files::{FilesError, IdentityFiles};
+use super::identity_files::{FilesError, IdentityFiles};
 use super::verify::{ClientVerifier, ServerVerifier, anchors};
 use super::{AGENT_ALPN, ALPN, provider};
 

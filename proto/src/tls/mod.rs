@@ -14,11 +14,13 @@ mod certificate;
 mod connect;
 mod connection;
 mod enroll;
-mod files;
-mod guest;
+mod guest_certificate;
 mod identity;
-mod pace;
-mod token;
+mod identity_files;
+mod join_token;
+#[cfg(test)]
+mod tests;
+mod throughput;
 mod verify;
 
 pub use accept::{ConnectionLimits, accept};
@@ -33,11 +35,11 @@ pub use enroll::{
     is_outside_validity, is_renewal_due, is_unknown_issuer, join, join_as_agent, keep_renewed,
     log_in, renew, to_pem,
 };
-pub use files::{FilesError, IdentityFiles};
-pub use guest::{default_audience, exchange};
+pub use guest_certificate::{default_audience, exchange};
 pub use identity::{ActiveCredentials, Identity, IdentityError};
-pub use pace::{PendingSend, ThroughputMeter};
-pub use token::{JoinToken, ParseTokenError};
+pub use identity_files::{FilesError, IdentityFiles};
+pub use join_token::{JoinToken, ParseTokenError};
+pub use throughput::{PendingSend, ThroughputMeter};
 
 /// The DNS name in every coordinator's certificate. It is constant, so that coordinators' addresses
 /// can change.
@@ -73,6 +75,3 @@ fn provider() -> std::sync::Arc<rustls::crypto::CryptoProvider> {
     provider.cipher_suites.sort_by_key(|it| it.suite() != first);
     provider.into()
 }
-
-#[cfg(test)]
-mod tests;

@@ -10,27 +10,19 @@
 //! when faults have stopped and all work must have finished.
 
 mod agent;
-mod audit;
-mod calls;
-mod client;
-mod dag;
+mod checks;
+mod coordinator_model;
+mod event_queue;
 mod faults;
-mod host;
-mod members;
-mod mutation;
-mod net;
-mod plan;
-mod promotion;
-mod queue;
-mod shell;
-mod tally;
-mod trace;
-mod upgrade;
+mod network;
+mod replica_host;
+mod rpc_calls;
+mod workload;
 mod world;
 
-pub use mutation::{Mutation, with as with_mutation};
-pub use plan::{Focus, Options};
-pub use tally::{Seen, Tally};
+pub use checks::coverage_counters::{Seen, Tally};
+pub use checks::mutation::{Mutation, with as with_mutation};
+pub use faults::schedule::{Focus, Options};
 
 use std::fmt;
 

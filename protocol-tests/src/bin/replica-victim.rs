@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
 use steading_coordinator::replica::{Options, Replica, StartedReplica};
-use steading_protocol_tests::replica_kit::{register, registered};
+use steading_protocol_tests::replica_helpers::{register, registered};
 use tokio::task::JoinSet;
 
 /// Number of clients that propose concurrently.

@@ -13,7 +13,7 @@ use std::path::Path;
 
 use steading_coordinator::Coordinator;
 use steading_core::{FEATURE_LEVEL, LEVEL_SECOND, LEVEL_TENTH, Proposal};
-use steading_protocol_tests::cluster::PROBE_SOCKET;
+use steading_protocol_tests::test_cluster::PROBE_SOCKET;
 
 fn main() -> std::process::ExitCode {
     let feature_level = match std::env::args().next().unwrap_or_default() {

@@ -8,26 +8,28 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
-use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{poll_until, wait_for};
-use steading_protocol_tests::gitea;
+use steading_protocol_tests::gitea_server;
+use steading_protocol_tests::test_cluster::Cluster;
+use steading_protocol_tests::test_farm::{poll_until, wait_for};
 
-use super::server::{self, Server};
+use super::forge_server::{self, Server};
 use super::{bridge_when, final_run_states, objects, ok, tool};
 use crate::STEAD;
 
 struct Gitea {
     url: String,
-    it: gitea::Gitea,
+    it: gitea_server::Gitea,
     /// Serves the `mark` and `gate` calls that jobs use to synchronize with the test.
     server: Server,
 }
 
 impl Gitea {
     fn start(program: &Path, farm: &Cluster) -> Self {
-        let it = gitea::Gitea::start(program, farm.farm().dir());
-        let server =
-            Server::start(server::runtime(), Arc::<Mutex<super::forgejo::State>>::default());
+        let it = gitea_server::Gitea::start(program, farm.farm().dir());
+        let server = Server::start(
+            forge_server::runtime(),
+            Arc::<Mutex<super::fake_forgejo::State>>::default(),
+        );
         Self { url: it.url.clone(), it, server }
     }
 

@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use scaleset::JobRequestId;
 use scaleset::testing::{Endpoint, Fault};
-use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{wait_for, within_budget};
+use steading_protocol_tests::test_cluster::Cluster;
+use steading_protocol_tests::test_farm::{wait_for, within_budget};
 
-use super::hub::{FakeGitHub, Job};
-use super::server::Trap;
-use super::server::When::{After, Before};
+use super::fake_github::{FakeGitHub, Job};
+use super::forge_server::Trap;
+use super::forge_server::When::{After, Before};
 use super::{
     bridge_when, cache_action_script, final_run_states, install_node, objects, ok, refused,
     replace_leader, tool,
@@ -45,7 +45,7 @@ const TAKEOVER: [Trap; 3] = [
 fn unused_runner_package_survives_garbage_collection() {
     let (hub, mut farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
     hub.bridge(&farm, &["--labels", "org"]);
-    crate::one_cache::collector::collect(&farm);
+    crate::cache::farm_wide::garbage_collection::collect(&farm);
     farm.add_agents(1, 1);
     assert_eq!(hub.result(hub.queue("org", Job::on_main("true"))), "succeeded");
 }

@@ -7,21 +7,21 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
-mod deaths;
-mod forgejo;
+mod fake_forgejo;
+mod fake_github;
+mod forge_server;
+mod forgejo_jobs;
 mod gitea;
 mod github;
-mod hub;
-mod official;
-mod server;
-mod tasks;
+mod github_failures;
+mod official_runner;
 
 use std::path::PathBuf;
 
 use serde_json::Value;
 pub(crate) use steading_capabilities::tool;
-use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::poll_until;
+use steading_protocol_tests::test_cluster::Cluster;
+use steading_protocol_tests::test_farm::poll_until;
 
 /// Runs `stead`, asserts that it succeeds, and returns its stdout.
 pub(crate) fn ok(farm: &Cluster, words: &[&str]) -> String {

@@ -8,9 +8,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use hyper::Method;
 use serde_json::{Value, json};
-use steading_protocol_tests::gitea::{Gitea, PASSWORD};
+use steading_protocol_tests::gitea_server::{Gitea, PASSWORD};
 
-use super::front::{RUNTIME, fetch, pass};
+use super::load_balancer::{RUNTIME, fetch, pass};
 use super::{Site, size, workflow};
 use crate::bridges::tool;
 

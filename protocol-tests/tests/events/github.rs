@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::hub::{FakeGitHub, ID};
+use super::fake_github::{FakeGitHub, ID};
 use super::{Site, workflow};
 
 #[test]

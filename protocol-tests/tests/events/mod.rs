@@ -5,32 +5,32 @@
 //! web UI in a real browser (`web_ui`).
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
-mod deaths;
-mod door;
-mod environments;
-pub(crate) mod front;
+mod fake_github;
 mod gitea;
 mod github;
-mod hub;
-mod large;
-mod lenses;
-mod notify;
-mod page;
-mod paths;
-mod payloads;
-mod polls;
-mod strangers;
-mod suites;
+mod github_payloads;
+mod leader_crashes;
+pub(crate) mod load_balancer;
+mod notifications;
+mod path_filters;
+mod polling;
+mod test_reports;
+mod web_approvals;
+mod web_performance;
+mod web_run_views;
+mod web_server;
+mod web_ui;
+mod web_xss;
 
 use std::sync::Arc;
 
 use serde_json::Value;
-use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{Farm, poll_until};
+use steading_protocol_tests::test_cluster::Cluster;
+use steading_protocol_tests::test_farm::{Farm, poll_until};
 
 use crate::STEAD;
 use crate::bridges::{objects, ok};
-use front::LoadBalancer;
+use load_balancer::LoadBalancer;
 
 /// Returns a workflow with one job, which checks out the source and runs `script`.
 fn workflow(on: &str, script: &str) -> String {
@@ -139,7 +139,7 @@ impl Site {
         let (url, token) =
             (self.front.url.clone(), format!("Bearer {}", self.stead("web --token").trim()));
         move |path| {
-            let got = front::fetch(
+            let got = load_balancer::fetch(
                 &url,
                 &format!("GET {path}"),
                 &[("authorization", &token), ("accept", "application/json")],

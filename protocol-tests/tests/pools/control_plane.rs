@@ -6,8 +6,8 @@ use std::process::{Command, Output};
 use serde_json::{Value, json};
 use steading_capabilities::skip;
 use steading_coordinator::PoolsSetting;
-use steading_protocol_tests::farm::{Farm, Process, wait_for};
-use steading_protocol_tests::ports::{reserve_port, unique_loopback_address};
+use steading_protocol_tests::port_allocation::{reserve_port, unique_loopback_address};
+use steading_protocol_tests::test_farm::{Farm, Process, wait_for};
 
 const PROGRAMS: [&str; 5] =
     ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl"];

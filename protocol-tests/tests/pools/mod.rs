@@ -1,10 +1,10 @@
 //! Tests agent pools against a real Kubernetes control plane, using the manifests and RBAC
 //! permissions in `ops/kubernetes`. `STEADING_PODS` sets the size to which a pool grows.
 
+mod agent_in_pod;
 mod control_plane;
-mod kubelet;
-mod pod;
-mod simulated;
+mod fake_kubelet;
+mod simulated_agent;
 
 use std::io::{Read as _, Write as _};
 use std::sync::atomic::Ordering;
@@ -13,14 +13,14 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use steading_model::limits::MATRIX_LEGS_MAX;
-use steading_protocol_tests::cluster::{COORDINATORS, Cluster};
-use steading_protocol_tests::farm::{poll_until, wait_for, wait_for_lines, within_budget};
-use steading_protocol_tests::jobs::{number, wait_for_success};
+use steading_protocol_tests::job_workloads::{number, wait_for_success};
+use steading_protocol_tests::test_cluster::{COORDINATORS, Cluster};
+use steading_protocol_tests::test_farm::{poll_until, wait_for, wait_for_lines, within_budget};
 
 use crate::STEAD;
 use control_plane::{AGENTS, manifests};
 pub(crate) use control_plane::{ControlPlane, files};
-use kubelet::{Agents, Kubelet};
+use fake_kubelet::{Agents, Kubelet};
 
 /// Number of runs over which the pool scales up and then down. The leader is killed during every
 /// second run, in both directions.
@@ -163,12 +163,12 @@ fn a_burst_has_its_pods_asked_for_once_and_gives_them_up_when_it_is_cancelled() 
 
 #[test]
 fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
-    let settings = format!("slots={} idle-seconds=2 fallback-seconds=2", pod::JOBS);
+    let settings = format!("slots={} idle-seconds=2 fallback-seconds=2", agent_in_pod::JOBS);
     let Some(story) = Scenario::begin(1, Agents::Real, &settings) else { return };
     let (plane, started) = (&story.plane, story.farm.farm().dir().join("started"));
     plane.add_nodes("agents", 1);
-    let run = pod::submit(&story.farm);
-    let spot = agent_of(&wait_for_lines(&started, pod::JOBS)[0]);
+    let run = agent_in_pod::submit(&story.farm);
+    let spot = agent_of(&wait_for_lines(&started, agent_in_pod::JOBS)[0]);
 
     // Revoke the join token, so that the next pod needs a new one.
     let token = || {
@@ -182,10 +182,10 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     wait_for("another token", || token() != old);
 
     plane.kubectl("cordon agents-0");
-    let noticed = crate::spot::now_ns();
+    let noticed = crate::agents::spot_preemption::now_ns();
     story.kubelet.shut_down(&spot);
     story.wait_for("the failed pod to go", |story| story.kubelet.pods()[&spot].is_gone);
-    pod::assert_handed_back(&story.farm, &run, noticed);
+    agent_in_pod::assert_handed_back(&story.farm, &run, noticed);
     let why = "(falling back to pool `reports`): 0/1 nodes are available";
     story.wait_for("a reason", |story| story.farm.stead(&["status"]).contains(why));
     println!("{}", story.farm.stead(&["agents"]));
@@ -194,9 +194,9 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     story.wait_for_metric(r#"steading_pool_pods_wanted{pool="agents"} 1"#);
     story.wait_for_metric(r#"steading_pool_pending_seconds{pool="agents"}"#);
     plane.add_nodes("reports", 1);
-    let stays = agent_of(&wait_for_lines(&started, 2 * pod::JOBS)[pod::JOBS]);
+    let stays = agent_of(&wait_for_lines(&started, 2 * agent_in_pod::JOBS)[agent_in_pod::JOBS]);
     for (name, pool, window_ms) in
-        [(&spot, "agents-", pod::WINDOW_MS), (&stays, "reports-", 3_599_000)]
+        [(&spot, "agents-", agent_in_pod::WINDOW_MS), (&stays, "reports-", 3_599_000)]
     {
         let pod = story.kubelet.pods()[name].clone();
         assert!(
@@ -216,7 +216,7 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     assert!(!story.kubelet.pods()[&stays].is_deleted);
     std::fs::write(story.farm.farm().dir().join("go"), "").expect("let the jobs end");
     wait_for_success(&story.farm, &[run]);
-    assert_eq!(wait_for_lines(&started, 0).len(), 2 * pod::JOBS);
+    assert_eq!(wait_for_lines(&started, 0).len(), 2 * agent_in_pod::JOBS);
 
     // The pool scales up for jobs that match its new labels, compared case-insensitively.
     story.wait_for("all pods to go", |story| story.pods_remaining() == 0);

@@ -3,21 +3,21 @@
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
 mod approvals;
-mod cloud;
-mod evidence;
-mod orders;
-mod platforms;
-mod proxy;
+mod example_systems;
+mod fake_cloud;
+mod haproxy;
+mod kubernetes_and_cloud_run;
+mod promote_and_rollback;
+mod provenance;
 mod rollouts;
-mod seeds;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
 use serde_json::Value;
 use steading_capabilities::skip;
-use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{poll_until, within_budget};
+use steading_protocol_tests::test_cluster::Cluster;
+use steading_protocol_tests::test_farm::{poll_until, within_budget};
 
 use crate::STEAD;
 

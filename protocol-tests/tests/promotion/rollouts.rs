@@ -2,10 +2,10 @@
 //! HAProxy to see which version really serves traffic.
 
 use nix::sys::signal::Signal;
-use steading_protocol_tests::farm::process_state;
-use steading_protocol_tests::jobs::number;
+use steading_protocol_tests::job_workloads::number;
+use steading_protocol_tests::test_farm::process_state;
 
-use super::proxy::Proxy;
+use super::haproxy::Proxy;
 use super::{Shop, now_ms, within_budget};
 
 /// Deploys `v1` to all `environments`. A first deployment has no previous version, so it is checked

@@ -2,22 +2,22 @@
 //! the job, a cached step must produce the same result as an uncached step. If nothing relevant
 //! changed, the step must be a cache hit.
 
-mod alike;
-mod jobs;
-mod kept;
-mod managers;
-mod meanwhile;
-mod misses;
-mod path;
-mod secrets;
-mod started;
-mod times;
-mod tools;
-mod trees;
-mod variables;
+mod agent_environment;
+mod concurrent_changes;
+mod env_variables;
+mod job_leftovers;
+mod masked_secrets;
+mod modification_times;
+mod needless_misses;
+mod path_lookup;
+mod random_builds;
+mod restored_outputs;
+mod system_tools;
+mod uncached_equivalence;
+mod version_managers;
 
 use steading_capabilities::skip;
-use steading_protocol_tests::machine::{CacheScenario, Machine, Then, cached};
+use steading_protocol_tests::isolated_machine::{CacheScenario, Machine, Then, cached};
 
 use crate::STEAD;
 

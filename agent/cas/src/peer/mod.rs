@@ -35,8 +35,8 @@
 //! - Stalled client: the peer drops the request and frees its capacity.
 //! - Different protocol version: ALPN names this version, and a client accepts no other.
 
-pub(crate) mod ask;
-pub(crate) mod lend;
+pub(crate) mod client;
+pub(crate) mod server;
 #[cfg(test)]
 mod tests;
 mod ticket;
@@ -50,8 +50,8 @@ use steading_model::Digest;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::Notify;
 
-pub use ask::{PeerClient, PeerError};
-pub use lend::serve_peers;
+pub use client::{PeerClient, PeerError};
+pub use server::serve_peers;
 pub use ticket::ticket;
 
 const OK: u8 = b'+';

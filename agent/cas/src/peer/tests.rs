@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::lend::{
+use super::server::{
     CONNECTIONS_MAX, CONNECTIONS_PER_AGENT_MAX, PeerServer, READS_MAX, REQUEST_BYTES_MAX,
     SEND_TIMEOUT,
 };
@@ -102,7 +102,8 @@ async fn client_reconnects_after_peer_closes_idle_connection() {
 #[tokio::test(start_paused = true)]
 async fn largest_batch_is_served_and_oversized_request_is_rejected() {
     let (pair, began) = (PeerPair::new(), Instant::now());
-    let longest = crate::remote::batches(vec![digest_of(Blake3, &[0; 200]); 10_000]).remove(0);
+    let longest =
+        crate::client::remote::batches(vec![digest_of(Blake3, &[0; 200]); 10_000]).remove(0);
     assert_eq!(pair.fetch(&longest).await, Ok(longest));
     let too_much = [Digest { hash: [1; 32], size: 2 * PIECE_BYTES }; 2];
     assert_eq!(pair.fetch(&too_much).await, Err(PeerError::Denied));

@@ -9,8 +9,8 @@ use futures_util::stream::FuturesOrdered;
 use steading_model::{Digest, DigestFunction, RunId, Space};
 use tonic::{Extensions, Status};
 
-use crate::entry::ActionEntry;
-use crate::front::TieredStore;
+use crate::action_entry::ActionEntry;
+use crate::tiered_store::TieredStore;
 
 /// Maximum length of an instance name.
 const INSTANCE_BYTES_MAX: usize = 1024;

@@ -6,15 +6,17 @@
 //! blob.
 
 mod access;
-mod actions;
-mod assets;
-mod capabilities;
-mod cas;
-mod counted;
-mod framed;
-mod name;
-mod partial;
-mod stream;
+mod action_cache_service;
+mod asset_service;
+mod byte_stream_service;
+mod capabilities_service;
+mod cas_service;
+mod partial_uploads;
+mod repeated_field_limit;
+mod resource_name;
+#[cfg(test)]
+pub(crate) mod tests;
+mod zero_copy_read;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -32,22 +34,22 @@ use steading_proto::v1::results_server::ResultsServer;
 use steading_proto::{blob_digest, reapi};
 use tonic::Status;
 
-use crate::actions::ActionCacheError;
-use crate::front::TieredStore;
-use crate::origin::DurableStoreError;
-use crate::remote::MESSAGE_BYTES_MAX;
+use crate::action_cache::ActionCacheError;
+use crate::client::remote::MESSAGE_BYTES_MAX;
+use crate::durable_store::DurableStoreError;
 use crate::store::{StoreError, is_disk_full};
+use crate::tiered_store::TieredStore;
 use crate::tree::TreeError;
 
 use access::GuardedStore;
 pub use access::{Access, BlobOperation, Scope, WritePermit};
-pub use actions::ActionCacheService;
-pub use assets::AssetService;
-pub use capabilities::CapabilitiesService;
-pub use cas::CasService;
-pub use counted::RepeatedFieldLimit;
-pub use framed::CasServer;
-pub use stream::ByteStreamService;
+pub use action_cache_service::ActionCacheService;
+pub use asset_service::AssetService;
+pub use byte_stream_service::ByteStreamService;
+pub use capabilities_service::CapabilitiesService;
+pub use cas_service::CasService;
+pub use repeated_field_limit::RepeatedFieldLimit;
+pub use zero_copy_read::CasServer;
 
 /// The cache's gRPC services, ready to be added to a router.
 #[derive(Clone, Debug)]
@@ -134,7 +136,7 @@ impl From<StoreError> for Status {
 }
 
 fn mark_storage_failure(mut status: Status) -> Status {
-    status.metadata_mut().insert(crate::failure::STORAGE_FAILURE, 1.into());
+    status.metadata_mut().insert(crate::client::error::STORAGE_FAILURE, 1.into());
     status
 }
 
@@ -211,6 +213,3 @@ impl From<ActionCacheError> for Status {
         }
     }
 }
-
-#[cfg(test)]
-pub(crate) mod tests;

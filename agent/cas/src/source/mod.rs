@@ -8,17 +8,19 @@
 //! A snapshot can also include as much of the Git history as the workflow's checkouts need. See
 //! [`History`] and [`write_git_dir`].
 
-mod files;
-mod git;
+mod checkout;
+mod checkout_reuse;
+mod git_command;
+mod git_dir_writer;
+mod git_index;
+mod git_listing;
 mod history;
-mod index;
-mod local;
-mod memory;
-mod plain;
-mod program;
-mod repository;
-mod reuse;
+mod local_work;
+mod pack_cache;
+mod plain_listing;
 mod submodules;
+#[cfg(test)]
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -29,21 +31,21 @@ use std::time::SystemTime;
 use nix::errno::Errno;
 use nix::sys::stat::SFlag;
 
-use crate::memo::{FileToHash, HashCache};
-use crate::name::{to_os_name, to_tree_name};
+use crate::fs::hash_cache::{FileToHash, HashCache};
+use crate::fs::name_encoding::{to_os_name, to_tree_name};
+use crate::fs::syscalls::{self, FileStamp};
 use crate::store::Store;
-use crate::sys::{self, FileStamp};
 use crate::tree::{
     self, Directory, Entry, FileEntry, FileHasher, TreeError, TreeSummary, read_link, unsupported,
 };
 use steading_model::Digest;
 
-pub use files::quoted;
-pub use git::GitDirs;
+pub use checkout::{CheckoutInfo, CheckoutSpec, Depth, write_git_dir};
+pub use checkout_reuse::{is_checkout_of, reuse};
+pub use git_dir_writer::quoted;
+pub use git_listing::GitDirs;
 pub use history::History;
-pub use local::{PushRefusal, Upstream};
-pub use repository::{CheckoutInfo, CheckoutSpec, Depth, write_git_dir};
-pub use reuse::{is_checkout_of, reuse};
+pub use local_work::{PushRefusal, Upstream};
 pub use submodules::write_submodule_git_dirs;
 
 /// Steading's local state directory, which is always excluded from a snapshot, and its parent.
@@ -175,9 +177,9 @@ impl Files {
     pub fn list(dir: &Path, history: &History) -> Result<Self, SourceError> {
         let dir_error = |source| SourceError::Dir { path: dir.to_owned(), source };
         let dir = dir.canonicalize().map_err(dir_error)?;
-        let (listing, state) = match git::list(&dir, &history.refs())? {
+        let (listing, state) = match git_listing::list(&dir, &history.refs())? {
             Some(listed) => listed,
-            None => (plain::list(&dir)?, GitState { dirty: true, ..GitState::default() }),
+            None => (plain_listing::list(&dir)?, GitState { dirty: true, ..GitState::default() }),
         };
         Ok(Self { dir, listing, state })
     }
@@ -220,10 +222,10 @@ fn snapshot_at(
             Err(error) => return Err(error),
         }
         if state.top.is_none() && dir.join(".git").exists() {
-            without = Some(program::NO_GIT.to_owned());
+            without = Some(git_command::NO_GIT.to_owned());
         }
     }
-    let skipped = git::IndexEntry::all(&state.index).filter(|tracked| tracked.skipped);
+    let skipped = git_listing::IndexEntry::all(&state.index).filter(|tracked| tracked.skipped);
     let left_out =
         skipped.filter(|tracked| folder.get(&to_tree_name(tracked.path)).is_none()).count();
     let GitState { dirty, head, git_ref, .. } = state;
@@ -257,7 +259,7 @@ fn stat_listing(
     listing: &Listing,
 ) -> Result<(Directory, Vec<FileToHash>), SourceError> {
     let io_error = |path: &str, source: Errno| tree::io_error("stat", dir.join(path), source);
-    let root = sys::open_root(dir).map_err(|source| io_error("", source))?;
+    let root = syscalls::open_root(dir).map_err(|source| io_error("", source))?;
     let (mut folder, mut wanted) = (Directory::default(), Vec::with_capacity(listing.len()));
     let mut parents = Parents::default();
     for (path, listed) in listing {
@@ -266,13 +268,13 @@ fn stat_listing(
         if !parents.are_directories(&root, path).map_err(|source| io_error(path, source))? {
             continue;
         }
-        let stat = match sys::stat_at(&root, &*to_os_name(path)) {
+        let stat = match syscalls::stat_at(&root, &*to_os_name(path)) {
             Ok(stat) => stat,
             // The file is tracked but has been deleted.
             Err(Errno::ENOENT | Errno::ENOTDIR) => continue,
             Err(source) => return Err(io_error(path, source).into()),
         };
-        let kind = sys::kind(&stat);
+        let kind = syscalls::kind(&stat);
         match (kind, listed) {
             (SFlag::S_IFREG, ListedPath::Entry { executable }) => {
                 let mode = match executable {
@@ -318,8 +320,8 @@ impl Parents {
             return Ok(known);
         }
         let fine = self.are_directories(root, parent)?
-            && match sys::stat_at(root, &*to_os_name(parent)) {
-                Ok(stat) => sys::kind(&stat) == SFlag::S_IFDIR,
+            && match syscalls::stat_at(root, &*to_os_name(parent)) {
+                Ok(stat) => syscalls::kind(&stat) == SFlag::S_IFDIR,
                 Err(Errno::ENOENT | Errno::ENOTDIR) => false,
                 Err(error) => return Err(error),
             };
@@ -337,7 +339,7 @@ fn store_files(
     mut folder: Directory,
     wanted: &[FileToHash],
 ) -> Result<(Directory, u32), SourceError> {
-    let root = sys::open_root(dir).map_err(|source| tree::io_error("open", dir, source))?;
+    let root = syscalls::open_root(dir).map_err(|source| tree::io_error("open", dir, source))?;
     // Accept every file, including Git LFS pointer files, which jobs on GitHub also receive.
     let inspect = |_: &str, _: &[u8]| Ok(());
     let hashing = FileHasher { store, root: &root, dir, wanted, inspect: &inspect, refuse: None };
@@ -347,6 +349,3 @@ fn store_files(
     }
     Ok((folder, stored.rehashed))
 }
-
-#[cfg(test)]
-mod tests;

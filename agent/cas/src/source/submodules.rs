@@ -21,12 +21,12 @@ use std::path::{Path, PathBuf};
 
 use steading_model::Digest;
 
-use super::program::Git;
-use super::repository::{CheckoutSpec, is_ref, write_git_dir};
+use super::checkout::{CheckoutSpec, is_ref, write_git_dir};
+use super::git_command::Git;
 use super::{GitDirs, GitState, History, SourceError, history};
-use crate::dir::Dir;
+use crate::fs::dir_handle::Dir;
+use crate::fs::name_encoding::to_os_name;
 use crate::hash::FUNCTION;
-use crate::name::to_os_name;
 use crate::store::Store;
 use crate::tree::{self, Directory, Entry, TreeError, TreeReader, io_error, wire_digest};
 

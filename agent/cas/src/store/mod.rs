@@ -15,14 +15,16 @@
 //! Only one process may use the store's directory at a time. The owner of the data directory holds
 //! the lock that ensures this.
 
-mod direct;
-mod folders;
-mod group;
+mod blob_writer;
+mod direct_write;
+mod directories;
+mod eviction;
+mod group_commit;
 mod index;
 mod read;
-mod scan;
+#[cfg(test)]
+mod tests;
 mod write;
-mod writer;
 
 use std::collections::HashSet;
 use std::fs;
@@ -39,12 +41,12 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use steading_base::{FileError, if_exists};
 use steading_model::{Digest, DigestFunction, Space};
 
-pub use folders::find_unwritable_directory;
+pub use blob_writer::BlobWriter;
+pub use directories::find_unwritable_directory;
 use index::{Index, Key, UseClock};
 pub(crate) use read::LinkOutcome;
 pub use write::hash_reader;
 pub(crate) use write::{FIXED_TIME_S, is_disk_full};
-pub use writer::BlobWriter;
 
 /// Eviction shrinks the store to this percentage of its size limit. The headroom keeps every write
 /// from triggering another eviction.
@@ -121,7 +123,7 @@ struct Inner {
 #[derive(Debug)]
 struct Shared {
     root: PathBuf,
-    directories: folders::StoreDirs,
+    directories: directories::StoreDirs,
     tmp_last: AtomicU64,
     options: StoreOptions,
     index: Mutex<Index>,
@@ -134,7 +136,7 @@ struct Shared {
     /// a blob from the disk and the index, or to write a file directly in the shard.
     shard_locks: [RwLock<()>; 256],
     /// The writers that are waiting for the next group commit.
-    group: Mutex<group::CommitGroup>,
+    group: Mutex<group_commit::CommitGroup>,
     /// The size limit and GC roots, if they were set after the store was opened.
     size_limit: OnceLock<SizeLimit>,
     /// Serializes evictions. Holds the time until which another eviction is assumed to be futile.
@@ -177,7 +179,7 @@ impl Store {
         sweep(&tmp)?;
         let shared = Arc::new(Shared {
             root: dir.to_owned(),
-            directories: folders::StoreDirs::open(&blobs, &tmp)?,
+            directories: directories::StoreDirs::open(&blobs, &tmp)?,
             tmp_last: AtomicU64::new(0),
             options,
             index: Mutex::default(),
@@ -201,7 +203,7 @@ impl Store {
         }
         let handle = std::thread::Builder::new()
             .name("store-scan".to_owned())
-            .spawn(move || scan::run(&shared))
+            .spawn(move || eviction::run(&shared))
             .map_err(|source| io_error("start the scan of", dir, source))?;
         *store.0.scan.lock() = Some(handle);
         Ok(store)
@@ -361,7 +363,7 @@ impl Store {
     /// little.
     pub fn evict(&self) {
         *self.0.shared.evicting.lock() = None;
-        scan::evict(&self.0.shared);
+        eviction::evict(&self.0.shared);
     }
 
     /// Evicts the least recently used unpinned blobs until `bytes` have been freed or none remain.
@@ -370,7 +372,7 @@ impl Store {
         let shared = &self.0.shared;
         if shared.size_limit.get().is_none() {
             let candidates = shared.index().unpinned();
-            scan::evict_down_to(shared, shared.bytes().saturating_sub(bytes), candidates);
+            eviction::evict_down_to(shared, shared.bytes().saturating_sub(bytes), candidates);
         }
     }
 }
@@ -426,7 +428,7 @@ impl Shared {
             let mut index = self.index();
             if let Some(meta) = index.should_remove(key).then(|| index.remove(key)).flatten() {
                 drop(index);
-                scan::unlink(self, key, meta.size);
+                eviction::unlink(self, key, meta.size);
             }
         }
     }
@@ -473,7 +475,7 @@ fn make_dir(path: &Path) -> Result<(), StoreError> {
 }
 
 fn open_dir(path: &Path) -> Result<OwnedFd, StoreError> {
-    crate::sys::open_root(path).map_err(|source| io_error("open directory", path, source))
+    crate::fs::syscalls::open_root(path).map_err(|source| io_error("open directory", path, source))
 }
 
 /// Removes the temporary files that a killed process left behind.
@@ -484,6 +486,3 @@ fn sweep(tmp: &Path) -> Result<(), StoreError> {
     if_exists(fs::remove_dir_all(tmp)).map_err(|source| io_error("clean up", tmp, source))?;
     make_dir(tmp)
 }
-
-#[cfg(test)]
-mod tests;

@@ -19,10 +19,11 @@ use steading_model::{Digest, DigestFunction};
 
 use super::index::{ExecutableCopy, Key, Presence};
 use super::write::{BLOB_MODE, FIXED_TIME_S, set_blob_attributes};
-use super::{ATIME_UPDATE_INTERVAL_S, AccessMode, Shared, Store, StoreError, io_error, scan};
+use super::{ATIME_UPDATE_INTERVAL_S, AccessMode, Shared, Store, StoreError, eviction, io_error};
+use crate::fs::name_encoding::to_os_name;
+use crate::fs::syscalls;
 use crate::hash::{Hasher, digest_of};
-use crate::name::to_os_name;
-use crate::{sys, threads};
+use crate::util::threads;
 
 /// Number of existence checks that one thread takes at a time. Fewer checks do not justify another
 /// thread.
@@ -222,7 +223,7 @@ impl Store {
     }
 
     fn is_unmodified_at(&self, path: &str, digest: &Digest) -> bool {
-        is_untouched(sys::stat_at(self.0.shared.directories.blobs(), path), digest)
+        is_untouched(syscalls::stat_at(self.0.shared.directories.blobs(), path), digest)
     }
 
     fn lookup(&self, function: DigestFunction, digest: &Digest) -> Presence {
@@ -374,7 +375,7 @@ impl Store {
         let inode = fstat(file).map(|stat| stat.st_ino);
         if self.inode(function, digest) == inode {
             shared.index().remove(&self.key(function, digest));
-            scan::unlink(shared, &self.key(function, digest), digest.size);
+            eviction::unlink(shared, &self.key(function, digest), digest.size);
         }
     }
 
@@ -384,7 +385,7 @@ impl Store {
         let _place = shared.lock_shard_exclusive(digest.hash[0]);
         if self.inode(function, digest).is_ok() {
             shared.index().remove(&key);
-            scan::unlink(shared, &key, digest.size);
+            eviction::unlink(shared, &key, digest.size);
         }
     }
 
@@ -424,7 +425,7 @@ impl Store {
 
     fn inode(&self, function: DigestFunction, digest: &Digest) -> Result<u64, Errno> {
         let path = self.blob_path(function, digest);
-        Ok(sys::stat_at(self.0.shared.directories.blobs(), path.as_str())?.st_ino)
+        Ok(syscalls::stat_at(self.0.shared.directories.blobs(), path.as_str())?.st_ino)
     }
 }
 

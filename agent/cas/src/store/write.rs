@@ -17,11 +17,11 @@ use nix::unistd::UnlinkatFlags;
 use steading_model::{Digest, DigestFunction};
 
 use super::index::{BlobMeta, Index};
-use super::{Shared, Store, StoreError, io_error, scan};
-use crate::durable::{self, SYNCFS_PATHS_MIN, parent_directories};
+use super::{Shared, Store, StoreError, eviction, io_error};
+use crate::fs::fsync::{self, SYNCFS_PATHS_MIN, parent_directories};
+use crate::fs::sparse_files::{self, HoleSkippingReader};
+use crate::fs::syscalls::FileStamp;
 use crate::hash::{Hasher, digest_of, hashed};
-use crate::holes::{self, HoleSkippingReader};
-use crate::sys::FileStamp;
 
 /// Files up to this size are read into memory first, so nothing is written if the blob already
 /// exists.
@@ -113,7 +113,7 @@ impl Store {
         }
         drop(pins);
         if !direct.is_empty() && staged.is_empty() {
-            scan::evict_if_full(&self.0.shared);
+            eviction::evict_if_full(&self.0.shared);
         }
         self.commit_staged(function, staged)
     }
@@ -256,7 +256,7 @@ impl Store {
             .retry_if_disk_full(digest.size, || {
                 source.rewind()?;
                 let mut tmp = self.tmp().map_err(io::Error::other)?;
-                holes::copy(&mut source, tmp.file())?;
+                sparse_files::copy(&mut source, tmp.file())?;
                 Ok::<_, io::Error>(tmp)
             })
             .map_err(errno)?;
@@ -335,14 +335,14 @@ impl Store {
             }
             if durable {
                 let changed = Vec::from_iter(changed.iter().map(String::as_str));
-                durable::sync(&shared.directories.blobs(), &changed, 0)
+                fsync::sync(&shared.directories.blobs(), &changed, 0)
                     .map_err(|source| io_error("sync the directories of", &shared.root, source))?;
             }
             // Index the blobs last, so that no lookup reports a blob before it is durable.
             let mut index = shared.index();
             staged.iter().for_each(|(digest, _)| self.add_to_index(function, digest, &mut index));
         }
-        scan::evict_if_full(shared);
+        eviction::evict_if_full(shared);
         Ok(())
     }
 
@@ -380,7 +380,7 @@ fn sync_files(shared: &Shared, staged: &[(Digest, TmpFile)]) -> Result<(), Store
     if staged.len() >= SYNCFS_PATHS_MIN {
         let names = Vec::from_iter(staged.iter().map(|(_, tmp)| tmp.name.as_str()));
         let bytes = staged.iter().map(|(digest, _)| digest.size).sum();
-        return durable::sync(&shared.directories.tmp(), &names, bytes)
+        return fsync::sync(&shared.directories.tmp(), &names, bytes)
             .map_err(|source| io_error("sync", &shared.root, source));
     }
     for file in staged.iter().filter_map(|(_, tmp)| tmp.file.as_ref()) {
@@ -500,7 +500,7 @@ fn copy_hashed(
             let mut at = 0;
             for (end, is_hole) in ends {
                 if is_hole {
-                    holes::zeros(end - at).for_each(|zeros| hasher.update(zeros));
+                    sparse_files::zeros(end - at).for_each(|zeros| hasher.update(zeros));
                     at = end;
                 }
                 while at < end {
@@ -513,7 +513,7 @@ fn copy_hashed(
             }
             Ok(hasher.finish())
         });
-        let (mut copied, mut copying) = (0, holes::SparseCopy::new(from, to));
+        let (mut copied, mut copying) = (0, sparse_files::SparseCopy::new(from, to));
         while copied < size {
             let (more, is_hole) = copying.copy_chunk(PART_BYTES.min(size - copied))?;
             copied += more;
@@ -542,8 +542,8 @@ fn hash_up_to(function: DigestFunction, file: &mut File, mut left: u64) -> io::R
     let mut hasher = Hasher::new(function);
     let mut buffer = vec![0; CHUNK_BYTES];
     loop {
-        let hole = holes::skip_hole(file)?.min(left);
-        holes::zeros(hole).for_each(|zeros| hasher.update(zeros));
+        let hole = sparse_files::skip_hole(file)?.min(left);
+        sparse_files::zeros(hole).for_each(|zeros| hasher.update(zeros));
         left -= hole;
         match file.read(&mut buffer[..left.min(CHUNK_BYTES as u64) as usize]) {
             Ok(0) => return Ok(hasher.finish()),

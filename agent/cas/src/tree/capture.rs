@@ -9,15 +9,15 @@ use nix::errno::Errno;
 use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
-use super::edit::{encoded, save_new};
-use super::hashing::{Appends, FileHasher, RejectFilter};
+use super::file_hasher::{Appends, FileHasher, RejectFilter};
+use super::in_memory::{encoded, save_new};
 use super::{DEPTH_MAX, Directory, ENTRIES_MAX, Entry, FileEntry, MODE_BITS, Patterns, Times};
 use super::{TreeError, TreeSummary, io_error};
-use crate::dir::Dir;
-use crate::memo::{FileToHash, HashCache};
-use crate::name::{to_os_name, to_tree_name};
+use crate::fs::dir_handle::Dir;
+use crate::fs::hash_cache::{FileToHash, HashCache};
+use crate::fs::name_encoding::{to_os_name, to_tree_name};
+use crate::fs::syscalls::{self, FileStamp};
 use crate::store::Store;
-use crate::sys::{self, FileStamp};
 
 /// Selects which permission bits a tree records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -225,7 +225,7 @@ impl Walk<'_> {
         if depth > DEPTH_MAX {
             return Err(TreeError::TooDeep { path: path.clone() });
         }
-        let names = sys::names(fd).map_err(|source| self.error("list", path, source))?;
+        let names = syscalls::names(fd).map_err(|source| self.error("list", path, source))?;
         self.entries += names.len();
         if self.entries > ENTRIES_MAX {
             return Err(TreeError::TooLarge);
@@ -255,13 +255,13 @@ impl Walk<'_> {
         directory: &mut Directory,
     ) -> Result<bool, TreeError> {
         let patterns = self.options.patterns;
-        let stat = match sys::stat_at(fd, &*to_os_name(name)) {
+        let stat = match syscalls::stat_at(fd, &*to_os_name(name)) {
             Ok(stat) => stat,
             // The entry was deleted after the listing.
             Err(Errno::ENOENT) => return Ok(false),
             Err(source) => return Err(self.error("stat", path, source)),
         };
-        let kind = sys::kind(&stat);
+        let kind = syscalls::kind(&stat);
         let is_file = kind == SFlag::S_IFREG || kind == SFlag::S_IFLNK;
         let deciding = patterns.deciding_in(above, (path, is_file), &mut self.used);
         let matched = patterns.is_selected(deciding);
@@ -269,7 +269,7 @@ impl Walk<'_> {
             if !patterns.may_select_below(path, deciding) {
                 return Ok(false);
             }
-            let inner = sys::open_directory(fd, &to_os_name(name))
+            let inner = syscalls::open_directory(fd, &to_os_name(name))
                 .map_err(|source| self.error("open", path, source))?;
             match self.traversal(&inner, path)? {
                 Traversal::Enter => (),

@@ -15,18 +15,18 @@ use parking_lot::{Condvar, Mutex};
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
+use super::child_digests::wire_digest;
+use super::encoding::{Reader, file_entry, unix_mode};
 use super::io_error;
-use super::named::wire_digest;
-use super::wire::{Reader, file_entry, unix_mode};
 use super::{DEPTH_MAX, Directory, Entry, FileEntry, MODE_BITS};
 use super::{Materialize, MaterializeMode, Modes, Mtime};
 use super::{TreeError, TreeSummary};
-use crate::dir::Dir;
-use crate::holes;
-use crate::name::{to_c_name, to_os_name};
-use crate::remove::{grant_owner_access, remove_at};
+use crate::fs::dir_handle::Dir;
+use crate::fs::name_encoding::{to_c_name, to_os_name};
+use crate::fs::recursive_remove::{grant_owner_access, remove_at};
+use crate::fs::sparse_files;
+use crate::fs::syscalls::{self, FileStamp};
 use crate::store::{FIXED_TIME_S, LinkOutcome, Store};
-use crate::sys::{self, FileStamp};
 
 /// Number of writer threads. More than two only contend for locks in the file system.
 const THREADS: usize = 2;
@@ -103,7 +103,7 @@ pub(super) fn write(
     };
     work.push(vec![Job::Directory { path: String::new(), digest: *root, depth: 0, mode: None }]);
     // An empty tree needs no second thread.
-    crate::threads::run_on_threads(if root.size == 0 { 1 } else { THREADS }, || work.run());
+    crate::util::threads::run_on_threads(if root.size == 0 { 1 } else { THREADS }, || work.run());
     let mut queue = std::mem::take(&mut *work.queue.lock());
     if let Some(error) = queue.failed {
         return Err(error);
@@ -214,7 +214,7 @@ impl Materializer<'_> {
     }
 
     fn open(&self, path: &str) -> Result<OwnedFd, TreeError> {
-        sys::open_directory(self.root, &to_os_name(path))
+        syscalls::open_directory(self.root, &to_os_name(path))
             .map_err(|source| self.error("open", path, source))
     }
 
@@ -293,8 +293,8 @@ impl Materializer<'_> {
         match make() {
             Ok(()) => (),
             Err(Errno::EEXIST) => {
-                let stat = sys::stat_at(fd, &*to_os_name(name))?;
-                if sys::kind(&stat) == SFlag::S_IFDIR {
+                let stat = syscalls::stat_at(fd, &*to_os_name(name))?;
+                if syscalls::kind(&stat) == SFlag::S_IFDIR {
                     let mode = stat.st_mode & MODE_BITS;
                     if mode & 0o700 == 0o700 {
                         return Ok(None);
@@ -309,8 +309,8 @@ impl Materializer<'_> {
         }
         // Set the owner through a descriptor, because the parent's owner may have replaced the
         // entry.
-        let inner = sys::open_directory(fd, &to_os_name(name))?;
-        sys::init_new_directory(&inner, self.options.owner)?;
+        let inner = syscalls::open_directory(fd, &to_os_name(name))?;
+        syscalls::init_new_directory(&inner, self.options.owner)?;
         Ok(None)
     }
 
@@ -338,7 +338,7 @@ impl Materializer<'_> {
         if mode.is_none() && time.is_none() {
             return Ok(());
         }
-        let directory = sys::open_directory(self.root, &to_os_name(path))?;
+        let directory = syscalls::open_directory(self.root, &to_os_name(path))?;
         match stamp(&directory, mode, time) {
             // The directory is writable but belongs to another user, so leave its attributes
             // unchanged.
@@ -370,8 +370,10 @@ impl Materializer<'_> {
         if !matches!(given, Some(Entry::File(given)) if given.digest == entry.digest) {
             return false;
         }
-        let Ok(file) = sys::open_beneath(fd, &to_os_name(name), sys::READ) else { return false };
-        let is_file = |stat: FileStat| sys::kind(&stat) == SFlag::S_IFREG;
+        let Ok(file) = syscalls::open_beneath(fd, &to_os_name(name), syscalls::READ) else {
+            return false;
+        };
+        let is_file = |stat: FileStat| syscalls::kind(&stat) == SFlag::S_IFREG;
         if !nix::sys::stat::fstat(&file).is_ok_and(is_file) {
             return false;
         }
@@ -463,7 +465,7 @@ impl Materializer<'_> {
             blob.read_exact(&mut worker.buffer).map_err(error)?;
             file.write_all(&worker.buffer).map_err(error)?;
         } else {
-            holes::copy(&mut blob, &mut file).map_err(error)?;
+            sparse_files::copy(&mut blob, &mut file).map_err(error)?;
         }
         let mode = match self.options.mode {
             MaterializeMode::Writable => self.options.permissions(entry),
@@ -471,7 +473,7 @@ impl Materializer<'_> {
             MaterializeMode::ReadOnlyLower => 0o444,
         };
         // Set the time last, so that no later operation changes it.
-        sys::set_owner(&file, self.options.owner)
+        syscalls::set_owner(&file, self.options.owner)
             .and_then(|()| stamp(&file, Some(mode), self.time(path, name)))
             .map_err(|source| error(source.into()))
     }

@@ -7,18 +7,20 @@
 //! Trees are untrusted input. Every message is validated when it is read, and symbolic links are
 //! followed only by [`capture_followed`].
 
-pub mod braces;
+mod apply_layer;
+pub mod brace_expansion;
 mod capture;
-mod edit;
-mod follow;
-mod hashing;
-mod layer;
-mod links;
+pub(crate) mod child_digests;
+mod encoding;
+mod file_hasher;
+mod follow_symlinks;
+mod in_memory;
 mod materialize;
-pub(crate) mod named;
-mod options;
+mod materialize_options;
 mod patterns;
-mod wire;
+mod resolve_symlinks;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -29,21 +31,21 @@ use steading_model::Digest;
 
 use crate::store::StoreError;
 
+pub use apply_layer::{Change, apply_layer};
 pub use capture::{Capture, CaptureOptions, Modes, capture, capture_in, snapshot_dir};
 pub(crate) use capture::{read_link, unsupported};
-pub(crate) use edit::load_with_messages;
-pub use edit::{Selection, load, save, select, walk};
-pub use follow::{CancelCheck, UserView, capture_file, capture_followed};
-pub(crate) use hashing::FileHasher;
-pub use hashing::RejectFilter;
-pub use layer::{Change, apply_layer};
-pub use links::{entry_exists, file_at, without_links};
+pub(crate) use child_digests::wire_digest;
+pub(crate) use encoding::Reader as TreeReader;
+pub use encoding::{blobs_below, decode_directory, tree_message};
+pub(crate) use file_hasher::FileHasher;
+pub use file_hasher::RejectFilter;
+pub use follow_symlinks::{CancelCheck, UserView, capture_file, capture_followed};
+pub(crate) use in_memory::load_with_messages;
+pub use in_memory::{Selection, load, save, select, walk};
 pub use materialize::{materialize, materialize_in};
-pub(crate) use named::wire_digest;
-pub use options::{Materialize, MaterializeMode, Mtime};
+pub use materialize_options::{Materialize, MaterializeMode, Mtime};
 pub use patterns::{PatternError, Patterns, Progress, VOLATILE_BUILD_FILES};
-pub(crate) use wire::Reader as TreeReader;
-pub use wire::{blobs_below, decode_directory, tree_message};
+pub use resolve_symlinks::{entry_exists, file_at, without_links};
 
 /// Maximum nesting depth of directories. Realistic paths exceed Linux's path length limit well
 /// before this depth.
@@ -202,7 +204,7 @@ impl Directory {
         let mut directory = self;
         let mut parts = path.split('/').peekable();
         while let Some(part) = parts.next() {
-            if wire::check_name(part).is_err() {
+            if encoding::check_name(part).is_err() {
                 return Err(TreeError::Path(path.to_owned()));
             }
             if parts.peek().is_none() {
@@ -267,6 +269,3 @@ pub(crate) fn io_error(
 ) -> TreeError {
     TreeError::Io(FileError { doing, path: path.into(), source: source.into() })
 }
-
-#[cfg(test)]
-mod tests;

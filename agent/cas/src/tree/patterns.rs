@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use globset::{Glob, GlobBuilder, GlobSet, GlobSetBuilder};
 
-use super::braces;
+use super::brace_expansion;
 
 /// Maximum number of patterns in a list, and of globs after brace expansion.
 const PATTERNS_MAX: usize = 1_000;
@@ -373,7 +373,9 @@ fn glob_of(text: &str) -> Result<Glob, globset::Error> {
 /// input could hide a failing test.
 fn as_declared(text: &str, glob: &str) -> Result<Vec<Row>, PatternError> {
     let mut all = Vec::new();
-    for one in braces::expand(glob.trim()).ok_or_else(|| PatternError::TooMuch(text.to_owned()))? {
+    for one in brace_expansion::expand(glob.trim())
+        .ok_or_else(|| PatternError::TooMuch(text.to_owned()))?
+    {
         let mut row = Row::of(text, &one)?;
         row.is_directory_only = row.exclude && (one.ends_with('/') || one.ends_with("/**"));
         // Also match brackets literally, because some projects have directories named like `[id]`.

@@ -4,7 +4,7 @@ use std::fs::{self, FileType, Metadata};
 use std::io::Read as _;
 use std::path::Path;
 
-use steading_cas::name::{to_os_name, to_tree_name};
+use steading_cas::fs::name_encoding::{to_os_name, to_tree_name};
 use steading_cas::tree::Patterns;
 use steading_cas::{Dir, HoleSkippingReader};
 

@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::machine::{ASKS_FOR_FEATURES, ASKS_FOR_KERNEL};
 use crate::cached::path::Place;
-use crate::workspace::Workspace;
+use crate::exec::workspace::Workspace;
 
 /// What one step asks.
 #[derive(Debug, Clone, Copy)]
@@ -18,7 +18,7 @@ pub struct ToolQuery<'a> {
     pub script: &'a str,
     /// `cache.tools`.
     pub tools: &'a [String],
-    pub(in super::super) path: &'a [Place],
+    pub(in crate::cached) path: &'a [Place],
     /// Programs of the machine that the job's own folders of PATH link to.
     pub linked: &'a [PathBuf],
     /// PYENV_VERSION of the step, where it sets one.

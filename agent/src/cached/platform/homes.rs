@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-use steading_cas::name::to_os_name;
+use steading_cas::fs::name_encoding::to_os_name;
 use steading_cas::tree::Entry;
 use steading_cas::{Dir, Kind};
 
@@ -15,8 +15,8 @@ use super::links::WATCHED;
 use super::words::{OF_OTHERS, UP};
 use super::{PlatformError, ToolQuery};
 use crate::cached::path::{HOLD_MORE, PROGRAMS, Place};
+use crate::exec::workspace::{CONSTANT_WORKSPACE_PARENT, RUSTUP_SETTINGS};
 use crate::sandbox::{Bind, HOME};
-use crate::workspace::{CONSTANT_WORKSPACE_PARENT, RUSTUP_SETTINGS};
 
 /// Says which Python pyenv takes in its folder, and below.
 const VERSION_FILE: &str = ".python-version";

@@ -14,11 +14,11 @@ use nix::sys::stat::Mode;
 use nix::unistd::geteuid;
 use nix::unistd::{AccessFlags, faccessat};
 use parking_lot::{Condvar, Mutex};
-use steading_cas::threads;
+use steading_cas::util::threads;
 
 use super::PlatformError;
 use super::watch::{BYTECODE, Watch};
-use crate::clock::nanoseconds;
+use crate::util::clock::nanoseconds;
 
 /// Most files below one root. More is not a tool but a mistake in PATH or `tools`.
 pub(super) const FILES_MAX: usize = 1_000_000;

@@ -29,7 +29,7 @@ const PAUSE: Duration = Duration::from_millis(50);
     clippy::disallowed_methods,
     reason = "the kernel does not tell when there are watches again"
 )]
-pub(in super::super) fn insist(
+pub(in crate::cached) fn insist(
     events: &Inotify,
     path: &Path,
     flags: AddWatchFlags,

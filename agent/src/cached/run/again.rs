@@ -6,11 +6,11 @@ use std::sync::Arc;
 use steading_base::{now_ms, off_thread};
 use steading_cas::Store;
 
-use super::super::key::Key;
-use super::super::last::Last;
-use super::super::why::Parts;
-use super::super::{CachedError, Request};
 use super::Step;
+use crate::cached::key::Key;
+use crate::cached::last::Last;
+use crate::cached::why::Parts;
+use crate::cached::{CachedError, Request};
 
 const TOO_OLD: &str = "the cached result is older than `max-age`";
 const NO_RESULT: &str = "nothing changed, but the previous result was not cached, was evicted or \

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use nix::time::ClockId;
 use steading_base::{io_error, off_thread};
-use steading_cas::name::to_os_name;
+use steading_cas::fs::name_encoding::to_os_name;
 use steading_cas::tree::{self, Change, Directory, Materialize, Modes, Mtime, TreeError};
 use steading_cas::{Dir, Store};
 use steading_model::Digest;
 
-use super::super::history::{SECOND_NS, clock_ns};
-use super::super::key::Key;
-use super::super::order::Order;
-use super::super::{CachedError, Request};
 use super::Step;
+use crate::cached::history::{SECOND_NS, clock_ns};
+use crate::cached::key::Key;
+use crate::cached::order::Order;
+use crate::cached::{CachedError, Request};
 
 /// Removes what Python compiled of a module that was written: it tells new from old by the second
 /// and the size, and a result may come in the same second.

@@ -2,10 +2,10 @@
 
 use steading_base::io_error;
 
-use super::super::execute::Executed;
-use super::super::{CachedError, Ran, scan};
 use super::Step;
 use super::lost::{is_barred, missed};
+use crate::cached::execute::Executed;
+use crate::cached::{CachedError, Ran, scan};
 
 /// What Python compiles beside its modules, and would again.
 const BYTECODE: &str = "__pycache__/";

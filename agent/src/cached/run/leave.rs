@@ -4,17 +4,17 @@ use std::time::Duration;
 
 use steading_base::format_error_chain;
 use steading_cas::Blobs;
-use steading_cas::client::Actions;
+use steading_cas::client::actions::Actions;
 use steading_model::Digest;
 use steading_proto::reapi;
 use steading_proto::v1::resolve_claim_request::Resolution;
 
-use super::super::execute::Executed;
-use super::super::result::{self, ORDER, Outcome};
-use super::super::{AWAY_WAIT, CachedError, Ran, claim, listed};
 use super::Step;
-use crate::backoff::retry_transient;
+use crate::cached::execute::Executed;
+use crate::cached::result::{self, ORDER, Outcome};
+use crate::cached::{AWAY_WAIT, CachedError, Ran, claim, listed};
 use crate::process::OutputSink;
+use crate::util::backoff::retry_transient;
 
 /// An outcome that is all in the local store, and stays there while this lives.
 pub(super) struct Leaving {

@@ -7,11 +7,11 @@
 use nix::unistd::geteuid;
 use steading_cas::tree::Entry;
 
-use super::super::execute::Executed;
-use super::super::servers::is_said;
-use super::super::unfit::{ASKS_GIT, MISSES, SERVES, WANTS, WRITES_BESIDE};
-use super::super::{SideEffects, scan};
 use super::Step;
+use crate::cached::execute::Executed;
+use crate::cached::servers::is_said;
+use crate::cached::unfit::{ASKS_GIT, MISSES, SERVES, WANTS, WRITES_BESIDE};
+use crate::cached::{SideEffects, scan};
 use crate::sandbox::{Bind, HOME, Missed};
 
 /// What the kernel says to who writes where a sandbox shows the machine.

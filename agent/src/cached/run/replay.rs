@@ -4,18 +4,18 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use steading_cas::client::ActionsError;
+use steading_cas::client::actions::ActionsError;
 use steading_cas::{ActionEntry, Blobs, BlobsError, FetchedTree, Store};
 use steading_model::{Digest, DigestFunction, RunId};
 use steading_pipeline::job::CacheHitInfo;
 
-use super::super::key::Key;
-use super::super::order::Order;
-use super::super::result::{self, ORDER, Outcome};
-use super::super::{AWAY_WAIT, CachedError, Ran, Request, SideEffects};
 use super::{Step, apply, note};
-use crate::backoff::retry_transient;
+use crate::cached::key::Key;
+use crate::cached::order::Order;
+use crate::cached::result::{self, ORDER, Outcome};
+use crate::cached::{AWAY_WAIT, CachedError, Ran, Request, SideEffects};
 use crate::process::{OutputSink, Stream};
+use crate::util::backoff::retry_transient;
 
 /// What a result brings besides its layer: side effects and log.
 type Ready = (SideEffects, Bytes);

@@ -4,7 +4,7 @@
 
 mod artifacts;
 mod checkout;
-mod process;
+mod helper_process;
 mod rollout;
 mod sarif;
 mod split;
@@ -16,9 +16,9 @@ use std::path::Path;
 use steading_base::await_or_pending;
 use steading_pipeline::job::{StepKind, StepSpec, TransferKind};
 
-use super::end::{StepEnd, result_of_exit};
-use super::given::StepContext;
+use super::outcome::{StepEnd, result_of_exit};
 use super::state::JobState;
+use super::step_context::StepContext;
 use crate::process::Exit;
 use steading_model::FailureClass;
 

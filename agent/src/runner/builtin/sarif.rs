@@ -11,13 +11,13 @@ use steading_cas::tree::Patterns;
 use steading_model::limits::truncate_utf8;
 use steading_pipeline::job::Annotation;
 
-use super::super::end::StepEnd;
-use super::super::given::StepContext;
-use super::super::output::mask_annotation;
 use super::split::files;
 use super::{Done, With, input};
 use crate::cached::platform::normal;
-use crate::workspace::Workspace;
+use crate::exec::workspace::Workspace;
+use crate::runner::outcome::StepEnd;
+use crate::runner::output::mask_annotation;
+use crate::runner::step_context::StepContext;
 
 /// Maximum total size of the SARIF files, in bytes.
 const BYTES_MAX: u64 = 64 << 20;

@@ -2,9 +2,9 @@
 
 use Stream::{Err, Out};
 
-use super::super::effects::Effects;
 use super::*;
 use crate::cached::SideEffects;
+use crate::runner::command_files::Effects;
 
 #[test]
 fn commands_produce_the_expected_log_and_results() {

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use steading_model::{AgentId, Incarnation, Provisioning, Timestamp};
 
 use super::could_run;
-use crate::index::Lane;
-use crate::rows::Job;
-use crate::state::State;
+use crate::machine::index::Lane;
+use crate::machine::rows::Job;
+use crate::machine::state::State;
 
 /// How long after being queued a job waits for a busy on-demand agent, in milliseconds.
 const WAIT_MS: u64 = 30_000;

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_model::{Provisioning, Resources, Timestamp};
 
 use super::{PlanInput, PodStatus, Pool, PoolPod, is_growth_stalled};
-use crate::index::Lane;
-use crate::placement::lacks;
-use crate::rows::Agent;
-use crate::state::State;
+use crate::machine::index::Lane;
+use crate::machine::rows::Agent;
+use crate::machine::state::State;
+use crate::placement::missing_tools;
 
 /// Maximum number of kinds of jobs that one plan considers. Later plans consider the remaining
 /// kinds.
@@ -100,7 +100,7 @@ fn waiting(
     for (lane @ Lane { labels, resources, provisioning, bounded }, projects) in lanes {
         let labels = (labels.len(), &labels[..]);
         for (project, places) in projects {
-            let least_lacked = lacks::fewest_missing(state, lane, project);
+            let least_lacked = missing_tools::fewest_missing(state, lane, project);
             let needs = Requirements {
                 resources: *resources,
                 provisioning: *provisioning,
@@ -163,7 +163,7 @@ impl<'a> Capacity<'a> {
         let will_do = jobs > 0
             && needs.provisioning.is_none_or(|kind| kind == self.provisioning)
             && needs.labels.1.iter().all(|label| self.labels.contains(label))
-            && lacks::count_missing(needs.labels.1, self.labels) <= needs.fewest_missing;
+            && missing_tools::count_missing(needs.labels.1, self.labels) <= needs.fewest_missing;
         if will_do { jobs } else { 0 }
     }
 

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use steading_model::{Principal, ProjectName, Right, Role, RunId, SpiffeId};
 
-use crate::effect::Rejection;
-use crate::level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
-use crate::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, check_permanent_capacity};
-use crate::state::{ApplyContext, State};
-use crate::tenancy::{ANY, Grant, GrantKey, PROJECT_DEFAULT, ProjectKey, Rights};
+use crate::cluster::feature_level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
+use crate::machine::effect::Rejection;
+use crate::machine::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, check_permanent_capacity};
+use crate::machine::state::{ApplyContext, State};
+use crate::projects::rows::{ANY, Grant, GrantKey, PROJECT_DEFAULT, ProjectKey, Rights};
 
 impl State {
     /// The combined permissions that all grants give a client in a project. The project need not

@@ -6,8 +6,10 @@
 //! it.
 
 mod grants;
-mod load;
-mod values;
+mod quotas;
+pub(crate) mod rows;
+mod secrets;
+pub(crate) mod slot_usage;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,12 +17,12 @@ use std::sync::Arc;
 use steading_model::limits::{NAME_BYTES_MAX, PROJECT_NAME_BYTES_MAX, PROJECT_PATTERNS_MAX};
 use steading_model::{Principal, ProjectId, ProjectName, Right, RunId, Timestamp, Trust};
 
-use crate::effect::Rejection;
-use crate::level::{LEVEL_FOURTEENTH, LEVEL_SIXTH, LEVEL_THIRD};
-use crate::limits::{PROJECTS_MAX, at_most, check_permanent_capacity};
-use crate::proposal::NewRun;
-use crate::state::{ApplyContext, State};
-use crate::tenancy::{Limits, Project, ProjectChange, ProjectKey};
+use crate::cluster::feature_level::{LEVEL_FOURTEENTH, LEVEL_SIXTH, LEVEL_THIRD};
+use crate::machine::effect::Rejection;
+use crate::machine::limits::{PROJECTS_MAX, at_most, check_permanent_capacity};
+use crate::machine::proposal::NewRun;
+use crate::machine::state::{ApplyContext, State};
+use rows::{Limits, Project, ProjectChange, ProjectKey};
 
 /// The trusted refs of a new project. A repository's default branch is usually one of them.
 const TRUSTED_REFS_DEFAULT: [&str; 2] = ["refs/heads/main", "refs/heads/master"];

@@ -9,7 +9,7 @@ use steading_model::codec::{Decode, Encode};
 
 use crate::placement::{Memory, place};
 use crate::testkit::Stage;
-use crate::tests::absurd::{Dice, check_bounds, extreme_proposal};
+use crate::tests::extreme_proposals::{Dice, check_bounds, extreme_proposal};
 use crate::tests::properties::{KINDS, Step, all_agents, elapsed_ms, proposal};
 use crate::{Assignment, FEATURE_LEVEL, ImageError, Proposal, State};
 

@@ -1,39 +1,15 @@
 //! Scenario tests of the state machine, and property tests of the invariants that must hold after
 //! any sequence of proposals.
 
-mod absurd;
-mod agents;
-mod approvals;
-mod artifacts;
-mod bridges;
-mod claims;
-mod deliveries;
-mod events;
-mod explain;
-mod fleet;
+mod auth;
+mod cluster;
+mod deploy;
+mod extreme_proposals;
+mod forge;
 mod fuzz;
-mod groups;
-mod identities;
-mod image;
-mod kept;
-mod leases;
-mod level;
-mod locks;
-mod oidc;
-mod placement;
-mod pools;
+mod machine;
 mod projects;
 mod properties;
-mod reads;
-mod refound;
-mod replicas;
-mod retry;
-mod rollouts;
-mod room;
 mod runs;
-mod shares;
-mod side_effects;
+mod scheduling;
 mod stored;
-mod turns;
-mod usage;
-mod ways_back;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::error::ExpressionError;
 use super::function::{self, Function};
 use super::lexer::Comparison;
-use super::memory::MemoryBudget;
+use super::memory_budget::MemoryBudget;
 use super::parser::Expr;
 use super::value::{Array, Value, loosely_equal, order};
 use super::{Contexts, ExpressionHost};

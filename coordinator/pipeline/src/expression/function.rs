@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use super::ExpressionHost;
 use super::error::ExpressionError;
-use super::memory::MemoryBudget;
+use super::memory_budget::MemoryBudget;
 use super::value::{Value, fold_case, loosely_equal};
 
 /// Maximum number of arguments in a call, as on GitHub.

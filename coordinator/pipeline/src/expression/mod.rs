@@ -1,36 +1,36 @@
 //! Parses and evaluates the `${{ }}` expression language. The planner, the agent and `stead expr`
 //! share this implementation.
 
-mod documents;
+mod analysis;
 mod error;
 mod evaluator;
 pub(crate) mod function;
 mod json;
+mod json_cache;
 mod lexer;
-mod members;
-mod memory;
+mod memory_budget;
 mod number;
 pub(crate) mod parser;
 pub(crate) mod template;
-mod unknown;
+#[cfg(test)]
+mod tests;
 mod value;
-mod why;
 
-pub(crate) use documents::JsonCache;
+pub(crate) use analysis::context_members::Members;
 use evaluator::Evaluator;
 use function::Functions;
+pub(crate) use json_cache::JsonCache;
 pub(crate) use lexer::{LENGTH_MAX, is_identifier};
-pub(crate) use members::Members;
-use memory::MemoryBudget;
+use memory_budget::MemoryBudget;
 use parser::Scope;
 use template::{ConditionText, Piece};
 
+pub(crate) use analysis::explain_condition::explain_false;
+pub(crate) use analysis::partial_evaluation::could_be_true;
 pub use error::{ErrorKind, ExpressionError};
 pub use json::read as read_json;
-pub(crate) use unknown::could_be_true;
 pub use value::{Array, Object, Value};
 pub(crate) use value::{fold_case, loosely_equal};
-pub(crate) use why::explain_false;
 
 /// The combined status of the preceding steps or jobs, as tested by `success()`, `failure()` and
 /// `cancelled()`.
@@ -304,6 +304,3 @@ pub fn stage_condition(
         ConditionText::Mixed => Ok(interpolate(text, contexts, host)?.is_truthy()),
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -2,16 +2,16 @@
 
 use std::collections::BTreeSet;
 
-use super::names::suggest_label;
-use super::reader::{Reader, WARNINGS_MAX};
-use super::reference::Reference;
+use super::context_references::Reference;
+use super::name_suggestions::suggest_label;
+use super::node_reader::{Reader, WARNINGS_MAX};
 use super::yaml::SourcePosition;
+use crate::action_reference::RemoteAction;
 use crate::expression::LENGTH_MAX;
 use crate::expression::template::has_expression;
 use crate::job::StepSpec;
-use crate::uses::RemoteAction;
 
-use super::lock::LOCK_FILE;
+use super::lock_file::LOCK_FILE;
 
 /// Context paths that anyone who can open a pull request or an issue controls. `*` matches any one
 /// name.

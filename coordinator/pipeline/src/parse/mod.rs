@@ -3,25 +3,20 @@
 //! The parser reads the YAML, validates each key, and then checks the constraints that span several
 //! keys.
 
-mod action;
-mod allowed;
-mod call;
-mod concurrency;
-mod container;
-mod extension;
-mod forge;
-mod graph;
-mod job;
-mod library;
+mod action_metadata;
+mod allowed_contexts;
+mod call_resolver;
+mod context_references;
+mod forge_job;
 mod lint;
-mod lock;
-mod names;
-mod parsed;
-mod reader;
-mod reference;
-mod rights;
-mod step;
-mod trigger;
+mod lock_file;
+mod name_suggestions;
+mod needs_graph;
+mod node_reader;
+mod parsed_job;
+mod sections;
+#[cfg(test)]
+mod tests;
 mod yaml;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,21 +24,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_model::limits::{JOBS_PER_RUN_MAX, PIPELINE_BYTES_MAX};
 
 use crate::Diagnostic;
-use crate::import::OVERLAY_FILE;
-use crate::pipeline::Pipeline;
-use crate::uses::LockedCommits;
-pub use action::{check_action, parse_action};
-pub use extension::NOT_FOR_GITHUB;
-pub use forge::{ForgePipeline, convert_forge_action, convert_forge_job};
-use library::CallResolver;
-pub use library::{calls, gather_called_workflows};
-use lock::LockFile;
-pub use lock::{LOCK_FILE, count_workflows};
-pub use names::did_you_mean;
-pub(crate) use names::suggest_label;
-use parsed::ParsedJob;
-use reader::{Fields, Reader, diagnostic};
-pub use trigger::is_event;
+use crate::action_reference::LockedCommits;
+use crate::job::import_spec::OVERLAY_FILE;
+use crate::workflow::Pipeline;
+pub use action_metadata::{check_action, parse_action};
+use call_resolver::CallResolver;
+pub use call_resolver::{calls, gather_called_workflows};
+pub use forge_job::{ForgePipeline, convert_forge_action, convert_forge_job};
+use lock_file::LockFile;
+pub use lock_file::{LOCK_FILE, count_workflows};
+pub use name_suggestions::did_you_mean;
+pub(crate) use name_suggestions::suggest_label;
+use node_reader::{Fields, Reader, diagnostic};
+use parsed_job::ParsedJob;
+pub use sections::steading_settings::NOT_FOR_GITHUB;
+pub use sections::trigger::is_event;
 use yaml::{Node, SourcePosition};
 
 /// The source text of reusable workflows, keyed by repository path or by `OWNER/REPO/PATH@REF`.
@@ -156,15 +151,21 @@ fn read_file(
         if let Some(root) = tree(OVERLAY_FILE, text)? {
             parsed.expanded_bytes += root.expanded_bytes();
             let mut overlay = Reader::new(OVERLAY_FILE, text);
-            extension::apply_overlay(&mut overlay, &root, file, &mut parsed, &mut jobs);
+            sections::steading_settings::apply_overlay(
+                &mut overlay,
+                &root,
+                file,
+                &mut parsed,
+                &mut jobs,
+            );
             reader.errors.append(&mut overlay.errors);
             reader.warnings.append(&mut overlay.warnings);
         }
     }
-    extension::check_cached_steps(&mut reader, &secrets, &jobs);
+    sections::steading_settings::check_cached_steps(&mut reader, &secrets, &jobs);
     file.clone_into(&mut parsed.file);
     parsed.jobs = jobs.into_iter().map(finish).collect();
-    graph::check(&mut reader, &mut parsed.jobs);
+    needs_graph::check(&mut reader, &mut parsed.jobs);
     if reader.errors.is_empty() {
         Ok((parsed, reader.into_warnings()))
     } else {
@@ -189,12 +190,12 @@ pub fn check_overlay(
     let text = decode(OVERLAY_FILE, overlay)?;
     let mut reader = Reader::new(OVERLAY_FILE, text);
     if let Some(root) = tree(OVERLAY_FILE, text)? {
-        extension::check_sections(&mut reader, &root, files, exists);
+        sections::steading_settings::check_sections(&mut reader, &root, files, exists);
     }
     if reader.errors.is_empty() { Ok(reader.into_warnings()) } else { Err(reader.into_errors()) }
 }
 
-fn finish(parsed: ParsedJob) -> crate::pipeline::Job {
+fn finish(parsed: ParsedJob) -> crate::workflow::Job {
     let mut job = parsed.job;
     job.steps = parsed.steps.into_iter().map(|step| step.spec).collect();
     job
@@ -265,25 +266,29 @@ fn workflow(reader: &mut Reader<'_>, root: &Node) -> (Pipeline, Vec<ParsedJob>, 
         }
     }
     pipeline.name = fields.get("name").and_then(|node| reader.literal(node, "`name`"));
-    pipeline.run_name =
-        fields.get("run-name").and_then(|node| reader.text(node, "`run-name`", allowed::WORKFLOW));
-    pipeline.on = fields.get("on").map(|node| trigger::read(reader, node)).unwrap_or_default();
+    pipeline.run_name = fields
+        .get("run-name")
+        .and_then(|node| reader.text(node, "`run-name`", allowed_contexts::WORKFLOW));
+    pipeline.on =
+        fields.get("on").map(|node| sections::trigger::read(reader, node)).unwrap_or_default();
     let first = reader.references.len();
     pipeline.env = fields
         .get("env")
-        .map(|node| step::env(reader, node, allowed::WORKFLOW_ENV))
+        .map(|node| sections::step::env(reader, node, allowed_contexts::WORKFLOW_ENV))
         .unwrap_or_default();
     let secrets = lint::secrets(&reader.references[first..]);
-    pipeline.defaults =
-        fields.get("defaults").map(|node| job::defaults(reader, node, false)).unwrap_or_default();
-    pipeline.permissions = rights::permissions(reader, &fields);
-    pipeline.cache_mode = rights::cache_mode(reader, &fields);
+    pipeline.defaults = fields
+        .get("defaults")
+        .map(|node| sections::job::defaults(reader, node, false))
+        .unwrap_or_default();
+    pipeline.permissions = sections::permissions::permissions(reader, &fields);
+    pipeline.cache_mode = sections::permissions::cache_mode(reader, &fields);
     pipeline.concurrency = fields
         .get("concurrency")
-        .and_then(|node| concurrency::read(reader, node, allowed::WORKFLOW));
+        .and_then(|node| sections::concurrency::read(reader, node, allowed_contexts::WORKFLOW));
     let mut jobs = jobs(reader, &fields);
     if let Some(node) = fields.get("x-steading") {
-        extension::apply_to_pipeline(reader, node, &mut pipeline, &mut jobs);
+        sections::steading_settings::apply_to_pipeline(reader, node, &mut pipeline, &mut jobs);
     }
     (pipeline, jobs, secrets)
 }
@@ -299,8 +304,5 @@ fn jobs(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Vec<ParsedJob> {
         reader.error(node.place, message);
         return Vec::new();
     }
-    entries.iter().filter_map(|(key, value)| job::read(reader, key, value)).collect()
+    entries.iter().filter_map(|(key, value)| sections::job::read(reader, key, value)).collect()
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,29 +1,21 @@
 //! The planner, which decides which jobs to create next from a workflow and the results of its jobs
 //! so far.
 
-mod alike;
-mod alone;
-mod asked;
-mod attempt;
-mod call;
-mod concurrency;
-mod containers;
-mod dependencies;
-mod environment;
-mod fate;
-mod inputs;
-mod labels;
-mod ledger;
-mod leg;
-mod lock;
-mod part;
-mod planner;
-mod progress;
-mod refusal;
-mod replaced;
-mod results;
+mod dependency_graph;
+mod job_condition;
+mod job_disposition;
+mod job_settings;
+mod local_run;
+mod partial_run;
+mod plan_budget;
+mod requested_jobs_check;
+mod retry;
 mod rollouts;
-mod walk;
+mod run_state;
+#[cfg(test)]
+mod tests;
+mod workflow_call;
+mod workflow_planner;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,21 +26,21 @@ use steading_model::{Conclusion, Digest, Resources, Spot};
 
 use crate::expression::Value;
 use crate::job::EndedJob;
-use crate::pipeline::{Job, Pipeline};
-pub use attempt::{QueuedAttempt, call_depends_on_attempt, needs_new_plan};
-pub use dependencies::dependencies;
-pub use fate::{
+use crate::workflow::{Job, Pipeline};
+pub use dependency_graph::dependencies;
+use job_condition::{condition_verdict, outlives_cancel};
+pub use job_disposition::{
     JobDisposition, is_job_or_callee, matches_selector, select_jobs, top_level_job_id,
     without_leg_numbers,
 };
-use ledger::PlanBudget;
-pub use part::JobSelection;
-use planner::Planner;
-use refusal::{condition_verdict, outlives_cancel};
-pub use replaced::ReplacedJob;
-use results::{JobResult, Results};
-pub use walk::PlanMemo;
-use walk::{Walk, results_so_far};
+pub use partial_run::JobSelection;
+use plan_budget::PlanBudget;
+pub use retry::replaced_jobs::ReplacedJob;
+pub use retry::run_attempt::{QueuedAttempt, call_depends_on_attempt, needs_new_plan};
+use run_state::job_results::{JobResult, Results};
+pub use run_state::traversal::PlanMemo;
+use run_state::traversal::{Walk, results_so_far};
+use workflow_planner::Planner;
 
 /// The submitted workflow and all other inputs to the planner, apart from job results.
 #[derive(Clone, Debug)]
@@ -175,7 +167,7 @@ pub struct PlannedJob {
     /// How many times the job is retried after it fails through its own fault.
     pub retries: u32,
     /// `None` if the job cannot have side effects.
-    pub credentials: Option<crate::credentials::Credentials>,
+    pub credentials: Option<crate::job::credentials::Credentials>,
     pub concurrency: Option<Group>,
     pub deploys: Option<PlannedDeployment>,
     /// True if the job's `if` is also true in a cancelled run.
@@ -289,7 +281,8 @@ pub fn plan_next<'f>(
     *memo = shared.into_inner();
     let asks_for_run = ledger.needs_run_identity();
     let parts = Rc::into_inner(ledger).map(PlanBudget::into_parts).unwrap_or_default();
-    let jobs = replaced::with_successors(jobs, submission.run.map_or(&[], |run| run.replaced));
+    let jobs =
+        retry::replaced_jobs::with_successors(jobs, submission.run.map_or(&[], |run| run.replaced));
     Ok(Plan { jobs, parts, complete, needs_run_identity: asks_for_run })
 }
 
@@ -328,7 +321,7 @@ fn plan_pipeline<'a>(
             let (job, needed) = (&planner.pipeline.jobs[at], walk.is_needed(planner, at));
             if let Some(call) = &job.call {
                 let before = jobs.len();
-                let called = call::plan_call(
+                let called = workflow_call::plan_call(
                     planner,
                     &walk.results,
                     (job, call),
@@ -430,6 +423,3 @@ impl Verdict {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -12,14 +12,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use super::environment::rollout_steps;
-use super::ledger::PlanBudget;
-use super::planner::{CallScope, Planner};
-use super::results::Results;
+use super::job_settings::environment::rollout_steps;
+use super::plan_budget::PlanBudget;
+use super::run_state::job_results::Results;
+use super::workflow_planner::{CallScope, Planner};
 use super::{PlannedJob, RunProgress, Submission, results_so_far};
 use crate::expression::Value;
 use crate::matrix::Combination;
-use crate::pipeline::Job;
+use crate::workflow::Job;
 
 /// The releases of a workflow's rollouts, by environment. An empty release is not known yet.
 type Rollouts = BTreeMap<String, BTreeSet<String>>;

@@ -13,9 +13,9 @@ use tonic::{Status, Streaming};
 use super::AgentsService;
 use crate::api::{ResponseStream, convert};
 use crate::auth::Caller;
-use crate::blocking::blocking;
-use crate::leadership::Term;
-use crate::logs::{LogError, Logs};
+use crate::logs::live::{LogError, Logs};
+use crate::util::blocking::blocking;
+use crate::util::leadership::Term;
 
 /// Maximum number of appends per disk batch, and of acknowledgements buffered for a slow agent.
 const BATCH_MAX: usize = 64;

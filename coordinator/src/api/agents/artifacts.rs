@@ -7,10 +7,10 @@ use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::AgentsService;
-use crate::access::cache::may_import_legacy_blobs;
 use crate::api::errors::lease_stale;
 use crate::api::{RpcResult, convert};
 use crate::auth;
+use crate::auth::access::cache::may_import_legacy_blobs;
 
 impl AgentsService {
     pub(super) async fn handle_record_artifact(

@@ -11,14 +11,14 @@ use steading_proto::v1::resolve_claim_request::Resolution as WireResolution;
 use tonic::{Request, Response, Status};
 
 use super::AgentsService;
-use crate::access::cache::claim_scope;
-use crate::answer::shutting_down;
 use crate::api::errors::lease_stale;
 use crate::api::{RpcResult, convert};
 use crate::auth;
-use crate::claims::{ClaimWaiters, Decision, Wait};
-use crate::leadership::Term;
+use crate::auth::access::cache::claim_scope;
 use crate::replica::ProposeError;
+use crate::scheduler::claim_waiters::{ClaimWaiters, Decision, Wait};
+use crate::util::leadership::Term;
+use crate::util::rpc::shutting_down;
 
 impl AgentsService {
     pub(super) async fn handle_claim_action(

@@ -20,13 +20,14 @@ use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
 
 use super::AgentsService;
+use crate::api::agents::notices;
 use crate::api::errors::displaced;
-use crate::api::{ResponseStream, convert, fleet, stream};
+use crate::api::{ResponseStream, convert, stream};
 use crate::auth::Caller;
-use crate::leadership::Term;
-use crate::offers::OfferOutcome;
 use crate::replica::ProposeError;
-use crate::sessions::{Notice, Session};
+use crate::scheduler::offers::OfferOutcome;
+use crate::scheduler::sessions::{Notice, Session};
+use crate::util::leadership::Term;
 
 /// Maximum number of messages buffered for a slow agent.
 const SEND_BUFFER_MAX: usize = 256;
@@ -172,8 +173,8 @@ impl ActiveSession<'_> {
         let welcome = v1::Welcome {
             leases: leases().map(convert::wire_lease).collect(),
             cancelling: cancelling.map(convert::wire_lease).collect(),
-            endpoints: fleet::endpoints(&state),
-            empty: state.agent(self.agent).and_then(|agent| fleet::drain_request(&state, agent)),
+            endpoints: notices::endpoints(&state),
+            empty: state.agent(self.agent).and_then(|agent| notices::drain_request(&state, agent)),
         };
         let leases: Vec<Lease> = leases().collect();
         let forced = held.iter().filter(|job| state.is_forced(job)).filter_map(|job| job.lease());
@@ -327,7 +328,7 @@ impl ActiveSession<'_> {
                 {
                     return Err(End::Error(was_removed()));
                 }
-                let empty = agent.and_then(|agent| fleet::drain_request(&state, agent));
+                let empty = agent.and_then(|agent| notices::drain_request(&state, agent));
                 self.send(ToAgent::Empty(empty.unwrap_or_default())).await
             }
         }

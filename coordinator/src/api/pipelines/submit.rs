@@ -7,13 +7,13 @@ use steading_proto::v1;
 use tonic::Status;
 
 use super::PipelinesService;
-use crate::access::cache::may_import_legacy_blobs;
-use crate::access::{self, Permit};
 use crate::auth::Caller;
-use crate::intake::admission::{Sources, admit, existing_run};
-use crate::intake::documents::Documents;
-use crate::intake::submission::ValidatedRequest;
-use crate::intake::trust;
+use crate::auth::access::cache::may_import_legacy_blobs;
+use crate::auth::access::{self, Permit};
+use crate::runs::intake::admission::{Sources, admit, existing_run};
+use crate::runs::intake::documents::Documents;
+use crate::runs::intake::submission::ValidatedRequest;
+use crate::runs::intake::trust;
 
 impl PipelinesService {
     /// Admits the submitted run. A repeated request returns the run that was admitted the first

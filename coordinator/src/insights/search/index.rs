@@ -28,9 +28,9 @@ use steading_model::{Digest, DigestFunction, RunId};
 use tonic::Status;
 
 use super::words::{self, BLOCK_BYTES, Query};
-use crate::blocking::at_low_priority;
 use crate::insights::Insights;
 use crate::replica::Replica;
+use crate::util::blocking::at_low_priority;
 
 /// The first bytes of an index file. The length of the table follows.
 const MAGIC: &[u8; 4] = b"SIX3";

@@ -81,7 +81,7 @@ pub struct Agent {
     #[arg(
         long,
         value_name = "N",
-        default_value_t = steading_agent::limits::PROCESSES_DEFAULT,
+        default_value_t = steading_agent::exec::limits::PROCESSES_DEFAULT,
         value_parser = clap::value_parser!(u32).range(16..)
     )]
     pub processes_per_job: u32,

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand, ValueEnum};
 
 use super::Farm;
-use crate::examples::examples;
+use crate::args::examples::examples;
 
 #[derive(Args, Debug)]
 pub struct Login {

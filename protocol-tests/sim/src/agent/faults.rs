@@ -3,11 +3,11 @@
 use steading_core::{Lease, Proposal};
 
 use super::{HAND_BACK_TIMEOUT, Held, PREEMPTION_NOTICE, Phase, SHUTDOWN_RESERVE};
-use crate::calls::Purpose;
-use crate::net::Peer;
-use crate::queue::{MS, S, Us};
-use crate::shell::AgentMessage;
-use crate::tally::Seen;
+use crate::checks::coverage_counters::Seen;
+use crate::coordinator_model::AgentMessage;
+use crate::event_queue::{MS, S, Us};
+use crate::network::Peer;
+use crate::rpc_calls::Purpose;
 use crate::world::{AgentEvent, Event, Packet, World};
 
 impl World {

@@ -1,7 +1,7 @@
 //! Tests a cache server that is backed by a bucket.
 
 use super::*;
-use crate::origin::tests::bucket::{FakeBucket, NetworkFaults};
+use crate::durable_store::tests::fake_bucket::{FakeBucket, NetworkFaults};
 
 #[tokio::test(start_paused = true)]
 async fn job_logs_are_uploaded_concurrently_and_not_packed() {

@@ -2,8 +2,8 @@
 //! filter.
 
 use super::*;
-use crate::memo::FileToHash;
-use crate::sys::FileStamp;
+use crate::fs::hash_cache::FileToHash;
+use crate::fs::syscalls::FileStamp;
 
 #[test]
 fn layers_replace_files_and_join_folders() {
@@ -263,7 +263,7 @@ fn capture_reports_newly_stored_blobs() {
 fn a_file_that_changes_while_it_is_read_is_read_again() {
     let fixture = Fixture::new();
     fixture.write("log", "half", 0o644);
-    let root = crate::sys::open_root(fixture.dir.path()).unwrap();
+    let root = crate::fs::syscalls::open_root(fixture.dir.path()).unwrap();
     let wanted = FileToHash { path: "log".to_owned(), stamp: FileStamp::default(), mode: 0o644 };
     let reads = std::sync::atomic::AtomicU32::new(0);
     let capture = |writes: u32| {

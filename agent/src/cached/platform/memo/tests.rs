@@ -1,8 +1,8 @@
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::os::unix::net::UnixListener;
 
-use super::super::walk::look;
 use super::*;
+use crate::cached::platform::walk::look;
 
 #[test]
 fn content_names_modes_and_links_count() {

@@ -3,14 +3,14 @@
 use steading_cas::tree::{Directory, Entry, TreeSummary, load, save};
 use steading_model::Digest;
 
-use super::super::super::end::StepEnd;
-use super::super::super::given::StepContext;
-use super::super::{Done, With, input};
 use super::{
     fetch_artifact, list, matching, name_of, publish_artifact, record, storage_failure, strict_flag,
 };
+use crate::runner::builtin::{Done, With, input};
+use crate::runner::outcome::StepEnd;
+use crate::runner::step_context::StepContext;
 
-pub(in super::super) async fn merge(work: StepContext<'_, '_, '_>, with: &With) -> Done {
+pub(in crate::runner::builtin) async fn merge(work: StepContext<'_, '_, '_>, with: &With) -> Done {
     let StepContext { state, host, output, .. } = work;
     let name = name_of(with, "merged-artifacts")?;
     let text = input(with, "pattern").unwrap_or("*");

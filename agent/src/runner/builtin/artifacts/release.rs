@@ -12,19 +12,22 @@ use steading_proto::v1::promotion_client::PromotionClient;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::super::super::end::StepEnd;
-use super::super::super::given::StepContext;
-use super::super::super::state::path_text;
-use super::super::process::{HelperProcess, self_command};
-use super::super::{Done, With, flag, input};
-use super::chosen::{FileSelection, SelectionError};
+use super::file_selection::{FileSelection, SelectionError};
 use super::{absolute, home_of, storage_failure, write_artifact};
-use crate::native::deploy::REGISTRY;
+use crate::native_actions::deploy::REGISTRY;
+use crate::runner::builtin::helper_process::{HelperProcess, self_command};
+use crate::runner::builtin::{Done, With, flag, input};
+use crate::runner::outcome::StepEnd;
+use crate::runner::state::path_text;
+use crate::runner::step_context::StepContext;
 
 /// Timeout for one registry subcommand, including all of its requests.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(300);
 
-pub(in super::super) async fn release(mut work: StepContext<'_, '_, '_>, with: &With) -> Done {
+pub(in crate::runner::builtin) async fn release(
+    mut work: StepContext<'_, '_, '_>,
+    with: &With,
+) -> Done {
     let cancel = work.cancel;
     let text = |name| input(with, name).unwrap_or_default();
     let (name, path, image, hidden) =
@@ -78,7 +81,10 @@ pub(in super::super) async fn release(mut work: StepContext<'_, '_, '_>, with: &
     Ok(end)
 }
 
-pub(in super::super) async fn download(mut work: StepContext<'_, '_, '_>, with: &With) -> Done {
+pub(in crate::runner::builtin) async fn download(
+    mut work: StepContext<'_, '_, '_>,
+    with: &With,
+) -> Done {
     let cancel = work.cancel;
     let request = v1::FindReleaseRequest {
         lease: Some(work.host.lease),

@@ -8,13 +8,13 @@ use nix::unistd::User;
 use steading_base::blocking;
 use tokio_util::sync::CancellationToken;
 
-use super::super::super::Host;
-use super::super::super::end::{StepEnd, result_of_exit};
-use super::super::super::output::StepOutput;
 use super::inputs::{Checkout, config_failure};
+use crate::exec::supervisor::Supervisor;
+use crate::exec::workspace::Workspace;
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
-use crate::supervisor::Supervisor;
-use crate::workspace::Workspace;
+use crate::runner::Host;
+use crate::runner::outcome::{StepEnd, result_of_exit};
+use crate::runner::output::StepOutput;
 
 /// Number of attempts for a network operation. The delay between attempts is `LOCAL_RETRY_DELAY` in
 /// a local run and `FARM_RETRY_DELAY` on a farm.

@@ -6,9 +6,9 @@ use serde_json::Value;
 use steading_cas::source::Depth;
 use steading_model::{FailureClass, is_commit};
 
-use super::super::super::end::StepEnd;
-use super::super::super::state::JobState;
-use super::super::{With, input};
+use crate::runner::builtin::{With, input};
+use crate::runner::outcome::StepEnd;
+use crate::runner::state::JobState;
 
 /// The settings of one checkout step.
 pub(super) struct Checkout {

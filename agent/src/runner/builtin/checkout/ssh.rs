@@ -1,12 +1,12 @@
 //! Supports the `ssh-key` input. The key and known-hosts files are stored next to the token file,
 //! and the repository's configuration contains only their paths.
 
-use super::super::super::end::StepEnd;
-use super::super::super::state::{JobState, path_text};
 use super::inputs::{Checkout, Ssh};
 use super::token::stem;
 use crate::containers::DOCKER_ACTION_FILE_COMMANDS;
-use crate::workspace::Workspace;
+use crate::exec::workspace::Workspace;
+use crate::runner::outcome::StepEnd;
+use crate::runner::state::{JobState, path_text};
 
 /// GitHub's host key, from "GitHub's SSH key fingerprints" in its documentation:
 /// SHA256:+DiY3wvvV6TuJJhbpZisF/zLDA0zPMSvHdkr4UvCOqU.

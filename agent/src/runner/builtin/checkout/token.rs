@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use steading_cas::source::quoted;
 
-use super::super::super::end::StepEnd;
-use super::super::super::state::{JobState, path_text};
 use super::inputs::Checkout;
 use crate::containers::{DOCKER_ACTION_FILE_COMMANDS, DOCKER_ACTION_WORKSPACE};
-use crate::workspace::TOKEN_FILES;
+use crate::exec::workspace::TOKEN_FILES;
+use crate::runner::outcome::StepEnd;
+use crate::runner::state::{JobState, path_text};
 
 /// An `includeIf` entry in the repository's Git configuration.
 pub(super) struct Include {

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use steading_model::parse_duration_s;
 
-use super::super::super::end::StepEnd;
-use super::super::{With, flag, input};
-use crate::native::deploy::{CLOUD_RUN, KUBERNETES};
+use crate::native_actions::deploy::{CLOUD_RUN, KUBERNETES};
+use crate::runner::builtin::{With, flag, input};
+use crate::runner::outcome::StepEnd;
 
 const STEPS_MAX: usize = 20;
 

@@ -12,7 +12,7 @@
 use steading_pipeline::job::{JobSpec, MatrixAxis, MatrixPosition};
 use tonic::Status;
 
-use crate::uses::RunPins;
+use crate::actions::fetch::RunPins;
 
 /// The part of a suite that one job is about to run.
 pub(super) struct Shard<'a> {

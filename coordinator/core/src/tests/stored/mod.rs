@@ -17,7 +17,7 @@ use steading_model::{
     Provisioning, RequestId, Right, Role, RunId, Spot, Timestamp, Trust, Work,
 };
 
-use crate::table::{Row, image_key};
+use crate::machine::table::{Row, image_key};
 use crate::{ImageError, Lease, Member, Resolution, State, ValueKind};
 use corpus::{Corpus, Fill};
 
@@ -151,7 +151,7 @@ impl<K, R: Row<Key = K>> Encode for Stored<K, R> {
 
 impl<K, R: Row<Key = K>> Decode for Stored<K, R>
 where
-    K: crate::table::Key,
+    K: crate::machine::table::Key,
 {
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         if reader.array()? != [R::TABLE] {

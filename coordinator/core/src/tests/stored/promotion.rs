@@ -7,7 +7,7 @@ use steading_model::{ProjectId, Trust};
 use super::corpus::{Corpus, Fill};
 use super::proposals::project_key;
 use super::{check_row, digest, epoch, job, lease, principal, run, time};
-use crate::deploys::{
+use crate::deploy::rows::{
     AuditRecord, Ballot, CommitSource, Deploy, DeployCounters, DeployOrder, DeployRequest,
     DeployTarget, Emergency, Environment, HistoryEntry, NewDeploy, NewRelease, Person, Phase,
     Policy, Refusals, Release, ReleaseKey, RequestStage, Rollout, RolloutStatus,

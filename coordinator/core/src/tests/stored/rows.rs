@@ -11,8 +11,8 @@ use super::{
     agent, check_row, digest, epoch, incarnation, job, lease, principal, project, request, run,
     time,
 };
-use crate::rows::{AppliedRequest, SupersededJob, Usage};
-use crate::state::{Counters, Meta};
+use crate::machine::rows::{AppliedRequest, SupersededJob, Usage};
+use crate::machine::state::{Counters, Meta};
 use crate::{
     Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, EnrolledMember, Grant,
     Group, Job, JobCounts, JobStatus, Limits, Matrix, Member, Project, Quarantine, Replica, Rights,

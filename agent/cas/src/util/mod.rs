@@ -1,0 +1,4 @@
+//! General helpers for batching and for parallel work.
+
+pub(crate) mod batches;
+pub mod threads;

@@ -1,0 +1,469 @@
+//! The supervisor, a small process between the agent and a job's processes.
+//!
+//! Each slot has one supervisor, which is reused across jobs. It is the agent's own binary,
+//! re-executed with a hidden subcommand (see [`crate::hidden_main`]). The supervisor kills the
+//! job's processes when its pipe to the agent closes, and freezes them when the lease expires.
+
+mod event_loop;
+mod lease_clock;
+mod lease_handle;
+mod output_order;
+mod process_setup;
+pub(crate) mod process_tree;
+mod protocol;
+mod reaper;
+mod report_router;
+pub(crate) mod run_as;
+mod running_command;
+mod syscalls;
+
+use std::fmt;
+use std::io;
+use std::process::{ExitCode, Stdio};
+use std::time::Duration;
+
+use nix::unistd::geteuid;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
+use tokio::process::Child;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+pub use crate::util::clock::boottime_ms;
+pub use lease_handle::LeaseHandle;
+pub(crate) use process_tree::descendants;
+use protocol::{Report, Request};
+use report_router::ReportReceiver;
+
+pub use crate::exec::limits::SUB_COMMAND;
+use crate::exec::limits::{Confinement, GROUP_FLAG, SlotCgroup};
+use crate::exec::mount_view::{self, View};
+use crate::process::{Command, Exit, Leftovers, OutputSink, SupervisorError};
+use crate::util::clock::sleep_until;
+
+/// Supervisor flag that keeps child processes from gaining privileges, for example through set-uid
+/// binaries.
+const RESTRICT_FLAG: &str = "--no-new-privileges";
+
+/// Supervisor flag that sets the process limit of the job's user.
+const PROCESSES_FLAG: &str = "--processes=";
+
+/// How long an unterminated line of output is held back before it is displayed.
+const OPEN_LINE_WAIT: Duration = Duration::from_millis(250);
+/// Supervisor flag that names the UID dedicated to the supervisor's jobs.
+const USER_FLAG: &str = "--user=";
+
+/// Supervisor flag that takes a [`View`] as JSON. The process only tests whether the view can be
+/// set up, and exits.
+const TRY_FLAG: &str = "--try=";
+
+/// Timeout for the supervisor to end a job or to exit, in milliseconds. It exceeds the supervisor's
+/// own wait for killed processes, even on a stalled machine. A supervisor that takes longer has
+/// probably been suspended.
+const END_MS_MAX: u64 = 60_000;
+
+/// How long to wait for a container's supervisor to report a process that should have exited. A
+/// hung engine forwards no messages. The value exceeds the process's grace period.
+const SILENCE_MAX: Duration = Duration::from_secs(25);
+
+/// Entry point of the supervisor's hidden subcommand.
+pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
+    let mut options = process_setup::Options::default();
+    for argument in arguments.iter().filter_map(|argument| argument.to_str()) {
+        if argument == RESTRICT_FLAG {
+            options.restrict = true;
+        } else if let Some(path) = argument.strip_prefix(GROUP_FLAG) {
+            options.groups.push(path.into());
+        } else if let Some(number) = argument.strip_prefix(PROCESSES_FLAG) {
+            options.processes = number.parse().ok();
+        } else if let Some(number) = argument.strip_prefix(USER_FLAG) {
+            options.user = number.parse().ok();
+        } else if let Some(json) = argument.strip_prefix(TRY_FLAG) {
+            return mount_view::probe(json);
+        }
+    }
+    event_loop::main(&options)
+}
+
+/// Tests whether `view` can be set up on this machine, by trying it in a child process. This
+/// function blocks.
+///
+/// # Errors
+///
+/// A message for the user that explains the failure.
+pub(crate) fn probe_view(program: &[String], view: &View) -> Result<(), String> {
+    let (name, arguments) = program.split_first().ok_or("no program to run the check with")?;
+    let json = serde_json::to_string(view).map_err(|error| error.to_string())?;
+    let tried = std::process::Command::new(name)
+        .args(arguments)
+        .args([SUB_COMMAND.to_owned(), format!("{TRY_FLAG}{json}")])
+        .stdin(Stdio::null())
+        .output()
+        .map_err(|error| format!("`{name}`: {error}"))?;
+    match tried.status.success() {
+        true => Ok(()),
+        false => Err(String::from_utf8_lossy(&tried.stderr).trim().to_owned()),
+    }
+}
+
+/// The stream on which a supervisor receives requests.
+pub(crate) type RequestWriter = Box<dyn AsyncWrite + Send + Unpin>;
+
+/// The stream on which a supervisor sends reports.
+pub(crate) type ReportReader = Box<dyn AsyncRead + Send + Unpin>;
+
+/// The agent's handle to a supervisor process. Dropping it kills the supervised processes.
+pub struct Supervisor {
+    /// The child process. `None` if the supervisor is process 1 of a container, or if another
+    /// handle owns it.
+    process: Option<Child>,
+    /// The supervisor's process ID on this machine.
+    id: Option<u32>,
+    lease: LeaseHandle,
+    reports: ReportReceiver,
+    /// Whether a process has been started since the last job ended.
+    ran: bool,
+    /// The mount view of the job's processes. `None` shows the machine as it is.
+    view: Option<View>,
+    /// Whether a process of the job had access to the job's directories.
+    accessed_workspace: bool,
+    bound: bool,
+    /// Whether no processes remained when the last command exited.
+    is_empty: bool,
+    /// Whether other handles may run commands for the job; see [`Supervisor::concurrent_handle`].
+    is_shared: bool,
+    /// The cgroup of the supervised processes.
+    group: Option<SlotCgroup>,
+}
+
+impl fmt::Debug for Supervisor {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Supervisor").field("process", &self.process).finish_non_exhaustive()
+    }
+}
+
+impl Supervisor {
+    /// Starts a supervisor process. `program` is the command that re-executes this binary, without
+    /// the subcommand. `environment` holds variables that identify the supervisor.
+    ///
+    /// # Errors
+    ///
+    /// [`SupervisorError::Start`] if the program is missing or not executable.
+    pub fn start(
+        program: &[String],
+        environment: &[(String, String)],
+        confinement: &Confinement,
+    ) -> Result<Self, SupervisorError> {
+        let failed = |source| SupervisorError::Start { program: program.join(" "), source };
+        let (name, arguments) = program
+            .split_first()
+            .ok_or_else(|| failed(io::Error::from(io::ErrorKind::InvalidInput)))?;
+        let mut process = tokio::process::Command::new(name)
+            .args(arguments)
+            .arg(SUB_COMMAND)
+            .args(confinement.restrict.then_some(RESTRICT_FLAG))
+            .args(confinement.processes.map(|number| format!("{PROCESSES_FLAG}{number}")))
+            .args(confinement.user.map(|user| format!("{USER_FLAG}{user}")))
+            .args(confinement.group.iter().flat_map(SlotCgroup::arguments))
+            .envs(environment.iter().map(|(name, value)| (name, value)))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .map_err(failed)?;
+        let orders = process.stdin.take().expect("standard input was asked to be a pipe");
+        let reports = process.stdout.take().expect("standard output was asked to be a pipe");
+        let supervisor = Self::from_streams(Box::new(orders), Box::new(reports));
+        supervisor.lease.mark_idle();
+        let (id, group) = (process.id(), confinement.group.clone());
+        Ok(Self { process: Some(process), id, group, ..supervisor })
+    }
+
+    /// Creates a handle to a supervisor that is already running. The supervisor exits when `orders`
+    /// is closed.
+    pub(crate) fn from_streams(orders: RequestWriter, reports: ReportReader) -> Self {
+        let lease = LeaseHandle::new(orders);
+        Self {
+            process: None,
+            id: None,
+            lease,
+            reports: ReportReceiver::new(reports),
+            ran: false,
+            view: None,
+            accessed_workspace: false,
+            bound: false,
+            is_empty: false,
+            is_shared: false,
+            group: None,
+        }
+    }
+
+    /// Records the cgroup of a supervisor that was placed in it by a container engine.
+    pub(crate) fn set_cgroup(&mut self, group: Option<SlotCgroup>) {
+        self.group = group;
+    }
+
+    /// Returns a second handle that can run commands under the same supervisor concurrently.
+    ///
+    /// # Errors
+    ///
+    /// The supervisor has exited.
+    pub(crate) async fn concurrent_handle(&mut self) -> Result<Self, SupervisorError> {
+        let ear = self.reports.for_new_command();
+        self.is_shared = true;
+        self.mark_workspace_accessed();
+        let order = self.view_request();
+        self.lease.send_encoded(&order).await?;
+        Ok(Self {
+            process: None,
+            id: self.id,
+            lease: self.lease.clone(),
+            reports: ear,
+            ran: true,
+            view: None,
+            accessed_workspace: true,
+            bound: self.bound,
+            is_empty: false,
+            is_shared: true,
+            group: self.group.clone(),
+        })
+    }
+
+    /// Records that the job's processes have access to its directories.
+    fn mark_workspace_accessed(&mut self) {
+        self.accessed_workspace = true;
+        self.bound |= self.view.is_some() && !geteuid().is_root();
+    }
+
+    /// Returns the encoded request that sets the mount view, if this is the job's first command.
+    fn view_request(&mut self) -> Vec<u8> {
+        let is_first = !std::mem::replace(&mut self.ran, true);
+        let view = self.view.as_ref().filter(|_| is_first);
+        view.map(|view| Request::SetView(view.clone()).encode()).unwrap_or_default()
+    }
+
+    /// Waits until the supervisor has processed all earlier requests.
+    pub(crate) async fn sync(&mut self) -> Result<(), SupervisorError> {
+        self.ran = true;
+        self.end_job().await.map(drop)
+    }
+
+    /// Sets up `view` in an empty job, so that the next job with the same view can reuse the
+    /// mounts.
+    ///
+    /// # Errors
+    ///
+    /// The mounts cannot be created. The supervisor is then unusable.
+    pub async fn prepare_view(&mut self, view: Option<View>) -> Result<(), SupervisorError> {
+        self.set_view(view);
+        self.mark_workspace_accessed();
+        let orders = [self.view_request(), Request::EnterView.encode()].concat();
+        self.lease.send_encoded(&orders).await?;
+        self.sync().await
+    }
+
+    /// Returns a handle for updating the lease while a command runs.
+    pub fn lease(&self) -> LeaseHandle {
+        self.lease.clone()
+    }
+
+    /// Returns the supervisor's process ID, or `None` if it runs in a container.
+    pub fn id(&self) -> Option<u32> {
+        self.id
+    }
+
+    /// Sets the mount view of the next job. `None` shows the machine as it is. The mounts are
+    /// created with the job's first process.
+    pub fn set_view(&mut self, view: Option<View>) {
+        self.view = view;
+    }
+
+    /// Whether a process of the job had access to the job's directories. Sandboxed processes do not
+    /// count.
+    pub fn has_accessed_workspace(&self) -> bool {
+        self.accessed_workspace
+    }
+
+    /// Whether the supervisor has entered a user namespace, which it cannot leave. Set-uid binaries
+    /// do not work there, so a job without a view needs a new supervisor.
+    pub fn is_bound(&self) -> bool {
+        self.bound
+    }
+
+    /// Whether the job is known to have no remaining processes on this machine.
+    pub(crate) fn has_left_nothing(&self) -> bool {
+        self.process.is_some() && (!self.ran || self.is_empty && !self.is_shared)
+    }
+
+    /// Runs a command to completion. Processes that it leaves behind keep running until
+    /// [`Self::end_job`].
+    ///
+    /// Cancellation sends SIGINT, then SIGTERM and SIGKILL, each after a grace period, and still
+    /// waits for the exit. If this future is dropped, the supervisor must be dropped too.
+    ///
+    /// # Errors
+    ///
+    /// [`SupervisorError::NotStarted`] if the program is missing or not executable. After any other
+    /// error, the supervisor is unusable and its processes are gone.
+    pub async fn run(
+        &mut self,
+        command: Command,
+        output: &mut dyn OutputSink,
+        cancel: &CancellationToken,
+    ) -> Result<Exit, SupervisorError> {
+        self.is_empty = false;
+        if cancel.is_cancelled() {
+            return Ok(Exit { cancelled: true, ..Exit::default() });
+        }
+        let program = command.argv.first().cloned().unwrap_or_default();
+        let sees = !command.outside;
+        let timeout = command.timeout.filter(|_| self.id.is_none());
+        let mut silent_at = timeout.map(|timeout| Instant::now() + timeout + SILENCE_MAX);
+        let mut frozen = self.lease.frozen();
+        let mut ear = self.reports.for_new_command();
+        let line = ear.command_id;
+        let order = Request::Run(line, command).encode();
+        if order.len() > protocol::FRAME_BYTES_MAX {
+            let reason = "its arguments and environment are too large".to_owned();
+            return Err(SupervisorError::NotStarted { program, reason });
+        }
+        if sees {
+            self.mark_workspace_accessed();
+        }
+        let order = [self.view_request(), order].concat();
+        let kills = self.group.as_ref().map_or(0, SlotCgroup::oom_kills);
+        let refused = self.group.as_ref().map_or(0, SlotCgroup::refused_processes);
+        self.lease.send_encoded(&order).await?;
+        let was_alone = ear.is_alone();
+        let mut told = false;
+        let (mut show_at, mut is_flushed) = (None, true);
+        loop {
+            let report = tokio::select! {
+                report = ear.next() => report?,
+                () = cancel.cancelled(), if !told => {
+                    told = true;
+                    if self.id.is_none() {
+                        silent_at = Some(Instant::now() + SILENCE_MAX);
+                    }
+                    self.lease.send(&Request::Cancel(line)).await?;
+                    continue;
+                }
+                () = sleep_until(silent_at) => {
+                    // Time spent frozen does not count against the timeout.
+                    let more = self.lease.frozen().saturating_sub(frozen);
+                    if told || more.is_zero() {
+                        return Err(io::Error::from(io::ErrorKind::TimedOut).into());
+                    }
+                    frozen += more;
+                    silent_at = Some(Instant::now() + more);
+                    continue;
+                }
+                () = sleep_until(show_at), if is_flushed => {
+                    show_at = None;
+                    output.show_open_lines();
+                    continue;
+                }
+            };
+            is_flushed = !matches!(report, Report::Output(..));
+            match report {
+                Report::Output(_, stream, bytes) => {
+                    output.write(stream, &bytes);
+                    show_at.get_or_insert_with(|| Instant::now() + OPEN_LINE_WAIT);
+                }
+                Report::Flush(_) => output.flush(),
+                Report::NothingLeft(_) => self.is_empty = true,
+                Report::Exited(_, exit) => {
+                    output.flush();
+                    // If other commands ran concurrently, an OOM kill may have hit one of those
+                    // instead.
+                    let is_alone = was_alone && ear.is_alone();
+                    let is_killed = is_alone || exit.signal == Some(9) || exit.code == Some(137);
+                    let group = self.group.as_ref().filter(|_| is_killed);
+                    let group = group.filter(|group| group.oom_kills() > kills);
+                    let out_of_memory_mib = group.map(SlotCgroup::memory_mib);
+                    let group = self.group.as_ref().filter(|_| is_alone);
+                    let group = group.filter(|group| group.refused_processes() > refused);
+                    let out_of_processes = group.map(SlotCgroup::processes);
+                    return Ok(Exit { out_of_memory_mib, out_of_processes, ..exit });
+                }
+                Report::NotStarted(_, why) => {
+                    let protocol::NotStarted { program, reason } = why;
+                    return Err(SupervisorError::NotStarted { program, reason });
+                }
+                Report::JobEnded(_) | Report::Frozen | Report::Thawed => {
+                    return Err(protocol_error("a job-level report while a command was running"));
+                }
+            }
+        }
+    }
+
+    /// Kills the job's remaining processes, clears the lease, and returns what was left running.
+    ///
+    /// # Errors
+    ///
+    /// The supervisor has exited or does not respond. Some processes may then survive.
+    pub async fn end_job(&mut self) -> Result<Leftovers, SupervisorError> {
+        (self.view, self.accessed_workspace) = (None, false);
+        if !self.ran {
+            // There is nothing to kill, so do not wait for a response.
+            self.lease.deadline(0).await?;
+            return Ok(Leftovers::default());
+        }
+        let is_known = self.has_left_nothing();
+        self.lease.send(if is_known { &Request::EndJobSilently } else { &Request::EndJob }).await?;
+        // Clear the deadline. It may be unlimited, and the next job's containers must not inherit
+        // it.
+        self.lease.forget();
+        let silent = |_| SupervisorError::from(io::Error::from(io::ErrorKind::TimedOut));
+        let left = match is_known {
+            true => Leftovers::default(),
+            false => {
+                let ended =
+                    tokio::time::timeout(Duration::from_millis(END_MS_MAX), self.job_ended());
+                ended.await.map_err(silent)??
+            }
+        };
+        (self.ran, self.is_empty, self.is_shared) = (false, false, false);
+        self.lease.mark_idle();
+        Ok(left)
+    }
+
+    async fn job_ended(&mut self) -> Result<Leftovers, SupervisorError> {
+        loop {
+            if let Report::JobEnded(left) = self.reports.next().await? {
+                return Ok(left);
+            }
+        }
+    }
+
+    /// Stops the supervisor and all its processes, and waits for it to exit.
+    ///
+    /// # Errors
+    ///
+    /// [`SupervisorError::Gone`] if waiting for the exit fails.
+    pub async fn stop(mut self) -> Result<(), SupervisorError> {
+        let orders = self.lease.requests.lock().await.take();
+        let wait = Duration::from_millis(END_MS_MAX);
+        let Some(mut process) = self.process else {
+            let ended = async {
+                if let Some(mut orders) = orders {
+                    orders.shutdown().await?;
+                }
+                self.reports.end().await;
+                Ok::<_, io::Error>(())
+            };
+            return match tokio::time::timeout(SILENCE_MAX, ended).await {
+                Ok(ended) => Ok(ended?),
+                Err(_) => Err(io::Error::from(io::ErrorKind::TimedOut).into()),
+            };
+        };
+        drop((orders, self.reports));
+        match tokio::time::timeout(wait, process.wait()).await {
+            Ok(ended) => drop(ended?),
+            Err(_) => process.kill().await?,
+        }
+        Ok(())
+    }
+}
+
+fn protocol_error(what: &str) -> SupervisorError {
+    SupervisorError::Protocol { what: what.to_owned() }
+}

@@ -1,0 +1,142 @@
+//! Scans file contents for a job's secrets.
+
+use std::collections::{BTreeSet, HashSet};
+use std::io::{self, Read};
+use std::sync::Arc;
+
+use aho_corasick::{AhoCorasick, AhoCorasickKind};
+use parking_lot::Mutex;
+use steading_model::Digest;
+
+use super::fingerprints::Fingerprints;
+use super::secret_encodings::{SEARCHED_BYTES_MAX, SEARCHED_BYTES_MIN};
+
+/// A DFA is used if the patterns total at most this many bytes. It is the fastest matcher, but
+/// needs about 500 times the size of the patterns in memory.
+const DFA_PATTERN_BYTES_MAX: usize = 64 << 10;
+
+/// Read buffer size, in bytes.
+const CHUNK_BYTES: usize = 64 << 10;
+
+/// Maximum number of file digests remembered as free of secrets. Enough for a large source tree.
+const CLEAN_MAX: usize = 1 << 20;
+
+/// Scans data for the secrets that were known when the scanner was created. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct SecretScanner {
+    shared: Arc<Shared>,
+    /// Digests of files that were scanned and contain no secret.
+    clean: Arc<Mutex<HashSet<Digest>>>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    /// Finds the small secrets, if there are any.
+    spellings: Option<AhoCorasick>,
+    large: Option<Arc<Fingerprints>>,
+    /// Set if the set of secrets is incomplete. All data is then assumed to contain a secret.
+    unknown: bool,
+}
+
+impl SecretScanner {
+    pub(super) fn new<'a>(
+        spellings: impl Iterator<Item = &'a Vec<u8>>,
+        large: Option<Arc<Fingerprints>>,
+        unknown: bool,
+    ) -> Self {
+        let long_enough = spellings.filter(|spelling| spelling.len() >= SEARCHED_BYTES_MIN);
+        let searched: BTreeSet<&[u8]> = long_enough
+            .map(|spelling| &spelling[..spelling.len().min(SEARCHED_BYTES_MAX)])
+            .collect();
+        let bytes: usize = searched.iter().map(|spelling| spelling.len()).sum();
+        let kind = (bytes <= DFA_PATTERN_BYTES_MAX).then_some(AhoCorasickKind::DFA);
+        // With this many patterns, the prefilter slows the search down.
+        let build = || AhoCorasick::builder().prefilter(false).kind(kind).build(&searched);
+        let built = (!searched.is_empty()).then(build).transpose();
+        // The build fails for several gigabytes of patterns. In that case, assume that all data
+        // contains a secret.
+        let unknown = unknown || built.is_err();
+        let spellings = built.ok().flatten();
+        Self { shared: Arc::new(Shared { spellings, large, unknown }), clean: Arc::default() }
+    }
+
+    /// Reuses the list of secret-free files from `before`. Valid only if those files cannot contain
+    /// any secret that was added since.
+    pub(super) fn with_results_from(self, before: &Self) -> Self {
+        Self { clean: Arc::clone(&before.clean), ..self }
+    }
+
+    /// Whether there are no secrets to scan for.
+    pub(crate) fn has_no_secrets(&self) -> bool {
+        !self.shared.unknown && self.shared.spellings.is_none() && self.shared.large.is_none()
+    }
+
+    /// Whether the scan results of `self` and `other` are interchangeable. They are unless a secret
+    /// was added in between that existing files could contain.
+    pub(crate) fn shares_results_with(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.clean, &other.clean)
+    }
+
+    pub(crate) fn finds_in(&self, bytes: &[u8]) -> bool {
+        let spellings = self.shared.spellings.as_ref();
+        self.shared.unknown
+            || spellings.is_some_and(|spellings| spellings.is_match(bytes))
+            || self.shared.large.as_ref().is_some_and(|large| large.finds_secret(bytes))
+    }
+
+    /// Whether a file with this digest was already scanned and contains no secret.
+    pub(crate) fn is_known_clean(&self, digest: &Digest) -> bool {
+        self.clean.lock().contains(digest)
+    }
+
+    pub(crate) fn remember_clean(&self, digest: &Digest) {
+        let mut clean = self.clean.lock();
+        if clean.len() < CLEAN_MAX {
+            clean.insert(*digest);
+        }
+    }
+
+    /// Whether `file` contains a secret. Stops reading at the first match.
+    pub(crate) fn finds_in_file(&self, file: impl Read) -> io::Result<bool> {
+        if self.has_no_secrets() || self.shared.unknown {
+            return Ok(self.shared.unknown);
+        }
+        // Overlap the windows to find secrets that span two reads.
+        any_window(file, SEARCHED_BYTES_MAX - 1, |window| self.finds_in(window.bytes))
+    }
+}
+
+/// A chunk of a file. Consecutive windows overlap.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Window<'a> {
+    pub(crate) bytes: &'a [u8],
+    /// True if the window starts at the beginning of the file.
+    pub(crate) first: bool,
+    /// True for the final window of the file.
+    pub(crate) last: bool,
+}
+
+/// Calls `predicate` on successive windows of `file` that overlap by `overlap` bytes. Stops and
+/// returns true as soon as `predicate` does.
+pub(crate) fn any_window(
+    mut file: impl Read,
+    overlap: usize,
+    mut predicate: impl FnMut(Window<'_>) -> bool,
+) -> io::Result<bool> {
+    let mut window = vec![0; overlap + CHUNK_BYTES];
+    let (mut kept, mut first) = (0, true);
+    loop {
+        let length = match file.read(&mut window[kept..]) {
+            Ok(0) => return Ok(predicate(Window { bytes: &window[..kept], first, last: true })),
+            Ok(length) => kept + length,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            Err(error) => return Err(error),
+        };
+        if predicate(Window { bytes: &window[..length], first, last: false }) {
+            return Ok(true);
+        }
+        kept = length.min(overlap);
+        first &= kept == length;
+        window.copy_within(length - kept..length, 0);
+    }
+}

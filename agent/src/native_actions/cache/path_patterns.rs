@@ -1,0 +1,250 @@
+//! Expands the `path` input of `actions/cache`, with the semantics of `@actions/glob`.
+//!
+//! A matching directory is selected with all of its contents, even if another pattern excludes some
+//! of them.
+
+use std::collections::HashSet;
+use std::fs;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
+
+use steading_cas::tree::{ENTRIES_MAX, Patterns, Progress};
+
+use crate::util::globs::{check, literal, parts_of};
+
+/// Maximum number of paths visited through symlinks. Directories that link to each other can
+/// produce far more paths than there are files.
+const LINKED_MAX: usize = if cfg!(test) { 5_000 } else { ENTRIES_MAX };
+
+/// Returns the existing paths that the patterns select, omitting any path inside another selected
+/// path. In contrast, `@actions/cache` 6.3.0 expands `dir/**` to both the directories and their
+/// contents, so tar archives each file again for every directory above it.
+pub(crate) fn selected_paths(
+    lines: &[String],
+    workspace: &Path,
+    home: Option<&Path>,
+) -> Result<Vec<PathBuf>, String> {
+    let (mut rows, mut begins, mut deep) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut for_files, mut entered) = (Vec::new(), Vec::new());
+    for line in lines.iter().filter(|line| !line.starts_with('#')) {
+        let path = line.trim_start_matches('!');
+        check(path)?;
+        let excludes = (line.len() - path.len()) % 2 == 1;
+        let parts = parts_of(path, workspace, home);
+        let (not, first) = (if excludes { "!" } else { "" }, rows.len());
+        // A pattern with a trailing slash matches only directories.
+        let (is_deep, means_files) =
+            (parts.last().is_some_and(|it| it == "**"), !path.ends_with('/'));
+        rows.push(format!("{not}{}", parts.join("/")));
+        if is_deep {
+            // The pattern above matches only the directory itself, so add one for its entries.
+            rows.push(format!("{not}{}/*", parts.join("/")));
+        }
+        if means_files {
+            for_files.extend_from_slice(&rows[first..]);
+            deep.extend((first..rows.len()).filter(|_| is_deep && excludes));
+        }
+        if !excludes {
+            let begin: PathBuf = parts.iter().map_while(|part| literal(part)).collect();
+            if is_deep && begin.iter().count() + 1 == parts.len() {
+                entered.push(Path::new("/").join(&begin));
+            }
+            begins.push(begin);
+        }
+    }
+    let parse = |rows: &[String]| Patterns::parse(rows).map_err(|error| error.to_string());
+    let (patterns, for_files) = (parse(&rows)?, parse(&for_files)?);
+    begins.sort();
+    begins.dedup_by(|later, earlier| later.starts_with(earlier));
+    let (above, barren, found) = Default::default();
+    let mut search = Search {
+        patterns,
+        for_files,
+        deep,
+        ancestors: above,
+        dead_ends: barren,
+        cycles: 0,
+        linked: 0,
+        found,
+    };
+    begins.iter().try_for_each(|begin| search.visit(begin, Reached::Directly))?;
+    let mut found = std::mem::take(&mut search.found);
+    // `link/**` also selects the contents of the link's target. Each entry there is matched or
+    // excluded individually.
+    entered.retain(|it| it.is_symlink() && found.contains(it));
+    for link in entered {
+        let Ok(target) = fs::canonicalize(&link) else { continue };
+        if fs::read_dir(&link).is_ok_and(|mut names| names.next().is_none()) {
+            found.push(target.clone());
+        }
+        for path in fs::read_dir(&link).into_iter().flatten().flatten().map(|it| it.path()) {
+            search.visit(path.strip_prefix("/").unwrap_or(&path), Reached::BehindLink)?;
+        }
+        let behind = search.found.drain(..);
+        found.extend(behind.flat_map(|it| it.strip_prefix(&link).map(|it| target.join(it))));
+    }
+    found.sort();
+    found.dedup_by(|later, earlier| later.starts_with(earlier));
+    Ok(found)
+}
+
+struct Search {
+    patterns: Patterns,
+    /// The subset of `patterns` that can also match non-directories.
+    for_files: Patterns,
+    /// Indexes of the patterns that also exclude everything below a match.
+    deep: Vec<usize>,
+    /// Device and inode of each ancestor directory, used to detect symlink cycles.
+    ancestors: Vec<(u64, u64)>,
+    /// Symlink targets under which nothing matched, with the pattern state at that point. This
+    /// avoids repeated searches when all packages of a monorepo link to the same few directories.
+    dead_ends: HashSet<((u64, u64), Progress)>,
+    /// Number of symlink cycles encountered. A search that a cycle cut short is not cached, because
+    /// the skipped paths may match when reached another way.
+    cycles: usize,
+    /// Number of path visits through symlinks, counting repeat visits.
+    linked: usize,
+    found: Vec<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reached {
+    Directly,
+    BehindLink,
+    AsLink,
+}
+
+impl Search {
+    /// Matches `path` and its descendants against the patterns. `path` is absolute but has no
+    /// leading `/`.
+    fn visit(&mut self, path: &Path, reached: Reached) -> Result<(), String> {
+        let (name, place) = (path.to_string_lossy(), Path::new("/").join(path));
+        self.linked += usize::from(reached != Reached::Directly);
+        if self.linked > LINKED_MAX {
+            return Err(format!(
+                "followed symlinks to more than {LINKED_MAX} paths, most recently at \
+                 `/{name}`; exclude directories that link to each other, for example with \
+                 `!**/node_modules/**`"
+            ));
+        }
+        // Follow symlinks, and skip dangling ones.
+        let Ok(metadata) = fs::metadata(&place) else { return Ok(()) };
+        let patterns = if metadata.is_dir() { &self.patterns } else { &self.for_files };
+        let row = patterns.deciding_below(None, &name);
+        if patterns.is_selected(row) {
+            self.found.push(place);
+            return Ok(());
+        }
+        let closed_by = row.filter(|row| self.deep.contains(row));
+        if !metadata.is_dir() || !self.patterns.may_select_below(&name, closed_by) {
+            return Ok(());
+        }
+        let itself = (metadata.dev(), metadata.ino());
+        if self.ancestors.contains(&itself) {
+            self.cycles += 1;
+            return Ok(());
+        }
+        let progress = (reached == Reached::AsLink).then(|| self.patterns.progress(&name));
+        let search = progress.flatten().map(|progress| (itself, progress));
+        if search.as_ref().is_some_and(|search| self.dead_ends.contains(search)) {
+            return Ok(());
+        }
+        let named = |entry: fs::DirEntry| match entry.file_type() {
+            Ok(kind) if kind.is_symlink() => (entry.file_name(), Reached::AsLink),
+            _ => (entry.file_name(), reached.min(Reached::BehindLink)),
+        };
+        let mut names =
+            Vec::from_iter(fs::read_dir(&place).into_iter().flatten().flatten().map(named));
+        names.sort();
+        let before = (self.found.len(), self.cycles);
+        self.ancestors.push(itself);
+        names.iter().try_for_each(|(name, reached)| self.visit(&path.join(name), *reached))?;
+        self.ancestors.pop();
+        if before == (self.found.len(), self.cycles) {
+            self.dead_ends.extend(search);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    /// Uses pnpm's layout, in which millions of symlink paths lead from the last package to the
+    /// first.
+    #[test]
+    fn search_terminates_in_a_workspace_of_cross_linked_packages() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        for package in 0..30_usize {
+            fs::create_dir_all(at(&format!("{package}/node_modules"))).unwrap();
+            for other in package.saturating_sub(4)..package {
+                let link = at(&format!("{package}/node_modules/{other}"));
+                symlink(format!("../../{other}"), link).unwrap();
+            }
+        }
+        let found = |lines: &str| {
+            selected_paths(&Vec::from_iter(lines.lines().map(str::to_owned)), dir.path(), None)
+        };
+        fs::create_dir(at("28/dist")).unwrap();
+        assert_eq!(found("**/dist").unwrap(), ["28/dist", "29/node_modules/28/dist"].map(at));
+
+        fs::create_dir(at("0/dist")).unwrap();
+        let hint = "!**/node_modules/**";
+        assert!(found("**/dist").unwrap_err().contains(hint));
+        assert_eq!(found(&format!("**/dist\n{hint}")).unwrap(), ["0/dist", "28/dist"].map(at));
+    }
+
+    /// The expected paths are the ones that `@actions/cache` 6.3.0 archives.
+    #[test]
+    fn patterns_select_the_same_paths_as_on_github() {
+        let dir = tempfile::tempdir().unwrap();
+        let (workspace, home) = (dir.path().join("w"), dir.path().join("h"));
+        for file in ["w/a/b/c.o", "w/a/b/c.c", "w/a/.x/y", "w/p/one/m/1", "w/p/two/m/2", "h/.npm/1"]
+        {
+            let path = dir.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+        }
+        symlink("..", workspace.join("a/b/up")).unwrap();
+        symlink(".npm", home.join("out")).unwrap();
+        symlink("nowhere", workspace.join("broken")).unwrap();
+        for (lines, wanted) in [
+            ("a", "w/a"),
+            ("./a/", "w/a"),
+            ("~/.npm", "h/.npm"),
+            ("a\n~/.npm", "h/.npm w/a"),
+            ("none\nbroken", ""),
+            ("# a", ""),
+            ("a/**", "w/a"),
+            ("a/*", "w/a/.x w/a/b"),
+            ("a/*\n!a/b", "w/a/.x"),
+            // A selected directory is archived with all of its contents, despite exclusions.
+            ("a\n!a/b", "w/a"),
+            ("**/m", "w/p/one/m w/p/two/m"),
+            ("p/*/m/1", "w/p/one/m/1"),
+            ("a/**/*.o", "w/a/b/c.o"),
+            ("a/**/*.o\n!a/b", "w/a/b/c.o"),
+            ("a/**/*.o\n!a/b/**", ""),
+            ("**/m\n!**/one/**", "w/p/two/m"),
+            ("p/one/m\n!p/**", ""),
+            ("**/m\n!p/**\np/two/*", "w/p/two/m"),
+            (".", "w"),
+            ("a/b/*/", "w/a/b/up"),
+            ("a/b/*\n!a/b/*/", "w/a/b/c.c w/a/b/c.o"),
+            ("p/**\n!p", "w/p/one w/p/two"),
+            // `@actions/cache` names these files by their path through the symlink.
+            ("~/out/**", "h/.npm/1 h/out"),
+            ("~/out/**\n!~/out/1", "h/out"),
+        ] {
+            let lines: Vec<String> = lines.lines().map(str::to_owned).collect();
+            let selected_paths = selected_paths(&lines, &workspace, Some(&home)).unwrap();
+            let names = selected_paths.iter().map(|path| path.strip_prefix(dir.path()).unwrap());
+            let names: Vec<_> = names.map(|name| name.to_string_lossy()).collect();
+            assert_eq!(names.join(" "), wanted, "{lines:?}");
+        }
+    }
+}

@@ -1,0 +1,210 @@
+//! The types for running a process under a supervisor: the command, its output sink and its exit
+//! status.
+
+pub(crate) mod keyring_filter;
+
+use std::io::{self, PipeReader};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+/// A process to run.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Command {
+    /// The program and its arguments. A program name without `/` is looked up in the `PATH` from
+    /// `env`.
+    pub argv: Vec<String>,
+    /// The complete environment, unless `inherits` is set.
+    pub env: Vec<(String, String)>,
+    pub cwd: PathBuf,
+    /// The UID and GID to run as. `None` keeps the supervisor's user.
+    pub user: Option<(u32, u32)>,
+    /// Supplementary group IDs.
+    #[serde(default)]
+    pub groups: Vec<u32>,
+    /// The process is cancelled after this time. Time spent frozen does not count.
+    pub timeout: Option<Duration>,
+    /// Runs the agent's own binary, regardless of `argv[0]`, outside the job's mount view. Used for
+    /// processes that set up their own sandbox.
+    #[serde(default)]
+    pub outside: bool,
+    /// Whether the process inherits the supervisor's environment. Values in `env` take precedence.
+    #[serde(default)]
+    pub inherits: bool,
+    /// Whether standard input is `/dev/null`, as in a container, instead of the pipe from
+    /// [`no_input`].
+    #[serde(default)]
+    pub reads_null: bool,
+}
+
+/// Maximum size of `NAME=VALUE` including its NUL terminator, in bytes. This is `MAX_ARG_STRLEN` of
+/// execve(2) with 4 KiB pages.
+const VARIABLE_BYTES_MAX: usize = 128 << 10;
+
+impl Command {
+    /// Explains a failed start to the user. Linux reports an oversized environment variable as
+    /// "argument list too long", which is misleading.
+    pub(crate) fn why_not_started(&self, error: &io::Error) -> String {
+        let long =
+            self.env.iter().find(|(name, it)| name.len() + it.len() + 2 > VARIABLE_BYTES_MAX);
+        match long.filter(|_| error.kind() == io::ErrorKind::ArgumentListTooLong) {
+            Some((name, _)) => format!(
+                "environment variable `{name}` exceeds the Linux limit of {} KiB; pass the value \
+                 in a file",
+                VARIABLE_BYTES_MAX >> 10
+            ),
+            None => error.to_string(),
+        }
+    }
+}
+
+/// Returns an empty pipe as a step's standard input, as GitHub's runner does. The difference from
+/// `/dev/null` matters: `rg`, for example, searches a pipe instead of the working directory.
+pub(crate) fn no_input() -> io::Result<PipeReader> {
+    Ok(io::pipe()?.0)
+}
+
+/// The search path that execvp uses when `PATH` is unset.
+pub(crate) const PATH_WHEN_UNSET: &str = "/bin:/usr/bin";
+
+/// Looks for `bash` or `sh` in the default search path. GitHub's runner finds the shell even if a
+/// step has broken its `PATH`, for example with `PATH: $PATH:/more`.
+pub(crate) fn fallback_shell_path(program: &str) -> Option<PathBuf> {
+    let folders = PATH_WHEN_UNSET.split(':').filter(|_| ["bash", "sh"].contains(&program));
+    folders.map(|folder| Path::new(folder).join(program)).find(|file| file.is_file())
+}
+
+/// Returns the file name for a step's script. `extension` includes the dot, or is empty.
+pub(crate) fn script_name(extension: &str) -> String {
+    // Python searches the script's directory for modules first. A name with a hyphen cannot shadow
+    // a module.
+    format!("{}{extension}", if extension == ".py" { "step-script" } else { "script" })
+}
+
+/// Returns the contents of a step's script file.
+///
+/// GitHub's runner leaves SIGPIPE ignored in its children, so `nm FILE | grep -q NAME` succeeds
+/// there with `pipefail`. Rust's standard library restores the default action in every child, so
+/// the script ignores the signal with a `trap`. The trap shares the script's first line to preserve
+/// line numbers.
+pub(crate) fn script_file(shell: &[String], script: &str) -> String {
+    with_traps(shell, script, &format!("trap '' PIPE; {EXIT_ON_SIGINT}"))
+}
+
+/// Without this trap, a shell continues after a command that caught SIGINT. For example, turbo
+/// 2.11.19 exits with 0 when it is interrupted.
+pub(crate) const EXIT_ON_SIGINT: &str = "trap 'exit 130' INT; ";
+
+/// Prepends `traps` to the script if `shell` runs it with `bash` or `sh`.
+pub(crate) fn with_traps(shell: &[String], script: &str, traps: &str) -> String {
+    let [before @ .., file] = shell else { return script.to_owned() };
+    // After `-c` or another file name, the script may be the input of some other program.
+    let is_option = |pair: &[String]| match pair[1].strip_prefix(['-', '+']) {
+        Some(letters) => letters.starts_with('-') || !letters.contains('c'),
+        None => pair[0].ends_with(['o', 'O']),
+    };
+    let program = before.first().and_then(|program| program.rsplit('/').next());
+    let reads_it =
+        matches!(program, Some("bash" | "sh")) && file == "{0}" && before.windows(2).all(is_option);
+    // Keep the shebang first, because the file may also be executed directly.
+    let first = if script.starts_with("#!") { script.split_inclusive('\n').next() } else { None };
+    let (first, rest) = script.split_at(first.map_or(0, str::len));
+    format!("{first}{}{rest}", if reads_it && !rest.is_empty() { traps } else { "" })
+}
+
+/// The processes that a job left running. Each is formatted as `pid (NUMBER) (NAME)`, as by
+/// GitHub's runner.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Leftovers {
+    /// Number of processes that were killed.
+    pub killed: u32,
+    /// The first few of the killed processes.
+    pub named: Vec<String>,
+    /// Processes that survived, because the supervisor may not signal them or they are stuck in the
+    /// kernel.
+    pub stay: Vec<String>,
+    /// Whether the supervisor's priority, resource limits or CPU affinity have changed. Later jobs
+    /// would inherit such a change.
+    pub changed: bool,
+}
+
+/// How a process ended.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Exit {
+    pub code: Option<i32>,
+    pub signal: Option<i32>,
+    /// The process exceeded its timeout.
+    pub timed_out: bool,
+    /// The process was cancelled.
+    pub cancelled: bool,
+    /// The lease had been expired for so long that the whole process tree was killed.
+    pub fenced: bool,
+    /// Set if the OOM killer killed a process while the command ran. The value is the memory limit
+    /// in MiB, or 0 if there is none.
+    #[serde(default)]
+    pub out_of_memory_mib: Option<u64>,
+    /// Set if a fork failed because of the process limit. The value is that limit.
+    pub out_of_processes: Option<u64>,
+}
+
+impl Exit {
+    /// Whether the process exited with code 0 without being timed out, cancelled or fenced.
+    pub fn succeeded(&self) -> bool {
+        self.code == Some(0) && !self.timed_out && !self.cancelled && !self.fenced
+    }
+}
+
+/// Standard output or standard error.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Stream {
+    Out,
+    Err,
+}
+
+/// Maximum number of consecutive reads from one stream before the supervisor handles other events.
+pub(crate) const OUTPUT_READS_MAX: usize = 3;
+
+/// Receives a process's output. The methods must return quickly, because they hold up the
+/// supervisor.
+pub trait OutputSink: Send {
+    /// Receives the next bytes of one stream.
+    fn write(&mut self, stream: Stream, bytes: &[u8]);
+
+    /// Marks a point at which all earlier output of both streams has been delivered. The order
+    /// between the two streams is unknown between such points.
+    fn flush(&mut self) {}
+
+    /// Called when an unterminated line has been pending long enough to be displayed.
+    fn show_open_lines(&mut self) {}
+}
+
+/// Collects both streams into one buffer, in order of arrival.
+impl OutputSink for Vec<u8> {
+    fn write(&mut self, _: Stream, bytes: &[u8]) {
+        self.extend_from_slice(bytes);
+    }
+}
+
+/// Why a process could not be started, or its exit status could not be obtained.
+#[derive(Debug, thiserror::Error)]
+pub enum SupervisorError {
+    #[error("cannot start the supervisor process `{program}`")]
+    Start {
+        program: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error("cannot start `{program}`: {reason}")]
+    NotStarted { program: String, reason: String },
+    #[error("lost the connection to the supervisor process")]
+    Gone(#[source] io::Error),
+    #[error("unexpected message from the supervisor process: {what}")]
+    Protocol { what: String },
+}
+
+impl From<io::Error> for SupervisorError {
+    fn from(error: io::Error) -> Self {
+        Self::Gone(error)
+    }
+}

@@ -1,0 +1,80 @@
+//! Sets up and flushes a job's background cache activity: the uploads of step results, and the
+//! cache proxy for build tools.
+
+use std::sync::Arc;
+
+use steading_cas::client::actions::Actions;
+use steading_model::limits::JOB_LOG_STREAM;
+use steading_pipeline::job::credentials::{TOKEN, is_implicit};
+use steading_pipeline::{CacheMode, cache_refs};
+
+use crate::cache_proxy::JobCacheProxy;
+use crate::cached::{Behind, Last, name_of_job};
+use crate::logs::JobLogs;
+use crate::session::job::Job;
+use crate::session::leases::HeldLease;
+
+/// The tokens that a runner bridge's forge issues for one job. They expire with the job.
+const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"];
+
+/// The background cache services of one job. Dropping this value stops them.
+pub(crate) struct CacheServices {
+    /// Uploads step results in the background. `None` if the coordinator runs in this process.
+    pub(crate) write_behind: Option<Arc<Behind>>,
+    /// The cache proxy. `None` for a run that predates projects.
+    pub(crate) cache_proxy: Option<Arc<JobCacheProxy>>,
+}
+
+impl CacheServices {
+    pub(crate) fn new(job: &Job, held: &HeldLease, actions: &Actions) -> Self {
+        let is_remote = matches!(actions, Actions::Remote(_));
+        // A remote coordinator derives the job's cache scopes from this name.
+        let scope = job.space.project().map(|_| match is_remote {
+            true => format!("{}/job-{}", job.space, held.lease.job_id),
+            false => format!("{}/trusted", job.space),
+        });
+        let last = |scope: &String| {
+            let (name, refs) = (name_of_job(&job.spec), &job.spec.contexts["github"]);
+            Last::new(scope, &name, &cache_refs(refs), (job.blobs.clone(), actions.clone()))
+        };
+        let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));
+        // Build tools store their logs unmasked, and forks can read the entries.
+        let expires = |name: &str| job.spec.hired.is_some() && FORGE_TOKENS.contains(&name);
+        let lasting = || job.secrets.iter().filter(|(name, _)| !expires(name));
+        let has_credentials =
+            job.spec.has_identity() || lasting().any(|(name, _)| !is_implicit(name));
+        let token = lasting().find(|(name, _)| name.eq_ignore_ascii_case(TOKEN));
+        let token = token.map(|(_, value)| value.trim().to_owned());
+        let token = token.filter(|it| is_remote && job.spec.cache_mode.is_none() && !it.is_empty());
+        let mode = job.spec.cache_mode.unwrap_or(if is_remote && has_credentials {
+            CacheMode::Read
+        } else {
+            CacheMode::Write
+        });
+        let door = |scope| {
+            Arc::new(JobCacheProxy::new(job.blobs.clone(), actions.clone(), scope, mode, token))
+        };
+        Self { write_behind: behind, cache_proxy: scope.map(door) }
+    }
+
+    /// Waits for the pending uploads, unless the job is stopped or cancelled.
+    pub(crate) async fn finish(self, held: &HeldLease, logs: &JobLogs) {
+        let results = async {
+            let Some(behind) = &self.write_behind else { return Vec::new() };
+            behind.finish().await.into_iter().map(|note| format!("[steading] {note}")).collect()
+        };
+        let entries = async { self.cache_proxy.as_ref()?.finish().await };
+        let (results, entries) = tokio::select! {
+            biased;
+            lines = async { tokio::join!(results, entries) } => lines,
+            () = held.signals.stop.cancelled() => return,
+            () = held.signals.cancel.cancelled() => (Vec::new(), None),
+        };
+        if let Some(behind) = &self.write_behind {
+            held.signals.stop.run_until_cancelled(behind.leave_word()).await;
+        }
+        for line in results.into_iter().chain(entries) {
+            logs.append(JOB_LOG_STREAM, format!("{line}\n").as_bytes());
+        }
+    }
+}

@@ -1,0 +1,96 @@
+//! Preserves the directories of failed jobs for debugging (`stead run --keep`).
+
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use steading_base::blocking;
+use steading_cas::remove_tree;
+
+use crate::cached::replace_path;
+use crate::exec::workspace::{StepPaths, Workspace};
+use crate::session::Agent;
+use crate::session::slots::SlotGuard;
+
+/// Maximum number of preserved jobs. The oldest are deleted first.
+const KEPT_MAX: usize = 10;
+
+/// File name of the script that opens a shell in a preserved workspace.
+const ENTER: &str = "enter";
+
+/// Returns the path of the script that opens a shell in a failed job's workspace. The script exists
+/// only if the workspace was preserved.
+pub fn enter_script_path(data_dir: &Path, job: u64) -> PathBuf {
+    data_dir.join("kept").join(format!("job-{job}")).join(ENTER)
+}
+
+/// Moves a failed job's directories aside, so that the slot's next job creates new ones. `seen`
+/// holds the paths that the steps used, and `variables` their environment.
+pub(crate) async fn preserve_workspace(
+    agent: &Agent,
+    place: &mut SlotGuard<'_>,
+    job: u64,
+    (seen, variables): (StepPaths, BTreeMap<String, String>),
+) {
+    let (enter_script_path, root) =
+        (enter_script_path(&agent.config.data_dir, job), agent.data_dir.slot(place.index));
+    place.workspace = None;
+    let moved = blocking(move || move_away(&root, &enter_script_path, &seen, variables)).await;
+    if let Err(error) = moved.unwrap_or_else(|panicked| Err(io::Error::other(panicked))) {
+        tracing::warn!(%error, job, "cannot keep the directories of the failed job");
+    }
+}
+
+fn move_away(
+    root: &Path,
+    enter_script_path: &Path,
+    seen: &StepPaths,
+    mut variables: BTreeMap<String, String>,
+) -> io::Result<()> {
+    let dir = enter_script_path.parent().expect("it lies in the job's folder");
+    let kept = dir.parent().expect("that lies among others");
+    DirBuilder::new().recursive(true).mode(0o700).create(kept)?;
+    let mut others: Vec<(SystemTime, PathBuf)> = fs::read_dir(kept)?
+        .flatten()
+        .filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path())))
+        .collect();
+    others.sort();
+    for (_, oldest) in others.iter().take((others.len() + 1).saturating_sub(KEPT_MAX)) {
+        remove_tree(oldest)?;
+    }
+    remove_tree(dir)?;
+    Workspace::remove_secrets(root)?;
+    fs::rename(root, dir)?;
+    let places = Workspace::main_dirs(dir);
+    let [workspace, temp, home, tools] = places.each_ref().map(|place| place.display().to_string());
+    for value in variables.values_mut() {
+        for (from, to) in [
+            (&seen.workspace, &workspace),
+            (&seen.temp, &temp),
+            (&seen.home, &home),
+            (&seen.tools, &tools),
+        ] {
+            if let Some(moved) = replace_path(value.as_bytes(), &from.to_string_lossy(), to) {
+                *value = String::from_utf8_lossy(&moved).into_owned();
+            }
+        }
+    }
+    let quoted = |text: &str| format!("'{}'", text.replace('\'', r"'\''"));
+    let path = variables.remove("PATH").map(|added| format!("{}:", quoted(&added)));
+    let own = [("GITHUB_WORKSPACE", &workspace), ("RUNNER_TEMP", &temp), ("HOME", &home)];
+    variables.extend(own.map(|(name, value)| (name.to_owned(), value.clone())));
+    // Drop other names, which `env` could mistake for options.
+    variables.retain(|name, _| name.starts_with(|c: char| c.is_ascii_alphabetic() || c == '_'));
+    let all = variables.iter().map(|(name, value)| quoted(&format!("{name}={value}")));
+    let script = format!(
+        "#!/bin/sh\ncd {} || exit\nexec env {} PATH={}\"$PATH\" \"${{SHELL:-/bin/sh}}\"\n",
+        quoted(&workspace),
+        all.collect::<Vec<_>>().join(" "),
+        path.unwrap_or_default(),
+    );
+    fs::write(enter_script_path, script)?;
+    fs::set_permissions(enter_script_path, Permissions::from_mode(0o700))
+}

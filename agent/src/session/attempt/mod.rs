@@ -1,0 +1,551 @@
+//! Runs one attempt of a job, from the coordinator's acknowledgement of the lease to the final
+//! report.
+
+mod cache_services;
+mod container_lifecycle;
+pub(crate) mod failed_workspaces;
+mod progress;
+mod report;
+pub(crate) mod report_batcher;
+mod script_words;
+mod slot_cleanup;
+pub(crate) mod view_selection;
+
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt as _;
+use steading_base::blocking;
+use steading_cas::Blobs;
+use steading_model::limits::JOB_LOG_STREAM;
+use steading_model::{Conclusion, FailureClass, Resources, Space};
+use steading_pipeline::job::ACTIONS_LABEL;
+use steading_proto::v1;
+use tokio::task::JoinSet;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use super::Agent;
+use super::ephemeral_runner::{self, RunnerAttempt, TaskReporter};
+use super::host::orphans::TRACKING_VARIABLE;
+use super::job::{Job, load};
+use super::leases::HeldLease;
+use super::ports::{take_turn, warn_of_servers};
+use super::slots::SlotGuard;
+use super::source_fetch::SourceFetch;
+use crate::cache_proxy::isolate_sccache_server;
+use crate::cached::Claims;
+use crate::containers::{COMPOSE_PROJECT_VARIABLE, JobContainers};
+use crate::exec::supervisor::Supervisor;
+use crate::exec::workspace::Workspace;
+use crate::logs::{JobLogs, ship};
+use crate::process::SupervisorError;
+use crate::runner::{CacheHost, Host, JobEnd, run};
+use crate::telemetry::{RunningJobGuard, record_step_counts};
+use cache_services::CacheServices;
+use container_lifecycle::{
+    append_service_logs, blame_engine, containers, private_engine_variables, start_containers,
+    view_of,
+};
+use failed_workspaces::preserve_workspace;
+use report::{release_lease, report};
+use slot_cleanup::{clean, release_slot};
+
+/// How long a report waits for live log streaming to finish, in milliseconds. The result also
+/// contains the logs, so nothing is lost after the timeout.
+const LOG_WAIT_MS: u64 = 5_000;
+
+/// How long to wait for live log streaming when returning a job, in milliseconds. The wait is
+/// shorter because the machine may be about to shut down.
+const RELEASE_LOG_WAIT_MS: u64 = 1_500;
+
+/// Runs the offered job and reports its result.
+///
+/// If the lease is revoked, the attempt ends without a report. A job that had already finished is
+/// still reported, for the record.
+///
+/// A panic affects only this attempt. Its processes are killed, its slot is replaced, and the job
+/// is returned with the class `AgentLost`.
+pub(super) async fn attempt(agent: Arc<Agent>, held: Arc<HeldLease>, offer: v1::Offer) {
+    let mut work = Box::pin(work(&agent, &held, offer));
+    let ended = poll_fn(|context| {
+        let poll = catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(context)));
+        poll.map_or(Poll::Ready(Err(())), |poll| poll.map(Ok))
+    });
+    if ended.await.is_ok() {
+        return;
+    }
+    drop(work);
+    tracing::error!(
+        job = held.lease.job_id,
+        "an attempt panicked; returning the job to the coordinator"
+    );
+    held.set_supervisor(None).await;
+    for mut slot in agent.slots.take_retired() {
+        slot.discard().await;
+        kill_orphans(&agent, slot.index).await;
+    }
+    release_lease(&agent, &held, FailureClass::AgentLost).await;
+}
+
+async fn work(agent: &Arc<Agent>, held: &Arc<HeldLease>, offer: v1::Offer) {
+    tokio::select! {
+        biased;
+        () = held.revoked.cancelled() => return agent.held.remove(&held.lease),
+        () = held.wait_for_stop() => return release_lease(agent, held, FailureClass::Preempted).await,
+        () = held.acknowledged() => (),
+    }
+    let taken = tokio::select! {
+        biased;
+        () = held.revoked.cancelled() => return agent.held.remove(&held.lease),
+        () = held.wait_for_stop() => return release_lease(agent, held, FailureClass::Preempted).await,
+        // The job has not started, so there is nothing to stop.
+        () = held.signals.cancel.cancelled() => return release_lease(agent, held, FailureClass::Preempted).await,
+        taken = async { agent.ready.cancelled().await; held.queue_in_order(agent.slots.take()).await } => taken,
+    };
+    let Some(mut place) = taken else {
+        return release_lease(agent, held, FailureClass::AgentLost).await;
+    };
+    if offer.repetition() == v1::Repetition::Never {
+        // A shutdown must also wait for a deployment that is still pulling its images, because the
+        // deployment's steps would start and then be cut off.
+        held.signals.unrepeatable.cancel();
+    }
+    if !held.claim_for_start() {
+        // The job was already returned in a batch with other unstarted jobs.
+        place.release_clean();
+        return agent.held.remove(&held.lease);
+    }
+    *held.slot.lock() = Some(place.index);
+    let folder = agent.data_dir.logs();
+    let logs = JobLogs::with_reserve(folder.path(), agent.data_dir.reserve());
+    held.logs.get_or_init(|| logs.clone());
+    let mut shipping = JoinSet::new();
+    let stop_shipping = CancellationToken::new();
+    shipping.spawn(ship(agent.agents.clone(), held.lease, logs.clone(), stop_shipping.clone()));
+
+    let mut blobs = agent.blobs.for_space(Space::from_number(offer.project_number));
+    if let Some(neighbours) = &agent.peers {
+        blobs = blobs.with_peers(neighbours.for_job(held.lease));
+    }
+    let (running, waited, began) = (RunningJobGuard::begin(), offer.waited.clone(), Instant::now());
+    let mut end = execute(agent, held, &mut place, (offer, &blobs), &logs).await;
+    drop(running);
+    record_step_counts(&end.counts);
+    // Ignore a stop request that arrived after the job had succeeded.
+    let ended_for = held.stop_reason().filter(|_| end.conclusion != Conclusion::Success);
+    end = match ended_for {
+        Some(why) => {
+            JobEnd { result: end.result, ..JobEnd::failed(FailureClass::User, why.clone()) }
+        }
+        None => agent.blame_disk(held, end).await,
+    };
+    end.result.waited = waited;
+    agent.check_disk_now().await;
+    if agent.is_low_on_space() {
+        // Delete the job's files first, to free space for its logs and result.
+        clean(agent, &mut place).await;
+    }
+    // In these cases no step's log explains the failure, so write the reason to the job's log.
+    let is_late =
+        (end.conclusion, end.class) == (Conclusion::Cancelled, Some(FailureClass::Timeout));
+    if ended_for.is_some() || is_late || end.lost && !end.message.is_empty() {
+        logs.append(JOB_LOG_STREAM, format!("##[error]{}\n", end.message).as_bytes());
+    }
+    logs.close();
+    end.result.annotations.extend(logs.loss_warning());
+    let (mut place, has_log) = (Some(place), !logs.lengths().is_empty());
+    let went_well = end.conclusion == Conclusion::Success;
+    let clear = async {
+        // After a success, release the slot without waiting for the report. The report of a failure
+        // may cancel the next job.
+        if went_well {
+            *held.slot.lock() = None;
+            release_slot(agent, &mut place).await;
+        }
+    };
+    let tell = async {
+        let leaving = held.was_interrupted(&end);
+        let refused = held.revoked.is_cancelled();
+        if refused && end.lost {
+            agent.held.remove(&held.lease);
+        } else if !refused && (leaving || end.lost) {
+            let class = if leaving { FailureClass::Preempted } else { FailureClass::AgentLost };
+            // Finish streaming the log first, because appending to it requires the lease.
+            let wait = Duration::from_millis(RELEASE_LOG_WAIT_MS);
+            let _ = tokio::time::timeout(wait, shipping.join_next()).await;
+            release_lease(agent, held, class).await;
+        } else {
+            if has_log {
+                let wait = Duration::from_millis(LOG_WAIT_MS);
+                tokio::select! {
+                    _ = tokio::time::timeout(wait, shipping.join_next()) => (),
+                    () = held.wait_for_stop() => (),
+                }
+            }
+            let in_line = if went_well { agent.held.unstarted_count() } else { 0 };
+            agent.report_batcher.wait_for_batch(began.elapsed(), in_line).await;
+            report(agent, held, &blobs, end, &logs).await;
+        }
+    };
+    tokio::join!(clear, tell);
+    stop_shipping.cancel();
+    while shipping.join_next().await.is_some() {}
+    logs.truncate_all();
+    release_slot(agent, &mut place).await;
+}
+
+/// Runs the job. All of its processes are gone when this function returns.
+async fn execute(
+    agent: &Arc<Agent>,
+    held: &Arc<HeldLease>,
+    place: &mut SlotGuard<'_>,
+    (offer, blobs): (v1::Offer, &Blobs),
+    logs: &JobLogs,
+) -> JobEnd {
+    let mut job = match load(blobs, offer).await {
+        Ok(job) => job.with_label_image(&agent.config.images),
+        Err((class, message)) => return JobEnd::failed(class, message),
+    };
+    // The futures are boxed as `dyn`, because proving that the whole attempt is `Send` would exceed
+    // the compiler's recursion limit.
+    let Some(spec) = job.spec.hired.clone().filter(|hired| hired.idle_ms.is_none()) else {
+        return execute_job(agent, held, place, job, logs).boxed().await;
+    };
+    match Box::pin(TaskReporter::begin(RunnerAttempt { agent, held, spec: &spec, logs }, &mut job))
+        .await
+    {
+        Ok(reporter) => {
+            Box::pin(reporter.follow(execute_job(agent, held, place, job, logs).boxed())).await
+        }
+        Err(end) => *end,
+    }
+}
+
+async fn execute_job(
+    agent: &Agent,
+    held: &HeldLease,
+    place: &mut SlotGuard<'_>,
+    mut job: Job,
+    logs: &JobLogs,
+) -> JobEnd {
+    // Hold the port reservation until the job's processes are gone.
+    let _turn = match take_turn((agent, held), &mut job, logs).await {
+        Ok(turn) => turn,
+        Err(end) => return *end,
+    };
+    let company = agent.concurrent_jobs.join();
+    let workspace = match workspace(agent, place, &job).await {
+        Ok(workspace) => workspace,
+        Err(end) => return end,
+    };
+    let (index, user) = (place.index, workspace.user());
+    let view = view_of(agent, &workspace);
+    place.had_mount_namespace = view.is_some() && job.spec.container.is_none();
+    if view.is_none() && place.is_bound() {
+        place.discard().await;
+    }
+    let asked = Resources { cpu_milli: job.spec.cpu_milli, memory_mib: job.spec.memory_mib };
+    let slots = agent.config.slots.max(1);
+    let share = agent.limits.set(index, asked, agent.config.resources, slots);
+    let supervisor = match supervisor(agent, place, user) {
+        Ok(supervisor) => supervisor,
+        Err(error) => {
+            return JobEnd::failed(
+                FailureClass::AgentLost,
+                steading_base::format_error_chain(&error),
+            );
+        }
+    };
+    supervisor.set_view(view);
+    let (lease, pid) = (supervisor.lease(), supervisor.id());
+    held.set_supervisor(Some(lease.clone())).await;
+    let frozen = lease.frozen();
+    let containers = containers(agent, (held.lease, index, share), &workspace, lease.clone()).await;
+    let mut containers = match containers {
+        Ok(containers) => containers,
+        Err(error) => {
+            place.retire();
+            let message =
+                format!("cannot create the socket for the job's container engine: {error}");
+            return JobEnd::lost(message);
+        }
+    };
+    let runner = agent.runner_context(&workspace);
+    let (workspace, begun) =
+        start_containers((agent, held), &mut job, workspace, (&mut containers, runner), logs).await;
+    let is_told = job.before.failed.is_some()
+        || begun.as_ref().is_err_and(|end| end.conclusion == Conclusion::Failure);
+    let mut end = match begun {
+        Ok(()) => {
+            run_steps(agent, held, (supervisor, &mut containers), (&job, index), &workspace, logs)
+                .await
+        }
+        Err(end) => end,
+    };
+    let may_serve = company.was_any() && !supervisor.has_left_nothing();
+    if let seconds @ 1.. = lease.frozen().saturating_sub(frozen).as_millis().div_ceil(1_000) {
+        let why = format!(
+            "##[warning]the job was paused for {seconds}s because its agent could not reach a \
+             coordinator\n"
+        );
+        logs.append(JOB_LOG_STREAM, why.as_bytes());
+    }
+    blame_engine(&mut containers, &mut end).await;
+    if !is_told {
+        append_service_logs(held, &containers, &end, logs).await;
+    }
+    if end.conclusion == Conclusion::Failure && !end.lost {
+        let notice = job.empty_secrets_notice(&end.result);
+        end.result.annotations.extend(notice);
+    }
+    if may_serve {
+        end.result.annotations.extend(warn_of_servers(&job.spec, pid).await);
+    }
+    let contained = containers.steps.is_some();
+    // Kill the job's processes first, so that they cannot create more containers during the
+    // cleanup.
+    end.lost |= !kill_job_processes(agent, place, logs).await;
+    // Detach the supervisor from the lease, because the job has no processes left in it.
+    held.set_supervisor(None).await;
+    Box::pin(containers.stop(&workspace)).await;
+    // A job that timed out is reported as such, even if its supervisor was lost.
+    end.lost &= end.class != Some(FailureClass::Timeout);
+    if contained {
+        // Processes in the container had access to the job's directories, even if no host process
+        // did.
+        place.untouched = false;
+    }
+    // On a full disk, the files must be deleted to make room for the job's result.
+    let may_keep = agent.config.keeps_failed && !agent.is_low_on_space();
+    if may_keep && end.conclusion == Conclusion::Failure && !end.lost {
+        let left = (workspace.step_paths().clone(), std::mem::take(&mut end.variables));
+        preserve_workspace(agent, place, held.lease.job_id, left).await;
+    }
+    end
+}
+
+/// Runs the job's steps. Processes that the steps leave behind keep running.
+async fn run_steps(
+    agent: &Agent,
+    held: &HeldLease,
+    (supervisor, containers): (&mut Supervisor, &mut JobContainers),
+    (job, index): (&Job, u32),
+    workspace: &Workspace,
+    logs: &JobLogs,
+) -> JobEnd {
+    let user = workspace.user();
+    let mut environment = agent.environment(workspace, index);
+    if !containers.project.is_empty() {
+        environment
+            .entry(COMPOSE_PROJECT_VARIABLE.to_owned())
+            .or_insert_with(|| containers.project.clone());
+    }
+    environment.extend(private_engine_variables(containers, workspace));
+    isolate_sccache_server(&mut environment, &workspace.step_paths().temp);
+    if let Some(spec) = &job.spec.import {
+        let import = SourceFetch { agent, held, job, spec, workspace, logs };
+        return Box::pin(import.run(supervisor, environment)).await;
+    }
+    let actions = agent.actions.for_space(job.space);
+    let stored = CacheServices::new(job, held, &actions);
+    if let Some(spec) = job.spec.hired.as_ref().filter(|hired| hired.idle_ms.is_some()) {
+        let door = stored.cache_proxy.as_deref();
+        let place = ephemeral_runner::RunnerEnvironment {
+            supervisor,
+            containers,
+            workspace,
+            environment,
+            cache_proxy: door,
+        };
+        let end = Box::pin(ephemeral_runner::run_runner(
+            RunnerAttempt { agent, held, spec, logs },
+            job,
+            place,
+        ))
+        .await;
+        stored.finish(held, logs).await;
+        return end;
+    }
+    let path = environment.get("PATH").cloned().unwrap_or_default();
+    let (waits, has_waited) = tokio::sync::watch::channel(None);
+    let guard = held.guard(job);
+    let host = Host {
+        supervisor,
+        containers,
+        blobs: &job.blobs,
+        agents: agent.agents.clone(),
+        lease: held.lease,
+        environment,
+        runner: agent.runner_context(workspace),
+        has_bash: agent.has_bash,
+        library: &agent.library,
+        runtime_api: &agent.results,
+        cache: CacheHost {
+            actions: &actions,
+            claims: Some(Claims { agents: agent.agents.clone(), lease: held.lease, waits }),
+            platform: &agent.platform,
+            program: &agent.config.program,
+            scratch: agent.data_dir.slot(index).join("x"),
+            agent: &agent.config.name,
+            scopes: job.scopes.clone(),
+            isolation_warned: false,
+            write_behind: stored.write_behind.clone(),
+            cache_proxy: stored.cache_proxy.clone(),
+        },
+        has_concurrent_steps: false,
+        container_setup: job.before.clone(),
+        guard: &guard,
+    };
+    let progress = |step: v1::StepProgress| agent.report_step(held, step);
+    // Locate Node.js and hash the platform's tools in the background, so that both are ready when a
+    // step needs them.
+    let look_for_node = async {
+        if job.spec.steps.iter().any(|step| step.required_label() == Some(ACTIONS_LABEL)) {
+            let _ = agent.library.node(&path, user.is_some()).await;
+        }
+    };
+    let look_at_tools = async {
+        let first_cached = job.spec.steps.iter().position(|step| step.cache.is_some());
+        if first_cached > Some(0) && job.spec.container.is_none() {
+            agent.platform.read_ahead().await;
+        }
+    };
+    let look_ahead = async {
+        tokio::join!(look_for_node, look_at_tools, agent.report_waits(held, has_waited));
+        std::future::pending::<Infallible>().await
+    };
+    let mut end = tokio::select! {
+        end = Box::pin(run(&job.spec, &job.secrets, workspace, host, logs, &held.signals, &progress)) => end,
+        never = look_ahead => match never {},
+    };
+    let whole = end.ran_to_completion(job.spec.steps.len());
+    if !whole && end.conclusion == Conclusion::Success {
+        end.conclusion = Conclusion::Cancelled;
+    }
+    end.lost |= held.revoked.is_cancelled() && !(whole && end.is_settled);
+    stored.finish(held, logs).await;
+    end
+}
+
+/// Returns the slot's supervisor, starting it if necessary.
+fn supervisor<'p>(
+    agent: &Agent,
+    place: &'p mut SlotGuard<'_>,
+    user: Option<(u32, u32)>,
+) -> Result<&'p mut Supervisor, SupervisorError> {
+    let index = place.index;
+    let confinement = agent.limits.confinement(index, user.map(|(user, _)| user));
+    let marks = [(TRACKING_VARIABLE.to_owned(), agent.data_dir.tracking(index))];
+    place.supervisor(|| Supervisor::start(&agent.config.program, &marks, &confinement))
+}
+
+/// Prepares a slot while the first job is still being scheduled. Errors are ignored here; they
+/// recur and are reported when a job needs the slot.
+pub(super) async fn warm_up_slot(agent: Arc<Agent>, ready: DropGuard) {
+    let Some(mut place) = agent.slots.take().await else { return };
+    let (root, user) = (agent.data_dir.slot(place.index), agent.config.user.slot_user(place.index));
+    let _ = supervisor(&agent, &mut place, user);
+    if let Ok(Ok(workspace)) = blocking(move || Workspace::create(root, user)).await {
+        let path = agent.environment(&workspace, place.index).remove("PATH").unwrap_or_default();
+        let look = async {
+            let view = agent.view_support.default_view(&agent, &workspace).await;
+            if let Ok(supervisor) = supervisor(&agent, &mut place, user)
+                && supervisor.prepare_view(view).await.is_err()
+            {
+                place.discard().await;
+            }
+            place.workspace = Some(workspace);
+            place.release_clean();
+            drop(ready);
+        };
+        let look_for_node = async {
+            if agent.config.actions.expected {
+                let _ = agent.library.node(&path, user.is_some()).await;
+            }
+        };
+        tokio::join!(look, look_for_node, agent.sweep_containers());
+    } else {
+        place.release_clean();
+    }
+}
+
+impl Agent {
+    /// Removes the containers of earlier jobs, whose ports or names the next job may need.
+    pub(super) async fn sweep_containers(&self) {
+        self.containers.sweep_if_reachable().await;
+    }
+}
+
+/// Creates the job's directories if necessary, and chooses their paths in the steps' mount view.
+async fn workspace(
+    agent: &Agent,
+    place: &mut SlotGuard<'_>,
+    job: &Job,
+) -> Result<Workspace, JobEnd> {
+    let (root, user) = (agent.data_dir.slot(place.index), agent.config.user.slot_user(place.index));
+    let made = match place.workspace.take() {
+        Some(clean) => Ok(Ok(clean)),
+        None => blocking(move || Workspace::create(root, user)).await,
+    };
+    let made = made.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
+    let workspace = made.map_err(|error| {
+        // Retire this slot. Another slot may work.
+        place.retire();
+        let message = format!("cannot create the workspace: {error}");
+        JobEnd::lost(message)
+    })?;
+    (place.workspace, place.untouched) = (Some(workspace.clone()), false);
+    Ok(agent.view_support.choose_view(agent, workspace, &job.spec, &job.blobs).await)
+}
+
+/// Kills the processes that the job left running, and lists them in its log as GitHub's runner
+/// does. Returns false if the supervisor was lost.
+async fn kill_job_processes(agent: &Agent, place: &mut SlotGuard<'_>, logs: &JobLogs) -> bool {
+    let left = match place.end_job().await {
+        Ok(left) => left,
+        Err(error) => {
+            tracing::warn!(%error, "lost the connection to the supervisor");
+            place.discard().await;
+            if !kill_orphans(agent, place.index).await {
+                place.retire();
+            }
+            return false;
+        }
+    };
+    let mut told: String =
+        left.named.iter().map(|name| format!("Terminate orphan process: {name}\n")).collect();
+    if left.killed > 0 {
+        tracing::info!(killed = left.killed, "killed the processes that the job left running");
+    }
+    if !left.stay.is_empty() {
+        let stay = left.stay.join(", ");
+        tracing::error!(
+            stay,
+            slot = place.index,
+            "cannot kill the job's processes; the slot will not be reused"
+        );
+        told.push_str(&format!(
+            "##[warning]these processes could not be killed and are still running: {stay}\n"
+        ));
+        place.retire();
+    }
+    if left.changed || !left.stay.is_empty() {
+        place.discard().await;
+    }
+    logs.append(JOB_LOG_STREAM, told.as_bytes());
+    true
+}
+
+/// Kills the processes that a lost supervisor left behind. Returns false if some survive.
+async fn kill_orphans(agent: &Agent, slot: u32) -> bool {
+    let ended = agent.process_matcher(slot).kill_all().await;
+    if let Err(pids) = &ended {
+        tracing::error!(?pids, slot, "cannot kill the processes left by a lost supervisor");
+    }
+    ended.is_ok()
+}

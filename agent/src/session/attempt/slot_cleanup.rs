@@ -1,0 +1,71 @@
+//! Prepares a slot for the next job.
+//!
+//! Between short jobs, a slot waits for as few other threads and processes as possible, because
+//! each of them may have to wait for a CPU core behind another slot's step:
+//!
+//! - The next job starts before a successful job is reported. Logs are therefore kept outside the
+//!   slot's directory.
+//! - The supervisor receives the lease deadline together with the job's first command.
+//! - The agent does not wait for a list of leftover processes if the supervisor already reported
+//!   none.
+//! - Directories that need no cleanup are checked on the current thread.
+
+use std::io;
+
+use steading_base::blocking;
+use steading_cas::remove_tree;
+
+use crate::exec::workspace::{StaleFiles, Workspace};
+use crate::session::Agent;
+use crate::session::slots::SlotGuard;
+
+/// Deletes the job's files. If that fails, [`release_slot`] handles the remaining files later.
+pub(crate) async fn clean(agent: &Agent, place: &mut SlotGuard<'_>) {
+    let Some(workspace) = place.workspace.clone().filter(|_| !place.is_retired()) else { return };
+    match blocking(move || workspace.clear()).await {
+        Ok(Ok(())) => place.untouched = true,
+        Ok(Err(error)) => {
+            tracing::warn!(%error, slot = place.index, "cannot remove the job's files")
+        }
+        Err(panicked) => {
+            tracing::warn!(%panicked, slot = place.index, "cannot remove the job's files")
+        }
+    }
+    // The deletion may have freed enough space to accept jobs again.
+    agent.check_disk_now().await;
+}
+
+/// Cleans the slot and makes it available to the next job. A slot that cannot be cleaned is
+/// replaced.
+pub(crate) async fn release_slot(agent: &Agent, place: &mut Option<SlotGuard<'_>>) {
+    let Some(mut place) = place.take() else { return };
+    let (slot, spoiled, unseen) = (place.index, place.is_retired(), place.untouched);
+    let (root, user) = (agent.data_dir.slot(slot), agent.config.user.slot_user(slot));
+    let (workspace, apart) =
+        (place.workspace.take(), std::mem::take(&mut place.had_mount_namespace));
+    let is_bare = !place.may_be_mounted_over();
+    // If nothing needs deleting, stay on this thread. Switching threads would make the next job
+    // wait for a CPU core twice.
+    let plain = workspace.as_ref().filter(|_| is_bare && !spoiled && (apart || unseen));
+    place.workspace = plain.and_then(|it| it.create_again(StaleFiles::FailIfPresent).ok());
+    if place.workspace.is_some() {
+        return place.release_clean();
+    }
+    let clear = move || match workspace {
+        // The slot will not be reused, so this deletion is best effort.
+        _ if spoiled => remove_tree(&root).map(|()| None),
+        Some(workspace) if is_bare && unseen && workspace.empty().is_ok() => Ok(Some(workspace)),
+        Some(workspace) if is_bare && apart => workspace.create_again(StaleFiles::Delete).map(Some),
+        Some(_) => Workspace::create(root, user).map(Some),
+        None => Ok(None),
+    };
+    let cleared = blocking(clear).await.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
+    let cleared = cleared.map(|workspace| place.workspace = workspace);
+    if cleared.is_ok() && !spoiled {
+        return place.release_clean();
+    }
+    if let Err(error) = cleared {
+        tracing::error!(%error, slot, "cannot remove the job's files; the slot will not be reused");
+    }
+    place.discard().await;
+}

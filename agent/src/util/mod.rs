@@ -1,0 +1,9 @@
+//! Small helpers that several parts of the agent share: clocks, retries, disk space, glob patterns
+//! and permission checks.
+
+pub(crate) mod backoff;
+pub(crate) mod clock;
+pub(crate) mod disk_space;
+pub(crate) mod globs;
+pub(crate) mod probe_cache;
+pub(crate) mod traversable_dirs;

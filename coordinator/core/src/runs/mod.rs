@@ -1,0 +1,14 @@
+//! The lifecycle of runs and jobs: admission, attempts, retries, artifacts, concurrency groups and
+//! deletion.
+
+mod artifacts;
+mod attempts;
+mod client_quotas;
+mod concurrency_groups;
+mod deletion;
+pub(crate) mod job_lifecycle;
+mod retry;
+mod run_lifecycle;
+pub(crate) mod side_effects;
+mod superseded_attempts;
+mod workflow_locks;

@@ -1,0 +1,164 @@
+//! Locks: a concurrency group that all jobs of a called workflow hold together.
+//!
+//! The replicated state has no concept of a called workflow. A lock is a placeholder job instead,
+//! so it uses the same queueing, cancellation and deadlock detection as any other job.
+//!
+//! # Protocol
+//!
+//! 1. The planner creates the lock before the first job of the called workflow. The lock never
+//!    runs. The keys of all jobs in the called workflow start with a prefix that is derived from
+//!    the lock's key (`NewJob::locks`).
+//! 2. The lock waits for its group like any job. When its turn comes, the lock succeeds, which
+//!    triggers the planning of the run's next jobs. The lock keeps holding the group after it has
+//!    succeeded.
+//! 3. The lock releases the group once all jobs of the called workflow have finished and the run is
+//!    not waiting for the planner. No further job can be created at that point.
+//! 4. Cancelling the lock cancels its jobs and marks the lock as lost. A plan that was computed
+//!    before the lock was marked is rejected. The next plan starts only the jobs that may run after
+//!    a cancellation. The group is released when those jobs have finished too.
+//! 5. The lock keeps the group while its jobs wait for approvals or timers, so that no other
+//!    deployment starts in the middle of this one. Rollbacks are the exception: a rollback cancels
+//!    such a lock if the rollback is waiting for the lock's group or for the group of the lock's
+//!    run.
+//!
+//! No proposal announces the end of a called workflow. Instead, every proposal that changes the run
+//! checks the run's rows to see whether the called workflow has ended. Late or duplicate proposals
+//! from an old leader are therefore harmless. A retry discards the run's locks, and plans again
+//! every job that needs a lock to run.
+
+use std::sync::Arc;
+
+use steading_model::{Conclusion, JobId, RunId};
+
+use crate::deploy::rows::RequestStage;
+use crate::machine::proposal::{NewJob, Outcome};
+use crate::machine::rows::{Job, Matrix, Member};
+use crate::machine::state::{ApplyContext, GroupStep, State};
+
+impl NewJob {
+    /// If this job is a lock, returns the key prefix of the jobs that it covers.
+    ///
+    /// A lock sets `fail_fast` so that it gets a `Matrix` row, which records whether the lock was
+    /// lost.
+    pub fn lock_prefix(&self) -> Option<&str> {
+        let is_plain = self.fail_fast && self.leg == 0 && self.deploy.is_none();
+        // The key of the called workflow's own lock has one more slash than the key of its caller's
+        // lock.
+        let keys = self.key.strip_suffix('/').filter(|it| it.ends_with('/')).unwrap_or(&self.key);
+        (keys.ends_with('/') && is_plain && self.concurrency.is_some()).then_some(keys)
+    }
+}
+
+impl State {
+    /// Whether the job is a lock that was cancelled while it held its group.
+    pub fn is_lost_lock(&self, job: &Job) -> bool {
+        job.definition.lock_prefix().is_some()
+            && self.matrices.get(&(job.run, job.definition.key.clone())).is_some_and(|it| it.failed)
+    }
+
+    /// The run and the key prefix of the jobs for which a member holds its group. `None` for an
+    /// ordinary job.
+    pub(crate) fn lock_scope(&self, member: Member) -> Option<(RunId, &str)> {
+        match member {
+            Member::Run { run } => Some((run, "")),
+            Member::Job { job } => {
+                self.job(job).and_then(|it| Some((it.run, it.definition.lock_prefix()?)))
+            }
+        }
+    }
+
+    /// The run's jobs whose keys start with the prefix `keys`.
+    pub(crate) fn jobs_within<'a>(
+        &'a self,
+        run: RunId,
+        keys: &'a str,
+    ) -> impl Iterator<Item = &'a Job> {
+        let legs = self.index.legs.range((run, keys.to_owned(), 0)..);
+        let legs = legs.take_while(move |(it, _)| it.0 == run && it.1.starts_with(keys));
+        legs.filter_map(|(_, job)| self.job(*job))
+    }
+
+    /// The run's locks that currently hold their groups.
+    pub(crate) fn locks_held(&self, run: RunId) -> impl Iterator<Item = &Job> {
+        let rows = self.matrices.range((run, String::new())..).take_while(move |it| it.0.0 == run);
+        let keys = rows.map(|it| &it.0.1).filter(|key| key.ends_with('/'));
+        keys.filter_map(move |key| self.leg(run, key, 0)).filter(|job| {
+            let member = Member::Job { job: job.id };
+            job.definition.lock_prefix().is_some() && self.holder_for(member) == Some(member)
+        })
+    }
+
+    /// Whether the job is a lock that has acquired its group.
+    pub(crate) fn is_acquired_lock(&self, job: JobId) -> bool {
+        let has_passed = |it: &Outcome| it.conclusion == Conclusion::Success;
+        self.job(job).is_some_and(|it| {
+            it.definition.lock_prefix().is_some() && it.outcome().is_some_and(has_passed)
+        })
+    }
+
+    /// Marks a lock as acquired by finishing it successfully.
+    pub(crate) fn take_lock(&mut self, ctx: &mut ApplyContext, lock: JobId) {
+        self.finish_job(ctx, lock, Outcome::decided(Conclusion::Success, None, ""));
+    }
+
+    /// Cancels a lock that holds its group.
+    pub(crate) fn lose_lock(&mut self, ctx: &mut ApplyContext, lock: JobId, why: &str) {
+        let Some((run, lock)) = self.job(lock).map(|it| (it.run, Arc::clone(&it.definition)))
+        else {
+            return;
+        };
+        self.matrices.put(&(run, lock.key.clone()), Matrix { failed: true, leased: 0 });
+        self.edit_run(ctx, run, |run| run.revision += 1);
+        let jobs = self.jobs_within(run, lock.lock_prefix().unwrap_or(&lock.key));
+        for job in Vec::from_iter(jobs.filter(|it| !self.outlives_cancel(it)).map(|it| it.id)) {
+            self.cancel_job(ctx, job, why);
+        }
+    }
+
+    /// If `member` is a rollback that waits for a run with locks, or for one of those locks, marks
+    /// that run as changed. `release_finished_locks` then checks whether the locks must yield.
+    pub(crate) fn recheck_locks_for_rollback(&mut self, ctx: &ApplyContext, member: Member) {
+        if let Some((run, _)) = self.holder_for(member).and_then(|it| self.lock_scope(it))
+            && self.locks_held(run).next().is_some()
+            && self.is_rollback(member)
+        {
+            self.edit_run(ctx, run, |_| ());
+        }
+    }
+
+    /// Releases the run's locks whose jobs have all finished, and cancels locks that block a
+    /// rollback. Called for every run that an accepted proposal wrote.
+    ///
+    /// Releases are processed before joins, so that the run's next called workflow does not
+    /// displace a member that was already waiting.
+    pub(crate) fn release_finished_locks(&mut self, ctx: &mut ApplyContext, id: RunId) {
+        if self.run(id).is_none_or(|run| run.is_plan_due() && !has_bug!(LockGoesEarly)) {
+            return;
+        }
+        let mut in_the_way = Vec::new();
+        for lock in self.locks_held(id) {
+            let (member, keys) = (Member::Job { job: lock.id }, lock.definition.lock_prefix());
+            let jobs = self.jobs_within(id, keys.unwrap_or_default());
+            let mut open = jobs.filter(|job| job.outcome().is_none()).peekable();
+            if open.peek().is_none() {
+                ctx.steps.push_front(GroupStep::Leave(member));
+            } else if open.all(|job| self.stage_of(job.id) == Some(RequestStage::AwaitingRules)) {
+                // The lock also stops its run from releasing the run's own group, so check both
+                // groups.
+                let keys = [member, Member::Run { run: id }].map(|it| Some(self.group_of(it)?.0));
+                let wanted = keys.into_iter().flatten().find_map(|key| {
+                    let by = self.group(&key)?.pending.iter().find(|it| self.is_rollback(**it))?;
+                    Some(self.messages().group_needed_by_rollback(by, &key.1))
+                });
+                in_the_way
+                    .extend(wanted.filter(|_| !self.is_rollback(member)).map(|why| (lock.id, why)));
+            }
+        }
+        for (lock, why) in in_the_way {
+            self.lose_lock(ctx, lock, &why);
+            // Queue another step so that the lock is checked again, because its jobs may all have
+            // finished now.
+            ctx.steps.push_back(GroupStep::Join(Member::Job { job: lock }));
+        }
+    }
+}

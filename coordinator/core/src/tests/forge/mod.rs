@@ -1,0 +1,4 @@
+//! Tests of repository events, commit statuses and runner bridges.
+
+mod bridges;
+mod events;

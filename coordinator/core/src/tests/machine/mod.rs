@@ -1,0 +1,4 @@
+//! Tests of the state's queries and serialization.
+
+mod queries;
+mod serialization;

@@ -1,0 +1,496 @@
+//! Parses Steading's own settings, which come from `x-steading:` keys and from the overlay file.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use steading_model::limits::PRIORITY_MAX;
+use steading_model::parse_duration_s;
+use steading_model::{Resources, Spot};
+
+use crate::action_reference::is_yaml;
+use crate::expression::{Value, fold_case};
+use crate::job::{CacheSpec, StepKind, StepSpec};
+use crate::parse::allowed_contexts;
+use crate::parse::name_suggestions::list;
+use crate::parse::node_reader::{CACHE_KEYS, Fields, Reader};
+use crate::parse::parsed_job::{ParsedJob, select};
+use crate::parse::yaml::{Kind, Node};
+use crate::workflow::Pipeline;
+
+/// Settings for a job. At the workflow level, they are defaults for all jobs.
+const JOB_KEYS: &[&str] = &["priority", "resources", "spot", "deadline", "retry", "repeatable"];
+
+/// Step-level keys. On a workflow or job, they get a specific error instead of "unknown key".
+const STEP_KEYS: &[&str] = &["cache", "mounts"];
+
+const GITHUB_WORKFLOWS_DIRECTORY: &str = ".github/workflows/";
+
+/// The warning for `x-steading` in a file under `.github/workflows`.
+pub const NOT_FOR_GITHUB: &str = "GitHub rejects a workflow that contains `x-steading`";
+
+/// Maximum value of a job's `retry` setting.
+const RETRIES_MAX: u32 = 10;
+
+/// Default lifetime, in seconds, of the cached result of a step that uses the network.
+const NETWORK_MAX_AGE_S: u64 = 24 * 3_600;
+
+/// Reads the keys of an `x-steading` mapping. Warns once per file under `.github/workflows` that
+/// GitHub will reject the file.
+fn fields<'n>(
+    reader: &mut Reader<'_>,
+    node: &'n Node,
+    known: &[&str],
+    later: &[&str],
+) -> Option<Fields<'n>> {
+    let already_warned = reader.warnings.iter().any(|one| one.message == NOT_FOR_GITHUB);
+    if reader.file.contains(GITHUB_WORKFLOWS_DIRECTORY) && !already_warned {
+        let hint =
+            "to run this workflow on GitHub too, move these settings to `.steading/overlay.yml`";
+        reader.warning(node.place, NOT_FOR_GITHUB, hint);
+    }
+    reader.fields(node, "`x-steading`", known, later)
+}
+
+/// Applies the workflow-level `x-steading` settings.
+pub(crate) fn apply_to_pipeline(
+    reader: &mut Reader<'_>,
+    node: &Node,
+    pipeline: &mut Pipeline,
+    jobs: &mut [ParsedJob],
+) {
+    let Some(fields) = fields(reader, node, JOB_KEYS, STEP_KEYS) else { return };
+    apply_pipeline_fields(reader, &fields, pipeline, jobs);
+}
+
+/// Applies workflow-level settings as defaults to the jobs that do not set their own.
+fn apply_pipeline_fields(
+    reader: &mut Reader<'_>,
+    fields: &Fields<'_>,
+    pipeline: &mut Pipeline,
+    jobs: &mut [ParsedJob],
+) {
+    if let Some(priority) = priority(reader, fields) {
+        pipeline.priority = priority;
+    }
+    if let Some(node) = fields.get("resources") {
+        let default = resources(reader, node, Resources::default());
+        for job in jobs.iter_mut().filter(|job| job.job.resources == Resources::default()) {
+            job.job.resources = default;
+        }
+    }
+    let (spot, deadline_ms) = (spot(reader, fields), deadline_ms(reader, fields));
+    let (retries, repeatable) = (retries(reader, fields), repeatable(reader, fields));
+    for ParsedJob { job, .. } in jobs {
+        job.spot = job.spot.or(spot);
+        job.deadline_ms = job.deadline_ms.or(deadline_ms);
+        job.retries = job.retries_or(retries);
+        job.repeatable = job.repeatable.or(repeatable);
+    }
+}
+
+/// Applies a job's `x-steading` settings.
+pub(crate) fn apply_to_job(reader: &mut Reader<'_>, node: &Node, job: &mut ParsedJob) {
+    let Some(fields) = fields(reader, node, &[JOB_KEYS, &["release"]].concat(), STEP_KEYS) else {
+        return;
+    };
+    apply_job_fields(reader, &fields, job);
+}
+
+fn apply_job_fields(reader: &mut Reader<'_>, fields: &Fields<'_>, job: &mut ParsedJob) {
+    if let Some(priority) = priority(reader, fields) {
+        job.job.priority = Some(priority);
+    }
+    if let Some(node) = fields.get("resources") {
+        job.job.resources = resources(reader, node, job.job.resources);
+    }
+    job.job.spot = spot(reader, fields).or(job.job.spot);
+    job.job.deadline_ms = deadline_ms(reader, fields).or(job.job.deadline_ms);
+    job.job.retries = retries(reader, fields).or(job.job.retries);
+    job.job.repeatable = repeatable(reader, fields).or(job.job.repeatable);
+    if let Some(node) = fields.get("repeatable").filter(|_| job.job.environment.is_some()) {
+        reader.error_with_hint(
+            node.place,
+            "`repeatable` does not apply to a job with an `environment`",
+            "a deployment is retried automatically only if it uses `steading/rollout`",
+        );
+    }
+    if let Some(node) = fields.get("release") {
+        job.job.release = reader.non_empty_text(node, "`release`", allowed_contexts::JOB);
+        if job.job.environment.is_none() {
+            reader.error_with_hint(
+                node.place,
+                "`release` requires the job to have an `environment` to deploy to",
+                "for example, `environment: production`",
+            );
+        }
+    }
+}
+
+fn spot(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Spot> {
+    let node = fields.get("spot")?;
+    let all = [Spot::Prefer, Spot::Only, Spot::Never];
+    let text = node.text().unwrap_or_default();
+    let found = all.into_iter().find(|spot| spot.as_str() == text);
+    if found.is_none() {
+        reader.type_error(node, "`spot`", "`prefer`, `only` or `never`");
+    }
+    found
+}
+
+fn deadline_ms(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<u64> {
+    let node = fields.get("deadline")?;
+    let seconds = node.text().as_deref().and_then(parse_duration_s).filter(|&seconds| seconds > 0);
+    let ms = seconds.and_then(|seconds| seconds.checked_mul(1_000));
+    if ms.is_none() {
+        reader.error(node.place, "`deadline` must be a duration, such as `30m`, `24h` or `7d`");
+    }
+    ms
+}
+
+fn retries(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<u32> {
+    let node = fields.get("retry")?;
+    let number: Option<u32> = node.text().and_then(|text| text.parse().ok());
+    let retries = number.filter(|number| *number <= RETRIES_MAX);
+    if retries.is_none() {
+        reader.error(node.place, format!("`retry` must be an integer from 0 to {RETRIES_MAX}"));
+    }
+    retries
+}
+
+fn repeatable(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<bool> {
+    reader.literal_bool(fields.get("repeatable")?, "`repeatable`")
+}
+
+/// Applies a step's `x-steading` settings.
+pub(crate) fn apply_to_step(reader: &mut Reader<'_>, node: &Node, step: &mut StepSpec) {
+    let later = [JOB_KEYS, &["mounts"]].concat();
+    let Some(fields) = fields(reader, node, &["cache"], &later) else { return };
+    if let Some(node) = fields.get("cache") {
+        step.cache = cache(reader, node);
+    }
+}
+
+fn priority(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<i32> {
+    let node = fields.get("priority")?;
+    let Some(number) = node.text().and_then(|text| text.parse::<i32>().ok()) else {
+        reader.error(node.place, "`priority` must be an integer");
+        return None;
+    };
+    let priority = number.clamp(-PRIORITY_MAX, PRIORITY_MAX);
+    if priority != number {
+        let message = format!("`priority` {number} is out of range and is treated as {priority}");
+        let hint = "each priority point counts as one minute of queue time, up to one hour";
+        reader.warning(node.place, message, hint);
+    }
+    Some(priority)
+}
+
+fn resources(reader: &mut Reader<'_>, node: &Node, before: Resources) -> Resources {
+    let Some(fields) = reader.fields(node, "`resources`", &["cpu", "memory"], &[]) else {
+        return before;
+    };
+    let mut resources = before;
+    if let Some(node) = fields.get("cpu") {
+        match node.text().as_deref().and_then(cpu_milli) {
+            Some(cpu_milli) => resources.cpu_milli = cpu_milli,
+            None => reader
+                .error(node.place, "`cpu` must be a number of cores, such as `2`, `0.5` or `500m`"),
+        }
+    }
+    if let Some(node) = fields.get("memory") {
+        match node.text().as_deref().and_then(memory_mib) {
+            Some(memory_mib) => resources.memory_mib = memory_mib,
+            None => reader.error(
+                node.place,
+                "`memory` must be a number with a unit, such as `512MiB` or `4GiB`",
+            ),
+        }
+    }
+    resources
+}
+
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "in range")]
+fn cpu_milli(text: &str) -> Option<u32> {
+    let milli = match text.strip_suffix('m') {
+        Some(milli) => milli.parse::<f64>().ok()?,
+        None => text.parse::<f64>().ok()? * 1000.0,
+    };
+    (milli >= 1.0 && milli <= f64::from(u32::MAX)).then_some(milli as u32)
+}
+
+#[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "in range")]
+fn memory_mib(text: &str) -> Option<u32> {
+    const MIB: f64 = 1_048_576.0;
+    /// Unit suffixes and their sizes in bytes, longest first so that a shorter suffix cannot match
+    /// by mistake.
+    const UNITS: &[(&str, f64)] = &[
+        ("MiB", MIB),
+        ("GiB", 1024.0 * MIB),
+        ("MB", 1e6),
+        ("GB", 1e9),
+        ("Mi", MIB),
+        ("Gi", 1024.0 * MIB),
+        ("M", 1e6),
+        ("G", 1e9),
+    ];
+    let (number, unit) = UNITS.iter().find_map(|(suffix, unit)| {
+        text.strip_suffix(suffix).map(|number| (number.trim_end(), *unit))
+    })?;
+    let mib = (number.parse::<f64>().ok()? * unit / MIB).ceil();
+    (mib >= 1.0 && mib <= f64::from(u32::MAX)).then_some(mib as u32)
+}
+
+/// Tool managers in the home directory, which `cache.tools` accepts by name instead of by path.
+const TOOL_MANAGERS: [&str; 3] = ["nvm", "pyenv", "rustup"];
+
+/// Parses a step's `cache:`. Returns `None` for `false` or an invalid value.
+fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
+    if let Kind::Scalar { value: Value::Bool(cached), .. } = node.kind {
+        return cached.then(|| CacheSpec { whole: true, ..CacheSpec::default() });
+    }
+    if !matches!(node.kind, Kind::Mapping(_)) {
+        reader.type_error(node, "`cache`", "`true` or a mapping of inputs and outputs");
+        return None;
+    }
+    let fields = reader.fields(node, "`cache`", CACHE_KEYS, &["mounts", "scope"])?;
+    let mut strings = |name: &str| {
+        fields
+            .get(name)
+            .map(|node| reader.non_empty_literals(node, &format!("`{name}`")))
+            .unwrap_or_default()
+    };
+    let (inputs, outputs) = (strings("inputs"), strings("outputs"));
+    let (env, tools, secrets) = (strings("env"), strings("tools"), strings("secrets"));
+    check_patterns(reader, &fields, "inputs", &inputs);
+    check_patterns(reader, &fields, "outputs", &outputs);
+    let is_known = |tool: &String| tool.starts_with('/') || TOOL_MANAGERS.contains(&tool.as_str());
+    if let Some(tool) = tools.iter().find(|tool| !is_known(tool)) {
+        let place = fields.get("tools").map_or(node.place, |node| node.place);
+        reader.error(
+            place,
+            format!("tool `{tool}` must be an absolute path, `nvm`, `pyenv` or `rustup`"),
+        );
+    }
+    let whole = fields.get("inputs").is_none();
+    if whole && fields.get("outputs").is_some() {
+        reader.error_with_hint(
+            node.place,
+            "`cache` has `outputs` but no `inputs`",
+            "set `inputs: []` if the step reads no files, or `inputs: ['**']` if it reads the \
+             whole workspace",
+        );
+    }
+    let network_max_age_s = fields.get("network").and_then(|node| network(reader, node));
+    let strict = reader.flag(&fields, "strict");
+    let isolation_optional = fields.get("isolation").is_some_and(|node| isolation(reader, node));
+    Some(CacheSpec {
+        whole,
+        inputs,
+        outputs,
+        env,
+        tools,
+        secrets,
+        network_max_age_s,
+        strict,
+        isolation_optional,
+    })
+}
+
+/// Parses `isolation:`. Returns true if the result may be cached without a sandbox.
+fn isolation(reader: &mut Reader<'_>, node: &Node) -> bool {
+    match node.text().as_deref() {
+        Some("optional") => true,
+        Some("required") => false,
+        _ => {
+            reader.type_error(node, "`isolation`", "`required` or `optional`");
+            false
+        }
+    }
+}
+
+/// Checks that the patterns are relative paths that stay inside the workspace.
+fn check_patterns(reader: &mut Reader<'_>, fields: &Fields<'_>, name: &str, patterns: &[String]) {
+    let place = fields.get(name).map_or(fields.place, |node| node.place);
+    for pattern in patterns {
+        let path = pattern.strip_prefix(['!', '?']).unwrap_or(pattern);
+        let leaves = path.split('/').any(|part| part == "..");
+        if path.is_empty() || path.starts_with('/') || leaves {
+            let message = format!("pattern `{pattern}` in `{name}` points outside the workspace");
+            reader.error_with_hint(place, message, "use a path relative to the workspace");
+        }
+        if name == "inputs" && pattern.starts_with('?') {
+            let message =
+                format!("invalid input `{pattern}`: only `outputs` can be marked optional");
+            reader.error_with_hint(
+                place,
+                message,
+                "remove the `?`; a missing input is not an error",
+            );
+        }
+    }
+}
+
+fn network(reader: &mut Reader<'_>, node: &Node) -> Option<u64> {
+    if let Kind::Scalar { value: Value::Bool(used), .. } = node.kind {
+        return used.then_some(NETWORK_MAX_AGE_S);
+    }
+    let fields = reader.fields(node, "`network`", &["max-age"], &[])?;
+    let age = fields.get("max-age")?;
+    let seconds = age.text().as_deref().and_then(parse_duration_s).filter(|&seconds| seconds > 0);
+    if seconds.is_none() {
+        reader.error(age.place, "`max-age` must be a duration, such as `30m`, `24h` or `7d`");
+    }
+    seconds
+}
+
+/// Checks that every cached step is a `run` step and declares the secrets that it can read. Call
+/// this after applying the overlay, which can enable caching.
+pub(crate) fn check_cached_steps(
+    reader: &mut Reader<'_>,
+    pipeline_secrets: &BTreeSet<String>,
+    jobs: &[ParsedJob],
+) {
+    for job in jobs {
+        for step in &job.steps {
+            let Some(cache) = &step.spec.cache else { continue };
+            if !matches!(step.spec.kind, StepKind::Run { .. }) {
+                let message = "`cache` can only be set on a `run` step, not on a `uses` step";
+                reader.error(step.place, message);
+            }
+            let named: BTreeSet<String> =
+                cache.secrets.iter().map(|name| fold_case(name)).collect();
+            let used = step.secrets.iter().chain(&job.env_secrets).chain(pipeline_secrets);
+            let missing: BTreeSet<&str> =
+                used.filter(|name| !named.contains(&fold_case(name))).map(String::as_str).collect();
+            if !missing.is_empty() {
+                reader.error_with_hint(
+                    step.place,
+                    format!(
+                        "this cached step can read undeclared secrets: {}",
+                        list(missing.into_iter())
+                    ),
+                    "list the secrets in `cache.secrets`, or remove them from the step's \
+                     environment",
+                );
+            }
+        }
+    }
+}
+
+/// Applies the overlay's section for `file`, and ignores the sections for other files.
+pub(crate) fn apply_overlay(
+    reader: &mut Reader<'_>,
+    overlay: &Node,
+    file: &str,
+    pipeline: &mut Pipeline,
+    jobs: &mut [ParsedJob],
+) {
+    if overlay.is_null() {
+        return;
+    }
+    let Some(sections) = reader.mapping(overlay, "the overlay") else { return };
+    for (key, section) in sections {
+        let Some(name) = reader.non_empty_literal(key, "the file name") else { continue };
+        if !is_same_file(&name, file) {
+            // Top-level keys that start with `x-` conventionally hold YAML anchors.
+            if !is_yaml(&name) && !name.starts_with("x-") {
+                reader.warning(
+                    key.place,
+                    format!("`{name}` is not a workflow file, so this section is ignored"),
+                    SECTIONS_HINT,
+                );
+            }
+            continue;
+        }
+        let known = [JOB_KEYS, &["jobs"]].concat();
+        let fields = reader.fields(section, "the overlay", &known, STEP_KEYS);
+        let Some(fields) = fields else { continue };
+        if let Some(node) = fields.get("jobs") {
+            let positions = jobs.iter().map(|it| fold_case(&it.job.key)).zip(0..).collect();
+            for (key, section) in reader.mapping(node, "`jobs`").unwrap_or(&[]) {
+                overlay_job(reader, key, section, jobs, &positions);
+            }
+        }
+        apply_pipeline_fields(reader, &fields, pipeline, jobs);
+    }
+}
+
+/// Warns about overlay sections whose file is not in `files` and does not exist in the source.
+pub(crate) fn check_sections(
+    reader: &mut Reader<'_>,
+    overlay: &Node,
+    files: &[String],
+    exists: &dyn Fn(&str) -> bool,
+) {
+    let sections =
+        Some(overlay).filter(|it| !it.is_null()).and_then(|it| reader.mapping(it, "the overlay"));
+    for (key, _) in sections.unwrap_or_default() {
+        let Some(name) = reader.non_empty_literal(key, "the file name") else { continue };
+        if is_yaml(&name) && !files.iter().any(|file| is_same_file(&name, file)) && !exists(&name) {
+            let hint =
+                reader.did_you_mean(&name, files).unwrap_or_else(|| SECTIONS_HINT.to_owned());
+            reader.warning(
+                key.place,
+                format!("workflow `{name}` not found, so this section is ignored"),
+                hint,
+            );
+        }
+    }
+}
+
+const SECTIONS_HINT: &str =
+    "the overlay's top-level keys are workflow paths, such as `.github/workflows/ci.yml:`";
+
+/// Whether the overlay key `name` refers to `file`. Overlay keys are relative to the repository,
+/// whereas `file` may be a longer path to the same file.
+fn is_same_file(name: &str, file: &str) -> bool {
+    let plain = |path: &str| path.trim_start_matches("./").to_owned();
+    let (name, file) = (plain(name), plain(file));
+    file == name || file.strip_suffix(&name).is_some_and(|before| before.ends_with('/'))
+}
+
+fn overlay_job(
+    reader: &mut Reader<'_>,
+    key: &Node,
+    section: &Node,
+    jobs: &mut [ParsedJob],
+    positions: &BTreeMap<String, usize>,
+) {
+    let Some(name) = reader.non_empty_literal(key, "the job id") else { return };
+    let Some(job) = positions.get(&fold_case(&name)).and_then(|at| jobs.get_mut(*at)) else {
+        let message = format!("job `{name}` not found in the workflow");
+        match reader.did_you_mean(&name, jobs.iter().map(|it| &it.job.key)) {
+            Some(hint) => reader.error_with_hint(key.place, message, hint),
+            None => reader.error(key.place, message),
+        }
+        return;
+    };
+    let known = [JOB_KEYS, &["release", "steps"]].concat();
+    let fields = reader.fields(section, "an overlay job", &known, STEP_KEYS);
+    let Some(fields) = fields else { return };
+    apply_job_fields(reader, &fields, job);
+    let Some(steps) = fields.get("steps") else { return };
+    for (key, section) in reader.mapping(steps, "`steps`").unwrap_or(&[]) {
+        let Some(selector) = reader.non_empty_literal(key, "the step id or name") else { continue };
+        match select(&job.steps, &selector).as_slice() {
+            [at] => apply_to_step(reader, section, &mut job.steps[*at].spec),
+            [] => {
+                let message = format!("no step of job `{name}` has the id or name `{selector}`");
+                let names =
+                    job.steps.iter().filter_map(|step| Some(&step.spec.name.as_ref()?.value));
+                let hint = reader.did_you_mean(&selector, names);
+                let hint = hint.as_deref().unwrap_or("give the step an `id` or a `name`");
+                reader.error_with_hint(key.place, message, hint);
+            }
+            several => {
+                let lines: Vec<String> =
+                    several.iter().map(|&at| job.steps[at].place.line.to_string()).collect();
+                let message = format!("several steps of job `{name}` are named `{selector}`");
+                let hint = format!(
+                    "select the step by a unique `id`; the steps are on lines {}",
+                    lines.join(", ")
+                );
+                reader.error_with_hint(key.place, message, hint);
+            }
+        }
+    }
+}

@@ -1,0 +1,180 @@
+//! Lets a restored farm shut down the original farm, whose coordinators may come back.
+//!
+//! A restored farm takes over when it is resumed, because only then can it run the old farm's jobs.
+//! If the restore itself took over, a restore drill that names the production object store would
+//! shut down the production farm. A drill that also runs jobs resumes with `--keep-old-farm`.
+//!
+//! # Protocol
+//!
+//! 1. `stead cluster resume` or `stead restore --take-over` writes the object `taken-over/OLD`, where
+//!    `OLD` is the old cluster's ID. The object contains the new cluster's ID.
+//! 2. If that object already names another cluster, for example because one backup was restored
+//!    twice, that cluster is taken over too. So is every cluster that continued from the old one
+//!    without a takeover, as after `stead recover`.
+//! 3. A coordinator of a cluster that was taken over refuses to start, or exits if it is already
+//!    running.
+//! 4. A coordinator that cannot read the object store keeps running but accepts no runs. The
+//!    `taken-over` object is not a lock.
+//! 5. A takeover changes nothing else. Deleting the object makes the old farm usable again.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use steading_cas::{DurableStore, DurableStoreError};
+
+use crate::runs::run_objects::lineage;
+
+const TAKEN_OVER_DIR: &str = "taken-over";
+
+/// Interval between checks for a takeover.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Maximum length of the chain of successor clusters that is followed.
+const CHAIN_MAX: usize = 1_000;
+
+/// Time for a coordinator to exit once it has seen the takeover.
+const EXIT: Duration = Duration::from_secs(2);
+
+/// Stops the cluster `old`, and every cluster other than `new` that continued from it.
+///
+/// # Errors
+///
+/// [`OriginError`]. The call can be repeated.
+pub(crate) async fn take_over(
+    origin: &DurableStore,
+    old: &str,
+    new: &str,
+) -> Result<(), DurableStoreError> {
+    mark(origin, &continuations(origin, old, new).await?, new).await
+}
+
+/// The clusters that can still run the jobs of the restored cluster `own`: the cluster of its backup
+/// and that cluster's other continuations, unless they were taken over.
+///
+/// # Errors
+///
+/// [`OriginError`].
+pub(crate) async fn rivals(
+    origin: &DurableStore,
+    own: &str,
+) -> Result<Vec<String>, DurableStoreError> {
+    let mut rivals = Vec::new();
+    if let Some(old) = lineage(origin, own).await?.get(1) {
+        for cluster in continuations(origin, old, own).await? {
+            if origin.is_adopted(&cluster).await? && successor(origin, &cluster).await?.is_none() {
+                rivals.push(cluster);
+            }
+        }
+    }
+    Ok(rivals)
+}
+
+/// Takes over from `rivals`, and waits until their coordinators have had time to exit.
+///
+/// # Errors
+///
+/// [`OriginError`]. The call can be repeated.
+pub(crate) async fn stop(
+    origin: &DurableStore,
+    rivals: &[String],
+    own: &str,
+) -> Result<(), DurableStoreError> {
+    mark(origin, rivals, own).await?;
+    tokio::time::sleep(PERIOD + EXIT).await;
+    Ok(())
+}
+
+/// Checks that no restored farm has replaced this cluster.
+///
+/// # Errors
+///
+/// The object store records a takeover of this cluster.
+pub(crate) async fn check(origin: &DurableStore, cluster: &str) -> anyhow::Result<()> {
+    let Ok(Some(new)) = successor(origin, cluster).await else { return Ok(()) };
+    bail!(
+        "cluster {new} was restored from a backup and has replaced this cluster: join this \
+         coordinator to it with an empty --data-dir. If the restore was a mistake, stop the \
+         restored farm and delete `{TAKEN_OVER_DIR}/{cluster}` in `{}`",
+        origin.location()
+    )
+}
+
+/// Checks for a takeover periodically, until the future is dropped.
+///
+/// # Errors
+///
+/// See [`check`].
+pub(crate) async fn watch(origin: DurableStore, cluster: String) -> anyhow::Result<()> {
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        check(&origin, &cluster).await?;
+    }
+}
+
+pub(crate) async fn successor(
+    origin: &DurableStore,
+    cluster: &str,
+) -> Result<Option<String>, DurableStoreError> {
+    let named = origin.get_object(&[TAKEN_OVER_DIR, cluster]).await?;
+    Ok(named.map(|name| String::from_utf8_lossy(&name).trim().to_owned()))
+}
+
+/// The cluster `old` and the clusters other than `new` that continued from it, in order.
+async fn continuations(
+    origin: &DurableStore,
+    old: &str,
+    new: &str,
+) -> Result<Vec<String>, DurableStoreError> {
+    let mut chain = vec![old.to_owned()];
+    while let Some(last) = chain.last().filter(|_| chain.len() < CHAIN_MAX)
+        && let Some(next) = successor(origin, last).await?
+    {
+        chain.push(next);
+    }
+    for it in origin.list_objects(&["clusters"]).await? {
+        let goes_on =
+            lineage(origin, &it.name).await?.iter().any(|earlier| chain.contains(earlier));
+        if goes_on && !chain.contains(&it.name) {
+            chain.push(it.name);
+        }
+    }
+    chain.retain(|cluster| cluster != new);
+    Ok(chain)
+}
+
+async fn mark(
+    origin: &DurableStore,
+    clusters: &[String],
+    new: &str,
+) -> Result<(), DurableStoreError> {
+    // In reverse order, so that an interrupted call leaves the rest of the chain reachable.
+    for cluster in clusters.iter().rev() {
+        origin.put_object(&[TAKEN_OVER_DIR, cluster], format!("{new}\n").into()).await?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_latest_restored_farm_keeps_running() {
+        let dir = tempfile::tempdir().unwrap();
+        let origin = DurableStore::directory(dir.path()).unwrap();
+        for cluster in ["a-recovered", "stranger"] {
+            origin.adopt(cluster).await.unwrap();
+        }
+        crate::runs::run_objects::record_predecessor(&origin, "a-recovered", "a").await.unwrap();
+        for (old, new) in [("a", "b"), ("b", "c"), ("a", "d"), ("b", "e")] {
+            take_over(&origin, old, new).await.unwrap();
+            for cluster in ["a", "a-recovered", "b", "c", "d", "e", "stranger"] {
+                assert_eq!(
+                    check(&origin, cluster).await.is_ok(),
+                    cluster >= new,
+                    "{cluster}, {new}"
+                );
+            }
+        }
+    }
+}

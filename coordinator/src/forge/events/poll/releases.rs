@@ -1,0 +1,114 @@
+//! Finds published releases that no webhook reported.
+//!
+//! A release workflow publishes things, so it must never start twice or for an old release:
+//!
+//! - A head named `release/ID/ACTIVITY` records each activity that the farm has seen, whether or
+//!   not a workflow ran for it. The state machine rejects a second event for the same head.
+//! - The head [`Move::RELEASES_SINCE`] holds the time when the farm began to look for releases.
+//!   Polls ignore earlier releases. A restore from a backup removes this head.
+//! - Both apply from level 14, because earlier leaders do not record the webhooks that they handle.
+//!
+//! A poll makes one extra request, and only if a workflow has the `release` trigger.
+
+use serde_json::{Value, json};
+use steading_base::now_ms;
+use steading_core::{HeadUpdate, LEVEL_FOURTEENTH, State};
+use steading_model::Forge;
+
+use super::wait_for_hooks;
+use crate::forge::events::payload::{RELEASE_ACTIVITIES, SEEN, release_head, time_ms};
+use crate::forge::events::{Events, REPOSITORY_CACHE_TTL, RepositoryLink};
+
+/// The value of [`Move::RELEASES_SINCE`] while no workflow has the `release` trigger.
+const UNUSED: &str = "unused";
+
+impl Events {
+    pub(crate) async fn poll_releases(&self, link: &RepositoryLink) -> anyhow::Result<()> {
+        let state = self.replica.view();
+        if state.feature_level() < LEVEL_FOURTEENTH {
+            return Ok(());
+        }
+        let known = state.head(&link.name, HeadUpdate::RELEASES_SINCE);
+        let mut triggers = state.workflows(&link.name).flat_map(|it| &it.triggers);
+        if !triggers.any(|it| it.split(':').next() == Some("release")) {
+            let unused = (known != UNUSED)
+                .then(|| HeadUpdate::new(HeadUpdate::RELEASES_SINCE, known, UNUSED));
+            return self.record_heads(&link.name, unused.as_slice()).await;
+        }
+        let found = self.repository_info(link, REPOSITORY_CACHE_TTL).await?;
+        // Gitea hides the releases while that feature is off. If the farm began with an empty list,
+        // all releases would look new once the feature is on again.
+        if found.json["has_releases"] == false {
+            return Ok(());
+        }
+        let mut releases = link.api.releases(&found).await?;
+        releases.retain(|it| it["draft"] == false);
+        let since_s = match known.parse() {
+            Ok(since_s) => since_s,
+            Err(_) => self.begin_releases(&state, link, &releases).await?,
+        };
+        let missed = |release: &Value| missed(&self.replica.view(), link, release);
+        releases.retain(|it| published_s(it) >= since_s && !missed(it).is_empty());
+        if link.row.has_webhook && !releases.is_empty() {
+            wait_for_hooks(link).await;
+        }
+        releases.sort_by_key(|it| (published_s(it), it["id"].as_u64()));
+        for release in &releases {
+            for action in missed(release) {
+                let payload =
+                    json!({"action": action, "release": release, "sender": release["author"]});
+                self.add_polled(link, &found, "release", payload).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Excludes the releases from before the farm began to look, and returns the new value of
+    /// [`Move::RELEASES_SINCE`] in Unix seconds.
+    async fn begin_releases(
+        &self,
+        state: &State,
+        link: &RepositoryLink,
+        releases: &[Value],
+    ) -> anyhow::Result<u64> {
+        let known = state.head(&link.name, HeadUpdate::RELEASES_SINCE);
+        // If the trigger is new, begin at the event that last read the default branch's workflows.
+        let listed = state.repository(&link.name).filter(|_| known == UNUSED);
+        let listed = listed.and_then(|it| state.event((link.row.project.id, it.workflows_event)));
+        let begin_s = listed.map_or_else(now_ms, |it| it.at.as_ms()) / 1_000;
+        let (mut since_s, mut moves) = (begin_s, Vec::new());
+        if link.api.forge != Forge::GitHub {
+            // Gitea dates and sorts a release by its tag, which can be much older. The listed
+            // releases are therefore excluded one by one, and only the others by their date.
+            since_s = releases.iter().map(|it| begin_s.min(published_s(it) + 1)).min().unwrap_or(0);
+            let old = releases.iter().filter(|it| published_s(it) < begin_s);
+            moves.extend(old.map(|it| HeadUpdate::new(&release_head(it, "published"), "", SEEN)));
+        }
+        moves.push(HeadUpdate::new(HeadUpdate::RELEASES_SINCE, known, &since_s.to_string()));
+        self.record_heads(&link.name, &moves).await?;
+        Ok(since_s)
+    }
+}
+
+/// The activities of a published release that the farm has not seen.
+///
+/// GitHub sends no `created` or `prereleased` for a release that was a draft, and its API does not
+/// show whether a release was one. These two count as missed only together with `published`, which
+/// therefore comes last.
+fn missed(state: &State, link: &RepositoryLink, release: &Value) -> Vec<&'static str> {
+    let is_unseen =
+        |activity: &str| state.head(&link.name, &release_head(release, activity)).is_empty();
+    let is_prerelease = release["prerelease"] == true;
+    let was_sent = |activity: &str| match activity {
+        "published" => true,
+        _ if link.api.forge != Forge::GitHub => false,
+        "released" => !is_prerelease,
+        "prereleased" => is_prerelease && is_unseen("published"),
+        _ => is_unseen("published"),
+    };
+    RELEASE_ACTIVITIES.into_iter().filter(|it| was_sent(it) && is_unseen(it)).collect()
+}
+
+fn published_s(release: &Value) -> u64 {
+    time_ms(&release["published_at"]).unwrap_or(0) / 1_000
+}

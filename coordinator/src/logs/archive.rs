@@ -1,0 +1,474 @@
+//! Archives the logs of finished attempts and deletes their local files.
+//!
+//! An attempt's result normally refers to its logs as durable blobs. A lost attempt has no result,
+//! so its log exists only as files on the coordinator that was leading. Each coordinator therefore
+//! archives the files on its own disk. It stores them as blobs and writes an index object,
+//! `logs/CLUSTER.RUN/JOB-ATTEMPT`, whose JSON maps streams to digests. The index is deleted with
+//! its run.
+//!
+//! The name includes the cluster because several clusters may share an object store, and each
+//! numbers its runs from 1. A restored cluster records its predecessor in `logs/CLUSTER/earlier`,
+//! and reads that cluster's indexes without changing them.
+//!
+//! # Failure handling
+//!
+//! - A coordinator that was down, or lost power, archives its files after it restarts. Archiving
+//!   twice writes the same object.
+//! - A former leader's files are a prefix of the same log, because appends require the lease. The
+//!   longer copy of each stream is kept.
+//! - Two coordinators may write the index at once, so files are deleted only after a later pass
+//!   confirms that the index covers them.
+//! - Agents cannot write indexes. Output that a lost agent had not sent is lost.
+//!
+//! Without an object store, the blobs of finished runs may be evicted. The files of failed attempts
+//! are therefore kept while there is space.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use serde::{Deserialize, Serialize};
+use steading_cas::{DurableStoreError, Root, TieredStore};
+use steading_core::{LEVEL_SECOND, State};
+use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
+use tokio::time::MissedTickBehavior;
+
+use crate::logs::live::Logs;
+use crate::replica::Replica;
+use crate::runs::intake::documents::Documents;
+use crate::runs::run_objects::{LOGS, lineage, run_directory};
+use crate::util::blocking::blocking;
+
+/// Interval between checks for finished attempts.
+const PERIOD: Duration = Duration::from_secs(2);
+
+/// Maximum number of attempts handled in one pass.
+const PASS_MAX: usize = 256;
+
+/// Number of failures after which a pass leaves its remaining attempts to the next pass.
+const FAILURES_MAX: usize = 8;
+
+/// Number of results that `keep_results` reads and indexes concurrently.
+const CONCURRENT_RESULT_READS: usize = 32;
+
+/// Maximum number of pending attempts held in memory. Any others are found on disk at the next
+/// startup.
+const PENDING_MAX: usize = 1 << 20;
+
+const FUNCTION: DigestFunction = DigestFunction::Blake3;
+
+/// The index of an attempt's archived log.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ArchiveIndex {
+    /// The blob of each stream, as `HASH/SIZE`.
+    streams: BTreeMap<u32, String>,
+    /// The streams whose end was dropped for lack of space.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    truncated: BTreeSet<u32>,
+}
+
+impl ArchiveIndex {
+    pub(crate) fn blobs(&self) -> BTreeMap<u32, Digest> {
+        let parse = |(stream, text): (&u32, &String)| Some((*stream, text.parse().ok()?));
+        self.streams.iter().filter_map(parse).collect()
+    }
+
+    fn of(blobs: &BTreeMap<u32, Digest>) -> Self {
+        let streams = blobs.iter().map(|(stream, digest)| (*stream, digest.to_string()));
+        Self { streams: streams.collect(), truncated: BTreeSet::new() }
+    }
+}
+
+/// Whether bytes were dropped from the end of a stream for lack of space, and no result names the
+/// whole stream. `blob` is the stream's blob in the result, or else in `index`. Blocks.
+pub(crate) fn is_truncated(
+    logs: &Logs,
+    (run, work, stream): (RunId, Work, u32),
+    blob: Option<&Digest>,
+    index: Option<&ArchiveIndex>,
+) -> bool {
+    match blob {
+        Some(_) => index.is_some_and(|index| index.truncated.contains(&stream)),
+        None => logs.is_truncated(run, work, stream),
+    }
+}
+
+/// The GC roots for the blobs that a serialized index refers to.
+pub(crate) fn roots(index: &[u8]) -> Vec<Root> {
+    let index: ArchiveIndex = serde_json::from_slice(index).unwrap_or_default();
+    index.blobs().into_values().map(Root::Blob).collect()
+}
+
+/// What to do with an attempt's log files.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Disposition {
+    /// Keep the files for now: the attempt is running, the state is behind, or the attempt failed
+    /// and there is space.
+    Wait,
+    /// Delete the files, because the job no longer exists.
+    Delete,
+    /// Delete the files that this result's log blobs cover.
+    CoveredBy(Digest),
+    Archive,
+}
+
+/// Decides what to do with an attempt's files. With `keeps_failed`, a failed attempt's files stay
+/// even if its result refers to the log.
+fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Disposition {
+    let Some(job) = state.job(work.job).filter(|job| job.run == run) else {
+        // Either the job was removed by a retry or by retention, or this coordinator has not seen
+        // its run yet.
+        let newest = state.runs_older_than(RunId::from_counter(u64::MAX)).next();
+        return match newest.is_some_and(|newest| newest.id >= run) {
+            true => Disposition::Delete,
+            false => Disposition::Wait,
+        };
+    };
+    let live = job.lease().is_some_and(|lease| lease.work == work);
+    if live || job.attempts < work.attempt {
+        return Disposition::Wait;
+    }
+    // Any attempt other than the job's latest counts as failed.
+    let last = job.outcome().filter(|_| job.attempts == work.attempt);
+    let failed = last.is_none_or(|outcome| outcome.conclusion != Conclusion::Success);
+    match state.result_of(work) {
+        Some(_) if keeps_failed && failed => Disposition::Wait,
+        Some(result) => Disposition::CoveredBy(result),
+        None => Disposition::Archive,
+    }
+}
+
+/// Archives the logs on this coordinator's disk until the future is dropped.
+///
+/// # Errors
+///
+/// Never fails. Archiving errors are logged and retried.
+pub(crate) async fn run(
+    replica: Replica,
+    documents: Arc<Documents>,
+    logs: Arc<Logs>,
+) -> anyhow::Result<()> {
+    let listing = Arc::clone(&logs);
+    let mut pending = match blocking(move || listing.attempts()).await {
+        Ok(Ok(found)) => found,
+        Ok(Err(error)) => {
+            tracing::warn!(%error, "cannot list the logs of earlier attempts");
+            BTreeSet::new()
+        }
+        Err(_) => return Ok(()),
+    };
+    let mut ticks = tokio::time::interval(PERIOD);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    let mut last = None;
+    // Catch up first. After a crash, the state may lack the newest jobs, whose logs would then be
+    // deleted.
+    while replica.read_barrier_anywhere().await.is_err() {
+        ticks.tick().await;
+    }
+    loop {
+        ticks.tick().await;
+        pending.extend(logs.take_written());
+        while pending.len() > PENDING_MAX {
+            pending.pop_first();
+        }
+        passes(&replica, &documents, &logs, &mut pending, &mut last).await;
+    }
+}
+
+/// Repeats passes while they make good progress. Jobs may finish faster than one pass per period
+/// can handle, and `stead run` may exit after one period.
+async fn passes(
+    replica: &Replica,
+    documents: &Arc<Documents>,
+    logs: &Arc<Logs>,
+    pending: &mut BTreeSet<(RunId, Work)>,
+    last: &mut Option<(RunId, Work)>,
+) {
+    loop {
+        let before = pending.len();
+        pass(replica, documents, logs, pending, last).await;
+        if before - pending.len() <= PASS_MAX / 2 {
+            return;
+        }
+    }
+}
+
+/// Handles the due attempts after `last`, then wraps around, so that attempts that keep failing
+/// cannot block others.
+async fn pass(
+    replica: &Replica,
+    documents: &Arc<Documents>,
+    logs: &Arc<Logs>,
+    pending: &mut BTreeSet<(RunId, Work)>,
+    last: &mut Option<(RunId, Work)>,
+) {
+    let state = replica.view();
+    let (mut all, mut before): (Vec<_>, Vec<_>) = (Vec::new(), Vec::new());
+    for key in pending.iter() {
+        let place = if Some(*key) > *last { &mut all } else { &mut before };
+        place.push(*key);
+    }
+    all.append(&mut before);
+    let keeps_failed = documents.front().durable_store().is_none() && !logs.is_half_full();
+    let fate = |(run, work)| (run, work, fate(&state, run, work, keeps_failed));
+    let decided = all.into_iter().map(fate);
+    let mut failures = 0;
+    for (run, work, fate) in decided.filter(|due| due.2 != Disposition::Wait).take(PASS_MAX) {
+        *last = Some((run, work));
+        match process_attempt(replica, documents, logs, (run, work), fate).await {
+            Ok(true) => {
+                pending.remove(&(run, work));
+            }
+            Ok(false) => (),
+            Err(error) => {
+                let error = format!("{error:#}");
+                tracing::warn!(%run, ?work, error, "cannot archive the log of a finished \
+                     attempt yet");
+                failures += 1;
+                if failures == FAILURES_MAX {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+/// Carries out `fate` for one attempt. Returns false if a later pass must check the attempt again.
+async fn process_attempt(
+    replica: &Replica,
+    documents: &Arc<Documents>,
+    logs: &Arc<Logs>,
+    (run, work): (RunId, Work),
+    fate: Disposition,
+) -> anyhow::Result<bool> {
+    // If the run has been deleted, no blobs are read and the namespace does not matter.
+    let space = replica.view().run(run).map(|run| run.definition.space());
+    let documents = documents.of(space.unwrap_or_default());
+    let front = documents.front();
+    let named = match fate {
+        Disposition::Wait => return Ok(false),
+        Disposition::Delete => None,
+        _ if space.is_none() => None,
+        // Without an object store, the files stay, because readers would not look anywhere else.
+        Disposition::Archive if front.durable_store().is_none() => return Ok(true),
+        Disposition::Archive => {
+            let index = index(front, replica.cluster_id(), run, work).await?.unwrap_or_default();
+            let known = stored(front, index.blobs()).await?;
+            let listing = Arc::clone(logs);
+            let files = blocking(move || listing.streams(run, work)).await??;
+            if !files.iter().all(|(stream, len)| has_all(&known, *stream, *len)) {
+                archive_files(
+                    front,
+                    logs,
+                    replica.cluster_id(),
+                    (run, work),
+                    known,
+                    index.truncated,
+                )
+                .await?;
+                return Ok(false);
+            }
+            Some(known)
+        }
+        Disposition::CoveredBy(result) => {
+            let reading = documents.clone();
+            match blocking(move || reading.result(&result)).await? {
+                Ok(facts) => Some(stored(front, facts.logs.clone()).await?),
+                Err(error) if error.is_transient() => return Err(error.into()),
+                // Keep the files, because the result that refers to their blobs is lost.
+                Err(_) => return Ok(true),
+            }
+        }
+    };
+    let removing = Arc::clone(logs);
+    let is_elsewhere =
+        move |stream, len| named.as_ref().is_none_or(|named| has_all(named, stream, len));
+    blocking(move || removing.remove(run, work, is_elsewhere)).await??;
+    Ok(true)
+}
+
+/// Whether `blobs` has at least `len` bytes of the stream.
+fn has_all(blobs: &BTreeMap<u32, Digest>, stream: u32, len: u64) -> bool {
+    blobs.get(&stream).is_some_and(|blob| blob.size >= len)
+}
+
+/// Returns only those of `blobs` that are durably stored.
+async fn stored(
+    front: &TieredStore,
+    mut blobs: BTreeMap<u32, Digest>,
+) -> Result<BTreeMap<u32, Digest>, DurableStoreError> {
+    let nowhere = front.publish(FUNCTION, blobs.values().copied().collect()).await?;
+    blobs.retain(|_, blob| !nowhere.contains(blob));
+    Ok(blobs)
+}
+
+/// Stores the files as blobs and writes their index. `known` and `known_truncated` come from the
+/// existing index; the longer copy of each stream is kept.
+async fn archive_files(
+    front: &TieredStore,
+    logs: &Arc<Logs>,
+    cluster: &str,
+    (run, work): (RunId, Work),
+    known: BTreeMap<u32, Digest>,
+    known_truncated: BTreeSet<u32>,
+) -> anyhow::Result<()> {
+    let (store, logs) = (front.store().clone(), Arc::clone(logs));
+    let put = move || -> anyhow::Result<_> {
+        let (mut blobs, mut truncated) = (BTreeMap::new(), BTreeSet::new());
+        for (stream, _) in logs.streams(run, work)? {
+            blobs.insert(stream, store.put_file(FUNCTION, &logs.file(run, work, stream))?);
+            truncated.extend(logs.is_truncated(run, work, stream).then_some(stream));
+        }
+        Ok((blobs, truncated))
+    };
+    let (mut blobs, mut truncated) = blocking(put).await??;
+    let lost = front.publish(FUNCTION, blobs.values().copied().collect()).await?;
+    anyhow::ensure!(
+        lost.is_empty(),
+        "the log is missing from the store right after it was written"
+    );
+    for (stream, known) in known {
+        if blobs.get(&stream).is_none_or(|ours| ours.size < known.size) {
+            blobs.insert(stream, known);
+            truncated.remove(&stream);
+            truncated.extend(known_truncated.get(&stream));
+        }
+    }
+    Ok(put_index(
+        front,
+        cluster,
+        run,
+        work,
+        &ArchiveIndex { truncated, ..ArchiveIndex::of(&blobs) },
+    )
+    .await?)
+}
+
+/// Indexes the logs of a run's failed jobs before a retry. Needed only below feature level 2, where
+/// a retry discards their results.
+///
+/// # Errors
+///
+/// The object store cannot be written.
+pub(crate) async fn keep_results(
+    documents: &Arc<Documents>,
+    cluster: &str,
+    state: &State,
+    run: RunId,
+) -> Result<(), DurableStoreError> {
+    if documents.front().durable_store().is_none() || state.feature_level() >= LEVEL_SECOND {
+        return Ok(());
+    }
+    let failed = state.jobs_of(run).filter_map(|job| {
+        let failed = job.outcome().filter(|outcome| outcome.conclusion != Conclusion::Success)?;
+        Some((Work { job: job.id, attempt: job.attempts }, failed.result?))
+    });
+    let failed: Vec<_> = failed.collect();
+    let name = |(work, result)| async move {
+        let reading = documents.of(Space::UNDIVIDED);
+        // A lost result has no logs to index.
+        let Ok(Ok(facts)) = blocking(move || reading.result(&result)).await else { return Ok(()) };
+        put_index(documents.front(), cluster, run, work, &ArchiveIndex::of(&facts.logs)).await
+    };
+    stream::iter(failed).map(name).buffer_unordered(CONCURRENT_RESULT_READS).try_collect().await
+}
+
+/// Reads the index of an attempt's archived log, or returns `None` if it has none.
+///
+/// # Errors
+///
+/// The object store cannot be read.
+pub(crate) async fn index(
+    front: &TieredStore,
+    cluster: &str,
+    run: RunId,
+    work: Work,
+) -> Result<Option<ArchiveIndex>, DurableStoreError> {
+    let Some(origin) = front.durable_store() else { return Ok(None) };
+    for cluster in lineage(origin, cluster).await? {
+        if let Some(found) =
+            origin.get_object(&[LOGS, &run_directory(&cluster, run), &of(work)]).await?
+        {
+            return Ok(serde_json::from_slice(&found).ok());
+        }
+    }
+    Ok(None)
+}
+
+async fn put_index(
+    front: &TieredStore,
+    cluster: &str,
+    run: RunId,
+    work: Work,
+    index: &ArchiveIndex,
+) -> Result<(), DurableStoreError> {
+    let Some(origin) = front.durable_store() else { return Ok(()) };
+    let bytes = serde_json::to_vec(index).unwrap_or_default();
+    origin.put_object(&[LOGS, &run_directory(cluster, run), &of(work)], bytes.into()).await
+}
+
+fn of(work: Work) -> String {
+    format!("{}-{}", work.job.counter(), work.attempt)
+}
+
+#[cfg(all(test, feature = "testkit"))]
+mod tests {
+    use steading_cas::{ActionCache, Store, StoreOptions};
+    use steading_core::testkit::{Stage, digest};
+    use steading_model::JobId;
+
+    use super::*;
+    use crate::replica::{Options, StartedReplica};
+    use crate::runs::intake::secrets::Sealer;
+    use crate::util::disk_monitor::Disk;
+
+    #[test]
+    fn failed_attempts_files_are_deleted_when_space_is_short() {
+        let mut stage = Stage::default();
+        stage.execute(
+            "0s  agent A1 slots=9
+             0s  admit R1 tried(retry=1) failed good
+             0s  assign job-1 agent-1 job-2 agent-1 job-3 agent-1
+             1s  complete L1 failure user
+             1s  complete L2 failure user
+             1s  complete L3 success",
+        );
+        let named = Disposition::CoveredBy(digest("result"));
+        for (job, want) in [(1, Disposition::Wait), (2, Disposition::Wait), (3, named)] {
+            let work = Work { job: JobId::from_counter(job), attempt: 1 };
+            let fate = |keeps| fate(&stage.state, RunId::from_counter(1), work, keeps);
+            assert_eq!([fate(true), fate(false)], [want, named], "job {job}");
+        }
+    }
+
+    #[tokio::test]
+    async fn passes_repeat_until_the_backlog_is_cleared() {
+        let dir = tempfile::tempdir().unwrap();
+        let StartedReplica { replica, thread, .. } =
+            Replica::start(Options::embedded(dir.path().join("replica"))).unwrap();
+        replica.read_barrier().await.unwrap();
+        replica.propose(Stage::at_level(0).proposal_of("admit R1 a")).await.unwrap();
+        let store = Store::open(
+            &dir.path().join("cas"),
+            StoreOptions { bytes_max: 1 << 20, durable: false },
+        )
+        .unwrap();
+        let front = TieredStore::new(store.clone(), ActionCache::open(&store).unwrap(), None);
+        let documents =
+            Arc::new(Documents::new(front, Sealer::open(&dir.path().join("key")).unwrap(), None));
+        let logs = Arc::new(Logs::open(&dir.path().join("logs"), Disk::unwatched()).unwrap());
+        // These jobs do not exist in the run, so their logs are deleted.
+        for job in 2..3 * PASS_MAX as u64 {
+            let work = Work { job: JobId::from_counter(job), attempt: 1 };
+            logs.append(RunId::from_counter(1), work, 0, 0, b"said", false).unwrap();
+            logs.close(work);
+        }
+
+        passes(&replica, &documents, &logs, &mut logs.attempts().unwrap(), &mut None).await;
+
+        assert_eq!(logs.attempts().unwrap().len(), 0);
+        replica.stop();
+        thread.join().unwrap();
+    }
+}

@@ -1,0 +1,8 @@
+//! The life cycle of a run outside the state machine: admission, planning, retries and the data
+//! stored for each run.
+
+pub(crate) mod action_pins;
+pub(crate) mod intake;
+pub(crate) mod prices;
+pub(crate) mod retry;
+pub(crate) mod run_objects;

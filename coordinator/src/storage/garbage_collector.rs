@@ -1,0 +1,400 @@
+//! Garbage collection of the object store. The leader gathers the GC roots, and `steading_cas`
+//! marks and deletes the blobs.
+//!
+//! The roots are:
+//!
+//! - the blobs that retained runs refer to (see `gc_roots`)
+//! - those runs' logs of lost attempts and pinned actions
+//! - the runners of bridges, event payloads and releases
+//! - the entries of `actions/cache`
+//!
+//! A feature that refers to blobs in a new way must add its roots in `GarbageCollector::roots`.
+
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use steading_cas::{BlobTotals, DurableStore, GcMode, GcStats, Root, TieredStore};
+use steading_core::{LEVEL_FOURTH, State};
+use steading_model::{Digest, DigestFunction, RunId, Space, Timestamp};
+use steading_proto::v1;
+use steading_proto::v1::forget_request::Entries;
+use steading_proto::v1::survey_request::Purpose as Wanted;
+use tokio::sync::{Mutex, RwLock};
+use tonic::{Request, Response, Status};
+
+use crate::cluster::restore_takeover;
+use crate::logs::archive;
+use crate::replica::Replica;
+use crate::runs::action_pins;
+use crate::runs::intake::documents::Documents;
+use crate::runs::run_objects::{LOGS, PINS};
+use crate::storage::gc_roots;
+use crate::storage::workflow_cache::Caches;
+use crate::util::blocking::blocking;
+use crate::util::leadership::Leadership;
+use crate::util::rpc::RpcResult;
+
+/// Interval between checks for a due collection, and the delay before the first check.
+const PERIOD: Duration = Duration::from_secs(3_600);
+
+/// Maximum number of runs or objects that are read concurrently.
+const READS_AT_ONCE: usize = 16;
+
+type Roots = BTreeMap<Space, BTreeSet<Root>>;
+
+/// The garbage collector, which also implements the `Cache` gRPC service. Clones share their state.
+#[derive(Clone, Debug)]
+pub(crate) struct GarbageCollector {
+    pub(crate) replica: Replica,
+    pub(crate) leadership: Leadership,
+    pub(crate) documents: Arc<Documents>,
+    pub(crate) caches: Caches,
+    /// The store for the cluster's named objects, as opposed to blobs.
+    pub(crate) objects: DurableStore,
+    pub(crate) results_kept: Duration,
+    /// Locked during any pass that marks reachable blobs.
+    pub(crate) busy: Arc<Mutex<()>>,
+    /// Held exclusively while the blobs of a deleted run are erased. A job's completion holds it
+    /// shared, from the check that the job's logs exist until the state refers to them. The value is
+    /// the time at which the last erasure ended.
+    pub(crate) erasing: Arc<RwLock<Timestamp>>,
+    /// The Raft term and error message of the last collection, if it failed.
+    pub(crate) failed: Arc<parking_lot::Mutex<Option<(u64, String)>>>,
+}
+
+impl v1::cache_server::Cache for GarbageCollector {
+    async fn survey(&self, request: Request<v1::SurveyRequest>) -> RpcResult<v1::SurveyResponse> {
+        let purpose = match request.get_ref().purpose() {
+            Wanted::Unspecified => GcMode::Count,
+            Wanted::Tell => GcMode::DryRun,
+            Wanted::Read => GcMode::Verify,
+            Wanted::Collect => GcMode::Collect,
+        };
+        let (tallies, due_in) = Box::pin(self.pass(purpose, false)).await?;
+        let state = self.replica.view();
+        let names: BTreeMap<Space, &str> =
+            state.projects().map(|it| (it.id.into(), it.name.as_str())).collect();
+        let amount = |BlobTotals { blobs, bytes }| Some(v1::Amount { blobs, bytes });
+        let told = |(space, tally): (Space, GcStats)| v1::ProjectSurvey {
+            project: names.get(&space).map_or_else(|| space.to_string(), |name| (*name).to_owned()),
+            stored: amount(tally.stored),
+            results: tally.results,
+            results_old: tally.results_expired,
+            unreached: amount(tally.unreachable),
+            due: amount(tally.due),
+            missing: tally.missing,
+            missing_digests: tally.missing_sample.iter().map(Digest::to_string).collect(),
+            corrupt: tally.corrupt,
+            evicted: tally.evicted,
+        };
+        let tallies = tallies.into_iter().filter(|(_, tally)| *tally != GcStats::default());
+        Ok(Response::new(v1::SurveyResponse {
+            projects: tallies.map(told).collect(),
+            due_in_ms: due_in.as_millis() as u64,
+            results_kept_ms: self.results_kept.as_millis() as u64,
+            has_origin: self.documents.front().durable_store().is_some(),
+        }))
+    }
+
+    async fn forget(&self, request: Request<v1::ForgetRequest>) -> RpcResult<v1::ForgetResponse> {
+        let by = crate::auth::principal(&request)?;
+        self.leadership.term()?;
+        let v1::ForgetRequest { project, entries: meant, delete } = request.into_inner();
+        let state = self.replica.view();
+        let found = project.parse().ok().and_then(|name| state.project(&name));
+        let unknown =
+            || Status::not_found("project not found: run `stead project list` to see all projects");
+        let space = Space::from(found.ok_or_else(unknown)?.id);
+        let entries = match meant.clone() {
+            None => {
+                return Err(Status::invalid_argument(
+                    "the request does not specify which entries to remove",
+                ));
+            }
+            Some(Entries::KeyPrefix(prefix)) => self.caches.forget(space, &prefix, delete).await?,
+            Some(Entries::Tool(tool)) => {
+                let is_meant =
+                    move |scope: &str| scope.split('/').nth(2).unwrap_or_default() == tool;
+                self.documents.front().for_space(space).forget(Box::new(is_meant), delete).await?
+            }
+        };
+        if delete {
+            tracing::warn!(%by, project, ?meant, entries, "cache entries removed");
+        }
+        Ok(Response::new(v1::ForgetResponse { entries }))
+    }
+}
+
+impl GarbageCollector {
+    /// Enables packing of small blobs once the feature level supports packs. If `collects` is set,
+    /// also collects garbage once a day while this replica is the leader.
+    pub(crate) async fn run(self, origin: DurableStore, collects: bool) -> anyhow::Result<()> {
+        let is_known = |_: &_| self.replica.view().feature_level() >= LEVEL_FOURTH;
+        let mut is_to_pack = self.replica.changes().wait_for(is_known).await.is_ok();
+        loop {
+            if is_to_pack && let Ok(heeds) = origin.supports_conditional_writes().await {
+                is_to_pack = false;
+                match heeds {
+                    true => origin.begin_packing(),
+                    false => tracing::warn!(
+                        "the bucket ignores `If-None-Match`, so small blobs cannot be packed \
+                         and each needs its own request"
+                    ),
+                }
+            }
+            tokio::time::sleep(PERIOD).await;
+            if collects
+                && self.leadership.term().is_ok()
+                && let Err(status) = Box::pin(self.pass(GcMode::Collect, true)).await
+            {
+                tracing::warn!(
+                    why = status.message(),
+                    "garbage collection of the object store failed"
+                );
+            }
+        }
+    }
+
+    /// Runs one pass. Returns statistics for each cache namespace, and the time until the next pass
+    /// may delete blobs. With `if_due`, the pass is skipped unless that time has come.
+    async fn pass(
+        &self,
+        purpose: GcMode,
+        if_due: bool,
+    ) -> Result<(BTreeMap<Space, GcStats>, Duration), Status> {
+        let term = self.leadership.term()?;
+        let busy = |_| {
+            Status::aborted(
+                "another garbage collection or verification of the cache is in progress; try \
+                 again later",
+            )
+        };
+        let _alone =
+            (purpose != GcMode::Count).then(|| self.busy.try_lock()).transpose().map_err(busy)?;
+        let Some(origin) = self.documents.front().durable_store() else {
+            return Ok((self.survey_local_store(purpose).await?, Duration::ZERO));
+        };
+        if purpose == GcMode::Collect {
+            self.check_ready()?;
+        }
+        let work = async {
+            if purpose == GcMode::Collect {
+                self.check_sole_owner(origin).await?;
+            }
+            let mut pass = origin.begin_gc_pass(purpose, self.results_kept).await?;
+            let due_in = pass.due_in();
+            if if_due && !due_in.is_zero() {
+                return Ok((BTreeMap::new(), due_in));
+            }
+            let roots =
+                if purpose == GcMode::Count { Roots::new() } else { self.roots(None).await? };
+            pass.keep_only(projects(&self.replica.view()));
+            pass.repair_from(self.documents.front().store());
+            let tallies = Box::pin(pass.run(&roots)).await?;
+            if purpose == GcMode::Collect {
+                let bytes = tallies.values().map(|tally| tally.due.bytes).sum();
+                metrics::counter!("steading_collected_bytes_total").increment(bytes);
+                tracing::info!(bytes, "origin.collected");
+                let missing: u64 = tallies.values().map(|tally| tally.missing).sum();
+                if missing > 0 {
+                    tracing::error!(
+                        missing,
+                        "blobs are missing from the object store: run `stead cache verify`"
+                    );
+                }
+            }
+            Ok((tallies, due_in))
+        };
+        let done: Result<_, Status> = tokio::select! {
+            done = work => done,
+            refusal = term.ended() => return Err(refusal),
+        };
+        if purpose == GcMode::Collect {
+            *self.failed.lock() =
+                done.as_ref().err().map(|it| (self.term(), it.message().to_owned()));
+        }
+        done
+    }
+
+    /// Returns the error of the last collection. An error from an earlier term is ignored, because
+    /// another leader may have collected since then.
+    pub(crate) fn error(&self) -> Option<String> {
+        let (term, why) = self.failed.lock().clone()?;
+        (term == self.term()).then_some(why)
+    }
+
+    fn term(&self) -> u64 {
+        self.replica.raft_status().borrow().term
+    }
+
+    /// Checks that this farm knows every root of the blobs that it stores.
+    pub(crate) async fn check_may_erase(&self) -> Result<(), Status> {
+        let Some(origin) = self.documents.front().durable_store() else { return Ok(()) };
+        self.check_ready()?;
+        self.check_sole_owner(origin).await
+    }
+
+    /// Fails if the feature level is too low for garbage collection, or if the farm is paused after
+    /// a restore. Both conditions are temporary, and `stead status` already reports them.
+    fn check_ready(&self) -> Result<(), Status> {
+        if self.replica.view().feature_level() < LEVEL_FOURTH {
+            return Err(Status::failed_precondition(
+                "the farm does not support garbage collection yet: upgrade all coordinators, \
+                 then run `stead cluster commit-upgrade`",
+            ));
+        }
+        if self.replica.view().is_paused() {
+            return Err(Status::failed_precondition(
+                "garbage collection is paused after a restore, because a later backup may still \
+                 reference the blobs: run `stead cluster resume` first",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Fails if another farm uses the object store, because that farm's GC roots are unknown here.
+    async fn check_sole_owner(&self, origin: &DurableStore) -> Result<(), Status> {
+        let own = self.replica.cluster_id();
+        for name in origin.list_objects(&["clusters"]).await?.into_iter().map(|it| it.name) {
+            if (name == own) == restore_takeover::successor(origin, &name).await?.is_some() {
+                return Err(Status::failed_precondition(format!(
+                    "the object store is shared with farm `{name}`, or a restored farm has \
+                     replaced this farm. If farm `{name}` is permanently gone, write `{own}` to \
+                     the object `taken-over/{name}` in the object store"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// The GC roots, including everything that was acknowledged before the call. With `only`, the
+    /// roots of other spaces are incomplete.
+    pub(crate) async fn roots(&self, only: Option<Space>) -> Result<Roots, Status> {
+        let state = self.replica.view_after_barrier().await?;
+        let mut roots = Roots::new();
+        let mut add = |space, all: Vec<Root>| roots.entry(space).or_default().extend(all);
+        let mut entries = self.caches.roots().await?;
+        // Read the projects after the entries, so that the project of every listed entry is known.
+        self.replica.read_barrier().await?;
+        let projects = projects(&self.replica.view());
+        entries.retain(|(space, _)| projects.contains(space));
+        let (own, documents) = (Arc::clone(&state), Arc::clone(&self.documents));
+        let releases = blocking(move || gc_roots::release_roots(&documents, &own)).await??;
+        for (space, root) in gc_roots::forge_roots(&state).chain(entries).chain(releases) {
+            add(space, vec![root]);
+        }
+        for (_, deletion) in state.deletions() {
+            add(deletion.space(), vec![Root::Blob(deletion.manifest)]);
+        }
+        let of_run = |run: RunId| {
+            let (state, documents) = (Arc::clone(&state), Arc::clone(&self.documents));
+            blocking(move || {
+                let run = state.run(run).expect("it is of this version of the state");
+                let space = run.definition.space();
+                gc_roots::run_roots(&documents.of(space), &state, run).map(|roots| (space, roots))
+            })
+        };
+        let runs: Vec<RunId> = (state.runs_newest_first())
+            .filter(|run| only.is_none_or(|it| it == run.definition.space()))
+            .map(|run| run.id)
+            .collect();
+        let mut runs = stream::iter(runs).map(of_run).buffer_unordered(READS_AT_ONCE);
+        while let Some(found) = runs.try_next().await? {
+            let (space, all) = found?;
+            add(space, all);
+        }
+        for (folder, named) in
+            [(LOGS, archive::roots as fn(&[u8]) -> _), (PINS, action_pins::roots)]
+        {
+            let listed = self.objects.list_objects(&[folder]).await?;
+            let read = |name: String| self.read_run_object(&state, folder, name);
+            let names: Vec<String> = listed.into_iter().map(|it| it.name).collect();
+            let mut objects = stream::iter(names).map(read).buffer_unordered(READS_AT_ONCE);
+            while let Some(found) = objects.try_next().await? {
+                found.into_iter().for_each(|(space, bytes)| add(space, named(&bytes)));
+            }
+        }
+        Ok(roots)
+    }
+
+    /// Reads the object `CLUSTER.RUN/NAME` if the run is still in the state. The cluster ID is
+    /// ignored, so objects from before a restore are included.
+    async fn read_run_object(
+        &self,
+        state: &State,
+        folder: &str,
+        name: String,
+    ) -> Result<Option<(Space, bytes::Bytes)>, Status> {
+        let of_run = || {
+            let (run, name) = name.split_once('/')?;
+            let id = RunId::from_counter(run.rsplit_once('.')?.1.parse().ok()?);
+            Some((state.run(id)?.definition.space(), [folder, run, name]))
+        };
+        let Some((space, name)) = of_run() else { return Ok(None) };
+        Ok(self.objects.get_object(&name).await?.map(|bytes| (space, bytes)))
+    }
+
+    async fn survey_local_store(
+        &self,
+        purpose: GcMode,
+    ) -> Result<BTreeMap<Space, GcStats>, Status> {
+        if purpose == GcMode::Collect {
+            return Err(Status::failed_precondition(
+                "this farm has no object store to collect: the coordinator evicts blobs \
+                 automatically when it exceeds `store_bytes_max`",
+            ));
+        }
+        let roots = if purpose == GcMode::Count { Roots::new() } else { self.roots(None).await? };
+        let front = self.documents.front().clone();
+        let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
+        let kept = move || gc_roots::protected_local_blobs(&replica, &documents, 0);
+        blocking(move || survey_store(&front, purpose, roots, kept)).await?
+    }
+}
+
+/// Returns the cache namespaces whose cache entries are kept. A removed project loses its cache
+/// entries, but its runs keep their blobs until retention deletes the runs.
+fn projects(state: &State) -> BTreeSet<Space> {
+    state
+        .projects()
+        .filter(|it| !it.removed)
+        .map(|it| it.id.into())
+        .chain([Space::UNDIVIDED])
+        .collect()
+}
+
+/// Counts or verifies the blobs in the local store of a farm without an object store. Blocks.
+///
+/// `kept` returns the blobs that are protected from eviction. If it returns `None`, every absent
+/// blob counts as missing rather than evicted.
+fn survey_store(
+    front: &TieredStore,
+    purpose: GcMode,
+    roots: Roots,
+    kept: impl FnOnce() -> Option<Vec<(Space, DigestFunction, Digest)>>,
+) -> Result<BTreeMap<Space, GcStats>, Status> {
+    let mut tallies: BTreeMap<Space, GcStats> = BTreeMap::new();
+    for (space, function, digest) in front.store().list().into_iter().filter(|it| it.2.size > 0) {
+        let tally = tallies.entry(space).or_default();
+        tally.stored.add(&digest);
+        let is_bad = purpose == GcMode::Verify
+            && !front.store().for_space(space).verify(function, &digest)?;
+        tally.corrupt += u64::from(is_bad);
+    }
+    let kept = LazyCell::new(|| kept().map(HashSet::<_>::from_iter));
+    for (space, roots) in roots {
+        let front = front.for_space(space).untracked();
+        let blobs = Vec::from_iter(gc_roots::reachable_blobs(&front, roots)?);
+        let (tally, function) = (tallies.entry(space).or_default(), DigestFunction::Blake3);
+        for digest in front.store().missing(function, &blobs) {
+            match kept.as_ref().is_none_or(|kept| kept.contains(&(space, function, digest))) {
+                true => tally.record_missing(digest),
+                false => tally.evicted += 1,
+            }
+        }
+    }
+    Ok(tallies)
+}

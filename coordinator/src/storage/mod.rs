@@ -1,0 +1,10 @@
+//! Management of the farm's stored data: garbage collection and its roots, run retention and
+//! deletion, and the entries of `actions/cache`.
+
+pub(crate) mod garbage_collector;
+pub(crate) mod gc_roots;
+pub(crate) mod run_deletion;
+pub(crate) mod run_retention;
+pub(crate) mod temp_file_cleanup;
+pub(crate) mod tree_peers;
+pub(crate) mod workflow_cache;

@@ -1,0 +1,114 @@
+//! Tests jobs that exceed their memory or process limits.
+
+use crate::STEAD;
+use serde_json::Value;
+use steading_agent::exec::limits::Cgroups;
+use steading_capabilities::skip;
+use steading_protocol_tests::test_farm::{Farm, Process};
+
+/// Maximum number of processes per job.
+const PROCESSES: &str = "64";
+
+/// A workflow whose jobs exceed their memory limit. The last job runs after the others in the same
+/// slot, and succeeds although one of its processes is killed.
+const HUNGRY: &str = r#"on: push
+jobs:
+  eats:
+    runs-on: ubuntu-latest
+    x-steading: {resources: {memory: 64MiB}}
+    steps:
+      - run: head -c 500M /dev/zero | tail > /dev/null
+  cached:
+    runs-on: ubuntu-latest
+    x-steading: {resources: {memory: 64MiB}}
+    steps:
+      - uses: actions/checkout@v4
+      - run: head -c 500M /dev/zero | tail > size
+        x-steading: {cache: {inputs: [input], outputs: [size]}}
+  next:
+    runs-on: ubuntu-latest
+    if: always()
+    needs: [eats, cached]
+    x-steading: {resources: {memory: 64MiB}}
+    steps:
+      - run: head -c 500M /dev/zero | tail | wc -c
+"#;
+
+/// A fork bomb in which each process starts two more. Its processes keep running until they are
+/// killed.
+const BOMB: &str = r#"on: push
+jobs:
+  bomb:
+    runs-on: ubuntu-latest
+    timeout-minutes: 0.1
+    steps:
+      - run: |
+          bomb() { bomb & bomb & wait; }
+          bomb
+  next:
+    runs-on: ubuntu-latest
+    if: always()
+    needs: bomb
+    steps:
+      - run: echo still here
+"#;
+
+#[test]
+fn job_that_exceeds_its_memory_limit_fails_with_the_reason() {
+    // CI requires this capability, so a bug in `Groups::take` cannot turn the test into a skip.
+    if let Err(why) = Cgroups::create(&[STEAD.to_owned()]).map(|groups| groups.remove()) {
+        return skip("cgroup", why);
+    }
+    let farm = Farm::new(STEAD);
+    let _coordinator = farm.coordinator();
+    let mut agent = agent(&farm);
+    let (code, summary) = farm.submit(&farm.project("hungry", HUNGRY, &[("input", "")])).finish();
+    assert_eq!(code, Some(1), "{summary}\n{}", farm.log("submit"));
+    for job in ["eats", "cached"] {
+        let told = state(&farm, job);
+        assert!(told.starts_with("failure (oom), attempt 1 on a1"), "{job}: {told}");
+        assert!(told.contains("the job exceeded its limit of 64 MiB"), "{job}: {told}");
+    }
+    assert!(state(&farm, "next").starts_with("success, attempt 1 on a1"), "{}", farm.log("a1"));
+    let log = farm.stead(&["logs", "1", "next", "--coordinator", &farm.endpoint()]);
+    let log = String::from_utf8_lossy(&log.stdout).into_owned();
+    assert!(log.contains("a process was killed, but the step continued"), "{log}");
+    assert!(agent.is_running());
+}
+
+#[test]
+fn a_job_that_starts_processes_without_end_harms_nobody_else() {
+    if !nix::unistd::geteuid().is_root() {
+        return skip("root", "only root can bound a job's processes and no others");
+    }
+    let farm = Farm::new(STEAD);
+    let _coordinator = farm.coordinator();
+    let mut agent = agent(&farm);
+    let (code, summary) = farm.submit(&farm.project("bomb", BOMB, &[])).finish();
+    assert_eq!(code, Some(1), "{summary}\n{}", farm.log("submit"));
+    let bomb = state(&farm, "bomb");
+    println!("the bomb: {bomb}");
+    assert!(bomb.starts_with("failure") || bomb.starts_with("cancelled"), "{bomb}");
+    assert!(state(&farm, "next").starts_with("success, attempt 1 on a1"), "{}", farm.log("a1"));
+    assert!(agent.is_running());
+    // The agent never had to restart.
+    let agents = farm.stead(&["agents", "--json", "--coordinator", &farm.endpoint()]);
+    let agents: Value = serde_json::from_slice(&agents.stdout).expect("one agent");
+    assert_eq!(agents["incarnation"], 1, "{agents}");
+    agent.terminate();
+}
+
+fn agent(farm: &Farm) -> Process {
+    let endpoint = farm.endpoint();
+    let own = ["agent", "--coordinator", &endpoint, "--data-dir", "a1", "--name", "a1"];
+    let limits = ["--slots", "1", "--processes-per-job", PROCESSES];
+    farm.spawn("a1", &[&own[..], &limits].concat(), false)
+}
+
+/// Returns the state that `stead explain` reports for a job of the first run.
+fn state(farm: &Farm, job: &str) -> String {
+    let endpoint = farm.endpoint();
+    let told = farm.stead(&["explain", "1", job, "--json", "--coordinator", &endpoint]);
+    let told: Value = serde_json::from_slice(&told.stdout).expect("one job");
+    told["state"].as_str().expect("a sentence").to_owned()
+}

@@ -1,0 +1,13 @@
+//! Tests of the coordinators as a cluster: crashes, network partitions, membership changes,
+//! upgrades and disaster recovery.
+
+mod coordinator_failures;
+mod disaster_recovery;
+mod maintenance;
+mod member_removal;
+mod network_partitions;
+mod restored_disks;
+mod single_coordinator;
+mod stateful_set;
+mod upgrade_to_projects;
+mod version_skew;

@@ -1,0 +1,150 @@
+//! Tests that irrelevant changes do not cause cache misses. A cache that never hits would be
+//! correct but useless.
+
+use steading_protocol_tests::isolated_machine::{CacheScenario, Machine, Then, cached, pipeline};
+
+use super::{DEFAULT_SCENARIO, as_a_user, check};
+use crate::STEAD;
+
+#[test]
+fn python_compiled_a_module_of_the_machine() {
+    let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
+    machine.run_scenario(&CacheScenario {
+        before: "mkdir /usr/local/lib/story; echo 'value = 1' > /usr/local/lib/story/module.py",
+        steps: &cached("PYTHONPATH=/usr/local/lib/story python3 -B -c 'import module; print(module.value)' > out.txt"),
+        between: "cd /usr/local/lib/story; python3 -c 'import module'; ls __pycache__/*",
+        then: Then::Hit,
+    });
+}
+
+#[test]
+fn a_log_grows_beside_a_tool() {
+    for log in ["/opt/story/agent.log", "/usr/local/story/out.log"] {
+        check(
+            &format!("mkdir -p $(dirname {log}); echo started > {log}"),
+            "cat in.txt > out.txt",
+            &format!("echo more >> {log}"),
+            Then::Hit,
+        );
+    }
+}
+
+#[test]
+fn dates_and_inodes_of_tools_and_folders_of_path_that_are_not_there() {
+    check(
+        "mkdir /opt/story; echo one > /opt/story/data",
+        "cat /opt/story/data > out.txt",
+        "cp /opt/story/data new; mv new /opt/story/data; touch /usr/bin/cat
+         echo 'PATH=$PATH:/srv/nothing' > start",
+        Then::Hit,
+    );
+}
+
+#[test]
+fn the_runs_number_in_the_workflows_env() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.sh("echo x > src/in.txt");
+    let env = "env: {RUN: '${{ github.run_id }}', NUMBER: '${{ github.run_number }}'}";
+    let run = |script: &str| {
+        let pipeline = pipeline(&cached(script)).replacen("jobs:", &format!("{env}\njobs:"), 1);
+        machine.run("cached", &pipeline)
+    };
+    let without = "cat in.txt > out.txt";
+    run(without);
+    let second = run(without);
+    assert_eq!(second.hit, 1, "the step does not use it: {}", second.log);
+    for script in
+        ["echo $RUN > out.txt", "bash -c 'echo ${!R*}' > out.txt; env | grep ^RUN= > out.txt"]
+    {
+        let (third, fourth) = (run(script), run(script));
+        assert_ne!(third.step_output, fourth.step_output, "the step uses it: {}", fourth.log);
+    }
+}
+
+/// Two concurrent jobs use different slots and temporary directories, but the step must execute
+/// only once.
+#[test]
+fn a_tool_that_the_job_put_into_its_folder_for_temporary_files() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.sh("echo x > src/in.txt");
+    let steps = format!(
+        "- run: |
+    mkdir \"$RUNNER_TEMP/tools\"; echo \"$RUNNER_TEMP/tools\" >> \"$GITHUB_PATH\"
+    printf '#!/bin/sh\\necho mine\\n' > \"$RUNNER_TEMP/tools/story\"; chmod +x \"$RUNNER_TEMP/tools/story\"
+{}",
+        cached("story > out.txt")
+    );
+    let matrix = "runs-on: ubuntu-latest\n    strategy: {matrix: {leg: [1, 2]}}";
+    machine.start("WITH='--slots 2'");
+    let ran = machine.run("cached", &pipeline(&steps).replace("runs-on: ubuntu-latest", matrix));
+    assert_eq!(
+        (ran.step_output.as_str(), ran.executed, ran.hit),
+        ("mine\nmine\n", 1, 1),
+        "{}",
+        ran.log
+    );
+}
+
+/// A step whose script contains the run number writes two input files with different modification
+/// times.
+#[test]
+fn the_runs_number_in_an_earlier_script() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.run_scenario(&CacheScenario {
+        steps: "
+- run: |
+    echo this is run ${{ github.run_id }} ${{ env.RUN }}
+    echo a > a; sleep 0.05; echo b > b
+  env: {RUN: '${{ github.run_number }}'}
+- run: cat a b > out.txt
+  x-steading: {cache: {inputs: [a, b], outputs: [out.txt]}}
+- run: sed 's/^/= /' out.txt",
+        ..DEFAULT_SCENARIO
+    });
+}
+
+/// A single generated input has no modification order relative to other generated files, so the
+/// script that wrote it is irrelevant.
+#[test]
+fn the_time_in_the_script_that_made_an_input() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.run_scenario(&CacheScenario {
+        steps: "
+- {id: now, run: 'echo at=$(date +%s%N) >> $GITHUB_OUTPUT'}
+- run: echo at ${{ steps.now.outputs.at }}; echo made > made
+- run: cat in.txt made > out.txt
+  x-steading: {cache: true}
+- run: sed 's/^/= /' out.txt",
+        ..DEFAULT_SCENARIO
+    });
+}
+
+/// Fedora installs `sudo` like this: non-root users can execute the binary but cannot read it.
+#[test]
+fn a_file_is_touched_beside_a_program_that_may_not_be_read() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    let Some(user) = as_a_user(&machine) else { return };
+    machine.run_scenario(&CacheScenario {
+        before: &format!(
+            "{user}; echo one > /usr/local/bin/data
+             install -m 4111 /usr/bin/true /usr/local/bin/gains; install -m 711 /usr/bin/true /usr/local/bin/runs"
+        ),
+        steps: &cached("cat /usr/local/bin/data > out.txt"),
+        between: "touch /usr/local/bin/data",
+        then: Then::Hit,
+    });
+}
+
+#[test]
+fn a_socket_in_the_workspace() {
+    let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
+    machine.run_scenario(&CacheScenario {
+        steps: "
+- run: python3 -c \"import socket; socket.socket(socket.AF_UNIX).bind('my.sock')\"
+- run: echo hi > out.txt
+  x-steading: {cache: true}
+- run: sed 's/^/= /' out.txt",
+        then: Then::NeverCached,
+        ..DEFAULT_SCENARIO
+    });
+}

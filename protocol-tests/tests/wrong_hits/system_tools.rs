@@ -1,0 +1,238 @@
+//! Tests that the cache key covers every tool and system file that a step can read.
+
+use steading_capabilities::skip;
+use steading_protocol_tests::isolated_machine::{CacheScenario, Machine, Then, cached, pipeline};
+
+use super::{as_a_user, check};
+use crate::STEAD;
+
+#[test]
+fn a_file_of_usr_that_no_package_owns() {
+    check(
+        "mkdir /usr/lib/story; echo one > /usr/lib/story/data",
+        "cat /usr/lib/story/data > out.txt",
+        "echo two > /usr/lib/story/data",
+        Then::Right,
+    );
+}
+
+#[test]
+fn a_package_that_was_built_again_under_its_version() {
+    check(
+        "mkdir /var/lib/dpkg/info /usr/share/story; echo one > /usr/share/story/data
+         printf '/.\\n/usr/share/story/data\\n' > /var/lib/dpkg/info/story.list
+         printf '\\nPackage: story\\nStatus: install ok installed\\nVersion: 1.0\\n' >> /var/lib/dpkg/status",
+        "cat /usr/share/story/data > out.txt",
+        "echo two > new; mv new /usr/share/story/data",
+        Then::Right,
+    );
+}
+
+#[test]
+fn a_link_in_usr_that_leads_to_an_equal_launcher_of_another_version() {
+    check(
+        r#"mkdir /usr/lib/story-1 /usr/lib/story-2
+           echo one > /usr/lib/story-1/data; echo two > /usr/lib/story-2/data
+           printf '#!/bin/sh\ncat "$(dirname "$(readlink -f "$0")")/data"\n' > /usr/lib/story-1/launch
+           chmod +x /usr/lib/story-1/launch; cp -a /usr/lib/story-1/launch /usr/lib/story-2/
+           ln -s ../lib/story-1/launch /usr/bin/story"#,
+        "story > out.txt",
+        "ln -sfn ../lib/story-2/launch /usr/bin/story",
+        Then::Right,
+    );
+}
+
+#[test]
+fn folders_inside_a_folder_of_path() {
+    check(
+        r#"mkdir -p /srv/sdk/lib; echo one > /srv/sdk/lib/data
+           printf '#!/bin/sh\ncat "$(dirname "$0")/lib/data"\n' > /srv/sdk/sdk; chmod +x /srv/sdk/sdk
+           echo 'PATH=/srv/sdk:$PATH' > start"#,
+        "sdk > out.txt",
+        "echo two > /srv/sdk/lib/data",
+        Then::Right,
+    );
+}
+
+#[test]
+fn a_folder_that_others_may_pass_but_not_list() {
+    for top in ["/opt", "/usr/local"] {
+        check(
+            &format!("mkdir -m 711 {top}/story; echo one > {top}/story/data"),
+            &format!("cat {top}/story/data > out.txt"),
+            &format!("echo two > {top}/story/data"),
+            Then::Right,
+        );
+    }
+}
+
+#[test]
+fn a_program_that_others_may_run_but_not_read() {
+    check(
+        "install -m 711 /usr/bin/true /usr/local/bin/story",
+        "if story; then echo one; else echo two; fi > out.txt",
+        "install -m 711 /usr/bin/false /usr/local/bin/story",
+        Then::Right,
+    );
+}
+
+#[test]
+fn a_file_of_a_tool_that_is_written_by_its_other_name() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.sh(
+        "mkdir own own/pool own/sdk; echo one > own/pool/data; ln own/pool/data own/sdk/data
+         mkdir /opt/story /srv/pool
+         mount --bind own/sdk /opt/story; mount --bind own/pool /srv/pool",
+    );
+    // Change the tool while the agent is running, just after it has scanned its tools.
+    let step = cached("cat /opt/story/data > out.txt");
+    let ran = machine.run(
+        "cached",
+        &pipeline(&format!("{step}\n- run: rm out.txt; echo two > /srv/pool/data\n{step}")),
+    );
+    assert_eq!(ran.step_output, "one\ntwo\n", "{}", ran.log);
+}
+
+#[test]
+fn a_folder_above_one_of_path_that_is_exchanged_meanwhile() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.sh(r#"for it in one two; do
+  mkdir -p /srv/$it/bin; printf '#!/bin/sh\necho %s\n' $it > /srv/$it/bin/story
+done; chmod +x /srv/*/bin/story; mv /srv/one /srv/sdk; echo 'PATH=/srv/sdk/bin:$PATH' > start"#);
+    let step = cached("story > out.txt");
+    let change = "rm out.txt; mv /srv/sdk /srv/one; mv /srv/two /srv/sdk";
+    let ran = machine.run("cached", &pipeline(&format!("{step}\n- run: {change}\n{step}")));
+    assert_eq!(ran.step_output, "one\ntwo\n", "{}", ran.log);
+}
+
+#[test]
+fn a_folder_that_is_called_like_those_of_bytecode() {
+    check(
+        "mkdir -p /opt/story/__pycache__; echo one > /opt/story/__pycache__/data",
+        "cat /opt/story/__pycache__/data > out.txt",
+        "echo two > /opt/story/__pycache__/data",
+        Then::Right,
+    );
+}
+
+#[test]
+fn an_attribute_of_a_tools_file() {
+    let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
+    let set = |value: &str| {
+        let set = "import os; os.setxattr('/opt/data', 'user.channel', b'VALUE')";
+        format!("python3 -c \"{}\"", set.replace("VALUE", value))
+    };
+    if !machine.sh(&format!("echo x > /opt/data; {} 2>&1 || echo no", set("one"))).is_empty() {
+        skip("xattr", "the file system has no extended attributes");
+        return;
+    }
+    machine.run_scenario(&CacheScenario {
+        before: "true",
+        steps: &cached(
+            "python3 -c \"import os; print(os.getxattr('/opt/data', 'user.channel'))\" > out.txt",
+        ),
+        between: &set("two"),
+        then: Then::Right,
+    });
+}
+
+/// A script that writes to a file twice through a memory mapping. On tmpfs, the second write does
+/// not update the modification time. The test waits until the first write is old enough for the
+/// agent to trust its timestamp.
+const MAPPING: &str = "import mmap, os, time
+file = open('/opt/story/data', 'r+b')
+data = mmap.mmap(file.fileno(), 0)
+data[:3] = b'one'
+open('mapped', 'w')
+while os.path.exists('mapped') and not os.path.exists('go'): time.sleep(0.02)
+data[:3] = b'two'
+open('written', 'w')";
+
+#[test]
+fn a_file_that_is_written_through_a_memory_mapping() {
+    let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
+    machine.run_scenario(&CacheScenario {
+        before: &format!(
+            "mkdir /opt/story; mount -t tmpfs tmpfs /opt/story; echo 000 > /opt/story/data
+             python3 -c \"{MAPPING}\" > /dev/null 2>&1 &
+             age() {{ echo $(($(date +%s) - $(stat -c %Y /opt/story/data))); }}
+             until [ -e mapped ] && [ $(age) -gt 3 ]; do sleep 0.1; done"
+        ),
+        steps: &cached("cat /opt/story/data > out.txt"),
+        between: "touch go; until [ -e written ]; do sleep 0.02; done",
+        then: Then::Right,
+    });
+}
+
+/// Builds two SquashFS images with different contents in `data` and identical timestamps.
+const IMAGES: &str = "for it in one two; do
+  mkdir $it; echo $it > $it/data; touch -d @1000000000 $it $it/data
+  mksquashfs $it $it.img -no-progress -quiet -mkfs-time 1000000000 -all-time 1000000000
+done";
+
+#[test]
+fn an_image_of_tools_in_the_place_of_another() {
+    let Some(machine) = Machine::new(STEAD, &["mksquashfs"]) else { return };
+    machine.run_scenario(&CacheScenario {
+        before: &format!("{IMAGES}; mkdir /opt/story; mount one.img /opt/story"),
+        steps: &cached("cat /opt/story/data > out.txt"),
+        between: "umount /opt/story; mount two.img /opt/story",
+        then: Then::Right,
+    });
+}
+
+#[test]
+fn an_image_of_the_source_in_the_place_of_another() {
+    let Some(machine) = Machine::new(STEAD, &["mksquashfs"]) else { return };
+    machine.sh(IMAGES);
+    for it in ["one", "two"] {
+        machine.sh(&format!("mount {it}.img src"));
+        let ran = machine.run("cached", &pipeline("- run: sed 's/^/= /' data"));
+        machine.sh("umount src");
+        assert_eq!(ran.step_output, format!("{it}\n"), "{}", ran.log);
+    }
+}
+
+/// The agent is not root in this test, so the step inherits the agent's supplementary groups.
+#[test]
+fn a_tool_of_a_group_that_the_agent_is_in() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    let Some(user) = as_a_user(&machine) else { return };
+    machine.run_scenario(&CacheScenario {
+        before: &format!(
+            "{user}; install -d -g 4712 -m 750 /opt/story
+             echo 'echo one' | install -g 4712 -m 750 /dev/stdin /opt/story/tool"
+        ),
+        steps: &cached("/opt/story/tool > out.txt"),
+        between: "echo 'echo two' | install -g 4712 -m 750 /dev/stdin /opt/story/tool",
+        then: Then::Right,
+    });
+}
+
+#[test]
+fn the_mode_of_a_file_that_the_step_copies() {
+    check(
+        "mkdir /opt/story; echo one > /opt/story/data",
+        "cp -p /opt/story/data copy; stat -c %a copy > out.txt",
+        "chmod 664 /opt/story/data",
+        Then::Right,
+    );
+}
+
+#[test]
+fn what_is_mounted_over_a_tool() {
+    for at in ["/usr/share/story", "/opt/story"] {
+        check(
+            &format!("mkdir {at} /srv/new; echo one > {at}/data; echo two > /srv/new/data"),
+            &format!("cat {at}/data > out.txt"),
+            &format!("mount --bind /srv/new/data {at}/data"),
+            Then::Right,
+        );
+    }
+}
+
+/// Steps do not inherit the fake kernel version that `setarch` gives the agent.
+#[test]
+fn the_kernel_that_an_agent_believes_to_have() {
+    check("true", "uname -r > out.txt", "echo 'AS=\"setarch --uname-2.6\"' > start", Then::Hit);
+}
