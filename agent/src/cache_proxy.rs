@@ -24,7 +24,7 @@ use steading_cas::cache_proxy::{
 };
 use steading_cas::client::actions::Actions;
 use steading_cas::{Blobs, Dir};
-use steading_pipeline::CacheMode;
+use steading_workflow::CacheMode;
 use tokio::net::TcpListener;
 use tokio::sync::OnceCell;
 use tokio::task::JoinSet;

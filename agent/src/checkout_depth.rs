@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use steading_cas::source::{Depth, History};
-use steading_pipeline::Pipeline;
-use steading_pipeline::action::{ActionReference, NativeAction};
-use steading_pipeline::job::{StepKind, Text};
+use steading_workflow::Pipeline;
+use steading_workflow::action::{ActionReference, NativeAction};
+use steading_workflow::job::{StepKind, Text};
 
 use crate::runner::METADATA_FILES;
 

@@ -18,8 +18,8 @@ use steading_cas::client::actions::Actions;
 use steading_cas::tree::{Patterns, snapshot_dir};
 use steading_cas::{ActionCache, Blobs, Store, StoreOptions};
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::job::{CacheSpec, DIALECT, JobSpec, StepKind, StepSpec};
 use steading_proto::v1;
+use steading_workflow::job::{CacheSpec, DIALECT, JobSpec, StepKind, StepSpec};
 use tempfile::TempDir;
 
 use crate::step_builders::{layer, run_step, text, uses};

@@ -1,6 +1,6 @@
 //! Helpers that build step specifications for tests.
 
-use steading_pipeline::job::{EnvLayer, StepKind, StepSpec, Text};
+use steading_workflow::job::{EnvLayer, StepKind, StepSpec, Text};
 
 pub(crate) fn run_step(script: &str) -> StepSpec {
     StepSpec::new(StepKind::Run { script: text(script), shell: None, working_directory: None })

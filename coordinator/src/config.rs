@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail, ensure};
 use steading_cas::{DurableStore, DurableStoreError};
 use steading_core::FEATURE_LEVEL;
 use steading_model::limits::FINISHED_RUNS_MAX;
-use steading_pipeline::LocalMachine;
+use steading_planner::LocalMachine;
 use steading_proto::endpoint::Endpoint;
 use steading_proto::forge::Url;
 use steading_proto::tls;

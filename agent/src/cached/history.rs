@@ -19,7 +19,7 @@ use nix::time::{ClockId, clock_gettime};
 use steading_base::off_thread;
 use steading_cas::tree::Times;
 use steading_cas::{Blobs, Store};
-use steading_pipeline::expression::{Contexts, Object, Value};
+use steading_workflow::expression::{Contexts, Object, Value};
 
 use super::said::Heard;
 use super::secrets::Given;

@@ -53,7 +53,7 @@ use steading_cas::client::actions::{Actions, ActionsError};
 use steading_cas::tree::{PatternError, TreeError};
 use steading_cas::{Blobs, BlobsError};
 use steading_model::Digest;
-use steading_pipeline::job::{CacheHitInfo, CacheSpec};
+use steading_workflow::job::{CacheHitInfo, CacheSpec};
 
 pub use behind::Behind;
 pub use claim::Claims;

@@ -1,6 +1,6 @@
 //! By which names a job and a step are known again in the next run, when their file has changed.
 
-use steading_pipeline::job::{JobSpec, StepSpec};
+use steading_workflow::job::{JobSpec, StepSpec};
 
 /// A reusable workflow's job is another one for each caller.
 pub(crate) fn name_of_job(JobSpec { file, key, contexts, callers, .. }: &JobSpec) -> String {

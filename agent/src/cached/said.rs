@@ -149,7 +149,7 @@ pub(super) fn is_pipeline(path: &str) -> bool {
     let is_in = |folder: &&str| {
         path.match_indices(*folder).any(|(at, _)| at == 0 || path[..at].ends_with('/'))
     };
-    steading_pipeline::is_yaml(path) && PIPELINES.iter().any(is_in)
+    steading_workflow::is_yaml(path) && PIPELINES.iter().any(is_in)
 }
 
 /// Whether this is a package of a home, for whoever builds with it: many of them name variables that

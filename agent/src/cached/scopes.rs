@@ -1,9 +1,9 @@
 //! Whose results a step believes, and who believes its own. The coordinators check all of it again.
 
 use steading_model::Space;
-use steading_pipeline::CacheMode;
-use steading_pipeline::job::CacheSpec;
 use steading_proto::v1;
+use steading_workflow::CacheMode;
+use steading_workflow::job::CacheSpec;
 
 /// The scopes of a job, as REAPI instance names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

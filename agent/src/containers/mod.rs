@@ -31,7 +31,7 @@ use std::time::Duration;
 
 use bollard::Docker;
 use futures_util::future::{join_all, try_join_all};
-use steading_pipeline::expression::{Object, Value};
+use steading_workflow::expression::{Object, Value};
 use tokio::sync::OnceCell;
 
 use crate::actions::fetch::{PrepareError, RunPins};

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 use steading_model::limits::STEP_LOG_BYTES_MAX;
-use steading_pipeline::job::Annotation;
+use steading_workflow::job::Annotation;
 use tokio::sync::watch;
 
 pub use upload::ship;

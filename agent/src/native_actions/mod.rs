@@ -14,7 +14,7 @@ use std::fs::OpenOptions;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
-use steading_pipeline::action::NativeAction;
+use steading_workflow::action::NativeAction;
 
 /// Path of the running binary. It stays valid if the file is renamed or replaced.
 pub(crate) const SELF_EXE: &str = "/proc/self/exe";

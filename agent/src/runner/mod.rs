@@ -22,12 +22,12 @@ use steading_base::now_ms;
 use steading_cas::Blobs;
 use steading_model::limits::{JOB_LOG_STREAM, OUTPUT_BYTES_MAX, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::expression::Status;
-use steading_pipeline::job::{
+use steading_proto::v1;
+use steading_workflow::expression::Status;
+use steading_workflow::job::{
     Annotation, JobResult, JobSpec, StepResult, StepSpec, Text, add_annotation,
     step_failure_message,
 };
-use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
 
 use crate::actions::fetch::{ActionLibrary, PrepareError};

@@ -6,9 +6,9 @@ use std::time::Duration;
 use steading_base::now_ms;
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, FailureClass, StepCounts, format_duration_ms};
-use steading_pipeline::expression::Status;
-use steading_pipeline::job::{JobResult, StepResult};
 use steading_proto::v1;
+use steading_workflow::expression::Status;
+use steading_workflow::job::{JobResult, StepResult};
 
 use super::output::CommandResults;
 use crate::cached::SideEffects;
@@ -32,7 +32,7 @@ pub(super) struct StepEnd {
     pub(super) is_plain_exit: bool,
     pub(super) class: Option<FailureClass>,
     pub(super) cached: bool,
-    pub(super) hit: Option<steading_pipeline::job::CacheHitInfo>,
+    pub(super) hit: Option<steading_workflow::job::CacheHitInfo>,
     pub(super) action: String,
     pub(super) undeclared: Vec<String>,
     pub(super) command_results: CommandResults,

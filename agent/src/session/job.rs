@@ -6,9 +6,9 @@ use bytes::Bytes;
 use steading_cas::Blobs;
 use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, Digest, FailureClass, Space};
-use steading_pipeline::job::{Annotation, ContainerSpec, JobResult, JobSpec};
-use steading_pipeline::{StoredSpec, StoredSpecError};
 use steading_proto::v1;
+use steading_workflow::job::{Annotation, ContainerSpec, JobResult, JobSpec};
+use steading_workflow::{StoredSpec, StoredSpecError};
 
 use crate::cached::Scopes;
 use crate::runner::ContainerSetup;

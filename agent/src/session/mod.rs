@@ -21,11 +21,11 @@ use anyhow::Context;
 use steading_base::blocking;
 use steading_cas::client::actions::Actions;
 use steading_cas::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions};
-use steading_pipeline::job::{
+use steading_proto::v1;
+use steading_workflow::job::{
     ACTIONS_LABEL, BACKGROUND_LABEL, CONTAINERS_LABEL, EPHEMERAL_RUNNER_LABEL, IMPORT_LABEL,
     NATIVES_LABEL, PARTS_LABEL,
 };
-use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -16,8 +16,8 @@ use nix::unistd::Pid;
 use steading_base::blocking;
 use steading_model::limits::PRE_STAGES_FROM;
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::job::{Annotation, JobSpec, StepKind};
 use steading_proto::v1::step_progress::Status;
+use steading_workflow::job::{Annotation, JobSpec, StepKind};
 
 use super::Agent;
 use super::job::Job;

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use prost::Message as _;
 use steading_cas::fs::name_encoding::to_os_name;
-use steading_pipeline::job::CacheSpec;
 use steading_proto::reapi;
+use steading_workflow::job::CacheSpec;
 
 use super::harness::{Farm, Step, open, tree};
 

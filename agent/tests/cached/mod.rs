@@ -16,8 +16,8 @@ use std::time::Duration;
 use steading_agent::cached::CachedError;
 use steading_agent::cached::platform::Platform;
 use steading_agent::sandbox::Support;
-use steading_pipeline::job::CacheSpec;
 use steading_proto::v1::claim_action_response::Decision;
+use steading_workflow::job::CacheSpec;
 use tokio_util::sync::CancellationToken;
 
 use harness::{Farm, Step, open, path_env, text, tree};

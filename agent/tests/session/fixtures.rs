@@ -1,7 +1,7 @@
 //! Builds the leases and job specifications that the session tests offer.
 
-use steading_pipeline::job::{DIALECT, JobSpec, StepSpec};
 use steading_proto::v1;
+use steading_workflow::job::{DIALECT, JobSpec, StepSpec};
 
 pub(super) use crate::step_builders::{run_step, text, uses};
 

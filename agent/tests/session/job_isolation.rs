@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 
 use steading_agent::exec::supervisor::Supervisor;
 use steading_capabilities::skip;
-use steading_pipeline::job::CacheSpec;
+use steading_workflow::job::CacheSpec;
 
 use super::*;
 use crate::supervisor::{run_in, shell};

@@ -10,7 +10,7 @@ use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{
     AgentId, Conclusion, FailureClass, Incarnation, JobId, Resources, RunId, counted,
 };
-use steading_pipeline::{is_job_or_callee, select_jobs};
+use steading_planner::{is_job_or_callee, select_jobs};
 use steading_proto::v1;
 use steading_proto::v1::wait::Kind;
 
@@ -244,7 +244,7 @@ fn key_of<'a>(state: &'a State, run: RunId, key: &str) -> Option<&'a Job> {
     state.jobs_of(run).find(|job| is_job_or_callee(&job.definition.key, key))
 }
 
-fn not_planned(state: &State, run: RunId, job: &steading_pipeline::Job) -> String {
+fn not_planned(state: &State, run: RunId, job: &steading_workflow::Job) -> String {
     let open = job.needs.iter().filter(|need| {
         let mut legs = state
             .jobs_of(run)

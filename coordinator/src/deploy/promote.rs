@@ -12,9 +12,9 @@ use steading_cas::tree::{self, Entry};
 use steading_core::{DeployOrder, Project, Release, RequestStage, State};
 use steading_model::limits::PIPELINE_BYTES_MAX;
 use steading_model::{DigestFunction, Principal, RunId, Trust};
-use steading_pipeline::job::import_spec::OVERLAY_FILE;
-use steading_pipeline::{gather_called_workflows, parse_with};
 use steading_proto::v1;
+use steading_workflow::job::import_spec::OVERLAY_FILE;
+use steading_workflow::{gather_called_workflows, parse_with};
 use tonic::Status;
 
 use super::{Promoter, now};
@@ -36,7 +36,7 @@ impl Promoter {
         by: Principal,
         wanted: v1::PromoteRequest,
     ) -> Result<(RunId, u64), Status> {
-        if matches!(self.documents.site(), steading_pipeline::ExecutionSite::LocalMachine(_)) {
+        if matches!(self.documents.site(), steading_planner::ExecutionSite::LocalMachine(_)) {
             return Err(refused(
                 "this command requires a farm; to deploy locally, run `stead run FILE \
                  --environment NAME --input environment=NAME --input release=DIGEST`",
@@ -203,7 +203,7 @@ fn submission(
         .map_err(|error| Status::data_loss(error.to_string()))?;
     // A file in the source must not impersonate a remote workflow by using its
     // `OWNER/REPO/PATH@REF` name.
-    let is_own = |path: &str| !path.contains('@') || steading_pipeline::is_yaml(path);
+    let is_own = |path: &str| !path.contains('@') || steading_workflow::is_yaml(path);
     let mut text_of = |path: &str| match source.get(path.trim_start_matches("./")) {
         Some(Entry::File(it)) if is_own(path) && it.digest.size <= PIPELINE_BYTES_MAX as u64 => {
             Ok::<_, Status>(String::from_utf8(documents.read("workflow", &it.digest)?.into()).ok())

@@ -14,7 +14,7 @@ use steading_cas::TieredStore;
 use steading_cas::tree::{self, Entry};
 use steading_core::{Job, Lease, NewRelease, Promotion, Rejection, Release, Run, State};
 use steading_model::{Digest, DigestFunction, ProjectId, Role, Trust};
-use steading_pipeline::ExecutionSite;
+use steading_planner::ExecutionSite;
 use steading_proto::v1;
 use tonic::Status;
 

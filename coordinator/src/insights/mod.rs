@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use steading_core::{Job, Run, State};
 use steading_model::{Digest, DigestFunction, RunId, Space};
-use steading_pipeline::job::{JobResult, TestCase};
 use steading_proto::v1;
+use steading_workflow::job::{JobResult, TestCase};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tonic::Status;

@@ -7,9 +7,9 @@ use steading_cas::{TieredStore, tree};
 use steading_core::{Run, State};
 use steading_model::limits::truncate_utf8;
 use steading_model::{Digest, DigestFunction};
-use steading_pipeline::job::JobResult;
 use steading_proto::v1::artifact_part::Entry;
 use steading_proto::{blob_digest, reapi, v1};
+use steading_workflow::job::JobResult;
 use tonic::Status;
 
 use super::Insights;

@@ -13,9 +13,9 @@ use std::sync::Arc;
 
 use steading_core::{Job, Project, Run, State};
 use steading_model::{Conclusion, Digest, RunId, Trust};
-use steading_pipeline::job::TestCase;
-use steading_pipeline::without_leg_numbers;
+use steading_planner::without_leg_numbers;
 use steading_proto::v1;
+use steading_workflow::job::TestCase;
 use tonic::Status;
 
 use super::{EndedAttempt, Insights, full_ref, runs_of};
@@ -374,7 +374,7 @@ fn flaky(history: &str, mixed_on_same_source: bool) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn test_broken_and_later_fixed_is_not_flaky() {
+    fn broken_and_later_fixed_test_is_not_flaky() {
         for history in [
             "..........",
             ".....FFFFF",

@@ -8,9 +8,9 @@ use steading_base::now_ms;
 use steading_core::{Job, Run, State};
 use steading_model::Conclusion;
 use steading_model::limits::truncate_utf8;
-use steading_pipeline::is_job_or_callee;
-use steading_pipeline::job::{StepResult, TransferKind};
+use steading_planner::is_job_or_callee;
 use steading_proto::v1::{self, span::Kind};
+use steading_workflow::job::{StepResult, TransferKind};
 use tonic::Status;
 
 use super::{Insights, ResultSummary, runs_of};
@@ -97,7 +97,7 @@ impl Insights {
         let keys = || state.jobs_of(run.id).map(|job| job.definition.key.as_str());
         let needs = parsed.map(|it| {
             let (keys, left_out) = (BTreeSet::from_iter(keys()).into_iter(), it.left_out());
-            let mut needs = steading_pipeline::dependencies(&it.pipeline, keys);
+            let mut needs = steading_planner::dependencies(&it.pipeline, keys);
             needs.retain(|(key, _)| !left_out.contains(key.as_str()));
             needs
         });
@@ -339,7 +339,7 @@ fn critical(last: &LastLegs<'_>, needs: &BTreeMap<String, Vec<String>>) -> BTree
 
 #[cfg(test)]
 mod tests {
-    use steading_pipeline::job::CacheHitInfo;
+    use steading_workflow::job::CacheHitInfo;
 
     use super::*;
 

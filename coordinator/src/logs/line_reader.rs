@@ -19,8 +19,8 @@ use steading_cas::BlobFile;
 use steading_core::{Job, State};
 use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Work};
-use steading_pipeline::job::JobResult;
 use steading_proto::v1;
+use steading_workflow::job::JobResult;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
@@ -54,7 +54,7 @@ const LINE_BYTES_MAX: usize = 4 << 10;
 /// The marker of an error annotation. `LAST_ERROR` is the generic annotation that only reports the
 /// step's exit code.
 const ERROR: &[u8] = b"##[error]";
-const LAST_ERROR: &[u8] = steading_pipeline::job::PROCESS_FAILED.as_bytes();
+const LAST_ERROR: &[u8] = steading_workflow::job::PROCESS_FAILED.as_bytes();
 
 /// The markers that precede an annotation's message in a log.
 const MARKS: [&[u8]; 3] = [ERROR, b"##[warning]", b"##[notice]"];

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_core::{Job, LEVEL_FOURTEENTH, Run, State};
 use steading_model::Conclusion;
 use steading_model::limits::NAME_BYTES_MAX;
-use steading_pipeline::{QueuedAttempt, ReplacedJob};
+use steading_planner::{QueuedAttempt, ReplacedJob};
 
 /// Returns the job keys that a retry plans again: all direct and indirect dependents of failed or
 /// cancelled jobs, and jobs that were skipped because the run was cancelled.

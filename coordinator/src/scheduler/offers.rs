@@ -8,8 +8,8 @@ use bytes::Bytes;
 use steading_base::blocking;
 use steading_core::{Job, Lease, Outcome, Proposal, Repetition, State};
 use steading_model::{Digest, FailureClass, Space};
-use steading_pipeline::job::credentials::TOKEN;
 use steading_proto::v1;
+use steading_workflow::job::credentials::TOKEN;
 use tokio::time::Instant;
 
 use crate::replica::Replica;

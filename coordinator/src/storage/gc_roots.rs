@@ -20,7 +20,7 @@ use steading_cas::tree::TreeError;
 use steading_cas::{Root, Store, TieredStore};
 use steading_core::{Progress, Run, State};
 use steading_model::{Digest, DigestFunction, Space, plain_label};
-use steading_pipeline::job::PARTS_LABEL;
+use steading_workflow::job::PARTS_LABEL;
 
 use crate::replica::Replica;
 use crate::runs::intake::documents::{DocumentError, Documents, ProjectDocuments, unless_gone};

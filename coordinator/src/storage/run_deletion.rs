@@ -23,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use steading_cas::{Root, TieredStore};
 use steading_core::{Deletion, LEVEL_FOURTEENTH, Proposal, Run, State};
 use steading_model::{Digest, DigestFunction, Right, RunId, Space, Timestamp};
-use steading_pipeline::job::JobResult;
+use steading_workflow::job::JobResult;
 use tonic::Status;
 
 use crate::auth::Caller;

@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use steading_pipeline::job::JobResult;
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
 use steading_proto::bytestream::{QueryWriteStatusRequest, ReadRequest, WriteRequest};
 use steading_proto::reapi::content_addressable_storage_client::ContentAddressableStorageClient;
 use steading_proto::reapi_digest_function;
+use steading_workflow::job::JobResult;
 
 use super::*;
 

@@ -12,7 +12,7 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 
-use super::{BUILD, Farm, blob_access, digest, request, soon};
+use super::{BUILD, Farm, blobs, digest, request, soon};
 use crate::identity::rpc_roles::RawCodec;
 
 /// The expected response for each method. The columns are the outsider, the reader, the client that

@@ -7,9 +7,9 @@ use std::time::Duration;
 use steading_cas::hash::digest_of;
 use steading_coordinator::ObjectStore;
 use steading_model::DigestFunction;
-use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use steading_proto::v1::Conclusion::{Failure, Success};
+use steading_workflow::job::JobResult;
 
 use crate::single_node::support::{Agent, Farm, TWO_JOBS, config, soon};
 use crate::single_node::{ONE_JOB, append};

@@ -3,9 +3,9 @@
 use steading_coordinator::ObjectStore;
 use steading_model::DigestFunction;
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
+use steading_workflow::job::JobResult;
 use tonic::Code;
 
 use crate::single_node::support::{Agent, Farm, config, soon};

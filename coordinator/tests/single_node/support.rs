@@ -7,9 +7,9 @@ use std::path::Path;
 
 use steading_coordinator::{Config, Coordinator};
 use steading_model::DigestFunction;
-use steading_pipeline::job::{JobResult, JobSpec};
 use steading_proto::v1;
 use steading_proto::v1::pipelines_client::PipelinesClient;
+use steading_workflow::job::{JobResult, JobSpec};
 use tonic::transport::Channel;
 
 pub(crate) use crate::fake_agent::Agent;

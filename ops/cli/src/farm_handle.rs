@@ -12,9 +12,9 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use steading_cas::{Blobs, BlobsError};
 use steading_model::{JobId, RunId, Space};
-use steading_pipeline::job::JobResult;
-use steading_pipeline::{LocalMachine, select_jobs};
+use steading_planner::{LocalMachine, select_jobs};
 use steading_proto::{Reason, v1};
+use steading_workflow::job::JobResult;
 
 use crate::args::FarmOrLocalArgs;
 use crate::client::context::{self, SelectedFarm};

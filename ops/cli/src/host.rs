@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use anyhow::Context as _;
 use steading_model::Resources;
-use steading_pipeline::job::host_labels;
+use steading_workflow::job::host_labels;
 
 use crate::ui::exit::Failure;
 

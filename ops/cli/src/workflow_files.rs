@@ -4,8 +4,8 @@ use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
 use steading_model::limits::PIPELINE_BYTES_MAX;
-use steading_pipeline::job::import_spec::{OVERLAY_FILE, WORKFLOW_DIRECTORIES};
-use steading_pipeline::{
+use steading_workflow::job::import_spec::{OVERLAY_FILE, WORKFLOW_DIRECTORIES};
+use steading_workflow::{
     CalledWorkflows, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, is_event,
     parse_local_only,
 };
@@ -169,7 +169,7 @@ pub fn check_sections(source: &Path, overlay: &[u8]) -> Result<Vec<Diagnostic>, 
 /// They go first because only the first few warnings are shown, and nothing else would reveal that
 /// the workflow's steps are not being cached.
 pub fn add_overlay_warnings(
-    parsed: Option<&mut steading_pipeline::Parsed>,
+    parsed: Option<&mut steading_workflow::Parsed>,
     source: &Path,
     overlay: Option<&[u8]>,
 ) {
@@ -211,7 +211,7 @@ pub fn called(
     pipeline: &[u8],
     fetch: &Fetch<'_>,
 ) -> Result<CalledWorkflows, FindError> {
-    steading_pipeline::gather_called_workflows(&found.name, pipeline, &mut |name| {
+    steading_workflow::gather_called_workflows(&found.name, pipeline, &mut |name| {
         if name.contains('@') {
             return fetch(name).transpose().map_err(FindError::Fetch);
         }

@@ -16,8 +16,6 @@ mod github;
 mod github_failures;
 mod official_runner;
 
-use std::path::PathBuf;
-
 use serde_json::Value;
 pub(crate) use steading_capabilities::tool;
 use steading_protocol_tests::test_cluster::Cluster;

@@ -5,11 +5,11 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 
 use steading_cas::{Blobs, RemoteBlobs};
-use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
 use steading_protocol_tests::test_farm::{Farm, wait_for};
 use steading_protocol_tests::version_compatibility::{FirstVersionAgent, FutureCoordinator};
+use steading_workflow::job::JobResult;
 use tonic::transport::Channel;
 
 const ONE_JOB: &str = r#"on: push

@@ -43,7 +43,7 @@ pub(super) async fn run(start: Start<'_>, work: &Work, jobs: &AtomicUsize) -> an
         name: told("--name=")?.into(),
         pool: told("--pool=")?.into(),
         spot: told("--spot").is_ok(),
-        labels: vec!["ubuntu-latest".into(), steading_pipeline::job::PARTS_LABEL.into()],
+        labels: vec!["ubuntu-latest".into(), steading_workflow::job::PARTS_LABEL.into()],
         slots: told("--slots=")?.parse()?,
         cpu_milli: told("--cpu-milli=")?.parse()?,
         memory_mib: told("--memory-mib=")?.parse()?,

@@ -11,7 +11,7 @@ use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use percent_encoding::percent_decode_str;
 use steading_base::blocking;
-use steading_pipeline::LOCK_FILE;
+use steading_workflow::LOCK_FILE;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 

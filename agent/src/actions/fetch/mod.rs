@@ -26,8 +26,8 @@ use steading_base::blocking;
 use steading_cas::tree::{Patterns, snapshot_dir};
 use steading_cas::{Blobs, FetchedTree};
 use steading_model::{Digest, FailureClass, is_commit};
-use steading_pipeline::LOCK_FILE;
-use steading_pipeline::action::{GITHUB, RemoteAction};
+use steading_workflow::LOCK_FILE;
+use steading_workflow::action::{GITHUB, RemoteAction};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::exec::workspace::Workspace;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
-use steading_pipeline::action::RemoteAction;
+use steading_workflow::action::RemoteAction;
 
 use super::git::{self, Remote};
 use super::{ActionSource, sources, with_retries};

@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::str::FromStr;
 
-use steading_pipeline::action::{GITHUB, RemoteAction};
+use steading_workflow::action::{GITHUB, RemoteAction};
 
 /// Placeholders for the repository's owner and name in a source location.
 const OWNER: &str = "{owner}";

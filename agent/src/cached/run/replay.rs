@@ -7,7 +7,7 @@ use serde::de::DeserializeOwned;
 use steading_cas::client::actions::ActionsError;
 use steading_cas::{ActionEntry, Blobs, BlobsError, FetchedTree, Store};
 use steading_model::{Digest, DigestFunction, RunId};
-use steading_pipeline::job::CacheHitInfo;
+use steading_workflow::job::CacheHitInfo;
 
 use super::{Step, apply, note};
 use crate::cached::key::Key;

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::{env, io};
 
 use sha2::{Digest as _, Sha256};
-use steading_pipeline::CacheMode;
+use steading_workflow::CacheMode;
 
 use super::{bool_input, input, line, lines, print_annotation, required, write_file_command};
 use client::CacheClient;

@@ -14,7 +14,7 @@ use std::convert::Infallible;
 use std::path::Path;
 
 use steading_base::await_or_pending;
-use steading_pipeline::job::{StepKind, StepSpec, TransferKind};
+use steading_workflow::job::{StepKind, StepSpec, TransferKind};
 
 use super::outcome::{StepEnd, result_of_exit};
 use super::state::JobState;

@@ -9,7 +9,7 @@ use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use steading_cas::tree::Patterns;
 use steading_model::limits::truncate_utf8;
-use steading_pipeline::job::Annotation;
+use steading_workflow::job::Annotation;
 
 use super::split::files;
 use super::{Done, With, input};

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use steading_model::limits::{PRE_STAGES_FROM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::action::Runs;
-use steading_pipeline::expression::{Object, Status};
-use steading_pipeline::job::{Annotation, StepSpec, Text, add_annotation};
 use steading_proto::v1;
+use steading_workflow::action::Runs;
+use steading_workflow::expression::{Object, Status};
+use steading_workflow::job::{Annotation, StepSpec, Text, add_annotation};
 
 use super::prepare_actions::PreparedAction;
 use super::step_control::{CompletedStep, StepPosition, display_name, resolved, timeout_of};

@@ -8,9 +8,9 @@ use steading_base::{blocking, format_error_chain};
 use steading_cas::FetchedTree;
 use steading_cas::tree::{self, Materialize, materialize_in};
 use steading_model::{Digest, DigestFunction};
-use steading_pipeline::action::{Action, ActionReference, RemoteAction, Runs, parse_action};
-use steading_pipeline::job::{JobSpec, StepKind, StepSpec};
-use steading_pipeline::{convert_forge_action, is_yaml};
+use steading_workflow::action::{Action, ActionReference, RemoteAction, Runs, parse_action};
+use steading_workflow::job::{JobSpec, StepKind, StepSpec};
+use steading_workflow::{convert_forge_action, is_yaml};
 
 use crate::actions::fetch::{PrepareError, RunPins, ToolSearchPaths};
 use crate::exec::job_file_access::open_within_job;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::CacheMode;
-use steading_pipeline::action::{Action, ActionImage, ActionReference, RemoteAction, Runs};
-use steading_pipeline::expression::{Object, Status, Value};
-use steading_pipeline::job::{StepKind, StepSpec, Text};
+use steading_workflow::CacheMode;
+use steading_workflow::action::{Action, ActionImage, ActionReference, RemoteAction, Runs};
+use steading_workflow::expression::{Object, Status, Value};
+use steading_workflow::job::{StepKind, StepSpec, Text};
 use tokio_util::sync::CancellationToken;
 
 use super::prepare_actions::{PreparedAction, Repository};

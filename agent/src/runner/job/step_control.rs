@@ -6,10 +6,10 @@ use std::time::Duration;
 use steading_base::await_or_pending;
 use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::action::ActionReference;
-use steading_pipeline::expression::{Contexts, Status, Value};
-use steading_pipeline::job::{StepKind, StepSpec, Text};
 use steading_proto::v1;
+use steading_workflow::action::ActionReference;
+use steading_workflow::expression::{Contexts, Status, Value};
+use steading_workflow::job::{StepKind, StepSpec, Text};
 use tokio_util::sync::CancellationToken;
 
 use crate::actions::fetch::PrepareError;

@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use steading_model::limits::truncate_utf8;
-use steading_pipeline::job::{Annotation, add_annotation};
+use steading_workflow::job::{Annotation, add_annotation};
 
 use crate::logs::JobLogs;
 use crate::mask::Secrets;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use steading_pipeline::expression::{Contexts, Value};
-use steading_pipeline::job::{ContainerSpec, JobSpec, Text};
+use steading_workflow::expression::{Contexts, Value};
+use steading_workflow::job::{ContainerSpec, JobSpec, Text};
 
 use super::{JobState, TextError, is_expression};
 use crate::actions::fetch::PrepareError;

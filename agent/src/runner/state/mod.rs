@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use parking_lot::Mutex;
 use steading_base::{Panicked, blocking};
 use steading_model::Conclusion;
-use steading_pipeline::action::RemoteAction;
-use steading_pipeline::expression::{self, Contexts, ExpressionHost, Object, Status, Value};
-use steading_pipeline::job::{Annotation, EnvLayer, JobSpec, Text};
+use steading_workflow::action::RemoteAction;
+use steading_workflow::expression::{self, Contexts, ExpressionHost, Object, Status, Value};
+use steading_workflow::job::{Annotation, EnvLayer, JobSpec, Text};
 use tokio_util::task::TaskTracker;
 
 use super::command_files::{COMMAND_FILES, Effects};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use steading_pipeline::job::{StepSpec, Text};
+use steading_workflow::job::{StepSpec, Text};
 
 use super::{JobState, is_expression};
 use crate::actions::runtime_api::URL_VARIABLES;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use steading_model::Conclusion;
-use steading_pipeline::action::RemoteAction;
-use steading_pipeline::expression::{Contexts, Object, Status, Value};
+use steading_workflow::action::RemoteAction;
+use steading_workflow::expression::{Contexts, Object, Status, Value};
 
 use super::timeout_clock::Clock;
 

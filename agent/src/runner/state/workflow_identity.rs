@@ -4,11 +4,11 @@
 //! The `github` context cannot be used for this, because in a reusable workflow it describes the
 //! caller.
 
-use steading_pipeline::LockedCommits;
-use steading_pipeline::action::{ActionReference, RemoteAction};
-use steading_pipeline::expression::{Object, Value};
-use steading_pipeline::job::JobSpec;
 use steading_proto::v1;
+use steading_workflow::LockedCommits;
+use steading_workflow::action::{ActionReference, RemoteAction};
+use steading_workflow::expression::{Object, Value};
+use steading_workflow::job::JobSpec;
 
 /// Adds the workflow's identity to the `job` context.
 ///
@@ -83,5 +83,5 @@ fn github<'a>(spec: &'a JobSpec, name: &str) -> &'a str {
 
 /// Returns the reference of the job's workflow if the workflow is in another repository.
 fn external_workflow(spec: &JobSpec) -> Option<RemoteAction> {
-    spec.file.parse().ok().filter(|_| !steading_pipeline::is_yaml(&spec.file))
+    spec.file.parse().ok().filter(|_| !steading_workflow::is_yaml(&spec.file))
 }

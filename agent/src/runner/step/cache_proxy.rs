@@ -2,7 +2,7 @@
 
 use std::io;
 
-use steading_pipeline::job::StepKind;
+use steading_workflow::job::StepKind;
 
 use crate::cache_proxy::isolate_sccache_server;
 use crate::runner::step_context::{StepContext, environment};

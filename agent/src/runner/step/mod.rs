@@ -10,8 +10,8 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use steading_model::Conclusion;
-use steading_pipeline::expression::Contexts;
-use steading_pipeline::job::{PROCESS_FAILED, StepKind, Text};
+use steading_workflow::expression::Contexts;
+use steading_workflow::job::{PROCESS_FAILED, StepKind, Text};
 use tokio_util::sync::CancellationToken;
 
 use super::command_files::Effects;

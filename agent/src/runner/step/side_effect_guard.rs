@@ -1,14 +1,14 @@
 //! Records a job's side effects with the coordinator before they can happen.
 //!
 //! A step counts as having side effects if the workflow gives it a credential (see
-//! `steading_pipeline::credentials`). The first such step starts only after the coordinator has
+//! `steading_workflow::credentials`). The first such step starts only after the coordinator has
 //! committed the record, so a job that the coordinator retries has never started one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_pipeline::job::JobSpec;
-use steading_pipeline::job::credentials::{SecretNames, TOKEN, is_implicit};
 use steading_proto::v1;
+use steading_workflow::job::JobSpec;
+use steading_workflow::job::credentials::{SecretNames, TOKEN, is_implicit};
 use tokio::sync::OnceCell;
 use tokio_util::sync::CancellationToken;
 

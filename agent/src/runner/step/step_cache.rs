@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use steading_cas::client::actions::Actions;
 use steading_model::FailureClass;
-use steading_pipeline::job::CacheSpec;
+use steading_workflow::job::CacheSpec;
 
 use super::cache_proxy::start_cache_proxy_if_needed;
 use crate::cache_proxy::JobCacheProxy;

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use steading_pipeline::expression::Contexts;
-use steading_pipeline::job::StepSpec;
+use steading_workflow::expression::Contexts;
+use steading_workflow::job::StepSpec;
 use tokio_util::sync::CancellationToken;
 
 use super::Host;

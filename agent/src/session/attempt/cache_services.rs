@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use steading_cas::client::actions::Actions;
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_pipeline::job::credentials::{TOKEN, is_implicit};
-use steading_pipeline::{CacheMode, cache_refs};
+use steading_workflow::job::credentials::{TOKEN, is_implicit};
+use steading_workflow::{CacheMode, cache_refs};
 
 use crate::cache_proxy::JobCacheProxy;
 use crate::cached::{Behind, Last, name_of_job};

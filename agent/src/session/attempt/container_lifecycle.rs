@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 use steading_base::{blocking, now_ms};
 use steading_model::limits::{JOB_LOG_STREAM, PRE_STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::job::StepSpec;
 use steading_proto::v1;
 use steading_proto::v1::step_progress::Status;
+use steading_workflow::job::StepSpec;
 
 use crate::actions::fetch::{PrepareError, RunPins};
 use crate::config::ContainersSetting;

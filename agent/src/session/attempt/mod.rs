@@ -24,8 +24,8 @@ use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_model::limits::JOB_LOG_STREAM;
 use steading_model::{Conclusion, FailureClass, Resources, Space};
-use steading_pipeline::job::ACTIONS_LABEL;
 use steading_proto::v1;
+use steading_workflow::job::ACTIONS_LABEL;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 

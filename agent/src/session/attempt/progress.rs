@@ -2,9 +2,9 @@
 
 use steading_base::now_ms;
 use steading_model::limits::PRE_STAGES_FROM;
-use steading_pipeline::job::StepResult;
 use steading_proto::v1;
 use steading_proto::v1::step_progress::Status;
+use steading_workflow::job::StepResult;
 use tokio::sync::watch;
 
 use crate::runner::JobEnd;

@@ -21,8 +21,8 @@ use steading_base::off_thread;
 use steading_cas::hash::digest_of;
 use steading_cas::{Blobs, BlobsError, hash_reader};
 use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
-use steading_pipeline::job::JobResult;
 use steading_proto::v1;
+use steading_workflow::job::JobResult;
 use tonic::{Code, Status};
 
 use crate::logs::JobLogs;

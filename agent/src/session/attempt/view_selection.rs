@@ -3,7 +3,7 @@
 
 use steading_base::blocking;
 use steading_cas::Blobs;
-use steading_pipeline::job::{JobSpec, StepKind};
+use steading_workflow::job::{JobSpec, StepKind};
 use tokio::sync::OnceCell;
 
 use super::script_words::words;

@@ -207,7 +207,7 @@ impl<'a> ContainerHooks<'a> {
                 .is_ok_and(|it| it.succeeded());
         }
         let context =
-            steading_pipeline::expression::Value::object(self.containers.context()).to_json();
+            steading_workflow::expression::Value::object(self.containers.context()).to_json();
         let services: Vec<&Value> = names.iter().map(|name| &context["services"][name]).collect();
         let context = json!({"container": context["container"], "services": services});
         Ok(HookResult {

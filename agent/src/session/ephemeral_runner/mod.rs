@@ -20,9 +20,9 @@ use std::time::Duration;
 use steading_base::{blocking, now_ms};
 use steading_cas::tree::{Materialize, materialize_in};
 use steading_model::{Conclusion, Digest, FailureClass, Forge};
-use steading_pipeline::job::EphemeralRunnerSpec;
 use steading_proto::v1;
 use steading_proto::v1::bridges_client::BridgesClient;
+use steading_workflow::job::EphemeralRunnerSpec;
 use tokio::sync::watch;
 use tonic::{Code, Status};
 

@@ -23,7 +23,7 @@ use steading_base::blocking;
 use steading_base::now_ms;
 use steading_cas::{Usage, usage};
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::job::StepResult;
+use steading_workflow::job::StepResult;
 use tokio::time::MissedTickBehavior;
 
 use crate::config::ContainersSetting;

@@ -21,10 +21,10 @@ use steading_cas::source::{self, Depth, Files, History};
 use steading_cas::tree::ENTRIES_MAX;
 use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, Digest, FailureClass};
-use steading_pipeline::job::import_spec::{
+use steading_proto::v1;
+use steading_workflow::job::import_spec::{
     DiffBase, ImportSpec, Imported, NO_MERGE, OUTPUT, TOKEN,
 };
-use steading_proto::v1;
 
 use super::Agent;
 use super::job::Job;

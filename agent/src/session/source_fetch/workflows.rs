@@ -8,8 +8,8 @@ use std::path::{Component, Path, PathBuf};
 use steading_cas::Dir;
 use steading_cas::source::Depth;
 use steading_model::limits::{PIPELINE_BYTES_MAX, WORKFLOWS_MAX};
-use steading_pipeline::job::import_spec::{OVERLAY_FILE, WORKFLOW_DIRECTORIES};
-use steading_pipeline::{gather_called_workflows, parse_with};
+use steading_workflow::job::import_spec::{OVERLAY_FILE, WORKFLOW_DIRECTORIES};
+use steading_workflow::{gather_called_workflows, parse_with};
 use tokio::runtime::Handle;
 
 use crate::actions::fetch::{ActionSource, Commits, fetch_workflow};
@@ -84,7 +84,7 @@ fn listed(root: &Dir, folder: &str) -> Vec<String> {
     let entries =
         root.beneath(Path::new(folder)).and_then(|folder| folder.entries()).unwrap_or_default();
     let names = entries.into_iter().filter_map(|(name, _)| name.into_string().ok());
-    let names = names.filter(|name| steading_pipeline::is_yaml(name));
+    let names = names.filter(|name| steading_workflow::is_yaml(name));
     let mut paths: Vec<String> = names.map(|name| format!("{folder}/{name}")).collect();
     paths.sort();
     paths

@@ -343,7 +343,7 @@ impl AgentsService {
         // other jobs by registering with different labels.
         let is_ordinary = |label: &String| !label.starts_with(UNTRUSTED_LABEL_PREFIX);
         let is_for_strangers =
-            access::has_projects(&state) && steading_model::is_untrusted_pool(pool);
+            auth::access::has_projects(&state) && steading_model::is_untrusted_pool(pool);
         if is_for_strangers && agent.labels.iter().any(is_ordinary) {
             return Err(Status::permission_denied(format!(
                 "agent `{}` joined pool `{pool}`, which is reserved for untrusted jobs: start \

@@ -227,20 +227,20 @@ impl Pipelines for PipelinesService {
             return Err(Status::failed_precondition(why));
         }
         let keys = state.jobs_of(run).map(|job| job.definition.key.as_str());
-        let needs = steading_pipeline::dependencies(&parsed.pipeline, keys);
+        let needs = steading_planner::dependencies(&parsed.pipeline, keys);
         let needs: Vec<(&str, Vec<&str>)> = needs
             .iter()
             .map(|(key, needs)| (key.as_str(), needs.iter().map(String::as_str).collect()))
             .collect();
         let mut again = keys_to_plan_again(&needs, &state, row);
         let failed = keys_that_failed(&state, row)
-            .filter(|key| steading_pipeline::needs_new_plan(&parsed.pipeline, key));
+            .filter(|key| steading_planner::needs_new_plan(&parsed.pipeline, key));
         again.extend(failed.map(str::to_owned));
         again.sort();
         again.dedup();
         let is_unsure = |key: &&str| {
             again.binary_search_by(|it| it.as_str().cmp(key)).is_err()
-                && steading_pipeline::call_depends_on_attempt(&parsed.pipeline, key)
+                && steading_planner::call_depends_on_attempt(&parsed.pipeline, key)
         };
         if let Some(key) = of_unknown_attempt(&state, row).find(is_unsure) {
             return Err(Status::failed_precondition(format!(

@@ -2,7 +2,7 @@
 
 use steading_core::{LEVEL_TENTH, Tenancy};
 use steading_model::{Digest, Trust};
-use steading_pipeline::ExecutionSite;
+use steading_planner::ExecutionSite;
 use steading_proto::v1;
 use tonic::Status;
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use steading_cas::server::Scope;
 use steading_core::{EphemeralRunner, ForgeJob, Run, State, Tenancy};
 use steading_model::{JobId, ProjectName, Space, Trust};
-use steading_pipeline::cache_refs;
+use steading_workflow::cache_refs;
 use tonic::Status;
 
 use crate::auth::Caller;

@@ -6,8 +6,8 @@
 use serde_json::{Value, json};
 use steading_core::{Project, Tenancy};
 use steading_model::{Principal, Trust};
-use steading_pipeline::LOCK_FILE;
-use steading_pipeline::job::JobSpec;
+use steading_workflow::LOCK_FILE;
+use steading_workflow::job::JobSpec;
 
 use crate::runs::intake::submission::Submission;
 
@@ -122,7 +122,7 @@ impl Subject<'_> {
         // A remote workflow has the form `OWNER/REPO/PATH@REF`. A name that ends in a YAML
         // extension is a local file, even if it contains `@`.
         let called = &self.spec.file;
-        let is_own = called == file || steading_pipeline::is_yaml(called);
+        let is_own = called == file || steading_workflow::is_yaml(called);
         // An overlay, extra variables or a lock file can change what a remote workflow does, so the
         // token then omits that workflow's name.
         let Submission { overlay, called: files, env, .. } = self.submission;
@@ -170,7 +170,7 @@ fn escape_part(text: &str) -> String {
 mod tests {
     use steading_core::Limits;
     use steading_model::{ProjectId, Timestamp};
-    use steading_pipeline::job::EnvironmentSpec;
+    use steading_workflow::job::EnvironmentSpec;
 
     use super::*;
 

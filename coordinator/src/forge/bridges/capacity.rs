@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use steading_core::{Agent, BridgeLabel, EphemeralRunner, NewBridge, State};
 use steading_model::{Principal, Provisioning, RunId, Spot, Trust, UNTRUSTED_LABEL_PREFIX};
-use steading_pipeline::job::EPHEMERAL_RUNNER_LABEL;
+use steading_workflow::job::EPHEMERAL_RUNNER_LABEL;
 
 use super::connection::Link;
 

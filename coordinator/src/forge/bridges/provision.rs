@@ -18,7 +18,7 @@ use steading_core::{
 };
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{Conclusion, Digest, FailureClass, Principal, RunId, Spot, Trust};
-use steading_pipeline::job::{DIALECT, EphemeralRunnerSpec, JobSpec};
+use steading_workflow::job::{DIALECT, EphemeralRunnerSpec, JobSpec};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -24,9 +24,9 @@ use steading_base::now_ms;
 use steading_core::{EphemeralRunner, ForgeJob, NewJob, NewRun, Proposal, Rejection};
 use steading_model::limits::{NAME_BYTES_MAX, truncate_utf8};
 use steading_model::{Conclusion, DigestFunction, Forge, Trust};
-use steading_pipeline::job::{EndedJob, EphemeralRunnerSpec};
 use steading_proto::forge::ForgeError;
 use steading_proto::forge::runner_v1::{LogRow, Runner, Task, TaskState};
+use steading_workflow::job::{EndedJob, EphemeralRunnerSpec};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -300,7 +300,7 @@ fn plan(
     let mut github = Value::Object(task.context.clone());
     let file = Some(text("workflow")).filter(|it| !it.is_empty()).unwrap_or("workflow.yml".into());
     let needs: Vec<&str> = task.needs.keys().map(String::as_str).collect();
-    let made = steading_pipeline::convert_forge_job(
+    let made = steading_workflow::convert_forge_job(
         &file,
         &task.workflow_payload,
         &needs,

@@ -29,9 +29,9 @@ use steading_model::limits::{PRIORITY_MAX, WORKFLOWS_MAX};
 use steading_model::{
     Conclusion, DigestFunction, FailureClass, Principal, ProjectId, RunId, Trust,
 };
-use steading_pipeline::job::import_spec::{DiffBase, ImportSpec, NO_MERGE, OUTPUT, TOKEN};
-use steading_pipeline::job::{DIALECT, IMPORT_LABEL, JobSpec};
 use steading_proto::forge::ForgeError;
+use steading_workflow::job::import_spec::{DiffBase, ImportSpec, NO_MERGE, OUTPUT, TOKEN};
+use steading_workflow::job::{DIALECT, IMPORT_LABEL, JobSpec};
 
 use super::forge_client::RepositoryInfo;
 use super::payload::{is_commit, is_null_commit, reports_base_change, text};

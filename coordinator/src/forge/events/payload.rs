@@ -5,7 +5,7 @@ use serde_json::Value;
 use steading_core::{Cause, HeadUpdate, LEVEL_FOURTEENTH, NewEvent, State};
 use steading_model::limits::{REF_BYTES_MAX, truncate_utf8};
 use steading_model::{Digest, Forge};
-use steading_pipeline::event::DEFAULT_PULL_REQUEST_TYPES;
+use steading_workflow::event::DEFAULT_PULL_REQUEST_TYPES;
 
 use crate::runs::intake::trust::{DEPENDABOT, UNTRUSTED_INPUT_EVENTS, is_agit_pull_request};
 

@@ -7,8 +7,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use steading_core::{Cause, Progress, Project, State};
 use steading_model::{Forge, UNTRUSTED_LABEL_PREFIX, format_duration_ms};
-use steading_pipeline::job::{ACTIONS_LABEL, IMPORT_LABEL};
 use steading_proto::v1::check_project_response::Finding;
+use steading_workflow::job::{ACTIONS_LABEL, IMPORT_LABEL};
 
 use super::forge_client::{RepositoryInfo, Status};
 use super::poll::NO_COMMIT;

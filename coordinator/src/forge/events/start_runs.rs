@@ -13,10 +13,10 @@ use steading_core::{About, Cause, EventEnd, EventKey, NewEvent, Rejection, Sched
 use steading_model::codec::Encode as _;
 use steading_model::limits::{REF_BYTES_MAX, WORKFLOWS_MAX, truncate_middle, truncate_utf8};
 use steading_model::{Conclusion, DigestFunction, Forge, Principal, RunId, Trust};
-use steading_pipeline::event::{self, NoMatch};
-use steading_pipeline::job::ACTIONS_LABEL;
-use steading_pipeline::job::import_spec::{Imported, OVERLAY_FILE};
-use steading_pipeline::{
+use steading_workflow::event::{self, NoMatch};
+use steading_workflow::job::ACTIONS_LABEL;
+use steading_workflow::job::import_spec::{Imported, OVERLAY_FILE};
+use steading_workflow::{
     CalledWorkflows, InputKind, Pipeline, gather_called_workflows, parse_with,
 };
 use tonic::{Code, Status};
@@ -390,7 +390,7 @@ fn read(imported: &Imported) -> Vec<WorkflowFile> {
             overlay.clone()?.as_ref().map(String::as_bytes),
             &called,
         );
-        let first = |all: Vec<steading_pipeline::Diagnostic>| {
+        let first = |all: Vec<steading_workflow::Diagnostic>| {
             all.first().map(ToString::to_string).unwrap_or_default()
         };
         Ok((parsed.map_err(first)?.pipeline, called))
@@ -444,7 +444,7 @@ fn describe(pipeline: &Pipeline) -> Workflow {
             }
         }
     }
-    let of_job = |job: &&steading_pipeline::Job| {
+    let of_job = |job: &&steading_workflow::Job| {
         let labels = job.runs_on.labels.iter().map(|it| it.value.trim().to_lowercase());
         Some(labels.filter(|it| !it.contains("${{")).collect::<Vec<_>>().join(","))
             .filter(|it| !it.is_empty())
@@ -457,7 +457,7 @@ fn describe(pipeline: &Pipeline) -> Workflow {
             .any(|it| it.required_label() == Some(ACTIONS_LABEL))
             .then(|| ACTIONS_LABEL.to_owned()),
     );
-    let field = |it: &steading_pipeline::Input| DispatchInput {
+    let field = |it: &steading_workflow::Input| DispatchInput {
         name: it.name.clone(),
         description: truncate_middle(&it.description, NOTE_BYTES_MAX),
         required: it.required,

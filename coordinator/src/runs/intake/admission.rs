@@ -11,7 +11,7 @@ use steading_core::{
 };
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{Digest, DigestFunction, Principal, RunId, Space, Timestamp, Trust};
-use steading_pipeline::job::DIALECT;
+use steading_workflow::job::DIALECT;
 use tonic::Status;
 
 use crate::replica::{ProposeError, Replica};

@@ -7,7 +7,7 @@ use serde_json::Value;
 use steading_core::{CommitSource, DeployOrder, NewDeploy, alias_of};
 use steading_model::Principal;
 use steading_model::limits::{NAME_BYTES_MAX, REF_BYTES_MAX, truncate_utf8};
-use steading_pipeline::PlannedDeployment;
+use steading_planner::PlannedDeployment;
 
 use super::submission::Submission;
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use serde_json::Value;
 use steading_core::NewJob;
-use steading_pipeline::job::EphemeralRunnerSpec;
-use steading_pipeline::{RunInfo, Submission};
+use steading_planner::{RunInfo, Submission};
+use steading_workflow::job::EphemeralRunnerSpec;
 
 use crate::runs::intake::documents::{DocumentError, ParsedSubmission, ProjectDocuments};
 use crate::runs::intake::planner::{Deploying, Results, plan, submission};

@@ -1,6 +1,6 @@
 //! Validates the inputs of a manually started workflow and builds its `inputs` context.
 
-use steading_pipeline::{Input, InputKind, Pipeline};
+use steading_workflow::{Input, InputKind, Pipeline};
 
 use super::submission::{Submission, SubmissionError};
 
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn inputs_get_their_declared_types() {
         let pipeline = Pipeline {
-            on: vec![steading_pipeline::Trigger {
+            on: vec![steading_workflow::Trigger {
                 event: "workflow_dispatch".into(),
                 inputs: vec![
                     declare("fast", InputKind::Boolean, false),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use steading_model::limits::{CALLED_FILES_MAX, EVENT_BYTES_MAX, PIPELINE_BYTES_MAX};
 use steading_model::{Digest, ProjectName, RequestId, Trust};
-use steading_pipeline::JobSelection;
+use steading_planner::JobSelection;
 use steading_proto::v1;
 
 /// Maximum length of a path, ref, repository or other name in a submission, in bytes.
@@ -258,7 +258,7 @@ fn called(
     files: HashMap<String, String>,
     pipeline_len: usize,
 ) -> Result<BTreeMap<String, String>, SubmissionError> {
-    let count = steading_pipeline::count_workflows(files.keys());
+    let count = steading_workflow::count_workflows(files.keys());
     if count > CALLED_FILES_MAX {
         return Err(SubmissionError::Called(count));
     }

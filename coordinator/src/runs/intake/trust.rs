@@ -14,8 +14,8 @@
 use serde_json::Value;
 use steading_core::{Project, Repository, State, Tenancy, matches};
 use steading_model::Trust;
-use steading_pipeline::event::is_untrusted;
-pub(crate) use steading_pipeline::event::{DEPENDABOT, is_agit_pull_request};
+use steading_workflow::event::is_untrusted;
+pub(crate) use steading_workflow::event::{DEPENDABOT, is_agit_pull_request};
 use tonic::Status;
 
 use crate::runs::intake::submission::{Submission, ValidatedRequest};

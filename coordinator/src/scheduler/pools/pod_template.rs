@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use steading_core::pools::{Pool, SUFFIX_DIGITS};
 use steading_model::limits::{AGENTS_MAX, LABELS_MAX};
 use steading_model::{AcceptedJobs, Resources};
-use steading_pipeline::job::{ACTIONS_LABEL, CAPABILITY_LABELS, CONTAINERS_LABEL, host_labels};
+use steading_workflow::job::{ACTIONS_LABEL, CAPABILITY_LABELS, CONTAINERS_LABEL, host_labels};
 
 use crate::config::is_label;
 
@@ -294,7 +294,7 @@ mod tests {
                 "gpu",
                 "old",
                 CONTAINERS_LABEL,
-                steading_pipeline::job::EPHEMERAL_RUNNER_LABEL
+                steading_workflow::job::EPHEMERAL_RUNNER_LABEL
             ]
             .into_iter()
             .all(has)

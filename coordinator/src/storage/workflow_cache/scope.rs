@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 use steading_core::{ForgeJob, Tenancy};
 use steading_model::{ProjectId, ProjectName, Space, Trust};
-use steading_pipeline::cache_refs;
+use steading_workflow::cache_refs;
 
 use super::CACHES_DIR;
 

@@ -6,9 +6,9 @@ use http_body_util::StreamBody;
 use hyper::StatusCode;
 use maud::{Html, html};
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM, execution_order};
-use steading_pipeline::job::JobResult;
 use steading_proto::v1::pipelines_client::PipelinesClient;
 use steading_proto::v1::{self, Conclusion};
+use steading_workflow::job::JobResult;
 use tonic::Status;
 use tonic::body::Body;
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use maud::{Html, html};
 use steading_model::counted;
 use steading_model::format_duration_ms;
-use steading_pipeline::top_level_job_id;
+use steading_planner::top_level_job_id;
 use steading_proto::v1::{self, span::Kind};
 
 use super::components::{StatusIcon, either, kind_label, message, query_of, took};

@@ -21,7 +21,7 @@ use steading_agent::{ActionSettings, Cluster, Health, RunAs};
 use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
 use steading_model::Resources;
-use steading_pipeline::LocalMachine;
+use steading_planner::LocalMachine;
 use steading_proto::channel::{self, InMemoryPort};
 use steading_proto::endpoint::placeholder_endpoint;
 use tokio::net::UnixListener;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, JobId, RunId};
-use steading_pipeline::job::{Annotation, JobResult, StepResult, add_annotation};
 use steading_proto::v1;
+use steading_workflow::job::{Annotation, JobResult, StepResult, add_annotation};
 
 use crate::ui::text::{clean, duration};
 

@@ -17,9 +17,9 @@ use steading_cas::Store;
 use steading_cas::source::{self, Files, History, Source, SourceError};
 use steading_cas::tree::TreeError;
 use steading_model::{RunId, limits};
-use steading_pipeline::job::ACTIONS_LABEL;
-use steading_pipeline::{NOT_FOR_GITHUB, Trigger, parse_with};
 use steading_proto::v1;
+use steading_workflow::job::ACTIONS_LABEL;
+use steading_workflow::{NOT_FOR_GITHUB, Trigger, parse_with};
 
 use crate::args;
 use crate::args::key_value;

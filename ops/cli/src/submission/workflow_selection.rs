@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use steading_pipeline::{Pipeline, did_you_mean};
+use steading_workflow::{Pipeline, did_you_mean};
 
 use crate::submission::synthetic_event::Event;
 use crate::ui::exit::Failure;

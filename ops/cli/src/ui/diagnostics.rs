@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use serde_json::{Value, json};
-use steading_pipeline::{CalledWorkflows, Diagnostic, Parsed};
+use steading_workflow::{CalledWorkflows, Diagnostic, Parsed};
 
 use crate::ui::text::clean;
 use crate::workflow_files::WorkflowFile;

@@ -6,9 +6,9 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 use steading_cas::DurableStoreError;
-use steading_pipeline::Diagnostic;
 use steading_proto::endpoint::EndpointError;
 use steading_proto::tls::JoinToken;
+use steading_workflow::Diagnostic;
 
 use crate::ui::text::{columns, wrap_lines};
 use crate::ui::{diagnostics, suggested_commands};

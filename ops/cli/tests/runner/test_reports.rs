@@ -34,7 +34,7 @@ fn a_test_is_not_flaky_for_a_run_in_which_its_broken_leg_left_no_report() {
 }
 
 #[test]
-fn test_history_merges_caller_matrix_jobs_in_any_order() {
+fn history_merges_caller_matrix_jobs_in_any_order() {
     let place = TestDir::empty();
     place.write(".github/workflows/lib.yml", format!("{CALLED}    steps:{SUITE}"));
     let call = "uses: ./.github/workflows/lib.yml\n    with: {os: '${{ matrix.os }}'}\n    \

@@ -9,7 +9,7 @@
 //! it finds a conflict. A job fails if no axis is left. Jobs write before they read, so at least one
 //! job sees that all axes are ruled out, in whatever order the jobs run.
 
-use steading_pipeline::job::{JobSpec, MatrixAxis, MatrixPosition};
+use steading_workflow::job::{JobSpec, MatrixAxis, MatrixPosition};
 use tonic::Status;
 
 use crate::actions::fetch::RunPins;

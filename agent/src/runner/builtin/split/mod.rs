@@ -13,8 +13,8 @@ use anyhow::Context as _;
 use steading_cas::tree::{self, Entry, Patterns};
 use steading_cas::{Dir, Kind};
 use steading_model::{Digest, FailureClass};
-use steading_pipeline::job::TestCase;
 use steading_proto::v1;
+use steading_workflow::job::TestCase;
 
 use self::coverage::{Shard, find_gap, strategy};
 use super::{Done, With, input};

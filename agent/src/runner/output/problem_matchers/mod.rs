@@ -13,8 +13,8 @@ use fancy_regex::{Captures, Regex, RegexBuilder};
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::Value;
-use steading_pipeline::expression::read_json;
-use steading_pipeline::job::Annotation;
+use steading_workflow::expression::read_json;
+use steading_workflow::job::Annotation;
 
 pub(crate) use scanner::ProblemScanner;
 

@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 use std::path::{Component, Path, PathBuf};
 
 use steading_cas::Dir;
-use steading_pipeline::job::Annotation;
+use steading_workflow::job::Annotation;
 
 use super::{Matcher, Matchers, PartialMatches};
 use crate::containers::to_step_path;
@@ -38,11 +38,7 @@ pub(crate) struct ProblemScanner {
 }
 
 impl ProblemScanner {
-    pub(crate) fn new(
-        matchers: Matchers,
-        workspace: Workspace,
-        source_at: PathBuf,
-    ) -> Self {
+    pub(crate) fn new(matchers: Matchers, workspace: Workspace, source_at: PathBuf) -> Self {
         Self { matchers, workspace: Some(workspace), source_dir: source_at, ..Self::default() }
     }
 

@@ -15,7 +15,7 @@ use steading_cas::tree;
 use steading_cas::{Blobs, Dir, Kind, Store};
 use steading_model::limits::{JOB_LOG_STREAM, truncate_utf8};
 use steading_model::{Conclusion, Digest, DigestFunction};
-use steading_pipeline::job::{StepResult, TestCase, TestSummary};
+use steading_workflow::job::{StepResult, TestCase, TestSummary};
 
 use crate::cached::listed;
 use crate::logs::JobLogs;

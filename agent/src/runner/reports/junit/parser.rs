@@ -5,7 +5,7 @@
 
 use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
-use steading_pipeline::job::TestCase;
+use steading_workflow::job::TestCase;
 
 /// The error text of a test that Meson interrupted, for example under `--maxfail` after another
 /// test failed.

@@ -23,7 +23,10 @@ use crate::forge::events::{Events, REPOSITORY_CACHE_TTL, RepositoryLink};
 const UNUSED: &str = "unused";
 
 impl Events {
-    pub(crate) async fn poll_releases(&self, link: &RepositoryLink) -> anyhow::Result<()> {
+    pub(in crate::forge::events) async fn poll_releases(
+        &self,
+        link: &RepositoryLink,
+    ) -> anyhow::Result<()> {
         let state = self.replica.view();
         if state.feature_level() < LEVEL_FOURTEENTH {
             return Ok(());

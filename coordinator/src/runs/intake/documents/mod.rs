@@ -9,8 +9,9 @@ use serde_json::Value;
 use steading_cas::{DurableStoreError, TieredStore};
 use steading_model::limits::{NAME_BYTES_MAX, truncate_utf8};
 use steading_model::{Digest, DigestFunction, Space};
-use steading_pipeline::job::{JobResult, JobSpec};
-use steading_pipeline::{Diagnostic, ExecutionSite, LocalMachine, Pipeline, StoredSpec};
+use steading_planner::{ExecutionSite, LocalMachine};
+use steading_workflow::job::{JobResult, JobSpec};
+use steading_workflow::{Diagnostic, Pipeline, StoredSpec};
 
 use crate::runs::intake::github_context;
 use crate::runs::intake::secrets::{Sealer, SecretsError};
@@ -161,7 +162,7 @@ type ParsedWorkflow = (Arc<Pipeline>, Vec<Diagnostic>);
 fn read_pipeline(submission: &Submission) -> Result<ParsedWorkflow, ParseError> {
     let Submission { file, pipeline, overlay, called, .. } = submission;
     let overlay = overlay.as_ref().map(String::as_bytes);
-    let parsed = steading_pipeline::parse_with(file, pipeline.as_bytes(), overlay, called);
+    let parsed = steading_workflow::parse_with(file, pipeline.as_bytes(), overlay, called);
     parsed.map(|it| (Arc::new(it.pipeline), it.warnings)).map_err(ParseError::Diagnostics)
 }
 

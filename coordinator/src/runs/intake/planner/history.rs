@@ -10,8 +10,8 @@ use lru::LruCache;
 use parking_lot::Mutex;
 use steading_core::{Job, Outcome, Run, State};
 use steading_model::{Conclusion, FailureClass, JobId, RunId};
-use steading_pipeline::job::EndedJob;
-use steading_pipeline::{JobDisposition, Plan, PlanMemo, Submission};
+use steading_planner::{JobDisposition, Plan, PlanMemo, Submission};
+use steading_workflow::job::EndedJob;
 
 use super::Results;
 use crate::runs::intake::documents::{DocumentError, ProjectDocuments};
@@ -120,7 +120,7 @@ impl History {
     ) -> Result<Plan, String> {
         let Results { ended, created } = &self.results;
         let all_fates = || state.jobs_of(run).map(fate).collect();
-        steading_pipeline::plan_next(submission, ended, created, &mut self.memo, all_fates)
+        steading_planner::plan_next(submission, ended, created, &mut self.memo, all_fates)
     }
 }
 

@@ -19,8 +19,8 @@ use steading_base::blocking;
 use steading_core::{Concurrency, LEVEL_SIXTH, NewJob, Proposal, Rejection, Run, State};
 use steading_model::limits::{JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, truncate_utf8};
 use steading_model::{Conclusion, FailureClass, RequestId, RunId};
-use steading_pipeline::job::EndedJob;
-use steading_pipeline::{ExecutionSite, RunInfo, Verdict};
+use steading_planner::{ExecutionSite, RunInfo, Verdict};
+use steading_workflow::job::EndedJob;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -271,7 +271,7 @@ fn plan_run(
     let fates = if submission.may_exclude_jobs() { history.skipped(state) } else { Vec::new() };
     let replaced = crate::runs::retry::replaced(state, run);
     let retried_by = run.retried_by.as_ref().map(|it| state.actor_of(it));
-    let submission = steading_pipeline::Submission {
+    let submission = steading_planner::Submission {
         run: Some(RunInfo {
             queued: &queued,
             fates: &fates,
@@ -324,20 +324,20 @@ pub(super) enum Deploying<'a> {
 /// Plans from the given results. `finish` can modify each job specification before it is stored.
 pub(super) fn plan(
     documents: &ProjectDocuments,
-    submission: &steading_pipeline::Submission<'_>,
+    submission: &steading_planner::Submission<'_>,
     results: &Results,
     deploys: Deploying<'_>,
     finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
-    let plan = || steading_pipeline::plan(submission, &results.ended, &results.created);
+    let plan = || steading_planner::plan(submission, &results.ended, &results.created);
     plan_with(documents, submission, plan, deploys, finish)
 }
 
 /// Calls `plan`, stores the job specifications and converts the planned jobs to rows. Blocks.
 fn plan_with(
     documents: &ProjectDocuments,
-    submission: &steading_pipeline::Submission<'_>,
-    plan: impl FnOnce() -> Result<steading_pipeline::Plan, String> + Send,
+    submission: &steading_planner::Submission<'_>,
+    plan: impl FnOnce() -> Result<steading_planner::Plan, String> + Send,
     deploys: Deploying<'_>,
     finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
@@ -411,11 +411,11 @@ pub(crate) fn run_concurrency(
     request: &RequestId,
     (attempt, retried_by): (u32, Option<&str>),
 ) -> Result<Option<Concurrency>, String> {
-    let submission = steading_pipeline::Submission {
+    let submission = steading_planner::Submission {
         run: Some(RunInfo { retried_by, ..RunInfo::new(request.as_str(), attempt) }),
         ..submission(parsed, ExecutionSite::CheckOnly)
     };
-    Ok(steading_pipeline::run_group(&submission)?.map(concurrency))
+    Ok(steading_planner::run_group(&submission)?.map(concurrency))
 }
 
 /// Evaluates `run-name` as a single line, with [`RUN_ID_PLACEHOLDER`] for the run's ID. Empty if
@@ -423,8 +423,8 @@ pub(crate) fn run_concurrency(
 pub(crate) fn run_name(parsed: &ParsedSubmission) -> String {
     let run = Some(RunInfo::new(RUN_ID_PLACEHOLDER, 1));
     let submission =
-        steading_pipeline::Submission { run, ..submission(parsed, ExecutionSite::CheckOnly) };
-    let name = steading_pipeline::run_name(&submission).unwrap_or_default();
+        steading_planner::Submission { run, ..submission(parsed, ExecutionSite::CheckOnly) };
+    let name = steading_planner::run_name(&submission).unwrap_or_default();
     truncate_utf8(&Vec::from_iter(name.split_whitespace()).join(" "), NAME_BYTES_MAX).to_owned()
 }
 
@@ -432,8 +432,8 @@ pub(crate) fn run_name(parsed: &ParsedSubmission) -> String {
 pub(super) fn submission<'a>(
     parsed: &'a ParsedSubmission,
     site: ExecutionSite<'a>,
-) -> steading_pipeline::Submission<'a> {
-    steading_pipeline::Submission {
+) -> steading_planner::Submission<'a> {
+    steading_planner::Submission {
         pipeline: &parsed.pipeline,
         source: &parsed.submission.source,
         git: &parsed.submission.git,

@@ -10,7 +10,7 @@ use steading_model::limits::{
     truncate_utf8,
 };
 use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
-use steading_pipeline::{Group, PlannedJob, Verdict};
+use steading_planner::{Group, PlannedJob, Verdict};
 
 /// Maximum length of a job's name, in bytes. Longer names are truncated to fit the row.
 const JOB_NAME_BYTES_MAX: usize = 100;
@@ -81,7 +81,7 @@ pub(super) fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
 }
 
 /// A job that reads too many secrets to list them in its row is assumed to have side effects.
-fn credentials(planned: steading_pipeline::job::credentials::Credentials) -> Arc<Credentials> {
+fn credentials(planned: steading_workflow::job::credentials::Credentials) -> Arc<Credentials> {
     let bytes: usize = planned.secrets.iter().map(|name| name.len() + 1).sum();
     let always = planned.always || bytes > SECRET_NAMES_BYTES_MAX;
     let secrets = if always { Vec::new() } else { Vec::from_iter(planned.secrets) };

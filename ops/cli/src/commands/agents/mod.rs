@@ -222,7 +222,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         "LABELS",
         "REGISTERED (UTC)",
     ])];
-    let usual = steading_pipeline::job::host_labels("x64", ["arm64"]);
+    let usual = steading_workflow::job::host_labels("x64", ["arm64"]);
     for agent in agents {
         // Hide `self-hosted`, which every agent has, and the farm's internal labels.
         let labels = agent.labels.iter().map(String::as_str);

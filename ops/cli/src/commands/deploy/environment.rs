@@ -159,7 +159,7 @@ async fn apply(
 
 fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
     let text = steading_base::read_text_file(file).map_err(|it| it.to_string())?;
-    let all = match steading_pipeline::yaml_to_json_strings(&text)? {
+    let all = match steading_workflow::yaml_to_json_strings(&text)? {
         Value::Array(all) => all,
         one => vec![one],
     };

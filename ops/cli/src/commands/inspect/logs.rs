@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use steading_model::RunId;
 use steading_model::limits::{JOB_LOG_STREAM, PRE_STAGES_FROM, STAGES_FROM};
-use steading_pipeline::job::JobResult;
 use steading_proto::v1;
+use steading_workflow::job::JobResult;
 use tokio::sync::mpsc;
 
 use crate::args;

@@ -1,7 +1,7 @@
 //! `stead expr`: evaluates a workflow expression and prints its type and value.
 
 use serde_json::{Map, Value as Json};
-use steading_pipeline::expression::{self, Contexts, ExpressionHost, Status, Value};
+use steading_workflow::expression::{self, Contexts, ExpressionHost, Status, Value};
 
 use crate::args;
 use crate::args::values;

@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use steading_pipeline::action::check_action;
-use steading_pipeline::job::StepKind;
-use steading_pipeline::job::import_spec::OVERLAY_FILE;
-use steading_pipeline::{Diagnostic, parse_local_only};
+use steading_workflow::action::check_action;
+use steading_workflow::job::StepKind;
+use steading_workflow::job::import_spec::OVERLAY_FILE;
+use steading_workflow::{Diagnostic, parse_local_only};
 
 use crate::args::{self, LintFormat};
 use crate::ui::diagnostics::{CheckedFile, as_json, check_result, level};

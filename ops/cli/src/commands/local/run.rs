@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use steading_agent::{ActionSource, RunAs};
 use steading_model::RunId;
-use steading_pipeline::LocalMachine;
-use steading_pipeline::event::NoMatch;
+use steading_planner::LocalMachine;
 use steading_proto::v1;
+use steading_workflow::event::NoMatch;
 
 use crate::args;
 use crate::client::context;
@@ -274,7 +274,7 @@ async fn submit_and_follow(
     let given = prepared.payload();
     let request = prepared.with_source(&tree);
     let here = std::env::current_dir()?;
-    let changed = crate::submission::changed_paths::paths(&args.changed, &source, &here);
+    let changed = submission::changed_paths::paths(&args.changed, &source, &here);
     let not_started =
         |on: &[_]| synthetic_event::trigger_mismatch(&request, &given, on, changed.as_deref());
     let others = || {
@@ -297,7 +297,7 @@ async fn submit_and_follow(
         );
     }
     if let Some(why) = why_not.filter(|_| heeds_filters) {
-        if !steading_pipeline::is_event(&request.event_name) {
+        if !steading_workflow::is_event(&request.event_name) {
             let events = Vec::from_iter(triggers.iter().map(|it| &*it.event)).join("`, `");
             let event_name = &request.event_name;
             return Err(Failure::usage(format!(

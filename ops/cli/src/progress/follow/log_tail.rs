@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use steading_model::RunId;
-use steading_pipeline::job::{JobResult, StepResult};
 use steading_proto::v1;
+use steading_workflow::job::{JobResult, StepResult};
 use tokio::sync::mpsc;
 
 use super::streams::{self, INPUTS_MAX, LogPosition, LogSelector};

@@ -104,7 +104,7 @@ impl RunState {
     pub fn job_argument(&self, job: &v1::Job) -> String {
         let is_meant = |it: &v1::Job| {
             it.key.eq_ignore_ascii_case(&job.name)
-                || steading_pipeline::matches_selector(&job.name, &it.key, &it.name)
+                || steading_planner::matches_selector(&job.name, &it.key, &it.name)
         };
         let is_alone = || !self.jobs().any(|it| it.job_id != job.job_id && is_meant(it));
         let name = quoted(&job.name);

@@ -5,8 +5,8 @@ use std::collections::HashMap;
 
 use steading_model::Digest;
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_pipeline::job::JobResult;
 use steading_proto::v1;
+use steading_workflow::job::JobResult;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 

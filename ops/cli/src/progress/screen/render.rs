@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::job::{Annotation, JobResult, PROCESS_FAILED, StepResult};
 use steading_proto::v1;
+use steading_workflow::job::{Annotation, JobResult, PROCESS_FAILED, StepResult};
 
 use super::escape_sequences::split_marker;
 use crate::progress::run_summary::status_symbol;

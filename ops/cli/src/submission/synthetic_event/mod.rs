@@ -20,9 +20,9 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 use steading_cas::source::GitDirs;
-use steading_pipeline::Trigger;
-use steading_pipeline::event::{self, NoMatch};
 use steading_proto::v1;
+use steading_workflow::Trigger;
+use steading_workflow::event::{self, NoMatch};
 
 use crate::ui::exit::Failure;
 use crate::ui::output;
@@ -480,7 +480,7 @@ pub fn missing_details_note(request: &v1::SubmitRequest) -> Option<String> {
         }
         _ if has_payload
             || SYNTHESIZED_EVENTS.contains(&name)
-            || !steading_pipeline::is_event(name) =>
+            || !steading_workflow::is_event(name) =>
         {
             None
         }

@@ -92,7 +92,7 @@ fn refs_and_branch_filters_use_the_payload() {
         "on: {merge_group: {branches: [main]}, workflow_run: {workflows: [a], branches: [main]}}
 jobs: {a: {runs-on: x, steps: []}}";
     let parsed =
-        steading_pipeline::parse_with("ci.yml", text.as_bytes(), None, &Default::default());
+        steading_workflow::parse_with("ci.yml", text.as_bytes(), None, &Default::default());
     let on = parsed.unwrap().pipeline.on;
     for (name, payload, here, starts) in [
         ("merge_group", queue, "topic", true),

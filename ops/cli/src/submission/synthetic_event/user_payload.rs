@@ -4,7 +4,7 @@
 //! read those fields would pass without checking anything.
 
 use serde_json::Value;
-use steading_pipeline::Trigger;
+use steading_workflow::Trigger;
 
 use crate::ui::exit::Failure;
 use crate::ui::text::clean;

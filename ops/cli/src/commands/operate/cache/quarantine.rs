@@ -4,9 +4,9 @@
 use clap::Args;
 use serde_json::json;
 use steading_model::RunId;
-use steading_pipeline::job::StepResult;
 use steading_proto::v1;
 use steading_proto::v1::fleet_client::FleetClient;
+use steading_workflow::job::StepResult;
 
 use crate::args::Farm;
 use crate::client::context;

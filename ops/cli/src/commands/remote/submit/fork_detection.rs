@@ -4,7 +4,7 @@
 //! but not its source repository, the code counts as a fork's unless the submitter passes `--trust`.
 
 use serde_json::Value;
-use steading_pipeline::event::is_untrusted;
+use steading_workflow::event::is_untrusted;
 
 use crate::args::Trust;
 use crate::client::oidc_login::non_empty_env_var;

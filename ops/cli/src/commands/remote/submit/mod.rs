@@ -11,8 +11,8 @@ use nix::fcntl::{Flock, FlockArg};
 use steading_agent::ActionSource;
 use steading_cas::source::Source;
 use steading_cas::{Blobs, BlobsError, Store, StoreError, StoreOptions};
-use steading_pipeline::event::NoMatch;
 use steading_proto::v1;
+use steading_workflow::event::NoMatch;
 
 use crate::args;
 use crate::client::context;
