@@ -9,11 +9,12 @@ use std::path::{Path, PathBuf};
 const CRATES: &[(&str, &str)] = &[
     ("stead", "ops/cli"),
     ("steading-agent", "agent"),
-    ("steading-cas", "agent/cas"),
+    ("steading-cas", "proto/cas"),
     ("steading-coordinator", "coordinator"),
     ("steading-core", "coordinator/core"),
-    ("steading-pipeline", "coordinator/pipeline"),
+    ("steading-planner", "coordinator/planner"),
     ("steading-protocol-tests", "protocol-tests"),
+    ("steading-workflow", "proto/workflow"),
 ];
 
 /// Marks a row that has no test because the behavior is not implemented.

@@ -11,17 +11,20 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::repository::workspace_rules::{read, root, sources};
 
-/// The crates that must have no import cycles.
-const ACYCLIC_CRATES: [&str; 9] = [
-    "agent",
-    "agent/cas",
-    "coordinator",
-    "coordinator/core",
-    "coordinator/pipeline",
-    "ops/cli",
-    "proto",
-    "proto/base",
-    "proto/model",
+/// The crates that must have no import cycles, each with the depth of the outermost modules that
+/// are compared. In `coordinator/core`, `State` contains the rows of every feature and every feature
+/// extends `State`, so the modules inside the feature directories are compared.
+const ACYCLIC_CRATES: [(&str, usize); 10] = [
+    ("agent", 0),
+    ("coordinator", 0),
+    ("coordinator/core", 1),
+    ("coordinator/planner", 0),
+    ("ops/cli", 0),
+    ("proto", 0),
+    ("proto/base", 0),
+    ("proto/cas", 0),
+    ("proto/model", 0),
+    ("proto/workflow", 0),
 ];
 
 /// Maximum length of a chain of re-exports that the check follows.
@@ -30,15 +33,16 @@ const REEXPORTS_MAX: usize = 8;
 #[test]
 fn modules_have_no_import_cycles() {
     let (sources, mut found) = (sources(), Vec::new());
-    for folder in ACYCLIC_CRATES {
+    for (folder, depth) in ACYCLIC_CRATES {
         let top = root().join(folder).join("src");
         let files = sources.iter().filter_map(|path| Some((path.strip_prefix(&top).ok()?, path)));
         let files = Vec::from_iter(files.map(|(name, path)| (name.to_string_lossy(), read(path))));
         assert!(files.len() > 1, "`{folder}` has no modules");
-        let circles = Crate::parse(files.iter().map(|(name, text)| (&**name, &**text))).circles();
-        found.extend(circles.into_iter().map(|import| format!("{folder}: {import}")));
+        let cycles =
+            Crate::parse(files.iter().map(|(name, text)| (&**name, &**text))).cycles(depth);
+        found.extend(cycles.into_iter().map(|import| format!("{folder}: {import}")));
     }
-    assert!(found.is_empty(), "these imports go round: {found:#?}");
+    assert!(found.is_empty(), "these imports form cycles: {found:#?}");
 }
 
 #[test]
@@ -72,7 +76,7 @@ fn cycles_are_detected_in_every_import_form() {
             ("x/b.rs", text),
             ("x/b/below.rs", if text.contains("below") { "use crate::x::a::A;" } else { "" }),
         ];
-        let found = Crate::parse(files).circles();
+        let found = Crate::parse(files).cycles(0);
         assert_eq!(found.len(), if goes_round { 2 } else { 0 }, "{text}: {found:?}");
     }
     let far = [
@@ -83,7 +87,7 @@ fn cycles_are_detected_in_every_import_form() {
         ("d.rs", "use crate::a::A;"),
         ("e.rs", ""),
     ];
-    assert_eq!(Crate::parse(far).circles(), ["a uses b (B)", "b uses c (C)", "c uses a (A)"]);
+    assert_eq!(Crate::parse(far).cycles(0), ["a uses b (B)", "b uses c (C)", "c uses a (A)"]);
 }
 
 /// The segments of a Rust path.
@@ -122,7 +126,7 @@ impl Crate {
     }
 
     /// Returns the imports that are part of a cycle or that connect two cycles.
-    fn circles(&self) -> Vec<String> {
+    fn cycles(&self, depth: usize) -> Vec<String> {
         let mut imports = BTreeMap::<_, BTreeSet<&str>>::new();
         for (module, paths) in &self.0 {
             for (path, _) in paths {
@@ -130,7 +134,9 @@ impl Crate {
                 for owner in self.resolve(module, path, REEXPORTS_MAX) {
                     assert!(name != "*", "`{}` hides what it uses behind a `*`", module.join("::"));
                     if let Some(parting) = module.iter().zip(&owner).position(|(a, b)| a != b) {
-                        let pair = (module[..=parting].join("::"), owner[..=parting].join("::"));
+                        let cut =
+                            |path: &Path| path[..path.len().min(parting.max(depth) + 1)].join("::");
+                        let pair = (cut(module), cut(&owner));
                         imports.entry(pair).or_default().insert(name);
                     }
                 }

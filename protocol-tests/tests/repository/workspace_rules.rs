@@ -11,14 +11,16 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("steading-capabilities", &[]),
     ("steading-model", &[]),
     ("steading-core", &["steading-model"]),
-    ("steading-pipeline", &["steading-model"]),
+    ("steading-workflow", &["steading-model"]),
+    ("steading-planner", &["steading-model", "steading-workflow"]),
     ("steading-proto", &["steading-model", "steading-base"]),
     ("steading-cas", &["steading-model", "steading-proto", "steading-base"]),
     (
         "steading-coordinator",
         &[
             "steading-core",
-            "steading-pipeline",
+            "steading-planner",
+            "steading-workflow",
             "steading-cas",
             "steading-proto",
             "steading-model",
@@ -27,7 +29,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ),
     (
         "steading-agent",
-        &["steading-pipeline", "steading-cas", "steading-proto", "steading-model", "steading-base"],
+        &["steading-workflow", "steading-cas", "steading-proto", "steading-model", "steading-base"],
     ),
     ("stead", ANY),
     ("steading-sim", &["steading-coordinator", "steading-core", "steading-model"]),
@@ -41,7 +43,8 @@ const ANY: &[&str] = &["*"];
 const PURE: &[(&str, &[&str])] = &[
     ("steading-model", &["tokio", "prost", "serde", "tracing", "rand"]),
     ("steading-core", &["tokio", "prost", "serde", "tracing", "rand"]),
-    ("steading-pipeline", &["tokio", "prost", "tonic", "rand"]),
+    ("steading-workflow", &["tokio", "prost", "tonic", "rand"]),
+    ("steading-planner", &["tokio", "prost", "tonic", "rand"]),
 ];
 
 #[test]
@@ -113,8 +116,6 @@ fn the_map_names_what_is_there_and_each_folder() {
             assert!(root().join(folder).join(path).exists(), "the map has `{path}` in `{folder}`");
         }
         named += paths.len();
-        // Only directories with a `mod.rs` must be listed. A directory beside a file of the same
-        // name belongs to that file's entry.
         let inside = std::fs::read_dir(root().join(folder)).expect("it is there").flatten();
         for module in inside.filter(|it| it.path().join("mod.rs").exists()) {
             let name = format!("{}/", module.file_name().display());
@@ -127,16 +128,26 @@ fn the_map_names_what_is_there_and_each_folder() {
     assert!(named > 100, "only {named} paths were found in the map");
 }
 
+/// Cargo silently ignores a file that no `mod` item names, so its tests would never run.
 #[test]
-fn every_file_of_tests_is_part_of_a_program() {
-    for main in sources().into_iter().filter(|path| path.ends_with("tests/main.rs")) {
-        let (text, folder) = (read(&main), main.parent().expect("it lies in a folder"));
-        for entry in std::fs::read_dir(folder).expect("the folder is readable") {
-            let path = entry.expect("the entry is readable").path();
-            let name = path.file_stem().expect("it has a name").to_string_lossy();
-            let line = format!("mod {name};\n");
-            assert!(name == "main" || text.contains(&line), "{} never runs", path.display());
+fn every_source_file_is_declared_by_its_parent_module() {
+    for file in sources() {
+        let module =
+            if file.ends_with("mod.rs") { file.parent().expect("a directory") } else { &file };
+        let name = module.file_stem().expect("a name").to_string_lossy();
+        let directory = module.parent().expect("a directory");
+        let is_crate_root =
+            ["lib", "main", "build"].contains(&&*name) || directory.ends_with("src/bin");
+        if is_crate_root || file.starts_with(root().join("ops/examples")) {
+            continue;
         }
+        let parents = ["mod.rs", "lib.rs", "main.rs"].map(|parent| directory.join(parent));
+        let declaration = format!("mod {name};\n");
+        assert!(
+            parents.iter().any(|parent| parent.exists() && read(parent).contains(&declaration)),
+            "{} is never compiled",
+            file.display()
+        );
     }
 }
 
