@@ -12,8 +12,9 @@ use nix::unistd::Pid;
 
 use crate::network_namespaces::Network;
 
-/// Timeout for any condition. Generous, because the machine may be under heavy load.
-const WAIT_MAX: Duration = Duration::from_secs(90);
+/// Timeout for any condition. It exists only to end a test that hangs, so it allows for a loaded
+/// machine that is ten times slower than an idle one.
+pub const WAIT_MAX: Duration = Duration::from_secs(300);
 /// Minimum interval between polls of a condition.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
@@ -27,7 +28,7 @@ const IDLE_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 /// Log filter for processes in network namespaces. It adds leader changes and agent connections to
 /// the log.
-const LOG_IN_NETWORK: &str = "warn,steading_coordinator::effects=info,steading_agent::cluster=info,steading_agent::session=info";
+const LOG_IN_NETWORK: &str = "warn,steading_coordinator::scheduler::effects=info,steading_agent::cluster=info,steading_agent::session=info";
 
 /// A temporary directory for the data, sockets and logs of a test's processes.
 #[derive(Debug)]

@@ -16,6 +16,9 @@ use steading_sim::{
 const SEEDS: u64 = 200;
 const STEPS: u64 = 2_500;
 
+/// Number of seeds in the short test that `cargo test` runs by default.
+const SMOKE_SEEDS: u64 = 20;
+
 /// Total number of steps, over all seeds, after which every tracked kind of event must have
 /// occurred.
 const STEPS_FOR_EVERYTHING: u64 = 10_000_000;
@@ -37,6 +40,15 @@ const MINIMISE_TRIES: usize = 60;
 const FAILURES_MAX: usize = 20;
 
 #[test]
+fn a_few_seeds_of_each_focus_keep_the_invariants() {
+    for focus in [Focus::OldDisks, Focus::Upgrade, Focus::Promotion, Focus::Calls] {
+        check_seeds(SMOKE_SEEDS / 4, Some(focus));
+    }
+    check_seeds(SMOKE_SEEDS, None);
+}
+
+#[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn no_seed_breaks_a_promise() {
     let mut tally = check_seeds(SEEDS, None);
     tally.add(&check_seeds(SEEDS / 3, Some(Focus::OldDisks)));
@@ -107,7 +119,7 @@ fn check_seeds(seeds: u64, focus: Option<Focus>) -> Tally {
         let options = options(found.seed);
         let replay = format!(
             "STEADING_SIM_FIRST={} STEADING_SIM_SEEDS=1 STEADING_SIM_STEPS={steps} \
-             cargo test -p steading-protocol-tests no_seed -- --nocapture",
+             cargo test -p steading-protocol-tests no_seed -- --ignored --nocapture",
             found.seed
         );
         panic!("{}replay it: {replay}", minimise(&options, found, MINIMISE_TRIES));
@@ -129,6 +141,7 @@ fn a_seed_replays_exactly() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn an_acknowledgement_before_fdatasync_is_found() {
     check_found(Mutation::AcknowledgeBeforeSync, 60);
 }
@@ -154,6 +167,7 @@ fn a_stale_leader_that_renews_is_found() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_run_that_is_planned_twice_is_found() {
     check_found(Mutation::PlanTwice, 80);
 }

@@ -148,6 +148,7 @@ fn a_leader_that_cannot_write_blobs_hands_over_and_is_named() {
 
 /// Only the leader loses its mount of the object store. The other coordinators keep theirs.
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_leader_without_its_object_store_hands_over_and_is_named() {
     let mut farm = Cluster::start(STEAD, 3, 1, 1);
     let dir = farm.farm().dir().to_owned();
@@ -180,6 +181,7 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn coordinator_on_a_copied_object_store_steps_down_and_is_reported() {
     let mut farm = Cluster::start(STEAD, 3, 1, 1);
     let (origin, copy) = (farm.object_store.clone(), farm.farm().dir().join("copy"));

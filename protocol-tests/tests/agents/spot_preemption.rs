@@ -67,6 +67,7 @@ fn an_agent_that_starts_while_a_notice_stands_takes_nothing_until_that_is_gone()
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_hand_back_survives_the_leader_that_took_it() {
     let mut farm = Cluster::without_agents(STEAD, 3);
     let metadata = MockMetadataServer::start();
@@ -84,6 +85,7 @@ fn a_hand_back_survives_the_leader_that_took_it() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_hand_back_to_a_leader_that_stands_still_goes_to_the_next_one() {
     let mut farm = Cluster::without_agents(STEAD, 3);
     let metadata = MockMetadataServer::start();

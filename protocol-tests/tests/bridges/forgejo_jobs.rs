@@ -159,6 +159,7 @@ fn leadership_transfer_waits_for_a_job_fetch_until_a_timeout() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn agent_crash_restarts_a_spot_job_and_fails_a_regular_job() {
     let (forge, mut farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 2));
     forge.bridge(&farm, &[]);

@@ -189,6 +189,7 @@ fn a_workflow_of_a_real_gitea_runs_with_its_source_needs_matrix_and_cache() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_real_gitea_shows_one_job_that_lost_its_agent_and_its_cancel_ends_a_run() {
     let Some(program) = tool("STEADING_GITEA", "gitea") else { return };
     let mut farm = Cluster::start(STEAD, 1, 1, 1);

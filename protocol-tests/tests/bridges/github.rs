@@ -51,6 +51,7 @@ fn unused_runner_package_survives_garbage_collection() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn each_of_500_jobs_gets_one_runner_despite_faults() {
     let (hub, mut farm) = (FakeGitHub::start(), Cluster::start(STEAD, 3, 2, 4));
     hub.bridge(&farm, &["--labels", "org", "--most", "40"]);
@@ -307,6 +308,7 @@ fn bridge_waits_for_an_unrecorded_session_to_expire() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn broken_agents_do_not_block_jobs_and_lingering_runners_are_stopped() {
     let (hub, farm) = (FakeGitHub::start(), Cluster::start(STEAD, 1, 1, 1));
     let _larger = ["broken", "broken-too"].map(|name| farm.start_agent(name, 3, &[]));

@@ -20,6 +20,7 @@ fn explain_run(farm: &Cluster, run: usize) -> String {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn jobs_survive_failover_and_only_spot_jobs_freeze_without_coordinators() {
     let (hub, mut farm) = (FakeGitHub::start(), Cluster::start(STEAD, 3, 1, 3));
     hub.bridge(&farm, &[]);
@@ -64,6 +65,7 @@ fn idle_runner_that_dies_is_provisioned_on_another_agent() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn unrepeatable_job_outlives_its_lease_until_github_ends_it() {
     let (hub, farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
     hub.bridge(&farm, &[]);
@@ -98,6 +100,7 @@ fn unrepeatable_job_outlives_its_lease_until_github_ends_it() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn lost_spot_job_reruns_on_demand_unless_a_sibling_failed() {
     let (hub, mut farm) = (FakeGitHub::start(), Cluster::without_agents(STEAD, 1));
     hub.bridge(&farm, &[]);

@@ -9,7 +9,7 @@ use scaleset::JobRequestId;
 use serde_json::{Value, json};
 use steading_proto::forge::{request, send_json};
 use steading_protocol_tests::test_cluster::Cluster;
-use steading_protocol_tests::test_farm::{Process, wait_for};
+use steading_protocol_tests::test_farm::{Process, WAIT_MAX, wait_for};
 
 use super::fake_github::{FakeGitHub, Job};
 use super::{cache_action_script, final_run_states, install_node, tool};
@@ -58,7 +58,7 @@ impl OfficialRunner {
     fn ask(&self, path: &str, body: Option<Value>) -> Value {
         let method = if body.is_some() { Method::POST } else { Method::GET };
         let asked = request(method, &format!("{}/_test/{path}", self.service)).unwrap();
-        let asked = asked.timeout(std::time::Duration::from_secs(90));
+        let asked = asked.timeout(WAIT_MAX);
         let answer = self.hub.server.runtime.block_on(async {
             send_json(if let Some(body) = body { asked.json(&body) } else { asked }).await
         });

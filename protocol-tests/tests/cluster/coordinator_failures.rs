@@ -56,6 +56,7 @@ fn paused_leader_is_replaced_and_steps_down() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_leader_whose_disk_hangs_is_replaced_and_ends() {
     let (mut farm, jobs) = start_busy_farm(4);
     let leader = farm.leader();
@@ -75,6 +76,7 @@ fn a_leader_whose_disk_hangs_is_replaced_and_ends() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn without_any_coordinator_jobs_freeze_and_go_on_afterwards() {
     let (mut farm, jobs) = start_busy_farm(8);
     let processes = jobs.started(jobs.count());

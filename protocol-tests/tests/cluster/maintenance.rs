@@ -175,6 +175,7 @@ fn members_are_replaced_one_after_another_under_load() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_leader_whose_disk_runs_full_hands_over_and_comes_back() {
     let Some((mut farm, disks, jobs, load)) = begin_on_small_disks() else { return };
 
@@ -219,6 +220,7 @@ fn a_leader_whose_disk_runs_full_hands_over_and_comes_back() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_farm_on_full_disks_takes_nothing_and_finishes_what_it_has() {
     let Some((mut farm, disks, jobs, load)) = begin_on_small_disks() else { return };
     disks.iter().for_each(|disk| disk.fill(NEARLY_FULL_BYTES));

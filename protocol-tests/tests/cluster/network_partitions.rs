@@ -100,6 +100,7 @@ fn an_agent_that_is_cut_off_freezes_its_jobs_before_they_start_elsewhere() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn an_agent_that_stands_still_has_its_jobs_frozen_before_they_start_elsewhere() {
     let Some(mut story) = Scenario::begin() else { return };
     let (agent, lost) = story.jobs.busiest_agent();
@@ -115,6 +116,7 @@ fn an_agent_that_stands_still_has_its_jobs_frozen_before_they_start_elsewhere() 
 /// Simulates a suspended machine by stopping the agent, its supervisors and its jobs. If only a
 /// supervisor were stopped, its job would keep running and the job's result would be rejected.
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn jobs_of_a_machine_that_stood_still_do_not_go_on_when_it_is_back() {
     let Some(mut story) = Scenario::begin() else { return };
     let (agent, lost) = story.jobs.busiest_agent();
@@ -133,6 +135,7 @@ fn jobs_of_a_machine_that_stood_still_do_not_go_on_when_it_is_back() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn the_jobs_of_a_killed_agent_are_gone_before_they_start_elsewhere() {
     let Some(mut story) = Scenario::begin() else { return };
     let (agent, lost) = story.jobs.busiest_agent();

@@ -22,6 +22,7 @@ const ORDERS: [[usize; COORDINATORS]; 6] =
 const OLD: usize = 2;
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_disk_that_is_put_back_costs_no_acknowledged_run_in_any_order() {
     let first = number("STEADING_ORDERS_FROM", 0);
     let end = first + number("STEADING_ORDERS", 4);
@@ -35,6 +36,7 @@ fn a_disk_that_is_put_back_costs_no_acknowledged_run_in_any_order() {
 /// Follows the `old-disk` runbook after two of three disks were rolled back, and then the
 /// `lost-quorum` runbook on the survivor.
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run() {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
     let project = short_project(&farm, "nobody");
@@ -78,6 +80,7 @@ fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run()
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn duplicate_of_a_running_coordinator_refuses_to_start() {
     let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
     let project = short_project(&farm, "nobody");

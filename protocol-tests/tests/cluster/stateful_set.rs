@@ -66,6 +66,7 @@ fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn the_founder_comes_back_first_and_with_an_empty_volume_and_then_another_is_lost() {
     let Some(mut set) = StatefulSet::new(STEAD) else { return };
     set.create([0]);
@@ -140,6 +141,7 @@ fn an_upgrade_of_all_pods_is_rolled_back_and_one_that_was_committed_is_not() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secrets() {
     let Some(mut set) = StatefulSet::new(STEAD) else { return };
     let dir = set.farm().dir().to_owned();

@@ -8,14 +8,14 @@ use steading_coordinator::replica::simulation::step_replica::{MemStore, StepRepl
 use steading_protocol_tests::replica_helpers::{Acknowledged, register, registered, small_layout};
 
 /// Total number of power cuts, unless `STEADING_POWER_CUTS` overrides it.
-const CUTS: u64 = 10_000;
+const CUTS: u64 = 1_000;
 
 /// Number of power cuts per simulated disk, so that later cuts encounter the debris of earlier
 /// cuts.
 const CUTS_PER_DISK: u64 = 20;
 
 #[test]
-fn nothing_acknowledged_is_lost_in_ten_thousand_power_cuts() {
+fn nothing_acknowledged_is_lost_in_a_power_cut() {
     let cuts = std::env::var("STEADING_POWER_CUTS")
         .map_or(CUTS, |cuts| cuts.parse().expect("STEADING_POWER_CUTS is a number"));
     let mut tally = Tally::default();

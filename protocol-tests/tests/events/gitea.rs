@@ -106,6 +106,7 @@ fn pushes_get_statuses_despite_replayed_or_forged_webhooks_and_outages() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is_not_needed() {
     let Some((site, gitea)) = start() else { return };
     let (eve, _apart) =
@@ -191,6 +192,7 @@ fn a_checkout_of_the_runs_branch_gets_the_commit_and_tag_that_an_earlier_job_pus
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_draft_that_is_ready_a_deleted_branch_and_a_checkout_of_the_head_are_as_on_github() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
@@ -236,6 +238,7 @@ fn a_draft_that_is_ready_a_deleted_branch_and_a_checkout_of_the_head_are_as_on_g
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn polls_find_unannounced_changes_and_quickly_merged_pulls_are_tested() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
@@ -294,6 +297,7 @@ fn polls_find_unannounced_changes_and_quickly_merged_pulls_are_tested() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn polls_find_gitea_releases_of_new_tags_existing_tags_and_drafts() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
@@ -332,6 +336,7 @@ fn polls_find_gitea_releases_of_new_tags_existing_tags_and_drafts() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn turning_on_gitea_releases_starts_no_runs_for_old_releases() {
     let Some((site, gitea)) = start() else { return };
     let ask = |method, path: &str, body| {
@@ -360,6 +365,7 @@ fn turning_on_gitea_releases_starts_no_runs_for_old_releases() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_poll_runs_gitea_tags_on_many_recent_commits() {
     let Some((mut site, gitea)) = start() else { return };
     site.stead(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));

@@ -183,6 +183,7 @@ fn push_starts_matching_workflows_and_explains_skipped_ones() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn polls_dispatches_and_schedules_start_runs_without_webhooks() {
     let site = Site::start(1);
     let by_hand =
@@ -329,6 +330,7 @@ fn git_errors_delay_a_push_and_abort_project_add_cleanly() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn pull_requests_use_the_current_base_and_queues_report_required_checks() {
     let site = Site::start(1);
     let ci = workflow("[pull_request, merge_group]", "test ! -e bad");

@@ -37,6 +37,7 @@ const STEPS: [KillPoint; 10] = [
 ];
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn push_runs_once_and_gets_its_final_status_despite_leader_crashes() {
     let (kills, seed) =
         (size("STEADING_KILLS", 10), size("STEADING_SEED", u64::from(std::process::id())));

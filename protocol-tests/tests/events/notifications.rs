@@ -193,6 +193,7 @@ fn chat_markup_in_a_branch_name_stays_text() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_recovery_is_sent_however_many_runs_of_other_branches_came_between() {
     let site = Site::start(1);
     let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });

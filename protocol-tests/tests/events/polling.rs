@@ -6,6 +6,7 @@ use super::fake_github::{FakeGitHub, ID};
 use super::{Site, workflow};
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_pull_request_that_is_retargeted_after_its_events_are_gone_is_tested_again() {
     let site = Site::start(1);
     let ci = workflow("pull_request", "test $GITHUB_BASE_REF = main");

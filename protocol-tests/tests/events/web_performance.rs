@@ -30,6 +30,7 @@ jobs:
 "#;
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn log_search_filters_work_and_large_runs_render_quickly() {
     let Some(mut browser) = Browser::start() else { return };
     let (mut site, runs, jobs) =

@@ -55,6 +55,7 @@ echo "connection to db-$1 was reset, trying again"
 const TOTAL: &str = "import math\n\ndef total(prices):\n    return sum(round(p) for p in prices)\n";
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn tree_waterfall_and_graph_show_waits_and_cache_reuse() {
     let Some(mut browser) = Browser::start().filter(|_| crate::cache::farm_wide::can_sandbox())
     else {

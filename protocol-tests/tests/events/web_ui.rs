@@ -207,6 +207,7 @@ fn screenshot(browser: &mut Browser, name: &str) {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_log() {
     let Some(mut browser) = Browser::start() else { return };
     let (mut site, megabytes) = (Site::start(3), size("STEADING_LOG_MB", 2));
@@ -284,6 +285,7 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
     let Some((mut browser, mut agents)) = Browser::start().zip(Browser::start()) else { return };
     let mut site = Site::start(3);

@@ -91,6 +91,7 @@ fn all_manifests_are_applied_without_a_warning_and_give_few_rights() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
     let each = number("STEADING_PODS", 20).div_ceil(WAVES);
     let pods = each * WAVES;
@@ -144,6 +145,7 @@ fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_burst_has_its_pods_asked_for_once_and_gives_them_up_when_it_is_cancelled() {
     let pods = number("STEADING_PODS", BURST).max(BURST);
     let settings = format!("slots=1 max={} idle-seconds=0 fallback-seconds=3600", 2 * pods);
@@ -226,6 +228,7 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn kubernetes_errors_are_reported_and_scaling_resumes_after_a_fix() {
     let Some(story) = Scenario::begin(1, Agents::Simulated, "idle-seconds=2") else { return };
     let kubectl = |line: &str| story.plane.kubectl(&format!("-n {AGENTS} {line}"));

@@ -68,7 +68,7 @@ const KUBERNETES: &str = r#"
           steps: ${{ inputs.environment == 'canary' && '25 100' || '0 100' }}
           for: 0s
           every: 50ms
-          check: test $(cat version) != bad || { kubectl get httproutes --all-namespaces --output json > DIR/seen; false; }"#;
+          check: test $(cat version) != bad || { kubectl get httproutes --all-namespaces --output json >> DIR/seen; false; }"#;
 
 const BUILD: &str = "
 on: push

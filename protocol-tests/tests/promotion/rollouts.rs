@@ -283,6 +283,7 @@ fn in_each_phase(
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn the_agent_is_killed_in_each_phase_and_the_next_attempt_does_it_again() {
     let mut other = None;
     let Some(shop) = in_each_phase(1, |shop, weights_stay| {

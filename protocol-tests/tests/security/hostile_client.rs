@@ -71,6 +71,7 @@ const BUSY: Duration = Duration::from_secs(5);
 const EMPTY_ROOT: &str = "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262/0";
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_hostile_client_neither_fills_the_farm_nor_holds_up_others() {
     let farm = Cluster::start(STEAD, 3, 2, 2);
     let dir = farm.farm().dir();

@@ -174,6 +174,7 @@ fn the_job_asks_pyenv_for_another_python() {
 /// The symlink's target is next to the PATH directory, in the workspace, or elsewhere on the
 /// machine.
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn programs_that_a_jobs_folder_of_path_links_to() {
     for (target, made) in [
         ("../sdk/tool", "$RUNNER_TEMP/sdk/tool"),

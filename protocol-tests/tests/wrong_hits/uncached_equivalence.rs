@@ -58,6 +58,7 @@ fn removed_directories_vanish_including_their_uncached_files() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn a_step_that_runs_out_of_time_leaves_what_it_has() {
     let steps = "- id: it
   run: echo part > report; echo o=1 >> $GITHUB_OUTPUT; sleep 100

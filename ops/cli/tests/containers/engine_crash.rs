@@ -16,6 +16,7 @@ use crate::containers::{ENGINE_TIMEOUT, Engine, IMAGE};
 use crate::support::{TestDir, tool, wait_for};
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn the_engine_is_killed() {
     let Some(mut daemon) = Daemon::start() else { return };
     let engine = Engine::with_image(&daemon.socket());
@@ -56,6 +57,7 @@ fn the_machine_is_rebooted() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn failed_host_job_reports_that_its_service_engine_restarted() {
     let Some(mut daemon) = Daemon::start() else { return };
     let (engine, place) = (Engine::with_image(&daemon.socket()), TestDir::empty());

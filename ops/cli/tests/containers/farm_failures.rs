@@ -27,6 +27,7 @@ fn job_survives_a_killed_agent() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn job_survives_an_unresponsive_agent() {
     run_with_failure(|farm| {
         let lost = farm.busy_agent();
@@ -37,6 +38,7 @@ fn job_survives_an_unresponsive_agent() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn job_survives_agent_shutdown() {
     run_with_failure(|farm| {
         let lost = farm.busy_agent();

@@ -504,6 +504,7 @@ impl Farm {
 /// The coordinators have identical options, as in a StatefulSet, an instance group or a systemd
 /// template unit.
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn discovery_forms_one_cluster_and_readmits_a_wiped_coordinator() {
     let place = TestDir::empty();
     std::fs::create_dir(place.path().join("store")).unwrap();

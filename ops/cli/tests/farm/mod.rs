@@ -332,6 +332,7 @@ fn blob_of(blobs: &Path, text: &str) -> Option<PathBuf> {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn client_interrupted_during_an_outage_warns_that_the_run_continues() {
     let (farm, place) = (Farm::start(), TestDir::empty());
     place.write("p.yml", "on: push\njobs: {a: {runs-on: nowhere, steps: [{run: 'true'}]}}\n");
@@ -406,6 +407,7 @@ fn the_coordinator_may_be_away_and_nothing_is_lost() {
 }
 
 #[test]
+#[ignore = "slow; `.ci/extended` runs it"]
 fn idle_agent_reports_an_unreachable_farm() {
     let mut farm = Farm::start();
     let words = ["--name", "b", "--data-dir", "b", "--user", "self"];

@@ -128,6 +128,7 @@ proptest! {
     #![proptest_config(config())]
 
     #[test]
+    #[ignore = "slow; `.ci/extended` runs it"]
     fn every_run_ends_and_nothing_goes_unapproved_or_out_of_order(
         workflow in workflow(),
         steps in vec(any::<[u8; 2]>(), 0..100),
