@@ -1,6 +1,7 @@
-//! General-purpose helpers for blocking work, errors, time, files and randomness. Nothing in this
-//! crate is specific to Steading.
+//! General-purpose helpers for backoff, blocking work, errors, time, files and randomness. Nothing
+//! in this crate is specific to Steading.
 
+mod backoff;
 mod blocking;
 mod clock;
 mod error_chain;
@@ -8,6 +9,7 @@ mod files;
 mod optional_future;
 mod random;
 
+pub use backoff::Backoff;
 pub use blocking::{Panicked, blocking, in_place, off_thread};
 pub use clock::{now_ms, since_epoch};
 pub use error_chain::{causes, format_error_chain};
