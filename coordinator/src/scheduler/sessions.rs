@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use steading_base::Backoff;
 use steading_core::Lease;
 use steading_model::limits::truncate_utf8;
 use steading_model::{AgentId, Incarnation};
@@ -255,7 +256,7 @@ impl Session {
         self.edit(|entry| {
             let now = Instant::now();
             if entry.backoff_until.is_none_or(|until| until <= now) {
-                let rest = BACKOFF_MIN.saturating_mul(1 << entry.declined.min(16)).min(BACKOFF_MAX);
+                let rest = Backoff::new(BACKOFF_MIN, BACKOFF_MAX).delay(entry.declined);
                 entry.backoff_until = Some(now + rest);
                 entry.declined += 1;
             }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use steading_base::Backoff;
 use steading_core::{EphemeralRunner, Explainer, Job, Lease, Proposal, State};
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{Conclusion, FailureClass, RunId};
@@ -16,7 +17,7 @@ use steading_proto::forge::ForgeError;
 use steading_proto::forge::runner_v1::Runner;
 use tokio::time::Instant;
 
-use super::connection::{Api, Backoff, Link, retry_after};
+use super::connection::{Api, Link, retry_after};
 use super::github::{Rerun, SessionName};
 use super::provision::RUNNER_LIFETIME_MS_MAX;
 use super::tasks::TakenTask;
@@ -66,7 +67,6 @@ struct Cleaner<'a> {
 struct Tries {
     first: Instant,
     next: Instant,
-    pause: Backoff,
     count: u32,
     /// The error from the last try.
     failure: Option<ForgeError>,
@@ -118,11 +118,11 @@ impl Cleaner<'_> {
             }
         }
         let timeout = if bridge.removed { REMOVED_CLEANUP_TIMEOUT } else { CLEANUP_TIMEOUT };
+        let backoff = Backoff::new(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX.min(timeout));
         let mut runs = Vec::new();
         for ((run, _, job), done) in rows.into_iter().zip(done) {
             let Some(tries) = self.tries.get_mut(&(run, has_ended(job))) else { continue };
-            tries.next = Instant::now()
-                + tries.pause.next(RETRY_BACKOFF_MIN, RETRY_BACKOFF_MAX.min(timeout));
+            tries.next = Instant::now() + backoff.delay(tries.count);
             (tries.count, tries.failure) = (tries.count + 1, done.clone().err());
             match (has_ended(job), done == Ok(true)) {
                 (true, is_done) if is_done || tries.first.elapsed() > timeout => runs.push(run),
@@ -143,7 +143,7 @@ impl Cleaner<'_> {
         let now = Instant::now();
         // Delay the first keep-alive, because most jobs get an agent within this time.
         let next = if has_ended { now } else { now + 2 * RETRY_BACKOFF_MIN };
-        let first = Tries { first: now, next, pause: Backoff::default(), count: 0, failure: None };
+        let first = Tries { first: now, next, count: 0, failure: None };
         self.tries.entry((run, has_ended)).or_insert(first).next <= now
     }
 

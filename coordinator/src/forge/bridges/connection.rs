@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use steading_base::Backoff;
 use steading_core::{NewBridge, Proposal};
 use steading_model::{Forge, RunId};
 use steading_proto::forge::ForgeError;
@@ -20,10 +21,10 @@ use super::gitea::Gitea;
 use super::github::GitHub;
 use super::{Farm, Removal};
 
-/// Initial backoff after a failed request to the forge. It doubles up to `BACKOFF_MAX`. A delay
-/// that the forge requests is honoured up to `RETRY_AFTER_MAX`.
-const BACKOFF_MIN: Duration = Duration::from_millis(100);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Backoff after a failed request to the forge. A delay that the forge requests is honoured up to
+/// `RETRY_AFTER_MAX`.
+pub(super) const FORGE_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(100), Duration::from_secs(30));
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// Minimum backoff for requests made on behalf of agents.
@@ -63,8 +64,8 @@ pub(super) enum Api {
 /// Provisioning state for one label.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LabelState {
-    /// Backoff after runners that failed to start.
-    pub(super) pause: Backoff,
+    /// Number of consecutive runners that failed to start.
+    pub(super) failed_starts: u32,
     pub(super) backoff_until: Option<Instant>,
     /// The newest run that the backoff accounts for.
     pub(super) last_checked_run: Option<RunId>,
@@ -73,17 +74,6 @@ pub(super) struct LabelState {
     /// Number of runners to place on on-demand agents, as replacements for jobs that lost a spot
     /// machine.
     pub(super) on_demand: u32,
-}
-
-/// An exponential backoff that doubles on each failure.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Backoff(Duration);
-
-impl Backoff {
-    pub(super) fn next(&mut self, first: Duration, max: Duration) -> Duration {
-        self.0 = (self.0 * 2).clamp(first, max);
-        self.0
-    }
 }
 
 impl Link {
@@ -259,13 +249,13 @@ impl Link {
         &self,
         about: &str,
         result: anyhow::Result<()>,
-        pause: &mut Backoff,
+        backoff: &mut Backoff,
         stop: &CancellationToken,
     ) {
         self.set_problem(about, result.as_ref().err().map(|error| format!("{error:#}")));
-        let Err(error) = result else { return *pause = Backoff::default() };
+        let Err(error) = result else { return backoff.reset() };
         let asked = error.downcast_ref().map_or(Duration::ZERO, retry_after);
-        let pause = pause.next(BACKOFF_MIN, BACKOFF_MAX).max(asked);
+        let pause = backoff.next_delay().max(asked);
         stop.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use steading_base::Backoff;
 use steading_base::blocking;
 use steading_core::{
     EphemeralRunner, ForgeRunner, Job, NewJob, NewRun, Proposal, Rejection, Request, State, Tenancy,
@@ -25,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::CHECK_INTERVAL;
 use super::capacity::{Counts, agent_requirements};
-use super::connection::{Api, Backoff, LabelState, Link};
+use super::connection::{Api, FORGE_BACKOFF, LabelState, Link};
 use crate::replica::ProposeError;
 use crate::runs::intake::submission::Submission;
 
@@ -34,9 +35,8 @@ use crate::runs::intake::submission::Submission;
 const GITHUB_POLL_INTERVAL: Duration = Duration::from_secs(30);
 const GITEA_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Initial backoff for a label after a runner fails to start.
-const START_BACKOFF_MIN: Duration = Duration::from_secs(1);
-const START_BACKOFF_MAX: Duration = Duration::from_secs(60);
+/// Backoff for a label after a runner fails to start.
+const START_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Maximum lifetime of a runner, in milliseconds. GitHub limits a job to five days.
 pub(super) const RUNNER_LIFETIME_MS_MAX: u64 = 6 * 86_400_000;
@@ -54,14 +54,14 @@ pub(super) async fn run_provisioner(
     wake: &Notify,
     stop: &CancellationToken,
 ) {
-    let (about, mut pause) = (format!("hire {label}"), Backoff::default());
+    let (about, mut backoff) = (format!("hire {label}"), FORGE_BACKOFF);
     let period =
         if matches!(link.api, Api::GitHub(_)) { GITHUB_POLL_INTERVAL } else { GITEA_POLL_INTERVAL };
     let rounds = async {
         loop {
             let hired = hire(link, label).await;
             let waiting = hired.as_ref().ok().copied();
-            link.record_and_back_off(&about, hired.map(drop), &mut pause, stop).await;
+            link.record_and_back_off(&about, hired.map(drop), &mut backoff, stop).await;
             let Some(waiting) = waiting else { continue };
             let lacks = async {
                 // Query the forge early only once there is capacity for a waiting job, so that a
@@ -242,11 +242,9 @@ impl Link {
                 continue;
             }
             it.last_checked_run = Some(run);
-            it.backoff_until = failure
-                .map(|_| Instant::now() + it.pause.next(START_BACKOFF_MIN, START_BACKOFF_MAX));
-            if failure.is_none() {
-                it.pause = Backoff::default();
-            }
+            it.backoff_until =
+                failure.map(|_| Instant::now() + START_BACKOFF.delay(it.failed_starts));
+            it.failed_starts = failure.map_or(0, |_| it.failed_starts.saturating_add(1));
             let agent = job.and_then(|it| state.agent(it.agent?));
             let at = agent
                 .map(|it| format!(", most recently on agent `{}`", it.definition.name))

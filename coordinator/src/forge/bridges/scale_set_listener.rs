@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::Counts;
-use super::connection::{Backoff, Link};
+use super::connection::{FORGE_BACKOFF, Link};
 use super::github::{GitHub, SETS, SessionName, Statistics, address, service_request};
 
 /// Timeout for a long poll. GitHub responds within about 50 seconds.
@@ -61,7 +61,7 @@ pub(super) async fn listen(
     wake: &Notify,
     stop: &CancellationToken,
 ) {
-    let (about, mut pause, mut session) = (format!("listen {label}"), Backoff::default(), None);
+    let (about, mut backoff, mut session) = (format!("listen {label}"), FORGE_BACKOFF, None);
     // Resume the stored session only the first time. A session that has failed is not resumed.
     let mut takes_over = true;
     let note =
@@ -99,7 +99,7 @@ pub(super) async fn listen(
             }
         };
         note(session.is_some());
-        link.record_and_back_off(&about, result, &mut pause, stop).await;
+        link.record_and_back_off(&about, result, &mut backoff, stop).await;
     }
 }
 

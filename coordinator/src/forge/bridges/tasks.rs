@@ -20,6 +20,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use steading_base::Backoff;
 use steading_base::now_ms;
 use steading_core::{EphemeralRunner, ForgeJob, NewJob, NewRun, Proposal, Rejection};
 use steading_model::limits::{NAME_BYTES_MAX, truncate_utf8};
@@ -31,7 +32,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::capacity::agent_requirements;
-use super::connection::{Backoff, Link};
+use super::connection::{FORGE_BACKOFF, Link};
 use super::gitea::Gitea;
 use crate::replica::ProposeError;
 use crate::runs::intake::documents::{ParsedSubmission, ProjectDocuments};
@@ -64,7 +65,7 @@ pub(crate) struct TakenTask {
 
 /// Takes jobs with this label whenever the farm has capacity, until `stop` is cancelled.
 pub(super) async fn take(link: &Link, gitea: &Gitea, label: &str, stop: &CancellationToken) {
-    let (about, mut pause) = (format!("take {label}"), Backoff::default());
+    let (about, mut backoff) = (format!("take {label}"), FORGE_BACKOFF);
     let mut taker =
         TaskFetcher { link, gitea, label, runner: None, may_have_lost_task: true, unlabeled: None };
     while !stop.is_cancelled() {
@@ -72,7 +73,7 @@ pub(super) async fn take(link: &Link, gitea: &Gitea, label: &str, stop: &Cancell
         if let Ok(false) = took {
             stop.run_until_cancelled(tokio::time::sleep(POLL_INTERVAL)).await;
         }
-        link.record_and_back_off(&about, took.map(drop), &mut pause, stop).await;
+        link.record_and_back_off(&about, took.map(drop), &mut backoff, stop).await;
     }
 }
 
@@ -160,7 +161,7 @@ impl TaskFetcher<'_> {
         let runtime_token = take_tokens(&mut task);
         let taken = TakenTask { runner, task: task.id, runtime_token };
         let (task, until) = (Arc::new(task), Instant::now() + ADMIT_TIMEOUT);
-        let mut pause = Backoff::default();
+        let mut backoff = Backoff::new(POLL_INTERVAL, ADMIT_TIMEOUT / 10);
         let why = loop {
             let error = match self.propose(&taken, &task).await {
                 Ok(()) => return Ok(()),
@@ -178,7 +179,7 @@ impl TaskFetcher<'_> {
                 }
                 Some(_) | None => break format!("{error:#}"),
             }
-            tokio::time::sleep(pause.next(POLL_INTERVAL, ADMIT_TIMEOUT / 10)).await;
+            backoff.wait().await;
         };
         tracing::info!(bridge = link.name, task = taken.task, why, "rejected a job from the forge");
         taken.end(Conclusion::Failure, &format!("Steading cannot run this job: {why}")).await?;

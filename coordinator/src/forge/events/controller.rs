@@ -6,7 +6,7 @@ use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use steading_base::now_ms;
+use steading_base::{Backoff, now_ms};
 use steading_core::{EventKey, Progress, State};
 use steading_proto::forge::ForgeError;
 use tokio::task::JoinSet;
@@ -26,10 +26,8 @@ const SCAN_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// others.
 const CONCURRENT_TASKS_MAX: usize = 16;
 
-/// Initial backoff after a failed task. It doubles up to `BACKOFF_MAX`. A delay that the forge
-/// requests is honoured up to `RETRY_AFTER_MAX`.
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Backoff after a failed task. A delay that the forge requests is honoured up to `RETRY_AFTER_MAX`.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
 /// A new leader polls every repository within this time, in milliseconds, because webhooks may have
@@ -63,8 +61,8 @@ struct EventController<'a> {
     /// The running tasks, each with its repository and forge.
     running: BTreeMap<EventTask, (String, String)>,
     tasks: JoinSet<(EventTask, anyhow::Result<()>)>,
-    /// For each delayed task: the earliest time of its next run, and its last backoff.
-    delayed: BTreeMap<EventTask, (Instant, Duration)>,
+    /// For each delayed task: the earliest time of its next run, and its consecutive failures.
+    delayed: BTreeMap<EventTask, (Instant, u32)>,
 }
 
 impl Events {
@@ -161,7 +159,7 @@ impl EventController<'_> {
             if !self.is_delayed(&fire) && state.workflows(name).any(|it| !it.schedules.is_empty()) {
                 self.begin(state, fire, name);
             } else if !self.is_delayed(&fire) {
-                self.delayed.insert(fire, (next_minute(), Duration::ZERO));
+                self.delayed.insert(fire, (next_minute(), 0));
             }
         }
     }
@@ -204,15 +202,15 @@ impl EventController<'_> {
         let (memory, last) = (&self.events.memory, self.delayed.remove(&task));
         let problem = match (&result, &task) {
             (Err(error), _) => {
-                let pause =
-                    (last.map_or(Duration::ZERO, |it| it.1) * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+                let failures = last.map_or(0, |it| it.1);
                 let asked = match error.downcast_ref() {
                     Some(ForgeError::Refused { retry_after: Some(rest), .. }) => {
                         RETRY_AFTER_MAX.min(*rest)
                     }
                     Some(_) | None => Duration::ZERO,
                 };
-                self.delayed.insert(task.clone(), (Instant::now() + pause.max(asked), pause));
+                let until = Instant::now() + BACKOFF.delay(failures).max(asked);
+                self.delayed.insert(task.clone(), (until, failures.saturating_add(1)));
                 Some(format!("{error:#}"))
             }
             (Ok(()), EventTask::ReportStatuses(name)) => memory.statuses.lock().refusal(name),
@@ -226,7 +224,7 @@ impl EventController<'_> {
                 None
             }
             (Ok(()), EventTask::FireSchedules(_)) => {
-                self.delayed.insert(task.clone(), (next_minute(), Duration::ZERO));
+                self.delayed.insert(task.clone(), (next_minute(), 0));
                 None
             }
             (Ok(()), EventTask::Event(_)) => None,

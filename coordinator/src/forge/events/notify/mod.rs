@@ -23,7 +23,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use steading_base::{blocking, now_ms};
+use steading_base::{Backoff, blocking, now_ms};
 use steading_core::{
     AuditRecord, Delivery, DeliveryResult, Project, Proposal, Run, State, Webhook,
 };
@@ -43,8 +43,7 @@ const TOPICS: [&str; 7] =
     ["failure", "recovery", "success", "cancelled", "approval", "rollout", "alarm"];
 /// Minimum interval between scans for pending deliveries.
 const SCAN_INTERVAL: Duration = Duration::from_millis(200);
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(300);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(300));
 /// How long a delivery is retried before it is abandoned, in milliseconds.
 const DELIVERY_TIMEOUT_MS: u64 = 86_400_000;
 /// Maximum number of webhooks served concurrently. `ROUND_MAX` limits the deliveries examined in
@@ -149,10 +148,10 @@ impl Events {
 
     /// Sends pending deliveries until the future is dropped at the end of the term.
     pub(super) async fn notify(&self) {
-        // `busy` holds each webhook's next try and last backoff, or `None` while a round is in
-        // progress.
+        // `busy` holds each webhook's next try and number of consecutive failures, or `None` while
+        // a round is in progress.
         let (mut rounds, mut busy) =
-            (FuturesUnordered::new(), BTreeMap::<Key, Option<(Instant, Duration)>>::new());
+            (FuturesUnordered::new(), BTreeMap::<Key, Option<(Instant, u32)>>::new());
         let mut changes = self.replica.changes();
         loop {
             let state = self.replica.view();
@@ -162,13 +161,13 @@ impl Events {
             busy.retain(|key, it| it.is_none() || waits(key));
             self.memory.undelivered.lock().retain(|key, _| waits(key));
             for (key, _) in state.webhooks().filter(|it| !state.is_paused() && waits(it.0)) {
-                let rest = busy.get(key).copied().unwrap_or(Some((Instant::now(), Duration::ZERO)));
-                if let Some((_, pause)) = rest
+                let rest = busy.get(key).copied().unwrap_or(Some((Instant::now(), 0)));
+                if let Some((_, failures)) = rest
                     .filter(|it| it.0 <= Instant::now() && rounds.len() < CONCURRENT_WEBHOOKS_MAX)
                 {
                     busy.insert(key.clone(), None);
                     let key = key.clone();
-                    rounds.push(Box::pin(async move { (self.round(&key).await, key, pause) }));
+                    rounds.push(Box::pin(async move { (self.round(&key).await, key, failures) }));
                 }
             }
             drop(state);
@@ -178,16 +177,15 @@ impl Events {
                     std::future::pending::<()>().await;
                 }
             };
-            let (result, key, pause) = tokio::select! {
+            let (result, key, failures) = tokio::select! {
                 Some(ended) = rounds.next() => ended,
                 () = next => continue,
             };
-            let pause = if result.is_ok() {
-                Duration::ZERO
-            } else {
-                (2 * pause).clamp(BACKOFF_MIN, BACKOFF_MAX)
+            let (delay, failures) = match result {
+                Ok(()) => (Duration::ZERO, 0),
+                Err(_) => (BACKOFF.delay(failures), failures.saturating_add(1)),
             };
-            busy.insert(key.clone(), Some((Instant::now() + pause, pause)));
+            busy.insert(key.clone(), Some((Instant::now() + delay, failures)));
             match result {
                 Ok(()) => drop(self.memory.undelivered.lock().remove(&key)),
                 Err(error) => {
