@@ -13,7 +13,7 @@ use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use steading_base::if_exists;
 
-use super::state_image::{ImageError, ImageStore, Write, quarantine_path};
+use super::state_image::{ImageError, ImageStore, Write, quarantine_path, quarantined_copies};
 
 /// The name of sled's data file within its directory.
 const DATA_FILE: &str = "db";
@@ -30,7 +30,7 @@ const UNLOCK_TIMEOUT: Duration = Duration::from_secs(10);
 const UNLOCK_PERIOD: Duration = Duration::from_millis(5);
 
 /// Number of moved-aside images that are kept for inspection.
-const SET_ASIDE_MAX: u32 = 3;
+const SET_ASIDE_MAX: usize = 3;
 
 /// A sled database in its own directory. The database is created at the first checkpoint, so
 /// short-lived replicas never pay for opening sled.
@@ -129,24 +129,19 @@ impl ImageStore for SledStore {
             let aside = quarantine_path(&self.dir);
             std::fs::rename(&self.dir, &aside)
                 .map_err(|error| ImageError::Store(error.to_string()))?;
-            remove_oldest_aside(&aside);
+            remove_old_copies(&self.dir);
         }
         Ok(())
     }
 }
 
-/// Removes the image that was moved aside `SET_ASIDE_MAX` images before `aside`, so that repeated
+/// Removes all but the newest `SET_ASIDE_MAX` images that were moved aside, so that repeated
 /// failures cannot fill the disk.
-fn remove_oldest_aside(aside: &Path) {
-    let Some(number) = aside.extension().and_then(|number| number.to_str()?.parse::<u32>().ok())
-    else {
-        return;
-    };
-    if let Some(old) = number.checked_sub(SET_ASIDE_MAX)
-        && let Err(error) =
-            if_exists(std::fs::remove_dir_all(aside.with_extension(old.to_string())))
-    {
-        tracing::warn!(%error, "cannot remove an old state image");
+fn remove_old_copies(dir: &Path) {
+    for old in quarantined_copies(dir).into_values().rev().skip(SET_ASIDE_MAX) {
+        if let Err(error) = if_exists(std::fs::remove_dir_all(old)) {
+            tracing::warn!(%error, "cannot remove an old state image");
+        }
     }
 }
 
@@ -182,4 +177,27 @@ fn catch_panic<T>(run: impl FnOnce() -> sled::Result<T>) -> Result<T, ImageError
     std::panic::catch_unwind(AssertUnwindSafe(run))
         .map_err(|_| ImageError::Store("sled panicked".into()))?
         .map_err(|error| ImageError::Store(error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_newest_failed_images_are_kept() {
+        let parent = tempfile::tempdir().unwrap();
+        let (dir, other) = (parent.path().join("image"), parent.path().join("replica.bad.1"));
+        std::fs::create_dir(&other).unwrap();
+        let mut store = SledStore::unopened(dir.clone());
+        for failure in 1..=10_usize {
+            std::fs::create_dir(&dir).unwrap();
+            std::fs::write(dir.join(DATA_FILE), failure.to_string()).unwrap();
+            store.set_aside().unwrap();
+            let read = |copy: PathBuf| std::fs::read_to_string(copy.join(DATA_FILE)).unwrap();
+            let kept = Vec::from_iter(quarantined_copies(&dir).into_values().map(read));
+            let newest = failure.saturating_sub(SET_ASIDE_MAX) + 1..=failure;
+            assert_eq!(kept, Vec::from_iter(newest.map(|it| it.to_string())));
+        }
+        assert!(other.exists());
+    }
 }

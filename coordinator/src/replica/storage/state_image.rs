@@ -8,8 +8,9 @@
     allow(unreachable_pub, reason = "reached from outside by tests only")
 )]
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use steading_core::State;
 use steading_model::codec::{Decode, DecodeError, Encode, record};
@@ -252,17 +253,27 @@ const fn high(sum: u128) -> u64 {
     (sum >> 64) as u64
 }
 
-/// Returns an unused path for moving `dir` aside, such as `image.bad.3`.
-pub(crate) fn quarantine_path(dir: &std::path::Path) -> PathBuf {
-    let name = dir.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
-    let mut number = 1u32;
+/// Returns an unused path for moving `dir` aside, such as `image.bad.3`. Its number is higher than
+/// that of every existing copy, so the numbers order the copies by age.
+pub(crate) fn quarantine_path(dir: &Path) -> PathBuf {
+    let mut number = quarantined_copies(dir).last_key_value().map_or(1, |it| u64::from(*it.0) + 1);
     loop {
-        let path = dir.with_file_name(format!("{name}.bad.{number}"));
+        let path = dir.with_added_extension(format!("bad.{number}"));
+        // The listing is empty if the parent directory cannot be read.
         if !path.exists() {
             return path;
         }
         number += 1;
     }
+}
+
+/// Lists the copies of `dir` that were moved aside, by number.
+pub(super) fn quarantined_copies(dir: &Path) -> BTreeMap<u32, PathBuf> {
+    let prefix = dir.with_added_extension("bad");
+    let parent = dir.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let paths = std::fs::read_dir(parent).into_iter().flatten().flatten().map(|it| it.path());
+    let copies = paths.filter(|path| path.file_stem() == prefix.file_name());
+    copies.filter_map(|path| Some((path.extension()?.to_str()?.parse().ok()?, path))).collect()
 }
 
 #[cfg(test)]
