@@ -12,7 +12,8 @@
 //!   is ahead of the leader's clock. During that period, an environment is frozen if either the
 //!   log's time or the leader's clock falls in a freeze.
 
-use chrono::{DateTime, Datelike as _, NaiveDateTime, NaiveTime, Timelike as _, Weekday};
+use jiff::civil::{DateTime, Time, Weekday};
+use jiff::fmt::strtime;
 use jiff::tz::TimeZone;
 use steading_model::Timestamp;
 
@@ -65,18 +66,12 @@ impl FreezeWindow {
     }
 
     fn contains(&self, ms: u64) -> bool {
-        let local = jiff::Timestamp::from_millisecond(ms as i64).ok().and_then(|now| {
-            let ahead_s = i64::from(self.zone.to_offset(now).seconds());
-            DateTime::from_timestamp_millis(ms as i64 + ahead_s * 1_000)
-        });
-        let Some(local) = local.map(|it| it.naive_utc()) else { return true };
+        let Ok(now) = jiff::Timestamp::from_millisecond(ms as i64) else { return true };
+        let local = self.zone.to_datetime(now);
         let minute = match self.kind {
-            Kind::Daily => minute_of(local.time()),
-            Kind::Weekly => {
-                i64::from(local.weekday().num_days_from_monday()) * DAY_MINUTES
-                    + minute_of(local.time())
-            }
-            Kind::Once => local.and_utc().timestamp() / 60,
+            Kind::Daily => minute_of_day(local.time()),
+            Kind::Weekly => minute_of_week(local.weekday(), local.time()),
+            Kind::Once => minutes_since_1970(local),
         };
         if self.from < self.until {
             (self.from..self.until).contains(&minute)
@@ -99,22 +94,28 @@ pub(super) fn open_until(closed: &[String], now: Timestamp) -> Option<Timestamp>
 }
 
 fn parse_time(text: &str) -> Option<(Kind, i64)> {
-    if let Ok(once) = NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M") {
-        return Some((Kind::Once, once.and_utc().timestamp() / 60));
+    if let Ok(once) = DateTime::strptime("%Y-%m-%d %H:%M", text) {
+        return Some((Kind::Once, minutes_since_1970(once)));
     }
-    let minute = |text| NaiveTime::parse_from_str(text, "%H:%M").ok().map(minute_of);
-    match text.split_once(' ') {
-        Some((day, time)) => Some((
-            Kind::Weekly,
-            i64::from(day.parse::<Weekday>().ok()?.num_days_from_monday()) * DAY_MINUTES
-                + minute(time)?,
-        )),
-        None => Some((Kind::Daily, minute(text)?)),
-    }
+    let time = |text: &str| Time::strptime("%H:%M", text).ok();
+    let Some((day, rest)) = text.split_once(' ') else {
+        return Some((Kind::Daily, minute_of_day(time(text)?)));
+    };
+    // Accept both `Fri` and `Friday`.
+    let day = strtime::parse("%a", day).or_else(|_| strtime::parse("%A", day)).ok()?.weekday()?;
+    Some((Kind::Weekly, minute_of_week(day, time(rest)?)))
 }
 
-fn minute_of(time: NaiveTime) -> i64 {
-    i64::from(time.num_seconds_from_midnight() / 60)
+fn minute_of_day(time: Time) -> i64 {
+    i64::from(time.hour()) * 60 + i64::from(time.minute())
+}
+
+fn minute_of_week(day: Weekday, time: Time) -> i64 {
+    i64::from(day.to_monday_zero_offset()) * DAY_MINUTES + minute_of_day(time)
+}
+
+fn minutes_since_1970(local: DateTime) -> i64 {
+    local.duration_since(DateTime::constant(1970, 1, 1, 0, 0, 0, 0)).as_secs() / 60
 }
 
 #[cfg(test)]
@@ -135,6 +136,7 @@ mod tests {
             ("02:00 - 03:00 Europe/Paris", "2026-10-25 01:30", None),
             ("02:00 - 03:00 europe/paris", "2026-10-24 23:30", Some("2026-10-25 00:00")),
             ("22:00 - 06:00", "2026-01-01 05:59", None),
+            ("friday 9:00 - TUESDAY 7:00", "2026-03-27 08:30", Some("2026-03-27 09:00")),
             ("2026-12-23 00:00 - 2027-01-04 08:00", "2026-12-22 23:59", Some("2026-12-23 00:00")),
             ("22:00 - 06:00 Etc/Unknown", "2026-01-01 12:00", None),
             ("22:00 - 06:00 Nowhere/Land", "2026-01-01 12:00", None),

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chrono::NaiveDate;
+use jiff::civil::Date;
 use parking_lot::Mutex;
 use steading_base::now_ms;
 use steading_core::{LEVEL_SECOND, Proposal, month_of};
@@ -48,8 +48,8 @@ impl Costs for CostsService {
         let caller = auth::caller(&request)?;
         let month = match request.into_inner().month.as_str() {
             "" => month_of(Timestamp::from_ms(now_ms())),
-            text => NaiveDate::parse_from_str(&format!("{text}-01"), "%Y-%m-%d")
-                .map(|first| first.format("%Y-%m").to_string())
+            text => Date::strptime("%Y-%m-%d", format!("{text}-01"))
+                .map(|first| first.strftime("%Y-%m").to_string())
                 .map_err(|_| {
                     Status::invalid_argument("invalid month: expected YYYY-MM, such as 2026-11")
                 })?,

@@ -14,7 +14,6 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use chrono::{SubsecRound as _, Utc};
 use parking_lot::Mutex;
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -64,7 +63,7 @@ impl BackupProgress {
     /// Returns the time of the newest backup. A time far in the future is ignored, because it comes
     /// from a clock that has since been corrected.
     fn newest(&self) -> Option<BackupTime> {
-        self.newest.filter(|newest| *newest <= Utc::now() + CLOCK_SKEW_MAX)
+        self.newest.filter(|newest| *newest <= BackupTime::now() + CLOCK_SKEW_MAX)
     }
 }
 
@@ -108,7 +107,9 @@ impl AutomaticBackups {
     pub(crate) fn status(&self) -> v1::BackupStatus {
         let known = self.known.lock();
         let age = match known.newest() {
-            Some(newest) => (Utc::now() - newest).to_std().unwrap_or_default(),
+            Some(newest) => {
+                Duration::try_from(BackupTime::now().duration_since(newest)).unwrap_or_default()
+            }
             None => self.started.elapsed(),
         };
         let age_ms = age.as_millis() as u64;
@@ -156,8 +157,8 @@ impl AutomaticBackups {
 
     /// Whether the current backup period has no known backup.
     fn is_due(&self) -> bool {
-        let period = |at: BackupTime| at.timestamp_millis().unsigned_abs() / self.period_ms;
-        self.known.lock().newest().is_none_or(|newest| period(newest) < period(Utc::now()))
+        let period = |at: BackupTime| at.as_millisecond().unsigned_abs() / self.period_ms;
+        self.known.lock().newest().is_none_or(|newest| period(newest) < period(BackupTime::now()))
     }
 
     /// Looks up the newest backup in the store. The leader then takes a backup if one is due.
@@ -181,7 +182,7 @@ impl AutomaticBackups {
         }
         // Take the timestamp before the read barrier, so that the backup contains every write
         // acknowledged before that time.
-        let taken = Utc::now().trunc_subsecs(0);
+        let taken = BackupTime::from_second(BackupTime::now().as_second())?;
         replica.read_barrier().await.context("cannot confirm that the state is up to date")?;
         let (state, term) = (replica.view(), replica.raft_status().borrow().term);
         let manifest = Manifest::of(&state, cluster.to_owned(), term, self.shared_origin);
@@ -209,8 +210,6 @@ impl AutomaticBackups {
 
 #[cfg(test)]
 mod tests {
-    use chrono::TimeDelta;
-
     use super::*;
 
     #[test]
@@ -218,9 +217,11 @@ mod tests {
         let backup_store = Some(ObjectStore::from_text("backups"));
         let config = Config { backup_store, ..Config::new("data") };
         let hourly = AutomaticBackups::new(&config, &[]).unwrap().unwrap();
-        for (ahead, counts) in [(TimeDelta::minutes(1), true), (TimeDelta::days(365), false)] {
-            hourly.known.lock().newest = Some(Utc::now() + ahead);
-            assert_eq!((hourly.is_due(), hourly.status().exists), (!counts, counts), "{ahead}");
+        for (ahead, counts) in
+            [(Duration::from_mins(1), true), (Duration::from_hours(365 * 24), false)]
+        {
+            hourly.known.lock().newest = Some(BackupTime::now() + ahead);
+            assert_eq!((hourly.is_due(), hourly.status().exists), (!counts, counts), "{ahead:?}");
         }
     }
 }

@@ -6,41 +6,47 @@
 
 use std::collections::BTreeSet;
 
-use chrono::{DateTime, Datelike as _, Timelike as _, Utc};
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 
-pub(super) type BackupTime = DateTime<Utc>;
+pub(super) type BackupTime = Timestamp;
 
-/// Maps a time to a key that identifies its hour, day, week or month.
-type Period = fn(&BackupTime) -> (i32, u32);
+/// Maps a time in UTC to a key that identifies its hour, day, week or month.
+type Period = fn(DateTime) -> (i16, i16, i8);
 
 /// For each kind of period, the number of periods from which one backup is kept.
 const RETENTION_PERIODS: [(usize, Period); 4] = [
-    (24, |at| (at.num_days_from_ce(), at.hour())),
-    (30, |at| (at.year(), at.ordinal())),
-    (12, |at| (at.iso_week().year(), at.iso_week().week())),
-    (12, |at| (at.year(), at.month())),
+    (24, |at| (at.year(), at.day_of_year(), at.hour())),
+    (30, |at| (at.year(), at.day_of_year(), 0)),
+    (12, |at| (at.date().iso_week_date().year(), 0, at.date().iso_week_date().week())),
+    (12, |at| (at.year(), 0, at.month())),
 ];
 
 /// Returns the backups to keep: at most 78, always including the newest.
 pub(super) fn backups_to_keep(all: &BTreeSet<BackupTime>) -> BTreeSet<BackupTime> {
     let newest_of_each = |(count, period): (usize, Period)| {
         let mut seen = BTreeSet::new();
-        all.iter().rev().filter(move |at| seen.insert(period(at))).take(count)
+        all.iter()
+            .rev()
+            .filter(move |at| seen.insert(period(TimeZone::UTC.to_datetime(**at))))
+            .take(count)
     };
     RETENTION_PERIODS.into_iter().flat_map(newest_of_each).copied().collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use chrono::TimeDelta;
+    use jiff::SignedDuration;
 
     use super::*;
 
     #[test]
     fn keeps_newest_backup_of_each_hour_day_week_and_month() {
         // Hourly backups for the 400 days up to Wednesday, 2027-01-13.
-        let all: BTreeSet<BackupTime> =
-            (0..400 * 24).map(|hours| at("2027-01-13T10:00") - TimeDelta::hours(hours)).collect();
+        let all: BTreeSet<BackupTime> = (0..400 * 24)
+            .map(|hours| at("2027-01-13T10:00") - SignedDuration::from_hours(hours))
+            .collect();
         let stay = backups_to_keep(&all);
         for (time, stays, why) in [
             ("2027-01-13T10:00", true, "the newest"),

@@ -25,8 +25,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
-use chrono::{NaiveDateTime, TimeDelta, Utc};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 use steading_base::blocking;
 use steading_cas::DurableStore;
 use tokio::io::AsyncWriteExt as _;
@@ -45,7 +46,7 @@ const CHECKED: &str = "checked";
 pub(super) const BACKUP_TIMEOUT: Duration = Duration::from_secs(30 * 60);
 
 /// Maximum tolerated clock skew. A backup dated further in the future is ignored.
-pub(super) const CLOCK_SKEW_MAX: TimeDelta = TimeDelta::minutes(5);
+pub(super) const CLOCK_SKEW_MAX: Duration = Duration::from_mins(5);
 
 /// A backup that was downloaded from the store.
 #[derive(Clone, Debug)]
@@ -78,7 +79,7 @@ pub async fn fetch(
     let (cluster, taken) = store.choose(wanted).await?;
     let last = checked(&store.list_all(&cluster).await?).pop_last();
     let is_named = wanted.is_some_and(|wanted| wanted.contains('/'));
-    let later = last.filter(|last| !is_named && *last > Utc::now() + CLOCK_SKEW_MAX);
+    let later = last.filter(|last| !is_named && *last > BackupTime::now() + CLOCK_SKEW_MAX);
     let later = later.map(|later| name(&cluster, later));
     let mut fetched =
         FetchedBackup { name: name(&cluster, taken), file: dir.join(BACKUP), keys: None, later };
@@ -200,7 +201,7 @@ impl Store {
         let all = self.list(cluster).await?;
         let stay = backups_to_keep(&checked(&all));
         for (taken, is_checked) in all {
-            let may_be_written = !is_checked && taken + 2 * BACKUP_TIMEOUT > Utc::now();
+            let may_be_written = !is_checked && taken + 2 * BACKUP_TIMEOUT > BackupTime::now();
             if stay.contains(&taken) || may_be_written {
                 continue;
             }
@@ -220,7 +221,7 @@ impl Store {
     /// Like [`Store::list_all`], but omits backups dated in the future.
     async fn list(&self, cluster: &str) -> anyhow::Result<BTreeMap<BackupTime, bool>> {
         let mut all = self.list_all(cluster).await?;
-        all.retain(|taken, _| *taken <= Utc::now() + CLOCK_SKEW_MAX);
+        all.retain(|taken, _| *taken <= BackupTime::now() + CLOCK_SKEW_MAX);
         Ok(all)
     }
 
@@ -276,20 +277,19 @@ fn checked(all: &BTreeMap<BackupTime, bool>) -> BTreeSet<BackupTime> {
 }
 
 fn name(cluster: &str, taken: BackupTime) -> String {
-    format!("{cluster}/{}", taken.format(TIME_FORMAT))
+    format!("{cluster}/{}", taken.strftime(TIME_FORMAT))
 }
 
 fn file(taken: BackupTime, kind: &str) -> String {
-    format!("{}.{kind}", taken.format(TIME_FORMAT))
+    format!("{}.{kind}", taken.strftime(TIME_FORMAT))
 }
 
 fn parse(time: &str) -> Option<BackupTime> {
-    Some(NaiveDateTime::parse_from_str(time, TIME_FORMAT).ok()?.and_utc())
+    TimeZone::UTC.to_timestamp(DateTime::strptime(TIME_FORMAT, time).ok()?).ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use chrono::SubsecRound as _;
     use futures_util::stream;
 
     use super::*;
@@ -361,6 +361,6 @@ mod tests {
     }
 
     fn ago(minutes: i64) -> BackupTime {
-        Utc::now().trunc_subsecs(0) - TimeDelta::minutes(minutes)
+        BackupTime::from_second(BackupTime::now().as_second() - 60 * minutes).unwrap()
     }
 }

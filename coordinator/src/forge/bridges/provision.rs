@@ -12,8 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use steading_base::Backoff;
-use steading_base::blocking;
+use steading_base::{Backoff, blocking};
 use steading_core::{
     EphemeralRunner, ForgeRunner, Job, NewJob, NewRun, Proposal, Rejection, Request, State, Tenancy,
 };

@@ -406,7 +406,6 @@ pub(super) fn title(text: &str) -> String {
 
 /// Converts Unix seconds or an RFC 3339 timestamp to Unix milliseconds. GitHub uses both formats.
 pub(super) fn time_ms(value: &Value) -> Option<u64> {
-    let parsed =
-        || chrono::DateTime::parse_from_rfc3339(value.as_str()?).ok()?.timestamp().try_into().ok();
+    let parsed = || value.as_str()?.parse::<jiff::Timestamp>().ok()?.as_second().try_into().ok();
     value.as_u64().or_else(parsed).map(|seconds: u64| seconds.saturating_mul(1_000))
 }

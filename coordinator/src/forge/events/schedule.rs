@@ -136,9 +136,10 @@ mod tests {
     }
 
     fn ms(time: &str) -> u64 {
-        chrono::DateTime::parse_from_rfc3339(&format!("{time}:00Z"))
+        format!("{time}:00Z")
+            .parse::<jiff::Timestamp>()
             .unwrap()
-            .timestamp_millis()
+            .as_millisecond()
             .try_into()
             .unwrap()
     }
