@@ -1,5 +1,5 @@
 //! Accepts the web server's connections and terminates TLS. Anyone can connect, so connections are
-//! limited in number and duration.
+//! limited in number and duration. `axum::serve` has no such limits.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use axum::Router;
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -19,6 +22,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
+use tower::ServiceExt as _;
 
 use super::WebServer;
 use crate::api::reader_limits;
@@ -103,7 +107,7 @@ impl WebServer {
     ) -> Infallible {
         let mut crowd =
             FairSlots::new(CONNECTIONS_MAX.min(reader_limits::room().clients / 2), EVICTION_GRACE);
-        let mut connections = JoinSet::new();
+        let (router, mut connections) = (self.into_router(), JoinSet::new());
         loop {
             let (stream, address) = match listener.accept().await {
                 Ok(accepted) => accepted,
@@ -119,32 +123,30 @@ impl WebServer {
             };
             while connections.try_join_next().is_some() {}
             let connection = connections
-                .spawn(timeout(CONNECTION_TIMEOUT, self.clone().connection(stream, tls)));
+                .spawn(timeout(CONNECTION_TIMEOUT, serve_connection(router.clone(), stream, tls)));
             crowd.retain(|it: &AbortHandle| !it.is_finished());
             crowd.push(address_block(address.ip()), connection).inspect(AbortHandle::abort);
         }
     }
+}
 
-    async fn connection(self, stream: TcpStream, tls: Option<TlsAcceptor>) {
-        // Best effort: without `TCP_NODELAY`, small responses are merely delayed.
-        let _ = stream.set_nodelay(true);
-        let stream: channel::Stream = match tls {
-            None => Box::new(stream),
-            Some(tls) => match timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
-                Ok(Ok(stream)) => Box::new(stream),
-                Ok(Err(_)) | Err(_) => return,
-            },
-        };
-        let answer = service_fn(|request| async {
-            Ok::<_, Infallible>(Box::pin(self.handle(request)).await)
-        });
-        let mut server = http1::Builder::new();
-        server
-            .timer(TokioTimer::new())
-            .header_read_timeout(HEADER_TIMEOUT)
-            .max_buf_size(HEAD_BYTES_MAX);
-        if let Err(error) = server.serve_connection(TokioIo::new(stream), answer).await {
-            tracing::debug!(%error, "web server connection failed");
-        }
+async fn serve_connection(router: Router, stream: TcpStream, tls: Option<TlsAcceptor>) {
+    // Best effort: without `TCP_NODELAY`, small responses are merely delayed.
+    let _ = stream.set_nodelay(true);
+    let stream: channel::Stream = match tls {
+        None => Box::new(stream),
+        Some(tls) => match timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
+            Ok(Ok(stream)) => Box::new(stream),
+            Ok(Err(_)) | Err(_) => return,
+        },
+    };
+    let answer = service_fn(move |request: Request<Incoming>| router.clone().oneshot(request));
+    let mut server = http1::Builder::new();
+    server
+        .timer(TokioTimer::new())
+        .header_read_timeout(HEADER_TIMEOUT)
+        .max_buf_size(HEAD_BYTES_MAX);
+    if let Err(error) = server.serve_connection(TokioIo::new(stream), answer).await {
+        tracing::debug!(%error, "web server connection failed");
     }
 }

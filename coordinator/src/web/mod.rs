@@ -22,24 +22,28 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use axum::Router;
+use axum::body::{Body, to_bytes};
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, Query, Request, State};
+use axum::http::header::{self, HeaderValue};
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::middleware::{Next, from_fn_with_state, map_response_with_state};
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::{MethodRouter, any, post};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
-use http_body_util::Full;
-use hyper::body::Incoming;
-use hyper::header::{self, HeaderValue};
-use hyper::{HeaderMap, Method, Request, StatusCode};
+use serde::Deserialize;
 use steading_cas::hash::digest_of;
-use steading_cas::read_small_body;
 use steading_model::DigestFunction;
 use tokio::sync::Semaphore;
 use tonic::Status;
-use tonic::body::Body;
 use tonic::transport::Channel;
 
 use crate::auth::ON_BEHALF_OF;
 use crate::forge::events::Events;
 pub use listener::HttpCertificate;
+use page::PageError;
 pub use page::json_of;
 
 /// The content security policy, which allows only this server's own scripts and images. The hash of
@@ -68,16 +72,16 @@ const FILES: [(&str, &str, &str); 2] = [
 /// Maximum size of a form, in bytes. Large enough for the URL-encoded inputs of a manual run.
 const FORM_BYTES_MAX: usize = 200 << 10;
 
+const FORM_TYPE: &str = "application/x-www-form-urlencoded";
+
 /// Timeout for reading a request body.
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The identity for gRPC calls that the web server makes for itself, not for a signed-in user.
 const WEB_SERVER_IDENTITY: &str = "coordinator/door";
 
-type Response = hyper::Response<Body>;
-
-/// The web server's request handler. Cheap to clone.
-#[derive(Clone, Debug)]
+/// The state that the web server's handlers share.
+#[derive(Debug)]
 pub(crate) struct WebServer {
     events: Events,
     url: Arc<str>,
@@ -91,15 +95,13 @@ pub(crate) struct WebServer {
     policy: HeaderValue,
 }
 
-/// The fields of a query string or a submitted form.
-#[derive(Debug, Default)]
+/// The fields of a query string or a submitted form. Unlike a struct with named fields, this type
+/// accepts any input, so a URL with a repeated or invalid parameter still shows its page.
+#[derive(Debug, Default, Deserialize)]
+#[serde(transparent)]
 struct Fields(Vec<(String, String)>);
 
 impl Fields {
-    fn read(bytes: &[u8]) -> Self {
-        Self(form_urlencoded::parse(bytes).into_owned().collect())
-    }
-
     fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
@@ -137,41 +139,28 @@ impl WebServer {
         })
     }
 
-    async fn handle(&self, request: Request<Incoming>) -> Response {
-        let (head, body) = request.into_parts();
-        let path: Vec<&str> = head.uri.path().split('/').skip(1).collect();
-        let query = Fields::read(head.uri.query().unwrap_or_default().as_bytes());
-        let mut response = match (&head.method, &path[..]) {
-            (&Method::POST, ["hooks", project @ ..]) => {
-                self.hook(&project.join("/"), &head.headers, body).await
-            }
-            (&Method::GET | &Method::HEAD, ["files", name]) => self.file(name, &query),
-            (&Method::GET | &Method::HEAD, _) => {
-                self.handle_page(&head, &path, (query, None)).await
-            }
-            (&Method::POST, _) if !self.is_same_origin(&head.headers) => plain(
-                StatusCode::FORBIDDEN,
-                "cross-origin request refused: forms must be submitted from the web UI",
-            ),
-            (&Method::POST, _) => {
-                match tokio::time::timeout(BODY_TIMEOUT, read_small_body(body, FORM_BYTES_MAX))
-                    .await
-                {
-                    Ok(Some(form)) => {
-                        self.handle_page(&head, &path, (query, Some(Fields::read(&form)))).await
-                    }
-                    Ok(None) | Err(_) => {
-                        plain(StatusCode::BAD_REQUEST, "the request body is too large or timed out")
-                    }
-                }
-            }
-            _ => plain(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or POST"),
-        };
-        response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, self.policy.clone());
-        for (name, value) in HEADERS {
-            response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
-        }
-        response
+    /// Builds the routes. Each layer applies to the routes above it.
+    fn into_router(self) -> Router {
+        let server = Arc::new(self);
+        let authenticate = from_fn_with_state(Arc::clone(&server), session::authenticate);
+        let check_request = from_fn_with_state(Arc::clone(&server), check_request);
+        // A webhook or file URL that is requested with another method is an unknown page.
+        let unknown: MethodRouter<Arc<Self>> =
+            any(page::not_found).layer((check_request.clone(), authenticate.clone()));
+        let hook = unknown.clone().post(webhook::receive);
+        page::routes()
+            .route("/logout", post(session::logout))
+            .fallback(page::not_found)
+            .method_not_allowed_fallback(page::not_found)
+            .layer(authenticate)
+            .route("/login/{link}", any(session::login))
+            .layer(check_request)
+            .route("/hooks", hook.clone())
+            .route("/hooks/", hook.clone())
+            .route("/hooks/{*project}", hook)
+            .route("/files/{name}", unknown.get(static_file))
+            .layer(map_response_with_state(Arc::clone(&server), add_security_headers))
+            .with_state(server)
     }
 
     /// Whether the request's `Origin` is the farm's URL or this coordinator's own address. Prevents
@@ -188,23 +177,63 @@ impl WebServer {
     fn is_https(&self) -> bool {
         self.url.starts_with("https://")
     }
+}
 
-    fn file(&self, name: &str, query: &Fields) -> Response {
-        let Some((_, kind, text)) = FILES.iter().find(|it| it.0 == name) else {
-            return plain(StatusCode::NOT_FOUND, "file not found");
-        };
-        let mut response =
-            bytes_response(StatusCode::OK, kind, Bytes::from_static(text.as_bytes()));
-        // Allow caching only if the hash matches, because the page may have come from a coordinator
-        // with different files.
-        if query.get("v") == Some(&self.files_hash) {
-            response.headers_mut().insert(
-                header::CACHE_CONTROL,
-                HeaderValue::from_static("max-age=31536000, immutable"),
-            );
+/// Middleware that admits GET and HEAD requests, and same-origin forms of limited size.
+async fn check_request(
+    State(server): State<Arc<WebServer>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (mut head, body) = request.into_parts();
+    let body = match head.method {
+        Method::GET | Method::HEAD => Body::empty(),
+        Method::POST if !server.is_same_origin(&head.headers) => {
+            let why = "cross-origin request refused: forms must be submitted from the web UI";
+            return plain(StatusCode::FORBIDDEN, why);
         }
-        response
+        Method::POST => {
+            let read = tokio::time::timeout(BODY_TIMEOUT, to_bytes(body, FORM_BYTES_MAX));
+            let Ok(Ok(form)) = read.await else {
+                return plain(
+                    StatusCode::BAD_REQUEST,
+                    "the request body is too large or timed out",
+                );
+            };
+            // Every body is a form. axum's `Form` requires this header, which scripts may omit.
+            head.headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(FORM_TYPE));
+            form.into()
+        }
+        _ => return plain(StatusCode::METHOD_NOT_ALLOWED, "method not allowed: use GET or POST"),
+    };
+    next.run(Request::from_parts(head, body)).await
+}
+
+async fn add_security_headers(
+    State(server): State<Arc<WebServer>>,
+    mut response: Response,
+) -> Response {
+    response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, server.policy.clone());
+    for (name, value) in HEADERS {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
+    response
+}
+
+async fn static_file(
+    State(server): State<Arc<WebServer>>,
+    name: Result<Path<String>, PathRejection>,
+    Query(query): Query<Fields>,
+) -> Response {
+    let name = name.map(|Path(name)| name).unwrap_or_default();
+    let Some(&(_, kind, text)) = FILES.iter().find(|it| it.0 == name) else {
+        return plain(StatusCode::NOT_FOUND, "file not found");
+    };
+    // Allow caching only if the hash matches, because the page may have come from a coordinator
+    // with different files.
+    let caching = (query.get("v") == Some(&*server.files_hash))
+        .then_some([(header::CACHE_CONTROL, "max-age=31536000, immutable")]);
+    (caching, with_body(StatusCode::OK, kind, text)).into_response()
 }
 
 /// Builds a gRPC request on behalf of `who`, given as `ROLE/ID`.
@@ -217,26 +246,36 @@ fn call<T>(who: &str, message: T) -> tonic::Request<T> {
     request
 }
 
-fn bytes_response(status: StatusCode, kind: &'static str, bytes: Bytes) -> Response {
-    with_body(status, kind, Body::new(Full::new(bytes)))
+/// The value of a header, or an empty string if the header is missing or not ASCII.
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> &'a str {
+    headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
 }
 
-fn with_body(status: StatusCode, kind: &'static str, body: Body) -> Response {
-    let mut response = Response::new(body);
-    *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    response
+fn with_body(status: StatusCode, kind: &'static str, body: impl Into<Body>) -> Response {
+    let body: Body = body.into();
+    (status, [(header::CONTENT_TYPE, kind)], body).into_response()
 }
 
 fn plain(status: StatusCode, text: &str) -> Response {
-    bytes_response(status, "text/plain; charset=utf-8", format!("{text}\n").into())
+    with_body(status, "text/plain; charset=utf-8", format!("{text}\n"))
 }
 
 /// Redirects to `to`, a path on this server.
-fn see_other(to: &str) -> Result<Response, Status> {
-    let mut response = plain(StatusCode::SEE_OTHER, "see other");
+fn see_other(to: &str) -> Result<Response, PageError> {
     let to =
         HeaderValue::from_str(to).map_err(|_| Status::invalid_argument("invalid redirect URL"))?;
-    response.headers_mut().insert(header::LOCATION, to);
-    Ok(response)
+    Ok(([(header::LOCATION, to)], plain(StatusCode::SEE_OTHER, "see other")).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn query_with_repeated_or_invalid_parameters_is_accepted() {
+        let uri = "/?line=7&line=8&to=x&raw&q=a+%FF".parse().unwrap();
+        let Query(query) = Query::<Fields>::try_from_uri(&uri).unwrap();
+        assert_eq!([query.number::<u64>("line"), query.number("to")], [7, 0]);
+        assert_eq!([query.get("raw"), query.get("q")], [Some(""), Some("a \u{fffd}")]);
+    }
 }

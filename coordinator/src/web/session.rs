@@ -1,9 +1,14 @@
 //! Authenticates web UI requests. `stead web` prints a single-use sign-in link, whose page shows
 //! the user's name and a button that starts the web session.
 
-use hyper::header::{self, HeaderValue};
-use hyper::http::request::Parts;
-use hyper::{HeaderMap, StatusCode};
+use std::sync::Arc;
+
+use axum::extract::rejection::PathRejection;
+use axum::extract::{Path, Query, Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
 use maud::html;
 use steading_base::now_ms;
 use steading_core::{SESSION_MS, WebSession};
@@ -12,60 +17,64 @@ use steading_proto::v1;
 use steading_proto::v1::visits_client::VisitsClient;
 use tonic::Status;
 
-use super::page::{Page, UserRequest};
-use super::{Fields, Response, WEB_SERVER_IDENTITY, WebServer, bytes_response, call, see_other};
+use super::page::{Page, PageError, UserRequest};
+use super::{Fields, WEB_SERVER_IDENTITY, WebServer, call, header_text, see_other, with_body};
 use crate::auth::secret_hash;
 
-impl WebServer {
-    /// Authenticates a request and renders its page. `form` is set for POST requests, which change
-    /// state.
-    pub(super) async fn handle_page(
-        &self,
-        head: &Parts,
-        path: &[&str],
-        (query, form): (Fields, Option<Fields>),
-    ) -> Response {
-        let mut visitor = None;
-        let answer = async {
-            if let ["login", link] = path {
-                return self.login(link, &query, form.is_some()).await;
-            }
-            let text =
-                |name| head.headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
-            let secret = text(header::AUTHORIZATION)
-                .strip_prefix("Bearer ")
-                .or_else(|| self.cookie(&head.headers));
-            let wants_json =
-                query.get("json").is_some() || text(header::ACCEPT).starts_with("application/json");
-            let hash = secret.map(secret_hash).unwrap_or_default();
-            let Some(visit) = self.find_session(&hash, false).await? else {
-                let why = r#"{"error":"authentication required: send `Authorization: Bearer TOKEN`; run `stead web --token` to create a token"}"#;
-                return Ok(match wants_json {
-                    true => {
-                        bytes_response(StatusCode::UNAUTHORIZED, "application/json", why.into())
-                    }
-                    false => self.sign_in_page(head, form.is_some()),
-                });
-            };
-            if path == ["logout"] && form.is_some() {
-                self.end_visit(hash, None).await?;
-                return self.with_cookie("/", "", 0);
-            }
-            visitor
-                .insert(UserRequest::new(self, &visit, &query, wants_json))
-                .route(path, &query, form.as_ref())
-                .await
-        };
-        let answer = answer.await;
-        answer.unwrap_or_else(|status| match visitor {
-            Some(visitor) => visitor.error_response(&status),
-            None => Page::error(&status).respond(self, None),
-        })
-    }
+/// Middleware that requires a web session. It passes a [`UserRequest`] to the handler, and renders
+/// the page or error that the handler returns.
+pub(super) async fn authenticate(
+    State(server): State<Arc<WebServer>>,
+    Query(query): Query<Fields>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let (mut head, body) = request.into_parts();
+    let wants_json = query.get("json").is_some()
+        || header_text(&head.headers, "accept").starts_with("application/json");
+    let session = match server.find_session(&server.session_hash(&head.headers), false).await {
+        Ok(Some(session)) => session,
+        Ok(None) if wants_json => {
+            let why = r#"{"error":"authentication required: send `Authorization: Bearer TOKEN`; run `stead web --token` to create a token"}"#;
+            return with_body(StatusCode::UNAUTHORIZED, "application/json", why);
+        }
+        Ok(None) => return server.sign_in_page(&head),
+        Err(status) => return Page::error(&status).respond(&server, None),
+    };
+    let user = UserRequest::new(server, &session, &query, wants_json);
+    head.extensions.insert(user.clone());
+    let response = next.run(Request::from_parts(head, body)).await;
+    user.render(response)
+}
 
-    /// Handles a sign-in link. Only a POST consumes the link, because chat applications and mail
-    /// filters fetch links automatically.
-    async fn login(&self, link: &str, query: &Fields, is_post: bool) -> Result<Response, Status> {
+/// Handles a sign-in link. Only a POST consumes the link, because chat applications and mail
+/// filters fetch links automatically.
+pub(super) async fn login(
+    State(server): State<Arc<WebServer>>,
+    method: Method,
+    link: Result<Path<String>, PathRejection>,
+    Query(query): Query<Fields>,
+) -> Response {
+    let link = link.map(|Path(link)| link).unwrap_or_default();
+    let response = server.follow_link(&link, &query, method == Method::POST).await;
+    response.unwrap_or_else(|PageError(status)| Page::error(&status).respond(&server, None))
+}
+
+pub(super) async fn logout(
+    State(server): State<Arc<WebServer>>,
+    headers: HeaderMap,
+) -> Result<Response, PageError> {
+    server.end_visit(server.session_hash(&headers), None).await?;
+    server.with_cookie("/", "", 0)
+}
+
+impl WebServer {
+    async fn follow_link(
+        &self,
+        link: &str,
+        query: &Fields,
+        is_post: bool,
+    ) -> Result<Response, PageError> {
         let hash = secret_hash(link);
         let visit = self.find_session(&hash, true).await?;
         let visit = visit.ok_or_else(|| {
@@ -74,7 +83,7 @@ impl WebServer {
             )
         })?;
         if is_post {
-            let secret = hex::encode(steading_base::random_bytes::<32>()?);
+            let secret = hex::encode(steading_base::random_bytes::<32>().map_err(Status::from)?);
             self.end_visit(hash, Some(secret_hash(&secret))).await?;
             return self.with_cookie(
                 query.get("to").filter(|to| is_safe_path(to)).unwrap_or("/"),
@@ -90,7 +99,8 @@ impl WebServer {
         Ok(Page::new("Sign in", body).respond(self, None))
     }
 
-    fn sign_in_page(&self, head: &Parts, is_change: bool) -> Response {
+    fn sign_in_page(&self, head: &Parts) -> Response {
+        let is_change = head.method == Method::POST;
         // The path becomes part of a shell command, so it must be free of special characters.
         let to =
             Some(head.uri.path()).filter(|path| is_safe_path(path) && *path != "/" && !is_change);
@@ -102,6 +112,12 @@ impl WebServer {
             p.quiet { "If you have no login yet, ask an admin for a join token and run " code { "stead login" } " first." }
         };
         Page { status: StatusCode::UNAUTHORIZED, ..Page::new("Sign in", body) }.respond(self, None)
+    }
+
+    /// The hash of the request's bearer token or session cookie, or an empty string without either.
+    fn session_hash(&self, headers: &HeaderMap) -> String {
+        let bearer = header_text(headers, "authorization").strip_prefix("Bearer ");
+        bearer.or_else(|| self.cookie(headers)).map(secret_hash).unwrap_or_default()
     }
 
     async fn find_session(&self, hash: &str, is_link: bool) -> Result<Option<WebSession>, Status> {
@@ -144,16 +160,12 @@ impl WebServer {
             .map(|it| it.1)
     }
 
-    fn with_cookie(&self, to: &str, secret: &str, seconds: u64) -> Result<Response, Status> {
+    fn with_cookie(&self, to: &str, secret: &str, seconds: u64) -> Result<Response, PageError> {
         let (name, secure) = (self.cookie_name(), if self.is_https() { "; Secure" } else { "" });
         // With `SameSite=Strict`, every link from the forge would lead to the sign-in page.
         let cookie =
             format!("{name}={secret}; Path=/; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
-        let mut response = see_other(to)?;
-        response
-            .headers_mut()
-            .extend(HeaderValue::from_str(&cookie).map(|it| (header::SET_COOKIE, it)));
-        Ok(response)
+        Ok(([(header::SET_COOKIE, cookie)], see_other(to)?).into_response())
     }
 }
 

@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::hmac;
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
 use http_body_util::BodyExt as _;
-use hyper::body::Incoming;
-use hyper::{HeaderMap, StatusCode};
 use serde_json::Value;
 use steading_base::blocking;
 use steading_model::limits::{EVENT_BYTES_MAX, truncate_utf8};
@@ -17,7 +19,7 @@ use steading_proto::v1::events_client::EventsClient;
 use tokio::sync::OwnedSemaphorePermit;
 use tonic::Code;
 
-use super::{BODY_TIMEOUT, Response, WEB_SERVER_IDENTITY, WebServer, call, plain};
+use super::{BODY_TIMEOUT, FORM_TYPE, WEB_SERVER_IDENTITY, WebServer, call, header_text, plain};
 
 /// How long a webhook waits for a leader to be elected. Gitea waits five seconds for a response,
 /// and GitHub ten.
@@ -44,83 +46,80 @@ const DROPPABLE_FIELDS: [&str; 6] = [
     "/pull_request/body",
 ];
 
-impl WebServer {
-    pub(super) async fn hook(
-        &self,
-        project: &str,
-        headers: &HeaderMap,
-        body: Incoming,
-    ) -> Response {
-        let not_found = || {
-            plain(StatusCode::NOT_FOUND, "project not found, or the webhook signature is invalid")
+pub(super) async fn receive(
+    State(server): State<Arc<WebServer>>,
+    uri: Uri,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
+    let project = uri.path().strip_prefix("/hooks/").unwrap_or_default();
+    let not_found =
+        || plain(StatusCode::NOT_FOUND, "project not found, or the webhook signature is invalid");
+    let text = |name| header_text(&headers, name);
+    // All three forges send GitHub's headers.
+    let signature =
+        text("x-hub-signature-256").strip_prefix("sha256=").and_then(|it| hex::decode(it).ok());
+    let (Some(signature), Ok(Some(body))) =
+        (signature, tokio::time::timeout(BODY_TIMEOUT, server.body(body)).await)
+    else {
+        return not_found();
+    };
+    let began = tokio::time::Instant::now();
+    // Catch up with the leader first, because the repository may have been connected only
+    // moments ago.
+    let is_current = server.events.replica.read_barrier_anywhere().await.is_ok();
+    let (keys, is_form) = (server.keys(project), text("content-type").starts_with(FORM_TYPE));
+    let Ok(Some(((repository, repository_id), payload, digest))) =
+        blocking(move || verify_and_parse(&keys, &signature, is_form, body)).await
+    else {
+        return match is_current {
+            true => not_found(),
+            false => plain(StatusCode::SERVICE_UNAVAILABLE, NO_LEADER),
         };
-        let text = |name| headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
-        // All three forges send GitHub's headers.
-        let signature =
-            text("x-hub-signature-256").strip_prefix("sha256=").and_then(|it| hex::decode(it).ok());
-        let (Some(signature), Ok(Some(body))) =
-            (signature, tokio::time::timeout(BODY_TIMEOUT, self.body(body)).await)
-        else {
-            return not_found();
-        };
-        let began = tokio::time::Instant::now();
-        // Catch up with the leader first, because the repository may have been connected only
-        // moments ago.
-        let is_current = self.events.replica.read_barrier_anywhere().await.is_ok();
-        let (keys, is_form) = (
-            self.keys(project),
-            text("content-type").starts_with("application/x-www-form-urlencoded"),
-        );
-        let Ok(Some(((repository, repository_id), payload, digest))) =
-            blocking(move || verify_and_parse(&keys, &signature, is_form, body)).await
-        else {
-            return match is_current {
-                true => not_found(),
-                false => plain(StatusCode::SERVICE_UNAVAILABLE, NO_LEADER),
-            };
-        };
-        let Some(payload) = payload else {
-            return plain(
-                StatusCode::ACCEPTED,
-                "ignored: the payload is not a JSON object, or is too large even without its \
+    };
+    let Some(payload) = payload else {
+        return plain(
+            StatusCode::ACCEPTED,
+            "ignored: the payload is not a JSON object, or is too large even without its \
                  commits",
-            );
-        };
-        let (kind, body_digest) =
-            (truncate_utf8(text("x-github-event"), 64).to_owned(), digest.to_string());
-        let request = v1::DeliverRequest {
-            repository,
-            repository_id,
-            kind,
-            payload: payload.into(),
-            body_digest,
-        };
-        // Retry during an election, because forges do not redeliver a failed webhook. The body's
-        // digest makes a repeated delivery idempotent.
-        let delivered = loop {
-            match EventsClient::new(self.channel.clone())
-                .deliver(call(WEB_SERVER_IDENTITY, request.clone()))
-                .await
+        );
+    };
+    let (kind, body_digest) =
+        (truncate_utf8(text("x-github-event"), 64).to_owned(), digest.to_string());
+    let request = v1::DeliverRequest {
+        repository,
+        repository_id,
+        kind,
+        payload: payload.into(),
+        body_digest,
+    };
+    // Retry during an election, because forges do not redeliver a failed webhook. The body's
+    // digest makes a repeated delivery idempotent.
+    let delivered = loop {
+        match EventsClient::new(server.channel.clone())
+            .deliver(call(WEB_SERVER_IDENTITY, request.clone()))
+            .await
+        {
+            Err(status)
+                if status.code() == Code::Unavailable && began.elapsed() < ELECTION_WAIT =>
             {
-                Err(status)
-                    if status.code() == Code::Unavailable && began.elapsed() < ELECTION_WAIT =>
-                {
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-                delivered => break delivered,
+                tokio::time::sleep(RETRY_DELAY).await;
             }
-        };
-        match delivered {
-            Ok(answer) => plain(StatusCode::ACCEPTED, &answer.into_inner().said),
-            Err(status) if matches!(status.code(), Code::InvalidArgument | Code::NotFound) => {
-                plain(StatusCode::ACCEPTED, status.message())
-            }
-            Err(status) => plain(StatusCode::SERVICE_UNAVAILABLE, status.message()),
+            delivered => break delivered,
         }
+    };
+    match delivered {
+        Ok(answer) => plain(StatusCode::ACCEPTED, &answer.into_inner().said),
+        Err(status) if matches!(status.code(), Code::InvalidArgument | Code::NotFound) => {
+            plain(StatusCode::ACCEPTED, status.message())
+        }
+        Err(status) => plain(StatusCode::SERVICE_UNAVAILABLE, status.message()),
     }
+}
 
+impl WebServer {
     /// Reads the request body. Returns `None` if it is incomplete or too large.
-    async fn body(&self, mut body: Incoming) -> Option<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
+    async fn body(&self, mut body: Body) -> Option<(Vec<u8>, Option<OwnedSemaphorePermit>)> {
         let (mut bytes, mut permit) = (Vec::new(), None);
         while let Some(frame) = body.frame().await {
             bytes.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());

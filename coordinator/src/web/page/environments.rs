@@ -1,28 +1,32 @@
 //! A project's Environments page, with pending deployment requests and live versions, and its
 //! Releases page.
 
+use std::num::NonZeroU64;
+
+use axum::extract::{Form, Query};
+use axum::response::Response;
 use maud::{Html, html};
 use steading_model::counted;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::rollout::Phase;
 use steading_proto::v1::vote_request::Word;
-use tonic::Status;
 use tonic::transport::Channel;
 
 use super::components::{StatusIcon, ago, message, ref_and_commit};
-use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, RESPONSE_BYTES_MAX, UserRequest};
-use crate::web::{Fields, Response, see_other};
+use super::extract::{Params, Project};
+use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, PageError, RESPONSE_BYTES_MAX, UserRequest};
+use crate::web::{Fields, see_other};
 
 const RELEASES_SHOWN: u32 = 40;
 
-impl UserRequest<'_> {
+impl UserRequest {
     fn promotion(&self) -> PromotionClient<Channel> {
         PromotionClient::new(self.server.channel.clone())
             .max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
-    pub(super) async fn environments(&self, project: &v1::Project) -> Result<Page, Status> {
+    pub(super) async fn environments(self, Project(project): Project) -> Result<Page, PageError> {
         let name = &project.name;
         let request = v1::ListEnvironmentsRequest { project: name.clone() };
         let all = self
@@ -56,15 +60,14 @@ impl UserRequest<'_> {
     /// Submits a decision on a deployment request. The form's `subject` ties the decision to what
     /// the user saw. Only a POST can vote, so following a link never does.
     pub(super) async fn vote(
-        &self,
-        project: &str,
-        request: u64,
-        form: &Fields,
-    ) -> Result<Response, Status> {
+        self,
+        Params((project, request)): Params<(String, NonZeroU64)>,
+        Form(form): Form<Fields>,
+    ) -> Result<Response, PageError> {
         let word = Word::from_str_name(&form.text("word")).unwrap_or_default().into();
         let vote = v1::VoteRequest {
-            project: project.to_owned(),
-            request,
+            project: project.clone(),
+            request: request.get(),
             subject: form.text("subject"),
             word,
             reason: "submitted in the web UI".to_owned(),
@@ -74,10 +77,10 @@ impl UserRequest<'_> {
     }
 
     pub(super) async fn releases(
-        &self,
-        project: &v1::Project,
-        query: &Fields,
-    ) -> Result<Page, Status> {
+        self,
+        Project(project): Project,
+        Query(query): Query<Fields>,
+    ) -> Result<Page, PageError> {
         let name = &project.name;
         let request = v1::ListReleasesRequest {
             project: name.clone(),

@@ -1,6 +1,10 @@
 //! Pages for a project's events and workflows, with forms to approve an event and to start a
 //! workflow manually.
 
+use std::num::NonZeroU64;
+
+use axum::extract::{Form, Query};
+use axum::response::Response;
 use futures_util::future::join_all;
 use maud::{Html, html};
 use steading_proto::v1;
@@ -8,15 +12,16 @@ use steading_proto::v1::event::State;
 use tonic::Status;
 
 use super::components::{StatusIcon, ago, either, message, ref_and_commit, trail};
-use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, UserRequest, run_list};
-use crate::web::{Fields, Response, see_other};
+use super::extract::{Params, Project};
+use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, PageError, UserRequest, run_list};
+use crate::web::{Fields, see_other};
 
 const EVENTS_SHOWN: u32 = 40;
 
 /// Prefix of the form fields that hold a workflow's inputs.
 const INPUT: &str = "input.";
 
-impl UserRequest<'_> {
+impl UserRequest {
     async fn list_events(
         &self,
         project: &v1::Project,
@@ -35,12 +40,12 @@ impl UserRequest<'_> {
     }
 
     pub(super) async fn events(
-        &self,
-        project: &v1::Project,
-        query: &Fields,
-    ) -> Result<Page, Status> {
+        self,
+        Project(project): Project,
+        Query(query): Query<Fields>,
+    ) -> Result<Page, PageError> {
         let (name, events) =
-            (&project.name, self.list_events(project, (0, query.number("before"))).await?);
+            (&project.name, self.list_events(&project, (0, query.number("before"))).await?);
         let body = html! {
             @if events.is_empty() { p.quiet { "No events yet. If you expected some, run " code { "stead project check " (name) } " to find out why." } } @else {
                 ul.rows { @for it in &events {
@@ -61,8 +66,13 @@ impl UserRequest<'_> {
         Ok(Page { refresh_ms: IDLE_REFRESH_MS, ..Page::tab(name, "Triggers", body) })
     }
 
-    pub(super) async fn event(&self, project: &v1::Project, number: u64) -> Result<Page, Status> {
-        let it = self.list_events(project, (number, 0)).await?.pop().unwrap_or_default();
+    pub(super) async fn event(
+        self,
+        Project(project): Project,
+        Params((_, number)): Params<(String, NonZeroU64)>,
+    ) -> Result<Page, PageError> {
+        let number = number.get();
+        let it = self.list_events(&project, (number, 0)).await?.pop().unwrap_or_default();
         let runs: Vec<v1::Run> = join_all(it.run_ids.iter().map(|run| self.get_run(*run)))
             .await
             .into_iter()
@@ -127,21 +137,20 @@ impl UserRequest<'_> {
     }
 
     pub(super) async fn approve(
-        &self,
-        project: &str,
-        number: u64,
-        form: &Fields,
-    ) -> Result<Response, Status> {
+        self,
+        Params((project, number)): Params<(String, NonZeroU64)>,
+        Form(form): Form<Fields>,
+    ) -> Result<Response, PageError> {
         let request = v1::ApproveEventRequest {
-            project: project.to_owned(),
-            number,
+            project: project.clone(),
+            number: number.get(),
             commit: form.text("commit"),
         };
         self.events_client().approve_event(self.request(request)).await?;
         see_other(&format!("/projects/{project}/events/{number}"))
     }
 
-    pub(super) async fn workflows(&self, project: &v1::Project) -> Result<Page, Status> {
+    pub(super) async fn workflows(self, Project(project): Project) -> Result<Page, PageError> {
         let name = &project.name;
         let request = v1::ListWorkflowsRequest { project: name.clone() };
         let workflows = self
@@ -169,10 +178,14 @@ impl UserRequest<'_> {
         Ok(Page::tab(name, "Workflows", body))
     }
 
-    pub(super) async fn dispatch(&self, project: &str, form: &Fields) -> Result<Response, Status> {
+    pub(super) async fn dispatch(
+        self,
+        Params(project): Params<String>,
+        Form(form): Form<Fields>,
+    ) -> Result<Response, PageError> {
         let inputs = form.0.iter().filter(|(_, value)| !value.is_empty());
         let request = v1::DispatchRequest {
-            project: project.to_owned(),
+            project: project.clone(),
             repository: form.text("repository"),
             file: form.text("file"),
             r#ref: form.text("ref").trim().to_owned(),

@@ -1,22 +1,23 @@
 //! Pages that aggregate a project's runs: test history, log search and cached steps.
 
+use axum::extract::Query;
 use maud::html;
 use steading_base::now_ms;
 use steading_model::counted;
 use steading_model::{format_duration_ms, parse_duration_s};
 use steading_proto::v1;
-use tonic::Status;
 
 use super::components::{ago, cache_source, either, log_url, query_of, ref_and_commit, tests};
-use super::{Page, UserRequest};
+use super::extract::Project;
+use super::{Page, PageError, UserRequest};
 use crate::web::{Fields, ansi};
 
-impl UserRequest<'_> {
+impl UserRequest {
     pub(super) async fn tests(
-        &self,
-        project: &v1::Project,
-        query: &Fields,
-    ) -> Result<Page, Status> {
+        self,
+        Project(project): Project,
+        Query(query): Query<Fields>,
+    ) -> Result<Page, PageError> {
         let (name, run_id) = (&project.name, query.number("run"));
         let request = v1::ListTestsRequest {
             project: name.clone(),
@@ -45,10 +46,10 @@ impl UserRequest<'_> {
     }
 
     pub(super) async fn search(
-        &self,
-        project: &v1::Project,
-        query: &Fields,
-    ) -> Result<Page, Status> {
+        self,
+        Project(project): Project,
+        Query(query): Query<Fields>,
+    ) -> Result<Page, PageError> {
         let (name, [words, job, branch, since]) = (
             &project.name,
             ["q", "job", "branch", "since"].map(|it| query.text(it).trim().to_owned()),
@@ -99,7 +100,7 @@ impl UserRequest<'_> {
         })
     }
 
-    pub(super) async fn cache(&self, project: &v1::Project) -> Result<Page, Status> {
+    pub(super) async fn cache(self, Project(project): Project) -> Result<Page, PageError> {
         let name = &project.name;
         let request = v1::ListCachedRequest { project: name.clone() };
         let all = self.insights().list_cached(self.request(request)).await?.into_inner();

@@ -1,25 +1,29 @@
 //! The page for one attempt of a job: its steps, and a section of one step's log.
 
+use std::num::NonZeroU64;
+
+use axum::body::Body;
+use axum::extract::Query;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
 use futures_util::{TryStreamExt as _, future};
-use http_body::Frame;
-use http_body_util::StreamBody;
-use hyper::StatusCode;
 use maud::{Html, html};
+use serde::Deserialize;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM, execution_order};
 use steading_proto::v1::pipelines_client::PipelinesClient;
 use steading_proto::v1::{self, Conclusion};
 use steading_workflow::job::JobResult;
 use tonic::Status;
-use tonic::body::Body;
 
 use super::components::{
     JOB_LOG_SEGMENT, StatusIcon, annotations, cache_source, either, log_url, message,
     ref_and_commit, took, trail_of,
 };
-use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, UserRequest};
+use super::extract::{Params, RunId};
+use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, PageError, UserRequest};
 use crate::insights::cached_step;
 use crate::logs::line_reader::failed_step;
-use crate::web::{Fields, Response, ansi, markdown, see_other, with_body};
+use crate::web::{Fields, ansi, markdown, see_other, with_body};
 
 /// Number of log lines per page. When linking to a line, `LINES_BEFORE` of them precede it.
 const LINES: u64 = 240;
@@ -29,6 +33,14 @@ const LINES_BEFORE: u64 = LINES / 3;
 /// millisecond to lay out each line. The page's script then loads the rest.
 const LINES_AT_FAILURE: u64 = 42;
 
+/// The parameters in the path of a job's page.
+#[derive(Deserialize)]
+pub(super) struct JobPath {
+    run: RunId,
+    job: NonZeroU64,
+    step: Option<String>,
+}
+
 struct Step {
     stream: u32,
     name: String,
@@ -37,7 +49,7 @@ struct Step {
     times_ms: (u64, u64),
 }
 
-pub(super) fn stream_of(step: &str) -> Option<u32> {
+fn stream_of(step: &str) -> Option<u32> {
     if step == JOB_LOG_SEGMENT {
         Some(JOB_LOG_STREAM)
     } else {
@@ -45,13 +57,16 @@ pub(super) fn stream_of(step: &str) -> Option<u32> {
     }
 }
 
-impl UserRequest<'_> {
+impl UserRequest {
     /// The target of a failing commit status: the first failing line, or the nearest page to it.
-    /// Returns `None` if no failed job can be shown.
+    /// Redirects to the run's page if no failed job can be shown.
     ///
     /// The page is rendered directly, because a redirect would use up a tenth of the latency
     /// budget.
-    pub(super) async fn failure(&self, run_id: u64) -> Result<Option<Page>, Status> {
+    pub(super) async fn failure(
+        self,
+        Params(RunId(run_id)): Params<RunId>,
+    ) -> Result<Response, PageError> {
         let run = self.get_run(run_id).await?;
         let failed = run
             .jobs
@@ -62,7 +77,7 @@ impl UserRequest<'_> {
         // Skip a job that a retry failed without starting it. Its log belongs to the previous
         // attempt.
         let Some(job) = failed.filter(|it| it.started_ms > 0 || it.attempt == 0) else {
-            return Ok(None);
+            return see_other(&format!("/runs/{run_id}"));
         };
         let of = v1::GetAttemptRequest { run_id, job_id: job.job_id, attempt: job.attempt };
         let attempt = self.attempt(of).await?;
@@ -71,7 +86,8 @@ impl UserRequest<'_> {
             Some(stream) => format!("{}#failure", log_url(&of, stream)),
             None => format!("/runs/{run_id}/jobs/{}", job.job_id),
         });
-        Ok(Some(Page { address, ..self.view(of, attempt, stream, &Fields::default()).await? }))
+        let page = self.view(of, attempt, stream, &Fields::default()).await?;
+        Ok(Page { address, ..page }.into_response())
     }
 
     async fn attempt(&self, of: v1::GetAttemptRequest) -> Result<(v1::Attempt, JobResult), Status> {
@@ -80,14 +96,26 @@ impl UserRequest<'_> {
         Ok((attempt, result))
     }
 
-    /// Renders a job's page. If `stream` is `None`, shows the most relevant step.
+    /// Renders a job's page. If the path names no step, shows the most relevant step.
     pub(super) async fn job(
-        &self,
-        of: v1::GetAttemptRequest,
-        stream: Option<u32>,
-        query: &Fields,
-    ) -> Result<Page, Status> {
-        self.view(of, self.attempt(of).await?, stream, query).await
+        self,
+        Params(path): Params<JobPath>,
+        Query(query): Query<Fields>,
+    ) -> Result<Response, PageError> {
+        let of = v1::GetAttemptRequest {
+            run_id: path.run.0,
+            job_id: path.job.get(),
+            attempt: query.number("attempt"),
+        };
+        let stream = path.step.map(|step| stream_of(&step).ok_or_else(PageError::not_found));
+        match (stream.transpose()?, query.get("find")) {
+            (Some(stream), _) if query.get("raw").is_some() => self.raw(of, stream).await,
+            (Some(stream), Some(message)) => self.find(of, stream, message).await,
+            (stream, _) => {
+                let attempt = self.attempt(of).await?;
+                Ok(self.view(of, attempt, stream, &query).await?.into_response())
+            }
+        }
     }
 
     async fn view(
@@ -236,12 +264,12 @@ impl UserRequest<'_> {
 
     /// Redirects to an annotation's log line, or to its step if the line is not found. The redirect
     /// avoids searching the log on every refresh.
-    pub(super) async fn find(
+    async fn find(
         &self,
         of: v1::GetAttemptRequest,
         stream: u32,
         message: &str,
-    ) -> Result<Response, Status> {
+    ) -> Result<Response, PageError> {
         let request = v1::ReadLinesRequest {
             attempt: Some(of),
             stream,
@@ -262,11 +290,7 @@ impl UserRequest<'_> {
     }
 
     /// Streams the log of one step as plain text. A truncated log ends with a notice.
-    pub(super) async fn raw(
-        &self,
-        of: v1::GetAttemptRequest,
-        stream: u32,
-    ) -> Result<Response, Status> {
+    async fn raw(&self, of: v1::GetAttemptRequest, stream: u32) -> Result<Response, PageError> {
         let (attempt, _) = self.attempt(of).await?;
         let offsets = attempt
             .streams
@@ -285,14 +309,10 @@ impl UserRequest<'_> {
             .read_log(self.request(request))
             .await?
             .into_inner();
-        let frames = chunks
+        let text = chunks
             .try_filter(move |it| future::ready(it.stream == stream))
-            .map_ok(|it| Frame::data(it.into_text()));
-        Ok(with_body(
-            StatusCode::OK,
-            "text/plain; charset=utf-8",
-            Body::new(StreamBody::new(frames)),
-        ))
+            .map_ok(v1::LogChunk::into_text);
+        Ok(with_body(StatusCode::OK, "text/plain; charset=utf-8", Body::from_stream(text)))
     }
 }
 

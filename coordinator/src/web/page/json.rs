@@ -1,7 +1,7 @@
 //! The JSON form of a page: the gRPC responses that the page was built from, in protobuf's JSON
 //! mapping with the field names of the `.proto` files.
 
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 use parking_lot::Mutex;
 use prost::Message;
@@ -13,7 +13,8 @@ static TYPES: LazyLock<DescriptorPool> = LazyLock::new(|| {
 });
 
 /// Collects a page's JSON members. Holds `None` if the client requested HTML.
-pub(super) struct Json(pub(super) Option<Mutex<Map<String, Value>>>);
+#[derive(Clone)]
+pub(super) struct Json(pub(super) Option<Arc<Mutex<Map<String, Value>>>>);
 
 impl Json {
     pub(super) fn note(&self, name: &str, message: &impl Message) {

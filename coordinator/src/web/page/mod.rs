@@ -20,6 +20,7 @@
 mod components;
 mod environments;
 mod events;
+mod extract;
 mod insights;
 mod job;
 mod job_views;
@@ -28,7 +29,12 @@ mod operations;
 mod run;
 mod run_list;
 
-use hyper::StatusCode;
+use std::sync::Arc;
+
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Router};
 use maud::{DOCTYPE, Html, html};
 use steading_core::WebSession;
 use steading_proto::v1;
@@ -39,7 +45,8 @@ use steading_proto::v1::projects_client::ProjectsClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{Fields, Response, STYLE, WebServer, bytes_response, call, see_other};
+use super::{Fields, STYLE, WebServer, call, with_body};
+use extract::{Params, RunId};
 use json::Json;
 pub use json::json_of;
 
@@ -52,9 +59,48 @@ const RESPONSE_BYTES_MAX: usize = 80 << 20;
 const ACTIVE_REFRESH_MS: u32 = 1_000;
 const IDLE_REFRESH_MS: u32 = 3_000;
 
-/// One request from a signed-in user. Each page is a method of this type.
-pub(super) struct UserRequest<'a> {
-    server: &'a WebServer,
+/// The routes that require a web session.
+pub(super) fn routes() -> Router<Arc<WebServer>> {
+    Router::new()
+        .route("/", get(UserRequest::all_runs))
+        .route("/farm", get(UserRequest::farm))
+        .route("/projects/{project}", get(UserRequest::runs))
+        .route("/projects/{project}/cache", get(UserRequest::cache))
+        .route("/projects/{project}/deliveries", get(UserRequest::deliveries))
+        .route("/projects/{project}/dispatch", post(UserRequest::dispatch))
+        .route("/projects/{project}/environments", get(UserRequest::environments))
+        .route("/projects/{project}/events", get(UserRequest::events))
+        .route("/projects/{project}/events/{event}", get(UserRequest::event))
+        .route("/projects/{project}/events/{event}/approve", post(UserRequest::approve))
+        .route("/projects/{project}/releases", get(UserRequest::releases))
+        .route("/projects/{project}/requests/{request}", post(UserRequest::vote))
+        .route("/projects/{project}/search", get(UserRequest::search))
+        .route("/projects/{project}/tests", get(UserRequest::tests))
+        .route("/projects/{project}/workflows", get(UserRequest::workflows))
+        .route("/runs/{run}", get(UserRequest::run))
+        .route("/runs/{run}/artifact", get(UserRequest::artifact))
+        .route(
+            "/runs/{run}/cancel",
+            post(|user: UserRequest, run: Params<RunId>| user.cancel(run, false)),
+        )
+        .route("/runs/{run}/failure", get(UserRequest::failure))
+        .route(
+            "/runs/{run}/force",
+            post(|user: UserRequest, run: Params<RunId>| user.cancel(run, true)),
+        )
+        .route("/runs/{run}/jobs/{job}", get(UserRequest::job))
+        .route("/runs/{run}/jobs/{job}/steps/{step}", get(UserRequest::job))
+        .route("/runs/{run}/retry", post(UserRequest::retry))
+}
+
+pub(super) async fn not_found() -> PageError {
+    PageError::not_found()
+}
+
+/// One request from a signed-in user. Each page's handler is a method of this type.
+#[derive(Clone)]
+pub(super) struct UserRequest {
+    server: Arc<WebServer>,
     name: String,
     /// The user's identity, as `ROLE/ID`.
     who: String,
@@ -63,6 +109,9 @@ pub(super) struct UserRequest<'a> {
     is_refresh: bool,
 }
 
+/// A page without its layout. A handler's response carries the page as an extension, and
+/// [`UserRequest::render`] turns the extension into HTML or JSON.
+#[derive(Clone)]
 pub(super) struct Page {
     pub(super) status: StatusCode,
     pub(super) title: String,
@@ -82,9 +131,12 @@ pub(super) struct Page {
     pub(super) address: Option<String>,
 }
 
-impl<'a> UserRequest<'a> {
+/// A failed request, which is rendered as an error page in the same way as a [`Page`].
+pub(super) struct PageError(pub(super) Status);
+
+impl UserRequest {
     pub(super) fn new(
-        server: &'a WebServer,
+        server: Arc<WebServer>,
         visit: &WebSession,
         query: &Fields,
         wants_json: bool,
@@ -94,85 +146,16 @@ impl<'a> UserRequest<'a> {
         Self { server, name, who, json, is_refresh: query.get("again").is_some() }
     }
 
-    pub(super) async fn route(
-        &self,
-        path: &[&str],
-        query: &Fields,
-        form: Option<&Fields>,
-    ) -> Result<Response, Status> {
-        // Also accept `run-7`, as the CLI prints it.
-        let run_id = |text: &str| number(text.strip_prefix("run-").unwrap_or(text));
-        let page = match (path, form) {
-            ([""], None) => self.all_runs(query).await?,
-            (["projects", project, view @ ..], None) => {
-                self.project_page(project, view, query).await?
-            }
-            (["projects", project, "events", event, "approve"], Some(form)) => {
-                return self.approve(project, number(event)?, form).await;
-            }
-            (["projects", project, "requests", request], Some(form)) => {
-                return self.vote(project, number(request)?, form).await;
-            }
-            (["farm"], None) => self.farm(query).await?,
-            (["runs", run, "artifact"], None) => return self.artifact(run_id(run)?, query).await,
-            (["projects", project, "dispatch"], Some(form)) => {
-                return self.dispatch(project, form).await;
-            }
-            (["runs", run], None) => self.run(run_id(run)?, query).await?,
-            (["runs", run, "failure"], None) => match self.failure(run_id(run)?).await? {
-                Some(page) => page,
-                None => return see_other(&format!("/runs/{}", run_id(run)?)),
-            },
-            (["runs", run, verb @ ("cancel" | "force")], Some(_)) => {
-                return self.cancel(run_id(run)?, *verb == "force").await;
-            }
-            (["runs", run, "retry"], Some(form)) => return self.retry(run_id(run)?, form).await,
-            (["runs", run, "jobs", job, step @ ..], None) => {
-                let attempt = v1::GetAttemptRequest {
-                    run_id: run_id(run)?,
-                    job_id: number(job)?,
-                    attempt: query.number("attempt"),
-                };
-                let stream = match step {
-                    [] => None,
-                    ["steps", step] => Some(job::stream_of(step).ok_or_else(page_not_found)?),
-                    _ => return Err(page_not_found()),
-                };
-                match (stream, query.get("find")) {
-                    (Some(stream), _) if query.get("raw").is_some() => {
-                        return self.raw(attempt, stream).await;
-                    }
-                    (Some(stream), Some(message)) => {
-                        return self.find(attempt, stream, message).await;
-                    }
-                    _ => self.job(attempt, stream, query).await?,
-                }
-            }
-            _ => return Err(page_not_found()),
-        };
-        Ok(page.respond(self.server, Some(self)))
-    }
-
-    /// Routes to one of a project's pages. The project is fetched only if the page exists.
-    async fn project_page(
-        &self,
-        name: &str,
-        view: &[&str],
-        query: &Fields,
-    ) -> Result<Page, Status> {
-        let project = self.project(name);
-        match view {
-            [] => self.runs(&project.await?, query).await,
-            ["events"] => self.events(&project.await?, query).await,
-            ["events", event] => self.event(&project.await?, number(event)?).await,
-            ["workflows"] => self.workflows(&project.await?).await,
-            ["tests"] => self.tests(&project.await?, query).await,
-            ["search"] => self.search(&project.await?, query).await,
-            ["cache"] => self.cache(&project.await?).await,
-            ["deliveries"] => self.deliveries(&project.await?).await,
-            ["environments"] => self.environments(&project.await?).await,
-            ["releases"] => self.releases(&project.await?, query).await,
-            _ => Err(page_not_found()),
+    /// Renders the [`Page`] or [`PageError`] that a handler returned. Other responses, such as
+    /// redirects and downloads, are returned unchanged.
+    pub(super) fn render(&self, mut response: Response) -> Response {
+        if let Some(status) = response.extensions().get::<Status>() {
+            self.json.put("error", || status.message().into());
+            return Page::error(status).respond(&self.server, Some(self));
+        }
+        match response.extensions_mut().remove::<Page>() {
+            Some(page) => page.respond(&self.server, Some(self)),
+            None => response,
         }
     }
 
@@ -212,12 +195,6 @@ impl<'a> UserRequest<'a> {
 
     async fn may_run(&self, project: &str) -> bool {
         self.project(project).await.is_ok_and(|it| it.right() >= v1::Right::Run)
-    }
-
-    /// Renders an error page.
-    pub(super) fn error_response(&self, status: &Status) -> Response {
-        self.json.put("error", || status.message().into());
-        Page::error(status).respond(self.server, Some(self))
     }
 }
 
@@ -262,15 +239,15 @@ impl Page {
         }
     }
 
-    pub(super) fn respond(self, server: &WebServer, visitor: Option<&UserRequest<'_>>) -> Response {
+    pub(super) fn respond(self, server: &WebServer, visitor: Option<&UserRequest>) -> Response {
         let mark = &*server.files_hash;
         if let Some(all) = visitor.and_then(|it| it.json.0.as_ref()) {
             let mut all = std::mem::take(&mut *all.lock());
             all.insert("next".to_owned(), self.next.into());
-            return bytes_response(
+            return with_body(
                 self.status,
                 "application/json",
-                serde_json::Value::from(all).to_string().into(),
+                serde_json::Value::from(all).to_string(),
             );
         }
         let page = html! {
@@ -305,14 +282,30 @@ impl Page {
                 }
             }
         };
-        bytes_response(self.status, "text/html; charset=utf-8", page.into_string().into())
+        with_body(self.status, "text/html; charset=utf-8", page.into_string())
     }
 }
 
-fn number(text: &str) -> Result<u64, Status> {
-    text.parse().ok().filter(|it| *it > 0).ok_or_else(page_not_found)
+impl IntoResponse for Page {
+    fn into_response(self) -> Response {
+        Extension(self).into_response()
+    }
 }
 
-fn page_not_found() -> Status {
-    Status::not_found("this page does not exist")
+impl PageError {
+    fn not_found() -> Self {
+        Self(Status::not_found("this page does not exist"))
+    }
+}
+
+impl From<Status> for PageError {
+    fn from(status: Status) -> Self {
+        Self(status)
+    }
+}
+
+impl IntoResponse for PageError {
+    fn into_response(self) -> Response {
+        (StatusCode::INTERNAL_SERVER_ERROR, Extension(self.0)).into_response()
+    }
 }

@@ -1,18 +1,19 @@
 //! Pages for operators: agents, pools and the job queue, and a project's notification deliveries.
 
+use axum::extract::Query;
 use maud::html;
 use steading_model::counted;
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::fleet_client::FleetClient;
-use tonic::Status;
 
 use super::components::{StatusIcon, ago, message, query_of, took};
-use super::{IDLE_REFRESH_MS, Page, UserRequest};
+use super::extract::Project;
+use super::{IDLE_REFRESH_MS, Page, PageError, UserRequest};
 use crate::web::Fields;
 
-impl UserRequest<'_> {
-    pub(super) async fn farm(&self, query: &Fields) -> Result<Page, Status> {
+impl UserRequest {
+    pub(super) async fn farm(self, Query(query): Query<Fields>) -> Result<Page, PageError> {
         let (mut fleet, mut insights) =
             (FleetClient::new(self.server.channel.clone()), self.insights());
         let request =
@@ -67,7 +68,7 @@ impl UserRequest<'_> {
         })
     }
 
-    pub(super) async fn deliveries(&self, project: &v1::Project) -> Result<Page, Status> {
+    pub(super) async fn deliveries(self, Project(project): Project) -> Result<Page, PageError> {
         let name = &project.name;
         let request = v1::ListWorkflowsRequest { project: name.clone() };
         let all =

@@ -1,34 +1,39 @@
 //! The page for one run: its jobs, the selected job's details, and test results, annotations and
 //! artifacts.
 
+use axum::body::Body;
+use axum::extract::Query;
+use axum::http::StatusCode;
+use axum::http::header::{self, HeaderValue};
+use axum::response::{IntoResponse as _, Response};
 use futures_util::stream;
-use http_body::Frame;
-use http_body_util::StreamBody;
-use hyper::StatusCode;
-use hyper::header::{self, HeaderValue};
 use maud::{Html, html};
 use steading_model::counted;
 use steading_model::{Digest, format_duration_ms};
 use steading_proto::v1;
 use tonic::Status;
-use tonic::body::Body;
 
 use super::components::{
     StatusIcon, ago, annotations, cache_source, either, kind_label, message, query_of, tests, took,
     trail_of,
 };
+use super::extract::{Params, RunId};
 use super::job_views::{JOB_VIEWS, JobView, Row};
 use super::run_list::{facts, sign};
-use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, UserRequest};
+use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, PageError, UserRequest};
 use crate::insights::span_class;
-use crate::web::{Fields, Response, call, with_body};
+use crate::web::{Fields, call, with_body};
 
 /// Maximum number of failed tests and summaries shown for a run, and of spans and cached steps for
 /// a job.
 const SHOWN_MAX: usize = 20;
 
-impl UserRequest<'_> {
-    pub(super) async fn run(&self, run_id: u64, query: &Fields) -> Result<Page, Status> {
+impl UserRequest {
+    pub(super) async fn run(
+        self,
+        Params(RunId(run_id)): Params<RunId>,
+        Query(query): Query<Fields>,
+    ) -> Result<Page, PageError> {
         let (mut insights, mut pipelines) = (self.insights(), self.pipelines());
         let (all, artifacts) = tokio::try_join!(
             insights.get_timeline(self.request(v1::GetRunRequest { run_id })),
@@ -39,7 +44,7 @@ impl UserRequest<'_> {
         self.json.note("timeline", &all);
         self.json.note_all("artifacts", &artifacts);
         let run = all.run.take().unwrap_or_default();
-        let (lens, sign) = (JobView::new(&run, &all, query), sign(&run));
+        let (lens, sign) = (JobView::new(&run, &all, &query), sign(&run));
         let (left, buttons) = tokio::join!(self.job_reports(&run, &all), self.buttons(&run));
         let failed = run.jobs.iter().find(|job| StatusIcon::of_job(job) == StatusIcon::Failed);
         let body = html! {
@@ -58,7 +63,7 @@ impl UserRequest<'_> {
             }
             @if run.status_lost { p.note { "The final commit status of this run could not be reported to the forge." } }
             h2.unseen { "Jobs" }
-            (chooser(&lens, query))
+            (chooser(&lens, &query))
             div.lens { div { (lens.render()) } @if let Some(it) = lens.selected() { (panel(run_id, it)) } }
             p #sums .facts.took {
                 span { (counted(run.jobs.len() as u64, "job")) } span { (format_duration_ms(all.slot_ms)) " on agents" } span { (format_duration_ms(all.queued_ms)) " in the queue" }
@@ -140,7 +145,11 @@ impl UserRequest<'_> {
 
     /// Lists an artifact's directory or downloads one of its files. A file is never displayed
     /// inline, because its scripts would run with the web UI's origin.
-    pub(super) async fn artifact(&self, run_id: u64, query: &Fields) -> Result<Response, Status> {
+    pub(super) async fn artifact(
+        self,
+        Params(RunId(run_id)): Params<RunId>,
+        Query(query): Query<Fields>,
+    ) -> Result<Response, PageError> {
         let wanted = v1::ReadArtifactRequest {
             run_id,
             name: query.text("name"),
@@ -162,9 +171,7 @@ impl UserRequest<'_> {
                 trail_of(&self.get_run(run_id).await?),
                 vec![format!("stead artifacts get run-{run_id} --dir artifacts")],
             );
-            return Ok(
-                Page { trail, next, ..Page::new(&title, body) }.respond(self.server, Some(self))
-            );
+            return Ok(Page { trail, next, ..Page::new(&title, body) }.into_response());
         };
         let name = wanted
             .path
@@ -183,14 +190,11 @@ impl UserRequest<'_> {
                     return Err(Status::aborted("the artifact was replaced during the download"));
                 }
                 wanted.offset += part.data.len() as u64;
-                Ok(Some((Frame::data(part.data), (client, who, wanted))))
+                Ok(Some((part.data, (client, who, wanted))))
             },
         );
-        let mut response = with_body(
-            StatusCode::OK,
-            "application/octet-stream",
-            Body::new(StreamBody::new(parts)),
-        );
+        let mut response =
+            with_body(StatusCode::OK, "application/octet-stream", Body::from_stream(parts));
         response.headers_mut().insert(header::CONTENT_LENGTH, digest.size.into());
         let saved = HeaderValue::from_str(&format!("attachment; filename=\"{name}\""));
         response.headers_mut().insert(

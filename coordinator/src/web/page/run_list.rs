@@ -1,18 +1,21 @@
 //! Pages that list runs, and the actions that cancel or re-run a run.
 
+use axum::extract::{Form, Query};
+use axum::response::Response;
 use maud::{Html, html};
 use steading_proto::v1;
 use tonic::{Code, Status};
 
 use super::components::{StatusIcon, ago, either, ref_and_commit, tabs, took, trail};
-use super::{IDLE_REFRESH_MS, Page, UserRequest};
-use crate::web::{Fields, Response, see_other};
+use super::extract::{Params, Project, RunId};
+use super::{IDLE_REFRESH_MS, Page, PageError, UserRequest};
+use crate::web::{Fields, see_other};
 
 const RUNS_SHOWN: u32 = 40;
 
-impl UserRequest<'_> {
-    pub(super) async fn all_runs(&self, query: &Fields) -> Result<Page, Status> {
-        let (projects, runs) = tokio::try_join!(self.projects(""), self.list("", query))?;
+impl UserRequest {
+    pub(super) async fn all_runs(self, Query(query): Query<Fields>) -> Result<Page, PageError> {
+        let (projects, runs) = tokio::try_join!(self.projects(""), self.list("", &query))?;
         self.json.note_all("projects", &projects);
         let body = html! {
             h1 { "Projects" }
@@ -26,8 +29,13 @@ impl UserRequest<'_> {
         Ok(Page { refresh_ms: IDLE_REFRESH_MS, ..Page::new("Runs", body) })
     }
 
-    pub(super) async fn runs(&self, project: &v1::Project, query: &Fields) -> Result<Page, Status> {
-        let body = html! { (tabs(&project.name, "Runs")) (self.list(&project.name, query).await?) };
+    pub(super) async fn runs(
+        self,
+        Project(project): Project,
+        Query(query): Query<Fields>,
+    ) -> Result<Page, PageError> {
+        let body =
+            html! { (tabs(&project.name, "Runs")) (self.list(&project.name, &query).await?) };
         Ok(Page {
             trail: trail(&project.name),
             refresh_ms: IDLE_REFRESH_MS,
@@ -86,7 +94,11 @@ impl UserRequest<'_> {
         }
     }
 
-    pub(super) async fn cancel(&self, run_id: u64, force: bool) -> Result<Response, Status> {
+    pub(super) async fn cancel(
+        self,
+        Params(RunId(run_id)): Params<RunId>,
+        force: bool,
+    ) -> Result<Response, PageError> {
         let request = v1::CancelRunRequest {
             run_id,
             reason: "requested in the web UI".to_owned(),
@@ -95,13 +107,17 @@ impl UserRequest<'_> {
         };
         match self.pipelines().cancel_run(self.request(request)).await {
             // `FAILED_PRECONDITION` means that the run has already ended, which its page will show.
-            Err(status) if status.code() != Code::FailedPrecondition => Err(status),
+            Err(status) if status.code() != Code::FailedPrecondition => Err(status.into()),
             Ok(_) | Err(_) => see_other(&format!("/runs/{run_id}")),
         }
     }
 
     /// Re-runs the run's failed jobs. The request ID makes a double click idempotent.
-    pub(super) async fn retry(&self, run_id: u64, form: &Fields) -> Result<Response, Status> {
+    pub(super) async fn retry(
+        self,
+        Params(RunId(run_id)): Params<RunId>,
+        Form(form): Form<Fields>,
+    ) -> Result<Response, PageError> {
         let request_id = format!("retry-{run_id}-{}", form.number::<u32>("retries"));
         let request = v1::RetryRunRequest { run_id, request_id, redeploy: false };
         self.pipelines().retry_run(self.request(request)).await?;

@@ -1,27 +1,33 @@
 //! The plain HTTP server of a coordinator or agent for `/metrics`, `/healthz` and `/readyz`.
 //!
-//! The responses never contain the names of runs, jobs or projects.
+//! The responses never contain the names of runs, jobs or projects. The server accepts connections
+//! itself, because `axum::serve` limits neither their number nor their duration.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::future::Future;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use bytes::Bytes;
+use axum::Router;
+use axum::extract::State;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{Request, StatusCode};
+use axum::middleware::map_response;
+use axum::response::Response;
+use axum::routing::any;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::header::CONTENT_TYPE;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder, PrometheusHandle};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::time::{interval, timeout};
+use tower::ServiceExt as _;
 
 use crate::ui::exit::Failure;
 
@@ -45,7 +51,7 @@ const SYNC_BUCKETS: [f64; 9] = [0.0005, 0.002, 0.008, 0.03, 0.1, 0.25, 0.5, 1.0,
 const JOB_BUCKETS: [f64; 9] = [1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 10_800.0, 21_600.0];
 
 /// A coordinator or agent that provides metrics and a readiness status.
-pub trait Monitored: Sync {
+pub trait Monitored: Send + Sync + 'static {
     /// Updates the metrics that are computed at scrape time.
     fn observe(&self) -> impl Future<Output = ()> + Send;
 
@@ -85,6 +91,7 @@ impl MetricsServer {
 
     /// Serves requests until the future is dropped.
     pub async fn serve(self, observed: impl Monitored) -> Infallible {
+        let router = router(self.recorder.clone(), observed);
         let (mut connections, mut sums) = (FuturesUnordered::new(), interval(UPKEEP_INTERVAL));
         // The open connections, oldest first. Dropping a sender closes its connection.
         let mut open: VecDeque<oneshot::Sender<Infallible>> = VecDeque::new();
@@ -100,7 +107,7 @@ impl MetricsServer {
                         open.push_back(keep);
                         connections.push(timeout(CONNECTION_TIMEOUT, async {
                             tokio::select! {
-                                () = self.http_handler(stream, &observed) => (),
+                                () = serve_connection(stream, &router) => (),
                                 _ = dropped => (),
                             }
                         }));
@@ -116,43 +123,39 @@ impl MetricsServer {
             }
         }
     }
+}
 
-    async fn http_handler(&self, stream: TcpStream, observed: &impl Monitored) {
-        let http_handler = service_fn(|request| async move {
-            Ok::<_, Infallible>(self.respond(&request, observed).await)
-        });
-        let mut server = http1::Builder::new();
-        server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).keep_alive(false);
-        if let Err(error) = server.serve_connection(TokioIo::new(stream), http_handler).await {
-            tracing::debug!(%error, "metrics connection failed");
+fn router<M: Monitored>(recorder: PrometheusHandle, observed: M) -> Router {
+    let ready = |State(observed): State<Arc<M>>| async move {
+        match observed.is_ready().await {
+            Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
+            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
         }
-    }
+    };
+    let metrics = move |State(observed): State<Arc<M>>| async move {
+        observed.observe().await;
+        recorder.render()
+    };
+    let set_type = |response: Response| async move {
+        ([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], response)
+    };
+    Router::new()
+        // The liveness check only shows that the process responds. It ignores the cluster's state,
+        // because a restart would not speed up a leader election.
+        .route("/healthz", any("ok\n"))
+        .route("/readyz", any(ready))
+        .route("/metrics", any(metrics))
+        .fallback((StatusCode::NOT_FOUND, "not found; use /metrics, /healthz or /readyz\n"))
+        .layer(map_response(set_type))
+        .with_state(Arc::new(observed))
+}
 
-    async fn respond(
-        &self,
-        request: &Request<Incoming>,
-        observed: &impl Monitored,
-    ) -> Response<Full<Bytes>> {
-        let (status, text) = match request.uri().path() {
-            // The liveness check only shows that the process responds. It ignores the cluster's
-            // state, because a restart would not speed up a leader election.
-            "/healthz" => (StatusCode::OK, "ok\n".to_owned()),
-            "/readyz" => match observed.is_ready().await {
-                Ok(()) => (StatusCode::OK, "ok\n".to_owned()),
-                Err(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")),
-            },
-            "/metrics" => {
-                observed.observe().await;
-                (StatusCode::OK, self.recorder.render())
-            }
-            _ => {
-                (StatusCode::NOT_FOUND, "not found; use /metrics, /healthz or /readyz\n".to_owned())
-            }
-        };
-        let mut response = Response::new(Full::new(text.into()));
-        *response.status_mut() = status;
-        let kind = "text/plain; version=0.0.4; charset=utf-8";
-        response.headers_mut().insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static(kind));
-        response
+async fn serve_connection(stream: TcpStream, router: &Router) {
+    let router = router.clone();
+    let service = service_fn(move |request: Request<Incoming>| router.clone().oneshot(request));
+    let mut server = http1::Builder::new();
+    server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).keep_alive(false);
+    if let Err(error) = server.serve_connection(TokioIo::new(stream), service).await {
+        tracing::debug!(%error, "metrics connection failed");
     }
 }
