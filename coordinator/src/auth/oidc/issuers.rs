@@ -127,13 +127,13 @@ mod tests {
     use serde_json::json;
     use steading_model::{Principal, Timestamp};
 
-    use super::super::{jwt, signing_keys};
+    use super::super::jwt;
     use super::*;
 
     #[test]
     fn token_is_accepted_only_if_every_check_passes() {
         let pair = KeyPair::generate(KeySize::Rsa2048).unwrap();
-        let key = signing_keys::public_half(&pair).unwrap();
+        let key = jwt::public_key(&pair).unwrap();
         let issuer = |claims: &[(&str, &str)]| Issuer {
             url: "https://ci".into(),
             audience: "farm".into(),

@@ -4,13 +4,11 @@
 //! secrets (`seal.key`). A separate key file would need its own code for joining, backups, restores
 //! and rotation. The first key is created on first use.
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use aws_lc_rs::encoding::AsDer as _;
 use aws_lc_rs::rsa::{KeyPair, KeySize};
-use aws_lc_rs::signature::KeyPair as _;
 use serde_json::{Value, json};
 use steading_core::{PublicKey, SigningKey};
-use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 
 use super::{claims, jwt};
 use crate::runs::intake::secrets::Sealer;
@@ -24,7 +22,7 @@ const JWKS: &str = ".well-known/jwks";
 /// hundred milliseconds of CPU time.
 pub(crate) fn new_key(sealer: &Sealer) -> anyhow::Result<(PublicKey, Vec<u8>)> {
     let pair = KeyPair::generate(KeySize::Rsa2048)?;
-    let public = public_half(&pair)?;
+    let public = jwt::public_key(&pair)?;
     let sealed = sealer.seal_signing_key(&public.id, pair.as_der()?.as_ref())?;
     Ok((public, sealed))
 }
@@ -51,13 +49,4 @@ pub(crate) fn documents(issuer: &str, keys: &[&SigningKey]) -> [(&'static str, V
         "claims_supported": claims::NAMES,
     });
     [(JWKS, jwt::write_jwks(keys.iter().map(|key| &key.public))), (CONFIGURATION, configuration)]
-}
-
-pub(super) fn public_half(pair: &KeyPair) -> anyhow::Result<PublicKey> {
-    let der = pair.public_key().as_der()?;
-    let (_, info) = SubjectPublicKeyInfo::from_der(der.as_ref())?;
-    let x509_parser::public_key::PublicKey::RSA(key) = info.parsed()? else {
-        bail!("the key is not an RSA key")
-    };
-    Ok(jwt::key_with_thumbprint(key.modulus, key.exponent))
 }
