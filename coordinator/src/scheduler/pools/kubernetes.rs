@@ -1,8 +1,8 @@
 //! A minimal Kubernetes API client for pools: JSON over HTTP/2, as a service account.
 //!
-//! Pools make only a few kinds of calls, so the client uses tonic's HTTP/2 channel. The `kube`
-//! crate would add the types of the whole Kubernetes API to the build. Putting `kube` behind a
-//! Cargo feature would leave code that CI does not compile.
+//! Pools make only a few kinds of calls, so the client uses reqwest directly. The `kube` crate
+//! would add the types of the whole Kubernetes API to the build. Putting `kube` behind a Cargo
+//! feature would leave code that CI does not compile.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -10,21 +10,14 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, ServerName};
-use rustls::{ClientConfig, RootCertStore};
+use http_body_util::{BodyExt as _, Limited};
+use parking_lot::Mutex;
+use reqwest::redirect::Policy;
+use reqwest::{Body, Certificate, Client, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use steading_base::blocking;
-use tokio::net::TcpStream;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
-use tonic::body::Body;
-use tonic::codegen::http::{Request, StatusCode};
-use tonic::transport::{Channel, Endpoint};
-use tower::ServiceExt as _;
 
 use crate::config::PoolsSetting;
 
@@ -43,8 +36,10 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// A client for a Kubernetes API server. Clones share one connection, which is opened on first use.
 #[derive(Clone, Debug)]
 pub struct Kubernetes {
-    channel: Channel,
+    authority: String,
     account: PathBuf,
+    /// The HTTP client, and the content of `ca.crt` that it was built with.
+    client: Arc<Mutex<Option<(String, Client)>>>,
 }
 
 /// An error response from the API server.
@@ -64,19 +59,7 @@ impl Kubernetes {
     pub fn new(setting: &PoolsSetting) -> anyhow::Result<Self> {
         let authority = setting.authority()?;
         let account = setting.account.clone().unwrap_or_else(|| ACCOUNT_DEFAULT.into());
-        // This URL is a placeholder, because the custom connector chooses the address.
-        let endpoint = Endpoint::from_static("http://kubernetes")
-            .origin(format!("https://{authority}").parse()?)
-            .user_agent("steading")?
-            .connect_timeout(CONNECTION_TIMEOUT)
-            .http2_keep_alive_interval(CONNECTION_TIMEOUT)
-            .keep_alive_timeout(CONNECTION_TIMEOUT);
-        let ca = account.join("ca.crt");
-        let connector = move || {
-            let (authority, ca) = (authority.clone(), ca.clone());
-            async move { connect(&authority, &ca).await }
-        };
-        Ok(Self { channel: steading_proto::channel::lazy(&endpoint, connector), account })
+        Ok(Self { authority, account, client: Arc::default() })
     }
 
     /// Calls the API and returns the JSON response. `PATCH` sends a JSON merge patch.
@@ -94,19 +77,23 @@ impl Kubernetes {
         // Read the token for every call, because the kubelet rotates it.
         let token = read(&self.account.join("token")).await?;
         let kind = if method == "PATCH" { "merge-patch+json" } else { "json" };
-        let request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("authorization", format!("Bearer {}", token.trim()))
+        let request = self
+            .client()
+            .await?
+            .request(method.parse()?, format!("https://{}{path}", self.authority))
+            .bearer_auth(token.trim())
             .header("accept", "application/json")
             .header("content-type", format!("application/{kind}"))
-            .body(body.map_or_else(Body::empty, |it| {
-                Body::new(Full::new(Bytes::from(it.to_string())))
-            }))?;
+            .body(body.map(Value::to_string).unwrap_or_default());
         let call = async {
-            let (head, body) = self.channel.clone().oneshot(request).await?.into_parts();
-            let body = Limited::new(body, RESPONSE_BYTES_MAX).collect().await;
-            anyhow::Ok((head.status, body.map_err(|error| anyhow!(error))?.to_bytes()))
+            let response = request.send().await.map_err(|error| match error.is_connect() {
+                true => anyhow!(error.without_url())
+                    .context(format!("cannot connect to {}", self.authority)),
+                false => anyhow!(error.without_url()),
+            })?;
+            let code = response.status();
+            let body = Limited::new(Body::from(response), RESPONSE_BYTES_MAX).collect().await;
+            anyhow::Ok((code, body.map_err(|error| anyhow!(error))?.to_bytes()))
         };
         let answer = tokio::time::timeout(CALL_TIMEOUT, call).await;
         let (code, answer) = answer.context("the request to Kubernetes timed out")??;
@@ -145,33 +132,34 @@ impl Kubernetes {
         }
         Err(anyhow!("too many objects: the limit is {}", PAGES_MAX * PAGE_OBJECTS))
     }
+
+    /// Returns a client that trusts only the current `ca.crt`, which the kubelet may replace. The
+    /// client ignores proxy variables and does not follow redirects.
+    async fn client(&self) -> anyhow::Result<Client> {
+        let ca = read(&self.account.join("ca.crt")).await?;
+        let mut cached = self.client.lock();
+        if let Some((_, client)) = cached.as_ref().filter(|(trusted, _)| *trusted == ca) {
+            return Ok(client.clone());
+        }
+        let client = Client::builder()
+            .tls_certs_only(Certificate::from_pem_bundle(ca.as_bytes())?)
+            .no_proxy()
+            .redirect(Policy::none())
+            .user_agent("steading")
+            .connect_timeout(CONNECTION_TIMEOUT)
+            .http2_prior_knowledge()
+            .http2_keep_alive_interval(CONNECTION_TIMEOUT)
+            .http2_keep_alive_timeout(CONNECTION_TIMEOUT)
+            .build()?;
+        *cached = Some((ca, client.clone()));
+        Ok(client)
+    }
 }
 
 #[derive(Deserialize)]
 struct Page<T> {
     metadata: Value,
     items: Vec<T>,
-}
-
-async fn connect(authority: &str, ca: &Path) -> anyhow::Result<TlsStream<TcpStream>> {
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(read(ca).await?.as_bytes()) {
-        roots.add(certificate?)?;
-    }
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    config.alpn_protocols = vec![b"h2".to_vec()];
-    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
-    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-    let connect = async {
-        let stream = TcpStream::connect(authority).await?;
-        stream.set_nodelay(true)?;
-        TlsConnector::from(Arc::new(config)).connect(name, stream).await
-    };
-    connect.await.with_context(|| format!("cannot connect to {authority}"))
 }
 
 async fn read(path: &Path) -> anyhow::Result<String> {

@@ -2,7 +2,7 @@
 
 pub(crate) mod context;
 pub(crate) mod coordinators;
-mod curl;
 pub(crate) mod errors_and_retries;
+mod http;
 pub(crate) mod oidc_login;
 pub(crate) mod services;

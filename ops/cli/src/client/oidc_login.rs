@@ -12,8 +12,8 @@ use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, EnrollError, Identity, SpkiHash};
 use tokio::sync::Mutex;
 
-use crate::client::curl;
 use crate::client::errors_and_retries::{FIRST_RESPONSE_TIMEOUT, rpc_failure};
+use crate::client::http;
 use crate::ui::exit::Failure;
 use crate::ui::output::eprintln_wrapped;
 
@@ -113,7 +113,7 @@ async fn token(pin: SpkiHash) -> anyhow::Result<String> {
     let audience =
         non_empty_env_var("STEADING_AUDIENCE").unwrap_or_else(|| tls::default_audience(pin));
     let audience: String = audience.bytes().map(|byte| format!("%{byte:02X}")).collect();
-    let answer = curl::get(&format!("{url}&audience={audience}"), Some(&bearer)).await?;
+    let answer = http::get(&format!("{url}&audience={audience}"), &bearer).await?;
     let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
     Ok(answer["value"].as_str().context("the CI system's response contains no token")?.to_owned())
 }
