@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use chrono::{DateTime, SecondsFormat};
+use jiff::Timestamp;
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
@@ -259,6 +259,18 @@ fn write_result<S: Serializer>(result: &Option<Conclusion>, to: S) -> Result<S::
 
 #[allow(clippy::ref_option, reason = "serde passes references")]
 fn time<S: Serializer>(ms: &Option<u64>, to: S) -> Result<S::Ok, S::Error> {
-    let time = ms.and_then(|ms| DateTime::from_timestamp_millis(ms.try_into().ok()?));
-    time.map(|time| time.to_rfc3339_opts(SecondsFormat::Millis, true)).serialize(to)
+    let time = ms.and_then(|ms| Timestamp::from_millisecond(ms.try_into().ok()?).ok());
+    time.map(|time| format!("{time:.3}")).serialize(to)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_is_rfc_3339_with_milliseconds() {
+        let json = |ms| time(&Some(ms), serde_json::value::Serializer).unwrap();
+        assert_eq!(json(0), "1970-01-01T00:00:00.000Z");
+        assert_eq!(json(86_400_120), "1970-01-02T00:00:00.120Z");
+    }
 }

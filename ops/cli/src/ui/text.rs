@@ -4,7 +4,8 @@
 use std::borrow::Cow;
 use std::path::Path;
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime};
+use jiff::civil::{Date, DateTime};
+use jiff::tz::Offset;
 use steading_base::now_ms;
 use steading_model::parse_duration_s;
 
@@ -82,11 +83,12 @@ pub fn since_ms(text: &str) -> Result<u64, String> {
     if let Some(seconds) = parse_duration_s(text) {
         return Ok(now_ms().saturating_sub(seconds.saturating_mul(1_000)));
     }
-    let time = DateTime::parse_from_rfc3339(text).map(|time| time.naive_utc()).ok();
-    let time = time
-        .or_else(|| NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S").ok())
-        .or_else(|| NaiveDate::parse_from_str(text, "%Y-%m-%d").ok()?.and_hms_opt(0, 0, 0));
-    time.and_then(|time| u64::try_from(time.and_utc().timestamp_millis()).ok()).ok_or_else(|| {
+    let time = text.parse::<jiff::Timestamp>().ok().or_else(|| {
+        let civil = DateTime::strptime("%Y-%m-%d %H:%M:%S", text)
+            .or_else(|_| Date::strptime("%Y-%m-%d", text).map(DateTime::from));
+        Offset::UTC.to_timestamp(civil.ok()?).ok()
+    });
+    time.and_then(|time| u64::try_from(time.as_millisecond()).ok()).ok_or_else(|| {
         "expected a duration (90m, 12h, 7d) or a time (2026-11-21, 2026-11-21T06:31:27Z)".to_owned()
     })
 }
@@ -193,6 +195,21 @@ pub fn quoted_path(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn since_accepts_dates_and_times_in_utc() {
+        for (text, want_s) in [
+            ("1970-01-02", Some(86_400)),
+            ("1970-01-02 00:01:05", Some(86_465)),
+            ("1970-01-02T00:01:05Z", Some(86_465)),
+            ("1970-01-02T01:01:05+01:00", Some(86_465)),
+            ("1970-01-02T00:01:05", None),
+            ("1969-12-31", None),
+            ("1970-02-30", None),
+        ] {
+            assert_eq!(since_ms(text).ok(), want_s.map(|s: u64| s * 1_000), "{text}");
+        }
+    }
 
     #[test]
     fn words_with_shell_metacharacters_are_quoted() {
