@@ -19,7 +19,7 @@ use steading_workflow::job::JobResult;
 use crate::args::FarmOrLocalArgs;
 use crate::client::context::{self, SelectedFarm};
 use crate::client::coordinators::{Coordinators, retry_blob_operation};
-use crate::client::errors_and_retries::{Backoff, FIRST_RESPONSE_TIMEOUT, rpc_failure};
+use crate::client::errors_and_retries::{FIRST_RESPONSE_TIMEOUT, Retries, rpc_failure};
 use crate::client::services::{Pipelines, Service};
 use crate::local_farm::state_dir::{STATE_DIR, candidate_state_dirs, find_state_dir};
 use crate::local_farm::{self, LocalFarm};
@@ -175,7 +175,7 @@ impl FarmHandle {
                 state.display()
             )));
         }
-        let (socket, mut pause) = (local_farm::socket(&state), Backoff::default());
+        let (socket, mut pause) = (local_farm::socket(&state), Retries::default());
         let farm = loop {
             if tokio::net::UnixStream::connect(&socket).await.is_ok() {
                 return Ok(Self::remote(Coordinators::for_local_run(socket), arguments));

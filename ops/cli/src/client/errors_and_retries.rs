@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use steading_base::causes;
+use steading_base::{Backoff, causes};
 use steading_proto::leader_hint::{is_transport_error, leader_of};
 use steading_proto::tls;
 use tonic::{Code, Status};
@@ -40,9 +40,7 @@ static ANNOUNCED_TIMEOUT_MS: AtomicU64 = AtomicU64::new(0);
 /// stream open for two seconds before it returns an error.
 const HEALTHY_STREAM_MIN: Duration = Duration::from_secs(5);
 
-/// Initial and maximum delay between retries.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(3);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
 
 /// Whether a retry may succeed: the connection broke, or the farm temporarily has no leader or no
 /// capacity.
@@ -161,30 +159,26 @@ pub fn ambiguous_failure(what: &str, status: Status, check_command: &str) -> Fai
     .into()
 }
 
-/// Whether [`Backoff::wait_after`] has printed a message about the current outage.
+/// Whether [`Retries::wait_after`] has printed a message about the current outage.
 pub fn has_reported_outage() -> bool {
     ANNOUNCED_TIMEOUT_MS.load(Ordering::Relaxed) > 0
 }
 
-/// Exponential backoff. Jitter keeps the clients of a failed coordinator from all reconnecting at
-/// the same moment.
+/// Paces the retries of one request, and reports an outage to the user.
 #[derive(Debug)]
-pub struct Backoff {
-    pause: Duration,
-    failing_since: Option<tokio::time::Instant>,
-}
+pub struct Retries(Backoff);
 
-impl Default for Backoff {
+impl Default for Retries {
     fn default() -> Self {
-        Self { pause: RETRY_DELAY_MIN, failing_since: None }
+        Self(RETRY_BACKOFF)
     }
 }
 
-impl Backoff {
+impl Retries {
     /// Resets the delay and the outage timer after a success.
     pub fn reset(&mut self) {
         ANNOUNCED_TIMEOUT_MS.store(0, Ordering::Relaxed);
-        *self = Self::default();
+        self.0.reset();
     }
 
     /// Resets the backoff if a stream stayed open for long enough.
@@ -201,7 +195,7 @@ impl Backoff {
     /// printed once, and again only for a longer `timeout`.
     pub async fn wait_after(&mut self, status: &Status, timeout: Duration) -> bool {
         let should_retry = self.wait(timeout).await;
-        let failing = self.failing_since.map_or(Duration::ZERO, |since| since.elapsed());
+        let failing = self.0.failing_for();
         let ms = timeout.as_millis() as u64;
         if should_retry
             && (QUIET_RETRY_PERIOD..timeout).contains(&failing)
@@ -215,12 +209,10 @@ impl Backoff {
 
     /// Sleeps before the next attempt. Returns `false` if attempts have been failing for `timeout`.
     pub async fn wait(&mut self, timeout: Duration) -> bool {
-        let since = *self.failing_since.get_or_insert_with(tokio::time::Instant::now);
-        if since.elapsed() >= timeout {
+        if self.0.failing_for() >= timeout {
             return false;
         }
-        tokio::time::sleep(steading_base::jittered(self.pause)).await;
-        self.pause = (self.pause * 2).min(RETRY_DELAY_MAX);
+        self.0.wait().await;
         true
     }
 }
@@ -265,7 +257,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn short_streams_from_leaderless_farm_do_not_reset_the_timeout() {
         for (served_s, should_retry) in [(2, false), (60, true)] {
-            let (mut backoff, served) = (Backoff::default(), Duration::from_secs(served_s));
+            let (mut backoff, served) = (Retries::default(), Duration::from_secs(served_s));
             for _ in 0..OUTAGE_TIMEOUT.as_secs() {
                 tokio::time::sleep(served).await;
                 backoff.record_stream_duration(served);

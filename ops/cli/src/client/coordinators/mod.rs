@@ -38,7 +38,7 @@ use connect_error::{AllEndpointsFailed, EndpointsByCause};
 pub(crate) use discovery::{discover_endpoints, is_active_member};
 
 use crate::client::errors_and_retries::{
-    Backoff, FIRST_RESPONSE_TIMEOUT, LOCAL_OUTAGE_TIMEOUT, OUTAGE_TIMEOUT,
+    FIRST_RESPONSE_TIMEOUT, LOCAL_OUTAGE_TIMEOUT, OUTAGE_TIMEOUT, Retries,
     is_permanent_connect_error, is_transient,
 };
 use crate::client::oidc_login::OidcLogin;
@@ -268,7 +268,7 @@ impl Coordinators {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut backoff = Backoff::default();
+        let mut backoff = Retries::default();
         loop {
             let connection = self.connection();
             match call(self.channel()).await {
@@ -302,7 +302,7 @@ pub(crate) async fn retry_blob_operation<T, F>(
 where
     F: Future<Output = Result<T, BlobsError>>,
 {
-    let (mut backoff, mut outages) = (Backoff::default(), OutageCounter::default());
+    let (mut backoff, mut outages) = (Retries::default(), OutageCounter::default());
     loop {
         let began = tokio::time::Instant::now();
         let done = attempt().await;

@@ -12,7 +12,7 @@ use steading_workflow::event::NoMatch;
 use crate::args;
 use crate::client::context;
 use crate::client::coordinators::Coordinators;
-use crate::client::errors_and_retries::{Backoff, FIRST_RESPONSE_TIMEOUT, precondition_failure};
+use crate::client::errors_and_retries::{FIRST_RESPONSE_TIMEOUT, Retries, precondition_failure};
 use crate::client::services::Pipelines;
 use crate::commands::inspect::watch::{download_and_print_summary, ms_since};
 use crate::host::{cores, images, labels};
@@ -159,7 +159,7 @@ async fn start(
     agent: AgentOptions,
     signals: &mut Signals,
 ) -> Result<Option<LocalFarm>, Failure> {
-    let mut pause = Backoff::default();
+    let mut pause = Retries::default();
     loop {
         let in_use = match LocalFarm::start(
             data_dir,

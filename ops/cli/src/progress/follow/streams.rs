@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::client::coordinators::Coordinators;
 use crate::client::errors_and_retries::{
-    Backoff, FIRST_RESPONSE_TIMEOUT, is_transient, rpc_failure,
+    FIRST_RESPONSE_TIMEOUT, Retries, is_transient, rpc_failure,
 };
 use crate::ui::exit::Failure;
 
@@ -46,7 +46,7 @@ pub enum Input {
 /// Streams the run's events until the run finishes or the receiver is dropped.
 pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Sender<Input>) {
     let mut token = 0;
-    let mut backoff = Backoff::default();
+    let mut backoff = Retries::default();
     loop {
         let request = v1::WatchRunRequest { run_id, token };
         let (connection, mut first_event_at) = (coordinators.connection(), None);
@@ -166,7 +166,7 @@ pub(crate) async fn read_log(
     position: &mut LogPosition,
     to: mpsc::Sender<v1::LogChunk>,
 ) -> Result<(), tonic::Status> {
-    let mut backoff = Backoff::default();
+    let mut backoff = Retries::default();
     loop {
         let request = v1::ReadLogRequest {
             run_id: of.run,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use steading_base::Backoff;
 use steading_proto::tls::{self, Identity};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -18,9 +19,7 @@ use super::process::{Child, ChildCommand};
 /// that was suspended for days has missed its scheduled renewals.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Initial and maximum delay before a process is restarted.
-const RESTART_DELAY_MIN: Duration = Duration::from_millis(200);
-const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
+const RESTART_BACKOFF: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(5));
 
 /// The restart delay is reset if the process ran for at least this long.
 const STABLE_UPTIME: Duration = Duration::from_secs(10);
@@ -143,7 +142,7 @@ async fn supervise(
     let name = &part.start.name;
     // Drop the message if the queue is full or closed.
     let report = |line: String| drop(report.try_send(line));
-    let mut pause = RESTART_DELAY_MIN;
+    let mut backoff = RESTART_BACKOFF;
     loop {
         let began = Instant::now();
         tokio::select! {
@@ -165,13 +164,12 @@ async fn supervise(
             }
         }
         if began.elapsed() > STABLE_UPTIME {
-            pause = RESTART_DELAY_MIN;
+            backoff.reset();
         }
         child = loop {
-            if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
+            if stop.run_until_cancelled(backoff.wait()).await.is_none() {
                 return;
             }
-            pause = (pause * 2).min(RESTART_DELAY_MAX);
             let started = stop.run_until_cancelled(part.start()).await;
             match started {
                 None => return,
