@@ -16,6 +16,8 @@ pub enum ConvertError {
         #[source]
         source: steading_model::ParseDigestError,
     },
+    #[error("`{field}` is not a valid digest: its size is negative ({size})")]
+    NegativeSize { field: &'static str, size: i64 },
     #[error("unknown value {value} for `{field}`")]
     Enum { field: &'static str, value: i32 },
 }
@@ -30,13 +32,11 @@ impl From<ConvertError> for tonic::Status {
 ///
 /// # Errors
 ///
-/// Returns [`ConvertError::Digest`] if the hash is not 64 lowercase hexadecimal digits or the size
-/// is negative.
+/// Returns [`ConvertError::Digest`] if the hash is not 64 lowercase hexadecimal digits, and
+/// [`ConvertError::NegativeSize`] if the size is negative.
 pub fn blob_digest(field: &'static str, wire: &reapi::Digest) -> Result<Digest, ConvertError> {
-    let size = u64::try_from(wire.size_bytes).map_err(|_| ConvertError::Digest {
-        field,
-        source: steading_model::ParseDigestError::Hash,
-    })?;
+    let size = u64::try_from(wire.size_bytes)
+        .map_err(|_| ConvertError::NegativeSize { field, size: wire.size_bytes })?;
     Digest::from_hex(&wire.hash, size).map_err(|source| ConvertError::Digest { field, source })
 }
 
@@ -148,5 +148,17 @@ impl v1::LogChunk {
             true => self.data,
             false => format!("\n[steading] {}\n", self.notice).into(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn negative_size_is_not_reported_as_a_bad_hash() {
+        let wire = reapi::Digest { hash: "0".repeat(64), size_bytes: -1 };
+        let error = blob_digest("digest", &wire).unwrap_err();
+        assert_eq!(error.to_string(), "`digest` is not a valid digest: its size is negative (-1)");
     }
 }

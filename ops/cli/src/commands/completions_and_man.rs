@@ -30,7 +30,7 @@ pub fn man(args: &Man) -> Result<Outcome, Failure> {
     let dir = args.dir.join("man1");
     std::fs::create_dir_all(&dir)
         .and_then(|()| clap_mangen::generate_to(Cli::command(), &dir))
-        .with_context(|| format!("write pages into `{}`", dir.display()))?;
+        .with_context(|| format!("cannot write pages into `{}`", dir.display()))?;
     Ok(Outcome::Success)
 }
 

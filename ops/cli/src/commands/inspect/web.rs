@@ -4,6 +4,7 @@
 use std::process::{Command, Stdio};
 
 use clap::Args;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use steading_proto::v1;
 use steading_proto::v1::visits_client::VisitsClient;
 
@@ -12,6 +13,9 @@ use crate::farm_handle::{FarmHandle, jobs, parse_run_and_job, run_id};
 use crate::ui::exit::Failure;
 use crate::ui::output;
 use crate::ui::text::clean;
+
+/// The characters that are percent-encoded in a link's `to` parameter.
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
 
 #[derive(Args, Debug)]
 pub struct Web {
@@ -34,7 +38,7 @@ pub struct Web {
 /// Prints a sign-in link for the web UI, or an API token with `--token`.
 pub(crate) async fn run(Web { to, token, json, coordinated }: Web) -> Result<(), Failure> {
     let to = match to {
-        Some(path) if path.starts_with('/') => format!("?to={path}"),
+        Some(path) if path.starts_with('/') => redirect_query(&path),
         Some(run) => format!("?to=/runs/{}", run_id(&run)?.counter()),
         None => String::new(),
     };
@@ -55,7 +59,7 @@ pub(crate) async fn run(Web { to, token, json, coordinated }: Web) -> Result<(),
 /// browser is available.
 pub(crate) async fn show(coordinated: &FarmOrLocalArgs, path: &str) -> Result<(), Failure> {
     let invited = create_sign_in_link(&FarmHandle::farm(coordinated).await?, false).await?;
-    let link = format!("{}?to={path}", clean(&invited.link));
+    let link = format!("{}{}", clean(&invited.link), redirect_query(path));
     let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
     if let Some(browser) = std::env::var_os("BROWSER")
         .or(has_screen.then(|| "xdg-open".into()))
@@ -93,4 +97,20 @@ async fn create_sign_in_link(
         VisitsClient::invite,
     )
     .await
+}
+
+/// The query string that makes a sign-in link lead to `path`.
+fn redirect_query(path: &str) -> String {
+    format!("?to={}", utf8_percent_encode(path, ESCAPED))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_is_percent_encoded_except_for_slashes() {
+        assert_eq!(redirect_query("/projects/my-web_1.0"), "?to=/projects/my-web_1.0");
+        assert_eq!(redirect_query("/a b?c=d&e#f%"), "?to=/a%20b%3Fc%3Dd%26e%23f%25");
+    }
 }
