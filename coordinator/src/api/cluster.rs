@@ -22,6 +22,7 @@ use crate::replica::membership_policy::may_leave;
 use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::Documents;
 use crate::storage::garbage_collector::GarbageCollector;
+use crate::util::controller::Driver;
 use crate::util::disk_monitor::Disk;
 use crate::util::leadership::Leadership;
 use crate::util::rpc::invalid;
@@ -44,9 +45,20 @@ pub(crate) struct ClusterService {
     pub(crate) upgrade_grace_ms: u64,
     pub(crate) backups: Option<AutomaticBackups>,
     pub(crate) collector: GarbageCollector,
+    pub(crate) driver: Driver,
 }
 
 impl ClusterService {
+    /// An error can name the runs or cache keys of any project, so it is shown only to callers that
+    /// can read all projects.
+    fn controllers(&self, state: &State, caller: &Caller) -> Vec<v1::ControllerStatus> {
+        let mut controllers = self.driver.statuses();
+        if !access::may_read(state, caller, steading_core::ANY) {
+            controllers.iter_mut().for_each(|it| it.error.clear());
+        }
+        controllers
+    }
+
     fn with_lost_secrets(&self, state: &State, caller: &Caller) -> Vec<String> {
         let is_lost = self.documents.sealer().lost_values();
         let has_one = |it: &&Project| {
@@ -137,6 +149,7 @@ impl Cluster for ClusterService {
                 .is_some_and(AutomaticBackups::are_in_object_store),
             collector_error: self.collector.error().unwrap_or_default(),
             projects_with_lost_secrets: self.with_lost_secrets(&state, &auth::caller(&request)?),
+            controllers: self.controllers(&state, &auth::caller(&request)?),
             held: state.is_paused(),
             log_ahead_ms: state.now().as_ms().saturating_sub(steading_base::now_ms()),
             object_store_error: usable.err().unwrap_or_default(),

@@ -25,16 +25,18 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
+use steading_base::Backoff;
 use steading_cas::DurableStore;
 use steading_core::State;
 use steading_model::Role;
 use steading_proto::tls::JoinToken;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::Instant;
 
 use crate::auth::identity::{SharedCredentials, TokenRequest, token_time};
 use crate::cluster::join::storage_id;
 use crate::cluster::restore_takeover;
 use crate::replica::Replica;
+use crate::util::controller::{Controller, Next, Scope};
 
 const FOUNDER: [&str; 2] = ["discovery", "founder"];
 const RECORD_OBJECT: [&str; 2] = ["discovery", "way-in"];
@@ -150,34 +152,38 @@ pub(crate) async fn remove_record(origin: &DurableStore) -> anyhow::Result<()> {
     Ok(origin.remove_object(&RECORD_OBJECT).await?)
 }
 
-/// Keeps the discovery record up to date while this replica is the leader. Runs until the future is
-/// dropped.
-///
-/// # Errors
-///
-/// Never fails. A failed update is logged and retried.
-pub(crate) async fn maintain_record(
+/// Keeps the discovery record up to date.
+#[derive(Debug)]
+pub(crate) struct DiscoveryPublisher {
     origin: DurableStore,
     secured: SharedCredentials,
     replica: Replica,
-) -> anyhow::Result<()> {
-    let (mut ticks, mut made) = (interval(PERIOD), None);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
+    last_token: Option<String>,
+}
+
+impl DiscoveryPublisher {
+    pub(crate) fn new(origin: DurableStore, secured: SharedCredentials, replica: Replica) -> Self {
+        Self { origin, secured, replica, last_token: None }
+    }
+}
+
+impl Controller for DiscoveryPublisher {
+    const NAME: &'static str = "discovery";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let Self { origin, secured, replica, last_token } = self;
         // The replica has no certificate until its address is recorded in the state.
-        let is_known = replica.view().replica(replica.id()).is_some();
-        let leads = replica.raft_status().borrow().leads;
-        if leads
-            && is_known
-            && let Err(error) = renew(&origin, &secured, &replica, &mut made).await
-        {
-            let error = format!("{error:#}");
-            tracing::warn!(
-                error,
-                "cannot update the discovery record: new coordinators may be unable to join"
-            );
+        if replica.view().replica(replica.id()).is_some() {
+            renew(origin, secured, replica, last_token).await.context(
+                "cannot update the discovery record: new coordinators may be unable to join",
+            )?;
         }
+        Ok(Next::After(PERIOD))
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(PERIOD, PERIOD)
     }
 }
 

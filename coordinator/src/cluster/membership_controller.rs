@@ -7,16 +7,19 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
+use steading_base::Backoff;
 use steading_core::{Proposal, Rejection, State};
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use crate::cluster::peers::{LocalReplica, Peers};
 use crate::replica::membership_policy::{Change, LeaderView, build_view, next_change, to_raft};
-use crate::replica::{LeadershipBar, ProposeError, Replica};
+use crate::replica::{LeadershipBar, Membership, ProposeError, Replica};
+use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// How often the leader checks the membership. Polling avoids waking up for every proposal, since
 /// very few proposals affect membership.
@@ -46,42 +49,62 @@ const ANNOUNCE_PAUSE: Duration = Duration::from_millis(200);
 /// learns of its removal only from the announcement.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reconciles the membership whenever this replica is the leader.
-///
-/// # Errors
-///
-/// Never fails. Runs until the future is dropped.
-pub(crate) async fn run(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<()> {
-    let mut standing = replica.raft_status();
-    let mut members = replica.membership_changes();
-    let mut ticks = interval(PERIOD);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // Tracks the leadership transfers that were declined while this replica has been the leader.
-    let mut offers = TransferOffers::default();
-    loop {
-        replica.set_leadership_bar(
-            LeadershipBar::Clock,
-            peers.skewed_clocks().contains(&peers.me().id),
-        );
-        let leads = standing.borrow_and_update().leads;
-        members.borrow_and_update();
-        if !leads {
-            offers = TransferOffers::default();
-        }
-        if leads && let Err(error) = reconcile(&peers, &replica, &mut offers).await {
-            tracing::debug!(%error, "cannot update the cluster membership yet");
-        }
-        tokio::select! {
-            _ = ticks.tick() => (),
-            changed = standing.changed() => if changed.is_err() { break },
-            changed = members.changed(), if leads => if changed.is_err() { break },
-        }
+/// Reconciles the membership during one leadership term.
+#[derive(Debug)]
+pub(crate) struct MembershipController {
+    peers: Arc<Peers>,
+    replica: Replica,
+    members: watch::Receiver<Arc<Membership>>,
+    offers: TransferOffers,
+}
+
+impl MembershipController {
+    pub(crate) fn new(peers: Arc<Peers>, replica: Replica) -> Self {
+        let members = replica.membership_changes();
+        Self { peers, replica, members, offers: TransferOffers::default() }
     }
-    std::future::pending().await
+}
+
+impl Controller for MembershipController {
+    const NAME: &'static str = "membership";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        self.members.mark_unchanged();
+        let proposed = propose_next_change(&self.peers, &self.replica, &mut self.offers).await;
+        proposed.context("cannot update the cluster membership yet")?;
+        Ok(Next::After(PERIOD))
+    }
+
+    async fn woken(&mut self) {
+        changed(&mut self.members).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(PERIOD, PERIOD)
+    }
+}
+
+/// Bars this replica from leadership while its clock differs from the other replicas' clocks.
+#[derive(Debug)]
+pub(crate) struct ClockCheck {
+    pub(crate) peers: Arc<Peers>,
+    pub(crate) replica: Replica,
+}
+
+impl Controller for ClockCheck {
+    const NAME: &'static str = "clock-check";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let is_skewed = self.peers.skewed_clocks().contains(&self.peers.me().id);
+        self.replica.set_leadership_bar(LeadershipBar::Clock, is_skewed);
+        Ok(Next::After(PERIOD))
+    }
 }
 
 /// Proposes the next membership change or leadership transfer, if one is needed.
-async fn reconcile(
+async fn propose_next_change(
     peers: &Peers,
     replica: &Replica,
     offers: &mut TransferOffers,
@@ -235,7 +258,7 @@ async fn announce_until_known(peers: &Peers, replica: &Replica) -> Result<(), St
         return Ok(());
     }
     loop {
-        // A leader records its own address in `reconcile`.
+        // A leader records its own address in `propose_next_change`.
         if replica.raft_status().borrow().leads {
             return Ok(());
         }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
+use steading_base::Backoff;
 use steading_cas::{DurableStore, DurableStoreError, TieredStore};
 
 use crate::auth::{Connections, Redirect};
@@ -29,6 +30,7 @@ use crate::replica::{FIRST_REPLICA, LeadershipBar, Membership, Replica};
 use crate::runs::action_pins::OWN_OBJECTS;
 use crate::runs::run_objects;
 use crate::util::blocking::blocking;
+use crate::util::controller::{Controller, Next, Scope};
 use crate::util::disk_monitor::Disk;
 
 /// File in the data directory that holds the ID of the cluster whose object store this coordinator
@@ -249,26 +251,37 @@ fn check_recent_writes(origin: &DurableStore) -> Result<(), String> {
 /// If the store is unusable here but usable for another voter, this coordinator gives up leadership
 /// and redirects blob requests. If no voter can use the store, leadership stays. Test writes cost
 /// money, so they run only while some coordinator reports a problem.
-///
-/// # Errors
-///
-/// Never returns.
-pub(crate) async fn watch(
+pub(crate) struct ObjectStoreHealth {
     origin: DurableStore,
     peers: Arc<Peers>,
     replica: Replica,
     connections: Arc<Connections>,
-) -> anyhow::Result<()> {
-    let (sign, mut failed) = (&peers.me().storage_id, 0u32);
-    let mut note = |seen: Result<(), (Redirect, String)>| {
+    /// The number of consecutive failed health checks.
+    failed: u32,
+    probes: StoreProbes,
+}
+
+impl ObjectStoreHealth {
+    pub(crate) fn new(
+        origin: DurableStore,
+        peers: Arc<Peers>,
+        replica: Replica,
+        connections: Arc<Connections>,
+    ) -> Self {
+        Self { origin, peers, replica, connections, failed: 0, probes: StoreProbes::default() }
+    }
+
+    /// Publishes the result of a health check, and decides whether to give up leadership.
+    fn record(&mut self, seen: Result<(), (Redirect, String)>) {
+        let Self { origin, peers, replica, connections, .. } = &*self;
         let who = seen.as_ref().err().map(|(who, _)| *who);
         let seen = seen.map_err(|(_, why)| why);
-        failed = if seen.is_err() { failed.saturating_add(1) } else { 0 };
+        let failed = if seen.is_err() { self.failed.saturating_add(1) } else { 0 };
         // Report failed data reads and writes, but do not count them as failed health checks. The
         // next leader would have the same problem.
         let why = seen
-            .and(check_recent_writes(&origin))
-            .and(check_recent_reads(&origin))
+            .and(check_recent_writes(origin))
+            .and(check_recent_reads(origin))
             .err()
             .unwrap_or_default();
         if failed == FAILED_CHECKS_MAX {
@@ -286,39 +299,60 @@ pub(crate) async fn watch(
         };
         replica.set_leadership_bar(LeadershipBar::Origin, should_step_down);
         connections.set_redirect(who.filter(|_| should_step_down));
-    };
-    let mut signs = StoreProbes::default();
-    loop {
-        tokio::time::sleep(PERIOD).await;
+        self.failed = failed;
+    }
+}
+
+impl Controller for ObjectStoreHealth {
+    const NAME: &'static str = "object-store-health";
+    const SCOPE: Scope = Scope::EveryReplica;
+    const FIRST_DELAY: Duration = PERIOD;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let (origin, peers, replica) =
+            (self.origin.clone(), Arc::clone(&self.peers), self.replica.clone());
         let membership = replica.membership();
         if membership.is_alone(replica.id()) {
             peers.store_mismatch.lock().take();
-            note(Ok(()));
-            continue;
+            self.record(Ok(()));
+            return Ok(Next::After(PERIOD));
         }
-        let mut said = peers.store_errors().into_values().collect::<String>();
-        said.push_str(&peers.own_store_error.lock());
-        let mut look = pin!(async {
-            check(&origin, replica.cluster_id())
-                .await
-                .map_err(|it| (Redirect::All, unusable(it)))?;
-            signs.check(&origin, &peers, &membership).await;
-            peers.check_store_matches_majority().map_err(|why| (Redirect::All, why))?;
-            if !said.is_empty() {
-                origin.write_probe(sign).await.map_err(|it| (Redirect::Writers, unusable(it)))?;
-                // Ignore errors, because runs do not need permission to delete.
-                let _ = origin.remove_probe(sign).await;
-            }
-            Ok(())
-        });
-        // Keep waiting for the same check. On a hung directory, each new check would block another
-        // thread.
-        let seen = loop {
-            match tokio::time::timeout(2 * CHECK_TIMEOUT, &mut look).await {
-                Ok(seen) => break seen,
-                Err(_) => note(Err((Redirect::All, NO_ANSWER.to_owned()))),
+        let mut reported = peers.store_errors().into_values().collect::<String>();
+        reported.push_str(&peers.own_store_error.lock());
+        let mut probes = std::mem::take(&mut self.probes);
+        let seen = {
+            let mut checking = pin!(async {
+                check(&origin, replica.cluster_id())
+                    .await
+                    .map_err(|it| (Redirect::All, unusable(it)))?;
+                probes.check(&origin, &peers, &membership).await;
+                peers.check_store_matches_majority().map_err(|why| (Redirect::All, why))?;
+                if !reported.is_empty() {
+                    let name = &peers.me().storage_id;
+                    origin
+                        .write_probe(name)
+                        .await
+                        .map_err(|it| (Redirect::Writers, unusable(it)))?;
+                    // Ignore errors, because runs do not need permission to delete.
+                    let _ = origin.remove_probe(name).await;
+                }
+                Ok::<_, (Redirect, String)>(())
+            });
+            // Keep waiting for the same check. On a hung directory, each new check would block
+            // another thread.
+            loop {
+                match tokio::time::timeout(2 * CHECK_TIMEOUT, &mut checking).await {
+                    Ok(seen) => break seen,
+                    Err(_) => self.record(Err((Redirect::All, NO_ANSWER.to_owned()))),
+                }
             }
         };
-        note(seen);
+        self.probes = probes;
+        self.record(seen.clone());
+        seen.map(|()| Next::After(PERIOD)).map_err(|(_, why)| anyhow::anyhow!(why))
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(PERIOD, PERIOD)
     }
 }

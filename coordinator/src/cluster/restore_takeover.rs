@@ -23,6 +23,7 @@ use anyhow::bail;
 use steading_cas::{DurableStore, DurableStoreError};
 
 use crate::runs::run_objects::lineage;
+use crate::util::controller::{Controller, Next, Scope};
 
 const TAKEN_OVER_DIR: &str = "taken-over";
 
@@ -99,15 +100,21 @@ pub(crate) async fn check(origin: &DurableStore, cluster: &str) -> anyhow::Resul
     )
 }
 
-/// Checks for a takeover periodically, until the future is dropped.
-///
-/// # Errors
-///
-/// See [`check`].
-pub(crate) async fn watch(origin: DurableStore, cluster: String) -> anyhow::Result<()> {
-    loop {
-        tokio::time::sleep(PERIOD).await;
-        check(&origin, &cluster).await?;
+/// Stops the coordinator if a restored farm has taken over from `cluster`.
+#[derive(Debug)]
+pub(crate) struct TakeoverWatch {
+    pub(crate) origin: DurableStore,
+    pub(crate) cluster: String,
+}
+
+impl Controller for TakeoverWatch {
+    const NAME: &'static str = "takeover";
+    const SCOPE: Scope = Scope::EveryReplica;
+    const FIRST_DELAY: Duration = PERIOD;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let checked = check(&self.origin, &self.cluster).await;
+        Ok(checked.map_or_else(Next::StopCoordinator, |()| Next::After(PERIOD)))
     }
 }
 

@@ -6,13 +6,13 @@
 
 use std::time::Duration;
 
-use steading_base::now_ms;
+use anyhow::Context as _;
+use steading_base::{Backoff, now_ms};
 use steading_core::{Proposal, State};
 use steading_proto::v1;
-use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
 use crate::replica::Replica;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Bounds for the interval between checks. A leader whose clock has jumped loses leadership in less
 /// than `PERIOD_MAX`.
@@ -26,35 +26,46 @@ pub(crate) fn pending(state: &State, grace_ms: u64) -> Option<v1::PendingUpgrade
     Some(v1::PendingUpgrade { feature_level, commit_ms: since.plus_ms(grace_ms).as_ms() })
 }
 
-/// Commits upgrades after their grace period, until `stop` is cancelled. It acts only on the
-/// leader, and only for levels up to `supported_level`.
-///
-/// # Errors
-///
-/// Never fails. A failed proposal is retried.
-pub(crate) async fn run(
+/// Commits upgrades after their grace period, for levels up to `supported_level`.
+#[derive(Debug)]
+pub(crate) struct UpgradeCommitter {
     replica: Replica,
     supported_level: u32,
     grace_ms: u64,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
-    let mut ticks = interval(Duration::from_millis(grace_ms / 10).clamp(PERIOD_MIN, PERIOD_MAX));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut due_before = None;
-    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        let leads = replica.raft_status().borrow().leads;
-        let due = pending(&replica.view(), grace_ms).filter(|upgrade| {
-            leads && upgrade.feature_level <= supported_level && upgrade.commit_ms <= now_ms()
+    /// The upgrade that was due at the previous check.
+    due_before: Option<v1::PendingUpgrade>,
+}
+
+impl UpgradeCommitter {
+    pub(crate) fn new(replica: Replica, supported_level: u32, grace_ms: u64) -> Self {
+        Self { replica, supported_level, grace_ms, due_before: None }
+    }
+
+    fn period(&self) -> Duration {
+        Duration::from_millis(self.grace_ms / 10).clamp(PERIOD_MIN, PERIOD_MAX)
+    }
+}
+
+impl Controller for UpgradeCommitter {
+    const NAME: &'static str = "upgrade";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let due = pending(&self.replica.view(), self.grace_ms).filter(|upgrade| {
+            upgrade.feature_level <= self.supported_level && upgrade.commit_ms <= now_ms()
         });
+        let due_before = std::mem::replace(&mut self.due_before, due);
         // Require two consecutive checks to agree, because a commit cannot be undone.
         if let Some(upgrade) = due.filter(|_| due == due_before) {
             let level = upgrade.feature_level;
-            match replica.propose(Proposal::SetFeatureLevel { level }).await {
-                Ok(_) => tracing::info!(level, "upgrade.committed"),
-                Err(error) => tracing::debug!(%error, "cannot commit the upgrade yet"),
-            }
+            let committed = self.replica.propose(Proposal::SetFeatureLevel { level }).await;
+            committed.context("cannot commit the upgrade yet")?;
+            tracing::info!(level, "upgrade.committed");
         }
-        due_before = due;
+        Ok(Next::After(self.period()))
     }
-    Ok(())
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(self.period(), PERIOD_MAX)
+    }
 }

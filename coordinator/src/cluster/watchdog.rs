@@ -9,11 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
-
 use crate::cluster::peers::Peers;
 use crate::replica::Replica;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Interval between progress checks.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -33,36 +31,44 @@ const SILENT_PERIODS_MAX: u32 = 10;
 )]
 pub(crate) struct ReplicaStalled(Duration);
 
-/// Monitors the replica until `stop` is cancelled.
-///
-/// # Errors
-///
-/// `ReplicaStalled` if this replica is stuck while another replica leads.
-pub(crate) async fn run(
+/// Stops the coordinator with [`ReplicaStalled`] if this replica is stuck while another leads.
+#[derive(Debug)]
+pub(crate) struct Watchdog {
     peers: Arc<Peers>,
     replica: Replica,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
-    let mut periods = interval(PERIOD);
-    periods.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut seen, mut silent) = (0, 0);
-    while stop.run_until_cancelled(periods.tick()).await.is_some() {
-        let rounds = replica.rounds();
+    /// The replica's round counter at the previous check.
+    seen: u64,
+    /// The number of consecutive checks without progress.
+    silent: u32,
+}
+
+impl Watchdog {
+    pub(crate) fn new(peers: Arc<Peers>, replica: Replica) -> Self {
+        Self { peers, replica, seen: 0, silent: 0 }
+    }
+}
+
+impl Controller for Watchdog {
+    const NAME: &'static str = "watchdog";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let rounds = self.replica.rounds();
         // Startup has no time limit, because it may replay the whole log. A lone replica is exempt
         // too, because it sleeps while idle.
-        let is_stalled = rounds == seen && rounds > 0;
-        let alone = replica.membership().is_alone(replica.id());
-        silent = if is_stalled && !alone { silent + 1 } else { 0 };
-        seen = rounds;
+        let is_stalled = rounds == self.seen && rounds > 0;
+        let alone = self.replica.membership().is_alone(self.replica.id());
+        let silent = if is_stalled && !alone { self.silent + 1 } else { 0 };
+        (self.seen, self.silent) = (rounds, silent);
         if silent == SLOW_PERIODS {
             tracing::warn!(
                 silent,
                 "the Raft replica has made no progress for several seconds: the disk is slow"
             );
         }
-        if silent >= SILENT_PERIODS_MAX && peers.has_other_leader() {
-            return Err(ReplicaStalled(PERIOD * silent).into());
+        if silent >= SILENT_PERIODS_MAX && self.peers.has_other_leader() {
+            return Ok(Next::StopCoordinator(ReplicaStalled(PERIOD * silent).into()));
         }
+        Ok(Next::After(PERIOD))
     }
-    Ok(())
 }

@@ -10,6 +10,7 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
@@ -21,6 +22,8 @@ use tonic::Status;
 use super::signing::sha256;
 use super::{Promoter, now};
 use crate::replica::ProposeError;
+use crate::util::controller::{Controller, Next, Scope};
+use crate::util::rpc::into_error;
 
 const AUDIT_DIR: &str = "audit";
 const KIND: &str = "application/vnd.steading.audit+json";
@@ -54,29 +57,33 @@ pub(crate) fn rfc_3339(at: Timestamp) -> String {
     format!("{}Z", at.date().replace(' ', "T"))
 }
 
-impl Promoter {
-    pub(super) async fn archive_loop(&self) {
-        loop {
-            tokio::time::sleep(CHECK_INTERVAL).await;
-            let is_due = |state: &State| {
-                state.audit_records().nth(DUE_RECORDS).is_some()
-                    || state
-                        .audit_records()
-                        .next()
-                        .is_some_and(|it| now(state).since_ms(it.1.at) >= DUE_MS)
-            };
-            while self.state_if_leading().is_some_and(|it| is_due(&it)) {
-                if let Err(status) = self.seal().await {
-                    tracing::warn!(
-                        why = status.message(),
-                        "cannot move audit records to the object store yet"
-                    );
-                    break;
-                }
-            }
-        }
-    }
+/// Moves audit records from the state to the object store once a segment is due.
+#[derive(Debug)]
+pub(crate) struct AuditArchiver(pub(crate) Promoter);
 
+impl Controller for AuditArchiver {
+    const NAME: &'static str = "audit-archive";
+    const SCOPE: Scope = Scope::Leader;
+    const FIRST_DELAY: Duration = CHECK_INTERVAL;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let state = self.0.replica.view();
+        let is_due = state.audit_records().nth(DUE_RECORDS).is_some()
+            || state
+                .audit_records()
+                .next()
+                .is_some_and(|it| now(&state).since_ms(it.1.at) >= DUE_MS);
+        if !is_due || state.is_paused() {
+            return Ok(Next::After(CHECK_INTERVAL));
+        }
+        drop(state);
+        let sealed = self.0.seal().await.map_err(into_error);
+        sealed.context("cannot move audit records to the object store yet")?;
+        Ok(Next::After(Duration::ZERO))
+    }
+}
+
+impl Promoter {
     /// Moves the oldest records from the state into a new segment.
     pub(crate) async fn seal(&self) -> Result<(), Status> {
         let signer = self.signer().await?;

@@ -6,12 +6,14 @@
 //! | `provenance` | Creates a release from a job's files or image |
 //! | `signing` | Release keys and signature envelopes |
 //! | `promote` | Starts the run for `stead promote` and `stead rollback` |
-//! | `freezes` | Evaluates deployment freezes for this module's review loop |
+//! | `freezes` | Evaluates deployment freezes for `DeploymentReview` |
+//! | `gc_roots` | The blobs that releases need |
 //! | `api_views`, `audit` | API responses and the audit log |
 
 pub(crate) mod api_views;
 mod audit;
 pub(crate) mod freezes;
+pub(crate) mod gc_roots;
 mod promote;
 mod provenance;
 pub mod signing;
@@ -19,18 +21,19 @@ pub mod signing;
 use std::sync::Arc;
 use std::time::Duration;
 
-use steading_base::now_ms;
+use anyhow::Context as _;
+use steading_base::{Backoff, now_ms};
 use steading_cas::DurableStore;
 use steading_core::{Environment, LEVEL_THIRTEENTH, Promotion, State};
 use steading_model::Timestamp;
 use tokio::sync::Semaphore;
-use tokio::time::MissedTickBehavior;
 
-pub(crate) use audit::{record_json, rfc_3339};
+pub(crate) use audit::{AuditArchiver, record_json, rfc_3339};
 
 use crate::replica::Replica;
 use crate::runs::intake::documents::Documents;
 use crate::runs::prices::Prices;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// How often to check whether the passage of time has affected a deployment request.
 const REVIEW_INTERVAL: Duration = Duration::from_millis(500);
@@ -64,36 +67,29 @@ impl Promoter {
             hashing: Arc::new(Semaphore::new(HASHED_AT_ONCE)),
         }
     }
+}
 
-    /// Reviews deployment requests and archives audit records, forever. The two loops are separate,
-    /// so that a hung object store cannot delay a deployment request.
-    pub(crate) async fn run(self) -> anyhow::Result<()> {
-        tokio::join!(self.review_loop(), self.archive_loop());
-        Ok(())
-    }
+/// Re-evaluates freezes and deployment requests as time passes.
+#[derive(Debug)]
+pub(crate) struct DeploymentReview {
+    pub(crate) replica: Replica,
+}
 
-    async fn review_loop(&self) {
-        let mut ticks = tokio::time::interval(REVIEW_INTERVAL);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            let Some(review) = self
-                .state_if_leading()
-                .and_then(|state| review(&state, Timestamp::from_ms(now_ms())))
-            else {
-                continue;
-            };
-            // A failed proposal is retried on the next tick.
-            if let Err(error) = self.replica.propose(review.into()).await {
-                tracing::debug!(%error, "cannot re-evaluate deployment requests");
-            }
+impl Controller for DeploymentReview {
+    const NAME: &'static str = "deployment-review";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let state = Some(self.replica.view()).filter(|it| !it.is_paused());
+        if let Some(review) = state.and_then(|it| review(&it, Timestamp::from_ms(now_ms()))) {
+            let reviewed = self.replica.propose(review.into()).await;
+            reviewed.context("cannot re-evaluate deployment requests")?;
         }
+        Ok(Next::After(REVIEW_INTERVAL))
     }
 
-    /// Returns the state if this replica is the leader and the farm is not paused after a restore.
-    fn state_if_leading(&self) -> Option<Arc<State>> {
-        Some(self.replica.view())
-            .filter(|it| self.replica.raft_status().borrow().leads && !it.is_paused())
+    fn backoff(&self) -> Backoff {
+        Backoff::new(REVIEW_INTERVAL, REVIEW_INTERVAL)
     }
 }
 

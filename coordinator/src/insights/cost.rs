@@ -15,8 +15,7 @@ use steading_core::{LEVEL_SECOND, Proposal, month_of};
 use steading_model::Timestamp;
 use steading_proto::v1;
 use steading_proto::v1::costs_server::Costs;
-use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::auth;
@@ -25,6 +24,7 @@ use crate::config::Config;
 use crate::replica::Replica;
 use crate::runs::prices::Prices;
 use crate::scheduler::sessions::Sessions;
+use crate::util::controller::{Controller, Next, Scope};
 use crate::util::rpc::RpcResult;
 
 /// Interval between samples of the connected agents' slots.
@@ -72,40 +72,6 @@ impl CostsService {
         Self { prices: Arc::new(Prices::of(config)), replica, unrecorded: Arc::default() }
     }
 
-    /// Samples the slots of connected agents while this coordinator leads, until `stop` is
-    /// cancelled.
-    ///
-    /// # Errors
-    ///
-    /// Never fails.
-    pub(crate) async fn count_slots(
-        self,
-        sessions: Arc<Sessions>,
-        stop: CancellationToken,
-    ) -> anyhow::Result<()> {
-        let mut ticks = interval(SAMPLE_PERIOD);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut sampled, mut recorded) = (Instant::now(), Instant::now());
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            let elapsed = std::mem::replace(&mut sampled, Instant::now()).elapsed();
-            let state = self.replica.view();
-            if !self.replica.raft_status().borrow().leads || state.feature_level() < LEVEL_SECOND {
-                self.unrecorded.lock().clear();
-                continue;
-            }
-            for agent in sessions.connected().into_iter().filter_map(|(id, _)| state.agent(id)) {
-                let slot_ms = u64::from(agent.definition.slots) * elapsed.as_millis() as u64;
-                *self.unrecorded.lock().entry(agent.definition.pool.clone()).or_default() +=
-                    slot_ms;
-            }
-            if recorded.elapsed() >= RECORD_PERIOD {
-                recorded = Instant::now();
-                stop.run_until_cancelled(self.record()).await;
-            }
-        }
-        Ok(())
-    }
-
     /// Proposes the pending totals. A failed proposal is not retried, because it may have been
     /// applied and would then count twice.
     async fn record(&self) {
@@ -116,5 +82,50 @@ impl CostsService {
         {
             tracing::debug!(%error, "cannot record idle slot time");
         }
+    }
+}
+
+/// Samples the slots of connected agents during one leadership term.
+#[derive(Debug)]
+pub(crate) struct SlotSampler {
+    costs: CostsService,
+    sessions: Arc<Sessions>,
+    sampled: Instant,
+    recorded: Instant,
+}
+
+impl SlotSampler {
+    pub(crate) fn new(costs: CostsService, sessions: Arc<Sessions>) -> Self {
+        Self { costs, sessions, sampled: Instant::now(), recorded: Instant::now() }
+    }
+}
+
+impl Controller for SlotSampler {
+    const NAME: &'static str = "idle-slots";
+    const SCOPE: Scope = Scope::Leader;
+    const FIRST_DELAY: Duration = SAMPLE_PERIOD;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let elapsed = std::mem::replace(&mut self.sampled, Instant::now()).elapsed();
+        let state = self.costs.replica.view();
+        if state.feature_level() < LEVEL_SECOND {
+            return Ok(Next::After(SAMPLE_PERIOD));
+        }
+        for agent in self.sessions.connected().into_iter().filter_map(|(id, _)| state.agent(id)) {
+            let slot_ms = u64::from(agent.definition.slots) * elapsed.as_millis() as u64;
+            *self.costs.unrecorded.lock().entry(agent.definition.pool.clone()).or_default() +=
+                slot_ms;
+        }
+        if self.recorded.elapsed() >= RECORD_PERIOD {
+            self.recorded = Instant::now();
+            self.costs.record().await;
+        }
+        Ok(Next::After(SAMPLE_PERIOD))
+    }
+}
+
+impl Drop for SlotSampler {
+    fn drop(&mut self) {
+        self.costs.unrecorded.lock().clear();
     }
 }

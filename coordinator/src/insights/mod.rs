@@ -26,6 +26,7 @@ use crate::runs::intake::documents::{Documents, SubmissionSummary, unless_gone};
 use crate::scheduler::wait_reasons::WaitReasonSampler;
 use crate::util::blocking::blocking;
 use crate::util::lru_cache::WeightedLru;
+pub(crate) use search::LogIndexer;
 pub(crate) use timeline::{cached_step, span_class};
 
 /// Approximate size of the cache of job results, in bytes.

@@ -27,18 +27,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::ensure;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
+use steading_base::Backoff;
 use steading_cas::{DurableStoreError, Root, TieredStore};
 use steading_core::{LEVEL_SECOND, State};
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
-use tokio::time::MissedTickBehavior;
 
 use crate::logs::live::Logs;
 use crate::replica::Replica;
 use crate::runs::intake::documents::Documents;
+use crate::runs::root_source::{RootScan, RootSource, RootsFuture};
 use crate::runs::run_objects::{LOGS, lineage, run_directory};
 use crate::util::blocking::blocking;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Interval between checks for finished attempts.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -94,6 +97,16 @@ pub(crate) fn is_truncated(
     }
 }
 
+/// The archived logs of retained runs' lost attempts.
+#[derive(Debug)]
+pub(crate) struct ArchivedLogRoots;
+
+impl RootSource for ArchivedLogRoots {
+    fn roots<'a>(&'static self, scan: &'a RootScan) -> RootsFuture<'a> {
+        Box::pin(scan.run_object_roots(LOGS, roots))
+    }
+}
+
 /// The GC roots for the blobs that a serialized index refers to.
 pub(crate) fn roots(index: &[u8]) -> Vec<Root> {
     let index: ArchiveIndex = serde_json::from_slice(index).unwrap_or_default();
@@ -139,70 +152,89 @@ fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Dispositio
     }
 }
 
-/// Archives the logs on this coordinator's disk until the future is dropped.
-///
-/// # Errors
-///
-/// Never fails. Archiving errors are logged and retried.
-pub(crate) async fn run(
+/// Archives the logs on this coordinator's disk.
+#[derive(Debug)]
+pub(crate) struct LogArchiver {
     replica: Replica,
     documents: Arc<Documents>,
     logs: Arc<Logs>,
-) -> anyhow::Result<()> {
-    let listing = Arc::clone(&logs);
-    let mut pending = match blocking(move || listing.attempts()).await {
-        Ok(Ok(found)) => found,
-        Ok(Err(error)) => {
-            tracing::warn!(%error, "cannot list the logs of earlier attempts");
-            BTreeSet::new()
-        }
-        Err(_) => return Ok(()),
-    };
-    let mut ticks = tokio::time::interval(PERIOD);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    let mut last = None;
-    // Catch up first. After a crash, the state may lack the newest jobs, whose logs would then be
-    // deleted.
-    while replica.read_barrier_anywhere().await.is_err() {
-        ticks.tick().await;
+    /// The attempts that have files on disk. `None` until the disk has been listed.
+    pending: Option<BTreeSet<(RunId, Work)>>,
+    /// The attempt that was handled last.
+    last: Option<(RunId, Work)>,
+}
+
+impl LogArchiver {
+    pub(crate) fn new(replica: Replica, documents: Arc<Documents>, logs: Arc<Logs>) -> Self {
+        Self { replica, documents, logs, pending: None, last: None }
     }
-    loop {
-        ticks.tick().await;
+}
+
+impl Controller for LogArchiver {
+    const NAME: &'static str = "log-archive";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let Self { replica, documents, logs, pending, last } = self;
+        let pending = match pending {
+            Some(pending) => pending,
+            // Catch up first. After a crash, the state may lack the newest jobs, whose logs would
+            // then be deleted.
+            None if replica.read_barrier_anywhere().await.is_err() => {
+                return Ok(Next::After(PERIOD));
+            }
+            None => {
+                let logs = Arc::clone(logs);
+                let found = blocking(move || logs.attempts()).await?.unwrap_or_else(|error| {
+                    tracing::warn!(%error, "cannot list the logs of earlier attempts");
+                    BTreeSet::new()
+                });
+                *pending = Some(found);
+                return Ok(Next::After(PERIOD));
+            }
+        };
         pending.extend(logs.take_written());
         while pending.len() > PENDING_MAX {
             pending.pop_first();
         }
-        passes(&replica, &documents, &logs, &mut pending, &mut last).await;
+        let failures = passes(replica, documents, logs, pending, last).await;
+        ensure!(failures == 0, "cannot archive the logs of some finished attempts yet");
+        Ok(Next::After(PERIOD))
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(PERIOD, PERIOD)
     }
 }
 
 /// Repeats passes while they make good progress. Jobs may finish faster than one pass per period
-/// can handle, and `stead run` may exit after one period.
+/// can handle, and `stead run` may exit after one period. Returns the number of failures in the
+/// last pass.
 async fn passes(
     replica: &Replica,
     documents: &Arc<Documents>,
     logs: &Arc<Logs>,
     pending: &mut BTreeSet<(RunId, Work)>,
     last: &mut Option<(RunId, Work)>,
-) {
+) -> usize {
     loop {
         let before = pending.len();
-        pass(replica, documents, logs, pending, last).await;
+        let failures = pass(replica, documents, logs, pending, last).await;
         if before - pending.len() <= PASS_MAX / 2 {
-            return;
+            return failures;
         }
     }
 }
 
 /// Handles the due attempts after `last`, then wraps around, so that attempts that keep failing
-/// cannot block others.
+/// cannot block others. Returns the number of failures.
 async fn pass(
     replica: &Replica,
     documents: &Arc<Documents>,
     logs: &Arc<Logs>,
     pending: &mut BTreeSet<(RunId, Work)>,
     last: &mut Option<(RunId, Work)>,
-) {
+) -> usize {
     let state = replica.view();
     let (mut all, mut before): (Vec<_>, Vec<_>) = (Vec::new(), Vec::new());
     for key in pending.iter() {
@@ -227,11 +259,12 @@ async fn pass(
                      attempt yet");
                 failures += 1;
                 if failures == FAILURES_MAX {
-                    return;
+                    break;
                 }
             }
         }
     }
+    failures
 }
 
 /// Carries out `fate` for one attempt. Returns false if a later pass must check the attempt again.

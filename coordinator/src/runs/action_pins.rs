@@ -14,6 +14,7 @@ use steading_proto::v1;
 use tokio::sync::OnceCell;
 use tonic::Status;
 
+use crate::runs::root_source::{RootScan, RootSource, RootsFuture};
 use crate::runs::run_objects::{PINS, lineage, run_directory};
 use crate::util::rpc::internal;
 
@@ -38,8 +39,18 @@ struct Pin {
     tree: String,
 }
 
+/// The source trees of the actions that retained runs have pinned.
+#[derive(Debug)]
+pub(crate) struct PinnedActionRoots;
+
+impl RootSource for PinnedActionRoots {
+    fn roots<'a>(&'static self, scan: &'a RootScan) -> RootsFuture<'a> {
+        Box::pin(scan.run_object_roots(PINS, roots))
+    }
+}
+
 /// The GC root for the source tree that a serialized pin refers to.
-pub(crate) fn roots(pin: &[u8]) -> Vec<Root> {
+fn roots(pin: &[u8]) -> Vec<Root> {
     let pin = serde_json::from_slice::<Pin>(pin).ok();
     pin.and_then(|pin| pin.tree.parse().ok()).map(Root::Tree).into_iter().collect()
 }

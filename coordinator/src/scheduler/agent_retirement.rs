@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use steading_core::{Agent, Proposal, State};
 use steading_model::{AgentId, Incarnation, Timestamp};
-use tokio::time::{Instant, MissedTickBehavior};
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 
 use crate::replica::Replica;
 use crate::scheduler::sessions::Sessions;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Upper bound on the timeout for an agent that announced its machine's shutdown.
 const LEAVING_TIMEOUT: Duration = Duration::from_secs(300);
@@ -26,23 +26,29 @@ const AGENTS_MAX: usize = 100;
 
 type AgentKey = (AgentId, Incarnation);
 
-/// Retires agents that have been disconnected for longer than `timeout`, until `stop` is cancelled.
-pub(crate) async fn run(
+/// Retires agents that have been disconnected for longer than `timeout`.
+#[derive(Debug)]
+pub(crate) struct AgentRetirement {
     replica: Replica,
     sessions: Arc<Sessions>,
     timeout: Duration,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
-    let mut disconnected = DisconnectedAgents::default();
-    let mut ticks = tokio::time::interval((timeout / 4).clamp(PERIOD_MIN, PERIOD_MAX));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        if !replica.raft_status().borrow().leads {
-            disconnected = DisconnectedAgents::default();
-            continue;
-        }
+    disconnected: DisconnectedAgents,
+}
+
+impl AgentRetirement {
+    pub(crate) fn new(replica: Replica, sessions: Arc<Sessions>, timeout: Duration) -> Self {
+        Self { replica, sessions, timeout, disconnected: DisconnectedAgents::default() }
+    }
+}
+
+impl Controller for AgentRetirement {
+    const NAME: &'static str = "agent-retirement";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let Self { replica, sessions, timeout, disconnected } = self;
         let overdue =
-            disconnected.overdue(Instant::now(), &replica.view(), &sessions.connected(), timeout);
+            disconnected.overdue(Instant::now(), &replica.view(), &sessions.connected(), *timeout);
         for (agent, incarnation) in overdue.into_iter().take(AGENTS_MAX) {
             match replica.propose(Proposal::RetireAgent { agent, incarnation }).await {
                 // Close any session that the agent opened in the meantime. On reconnecting, the
@@ -52,8 +58,8 @@ pub(crate) async fn run(
                 Err(error) => tracing::debug!(%agent, %error, "cannot retire a disconnected agent"),
             }
         }
+        Ok(Next::After((*timeout / 4).clamp(PERIOD_MIN, PERIOD_MAX)))
     }
-    Ok(())
 }
 
 /// Tracks since when each agent has been disconnected.

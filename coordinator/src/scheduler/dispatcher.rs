@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use parking_lot::Mutex;
+use anyhow::Context as _;
 use steading_core::{Effect, Proposal, placement};
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 use crate::replica::{Clock, ProposeError, Replica};
 use crate::scheduler::sessions::Sessions;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Delay before retrying a batch, as when the Raft proposal queue is full.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -18,73 +18,62 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval between scans of an unchanged queue, because some placement rules expire with time.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Assigns jobs while this coordinator is the leader.
+/// Assigns jobs during one leadership term.
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
     replica: Replica,
     sessions: Arc<Sessions>,
-    wake: Notify,
+    wake: Arc<Notify>,
     /// State that the placement policy carries from one pass to the next.
-    memory: Mutex<placement::Memory>,
-    clock: Mutex<Clock>,
+    memory: placement::Memory,
+    clock: Clock,
+}
+
+impl Controller for Dispatcher {
+    const NAME: &'static str = "dispatcher";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let again = self.place().await?;
+        Ok(Next::After(if again { Duration::ZERO } else { RESCAN_INTERVAL }))
+    }
+
+    async fn woken(&mut self) {
+        tokio::select! {
+            () = self.wake.notified() => (),
+            () = self.sessions.changed() => (),
+        }
+    }
 }
 
 impl Dispatcher {
-    pub(crate) fn new(replica: Replica, sessions: Arc<Sessions>) -> Self {
+    pub(crate) fn new(replica: Replica, sessions: Arc<Sessions>, wake: Arc<Notify>) -> Self {
         Self {
             replica,
             sessions,
-            wake: Notify::new(),
-            memory: Mutex::default(),
-            clock: Mutex::default(),
-        }
-    }
-
-    /// Requests a placement pass.
-    pub(crate) fn wake(&self) {
-        self.wake.notify_one();
-    }
-
-    /// Discards the placement state and agent loss history, which are stale after a change of
-    /// leader.
-    pub(crate) fn forget(&self) {
-        *self.memory.lock() = placement::Memory::default();
-        self.sessions.losses.forget_all();
-    }
-
-    /// Runs placement passes until `stop` is cancelled.
-    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
-        loop {
-            tokio::select! {
-                () = stop.cancelled() => return Ok(()),
-                () = self.wake.notified() => (),
-                () = self.sessions.changed() => (),
-                () = tokio::time::sleep(RESCAN_INTERVAL) => (),
-            }
-            while self.place().await {}
+            wake,
+            memory: placement::Memory::default(),
+            clock: Clock::default(),
         }
     }
 
     /// Proposes one batch of assignments. Returns true if another pass should follow immediately,
     /// because a lease was granted or an assignment was stale.
-    async fn place(&self) -> bool {
+    async fn place(&mut self) -> anyhow::Result<bool> {
         let agents = self.sessions.taking_work();
         if agents.is_empty() {
-            return false;
+            return Ok(false);
         }
         let state = self.replica.view();
         if state.queue_len() == 0 {
-            return false;
+            return Ok(false);
         }
-        let assignments = {
-            let mut memory = self.memory.lock();
-            memory.avoided = self.sessions.losses.avoided();
-            memory.avoided.extend(self.sessions.unfit().into_keys());
-            let now = self.clock.lock().now();
-            self.sessions.short_jobs.place(&state, now, &agents, &mut memory)
-        };
+        self.memory.avoided = self.sessions.losses.avoided();
+        self.memory.avoided.extend(self.sessions.unfit().into_keys());
+        let assignments =
+            self.sessions.short_jobs.place(&state, self.clock.now(), &agents, &mut self.memory);
         if assignments.is_empty() {
-            return false;
+            return Ok(false);
         }
         // Release the snapshot first. While it is shared, applying the proposal would have to copy
         // the parts that it changes.
@@ -99,21 +88,13 @@ impl Dispatcher {
                     // delay prevents a busy loop if the policy repeats its choice.
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
-                granted || overtaken
-            }
-            Err(error @ (ProposeError::Rejected(_) | ProposeError::TooLarge(_))) => {
-                tracing::error!(%error, "a whole batch of job assignments was rejected");
-                false
+                Ok(granted || overtaken)
             }
             Err(ProposeError::Busy) => {
                 tokio::time::sleep(RETRY_DELAY).await;
-                true
+                Ok(true)
             }
-            // Leadership is changing. The next leader dispatches the queue from scratch.
-            Err(error) => {
-                tracing::debug!(%error, "cannot propose a batch of job assignments");
-                false
-            }
+            Err(error) => Err(error).context("cannot propose a batch of job assignments"),
         }
     }
 }

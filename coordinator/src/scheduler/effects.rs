@@ -9,13 +9,11 @@ use std::sync::Arc;
 
 use steading_core::{Effect, Lease, Resolution, State};
 use tokio::sync::{Notify, mpsc};
-use tokio_util::sync::CancellationToken;
 
 use crate::logs::live::Logs;
 use crate::replica::{Notice, RaftStatus, Replica};
 use crate::runs::intake::planner::Planner;
 use crate::scheduler::claim_waiters::{ClaimWaiters, Decision};
-use crate::scheduler::dispatcher::Dispatcher;
 use crate::scheduler::leases::Leases;
 use crate::scheduler::progress::Progress;
 use crate::scheduler::progress::run_watch::RunWatch;
@@ -34,19 +32,14 @@ pub(crate) struct Effects {
     pub(crate) progress: Arc<Progress>,
     pub(crate) watch: Arc<RunWatch>,
     pub(crate) logs: Arc<Logs>,
-    pub(crate) dispatcher: Arc<Dispatcher>,
+    /// Wakes the dispatcher.
+    pub(crate) dispatch: Arc<Notify>,
     pub(crate) planner: Arc<Planner>,
-    /// Wakes run retention when a run finishes.
-    pub(crate) run_finished: Arc<Notify>,
 }
 
 impl Effects {
-    /// Routes effects until `stop` is cancelled or the replica stops.
-    pub(crate) async fn run(
-        self,
-        mut notices: mpsc::Receiver<Notice>,
-        stop: CancellationToken,
-    ) -> anyhow::Result<()> {
+    /// Routes effects until the future is dropped or the replica stops.
+    pub(crate) async fn run(self, mut notices: mpsc::Receiver<Notice>) -> anyhow::Result<()> {
         let mut leadership = self.leadership.clone();
         // The term in which this coordinator is acting as leader, if any.
         let mut active_term = None;
@@ -54,7 +47,6 @@ impl Effects {
             self.update_term(leadership.raft_status(), &mut active_term);
             let notice = tokio::select! {
                 biased;
-                () = stop.cancelled() => return Ok(()),
                 _ = leadership.changed() => continue,
                 notice = notices.recv() => notice,
             };
@@ -88,14 +80,14 @@ impl Effects {
             self.leases.end_term();
             self.progress.clear();
             self.planner.forget();
-            self.dispatcher.forget();
+            self.sessions.losses.forget_all();
         }
         if let Some(term) = leads {
             tracing::info!(term, "this coordinator is now the leader");
             metrics::counter!("steading_elections_won_total").increment(1);
             // Reset again, because an agent that was still connected after the previous term may
-            // have triggered another pass.
-            self.dispatcher.forget();
+            // have reported another loss.
+            self.sessions.losses.forget_all();
             // The term's first entry is committed, so all entries from earlier terms have been
             // applied.
             let state = self.replica.view();
@@ -123,8 +115,7 @@ impl Effects {
         for effect in state.outstanding() {
             self.route(effect);
         }
-        self.dispatcher.wake();
-        self.run_finished.notify_one();
+        self.dispatch.notify_one();
     }
 
     /// Resolves the claim waits whose decisions were missed.
@@ -148,7 +139,7 @@ impl Effects {
             Effect::Registered { agent, incarnation } => {
                 self.sessions.registered(agent, incarnation);
             }
-            Effect::Dispatch => self.dispatcher.wake(),
+            Effect::Dispatch => self.dispatch.notify_one(),
             Effect::Offer { agent, incarnation, lease } => {
                 self.leases.granted(lease);
                 self.sessions.send_notice(agent, incarnation, sessions::Notice::Offer(lease));
@@ -172,7 +163,6 @@ impl Effects {
                 metric_definitions::run_ended(&self.replica.view(), run);
                 self.progress.run_ended(run);
                 self.watch.changed(run);
-                self.run_finished.notify_one();
             }
             Effect::ClaimGranted { scope, action, lease } => {
                 self.claims.decide(&(lease, scope, action), Decision::Build);

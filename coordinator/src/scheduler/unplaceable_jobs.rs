@@ -7,52 +7,56 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use steading_core::Proposal;
 use steading_model::JobId;
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use tokio::time::{Instant, MissedTickBehavior};
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 
 use crate::replica::Replica;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Interval between scans of the queue.
 const PERIOD: Duration = Duration::from_secs(2);
 /// Maximum number of jobs tracked at once. Others are found once these have left the queue.
 const JOBS_MAX: usize = 10_000;
 
-/// Fails jobs that have been unplaceable for longer than `timeout`, until `stop` is cancelled.
-pub(crate) async fn run(
+/// Fails jobs that have been unplaceable for longer than `timeout`.
+#[derive(Debug)]
+pub(crate) struct UnplaceableTimeout {
     replica: Replica,
     timeout: Duration,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
-    let mut waiting = UnplaceableJobs::default();
-    let mut ticks = tokio::time::interval(PERIOD);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        if !replica.raft_status().borrow().leads {
-            waiting = UnplaceableJobs::default();
-            continue;
-        }
-        let unplaceable = replica.view().unplaceable(JOBS_MAX);
+    waiting: UnplaceableJobs,
+}
+
+impl UnplaceableTimeout {
+    pub(crate) fn new(replica: Replica, timeout: Duration) -> Self {
+        Self { replica, timeout, waiting: UnplaceableJobs::default() }
+    }
+}
+
+impl Controller for UnplaceableTimeout {
+    const NAME: &'static str = "unplaceable-jobs";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let unplaceable = self.replica.view().unplaceable(JOBS_MAX);
         for (wait, jobs) in &unplaceable {
-            if let Some(job) = jobs.iter().find(|job| !waiting.since.contains_key(*job)) {
+            if let Some(job) = jobs.iter().find(|job| !self.waiting.since.contains_key(*job)) {
                 tracing::warn!(%job, jobs = jobs.len(), %wait, "no registered agent can run a job");
             }
         }
         let jobs = unplaceable.into_iter().flat_map(|(_, jobs)| jobs);
-        let overdue = waiting.overdue(Instant::now(), jobs, timeout);
+        let overdue = self.waiting.overdue(Instant::now(), jobs, self.timeout);
         for jobs in overdue.chunks(JOBS_PER_PROPOSAL_MAX) {
-            // The next scan retries if necessary.
-            if let Err(error) =
-                replica.propose(Proposal::FailUnplaceable { jobs: jobs.to_vec() }).await
-            {
-                tracing::warn!(%error, "cannot fail jobs that no agent can run");
-                break;
-            }
+            let proposal = Proposal::FailUnplaceable { jobs: jobs.to_vec() };
+            self.replica
+                .propose(proposal)
+                .await
+                .context("cannot fail jobs that no agent can run")?;
         }
+        Ok(Next::After(PERIOD))
     }
-    Ok(())
 }
 
 /// Tracks since when each job has been unplaceable.

@@ -14,6 +14,7 @@ use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
 
 use crate::replica::Replica;
 use crate::scheduler::sessions::Sessions;
+use crate::util::controller::{Controller, Next, Scope};
 
 const PERIOD: Duration = Duration::from_secs(1);
 /// Limit on the unfinished jobs that are examined, oldest run first.
@@ -30,19 +31,6 @@ impl WaitReasonSampler {
     /// The job's main wait reason, or an empty string if it was never seen waiting.
     pub(crate) fn of(&self, job: JobId) -> String {
         self.0.lock().get(&job).map(|it| it.0.to_string()).unwrap_or_default()
-    }
-
-    /// Samples wait reasons while this coordinator leads. Safe to cancel at any point.
-    pub(crate) async fn run(self, replica: Replica, sessions: Arc<Sessions>) -> anyhow::Result<()> {
-        loop {
-            tokio::time::sleep(PERIOD).await;
-            let (state, leads) = (replica.view(), replica.raft_status().borrow().leads);
-            let (this, sessions) = (self.clone(), Arc::clone(&sessions));
-            match leads && state.open_runs().next().is_some() {
-                true => drop(steading_base::blocking(move || this.sample(&state, &sessions)).await),
-                false => self.0.lock().clear(),
-            }
-        }
     }
 
     fn sample(&self, state: &State, sessions: &Sessions) {
@@ -74,6 +62,37 @@ impl WaitReasonSampler {
             all.extend(vote.map(|vote| (job.id, vote)));
         }
         *self.0.lock() = all;
+    }
+}
+
+/// Samples wait reasons during one leadership term.
+#[derive(Debug)]
+pub(crate) struct WaitReasons {
+    pub(crate) replica: Replica,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) sampler: WaitReasonSampler,
+}
+
+impl Controller for WaitReasons {
+    const NAME: &'static str = "wait-reasons";
+    const SCOPE: Scope = Scope::Leader;
+    const FIRST_DELAY: Duration = PERIOD;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let (state, sampler) = (self.replica.view(), self.sampler.clone());
+        if state.open_runs().next().is_some() {
+            let sessions = Arc::clone(&self.sessions);
+            steading_base::blocking(move || sampler.sample(&state, &sessions)).await?;
+        } else {
+            sampler.0.lock().clear();
+        }
+        Ok(Next::After(PERIOD))
+    }
+}
+
+impl Drop for WaitReasons {
+    fn drop(&mut self) {
+        self.sampler.0.lock().clear();
     }
 }
 

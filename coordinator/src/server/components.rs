@@ -21,18 +21,23 @@ use crate::cluster::join;
 use crate::cluster::peers::{Dialler, LocalReplica, Peers};
 use crate::config::{Config, ObjectStore};
 use crate::deploy::Promoter;
-use crate::forge::bridges::{Bridges, Farm};
+use crate::deploy::gc_roots::ReleaseRoots;
+use crate::forge::bridges::{Bridges, Farm, RunnerPackageRoots};
 use crate::forge::events::Events;
+use crate::forge::events::gc_roots::EventRoots;
 use crate::insights::Insights;
 use crate::insights::cost::CostsService;
+use crate::logs::archive::ArchivedLogRoots;
 use crate::logs::line_reader::LineReader;
 use crate::logs::live::Logs;
 use crate::replica::{
     Notice, Options, Replica, ReplicaIds, ReplicaThread, StartedReplica, is_member,
 };
-use crate::runs::action_pins::ActionPins;
+use crate::runs::action_pins::{ActionPins, PinnedActionRoots};
+use crate::runs::gc_roots::RunRoots;
 use crate::runs::intake::documents::Documents;
 use crate::runs::intake::secrets::Sealer;
+use crate::runs::root_source::RootSource;
 use crate::scheduler::claim_waiters::ClaimWaiters;
 use crate::scheduler::leases::Leases;
 use crate::scheduler::pools::PoolsStatus;
@@ -40,18 +45,33 @@ use crate::scheduler::progress::Progress;
 use crate::scheduler::progress::run_watch::RunWatch;
 use crate::scheduler::sessions::Sessions;
 use crate::storage::garbage_collector::GarbageCollector;
-use crate::storage::gc_roots;
-use crate::storage::run_deletion::Deleter;
+use crate::storage::local_eviction;
+use crate::storage::run_deletion::{Deleter, DeletionRoots};
 use crate::storage::tree_peers::TreePeers;
 use crate::storage::workflow_cache::Caches;
+use crate::storage::workflow_cache::gc_roots::CacheEntryRoots;
+use crate::util::controller::Driver;
 use crate::util::disk_monitor::Disk;
 use crate::util::leadership::Leadership;
+
+/// Every feature that refers to blobs. The garbage collector deletes the blobs of any other.
+const ROOT_SOURCES: &[&dyn RootSource] = &[
+    &CacheEntryRoots,
+    &ReleaseRoots,
+    &RunnerPackageRoots,
+    &EventRoots,
+    &DeletionRoots,
+    &RunRoots,
+    &ArchivedLogRoots,
+    &PinnedActionRoots,
+];
 
 /// The components that several services or background tasks share.
 #[derive(Clone, Debug)]
 pub(super) struct Components {
     pub(super) replica: Replica,
     pub(super) leadership: Leadership,
+    pub(super) driver: Driver,
     pub(super) documents: Arc<Documents>,
     pub(super) actions: ActionCache,
     pub(super) logs: Arc<Logs>,
@@ -103,8 +123,9 @@ impl Components {
             (self.documents.front().store().clone(), self.disk.store_limit(bytes_max));
         // Use a weak reference to avoid a cycle, because the documents own the store.
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
-        let named =
-            Box::new(move || gc_roots::protected_local_blobs(&replica, &documents, bytes_max));
+        let named = Box::new(move || {
+            local_eviction::protected_local_blobs(&replica, &documents, ROOT_SOURCES, bytes_max)
+        });
         let bounded = blocking(move || store.set_size_limit(bytes_max, named));
         bounded.await.context("cannot apply the store's size limit")
     }
@@ -169,6 +190,7 @@ pub(super) fn open(
         documents: Arc::clone(&farm.documents),
         caches: caches.clone(),
         objects: pins.objects(),
+        sources: ROOT_SOURCES,
         results_kept: Duration::from_millis(config.results_kept_ms),
         busy: Arc::default(),
         erasing: Arc::default(),
@@ -185,6 +207,7 @@ pub(super) fn open(
             pins.objects(),
         ),
         leadership,
+        driver: Driver::new(replica.raft_status()),
         collector,
         shares: Arc::default(),
         costs,

@@ -3,6 +3,7 @@
 //!
 //! If any background task exits, the whole coordinator stops.
 
+mod background_tasks;
 mod components;
 mod health;
 mod router;
@@ -16,10 +17,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use futures_util::StreamExt as _;
 use futures_util::future::BoxFuture;
 use futures_util::stream::BoxStream;
-use futures_util::{StreamExt as _, TryFutureExt as _};
-use raft::eraftpb::Message;
 use steading_base::blocking;
 use steading_cas::{ActionCache, Store};
 use steading_core::Proposal;
@@ -28,7 +28,7 @@ use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_proto::channel::AsyncReadWrite;
 use steading_proto::tls;
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -36,22 +36,10 @@ use tonic::transport::server::Connected;
 
 use crate::api::reader_limits;
 use crate::auth::Trust;
-use crate::auth::identity::Credentials;
-use crate::cluster::peers::{address_exchange, duplicate_marker};
-use crate::cluster::{
-    discovery, membership_controller, object_store_health, restore_takeover, upgrade, watchdog,
-};
+use crate::cluster::peers::duplicate_marker;
+use crate::cluster::{membership_controller, object_store_health};
 use crate::config::Config;
-use crate::logs::archive;
-use crate::replica::{DirLock, Notice, ReplicaThread};
-use crate::runs::intake::planner::Planner;
-use crate::scheduler::dispatcher::Dispatcher;
-use crate::scheduler::effects::Effects;
-use crate::scheduler::leases::expiry;
-use crate::scheduler::pools::Pools;
-use crate::scheduler::progress::run_watch;
-use crate::scheduler::{agent_retirement, unplaceable_jobs};
-use crate::storage::{run_retention, temp_file_cleanup, workflow_cache};
+use crate::replica::{DirLock, ReplicaThread};
 
 use components::{Components, Opened};
 use task_failure::Failure;
@@ -63,7 +51,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_REPLAY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for stopping the Raft replica, which may be writing a snapshot.
 const REPLICA_STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for stopping tasks, each of which waits for at most one proposal.
+/// Timeout for stopping streams and background tasks.
 const TASK_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running coordinator, with its Raft replica, blob store and background tasks.
@@ -135,9 +123,7 @@ impl Coordinator {
             coordinator.stop().await?;
             return Err(error);
         }
-        coordinator.start_tasks(notices, outbound);
-        coordinator.start_pool_controller();
-        coordinator.start_maintenance();
+        coordinator.start_background_tasks(notices, outbound);
         // A single coordinator applies its log before serving, so that a reconnecting agent never
         // finds its lease unknown. A member of a larger cluster must serve first, because it needs
         // its peers to catch up. Until then it reports that it is not the leader.
@@ -217,11 +203,7 @@ impl Coordinator {
         let (secured, config) = (self.parts.secured.clone(), self.config.clone());
         let opened = move || secured.open(&config.data_dir, config.ca.as_ref());
         blocking(opened).await.context("cannot load the coordinator's identity")??;
-        let Components { secured, replica, connections, .. } = self.parts.clone();
-        self.task(
-            "identity",
-            Credentials::maintain(secured, replica, connections, self.stop.clone()),
-        );
+        self.start_certificate_controller();
         drop(securing);
         let credentials =
             self.parts.secured.get().context("the coordinator's identity is not loaded")?;
@@ -352,166 +334,6 @@ impl Coordinator {
         }
         streams.context("timed out waiting for streams to close")?;
         tasks.context("timed out waiting for background tasks to stop")
-    }
-
-    fn start_tasks(&self, notices: mpsc::Receiver<Notice>, outbound: mpsc::Receiver<Vec<Message>>) {
-        let parts = &self.parts;
-        let stop = || self.stop.clone();
-        let (replica, leadership) = (|| parts.replica.clone(), || parts.leadership.clone());
-        let (sessions, logs) = (|| Arc::clone(&parts.sessions), || Arc::clone(&parts.logs));
-        if let Some(peers) = &parts.peers {
-            let peers = || Arc::clone(peers);
-            let dir = self.config.data_dir.clone();
-            let linked = peers().run(outbound, stop());
-            self.task(
-                "peers",
-                linked.inspect_err(move |error| duplicate_marker::mark_if_duplicate(&dir, error)),
-            );
-            self.cancellable_task("group", membership_controller::run(peers(), replica()));
-            self.task("watchdog", watchdog::run(peers(), replica(), stop()));
-            if let Some(origin) = parts.documents.front().durable_store() {
-                self.cancellable_task(
-                    "addresses",
-                    address_exchange::exchange_addresses(peers(), origin.clone()),
-                );
-                let connections = Arc::clone(&parts.connections);
-                self.cancellable_task(
-                    "origin",
-                    object_store_health::watch(origin.clone(), peers(), replica(), connections),
-                );
-                if self.config.discover {
-                    let (origin, secured) = (origin.clone(), parts.secured.clone());
-                    self.cancellable_task(
-                        "discovery",
-                        discovery::maintain_record(origin, secured, replica()),
-                    );
-                }
-            }
-            self.cancellable_task(
-                "announcement",
-                membership_controller::announce(peers(), replica()),
-            );
-        }
-        let run_finished = Arc::new(Notify::new());
-        let dispatcher = Arc::new(Dispatcher::new(replica(), sessions()));
-        let planner = Arc::new(Planner::new(replica(), Arc::clone(&parts.documents)));
-        let effects = Effects {
-            replica: replica(),
-            leadership: leadership(),
-            sessions: sessions(),
-            leases: Arc::clone(&parts.leases),
-            claims: Arc::clone(&parts.claims),
-            progress: Arc::clone(&parts.progress),
-            watch: Arc::clone(&parts.watch),
-            logs: logs(),
-            dispatcher: Arc::clone(&dispatcher),
-            planner: Arc::clone(&planner),
-            run_finished: Arc::clone(&run_finished),
-        };
-        self.task("effects", effects.run(notices, stop()));
-        self.task("dispatcher", dispatcher.run(stop()));
-        self.task("planner", planner.run(stop()));
-        self.task("disk", parts.disk.clone().run(replica(), stop()));
-        self.cancellable_task("bridges", parts.bridges.clone().run());
-        self.cancellable_task("events", parts.events.clone().run());
-        let (leases, silent) =
-            (Arc::clone(&parts.leases), Arc::clone(&parts.bridges.farm.overdue_leases));
-        let expiry = expiry::run(replica(), leadership(), leases, sessions(), silent);
-        self.cancellable_task("expiry", expiry);
-        let away = Duration::from_millis(self.config.agent_away_ms);
-        self.task("absent agents", agent_retirement::run(replica(), sessions(), away, stop()));
-        let limit = Duration::from_millis(self.config.unplaceable_ms);
-        self.task("unplaceable", unplaceable_jobs::run(replica(), limit, stop()));
-        let (watch, documents) = (Arc::clone(&parts.watch), Arc::clone(&parts.documents));
-        self.cancellable_task("watches", run_watch::follow(replica(), leadership(), watch));
-        self.cancellable_task("kept logs", archive::run(replica(), documents, logs()));
-        self.cancellable_task("caches", workflow_cache::sweep(replica(), parts.caches.clone()));
-        let Config { finished_runs_kept: runs, finished_run_grace_ms: grace_ms, .. } = self.config;
-        let (keep, objects) =
-            (run_retention::RetentionPolicy { runs, grace_ms }, parts.pins.objects());
-        let retention = run_retention::run(replica(), logs(), objects, run_finished, keep);
-        self.cancellable_task("retention", retention);
-    }
-
-    fn start_pool_controller(&self) {
-        let Some(setting) = self.config.pools.clone() else { return };
-        let Components { replica, sessions, secured, pools: told, .. } = self.parts.clone();
-        let pools = Pools { setting, replica, sessions, secured, status: told };
-        self.cancellable_task("pools", pools.run());
-    }
-
-    /// Starts the long-term maintenance tasks, such as backups, upgrades and garbage collection.
-    fn start_maintenance(&self) {
-        let (parts, stop) = (&self.parts, || self.stop.clone());
-        let replica = || parts.replica.clone();
-        if parts.peers.is_some() {
-            let Config { feature_level, upgrade_grace_ms, .. } = self.config;
-            self.task("upgrade", upgrade::run(replica(), feature_level, upgrade_grace_ms, stop()));
-            self.task(
-                "slots",
-                parts.costs.clone().count_slots(Arc::clone(&parts.sessions), stop()),
-            );
-        }
-        self.cancellable_task("issuer keys", crate::auth::oidc::keep_keys_current(replica()));
-        self.cancellable_task("promotion", parts.promoter.clone().run());
-        let waited = parts.insights.waited.clone().run(replica(), Arc::clone(&parts.sessions));
-        self.cancellable_task("waits", waited);
-        self.cancellable_task("deleted runs", parts.deleter().remove_local_copies());
-        if self.config.http_url.is_some() {
-            self.cancellable_task("indexes", parts.insights.clone().run_indexer(replica()));
-        }
-        if let Some(backups) = parts.backups.clone() {
-            self.cancellable_task("backups", backups.run(replica()));
-        }
-        if let Some(origin) = parts.documents.front().durable_store() {
-            self.cancellable_task(
-                "staged files",
-                temp_file_cleanup::sweep(origin.clone(), replica()),
-            );
-            let collector =
-                parts.collector.clone().run(origin.clone(), !self.config.collect_by_hand);
-            self.cancellable_task("collector", collector);
-            let cluster = parts.replica.cluster_id().to_owned();
-            self.cancellable_task("takeover", restore_takeover::watch(origin.clone(), cluster));
-        }
-    }
-
-    fn task(
-        &self,
-        name: &'static str,
-        run: impl Future<Output = anyhow::Result<()>> + Send + 'static,
-    ) {
-        self.boxed_task(name, Box::pin(run));
-    }
-
-    /// Spawns a background task, and stops the coordinator if the task exits early. Not generic, so
-    /// that it is compiled only once.
-    fn boxed_task(&self, name: &'static str, run: BoxFuture<'static, anyhow::Result<()>>) {
-        let (stop, failure) = (self.stop.clone(), Arc::clone(&self.failure));
-        self.tasks.spawn(async move {
-            let ended = run.await;
-            if !stop.is_cancelled() {
-                let error =
-                    ended.err().unwrap_or_else(|| anyhow::anyhow!("the task exited unexpectedly"));
-                let error = error.context(format!("background task `{name}` failed"));
-                tracing::error!(
-                    error = format!("{error:#}"),
-                    "the coordinator is stopping after a fatal error"
-                );
-                failure.report(error);
-            }
-        });
-    }
-
-    /// Spawns a task that is safe to cancel at any point and is dropped at shutdown. Otherwise an
-    /// unresponsive object store could delay it beyond [`TASK_STOP_TIMEOUT`].
-    fn cancellable_task(
-        &self,
-        name: &'static str,
-        run: impl Future<Output = anyhow::Result<()>> + Send + 'static,
-    ) {
-        let (stop, run) = (self.stop.clone(), Box::pin(run));
-        self.task(name, async move { stop.run_until_cancelled(run).await.unwrap_or(Ok(())) });
     }
 }
 

@@ -171,6 +171,7 @@ impl Coordinator {
                 upgrade_grace_ms: self.config.upgrade_grace_ms,
                 backups: parts.backups.clone(),
                 collector: parts.collector.clone(),
+                driver: parts.driver.clone(),
             })
         });
         let replication = parts.peers.as_ref().map(|peers| {

@@ -1,24 +1,18 @@
 //! Garbage collection of the object store. The leader gathers the GC roots, and `steading_cas`
 //! marks and deletes the blobs.
 //!
-//! The roots are:
-//!
-//! - the blobs that retained runs refer to (see `gc_roots`)
-//! - those runs' logs of lost attempts and pinned actions
-//! - the runners of bridges, event payloads and releases
-//! - the entries of `actions/cache`
-//!
-//! A feature that refers to blobs in a new way must add its roots in `GarbageCollector::roots`.
+//! Each feature declares its own roots by implementing [`RootSource`].
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use steading_cas::{BlobTotals, DurableStore, GcMode, GcStats, Root, TieredStore};
-use steading_core::{LEVEL_FOURTH, State};
-use steading_model::{Digest, DigestFunction, RunId, Space, Timestamp};
+use anyhow::Context as _;
+use steading_base::Backoff;
+use steading_cas::{BlobTotals, DurableStore, GcMode, GcStats, TieredStore};
+use steading_core::LEVEL_FOURTH;
+use steading_model::{Digest, DigestFunction, Space, Timestamp};
 use steading_proto::v1;
 use steading_proto::v1::forget_request::Entries;
 use steading_proto::v1::survey_request::Purpose as Wanted;
@@ -26,24 +20,19 @@ use tokio::sync::{Mutex, RwLock};
 use tonic::{Request, Response, Status};
 
 use crate::cluster::restore_takeover;
-use crate::logs::archive;
 use crate::replica::Replica;
-use crate::runs::action_pins;
 use crate::runs::intake::documents::Documents;
-use crate::runs::run_objects::{LOGS, PINS};
-use crate::storage::gc_roots;
+use crate::runs::root_source::{RootScan, RootSource, RootsBySpace};
+use crate::storage::local_eviction;
 use crate::storage::workflow_cache::Caches;
+use crate::storage::workflow_cache::gc_roots::live_spaces;
 use crate::util::blocking::blocking;
+use crate::util::controller::{Controller, Next, Scope};
 use crate::util::leadership::Leadership;
-use crate::util::rpc::RpcResult;
+use crate::util::rpc::{RpcResult, into_error};
 
 /// Interval between checks for a due collection, and the delay before the first check.
 const PERIOD: Duration = Duration::from_secs(3_600);
-
-/// Maximum number of runs or objects that are read concurrently.
-const READS_AT_ONCE: usize = 16;
-
-type Roots = BTreeMap<Space, BTreeSet<Root>>;
 
 /// The garbage collector, which also implements the `Cache` gRPC service. Clones share their state.
 #[derive(Clone, Debug)]
@@ -54,6 +43,7 @@ pub(crate) struct GarbageCollector {
     pub(crate) caches: Caches,
     /// The store for the cluster's named objects, as opposed to blobs.
     pub(crate) objects: DurableStore,
+    pub(crate) sources: &'static [&'static dyn RootSource],
     pub(crate) results_kept: Duration,
     /// Locked during any pass that marks reachable blobs.
     pub(crate) busy: Arc<Mutex<()>>,
@@ -128,36 +118,24 @@ impl v1::cache_server::Cache for GarbageCollector {
     }
 }
 
-impl GarbageCollector {
-    /// Enables packing of small blobs once the feature level supports packs. If `collects` is set,
-    /// also collects garbage once a day while this replica is the leader.
-    pub(crate) async fn run(self, origin: DurableStore, collects: bool) -> anyhow::Result<()> {
-        let is_known = |_: &_| self.replica.view().feature_level() >= LEVEL_FOURTH;
-        let mut is_to_pack = self.replica.changes().wait_for(is_known).await.is_ok();
-        loop {
-            if is_to_pack && let Ok(heeds) = origin.supports_conditional_writes().await {
-                is_to_pack = false;
-                match heeds {
-                    true => origin.begin_packing(),
-                    false => tracing::warn!(
-                        "the bucket ignores `If-None-Match`, so small blobs cannot be packed \
-                         and each needs its own request"
-                    ),
-                }
-            }
-            tokio::time::sleep(PERIOD).await;
-            if collects
-                && self.leadership.term().is_ok()
-                && let Err(status) = Box::pin(self.pass(GcMode::Collect, true)).await
-            {
-                tracing::warn!(
-                    why = status.message(),
-                    "garbage collection of the object store failed"
-                );
-            }
-        }
+/// Collects garbage once a day.
+impl Controller for GarbageCollector {
+    const NAME: &'static str = "garbage-collector";
+    const SCOPE: Scope = Scope::LeaderMaintenance;
+    const FIRST_DELAY: Duration = PERIOD;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let collected = Box::pin(self.pass(GcMode::Collect, true)).await.map_err(into_error);
+        collected.context("garbage collection of the object store failed")?;
+        Ok(Next::After(PERIOD))
     }
 
+    fn backoff(&self) -> Backoff {
+        Backoff::new(PERIOD, PERIOD)
+    }
+}
+
+impl GarbageCollector {
     /// Runs one pass. Returns statistics for each cache namespace, and the time until the next pass
     /// may delete blobs. With `if_due`, the pass is skipped unless that time has come.
     async fn pass(
@@ -189,9 +167,12 @@ impl GarbageCollector {
             if if_due && !due_in.is_zero() {
                 return Ok((BTreeMap::new(), due_in));
             }
-            let roots =
-                if purpose == GcMode::Count { Roots::new() } else { self.roots(None).await? };
-            pass.keep_only(projects(&self.replica.view()));
+            let roots = if purpose == GcMode::Count {
+                RootsBySpace::new()
+            } else {
+                self.roots(None).await?
+            };
+            pass.keep_only(live_spaces(&self.replica.view()));
             pass.repair_from(self.documents.front().store());
             let tallies = Box::pin(pass.run(&roots)).await?;
             if purpose == GcMode::Collect {
@@ -272,69 +253,19 @@ impl GarbageCollector {
 
     /// The GC roots, including everything that was acknowledged before the call. With `only`, the
     /// roots of other spaces are incomplete.
-    pub(crate) async fn roots(&self, only: Option<Space>) -> Result<Roots, Status> {
-        let state = self.replica.view_after_barrier().await?;
-        let mut roots = Roots::new();
-        let mut add = |space, all: Vec<Root>| roots.entry(space).or_default().extend(all);
-        let mut entries = self.caches.roots().await?;
-        // Read the projects after the entries, so that the project of every listed entry is known.
-        self.replica.read_barrier().await?;
-        let projects = projects(&self.replica.view());
-        entries.retain(|(space, _)| projects.contains(space));
-        let (own, documents) = (Arc::clone(&state), Arc::clone(&self.documents));
-        let releases = blocking(move || gc_roots::release_roots(&documents, &own)).await??;
-        for (space, root) in gc_roots::forge_roots(&state).chain(entries).chain(releases) {
-            add(space, vec![root]);
-        }
-        for (_, deletion) in state.deletions() {
-            add(deletion.space(), vec![Root::Blob(deletion.manifest)]);
-        }
-        let of_run = |run: RunId| {
-            let (state, documents) = (Arc::clone(&state), Arc::clone(&self.documents));
-            blocking(move || {
-                let run = state.run(run).expect("it is of this version of the state");
-                let space = run.definition.space();
-                gc_roots::run_roots(&documents.of(space), &state, run).map(|roots| (space, roots))
-            })
+    pub(crate) async fn roots(&self, only: Option<Space>) -> Result<RootsBySpace, Status> {
+        let scan = RootScan {
+            state: self.replica.view_after_barrier().await?,
+            replica: self.replica.clone(),
+            documents: Arc::clone(&self.documents),
+            objects: self.objects.clone(),
+            only,
         };
-        let runs: Vec<RunId> = (state.runs_newest_first())
-            .filter(|run| only.is_none_or(|it| it == run.definition.space()))
-            .map(|run| run.id)
-            .collect();
-        let mut runs = stream::iter(runs).map(of_run).buffer_unordered(READS_AT_ONCE);
-        while let Some(found) = runs.try_next().await? {
-            let (space, all) = found?;
-            add(space, all);
-        }
-        for (folder, named) in
-            [(LOGS, archive::roots as fn(&[u8]) -> _), (PINS, action_pins::roots)]
-        {
-            let listed = self.objects.list_objects(&[folder]).await?;
-            let read = |name: String| self.read_run_object(&state, folder, name);
-            let names: Vec<String> = listed.into_iter().map(|it| it.name).collect();
-            let mut objects = stream::iter(names).map(read).buffer_unordered(READS_AT_ONCE);
-            while let Some(found) = objects.try_next().await? {
-                found.into_iter().for_each(|(space, bytes)| add(space, named(&bytes)));
-            }
+        let mut roots = RootsBySpace::new();
+        for &source in self.sources {
+            source.roots(&scan).await?.into_iter().for_each(|it| it.add_to(&mut roots));
         }
         Ok(roots)
-    }
-
-    /// Reads the object `CLUSTER.RUN/NAME` if the run is still in the state. The cluster ID is
-    /// ignored, so objects from before a restore are included.
-    async fn read_run_object(
-        &self,
-        state: &State,
-        folder: &str,
-        name: String,
-    ) -> Result<Option<(Space, bytes::Bytes)>, Status> {
-        let of_run = || {
-            let (run, name) = name.split_once('/')?;
-            let id = RunId::from_counter(run.rsplit_once('.')?.1.parse().ok()?);
-            Some((state.run(id)?.definition.space(), [folder, run, name]))
-        };
-        let Some((space, name)) = of_run() else { return Ok(None) };
-        Ok(self.objects.get_object(&name).await?.map(|bytes| (space, bytes)))
     }
 
     async fn survey_local_store(
@@ -347,23 +278,14 @@ impl GarbageCollector {
                  automatically when it exceeds `store_bytes_max`",
             ));
         }
-        let roots = if purpose == GcMode::Count { Roots::new() } else { self.roots(None).await? };
+        let roots =
+            if purpose == GcMode::Count { RootsBySpace::new() } else { self.roots(None).await? };
         let front = self.documents.front().clone();
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
-        let kept = move || gc_roots::protected_local_blobs(&replica, &documents, 0);
+        let sources = self.sources;
+        let kept = move || local_eviction::protected_local_blobs(&replica, &documents, sources, 0);
         blocking(move || survey_store(&front, purpose, roots, kept)).await?
     }
-}
-
-/// Returns the cache namespaces whose cache entries are kept. A removed project loses its cache
-/// entries, but its runs keep their blobs until retention deletes the runs.
-fn projects(state: &State) -> BTreeSet<Space> {
-    state
-        .projects()
-        .filter(|it| !it.removed)
-        .map(|it| it.id.into())
-        .chain([Space::UNDIVIDED])
-        .collect()
 }
 
 /// Counts or verifies the blobs in the local store of a farm without an object store. Blocks.
@@ -373,7 +295,7 @@ fn projects(state: &State) -> BTreeSet<Space> {
 fn survey_store(
     front: &TieredStore,
     purpose: GcMode,
-    roots: Roots,
+    roots: RootsBySpace,
     kept: impl FnOnce() -> Option<Vec<(Space, DigestFunction, Digest)>>,
 ) -> Result<BTreeMap<Space, GcStats>, Status> {
     let mut tallies: BTreeMap<Space, GcStats> = BTreeMap::new();
@@ -387,14 +309,41 @@ fn survey_store(
     let kept = LazyCell::new(|| kept().map(HashSet::<_>::from_iter));
     for (space, roots) in roots {
         let front = front.for_space(space).untracked();
-        let blobs = Vec::from_iter(gc_roots::reachable_blobs(&front, roots)?);
-        let (tally, function) = (tallies.entry(space).or_default(), DigestFunction::Blake3);
-        for digest in front.store().missing(function, &blobs) {
-            match kept.as_ref().is_none_or(|kept| kept.contains(&(space, function, digest))) {
-                true => tally.record_missing(digest),
-                false => tally.evicted += 1,
+        let blobs = local_eviction::reachable_blobs(&front, roots)?;
+        let tally = tallies.entry(space).or_default();
+        for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
+            let blobs = Vec::from_iter(blobs.iter().filter(|it| it.0 == function).map(|it| it.1));
+            for digest in front.store().missing(function, &blobs) {
+                match kept.as_ref().is_none_or(|kept| kept.contains(&(space, function, digest))) {
+                    true => tally.record_missing(digest),
+                    false => tally.evicted += 1,
+                }
             }
         }
     }
     Ok(tallies)
+}
+
+#[cfg(test)]
+mod tests {
+    use steading_cas::{ActionCache, Root, Store, StoreOptions};
+
+    use super::*;
+    use crate::runs::root_source::GcRoot;
+
+    #[test]
+    fn root_is_looked_up_in_its_own_digest_function() {
+        let dir = tempfile::tempdir().unwrap();
+        let store =
+            Store::open(dir.path(), StoreOptions { bytes_max: 1 << 30, durable: false }).unwrap();
+        let layer = store.put(DigestFunction::Sha256, b"layer").unwrap();
+        let front = TieredStore::new(store.clone(), ActionCache::open(&store).unwrap(), None);
+        for (function, missing) in [(DigestFunction::Sha256, 0), (DigestFunction::Blake3, 1)] {
+            let mut roots = RootsBySpace::new();
+            GcRoot { space: Space::UNDIVIDED, function, root: Root::Blob(layer) }
+                .add_to(&mut roots);
+            let stats = survey_store(&front, GcMode::DryRun, roots, || None).unwrap();
+            assert_eq!(stats[&Space::UNDIVIDED].missing, missing, "{function:?}");
+        }
+    }
 }

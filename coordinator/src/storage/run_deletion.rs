@@ -18,24 +18,29 @@ use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
+use steading_base::Backoff;
 use steading_cas::{Root, TieredStore};
 use steading_core::{Deletion, LEVEL_FOURTEENTH, Proposal, Run, State};
 use steading_model::{Digest, DigestFunction, Right, RunId, Space, Timestamp};
 use steading_workflow::job::JobResult;
+use tokio::sync::watch;
 use tonic::Status;
 
 use crate::auth::Caller;
 use crate::auth::access;
 use crate::logs::archive;
 use crate::logs::live::Logs;
+use crate::runs::gc_roots;
 use crate::runs::intake::documents::unless_gone;
+use crate::runs::root_source::{GcRoot, RootScan, RootSource, RootsFuture};
 use crate::runs::run_objects::{self, LOGS, lineage, run_directory};
 use crate::storage::garbage_collector::GarbageCollector;
-use crate::storage::gc_roots;
 use crate::util::blocking::blocking;
-use crate::util::rpc::internal;
+use crate::util::controller::{Controller, Next, Scope, changed};
+use crate::util::rpc::{internal, into_error};
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
@@ -88,34 +93,6 @@ impl Deleter {
         let deletion =
             state.deletion(id).ok_or_else(|| internal("the deletion was not recorded"))?;
         self.purge(id, deletion).await
-    }
-
-    /// Removes this coordinator's copies of deleted runs, until the future is dropped.
-    pub(crate) async fn remove_local_copies(self) -> anyhow::Result<()> {
-        let (mut changes, mut done) = (self.collector.replica.changes(), BTreeSet::new());
-        loop {
-            changes.mark_unchanged();
-            let due: Vec<(RunId, Deletion)> = {
-                let state = self.collector.replica.view();
-                done.retain(|run: &RunId| state.deletion(*run).is_some());
-                let due = state.deletions().filter(|(run, _)| !done.contains(run));
-                due.map(|(run, deletion)| (run, deletion.clone())).collect()
-            };
-            let mut failed = false;
-            for (run, deletion) in due {
-                if let Err(status) = self.remove_copies_of(run, &deletion).await {
-                    let why = status.message();
-                    tracing::warn!(%run, why, "cannot remove the local copies of a deleted run yet");
-                    failed = true;
-                } else {
-                    done.insert(run);
-                }
-            }
-            tokio::time::sleep(if failed { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
-            if !failed && changes.changed().await.is_err() {
-                return std::future::pending().await;
-            }
-        }
     }
 
     async fn store_manifest(&self, state: &State, run: &Run) -> Result<Digest, Status> {
@@ -190,7 +167,9 @@ impl Deleter {
         let _no_collection = busy.lock().await;
         let (space, version) = (deletion.space(), replica.view().version());
         let mut roots = Box::pin(self.collector.roots(Some(space))).await?;
-        let roots = roots.remove(&space).unwrap_or_default();
+        // A manifest lists only blobs of one digest function, which other roots cannot reach.
+        let roots = roots.remove(&space).unwrap_or_default().into_iter();
+        let roots = Vec::from_iter(roots.filter(|it| it.0 == FUNCTION).map(|it| it.1));
         let unreached = Box::pin(front.unreached(manifest.blobs(), roots)).await?;
         // Reading all roots is slow, so jobs wait only while the newest roots are read.
         let mut erased_at = erasing.write().await;
@@ -227,6 +206,71 @@ impl Deleter {
     async fn remove_log_files(&self, run: RunId) -> Result<(), Status> {
         let logs = Arc::clone(&self.logs);
         blocking(move || logs.remove_run(run)).await?.map_err(internal)
+    }
+}
+
+/// Removes this coordinator's copies of deleted runs.
+#[derive(Debug)]
+pub(crate) struct DeletedRunCleanup {
+    deleter: Deleter,
+    changes: watch::Receiver<u64>,
+    /// The deletions that this process has handled.
+    done: BTreeSet<RunId>,
+    has_failed: bool,
+}
+
+impl DeletedRunCleanup {
+    pub(crate) fn new(deleter: Deleter) -> Self {
+        let changes = deleter.collector.replica.changes();
+        Self { deleter, changes, done: BTreeSet::new(), has_failed: false }
+    }
+}
+
+impl Controller for DeletedRunCleanup {
+    const NAME: &'static str = "deleted-runs";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        self.changes.mark_unchanged();
+        let due: Vec<(RunId, Deletion)> = {
+            let state = self.deleter.collector.replica.view();
+            self.done.retain(|run| state.deletion(*run).is_some());
+            let due = state.deletions().filter(|(run, _)| !self.done.contains(run));
+            due.map(|(run, deletion)| (run, deletion.clone())).collect()
+        };
+        let mut result = Ok(Next::WhenWoken);
+        for (run, deletion) in due {
+            match self.deleter.remove_copies_of(run, &deletion).await {
+                Ok(()) => _ = self.done.insert(run),
+                Err(status) => {
+                    let what = format!("cannot remove the local copies of deleted `{run}` yet");
+                    result = Err(into_error(status)).context(what);
+                }
+            }
+        }
+        self.has_failed = result.is_err();
+        result
+    }
+
+    async fn woken(&mut self) {
+        tokio::time::sleep(if self.has_failed { RETRY_INTERVAL } else { CHECK_INTERVAL }).await;
+        changed(&mut self.changes).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(RETRY_INTERVAL, RETRY_INTERVAL)
+    }
+}
+
+/// The manifests of deleted runs, which a coordinator needs to remove its own copies.
+#[derive(Debug)]
+pub(crate) struct DeletionRoots;
+
+impl RootSource for DeletionRoots {
+    fn roots<'a>(&'static self, scan: &'a RootScan) -> RootsFuture<'a> {
+        let deletions = scan.state.deletions();
+        let roots = deletions.map(|(_, it)| GcRoot::blake3(it.space(), Root::Blob(it.manifest)));
+        Box::pin(std::future::ready(Ok(roots.collect())))
     }
 }
 

@@ -4,17 +4,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use futures_util::{StreamExt as _, stream};
-use steading_base::blocking;
+use steading_base::{Backoff, blocking};
 use steading_cas::DurableStore;
 use steading_core::Proposal;
 use steading_model::limits::RUNS_PER_RETIREMENT_MAX;
 use steading_model::{RunId, Timestamp};
-use tokio::sync::Notify;
+use tokio::sync::watch;
 
 use crate::logs::live::Logs;
-use crate::replica::{ProposeError, RaftStatus, Replica};
+use crate::replica::Replica;
 use crate::runs::run_objects;
+use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// Maximum number of retired runs whose objects are removed concurrently. Sequential removal could
 /// fall behind the rate of new runs.
@@ -46,84 +48,92 @@ impl RetentionPolicy {
     }
 }
 
-/// Retires runs until the task is dropped.
-pub(crate) async fn run(
+/// Retires the runs that are due under `keep`.
+#[derive(Debug)]
+pub(crate) struct RunRetention {
     replica: Replica,
     logs: Arc<Logs>,
     objects: DurableStore,
-    run_finished: Arc<Notify>,
     keep: RetentionPolicy,
-) -> anyhow::Result<()> {
-    let (standing, mut changes) = (replica.raft_status(), replica.changes());
-    let (mut swept, mut left) = (None, tokio::time::interval(LEFTOVER_CHECK_PERIOD));
-    let is_due = || standing.borrow().leads && !keep.due(&replica, 1).is_empty();
-    let mut grace_checks = tokio::time::interval(GRACE_CHECK_PERIOD);
-    grace_checks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
-    loop {
-        tokio::select! {
-            () = run_finished.notified() => (),
-            _ = grace_checks.tick() => {
-                if !is_due() {
-                    continue;
-                }
-            }
-            _ = left.tick() => {
-                if standing.borrow().leads {
-                    remove_leftover_objects(&replica, &objects).await;
-                }
-                continue;
-            }
-            // New runs can push the state over its size limit long before another run finishes.
-            changed = changes.changed() => {
-                if changed.is_err() {
-                    return std::future::pending().await;
-                }
-                if !is_due() {
-                    continue;
-                }
-            }
-        }
-        // Once per term, remove the logs of runs that were retired while this process was down or
-        // another replica was the leader.
-        let RaftStatus { term, leads, .. } = *standing.borrow();
-        if leads && swept.replace(term) != Some(term) {
-            remove_logs(&replica, &logs, None).await;
-        }
-        retire(&replica, &logs, &objects, keep).await;
+    changes: watch::Receiver<u64>,
+    is_first_pass: bool,
+}
+
+impl RunRetention {
+    pub(crate) fn new(
+        replica: Replica,
+        logs: Arc<Logs>,
+        objects: DurableStore,
+        keep: RetentionPolicy,
+    ) -> Self {
+        let changes = replica.changes();
+        Self { replica, logs, objects, keep, changes, is_first_pass: true }
     }
 }
 
-async fn retire(
-    replica: &Replica,
-    logs: &Arc<Logs>,
-    objects: &DurableStore,
-    keep: RetentionPolicy,
-) {
-    loop {
+impl Controller for RunRetention {
+    const NAME: &'static str = "run-retention";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let Self { replica, logs, objects, keep, is_first_pass, .. } = self;
+        // Remove the logs of runs that were retired while this process was down or another replica
+        // was the leader.
+        if std::mem::take(is_first_pass) {
+            remove_logs(replica, logs, None).await;
+        }
         let runs = keep.due(replica, RUNS_PER_RETIREMENT_MAX);
         if runs.is_empty() {
-            return;
+            return Ok(Next::After(GRACE_CHECK_PERIOD));
         }
-        match replica.propose(Proposal::RetireRuns { runs: runs.clone() }).await {
-            Ok(_) => {
-                remove_logs(replica, logs, Some(runs.clone())).await;
-                // A large run is retired over several proposals, so it may still be in the state.
-                let state = replica.view();
-                let gone = runs.into_iter().filter(|run| state.run(*run).is_none()).collect();
-                remove_objects(replica, objects, gone).await;
-            }
-            // Retention is retried when the next run finishes.
-            Err(ProposeError::NotLeader | ProposeError::Stopped | ProposeError::Busy) => return,
-            Err(error) => {
-                tracing::warn!(%error, "retention cannot delete old runs");
-                return;
-            }
+        let retired = replica.propose(Proposal::RetireRuns { runs: runs.clone() }).await;
+        retired.context("retention cannot delete old runs")?;
+        remove_logs(replica, logs, Some(runs.clone())).await;
+        remove_objects(replica, objects, runs).await;
+        Ok(Next::After(Duration::ZERO))
+    }
+
+    /// Checks after every change, because new runs can push the state over its size limit.
+    async fn woken(&mut self) {
+        changed(&mut self.changes).await;
+        while self.keep.due(&self.replica, 1).is_empty() {
+            changed(&mut self.changes).await;
         }
     }
 }
 
-/// Removes the objects of retired runs from the object store.
-async fn remove_objects(replica: &Replica, objects: &DurableStore, runs: Vec<RunId>) {
+/// Removes the objects of retired runs that an object store outage or a leader change left behind.
+#[derive(Debug)]
+pub(crate) struct LeftoverObjects {
+    pub(crate) replica: Replica,
+    pub(crate) objects: DurableStore,
+}
+
+impl Controller for LeftoverObjects {
+    const NAME: &'static str = "leftover-run-objects";
+    const SCOPE: Scope = Scope::LeaderMaintenance;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let runs = run_objects::runs(&self.objects, self.replica.cluster_id()).await;
+        let runs = runs.context("cannot list the objects of deleted runs in the object store")?;
+        // Catch up first, so that a new run that this replica has not applied is not mistaken for a
+        // retired run.
+        self.replica.read_barrier().await?;
+        remove_objects(&self.replica, &self.objects, runs).await;
+        Ok(Next::After(LEFTOVER_CHECK_PERIOD))
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(Duration::from_mins(1), LEFTOVER_CHECK_PERIOD)
+    }
+}
+
+/// Removes the objects of those `runs` that are no longer in the state. A large run is retired over
+/// several proposals, so it may still be there.
+async fn remove_objects(replica: &Replica, objects: &DurableStore, mut runs: Vec<RunId>) {
+    let state = replica.view();
+    runs.retain(|run| state.run(*run).is_none());
+    drop(state);
     let remove = |run| async move {
         if let Err(error) = run_objects::remove(objects, replica.cluster_id(), run).await {
             tracing::warn!(%error, %run, "cannot remove a deleted run's objects from the object \
@@ -131,24 +141,6 @@ async fn remove_objects(replica: &Replica, objects: &DurableStore, runs: Vec<Run
         }
     };
     stream::iter(runs).for_each_concurrent(REMOVALS_AT_ONCE, remove).await;
-}
-
-/// Removes the objects of retired runs that an object store outage or a leader change left behind.
-async fn remove_leftover_objects(replica: &Replica, objects: &DurableStore) {
-    let runs = match run_objects::runs(objects, replica.cluster_id()).await {
-        Ok(runs) => runs,
-        Err(error) => {
-            tracing::warn!(%error, "cannot list the objects of deleted runs in the object store");
-            return;
-        }
-    };
-    // Catch up first, so that a new run that this replica has not applied is not mistaken for a
-    // retired run.
-    if replica.read_barrier().await.is_ok() {
-        let state = replica.view();
-        let gone = runs.into_iter().filter(|run| state.run(*run).is_none()).collect();
-        remove_objects(replica, objects, gone).await;
-    }
 }
 
 /// Removes the local logs of those `runs` that are no longer in the state. With `None`, checks

@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
+use anyhow::Context as _;
+use steading_base::Backoff;
 use steading_cas::DurableStore;
 
 use crate::cluster::peers::address_exchange;
-use crate::replica::Replica;
 use crate::runs::run_objects::{LOGS, PINS};
 use crate::storage::workflow_cache;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// The object store directories that are written regularly.
 const SWEPT_DIRS: [&str; 9] = [
@@ -26,23 +28,23 @@ const SWEPT_DIRS: [&str; 9] = [
 /// Interval between sweeps. It is long because each sweep lists all of these directories.
 const PERIOD: Duration = Duration::from_secs(24 * 3_600);
 
-/// Sweeps when this replica first becomes the leader, and then at most once a day. Runs until the
-/// future is dropped.
-///
-/// # Errors
-///
-/// Never fails. A failed sweep is retried the next day.
-pub(crate) async fn sweep(origin: DurableStore, replica: Replica) -> anyhow::Result<()> {
-    let mut standing = replica.raft_status();
-    while standing.wait_for(|standing| standing.leads).await.is_ok() {
-        match origin.sweep_temp_files(&SWEPT_DIRS).await {
-            Ok(removed) => tracing::info!(removed, "origin.swept"),
-            Err(error) => {
-                tracing::warn!(%error, "cannot remove partially written files from the object \
-                     store")
-            }
-        }
-        tokio::time::sleep(PERIOD).await;
+/// Sweeps when this replica first becomes the leader, and then at most once a day.
+#[derive(Debug)]
+pub(crate) struct TempFileCleanup(pub(crate) DurableStore);
+
+impl Controller for TempFileCleanup {
+    const NAME: &'static str = "temp-file-cleanup";
+    const SCOPE: Scope = Scope::LeaderMaintenance;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let swept = self.0.sweep_temp_files(&SWEPT_DIRS).await;
+        let removed =
+            swept.context("cannot remove partially written files from the object store")?;
+        tracing::info!(removed, "origin.swept");
+        Ok(Next::After(PERIOD))
     }
-    std::future::pending().await
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(Duration::from_hours(1), PERIOD)
+    }
 }

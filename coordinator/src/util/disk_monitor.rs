@@ -17,12 +17,12 @@ use nix::fcntl::posix_fallocate;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use parking_lot::Mutex;
 use steading_proto::v1;
-use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::replica::{LeadershipBar, Replica};
 use crate::util::blocking::blocking;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Space is low when less than this percentage of the disk is free.
 const LOW_PERCENT: u64 = 10;
@@ -308,73 +308,6 @@ impl Disk {
             let _ = std::fs::remove_file(&path);
         }
     }
-
-    /// Monitors the disk until `stop` is cancelled. Fails if space is critical or the data
-    /// directory disappears.
-    pub(crate) async fn run(self, replica: Replica, stop: CancellationToken) -> anyhow::Result<()> {
-        let started = tokio::time::Instant::now();
-        let mut ticks = tokio::time::interval(PERIOD);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut room, first) = (DiskState::Enough, Arc::new(OnceLock::new()));
-        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            let (disk, first) = (self.clone(), Arc::clone(&first));
-            let looked = blocking(move || {
-                if disk.low != Some(0) {
-                    disk.try_writing();
-                }
-                let (now, free) = disk.measure(room);
-                if now == DiskState::Enough {
-                    disk.ensure_ballast();
-                }
-                (now, free, is_gone(&disk.dir, &first))
-            });
-            let (now, free, is_gone) = looked.await.context("cannot check the disk")?;
-            if is_gone {
-                let cure = match replica.membership().is_single(replica.id()) {
-                    true => "or the next start will create an empty farm",
-                    false => {
-                        "or start the coordinator with an empty directory so that it joins the \
-                         cluster again"
-                    }
-                };
-                let dir = self.dir.display();
-                anyhow::bail!(
-                    "the data directory `{dir}` was removed or replaced while in use: restore \
-                     it, {cure}"
-                );
-            }
-            if now != room {
-                let dir = self.dir.display();
-                match now {
-                    DiskState::Enough => {
-                        tracing::info!(free, "the disk has enough free space again")
-                    }
-                    DiskState::Unwritable => {
-                        tracing::error!(why = *self.fault.lock(), "the disk is not writable")
-                    }
-                    DiskState::Low => {
-                        tracing::error!(free, %dir, "the disk is nearly full: free up space")
-                    }
-                    DiskState::Critical => {
-                        tracing::error!(free, %dir, "the disk is full: free up space")
-                    }
-                }
-                room = now;
-            }
-            // Set this on every tick, because the message to the replica may be dropped. A single
-            // replica has no other member to hand leadership to.
-            let alone = replica.membership().is_single(replica.id());
-            replica.set_leadership_bar(LeadershipBar::Disk, room != DiskState::Enough && !alone);
-            if room == DiskState::Critical && started.elapsed() > GRACE {
-                anyhow::bail!(
-                    "the disk of `{}` has only {free} bytes left, so the coordinator is \
-                     stopping before a write fails: free up space and restart it",
-                    self.dir.display()
-                );
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Whether the data directory was removed or replaced. Open files keep working in that case, so the
@@ -383,6 +316,98 @@ fn is_gone(dir: &Path, first: &OnceLock<Option<File>>) -> bool {
     match first.get_or_init(|| File::open(dir).ok()) {
         Some(first) => steading_base::is_replaced(first, dir),
         None => matches!(dir.try_exists(), Ok(false)),
+    }
+}
+
+/// Stops the coordinator if space is critical or the data directory disappears.
+#[derive(Debug)]
+pub(crate) struct DiskMonitor {
+    disk: Disk,
+    replica: Replica,
+    started: Instant,
+    room: DiskState,
+    /// The identity of the data directory at the first check.
+    identity: Arc<OnceLock<Option<File>>>,
+}
+
+impl DiskMonitor {
+    pub(crate) fn new(disk: Disk, replica: Replica) -> Self {
+        Self {
+            disk,
+            replica,
+            started: Instant::now(),
+            room: DiskState::Enough,
+            identity: Arc::default(),
+        }
+    }
+
+    async fn check(&mut self) -> anyhow::Result<()> {
+        let (replica, room) = (&self.replica, self.room);
+        let (disk, first) = (self.disk.clone(), Arc::clone(&self.identity));
+        let looked = blocking(move || {
+            if disk.low != Some(0) {
+                disk.try_writing();
+            }
+            let (now, free) = disk.measure(room);
+            if now == DiskState::Enough {
+                disk.ensure_ballast();
+            }
+            (now, free, is_gone(&disk.dir, &first))
+        });
+        let (now, free, is_gone) = looked.await.context("cannot check the disk")?;
+        if is_gone {
+            let cure = match replica.membership().is_single(replica.id()) {
+                true => "or the next start will create an empty farm",
+                false => {
+                    "or start the coordinator with an empty directory so that it joins the \
+                     cluster again"
+                }
+            };
+            let dir = self.disk.dir.display();
+            anyhow::bail!(
+                "the data directory `{dir}` was removed or replaced while in use: restore \
+                 it, {cure}"
+            );
+        }
+        if now != room {
+            let dir = self.disk.dir.display();
+            match now {
+                DiskState::Enough => {
+                    tracing::info!(free, "the disk has enough free space again")
+                }
+                DiskState::Unwritable => {
+                    tracing::error!(why = *self.disk.fault.lock(), "the disk is not writable")
+                }
+                DiskState::Low => {
+                    tracing::error!(free, %dir, "the disk is nearly full: free up space")
+                }
+                DiskState::Critical => {
+                    tracing::error!(free, %dir, "the disk is full: free up space")
+                }
+            }
+            self.room = now;
+        }
+        // Set this on every pass, because the message to the replica may be dropped. A single
+        // replica has no other member to hand leadership to.
+        let alone = replica.membership().is_single(replica.id());
+        replica.set_leadership_bar(LeadershipBar::Disk, now != DiskState::Enough && !alone);
+        if now == DiskState::Critical && self.started.elapsed() > GRACE {
+            anyhow::bail!(
+                "the disk of `{}` has only {free} bytes left, so the coordinator is \
+                 stopping before a write fails: free up space and restart it",
+                self.disk.dir.display()
+            );
+        }
+        Ok(())
+    }
+}
+
+impl Controller for DiskMonitor {
+    const NAME: &'static str = "disk";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        Ok(self.check().await.map_or_else(Next::StopCoordinator, |()| Next::After(PERIOD)))
     }
 }
 

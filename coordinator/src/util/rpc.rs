@@ -31,3 +31,8 @@ pub(crate) fn internal(error: impl Display) -> Status {
 pub(crate) fn shutting_down() -> Status {
     Status::unavailable("the coordinator is shutting down")
 }
+
+/// Converts a status into an error that displays only the status's message.
+pub(crate) fn into_error(status: Status) -> anyhow::Error {
+    anyhow::anyhow!("{}", status.message())
+}

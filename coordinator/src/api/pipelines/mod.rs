@@ -353,7 +353,8 @@ impl Pipelines for PipelinesService {
         let mut listed = convert::artifacts(&state, run);
         if !listed.artifacts.is_empty() {
             let front = self.documents.front().clone();
-            let evicted = move || crate::storage::gc_roots::evicted_artifacts(&front, &state, &row);
+            let evicted =
+                move || crate::storage::local_eviction::evicted_artifacts(&front, &state, &row);
             listed.evicted = blocking(evicted).await?;
             listed.artifacts.retain(|it| !listed.evicted.contains(&it.name));
         }

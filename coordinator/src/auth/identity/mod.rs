@@ -23,16 +23,17 @@ use anyhow::Context as _;
 use arc_swap::ArcSwap;
 use rcgen::KeyPair;
 use rustls::pki_types::CertificateDer;
+use steading_base::Backoff;
 use steading_core::{Authority, Proposal, State};
 use steading_model::Role;
 use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken, SpkiHash, create_csr, to_pem};
 use steading_proto::v1;
-use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
+use tokio::sync::watch;
 
 use crate::auth::Connections;
 use crate::config::GivenCa;
 use crate::replica::{Replica, node_file};
+use crate::util::controller::{Controller, Next, Scope, changed};
 use certificate_authority::{Ca, SigningRequest};
 
 pub(crate) use admin_service::IdentitiesService;
@@ -108,6 +109,94 @@ impl SharedCredentials {
     }
 }
 
+/// Renews this coordinator's certificate, syncs the trusted CAs with the state, disconnects denied
+/// members and expires join tokens.
+#[derive(Debug)]
+pub(crate) struct CertificateController {
+    secured: SharedCredentials,
+    replica: Replica,
+    connections: Arc<Connections>,
+    changes: watch::Receiver<u64>,
+    /// The number of CAs in the state at the last pass.
+    authorities: usize,
+    /// The trust bundle that is in use.
+    installed: Option<v1::Bundle>,
+    deadlines: join_tokens::TokenDeadlines,
+}
+
+impl CertificateController {
+    pub(crate) fn new(
+        secured: SharedCredentials,
+        replica: Replica,
+        connections: Arc<Connections>,
+    ) -> Self {
+        let changes = replica.changes();
+        Self {
+            secured,
+            replica,
+            connections,
+            changes,
+            authorities: 0,
+            installed: None,
+            deadlines: join_tokens::TokenDeadlines::default(),
+        }
+    }
+}
+
+impl Controller for CertificateController {
+    const NAME: &'static str = "certificates";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let (replica, state) = (&self.replica, self.replica.view());
+        self.authorities = state.authorities().count();
+        self.connections.close_denied(&state);
+        self.deadlines.revoke_expired(replica).await;
+        let Some(credentials) = self.secured.get() else { return Ok(Next::After(PERIOD)) };
+        let known = state.authority(&credentials.storage_id);
+        if known.is_none_or(|known| known.certificate != *credentials.ca.load().chain()[0]) {
+            credentials.announce(replica).await;
+        }
+        if known.is_none() {
+            // This CA is a new root, or the state has not been replicated here yet. A joining
+            // coordinator must keep the trust bundle from its join response, or it could never
+            // receive the state.
+            return Ok(Next::After(PERIOD));
+        }
+        // A failed step does not prevent the later steps.
+        let mut result = Ok(());
+        // Only the leader can propose the renewed CA certificate.
+        if replica.raft_status().borrow().leads {
+            result = credentials
+                .renew_authority(SystemTime::now())
+                .context("cannot renew the coordinator's CA");
+        }
+        let bundle = credentials.bundle(&state);
+        if self.installed.as_ref() != Some(&bundle) {
+            let installed = credentials.install_bundle(&bundle);
+            if installed.is_ok() {
+                self.installed = Some(bundle);
+            }
+            result = result.and(installed.context("cannot update the trusted CA certificates"));
+        }
+        result
+            .and(credentials.renew_own().context("cannot renew the coordinator's certificate"))?;
+        Ok(Next::After(PERIOD))
+    }
+
+    /// Reacts to a new CA immediately. The new coordinator may already be a voter, but its
+    /// connections are rejected until its CA is trusted.
+    async fn woken(&mut self) {
+        while self.replica.view().authorities().count() == self.authorities {
+            changed(&mut self.changes).await;
+        }
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(PERIOD, PERIOD)
+    }
+}
+
 impl Credentials {
     fn open(data_dir: &Path, given: Option<&GivenCa>) -> anyhow::Result<Self> {
         let path = node_file(data_dir);
@@ -123,71 +212,6 @@ impl Credentials {
         let identity = Identity::load(&dir)?;
         let ca_dir = given.is_none().then(|| data_dir.join(CA_DIR));
         Ok(Self { ca: ArcSwap::from_pointee(ca), ca_dir, storage_id: node.storage_id, identity })
-    }
-
-    /// Runs the periodic certificate tasks until `stop` is cancelled. They renew this coordinator's
-    /// certificate, sync the trusted CAs with the state, disconnect denied members and expire join
-    /// tokens.
-    ///
-    /// # Errors
-    ///
-    /// Never fails. A failed task is retried on the next tick.
-    pub(crate) async fn maintain(
-        secured: SharedCredentials,
-        replica: Replica,
-        connections: Arc<Connections>,
-        stop: CancellationToken,
-    ) -> anyhow::Result<()> {
-        let mut ticks = tokio::time::interval(PERIOD);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let (mut installed, mut changes, mut cas) = (None, replica.changes(), 0);
-        let mut deadlines = join_tokens::TokenDeadlines::default();
-        loop {
-            let due = async {
-                tokio::select! {
-                    _ = ticks.tick() => (),
-                    // React to a new CA immediately. The new coordinator may already be a voter,
-                    // but its connections are rejected until its CA is trusted.
-                    Ok(_) = changes.wait_for(|_| replica.view().authorities().count() != cas) => (),
-                }
-            };
-            if stop.run_until_cancelled(due).await.is_none() {
-                return Ok(());
-            }
-            let state = replica.view();
-            cas = state.authorities().count();
-            connections.close_denied(&state);
-            deadlines.revoke_expired(&replica).await;
-            let Some(credentials) = secured.get() else { continue };
-            let known = state.authority(&credentials.storage_id);
-            if known.is_none_or(|known| known.certificate != *credentials.ca.load().chain()[0]) {
-                credentials.announce(&replica).await;
-            }
-            if known.is_none() {
-                // This CA is a new root, or the state has not been replicated here yet. A joining
-                // coordinator must keep the trust bundle from its join response, or it could never
-                // receive the state.
-                continue;
-            }
-            // Only the leader can propose the renewed CA certificate.
-            if replica.raft_status().borrow().leads
-                && let Err(error) = credentials.renew_authority(SystemTime::now())
-            {
-                tracing::error!(%error, "cannot renew the coordinator's CA");
-            }
-            let bundle = credentials.bundle(&state);
-            if installed.as_ref() != Some(&bundle) {
-                match credentials.install_bundle(&bundle) {
-                    Ok(()) => installed = Some(bundle),
-                    Err(error) => {
-                        tracing::error!(%error, "cannot update the trusted CA certificates")
-                    }
-                }
-            }
-            if let Err(error) = credentials.renew_own() {
-                tracing::error!(%error, "cannot renew the coordinator's certificate");
-            }
-        }
     }
 
     /// Proposes this coordinator's CA as a trust anchor. This succeeds only on the leader. A CA

@@ -15,17 +15,19 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use parking_lot::Mutex;
+use steading_base::Backoff;
 use steading_proto::v1;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::retention::BackupTime;
 use super::store::{BACKUP_TIMEOUT, CLOCK_SKEW_MAX, Store};
 use super::{Manifest, pack, recovery_key};
 use crate::config::{Config, ObjectStore};
-use crate::replica::Replica;
+use crate::replica::{RaftStatus, Replica};
 use crate::util::blocking::at_low_priority;
+use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// How often to check whether a backup is due. The check does no I/O.
 const TICK: Duration = Duration::from_millis(500);
@@ -36,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of backup chunks, each at most 1 MiB, that are buffered for upload.
 const PARTS_MAX: usize = 2;
 
-/// The task that takes automatic backups. Clones share the backup status.
+/// The settings and status of automatic backups. Clones share the status.
 #[derive(Clone, Debug)]
 pub(crate) struct AutomaticBackups {
     /// Opened for each backup, so that a failed backup does not affect the object store's health.
@@ -125,36 +127,6 @@ impl AutomaticBackups {
         }
     }
 
-    /// Takes backups until the future is dropped.
-    ///
-    /// # Errors
-    ///
-    /// Never fails. A failed backup is logged and retried.
-    pub(crate) async fn run(self, replica: Replica) -> anyhow::Result<()> {
-        let pause = RETRY_DELAY.min(Duration::from_millis(self.period_ms));
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The time of the last attempt, and whether this coordinator was the leader then.
-        let mut tried: Option<(Instant, bool)> = None;
-        loop {
-            ticks.tick().await;
-            let leads = replica.raft_status().borrow().leads;
-            let is_backing_off =
-                tried.is_some_and(|(at, led)| led == leads && at.elapsed() < pause);
-            if is_backing_off || !self.is_due() {
-                continue;
-            }
-            let done = timeout(BACKUP_TIMEOUT, self.catch_up(&replica, leads)).await;
-            let done = done.context("timed out waiting for the backup store").and_then(|done| done);
-            let error = done.err().map(|error| format!("{error:#}")).unwrap_or_default();
-            if !error.is_empty() {
-                tracing::warn!(error, "cannot take a backup");
-            }
-            self.known.lock().error = error;
-            tried = Some((Instant::now(), leads));
-        }
-    }
-
     /// Whether the current backup period has no known backup.
     fn is_due(&self) -> bool {
         let period = |at: BackupTime| at.as_millisecond().unsigned_abs() / self.period_ms;
@@ -205,6 +177,58 @@ impl AutomaticBackups {
             tracing::warn!(error = format!("{error:#}"), "cannot remove old backups");
         }
         Ok(())
+    }
+}
+
+/// Takes a backup when one is due. On a follower, only looks up the newest backup.
+#[derive(Debug)]
+pub(crate) struct BackupController {
+    backups: AutomaticBackups,
+    replica: Replica,
+    raft_status: watch::Receiver<RaftStatus>,
+    /// Whether this coordinator was the leader during the last pass.
+    led: bool,
+}
+
+impl BackupController {
+    pub(crate) fn new(backups: AutomaticBackups, replica: Replica) -> Self {
+        let raft_status = replica.raft_status();
+        Self { backups, replica, raft_status, led: false }
+    }
+
+    fn retry_delay(&self) -> Duration {
+        RETRY_DELAY.min(Duration::from_millis(self.backups.period_ms))
+    }
+}
+
+impl Controller for BackupController {
+    const NAME: &'static str = "backups";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        self.led = self.raft_status.borrow().leads;
+        if !self.backups.is_due() {
+            return Ok(Next::After(TICK));
+        }
+        let done =
+            timeout(BACKUP_TIMEOUT, Box::pin(self.backups.catch_up(&self.replica, self.led))).await;
+        let done = done.context("timed out waiting for the backup store").and_then(|done| done);
+        self.backups.known.lock().error =
+            done.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
+        done.context("cannot take a backup")?;
+        Ok(Next::After(self.retry_delay()))
+    }
+
+    /// A change of role shortens the retry delay to one tick.
+    async fn woken(&mut self) {
+        while self.raft_status.borrow_and_update().leads == self.led {
+            changed(&mut self.raft_status).await;
+        }
+        tokio::time::sleep(TICK).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(self.retry_delay(), self.retry_delay())
     }
 }
 

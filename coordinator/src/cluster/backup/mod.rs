@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use steading_core::{FEATURE_LEVEL, State};
 use steading_model::codec::{DecodeError, Reader, encode_bytes};
 
-pub(crate) use automatic::AutomaticBackups;
+pub(crate) use automatic::{AutomaticBackups, BackupController};
 pub(crate) use service::BackupsService;
 pub use store::{FetchedBackup, fetch};
 

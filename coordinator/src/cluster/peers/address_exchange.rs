@@ -16,14 +16,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
+use steading_base::Backoff;
 use steading_cas::{DurableStore, DurableStoreError};
 use steading_proto::endpoint::Endpoint;
 
 use super::Peers;
 use super::link::PeerAddress;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Initial delay, which gives peers at unchanged addresses time to respond.
-const INITIAL_DELAY: Duration = Duration::from_secs(2);
+const INITIAL_DELAY: Duration = Duration::from_secs(3);
 
 /// Interval between address lookups.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -33,43 +36,50 @@ const FAILED_PAUSE: Duration = Duration::from_secs(10);
 
 pub(crate) const ADDRESSES_DIR: &str = "addresses";
 
-/// Publishes this replica's address and looks up those of its peers, until the future is dropped.
-///
-/// # Errors
-///
-/// Never fails. Object store errors are retried.
-pub(crate) async fn exchange_addresses(
+/// Publishes this replica's address and looks up those of its peers.
+#[derive(Debug)]
+pub(crate) struct AddressExchange {
     peers: Arc<Peers>,
     origin: DurableStore,
-) -> anyhow::Result<()> {
-    let (mut is_written, mut has_warned) = (false, false);
-    tokio::time::sleep(INITIAL_DELAY).await;
-    loop {
-        tokio::time::sleep(PERIOD).await;
+    is_written: bool,
+}
+
+impl AddressExchange {
+    pub(crate) fn new(peers: Arc<Peers>, origin: DurableStore) -> Self {
+        Self { peers, origin, is_written: false }
+    }
+}
+
+impl Controller for AddressExchange {
+    const NAME: &'static str = "address-exchange";
+    const SCOPE: Scope = Scope::EveryReplica;
+    const FIRST_DELAY: Duration = INITIAL_DELAY;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let Self { peers, origin, is_written } = self;
         if peers.links.lock().values().any(|link| link.reports_duplicate()) {
-            continue;
+            return Ok(Next::After(PERIOD));
         }
         let is_lost = peers.replica.raft_status().borrow().leader.is_none();
         // Read independently of writing, because a full store can still be read.
-        let mut done = if is_lost { look_up_peers(&peers, &origin).await } else { Ok(()) };
+        let mut done = if is_lost { look_up_peers(peers, origin).await } else { Ok(()) };
         // A single replica has no peers that need its address.
-        if !is_written && !peers.replica.membership().is_alone(peers.me.id) {
-            let (name, said) = ([ADDRESSES_DIR, &peers.me.storage_id], peers.me.endpoint.clone());
-            let written = origin.put_object(&name, said.into()).await;
-            is_written = written.is_ok();
+        if !*is_written && !peers.replica.membership().is_alone(peers.me.id) {
+            let (name, address) =
+                ([ADDRESSES_DIR, &peers.me.storage_id], peers.me.endpoint.clone());
+            let written = origin.put_object(&name, address.into()).await;
+            *is_written = written.is_ok();
             done = done.and(written);
         }
-        if let Err(error) = done {
-            if !std::mem::replace(&mut has_warned, true) {
-                let error = format!("{:#}", anyhow::Error::from(error));
-                tracing::warn!(
-                    error,
-                    "cannot exchange addresses through the object store: coordinators with new \
-                     addresses may not find each other"
-                );
-            }
-            tokio::time::sleep(FAILED_PAUSE).await;
-        }
+        done.context(
+            "cannot exchange addresses through the object store: coordinators with new addresses \
+             may not find each other",
+        )?;
+        Ok(Next::After(PERIOD))
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(FAILED_PAUSE, FAILED_PAUSE)
     }
 }
 

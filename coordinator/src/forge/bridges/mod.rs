@@ -26,13 +26,15 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use parking_lot::Mutex;
-use steading_core::{Bridge, Lease, NewBridge};
+use steading_cas::Root;
+use steading_core::{Bridge, Lease, NewBridge, State};
 use steading_proto::v1;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::replica::Replica;
-use crate::runs::intake::documents::Documents;
+use crate::runs::intake::documents::{DocumentError, Documents};
+use crate::runs::root_source::{GcRoot, RootSource};
 use crate::scheduler::pools;
 use crate::scheduler::sessions::Sessions;
 use crate::util::leadership::Leadership;
@@ -218,6 +220,24 @@ impl Bridges {
         }
         running.values().for_each(|(_, stop)| stop.cancel());
         while controllers.join_next().await.is_some() {}
+    }
+}
+
+/// The bridges' runner packages.
+#[derive(Debug)]
+pub(crate) struct RunnerPackageRoots;
+
+impl RootSource for RunnerPackageRoots {
+    fn essential_roots(
+        &self,
+        state: &State,
+        _: &Arc<Documents>,
+    ) -> Result<Vec<GcRoot>, DocumentError> {
+        let packages = state.bridges().filter_map(|(_, bridge)| {
+            let root = Root::Tree(bridge.runner.as_ref()?.root);
+            Some(GcRoot::blake3(bridge.definition.project.id.into(), root))
+        });
+        Ok(packages.collect())
     }
 }
 

@@ -3,19 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use steading_base::{Backoff, now_ms};
 use steading_core::{EventKey, Progress, State};
 use steading_proto::forge::ForgeError;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::commit_status::StatusTracker;
 use super::schedule::MINUTE_MS;
 use super::{Events, import};
-use crate::util::leadership::Leadership;
+use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// Minimum interval between scans while the state keeps changing. `SCAN_INTERVAL_MAX` applies if
 /// any repository is connected.
@@ -55,8 +57,9 @@ impl EventTask {
 }
 
 /// The controller's state during one term.
-struct EventController<'a> {
-    events: &'a Events,
+pub(crate) struct EventController {
+    events: Events,
+    changes: watch::Receiver<u64>,
     began_ms: u64,
     /// The running tasks, each with its repository and forge.
     running: BTreeMap<EventTask, (String, String)>,
@@ -65,56 +68,41 @@ struct EventController<'a> {
     delayed: BTreeMap<EventTask, (Instant, u32)>,
 }
 
+impl Controller for EventController {
+    const NAME: &'static str = "repository-events";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let state = self.events.replica.view();
+        self.prune(&state);
+        // A restored farm stays paused, so that a restore drill neither deploys nor contacts the
+        // forge as the live farm.
+        if state.is_paused() || state.repositories().next().is_none() {
+            return Ok(Next::WhenWoken);
+        }
+        self.start_due_tasks(&state);
+        Ok(Next::After(SCAN_INTERVAL_MAX))
+    }
+
+    async fn woken(&mut self) {
+        tokio::select! {
+            Some(Ok((task, result))) = self.tasks.join_next() => self.ended(task, result),
+            () = changed(&mut self.changes) => tokio::time::sleep(SCAN_INTERVAL_MIN).await,
+        }
+    }
+}
+
+impl Drop for EventController {
+    fn drop(&mut self) {
+        let memory = &self.events.memory;
+        memory.problems.lock().clear();
+        memory.polls.lock().clear();
+        memory.repositories.lock().clear();
+        *memory.statuses.lock() = StatusTracker::default();
+    }
+}
+
 impl Events {
-    /// Processes events and notifications during each term in which this coordinator leads. Safe to
-    /// cancel at any point.
-    pub(crate) async fn run(self) -> anyhow::Result<()> {
-        let leadership = Leadership::new(self.replica.clone());
-        loop {
-            let term = leadership.next_term().await;
-            tokio::select! {
-                _ = term.ended() => (),
-                () = self.run_controller() => (),
-                () = self.notify() => (),
-            }
-            self.memory.problems.lock().clear();
-            self.memory.polls.lock().clear();
-            self.memory.repositories.lock().clear();
-            self.memory.undelivered.lock().clear();
-            *self.memory.statuses.lock() = StatusTracker::default();
-        }
-    }
-
-    async fn run_controller(&self) {
-        let mut changes = self.replica.changes();
-        *self.memory.statuses.lock() =
-            StatusTracker::for_new_leader(&self.replica.view(), self.status_in_doubt);
-        let mut controller = EventController {
-            events: self,
-            began_ms: now_ms(),
-            running: BTreeMap::new(),
-            tasks: JoinSet::new(),
-            delayed: BTreeMap::new(),
-        };
-        loop {
-            let state = self.replica.view();
-            controller.prune(&state);
-            // A restored farm stays paused, so that a restore drill neither deploys nor contacts
-            // the forge as the live farm.
-            let has_work = !state.is_paused() && state.repositories().next().is_some();
-            if has_work {
-                controller.start_due_tasks(&state);
-            }
-            drop(state);
-            tokio::select! {
-                Some(Ok((task, result))) = controller.tasks.join_next() => controller.ended(task, result),
-                Ok(()) = changes.changed() => tokio::time::sleep(SCAN_INTERVAL_MIN).await,
-                () = tokio::time::sleep(SCAN_INTERVAL_MAX), if has_work => (),
-                else => return std::future::pending().await,
-            }
-        }
-    }
-
     async fn run_task(&self, task: &EventTask, began_ms: u64) -> anyhow::Result<()> {
         match task {
             EventTask::Event(key) => self.advance(*key).await,
@@ -125,9 +113,22 @@ impl Events {
     }
 }
 
-impl EventController<'_> {
+impl EventController {
+    pub(crate) fn new(events: Events) -> Self {
+        *events.memory.statuses.lock() =
+            StatusTracker::for_new_leader(&events.replica.view(), events.status_in_doubt);
+        Self {
+            changes: events.replica.changes(),
+            events,
+            began_ms: now_ms(),
+            running: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            delayed: BTreeMap::new(),
+        }
+    }
+
     fn start_due_tasks(&mut self, state: &State) {
-        let (now, memory) = (Instant::now(), &self.events.memory);
+        let (now, memory) = (Instant::now(), Arc::clone(&self.events.memory));
         // Process the events of each ref in order. An older commit must not cancel a newer commit's
         // run or deploy after it.
         let mut refs = BTreeSet::new();

@@ -16,6 +16,7 @@
 mod commit_status;
 mod controller;
 pub(crate) mod forge_client;
+pub(crate) mod gc_roots;
 mod import;
 mod notify;
 mod payload;
@@ -42,8 +43,10 @@ use crate::logs::line_reader::LineReader;
 use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::Documents;
 use crate::runs::prices::Prices;
+pub(crate) use controller::EventController;
 use controller::EventTask;
 use forge_client::{Api, RepositoryInfo, Secrets};
+pub(crate) use notify::Notifier;
 pub(crate) use start_runs::DispatchInput;
 
 /// How long cached repository details stay valid for uses that do not fetch code by the

@@ -21,6 +21,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use anyhow::Context as _;
 use steading_base::blocking;
 use steading_core::{Run, State};
 use steading_model::codec::{Decode as _, Encode as _, record};
@@ -31,6 +32,8 @@ use super::words::{self, BLOCK_BYTES, Query};
 use crate::insights::Insights;
 use crate::replica::Replica;
 use crate::util::blocking::at_low_priority;
+use crate::util::controller::{Controller, Next, Scope};
+use crate::util::rpc::into_error;
 
 /// The first bytes of an index file. The length of the table follows.
 const MAGIC: &[u8; 4] = b"SIX3";
@@ -130,6 +133,52 @@ fn open(path: &Path) -> Option<(Table, Filters)> {
     Some((Table::from_bytes(&table).ok()?, Filters(file, 8 + len)))
 }
 
+/// Indexes finished runs while this coordinator leads, and deletes the indexes of deleted runs.
+#[derive(Debug)]
+pub(crate) struct LogIndexer {
+    insights: Insights,
+    replica: Replica,
+    /// The run version and size of each index on disk. `None` until the disk has been listed.
+    known: Option<BTreeMap<RunId, (u64, u64)>>,
+    /// The version of the state at the last complete pass, and whether this coordinator led then.
+    seen: Option<(u64, bool)>,
+}
+
+impl LogIndexer {
+    pub(crate) fn new(insights: Insights, replica: Replica) -> Self {
+        Self { insights, replica, known: None, seen: None }
+    }
+}
+
+impl Controller for LogIndexer {
+    const NAME: &'static str = "log-index";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let leads = self.replica.raft_status().borrow().leads;
+        let is_current = self.seen == Some((self.replica.view().version(), leads));
+        // Catch up first, or a lagging coordinator would delete the indexes of runs that it has not
+        // seen yet.
+        if is_current || self.replica.read_barrier_anywhere().await.is_err() {
+            return Ok(Next::After(PERIOD));
+        }
+        let (insights, state, known) =
+            (self.insights.clone(), self.replica.view(), self.known.take());
+        let version = state.version();
+        let (has_more, known) = blocking(move || {
+            let mut known = known.unwrap_or_else(|| insights.indexes());
+            (insights.pass(&state, leads, &mut known), known)
+        })
+        .await?;
+        self.known = Some(known);
+        if has_more.map_err(into_error).context("cannot update the log search index")? {
+            return Ok(Next::After(Duration::ZERO));
+        }
+        self.seen = Some((version, leads));
+        Ok(Next::After(PERIOD))
+    }
+}
+
 impl Insights {
     /// Opens the run's index. Returns `None` if the index is missing, outdated or records lost
     /// results, which may have been restored since.
@@ -161,41 +210,6 @@ impl Insights {
             }));
         }
         Ok(Table { version: run.version, git_ref: self.facts(run)?.git_ref.clone(), pieces, lost })
-    }
-
-    /// Indexes finished runs while this coordinator leads, and deletes the indexes of deleted runs.
-    /// Safe to cancel at any point.
-    pub(crate) async fn run_indexer(self, replica: Replica) -> anyhow::Result<()> {
-        let (this, mut seen) = (self.clone(), None);
-        let mut known = blocking(move || this.indexes()).await?;
-        loop {
-            let (state, leads) = (replica.view(), replica.raft_status().borrow().leads);
-            // Catch up first, or a lagging coordinator would delete the indexes of runs that it has
-            // not seen yet.
-            if seen == Some((state.version(), leads))
-                || replica.read_barrier_anywhere().await.is_err()
-            {
-                tokio::time::sleep(PERIOD).await;
-                continue;
-            }
-            let (this, state) = (self.clone(), replica.view());
-            let (now, more) = (
-                (state.version(), leads),
-                blocking(move || (this.pass(&state, leads, &mut known), known)).await?,
-            );
-            known = more.1;
-            match more.0 {
-                Ok(true) => continue,
-                Ok(false) => seen = Some(now),
-                Err(status) => {
-                    tracing::warn!(
-                        why = status.message(),
-                        "cannot update the log search index; will retry"
-                    )
-                }
-            }
-            tokio::time::sleep(PERIOD).await;
-        }
     }
 
     /// Lists the indexes on disk, each with its run's version and its size in bytes. Deletes files

@@ -14,6 +14,7 @@ use steading_proto::v1;
 use tonic::Status;
 
 use super::{Insights, full_ref, runs_of};
+pub(crate) use index::LogIndexer;
 use index::{Piece, in_pieces};
 use words::Query;
 

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use parking_lot::Mutex;
 use steading_core::{Lease, Proposal};
 use steading_model::AgentId;
@@ -12,28 +13,47 @@ use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use crate::replica::{ProposeError, Replica};
 use crate::scheduler::leases::Leases;
 use crate::scheduler::sessions::Sessions;
-use crate::util::leadership::Leadership;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Delay between read barriers while the outcome of a proposal is unknown.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Expires overdue leases until the future is dropped. A lease that only a forge can end is added
-/// to `waiting` instead, each time it becomes overdue.
-pub(crate) async fn run(
+/// Expires overdue leases. A lease that only a forge can end is added to `waiting` instead, each
+/// time it becomes overdue.
+#[derive(Debug)]
+pub(crate) struct LeaseExpiry {
     replica: Replica,
-    leadership: Leadership,
     leases: Arc<Leases>,
     sessions: Arc<Sessions>,
     waiting: Arc<Mutex<BTreeSet<Lease>>>,
-) -> anyhow::Result<()> {
-    loop {
-        let (term, overdue) = leases.overdue(ASSIGNMENTS_PER_PROPOSAL_MAX).await;
+    /// The leases that caused the last wake-up, with the term in which they became overdue.
+    due: Option<(u64, Vec<Lease>)>,
+}
+
+impl LeaseExpiry {
+    pub(crate) fn new(
+        replica: Replica,
+        leases: Arc<Leases>,
+        sessions: Arc<Sessions>,
+        waiting: Arc<Mutex<BTreeSet<Lease>>>,
+    ) -> Self {
+        Self { replica, leases, sessions, waiting, due: None }
+    }
+}
+
+impl Controller for LeaseExpiry {
+    const NAME: &'static str = "lease-expiry";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let Self { replica, leases, sessions, waiting, due } = self;
+        let Some((term, overdue)) = due.take() else { return Ok(Next::WhenWoken) };
         let latest = sessions.latest();
-        let standing = leadership.raft_status();
+        let standing = *replica.raft_status().borrow();
         // If the term has changed, another leader may have renewed these leases in the meantime.
         if !standing.leads || standing.term != term {
             leases.not_expired(&overdue);
-            continue;
+            return Ok(Next::WhenWoken);
         }
         let state = replica.view();
         let (waits, overdue): (Vec<_>, Vec<_>) =
@@ -41,26 +61,30 @@ pub(crate) async fn run(
         leases.not_expired(&waits);
         waiting.lock().extend(waits);
         if overdue.is_empty() {
-            continue;
+            return Ok(Next::WhenWoken);
         }
         tracing::warn!(leases = overdue.len(), "leases expired without renewal");
         let holders = overdue.iter().filter_map(|lease| state.holder(*lease));
         let silent: BTreeSet<AgentId> = holders.map(|(agent, _)| agent).collect();
-        match replica.propose(Proposal::ExpireLeases { leases: overdue.clone() }).await {
-            Ok(_) => {
-                overdue.iter().for_each(|lease| leases.ended(*lease));
-                // Disconnect the unresponsive agents. A frozen agent would otherwise be offered the
-                // same jobs and lose them again.
-                silent.into_iter().for_each(|agent| sessions.disconnect(agent, latest));
+        drop(state);
+        if let Err(error) =
+            replica.propose(Proposal::ExpireLeases { leases: overdue.clone() }).await
+        {
+            if error == ProposeError::Unknown {
+                await_proposal_outcome(replica).await;
             }
-            Err(error) => {
-                tracing::warn!(%error, "cannot end expired leases");
-                if error == ProposeError::Unknown {
-                    await_proposal_outcome(&replica).await;
-                }
-                leases.not_expired(&overdue);
-            }
+            leases.not_expired(&overdue);
+            return Err(error).context("cannot end expired leases");
         }
+        overdue.iter().for_each(|lease| leases.ended(*lease));
+        // Disconnect the unresponsive agents. A frozen agent would otherwise be offered the same
+        // jobs and lose them again.
+        silent.into_iter().for_each(|agent| sessions.disconnect(agent, latest));
+        Ok(Next::WhenWoken)
+    }
+
+    async fn woken(&mut self) {
+        self.due = Some(self.leases.overdue(ASSIGNMENTS_PER_PROPOSAL_MAX).await);
     }
 }
 

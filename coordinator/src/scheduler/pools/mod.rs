@@ -19,21 +19,22 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
-use steading_base::random_bytes;
+use steading_base::{Backoff, random_bytes};
 use steading_core::Proposal;
 use steading_core::pools::{
     self, DRAIN_REQUEST, Memory, Phase, Plan, PlanInput, Pod, SUFFIX_DIGITS,
 };
 use steading_model::Timestamp;
 use steading_proto::v1;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 use tonic::codegen::http::StatusCode;
 
 use crate::auth::identity::SharedCredentials;
 use crate::config::PoolsSetting;
 use crate::replica::Replica;
 use crate::scheduler::sessions::Sessions;
-use crate::util::leadership::Leadership;
+use crate::util::controller::{Controller, Driver, Next, Scope};
 use kubernetes::ApiError;
 use listing::Listing;
 use pod_template::Template;
@@ -63,29 +64,25 @@ pub(crate) struct Pools {
 }
 
 impl Pools {
-    /// Scales the pools whenever this replica is the leader, until the future is dropped.
+    /// Scales the pools whenever this replica is the leader, until `stop` is cancelled.
     ///
     /// # Errors
     ///
     /// The configuration is invalid. Later failures are reported and retried.
-    pub(crate) async fn run(self) -> anyhow::Result<()> {
-        let kubernetes = Kubernetes::new(&self.setting)?;
-        let leadership = Leadership::new(self.replica.clone());
-        loop {
-            self.status.set(v1::Pools::default(), Vec::new());
-            let term = leadership.next_term().await;
-            tokio::select! {
-                _ = term.ended() => (),
-                () = PoolController::new(&self, &kubernetes).run() => (),
-            }
-        }
+    pub(crate) async fn run(self, driver: Driver, stop: CancellationToken) -> anyhow::Result<()> {
+        let kubernetes = Arc::new(Kubernetes::new(&self.setting)?);
+        self.status.set(v1::Pools::default(), Vec::new());
+        let pools = Arc::new(self);
+        driver
+            .run(move || PoolController::new(Arc::clone(&pools), Arc::clone(&kubernetes)), stop)
+            .await
     }
 }
 
 /// Reconciles the pools during one leadership term.
-struct PoolController<'a> {
-    pools: &'a Pools,
-    kubernetes: &'a Kubernetes,
+struct PoolController {
+    pools: Arc<Pools>,
+    kubernetes: Arc<Kubernetes>,
     /// The API path of the Kubernetes namespace.
     namespace: String,
     listing: Listing,
@@ -114,12 +111,46 @@ struct CreateFailure {
     has_ended: bool,
 }
 
-impl<'a> PoolController<'a> {
-    fn new(pools: &'a Pools, kubernetes: &'a Kubernetes) -> Self {
+impl Controller for PoolController {
+    const NAME: &'static str = "pools";
+    const SCOPE: Scope = Scope::Leader;
+    const FIRST_DELAY: Duration = PERIOD;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let plan = self.plan();
+        let has_work = plan.tallies.values().any(|tally| tally.create > 0)
+            || plan.drain.len() + plan.delete.len() + plan.retire.len() > 0
+            || self.token.is_due(&self.pools.replica.view());
+        let plan = if Instant::now() >= self.list_by || (has_work && self.problem.is_empty()) {
+            self.problem = self.scale().await.err().map(|it| format!("{it:#}")).unwrap_or_default();
+            self.list_by = Instant::now() + RELIST_INTERVAL;
+            self.plan()
+        } else {
+            plan
+        };
+        self.publish_status(&plan);
+        ensure!(self.problem.is_empty(), "cannot reconcile the pools: {}", self.problem);
+        Ok(Next::After(PERIOD))
+    }
+
+    /// The status must stay current after an error. `list_by` delays the calls to Kubernetes.
+    fn backoff(&self) -> Backoff {
+        Backoff::new(PERIOD, PERIOD)
+    }
+}
+
+impl Drop for PoolController {
+    fn drop(&mut self) {
+        self.pools.status.set(v1::Pools::default(), Vec::new());
+    }
+}
+
+impl PoolController {
+    fn new(pools: Arc<Pools>, kubernetes: Arc<Kubernetes>) -> Self {
         Self {
+            namespace: format!("/api/v1/namespaces/{}", pools.setting.namespace),
             pools,
             kubernetes,
-            namespace: format!("/api/v1/namespaces/{}", pools.setting.namespace),
             listing: Listing::default(),
             list_by: Instant::now(),
             memory: Memory::default(),
@@ -130,42 +161,17 @@ impl<'a> PoolController<'a> {
         }
     }
 
-    /// Never returns.
-    async fn run(mut self) {
-        let mut ticks = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        loop {
-            ticks.tick().await;
-            let plan = self.plan();
-            let has_work = plan.tallies.values().any(|tally| tally.create > 0)
-                || plan.drain.len() + plan.delete.len() + plan.retire.len() > 0
-                || self.token.is_due(&self.pools.replica.view());
-            if Instant::now() < self.list_by && !(has_work && self.problem.is_empty()) {
-                self.publish_status(&plan);
-                continue;
-            }
-            let problem =
-                self.reconcile().await.err().map(|it| format!("{it:#}")).unwrap_or_default();
-            if !problem.is_empty() && problem != self.problem {
-                tracing::warn!(problem, "cannot reconcile the pools");
-            }
-            (self.problem, self.list_by) = (problem, Instant::now() + RELIST_INTERVAL);
-            let plan = self.plan();
-            self.publish_status(&plan);
-        }
-    }
-
     /// Lists the pods and executes a fresh plan. A failure in one action does not prevent the
     /// others.
-    async fn reconcile(&mut self) -> anyhow::Result<()> {
-        let Pools { replica, secured, .. } = self.pools;
+    async fn scale(&mut self) -> anyhow::Result<()> {
+        let Pools { replica, secured, .. } = &*self.pools;
         self.listing =
-            Listing::take(self.kubernetes, &self.namespace, replica.cluster_id()).await?;
+            Listing::take(&self.kubernetes, &self.namespace, replica.cluster_id()).await?;
         replica.read_barrier().await?;
         let mut token = Ok(());
         // A farm without TLS does not use join tokens.
         if let Some(credentials) = secured.get() {
-            let place = (self.kubernetes, self.namespace.as_str());
+            let place = (&*self.kubernetes, self.namespace.as_str());
             token = self.token.refresh(place, (credentials, replica)).await;
         }
         let plan = self.plan();
@@ -183,7 +189,7 @@ impl<'a> PoolController<'a> {
     }
 
     fn plan(&mut self) -> Plan {
-        let Pools { replica, sessions, .. } = self.pools;
+        let Pools { replica, sessions, .. } = &*self.pools;
         let (mut answering, state) = (sessions.connected(), replica.view());
         let (declined, unfit) = (sessions.declined(), sessions.unfit());
         // An unhealthy agent with a lease still counts, because its own job may be using the

@@ -22,6 +22,7 @@
 //! - A key cannot escape its directory, and a pull request cannot change the entries that other
 //!   branches read.
 
+pub(crate) mod gc_roots;
 mod key_path;
 mod scope;
 pub(crate) mod sweep;
@@ -43,7 +44,7 @@ use key_path::{ENTRY_SUFFIX, READ_SUFFIX};
 
 use crate::util::rpc::internal;
 pub(crate) use scope::Scope;
-pub(crate) use sweep::run as sweep;
+pub(crate) use sweep::CacheSweeper;
 
 pub(crate) const CACHES_DIR: &str = "caches";
 

@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use anyhow::Context as _;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use steading_cas::{DurableStoreError, ListedObject, Root};
+use steading_base::Backoff;
+use steading_cas::{DurableStoreError, ListedObject};
 use steading_model::Space;
-use tokio::time::MissedTickBehavior;
 
 use super::key_path::{ENTRY_SUFFIX, READ_SUFFIX};
 use super::scope::space_of;
 use super::{CACHES_DIR, Caches, READ_MARK_INTERVAL, StoredEntry, parts};
 use crate::replica::Replica;
+use crate::util::controller::{Controller, Next, Scope};
 
 /// Maximum total size of a project's entries, the same as on GitHub.
 const PROJECT_BYTES_MAX: u64 = 10 << 30;
@@ -30,8 +32,7 @@ const UNREAD_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 const PERIOD: Duration = Duration::from_secs(60);
 const FULL_SWEEP_INTERVAL: Duration = Duration::from_secs(24 * 3_600);
 
-/// Delay before the first sweep. It is long enough for a single replica to become the leader, and
-/// short because local runs often end quickly.
+/// Delay before the first sweep of a term. It is short because local runs often end quickly.
 const INITIAL_DELAY: Duration = Duration::from_secs(2);
 
 /// Maximum number of entries that are read concurrently.
@@ -76,39 +77,57 @@ impl SweepTracker {
     }
 }
 
-/// Sweeps periodically while this replica is the leader. Runs until the future is dropped.
-pub(crate) async fn run(replica: Replica, caches: Caches) -> anyhow::Result<()> {
-    let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + INITIAL_DELAY, PERIOD);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut sizes, mut all) = (HashMap::new(), None::<Instant>);
-    loop {
-        ticks.tick().await;
+/// Sweeps periodically during one leadership term.
+#[derive(Debug)]
+pub(crate) struct CacheSweeper {
+    replica: Replica,
+    caches: Caches,
+    sizes: Sizes,
+    /// When all projects were last swept.
+    last_full_sweep: Option<Instant>,
+}
+
+impl CacheSweeper {
+    pub(crate) fn new(replica: Replica, caches: Caches) -> Self {
+        Self { replica, caches, sizes: Sizes::new(), last_full_sweep: None }
+    }
+}
+
+impl Controller for CacheSweeper {
+    const NAME: &'static str = "cache-eviction";
+    const SCOPE: Scope = Scope::Leader;
+    const FIRST_DELAY: Duration = INITIAL_DELAY;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let Self { replica, caches, sizes, last_full_sweep } = self;
         let saved = std::mem::take(&mut caches.swept.0.lock().saved);
-        if !replica.raft_status().borrow().leads {
-            (sizes, all) = (HashMap::new(), None);
-            continue;
-        }
         // A new leader sweeps all projects, because the previous leader's pending list is lost.
-        let is_due = all.is_none_or(|at| at.elapsed() > FULL_SWEEP_INTERVAL);
-        let projects = match is_due {
-            true => caches.objects.list_directories(CACHES_DIR).await,
-            false => Ok(saved.iter().cloned().collect()),
-        };
+        let is_full = last_full_sweep.is_none_or(|at| at.elapsed() > FULL_SWEEP_INTERVAL);
         let swept = async {
-            for project in projects? {
+            let projects = match is_full {
+                true => caches.objects.list_directories(CACHES_DIR).await?,
+                false => saved.iter().cloned().collect(),
+            };
+            for project in projects {
                 // Use the replicated state's clock, because a wrong local clock could expire every
                 // entry.
                 let now = UNIX_EPOCH + Duration::from_millis(replica.view().now().as_ms());
-                caches.sweep(&project, now, PROJECT_BYTES_MAX, &mut sizes).await?;
+                caches.sweep(&project, now, PROJECT_BYTES_MAX, sizes).await?;
             }
             Ok::<_, DurableStoreError>(())
         };
         if let Err(error) = swept.await {
-            tracing::warn!(%error, "cannot remove old `actions/cache` entries");
             caches.swept.0.lock().saved.extend(saved);
-        } else if is_due {
-            all = Some(Instant::now());
+            return Err(error).context("cannot remove old `actions/cache` entries");
         }
+        if is_full {
+            *last_full_sweep = Some(Instant::now());
+        }
+        Ok(Next::After(PERIOD))
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(PERIOD, PERIOD)
     }
 }
 
@@ -184,22 +203,6 @@ impl Caches {
             }
         }
         Ok(count)
-    }
-
-    /// Returns the content of all entries as GC roots.
-    pub(crate) async fn roots(&self) -> Result<Vec<(Space, Root)>, DurableStoreError> {
-        let read = |name: String| async move {
-            let bytes = self.objects.get_object(&parts(&format!("{CACHES_DIR}/{name}"))).await?;
-            let root = || {
-                let kept: StoredEntry = serde_json::from_slice(&bytes?).ok()?;
-                let root = if kept.archive.is_empty() { Root::Tree } else { Root::Blob };
-                Some((space_of(name.split('/').next()?), root(kept.content().parse().ok()?)))
-            };
-            Ok(Vec::from_iter(root()))
-        };
-        let listed = self.objects.list_objects(&[CACHES_DIR]).await?.into_iter().map(|it| it.name);
-        let entries: Vec<String> = listed.filter(|name| name.ends_with(ENTRY_SUFFIX)).collect();
-        stream::iter(entries).map(read).buffer_unordered(READS_AT_ONCE).try_concat().await
     }
 
     /// Returns `path` with the size charged for its entry. The entry is read only if `known` is

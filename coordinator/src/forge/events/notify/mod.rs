@@ -20,6 +20,7 @@ use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -30,12 +31,14 @@ use steading_core::{
 use steading_model::{Conclusion, FailureClass, Principal, ProjectId};
 use steading_proto::forge::{Method, Url, request, send};
 use steading_proto::v1;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Events, event_of, represents_its_ref};
 use crate::deploy::{record_json, rfc_3339};
 use crate::logs::line_reader::first_failed;
 use crate::runs::intake::documents::{ProjectDocuments, SubmissionSummary, unless_gone};
+use crate::util::controller::{Controller, Next, Scope, changed};
 use template::fill_template;
 
 /// The topics that a webhook can subscribe to: run results and audit trail events.
@@ -59,6 +62,83 @@ struct Target {
     url: String,
     secret: Vec<u8>,
     body: Value,
+}
+
+/// Sends pending deliveries during one leadership term.
+pub(crate) struct Notifier {
+    events: Events,
+    changes: watch::Receiver<u64>,
+    /// Each round returns its result, its webhook and the number of earlier failures.
+    rounds: FuturesUnordered<BoxFuture<'static, (anyhow::Result<()>, Key, u32)>>,
+    /// Each webhook's next try and number of consecutive failures, or `None` during a round.
+    busy: BTreeMap<Key, Option<(Instant, u32)>>,
+}
+
+impl Notifier {
+    pub(crate) fn new(events: Events) -> Self {
+        let changes = events.replica.changes();
+        Self { events, changes, rounds: FuturesUnordered::new(), busy: BTreeMap::new() }
+    }
+}
+
+impl Controller for Notifier {
+    const NAME: &'static str = "notifications";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let Self { events, rounds, busy, .. } = self;
+        let state = events.replica.view();
+        let waits = |key: &Key| {
+            state.deliveries(key.0, &key.1).next_back().is_some_and(|it| it.1.result.is_none())
+        };
+        busy.retain(|key, it| it.is_none() || waits(key));
+        events.memory.undelivered.lock().retain(|key, _| waits(key));
+        for (key, _) in state.webhooks().filter(|it| !state.is_paused() && waits(it.0)) {
+            let next = busy.get(key).copied().unwrap_or(Some((Instant::now(), 0)));
+            if let Some((_, failures)) =
+                next.filter(|it| it.0 <= Instant::now() && rounds.len() < CONCURRENT_WEBHOOKS_MAX)
+            {
+                busy.insert(key.clone(), None);
+                let (events, key) = (events.clone(), key.clone());
+                rounds.push(Box::pin(async move { (events.round(&key).await, key, failures) }));
+            }
+        }
+        Ok(Next::WhenWoken)
+    }
+
+    /// Drives the rounds until one ends or the next scan is due.
+    async fn woken(&mut self) {
+        let Self { events, changes, rounds, busy } = self;
+        let is_idle = busy.is_empty();
+        let scan_due = async {
+            tokio::time::sleep(SCAN_INTERVAL).await;
+            if is_idle {
+                changed(changes).await;
+            }
+        };
+        let (result, key, failures) = tokio::select! {
+            Some(ended) = rounds.next() => ended,
+            () = scan_due => return,
+        };
+        let mut undelivered = events.memory.undelivered.lock();
+        let next = match result {
+            Ok(()) => {
+                undelivered.remove(&key);
+                (Instant::now(), 0)
+            }
+            Err(error) => {
+                undelivered.insert(key.clone(), format!("{error:#}"));
+                (Instant::now() + BACKOFF.delay(failures), failures.saturating_add(1))
+            }
+        };
+        busy.insert(key, Some(next));
+    }
+}
+
+impl Drop for Notifier {
+    fn drop(&mut self) {
+        self.events.memory.undelivered.lock().clear();
+    }
 }
 
 impl Events {
@@ -144,55 +224,6 @@ impl Events {
                 .unwrap_or_default(),
         });
         v1::Webhooks { webhooks: webhooks.collect() }
-    }
-
-    /// Sends pending deliveries until the future is dropped at the end of the term.
-    pub(super) async fn notify(&self) {
-        // `busy` holds each webhook's next try and number of consecutive failures, or `None` while
-        // a round is in progress.
-        let (mut rounds, mut busy) =
-            (FuturesUnordered::new(), BTreeMap::<Key, Option<(Instant, u32)>>::new());
-        let mut changes = self.replica.changes();
-        loop {
-            let state = self.replica.view();
-            let waits = |key: &Key| {
-                state.deliveries(key.0, &key.1).next_back().is_some_and(|it| it.1.result.is_none())
-            };
-            busy.retain(|key, it| it.is_none() || waits(key));
-            self.memory.undelivered.lock().retain(|key, _| waits(key));
-            for (key, _) in state.webhooks().filter(|it| !state.is_paused() && waits(it.0)) {
-                let rest = busy.get(key).copied().unwrap_or(Some((Instant::now(), 0)));
-                if let Some((_, failures)) = rest
-                    .filter(|it| it.0 <= Instant::now() && rounds.len() < CONCURRENT_WEBHOOKS_MAX)
-                {
-                    busy.insert(key.clone(), None);
-                    let key = key.clone();
-                    rounds.push(Box::pin(async move { (self.round(&key).await, key, failures) }));
-                }
-            }
-            drop(state);
-            let next = async {
-                tokio::time::sleep(SCAN_INTERVAL).await;
-                if busy.is_empty() && changes.changed().await.is_err() {
-                    std::future::pending::<()>().await;
-                }
-            };
-            let (result, key, failures) = tokio::select! {
-                Some(ended) = rounds.next() => ended,
-                () = next => continue,
-            };
-            let (delay, failures) = match result {
-                Ok(()) => (Duration::ZERO, 0),
-                Err(_) => (BACKOFF.delay(failures), failures.saturating_add(1)),
-            };
-            busy.insert(key.clone(), Some((Instant::now() + delay, failures)));
-            match result {
-                Ok(()) => drop(self.memory.undelivered.lock().remove(&key)),
-                Err(error) => {
-                    drop(self.memory.undelivered.lock().insert(key, format!("{error:#}")))
-                }
-            }
-        }
     }
 
     /// Sends the webhook's oldest pending delivery that passes its filters, and marks the skipped

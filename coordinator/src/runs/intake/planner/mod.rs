@@ -24,7 +24,6 @@ use steading_workflow::job::EndedJob;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
 use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::{
@@ -32,6 +31,7 @@ use crate::runs::intake::documents::{
 };
 use crate::runs::intake::submission::RUN_ID_PLACEHOLDER;
 use crate::util::blocking::at_low_priority;
+use crate::util::controller::{Controller, Next, Scope};
 use history::{Histories, History};
 use rows::{concurrency, fail_if_too_large, new_job, no_spec, outcome, spec_bytes};
 
@@ -72,6 +72,80 @@ pub(crate) struct Planner {
     histories: Arc<Histories>,
 }
 
+/// Runs the plans that [`Planner::due`] has queued, each in its own task.
+#[derive(Debug)]
+pub(crate) struct PlanQueue {
+    planner: Arc<Planner>,
+    /// Each task returns its run, and whether planning has settled.
+    plans: JoinSet<(RunId, bool)>,
+    running: BTreeSet<RunId>,
+    /// Runs that are waiting for a retry. Bounded by the number of open runs.
+    later: JoinSet<RunId>,
+    failing_since: BTreeMap<RunId, Instant>,
+    /// The failure of a planning task, which stops the coordinator.
+    fatal: Option<anyhow::Error>,
+}
+
+impl PlanQueue {
+    pub(crate) fn new(planner: Arc<Planner>) -> Self {
+        Self {
+            planner,
+            plans: JoinSet::new(),
+            running: BTreeSet::new(),
+            later: JoinSet::new(),
+            failing_since: BTreeMap::new(),
+            fatal: None,
+        }
+    }
+}
+
+impl Controller for PlanQueue {
+    const NAME: &'static str = "planner";
+    /// Only a leader queues runs. If the queue ended with the term, it could take a run that was
+    /// queued for the next term and then drop it.
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        if let Some(error) = self.fatal.take() {
+            return Ok(Next::StopCoordinator(error.context("cannot plan a run")));
+        }
+        // Plan each run only once at a time. A run that becomes due again stays queued.
+        while self.plans.len() < CONCURRENT_PLANS
+            && let Some(run) = self.planner.take_due(&self.running)
+        {
+            self.running.insert(run);
+            let planner = Arc::clone(&self.planner);
+            let may_retry =
+                self.failing_since.get(&run).is_none_or(|since| since.elapsed() < STORE_OUTAGE_MAX);
+            self.plans
+                .spawn(async move { (run, planner.plan_until_settled(run, may_retry).await) });
+        }
+        Ok(Next::WhenWoken)
+    }
+
+    async fn woken(&mut self) {
+        tokio::select! {
+            () = self.planner.wake.notified() => (),
+            Some(ended) = self.plans.join_next() => match ended {
+                Ok((run, true)) => {
+                    self.running.remove(&run);
+                    self.failing_since.remove(&run);
+                }
+                Ok((run, false)) => {
+                    self.running.remove(&run);
+                    self.failing_since.entry(run).or_insert_with(Instant::now);
+                    self.later.spawn(async move {
+                        tokio::time::sleep(STORE_RETRY_DELAY).await;
+                        run
+                    });
+                }
+                Err(error) => self.fatal = Some(error.into()),
+            },
+            Some(Ok(run)) = self.later.join_next() => self.planner.due(run),
+        }
+    }
+}
+
 impl Planner {
     pub(crate) fn new(replica: Replica, documents: Arc<Documents>) -> Self {
         Self {
@@ -93,48 +167,6 @@ impl Planner {
     pub(crate) fn forget(&self) {
         self.due.lock().clear();
         self.histories.clear();
-    }
-
-    /// Plans due runs until `stop` is cancelled.
-    pub(crate) async fn run(self: Arc<Self>, stop: CancellationToken) -> anyhow::Result<()> {
-        let mut plans: JoinSet<(RunId, bool)> = JoinSet::new();
-        let mut running: BTreeSet<RunId> = BTreeSet::new();
-        // Runs that are waiting for a retry, and when each first failed. Bounded by the number of
-        // open runs.
-        let mut later: JoinSet<RunId> = JoinSet::new();
-        let mut failing_since: BTreeMap<RunId, Instant> = BTreeMap::new();
-        loop {
-            while plans.len() < CONCURRENT_PLANS {
-                // Plan each run only once at a time. A run that becomes due again stays queued.
-                let Some(run) = self.take_due(&running) else {
-                    break;
-                };
-                running.insert(run);
-                let planner = Arc::clone(&self);
-                let may_retry =
-                    failing_since.get(&run).is_none_or(|since| since.elapsed() < STORE_OUTAGE_MAX);
-                plans.spawn(async move { (run, planner.plan_until_settled(run, may_retry).await) });
-            }
-            tokio::select! {
-                () = stop.cancelled() => return Ok(()),
-                () = self.wake.notified() => (),
-                Some(ended) = plans.join_next() => match ended {
-                    Ok((run, settled)) => {
-                        running.remove(&run);
-                        if settled {
-                            failing_since.remove(&run);
-                        } else {
-                            failing_since.entry(run).or_insert_with(Instant::now);
-                            later.spawn(async move { tokio::time::sleep(STORE_RETRY_DELAY).await; run });
-                        }
-                    }
-                    Err(error) => {
-                        return Err(anyhow::Error::new(error).context("cannot plan a run"));
-                    }
-                },
-                Some(Ok(run)) = later.join_next() => self.due(run),
-            }
-        }
     }
 
     /// Plans the run until no plan is due. Returns false if the store is unavailable. Without

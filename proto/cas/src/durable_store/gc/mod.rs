@@ -214,15 +214,15 @@ impl GcPass {
         self.copies = Some(copies.clone());
     }
 
-    /// Runs the pass. `roots` holds BLAKE3 digests and need not include action results. The future
-    /// can safely be dropped at any time.
+    /// Runs the pass. Each root keeps only blobs of its own digest function. `roots` need not
+    /// include action results. The future can safely be dropped at any time.
     ///
     /// # Errors
     ///
     /// [`DurableStoreError`]. The next pass continues the work.
     pub async fn run(
         mut self,
-        roots: &BTreeMap<Space, BTreeSet<Root>>,
+        roots: &BTreeMap<Space, BTreeSet<(DigestFunction, Root)>>,
     ) -> Result<BTreeMap<Space, GcStats>, DurableStoreError> {
         let mut spaces: BTreeSet<Space> = roots.keys().copied().collect();
         for folder in ["cas", "ac", packs::PACKS_DIR] {
@@ -233,8 +233,8 @@ impl GcPass {
         for space in spaces {
             let (origin, mut tally) = (self.durable.for_space(space), GcStats::default());
             for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
-                let roots = roots.get(&space).filter(|_| function == DigestFunction::Blake3);
-                let roots = roots.into_iter().flatten().copied().collect();
+                let roots = roots.get(&space).into_iter().flatten();
+                let roots = roots.filter(|it| it.0 == function).map(|it| it.1).collect();
                 let marks = self.mark(&origin, function, roots, &mut tally).await?;
                 if self.mode != GcMode::Count {
                     self.sweep(&origin, function, &marks, &mut tally).await?;

@@ -177,7 +177,8 @@ impl World {
             let pass = origin.begin_gc_pass(GcMode::Collect, RESULTS_FOR).await?;
             let mut roots = self.roots.lock().clone();
             roots.retain(|number| !self.omits_root || *number != 0);
-            let roots = roots.into_iter().map(|number| Root::Tree(root(number))).collect();
+            let roots =
+                roots.into_iter().map(|number| (Blake3, Root::Tree(root(number)))).collect();
             pass.run(&BTreeMap::from([(Space::UNDIVIDED, roots)])).await
         };
         let power_cut =

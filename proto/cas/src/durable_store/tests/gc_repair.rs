@@ -53,7 +53,7 @@ async fn pass(front: &TieredStore, purpose: GcMode, root: Digest) -> (Vec<Digest
     let mut pass =
         front.durable_store().unwrap().begin_gc_pass(purpose, Duration::MAX).await.unwrap();
     pass.repair_from(front.store());
-    let roots = BTreeMap::from([(Space::UNDIVIDED, [Root::Tree(root)].into())]);
+    let roots = BTreeMap::from([(Space::UNDIVIDED, [(Blake3, Root::Tree(root))].into())]);
     let tally = Box::pin(pass.run(&roots)).await.unwrap().remove(&Space::UNDIVIDED).unwrap();
     (tally.missing_sample, tally.unreachable.blobs)
 }

@@ -3,6 +3,7 @@
 
 pub(crate) mod fake_bucket;
 mod gc_repair;
+mod gc_roots;
 mod packs;
 
 use std::fs::File;

@@ -1,13 +1,10 @@
-//! Lists the blobs that runs need: submissions with their secrets and sources, job specifications,
-//! results with their logs, and artifacts.
+//! Decides which blobs a coordinator without an object store must not evict.
 //!
-//! In an object store, the garbage collector keeps the blobs of all retained runs.
-//!
-//! Without an object store, the coordinator's local store has the only copy. Eviction then keeps
-//! the blobs of runs in progress. It also keeps the logs and artifacts of the newest finished runs,
-//! up to half of the store, because logs and artifacts cannot be re-created. Projects share that
-//! half equally, and a share that a project does not use goes to the others. Other blobs are
-//! evicted least recently used first.
+//! Such a coordinator's local store has the only copy. Eviction keeps the essential roots of every
+//! feature, such as the blobs of runs in progress. It also keeps the logs and artifacts of the
+//! newest finished runs, up to half of the store, because logs and artifacts cannot be re-created.
+//! Projects share that half equally, and a share that a project does not use goes to the others.
+//! Other blobs are evicted least recently used first.
 //!
 //! Blobs are not pinned as they arrive. Instead, the list is computed just before each eviction.
 //! Evictions are rare, and a freshly computed list is exact.
@@ -18,12 +15,13 @@ use std::sync::{Arc, Weak};
 
 use steading_cas::tree::TreeError;
 use steading_cas::{Root, Store, TieredStore};
-use steading_core::{Progress, Run, State};
-use steading_model::{Digest, DigestFunction, Space, plain_label};
-use steading_workflow::job::PARTS_LABEL;
+use steading_core::{Run, State};
+use steading_model::{Digest, DigestFunction, Space};
 
 use crate::replica::Replica;
-use crate::runs::intake::documents::{DocumentError, Documents, ProjectDocuments, unless_gone};
+use crate::runs::gc_roots::run_roots;
+use crate::runs::intake::documents::Documents;
+use crate::runs::root_source::{RootSource, RootsBySpace};
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
@@ -37,6 +35,7 @@ const ENDED_RUNS_MAX: usize = 1_000;
 pub(crate) fn protected_local_blobs(
     replica: &Replica,
     documents: &Weak<Documents>,
+    sources: &[&dyn RootSource],
     bytes_max: u64,
 ) -> Option<Vec<(Space, DigestFunction, Digest)>> {
     let documents = documents.upgrade()?;
@@ -45,18 +44,17 @@ pub(crate) fn protected_local_blobs(
     }
     let state = replica.view();
     let list = || {
-        let mut spaces: BTreeMap<Space, BTreeSet<Root>> = BTreeMap::new();
-        for (space, root) in forge_roots(&state).chain(release_roots(&documents, &state)?) {
-            spaces.entry(space).or_default().insert(root);
-        }
-        for run in state.open_runs() {
-            let space = run.definition.space();
-            spaces.entry(space).or_default().extend(run_roots(&documents.of(space), &state, run)?);
+        let mut spaces = RootsBySpace::new();
+        for source in sources {
+            source
+                .essential_roots(&state, &documents)?
+                .into_iter()
+                .for_each(|it| it.add_to(&mut spaces));
         }
         let mut named = finished_run_blobs(&documents, &state, bytes_max / 2)?;
         for (space, roots) in spaces {
             let blobs = reachable_blobs(&documents.front().for_space(space), roots)?;
-            named.extend(blobs.into_iter().map(|digest| (space, FUNCTION, digest)));
+            named.extend(blobs.into_iter().map(|(function, digest)| (space, function, digest)));
         }
         anyhow::Ok(named)
     };
@@ -143,7 +141,8 @@ fn items_of<'a>(
     logs.chain(artifacts).map(move |item| {
         let (space, roots) = item?;
         let front = documents.front().for_space(space).untracked();
-        let blobs = reachable_blobs(&front, BTreeSet::from_iter(roots))?.into_iter();
+        let roots = roots.into_iter().map(|root| (FUNCTION, root)).collect();
+        let blobs = reachable_blobs(&front, roots)?.into_iter().map(|(_, digest)| digest);
         let stored = blobs.filter(|it| !front.store().is_absent(FUNCTION, it));
         Ok(stored.map(|it| (space, it)).collect())
     })
@@ -166,93 +165,18 @@ pub(crate) fn evicted_artifacts(front: &TieredStore, state: &State, run: &Run) -
     artifacts.map(|(name, _)| name.to_owned()).collect()
 }
 
-/// Returns the GC roots of releases: their files, their provenance, and the sources needed to
-/// promote them. Blocks.
-pub(crate) fn release_roots(
-    documents: &Arc<Documents>,
-    state: &State,
-) -> Result<Vec<(Space, Root)>, DocumentError> {
-    let (mut roots, mut seen) = (Vec::new(), BTreeSet::new());
-    for release in state.all_releases() {
-        let (space, it) = (Space::from(release.tenancy.project), &release.definition);
-        let mut trees = Vec::from_iter(it.files.into_iter().chain(it.sboms));
-        if seen.insert((space, release.submission))
-            && let Some(named) =
-                unless_gone(documents.of(space).submission_blobs(&release.submission))?
-        {
-            trees.extend([named.source].into_iter().chain(named.git));
-        }
-        let blobs = [it.statement, release.submission].map(Root::Blob);
-        roots.extend(trees.into_iter().map(Root::Tree).chain(blobs).map(|root| (space, root)));
-    }
-    Ok(roots)
-}
-
-/// Returns the GC roots of forges: the bridges' runner binaries, and the payloads of events that
-/// may still start a run.
-pub(crate) fn forge_roots(state: &State) -> impl Iterator<Item = (Space, Root)> {
-    let runners = state.bridges().filter_map(|(_, bridge)| {
-        Some((bridge.definition.project.id.into(), Root::Tree(bridge.runner.as_ref()?.root)))
-    });
-    let projects =
-        BTreeSet::from_iter(state.repositories().map(|(_, it)| it.definition.project.id));
-    let events = projects
-        .into_iter()
-        .flat_map(|project| state.events_of(project).map(move |(_, it)| (project, it)));
-    let events = events.filter(|(_, it)| it.progress != Progress::Done);
-    runners.chain(events.map(|(project, it)| (project.into(), Root::Blob(it.definition.payload))))
-}
-
-/// Returns the GC roots of a run. Blocks.
-///
-/// A document that is missing or permanently unreadable contributes no roots. The run fails when it
-/// needs that document.
-///
-/// # Errors
-///
-/// The store failed, so the roots are unknown.
-pub(crate) fn run_roots(
-    documents: &ProjectDocuments,
-    state: &State,
-    run: &Run,
-) -> Result<Vec<Root>, DocumentError> {
-    let submission = run.definition.submission;
-    let mut blobs = vec![submission];
-    let mut trees: Vec<Digest> = state.artifacts_of(run.id).map(|(_, it)| it.root).collect();
-    if let Some(named) = unless_gone(documents.submission_blobs(&submission))? {
-        trees.extend([named.source].into_iter().chain(named.git));
-        blobs.extend(named.secrets);
-    }
-    let mut results = Vec::from_iter(state.attempts_set_aside(run.id).filter_map(|it| it.result));
-    for job in state.jobs_of(run.id) {
-        blobs.push(job.definition.spec);
-        if job.definition.labels.iter().any(|label| plain_label(label) == PARTS_LABEL) {
-            let parts = unless_gone(documents.parts_of_spec(&job.definition.spec))?;
-            blobs.extend(parts.into_iter().flatten());
-        }
-        let last = job.outcome().and_then(|outcome| outcome.result);
-        let earlier = state.earlier_attempts(job.id).filter_map(|(_, row)| row.result);
-        results.extend(earlier.chain(last));
-    }
-    for result in results {
-        blobs.push(result);
-        if let Some(facts) = unless_gone(documents.result(&result))? {
-            blobs.extend(facts.logs.values().chain(&facts.tests));
-        }
-    }
-    Ok(blobs.into_iter().map(Root::Blob).chain(trees.into_iter().map(Root::Tree)).collect())
-}
-
 /// Returns all blobs that are reachable from `roots`. Blocks.
 pub(crate) fn reachable_blobs(
     front: &TieredStore,
-    roots: BTreeSet<Root>,
-) -> Result<HashSet<Digest>, TreeError> {
+    roots: BTreeSet<(DigestFunction, Root)>,
+) -> Result<HashSet<(DigestFunction, Digest)>, TreeError> {
     let mut blobs = HashSet::new();
-    for root in roots {
+    for (function, root) in roots {
         match root {
-            Root::Blob(blob) => blobs.extend([blob]),
-            Root::Tree(root) => blobs.extend(front.tree_blobs(FUNCTION, &root)?),
+            Root::Blob(blob) => blobs.extend([(function, blob)]),
+            Root::Tree(root) => blobs.extend(
+                front.tree_blobs(function, &root)?.into_iter().map(|blob| (function, blob)),
+            ),
         }
     }
     Ok(blobs)
