@@ -120,9 +120,11 @@ pub(crate) async fn run(args: Status) -> Result<Outcome, Failure> {
             "slots": slots,
             "slots_used": used,
             "pools": pools,
+            "controllers": Vec::from_iter(cluster_status.controllers.iter().map(controller_json)),
         }))?;
     } else {
         output::prose(overview(&cluster_status, &agents))?;
+        controllers_summary(&cluster_status.controllers).into_iter().try_for_each(output::prose)?;
         for v1::PoolInfo { name, ready, wanted, max, .. } in &pools {
             output::line(format!(
                 "pool `{}`: {ready} ready, {wanted} desired, {max} max",
@@ -205,6 +207,34 @@ fn overview(cluster_status: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> St
         resting.concat(),
         count(u64::from(slots), "slot"),
     )
+}
+
+/// Counts the leader's controllers and names those whose last pass failed. Returns `None` for an
+/// older coordinator, which reports no controllers.
+///
+/// A failing controller is not a problem by itself, because it retries, and its last error can
+/// outlast the cause until then.
+fn controllers_summary(controllers: &[v1::ControllerStatus]) -> Option<String> {
+    let all = count(controllers.len() as u64, "controller");
+    let failing = controllers.iter().filter(|it| it.failures > 0);
+    let failing = Vec::from_iter(failing.map(|it| clean(&it.name)));
+    match failing.len() {
+        _ if controllers.is_empty() => None,
+        0 => Some(format!("{all}, none failing")),
+        number => Some(format!(
+            "{all}, {number} failing: {}; add --json to see the errors",
+            failing.join(", ")
+        )),
+    }
+}
+
+fn controller_json(controller: &v1::ControllerStatus) -> serde_json::Value {
+    json!({
+        "name": controller.name,
+        "last_pass_age_ms": controller.last_pass_age_ms,
+        "failures": controller.failures,
+        "error": Some(&controller.error).filter(|it| !it.is_empty()),
+    })
 }
 
 /// Lists the farm's problems, most severe first, each with a suggested fix.
@@ -415,6 +445,22 @@ fn backup_problem(backup: &v1::BackupStatus) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn controllers_are_counted_and_failing_ones_are_named() {
+        let controller = |name: &str, failures| v1::ControllerStatus {
+            name: name.to_owned(),
+            failures,
+            ..Default::default()
+        };
+        let all = [controller("dispatcher", 0), controller("backups", 2)];
+        assert_eq!(controllers_summary(&[]), None);
+        assert_eq!(controllers_summary(&all[..1]).unwrap(), "1 controller, none failing");
+        assert_eq!(
+            controllers_summary(&all).unwrap(),
+            "2 controllers, 1 failing: backups; add --json to see the errors"
+        );
+    }
 
     #[test]
     fn failed_or_overdue_backup_is_a_problem() {
