@@ -2,6 +2,7 @@
 //! with the same UID could signal each other and read each other's files.
 
 use std::fs::{DirBuilder, File};
+use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
@@ -55,12 +56,14 @@ pub(crate) const fn subordinate(user: u32) -> Option<u32> {
     Some(SUBORDINATES_FIRST + (range * SUBORDINATE_SLOTS + slot) * SUBORDINATES)
 }
 
-/// Maps a subordinate UID back to its job's UID. Any other UID is returned unchanged.
-pub(crate) const fn job_uid(user: u32) -> u32 {
-    let Some(above) = user.checked_sub(SUBORDINATES_FIRST) else { return user };
-    let place = above / SUBORDINATES;
-    let (range, slot) = (place / SUBORDINATE_SLOTS, place % SUBORDINATE_SLOTS);
-    if range < RANGES_MAX { FIRST + range * RANGE + slot } else { user }
+/// Whether `uid` is one of the job users `users`, or a subordinate UID of one of them.
+///
+/// [`subordinate`] has no inverse, because it wraps around: users 61,000 and 111,000 get the same
+/// IDs. Only the caller knows which of them its jobs use.
+pub(crate) fn belongs_to(uid: u32, users: &Range<u32>) -> bool {
+    let has_uid = |first: u32| (first..first + SUBORDINATES).contains(&uid);
+    users.contains(&uid)
+        || uid >= SUBORDINATES_FIRST && users.clone().filter_map(subordinate).any(has_uid)
 }
 
 /// A range of UIDs that this process has locked.
@@ -121,7 +124,7 @@ impl Uids {
 
 /// Returns the range numbers to allocate from. `uid_map` holds the user namespace's
 /// `FIRST OUTSIDE COUNT` lines.
-fn ranges(uid_map: &str) -> std::ops::Range<u32> {
+fn ranges(uid_map: &str) -> Range<u32> {
     let has_many = |line: &str| {
         let numbers: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
         let end = u64::from(FIRST + RANGES_MAX * RANGE);
@@ -151,12 +154,28 @@ mod tests {
                 let user = FIRST + range * RANGE + slot;
                 let first = subordinate(user).unwrap();
                 assert_eq!(first, last + SUBORDINATES, "{user}");
-                assert_eq!([job_uid(first), job_uid(first + SUBORDINATES - 1)], [user; 2]);
+                let is_own = |uid| belongs_to(uid, &(user..user + 1));
+                assert!(is_own(first) && is_own(first + SUBORDINATES - 1), "{user}");
+                assert!(!is_own(first - 1) && !is_own(first + SUBORDINATES), "{user}");
                 last = first;
             }
         }
         assert!(i32::try_from(last + SUBORDINATES).is_ok());
-        assert_eq!((subordinate(70_999), job_uid(1_000)), (None, 1_000));
+        assert_eq!(subordinate(70_999), None);
+    }
+
+    #[test]
+    fn container_users_belong_to_their_job_with_any_base() {
+        for base in [60_000, 61_000, 69_000, 70_000, 119_000, 200_000] {
+            let users = base..base + 8;
+            let in_container = |user| subordinate(user).unwrap() + 33;
+            for uid in [base, base + 7, in_container(base), in_container(base + 7)] {
+                assert!(belongs_to(uid, &users), "{uid} with base {base}");
+            }
+            for uid in [0, 1_000, base + 8, in_container(base + 8), in_container(base + RANGE)] {
+                assert!(!belongs_to(uid, &users), "{uid} with base {base}");
+            }
+        }
     }
 
     #[test]

@@ -80,7 +80,7 @@ impl ProcessMatcher {
         let mut variables = environment.split(|byte| *byte == 0);
         variables.any(|variable| wanted.iter().any(|it| variable.starts_with(it.as_bytes())))
             || (!self.users.is_empty()
-                && user_of(pid).is_some_and(|user| self.users.contains(&uids::job_uid(user))))
+                && user_of(pid).is_some_and(|user| uids::belongs_to(user, &self.users)))
     }
 }
 
