@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use steading_cas::tree::{ENTRIES_MAX, Patterns, Progress};
 
-use crate::util::globs::{check, literal, parts_of};
+use crate::util::globs::{self, Glob};
 
 /// Maximum number of paths visited through symlinks. Directories that link to each other can
 /// produce far more paths than there are files.
@@ -24,38 +24,24 @@ pub(crate) fn selected_paths(
     workspace: &Path,
     home: Option<&Path>,
 ) -> Result<Vec<PathBuf>, String> {
-    let (mut rows, mut begins, mut deep) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut for_files, mut entered) = (Vec::new(), Vec::new());
-    for line in lines.iter().filter(|line| !line.starts_with('#')) {
-        let path = line.trim_start_matches('!');
-        check(path)?;
-        let excludes = (line.len() - path.len()) % 2 == 1;
-        let parts = parts_of(path, workspace, home);
-        let (not, first) = (if excludes { "!" } else { "" }, rows.len());
-        // A pattern with a trailing slash matches only directories.
-        let (is_deep, means_files) =
-            (parts.last().is_some_and(|it| it == "**"), !path.ends_with('/'));
-        rows.push(format!("{not}{}", parts.join("/")));
-        if is_deep {
+    let globs = globs::parse(&lines.join("\n"), workspace, home)?;
+    let (mut rows, mut for_files, mut deep) = (Vec::new(), Vec::new(), Vec::new());
+    for glob in &globs {
+        let first = rows.len();
+        rows.push(glob.pattern());
+        if glob.is_recursive() {
             // The pattern above matches only the directory itself, so add one for its entries.
-            rows.push(format!("{not}{}/*", parts.join("/")));
+            rows.push(glob.pattern() + "/*");
         }
-        if means_files {
+        if !glob.directories_only {
             for_files.extend_from_slice(&rows[first..]);
-            deep.extend((first..rows.len()).filter(|_| is_deep && excludes));
-        }
-        if !excludes {
-            let begin: PathBuf = parts.iter().map_while(|part| literal(part)).collect();
-            if is_deep && begin.iter().count() + 1 == parts.len() {
-                entered.push(Path::new("/").join(&begin));
-            }
-            begins.push(begin);
+            deep.extend((first..rows.len()).filter(|_| glob.is_recursive() && glob.excludes));
         }
     }
     let parse = |rows: &[String]| Patterns::parse(rows).map_err(|error| error.to_string());
     let (patterns, for_files) = (parse(&rows)?, parse(&for_files)?);
+    let mut begins = globs::search_roots(&globs);
     begins.sort();
-    begins.dedup_by(|later, earlier| later.starts_with(earlier));
     let (above, barren, found) = Default::default();
     let mut search = Search {
         patterns,
@@ -71,6 +57,8 @@ pub(crate) fn selected_paths(
     let mut found = std::mem::take(&mut search.found);
     // `link/**` also selects the contents of the link's target. Each entry there is matched or
     // excluded individually.
+    let entered = globs.iter().filter(|glob| !glob.excludes).filter_map(Glob::recursive_directory);
+    let mut entered = Vec::from_iter(entered.map(|it| Path::new("/").join(it)));
     entered.retain(|it| it.is_symlink() && found.contains(it));
     for link in entered {
         let Ok(target) = fs::canonicalize(&link) else { continue };

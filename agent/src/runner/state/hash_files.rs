@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
 use steading_cas::fs::name_encoding::{to_os_name, to_tree_name};
@@ -13,7 +13,7 @@ use steading_cas::tree::Patterns;
 use steading_cas::{Dir, Kind};
 use steading_model::DigestFunction;
 
-use crate::util::globs::{literal, pattern_of};
+use crate::util::globs::{self, Glob};
 
 /// Maximum number of files that one call hashes.
 const FILES_MAX: usize = 100_000;
@@ -49,36 +49,8 @@ pub(crate) fn hash_files(
         }
         _ => (false, patterns),
     };
-    let (mut lines, mut places) = (Vec::new(), Vec::new());
-    for line in patterns.iter().flat_map(|pattern| pattern.lines()).map(str::trim) {
-        let path = line.trim_start_matches('!');
-        let exclude = if (line.len() - path.len()) % 2 == 1 { "!" } else { "" };
-        // Collapse repeated slashes, which occur when a directory with a trailing slash is joined
-        // with `/**`.
-        let mut path = path.trim().to_owned();
-        while path.contains("//") {
-            path = path.replace("//", "/");
-        }
-        // Absolute paths are allowed, but only files inside the workspace are hashed.
-        let inside = match Path::new(&path).strip_prefix(seen) {
-            Ok(relative) => relative.to_str().unwrap_or_default(),
-            Err(_) if path.starts_with('/') => continue,
-            Err(_) => path.trim_start_matches("./"),
-        };
-        if path.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let parts = inside.split('/').filter(|part| !part.is_empty() && *part != ".");
-        let mut parts = Vec::from_iter(parts.map(pattern_of));
-        if exclude.is_empty() {
-            places.push(parts.iter().map_while(|part| literal(part)).collect::<PathBuf>());
-        }
-        // A trailing slash matches only directories, and therefore their contents.
-        if parts.is_empty() || path.ends_with('/') {
-            parts.push("*".to_owned());
-        }
-        lines.push(format!("{exclude}{}", parts.join("/")));
-    }
+    let globs = globs::parse_in_workspace(&patterns.join("\n"), seen);
+    let lines = Vec::from_iter(globs.iter().map(Glob::file_pattern));
     let patterns = Patterns::parse(&lines).map_err(|error| format!("hashFiles: {error}"))?;
     let mut search = Search {
         patterns: &patterns,
@@ -88,11 +60,8 @@ pub(crate) fn hash_files(
         total: Sha256::new(),
         files: 0,
     };
-    for (at, place) in places.iter().enumerate() {
-        let is_above = |other: &PathBuf| place.starts_with(other) && place != other;
-        if !places.iter().any(is_above) && !places[..at].contains(place) {
-            search.place(place).map_err(|error| unreadable(&error))?;
-        }
+    for root in globs::search_roots(&globs) {
+        search.place(&root).map_err(|error| unreadable(&error))?;
     }
     let total = (search.files > 0).then(|| search.total.finalize());
     Ok(total.map(hex::encode).unwrap_or_default())

@@ -18,7 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::exec::job_file_access::open_for;
 use crate::exec::workspace::Workspace;
-use crate::util::globs::{check, escaped, literal, parts_of};
+use crate::util::globs::{self, Glob, escape};
 
 /// An error in selecting or reading an artifact's files.
 #[derive(Debug, thiserror::Error)]
@@ -59,44 +59,14 @@ impl FileSelection {
         workspace: &Path,
         home: Option<&Path>,
     ) -> Result<Self, SelectionError> {
-        let (mut rows, mut begins) = (Vec::new(), Vec::new());
-        let lines = text.lines().map(str::trim);
-        for line in lines.filter(|line| !line.is_empty() && !line.starts_with('#')) {
-            let path = line.trim_start_matches('!').trim();
-            check(path).map_err(SelectionError::Way)?;
-            let exclude = (line.len() - line.trim_start_matches('!').len()) % 2 == 1;
-            let parts = parts_of(path, workspace, home);
-            if !exclude {
-                begins.push(parts.iter().map_while(|part| literal(part)).collect::<Vec<_>>());
-            }
-            // A trailing slash matches only the contents of a directory.
-            let inside = if path.ends_with('/') { "/*" } else { "" };
-            rows.push(format!("{}{}{inside}", if exclude { "!" } else { "" }, parts.join("/")));
-        }
-        begins.sort();
-        begins.dedup_by(|later, earlier| later.starts_with(earlier));
-        let glob = |names: &[String]| Vec::from_iter(names.iter().map(|it| escaped(it))).join("/");
-        let in_hidden = |begin: &Vec<String>| {
-            glob(&begin[..begin.iter().rposition(|it| it.starts_with('.')).map_or(0, |at| at + 1)])
-        };
-        // If all search roots are in the same hidden directory, or in none, one exclusion pattern
-        // covers any number of them.
-        let mut tops = BTreeSet::from_iter(begins.iter().map(in_hidden));
-        if tops.len() > 1 {
-            tops = begins.iter().map(|begin| glob(begin)).collect();
-        }
+        let globs = globs::parse(text, workspace, home).map_err(SelectionError::Way)?;
+        let mut rows = Vec::from_iter(globs.iter().map(Glob::file_pattern));
+        let mut roots = globs::search_roots(&globs);
+        roots.sort();
         if !hidden {
-            // A pattern may name a file inside a hidden directory, but not the hidden directory
-            // itself.
-            let named =
-                begins.iter().filter(|it| it.last().is_some_and(|name| name.starts_with('.')));
-            rows.extend(named.map(|begin| format!("!{}", glob(begin))));
-            let below = |at: &String| {
-                if at.is_empty() { "!**/.*".to_owned() } else { format!("!{at}/**/.*") }
-            };
-            rows.extend(tops.iter().map(below));
+            rows.extend(hidden_exclusions(&roots));
         }
-        let searched = begins.iter().map(|names| Path::new("/").join(names.join("/"))).collect();
+        let searched = roots.iter().map(|root| Path::new("/").join(root)).collect();
         Ok(Self { patterns: Patterns::parse(&rows)?, search_roots: searched })
     }
 
@@ -150,6 +120,28 @@ impl FileSelection {
             shared.map(|(part, _)| part).collect()
         })
     }
+}
+
+/// Returns the patterns that exclude hidden files. A search root may be inside a hidden directory,
+/// but may not be hidden itself.
+fn hidden_exclusions(roots: &[PathBuf]) -> Vec<String> {
+    // If all search roots are in the same hidden directory, or in none, one exclusion pattern covers
+    // any number of them.
+    let hidden_ancestors = roots.iter().map(|root| root.ancestors().find(|it| is_hidden(it)));
+    let mut tops =
+        BTreeSet::from_iter(hidden_ancestors.map(|it| it.map(escape).unwrap_or_default()));
+    if tops.len() > 1 {
+        tops = roots.iter().map(|root| escape(root)).collect();
+    }
+    let named =
+        roots.iter().filter(|root| is_hidden(root)).map(|root| format!("!{}", escape(root)));
+    let below =
+        |top: String| if top.is_empty() { "!**/.*".to_owned() } else { format!("!{top}/**/.*") };
+    named.chain(tops.into_iter().map(below)).collect()
+}
+
+fn is_hidden(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
 /// Opens `path`, given as seen by steps.
