@@ -11,8 +11,9 @@
 
 use std::time::Duration;
 
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
+use reqwest::header::ETAG;
+use reqwest::redirect::Policy;
+use reqwest::{Client, StatusCode};
 
 /// The server's host name, unless `GCE_METADATA_HOST` overrides it.
 pub const HOST_DEFAULT: &str = "metadata.google.internal";
@@ -30,8 +31,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// server's version differs.
 const MISSING_ENTRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Maximum size of a response, in bytes. A typical response has about 100 bytes.
-const RESPONSE_BYTES_MAX: u64 = 64 << 10;
+/// Maximum size of a response body, in bytes. A typical response has about 100 bytes.
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// The header that both requests and genuine responses carry.
 const FLAVOR: &str = "Metadata-Flavor";
@@ -147,13 +148,23 @@ enum MetadataError {
     #[error("the request timed out")]
     TimedOut,
     #[error("the connection failed")]
-    Io(#[from] std::io::Error),
+    Connection(#[source] reqwest::Error),
     #[error("status {0}")]
     Status(u16),
     #[error("the response is not from a GCE metadata server")]
     NotMetadataServer,
     #[error("malformed response")]
     Malformed,
+}
+
+impl From<reqwest::Error> for MetadataError {
+    fn from(error: reqwest::Error) -> Self {
+        match error {
+            error if error.is_timeout() => Self::TimedOut,
+            error if error.is_connect() || error.is_builder() => Self::Connection(error),
+            _ => Self::Malformed,
+        }
+    }
 }
 
 /// Reads `entry`. With an ETag in `tag`, waits for the value to change. Returns `None` if the entry
@@ -163,62 +174,51 @@ async fn ask(
     entry: &str,
     tag: Option<&str>,
 ) -> Result<Option<MetadataValue>, MetadataError> {
-    let wait = tag.map_or(Duration::ZERO, |_| Duration::from_secs(WAIT_S));
-    let text = tokio::time::timeout(wait + RESPONSE_TIMEOUT, exchange(host, entry, tag));
-    let text = text.await.map_err(|_| MetadataError::TimedOut)??;
-    read(&text)
+    let (query, wait_s) = match tag {
+        Some(tag) => {
+            (format!("?wait_for_change=true&last_etag={tag}&timeout_sec={WAIT_S}"), WAIT_S)
+        }
+        None => (String::new(), 0),
+    };
+    let request = client()?.get(format!("http://{host}/computeMetadata/v1/{entry}{query}"));
+    let timeout = Duration::from_secs(wait_s) + RESPONSE_TIMEOUT;
+    let mut response = request.header(FLAVOR, "Google").timeout(timeout).send().await?;
+    if response.headers().get(FLAVOR).is_none_or(|flavor| flavor != "Google") {
+        return Err(MetadataError::NotMetadataServer);
+    }
+    match response.status() {
+        StatusCode::OK => (),
+        StatusCode::NOT_FOUND => return Ok(None),
+        status => return Err(MetadataError::Status(status.as_u16())),
+    }
+    // The tag goes into the next request's query without encoding.
+    let is_plain = |tag: &&str| tag.bytes().all(|byte| byte.is_ascii_alphanumeric());
+    let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
+    let tag = tag.filter(is_plain).map(str::to_owned);
+    let mut body = Vec::new();
+    while let Some(chunk) = response.chunk().await? {
+        body.extend_from_slice(&chunk);
+        if body.len() > RESPONSE_BYTES_MAX {
+            return Err(MetadataError::Malformed);
+        }
+    }
+    let value = str::from_utf8(&body).map_err(|_| MetadataError::Malformed)?;
+    Ok(Some(MetadataValue { value: value.trim().to_owned(), tag }))
 }
 
-async fn exchange(host: &str, entry: &str, tag: Option<&str>) -> Result<Vec<u8>, MetadataError> {
-    let address = if host.contains(':') { host.to_owned() } else { format!("{host}:80") };
-    let mut stream = TcpStream::connect(address).await?;
-    let query = match tag {
-        Some(tag) => format!("?wait_for_change=true&last_etag={tag}&timeout_sec={WAIT_S}"),
-        None => String::new(),
-    };
-    // Use HTTP/1.0, so that the response is not chunked and ends when the connection closes.
-    let request = format!(
-        "GET /computeMetadata/v1/{entry}{query} HTTP/1.0\r\nHost: {host}\r\n{FLAVOR}: Google\r\n\r\n"
-    );
-    stream.write_all(request.as_bytes()).await?;
-    let mut text = Vec::new();
-    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut text).await?;
-    Ok(text)
-}
-
-fn read(text: &[u8]) -> Result<Option<MetadataValue>, MetadataError> {
-    let text = std::str::from_utf8(text).map_err(|_| MetadataError::Malformed)?;
-    let (head, body) = text.split_once("\r\n\r\n").ok_or(MetadataError::Malformed)?;
-    let mut lines = head.split("\r\n");
-    let status = lines.next().and_then(|line| line.split(' ').nth(1));
-    let status: u16 =
-        status.and_then(|status| status.parse().ok()).ok_or(MetadataError::Malformed)?;
-    let headers: Vec<(&str, &str)> = lines.filter_map(|line| line.split_once(':')).collect();
-    let header = |name: &str| {
-        let mut named = headers.iter().filter(|(known, _)| known.eq_ignore_ascii_case(name));
-        named.next().map(|(_, value)| value.trim())
-    };
-    match status {
-        _ if header(FLAVOR) != Some("Google") => return Err(MetadataError::NotMetadataServer),
-        200 => (),
-        404 => return Ok(None),
-        status => return Err(MetadataError::Status(status)),
-    }
-    // Reject a truncated body, which could be mistaken for a different value.
-    let length = header("Content-Length").and_then(|length| length.parse::<usize>().ok());
-    if length.is_some_and(|length| length != body.len()) {
-        return Err(MetadataError::Malformed);
-    }
-    let plain = |tag: &&str| tag.bytes().all(|byte| byte.is_ascii_alphanumeric());
-    let tag = header("ETag").filter(plain).map(str::to_owned);
-    Ok(Some(MetadataValue { value: body.trim().to_owned(), tag }))
+/// Builds a client for one request. Only the metadata server may answer for this machine, so the
+/// client uses no proxy and follows no redirect. It loads no CA certificates, which keeps it cheap.
+fn client() -> reqwest::Result<Client> {
+    let builder = Client::builder().no_proxy().redirect(Policy::none());
+    builder.tls_certs_only([]).http1_title_case_headers().build()
 }
 
 #[cfg(test)]
 mod tests {
     use std::sync::{Arc, Mutex};
 
-    use tokio::net::TcpListener;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::watch;
     use tokio::task::JoinSet;
 
@@ -230,16 +230,16 @@ mod tests {
         host: String,
         value: watch::Sender<&'static str>,
         /// Faulty responses that are sent before the correct ones.
-        faults: Arc<Mutex<Vec<&'static str>>>,
+        faults: Arc<Mutex<Vec<String>>>,
     }
 
     impl Server {
-        async fn start(tasks: &mut JoinSet<()>, faults: &[&'static str]) -> Self {
+        async fn start(tasks: &mut JoinSet<()>, faults: &[&str]) -> Self {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let server = Self {
                 host: listener.local_addr().unwrap().to_string(),
                 value: watch::Sender::new("FALSE"),
-                faults: Arc::new(Mutex::new(faults.to_vec())),
+                faults: Arc::new(Mutex::new(faults.iter().map(|it| (*it).to_owned()).collect())),
             };
             let serving = server.clone();
             tasks.spawn(async move {
@@ -266,7 +266,7 @@ mod tests {
                 false => None,
             };
             let body = match entry.split(['?', '/']).next().unwrap() {
-                _ if fault.is_some() => fault.unwrap().to_owned(),
+                _ if fault.is_some() => fault.unwrap(),
                 "preempted" => {
                     let mut value = self.value.subscribe();
                     let seen = |value: &str| format!("last_etag=e{}", value.len());
@@ -281,7 +281,8 @@ mod tests {
                 "maintenance-event" if !path.contains("wait") => ok("NONE", "n"),
                 _ => std::future::pending().await,
             };
-            stream.write_all(body.as_bytes()).await.unwrap();
+            // The client closes the connection as soon as it rejects a response.
+            let _ = stream.write_all(body.as_bytes()).await;
         }
     }
 
@@ -323,6 +324,14 @@ mod tests {
             "HTTP/1.1 200 OK\r\nMetadata-Flavor: Google\r\nContent-Length: 9\r\n\r\nTRUE",
             "",
         ];
+        // Advance the paused clock in small steps, so that it cannot skip to a request's timeout
+        // while the request is in transit.
+        tasks.spawn(async {
+            let mut ticks = tokio::time::interval(Duration::from_millis(10));
+            loop {
+                ticks.tick().await;
+            }
+        });
         let server = Server::start(&mut tasks, &faults).await;
         server.value.send_replace("TRUE");
         assert_eq!(noticed(&server.host).await, "GCE: preempted");
@@ -346,8 +355,9 @@ mod tests {
         assert!(error.contains("whether this is a spot machine"), "{error}");
     }
 
-    #[test]
-    fn responses_are_parsed_or_rejected() {
+    #[tokio::test]
+    async fn responses_are_parsed_or_rejected() {
+        let mut tasks = JoinSet::new();
         let google = "\r\nMetadata-Flavor: Google";
         let table = [
             (format!("HTTP/1.1 200 OK{google}\r\nETag: a1\r\n\r\nFALSE\n"), "FALSE a1"),
@@ -358,10 +368,16 @@ mod tests {
                 "HTTP/1.1 200 OK\r\n\r\nTRUE".to_owned(),
                 "the response is not from a GCE metadata server",
             ),
+            (format!("HTTP/1.1 302 Found{google}\r\nLocation: /\r\n\r\n"), "status 302"),
+            (
+                format!("HTTP/1.1 200 OK{google}\r\n\r\n{}", " ".repeat(RESPONSE_BYTES_MAX + 1)),
+                "malformed response",
+            ),
             ("nonsense".to_owned(), "malformed response"),
         ];
         for (text, want) in table {
-            let got = match read(text.as_bytes()) {
+            let server = Server::start(&mut tasks, &[&text]).await;
+            let got = match ask(&server.host, "instance/preempted", None).await {
                 Ok(Some(answer)) => {
                     format!("{} {}", answer.value, answer.tag.as_deref().unwrap_or("-"))
                 }
