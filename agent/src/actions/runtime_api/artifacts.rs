@@ -7,8 +7,9 @@
 
 use std::sync::Arc;
 
-use hyper::body::Incoming;
-use hyper::{Request, Response, StatusCode};
+use axum::Json;
+use axum::extract::{Path, Request};
+use axum::response::{IntoResponse as _, Response};
 use serde_json::{Value, json};
 use steading_base::blocking;
 use steading_cas::Blobs;
@@ -18,7 +19,8 @@ use steading_proto::v1;
 use tonic::Code;
 
 use super::caches::{COORDINATOR_RETRY_PERIOD, FoundEntry, local};
-use super::http_helpers::{ApiError, Body, json as answer, on_disk, open_upload, read_body};
+use super::caller::Caller;
+use super::http_helpers::{ApiError, on_disk, open_upload, read_body};
 use super::{RegisteredJob, RuntimeApi, zip_archive};
 
 /// Prefix of the version string of an artifact upload. It distinguishes artifact uploads from cache
@@ -43,20 +45,23 @@ pub(crate) fn artifact_of(name: &str, summary: &TreeSummary) -> v1::Artifact {
     v1::Artifact { name: name.to_owned(), root_digest: root.to_string(), files, bytes }
 }
 
-/// Handles a call to `ArtifactService`. `url` turns a path on this server into a URL signed with
-/// the job's secret.
-pub(super) async fn handle(
-    results: &RuntimeApi,
-    job: &Arc<RegisteredJob>,
-    method: &str,
-    request: Request<Incoming>,
-    url: impl Fn(&str) -> String,
-) -> Result<Response<Body>, ApiError> {
-    let body: Value =
-        serde_json::from_slice(&read_body(request).await?).map_err(ApiError::unreadable)?;
+/// Handles a call to `ArtifactService`, or forwards it if a forge stores the job's artifacts.
+pub(super) async fn call(
+    caller: Caller,
+    Path(method): Path<String>,
+    request: Request,
+) -> Result<Response, ApiError> {
+    let Caller { api: results, job, .. } = &caller;
+    let forge = job.forge.lock().clone();
+    if let Some(forge) = forge {
+        let _turn = job.forward_permits.acquire().await;
+        return forge.forward(&method, request).await;
+    }
+    let body = read_body(request.into_body()).await?;
+    let body: Value = serde_json::from_slice(&body).map_err(ApiError::unreadable)?;
     let text = |name: &str| body[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     let named = || text("name").ok_or_else(|| ApiError::invalid("missing field `name`"));
-    let response = match method {
+    let response = match method.as_str() {
         "CreateArtifact" => {
             let kind = text("mime_type").unwrap_or_else(|| ZIP_MIME_TYPE.to_owned());
             let name = named()?;
@@ -68,7 +73,7 @@ pub(super) async fn handle(
                 )));
             }
             let number = results.open(job, (name, format!("{VERSION_PREFIX}{kind}"))).await?;
-            json!({"ok": true, "signed_upload_url": url(&format!("blobs/{number}"))})
+            json!({"ok": true, "signed_upload_url": caller.signed_url(&format!("blobs/{number}"))})
         }
         "FinalizeArtifact" => {
             let (results, of, name) = (results.clone(), Arc::clone(job), named()?);
@@ -100,7 +105,7 @@ pub(super) async fn handle(
             let what = format!("pack the artifact {name}");
             let work = async move { results.prepare_artifact_download(&of, &name).await.map(Some) };
             let found = job.run_deduplicated(what, work).await?;
-            json!({"signed_url": found.map(|found| url(&found.path))})
+            json!({"signed_url": found.map(|found| caller.signed_url(&found.path))})
         }
         "DeleteArtifact" => {
             let artifact = results.artifact(job, &named()?).await?;
@@ -110,7 +115,7 @@ pub(super) async fn handle(
         }
         _ => return Err(ApiError::not_found(&format!("method `{method}` is not supported"))),
     };
-    Ok(answer(StatusCode::OK, &response))
+    Ok(Json(response).into_response())
 }
 
 impl RuntimeApi {

@@ -4,13 +4,14 @@
 //! URL and one token for both. The runtime API therefore also accepts the forge's token for the
 //! job, and forwards artifact calls to the forge.
 
-use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE};
-use hyper::{Request, Response, StatusCode};
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::http::header::{AUTHORIZATION, CONTENT_TYPE};
+use axum::response::{IntoResponse as _, Response};
 use steading_proto::forge::{Method, Url, request, send};
 
 use super::RuntimeApiAccess;
-use super::http_helpers::{self, ApiError, Body};
+use super::http_helpers::{ApiError, read_body};
 
 /// Name of the job secret that holds the token for the forge's artifact API. A workflow cannot
 /// define a secret with this name.
@@ -77,8 +78,8 @@ impl Forge {
     pub(super) async fn forward(
         &self,
         method: &str,
-        incoming: Request<Incoming>,
-    ) -> Result<Response<Body>, ApiError> {
+        incoming: Request,
+    ) -> Result<Response, ApiError> {
         if !method.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return Err(ApiError::not_found(method));
         }
@@ -89,20 +90,17 @@ impl Forge {
         if let Some(token) = incoming.headers().get(AUTHORIZATION) {
             call = call.header(AUTHORIZATION, token);
         }
-        let answer =
-            send(call.header(CONTENT_TYPE, &kind).body(http_helpers::read_body(incoming).await?))
-                .await
-                .map_err(ApiError::unavailable)?;
+        let body = read_body(incoming.into_body()).await?;
+        let answer = send(call.header(CONTENT_TYPE, &kind).body(body))
+            .await
+            .map_err(ApiError::unavailable)?;
         if answer.body.len() > RESPONSE_BYTES_MAX {
             return Err(ApiError::invalid(&format!(
                 "the forge's response exceeds {RESPONSE_BYTES_MAX} bytes"
             )));
         }
         let status = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::BAD_GATEWAY);
-        Ok(http_helpers::reply(
-            status,
-            if status.is_success() { &kind } else { "application/json" },
-            answer.body.into(),
-        ))
+        let kind = if status.is_success() { kind.as_str() } else { "application/json" };
+        Ok((status, [(CONTENT_TYPE, kind)], answer.body).into_response())
     }
 }

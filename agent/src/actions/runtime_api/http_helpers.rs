@@ -1,18 +1,15 @@
-//! HTTP helpers for the runtime API: reading requests, and building responses and Twirp errors.
+//! HTTP helpers for the runtime API: reading requests, and Twirp errors.
 
-use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
+use axum::body::{Body, HttpBody as _};
+use axum::http::{StatusCode, Uri};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt as _, Full};
-use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE};
-use hyper::{Request, Response, StatusCode, Uri};
 use percent_encoding::percent_decode_str;
-use serde::Serialize;
 use steading_base::blocking;
 
 use super::RegisteredJob;
@@ -30,15 +27,13 @@ const BLOCK_ID_BYTES_MAX: usize = 100;
 /// Timeout for a client that stalls while sending a request body.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
-
 /// An error response in Twirp's format. The body is always JSON, because clients treat anything
 /// else as a proxy failure and keep retrying.
 #[derive(Clone, Debug)]
 pub(super) struct ApiError {
-    pub(super) status: StatusCode,
-    pub(super) code: &'static str,
-    pub(super) message: String,
+    status: StatusCode,
+    code: &'static str,
+    message: String,
 }
 
 impl ApiError {
@@ -79,6 +74,14 @@ impl ApiError {
     }
 }
 
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        tracing::debug!(refusal = ?self, "rejected a request from an action");
+        let error = serde_json::json!({"code": self.code, "msg": self.message});
+        (self.status, Json(error)).into_response()
+    }
+}
+
 /// Runs blocking disk I/O on a worker thread. Every failure is reported as retryable.
 pub(super) async fn on_disk<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
     work: impl FnOnce() -> Result<T, E> + Send + 'static,
@@ -91,12 +94,6 @@ pub(super) fn open_upload(job: &RegisteredJob, number: u64) -> Result<Arc<Upload
     found.ok_or_else(|| {
         ApiError::not_found("upload not found: it has finished or was never started")
     })
-}
-
-/// Returns the server's origin as the client sees it, taken from the `Host` header.
-pub(super) fn origin(request: &Request<Incoming>) -> String {
-    let host = request.headers().get("host").and_then(|host| host.to_str().ok());
-    format!("http://{}", host.unwrap_or_default())
 }
 
 /// Returns the decoded value of a query parameter.
@@ -117,8 +114,8 @@ fn query_value(query: &str, name: &str) -> Option<String> {
 }
 
 /// Reads the whole body of a request that is not an upload.
-pub(super) async fn read_body(request: Request<Incoming>) -> Result<Bytes, ApiError> {
-    let body = steading_cas::read_small_body(request.into_body(), REQUEST_BYTES_MAX);
+pub(super) async fn read_body(body: Body) -> Result<Bytes, ApiError> {
+    let body = steading_cas::read_small_body(body, REQUEST_BYTES_MAX);
     let body = tokio::time::timeout(IDLE_TIMEOUT, body).await;
     let body =
         body.map_err(|_| ApiError::invalid("timed out after 60s while reading the request body"))?;
@@ -129,53 +126,23 @@ pub(super) async fn read_body(request: Request<Incoming>) -> Result<Bytes, ApiEr
     })
 }
 
-pub(super) fn json(status: StatusCode, message: &impl Serialize) -> Response<Body> {
-    let bytes = serde_json::to_vec(message).unwrap_or_default();
-    reply(status, "application/json", bytes.into())
-}
-
-pub(super) fn reply(status: StatusCode, kind: &str, bytes: Bytes) -> Response<Body> {
-    let length = bytes.len();
-    let body = Full::new(bytes).map_err(|never| match never {}).boxed_unsync();
-    build_response(
-        status,
-        &[(CONTENT_TYPE.as_str(), kind), (CONTENT_LENGTH.as_str(), &length.to_string())],
-        body,
-    )
-}
-
-pub(super) fn build_response(
-    status: StatusCode,
-    headers: &[(&str, &str)],
-    body: Body,
-) -> Response<Body> {
-    let mut response = Response::builder()
-        .status(status)
-        // Some clients abort if this header is missing.
-        .header("x-ms-request-id", "0");
-    for (name, value) in headers {
-        response = response.header(*name, *value);
-    }
-    response.body(body).unwrap_or_else(|_| Response::new(Body::default()))
-}
-
 /// Writes the request body into `upload` as the block `id`. `length` is used if the request does
 /// not declare the length of its body.
 pub(super) async fn receive_block(
     upload: &Arc<Upload>,
     id: &str,
     length: Option<u64>,
-    request: Request<Incoming>,
+    body: Body,
 ) -> Result<(), ApiError> {
     if id.len() > BLOCK_ID_BYTES_MAX {
         let message =
             format!("the block ID is {} bytes long; the limit is {BLOCK_ID_BYTES_MAX}", id.len());
         return Err(ApiError::invalid(&message));
     }
-    let length = request.body().size_hint().exact().or(length);
+    let length = body.size_hint().exact().or(length);
     let length = length.ok_or_else(|| ApiError::invalid("missing `Content-Length` header"))?;
     let mut block = upload.begin(length).map_err(|error| ApiError::invalid(&error.to_string()))?;
-    let mut body = request.into_body().into_data_stream();
+    let mut body = body.into_data_stream();
     let mut piece = Vec::with_capacity(PIECE_BYTES.min(length as usize));
     loop {
         let next = tokio::time::timeout(IDLE_TIMEOUT, body.next()).await;

@@ -1,17 +1,19 @@
 //! The legacy cache protocol, used by `actions/cache` before 4.2 and by actions built on the same
 //! client.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use hyper::body::Incoming;
-use hyper::header::CONTENT_RANGE;
-use hyper::{Method, Request, Response, StatusCode};
+use axum::Json;
+use axum::body::Body;
+use axum::extract::Path;
+use axum::http::header::CONTENT_RANGE;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::{IntoResponse as _, Response};
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::http_helpers::{ApiError, Body};
-use super::{RegisteredJob, RuntimeApi, caches, http_helpers};
+use super::caches;
+use super::caller::Caller;
+use super::http_helpers::{ApiError, open_upload, parameter, read_body, receive_block};
 
 #[derive(Deserialize)]
 struct Begin {
@@ -24,48 +26,63 @@ struct Finish {
     size: u64,
 }
 
-/// Handles a legacy cache request. `path` is relative to `_apis/artifactcache/`.
-pub(super) async fn answer(
-    results: &RuntimeApi,
-    job: &Arc<RegisteredJob>,
-    path: &str,
-    request: Request<Incoming>,
-) -> Result<Response<Body>, ApiError> {
-    let number = path.strip_prefix("caches/").and_then(|number| number.parse().ok());
-    match (request.method(), path, number) {
-        (&Method::GET, "cache", _) => find(results, job, &request).await,
-        (&Method::POST, "caches", _) => {
-            let Begin { key, version } = body(request).await?;
-            let number = results.begin(job, key, version).await?;
-            Ok(http_helpers::json(StatusCode::CREATED, &json!({"cacheId": number})))
+pub(super) async fn find(caller: Caller, uri: Uri) -> Result<Response, ApiError> {
+    let of = |name| parameter(&uri, name).unwrap_or_default();
+    let mut keys = of("keys").split(',').map(str::to_owned).collect::<Vec<_>>().into_iter();
+    let keys = (keys.next().unwrap_or_default(), keys.collect(), of("version"));
+    let Some(found) = caches::find(&caller.api, &caller.job, keys).await? else {
+        return Ok(StatusCode::NO_CONTENT.into_response());
+    };
+    let url = caller.signed_url(&found.path);
+    Ok(Json(json!({"archiveLocation": url, "cacheKey": found.key, "scope": ""})).into_response())
+}
+
+pub(super) async fn create(
+    Caller { api, job, .. }: Caller,
+    body: Body,
+) -> Result<Response, ApiError> {
+    let Begin { key, version } = read_json(body).await?;
+    let number = api.begin(&job, key, version).await?;
+    Ok((StatusCode::CREATED, Json(json!({"cacheId": number}))).into_response())
+}
+
+pub(super) async fn upload(
+    Caller { job, .. }: Caller,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let upload = open_upload(&job, upload_number(&id)?)?;
+    let range = headers.get(CONTENT_RANGE).and_then(|range| range.to_str().ok());
+    let (offset, length) = range.and_then(place).ok_or_else(|| {
+        ApiError::invalid(
+            "missing or invalid `Content-Range` header: expected a value like `bytes 0-99/*`",
+        )
+    })?;
+    receive_block(&upload, &offset.to_string(), Some(length), body).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn commit(
+    Caller { api, job, .. }: Caller,
+    Path(id): Path<String>,
+    body: Body,
+) -> Result<StatusCode, ApiError> {
+    let number = upload_number(&id)?;
+    let Finish { size } = read_json(body).await?;
+    if job.saved(|saved, _| saved == number).is_none() {
+        let upload = open_upload(&job, number)?;
+        let is_whole = upload.in_order().is_some_and(|parts| upload.compose(&parts));
+        if !is_whole || upload.size() != Some(size) {
+            return Err(ApiError::invalid("the upload is incomplete: a chunk is missing"));
         }
-        (&Method::PATCH, _, Some(number)) => {
-            let upload = http_helpers::open_upload(job, number)?;
-            let range = request.headers().get(CONTENT_RANGE).and_then(|range| range.to_str().ok());
-            let range = range.and_then(place).ok_or_else(|| {
-                ApiError::invalid(
-                    "missing or invalid `Content-Range` header: expected a value like \
-                     `bytes 0-99/*`",
-                )
-            })?;
-            http_helpers::receive_block(&upload, &range.0.to_string(), Some(range.1), request)
-                .await?;
-            Ok(http_helpers::reply(StatusCode::NO_CONTENT, "text/plain", Bytes::new()))
-        }
-        (&Method::POST, _, Some(number)) => {
-            let Finish { size } = body(request).await?;
-            if job.saved(|saved, _| saved == number).is_none() {
-                let upload = http_helpers::open_upload(job, number)?;
-                let is_whole = upload.in_order().is_some_and(|parts| upload.compose(&parts));
-                if !is_whole || upload.size() != Some(size) {
-                    return Err(ApiError::invalid("the upload is incomplete: a chunk is missing"));
-                }
-                caches::finish(results, job, number).await?;
-            }
-            Ok(http_helpers::reply(StatusCode::NO_CONTENT, "text/plain", Bytes::new()))
-        }
-        _ => Err(ApiError::invalid(&format!("unsupported endpoint `{path}`"))),
+        caches::finish(&api, &job, number).await?;
     }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn upload_number(id: &str) -> Result<u64, ApiError> {
+    id.parse().map_err(|_| ApiError::invalid(&format!("unsupported endpoint `caches/{id}`")))
 }
 
 /// Parses a `Content-Range` header into the offset and length of the chunk.
@@ -75,26 +92,7 @@ fn place(range: &str) -> Option<(u64, u64)> {
     Some((first, last.checked_sub(first)?.checked_add(1)?))
 }
 
-async fn find(
-    results: &RuntimeApi,
-    job: &Arc<RegisteredJob>,
-    request: &Request<Incoming>,
-) -> Result<Response<Body>, ApiError> {
-    let of = |name| http_helpers::parameter(request.uri(), name).unwrap_or_default();
-    let mut keys = of("keys").split(',').map(str::to_owned).collect::<Vec<_>>().into_iter();
-    let key = keys.next().unwrap_or_default();
-    match caches::find(results, job, (key, keys.collect(), of("version"))).await? {
-        Some(found) => {
-            let origin = http_helpers::origin(request);
-            let place = format!("{origin}/{}?sig={}", found.path, job.secret);
-            let entry = json!({"archiveLocation": place, "cacheKey": found.key, "scope": ""});
-            Ok(http_helpers::json(StatusCode::OK, &entry))
-        }
-        None => Ok(http_helpers::reply(StatusCode::NO_CONTENT, "text/plain", Bytes::new())),
-    }
-}
-
-async fn body<T: for<'a> Deserialize<'a>>(request: Request<Incoming>) -> Result<T, ApiError> {
-    let bytes = http_helpers::read_body(request).await?;
+async fn read_json<T: DeserializeOwned>(body: Body) -> Result<T, ApiError> {
+    let bytes = read_body(body).await?;
     serde_json::from_slice(&bytes).map_err(|error| ApiError::invalid(&error.to_string()))
 }

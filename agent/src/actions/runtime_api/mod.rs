@@ -7,8 +7,11 @@
 //! job's last step ends.
 
 mod artifacts;
+mod blobs;
 mod cache_messages;
+mod cache_service;
 mod caches;
+mod caller;
 mod forge_proxy;
 mod http_helpers;
 mod legacy_cache;
@@ -30,6 +33,8 @@ use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use futures_util::FutureExt as _;
 use futures_util::future::Shared;
+use hyper::Request;
+use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -44,10 +49,12 @@ use steading_workflow::CacheMode;
 use tokio::net::TcpListener;
 use tokio::sync::{OnceCell, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
+use tower::ServiceExt as _;
 
 use crate::cluster::client::CoordinatorClient;
 pub(crate) use artifacts::{artifact_of, id_of};
 use caches::FoundEntry;
+use caller::ConnectionOwner;
 pub(crate) use forge_proxy::FORGE_TOKEN;
 use http_helpers::ApiError;
 use upload::{Upload, UploadQuota};
@@ -133,7 +140,7 @@ struct PendingOperations {
 #[derive(Debug)]
 struct Connection {
     task: AbortHandle,
-    token: Arc<OnceLock<blake3::Hash>>,
+    token: ConnectionOwner,
 }
 
 /// A job's access to the runtime API. Dropping this value revokes the access.
@@ -203,8 +210,7 @@ impl RuntimeApi {
     async fn listen(&self) -> std::io::Result<(SocketAddr, JoinSet<()>)> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        // Use a weak reference, because the shared state owns the listener task.
-        let shared = Arc::downgrade(&self.0);
+        let router = router::router(Arc::downgrade(&self.0));
         let serve = async move {
             let (mut connections, mut open) = (JoinSet::new(), Vec::new());
             loop {
@@ -218,15 +224,11 @@ impl RuntimeApi {
                     }
                 };
                 enforce_connection_limit(&mut open);
-                let (shared, token) = (shared.clone(), Arc::new(OnceLock::new()));
-                let of = Arc::clone(&token);
-                let answer = service_fn(move |request| {
-                    let (results, of) = (shared.upgrade().map(RuntimeApi), Arc::clone(&of));
-                    async move {
-                        Ok::<_, std::convert::Infallible>(
-                            router::handle(results, &of, request).await,
-                        )
-                    }
+                let token = ConnectionOwner::default();
+                let (router, owner) = (router.clone(), Arc::clone(&token));
+                let answer = service_fn(move |mut request: Request<Incoming>| {
+                    request.extensions_mut().insert(Arc::clone(&owner));
+                    router.clone().oneshot(request)
                 });
                 let mut server = http1::Builder::new();
                 server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);

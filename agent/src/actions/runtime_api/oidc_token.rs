@@ -3,14 +3,16 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hyper::{Response, StatusCode};
-use serde_json::json;
+use axum::Json;
+use axum::http::Uri;
+use serde_json::{Value, json};
 use steading_proto::v1;
 use steading_proto::v1::oidc_client::OidcClient;
 
 use super::caches::COORDINATOR_RETRY_PERIOD;
-use super::http_helpers::{self, ApiError, Body};
-use super::{RegisteredJob, RuntimeApi, RuntimeApiAccess, secret};
+use super::caller::{Caller, OidcCaller};
+use super::http_helpers::{ApiError, audience};
+use super::{RegisteredJob, RuntimeApiAccess, secret};
 use crate::cluster::connect::is_transient;
 use crate::mask::Secrets;
 
@@ -67,18 +69,19 @@ impl RegisteredJob {
     }
 }
 
-pub(super) async fn answer(
-    results: &RuntimeApi,
-    job: &RegisteredJob,
-    audience: Option<String>,
-) -> Result<Response<Body>, ApiError> {
+pub(super) async fn issue(
+    OidcCaller(Caller { api, job, .. }): OidcCaller,
+    uri: Uri,
+) -> Result<Json<Value>, ApiError> {
     let oidc = job.oidc.get().filter(|oidc| oidc.issued_count.load(Ordering::Relaxed) < TOKENS_MAX);
     let too_many =
         || ApiError::forbidden(&format!("a job can request at most {TOKENS_MAX} OIDC tokens"));
     let oidc = oidc.ok_or_else(too_many)?;
-    let request =
-        v1::IssueIdTokenRequest { lease: Some(job.lease), audience: audience.unwrap_or_default() };
-    let agents = &results.0.agents;
+    let request = v1::IssueIdTokenRequest {
+        lease: Some(job.lease),
+        audience: audience(&uri).unwrap_or_default(),
+    };
+    let agents = &api.0.agents;
     let issued = agents.call_for(COORDINATOR_RETRY_PERIOD, &request, async |_, request| {
         OidcClient::new(agents.cluster().clone()).issue_id_token(request).await
     });
@@ -94,5 +97,5 @@ pub(super) async fn answer(
     }
     let end = token.get(token.len().saturating_sub(MASKED_BYTES)..).unwrap_or(&token);
     oidc.masks.add_generated(end).map_err(|error| ApiError::forbidden(&error.to_string()))?;
-    Ok(http_helpers::json(StatusCode::OK, &json!({"value": token})))
+    Ok(Json(json!({"value": token})))
 }

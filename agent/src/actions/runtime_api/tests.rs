@@ -157,6 +157,49 @@ async fn unknown_and_expired_tokens_get_a_json_401() {
     assert!(ask("/twirp/x.Y/Z", &token).await.starts_with("HTTP/1.1 401"));
 }
 
+#[tokio::test]
+async fn requests_are_routed_by_method_and_credential() {
+    let dir = tempfile::tempdir().unwrap();
+    let access = registered_job(&dir).await;
+    let (job, token) = (&access.job, access.token.as_str());
+    let ask = async |line: &str, headers: &str, body: &str| {
+        let mut stream = TcpStream::connect(access.address).await.unwrap();
+        let head = format!("{line} HTTP/1.1\r\nhost: agent\r\nconnection: close\r\n{headers}");
+        let request = format!("{head}content-length: {}\r\n\r\n{body}", body.len());
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        answer
+    };
+    let number = job.register_upload(upload(&dir, &job.upload_quota));
+    let put = ask(&format!("PUT /blobs/{number}?sig={}", job.secret), "", "content").await;
+    assert!(put.starts_with("HTTP/1.1 201") && put.contains("x-ms-request-id: 0"), "{put}");
+
+    let upload = http_helpers::open_upload(job, number).unwrap();
+    let digest = upload.write_to_store(job.blobs.local().unwrap()).await.unwrap();
+    let number = job.register_download(digest, job.blobs.ensure_local(&[digest]).await.unwrap());
+    let url = format!("/blobs/{number}.zip?sig={}", job.secret);
+    let head = ask(&format!("HEAD {url}"), "", "").await;
+    assert!(head.contains("content-length: 7\r\n") && head.ends_with("\r\n\r\n"), "{head}");
+    let part = ask(&format!("GET {url}"), "x-ms-range: bytes=1-2\r\n", "").await;
+    assert!(part.starts_with("HTTP/1.1 206") && part.contains("bytes 1-2/7"), "{part}");
+    assert!(part.ends_with("\r\n\r\non"), "{part}");
+
+    let bearer = format!("authorization: Bearer {token}\r\n");
+    for (line, headers, status) in [
+        (format!("DELETE {url}"), "", 404),
+        ("DELETE /_apis/artifactcache/caches".to_owned(), "", 401),
+        ("DELETE /_apis/artifactcache/caches".to_owned(), bearer.as_str(), 400),
+        ("PATCH /_apis/artifactcache/caches/x".to_owned(), bearer.as_str(), 400),
+        // The runtime token does not grant OIDC tokens.
+        ("GET /id-token".to_owned(), bearer.as_str(), 401),
+    ] {
+        let answer = ask(&line, headers, "").await;
+        let is_json = answer.contains("{\"code\":");
+        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")) && is_json, "{line}: {answer}");
+    }
+}
+
 #[test]
 fn range_past_the_end_is_not_treated_as_the_whole_blob() {
     for (range, size, want) in [
@@ -168,7 +211,7 @@ fn range_past_the_end_is_not_treated_as_the_whole_blob() {
         ("bytes=4-2", 10, None),
         ("lines=1-2", 10, None),
     ] {
-        assert_eq!(router::range_of(range, size), want, "{range} of {size}");
+        assert_eq!(blobs::range_of(range, size), want, "{range} of {size}");
     }
 }
 

@@ -35,7 +35,10 @@ impl<T> AsRef<[u8]> for GuardedBytes<T> {
 ///
 /// Each frame is copied on arrival. `collect` would retain every frame, and with it the whole read
 /// buffer that the frame points into.
-pub async fn read_small_body(mut body: hyper::body::Incoming, bytes_max: usize) -> Option<Vec<u8>> {
+pub async fn read_small_body(
+    mut body: impl hyper::body::Body<Data = Bytes> + Unpin,
+    bytes_max: usize,
+) -> Option<Vec<u8>> {
     let mut whole = Vec::new();
     while let Some(frame) = body.frame().await {
         whole.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
