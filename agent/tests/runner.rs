@@ -8,7 +8,9 @@ use std::time::Duration;
 use steading_agent::cached::platform::{Platform, memo_dir};
 use steading_agent::exec::supervisor::{Supervisor, boottime_ms};
 use steading_agent::logs::JobLogs;
-use steading_agent::runner::{CacheHost, ContainerSetup, Host, JobEnd, Signals, run};
+use steading_agent::runner::{
+    CacheHost, ContainerSetup, Host, JobEnd, MachineExecutor, Signals, run,
+};
 use steading_agent::sandbox::{Support, support};
 use steading_agent::{
     ActionLibrary, ActionSettings, Cluster, CoordinatorClient, JobContainers, RuntimeApi, Workspace,
@@ -403,15 +405,17 @@ impl Job {
             has_concurrent_steps: false,
             container_setup: ContainerSetup::default(),
             containers: &mut JobContainers::default(),
-            supervisor: &mut supervisor,
+            machine: MachineExecutor {
+                supervisor: &mut supervisor,
+                environment: [("PATH".to_owned(), "/usr/local/bin:/usr/bin:/bin".to_owned())]
+                    .into(),
+                user: workspace.user(),
+                has_bash: true,
+            },
             blobs: &blobs,
             agents,
             lease: v1::Lease::default(),
-            environment: [("PATH", "/usr/local/bin:/usr/bin:/bin")]
-                .map(|(k, v)| (k.to_owned(), v.to_owned()))
-                .into(),
             runner: runner_context(&workspace),
-            has_bash: true,
             library: &library,
             runtime_api: &results,
             cache: CacheHost {

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::Docker;
@@ -120,6 +121,8 @@ pub(crate) struct Container {
     /// The ports forwarded to the host's loopback interface, each with the task that serves it.
     pub(super) forwarded_ports: Vec<(u16, JoinSet<()>)>,
     pub(super) handle: ContainerHandle,
+    /// The agent's shared container state, without the job's Compose project.
+    pub(crate) containers: Containers,
 }
 
 impl Containers {
@@ -188,6 +191,7 @@ impl Containers {
                 program,
                 forwarded_ports: Vec::new(),
                 handle: made,
+                containers: Self(Arc::clone(&self.0), None),
             };
             if let Some(user) = user {
                 let numbers = container.resolve_user(&user, &groups).await;
@@ -302,6 +306,7 @@ impl Container {
             program: self.program.clone(),
             forwarded_ports: Vec::new(),
             handle: self.handle.clone(),
+            containers: self.containers.clone(),
         })
     }
 

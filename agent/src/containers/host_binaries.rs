@@ -21,7 +21,7 @@ const SUDO: &str = include_str!("sudo.sh");
 impl Containers {
     /// Copies a binary into the directory that containers mount, and returns its path inside
     /// containers.
-    pub(super) async fn copy_binary(
+    pub(crate) async fn copy_binary(
         &self,
         program: &Path,
         name: &'static str,

@@ -554,18 +554,6 @@ impl JobContainers {
         self.private_engine.is_some()
     }
 
-    /// Makes the machine's `node` binary available in containers, and returns its path there.
-    pub(crate) async fn node(&self, node: &Path) -> Result<String, PrepareError> {
-        self.containers()?.copy_binary(node, "node").await
-    }
-
-    /// Makes the binary `name` from the machine's `path` available in containers, and returns its
-    /// path there. Returns `None` if that is not possible.
-    pub(crate) async fn tool(&self, name: &'static str, path: &str) -> Option<String> {
-        let program = std::env::split_paths(path).map(|dir| dir.join(name)).find(|it| it.is_file());
-        self.containers().ok()?.copy_binary(&program?, name).await.ok()
-    }
-
     /// Returns the host UID and GID that must own the steps' files, or `None` for the agent's user.
     pub(crate) fn user(&self) -> Option<(u32, u32)> {
         if let (Some(own), Some(steps)) = (&self.private_engine, &self.steps) {

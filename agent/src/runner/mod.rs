@@ -5,6 +5,7 @@
 
 mod builtin;
 mod command_files;
+mod executor;
 mod job;
 mod outcome;
 mod output;
@@ -34,12 +35,12 @@ use crate::actions::fetch::{ActionLibrary, PrepareError};
 use crate::actions::runtime_api::{RuntimeApi, RuntimeApiAccess};
 use crate::cluster::client::CoordinatorClient;
 use crate::containers::JobContainers;
-use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::{EVENT_FILE, Workspace};
 use crate::logs::JobLogs;
 pub use crate::mask::Secrets;
-use crate::process::Command;
 use command_files::written;
+use executor::Executor;
+pub use executor::MachineExecutor;
 use job::pre_post_steps::Stages;
 pub(crate) use job::prepare_actions::METADATA_FILES;
 use job::prepare_actions::PreparedAction;
@@ -63,18 +64,16 @@ const JOB_ANNOTATIONS_MAX: usize = 1_000;
 /// The agent's services and settings that a job runs with.
 #[derive(Debug)]
 pub struct Host<'a> {
-    pub supervisor: &'a mut Supervisor,
+    /// The agent's machine. Steps run there unless the job has a job container.
+    pub machine: MachineExecutor<'a>,
     /// The job's containers: the job container in which steps run, if there is one, and the service
     /// containers.
     pub containers: &'a mut JobContainers,
     pub blobs: &'a Blobs,
     pub agents: CoordinatorClient,
     pub lease: v1::Lease,
-    /// Base environment of every step.
-    pub environment: BTreeMap<String, String>,
     /// The `runner` context. Each entry is also exported as a `RUNNER_*` variable.
     pub runner: BTreeMap<String, String>,
-    pub has_bash: bool,
     pub library: &'a ActionLibrary,
     pub runtime_api: &'a RuntimeApi,
     pub cache: CacheHost<'a>,
@@ -97,19 +96,19 @@ pub struct ContainerSetup {
 }
 
 impl Host<'_> {
-    /// Whether bash is available where the steps run.
-    fn steps_have_bash(&self) -> bool {
-        self.containers.steps.as_ref().map_or(self.has_bash, |steps| steps.has_bash)
+    /// The executor that runs the job's steps.
+    fn executor(&self) -> &dyn Executor {
+        match &self.containers.steps {
+            Some(container) => container,
+            None => &self.machine,
+        }
     }
 
-    /// Returns the supervisor that runs the job's steps, and a `Command` with only the steps' user
-    /// and groups set.
-    fn step_supervisor(&mut self, workspace: &Workspace) -> (&mut Supervisor, Command) {
-        let (user, groups, supervisor) = match &mut self.containers.steps {
-            Some(it) => (it.runs_as(), it.groups.clone(), &mut it.supervisor),
-            None => (workspace.user(), Vec::new(), &mut *self.supervisor),
-        };
-        (supervisor, Command { user, groups, ..Command::default() })
+    fn executor_mut(&mut self) -> &mut dyn Executor {
+        match &mut self.containers.steps {
+            Some(container) => container,
+            None => &mut self.machine,
+        }
     }
 
     fn runner_variables(&self) -> impl Iterator<Item = (String, String)> {
@@ -159,7 +158,8 @@ pub async fn run(
     let mut job = Job {
         started_at: (Instant::now(), now_ms()),
         state,
-        clock: Clock::new(limit, host.supervisor.lease()).with_window(spec.cancel_timeout_ms),
+        clock: Clock::new(limit, host.machine.supervisor.lease())
+            .with_window(spec.cancel_timeout_ms),
         end: JobEnd::empty(),
         failed_class: None,
         has_failed: false,

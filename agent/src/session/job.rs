@@ -92,7 +92,7 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
         stored.fill(&place, &part).map_err(unreadable)?;
     }
     let mut spec = stored.spec().map_err(unreadable)?;
-    if spec.hired.is_none() {
+    if !spec.kind().is_bridged() {
         set_run_context(&mut spec, offer.run_id, offer.run_attempt, &offer.retried_by);
     }
     let secrets = offer.secrets.into_iter().collect();

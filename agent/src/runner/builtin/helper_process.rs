@@ -67,14 +67,13 @@ impl StepContext<'_, '_, '_> {
         let mut env = environment(self);
         env.retain(|(name, _)| more.iter().all(|it| it.0 != *name));
         env.extend(more);
-        let (supervisor, command) = self.host.step_supervisor(self.state.workspace);
         let cwd = self.state.workspace.step_paths().workspace.clone();
-        let command = Command { argv, env, cwd, timeout: Some(timeout), ..command };
+        let command = Command { argv, env, cwd, timeout: Some(timeout), ..Command::default() };
         let mut tail = OutputTail {
             shown: (!is_quiet).then_some(&mut *self.output),
             captured: Default::default(),
         };
-        let exit = supervisor.run(command, &mut tail, cancel).await;
+        let exit = self.host.executor_mut().run(command, &mut tail, cancel).await;
         let [out, stderr] = tail.captured;
         self.host.cache.platform.distrust();
         let end = match exit {
@@ -97,7 +96,7 @@ impl StepContext<'_, '_, '_> {
 
     /// Returns the command line that runs `script` in a shell.
     pub(super) fn shell(&self, script: &str) -> Vec<String> {
-        let has_bash = self.host.steps_have_bash();
+        let has_bash = self.host.executor().has_bash();
         let shell: &[&str] =
             if has_bash { &["bash", "-eo", "pipefail", "-c"] } else { &["sh", "-ec"] };
         shell.iter().chain([&script]).map(|it| (*it).to_owned()).collect()

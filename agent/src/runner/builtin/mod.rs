@@ -160,13 +160,13 @@ async fn begin(mut work: StepContext<'_, '_, '_>, uses: &str, with: &With) -> Do
         }
     }
     let mut with = with.clone();
-    if let Some(steps) = &mut host.containers.steps {
+    if host.executor().is_isolated() {
         if let Some(paths) = with.get_mut("path") {
             *paths = translate_container_paths(state, paths);
         }
         check_in_container(state, &with)?;
-        steps.restore_ownership(state.workspace).await;
     }
+    host.executor_mut().reclaim_files(state.workspace).await;
     let with = &with;
     match name.as_str() {
         "actions/checkout" => checkout::run(work, with).await,

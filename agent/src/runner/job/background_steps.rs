@@ -32,7 +32,7 @@ use crate::cached::History;
 use crate::runner::command_files::Effects;
 use crate::runner::outcome::StepEnd;
 use crate::runner::state::JobState;
-use crate::runner::{ContainerSetup, Host, Job, JobEnd};
+use crate::runner::{ContainerSetup, Host, Job, JobEnd, MachineExecutor};
 
 /// Runs the job's top-level steps. All background steps have ended when this returns.
 pub(crate) async fn run_steps<'a>(job: &mut Job<'a>, host: &mut Host<'a>) {
@@ -135,7 +135,7 @@ impl<'a> Background<'a> {
             );
         }
         let beside = async {
-            let supervisor = host.supervisor.concurrent_handle().await?;
+            let supervisor = host.machine.supervisor.concurrent_handle().await?;
             Ok::<_, crate::process::SupervisorError>((
                 supervisor,
                 host.containers.concurrent_handle().await?,
@@ -148,9 +148,10 @@ impl<'a> Background<'a> {
                 return job.record_step(index, &step.id, turn, job.now_ms());
             }
         };
-        let Host { blobs, library, runtime_api: results, lease, has_bash, guard, .. } = *host;
+        let Host { blobs, library, runtime_api: results, lease, guard, .. } = *host;
+        let MachineExecutor { user, has_bash, .. } = host.machine;
         let (agents, cache) = (host.agents.clone(), host.cache.clone());
-        let (environment, runner) = (host.environment.clone(), host.runner.clone());
+        let (environment, runner) = (host.machine.environment.clone(), host.runner.clone());
         let ends = CancellationToken::new();
         let workspace = job.state.workspace.for_concurrent_step(index);
         let (turns, signals) = (Arc::clone(&self.permits), job.signals.clone());
@@ -162,14 +163,17 @@ impl<'a> Background<'a> {
         let (admission, matchers) = (job.api_access.clone(), job.matchers.clone());
         let run = async move {
             let mut host = Host {
-                supervisor: &mut supervisor,
+                machine: MachineExecutor {
+                    supervisor: &mut supervisor,
+                    environment,
+                    user,
+                    has_bash,
+                },
                 containers: &mut containers,
                 blobs,
                 agents,
                 lease,
-                environment,
                 runner,
-                has_bash,
                 library,
                 runtime_api: results,
                 cache,

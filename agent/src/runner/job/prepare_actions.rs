@@ -115,7 +115,7 @@ impl Job<'_> {
     /// Adds the host's installed tools to the tool cache, so that a setup action does not download
     /// them.
     async fn offer_tools(&self, action: &RemoteAction, host: &Host<'_>) {
-        let variable = |name: &str| host.environment.get(name).cloned();
+        let variable = |name: &str| host.machine.environment.get(name).cloned();
         let own = self.state.workspace.user().is_none();
         // Use the agent user's home directory, not the job's, to find installed tools.
         let home = std::env::var_os("HOME").filter(|_| own).map(PathBuf::from);
@@ -272,7 +272,7 @@ impl Job<'_> {
         let folder = put.map_err(|error| {
             PrepareError::config(format!("cannot write the files of action `{action}`: {error:#}"))
         })?;
-        if host.containers.steps.is_none() {
+        if !host.executor().is_isolated() {
             self.offer_tools(action, host).await;
         }
         Ok(Repository { action: action.clone(), tree: Arc::new(files), folder })
@@ -359,7 +359,7 @@ impl Job<'_> {
         let (path, text) = read?;
         Some((
             path,
-            if self.state.spec.hired.is_some() { convert_forge_action(text) } else { text },
+            if self.state.spec.kind().is_bridged() { convert_forge_action(text) } else { text },
         ))
     }
 

@@ -119,11 +119,16 @@ impl Job<'_> {
         let values = inputs.values.iter().map(|(name, value)| (variable(name), value.clone()));
         let mut env: Vec<(String, String)> = values.collect();
         env.extend(self.stages.state_of(place));
-        if action.is_native() && host.containers.steps.is_some() {
+        if action.is_native() && host.executor().is_isolated() {
             // Use the host's `tar`, because the one in a minimal image lacks required options.
-            let path = host.environment.get("PATH").map_or("", String::as_str);
-            let tar = host.containers.tool("tar", path).await;
-            env.extend(tar.map(|tar| (native_actions::TAR.to_owned(), tar)));
+            let path = host.machine.environment.get("PATH").map_or("", String::as_str);
+            let tar =
+                std::env::split_paths(path).map(|dir| dir.join("tar")).find(|it| it.is_file());
+            if let Some(tar) = tar
+                && let Ok(tar) = host.executor().expose_binary(&tar, "tar").await
+            {
+                env.push((native_actions::TAR.to_owned(), tar));
+            }
         }
         if let Some(Repository { action, .. }) = &action.repository {
             let RemoteAction { owner, repo, reference, .. } = action;
@@ -161,13 +166,10 @@ impl Job<'_> {
         if action.is_native() {
             return Ok(Program::Node { node: native_actions::SELF_EXE.to_owned(), file });
         }
-        let path = host.environment.get("PATH").map_or("", String::as_str);
-        let others = self.state.workspace.user().is_some() && host.containers.steps.is_none();
+        let path = host.machine.environment.get("PATH").map_or("", String::as_str);
+        let others = host.machine.user.is_some() && !host.executor().is_isolated();
         let node = host.library.node(path, others).await.map_err(PrepareError::config)?;
-        let node = match host.containers.steps {
-            Some(_) => host.containers.node(node).await?,
-            None => path_text(node),
-        };
+        let node = host.executor().expose_binary(node, "node").await?;
         Ok(Program::Node { node, file })
     }
 
@@ -213,7 +215,7 @@ impl Job<'_> {
                 entrypoint => entrypoint.to_owned(),
             },
             arguments: arguments.unwrap_or_else(|| {
-                docker_action::arguments(of_step("args"), self.state.spec.hired.is_some())
+                docker_action::arguments(of_step("args"), self.state.spec.kind().is_bridged())
             }),
             env,
             port: self.api_access.as_deref().map(RuntimeApiAccess::port),
@@ -237,20 +239,19 @@ impl Job<'_> {
                 .secrets
                 .add_generated(&admission.token)
                 .map_err(|error| error.to_string())?;
-            if let Some(steps) = &mut host.containers.steps {
-                let opened = steps.forward_to_host(admission.port(), self.state.workspace).await;
-                opened.map_err(|error| {
-                    format!(
-                        "cannot forward the cache and artifact service's port into the job \
-                         container: {error}"
-                    )
-                })?;
-            }
+            let opened =
+                host.executor_mut().expose_port(admission.port(), self.state.workspace).await;
+            opened.map_err(|error| {
+                format!(
+                    "cannot forward the cache and artifact service's port into the job \
+                     container: {error}"
+                )
+            })?;
             self.api_access = Some(Arc::new(admission));
         }
-        let forge = self.state.spec.hired.as_ref().zip(self.state.secrets.named(FORGE_TOKEN));
+        let forge = self.state.spec.kind().bridge().zip(self.state.secrets.named(FORGE_TOKEN));
         let variables = |admission: &RuntimeApiAccess| match forge {
-            Some((hired, token)) => admission.proxy_for_forge(&token, &hired.server),
+            Some((bridge, token)) => admission.proxy_for_forge(&token, &bridge.server),
             None => admission.variables().into(),
         };
         Ok(self.api_access.as_deref().map(variables).unwrap_or_default())

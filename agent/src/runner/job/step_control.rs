@@ -251,7 +251,7 @@ impl Job<'_> {
         let survives_cancel =
             self.background_cancel.is_none() && self.state.evaluate(survives).await;
         let cancel = CancellationToken::new();
-        let lease = host.supervisor.lease();
+        let lease = host.machine.supervisor.lease();
         let mut leaving = false;
         let work = execute(&mut self.state, host, resolved, call, output, &cancel);
         tokio::pin!(work);
@@ -387,7 +387,7 @@ fn continues(state: &JobState<'_>, step: &StepSpec) -> Result<bool, TextError> {
     let Some(text) = &step.continue_on_error else { return Ok(false) };
     let env = state.step_env(&step.env, &step.id).unwrap_or_default();
     // The Forgejo and Gitea runners also accept a string result.
-    let takes_text = !is_expression(&text.value) || state.spec.hired.is_some();
+    let takes_text = !is_expression(&text.value) || state.spec.kind().is_bridged();
     match state.value(text, &state.contexts(&env, &step.id))? {
         Value::Bool(continues) => Ok(continues),
         other if other.to_text().trim().eq_ignore_ascii_case("true") && !takes_text => {

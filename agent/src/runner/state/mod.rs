@@ -425,7 +425,7 @@ impl<'a> JobState<'a> {
         variables.push(("GITHUB_ACTIONS".to_owned(), "true".to_owned()));
         // Forgejo also exports every variable with its own prefix. Gitea does so for only some of
         // them.
-        if let Some(forge) = self.spec.hired.as_ref().map(|it| it.forge.to_uppercase()) {
+        if let Some(forge) = self.spec.kind().bridge().map(|it| it.forge.to_uppercase()) {
             let is_file = |name: &str| COMMAND_FILES.iter().any(|file| file.0 == name);
             let has = |name: &str| forge == "FORGEJO" || is_file(name) || name == "GITHUB_RUN_ID";
             let aliases = variables.iter().filter(|(name, _)| has(name));

@@ -36,7 +36,7 @@ pub(crate) fn with_workflow_identity(mut job: Object, spec: &JobSpec, lease: v1:
 /// job from a forge's CI, which has no source, so `$/` refers to the workspace.
 pub(crate) fn repository(spec: &JobSpec) -> Option<RemoteAction> {
     match external_workflow(spec) {
-        _ if spec.hired.is_some() => None,
+        _ if spec.kind().is_bridged() => None,
         Some(it) => Some(it),
         None => Some(RemoteAction::source(github(spec, "repository"), github(spec, "sha"))),
     }

@@ -14,7 +14,7 @@ pub(crate) async fn start_cache_proxy_if_needed(
     StepContext { state, host, resolved, output, .. }: StepContext<'_, '_, '_>,
 ) {
     // In a job container, port forwarding set up by a concurrent step would end with that step.
-    let is_temporary = host.has_concurrent_steps && host.containers.steps.is_some();
+    let is_temporary = host.has_concurrent_steps && host.executor().is_isolated();
     let Some(door) = host.cache.cache_proxy.clone().filter(|_| !is_temporary) else { return };
     let own = match &resolved.step.kind {
         StepKind::Run { script, .. } => script.value.as_str(),
@@ -29,18 +29,18 @@ pub(crate) async fn start_cache_proxy_if_needed(
     if !door.is_wanted(env_values.chain([&*own]), || workspace.open().ok()) {
         return;
     }
-    let (secrets, container) = (&state.secrets, &mut host.containers.steps);
+    let (secrets, executor) = (&state.secrets, host.executor_mut());
     let prepare = |address: std::net::SocketAddr, token: String| async move {
         secrets.add_generated(&token).map_err(io::Error::other)?;
-        match container {
-            Some(container) => container.forward_to_host(address.port(), workspace).await,
-            None => Ok(()),
-        }
+        executor.expose_port(address.port(), workspace).await
     };
-    match Box::pin(door.open(prepare)).await {
+    let opened = Box::pin(door.open(prepare)).await;
+    match opened {
         // Use a new sccache server, because one started by an earlier step is not configured for
         // the proxy.
-        Ok(_) => isolate_sccache_server(&mut host.environment, &workspace.step_paths().temp),
+        Ok(_) => {
+            isolate_sccache_server(&mut host.machine.environment, &workspace.step_paths().temp)
+        }
         Err(error) => output.line(&format!(
             "[steading] cannot start the cache proxy, so build tools run without a remote cache: \
              {error}"

@@ -119,13 +119,11 @@ pub(crate) async fn run(
         env: env.collect(),
         cwd: WORKSPACE.into(),
         user: container.user,
-        groups: container.groups.clone(),
         reads_null: true,
         timeout: left(),
         ..Command::default()
     };
-    let done =
-        run_with_command_files(state, &mut container.supervisor, command, output, cancel).await;
+    let done = run_with_command_files(state, &mut container, command, output, cancel).await;
     container.stop(state.workspace).await;
     done.map(|(end, written)| match end.exit.filter(|exit| exit.timed_out) {
         Some(exit) => (result_of_exit(exit, resolved.timeout), written),
@@ -150,7 +148,7 @@ async fn build(
     output: &mut StepOutput,
     (timeout, whole, cancel): (Option<Duration>, Option<Duration>, &CancellationToken),
 ) -> Result<String, StepEnd> {
-    let path = host.environment.get("PATH").cloned().unwrap_or_default();
+    let path = host.machine.environment.get("PATH").cloned().unwrap_or_default();
     let has = |name: &&&str| std::env::split_paths(&path).any(|dir| dir.join(name).is_file());
     let builder = BUILDERS.iter().find(has).ok_or_else(|| {
         failed(PrepareError::config(
@@ -158,7 +156,7 @@ async fn build(
              one of them",
         ))
     })?;
-    let mut env = host.environment.clone();
+    let mut env = host.machine.environment.clone();
     let address = host.containers.address().await.map_err(failed)?;
     env.extend(ENGINE_VARIABLES.map(|name| (name.to_owned(), address.clone())));
     // Put the ID file in the temporary directory, which the builder's user can write to.
@@ -177,7 +175,7 @@ async fn build(
         ..Command::default()
     };
     output.line("##[group]Building docker image");
-    let exit = host.supervisor.run(command, output, cancel).await;
+    let exit = host.machine.supervisor.run(command, output, cancel).await;
     output.line("##[endgroup]");
     let end = match exit {
         Ok(exit) if exit.succeeded() => {

@@ -104,7 +104,7 @@ async fn perform(mut work: StepContext<'_, '_, '_>, call: Option<&ActionCall>) -
             run_call(work, call).await
         }
         (StepKind::Run { script, shell, working_directory }, None) => {
-            let has_bash = work.host.steps_have_bash();
+            let has_bash = work.host.executor().has_bash();
             let evaluate = |state: &JobState<'_>| {
                 evaluate_script(state, has_bash, resolved, script, shell, working_directory)
             };
@@ -215,7 +215,7 @@ fn evaluate_script(
     let named = own.into_iter().chain(default).find(|(_, value)| !value.trim().is_empty());
     let shell = match named {
         // The Forgejo and Gitea runners default to bash with `pipefail`.
-        None if has_bash && state.spec.hired.is_some() => {
+        None if has_bash && state.spec.kind().is_bridged() => {
             Shell::named("bash").map_err(|it| it.to_string())?
         }
         None => Shell::default_shell(has_bash),
@@ -256,7 +256,7 @@ async fn run_script(work: StepContext<'_, '_, '_>, script: &Script) -> Executed 
     let (shell, text) = (&script.shell.template, script.shell.script(&script.text));
     // Ignore SIGPIPE only where GitHub's runner would. A container engine starts processes with
     // default signal handling, and other forges' runners ignore no signals.
-    let text = match host.containers.steps.is_none() && state.spec.hired.is_none() {
+    let text = match !host.executor().is_isolated() && !state.spec.kind().is_bridged() {
         true => crate::process::script_file(shell, &text),
         false => crate::process::with_traps(shell, &text, crate::process::EXIT_ON_SIGINT),
     };

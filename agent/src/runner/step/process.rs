@@ -1,11 +1,11 @@
-//! Runs a step's process under the supervisor, and collects its command files afterwards.
+//! Runs a step's process, and collects its command files afterwards.
 
 use steading_model::FailureClass;
 use tokio_util::sync::CancellationToken;
 
-use crate::exec::supervisor::Supervisor;
 use crate::process::{Command, SupervisorError};
 use crate::runner::command_files::{collect_files, prepare_files};
+use crate::runner::executor::Executor;
 use crate::runner::outcome::{Executed, StepEnd, result_of_exit};
 use crate::runner::output::StepOutput;
 use crate::runner::state::JobState;
@@ -15,19 +15,18 @@ pub(crate) async fn run_process(
     StepContext { state, host, resolved, output, cancel }: StepContext<'_, '_, '_>,
     (argv, env, working_directory): (Vec<String>, Vec<(String, String)>, &str),
 ) -> Executed {
-    let (supervisor, command) = host.step_supervisor(state.workspace);
     let cwd = state.workspace.step_paths().workspace.join(working_directory);
-    let command = Command { argv, env, cwd, timeout: resolved.timeout, ..command };
-    let done = run_with_command_files(state, supervisor, command, output, cancel).await;
+    let command = Command { argv, env, cwd, timeout: resolved.timeout, ..Command::default() };
+    let done = run_with_command_files(state, host.executor_mut(), command, output, cancel).await;
     // The step may have installed software, so the platform fingerprint must be checked again.
     host.cache.platform.distrust();
     done
 }
 
-/// Creates the command files, runs `command` under `supervisor`, and reads the files back.
+/// Creates the command files, runs `command`, and reads the files back.
 pub(crate) async fn run_with_command_files(
     state: &JobState<'_>,
-    supervisor: &mut Supervisor,
+    executor: &mut dyn Executor,
     command: Command,
     output: &mut StepOutput,
     cancel: &CancellationToken,
@@ -35,12 +34,12 @@ pub(crate) async fn run_with_command_files(
     prepare_files(state.workspace)
         .map_err(|error| io_failure("cannot create the step's environment files", error))?;
     let timeout = command.timeout;
-    let end = match supervisor.run(command, output, cancel).await {
+    let end = match executor.run(command, output, cancel).await {
         Ok(exit) => result_of_exit(exit, timeout),
         Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
         Err(error) => return Err(StepEnd::lost(error)),
     };
-    let is_last = supervisor.has_left_nothing();
+    let is_last = executor.is_idle();
     if !is_last {
         state.workspace.keep_script();
     }

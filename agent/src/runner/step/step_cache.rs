@@ -79,7 +79,7 @@ pub(crate) async fn through_cache(
     let spec = work.resolved.step.cache.as_ref().ok_or(None)?;
     let why = if work.host.has_concurrent_steps {
         "the step runs concurrently with another step".to_owned()
-    } else if work.host.containers.steps.is_some() {
+    } else if work.host.executor().is_isolated() {
         "the step runs in a container".to_owned()
     } else {
         begin_dated(work.state, mark).await;
@@ -106,7 +106,7 @@ async fn run_cached(
 ) -> Result<Executed, CachedError> {
     // Pass on variables that point into `/opt` or `/usr`, the only host directories that a cached
     // step sees. Other variables would make the key specific to this machine.
-    let tools = host.environment.iter().filter(|(name, value)| {
+    let tools = host.machine.environment.iter().filter(|(name, value)| {
         let is_shown = ["/opt/", "/usr/"].iter().any(|above| value.starts_with(above));
         *name != "PATH" && is_shown && Path::new(value).is_dir() || steers_builds(name)
     });
@@ -121,14 +121,15 @@ async fn run_cached(
         )));
     }
     // The sandbox does not set `TERM`, so pass on the host's value if the step lists it.
-    let terminal = host.environment.iter().filter(|it| it.0 == "TERM" && spec.env.contains(it.0));
+    let terminal =
+        host.machine.environment.iter().filter(|it| it.0 == "TERM" && spec.env.contains(it.0));
     env.extend(terminal.map(|(name, value)| (name.clone(), value.clone())));
     env.extend(resolved.env.clone());
     let is_dropped = |(name, value): &(&String, &String)| {
         let is_java = *name == "JAVA_HOME" && jdk(Path::new(value)).is_some();
         !env.contains_key(*name) && !is_standard_variable(name) && !is_java
     };
-    let mut dropped = host.environment.iter().filter(is_dropped).map(|(name, _)| name);
+    let mut dropped = host.machine.environment.iter().filter(is_dropped).map(|(name, _)| name);
     if let Some(name) = dropped.find(|it| spec.env.contains(it) || expands(&script.text, it)) {
         return Err(CachedError::Unfit(format!(
             "the step uses the agent's environment variable `{name}`, which is not passed to \
@@ -175,7 +176,7 @@ async fn run_cached(
         blobs: host.blobs,
         actions: host.cache.actions,
         claims: host.cache.claims.clone(),
-        supervisor: &mut *host.supervisor,
+        supervisor: &mut *host.machine.supervisor,
         platform: host.cache.platform,
         program: host.cache.program,
         scratch: &host.cache.scratch,
@@ -198,7 +199,7 @@ async fn run_cached(
                     "[steading] a cached step can read only its `inputs`: {inputs}"
                 ));
             }
-            let home = resolved.env.get("HOME").or_else(|| host.environment.get("HOME"));
+            let home = resolved.env.get("HOME").or_else(|| host.machine.environment.get("HOME"));
             let event = state.workspace.shared_file(EVENT_FILE);
             let effects = ran.effects.in_job(home, &event.to_string_lossy());
             Ok(to_step_result(Ran { effects, ..ran }, resolved))

@@ -134,13 +134,9 @@ impl Image {
 /// Builds the complete environment of a step's process.
 pub(super) fn environment(work: &StepContext<'_, '_, '_>) -> Vec<(String, String)> {
     let StepContext { state, host, resolved, .. } = work;
-    let place = match &host.containers.steps {
-        Some(container) => container.environment.clone(),
-        None => host.environment.clone(),
-    };
-    let mut env = environment_over(place, state, host, resolved);
+    let mut env = environment_over(host.executor().environment().clone(), state, host, resolved);
     add_to_path(&mut env, work);
-    crate::cache_proxy::isolate_step_sccache_server(&mut env, &host.environment);
+    crate::cache_proxy::isolate_step_sccache_server(&mut env, &host.machine.environment);
     let has_cache_proxy =
         host.cache.cache_proxy.as_ref().is_some_and(|door| door.configure_step(&mut env));
     let mut env = env.into_iter().collect();

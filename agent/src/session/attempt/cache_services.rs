@@ -39,7 +39,7 @@ impl CacheServices {
         };
         let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));
         // Build tools store their logs unmasked, and forks can read the entries.
-        let expires = |name: &str| job.spec.hired.is_some() && FORGE_TOKENS.contains(&name);
+        let expires = |name: &str| job.spec.kind().is_bridged() && FORGE_TOKENS.contains(&name);
         let lasting = || job.secrets.iter().filter(|(name, _)| !expires(name));
         let has_credentials =
             job.spec.has_identity() || lasting().any(|(name, _)| !is_implicit(name));

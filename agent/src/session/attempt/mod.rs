@@ -25,12 +25,12 @@ use steading_cas::Blobs;
 use steading_model::limits::JOB_LOG_STREAM;
 use steading_model::{Conclusion, FailureClass, Resources, Space};
 use steading_proto::v1;
-use steading_workflow::job::ACTIONS_LABEL;
+use steading_workflow::job::{ACTIONS_LABEL, JobKind};
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Agent;
-use super::ephemeral_runner::{self, RunnerAttempt, TaskReporter};
+use super::ephemeral_runner::{RunnerAttempt, RunnerEnvironment, TaskReporter, run_runner};
 use super::host::orphans::TRACKING_VARIABLE;
 use super::job::{Job, load};
 use super::leases::HeldLease;
@@ -44,7 +44,7 @@ use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
 use crate::logs::{JobLogs, ship};
 use crate::process::SupervisorError;
-use crate::runner::{CacheHost, Host, JobEnd, run};
+use crate::runner::{CacheHost, Host, JobEnd, MachineExecutor, run};
 use crate::telemetry::{RunningJobGuard, record_step_counts};
 use cache_services::CacheServices;
 use container_lifecycle::{
@@ -213,9 +213,10 @@ async fn execute(
     };
     // The futures are boxed as `dyn`, because proving that the whole attempt is `Send` would exceed
     // the compiler's recursion limit.
-    let Some(spec) = job.spec.hired.clone().filter(|hired| hired.idle_ms.is_none()) else {
+    let JobKind::ForgeTask(spec) = job.spec.kind() else {
         return execute_job(agent, held, place, job, logs).boxed().await;
     };
+    let spec = spec.clone();
     match Box::pin(TaskReporter::begin(RunnerAttempt { agent, held, spec: &spec, logs }, &mut job))
         .await
     {
@@ -282,7 +283,7 @@ async fn execute_job(
         || begun.as_ref().is_err_and(|end| end.conclusion == Conclusion::Failure);
     let mut end = match begun {
         Ok(()) => {
-            run_steps(agent, held, (supervisor, &mut containers), (&job, index), &workspace, logs)
+            run_job(agent, held, (supervisor, &mut containers), (&job, index), &workspace, logs)
                 .await
         }
         Err(end) => end,
@@ -329,8 +330,8 @@ async fn execute_job(
     end
 }
 
-/// Runs the job's steps. Processes that the steps leave behind keep running.
-async fn run_steps(
+/// Does the work for the job's kind. Processes that the work leaves behind keep running.
+async fn run_job(
     agent: &Agent,
     held: &HeldLease,
     (supervisor, containers): (&mut Supervisor, &mut JobContainers),
@@ -338,7 +339,6 @@ async fn run_steps(
     workspace: &Workspace,
     logs: &JobLogs,
 ) -> JobEnd {
-    let user = workspace.user();
     let mut environment = agent.environment(workspace, index);
     if !containers.project.is_empty() {
         environment
@@ -347,42 +347,53 @@ async fn run_steps(
     }
     environment.extend(private_engine_variables(containers, workspace));
     isolate_sccache_server(&mut environment, &workspace.step_paths().temp);
-    if let Some(spec) = &job.spec.import {
-        let import = SourceFetch { agent, held, job, spec, workspace, logs };
-        return Box::pin(import.run(supervisor, environment)).await;
+    match job.spec.kind() {
+        JobKind::SourceFetch(spec) => {
+            let fetch = SourceFetch { agent, held, job, spec, workspace, logs };
+            Box::pin(fetch.run(supervisor, environment)).await
+        }
+        JobKind::EphemeralRunner(spec) => {
+            let caches = CacheServices::new(job, held, &agent.actions.for_space(job.space));
+            let cache_proxy = caches.cache_proxy.as_deref();
+            let place =
+                RunnerEnvironment { supervisor, containers, workspace, environment, cache_proxy };
+            let attempt = RunnerAttempt { agent, held, spec, logs };
+            let end = Box::pin(run_runner(attempt, job, place)).await;
+            caches.finish(held, logs).await;
+            end
+        }
+        JobKind::Workflow | JobKind::ForgeTask(_) => {
+            let (user, has_bash) = (workspace.user(), agent.has_bash);
+            let machine = MachineExecutor { supervisor, environment, user, has_bash };
+            run_steps(agent, held, (machine, containers), (job, index), workspace, logs)
+                .boxed()
+                .await
+        }
     }
+}
+
+/// Runs the job's steps with Steading's own runner.
+async fn run_steps(
+    agent: &Agent,
+    held: &HeldLease,
+    (machine, containers): (MachineExecutor<'_>, &mut JobContainers),
+    (job, index): (&Job, u32),
+    workspace: &Workspace,
+    logs: &JobLogs,
+) -> JobEnd {
+    let user = workspace.user();
     let actions = agent.actions.for_space(job.space);
     let stored = CacheServices::new(job, held, &actions);
-    if let Some(spec) = job.spec.hired.as_ref().filter(|hired| hired.idle_ms.is_some()) {
-        let door = stored.cache_proxy.as_deref();
-        let place = ephemeral_runner::RunnerEnvironment {
-            supervisor,
-            containers,
-            workspace,
-            environment,
-            cache_proxy: door,
-        };
-        let end = Box::pin(ephemeral_runner::run_runner(
-            RunnerAttempt { agent, held, spec, logs },
-            job,
-            place,
-        ))
-        .await;
-        stored.finish(held, logs).await;
-        return end;
-    }
-    let path = environment.get("PATH").cloned().unwrap_or_default();
+    let path = machine.environment.get("PATH").cloned().unwrap_or_default();
     let (waits, has_waited) = tokio::sync::watch::channel(None);
     let guard = held.guard(job);
     let host = Host {
-        supervisor,
+        machine,
         containers,
         blobs: &job.blobs,
         agents: agent.agents.clone(),
         lease: held.lease,
-        environment,
         runner: agent.runner_context(workspace),
-        has_bash: agent.has_bash,
         library: &agent.library,
         runtime_api: &agent.results,
         cache: CacheHost {

@@ -3,7 +3,7 @@
 
 use steading_base::blocking;
 use steading_cas::Blobs;
-use steading_workflow::job::{JobSpec, StepKind};
+use steading_workflow::job::{JobKind, JobSpec, StepKind};
 use tokio::sync::OnceCell;
 
 use super::script_words::words;
@@ -85,7 +85,7 @@ impl ViewSupport {
         let (has_home, is_other) = (workspace.has_home(), workspace.user().is_some());
         let wants = cached || has_home;
         // The steps of a forge's official runner are unknown in advance.
-        let is_runner = spec.hired.as_ref().is_some_and(|hired| hired.idle_ms.is_some());
+        let is_runner = matches!(spec.kind(), JobKind::EphemeralRunner(_));
         let may_need = is_runner && agent.config.containers != ContainersSetting::None;
         let needs =
             wants && !(cached && is_other) && (may_need || needs_host_view(blobs, spec).await);

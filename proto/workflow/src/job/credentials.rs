@@ -102,7 +102,7 @@ impl JobSpec {
     /// tokens.
     pub fn is_denied(&self, secret: &str) -> bool {
         secret.eq_ignore_ascii_case(TOKEN)
-            && self.hired.is_none()
+            && !self.kind().is_bridged()
             && self.permissions.as_ref().is_some_and(|scopes| scopes.is_empty())
     }
 

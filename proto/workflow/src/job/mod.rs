@@ -230,12 +230,54 @@ pub struct JobSpec {
     /// is then refused.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locked: Option<BTreeMap<String, String>>,
-    /// Set if the job runs on behalf of a forge's own CI system, through a bridge.
+    /// Set if the job runs on behalf of a forge's own CI system, through a bridge. To read this
+    /// field or `import`, use [`JobSpec::kind`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hired: Option<EphemeralRunnerSpec>,
     /// Set for an import job, which has no steps and only fetches a commit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub import: Option<ImportSpec>,
+}
+
+impl JobSpec {
+    /// What an agent does for this job.
+    pub const fn kind(&self) -> JobKind<'_> {
+        match (&self.import, &self.hired) {
+            (Some(import), _) => JobKind::SourceFetch(import),
+            (None, Some(bridge)) if bridge.idle_ms.is_some() => JobKind::EphemeralRunner(bridge),
+            (None, Some(bridge)) => JobKind::ForgeTask(bridge),
+            (None, None) => JobKind::Workflow,
+        }
+    }
+}
+
+/// The kinds of job. The stored [`JobSpec`] encodes the kind in optional fields, which
+/// [`JobSpec::kind`] interprets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobKind<'a> {
+    /// Runs the steps of a workflow that this farm planned.
+    Workflow,
+    /// Fetches an event's commit into the CAS, and has no steps.
+    SourceFetch(&'a ImportSpec),
+    /// Starts a forge's official runner, which takes one job from the forge.
+    EphemeralRunner(&'a EphemeralRunnerSpec),
+    /// Runs the steps of a Forgejo or Gitea task, and reports them to the forge.
+    ForgeTask(&'a EphemeralRunnerSpec),
+}
+
+impl<'a> JobKind<'a> {
+    /// The bridge's settings, if the job belongs to a forge's own CI system.
+    pub const fn bridge(self) -> Option<&'a EphemeralRunnerSpec> {
+        match self {
+            Self::EphemeralRunner(bridge) | Self::ForgeTask(bridge) => Some(bridge),
+            Self::Workflow | Self::SourceFetch(_) => None,
+        }
+    }
+
+    /// Whether the job belongs to a forge's own CI system.
+    pub const fn is_bridged(self) -> bool {
+        self.bridge().is_some()
+    }
 }
 
 /// Settings for an ephemeral runner job that a bridge provisioned for a forge.
@@ -451,4 +493,26 @@ pub struct EndedJob {
     pub class: Option<FailureClass>,
     pub continue_on_error: bool,
     pub outputs: BTreeMap<String, String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kind_is_derived_from_the_stored_fields() {
+        let task = EphemeralRunnerSpec::default();
+        let runner = EphemeralRunnerSpec { idle_ms: Some(0), ..task.clone() };
+        let import = ImportSpec::default();
+        for (hired, fetches, want) in [
+            (None, None, JobKind::Workflow),
+            (None, Some(&import), JobKind::SourceFetch(&import)),
+            (Some(&runner), None, JobKind::EphemeralRunner(&runner)),
+            (Some(&task), None, JobKind::ForgeTask(&task)),
+        ] {
+            let spec =
+                JobSpec { hired: hired.cloned(), import: fetches.cloned(), ..JobSpec::default() };
+            assert_eq!((spec.kind(), want.bridge()), (want, hired));
+        }
+    }
 }

@@ -12,7 +12,7 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
-use steading_base::blocking;
+use steading_base::{Backoff, blocking};
 use steading_cas::Blobs;
 use steading_cas::tree::TreeSummary;
 use steading_model::DigestFunction;
@@ -37,10 +37,10 @@ const ARCHIVE_BYTES_MAX: u64 = 10 << 30;
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3_600);
 
-/// Maximum number of attempts for a call while the forge is unavailable. The delay starts at
-/// `INITIAL_BACKOFF` and doubles.
+/// Maximum number of attempts for a call while the forge is unavailable, and the delays
+/// between them.
 const TRIES_MAX: u32 = 7;
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(32));
 
 pub(super) struct ForgeArtifacts {
     server: String,
@@ -53,7 +53,7 @@ impl ForgeArtifacts {
     /// Returns a client for the job's forge, or `None` if the job does not come from a forge's CI.
     pub(super) fn of(state: &JobState<'_>) -> Option<Self> {
         Some(Self {
-            server: state.spec.hired.as_ref()?.server.clone(),
+            server: state.spec.kind().bridge()?.server.clone(),
             token: state.secrets.named(FORGE_TOKEN)?,
             run: state.github_member("run_id")?,
             scratch: state.workspace.root().to_owned(),
@@ -182,9 +182,7 @@ async fn with_retries<T, F: Future<Output = Result<T, ForgeError>>>(
 ) -> Result<T, ForgeError> {
     for tries in 0..TRIES_MAX - 1 {
         match call(make()?).await {
-            Err(error) if error.is_transient() => {
-                tokio::time::sleep(INITIAL_BACKOFF * (1 << tries)).await
-            }
+            Err(error) if error.is_transient() => tokio::time::sleep(BACKOFF.delay(tries)).await,
             done => return done,
         }
     }

@@ -473,7 +473,7 @@ async fn packed(
 
 /// Returns the value of `HOME` for the job's steps.
 fn home_of(state: &JobState<'_>, host: &Host<'_>) -> Option<PathBuf> {
-    state.env.get("HOME").or_else(|| host.environment.get("HOME")).map(PathBuf::from)
+    state.env.get("HOME").or_else(|| host.machine.environment.get("HOME")).map(PathBuf::from)
 }
 
 /// Resolves `path` lexically against the workspace. As in GitHub's actions, a leading `~` means the

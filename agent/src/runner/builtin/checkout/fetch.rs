@@ -51,21 +51,19 @@ pub(super) async fn run(
             format!("{} {:?} {:?}", checkout.url.clone(), checkout.remote_ref, checkout.sparse);
         state.history.begin_processes(*blake3::hash(mark.as_bytes()).as_bytes()).await;
     }
-    let env = environment(&work, checkout, &work.host.environment)?;
-    let container = work.host.containers.steps.as_ref();
-    let within = container.map(|it| environment(&work, checkout, &it.environment)).transpose()?;
+    let env = environment(&work, checkout, &work.host.machine.environment)?;
+    let container = Some(work.host.executor()).filter(|it| it.is_isolated());
+    let within = container.map(|it| environment(&work, checkout, it.environment())).transpose()?;
     let StepContext { state, host, resolved, output, cancel } = work;
     let folder = checkout.directory(state);
-    let (workspace, timeout) = (state.workspace, resolved.timeout);
     let mut git = Git {
         host,
         checkout,
         output,
         env,
         directory: folder,
-        workspace,
         in_container: false,
-        timeout,
+        timeout: resolved.timeout,
         cancel,
         last_stderr: String::new(),
     };

@@ -9,10 +9,9 @@ use steading_base::blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::inputs::{Checkout, config_failure};
-use crate::exec::supervisor::Supervisor;
-use crate::exec::workspace::Workspace;
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use crate::runner::Host;
+use crate::runner::executor::Executor;
 use crate::runner::outcome::{StepEnd, result_of_exit};
 use crate::runner::output::StepOutput;
 
@@ -35,7 +34,6 @@ pub(super) struct Git<'g, 'h> {
     pub(super) output: &'g mut StepOutput,
     pub(super) env: Vec<(String, String)>,
     pub(super) directory: PathBuf,
-    pub(super) workspace: &'g Workspace,
     /// True to use the job container's Git instead of the host's.
     pub(super) in_container: bool,
     pub(super) timeout: Option<Duration>,
@@ -95,18 +93,16 @@ impl Git<'_, '_> {
     pub(super) async fn run(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
         self.output.line(&format!("[command]git {}", arguments.join(" ")));
         let command = self.command(arguments);
-        let (supervisor, command) =
-            choose_supervisor(self.host, self.workspace, self.in_container, command);
-        let exit = supervisor.run(command, self.output, self.cancel).await;
+        let exit =
+            executor(self.host, self.in_container).run(command, self.output, self.cancel).await;
         self.check_exit(arguments, exit)
     }
 
     /// Runs Git and returns its stdout without logging it. Stderr is logged only on failure.
     pub(super) async fn capture(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
         let (command, mut answer) = (self.command(arguments), CapturedOutput::default());
-        let (supervisor, command) =
-            choose_supervisor(self.host, self.workspace, self.in_container, command);
-        let exit = supervisor.run(command, &mut answer, self.cancel).await;
+        let exit =
+            executor(self.host, self.in_container).run(command, &mut answer, self.cancel).await;
         let judged = self.check_exit(arguments, exit);
         if judged.is_err() {
             self.output.write(Stream::Err, &answer.stderr);
@@ -118,14 +114,14 @@ impl Git<'_, '_> {
     /// Whether the host's Git can run as the container's user. That user may be unable to access
     /// the directory on the host, and ssh rejects a user ID that has no name.
     pub(super) async fn works_on_host(&mut self) -> bool {
-        let user = self.workspace.user().filter(|_| self.checkout.ssh.is_some());
+        let user = self.host.machine.user.filter(|_| self.checkout.ssh.is_some());
         if let Some((id, _)) = user
             && matches!(blocking(move || User::from_uid(id.into())).await, Ok(Ok(None)))
         {
             return false;
         }
         let (command, mut answer) = (self.command(&["--version"]), CapturedOutput::default());
-        let exit = self.host.supervisor.run(command, &mut answer, self.cancel).await;
+        let exit = self.host.machine.run(command, &mut answer, self.cancel).await;
         !matches!(exit, Err(SupervisorError::NotStarted { .. }))
     }
 
@@ -135,7 +131,6 @@ impl Git<'_, '_> {
             argv: argv.collect(),
             env: self.env.clone(),
             cwd: self.directory.clone(),
-            user: self.workspace.user(),
             timeout: self.timeout,
             ..Command::default()
         }
@@ -166,18 +161,9 @@ impl Git<'_, '_> {
     }
 }
 
-/// Returns the supervisor to run Git under, and `command` with the matching user and groups.
-fn choose_supervisor<'h>(
-    host: &'h mut Host<'_>,
-    workspace: &Workspace,
-    is_contained: bool,
-    command: Command,
-) -> (&'h mut Supervisor, Command) {
-    if !is_contained {
-        return (host.supervisor, command);
-    }
-    let (supervisor, Command { user, groups, .. }) = host.step_supervisor(workspace);
-    (supervisor, Command { user, groups, ..command })
+/// Returns the executor that runs Git: the job container's if `in_container` is set.
+fn executor<'h>(host: &'h mut Host<'_>, in_container: bool) -> &'h mut dyn Executor {
+    if in_container { host.executor_mut() } else { &mut host.machine }
 }
 
 /// Maximum number of bytes captured from each of Git's output streams.

@@ -114,7 +114,7 @@ impl Checkout {
         }
         let is_the_runs = own && (ours || git_ref.is_empty());
         // A job from a forge's CI has no source snapshot, so Git must fetch the commit.
-        let at_forge = is_the_runs && state.spec.hired.is_some();
+        let at_forge = is_the_runs && state.spec.kind().is_bridged();
         let at = state.github_member("sha").filter(|_| at_forge && git_ref.is_empty());
         let elsewhere = match at {
             Some(_) => state.github_member("ref"),
@@ -259,7 +259,7 @@ fn source_ref_names(state: &JobState<'_>, may_push: bool) -> impl Iterator<Item 
         .any(|own| !own.is_null() && *own != from && !pull.is_null());
     // A job with credentials that checks out a real pull request by branch name usually pushes to
     // it, so it needs the branch itself.
-    let pushes = may_push && !from.is_null() && state.spec.hired.is_none();
+    let pushes = may_push && !from.is_null() && !state.spec.kind().is_bridged();
     let by_head = !pushes && !is_fork && github["event_name"] != "pull_request_target";
     let names = ["ref", "ref_name", "sha"].into_iter().chain(by_head.then_some("head_ref"));
     names.filter_map(|name| state.github_member(name))

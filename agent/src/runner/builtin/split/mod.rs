@@ -36,7 +36,7 @@ const SHARDS_MAX: usize = 256;
 pub(super) async fn run(work: StepContext<'_, '_, '_>, with: &With) -> Done {
     let StepContext { state, host, output, resolved, .. } = work;
     let failure = |why: &str| StepEnd::failure(format!("steading/split: {why}"));
-    if state.spec.hired.is_some() {
+    if state.spec.kind().is_bridged() {
         return Err(failure(
             "not supported in jobs from a runner bridge, because all matrix jobs must belong to \
              the same Steading run",
