@@ -4,14 +4,14 @@
 use std::future::Future;
 use std::time::Duration;
 
-use steading_base::causes;
+use steading_base::{Backoff, causes};
 use steading_proto::v1::agents_client::AgentsClient;
 use tokio::time::Instant;
 use tonic::{Response, Status};
 
 use crate::cluster::Cluster;
 use crate::cluster::connect::is_transient;
-use crate::util::backoff::{Backoff, CONNECTED_AFTER};
+use crate::util::backoff::{BACKOFF, CONNECTED_AFTER};
 
 /// Maximum size of a request or response, in bytes. A job offer includes secrets and the job
 /// specification.
@@ -134,15 +134,14 @@ pub(crate) struct Retry<'a> {
 
 impl<'a> Retry<'a> {
     pub(crate) fn new(cluster: &'a Cluster) -> Self {
-        Self {
-            cluster,
-            backoff: Backoff::default(),
-            seen_retry_signals: cluster.target().retry_signals,
-        }
+        Self { cluster, backoff: BACKOFF, seen_retry_signals: cluster.target().retry_signals }
     }
 
     pub(crate) async fn wait(&mut self) {
-        self.backoff.wait_or(self.cluster.wait_for_retry_signal(self.seen_retry_signals)).await;
+        tokio::select! {
+            () = self.cluster.wait_for_retry_signal(self.seen_retry_signals) => (),
+            () = self.backoff.wait() => (),
+        }
         self.seen_retry_signals = self.cluster.target().retry_signals;
     }
 

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::{Cluster, Lane};
-use crate::util::backoff::Backoff;
+use crate::util::backoff::BACKOFF;
 
 /// Delay before retrying a coordinator that does not implement `WatchLeader`. Such a coordinator
 /// runs an older version and may be upgraded.
@@ -46,7 +46,7 @@ impl Cluster {
 
     /// Watches one coordinator for as long as its endpoint is known, then returns the endpoint.
     pub(super) async fn listen(self, endpoint: String) -> String {
-        let mut backoff = Backoff::default();
+        let mut backoff = BACKOFF;
         while self.lock().tracker.knows(&endpoint) {
             let Ok(channel) = self.channel(&endpoint, Lane::Session) else {
                 return endpoint;

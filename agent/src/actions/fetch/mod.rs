@@ -31,7 +31,7 @@ use steading_workflow::action::{GITHUB, RemoteAction};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::exec::workspace::Workspace;
-use crate::util::backoff::Backoff;
+use crate::util::backoff::BACKOFF;
 use git::{GitError, Remote};
 pub(crate) use git::{is_permanent_error, is_permanent_or_auth_error};
 pub(crate) use host_tools::ToolSearchPaths;
@@ -429,7 +429,7 @@ async fn with_retries<T, F: Future<Output = Result<T, GitError>>>(
     patient: bool,
     attempt: impl Fn() -> F,
 ) -> Result<T, PrepareError> {
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     for left in (0..TRIES).rev() {
         match attempt().await {
             Ok(value) => return Ok(value),

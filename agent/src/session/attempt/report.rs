@@ -29,7 +29,7 @@ use crate::logs::JobLogs;
 use crate::runner::JobEnd;
 use crate::session::Agent;
 use crate::session::leases::HeldLease;
-use crate::util::backoff::{Backoff, retry_transient};
+use crate::util::backoff::{BACKOFF, retry_transient};
 
 /// Timeout for releasing a lease, in milliseconds. After the timeout, the lease is left to expire.
 const RELEASE_WAIT_MS: u64 = 5_000;
@@ -197,7 +197,7 @@ enum StoreOutcome {
 /// Uploads the logs and the result to the CAS, with retries. This upload is the only way for the
 /// coordinator to get log data that was not streamed. Unreadable logs are omitted.
 async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> StoreOutcome {
-    let mut backoff = Backoff::default();
+    let mut backoff = BACKOFF;
     let until = Instant::now() + Duration::from_secs(STORE_S_MAX);
     let full_until = Instant::now() + Duration::from_secs(LOG_S_MAX);
     let (short, long) = by_length(logs.lengths());

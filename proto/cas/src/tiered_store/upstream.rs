@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use parking_lot::Mutex;
-use steading_base::format_error_chain;
+use steading_base::{Backoff, format_error_chain};
 use steading_model::{Digest, DigestFunction};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -41,15 +41,13 @@ const SLOWEST_BYTES_A_SECOND: u64 = 256 << 10;
 /// downloads, up to this factor.
 const TIMEOUT_FACTOR_MAX: usize = 16;
 
-/// Initial backoff after a failed request to the farm. The backoff doubles with each consecutive
-/// failure.
-const BACKOFF_MIN: Duration = Duration::from_secs(1);
-const DOUBLINGS_MAX: u32 = 7;
+/// How long the farm is skipped after a failed request.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(128));
 
 /// Maximum number of attempts for an upload. The delay doubles after each attempt, so the retries
 /// outlast a leader election.
 const TRIES_MAX: u32 = 5;
-const RETRY_DELAY: Duration = Duration::from_millis(250);
+const UPLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(2));
 
 /// Limits of the upload queue: the number of blobs, and the total encoded size of results. Queued
 /// blobs are also limited to half of the local store.
@@ -389,7 +387,7 @@ impl Upstream {
                 self.record_error(format_error_chain(&error));
                 break;
             }
-            sleep(RETRY_DELAY * (1 << (tries - 1))).await;
+            sleep(UPLOAD_BACKOFF.delay(tries - 1)).await;
         }
         false
     }
@@ -442,7 +440,7 @@ impl Upstream {
     fn start_backoff(&self) {
         if !self.is_backing_off() {
             let (failures, until) = &mut *self.backoff.lock();
-            *until = Some(Instant::now() + BACKOFF_MIN * (1 << DOUBLINGS_MAX.min(*failures)));
+            *until = Some(Instant::now() + BACKOFF.delay(*failures));
             *failures = failures.saturating_add(1);
         }
     }

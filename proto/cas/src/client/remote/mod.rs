@@ -27,7 +27,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
-use steading_base::off_thread;
+use steading_base::{Backoff, off_thread};
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
@@ -62,10 +62,12 @@ const BLOB_OVERHEAD_BYTES: u64 = 128;
 /// Maximum number of concurrent requests for one transfer.
 const CONCURRENT_REQUESTS: usize = 8;
 
-/// How long to retry an unreachable server, which is longer than a leader election takes, and the
-/// minimum delay between retries.
+/// How long to retry an unreachable server, which is longer than a leader election takes.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
+
+/// The delays between retries, which stay short for the duration of an election.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1))
+    .with_early_max(Duration::from_millis(200), ELECTION_TIMEOUT);
 
 /// How long to retry after [`RemoteBlobs::outlasting_outages`].
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -147,7 +149,7 @@ impl RemoteBlobs {
         &self,
         mut attempt: impl FnMut() -> F,
     ) -> Result<T, BlobsError> {
-        let (mut since, mut outages) = (None, outage_counter::OutageCounter::default());
+        let (mut backoff, mut outages) = (BACKOFF, outage_counter::OutageCounter::default());
         loop {
             let began = tokio::time::Instant::now();
             let answer = Box::pin(attempt()).await;
@@ -160,17 +162,16 @@ impl RemoteBlobs {
                     "a transfer was interrupted: the network is unreliable or the coordinator is \
                      down"
                 );
-                since = None;
+                backoff.reset();
             }
-            let waited = since.get_or_insert_with(tokio::time::Instant::now).elapsed();
             let waits = match is_storage_failure(status) {
                 true => self.retry_timeout == OUTAGE_TIMEOUT,
                 false => is_unreachable(status),
             };
-            if !waits || waited >= self.retry_timeout {
+            if !waits || backoff.failing_for() >= self.retry_timeout {
                 return answer;
             }
-            tokio::time::sleep(RETRY_DELAY_MIN.max(waited / 16)).await;
+            backoff.wait().await;
         }
     }
 

@@ -39,6 +39,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use steading_base::Backoff;
 use tokio::time::Instant;
 use tonic::{Extensions, Status};
 
@@ -75,9 +76,8 @@ const COPIES: u64 = 2;
 const RESPONSE_WAIT_MAX: Duration = Duration::from_secs(3);
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
-/// Initial and maximum backoff between retries. The backoff doubles after each attempt.
-const BACKOFF_MIN: Duration = Duration::from_millis(40);
-const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// The delays between attempts while the budget is exhausted.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(40), Duration::from_secs(2));
 
 /// Minimum interval between log warnings about an exhausted budget.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -248,13 +248,12 @@ async fn while_busy<T, F: Future<Output = Result<T, Status>>>(
     timeout: Duration,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, Status> {
-    let (until, mut pause) = (Instant::now() + timeout, BACKOFF_MIN);
+    let (until, mut backoff) = (Instant::now() + timeout, BACKOFF);
     loop {
         match attempt().await {
             Err(status) if is_busy(&status) && Instant::now() < until => (),
             answer => return answer,
         }
-        tokio::time::sleep(steading_base::jittered(pause)).await;
-        pause = BACKOFF_MAX.min(2 * pause);
+        backoff.wait().await;
     }
 }

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use steading_base::off_thread;
+use steading_base::{Backoff, off_thread};
 use steading_model::{Digest, Space};
 use tokio::sync::{SetOnce, watch};
 use tokio::time::{Instant, timeout_at};
@@ -37,7 +37,7 @@ const FIRST_RESPONSE_WAIT: Duration = Duration::from_millis(50);
 
 /// Backoff after a peer times out, which doubles with each consecutive timeout. After
 /// `TIMEOUTS_MAX` timeouts the peer is no longer used.
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
+const PEER_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(8));
 const TIMEOUTS_MAX: u32 = 5;
 
 /// Maximum number of rounds of waiting for blobs that other callers are downloading.
@@ -140,8 +140,7 @@ impl SourcePeer {
             // Concurrent requests that time out together count as one timeout.
             Some(PeerError::TimedOut) if seen.backoff_until.is_some_and(|it| began < it) => (),
             Some(PeerError::TimedOut) => {
-                seen.backoff_until =
-                    Some(Instant::now() + BACKOFF_MIN * (1 << seen.timeouts.min(TIMEOUTS_MAX)));
+                seen.backoff_until = Some(Instant::now() + PEER_BACKOFF.delay(seen.timeouts));
                 seen.timeouts += 1;
             }
             Some(PeerError::Busy | PeerError::Local) => seen.has_answered = true,
