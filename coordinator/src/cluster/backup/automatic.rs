@@ -14,19 +14,20 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
-use chrono::{SubsecRound as _, Utc};
 use parking_lot::Mutex;
+use steading_base::Backoff;
 use steading_proto::v1;
-use tokio::sync::mpsc;
-use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::retention::BackupTime;
 use super::store::{BACKUP_TIMEOUT, CLOCK_SKEW_MAX, Store};
 use super::{Manifest, pack, recovery_key};
 use crate::config::{Config, ObjectStore};
-use crate::replica::Replica;
+use crate::replica::{RaftStatus, Replica};
 use crate::util::blocking::at_low_priority;
+use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// How often to check whether a backup is due. The check does no I/O.
 const TICK: Duration = Duration::from_millis(500);
@@ -37,7 +38,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 /// Maximum number of backup chunks, each at most 1 MiB, that are buffered for upload.
 const PARTS_MAX: usize = 2;
 
-/// The task that takes automatic backups. Clones share the backup status.
+/// The settings and status of automatic backups. Clones share the status.
 #[derive(Clone, Debug)]
 pub(crate) struct AutomaticBackups {
     /// Opened for each backup, so that a failed backup does not affect the object store's health.
@@ -64,7 +65,7 @@ impl BackupProgress {
     /// Returns the time of the newest backup. A time far in the future is ignored, because it comes
     /// from a clock that has since been corrected.
     fn newest(&self) -> Option<BackupTime> {
-        self.newest.filter(|newest| *newest <= Utc::now() + CLOCK_SKEW_MAX)
+        self.newest.filter(|newest| *newest <= BackupTime::now() + CLOCK_SKEW_MAX)
     }
 }
 
@@ -108,7 +109,9 @@ impl AutomaticBackups {
     pub(crate) fn status(&self) -> v1::BackupStatus {
         let known = self.known.lock();
         let age = match known.newest() {
-            Some(newest) => (Utc::now() - newest).to_std().unwrap_or_default(),
+            Some(newest) => {
+                Duration::try_from(BackupTime::now().duration_since(newest)).unwrap_or_default()
+            }
             None => self.started.elapsed(),
         };
         let age_ms = age.as_millis() as u64;
@@ -124,40 +127,10 @@ impl AutomaticBackups {
         }
     }
 
-    /// Takes backups until the future is dropped.
-    ///
-    /// # Errors
-    ///
-    /// Never fails. A failed backup is logged and retried.
-    pub(crate) async fn run(self, replica: Replica) -> anyhow::Result<()> {
-        let pause = RETRY_DELAY.min(Duration::from_millis(self.period_ms));
-        let mut ticks = interval(TICK);
-        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The time of the last attempt, and whether this coordinator was the leader then.
-        let mut tried: Option<(Instant, bool)> = None;
-        loop {
-            ticks.tick().await;
-            let leads = replica.raft_status().borrow().leads;
-            let is_backing_off =
-                tried.is_some_and(|(at, led)| led == leads && at.elapsed() < pause);
-            if is_backing_off || !self.is_due() {
-                continue;
-            }
-            let done = timeout(BACKUP_TIMEOUT, self.catch_up(&replica, leads)).await;
-            let done = done.context("timed out waiting for the backup store").and_then(|done| done);
-            let error = done.err().map(|error| format!("{error:#}")).unwrap_or_default();
-            if !error.is_empty() {
-                tracing::warn!(error, "cannot take a backup");
-            }
-            self.known.lock().error = error;
-            tried = Some((Instant::now(), leads));
-        }
-    }
-
     /// Whether the current backup period has no known backup.
     fn is_due(&self) -> bool {
-        let period = |at: BackupTime| at.timestamp_millis().unsigned_abs() / self.period_ms;
-        self.known.lock().newest().is_none_or(|newest| period(newest) < period(Utc::now()))
+        let period = |at: BackupTime| at.as_millisecond().unsigned_abs() / self.period_ms;
+        self.known.lock().newest().is_none_or(|newest| period(newest) < period(BackupTime::now()))
     }
 
     /// Looks up the newest backup in the store. The leader then takes a backup if one is due.
@@ -181,7 +154,7 @@ impl AutomaticBackups {
         }
         // Take the timestamp before the read barrier, so that the backup contains every write
         // acknowledged before that time.
-        let taken = Utc::now().trunc_subsecs(0);
+        let taken = BackupTime::from_second(BackupTime::now().as_second())?;
         replica.read_barrier().await.context("cannot confirm that the state is up to date")?;
         let (state, term) = (replica.view(), replica.raft_status().borrow().term);
         let manifest = Manifest::of(&state, cluster.to_owned(), term, self.shared_origin);
@@ -207,10 +180,60 @@ impl AutomaticBackups {
     }
 }
 
+/// Takes a backup when one is due. On a follower, only looks up the newest backup.
+#[derive(Debug)]
+pub(crate) struct BackupController {
+    backups: AutomaticBackups,
+    replica: Replica,
+    raft_status: watch::Receiver<RaftStatus>,
+    /// Whether this coordinator was the leader during the last pass.
+    led: bool,
+}
+
+impl BackupController {
+    pub(crate) fn new(backups: AutomaticBackups, replica: Replica) -> Self {
+        let raft_status = replica.raft_status();
+        Self { backups, replica, raft_status, led: false }
+    }
+
+    fn retry_delay(&self) -> Duration {
+        RETRY_DELAY.min(Duration::from_millis(self.backups.period_ms))
+    }
+}
+
+impl Controller for BackupController {
+    const NAME: &'static str = "backups";
+    const SCOPE: Scope = Scope::EveryReplica;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        self.led = self.raft_status.borrow().leads;
+        if !self.backups.is_due() {
+            return Ok(Next::After(TICK));
+        }
+        let done =
+            timeout(BACKUP_TIMEOUT, Box::pin(self.backups.catch_up(&self.replica, self.led))).await;
+        let done = done.context("timed out waiting for the backup store").and_then(|done| done);
+        self.backups.known.lock().error =
+            done.as_ref().err().map(|error| format!("{error:#}")).unwrap_or_default();
+        done.context("cannot take a backup")?;
+        Ok(Next::After(self.retry_delay()))
+    }
+
+    /// A change of role shortens the retry delay to one tick.
+    async fn woken(&mut self) {
+        while self.raft_status.borrow_and_update().leads == self.led {
+            changed(&mut self.raft_status).await;
+        }
+        tokio::time::sleep(TICK).await;
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(self.retry_delay(), self.retry_delay())
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use chrono::TimeDelta;
-
     use super::*;
 
     #[test]
@@ -218,9 +241,11 @@ mod tests {
         let backup_store = Some(ObjectStore::from_text("backups"));
         let config = Config { backup_store, ..Config::new("data") };
         let hourly = AutomaticBackups::new(&config, &[]).unwrap().unwrap();
-        for (ahead, counts) in [(TimeDelta::minutes(1), true), (TimeDelta::days(365), false)] {
-            hourly.known.lock().newest = Some(Utc::now() + ahead);
-            assert_eq!((hourly.is_due(), hourly.status().exists), (!counts, counts), "{ahead}");
+        for (ahead, counts) in
+            [(Duration::from_mins(1), true), (Duration::from_hours(365 * 24), false)]
+        {
+            hourly.known.lock().newest = Some(BackupTime::now() + ahead);
+            assert_eq!((hourly.is_due(), hourly.status().exists), (!counts, counts), "{ahead:?}");
         }
     }
 }

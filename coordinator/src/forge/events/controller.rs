@@ -3,19 +3,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use steading_base::now_ms;
+use steading_base::{Backoff, now_ms};
 use steading_core::{EventKey, Progress, State};
 use steading_proto::forge::ForgeError;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use super::commit_status::StatusTracker;
 use super::schedule::MINUTE_MS;
 use super::{Events, import};
-use crate::util::leadership::Leadership;
+use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// Minimum interval between scans while the state keeps changing. `SCAN_INTERVAL_MAX` applies if
 /// any repository is connected.
@@ -26,10 +28,8 @@ const SCAN_INTERVAL_MAX: Duration = Duration::from_millis(500);
 /// others.
 const CONCURRENT_TASKS_MAX: usize = 16;
 
-/// Initial backoff after a failed task. It doubles up to `BACKOFF_MAX`. A delay that the forge
-/// requests is honoured up to `RETRY_AFTER_MAX`.
-const BACKOFF_MIN: Duration = Duration::from_millis(250);
-const BACKOFF_MAX: Duration = Duration::from_secs(30);
+/// Backoff after a failed task. A delay that the forge requests is honoured up to `RETRY_AFTER_MAX`.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(30));
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
 /// A new leader polls every repository within this time, in milliseconds, because webhooks may have
@@ -57,66 +57,52 @@ impl EventTask {
 }
 
 /// The controller's state during one term.
-struct EventController<'a> {
-    events: &'a Events,
+pub(crate) struct EventController {
+    events: Events,
+    changes: watch::Receiver<u64>,
     began_ms: u64,
     /// The running tasks, each with its repository and forge.
     running: BTreeMap<EventTask, (String, String)>,
     tasks: JoinSet<(EventTask, anyhow::Result<()>)>,
-    /// For each delayed task: the earliest time of its next run, and its last backoff.
-    delayed: BTreeMap<EventTask, (Instant, Duration)>,
+    /// For each delayed task: the earliest time of its next run, and its consecutive failures.
+    delayed: BTreeMap<EventTask, (Instant, u32)>,
+}
+
+impl Controller for EventController {
+    const NAME: &'static str = "repository-events";
+    const SCOPE: Scope = Scope::Leader;
+
+    async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        let state = self.events.replica.view();
+        self.prune(&state);
+        // A restored farm stays paused, so that a restore drill neither deploys nor contacts the
+        // forge as the live farm.
+        if state.is_paused() || state.repositories().next().is_none() {
+            return Ok(Next::WhenWoken);
+        }
+        self.start_due_tasks(&state);
+        Ok(Next::After(SCAN_INTERVAL_MAX))
+    }
+
+    async fn woken(&mut self) {
+        tokio::select! {
+            Some(Ok((task, result))) = self.tasks.join_next() => self.ended(task, result),
+            () = changed(&mut self.changes) => tokio::time::sleep(SCAN_INTERVAL_MIN).await,
+        }
+    }
+}
+
+impl Drop for EventController {
+    fn drop(&mut self) {
+        let memory = &self.events.memory;
+        memory.problems.lock().clear();
+        memory.polls.lock().clear();
+        memory.repositories.lock().clear();
+        *memory.statuses.lock() = StatusTracker::default();
+    }
 }
 
 impl Events {
-    /// Processes events and notifications during each term in which this coordinator leads. Safe to
-    /// cancel at any point.
-    pub(crate) async fn run(self) -> anyhow::Result<()> {
-        let leadership = Leadership::new(self.replica.clone());
-        loop {
-            let term = leadership.next_term().await;
-            tokio::select! {
-                _ = term.ended() => (),
-                () = self.run_controller() => (),
-                () = self.notify() => (),
-            }
-            self.memory.problems.lock().clear();
-            self.memory.polls.lock().clear();
-            self.memory.repositories.lock().clear();
-            self.memory.undelivered.lock().clear();
-            *self.memory.statuses.lock() = StatusTracker::default();
-        }
-    }
-
-    async fn run_controller(&self) {
-        let mut changes = self.replica.changes();
-        *self.memory.statuses.lock() =
-            StatusTracker::for_new_leader(&self.replica.view(), self.status_in_doubt);
-        let mut controller = EventController {
-            events: self,
-            began_ms: now_ms(),
-            running: BTreeMap::new(),
-            tasks: JoinSet::new(),
-            delayed: BTreeMap::new(),
-        };
-        loop {
-            let state = self.replica.view();
-            controller.prune(&state);
-            // A restored farm stays paused, so that a restore drill neither deploys nor contacts
-            // the forge as the live farm.
-            let has_work = !state.is_paused() && state.repositories().next().is_some();
-            if has_work {
-                controller.start_due_tasks(&state);
-            }
-            drop(state);
-            tokio::select! {
-                Some(Ok((task, result))) = controller.tasks.join_next() => controller.ended(task, result),
-                Ok(()) = changes.changed() => tokio::time::sleep(SCAN_INTERVAL_MIN).await,
-                () = tokio::time::sleep(SCAN_INTERVAL_MAX), if has_work => (),
-                else => return std::future::pending().await,
-            }
-        }
-    }
-
     async fn run_task(&self, task: &EventTask, began_ms: u64) -> anyhow::Result<()> {
         match task {
             EventTask::Event(key) => self.advance(*key).await,
@@ -127,9 +113,22 @@ impl Events {
     }
 }
 
-impl EventController<'_> {
+impl EventController {
+    pub(crate) fn new(events: Events) -> Self {
+        *events.memory.statuses.lock() =
+            StatusTracker::for_new_leader(&events.replica.view(), events.status_in_doubt);
+        Self {
+            changes: events.replica.changes(),
+            events,
+            began_ms: now_ms(),
+            running: BTreeMap::new(),
+            tasks: JoinSet::new(),
+            delayed: BTreeMap::new(),
+        }
+    }
+
     fn start_due_tasks(&mut self, state: &State) {
-        let (now, memory) = (Instant::now(), &self.events.memory);
+        let (now, memory) = (Instant::now(), Arc::clone(&self.events.memory));
         // Process the events of each ref in order. An older commit must not cancel a newer commit's
         // run or deploy after it.
         let mut refs = BTreeSet::new();
@@ -161,7 +160,7 @@ impl EventController<'_> {
             if !self.is_delayed(&fire) && state.workflows(name).any(|it| !it.schedules.is_empty()) {
                 self.begin(state, fire, name);
             } else if !self.is_delayed(&fire) {
-                self.delayed.insert(fire, (next_minute(), Duration::ZERO));
+                self.delayed.insert(fire, (next_minute(), 0));
             }
         }
     }
@@ -204,15 +203,15 @@ impl EventController<'_> {
         let (memory, last) = (&self.events.memory, self.delayed.remove(&task));
         let problem = match (&result, &task) {
             (Err(error), _) => {
-                let pause =
-                    (last.map_or(Duration::ZERO, |it| it.1) * 2).clamp(BACKOFF_MIN, BACKOFF_MAX);
+                let failures = last.map_or(0, |it| it.1);
                 let asked = match error.downcast_ref() {
                     Some(ForgeError::Refused { retry_after: Some(rest), .. }) => {
                         RETRY_AFTER_MAX.min(*rest)
                     }
                     Some(_) | None => Duration::ZERO,
                 };
-                self.delayed.insert(task.clone(), (Instant::now() + pause.max(asked), pause));
+                let until = Instant::now() + BACKOFF.delay(failures).max(asked);
+                self.delayed.insert(task.clone(), (until, failures.saturating_add(1)));
                 Some(format!("{error:#}"))
             }
             (Ok(()), EventTask::ReportStatuses(name)) => memory.statuses.lock().refusal(name),
@@ -226,7 +225,7 @@ impl EventController<'_> {
                 None
             }
             (Ok(()), EventTask::FireSchedules(_)) => {
-                self.delayed.insert(task.clone(), (next_minute(), Duration::ZERO));
+                self.delayed.insert(task.clone(), (next_minute(), 0));
                 None
             }
             (Ok(()), EventTask::Event(_)) => None,
