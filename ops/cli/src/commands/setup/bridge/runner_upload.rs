@@ -12,11 +12,12 @@ use std::process::Command;
 use anyhow::{Context as _, ensure};
 use steading_base::blocking;
 use steading_cas::tree::{Patterns, snapshot_dir};
-use steading_cas::{Blobs, RemoteBlobs, Store, StoreOptions};
+use steading_cas::{Blobs, Store, StoreOptions};
 use steading_model::{Digest, Forge};
 use steading_proto::v1;
 
-use crate::client::coordinators::Coordinators;
+use crate::client::coordinators::{Coordinators, retry_blob_operation};
+use crate::client::errors_and_retries::FIRST_RESPONSE_TIMEOUT;
 use crate::ui::exit::Failure;
 
 /// Selects all files except the credentials, logs and job workspaces that a previously used runner
@@ -38,9 +39,10 @@ pub(super) async fn upload(
         .with_context(|| format!("cannot use `{}` as a runner", file.display()))
         .map_err(Failure::Usage)?;
     let space = crate::commands::setup::projects::open(farm, project, None).await?;
-    let blobs =
-        Blobs::Tiered { local, remote: RemoteBlobs::new(farm.channel(), space.to_string()) };
-    blobs.upload_tree(&root).await.context("cannot upload the runner to the farm")?;
+    let blobs = Blobs::Tiered { local, remote: farm.uploads(space.to_string()).resuming() };
+    retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || blobs.upload_tree(&root))
+        .await
+        .context("cannot upload the runner to the farm")?;
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let version = name.trim_start_matches("actions-runner-").trim_end_matches(".tar.gz").to_owned();
     Ok(v1::ForgeRunner { root_digest: root.to_string(), version, since_ms: 0 })
