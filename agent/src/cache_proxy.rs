@@ -1,14 +1,16 @@
-//! A job's cache proxy for build tools, and the isolation of its sccache server.
+//! The cache proxy, a local server through which a job's build tools, such as sccache, use the
+//! farm's cache. This module also gives each job its own sccache server.
 //!
 //! The proxy starts at the first step that appears to use it, and ends with the job. Each job has
-//! its own proxy, port and token, so the parts of the cache that the job may write are fixed when
-//! the job starts, and the access expires with the job. On a farm, a job with credentials gets
-//! read-only access unless it sets `cache-mode`, because secrets cannot be masked in a tool's
-//! archives.
+//! its own proxy, port and token, so its write access is fixed when it starts and expires when it
+//! ends. On a farm, a job with credentials gets read-only access unless it sets `cache-mode`,
+//! because secrets cannot be masked in a tool's archives.
 //!
-//! The forge token is an exception. Every job receives it, and most setup actions take it as a
-//! default input, so that rule would keep the cache empty. The token counts only where a step is
-//! given it (see [`JobCacheProxy::stop_writes_for`] and [`JobCacheProxy::pause_writes_for`]).
+//! The forge token (`GITHUB_TOKEN`) alone does not make a job read-only. Every job receives that
+//! token, so no job could fill the cache. Instead, writes are blocked once a step's script or
+//! environment contains the token ([`JobCacheProxy::stop_writes_for`]). Most setup actions take the
+//! token as a default input, so an action's input blocks writes only until the action ends
+//! ([`JobCacheProxy::pause_writes_for`]).
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -53,11 +55,12 @@ pub struct JobCacheProxy {
     actions: Actions,
     scope: String,
     mode: CacheMode,
-    /// The forge token, if steps that hold it must not write the cache.
+    /// The job's `GITHUB_TOKEN`. Set only if steps that receive the token must not write to the
+    /// cache.
     forge_token: Option<String>,
-    /// Writes are paused while a clone of this exists.
+    /// Cache writes are paused as long as a clone of this `Arc` exists.
     pauses: Arc<()>,
-    /// The clone that pauses writes for the rest of the job.
+    /// A clone of `pauses`, kept to block writes for the rest of the job.
     stopped: OnceLock<Arc<()>>,
     open: OnceCell<RunningProxy>,
 }
@@ -84,16 +87,17 @@ impl JobCacheProxy {
         Self { blobs, actions, scope, mode, forge_token, pauses, stopped, open: OnceCell::new() }
     }
 
-    /// Makes the cache read-only for the rest of the job if a step's script or environment holds
-    /// the forge token. The step could leave the token in a file or in a background process.
+    /// Makes the cache read-only for the rest of the job if `texts`, a step's script and
+    /// environment, contain the job's `GITHUB_TOKEN`. The step could leave the token in a file or
+    /// in a background process.
     pub(crate) fn stop_writes_for(&self, texts: impl Iterator<Item = impl AsRef<str>>) {
         if let Some(pause) = self.pause_writes_for(texts) {
             self.stopped.get_or_init(|| pause);
         }
     }
 
-    /// Makes the cache read-only until the result is dropped if an action's inputs hold the forge
-    /// token.
+    /// Pauses cache writes if `texts`, an action's inputs, contain the job's `GITHUB_TOKEN`. Writes
+    /// resume when the returned guard is dropped.
     pub(crate) fn pause_writes_for(
         &self,
         mut texts: impl Iterator<Item = impl AsRef<str>>,
@@ -102,9 +106,9 @@ impl JobCacheProxy {
         texts.any(|text| text.as_ref().contains(token)).then(|| Arc::clone(&self.pauses))
     }
 
-    /// Whether the proxy should be started for a step. `said` holds the step's texts, and the
-    /// workspace is checked for the tools' configuration files. Returns false if the proxy is
-    /// already running.
+    /// Whether a step appears to use the cache proxy, judging by the step's text in `said` and by
+    /// build tools' configuration files in the workspace. Returns false if the proxy is already
+    /// running.
     pub(crate) fn is_wanted<'a>(
         &self,
         mut said: impl Iterator<Item = &'a str>,
@@ -197,9 +201,9 @@ impl RunningProxy {
 
 /// Gives the job its own sccache server.
 ///
-/// Otherwise all jobs on a machine would connect to the first job's server, which would compile
-/// that job's files instead of theirs. This applies even without a cache proxy, because sccache may
-/// be mentioned only in a Makefile.
+/// Otherwise all jobs on a machine would connect to the first job's server, which would compile the
+/// first job's files for every job. Jobs without a cache proxy need this too, because they may run
+/// sccache from a Makefile, where the agent cannot detect it.
 pub(crate) fn isolate_sccache_server(environment: &mut BTreeMap<String, String>, temp: &Path) {
     // The port is a fallback for overlong socket paths and for sccache versions without socket
     // support.

@@ -10,20 +10,20 @@ use steading_workflow::job::{StepKind, Text};
 
 use crate::runner::METADATA_FILES;
 
-/// Maximum number of local actions to read. A checkout in any further action fetches the history
-/// that it lacks.
+/// Maximum number of local actions to scan for checkout steps. If an unscanned action has a
+/// checkout, that checkout fetches any missing history when it runs.
 const ACTIONS_MAX: usize = 256;
 
-/// The depths that a `fetch-depth` expression usually evaluates to, and the maximum number of
-/// further values to take from an expression or an action's metadata file.
+/// Depths to assume for a `fetch-depth` that is an expression. Up to `NUMBERS_MAX` more depths come
+/// from numbers in the expression or in an action's metadata file.
 const COMMON_DEPTHS: [u32; 3] = [0, 1, 2];
 const NUMBERS_MAX: usize = 4;
 
-/// Returns the history depths and submodules needed by the checkouts in `pipeline` and in the
-/// workflows and actions that it calls.
+/// Returns the history depths and submodules that the checkout steps in `pipeline` need, including
+/// steps in called workflows and actions.
 ///
-/// An expression may evaluate to any depth, so it requires the full history. `text_of` reads a file
-/// from the source tree.
+/// A `fetch-depth` expression may evaluate to any depth, so it requires the full history. `text_of`
+/// reads a file from the source snapshot.
 pub fn required_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> History {
     let (mut depths, mut submodules) = (BTreeSet::new(), false);
     let mut used = Vec::new();
@@ -51,8 +51,8 @@ pub fn required_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Ve
     }
     let mut read = BTreeSet::new();
     while let Some(action) = used.pop() {
-        // An action that cannot be read here may perform a checkout. This applies to third-party
-        // actions and to actions that a step generates.
+        // Assume that an action performs a checkout if its metadata is unavailable here, as for
+        // third-party actions and actions that a step generates.
         if !matches!(action, ActionReference::Native { .. } | ActionReference::Docker { .. }) {
             depths.insert(Depth::COMMIT);
         }

@@ -30,9 +30,9 @@ pub struct Config {
     pub takes: steading_model::AcceptedJobs,
     /// Maximum number of concurrent jobs.
     pub slots: u32,
-    /// Extra leases to accept beyond `slots`, so that the next job is ready when a slot becomes
-    /// free. Other agents cannot run those jobs, so use 0 unless this is the coordinator's only
-    /// agent.
+    /// Number of jobs to accept beyond `slots`, so that the next job is ready when a slot becomes
+    /// free. Other agents cannot run a job that waits here, so use 0 unless this is the
+    /// coordinator's only agent.
     pub leases_ahead: u32,
     pub resources: Resources,
     /// Directory for all of the agent's data, with mode 0700. Workspaces are under `work/`.
@@ -50,9 +50,9 @@ pub struct Config {
     pub limits: Option<limits::Setting>,
     /// Sources of preemption notices.
     pub preemption: Preemption,
-    /// How long the machine remains after a signal or a preemption notice, in milliseconds. With
-    /// `None`, the window is [`LEAVE_WINDOW_MS_DEFAULT`], and an on-demand agent that was only
-    /// signalled also waits for the jobs that cannot be repeated.
+    /// Time between a signal or preemption notice and the machine's shutdown, in milliseconds.
+    /// `None` means [`LEAVE_WINDOW_MS_DEFAULT`], with one exception: after a signal, an agent on a
+    /// non-spot machine also waits for jobs that cannot be retried.
     pub leave_window_ms: Option<u64>,
     pub containers: ContainersSetting,
     /// Maps lower-case runner labels to container images. A job that requests such a label runs its
@@ -109,7 +109,7 @@ pub enum BlobsSetting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RunAs {
     /// The agent's user, with its home directory and environment. Suitable for a developer's
-    /// machine and for agents that serve a single trust scope.
+    /// machine and for agents whose jobs all trust each other.
     SelfUser,
     /// The agent's user, with a fresh home directory per job and a minimal environment. This makes
     /// a developer's machine behave like other agents.

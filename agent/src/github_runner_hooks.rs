@@ -1,9 +1,10 @@
-//! The helper commands that GitHub's runner executes as the job's user: the job-started hook, the
-//! container hook, and a wrapper that replaces its `node`.
+//! The helper commands that GitHub's official runner executes when an agent hosts it: the
+//! job-started hook, the container hook, and a wrapper that replaces the runner's `node`. They run
+//! as the job's user.
 //!
 //! Each helper sends one request to the agent over a socket in the job's directory. The request is
-//! a line of JSON. The response is a series of frames, each with a kind byte, a four-byte length
-//! and a payload. The last frame has the kind [`END`].
+//! a line of JSON. The response is a series of frames, each with a type byte, a four-byte length
+//! and a payload. The last frame has the type [`END`].
 
 use std::env;
 use std::ffi::{OsStr, OsString};
@@ -32,7 +33,7 @@ pub(crate) const SOCKET_VARIABLE: &str = "STEADING_HOOKS";
 pub(crate) const NODE: &str = "node";
 pub(crate) const REAL_NODE: &str = "node.real";
 
-/// Frame kinds: standard output, standard error and the final result.
+/// Frame types: standard output, standard error and the final result.
 pub(crate) const OUT: u8 = 1;
 pub(crate) const ERR: u8 = 2;
 pub(crate) const END: u8 = 3;

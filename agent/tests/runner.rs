@@ -163,7 +163,7 @@ async fn timeouts_pause_while_the_job_is_frozen() {
     let step = "{run: touch $RUNNER_TEMP/ready; sleep 2; echo done, shell: sh}";
     let write =
         format!("mkdir a; echo 'runs: {{using: composite, steps: [{step}]}}' >a/action.yml");
-    // The timeout of a composite action also pauses.
+    // The timeout of a composite action also pauses while the job is frozen.
     let action = StepSpec { timeout_minutes: Some(text("0.1")), ..uses("./a", &[]) };
     let mut job = job(vec![run_step(&write), action]);
     job.spec.timeout_ms = 6_000;

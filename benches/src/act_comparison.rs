@@ -91,8 +91,8 @@ impl ActComparison<'_> {
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for _ in 0..=SAMPLES {
             if image.is_some() {
-                // Run once untimed, so that the measured run starts while the engine is still
-                // removing the previous run's network.
+                // Run once untimed first. The measured run then includes the cost of starting at a
+                // time when the container engine is still removing the previous run's network.
                 time(&mut stead)?;
             }
             ours.push(time(&mut stead)?);

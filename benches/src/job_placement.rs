@@ -19,7 +19,8 @@ const SLOTS: u32 = 8;
 const QUEUES: [usize; 3] = [1_000, 10_000, 100_000];
 /// Jobs per run. All jobs of a run are admitted at once.
 const JOBS_PER_RUN: usize = 250;
-/// A wait long enough that placement tries to reserve agents for jobs that found none.
+/// A time in the queue, in milliseconds, after which the scheduler tries to reserve agents for a
+/// job that is still unplaced.
 const LATER_MS: u64 = 600_000;
 /// Number of timed passes. The median is reported.
 const PASSES: usize = 21;

@@ -39,8 +39,8 @@ pub(crate) fn trivial(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         anyhow::ensure!(summary["cacheable"]["executed"] == 0, "a hit was executed: {summary}");
         hits.push(wall);
     }
-    // Time a first cached run in a second project. Any one-time setup for this machine has already
-    // happened.
+    // Time the first cached run of a second project, which excludes any setup that happens only
+    // once per machine.
     let (again, _) = run(stead, &project(scratch, "trivial-cached-again", CACHED_STEP, 1, 1)?)?;
     let used = (0..USED_RUNS).map(|_| Ok(run(stead, &plain)?.0));
     let mut used = used.collect::<anyhow::Result<Vec<_>>>()?.split_off(USED_RUNS / 2);

@@ -44,7 +44,7 @@ async fn measure(stead: &Path, scratch: &Path, disk: &Disk) -> anyhow::Result<()
     let mut client = PipelinesClient::new(channel);
     let started_file = scratch.join("started");
     let mut samples = Vec::new();
-    // Discard the first five runs, which start supervisors and open connections.
+    // Discard the first five runs as a warm-up. They start helper processes and open connections.
     for index in 0..SAMPLES + 5 {
         let sample = time_one_submission(&mut client, &started_file, index).await?;
         if index >= 5 {

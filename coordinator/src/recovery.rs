@@ -74,7 +74,8 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewCluster)>
     })
     .await??;
     if let Some(origin) = &origin {
-        // The old farm may have started to use this object store after the backup was taken.
+        // A backup taken without an object store is still valid with this store if the store has
+        // the old farm's marker, because the farm may have started to use the store later.
         if !manifest.shared_origin && !origin.is_adopted(&manifest.cluster_id).await? {
             bail!(
                 "this backup comes from a farm without an object store: copy that farm's `cas` \
@@ -109,8 +110,9 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewCluster)>
     .await??;
     if let Some(origin) = &origin {
         let told = async {
-            // Register the new cluster now instead of at its first start, so that a later restore
-            // also takes over from it.
+            // Record the new cluster in the object store now instead of at its first start.
+            // Otherwise a second restore of the same backup would not find this cluster to shut it
+            // down.
             run_objects::record_predecessor(origin, &founded.cluster_id, &manifest.cluster_id)
                 .await?;
             origin.adopt(&founded.cluster_id).await?;

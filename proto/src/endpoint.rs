@@ -129,7 +129,8 @@ impl Endpoint {
                 let stream = TcpStream::connect((host, uri.port_u16().unwrap_or_default())).await?;
                 // Disable Nagle's algorithm, so that small messages are sent immediately.
                 stream.set_nodelay(true)?;
-                // A TLS server waits for the client to send first, and eventually closes the
+                // Detect a TLS server at this `http://` address. Such a server sends nothing,
+                // because it waits for the client's handshake, and eventually closes the
                 // connection.
                 if until_answered && stream.peek(&mut [0]).await? == 0 {
                     let why = "the server closed the connection without responding; does it \

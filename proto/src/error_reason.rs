@@ -15,7 +15,8 @@ const KEY: &str = "steading-reason";
 pub enum Reason {
     /// This coordinator cannot serve the call, but another one can.
     TryAnotherCoordinator,
-    /// The call needs a higher feature level than the cluster has committed.
+    /// The call needs a newer feature level (cluster-wide version) than the cluster has committed
+    /// to.
     UpgradeNotCommitted,
 }
 

@@ -18,8 +18,8 @@ pub struct FairSlots<K, T> {
 impl<K: Ord, T> FairSlots<K, T> {
     /// Creates a collection of at most `max` items.
     ///
-    /// An item younger than `grace` is never evicted for a new item of the same owner. Otherwise a
-    /// steady stream of arrivals would evict each other before any could finish.
+    /// An item younger than `grace` is never evicted for a new item of the same owner. Otherwise,
+    /// with a steady stream of new connections, each would be evicted before it could finish.
     pub const fn new(max: usize, grace: Duration) -> Self {
         Self { max, grace, held: VecDeque::new() }
     }

@@ -33,9 +33,9 @@ impl Gitea {
         let port = reserve_port(address).port();
         let url = format!("http://{address}:{port}");
         std::fs::create_dir_all(own.join("custom/conf")).expect("make its folder");
-        // In-memory queues are fast, but under load they can wrongly treat an item as already
-        // queued and reject it from then on. Use other queue types where that would block runs,
-        // pull requests or repositories.
+        // Gitea's in-memory queues are fast, but under load they can wrongly treat an item as
+        // already queued and reject it from then on. The queues for CI jobs, pull request checks
+        // and repository updates use other types, because that bug would stall them.
         let settings = format!(
             "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n[server]\nHTTP_ADDR = {address}\nHTTP_PORT = {port}\nROOT_URL = {url}/\n\
              DISABLE_SSH = true\n[database]\nDB_TYPE = sqlite3\nSQLITE_TIMEOUT = 20000\n[security]\nINSTALL_LOCK = true\n\

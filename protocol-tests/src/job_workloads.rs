@@ -125,7 +125,8 @@ impl LongJobs {
         wait_for("a job to end", || job.is_gone());
     }
 
-    /// Waits until the coordinator has recorded a stale result for `job`.
+    /// Waits until the coordinator has received a result for `job` from an outdated lease, and
+    /// recorded it as stale.
     pub fn wait_until_stale(&self, farm: &Cluster, job: &LongJob) {
         let name = format!("long ({})", job.leg);
         wait_for(&format!("a stale result of {name}"), || {

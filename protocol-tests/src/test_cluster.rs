@@ -33,8 +33,8 @@ const LISTENING_PREFIX: &str = "listening on https://";
 /// stored next to it.
 const CONTEXT: &str = "admin.json";
 
-/// Name of the socket in the data directory of a next-version coordinator. Connecting to it
-/// triggers a proposal that only that version supports.
+/// Name of the test socket in the data directory of a coordinator that imitates the next release.
+/// Connecting to the socket triggers a Raft proposal that only that release supports.
 pub const PROBE_SOCKET: &str = "probes.sock";
 
 /// A farm of several coordinators.
@@ -446,8 +446,8 @@ impl Cluster {
         assert!(out.status.success(), "{}", String::from_utf8_lossy(&out.stderr));
     }
 
-    /// Makes a next-version coordinator propose a change that the current version does not support,
-    /// and returns the result as text.
+    /// Makes a coordinator that imitates the next release propose a change that the current release
+    /// does not support. Returns the result as text.
     pub fn probe(&self, number: usize) -> String {
         let path = self.data_dir(number).join(PROBE_SOCKET);
         let caller = UnixStream::connect(&path);

@@ -28,7 +28,8 @@ const SENT_MAX: usize = 16;
 /// Timeout for receiving a message. Generous, because the machine may be under heavy load.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The first version's definitions of the agent protocol messages that have changed since.
+/// The agent protocol messages that have changed since the first version, as that version defined
+/// them.
 pub mod first {
     use std::collections::HashMap;
 
@@ -159,7 +160,8 @@ impl FirstVersionAgent {
         let session = grpc.streaming(request, path, codec).await.expect("a session");
         self.session = Some((sender, session.into_inner()));
         match self.receive().await {
-            // The list may also include newly granted leases, which the coordinator offers next.
+            // The `Welcome` message may list more leases than `running`: newly granted leases,
+            // which the coordinator offers next.
             first::Hear::Welcome(welcome) => {
                 assert!(running.iter().all(|lease| welcome.leases.contains(lease)));
             }

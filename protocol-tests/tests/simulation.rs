@@ -19,12 +19,12 @@ const STEPS: u64 = 2_500;
 /// Number of seeds in the short test that `cargo test` runs by default.
 const SMOKE_SEEDS: u64 = 20;
 
-/// Total number of steps, over all seeds, after which every tracked kind of event must have
-/// occurred.
+/// A test with at least this many steps, summed over all seeds, must reach every kind of event that
+/// the simulation counts.
 const STEPS_FOR_EVERYTHING: u64 = 10_000_000;
 
-/// Number of tracked kinds of event that a default-sized test may never reach. Some events occur
-/// only in long simulations.
+/// How many of the counted kinds of event a default-sized test may miss. Some events occur only in
+/// long simulations.
 const RARE_MAX: usize = 4;
 
 /// Number of steps within which an injected bug must be detected.

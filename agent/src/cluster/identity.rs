@@ -8,12 +8,15 @@ use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken};
 
 use crate::cluster::Cluster;
 
-/// Loads the agent's certificate from `dir`, or obtains one with `token`. Returns `None` if no
-/// endpoint uses TLS.
+/// Loads the agent's certificate from `dir`, or obtains one with the join token `token`. Returns
+/// `None` if no endpoint uses TLS.
 ///
-/// The token is needed only for the first start, after the agent has been offline for a month, or
-/// when the token belongs to a different farm than the certificate. A farm that was restored from a
-/// backup is an example of the last case.
+/// The token is needed only in these cases:
+///
+/// - The agent starts for the first time.
+/// - The agent has been offline for a month.
+/// - The token belongs to a different farm than the certificate, for example because the farm was
+///   restored from a backup.
 ///
 /// # Errors
 ///
@@ -56,8 +59,8 @@ pub async fn identity(
         (Some(identity), Some(token)) if !IdentityFiles::read(dir)?.trusts_key(token.pin) => {
             match join(&token).await {
                 Ok(joined) => joined,
-                // This may be the agent's original token, issued by a coordinator that has since
-                // been removed.
+                // Keep the current certificate. The token may be left over from the agent's first
+                // start, and its issuing coordinator may have been removed since.
                 Err(error) => {
                     tracing::warn!(
                         %error,
@@ -68,7 +71,8 @@ pub async fn identity(
             }
         }
         (Some(identity), _) => identity,
-        // The token is usually the agent's original one, so fall back to renewal if joining fails.
+        // If joining fails, try to renew the expired certificate. The token is usually left over
+        // from the agent's first start and may no longer be valid.
         (None, Some(token)) => match (join(&token).await, over) {
             (Ok(joined), _) => joined,
             (Err(refused), None) => return Err(refused).context("cannot join the farm"),

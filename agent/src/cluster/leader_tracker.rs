@@ -40,7 +40,7 @@ pub(super) struct LeaderTracker {
     /// The connected endpoint that announced itself as the leader of this term. Other coordinators
     /// may refer to the leader by an address that this agent cannot reach.
     confirmed_leader: Option<String>,
-    /// Endpoints that blob requests avoid, each with the time at which that ends.
+    /// Endpoints to avoid for blob requests, each with the time until which it is avoided.
     avoided_until: BTreeMap<String, Instant>,
 }
 
@@ -141,7 +141,8 @@ impl LeaderTracker {
         }
         self.term = term;
         self.confirmed_leader = None;
-        // Reset the count: each of these switches needs a higher term, so they cannot loop.
+        // Reset the switch count. A switch caused by an announcement needs a higher term, so such
+        // switches cannot loop.
         self.moves = 0;
         self.switch_to(leader)
     }
@@ -202,8 +203,8 @@ impl LeaderTracker {
         }
     }
 
-    /// Counts a switch, and returns true if it needs no backoff. The allowance is one attempt and
-    /// one redirect per endpoint.
+    /// Counts a switch of coordinator. Returns true if the retry needs no backoff, which holds for
+    /// up to two switches per endpoint: one attempt and one redirect.
     fn count_move(&mut self) -> bool {
         self.moves += 1;
         self.moves < 2 * self.endpoints().count()

@@ -100,7 +100,8 @@ enum Lane {
     Blobs,
 }
 
-/// The coordinator that calls currently go to.
+/// A class of traffic with its own connection. With a shared connection on a slow link, heartbeats
+/// would queue behind bulk data and the agent would lose all its leases.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Target {
     pub(crate) endpoint: String,
@@ -282,12 +283,13 @@ impl Cluster {
         Ok(channel)
     }
 
-    /// Closes the log and blob connections to `endpoint` after its session connection broke.
+    /// Closes the log and blob connections to `endpoint` after its session connection broke, in
+    /// either of two cases:
     ///
-    /// This happens only if another coordinator is still connected or `is_gone` is set. If the
-    /// agent's own network was at fault, the only cost is a reconnect. `is_gone` means that
-    /// reconnecting also failed, in which case TCP could take a long time to retransmit on the old
-    /// connections.
+    /// - Another coordinator is still connected, so `endpoint` has probably failed. A wrong guess
+    ///   only costs a reconnect.
+    /// - `is_gone` is set, which means that reconnecting failed too. TCP could then take a long
+    ///   time to retransmit on the old connections.
     fn close_bulk_connections(&self, endpoint: &str, is_gone: bool) {
         let mut inner = self.lock();
         if (is_gone || inner.tracker.any_connected())
@@ -359,10 +361,11 @@ impl Cluster {
                 Some(status) if is_not_leader(&status) => {
                     self.update(|book| book.redirected(&endpoint, leader_of(&status)));
                 }
-                // Keep using a busy coordinator. Otherwise all agents would end up at the leader.
+                // Do not avoid a coordinator that is merely busy. Otherwise all agents would end up
+                // sending their blob requests to the leader.
                 Some(status) if memory_budget::is_busy(&status) => (),
-                // A coordinator that was removed or is partitioned from its peers returns this
-                // status indefinitely.
+                // Send blob requests elsewhere for a while. A coordinator that was removed or is
+                // partitioned from its peers returns `Unavailable` indefinitely.
                 Some(status) if lane == Lane::Blobs && status.code() == Code::Unavailable => {
                     self.lock().tracker.avoid_for_blobs(&endpoint, Instant::now());
                 }
@@ -375,7 +378,8 @@ impl Cluster {
             Err(_) if lane == Lane::Blobs => {
                 self.lock().tracker.avoid_for_blobs(&endpoint, Instant::now())
             }
-            // The session detects a failed coordinator on its own connection.
+            // Do not fail over because of a log upload error. If the coordinator has failed, the
+            // session's connection detects that.
             Err(_) if lane == Lane::Logs => (),
             Err(error) => {
                 self.log_other_farm(&endpoint, error);

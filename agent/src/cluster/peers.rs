@@ -1,5 +1,5 @@
 //! Blob transfers between agents, which reduce the load on the coordinators. This module finds
-//! peers that hold a tree, and serves this agent's store to other agents.
+//! other agents (peers) that hold a directory tree, and serves this agent's blob store to them.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -26,11 +26,12 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 const UNREACHABLE_FOR: Duration = Duration::from_secs(600);
 const CORRUPT_FOR: Duration = Duration::from_secs(24 * 3_600);
 
-/// How long to avoid a peer that was slow twice within [`UNREACHABLE_FOR`]. The time is short
-/// because this machine may have been the cause.
+/// How long to avoid a peer that was slow twice within [`UNREACHABLE_FOR`]. The penalty is short
+/// because this machine may have caused the delay.
 const LATE_FOR: Duration = Duration::from_secs(60);
 
-/// Maximum number of announcements in flight. Further announcements are dropped.
+/// Maximum number of concurrent calls that announce a locally stored tree to the leader. Further
+/// announcements are dropped.
 const ANNOUNCING_MAX: usize = 64;
 
 /// Maximum number of peers on the avoid list.
@@ -90,7 +91,7 @@ impl PeerNetwork {
         })
     }
 
-    /// Returns the peer source for the job that holds `lease`.
+    /// Returns the handle through which the job that holds `lease` finds peers to fetch blobs from.
     pub(crate) fn for_job(self: &Arc<Self>, lease: v1::Lease) -> Arc<dyn Peers> {
         Arc::new(JobPeers { all: Arc::clone(self), lease })
     }

@@ -1,7 +1,7 @@
 //! Saves the discovered coordinator endpoints across agent restarts.
 //!
 //! All the coordinators in the agent's configuration may be replaced while the agent runs. Without
-//! this file, the problem would surface only at the next restart.
+//! the saved endpoints, the agent could then reach no coordinator after a restart.
 
 use std::path::Path;
 

@@ -31,7 +31,7 @@ use crate::exec::supervisor::{self, Supervisor};
 use crate::exec::workspace::Workspace;
 use crate::process::{Command, SupervisorError};
 
-/// An image sets this variable for its own programs. It is cleared for the supervisor.
+/// An image may set this variable for its own programs. It is cleared for the supervisor.
 const PRELOAD: &str = "LD_PRELOAD";
 
 /// Capabilities that the supervisor needs to start and kill processes as another user. Those
@@ -156,8 +156,9 @@ impl Containers {
         body.attach_stderr = Some(true);
         let host = body.host_config.get_or_insert_default();
         (host.auto_remove, host.restart_policy) = (Some(true), None);
-        // The supervisor reaps zombies itself. With a separate init process, anything written to
-        // that process's output would reach the agent as a protocol message.
+        // Disable the engine's init process, because the supervisor reaps zombies itself. An init
+        // process would share the supervisor's stdout, so anything written to `/proc/1/fd/1` would
+        // reach the agent as a protocol message.
         host.init = Some(false);
         let log = HostConfigLogConfig { typ: Some("none".to_owned()), config: None };
         host.log_config = Some(log);
@@ -405,8 +406,8 @@ impl Container {
     /// Kills the container's processes, returns ownership of the job's files to the agent's user,
     /// and removes the container. Returns false if the container may still exist.
     pub(crate) async fn stop(mut self, workspace: &Workspace) -> bool {
-        // End the job first, so that no process creates more files and the lease does not apply to
-        // the cleanup.
+        // End the job first, so that no process creates more files and an expiring lease cannot
+        // freeze the cleanup.
         match self.supervisor.end_job().await {
             Ok(_) => self.restore_ownership(workspace).await,
             Err(error) => {

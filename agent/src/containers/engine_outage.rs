@@ -45,15 +45,17 @@ impl JobContainers {
         let (lifeline, (containers, ..)) = self.lifeline.as_ref().zip(self.job_scope.as_ref())?;
         let is_watched = containers.0.host_engine.as_ref().is_some_and(|it| it.is_monitored);
         if self.is_stuck || !containers.engine_responds().await {
-            // A job container must still be stopped, however long the engine takes.
+            // Mark the engine as stuck, which skips cleanup, only if there is no job container. A
+            // job container must be stopped however long that takes.
             self.is_stuck |= self.steps.is_none();
             return Some((
                 "the container engine that runs the job's services is not responding",
                 is_watched,
             ));
         }
-        // Require both signs. Services can survive an engine restart, a service can exit by itself,
-        // and a proxy can close an idle connection.
+        // Report a restart only if the connection has closed and all services have exited. Either
+        // sign alone can mislead: services can survive a restart or exit by themselves, and a proxy
+        // can close an idle connection.
         let has_ended =
             async || join_all(self.services.iter().map(Service::exit_description)).await;
         (lifeline.is_closed()

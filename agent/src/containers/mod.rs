@@ -1,9 +1,10 @@
 //! Job containers, service containers and the containers of Docker actions.
 //!
-//! Process 1 of a job container or an action's container is a Steading supervisor. It communicates
-//! with the agent over the container's standard input and output, in the same protocol as a
-//! supervisor outside a container, and receives the lease deadline. The supervisor exits when its
-//! input closes, so the container stops when the agent exits.
+//! Process 1 of a job container or an action's container is a supervisor: a small Steading process
+//! that runs commands for the agent and enforces the job's lease deadline. It communicates with the
+//! agent over the container's standard input and output, in the same protocol as a supervisor on
+//! the host. The supervisor exits when its input closes, so the container stops when the agent
+//! exits.
 //!
 //! Services have no supervisor. GitHub lets a step restart a service or read its log, and the
 //! entrypoint of some images must run as process 1. Services and networks therefore outlive a
@@ -124,8 +125,8 @@ pub struct JobContainers {
     services: Vec<Service>,
     /// Detects a restart of the machine's engine while it runs the job's services.
     lifeline: Option<engine_outage::RestartDetector>,
-    /// The image of a service that may write files into the job's directories that the agent's user
-    /// cannot delete.
+    /// Set if a service may write files that the agent's user cannot delete. Cleanup uses this
+    /// image, the service's own, to restore their ownership.
     writer_image: Option<LocalImage>,
     network: Option<String>,
     /// The host ports reserved for the job's containers.
@@ -165,7 +166,8 @@ impl Containers {
     pub(crate) async fn sweep_if_reachable(&self) {
         let engine = match &self.0.host_engine {
             Some(machine) if machine.is_monitored => machine.connect().await.ok(),
-            // Check even without a monitored engine, because earlier jobs may have used one.
+            // Look for an engine even if the agent does not monitor one, because earlier jobs may
+            // have left containers in it.
             Some(_) | None => engine_api::host_engine::connect(PROBE_TIMEOUT).await.ok(),
         };
         if let Some((engine, socket)) = engine {
@@ -278,7 +280,8 @@ impl JobContainers {
         let ports = match &all {
             Ok(all) if publish => all.iter().flat_map(|(_, options)| options.ports()).collect(),
             Ok(all) => all[0].1.ports(),
-            // Reserve the ports anyway, because steps with `if: failure()` still run.
+            // The container settings are invalid, but reserve the ports anyway. Steps with
+            // `if: failure()` still run, and must not reach another job's services.
             Err(_) if publish => wanted.ports_named(),
             Err(_) => Vec::new(),
         };
@@ -387,8 +390,8 @@ impl JobContainers {
         }
     }
 
-    /// Whether steps may run after [`Self::start`] was abandoned. The engine must be responding,
-    /// and the job must hold its ports.
+    /// Whether steps may still run if [`Self::start`] did not complete. The engine must be
+    /// responding, and the job must have reserved its host ports.
     pub(crate) const fn may_be_used(&self) -> bool {
         self.port_reservation.is_some() && !self.is_stuck
     }

@@ -29,8 +29,8 @@ const LOG_KEPT: &str = "10m";
 const LOG_LINES_MAX: usize = 5_000;
 const LOG_BYTES_MAX: usize = 1 << 20;
 
-/// Initial and maximum delay between readiness checks. The engine would wait for the whole health
-/// interval, typically ten seconds.
+/// Initial and maximum delay between readiness checks. The agent runs the checks itself, because
+/// the engine would wait a whole health interval, typically ten seconds.
 const FIRST_CHECK: Duration = Duration::from_millis(200);
 const CHECK_DELAY_MAX: Duration = Duration::from_millis(800);
 
@@ -150,9 +150,9 @@ impl Service {
         Ok(service)
     }
 
-    /// Waits briefly until the service listens on its ports, and returns whether it does. GitHub's
-    /// runners are slow to reach the first step, so workflows rely on services without a health
-    /// check being up by then.
+    /// Waits briefly until the service listens on its ports, and returns whether it does. Workflows
+    /// often assume that a service without a health check is up before the first step, because
+    /// GitHub's runners are slow to reach that step.
     async fn listens(&self) -> bool {
         let (pid, until) = (self.pid().await, Instant::now() + LISTEN_TIMEOUT);
         while let Some(is_open) = self.is_open(pid)
@@ -216,9 +216,10 @@ impl Service {
         let (pid, engines_first) = (self.pid().await, Instant::now() + interval.min(READY_MAX));
         loop {
             tokio::time::sleep(rest).await;
-            // Database images initialize through a temporary server that opens no port but passes
-            // the usual health checks. The engine's first check comes a full interval later and
-            // misses that server. An earlier success therefore counts only if the ports are open.
+            // Until the engine's first check is due, a passing check counts only if the ports are
+            // open. Database images initialize through a temporary server that passes the usual
+            // health checks but opens no port. The engine's checks start a full interval later, so
+            // they do not see that server.
             let counts = Instant::now() >= engines_first || self.is_open(pid) != Some(false);
             let failure = match tokio::time::timeout(timeout, check(&self.handle, &test)).await {
                 Ok(Ok(())) if counts => return Ok(()),
@@ -275,7 +276,8 @@ impl Service {
         let options = LogsOptionsBuilder::default().stdout(true).stderr(true).tail(&tail);
         let mut pieces = self.handle.engine.logs(&self.handle.id, Some(options.build()));
         let (mut said, until) = (Vec::new(), Instant::now() + OPERATION_TIMEOUT);
-        // The engine counts a long line as several lines.
+        // Count the chunks, because the engine applies the line limit to chunks and splits a long
+        // line into several.
         let (mut lines, mut is_cut) = (0, false);
         while let Ok(Some(Ok(piece))) = tokio::time::timeout_at(until, pieces.next()).await {
             said.extend_from_slice(&piece.into_bytes());

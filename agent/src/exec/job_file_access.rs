@@ -42,7 +42,7 @@ pub(crate) fn open_within_job(workspace: &Workspace, path: &Path) -> io::Result<
     Ok(place.starts_with(workspace.root().canonicalize()?).then(|| opened.into()))
 }
 
-/// Applies the permissions and the mount view of the job's steps.
+/// Applies the permissions and the mounts of the job's steps.
 impl UserView for Workspace {
     fn may_read(&self, about: &FileStat) -> bool {
         let is_folder = about.st_mode & SFlag::S_IFMT.bits() == SFlag::S_IFDIR.bits();
@@ -69,8 +69,8 @@ fn read(found: &OwnedFd) -> Result<Option<OwnedFd>, Errno> {
     open(format!("/proc/self/fd/{}", found.as_raw_fd()).as_str(), READ, Mode::empty()).map(Some)
 }
 
-/// Resolves `path` one component at a time. The kernel would check the agent's permissions and
-/// resolve symlinks in the agent's view, not the job's.
+/// Resolves `path` one component at a time. A plain `open` would check the agent's permissions and
+/// resolve symlinks in the agent's mount namespace, not the job's.
 fn find(workspace: &Workspace, path: &Path) -> Result<OwnedFd, Errno> {
     let step = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     // Start at the job's root if possible. The job can access its own directories regardless of the

@@ -1,5 +1,5 @@
-//! The environment in which a job's processes run: the supervisor, resource limits, user IDs, the
-//! mount view and the workspace.
+//! The environment in which a job's processes run: their supervisor process, resource limits, user
+//! IDs, mount namespace and workspace.
 
 pub(crate) mod job_file_access;
 pub mod limits;

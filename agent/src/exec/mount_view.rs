@@ -1,19 +1,19 @@
-//! A job's view of the file system: the whole machine, with some directories replaced by the job's
-//! own.
+//! Sets up a job's mount namespace. The job's *view* of the file system is the machine's own, with
+//! some directories replaced by the job's directories.
 //!
 //! # Design
 //!
-//! - The supervisor creates the mount and IPC namespaces once per job, with the job's first
-//!   process. A job whose steps are all cache hits needs none.
+//! - The job's supervisor process creates the mount and IPC namespaces when the job starts its
+//!   first process. A job whose steps are all cache hits needs no namespaces.
 //! - A job with its own home directory sees the same paths on every machine, because caches
 //!   identify files by path. A program that searches parent directories also finds no other user's
 //!   files there. A job that uses a program such as `sudo` or `docker` sees the machine's real
 //!   paths instead (see `ViewSupport::choose_view`).
-//! - Creating the mounts costs more than a short job, so on a developer's machine the next job
-//!   reuses them. For reuse, the mounts must be at most ten seconds old, and neither the mount
-//!   tables nor the root directories of the job and the machine may have changed. Jobs with
-//!   separate users always get new mounts.
-//! - `stead run` creates the first job's mounts while the run is planned
+//! - Creating the mounts takes longer than a short job, so on a developer's machine the next job
+//!   reuses them. The mounts must be at most ten seconds old, and the mount tables and root
+//!   directories of both the job and the machine must be unchanged. Jobs with a dedicated user
+//!   always get new mounts.
+//! - `stead run` creates the first job's mounts concurrently with planning the run
 //!   (`Supervisor::prepare_view`).
 
 use std::collections::BTreeSet;
@@ -48,7 +48,7 @@ const GROUPS: &str = "/etc/group";
 
 const NONE: Option<&str> = None;
 
-/// The mounts that distinguish a job's view from the machine's file system.
+/// The mounts that make a job's mount namespace differ from the machine's file system.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     /// The job's directory. It stays visible at its real path even if a mount covers one of its
@@ -90,8 +90,8 @@ pub(crate) struct Namespaces {
 /// Maximum age of namespaces that are reused.
 const REUSE_AGE_MAX: Duration = Duration::from_secs(10);
 
-/// A record of the state that a job could change, inside the namespaces or on the machine. It
-/// decides whether the namespaces can be reused.
+/// The state of the namespaces and of the machine when the namespaces were created. They can be
+/// reused only if this state is unchanged.
 #[derive(Debug)]
 struct NamespaceSnapshot {
     at: Instant,
@@ -99,7 +99,8 @@ struct NamespaceSnapshot {
     /// The device and inode numbers of the mount sources.
     source_inodes: Vec<(u64, u64)>,
     mounts: mounts::Changes,
-    /// Watches the machine's mount table, from before it was copied.
+    /// Detects changes to the machine's mount table. It starts watching before the table is copied
+    /// into the new namespace.
     mounts_outside: mounts::Changes,
     /// See [`View::ancestor_stamps`].
     ancestors: Vec<DirStamp>,
@@ -128,12 +129,12 @@ struct NamespaceFds {
 }
 
 impl Namespaces {
-    /// Sets the view for the next job.
+    /// Sets the mounts for the next job.
     pub(crate) fn set_view(&mut self, view: View) {
         self.wanted = Some(view);
     }
 
-    /// Enters the job's view, creating its namespaces if necessary.
+    /// Enters the job's namespaces, creating them if necessary.
     ///
     /// # Errors
     ///
@@ -161,7 +162,8 @@ impl Namespaces {
             && made.source_inodes == shown
             && made.ancestors == above
             && !made.mounts_outside.were_any()
-            // A mount disappears if any process deletes its mount point.
+            // The job's mount table can change too: a mount disappears if any process deletes its
+            // mount point.
             && !made.mounts.were_any()
         {
             doors.switch_from(machine)?;
@@ -229,8 +231,8 @@ impl Namespaces {
     }
 }
 
-/// Enters and leaves the JSON-encoded `view`, to test whether this machine supports it. The process
-/// must be single-threaded.
+/// Tests whether this machine supports a mount namespace with the mounts in `view`, a JSON-encoded
+/// [`View`]. The process must be single-threaded.
 pub(crate) fn probe(view: &str) -> ExitCode {
     let root = || fs::metadata("/").map(|meta| (meta.dev(), meta.ino()));
     let there_and_back = || {
@@ -239,7 +241,8 @@ pub(crate) fn probe(view: &str) -> ExitCode {
         namespaces.set_view(serde_json::from_str(view)?);
         namespaces.enter()?;
         namespaces.leave()?;
-        // Leaving the namespace escapes a chroot, so views cannot be used in one.
+        // Leaving a mount namespace also escapes a chroot, so an agent in a chroot cannot give jobs
+        // their own namespaces.
         if root()? == before {
             Ok(())
         } else {
@@ -315,8 +318,8 @@ impl View {
         all.map(|folder| fs::metadata(folder).map(|it| (it.dev(), it.ino()))).collect()
     }
 
-    /// Returns the change stamps of the mount targets' ancestors on the machine. The job's root may
-    /// hold a copy of their entries.
+    /// Returns the change stamps of the machine's directories above the mount targets. The job's
+    /// private root may mirror those directories, so a change to them makes it stale.
     fn ancestor_stamps(&self) -> Vec<DirStamp> {
         let all = self.folders.iter().flat_map(|(_, at)| at.ancestors().skip(1));
         let changed = |at: &Path| Some((at.to_owned(), stamp(&fs::metadata(at).ok()?)));
@@ -343,9 +346,9 @@ impl View {
             let root = self.job.join("r");
             DirBuilder::new().recursive(true).mode(0o755).create(&root)?;
             mounts::tmpfs(&root, "mode=0755").map_err(to_io_error)?;
-            // The new root lies inside directories that are bind-mounted recursively. If it were
-            // copied with them, the whole machine would appear under the job's `/tmp` or workspace,
-            // within reach of `rm -rf`.
+            // Keep the new root out of the recursive bind mounts below, whose sources contain it.
+            // Otherwise the whole machine would appear under the job's `/tmp` or workspace, within
+            // reach of `rm -rf`.
             mount(NONE, &root, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
             rebuild(Path::new("/"), &root, &missing, 0)?;
             root
@@ -377,7 +380,8 @@ impl View {
                 mount(Some("mqueue"), &queues, Some("mqueue"), MsFlags::empty(), NONE)?;
             }
             // Hide other users' processes, whose command lines may contain secrets. Linux before
-            // 5.8 would apply `hidepid` to the whole machine, but it rejects the value `invisible`.
+            // 5.8 would apply `hidepid` to the whole machine. The value `invisible` avoids that,
+            // because those kernels reject it.
             let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
             let (processes, hidden) = (below(&root, Path::new("/proc")), "hidepid=invisible");
             if let Err(error) = mount(Some("proc"), &processes, Some("proc"), flags, Some(hidden)) {

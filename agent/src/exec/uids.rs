@@ -17,8 +17,8 @@ pub const LOCKS: &str = "/run/steading-uids";
 /// The first UID for automatic allocation. It is above the range that `useradd` uses.
 const FIRST: u32 = 70_000;
 
-/// The first UID in a small user namespace, such as a pod's with 65,536 IDs. Allocation then ends
-/// below the range of [`OUTER_ID`].
+/// The first UID to allocate in a small user namespace, such as a pod's with 65,536 IDs. Allocation
+/// there stops below the range that contains [`OUTER_ID`], the sandboxes' UID.
 const FIRST_IN_SMALL_NAMESPACE: u32 = 60_000;
 
 /// Number of UIDs per lock. This exceeds the number of slots of any agent.
@@ -31,8 +31,9 @@ const RANGES_MAX: u32 = 50;
 /// maps to the job's user.
 pub(crate) const SUBORDINATES: u32 = 1 << 16;
 
-/// The first subordinate UID. It is above the subordinate ranges that `useradd` assigns, and low
-/// enough that all IDs fit into a signed 32-bit integer.
+/// The first subordinate UID, that is, the first host UID for users inside jobs' private
+/// containers. It is above the subordinate ranges that `useradd` assigns, and low enough that all
+/// IDs fit into a signed 32-bit integer.
 const SUBORDINATES_FIRST: u32 = 600_100_000;
 
 /// Number of slots per agent that have subordinate UIDs.

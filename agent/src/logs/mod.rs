@@ -29,7 +29,8 @@ pub struct JobLogs {
 #[derive(Debug)]
 struct Shared {
     dir: PathBuf,
-    /// A placeholder file that reserves disk space. It is deleted when a log write fails.
+    /// A placeholder file that reserves disk space. If a log write fails, the file is deleted to
+    /// free that space.
     reserve: PathBuf,
     streams: Mutex<BTreeMap<u32, Stream>>,
     /// Set once all streams are complete.

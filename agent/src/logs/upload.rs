@@ -149,9 +149,9 @@ impl UploadProgress {
 
     /// Resets the upload state after the connection is lost.
     ///
-    /// The next connection first sends an empty chunk on each stream to query its offset, even if
-    /// the job produces no more output. A newly elected leader therefore receives the whole log and
-    /// can serve it to readers.
+    /// The next connection first sends an empty chunk on each stream to ask how much the
+    /// coordinator has, and then resends the rest. A newly elected leader therefore gets the whole
+    /// log, even if the job produces no more output.
     fn reset_after_disconnect(&mut self) {
         self.sent = self.durable.clone();
         self.in_flight.clear();

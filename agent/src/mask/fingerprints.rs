@@ -5,9 +5,9 @@
 //! its first bytes (the *anchor*), its length and its hash. A Bloom filter of the anchors rules out
 //! most positions in a text, and rolling hashes test the rest (Karp and Rabin, 1987).
 //!
-//! A hash collision can only cause extra masking. The table cannot detect that an incomplete line
-//! has stopped matching, so a stream buffers a line that contains a known anchor until the line
-//! ends.
+//! A hash collision can only cause extra masking. A hash cannot be tested against a partial match,
+//! so once a line of output contains a known anchor, the rest of the line is buffered until the
+//! line ends.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;

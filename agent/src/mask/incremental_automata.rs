@@ -1,8 +1,9 @@
 //! Multi-pattern search over a set of patterns that keeps growing.
 //!
 //! An Aho-Corasick automaton is immutable, and rebuilding it for every new pattern takes quadratic
-//! time. New patterns therefore go into a small automaton, which absorbs any earlier automata that
-//! are not much larger (Bentley and Saxe, "Decomposable searching problems I", 1980).
+//! time. New patterns therefore go into a new, small automaton, which also takes over the patterns
+//! of earlier automata of similar size (Bentley and Saxe, "Decomposable searching problems I",
+//! 1980).
 //!
 //! Searching with several automata is slower than searching with one. They are merged once the time
 //! spent searching is about equal to the cost of a full rebuild.

@@ -29,16 +29,16 @@ pub(crate) use secret_encodings::SEARCHED_BYTES_MAX;
 use secret_encodings::{collect_spellings, public_spellings};
 pub(crate) use stream::MaskStream;
 
-/// Total size in bytes of the job's secrets that are matched with automata, smallest first. The
-/// automata need about 900 times as much memory.
+/// Maximum total size in bytes of the secrets that are matched with automata, which take the job's
+/// smallest secrets first. The automata need about 900 bytes of memory per byte of secret.
 const SMALL_SECRETS_BYTES_MAX: usize = 2 << 10;
 
 /// Maximum number of values that a job may mask at run time, in addition to its secrets.
 const ADDED_VALUES_MAX: usize = 1_000;
 
 /// Maximum total size in bytes of all encoded forms of the values that a job masks at run time. The
-/// encoded forms of a key are about 50 times its size, and the automata need another 30 times as
-/// much memory.
+/// encoded forms of a key are about 50 times its size, and the automata need about 30 bytes of
+/// memory per encoded byte.
 const ADDED_BYTES_MAX: usize = 2 << 20;
 
 /// The job has exceeded its limit on masked values.
@@ -77,8 +77,8 @@ struct Shared {
 }
 
 impl Shared {
-    /// Marks `all`, the encoded forms of `value`, as confidential, except for PEM header and footer
-    /// lines. This also applies to forms that were previously masked for display only.
+    /// Marks `all`, the encoded forms of `value`, as confidential, even if they were previously
+    /// masked only in displayed output. PEM header and footer lines stay non-confidential.
     fn mark_confidential(&mut self, value: &str, all: &BTreeSet<Vec<u8>>) {
         let shown: Vec<_> = all.iter().filter(|it| self.public.remove(*it)).collect();
         public_spellings(value, &mut self.public);
@@ -248,9 +248,9 @@ impl Secrets {
         secrets
     }
 
-    /// Returns the encoded forms of `value` that the table of large secrets does not already
-    /// contain. Masking one of the job's large secrets again therefore does not count against the
-    /// job's limit.
+    /// Returns the encoded forms of `value`, omitting those already in the table of large secrets.
+    /// A step that masks one of the job's large secrets again therefore uses none of the job's mask
+    /// limit.
     fn spellings_to_add(&self, value: &str) -> BTreeSet<Vec<u8>> {
         let mut all = BTreeSet::new();
         collect_spellings(value, &mut all);
@@ -489,7 +489,7 @@ mod tests {
         ) {
             let secrets = secrets(&values.iter().map(String::as_str).collect::<Vec<_>>());
             let whole = secrets.mask(&text);
-            // The result must not depend on when values were added either. Adding them one at a
+            // The result must also be independent of when values were added. Adding them one at a
             // time spreads them over several automata.
             let secrets = Secrets::of(&[(String::new(), "z".repeat(40))].into());
             for value in &values {

@@ -71,8 +71,9 @@ impl SecretScanner {
         !self.shared.unknown && self.shared.spellings.is_none() && self.shared.large.is_none()
     }
 
-    /// Whether the scan results of `self` and `other` are interchangeable. They are unless a secret
-    /// was added in between that existing files could contain.
+    /// Whether files that `other` found free of secrets are also free of this scanner's secrets,
+    /// and vice versa. That stops being true when a secret is added that existing files could
+    /// contain.
     pub(crate) fn shares_results_with(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.clean, &other.clean)
     }

@@ -30,9 +30,9 @@ const PART_OF_NAME_BYTES_MIN: usize = 7;
 /// Line widths of `base64` and PEM output, in characters.
 const BASE64_LINE_WIDTHS: [usize; 2] = [76, 64];
 
-/// Secrets in this size range are also masked in base64 fragments of `WRAPPED_FRAGMENT_CHARS`
-/// characters, because the preceding data determines where their base64 lines wrap. Shorter secrets
-/// fit almost entirely on one line, and longer secrets have lines of their own.
+/// Secrets in this size range are also masked as base64 fragments of `WRAPPED_FRAGMENT_CHARS`
+/// characters. When such a secret is encoded as part of longer data, a line break can fall anywhere
+/// inside it. Shorter secrets fit almost entirely on one line, and longer secrets fill whole lines.
 const WRAPPED_SECRET_BYTES: std::ops::RangeInclusive<usize> = 32..=512;
 const WRAPPED_FRAGMENT_CHARS: usize = 16;
 
@@ -231,7 +231,7 @@ fn base64(value: &str, out: Sink<'_>) {
     for shift in 0..3 {
         let whole = value.as_bytes().get(shift..).unwrap_or_default();
         let whole = &whole[..whole.len() - whole.len() % 3];
-        // A single group encodes to four characters, which can occur by chance.
+        // Skip a single three-byte group, because its four base64 characters can occur by chance.
         if whole.len() > 3 {
             let encoded = STANDARD.encode(whole).into_bytes();
             if WRAPPED_SECRET_BYTES.contains(&value.len()) {

@@ -121,7 +121,7 @@ async fn wait_for_value(host: &str, entry: &str, value: &str) {
     loop {
         match ask(host, entry, tag.as_deref()).await {
             Ok(Some(answer)) if answer.value == value => return,
-            // Long polling needs an ETag, so sleep to avoid a busy loop.
+            // The response has no ETag, so long polling is impossible. Sleep to avoid a busy loop.
             Ok(Some(answer)) if answer.tag.is_none() => tokio::time::sleep(RETRY_DELAY).await,
             Ok(Some(answer)) => tag = answer.tag,
             Ok(None) => {

@@ -16,7 +16,7 @@ use steading_base::await_or_pending;
 /// Poll interval for the notice file. It is a small fraction of the shortest notice period.
 const FILE_POLL: Duration = Duration::from_millis(100);
 
-/// Poll interval for a notice that was already active at startup.
+/// Interval for checking whether a notice that was already active at startup has been withdrawn.
 const ACTIVE_NOTICE_POLL: Duration = Duration::from_secs(1);
 
 /// The sources of preemption notices.

@@ -23,10 +23,11 @@ pub struct Command {
     /// Supplementary group IDs.
     #[serde(default)]
     pub groups: Vec<u32>,
-    /// The process is cancelled after this time. Time spent frozen does not count.
+    /// The process is cancelled after this time. Time spent frozen by an expired lease does not
+    /// count.
     pub timeout: Option<Duration>,
-    /// Runs the agent's own binary, regardless of `argv[0]`, outside the job's mount view. Used for
-    /// processes that set up their own sandbox.
+    /// Runs the agent's own binary, regardless of `argv[0]`, outside the job's mount namespace.
+    /// Used for processes that set up their own sandbox.
     #[serde(default)]
     pub outside: bool,
     /// Whether the process inherits the supervisor's environment. Values in `env` take precedence.
@@ -99,7 +100,8 @@ pub(crate) const EXIT_ON_SIGINT: &str = "trap 'exit 130' INT; ";
 /// Prepends `traps` to the script if `shell` runs it with `bash` or `sh`.
 pub(crate) fn with_traps(shell: &[String], script: &str, traps: &str) -> String {
     let [before @ .., file] = shell else { return script.to_owned() };
-    // After `-c` or another file name, the script may be the input of some other program.
+    // Add the traps only if the arguments before the script are plain options. After `-c` or
+    // another file name, the script may be the input of some other program.
     let is_option = |pair: &[String]| match pair[1].strip_prefix(['-', '+']) {
         Some(letters) => letters.starts_with('-') || !letters.contains('c'),
         None => pair[0].ends_with(['o', 'O']),
@@ -149,7 +151,8 @@ pub struct Exit {
 }
 
 impl Exit {
-    /// Whether the process exited with code 0 without being timed out, cancelled or fenced.
+    /// Whether the process exited with code 0, and was not timed out, cancelled or killed because
+    /// of an expired lease.
     pub fn succeeded(&self) -> bool {
         self.code == Some(0) && !self.timed_out && !self.cancelled && !self.fenced
     }

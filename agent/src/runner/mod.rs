@@ -151,8 +151,8 @@ pub async fn run(
         host.lease,
     );
     state.stop = signals.stop.clone();
-    // Share the secrets so that service container logs, which are shown after the job ends, are
-    // masked.
+    // Share the masked secrets with the containers, so that service logs are masked too. Those logs
+    // are shown after the job ends.
     host.containers.secrets = state.secrets.clone();
     let limit = Duration::from_millis(spec.timeout_ms).saturating_sub(host.container_setup.spent);
     let mut job = Job {
@@ -175,8 +175,8 @@ pub async fn run(
         progress,
         background_cancel: None,
     };
-    // A job that is cancelled while its containers start counts as started, so its cleanup steps
-    // may run.
+    // Check for a cancellation during container startup. Such a job counts as started, so its
+    // cleanup steps may still run.
     if host.container_setup.stage.is_some() {
         job.check_cancellation();
     }
@@ -421,10 +421,10 @@ impl Job<'_> {
 
     /// Evaluates the job's outputs and determines its conclusion.
     async fn finish(mut self) -> JobEnd {
-        // If a stop interrupts the cleanup of a job that has already failed, keep the failure,
-        // because a retry might pass. Jobs with an environment, or that may fail, are the
-        // exception: the retry completes a rollback, or produces the outputs that the run continues
-        // with.
+        // If the agent stopped a job that had already failed, keep the failure, because a retry
+        // might pass and hide it. Two kinds of job are retried anyway: a job with a deployment
+        // environment, whose retry completes the rollback, and a job with `continue-on-error`,
+        // whose outputs the run still needs.
         if self.state.spec.environment.is_none() && !self.state.spec.may_fail {
             let stands = self.has_failed || self.clock.timed_out;
             if stands
@@ -548,8 +548,9 @@ impl Job<'_> {
         }
     }
 
-    /// Evaluates `environment.url`. Unlike on GitHub, an evaluation error does not fail the job,
-    /// because the farm would then lose track of what is deployed.
+    /// Evaluates `environment.url`. Unlike on GitHub, an evaluation error does not fail the job.
+    /// The deployment has already happened, and a failed job would leave the farm without a record
+    /// of it.
     async fn collect_environment_url(&mut self) {
         if self.end.conclusion != Conclusion::Success
             || environment_url_expression(&self.state).is_none()

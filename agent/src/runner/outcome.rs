@@ -125,8 +125,9 @@ pub struct JobEnd {
     pub message: String,
     /// True if the job's supervisor is no longer usable.
     pub lost: bool,
-    /// True if the conclusion was final before any [`crate::runner::Signals::stop`]: all steps had run, a
-    /// step had failed, or the job had timed out.
+    /// True if the conclusion was already decided when the agent stopped the job
+    /// ([`crate::runner::Signals::stop`]), or if no stop occurred. It is decided once all steps
+    /// have run, a step has failed, or the job has timed out.
     pub is_settled: bool,
     /// For a failed job, the environment of its steps, without secrets. PATH contains only the
     /// entries that steps added.

@@ -5,8 +5,8 @@
 //! stopped (SIGTERM, and SIGKILL after 3 s), and each is returned as soon as its processes are
 //! gone. The session stays open meanwhile, so that no lease expires early.
 //!
-//! A signal alone sets no deadline for an on-demand machine. Unless the operator has set a window,
-//! the agent therefore lets jobs that cannot be repeated run to their end.
+//! On a machine that cannot be preempted, a shutdown signal implies no deadline. Unless the
+//! operator has configured one, the agent lets jobs that cannot be retried run to their end.
 //!
 //! # Jobs that are reported instead of returned
 //!
@@ -15,11 +15,11 @@
 //! decided once all steps and post steps have run, a step has failed by its own fault, or the job
 //! has timed out. A failure does not decide the conclusion in these cases:
 //!
-//! - The failure followed the preemption notice, which may have caused it.
+//! - The failure followed the preemption notice, so the preemption may have caused it.
 //! - The job has a deployment environment, so the next attempt may have to roll back a rollout.
 //! - The job has `continue-on-error`, so the run would continue without the job's outputs.
 //!
-//! The time for such a report is limited. After that time, the job is returned anyway.
+//! If the report does not succeed within a time limit, the job is returned anyway.
 
 use std::time::Duration;
 

@@ -25,9 +25,10 @@ pub(super) struct Job {
     pub(super) spec: JobSpec,
     pub(super) secrets: BTreeMap<String, String>,
     pub(super) repetition: v1::Repetition,
-    /// The names in `secrets` that do not count as side effects.
+    /// The names of the secrets that a step may receive without making the job unsafe to retry.
     pub(super) repeatable_secrets: Vec<String>,
-    /// Whether the job's container comes from a runner label, and therefore emulates a machine.
+    /// Whether the job's container image was chosen by a `runs-on` label. The container then
+    /// emulates a runner machine.
     pub(super) is_machine: bool,
     pub(super) before: ContainerSetup,
 }
@@ -51,7 +52,7 @@ impl Job {
         let step =
             result.steps.iter().find(|it| it.conclusion == Conclusion::Failure.as_str())?.index;
         let given = || self.secrets.iter().filter(|(_, value)| !value.is_empty());
-        // Skip the forge's token, which users do not set themselves.
+        // Skip `GITHUB_TOKEN`, which users do not set themselves.
         let is_known = |name: &str| {
             name == "github_token" || given().any(|(it, _)| it.eq_ignore_ascii_case(name))
         };

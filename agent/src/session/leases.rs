@@ -37,28 +37,29 @@ pub(super) struct HeldLease {
     pub(super) slot: Mutex<Option<u32>>,
     /// The job's logs, which count towards its disk usage.
     pub(super) logs: OnceLock<JobLogs>,
-    /// Cancelled when the coordinator revokes the lease. The job is killed, and only a result that
-    /// already existed is reported, for the record.
+    /// Cancelled when the coordinator revokes the lease. The job is then killed. If it had already
+    /// finished, its result is still reported, but only recorded.
     pub(super) revoked: CancellationToken,
     /// Set while an ephemeral runner is being deregistered because it received no job.
     pub(super) dismissed: AtomicBool,
     /// Set once a step has started.
     started: AtomicBool,
-    /// Set by the first of two competing actions: starting the job, or returning it unstarted.
+    /// Set by whichever happens first: the job starts, or it is returned to the coordinator
+    /// unstarted.
     decided: AtomicBool,
     /// When the lease expires, in milliseconds on `CLOCK_BOOTTIME`. Zero means that the lease has
     /// not been acknowledged, so the job must not start.
     deadline_ms: watch::Sender<u64>,
-    /// Step events not yet taken by the forge reporter, at most two per step. `None` unless
-    /// recording is enabled.
+    /// Step events that have not been sent to Gitea or Forgejo yet, at most two per step. `None`
+    /// unless recording is enabled.
     steps: Mutex<Option<Vec<v1::StepProgress>>>,
     /// The latest progress of each step, by index. It is resent to a new leader, which has no
     /// progress state.
     latest_progress: Mutex<BTreeMap<u32, v1::StepProgress>>,
     /// The lease handle of the supervisor that runs the job.
     supervisor: Mutex<Option<LeaseHandle>>,
-    /// Tokens that are cancelled once this job, and the job before it, have joined the queue for a
-    /// slot or no longer need one.
+    /// Cancelled once this job has joined the queue for a slot, or no longer needs a slot.
+    /// `previous_queued` is the same token of the job offered before this one.
     queued: CancellationToken,
     previous_queued: Option<CancellationToken>,
 }
@@ -158,8 +159,8 @@ impl HeldLease {
         let _ = self.deadline_ms.subscribe().wait_for(|deadline| *deadline > 0).await;
     }
 
-    /// Awaits the slot acquisition `place`, after the previous job has joined the queue. This
-    /// preserves the order of jobs in the workflow.
+    /// Waits for the previous job to join the queue for a slot, and then awaits `place`, which
+    /// acquires a slot. Jobs therefore start in workflow order.
     pub(super) async fn queue_in_order<T>(&self, place: impl Future<Output = T>) -> T {
         if let Some(before) = &self.previous_queued {
             let _ = tokio::time::timeout(PREVIOUS_JOB_WAIT, before.cancelled()).await;

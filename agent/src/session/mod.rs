@@ -97,8 +97,8 @@ struct Agent {
     departure: Evacuation,
     concurrent_jobs: ports::Company,
     disk_monitor: DiskMonitor,
-    /// Cancelled once jobs may take slots. Until then the first slot is being prepared, and waiting
-    /// for it avoids setting up another.
+    /// Cancelled once jobs may take slots. Until then the first slot is still being prepared, and a
+    /// job that did not wait would have to set up a second one.
     ready: CancellationToken,
     library: ActionLibrary,
     containers: Containers,
@@ -277,8 +277,8 @@ impl Agent {
                     self.stop_everything(attempts).await;
                     identity = None;
                 }
-                // Do not register again. The two agents would replace each other and kill each
-                // other's jobs forever.
+                // Another agent has registered under this name. Do not register again, or the two
+                // agents would replace each other and kill each other's jobs forever.
                 Err(status) if status.code() == Code::AlreadyExists => {
                     self.stop_everything(attempts).await;
                     return Err(self.replaced_error());
@@ -348,7 +348,8 @@ impl Agent {
             ["self-hosted", "linux", &architecture, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL];
         let containers = config.containers != ContainersSetting::None;
         let containers = containers.then_some(CONTAINERS_LABEL);
-        // An import carries the forge's token, which reaches the repositories of other projects.
+        // An agent that is restricted to one project must not run source fetch jobs. They carry the
+        // Git server's token, which can access other projects' repositories.
         let is_restricted = labels.iter().any(|it| it == steading_model::labels::ONE_PROJECT_LABEL);
         let imports = (!is_restricted).then_some(IMPORT_LABEL);
         let some = imports

@@ -23,8 +23,8 @@ pub(super) struct Slot {
     pub(super) untouched: bool,
     /// True if the job's processes ran in their own mount namespace.
     pub(super) had_mount_namespace: bool,
-    /// Watches the agent's mount table. The watch starts before the slot's directories are first
-    /// unmounted.
+    /// Detects changes to the agent's mount table. It starts watching before the first check for
+    /// mounts under the slot's directories.
     mounts: Option<Changes>,
 }
 
@@ -60,7 +60,7 @@ impl Slot {
         Ok(self.supervisor.as_mut().expect("it was put there"))
     }
 
-    /// See [`Supervisor::is_bound`].
+    /// Whether the slot's supervisor has entered a user namespace. See [`Supervisor::is_bound`].
     pub(super) fn is_bound(&self) -> bool {
         self.supervisor.as_ref().is_some_and(Supervisor::is_bound)
     }

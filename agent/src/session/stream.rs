@@ -27,8 +27,8 @@ const OUTBOX_MAX: usize = 256;
 /// Maximum number of progress reports in one batch.
 const PROGRESS_BATCH: usize = OUTBOX_MAX / 4;
 
-/// Minimum delay between partial batches of progress reports. Sending a message costs more than a
-/// step that hits the cache.
+/// Minimum delay between batches of progress reports that are not full. Sending a message takes
+/// longer than running a step that hits the cache.
 const PROGRESS_PAUSE: Duration = Duration::from_millis(15);
 
 /// Timeout for opening a session. A suspended coordinator accepts the request but never responds.
@@ -175,9 +175,9 @@ impl Session<'_> {
     fn renew(&mut self) -> Result<(), Status> {
         // Treat the connection as dead after a long silence, even if TCP still considers it open.
         let oldest = self.unanswered.values().next().copied();
-        // If the agent knows only one coordinator, a new session would use the same connection. The
-        // agent therefore waits one more renewal period for a TCP retransmission, until about the
-        // time when its jobs freeze.
+        // If the agent knows only one coordinator, reconnecting gains nothing, because the new
+        // session would use the same connection. Allow one more renewal period for a TCP
+        // retransmission, which is about when the leases expire.
         let is_alone = self.agent.agents.cluster().known_endpoints().len() == 1;
         let silence_ms_max = SILENCE_MS_MAX + if is_alone { RENEW_PERIOD_MS } else { 0 };
         if oldest.is_some_and(|sent| boottime_ms() > sent + silence_ms_max) {
@@ -241,8 +241,8 @@ impl Session<'_> {
         }
         self.agent.held.cancel(&welcome.cancelling);
         self.agent.set_drain_request(welcome.empty);
-        // Report any problem immediately, because a pool treats a connected, healthy agent as proof
-        // that its template works.
+        // Report any problem immediately. An autoscaled pool treats a connected, healthy agent as
+        // proof that its machine template works.
         self.report_readiness()?;
         self.renew()?;
         let all = self.agent.held.all().into_iter().map(|held| held.progress());
@@ -263,8 +263,8 @@ impl Session<'_> {
         };
         // Never decline a lease that the agent already holds.
         if let Some(reason) = reason.filter(|_| self.agent.held.get(&lease).is_none()) {
-            // Report the reason now, so that the recovery is also reported even if the problem is
-            // brief.
+            // Report the problem now, even if it is brief. The agent reports its recovery only
+            // after it has reported being unready.
             self.report_readiness()?;
             return self.send(Say::Decline(v1::Decline { lease: Some(lease), reason }));
         }

@@ -14,9 +14,9 @@ use tokio::time::Instant;
 pub(crate) const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1))
     .with_early_max(Duration::from_millis(250), Duration::from_secs(10));
 
-/// A call that fails after running this long must have reached a coordinator, so the failure starts
-/// a new outage. The limit allows for a blob request that makes two connection attempts of five
-/// seconds each.
+/// A call that ran this long before failing must have reached a coordinator, so its failure resets
+/// the backoff and the retry time limit. The value exceeds a blob request's two connection attempts
+/// of five seconds each.
 pub(crate) const CONNECTED_AFTER: Duration = Duration::from_secs(15);
 
 /// Interval between warnings about a persistent failure.

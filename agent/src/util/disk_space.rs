@@ -56,7 +56,7 @@ impl DiskSpace {
     }
 
     /// Returns the number of bytes to reserve for logs. The reserve is small enough that a full
-    /// disk still counts as full after its release.
+    /// disk still counts as full after the reserve is freed.
     pub(crate) fn reserve(&self) -> u64 {
         (self.low.bytes / FULL_DIVISOR / 2).clamp(1, RESERVE_BYTES_MAX)
     }

@@ -1,5 +1,5 @@
-//! Tests of claims, with which the coordinator chooses one job to execute a step while other jobs
-//! wait for the result.
+//! Tests of jobs that miss on the same cache key. The coordinator grants one job the *claim* to
+//! execute the step, and the other jobs wait for its result.
 
 use steading_proto::v1::claim_action_response::{Decision, Failed};
 
@@ -13,7 +13,7 @@ async fn claim_holder_reports_the_outcome() {
         ("exit 1", "failed"),
         ("true", "failed"),
         (">out.txt; echo a=b >>$GITHUB_STATE", "abandoned"),
-        // A full disk is specific to this agent, so the failure is not shared.
+        // A full disk is specific to this agent, so waiting jobs do not receive the failure.
         ("echo more >/dev/full", "abandoned"),
     ] {
         let mut coordinator = farm.coordinator(vec![Decision::Build(Default::default())]);

@@ -1,4 +1,5 @@
-//! A fake coordinator that answers claim requests from a scripted list of decisions.
+//! A fake coordinator that decides which job executes a cached step. It answers these claim
+//! requests from a scripted list of decisions.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;

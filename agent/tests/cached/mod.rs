@@ -78,7 +78,7 @@ async fn tools_expose_nothing_that_the_job_user_cannot_access() {
         .with(|step| step.spec.tools = vec![root.join("private/closed").display().to_string()]);
     let error = farm.try_run(&tool).await.unwrap_err();
     assert!(error.to_string().contains("the job's user cannot access"), "{error}");
-    // A symlink that the job created must not expose paths that are private to each job either.
+    // Declaring a symlink as a tool must not expose host paths that are private to each job.
     for (link, target) in [(root.join("limits"), "/proc/self/limits"), (root.join("all"), "/")] {
         std::os::unix::fs::symlink(target, &link).unwrap();
         let linked = step("true >out.txt", "h")

@@ -429,7 +429,8 @@ async fn next_job_sees_new_host_directories_and_mounts() {
     }
 }
 
-/// Returns a cached step that is always skipped. Its presence gives the job the constant paths.
+/// Returns a cached step that is always skipped. Its presence makes the job see its directories at
+/// fixed, machine-independent paths.
 fn never_cached() -> StepSpec {
     let cache = Some(CacheSpec::default());
     StepSpec { cache, condition: Some(text("false")), ..run_step("true") }

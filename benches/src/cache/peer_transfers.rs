@@ -123,10 +123,11 @@ fn ticket() -> String {
 /// Times fetching a 2 GB tree into an empty store: from two peers, with two unresponsive peers, and
 /// without peers.
 ///
-/// The baselines are `cp -a` and the same number of bytes sent through one connection. Running both
-/// baselines at once approximates the work of the peers and the receiver on this one machine,
-/// except for hashing. The coordinator's blob service runs in this process and uses the same store
-/// as the peers.
+/// The baselines are `cp -a` of the tree, and sending as many bytes through one connection. A third
+/// baseline runs both at once. It approximates the total work of a peer transfer on one machine,
+/// except for hashing.
+///
+/// The coordinator's blob service runs in this process and uses the same store as the peers.
 pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = &tempfile::tempdir_in(scratch)?;
     let (scratch, dir) = (scratch.path(), scratch.path().join("tree"));
@@ -164,8 +165,8 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     };
     let mut times = [const { Vec::new() }; 6];
     for round in 0..ROUNDS {
-        // Rotate the order of the variants, because the first variant of a round runs right after a
-        // different tree was read.
+        // Rotate the order of the variants. The first variant of a round runs right after the
+        // baselines have read other files, which can skew its time.
         for turn in (round..).take(ways.len()).map(|turn| turn % ways.len()) {
             let (way, times) = (&ways[turn], &mut times[turn]);
             clear("full")?;

@@ -69,8 +69,8 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Counts how often cached steps execute when twenty runs on ten agents need the same fifty steps
-/// at once and the leader is killed halfway through.
+/// Counts how often cached steps execute during a leader failover. Twenty concurrent runs on ten
+/// agents need the same fifty steps, and the leader is killed halfway through.
 pub(crate) fn step_deduplication(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = tempfile::tempdir_in(scratch)?;
     let mut farm = Farm::of_three(stead, scratch.path())?;

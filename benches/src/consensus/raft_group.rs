@@ -39,8 +39,8 @@ const SLOTS: u32 = 128;
 /// Number of leadership transfers, and of leader partitions, to measure.
 const LEADER_CHANGES: usize = 20;
 
-/// Prints submissions and assignments per second, and how long the group has no leader after a
-/// leadership transfer and after the leader is partitioned.
+/// Prints submissions and assignments per second. Also prints the time without a leader in two
+/// cases: a leadership transfer, and a partition that isolates the leader.
 pub(crate) fn measure(scratch: &Path, disk: &Disk) -> anyhow::Result<()> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
@@ -66,8 +66,8 @@ async fn throughput(leader: &Replica, disk: &Disk) -> anyhow::Result<()> {
         latencies.extend(ended??);
     }
     let submitting = start.elapsed();
-    // Replicas share no state, so dividing this growth by their number gives the memory per
-    // replica.
+    // The growth in resident memory. Replicas share no state, so dividing it by the replica count
+    // gives the memory per replica.
     let resident = resident_bytes()?.saturating_sub(before);
 
     let start = Instant::now();

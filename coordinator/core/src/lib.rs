@@ -1,8 +1,10 @@
-//! The replicated state machine. This crate is synchronous and deterministic, and performs no I/O.
+//! The coordinators' Raft-replicated state machine. This crate is synchronous and deterministic,
+//! and performs no I/O.
 //!
-//! [`State::apply`] is the only way to change the state. It returns effects, which the caller
-//! carries out. [`placement::place`] chooses agents for jobs from a snapshot of the state. Those
-//! choices are submitted as a proposal, which `apply` validates like any other.
+//! [`State::apply`] is the only way to change the state. It takes a proposal (a command from the
+//! Raft log) and returns effects, which the caller carries out. [`placement::place`] chooses agents
+//! for jobs from a snapshot of the state. Those choices are submitted as a proposal, which `apply`
+//! validates like any other.
 
 /// Whether a test has injected the named bug. Always false in production builds. See [`mutation`].
 #[cfg(any(test, feature = "testkit"))]

@@ -23,7 +23,8 @@ pub fn dependencies<'k>(
     // Top-level jobs were added above.
     for key in keys.filter(|key| key.contains('/')) {
         let mut prefix = String::new();
-        // If a truncated key does not resolve to a job, only its callers' `needs` apply.
+        // An overlong key is truncated, and may then not resolve to a job. In that case only the
+        // `needs` of its calling jobs apply.
         for (part, job) in pipeline.call_chain(key) {
             let (needed, caller) = (needs(&prefix, job), format!("{prefix}{}", job.key));
             nodes.entry(key.to_owned()).or_default().extend(needed.iter().cloned());

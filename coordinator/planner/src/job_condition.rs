@@ -4,9 +4,8 @@
 //!
 //! A run can exclude jobs, for example with `--matrix`. For a job downstream of an excluded job,
 //! the planner evaluates the `if` a second time, as if the excluded job had succeeded. If the
-//! condition then holds, the downstream job counts as excluded too, and not as skipped. Guessing
-//! afterward from the text of the condition would mistake some skipped jobs for excluded jobs, and
-//! some excluded jobs for skipped jobs.
+//! condition then holds, the downstream job counts as excluded too, and not as skipped. Inspecting
+//! only the text of the condition would misclassify jobs in both directions.
 //!
 //! Whether a job survives the cancellation of its run is decided when the job is planned, and not
 //! at the cancellation as on GitHub. The decision is made early because the state machine evaluates
@@ -53,14 +52,14 @@ pub(super) fn condition_verdict(
             .unwrap_or(true)
     };
     match expression::condition(condition, contexts, &ancestors) {
-        // Record the job as cancelled, because nothing else might show that the call did not finish
-        // its work.
+        // Record the job as cancelled instead of skipped. It may be the only sign that the called
+        // workflow did not finish its work.
         Ok(false) if halt == Halt::Superseded => Some(Verdict::Stop(
             "the calling job was cancelled by a newer run or job in the same concurrency group"
                 .to_owned(),
         )),
         // Record the job as cancelled. If it were only skipped, the jobs that already succeeded
-        // would make the call look successful.
+        // would make the called workflow look successful.
         Ok(false)
             if halt == Halt::Cancelled && !planner.scope.key_prefix.is_empty() && would_run() =>
         {
@@ -77,9 +76,9 @@ pub(super) fn condition_verdict(
             Some(Verdict::Skip(why.to_owned()))
         }
         Ok(true) => {
-            // `fail-fast` cancelled nothing that a `cancelled()` job would have to undo. The job
-            // therefore needs a true `if` here, and must also follow a failure or survive a
-            // cancellation.
+            // After a `fail-fast` failure, start only cleanup jobs: those that follow a failed job
+            // or would also run in a cancelled run. `cancelled()` stays false, because no running
+            // job was cancelled and there is nothing to undo.
             let is_cleanup = || ancestors.failure(&[]) || outlives_cancel(results, job, contexts);
             let why = "another matrix job failed and `fail-fast` is enabled";
             (halt == Halt::FailFast && !is_cleanup()).then(|| Verdict::Stop(why.to_owned()))
@@ -122,8 +121,8 @@ fn skipped(
     beyond_results.read_ignoring_property(Some("result"), condition, true, "needs");
     let needs = || job.needs.iter().map(|need| need.key.as_str());
     let why = is_false(&whole_contexts, &whole);
-    // The condition may depend on an output that an excluded job never wrote, even if a job that
-    // did run passes the output on.
+    // The condition may read an output that is missing because the run left out the job that writes
+    // it. That includes outputs that are forwarded by a job that did run.
     let mut writers = needs().filter(|it| why.is_some() && beyond_results.has(&it.to_lowercase()));
     let unknown = writers.find_map(|it| results.excluded_output_source(it));
     let asked = needs().find(|it| results.is_excluded(it) && read.has(&it.to_lowercase()));
@@ -135,8 +134,8 @@ fn skipped(
             let why = format!("{DEPENDS_ON} `{need}`, which was fully or partly excluded");
             let left_out = needs().filter(|it| results.is_excluded(it)).chain([need]);
             let hint = planner.local_legs_hint(results, left_out.filter_map(|it| results.job(it)));
-            // Drop a hint that would be truncated, because a partial list of options would do
-            // something else.
+            // Omit the hint if it would be truncated, because the user could copy an incomplete
+            // list of options.
             let hint = hint.filter(|it| why.len() + it.len() <= OUTCOME_MESSAGE_BYTES_MAX);
             let more = hint.or_else(|| Some(format!("; {}", seen()?)));
             return Verdict::Exclude(

@@ -5,15 +5,15 @@
 
 use super::{PlannedJob, Verdict};
 
-/// Reason prefix for a job with no leg that matches `--matrix`.
+/// Prefix of the skip reason for a job that has no matrix combination matching `--matrix`.
 pub(super) const NO_LEG: &str = "no matrix combination has the values given with `--matrix`";
 /// The wording of [`NO_LEG`] that release 0.2.0 stored.
 const NO_LEG_STORED: &str = "no leg of its matrix has the values that were asked for";
-/// Reason prefix for a job that a local run excludes because of its environment. `RUNS_ON` is the
-/// prefix for missing labels.
+/// Prefix of the skip reason for a job that a local run excludes because of its environment.
+/// `RUNS_ON` is the prefix for missing labels.
 pub(super) const DEPLOYS_TO: &str = "it deploys to";
 pub(super) const RUNS_ON: &str = "it runs on";
-/// Reason prefix for a job that is excluded only because it depends on an excluded job.
+/// Prefix of the skip reason for a job that is excluded only because it depends on an excluded job.
 pub(super) const DEPENDS_ON: &str = "it depends on";
 
 /// Whether `key` is the job `id` or a job that `id` calls.
@@ -26,7 +26,8 @@ pub fn top_level_job_id(key: &str) -> &str {
     key.split(['/', ':']).next().unwrap_or(key)
 }
 
-/// Removes the callers' leg numbers from a key, so that `call:2/test` becomes `call/test`.
+/// Removes the matrix indexes of calling jobs from a key, so that `call:2/test` becomes
+/// `call/test`.
 pub fn without_leg_numbers(key: &str) -> String {
     Vec::from_iter(key.split('/').map(top_level_job_id)).join("/")
 }
@@ -44,10 +45,10 @@ pub fn matches_selector(selector: &str, key: &str, name: &str) -> bool {
 ///
 /// - Jobs that satisfy [`matches_selector`].
 /// - Jobs whose key equals the selector, ignoring case.
-/// - The legs of a matrix job with that name.
+/// - All jobs of a matrix with that name.
 ///
-/// While the run is `in_progress`, a single such leg is not treated as a matrix, because a job with
-/// exactly that name may still be created.
+/// If the run is `in_progress`, the last rule ignores a lone job named `SELECTOR (…)`, because a
+/// job named exactly `SELECTOR` may still be created.
 pub fn select_jobs(selector: &str, jobs: &[(&str, &str)], in_progress: bool) -> Vec<usize> {
     let is_leg = |key: &str| {
         !in_progress || key.contains(':') || jobs.iter().filter(|it| it.0 == key).nth(1).is_some()

@@ -1,5 +1,9 @@
 //! The planner, which decides which jobs to create next from a workflow and the results of its jobs
 //! so far.
+//!
+//! A *plan* is the output of one round of planning. A *leg* is one job of a matrix. An *excluded*
+//! job is one that the workflow would run, but that this run leaves out, for example because of
+//! `--matrix`.
 
 mod dependency_graph;
 mod job_condition;
@@ -46,7 +50,8 @@ use workflow_planner::Planner;
 #[derive(Clone, Debug)]
 pub struct Submission<'a> {
     pub pipeline: &'a Pipeline,
-    /// Digest (`HASH/SIZE`) of the source's root `Directory` in the content-addressed store.
+    /// Digest (`HASH/SIZE`) of the source snapshot's root `Directory` in the content-addressed
+    /// store.
     pub source: &'a str,
     /// Digest (`HASH/SIZE`) of the data from which checkouts build `.git`. Empty if there is no
     /// such data.
@@ -73,8 +78,8 @@ pub struct Submission<'a> {
 }
 
 impl Submission<'_> {
-    /// Whether jobs may be excluded even though their `if` is true. This happens in local runs and
-    /// partial runs.
+    /// Whether the run may leave out jobs whose `if` is true. This happens in local runs, and with
+    /// `--job` or `--matrix`.
     pub fn may_exclude_jobs(&self) -> bool {
         matches!(self.site, ExecutionSite::LocalMachine(_)) || !self.selection.is_whole()
     }
@@ -93,10 +98,10 @@ pub struct RunInfo<'a> {
     pub retried_by: Option<&'a str>,
     /// For a retried run, the attempt in which each job key was queued, sorted by key.
     pub queued: &'a [QueuedAttempt<'a>],
-    /// The dispositions of all jobs so far, if the submission [may exclude
+    /// Whether each job so far was skipped or failed, if the submission [may exclude
     /// jobs](Submission::may_exclude_jobs). [`plan_next`] needs only the skipped jobs here.
     pub fates: &'a [JobDisposition<'a>],
-    /// The jobs that a retry removed and that have no successor yet, sorted by key.
+    /// The jobs that a retry removed and that have not been planned again yet, sorted by key.
     pub replaced: &'a [ReplacedJob<'a>],
 }
 
@@ -140,8 +145,8 @@ pub struct Plan {
     pub parts: BTreeMap<Digest, Arc<[u8]>>,
     /// True if every job of the workflow has now been planned.
     pub complete: bool,
-    /// True if an expression read the run's identity but the submission had no run. The plan is
-    /// then invalid, and must be computed again with `Submission::run` set.
+    /// True if an expression read the run's ID, number or attempt before the run was created. The
+    /// plan is then invalid, and must be computed again with `Submission::run` set.
     pub needs_run_identity: bool,
 }
 
@@ -212,13 +217,14 @@ pub enum Verdict {
     /// Record the job as skipped, although it would run in a full run on a fully equipped farm.
     /// Holds the reason, in a form that [`JobDisposition`] recognizes.
     Exclude(String),
-    /// The job would have started, but another leg of a caller's matrix failed or the call was
-    /// cancelled. The job is recorded as cancelled, so that a retry plans it again.
+    /// The job would have started, but the reusable workflow call that contains it was cancelled,
+    /// or another job in the caller's matrix failed. The job is recorded as cancelled, so that a
+    /// retry plans it again.
     Stop(String),
     /// Fail the job without starting it. Holds the reason.
     Fail(String),
-    /// A pseudo-job that only holds a concurrency group on behalf of the jobs whose keys start with
-    /// its key.
+    /// A placeholder job that never runs. It holds a concurrency group for a called workflow, whose
+    /// job keys start with the placeholder's key.
     Lock,
 }
 
@@ -242,7 +248,8 @@ pub fn plan(
 }
 
 /// Plans the same jobs as [`plan`], but skips the work that `memo` has recorded in the run's
-/// earlier plans. `all_fates` is called only for the run's last plan.
+/// earlier plans. `all_fates` returns the outcomes of all jobs so far, and is called only for the
+/// run's last plan.
 ///
 /// # Errors
 ///
@@ -331,7 +338,8 @@ fn plan_pipeline<'a>(
                 );
                 complete &= called.complete;
                 if let Some(result) = called.result {
-                    // Jobs of this plan do not exist until the plan is accepted.
+                    // The call's result is final only if this plan added no jobs to it, because the
+                    // plan may still be rejected.
                     walk.end(at, result, called.complete && jobs.len() == before);
                 }
                 continue;
@@ -368,8 +376,8 @@ pub fn run_group(submission: &Submission<'_>) -> Result<Option<Group>, String> {
     let Some(wants) = &submission.pipeline.concurrency else { return Ok(None) };
     let planner = Planner::new(submission, Rc::new(PlanBudget::new(submission)));
     let group = planner.group(wants, &planner.contexts(&Value::Null))?;
-    // A partial run does not do the work of a full run, so it must not cancel or replace another
-    // run.
+    // A run of only some jobs does not do the work of a full run, so it must not cancel or replace
+    // another run.
     let waiting = |group| Group { cancel_in_progress: false, queue_all: true, ..group };
     Ok(if submission.selection.is_whole() { group } else { group.map(waiting) })
 }

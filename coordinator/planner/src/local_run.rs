@@ -62,9 +62,9 @@ impl Planner<'_> {
         ))))
     }
 
-    /// Suggests the `--matrix` options that select only the local legs of the excluded jobs, so
-    /// that their dependents can run. Returns `None` if one of those jobs would still be excluded
-    /// for another reason.
+    /// Suggests `--matrix` options that select only the matrix combinations that this machine can
+    /// run, so that the dependents of the excluded jobs can run. Returns `None` if one of the
+    /// excluded jobs would still be excluded for another reason.
     pub(super) fn local_legs_hint<'j>(
         &self,
         results: &Results<'_>,
@@ -85,8 +85,8 @@ impl Planner<'_> {
         if keys.is_empty() {
             return None;
         }
-        // Also list the values of other jobs with the same matrix key, so that those jobs keep
-        // their legs.
+        // `--matrix` applies to every job with that matrix key. Include the values of those other
+        // jobs too, so that the suggestion does not filter them out.
         let own = keys.iter().flat_map(|key| self.pipeline.jobs.iter().map(move |job| (*key, job)));
         let own =
             own.map(|(key, job)| match self.partition_local_legs(job).filter(|it| it.0 == key) {

@@ -122,8 +122,8 @@ impl JobSelection {
         for (key, wanted) in &self.matrix {
             let (all, of_fitting) =
                 (LiteralValues::of(&jobs, key), LiteralValues::of(&fitting, key));
-            // If the key were a typo, every leg of the literal matrices would run, regardless of
-            // the expression's result or whether it is ever evaluated.
+            // A key that appears in no literal matrix may be a typo. Reject it, because the literal
+            // matrices would then run unfiltered, whatever the computed matrices contain.
             let is_written = |job: &&Job| {
                 job.strategy.matrix.is_some() && !LiteralValues::of(&[job], key).is_open
             };
@@ -174,10 +174,10 @@ pub(super) struct LegFilter<'a> {
     matrix: Vec<(&'a String, &'a Vec<String>)>,
     /// Selected key-value pairs that only an expression could produce.
     pub(super) computed_only: Vec<(&'a str, &'a str)>,
-    /// True during the extra walk over the run that fills `computed`.
+    /// True during the extra traversal of the workflow that fills `computed`.
     pub(super) is_recording: Cell<bool>,
-    /// The selected key-value pairs that each computed matrix contained, keyed by the job's
-    /// address.
+    /// The selected key-value pairs that each matrix from an expression contained, keyed by the
+    /// memory address of its `Job`.
     computed: RefCell<BTreeMap<usize, BTreeSet<(&'a str, &'a str)>>>,
 }
 
@@ -216,7 +216,8 @@ impl LegFilter<'_> {
         matrix: impl Fn(&T) -> Option<&Combination>,
     ) -> Result<Vec<T>, Verdict> {
         let mut is_wanted = vec![true; legs.len()];
-        // The available values of the first key that has no selected value, for the message.
+        // For the error message: the available values of the first `--matrix` key that matches no
+        // combination.
         let mut instead = None;
         for (key, wanted) in &self.matrix {
             let column = legs
@@ -245,8 +246,9 @@ impl LegFilter<'_> {
             None => Err(Verdict::Fail(
                 "no matrix combination matches all `--matrix` values at once".to_owned(),
             )),
-            // A value that appears in no literal matrix may be a typo. Fail here, because a
-            // dependent job would never get to check the value.
+            // A `--matrix` value that appears in no literal matrix may be a typo. Fail this job
+            // instead of excluding it. Its dependents would be excluded too, so their matrices
+            // would never be checked for the value.
             Some(there) if !self.computed_only.is_empty() => Err(Verdict::Fail(format!(
                 "no matrix combination matches `--matrix`; available: {there}"
             ))),

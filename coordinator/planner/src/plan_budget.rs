@@ -24,15 +24,15 @@ const PLAN_BYTES_MAX: usize = if cfg!(test) { 16 << 20 } else { 256 << 20 };
 /// bytes than this. Older agents cannot read such specs, so only large runs use them.
 const COPIES_BYTES_MAX: usize = 1 << 20;
 
-/// Values smaller than this many bytes are always copied into each spec, which is cheaper than
-/// another read. Values from `PART_BYTES_MAX` upwards are always stored separately, because a run
-/// may have thousands of single-leg jobs.
+/// Values smaller than this many bytes are always copied into each job spec, which is cheaper than
+/// another blob read. Values from `PART_BYTES_MAX` upwards are always stored separately, even for a
+/// job without a matrix, because a run may have thousands of such jobs.
 const PART_BYTES_MIN: usize = 4 << 10;
 const PART_BYTES_MAX: usize = 64 << 10;
 
-/// Within this many bytes of a leg's inputs, an input shared with another leg is charged at
-/// 1/`SHARED_INPUTS_DIVISOR` of its size. The cap exists because a spec copies all inputs before
-/// its size is counted.
+/// A workflow call's input that several matrix combinations share counts toward the plan's size at
+/// 1/`SHARED_INPUTS_DIVISOR` of its length. The discount covers only this many bytes of inputs per
+/// combination, because a job spec copies all inputs before its size is counted.
 const SHARED_INPUTS_BYTES_MAX: usize = 1 << 20;
 const SHARED_INPUTS_DIVISOR: usize = 4;
 
@@ -57,7 +57,8 @@ pub(super) struct PlanBudget<'a> {
     /// address from being reused.
     texts: RefCell<BTreeMap<usize, Arc<str>>>,
     pub(super) json_cache: JsonCache,
-    /// The keys of which an earlier plan excluded at least one leg.
+    /// The keys of the jobs that an earlier plan excluded, entirely or for some matrix
+    /// combinations.
     excluded_keys: BTreeSet<&'a str>,
     is_run_known: bool,
     needs_run_identity: Cell<bool>,
@@ -90,7 +91,7 @@ impl<'a> PlanBudget<'a> {
         self.excluded_keys.contains(key)
     }
 
-    /// Whether an expression read the run's identity before the run existed.
+    /// Whether an expression read the run's ID, number or attempt before the run existed.
     pub(super) fn needs_run_identity(&self) -> bool {
         self.needs_run_identity.get()
     }
@@ -114,8 +115,9 @@ impl<'a> PlanBudget<'a> {
         }
     }
 
-    /// Counts one input of a call. `all` is the leg's total input size so far, including `text`. A
-    /// string shared with another leg is discounted, because it costs time but no memory.
+    /// Counts one input of a reusable workflow call toward the plan's size. `all` is the total
+    /// input size of this matrix combination so far, including `text`. A string shared with another
+    /// combination is discounted, because it costs time but no memory.
     pub(super) fn add_input(&self, text: &Arc<str>, all: usize) -> Result<(), String> {
         let is_known = text.len() >= PART_BYTES_MIN
             && all <= SHARED_INPUTS_BYTES_MAX
@@ -140,7 +142,8 @@ impl<'a> PlanBudget<'a> {
         self.rejection.get_or_init(|| format!("{}: {why}", self.file)).clone()
     }
 
-    /// Records whether an expression that is about to be evaluated needs the run's identity.
+    /// Records whether an expression that is about to be evaluated reads the run's ID, number or
+    /// attempt.
     pub(super) fn note_expression(&self, text: &str, is_condition: bool) {
         if !self.is_run_known && !self.needs_run_identity.get() {
             let mut members = Members::default();

@@ -72,8 +72,8 @@ impl Planner<'_> {
             .iter()
             .any(|it| legs.is_computed(it))
         {
-            // Walk the workflow again only now that this plan is known to be the last. Otherwise
-            // every plan would evaluate all earlier matrices.
+            // Traverse the workflow again to evaluate the matrices of earlier plans. This is done
+            // only for the run's last plan, because it would be too slow for every plan.
             let mut again =
                 Planner::new(self.submission, Rc::new(PlanBudget::new(self.submission)));
             (again.chosen, again.leg_filter) = (self.chosen.clone(), Rc::clone(legs));
@@ -138,8 +138,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Explains which exclusion prevents all of `own` from running. `owners` are the top-level jobs
-    /// that `own` belong to or are called by.
+    /// Explains why none of the jobs in `own` can run, if the cause is an excluded job. `owners`
+    /// are the top-level jobs that are, or call, the jobs in `own`.
     fn exclusion_cause<'j>(
         &'j self,
         all: &[JobDisposition<'_>],
@@ -156,8 +156,8 @@ impl Planner<'_> {
         let told = |it: &JobDisposition<'_>| {
             Some(format!("`{}` is excluded ({})", it.key, it.own_reason()?))
         };
-        // Follow the chain of recorded reasons first, because the other excluded jobs may be
-        // irrelevant.
+        // First follow the dependencies that the skip reasons name, because other excluded jobs may
+        // be unrelated.
         let next = |it: &&JobDisposition<'_>| {
             let need = it.depends_on()?;
             before.iter().copied().find(|it| it.is_excluded() && is_job_or_callee(it.key, &need))
@@ -166,8 +166,8 @@ impl Planner<'_> {
         way.chain(own.iter().chain(&before).copied()).find_map(told)
     }
 
-    /// The dispositions of the given top-level jobs and of all their transitive `needs`. Returns
-    /// `None` if any of them failed.
+    /// The outcomes of the given top-level jobs and of all their transitive `needs`. Returns `None`
+    /// if any of them failed.
     fn upstream_dispositions<'j, 'f>(
         &'j self,
         all: &'f [JobDisposition<'f>],

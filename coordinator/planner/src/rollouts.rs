@@ -21,11 +21,13 @@ use steading_workflow::Job;
 use steading_workflow::expression::Value;
 use steading_workflow::matrix::Combination;
 
-/// The releases of a workflow's rollouts, by environment. An empty release is not known yet.
+/// The releases that a workflow's rollouts deploy, by environment. An empty string stands for a
+/// release that is not known yet.
 type Rollouts = BTreeMap<String, BTreeSet<String>>;
 
 /// Sets `deployment: false` on the jobs that share a release and an environment with a rollout,
-/// unless they set `deployment` themselves. `results` belongs to the submitted workflow.
+/// unless they set `deployment` themselves. `results` holds the job results of the top-level
+/// workflow.
 pub(super) fn defer_to_rollouts(
     submission: &Submission<'_>,
     results: &Results<'_>,
@@ -39,7 +41,8 @@ pub(super) fn defer_to_rollouts(
     if undecided.is_empty() {
         return;
     }
-    // The lookahead uses its own budget, so that it cannot make the plan exceed a limit.
+    // Evaluating the rollouts ahead of time uses a separate size budget, so that it cannot make the
+    // plan exceed a limit.
     let planner = Planner::new(submission, Rc::new(PlanBudget::new(submission)));
     let mut rollouts = Rollouts::new();
     find(&planner, results, so_far, &mut rollouts);

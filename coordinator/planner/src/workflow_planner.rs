@@ -20,7 +20,8 @@ use steading_workflow::{Job, Pipeline};
 /// The number of hexadecimal digest digits appended to a job key that had to be truncated.
 const KEY_DIGEST_DIGITS: usize = 32;
 
-/// Plans the jobs of one workflow, either the submitted workflow or one leg of a called workflow.
+/// Plans the jobs of one workflow: either the submitted workflow, or a called workflow for one
+/// combination of its caller's matrix.
 pub(super) struct Planner<'a> {
     pub(super) submission: &'a Submission<'a>,
     pub(super) pipeline: &'a Pipeline,
@@ -48,7 +49,8 @@ pub(super) struct CallScope {
     pub(super) callers: Option<Callers>,
     /// True if another job or leg depends on the call's result.
     pub(super) needed: bool,
-    /// Overrides the halt state. `None` uses the state of the run.
+    /// The reason, if any, why this called workflow starts no more ordinary jobs. `None` uses the
+    /// cancellation state of the run.
     pub(super) halt: Option<Halt>,
     /// The call's inputs in earlier attempts of the run, by attempt number.
     pub(super) earlier_inputs: BTreeMap<u32, Value>,
@@ -59,8 +61,8 @@ pub(super) struct CallScope {
     pub(super) cache_mode: Option<CacheMode>,
     /// The call's concurrency group, if it can be applied directly to the workflow's only job.
     pub(super) group: Option<Group>,
-    /// Otherwise, the groups that lock the call as a whole: first the calling job's group, then the
-    /// called workflow's.
+    /// If `group` cannot be used, the concurrency groups that all jobs of the call hold together:
+    /// first the calling job's group, then the called workflow's.
     pub(super) locks: Vec<Group>,
     /// This field and the following ones are defaults for jobs that do not set their own.
     pub(super) resources: Resources,

@@ -1,5 +1,6 @@
-//! The `Bridges` gRPC service. Admins use it to configure bridges, and agents use it to register
-//! and remove ephemeral runners.
+//! The `Bridges` gRPC service. A bridge supplies self-hosted runners to the CI system of GitHub,
+//! Gitea or Forgejo. Admins use the service to configure bridges, and agents use it to register and
+//! remove ephemeral runners.
 
 use std::sync::Arc;
 
@@ -258,8 +259,8 @@ impl BridgesService {
         Ok(LeasedRunner { lease, run, hire, link })
     }
 
-    /// Converts the uploaded runner software, after checking that all its files are durable in the
-    /// bridge's project.
+    /// Converts the request's reference to the uploaded runner package. Fails unless all of the
+    /// package's files are stored durably in the bridge's project.
     async fn runner(
         &self,
         bridge: &NewBridge,

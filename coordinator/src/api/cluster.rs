@@ -162,7 +162,8 @@ impl Cluster for ClusterService {
     ) -> RpcResult<v1::CommitUpgradeResponse> {
         let principal = auth::principal(&request)?;
         self.leadership.term()?;
-        // The leader's own row may still show the feature level from before its upgrade.
+        // Update the leader's own replica record first. The record may still show the feature level
+        // that the leader supported before its upgrade.
         self.propose(membership_controller::update(self.peers.me())).await?;
         let state = self.replica.view();
         let present = || state.replicas().filter(|row| !row.removed);
@@ -282,9 +283,9 @@ impl Cluster for ClusterService {
                 "timed out waiting for the cluster to commit the coordinator's removal; try again",
             )),
         }
-        // Propose the removal again as a no-op. Once this entry commits, a majority of the
-        // remaining voters has recorded on disk that the membership change is committed. Before
-        // that, they would need the removed coordinator to recover from a power loss.
+        // Propose the removal again, as a no-op. Once this second entry commits, a majority of the
+        // remaining voters has recorded on disk that the removal is committed. Without that record,
+        // they would need the removed coordinator's vote to recover from a power loss.
         match self.replica.propose(Proposal::RemoveReplica { replica: id, force }).await {
             Ok(_) | Err(ProposeError::Rejected(_)) => {
                 Ok(Response::new(v1::RemoveReplicaResponse {}))

@@ -129,12 +129,12 @@ fn steps(state: &State, lease: Lease, mut all: Vec<v1::StepProgress>) -> Vec<v1:
     all
 }
 
-/// Explanation for attempts that have no row in the state.
+/// The explanation shown for attempts of which the state has no record.
 pub(super) const UNRECORDED: &str = "did not start (an agent declined the job or the object \
      store was unavailable) or ended when the farm was restored";
 
-/// The number of the job's attempts that have ended and have been, or will be, followed by another
-/// attempt.
+/// The number of the job's attempts that a later attempt replaces. If the job is queued again, that
+/// is all attempts so far. Otherwise it is all but the last.
 pub(super) fn superseded_attempts(job: &Job) -> u32 {
     job.attempts.saturating_sub(u32::from(!job.is_queued()))
 }

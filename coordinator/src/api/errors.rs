@@ -41,8 +41,8 @@ fn rejected(rejection: &Rejection) -> Status {
         Rejection::TokenUnknown | Rejection::TokenExpired | Rejection::Denied => {
             Code::PermissionDenied
         }
-        // The same code as for a cost cap: the farm is not at fault, and an immediate retry will
-        // not help.
+        // Use the same code as for an exceeded spending cap: the farm is not at fault, and an
+        // immediate retry will not help.
         Rejection::ProjectFull { .. } | Rejection::FullUntilRemoval { .. } => Code::OutOfRange,
         Rejection::NotDenied
         | Rejection::BridgeUnknown
@@ -100,7 +100,7 @@ impl From<SubmissionError> for Status {
     }
 }
 
-/// The error for an agent whose name another process has registered under.
+/// The error for an agent that was displaced because another process registered under its name.
 pub(super) fn displaced(name: &str) -> Status {
     Status::already_exists(format!("another agent registered as `{name}`, so this agent must exit"))
 }

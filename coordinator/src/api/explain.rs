@@ -80,7 +80,8 @@ impl WaitExplainer {
         }
     }
 
-    /// Fills in the wait reason of each queued job whose wait might never end without intervention.
+    /// Fills in the wait reason of each queued job that might wait forever unless someone
+    /// intervenes.
     pub(super) fn fill(&self, state: &State, jobs: &mut [v1::Job]) {
         let (connected, declined) = (self.connected(state), self.declined());
         let mut explainer = Explainer::new(state, &connected).declined(&declined);
@@ -103,8 +104,9 @@ impl WaitExplainer {
         let is_long_over = |job: &Job| {
             !job.has_begun() || now_ms.saturating_sub(job.finished.as_ms()) > TURN_MS_MAX
         };
-        // A run with no running jobs looks stuck, so one of its jobs reports that the agents are
-        // busy. The queue position is omitted because it changes constantly.
+        // Waiting for busy agents is routine and normally not reported. A run with no running job
+        // would then look stuck, so report that reason for one of its jobs. Omit the queue
+        // position, which changes constantly.
         let mut looks_stuck = state.run(run).is_some_and(|run| run.counts.leased == 0)
             && state.jobs_of(run).all(is_long_over);
         let queued = queued.filter_map(|job| match explainer.wait(job) {
@@ -311,7 +313,8 @@ fn explain_job(
     };
     let attempts = attempts(state, job);
     let text = match (superseded_attempts(job) as usize).saturating_sub(attempts.len()) {
-        // At the limit, the missing attempts may just be old rows that were dropped.
+        // Only `ATTEMPTS_KEPT_MAX` attempts are recorded per job. At that limit, a missing attempt
+        // may simply have been pruned, so do not report that it never started.
         more @ 1.. if (attempts.len() as u64) < ATTEMPTS_KEPT_MAX => {
             format!("{text}; {} {UNRECORDED}", counted(more as u64, "earlier attempt"))
         }

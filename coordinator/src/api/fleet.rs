@@ -159,7 +159,8 @@ impl Fleet for FleetService {
 }
 
 impl FleetService {
-    /// Stops the farms that could run this restored farm's jobs, and returns their cluster IDs.
+    /// For a farm restored from a backup: stops the original farm and any other restored copy of
+    /// it, because they could run the same jobs. Returns their cluster IDs.
     async fn stop_old_farms(&self) -> Result<Vec<String>, Status> {
         let Some(origin) = &self.origin else { return Ok(Vec::new()) };
         let own = self.replica.cluster_id();

@@ -150,7 +150,8 @@ impl Projects for ProjectsService {
         }
         let v1::SetGrantRequest { client, project: of, dry_run, .. } = request;
         if of == PROJECT_DEFAULT && state.is_open() && manages(&state, &caller, ANY) {
-            // A new farm has a grant for this project before the first run creates the project.
+            // A new farm starts with a grant for the default project, but that project exists only
+            // after its first run. Create the project now, so that the grant can be changed.
             access::open(&self.replica, &caller, &name(&of)?).await?;
             state = self.replica.view();
         }
@@ -176,8 +177,8 @@ impl Projects for ProjectsService {
             && !state.has_grant(&client)
             && caller.role != Role::Admin
         {
-            // A grant reserves the name, which would prevent its intended owner from joining under
-            // it.
+            // A grant reserves its user name: nobody can then join under the name with an ordinary
+            // token, not even the intended user.
             return Err(Status::permission_denied(
                 "no user has joined under this name: have the user join first, or ask an admin \
                  to add the grant",
@@ -237,12 +238,14 @@ impl Projects for ProjectsService {
         let request = request.into_inner();
         let (of, kind) = (name(&request.project)?, kind(request.kind())?);
         let project_is_new = state.project(&of).is_none();
-        // A name with `/` belongs to an environment, which a new project cannot have.
+        // A name of the form `ENVIRONMENT/NAME` needs an existing environment, so setting it never
+        // creates the project.
         let may_be_first = request.value.is_some() && !request.name.contains('/');
         if may_be_first && state.is_open() && manages(&state, &caller, ANY) {
-            // On an open farm, the first secret may be set before the first run creates the
-            // project. Other farms do not create the project here, because a mistyped project name
-            // would silently leave a leaked secret in use.
+            // On a farm that still lets every client run workflows, the first secret may be set
+            // before the first run, so create the project. Other farms do not create it: when a
+            // leaked secret is being replaced, a mistyped project name would silently leave the old
+            // value in use.
             access::open(&self.replica, &caller, &of).await?;
         }
         let state = self.replica.view();
@@ -261,7 +264,8 @@ impl Projects for ProjectsService {
         // expose it to more runs.
         let was_trusted_only = before.is_some_and(|(_, it)| it.definition.trusted_only);
         let trusted_only = request.trusted_only.unwrap_or(was_trusted_only);
-        // A new value may have more rights than the old one, so this flag is not inherited.
+        // `repeatable` declares that steps using this secret are safe to run twice. A new value may
+        // grant more access than the old one, so the flag is not inherited.
         let repeatable = request.repeatable;
         if repeatable && (kind != ValueKind::Secret || name != own) {
             return Err(Status::invalid_argument(

@@ -40,8 +40,8 @@ impl v1::promotion_server::Promotion for PromotionService {
             && state.rights(steading_core::ANY, steading_core::PROJECT_DEFAULT).is_some()
             && caller.role == Role::Admin
         {
-            // On a single-team farm, the first environment may be created before the first run
-            // creates the project.
+            // If the farm still has its initial grant for all clients, an admin may define an
+            // environment before the project's first run. Create the project in that case.
             access::open(&self.0.replica, &caller, &of).await?;
         }
         let by = caller.principal()?;

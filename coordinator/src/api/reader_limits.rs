@@ -40,8 +40,8 @@ use crate::cluster::forward::{InterruptibleBody, STREAMING_METHODS};
 const READERS_MAX: usize = 2_048;
 /// Minimum time before a reader can be evicted, even by other readers of the same caller.
 const EVICTION_GRACE: Duration = Duration::from_secs(5);
-/// How often the connection of a reader that was turned away checks whether it must close. The
-/// first interval lets the status reach the client.
+/// After a reader is evicted or rejected, how often its connection checks whether it must close.
+/// The first check waits this long too, so that the error reaches the client.
 const CLOSE_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of client connections.
 const CLIENTS_MAX: usize = 8_192;
@@ -53,8 +53,8 @@ const UNAUTHENTICATED_MAX: usize = 256;
 const READERS_PART: usize = 4;
 const CLIENTS_PART: usize = 4;
 const UNAUTHENTICATED_PART: usize = 16;
-/// Eighths of the open file limit available to a listener without certificates. This is 1.5 times
-/// the limit on readers.
+/// The connection limit of a listener without certificates, in eighths of the open file limit.
+/// Three eighths is 1.5 times the share for readers.
 const LOCAL_EIGHTHS: usize = 3;
 
 /// The process's limit on open files.

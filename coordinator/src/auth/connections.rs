@@ -56,16 +56,17 @@ impl Connections {
             true => Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone())),
             false => asked.unwrap_or_default(),
         };
-        // Never narrow the redirect until it is lifted entirely. Otherwise an object store that
-        // alternates between hanging and refusing would close all connections on each change.
+        // Once reads are redirected as well as writes, keep redirecting both until the redirect is
+        // lifted. Otherwise an object store that alternates between hanging and refusing would
+        // widen the redirect repeatedly, which closes all connections each time.
         *turned = who.and(who.max(before)).map(|who| (who, Vec::new()));
         let is_ours =
             |it: &Peer| it.certified.as_ref().is_some_and(|it| it.id.role() == Role::Coordinator);
         ended.iter().filter(|it| !is_ours(it)).for_each(|it| it.close.cancel());
     }
 
-    /// Whether this peer's blob request must be redirected. If so, the next call of `set_redirect`
-    /// closes the connection, which leaves time to deliver the error.
+    /// Whether this peer's blob request must be redirected. If so, the connection stays open until
+    /// the next call of `set_redirect`, so that the error can reach the peer first.
     pub(crate) fn should_redirect(&self, peer: &Peer, writes: bool) -> bool {
         let mut turned = self.redirected.lock();
         let Some((_, asked)) = turned.as_mut().filter(|(who, _)| writes || *who == Redirect::All)

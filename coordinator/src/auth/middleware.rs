@@ -201,8 +201,8 @@ const RENEW_METHOD: &str = "/steading.v1.Join/Renew";
 /// period gets a retryable error.
 const IN_FLIGHT_GRACE_MS: u64 = 2_000;
 
-/// Checks a guest certificate, which is obtained with an identity token. A guest does not own its
-/// name exclusively, and must not extend its access beyond the certificate's lifetime.
+/// Checks a guest certificate, which a client obtains with an OIDC token. Several guests may share
+/// a name, and a guest must not extend its access beyond the certificate's lifetime.
 fn check_guest(certificate: &CertificateInfo, path: &str, now: Timestamp) -> Result<(), Status> {
     const OVER: &str = "the certificate has expired: log in again with a new identity token";
     if path == RENEW_METHOD {
@@ -224,9 +224,9 @@ fn check_guest(certificate: &CertificateInfo, path: &str, now: Timestamp) -> Res
 }
 
 /// Whether an expired certificate may still be renewed, which requires that its key was used
-/// recently. This supports users who were away for a few days, and read-only setups that always
-/// present their first certificate. The issuing coordinator may have left the cluster, but must not
-/// be denied.
+/// recently. This supports users who were away for a few days, and clients whose credentials are on
+/// a read-only volume and cannot store a renewed certificate. The issuing coordinator may have left
+/// the cluster, but must not be denied.
 pub(crate) fn may_renew_expired(
     state: &State,
     certificate: &CertificateInfo,

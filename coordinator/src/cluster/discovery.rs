@@ -173,7 +173,8 @@ impl Controller for DiscoveryPublisher {
 
     async fn reconcile(&mut self) -> anyhow::Result<Next> {
         let Self { origin, secured, replica, last_token } = self;
-        // The replica has no certificate until its address is recorded in the state.
+        // Wait until this replica's address is in the state. The discovery record lists the
+        // addresses from there, and the replica has no certificate before that.
         if replica.view().replica(replica.id()).is_some() {
             renew(origin, secured, replica, last_token).await.context(
                 "cannot update the discovery record: new coordinators may be unable to join",
@@ -221,8 +222,8 @@ async fn renew(
     };
     let new = DiscoveryRecord { endpoints, token };
     if there.as_ref() != Some(&new) {
-        // If a restored farm has taken over, this farm is about to stop and must not attract new
-        // members.
+        // If a farm restored from a backup has replaced this farm, this farm is about to stop and
+        // must not attract new members.
         restore_takeover::check(origin, replica.cluster_id()).await?;
         origin.put_object(&RECORD_OBJECT, serde_json::to_vec(&new)?.into()).await?;
     }
@@ -247,7 +248,8 @@ mod tests {
 
     #[test]
     fn token_ages_on_idle_farm_and_after_clock_was_ahead() {
-        // Hours relative to now: the creation of the token, and the last applied proposal.
+        // Each case is the token's creation time and the time of the last applied proposal, both in
+        // hours from now, and whether the token is fresh.
         for (made, last, want) in [(-11, -11, true), (-13, -13, false), (0, 13, false)] {
             let mut state = State::default();
             for (id, hours) in [("way", made), ("other", last)] {

@@ -44,9 +44,10 @@ const REPLACED_AFTER: Duration = Duration::from_secs(30);
 /// Delay between rounds of failed announcements.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(200);
 
-/// How long a replica with a copied data directory waits for its log to be confirmed as complete
-/// before it announces its address anyway. A removed replica never gets that confirmation, and
-/// learns of its removal only from the announcement.
+/// Applies if the data directory was restored from a copy: how long the replica waits for its peers
+/// to confirm that its log is complete before it announces its address anyway. A removed replica
+/// never gets that confirmation, and learns of its removal only from the response to its
+/// announcement.
 const COPY_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Reconciles the membership during one leadership term.
@@ -249,8 +250,9 @@ pub(crate) async fn announce(peers: Arc<Peers>, replica: Replica) -> anyhow::Res
 
 async fn announce_until_known(peers: &Peers, replica: &Replica) -> Result<(), Status> {
     let me = peers.me();
-    // An announcement appends a log entry. A copied directory that is still being checked would
-    // lack that entry, and would stop permanently.
+    // If the data directory was restored from a copy, first wait until the peers confirm that its
+    // log is complete. The announcement appends a log entry, which the copy would appear to have
+    // lost, and the replica would stop permanently.
     let mut standing = replica.raft_status();
     let is_whole = standing.wait_for(|it| !it.is_copy);
     if timeout(COPY_CHECK_TIMEOUT, is_whole).await.is_ok_and(|whole| whole.is_err()) {

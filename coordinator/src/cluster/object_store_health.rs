@@ -84,8 +84,9 @@ pub(crate) async fn verify_at_startup(
     restore_takeover::check(origin, &cluster).await?;
     let seen = std::fs::read_to_string(data_dir.join(SEEN_FILE)).unwrap_or_default();
     match seen.trim() {
-        // Check the marker of the recorded cluster, which may be this cluster's predecessor before
-        // a restore. This cluster's own marker may not exist yet, but the store must be the same.
+        // Require the marker of the cluster named in `SEEN_FILE`. After a restore, that is the
+        // cluster from which the backup was taken. The new cluster has no marker yet, but must use
+        // the same object store.
         known if !known.is_empty() => check(origin, known).await?,
         _ if replica != FIRST_REPLICA => check(origin, &cluster).await?,
         _ => (),
@@ -293,8 +294,8 @@ impl ObjectStoreHealth {
             |(id, why): (&u64, &String)| why.is_empty() && replica.membership().votes(*id);
         let should_step_down = match peers.check_store_matches_majority() {
             Ok(()) => failed >= FAILED_CHECKS_MAX && others.iter().any(can_lead),
-            // This coordinator uses a copy of the object store, where writes would be lost. Give up
-            // leadership at once, even if no other coordinator is currently reachable.
+            // Most voters use a different object store, so writes to this one would be lost. Give
+            // up leadership at once, even if no other coordinator is currently reachable.
             Err(_) => others.is_empty() || others.iter().any(can_lead),
         };
         replica.set_leadership_bar(LeadershipBar::Origin, should_step_down);

@@ -1,4 +1,5 @@
-//! Lets a restored farm shut down the original farm, whose coordinators may come back.
+//! Takeover: a farm restored from a backup shuts down the original farm, whose coordinators may
+//! come back.
 //!
 //! A restored farm takes over when it is resumed, because only then can it run the old farm's jobs.
 //! If the restore itself took over, a restore drill that names the production object store would
@@ -6,11 +7,11 @@
 //!
 //! # Protocol
 //!
-//! 1. `stead cluster resume` or `stead restore --take-over` writes the object `taken-over/OLD`, where
-//!    `OLD` is the old cluster's ID. The object contains the new cluster's ID.
+//! 1. `stead cluster resume` or `stead restore --take-over` writes the object `taken-over/OLD`,
+//!    where `OLD` is the old cluster's ID. The object contains the new cluster's ID.
 //! 2. If that object already names another cluster, for example because one backup was restored
-//!    twice, that cluster is taken over too. So is every cluster that continued from the old one
-//!    without a takeover, as after `stead recover`.
+//!    twice, that cluster is taken over too. So is every cluster that was created from the old one
+//!    without a takeover, as by `stead recover`.
 //! 3. A coordinator of a cluster that was taken over refuses to start, or exits if it is already
 //!    running.
 //! 4. A coordinator that cannot read the object store keeps running but accepts no runs. The
@@ -27,16 +28,18 @@ use crate::util::controller::{Controller, Next, Scope};
 
 const TAKEN_OVER_DIR: &str = "taken-over";
 
-/// Interval between checks for a takeover.
+/// Interval between checks of whether a restored farm has replaced this cluster.
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// Maximum length of the chain of successor clusters that is followed.
 const CHAIN_MAX: usize = 1_000;
 
-/// Time for a coordinator to exit once it has seen the takeover.
+/// Time allowed for a coordinator to exit once it has seen that a restored farm replaced its
+/// cluster.
 const EXIT: Duration = Duration::from_secs(2);
 
-/// Stops the cluster `old`, and every cluster other than `new` that continued from it.
+/// Stops the cluster `old`, and every cluster other than `new` that was restored or recovered from
+/// it.
 ///
 /// # Errors
 ///
@@ -49,8 +52,9 @@ pub(crate) async fn take_over(
     mark(origin, &continuations(origin, old, new).await?, new).await
 }
 
-/// The clusters that can still run the jobs of the restored cluster `own`: the cluster of its backup
-/// and that cluster's other continuations, unless they were taken over.
+/// Returns the clusters that could run the same jobs as the restored cluster `own`: the cluster
+/// from which the backup was taken, and the other clusters restored or recovered from that one.
+/// Clusters that are already marked as replaced are omitted.
 ///
 /// # Errors
 ///
@@ -70,7 +74,8 @@ pub(crate) async fn rivals(
     Ok(rivals)
 }
 
-/// Takes over from `rivals`, and waits until their coordinators have had time to exit.
+/// Marks the clusters in `rivals` as replaced by `own`, and waits until their coordinators have had
+/// time to exit.
 ///
 /// # Errors
 ///
@@ -126,7 +131,8 @@ pub(crate) async fn successor(
     Ok(named.map(|name| String::from_utf8_lossy(&name).trim().to_owned()))
 }
 
-/// The cluster `old` and the clusters other than `new` that continued from it, in order.
+/// Returns the cluster `old` and the clusters other than `new` that were restored or recovered from
+/// it, in order.
 async fn continuations(
     origin: &DurableStore,
     old: &str,
@@ -154,7 +160,8 @@ async fn mark(
     clusters: &[String],
     new: &str,
 ) -> Result<(), DurableStoreError> {
-    // In reverse order, so that an interrupted call leaves the rest of the chain reachable.
+    // Mark the last cluster of the chain first. If the call is interrupted, a retry can then still
+    // follow the chain to the remaining clusters.
     for cluster in clusters.iter().rev() {
         origin.put_object(&[TAKEN_OVER_DIR, cluster], format!("{new}\n").into()).await?;
     }

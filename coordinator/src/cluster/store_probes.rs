@@ -48,11 +48,11 @@ pub(crate) struct StoreProbes {
     found: BTreeMap<u64, (u64, bool)>,
     /// For each peer, the number of consecutive checks in which it reported no probe.
     unsigned: BTreeMap<u64, u32>,
-    /// The combined incarnations for which this coordinator's probe was written, and the time of
-    /// the write.
+    /// The value of `Peers::incarnations` when this coordinator last wrote its probe, and the time
+    /// of the write. A different value means that some coordinator has restarted since.
     put: Option<(u64, Instant)>,
-    /// A probe that could not be written yet. The number is reused, because the object store client
-    /// reports the failure until the same write succeeds.
+    /// The number of a probe whose write failed. The retry uses the same number, because the object
+    /// store client keeps reporting a failure until a write to the same object succeeds.
     next: Option<u64>,
 }
 
@@ -68,8 +68,9 @@ impl StoreProbes {
     ) {
         let errors = peers.store_errors();
         let is_well = |id| errors.get(&id).is_some_and(String::is_empty);
-        // A mount may have been fixed since the probe was written, which leaves the probe in the
-        // previously mounted directory.
+        // Check that this coordinator's own probe still exists, and write a new one if not. If an
+        // operator has fixed a wrong mount, the old probe stayed in the directory that was mounted
+        // before.
         if peers.store_mismatch.lock().is_some() || errors.values().any(|it| !it.is_empty()) {
             let own = name(peers.own_probe.load(Ordering::Relaxed));
             if let Ok(None) = origin.get_object(&[PROBES_DIR, &peers.me().storage_id, &own]).await {

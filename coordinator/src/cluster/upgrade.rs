@@ -1,4 +1,5 @@
-//! Commits an upgrade by raising the feature level. Until then, the upgrade can be rolled back.
+//! Commits an upgrade by raising the farm's feature level, the version number that determines which
+//! features and formats the coordinators may use. Until then, the upgrade can be rolled back.
 //!
 //! The level is raised a grace period after the last coordinator supports it, or earlier on an
 //! admin's request. The start of the grace period is in the replicated state, so a leader change
@@ -15,7 +16,7 @@ use crate::replica::Replica;
 use crate::util::controller::{Controller, Next, Scope};
 
 /// Bounds for the interval between checks. A leader whose clock has jumped loses leadership in less
-/// than `PERIOD_MAX`.
+/// than `PERIOD_MAX`, before a second check could confirm a wrong time.
 const PERIOD_MIN: Duration = Duration::from_millis(100);
 const PERIOD_MAX: Duration = Duration::from_secs(30);
 
@@ -55,7 +56,8 @@ impl Controller for UpgradeCommitter {
             upgrade.feature_level <= self.supported_level && upgrade.commit_ms <= now_ms()
         });
         let due_before = std::mem::replace(&mut self.due_before, due);
-        // Require two consecutive checks to agree, because a commit cannot be undone.
+        // Commit only if the upgrade was also due at the previous check. A commit cannot be undone,
+        // so one wrong clock reading must not trigger it.
         if let Some(upgrade) = due.filter(|_| due == due_before) {
             let level = upgrade.feature_level;
             let committed = self.replica.propose(Proposal::SetFeatureLevel { level }).await;

@@ -101,9 +101,9 @@ pub(crate) fn now(state: &State) -> Timestamp {
 /// Returns a proposal that re-evaluates freezes and deployment requests, or `None` if nothing would
 /// change.
 ///
-/// `clock` is the leader's clock. The log's time stands still while it is ahead of `clock`, and
-/// either could be the wrong one. An environment is therefore open only if it is open by both
-/// times.
+/// `clock` is the leader's clock. If the Raft log's latest timestamp is ahead of `clock`, either
+/// time could be the wrong one. An environment therefore accepts deployments only if neither time
+/// falls in a freeze.
 fn review(state: &State, clock: Timestamp) -> Option<Promotion> {
     let now = clock.max(state.now());
     let is_closed = |row: &Environment| {

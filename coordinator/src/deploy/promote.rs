@@ -1,9 +1,9 @@
-//! `stead promote` and `stead rollback`, which run the environment's workflow on the source that
-//! the release was built from.
+//! `stead promote` and `stead rollback`, which run the environment's workflow on the source
+//! snapshot from which the release was built.
 //!
-//! The workflow comes from that source too, and not from the default branch, because the workflow
-//! in the release's source is the version that was tested and approved. Neither command needs the
-//! forge, and a rollback runs no script that is newer than the release that it restores.
+//! The workflow file comes from that snapshot too, not from the default branch, because that is the
+//! version that was tested and approved. Neither command needs the forge, and a rollback runs no
+//! script that is newer than the release that it restores.
 
 use std::collections::BTreeMap;
 
@@ -186,7 +186,7 @@ fn resolve_release<'a>(
     }
 }
 
-/// Builds the submission that runs the workflow `file` from the release's source. Blocks.
+/// Builds the submission that runs the workflow `file` from the release's source snapshot. Blocks.
 fn submission(
     documents: &ProjectDocuments,
     release: &Release,
@@ -201,8 +201,8 @@ fn submission(
     let _held = check_source(documents.front(), &root)?;
     let source = tree::load(documents.front().store(), &root)
         .map_err(|error| Status::data_loss(error.to_string()))?;
-    // A file in the source must not impersonate a remote workflow by using its
-    // `OWNER/REPO/PATH@REF` name.
+    // A repository file whose path looks like `OWNER/REPO/PATH@REF` must not be loaded in place of
+    // the remote workflow with that name.
     let is_own = |path: &str| !path.contains('@') || steading_workflow::is_yaml(path);
     let mut text_of = |path: &str| match source.get(path.trim_start_matches("./")) {
         Some(Entry::File(it)) if is_own(path) && it.digest.size <= PIPELINE_BYTES_MAX as u64 => {

@@ -67,8 +67,8 @@ impl Promoter {
             (self.documents.of(project.into()), run.definition.submission);
         let own = documents.clone();
         let parsed = blocking(move || own.submission(&submission)).await??;
-        // A local run signs with the user's own key, which implies no further guarantees, so these
-        // checks apply only on a farm.
+        // These checks apply only on a farm. A local run signs with the user's own key, so its
+        // signature does not promise a clean checkout or a complete run.
         let is_farm = !matches!(self.documents.site(), ExecutionSite::LocalMachine(_));
         if is_farm && parsed.submission.dirty {
             return Err(refused(
@@ -196,8 +196,8 @@ impl Promoter {
     }
 }
 
-/// Whether the run's project lists `repository`. Without this check, a client with `vouch` in one
-/// project could claim another project's repository.
+/// Whether the run's project lists `repository`. Without this check, a client that may submit
+/// verified runs (`vouch`) in one project could claim another project's repository.
 fn is_listed(state: &State, run: &Run, repository: &str) -> bool {
     let project = state.project(&run.definition.request.project);
     project

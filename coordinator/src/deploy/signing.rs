@@ -169,7 +169,8 @@ impl Promoter {
         project: ProjectId,
         trusted: bool,
     ) -> Result<Signer, Status> {
-        // Replacing an expired shared key retires the project's keys.
+        // Get the farm's shared key first. If it has expired, replacing it also retires the
+        // project's keys, which are then re-created below.
         let shared = self.signer().await?;
         let state = self.replica.view();
         if state.feature_level() < LEVEL_FOURTEENTH {
@@ -228,7 +229,7 @@ fn last_shared_key(state: &State) -> u64 {
     state.release_keys().next_back().map_or(0, |it| it.0)
 }
 
-/// Ignores that a concurrent request added the key first.
+/// Treats `ABORTED` as success, because it means that a concurrent request added the key first.
 fn unless_aborted(added: Result<(), Status>) -> Result<(), Status> {
     added.or_else(|it| if it.code() == tonic::Code::Aborted { Ok(()) } else { Err(it) })
 }

@@ -257,8 +257,9 @@ fn report(history: &[TestedRun<'_>], git_ref: String) -> v1::TestReport {
                 },
             );
         }
-        // Drop a failure that is absent once a later attempt passes or is skipped. It was not a
-        // real test, but for example a file that could not be loaded.
+        // Drop a failure if a later attempt of the job passed or was skipped without reporting that
+        // test. The failed entry was then not a real test but, for example, a test file that could
+        // not be loaded.
         legs.retain(|_, it| {
             let has_passed =
                 |job| ended_as(job, Conclusion::Success) || ended_as(job, Conclusion::Skipped);
@@ -354,7 +355,7 @@ fn test((job, suite, name): (&str, &str, &str), all: &[TestOutcome<'_>]) -> v1::
 }
 
 /// Returns why a test is considered flaky, or an empty string. `mixed_on_same_source` means that
-/// the test both passed and failed on the same source.
+/// the test both passed and failed on the same source snapshot.
 ///
 /// A test that a commit breaks keeps failing until another commit fixes it. Two separate failures
 /// that each last one run are therefore more likely flakiness.

@@ -23,8 +23,8 @@ const TEXT_BYTES_MAX: usize = 200;
 const RUNS_MAX: usize = 100;
 const JOBS_MAX: usize = 5_000;
 const STEPS_MAX: usize = 100;
-/// Total budget of dependency edges to jobs inside reusable workflows. Each dependency on a call
-/// still gets up to `CALLED_NEEDS_MIN` edges.
+/// Limit on the total number of dependency edges to jobs inside reusable workflows. Even beyond the
+/// limit, a job that needs a reusable workflow call gets up to `CALLED_NEEDS_MIN` edges for it.
 const CALLED_NEEDS_MAX: usize = 20_000;
 const CALLED_NEEDS_MIN: usize = 10;
 
@@ -294,8 +294,8 @@ fn last_legs(jobs: &[v1::Job], now_ms: u64) -> LastLegs<'_> {
 /// Replaces each dependency on a reusable workflow call, which has no job of its own, with
 /// dependencies on the called jobs.
 ///
-/// A matrix of calls that needs another such matrix could produce millions of edges, so only the
-/// jobs that ended last are kept.
+/// If a matrix of calls depends on another matrix of calls, this could produce millions of edges.
+/// Only the edges to the jobs that ended last are therefore kept.
 fn without_callers(
     needs: BTreeMap<String, Vec<String>>,
     last: &LastLegs<'_>,

@@ -83,8 +83,10 @@ impl ArchiveIndex {
     }
 }
 
-/// Whether bytes were dropped from the end of a stream for lack of space, and no result names the
-/// whole stream. `blob` is the stream's blob in the result, or else in `index`. Blocks.
+/// Whether the end of a log stream was dropped for lack of space. Blocks.
+///
+/// `blob` is the stream's blob from the attempt's result or from `index`. If there is a blob,
+/// `index` gives the answer. Otherwise the local truncation marker does.
 pub(crate) fn is_truncated(
     logs: &Logs,
     (run, work, stream): (RunId, Work, u32),
@@ -126,8 +128,8 @@ enum Disposition {
     Archive,
 }
 
-/// Decides what to do with an attempt's files. With `keeps_failed`, a failed attempt's files stay
-/// even if its result refers to the log.
+/// Decides what to do with an attempt's log files. With `keeps_failed`, the files of a failed
+/// attempt stay even if its log is also stored as blobs.
 fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Disposition {
     let Some(job) = state.job(work.job).filter(|job| job.run == run) else {
         // Either the job was removed by a retry or by retention, or this coordinator has not seen
@@ -283,7 +285,8 @@ async fn process_attempt(
         Disposition::Wait => return Ok(false),
         Disposition::Delete => None,
         _ if space.is_none() => None,
-        // Without an object store, the files stay, because readers would not look anywhere else.
+        // Without an object store, keep the files. Readers look for archived logs only in the
+        // object store.
         Disposition::Archive if front.durable_store().is_none() => return Ok(true),
         Disposition::Archive => {
             let index = index(front, replica.cluster_id(), run, work).await?.unwrap_or_default();
@@ -309,7 +312,8 @@ async fn process_attempt(
             match blocking(move || reading.result(&result)).await? {
                 Ok(facts) => Some(stored(front, facts.logs.clone()).await?),
                 Err(error) if error.is_transient() => return Err(error.into()),
-                // Keep the files, because the result that refers to their blobs is lost.
+                // The result is lost, and with it the digests of the log blobs. Keep the files,
+                // which are now the only readable copy.
                 Err(_) => return Ok(true),
             }
         }

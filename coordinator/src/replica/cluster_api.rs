@@ -226,8 +226,9 @@ impl Replica {
         Ok(IncomingSnapshot { file: File::create(&path)?, path })
     }
 
-    /// Verifies and stages a fully received snapshot, and passes it to Raft with its `message`.
-    /// Installation is complete once [`Replica::view`] shows the snapshot's state.
+    /// Verifies a fully received snapshot, stores it under a provisional (staged) name, and passes
+    /// it to Raft with its `message`. Installation is complete once [`Replica::view`] shows the
+    /// snapshot's state.
     ///
     /// # Errors
     ///
@@ -271,7 +272,8 @@ pub enum InstallError {
     Replica(ProposeError),
 }
 
-/// Syncs and verifies the received file, and renames it to its staged name. Blocks.
+/// Syncs and verifies the received snapshot, and renames it to the provisional (staged) name that
+/// it keeps until Raft accepts it. Blocks.
 fn stage(
     incoming: &IncomingSnapshot,
     dir: &Path,

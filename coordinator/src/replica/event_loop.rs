@@ -35,7 +35,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of cluster commands, such as peer messages, in one round.
 const BATCH_COMMANDS_MAX: usize = 1024;
 
-/// How long the log must be idle before its last write is sealed.
+/// How long the log must be idle before it is sealed, by appending a frame that proves that the
+/// last write was synced.
 const SEAL_AFTER: Duration = Duration::from_millis(50);
 
 /// How long a leader that is shutting down waits for its successor.

@@ -37,8 +37,8 @@ pub(crate) struct LeaderView {
 /// The leader's view of one member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Member {
-    /// True if the member has a row in the state. A member without a row predates such rows and is
-    /// left in place.
+    /// True if the state has a record of this replica. A member without a record joined before such
+    /// records existed, and is never removed.
     pub(crate) known: bool,
     /// True if the member's removal was requested.
     pub(crate) removed: bool,
@@ -74,8 +74,9 @@ pub(crate) enum Change {
 pub(crate) fn next_change(group: &LeaderView) -> Option<Change> {
     let membership = &group.membership;
     if membership.is_joint() {
-        // The old majority may have elected this leader during the change. A leader that is not a
-        // voter in the new configuration must not complete the change.
+        // During the change, the old voters may have elected a leader that is not a voter in the
+        // new configuration. Such a leader must transfer leadership instead of completing the
+        // change.
         return match membership.votes(group.leader) {
             true => Some(Change::LeaveJoint),
             false => group.successor().map(Change::Transfer),
@@ -158,8 +159,8 @@ impl LeaderView {
     }
 
     /// Chooses the next leader among the active, eligible voters: first by fewest declined
-    /// transfers, then by longest log. Declined transfers are the only sign of a voter with a full
-    /// disk.
+    /// transfers, then by longest log. Declines come first because they are the leader's only sign
+    /// that a voter's disk is full.
     pub(crate) fn successor(&self) -> Option<u64> {
         let may = |id: &u64| {
             let member = self.member(*id);

@@ -1,5 +1,9 @@
 //! A Raft replica: makes proposals durable and applies them in the same order on every coordinator.
 //!
+//! The *state image* is a copy of the state in an on-disk database (sled), which shortens startup.
+//! A *checkpoint* writes recent changes into the image. A *snapshot* is a file with the whole
+//! state.
+//!
 //! [`Replica`] is the handle. One thread owns Raft, the log and the state (see `event_loop` and
 //! `node`). A second thread, the checkpointer, writes the state image and the snapshots.
 //!
@@ -77,10 +81,11 @@ pub struct Options {
     /// Whether the replica may have peers. If so, it checks with them at every start that its disk
     /// has lost no acknowledged data.
     pub recalls: bool,
-    /// Whether to maintain a state image. If false, one snapshot replaces the first checkpoint
-    /// after a start, and no further checkpoints are written.
+    /// Whether to maintain a state image, the on-disk database that shortens startup. If false, the
+    /// replica writes one snapshot when the first checkpoint would be due, and no checkpoints.
     ///
-    /// Must be true if `recalls` is, because the records about peers are saved with checkpoints.
+    /// Must be true if `recalls` is, because the data for detecting a reverted disk is saved with
+    /// each checkpoint.
     pub keeps_image: bool,
 }
 
@@ -174,7 +179,8 @@ pub struct Replica {
     standing: watch::Receiver<RaftStatus>,
     membership: watch::Receiver<Arc<Membership>>,
     names: Arc<ReplicaInfo>,
-    /// Read-locked by tasks whose work would be lost if leadership moved before they propose it.
+    /// Tasks hold this lock shared to delay a leadership transfer until they have proposed work
+    /// that would otherwise be lost.
     leadership_in_use: Arc<RwLock<()>>,
 }
 
@@ -242,8 +248,8 @@ impl Replica {
         node.set_known_level(options.feature_level)?;
         node.set_keeps_image(options.keeps_image);
         if !options.keeps_image {
-            // Remove an image left by an earlier version, now that startup has succeeded without
-            // it.
+            // This replica keeps no state image. Remove any image left by an earlier version, now
+            // that startup has succeeded without it.
             steading_base::if_exists(std::fs::remove_dir_all(&image))
                 .map_err(startup::open::io_error(&image))?;
         }

@@ -63,7 +63,8 @@ pub(crate) async fn of(
     run: RunId,
 ) -> Result<Vec<(String, String)>, DurableStoreError> {
     let mut all = BTreeMap::new();
-    // The earliest cluster in the lineage is read last, so its pins win.
+    // A restored cluster inherits the pins of the clusters that it was restored from. The oldest
+    // cluster is read last, so its pins take precedence.
     for folder in lineage(objects, cluster).await?.iter().map(|it| run_directory(it, run)) {
         for it in objects.list_objects(&[PINS, &folder]).await? {
             let pin = objects

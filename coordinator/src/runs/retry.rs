@@ -1,4 +1,7 @@
 //! Determines which jobs of a finished run are planned again when the run is retried.
+//!
+//! A *key* is a job's ID in the workflow, prefixed with its calling jobs if it is in a reusable
+//! workflow. All jobs of a matrix share one key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,9 +26,10 @@ pub fn keys_to_plan_again<'a>(
             Some(Conclusion::Failure | Conclusion::Cancelled) => {
                 tried_again.insert(key);
             }
-            // Include only jobs skipped by this cancellation. Dependents of a job that was skipped
-            // earlier may already have deployed. A skipped job from an earlier attempt also records
-            // which matrix its call has.
+            // Plan a skipped job again only if the run's latest cancellation skipped it. If the job
+            // was skipped earlier, its dependents may already have deployed. A job skipped in an
+            // earlier attempt is also kept because it records the matrix of its reusable workflow
+            // call.
             Some(Conclusion::Skipped)
                 if run.cancel.as_ref().is_some_and(|it| job.queued >= it.at)
                     && is_of_last_attempt(job, run) =>
@@ -36,8 +40,8 @@ pub fn keys_to_plan_again<'a>(
             Some(Conclusion::Success | Conclusion::Skipped) | None => {}
         }
     }
-    // A truncated key does not identify the job's dependencies, so match it by its outermost
-    // caller.
+    // A key that was truncated for its length cannot be looked up in the workflow. Plan such a
+    // skipped job again if a failed or cancelled job has the same top-level calling job.
     let callers = BTreeSet::from_iter(tried_again.iter().map(|key| key.split('/').next()));
     again.extend(long.into_iter().filter(|key| callers.contains(&key.split('/').next())));
     again
@@ -105,13 +109,13 @@ pub(crate) fn keys_that_failed<'a>(state: &'a State, run: &Run) -> impl Iterator
     keys.into_iter().filter_map(|(key, failed)| failed.then_some(key))
 }
 
-/// For each job key of a retried run: the run attempt in which it was queued, and whether it has a
-/// job that runs. Empty before the first retry.
+/// For each job key of a retried run: the run attempt in which its jobs were queued, and whether
+/// any of them is sent to an agent. Empty before the first retry.
 pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<QueuedAttempt<'a>> {
     let mut keys = BTreeMap::new();
     for job in state.jobs_of(run.id).take_while(|_| run.retries > 0) {
-        // Infer the attempt if it was not recorded. This is correct up to the second attempt; see
-        // [`of_unknown_attempt`].
+        // Older versions did not record the run attempt, so infer it. The result is exact only if
+        // the run has been retried at most once. See [`of_unknown_attempt`].
         let attempt = job.run_attempt.unwrap_or(if is_of_last_attempt(job, run) {
             run.retries + 1
         } else {
@@ -125,8 +129,9 @@ pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<QueuedAttempt<'a>> 
     keys.into_values().collect()
 }
 
-/// The jobs that a retry removed and that have no successor yet, sorted by key. Empty below feature
-/// level 14, where a job that does not start cannot inherit attempts by name.
+/// The jobs that a retry removed and that have not been planned again yet, sorted by key. Empty
+/// below feature level 14, where a new job that does not start cannot inherit the attempts of a
+/// removed job with the same name.
 pub(crate) fn replaced<'a>(state: &'a State, run: &Run) -> Vec<ReplacedJob<'a>> {
     if state.feature_level() < LEVEL_FOURTEENTH {
         return Vec::new();
@@ -139,8 +144,9 @@ pub(crate) fn replaced<'a>(state: &'a State, run: &Run) -> Vec<ReplacedJob<'a>> 
     jobs.collect()
 }
 
-/// The keys of jobs that a retry may keep, but whose run attempt is unknown. The next plan could
-/// not evaluate `run_attempt` for their calls.
+/// The keys of jobs that a retry may keep although it is unknown in which run attempt they were
+/// queued. The planner needs that attempt to evaluate `github.run_attempt` in their reusable
+/// workflow calls.
 pub(crate) fn of_unknown_attempt<'a>(
     state: &'a State,
     run: &'a Run,
@@ -159,9 +165,11 @@ fn is_of_last_attempt(job: &Job, run: &Run) -> bool {
     run.retried.is_none_or(|retried| job.queued >= retried)
 }
 
-/// The keys of concurrency locks, which a retry must acquire again, and of the failed jobs under
-/// those locks, which are then planned again with their whole matrix. Empty if nothing needs a
-/// retry.
+/// Returns the keys to plan again for reusable workflow calls that have a concurrency group. Empty
+/// if nothing needs a retry. These are:
+///
+/// - the placeholder jobs (locks) that hold the groups, which a retry must acquire again
+/// - the failed jobs inside those calls, which are then planned again with their whole matrix
 fn keys_of_locks<'a>(state: &'a State, run: &Run) -> Vec<&'a str> {
     let failed =
         Vec::from_iter(state.jobs_of(run.id).filter(has_failed).map(|it| &*it.definition.key));

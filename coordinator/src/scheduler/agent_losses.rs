@@ -1,4 +1,4 @@
-//! Tracks agents that keep losing jobs.
+//! Tracks agents that keep losing jobs, for example by crashing or disconnecting while a job runs.
 //!
 //! Placement prefers other agents for new jobs. Operators are notified once a lost job has finished
 //! on another agent, which shows that the job itself did not cause the loss.

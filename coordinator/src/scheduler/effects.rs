@@ -1,8 +1,9 @@
 //! Routes the state machine's effects to the components that carry them out, while this coordinator
 //! is the leader.
 //!
-//! Effects are only hints. At the start of a term, and whenever effects were dropped, they are
-//! derived from the state again.
+//! An effect is follow-up work that applying a proposal produces, such as offering a job to an
+//! agent. Effects are only hints. At the start of a term, and whenever effects were dropped, they
+//! are derived from the state again.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

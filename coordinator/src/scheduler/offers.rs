@@ -41,7 +41,7 @@ pub(crate) enum OfferOutcome {
 #[derive(Default)]
 struct Secrets {
     values: BTreeMap<String, String>,
-    /// The names in `values` that do not count as side effects.
+    /// The names of the secrets in `values` that do not make a step unsafe to run again.
     repeatable: Vec<String>,
 }
 
@@ -129,13 +129,14 @@ impl Offers {
                 let value = value.map_err(|error| DocumentError::CallersSecrets(lost(error)))?;
                 secrets.insert(name.to_owned(), value);
             }
-            // Match repeatable secrets by value, because a calling job can pass a secret on under
-            // another name.
+            // Identify the secrets that are declared safe for repeated steps (repeatable) by value,
+            // not by name. A calling job can pass a secret to a reusable workflow under another
+            // name.
             let repeatable = state.run(run).into_iter().flat_map(|it| state.repeatable_secrets(it));
             let repeatable = repeatable.filter(|name| !is_own(name));
             let repeatable = Vec::from_iter(repeatable.filter_map(|it| secrets.get(it)));
-            // The forge token does not count as a credential under another name either, unless its
-            // value is also stored as another secret.
+            // `GITHUB_TOKEN` does not make a step unsafe to repeat, even if it is passed on under
+            // another name. The exception is a token whose value is also stored as another secret.
             let is_token = |name: &str| name.eq_ignore_ascii_case(TOKEN);
             let token = secrets.iter().find(|(name, _)| is_token(name)).map(|(_, value)| value);
             let token =

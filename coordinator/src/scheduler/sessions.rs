@@ -125,8 +125,8 @@ impl Sessions {
         Session { sessions: Arc::clone(self), agent, number, outbox, close }
     }
 
-    /// Queues a notice if this incarnation of the agent is connected. Otherwise the agent receives
-    /// the information when it next connects.
+    /// Queues a notice if this registration (incarnation) of the agent is connected. Otherwise the
+    /// agent receives the information when it next connects.
     pub(crate) fn send_notice(&self, agent: AgentId, incarnation: Incarnation, notice: Notice) {
         let inner = self.inner.lock();
         let Some(entry) = inner.sessions.get(&agent) else {
@@ -137,7 +137,7 @@ impl Sessions {
         }
     }
 
-    /// Closes the agent's session if it belongs to an incarnation before `incarnation`.
+    /// Closes the agent's session if it belongs to an earlier registration than `incarnation`.
     pub(crate) fn registered(&self, agent: AgentId, incarnation: Incarnation) {
         let inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get(&agent)

@@ -50,8 +50,8 @@ impl ShortJobs {
         ends.truncate(self.slots as usize);
     }
 
-    /// Runs [`placement::place`], but stops at the first job that would need an extra slot that it
-    /// may not use.
+    /// Runs [`placement::place`], but stops at the first job that would take one of the extra slots
+    /// for short jobs without qualifying for it.
     pub(crate) fn place(
         &self,
         state: &State,
@@ -73,13 +73,15 @@ impl ShortJobs {
             None if chosen.len() < for_all as usize => return chosen,
             None => chosen.len(),
         };
-        // Redo the pass from the saved memory. With only extra slots left, the first pass may have
-        // reserved resources for a large job that is not next in line.
+        // Repeat the pass with a limit, starting from the saved placement memory. Once only extra
+        // slots were left, the first pass may have reserved resources for a large job that is not
+        // next in line.
         *memory = before;
         placement::place(state, now, agents, max, memory)
     }
 
-    /// The number of extra slots that a job with this key may not use now.
+    /// The number of extra slots that are closed to jobs of the matrix `key`. Each recently
+    /// finished job of that matrix opens one slot.
     fn withheld_slots(&self, key: &str) -> u32 {
         let (ends, now) = (self.ends.lock(), Instant::now());
         self.slots

@@ -148,8 +148,8 @@ pub(super) fn open(
     let bytes_max = if durable { u64::MAX } else { disk.store_limit(config.store_bytes_max) };
     let options = StoreOptions { bytes_max, durable };
     let store = Store::open(&dir.join("cas"), options).context("cannot open the blob store")?;
-    // A cache needs no reserve of free space. It evicts blobs itself, and reads from the object
-    // store must pass through it.
+    // Reserve free disk space only if the store holds the only copy. A cache evicts blobs itself,
+    // and a reserve would block reads from the object store, which pass through the cache.
     store.reserve_free_space(if durable { disk.reserved_bytes() } else { 0 });
     let actions = ActionCache::open(&store).context("cannot open the action cache")?;
     // Only `stead run` has an agent that receives the store.
@@ -258,8 +258,8 @@ fn events(config: &Config, farm: &Farm, logs: &Arc<Logs>, costs: &CostsService) 
 /// for an existing member or a new farm's founder.
 pub(super) async fn join(config: &Config) -> anyhow::Result<Option<ReplicaIds>> {
     let is_member = is_member(&config.data_dir);
-    // Only warn. After a recovery, a surviving coordinator is started with the lost farm's token,
-    // whose issuer may be gone.
+    // A join token from another farm is only a warning. After `stead recover`, the surviving
+    // coordinator may still be started with the lost cluster's token, whose CA may be gone.
     if is_member
         && let Some(Ok(token)) = config.join_token.as_deref().map(str::parse::<JoinToken>)
         && IdentityFiles::read(&config.data_dir.join(IDENTITY_DIR))

@@ -110,8 +110,9 @@ impl Coordinator {
                 return Err("the coordinator is still catching up, or its disk is slow".to_owned());
             }
         }
-        // A replacement is not ready until its predecessor is removed. Otherwise a rolling restart
-        // could stop the next coordinator too early.
+        // A coordinator that rejoined with an empty disk is not ready until the old replica at the
+        // same address has been removed. Otherwise a rolling restart could stop the next
+        // coordinator too early.
         let state = replica.view();
         let place = state.replica(replica.id()).map(|row| &row.endpoint);
         // A removed coordinator counts towards the quorum until it leaves the Raft membership.

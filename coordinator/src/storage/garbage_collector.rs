@@ -211,7 +211,8 @@ impl GarbageCollector {
         self.replica.raft_status().borrow().term
     }
 
-    /// Checks that this farm knows every root of the blobs that it stores.
+    /// Checks that blobs can be erased safely, which requires that this farm knows all GC roots of
+    /// the store.
     pub(crate) async fn check_may_erase(&self) -> Result<(), Status> {
         let Some(origin) = self.documents.front().durable_store() else { return Ok(()) };
         self.check_ready()?;
@@ -251,8 +252,8 @@ impl GarbageCollector {
         Ok(())
     }
 
-    /// The GC roots, including everything that was acknowledged before the call. With `only`, the
-    /// roots of other spaces are incomplete.
+    /// The GC roots, including everything that was acknowledged before the call. If `only` names a
+    /// cache namespace, the roots of other namespaces are incomplete.
     pub(crate) async fn roots(&self, only: Option<Space>) -> Result<RootsBySpace, Status> {
         let scan = RootScan {
             state: self.replica.view_after_barrier().await?,

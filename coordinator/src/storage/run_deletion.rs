@@ -163,7 +163,8 @@ impl Deleter {
             );
             Status::new(status.code(), message)
         })?;
-        // A concurrent garbage collection could copy a blob into a new pack.
+        // Exclude garbage collection, which could copy a blob into a new pack file while that blob
+        // is being erased.
         let _no_collection = busy.lock().await;
         let (space, version) = (deletion.space(), replica.view().version());
         let mut roots = Box::pin(self.collector.roots(Some(space))).await?;
@@ -171,7 +172,8 @@ impl Deleter {
         let roots = roots.remove(&space).unwrap_or_default().into_iter();
         let roots = Vec::from_iter(roots.filter(|it| it.0 == FUNCTION).map(|it| it.1));
         let unreached = Box::pin(front.unreached(manifest.blobs(), roots)).await?;
-        // Reading all roots is slow, so jobs wait only while the newest roots are read.
+        // This lock blocks jobs from completing. Reading all GC roots is slow, so that was done
+        // above. Under the lock, read only the roots that were added since.
         let mut erased_at = erasing.write().await;
         let roots = self.roots_since(space, version).await?;
         let erased = Box::pin(front.erase(unreached, roots)).await;
@@ -179,7 +181,8 @@ impl Deleter {
         Ok(erased?)
     }
 
-    /// The roots of the space's runs that changed after this version of the state.
+    /// The GC roots of the runs in the cache namespace `space` that changed after this `version` of
+    /// the state.
     async fn roots_since(&self, space: Space, version: u64) -> Result<Vec<Root>, Status> {
         let state = self.collector.replica.view_after_barrier().await?;
         let documents = self.collector.documents.of(space);
@@ -195,7 +198,8 @@ impl Deleter {
     async fn remove_copies_of(&self, run: RunId, deletion: &Deletion) -> Result<(), Status> {
         self.remove_log_files(run).await?;
         let front = self.collector.documents.front().for_space(deletion.space());
-        // Without an object store, the local store has the only copy of blobs that other runs share.
+        // Erase local blobs only if they are cached copies from an object store. Otherwise they are
+        // the only copy, and other runs may share them.
         if front.durable_store().is_some() {
             let manifest = Manifest::read(&front, deletion.manifest).await?;
             front.erase_local(manifest.blobs()).await;

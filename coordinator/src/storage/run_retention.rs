@@ -1,5 +1,5 @@
-//! Run retention. Deletes finished runs that exceed the limits on their number or on the state's
-//! size, along with their logs and objects.
+//! Run retention. Deletes ("retires") finished runs, along with their logs and objects, when there
+//! are too many runs or the replicated state is too large.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +41,8 @@ impl RetentionPolicy {
     /// Returns up to `max` runs that are due to be retired.
     fn due(self, replica: &Replica, max: usize) -> Vec<RunId> {
         let state = replica.view();
-        // The state's clock advances only with proposals.
+        // Use the wall clock too, because the state's clock advances only when a proposal is
+        // applied.
         let now_ms = state.now().as_ms().max(steading_base::now_ms());
         let ended_by = Timestamp::from_ms(now_ms.saturating_sub(self.grace_ms));
         state.runs_to_retire_ended_by(self.runs, max, ended_by)

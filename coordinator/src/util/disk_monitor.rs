@@ -41,8 +41,8 @@ const RECOVERED_OF_LOW: u64 = 4;
 /// The percentage of the space above the low threshold that blobs may use, if the configured store
 /// size does not fit on the disk.
 const STORE_PERCENT: u64 = 75;
-/// The share of the space above the low mark that live logs may take, in percent. With
-/// [`STORE_PERCENT`], it leaves space for the Raft log and the state.
+/// The percentage of the space above the low threshold that the logs of running jobs may use.
+/// Together with [`STORE_PERCENT`], this leaves space for the Raft log and the state.
 const LOGS_PERCENT: u64 = 15;
 /// Minimum number of free inodes.
 const FILES_MIN: u64 = 100;
@@ -292,8 +292,8 @@ impl Disk {
         if self.ballast_bytes == 0 || path.exists() {
             return;
         }
-        // Require the recovery threshold. Otherwise the ballast would be created and deleted in
-        // turn.
+        // Create the ballast file only if the remaining space would be above the hysteresis margin.
+        // Otherwise the file would be created and deleted repeatedly.
         if self.measure_with_extra_use(self.ballast_bytes, DiskState::Low).0 != DiskState::Enough {
             return;
         }

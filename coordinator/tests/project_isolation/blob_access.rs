@@ -87,7 +87,8 @@ async fn a_reader_puts_no_blob() {
 async fn clients_that_name_no_project_keep_working_where_safe() {
     let farm = Farm::start_group().await;
     let ada = farm.client("ada").await;
-    // Old clients talk to an upgraded farm, which has this wildcard grant.
+    // Simulate old clients on an upgraded farm. Such a farm grants every client `run` in every
+    // project.
     farm.grant("*", "*", v1::Right::Run, false).await;
     let root = blobs(&ada, "").put_many(vec![folder("file"), SECRET.into()]).await.unwrap()[0];
     let source = v1::SubmitRequest { source_digest: root.to_string(), ..request("web") };
@@ -147,8 +148,8 @@ async fn legacy_runs_keep_their_blobs_and_write_no_trusted_results() {
     farm.grant("eve", "shop", v1::Right::Run, false).await;
     farm.remove_wildcard_grant().await;
 
-    // `a/b` becomes project 1, so its trusted scope `@1` has the same name as the project of a run
-    // from before the upgrade.
+    // `a/b` becomes project 1, so its trusted cache scope is `@1`. A run from before the upgrade
+    // has a project that is literally named `@1`, and must not share that scope.
     let main = farm.start_job(&ada, request("a/b"), "new").await;
     assert_eq!((main.offer.project.as_str(), alike.offer.project.as_str()), ("@1", "@1"));
     let action = digest(b"an action");

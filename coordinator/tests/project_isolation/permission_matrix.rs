@@ -127,8 +127,8 @@ const PRIVILEGED_METHODS: &str = "
 
 const BLOB: &[u8] = b"what web built";
 
-/// The project that a request targets. `number` is also the ID of its run, job and lease: 2 exists
-/// in the test farm and 9 does not.
+/// The project that a request targets. `number` is the project's ID, and also the ID of its run,
+/// job and lease. ID 2 exists in the test farm, and ID 9 does not.
 #[derive(Clone, Copy)]
 struct RequestTarget {
     project: &'static str,

@@ -135,8 +135,8 @@ async fn member_advertising_a_wrong_address_is_reported_as_silent() {
         .await
     };
     silent(&rest, "its end", |ms| ms > 1_000).await;
-    // Move the other members' sockets. They can then reach the restarted member at its old address
-    // before it can advertise the wrong one.
+    // Hide the other members' sockets, so that the restarted member cannot announce its wrong
+    // address yet. The others first connect to it at its old address.
     let sockets = rest.each_ref().map(|it| it.endpoint["unix:".len()..].to_owned());
     for (member, socket) in rest.iter_mut().zip(&sockets) {
         std::fs::rename(socket, format!("{socket}-aside")).unwrap();

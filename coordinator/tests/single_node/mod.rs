@@ -237,8 +237,8 @@ async fn an_agent_that_was_replaced_does_not_come_back() {
     let refused = old.try_connect(&farm, &[]).await.unwrap_err();
     assert_eq!(refused.code(), Code::AlreadyExists, "{refused}");
 
-    // An agent with the same ID but another name must have registered before the coordinator lost
-    // its data.
+    // Simulate an agent that registered before the coordinator lost its data: its ID now belongs to
+    // an agent with another name.
     old.incarnation = new.incarnation;
     old.name = "b".to_owned();
     let refused = old.try_connect(&farm, &[]).await.unwrap_err();

@@ -24,8 +24,8 @@ async fn unschedulable_job_is_reported_by_watch_and_explain() {
     let mut agent = Agent::join(&farm, "a").await;
     let run = farm.submit("r1", UNSCHEDULABLE).await;
     agent.complete_next_job(&farm, &[]).await;
-    // The second run has no queued job at the time of the first check for waiting jobs. Its watcher
-    // must still receive a reason later.
+    // When wait reasons are first computed, the second run's unschedulable job is not queued yet.
+    // The run's watcher must still receive that job's wait reason later.
     let second = farm.submit("r2", &UNSCHEDULABLE.replace("gpu],", "gpu], needs: here,")).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;

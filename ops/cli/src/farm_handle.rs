@@ -167,8 +167,9 @@ impl FarmHandle {
                 (state, arguments)
             }
         };
-        // Also require the lock file. A real farm's directory may have a `coordinator` subdirectory
-        // too, and its runs must not be cancelled.
+        // Also require the lock file of `stead run`. A real farm's directory may have a
+        // `coordinator` subdirectory too, and opening it as local state would cancel the farm's
+        // runs.
         if !state.join("coordinator").is_dir() || !state.join(local_farm::LOCK_FILE_NAME).exists() {
             return Err(Failure::usage(format!(
                 "`{}` is not a state directory of `stead run`",
@@ -279,8 +280,8 @@ impl FarmHandle {
         let blobs = self.blobs.for_space(Space::from_number(run.project_number));
         let Ok(digest) = job.result_digest.parse() else { return Ok(None) };
         let got = match blobs.get(&digest).await {
-            // Retry only this error, after which the coordinator closes the connection. Retrying
-            // other errors would be too slow for a run with many jobs.
+            // Retry only when the coordinator redirects the client to another coordinator. Retrying
+            // every error would be too slow for a run with many jobs.
             Err(BlobsError::Remote(status)) if Reason::TryAnotherCoordinator.explains(&status) => {
                 retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || blobs.get(&digest)).await
             }
@@ -311,8 +312,8 @@ impl FarmHandle {
         self,
         operation: impl AsyncFnOnce(&Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        // The buffer is dropped last, so that the state directory is unlocked before waiting for a
-        // slow reader.
+        // Declare the buffer first, so that it is dropped last. Dropping it waits for a slow
+        // reader, and the state directory must be unlocked by then.
         let _spool = self.is_local().then(PagerBuffer::begin);
         let answer = operation(&self).await;
         let stopped = self.stop().await;

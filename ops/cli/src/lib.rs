@@ -47,11 +47,11 @@ use crate::ui::exit::{Failure, Outcome};
 /// Number of Tokio worker threads. CPU-bound work and disk I/O run on separate threads.
 const RUNTIME_THREADS: usize = 2;
 
-/// The properties of a binary that is built from this library. Releases use `CURRENT`.
+/// The settings that differ between binaries built from this library. Releases use `CURRENT`.
 ///
-/// Upgrade tests run a second binary (`stead-next-under-test`) that supports the next feature
-/// level. Cargo cannot compile one crate twice for one test, so the feature level is passed to
-/// coordinators as a parameter instead of being a constant.
+/// A feature level is the version of a cluster's replicated features. Upgrade tests run a second
+/// binary, `stead-next-under-test`, that supports one more level. Cargo cannot compile one crate
+/// twice for one test, so the level is a run-time parameter instead of a constant.
 #[derive(Clone, Copy, Debug)]
 pub struct Edition {
     /// The highest feature level that this binary's coordinators support.
@@ -70,7 +70,8 @@ pub fn main() -> ExitCode {
     main_with_edition(Edition::CURRENT)
 }
 
-/// Runs a subcommand, or one of the hidden entry points for the supervisor and the sandbox.
+/// Runs a subcommand, or one of the hidden entry points through which an agent re-executes this
+/// binary as a job's supervisor or sandbox.
 pub fn main_with_edition(edition: Edition) -> ExitCode {
     // The hidden entry points require a single-threaded process, so check for them first.
     if let Some(code) = steading_agent::hidden_main(std::env::args_os()) {
@@ -131,7 +132,7 @@ fn wants_json(words: &ArgMatches) -> bool {
         || words.subcommand().is_some_and(|(_, words)| wants_json(words))
 }
 
-/// Maximum time that a stopping coordinator's tasks may delay the process exit.
+/// How long the process waits for a coordinator's remaining tasks before it exits.
 const COORDINATOR_EXIT_GRACE: Duration = Duration::from_secs(1);
 
 fn run_async_command(verb: TopLevelCommand, edition: Edition) -> Result<Outcome, Failure> {
@@ -141,8 +142,8 @@ fn run_async_command(verb: TopLevelCommand, edition: Edition) -> Result<Outcome,
         .build()?;
     let serves = matches!(verb, TopLevelCommand::Coordinator(_));
     let ended = runtime.block_on(async {
-        // Box the futures, because they are too large for the stack. Subcommands with several
-        // possible outcomes return early.
+        // Box the futures, because they are too large for the stack. An arm returns early if its
+        // subcommand has an `Outcome` other than success.
         match verb {
             TopLevelCommand::Watch(args::Watch { web: true, run, coordinated, .. }) => {
                 Box::pin(commands::inspect::web::show_run(&coordinated, run.as_deref(), None))

@@ -1,4 +1,7 @@
 //! Finds and reads workflow files, and determines the source directory that a workflow runs on.
+//!
+//! The *overlay* is the file `.steading/overlay.yml`. It adds settings such as step caching to
+//! workflows, with one section per workflow file.
 
 use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
@@ -152,12 +155,12 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FindError> {
     Ok(bytes)
 }
 
-/// Returns a warning for each overlay section that refers to a workflow that does not exist in
+/// Returns a warning for each section of `.steading/overlay.yml` whose workflow does not exist in
 /// `source`.
 ///
 /// # Errors
 ///
-/// Returns diagnostics if the overlay is not a YAML mapping.
+/// Returns diagnostics if the file is not a YAML mapping.
 pub fn check_sections(source: &Path, overlay: &[u8]) -> Result<Vec<Diagnostic>, Vec<Diagnostic>> {
     let name = |file: &PathBuf| file.strip_prefix(source).unwrap_or(file).display().to_string();
     let all = Vec::from_iter(all(source).iter().flatten().map(name));
@@ -166,8 +169,8 @@ pub fn check_sections(source: &Path, overlay: &[u8]) -> Result<Vec<Diagnostic>, 
 
 /// Adds the warnings from [`check_sections`] to a parsed workflow.
 ///
-/// They go first because only the first few warnings are shown, and nothing else would reveal that
-/// the workflow's steps are not being cached.
+/// They go first, because only the first few warnings are shown. A misnamed section would otherwise
+/// disable step caching unnoticed.
 pub fn add_overlay_warnings(
     parsed: Option<&mut steading_workflow::Parsed>,
     source: &Path,
@@ -358,8 +361,9 @@ pub fn yaml_files(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
 
 /// The default source directory for a workflow file.
 ///
-/// For a file in one of [`FOLDERS`], this is the directory that contains that folder. For any other
-/// file, this is the repository root, or the file's own directory outside a repository.
+/// For `DIR/.github/workflows/ci.yml` this is `DIR`, and likewise for the other
+/// [`WORKFLOW_DIRECTORIES`]. For any other file this is the repository root, or the file's own
+/// directory if there is no repository.
 fn default_source_dir(file: &Path) -> PathBuf {
     let folder = file.parent().unwrap_or(Path::new("/"));
     for pipelines in WORKFLOW_DIRECTORIES {

@@ -36,11 +36,11 @@ pub fn off_thread<T: Send + 'static>(
     or_panic(Box::new(|| Box::new(work())))
 }
 
-/// Like [`off_thread`], but runs `work` on the current thread and moves the other tasks to another
-/// thread.
+/// Like [`off_thread`], but runs `work` on the current thread, after moving that thread's other
+/// tokio tasks to another thread.
 ///
-/// A series of short calls then needs one thread switch instead of two per call. Other futures in
-/// the calling task make no progress in the meantime.
+/// A series of short calls then needs one thread switch in total instead of two per call. Other
+/// futures in the calling task make no progress until `work` returns.
 pub async fn in_place<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match Handle::current().runtime_flavor() {
         RuntimeFlavor::MultiThread => tokio::task::block_in_place(work),

@@ -6,15 +6,17 @@
 //! Each project has its own cache namespace for blobs and results, a `Space` (`cas/@7/...` for
 //! project 7). All namespaces share one store, index and size limit. A namespace is only a handle
 //! on the shared store (`Store::for_space`, `TieredStore::for_space`, `Blobs::for_space`), so a new
-//! project needs no setup. The coordinator's cache services get their namespace only from the
-//! coordinator's cache access check, which maps instance names to namespaces.
+//! project needs no setup. On a coordinator, only the access check chooses a request's namespace,
+//! based on the request's REAPI instance name.
 //!
-//! The namespace `@0` keeps the exact layout that farms had before projects existed. No namespace
-//! is shared between projects, so each project fetches its own copy of a third-party action.
+//! The default namespace, `@0`, keeps the layout of versions that predate projects. No namespace is
+//! shared between projects, so each project fetches its own copy of a third-party action.
 //!
-//! Three features are not implemented: placing a job on the agent that already has its inputs,
-//! pulling images through the OCI protocol, and sharing one very large file between agents that are
-//! all still downloading it.
+//! Three features are not implemented:
+//!
+//! - Placing a job on the agent that already has its inputs.
+//! - Pulling images through the OCI protocol.
+//! - Sharing one very large file between agents that are all still downloading it.
 
 mod action_cache;
 mod action_entry;

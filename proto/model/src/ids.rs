@@ -89,8 +89,8 @@ ids! {
     JobId = "job";
     /// Identifies a registered agent. The ID stays the same across restarts.
     AgentId = "agent";
-    /// Identifies one start of an agent process. The agent registers a new incarnation after
-    /// killing the processes left by the previous one.
+    /// Identifies one start of an agent process. A restarted agent first kills the job processes
+    /// left from its previous start, and then registers with a new incarnation.
     Incarnation = "incarnation";
     /// A lease's sequence number, used as a fencing token. A report with any epoch other than the
     /// current one is stale and has no effect.

@@ -6,8 +6,8 @@ use std::str::FromStr;
 use crate::codec::{record, variants};
 use crate::ids::JobId;
 
-/// A unit of work that can be leased, which is one attempt of a job. It is a separate type from the
-/// job ID so that it can later cover standalone actions too.
+/// One attempt of a job, which is the unit of work that an agent leases. It is a separate type from
+/// the job ID so that it can later cover standalone actions too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Work {
     pub job: JobId,
@@ -114,8 +114,8 @@ impl FailureClass {
         self.is_infrastructure() && self != Self::Preempted
     }
 
-    /// A description for users. `Cache` gets a broader wording, because the class also covers an
-    /// unreachable server for an action.
+    /// A description for users. `Cache` is described as a failed fetch or upload, because the class
+    /// also covers a failed download of a third-party action.
     pub const fn description(self) -> &'static str {
         match self {
             Self::Cache => "fetch or upload error",

@@ -13,6 +13,6 @@ pub const NO_NODE_LABEL: &str = "steading.no-node";
 /// Label of agents that lack bash.
 pub const NO_BASH_LABEL: &str = "steading.no-bash";
 
-/// Label of agents that serve only the project of their first job. Their jobs run as the agent's
-/// own user, and could therefore read data meant for another project's jobs.
+/// Label of agents that serve a single project: the project of the first job that they run. Such an
+/// agent runs jobs as its own Unix user, so a job could read data meant for another project's jobs.
 pub const ONE_PROJECT_LABEL: &str = "steading.one-project";

@@ -2,7 +2,8 @@
 //! with their outcomes.
 //!
 //! The crate does no I/O, reads no clock and uses no serialization framework. [`codec`] is the
-//! binary encoding of rows and proposals. The wire types are separate, in `steading-proto`.
+//! binary encoding of Raft proposals and of the rows in the replicated state. The wire types are
+//! separate, in `steading-proto`.
 
 pub mod codec;
 mod digest;

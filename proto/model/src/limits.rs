@@ -26,14 +26,15 @@ pub const STEPS_PER_JOB_MAX: usize = 1_000;
 /// Maximum number of a job's background steps that run at once, as on GitHub. Further steps wait.
 pub const BACKGROUND_STEPS_MAX: usize = 10;
 
-/// Maximum number of jobs in one Raft proposal. A larger run is admitted in chunks and then sealed.
-/// At 1 KiB per job, a chunk stays below [`PROPOSAL_BYTES_MAX`].
+/// Maximum number of jobs in one Raft proposal. A larger run is submitted in several proposals and
+/// then marked as complete. At 1 KiB per job, a proposal stays below [`PROPOSAL_BYTES_MAX`].
 pub const JOBS_PER_PROPOSAL_MAX: usize = 256;
 
 /// Maximum encoded size of a Raft proposal.
 pub const PROPOSAL_BYTES_MAX: usize = 512 << 10;
 
-/// Maximum encoded size of a job's row. Larger data is stored as a blob and referenced by digest.
+/// Maximum encoded size of a job's row in the replicated state. Larger data is stored as a blob and
+/// referenced by digest.
 pub const JOB_ROW_BYTES_MAX: usize = 1 << 10;
 
 /// The part of [`JOB_ROW_BYTES_MAX`] that is reserved for data added after admission: the lease,
@@ -83,22 +84,24 @@ pub const AGENT_ROW_BYTES_MAX: usize = 16 << 10;
 /// Maximum number of artifacts in one run.
 pub const ARTIFACTS_PER_RUN_MAX: usize = 2_000;
 
-/// Maximum number of cache claims that one lease holds or waits for. A lease normally has one,
-/// because steps run sequentially.
+/// Maximum number of cache claims that one job's lease holds or waits for. A claim is the exclusive
+/// right to execute a cached step. A lease normally has one, because steps run sequentially.
 pub const CLAIMS_PER_LEASE_MAX: usize = 64;
 
-/// Maximum number of runs that one proposal retires.
+/// Maximum number of finished runs that one Raft proposal deletes.
 pub const RUNS_PER_RETIREMENT_MAX: usize = 256;
 
-/// The queue time that one priority point is worth. A job overtakes a higher-priority job after
-/// waiting this much longer per point, which bounds how long a job can be starved.
+/// The queue time that one priority point is worth. A job overtakes a higher-priority job once it
+/// has waited this much longer for each point of difference. This bounds how long a job can be
+/// starved.
 pub const PRIORITY_STEP_MS: i64 = 60_000;
 
 /// Maximum absolute value of a job's priority. A submitter can therefore move a job at most one
 /// hour ahead of others.
 pub const PRIORITY_MAX: i32 = 60;
 
-/// Maximum number of concurrent runs for one bridge.
+/// Maximum number of concurrent runs for one bridge. A bridge provides ephemeral runners to a
+/// forge's CI system, and each runner is one run.
 pub const BRIDGE_RUNS_MAX: u32 = 5_000;
 
 /// Maximum number of labels that a job requires or an agent has.
@@ -126,7 +129,8 @@ pub const LEASE_AGENT_MS: u64 = 12_000;
 /// The interval between an agent's lease renewals. A lease survives two lost renewals.
 pub const RENEW_PERIOD_MS: u64 = 3_000;
 
-/// How long a job stays frozen after its lease deadline has passed, before it is killed.
+/// How long a job's processes stay suspended after the job's lease has expired, before they are
+/// killed.
 pub const FROZEN_MS_MAX: u64 = 600_000;
 
 /// The delay between SIGINT and SIGTERM for a cancelled or timed-out step, as in GitHub's runner.
@@ -145,10 +149,10 @@ pub const REQUEST_ID_TTL_MS: u64 = 24 * 3_600_000;
 /// of evicting IDs early.
 pub const REQUEST_IDS_MAX: usize = 1_000_000;
 
-/// Maximum number of finished runs in the replicated state. The oldest run is retired first.
+/// Maximum number of finished runs in the replicated state. The oldest run is deleted first.
 pub const FINISHED_RUNS_MAX: usize = 10_000;
 
-/// Maximum number of jobs that wait for one cache claim.
+/// Maximum number of jobs that wait for another job to finish executing the same cached step.
 pub const CLAIM_WAITERS_MAX: usize = 10_000;
 
 /// Maximum size of one step's log. Further output is dropped, and the log notes the truncation.
@@ -188,31 +192,35 @@ pub fn execution_order(index: u32) -> impl Ord {
 /// The log stream for output that belongs to no step, such as job setup and teardown.
 pub const JOB_LOG_STREAM: u32 = 65_535;
 
-/// The lifetime of a member's certificate. The state machine depends on this value, so changing it
-/// needs a new feature level.
+/// The lifetime of the certificate of a coordinator, agent or user. The replicated state machine
+/// depends on this value, so changing it needs a new feature level (the cluster-wide version that
+/// gates upgrades).
 ///
-/// The renewal time is computed from the validity period, which is backdated by a day. With a
-/// lifetime of 12 hours or less, a new certificate would be due for renewal immediately.
+/// Keep the value above 12 hours. A certificate is backdated by a day and is renewed two thirds of
+/// the way through its validity period, so a shorter lifetime would make it due for renewal
+/// immediately.
 pub const CERTIFICATE_MS: u64 = 24 * 3_600_000;
 
 /// Maximum lifetime of a guest certificate, which is issued in exchange for another system's
 /// identity token.
 pub const GUEST_MS_MAX: u64 = 15 * 60_000;
 
-/// How long after its last certificate expired a key can still be renewed. With the one-day
-/// certificate lifetime, this is 30 days after the last renewal.
+/// How long after its certificate has expired a member can still renew the certificate with the
+/// same key. With the one-day certificate lifetime, this is 30 days after the last renewal.
 pub const RENEWAL_GRACE_MS: u64 = 29 * 24 * 3_600_000;
 
 /// Maximum lifetime of a join token.
 pub const TOKEN_MS_MAX: u64 = 30 * 24 * 3_600_000;
 
-/// Maximum number of keys that can join with one token. Each key is stored with the token.
+/// Maximum number of members that can join with one join token. Each member's key is stored with
+/// the token.
 pub const TOKEN_USES_MAX: u32 = 500;
 
 /// Maximum number of unexpired join tokens.
 pub const TOKENS_MAX: usize = 1_000;
 
-/// Maximum number of members whose certificates may still be valid.
+/// Maximum number of members (coordinators, agents and users) whose certificates may still be
+/// valid.
 pub const MEMBERS_MAX: usize = 50_000;
 
 /// Maximum number of deny list entries. When the list is full, new entries are rejected instead of

@@ -76,9 +76,11 @@ names! {
 }
 
 impl ProjectName {
-    /// Builds the name of a cache scope, which is stored in place of a project name. The name is
-    /// `@7` for project 7. A branch's scope appends the trust level and the branch name's letters
-    /// and digits.
+    /// Builds the name of a cache scope (a partition of the cache), for a field that otherwise
+    /// holds a project name.
+    ///
+    /// The scope of project 7 is `@7`. A branch's scope is `@7/TRUST-BRANCH`, with only the letters
+    /// and digits of the branch name.
     pub fn scope(project: ProjectId, below: Option<(Trust, &str)>) -> Self {
         let mut name = format!("@{}", project.counter());
         if let Some((trust, branch)) = below {
@@ -100,7 +102,8 @@ impl Principal {
         Self("farm:itself".into())
     }
 
-    /// The principal that owns the runs created by bridges. No certificate can have this name.
+    /// The principal that owns the runs created by bridges, which provide ephemeral runners to a
+    /// forge's CI system. No certificate can have this name.
     pub fn bridge() -> Self {
         Self("farm:bridge".into())
     }

@@ -73,7 +73,8 @@ pub enum Trust {
     Foreign,
     /// Regular: code from anyone with the `run` permission in the project.
     Own,
-    /// Trusted: a trusted ref, as verified by a forge or by a client with the `vouch` permission.
+    /// Trusted: code from one of the project's trusted refs. Either a forge or a client with the
+    /// `vouch` permission has confirmed that the code is on that ref.
     Trusted,
 }
 

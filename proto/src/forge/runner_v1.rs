@@ -199,9 +199,9 @@ impl Runner {
                 .header("x-runner-request-key", &self.uuid);
         }
         let answer = send(request).await?;
-        // A proxy may return any response while the forge is down, so treat non-protocol responses
-        // as an outage. Statuses that reject the request itself, such as a 403 for log rows, are
-        // real errors.
+        // A reverse proxy may return any response if the forge is down, so treat a response that is
+        // not in the `runner.v1` format as an outage. The exceptions are 400, 413, 429, and 403 for
+        // a log upload. These statuses reject the request itself and are reported as they are.
         let has_rows = body["rows"].as_array().is_some_and(|it| !it.is_empty());
         let rejects_request =
             matches!(answer.status, 400 | 413 | 429) || answer.status == 403 && has_rows;

@@ -21,17 +21,19 @@ use crate::fair_slots::{FairSlots, address_block};
 
 /// How long a handshake is protected from eviction by newer handshakes from the same address.
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(1);
-/// How long a connection is protected from eviction by newer connections of the same owner.
+/// How long a connection is protected from eviction by newer connections from the same address or
+/// with the same certificate name.
 const CONNECTION_GRACE: Duration = Duration::from_secs(5);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait after `accept` fails, typically because the process has run out of file
 /// descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Limits on the kinds of connection that could arrive in any number.
+/// Limits on handshakes, anonymous connections and user connections. Agents, admins and other
+/// coordinators are limited only by file descriptors.
 ///
-/// At a limit, a new connection evicts the oldest connection of the owner with the most, or is
-/// rejected. Agents, admins and other coordinators are limited only by file descriptors.
+/// At a limit, the address or certificate name with the most connections loses its oldest
+/// connection, or the new connection is rejected.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
     /// Maximum number of handshakes in progress, shared fairly among addresses.
@@ -147,8 +149,9 @@ async fn perform_handshake(
         Some(chain) => Some(parse_leaf(chain)?),
     };
     if let Some(over) = certified.as_mut().filter(|it| it.not_after <= began) {
-        // Keep the certificate expired even if the clock is set back, because its CA may be trusted
-        // only for renewals.
+        // Set the expiry to the Unix epoch, so that the certificate stays expired even if the clock
+        // is set back. The certificate may come from a retired CA, which is trusted only for
+        // renewals.
         over.not_after = Timestamp::default();
     }
     if certified.as_ref().is_some_and(|it| it.id.role() == Role::Agent) {

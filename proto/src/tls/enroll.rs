@@ -247,8 +247,9 @@ pub async fn keep_renewed(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<S
                 pause_after(&error, has_expired(&identity))
             }
         };
-        // Cut the pause short only if renewal has newly become due or the certificate has expired.
-        // If the local clock is hours ahead, every new certificate is due immediately.
+        // End the pause early if renewal becomes due during the pause, or if the certificate has
+        // expired. Do not end it for a renewal that was already due. With a local clock that is
+        // hours ahead, every new certificate is due immediately, and this loop would never pause.
         let began = Instant::now();
         let is_new = |elapsed| {
             !was_due && is_renewal_due(&identity)
@@ -280,8 +281,8 @@ async fn refresh(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(), E
     let files = IdentityFiles::read(identity.dir())?;
     let stored = ActiveCredentials::new(&files).map_err(EnrollError::InvalidCredentials)?;
     if stored.certified != identity.current().certified {
-        // The certificate in use could not be saved to disk. Its next renewal will bring the CAs
-        // too.
+        // The files on disk hold a different certificate, because the one in use could not be
+        // saved. Leave the files alone. The next renewal also fetches the CAs.
         return Ok(());
     }
     let (anchors, retired) = (to_pem(&bundle.anchors), to_pem(&bundle.retired));
@@ -366,8 +367,8 @@ pub(super) async fn call_any_coordinator<R: Clone, T>(
             return Err(EnrollError::Refused(explain(status)));
         }
         hint = secure_leader(&status);
-        // Another farm may have taken over one address, so try every other endpoint once before
-        // giving up.
+        // A certificate from an unknown CA may only mean that another farm now uses that one
+        // address. Report the error only after trying every endpoint.
         if let Some(why) = issuer_error.take_if(|_| hint.is_none() && asked >= endpoints.len()) {
             return Err(EnrollError::Refused(why));
         }

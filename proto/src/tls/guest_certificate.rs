@@ -11,14 +11,14 @@ use super::identity::Identity;
 use crate::v1;
 use crate::v1::join_client::JoinClient;
 
-/// The default audience that an identity token must have. It includes the farm's pin, so no other
-/// farm accepts the token.
+/// The default audience that an identity token must have. It includes `pin`, the public key hash of
+/// the farm's CA, so no other farm accepts the token.
 pub fn default_audience(pin: SpkiHash) -> String {
     format!("steading:{pin}")
 }
 
-/// Exchanges an identity token for a certificate for a new key. `pin` identifies the farm, and
-/// `endpoints` have the form `https://HOST:PORT`.
+/// Generates a key, and exchanges an identity token for a certificate for that key. `pin` is the
+/// public key hash of the farm's CA, and `endpoints` have the form `https://HOST:PORT`.
 ///
 /// # Errors
 ///

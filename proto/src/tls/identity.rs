@@ -114,8 +114,8 @@ impl ActiveCredentials {
             .map_err(|source| IdentityError::Pem { what: "private key", source })?;
         let cluster = certified.id.cluster();
         let mut members = ClientVerifier::new(Arc::clone(&roots), cluster)?;
-        // Only coordinators need the extra rules for renewals. Agents serve each other but issue no
-        // certificates.
+        // Only a coordinator needs the extra verification rules, such as accepting an expired
+        // certificate for renewal. Agents also accept connections, but issue no certificates.
         if certified.id.role() == Role::Coordinator {
             members = members.for_coordinator(&bundle, &retired)?;
         }

@@ -66,8 +66,8 @@ pub(super) fn anchors(
 pub(super) enum ServerVerifier {
     /// Trusts the cluster's members that have this role.
     Known { inner: Arc<WebPkiServerVerifier>, role: Role, cluster: String, retired: Vec<SpkiHash> },
-    /// Trusts a coordinator whose chain includes a CA with this key. A join token provides nothing
-    /// more.
+    /// Trusts a coordinator whose chain includes a CA with this public key hash. A joining member
+    /// knows only this hash, from its join token.
     Pinned(SpkiHash),
 }
 
@@ -105,8 +105,9 @@ struct CoordinatorRules {
 /// The tolerated clock skew between two coordinators that created CAs.
 const CLOCK_SKEW_MS: u64 = 3_600_000;
 
-/// How long a retired CA's certificate must have been expired. This ensures that it was already
-/// expired when the handshake began, which determines how the connection is treated.
+/// A certificate from a retired CA is accepted, for renewal only, if it expired at least this long
+/// ago. A connection is restricted to renewal only if its certificate had expired when the
+/// handshake began, and this margin ensures that it had.
 const EXPIRED_MARGIN_MS: u64 = 60_000;
 
 impl ClientVerifier {
@@ -186,8 +187,8 @@ impl ServerCertVerifier for ServerVerifier {
         };
         match self {
             Self::Known { inner, role, cluster, retired } => {
-                // Verification stops at the first trusted CA, regardless of its issuer, because the
-                // founding coordinator may have left.
+                // Verification stops at the first trusted CA instead of continuing to the cluster's
+                // original root CA, whose coordinator may have left.
                 let (verified, id) = verify(inner, &not_retired(intermediates, retired))?;
                 (id.role() == *role && id.cluster() == cluster).then_some(verified)
             }

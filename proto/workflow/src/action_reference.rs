@@ -126,8 +126,8 @@ impl NativeAction {
 }
 
 impl RemoteAction {
-    /// The repository that `$/` refers to in a workflow from the run's own source. The parser never
-    /// produces this value, and its parts must not be used as directory names.
+    /// The repository that `$/` refers to in a workflow from the run's own source snapshot. The
+    /// parser never produces this value, and its parts must not be used as directory names.
     pub fn source(repository: &str, commit: &str) -> Self {
         let (owner, repo) = repository.split_once('/').unwrap_or(("", repository));
         let [server, owner, repo, path, reference] =
@@ -135,7 +135,7 @@ impl RemoteAction {
         Self { server, owner, repo, path, reference }
     }
 
-    /// Whether the action is in the run's own source.
+    /// Whether the action is in the run's own source snapshot.
     pub fn is_in_run_source(&self) -> bool {
         self.server == "$"
     }

@@ -20,7 +20,8 @@ pub fn is_untrusted(payload: &Value, repository: &str) -> bool {
         return false;
     };
     let base = text("/pull_request/base/repo/full_name").or_else(|| text("/repository/full_name"));
-    // The base repository may be a fork itself. A deleted head repository is `null`.
+    // Compare repository names, because the base repository may itself be a fork. A deleted head
+    // repository is `null`.
     let name = head["full_name"].as_str();
     name.is_none_or(|name| !name.eq_ignore_ascii_case(base.unwrap_or(repository)))
 }

@@ -12,8 +12,8 @@ use crate::job::{MatrixAxis, MatrixPosition};
 /// how it was built.
 const KEYS_MAX: usize = 256;
 
-/// Maximum number of axes in a job's specification. In a matrix with more axes, each job forms its
-/// own group, so `steading/split` refuses to divide a suite among the jobs.
+/// Maximum number of matrix variables (axes) recorded in a job's specification. With more axes,
+/// jobs are not grouped, so `steading/split` refuses to divide a test suite among them.
 const AXES_MAX: usize = 16;
 
 /// Maximum number of combinations before `exclude` is applied.
@@ -126,7 +126,8 @@ pub fn positions(all: &[Combination]) -> Vec<MatrixPosition> {
     let mut names = Vec::from_iter(names);
     names.sort_unstable();
     names.dedup();
-    // Each value is replaced by the index of the first combination that has it.
+    // Build one column per matrix variable. To make comparisons cheap, each value is represented by
+    // the index of the first combination that has it.
     let has_too_many_names = names.len() > KEYS_MAX;
     let columns = names.into_iter().take(KEYS_MAX).map(|name| {
         let column =

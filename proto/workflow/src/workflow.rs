@@ -60,8 +60,9 @@ impl Pipeline {
     /// Resolves a run-wide job key into the calling jobs and the job itself, each paired with its
     /// segment of the key.
     ///
-    /// For example, `deploy:2/push` is the job `push` called by the third leg of `deploy`. If an
-    /// overlong key was truncated, its last segment does not resolve.
+    /// For example, `deploy:2/push` is the job `push` in the workflow that the third matrix
+    /// combination of `deploy` calls. If an overlong key was truncated, its last segment does not
+    /// resolve.
     pub fn call_chain<'k>(&self, key: &'k str) -> impl Iterator<Item = (&'k str, &Job)> {
         let mut within = Some(self);
         key.split('/').map_while(move |part| {

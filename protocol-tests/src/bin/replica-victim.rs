@@ -22,14 +22,15 @@ fn main() -> anyhow::Result<()> {
 
 async fn serve(dir: PathBuf, life: u64) -> anyhow::Result<()> {
     let mut options = Options::embedded(dir);
-    // Run with a checkpoint store, like a server, on six of every eight starts. Run without one,
-    // like `stead run`, on the other two.
+    // Cover both storage modes. Six of every eight starts keep a checkpoint of the state, as a
+    // server does. The other two keep none, as `stead run` does.
     options.keeps_image = life % 8 < 6;
     // Use small limits, so that every start creates log segments, checkpoints and snapshots.
     options.segment_bytes = 16 << 10;
     options.cadence.checkpoint_entries = 20;
     options.cadence.snapshot_bytes = 24 << 10;
-    // Drop the notice receiver. The replica must keep working when nothing reads its notices.
+    // Drop the receiver of the replica's notifications. The replica must keep working when nothing
+    // reads them.
     let StartedReplica { replica, .. } = Replica::start(options)?;
     replica.read_barrier().await?;
     let mut lines = String::new();

@@ -24,8 +24,8 @@ pub use cache_scenario::{CacheScenario, Then, cached, pipeline, without_cache};
 /// Script that lists the host's programs to copy, with their dependencies.
 const USR: &str = include_str!("usr.sh");
 
-/// Cached output of the `USR` script for each set of parts, because the script takes as long as a
-/// workflow run.
+/// Cached output of the `USR` script for each set of requested tools, because the script takes as
+/// long as a workflow run.
 static LISTS: Mutex<BTreeMap<String, Vec<u8>>> = Mutex::new(BTreeMap::new());
 
 /// The private directories, as pairs of a name in the test's directory and a mount point.
@@ -179,8 +179,8 @@ impl Machine {
 
 impl Drop for Machine {
     fn drop(&mut self) {
-        // Unmount explicitly, because the thread may create another `Machine` from the host's
-        // directories.
+        // Unmount now instead of at thread exit. The thread may create another `Machine`, which
+        // must be copied from the host's directories and not from these mounts.
         let _ = umount2(&self.stead, MntFlags::MNT_DETACH);
         for (_, at) in PRIVATE_DIRS.iter().rev() {
             let _ = umount2(*at, MntFlags::MNT_DETACH);

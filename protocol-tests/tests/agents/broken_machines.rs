@@ -154,7 +154,8 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
     let dir = farm.farm().dir().to_owned();
     let (origin, own) = (dir.join("origin"), dir.join("own"));
     assert!(Command::new("cp").arg("-a").args([&origin, &own]).status().unwrap().success());
-    // Share the store probe files, so that the copy is accepted as the same object store.
+    // Coordinators detect a copied object store by looking for each other's probe files in `signs`.
+    // Share that directory, so that this copy is not detected.
     let _ = std::fs::remove_dir_all(own.join("signs"));
     std::fs::create_dir_all(origin.join("signs")).unwrap();
     std::os::unix::fs::symlink(origin.join("signs"), own.join("signs")).unwrap();
@@ -188,7 +189,7 @@ fn coordinator_on_a_copied_object_store_steps_down_and_is_reported() {
     let signed = || std::fs::read_dir(origin.join("signs")).map_or(0, Iterator::count);
     wait_for("all to leave their signs", || signed() == 3);
     farm.terminate(0);
-    // Ignore the exit status: `cp` fails if the other coordinators replace their probe files during
+    // Ignore the exit status. `cp` fails if a running coordinator replaces one of its files during
     // the copy.
     Command::new("cp").arg("-a").args([&origin, &copy]).status().unwrap();
     let start_on_the_copy = |farm: &mut Cluster| {
@@ -214,8 +215,8 @@ fn coordinator_on_a_copied_object_store_steps_down_and_is_reported() {
     farm.start_coordinator(1);
     wait_for("status to name it again", || status(&farm).contains(named));
     assert_eq!(farm.leader(), 1);
-    // After a restart, coordinator 0 has no information about the stopped coordinator and sees a
-    // tie. Whichever coordinator leads reports the mismatch.
+    // After its restart, coordinator 0 knows nothing about the stopped coordinator, so it counts
+    // one coordinator on each store. The leader must still report the mismatch.
     farm.terminate(0);
     start_on_the_copy(&mut farm);
     wait_for("status to tell of a copy", || status(&farm).contains("is a copy"));

@@ -98,7 +98,8 @@ fn sigterm_lets_a_deployment_and_a_publishing_job_finish_and_returns_the_others(
 
     stopping.signal(Signal::SIGTERM);
     let _other = farm.start_agent("other", 3, &[]);
-    // The repeatable job moves when the window ends, which is when the others would be stopped.
+    // When the agent's shutdown window ends, only the repeatable job moves to the other agent. The
+    // two jobs with side effects keep running.
     assert_eq!(wait_for_lines(&started, 4)[3], "plain");
     farm.farm().shared_file("go");
     assert_eq!(farm.watch(&run).finish().0, Some(0), "{}", farm.logs());

@@ -65,8 +65,8 @@ jobs:
     wait_for("the process that hides", || file.exists());
     let hidden = std::fs::read_to_string(file).expect("a number").trim().parse().expect("a number");
 
-    // Pause the agent before killing its supervisors, so that nothing is left to clean up the
-    // hidden process.
+    // Pause the agent before killing its job supervisors, so that neither can clean up the job's
+    // detached process.
     agent.signal(Signal::SIGSTOP);
     for supervisor in supervisors_of(agent.pid()) {
         kill(supervisor, Signal::SIGKILL).expect("kill a supervisor");
@@ -97,8 +97,8 @@ jobs:
     known(&farm, "first");
     let _second = in_container(&farm, "second", 0);
     known(&farm, "second");
-    // This is the first agent's first job, so a supervisor joins that agent's cgroup for the first
-    // time.
+    // The first agent's first job needs that agent's cgroup, so the job fails if the second agent
+    // has removed the cgroup.
     let (code, summary) = farm.submit(&farm.project("p", PIPELINE, &[])).finish();
     assert_eq!(code, Some(0), "{summary}\n{}{}", farm.log("submit"), farm.log("first"));
 }

@@ -147,8 +147,8 @@ impl Scenario {
         let (code, summary) = self.watch.finish();
         assert_eq!(code, Some(0), "{summary}\n{}\n{}", farm.logs(), farm.farm().log("s0"));
 
-        // After a leader change, the first agent to reconnect may get the jobs, because a pool
-        // preference never delays a job.
+        // The jobs should move to the on-demand agent `d0`. After a leader change, the spot agent
+        // `s1` may reconnect first and get them, because a job never waits for a preferred pool.
         let stays = !farm.endpoints().contains(',');
         let is_better_off = |places: &[&str]| match places {
             ["d0"] => true,
@@ -169,7 +169,8 @@ impl Scenario {
                 running.back.push(since(back));
                 running.elsewhere.push(since(way[1].1));
             } else {
-                // A job that had not started is placed the same way, although it lost no work.
+                // A job that had not started also moves to an on-demand agent, although it lost no
+                // work.
                 assert!(is_better_off(&places), "leg {leg}: {places:?}");
                 assert_eq!(classes, [None, Some("user")], "leg {leg}");
                 unstarted.back.push(since(back));

@@ -19,7 +19,8 @@ pub(super) struct Task {
     label: String,
     /// The task as FetchTask returns it.
     given: Value,
-    /// The UUID of the runner that fetched the task, and that runner's request key.
+    /// The UUID of the runner that fetched the task, and the `x-runner-request-key` header that
+    /// identifies a retry of that fetch.
     runner: Option<(String, String)>,
     pub(super) rows: Vec<String>,
     pub(super) is_closed: bool,

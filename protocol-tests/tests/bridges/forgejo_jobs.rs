@@ -128,7 +128,8 @@ fn no_job_is_lost_or_doubled_where_the_leader_dies_while_it_takes_one() {
     for step in steps {
         let leader = farm.leader();
         forge.server.set(step);
-        // Queue two jobs, because the leader may have registered one runner in advance.
+        // Queue two jobs. The first may use a runner that the leader registered in advance, and
+        // would then skip the trapped request.
         let tasks = [(); 2].map(|()| forge.queue("org", &["mark ran"]));
         forge.server.wait_for_trap();
         replace_leader(&mut farm, leader);
@@ -149,8 +150,8 @@ fn leadership_transfer_waits_for_a_job_fetch_until_a_timeout() {
     forge.server.set(Trap("POST", "/FetchTask", After));
     let (leader, task) = (farm.leader(), forge.queue("org", &[":"]));
     forge.server.wait_for_trap();
-    // If the host stalled, leadership may have moved already, and the transfer then has nothing to
-    // wait for.
+    // The transfer should wait for the blocked `FetchTask` request. On a stalled host, leadership
+    // may have moved already, and there is then nothing to wait for.
     let (has_moved, asked) = (farm.leader() != leader, Instant::now());
     // Ignore the result: whether the new leader takes over in time is irrelevant here.
     farm.output(&["cluster", "transfer"]);

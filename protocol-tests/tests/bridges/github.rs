@@ -318,8 +318,8 @@ fn broken_agents_do_not_block_jobs_and_lingering_runners_are_stopped() {
     });
     let listener = FakeGitHub::runner(&farm).join("bin/Runner.Listener");
     let text = std::fs::read_to_string(&listener).unwrap();
-    // The runner fails on the first two agents that start it. Those are the agents with the most
-    // free slots.
+    // The runner fails on the first two agents that start it. The scheduler would keep choosing
+    // those agents, because they have the most free slots.
     farm.farm().shared_file("first");
     let (first, agent) = (farm.farm().dir().join("first"), "${RUNNER_TRACKING_ID%_*}");
     let fails = format!(

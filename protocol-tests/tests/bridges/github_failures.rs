@@ -74,8 +74,8 @@ fn unrepeatable_job_outlives_its_lease_until_github_ends_it() {
     hub.server.marked("first-", 1);
     let (killed, second) = (agent("killed"), hub.queue("org", waiting("second")));
     hub.server.marked("second-", 1);
-    // This agent serves as a timer: its lease expires no earlier than the leases of the other two
-    // agents.
+    // This agent is killed last and serves as a timer. Once its lease has expired, the leases of
+    // the other two agents have expired too.
     let (clock, _) = (agent("clock"), hub.queue("org-spot", waiting("clock")));
     hub.server.marked("clock-", 1);
     cut_off.signal(Signal::SIGSTOP);

@@ -75,7 +75,8 @@ impl Team {
     fn start() -> Self {
         let farm = Farm::new(STEAD);
         let project = farm.project("web", PIPELINE, &[("input", "the source")]);
-        // A verified run requires a commit.
+        // Create a commit, because a run can be trusted only if the submitter states both its ref
+        // and its commit.
         for words in ["init -q", "add .", "-c user.name=a -c user.email=a@b commit -qm one"] {
             let mut git = std::process::Command::new("git");
             assert!(

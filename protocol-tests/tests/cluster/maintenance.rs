@@ -90,7 +90,8 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
 fn an_upgrade_is_committed_a_day_later_or_when_it_was_told_to() {
     const DAY_MS: u64 = 24 * 3_600_000;
     let now_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    // A shorter grace period counts from the original start time, which survives a restart.
+    // Restart with a shorter grace period before the automatic commit. The period still counts from
+    // the start of the upgrade, not from the restart.
     for (setting, grace_ms) in [("--config=grace.json", 3_000), ("--commit-upgrades", 0)] {
         let farm = Farm::new(STEAD);
         let grace = format!(r#"{{"data_dir": "-", "upgrade_grace_ms": {grace_ms}}}"#);
@@ -159,8 +160,8 @@ fn members_are_replaced_one_after_another_under_load() {
         farm.wait_until_healthy();
         load.wait_for(&farm, 3);
     }
-    // Log in again to get the new addresses. After the kill below, none of the agents' configured
-    // coordinators is running.
+    // Log in again to get the new coordinators' addresses. Coordinator 0, which is killed below, is
+    // the last one that the agents were configured with.
     farm.log_in();
     // Wait for two submissions, so that no client with only the old addresses is still running.
     load.wait_for(&farm, 2);
@@ -204,7 +205,8 @@ fn a_leader_whose_disk_runs_full_hands_over_and_comes_back() {
     let why = ["No space left on device", "before a write fails"];
     assert!(why.iter().any(|why| said.contains(why)), "{said}");
 
-    // The coordinator's reserved space is enough for a restart. The test then frees the disk.
+    // The coordinator can restart on the full disk by deleting its ballast file, which reserves
+    // space for this case. The test frees the disk only afterwards.
     farm.start_coordinator(full);
     load.wait_for(&farm, 1);
     disks[full].clear();

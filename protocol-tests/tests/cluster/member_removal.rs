@@ -49,8 +49,9 @@ fn a_removed_agent_gives_back_its_job_and_is_never_let_in_again() {
     jobs.finish_after(&farm, agents.len());
 }
 
-/// The returning coordinator does not know the CA of the only other running coordinator, which is
-/// also the leader.
+/// A coordinator is offline while a new one joins and becomes the leader. On its return it must
+/// connect to that leader, although it does not know the leader's CA and no other coordinator is
+/// running.
 #[test]
 fn a_coordinator_that_was_off_while_another_joined_makes_a_majority_with_it() {
     let mut farm = Cluster::without_agents(STEAD, 3);

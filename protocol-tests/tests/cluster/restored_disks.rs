@@ -92,8 +92,8 @@ fn duplicate_of_a_running_coordinator_refuses_to_start() {
         farm.signal(original, Signal::SIGSTOP);
         copy_all(&farm.data_dir(original), &farm.data_dir(copy));
         farm.signal(original, Signal::SIGCONT);
-        // The copy lacks this run. Without the duplicate check, the copy would report that the
-        // replica has stopped permanently.
+        // Submit a run, so that the copy is also out of date. The copy must report that the
+        // original is already running, and not that the replica has stopped permanently.
         acknowledged.push(farm.submit(&project));
         wait_until_all_see_active(&farm, &[original]);
         let said = farm.coordinator_fails(copy, Path::new(STEAD));
@@ -144,8 +144,8 @@ fn announcing_a_new_address_does_not_make_a_copy_stale() {
     wait_for("it to go on or to stop", || {
         !farm.is_running(copy) || farm.member(copy)["active"] == true
     });
-    // An election may have added a log entry that the copy lacks. The copy's own address
-    // announcement must not have that effect.
+    // The copy must keep running, because announcing its new address must not make it look out of
+    // date. It may stop only if an election added a log entry that it lacks.
     assert!(farm.is_running(copy) || farm.member(copy).is_null(), "{}", farm.status());
 }
 

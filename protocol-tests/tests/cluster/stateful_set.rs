@@ -175,8 +175,8 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     }
     set.wait("older ones to go", |_| fs::read_dir(&folder).unwrap().count() <= 2 * 3);
 
-    // One coordinator survives unnoticed. Before the operator intervenes, the first pod restarts
-    // and tries to join.
+    // Two pods lose their volumes, and the operator does not notice that the third survives. Before
+    // the restore, pod 0 restarts empty and begins to join.
     (0..2).for_each(|ordinal| set.lose(ordinal));
     (0..2).for_each(|ordinal| set.lose_volume(ordinal));
     set.create([0]);
@@ -198,8 +198,8 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     }
     assert_interrupted_restore_cleans_up(set.farm());
     assert_eq!(restore("recovery.key"), (true, String::new()));
-    // The backup's key can also be decrypted with standard RSA-OAEP, for a private key that never
-    // leaves a key management service.
+    // OpenSSL can also decrypt the backup's key file with standard RSA-OAEP. The private key can
+    // therefore stay in a key management service.
     let opened = Command::new("openssl")
         .args(["pkeyutl", "-decrypt", "-pkeyopt", "rsa_padding_mode:oaep"])
         .args(["-pkeyopt", "rsa_oaep_md:sha256", "-inkey", "recovery.key", "-in"])
@@ -215,8 +215,8 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     set.wait_until_healthy();
     let _agent = set.agent("agent");
     set.stead(&["cluster", "resume"]);
-    // The old farm may have run the step that uses the secret, so the new farm requires a manual
-    // retry.
+    // The restored farm does not restart this run by itself, because the old farm may already have
+    // run its step that uses a secret.
     wait_for_state(&mut set, &run, "cancelled");
     set.stead(&["retry", &run]);
     wait_for_success(&mut set, &run);

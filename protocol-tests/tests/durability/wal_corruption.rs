@@ -20,8 +20,8 @@ fn every_single_bit_flip_of_a_sealed_log_is_noticed_or_harmless() {
         for bit in 0..bytes.len() * 8 {
             let outcome = written.open_with(name, |bytes| bytes[bit / 8] ^= 1 << (bit % 8));
             match outcome {
-                // The flipped bit lies after the last frame, or in the frame that only seals the
-                // log.
+                // Opening succeeds only if the bit is in no entry: it lies after the last frame, or
+                // in the frame that marks the end of the log.
                 Ok(found) => assert_eq!(found.entries, written.entries, "{name} bit {bit}"),
                 Err(error) => assert_clear(&error, name),
             }
@@ -67,8 +67,8 @@ proptest! {
                 content[offset..end].copy_from_slice(&bytes[..end - offset]);
             });
         }
-        // Entries may be missing, because the damage can hit both a frame and the later data that
-        // proves the frame was written. Every returned entry must still be genuine.
+        // Trailing entries may be lost, because damage to a frame and to the data after it looks
+        // like a torn write. The returned entries must be a prefix of those written.
         if let Ok((_, found)) = Wal::open(Arc::new(fs), options()) {
             prop_assert!(written.entries.starts_with(&found.entries));
         }

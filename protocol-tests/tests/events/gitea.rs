@@ -273,7 +273,8 @@ fn polls_find_unannounced_changes_and_quickly_merged_pulls_are_tested() {
     status(&site, &gitea, &above, CI, "success");
     ask(Method::PATCH, "/pulls/2", json!({"title": "Words"})).unwrap();
     status(&site, &gitea, &above, "title.yml", "success");
-    // Pull request 2 is retargeted to `main`, and its diff then includes all the squashed changes.
+    // Merging pull request 1 retargets pull request 2 to `main`. Because of the squash, its diff
+    // then also includes the changes of pull request 1.
     merge(1, "squash");
     status(&site, &gitea, &above, CI, "failure");
 
@@ -352,8 +353,8 @@ fn turning_on_gitea_releases_starts_no_runs_for_old_releases() {
     site.until("the next second", || second() > began);
     site.stead(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
     site.stead("project add web --repository home:boss/web --no-hook --poll 1s");
-    // Once these pushes are processed, a complete poll has run since the farm read the workflow's
-    // trigger.
+    // Push three commits and wait for each. By then, at least one whole poll has run since the farm
+    // read the workflow's triggers.
     for file in ["a", "b", "c"] {
         site.event_of(&put(&gitea, &gitea.token, "boss", "main", (file, "")), "done");
     }
@@ -371,7 +372,7 @@ fn a_poll_runs_gitea_tags_on_many_recent_commits() {
     site.stead(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
     put(&gitea, &gitea.token, "boss", "main", ("first", ""));
     site.stead("project add web --repository home:boss/web --no-hook --poll 1s");
-    // One poll must find all tags.
+    // Stop the coordinator while the tags are created, so that a single poll finds all of them.
     site.farm.kill_9(0);
     let tags = ["v1", "v2", "v3", "v4"];
     for tag in tags {

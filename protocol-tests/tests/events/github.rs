@@ -124,8 +124,8 @@ fn push_starts_matching_workflows_and_explains_skipped_ones() {
     );
     assert_eq!(ran(&hub.push("calls", "A call", &[])).0, "all.yml calls.yml");
 
-    // The next webhook also covers the changes of a lost webhook. If the lost webhook arrives
-    // later, it is deferred.
+    // If a webhook is lost, the next push's run also covers the lost changes. If the lost webhook
+    // arrives after all, the farm leaves it to the next poll.
     let lost = hub.commit("main", "Lost", &[("docs/b", "")]);
     let (names, event) = ran(&hub.push("main", "Next", &[("code", "2")]));
     assert!(
@@ -346,8 +346,9 @@ fn pull_requests_use_the_current_base_and_queues_report_required_checks() {
         [0, 1].map(|at| pulls[at]["pull_request"]["head"]["sha"].as_str().unwrap().to_owned());
     tell(&pulls[1]);
     hub.status(&site, &never, "ci.yml (pull_request)", "success");
-    // Both merge refs are still based on `main`. The first is updated after its import has failed,
-    // and the second is never updated.
+    // Retarget both pull requests to `release` while their merge refs are still based on `main`.
+    // The first merge ref is updated only after the farm's first fetch has failed. The second is
+    // never updated.
     hub.state.lock().trap = Some(("/pulls/1 ", true));
     for (at, it) in pulls.iter_mut().enumerate() {
         (it["action"], it["changes"]) =
@@ -373,8 +374,8 @@ fn pull_requests_use_the_current_base_and_queues_report_required_checks() {
         site.event(|it| it["number"] == 6 && (it["state"] == "failed" || it["state"] == "done"));
     assert!(last["notes"].to_string().contains("has merge conflicts"), "{last}");
 
-    // The pull request is retargeted back to `main`, and a user then retries the event of the first
-    // retargeting.
+    // Retarget the pull request back to `main`. Then retry the outdated event of the change to
+    // `release`.
     (pulls[1]["action"], pulls[1]["changes"]) =
         ("edited".into(), json!({"base": {"ref": {"from": "release"}}}));
     pulls[1]["pull_request"]["base"] =

@@ -15,11 +15,11 @@ enum KillPoint {
     /// While the forge blocks the request that contains this text. The flag is true to block after
     /// handling the request, and false to block before.
     Call(&'static str, bool),
-    /// A random time after the import job has fetched the commit. In that period the import
-    /// finishes, the runs are admitted one by one, and the event completes.
+    /// A random time after the farm has fetched the commit, while it is creating the event's runs
+    /// one by one.
     Admission,
-    /// While the forge blocks the `pending` status, which it then applies after the next leader has
-    /// reported the final status.
+    /// While the forge blocks the request for the `pending` status. The forge applies that status
+    /// late, after the next leader has reported the final status.
     Overtaken,
 }
 
@@ -42,7 +42,8 @@ fn push_runs_once_and_gets_its_final_status_despite_leader_crashes() {
     let (kills, seed) =
         (size("STEADING_KILLS", 10), size("STEADING_SEED", u64::from(std::process::id())));
     println!("STEADING_SEED={seed}");
-    // The delayed status must arrive within this time, even on a busy machine.
+    // The farm resends the final status after 10 s. The delayed `pending` status must arrive before
+    // that, even on a busy machine.
     let mut site = Site::with_status_in_doubt_ms(3, 10_000);
     let it = workflow("push", &site.gate("$GITHUB_SHA"));
     let hub = FakeGitHub::start(&site, &[("one.yml", &it), ("two.yml", &it)], "");
@@ -130,7 +131,8 @@ fn run_round(
         site.restart(leader);
         answer.join().unwrap()
     });
-    // Redeliver a rejected webhook, in place of the poll that would find the push a minute later.
+    // Redeliver the webhook if it was rejected. Polling would also find the push, but only a minute
+    // later.
     site.until("the hook to be taken", || {
         answer.starts_with("202") || hub.deliver("push", payload).starts_with("202")
     });

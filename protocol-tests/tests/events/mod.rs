@@ -56,7 +56,8 @@ impl Site {
         Self::with_status_in_doubt_ms(coordinators, 0)
     }
 
-    /// Starts a farm whose `status_in_doubt_ms` setting is `ms`.
+    /// Starts a farm that resends a final commit status `ms` milliseconds after a status request
+    /// got no response.
     fn with_status_in_doubt_ms(coordinators: usize, ms: u64) -> Self {
         // `STEADING_PROGRAM` selects another binary, such as a release build for measurements.
         let program = std::env::var("STEADING_PROGRAM").unwrap_or_else(|_| STEAD.to_owned());

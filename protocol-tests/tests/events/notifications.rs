@@ -202,7 +202,7 @@ fn a_recovery_is_sent_however_many_runs_of_other_branches_came_between() {
         "notify add chat {} --project web --ref main --on recovery,success",
         it.url
     ));
-    // Planning this job fails, so its run ends at admission.
+    // This job's `if` cannot be evaluated, so the run fails as soon as it is created.
     let failing = workflow("push", ":") + "    if: fromJSON(github.ref)\n";
     site.run(&failing, &[], "");
     let source = site.farm.farm().project("source", &failing, &[]);

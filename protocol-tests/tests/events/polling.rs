@@ -16,7 +16,8 @@ fn a_pull_request_that_is_retargeted_after_its_events_are_gone_is_tested_again()
     let commit = pull["pull_request"]["head"]["sha"].as_str().unwrap().to_owned();
     hub.status(&site, &commit, "ci.yml", "success");
 
-    // A project keeps 500 events. Events from forks end at once if the project does not run them.
+    // A project keeps only 500 events, so 500 new ones evict the first pull request's event. With
+    // `--forks off`, events from a fork finish immediately.
     site.stead("project set web --forks off");
     (pull["action"], pull["number"]) = ("reopened".into(), 2.into());
     pull["pull_request"]["head"]["repo"]["id"] = 5.into();
@@ -52,7 +53,7 @@ fn a_release_starts_its_workflows_once_whether_its_webhook_is_lost_late_or_on_ti
     };
     let (old, on_time, lost) =
         (release(1, "2020-01-01T00:00:00Z".into()), release(2, now()), release(3, now()));
-    // This release was a draft, so GitHub sends no `created` for it.
+    // This release was first saved as a draft, so GitHub sends no `created` webhook for it.
     assert!(deliver(&on_time).starts_with("202 event"));
     hub.state.lock().releases = vec![lost.clone(), on_time, old];
     site.event(|it| it["ref"] == "refs/tags/v3" && it["activity"] == "published");
@@ -94,7 +95,7 @@ fn every_tag_that_one_poll_finds_starts_a_run() {
     let site = Site::start(1);
     let ci = workflow("{push: {tags: ['v*']}}", ":");
     let hub = FakeGitHub::start(&site, &[("ci.yml", &ci)], "--no-hook --poll 1s");
-    // No poll can list the refs until all tags exist.
+    // Make Git requests fail while the tags are created, so that a single poll finds all of them.
     hub.state.lock().git_error_status = Some(502);
     for tag in ["v1", "v2", "v3", "v4"] {
         hub.git(&["tag", tag, "refs/heads/main"]);
@@ -118,7 +119,7 @@ fn pushing_the_tags_of_past_versions_starts_no_runs() {
         let refs = site.events().into_iter().map(|it| it["ref"].as_str().unwrap().to_owned());
         Vec::from_iter(refs.filter(|it| it.starts_with("refs/tags/")))
     };
-    // No poll can list the refs until all tags exist.
+    // Make Git requests fail while the tags are created, so that a single poll finds all of them.
     hub.state.lock().git_error_status = Some(502);
     for (tag, days) in [("v1", 300), ("v2", 30), ("v3", 2), ("v4", 0)] {
         hub.tag_commit_of_age(tag, days);
@@ -127,7 +128,7 @@ fn pushing_the_tags_of_past_versions_starts_no_runs() {
     site.event(|it| it["ref"] == "refs/tags/v4");
     assert_eq!(tags(), ["refs/tags/v4"]);
 
-    // A single tag starts its workflows however old its commit is.
+    // If a poll finds only one new tag, the tag starts its workflows even if its commit is old.
     hub.tag_commit_of_age("v5", 30);
     site.event(|it| it["ref"] == "refs/tags/v5");
     assert_eq!(tags(), ["refs/tags/v5", "refs/tags/v4"]);

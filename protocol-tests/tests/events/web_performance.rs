@@ -40,7 +40,8 @@ fn log_search_filters_work_and_large_runs_render_quickly() {
     std::thread::scope(|scope| {
         for _ in 0..3 {
             scope.spawn(|| {
-                // Leave one place within the run retention limit for the large run.
+                // Submit one run fewer, so that the large run below still fits within the retention
+                // limit.
                 while next.fetch_add(1, Ordering::Relaxed) < runs - 1 {
                     let run =
                         site.stead(&format!("submit --project web --ref other {}", dir.display()));

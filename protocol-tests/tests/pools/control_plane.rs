@@ -125,7 +125,8 @@ impl ControlPlane {
         assert!(made.status.success(), "{made:?}");
     }
 
-    /// Returns the pool settings for a service account that authenticates with `token`.
+    /// Returns settings with which a coordinator calls this control plane as a service account that
+    /// authenticates with `token`.
     pub(super) fn account(&self, name: &str, token: &str) -> PoolsSetting {
         let account = self.folder.dir().join(name);
         std::fs::create_dir(&account).expect("make a folder");
@@ -150,7 +151,7 @@ impl ControlPlane {
         self.write(&format!("{account}/token"), token);
     }
 
-    /// Returns the pool settings for the cluster admin.
+    /// Returns settings with which a coordinator calls this control plane as the cluster admin.
     pub(super) fn admin(&self) -> PoolsSetting {
         let users = std::fs::read_to_string(self.folder.dir().join("users")).expect("read");
         self.account("admin", users.split(',').next().expect("a token"))

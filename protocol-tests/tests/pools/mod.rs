@@ -22,8 +22,8 @@ use control_plane::{AGENTS, manifests};
 pub(crate) use control_plane::{ControlPlane, files};
 use fake_kubelet::{Agents, Kubelet};
 
-/// Number of runs over which the pool scales up and then down. The leader is killed during every
-/// second run, in both directions.
+/// Number of runs that the scaling test submits and then finishes one by one. The leader is killed
+/// at every second run, during both scale-up and scale-down.
 const WAVES: usize = 10;
 
 /// Time budget from a submission until all of its pods are requested.

@@ -49,7 +49,7 @@ pub(super) struct Proxy {
 
 impl Proxy {
     /// Starts a farm and HAProxy, with `v1`, `v2` and `bad` released but receiving no traffic. The
-    /// workflow `one-way.yml` sets `returns: false`.
+    /// workflow `one-way.yml` sets `returns: false`, which disables automatic rollback.
     pub(super) fn start(
         coordinators: usize,
         slots: usize,
@@ -145,7 +145,8 @@ impl Shop {
         self.read("calls").lines().filter_map(one).collect()
     }
 
-    /// Waits until the environment's scripts have blocked in `hold` at least `times` times.
+    /// Waits until the environment's rollout scripts have called the blocking shell function `hold`
+    /// at least `times` times.
     pub(super) fn wait_until_held(&self, environment: &str, times: usize) {
         self.until(&format!("{environment} held"), || {
             self.calls(environment).iter().filter(|it| it.0 == "held").count() >= times

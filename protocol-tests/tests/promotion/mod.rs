@@ -45,8 +45,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4";
 
-/// A farm with a Git repository. The person `dev` authors the commits, and the client `ci` submits
-/// them as verified runs.
+/// A farm with a Git repository. The user `dev` authors the commits. The client `ci` submits them,
+/// and the farm trusts the ref and commit that `ci` states.
 struct Shop {
     farm: Cluster,
 }

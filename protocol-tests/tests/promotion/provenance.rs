@@ -22,8 +22,8 @@ fn keys(shop: &Shop) {
     shop.write("other.pem", &rcgen::KeyPair::generate().unwrap().public_key_pem());
 }
 
-/// Returns the installed cosign versions, each with the suffix of the attestation tag that the
-/// other version reads.
+/// Returns the installed cosign versions. The two versions read attestations from different
+/// registry tags, and each is paired with the tag suffix that only the other version reads.
 fn cosigns() -> impl Iterator<Item = (PathBuf, &'static str)> {
     [("STEADING_COSIGN", "cosign", ".att"), ("STEADING_COSIGN2", "cosign2", "")]
         .into_iter()

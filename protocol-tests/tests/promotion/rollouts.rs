@@ -8,8 +8,8 @@ use steading_protocol_tests::test_farm::process_state;
 use super::haproxy::Proxy;
 use super::{Shop, now_ms, within_budget};
 
-/// Deploys `v1` to all `environments`. A first deployment has no previous version, so it is checked
-/// at 0% of traffic.
+/// Deploys `v1` to all `environments`. With no previous version to share traffic with, the rollout
+/// checks `v1` at 0% and then goes straight to 100%.
 fn first(shop: &Shop, proxy: &Proxy, environments: &[&str]) {
     let runs = Vec::from_iter(environments.iter().map(|it| promote(shop, proxy, "v1", it)));
     for (run, environment) in runs.iter().zip(environments) {

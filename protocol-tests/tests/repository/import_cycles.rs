@@ -11,9 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::repository::workspace_rules::{read, root, sources};
 
-/// The crates that must have no import cycles, each with the depth of the outermost modules that
-/// are compared. In `coordinator/core`, `State` contains the rows of every feature and every feature
-/// extends `State`, so the modules inside the feature directories are compared.
+/// The crates that must have no import cycles, each with the module depth at which the check
+/// starts.
+///
+/// `coordinator/core` starts one level down, because its top-level modules form a cycle by design:
+/// `State` contains every feature's data, and every feature adds methods to `State`.
 const ACYCLIC_CRATES: [(&str, usize); 10] = [
     ("agent", 0),
     ("coordinator", 0),

@@ -160,8 +160,8 @@ fn unsafe_code_stays_in_its_one_module() {
     assert!(allowed.len() <= 1, "unsafe code in more than one module: {allowed:?}");
 }
 
-/// rustc 1.95 compiles a free `pub async fn` and everything that it calls, even into a binary that
-/// never uses the function.
+/// Forbids free `pub async fn` items in the CLI crate. rustc 1.95 compiles such a function and
+/// everything that it calls into the unit test binary, even if no test uses it.
 #[test]
 fn cli_unit_tests_do_not_compile_every_subcommand() {
     for path in sources().into_iter().filter(|it| it.starts_with(root().join("ops/cli/src"))) {

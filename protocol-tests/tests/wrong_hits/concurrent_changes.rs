@@ -46,7 +46,8 @@ fn a_tool_that_changes_and_is_put_back_while_the_step_runs() {
     assert_eq!(second.step_output, "one\n", "{}", second.log);
 }
 
-/// The second step starts so soon that the agent might reuse the tool scan of the first step.
+/// The second cached step starts right after the first, so the agent might reuse its first scan of
+/// the installed tools and miss the change.
 #[test]
 fn a_tool_that_changes_between_two_cached_steps() {
     let first = "- run: sleep TIME; cat /opt/story/data > first.txt
@@ -141,8 +142,8 @@ fn the_answer_of_a_daemon_of_this_machine() {
     assert_eq!(ran.step_output, "nobody\n", "{}", ran.log);
 }
 
-/// A server from an earlier step appends to its log while a cached step runs that could modify the
-/// log but does not. The lines are numbered to reveal any loss.
+/// A background server appends to its log during a cached step. The log is in the step's output
+/// directory, but the step does not touch it. The lines are numbered to reveal any loss.
 #[test]
 fn what_others_write_while_a_cached_step_runs() {
     let line = "(for it in $(seq 900); do echo $it >> out/server.log; sleep 0.02; done)";
@@ -193,8 +194,8 @@ fn an_output_that_is_written_long_after_the_step_has_ended() {
     }
 }
 
-/// Gradle and some compilers leave such daemons behind. No client can reach the daemon after the
-/// step, so the agent does not wait for it.
+/// A cached step leaves a daemon running, as Gradle and some compilers do. No client can reach the
+/// daemon once the step has ended, so the agent caches the step without waiting for the daemon.
 #[test]
 fn a_server_that_a_cached_step_leaves() {
     let Some(machine) = Machine::new(STEAD, &["python"]) else { return };
@@ -212,8 +213,8 @@ until [ -e up ]; do sleep 0.01; done; echo hi > out.txt"
     });
 }
 
-/// The job has a daemon start the service, as with `docker run`, so the service is not one of the
-/// job's processes.
+/// The job asks a daemon to start the service, as `docker run` does. The service is therefore not
+/// one of the job's processes.
 #[test]
 fn the_answer_of_a_service_that_a_daemon_started_for_the_job() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };

@@ -5,7 +5,8 @@ use steading_protocol_tests::isolated_machine::{Machine, cached, pipeline};
 
 use crate::STEAD;
 
-/// Creates a build script that reads variables in a file that it includes only through a glob.
+/// Creates `build.sh`, which sources `*.inc`, and `version.inc`, which reads `NUMBER` and `KEY`. No
+/// file mentions `version.inc` by name.
 const BUILD: &str = "echo 'for it in *.inc; do . ./$it; done' > src/build.sh
 echo 'echo \"1.0+${NUMBER-dev}\"; [ -z \"$KEY\" ] || echo with a key' > src/version.inc; echo x > src/in.txt";
 
@@ -29,7 +30,8 @@ fn the_runs_number() {
     }
 }
 
-/// A compiler reads variables such as `CFLAGS` although no file mentions them.
+/// `CFLAGS` must reach the step although no source file mentions it, even if its value contains the
+/// run number or an expression with a similar name.
 #[test]
 fn options_beside_the_runs_number_and_what_is_only_called_like_it() {
     for (value, want) in [
@@ -72,8 +74,8 @@ fn a_secret() {
     }
 }
 
-/// The log must list the withheld variables, because a binary that the agent cannot inspect may
-/// need them.
+/// A cached step does not receive variables that change on every run unless it refers to them. The
+/// log must list those variables, because a binary may read them without the agent's knowledge.
 #[test]
 fn people_are_told_what_a_step_does_not_get() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };

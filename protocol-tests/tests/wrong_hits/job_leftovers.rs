@@ -72,8 +72,8 @@ fn a_process_of_an_earlier_step_that_writes_into_its_command_files() {
     assert_eq!(ran.step_output, "none none\n", "{}", ran.log);
 }
 
-/// A developer's local job may need a setuid program such as `sudo`, even if only a source file
-/// mentions the program.
+/// A local job with a cached step must still be able to run a setuid program such as `sudo`. Here
+/// only a script in the source tree mentions the program.
 #[test]
 fn a_program_that_gains_rights_beside_a_cached_step() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };

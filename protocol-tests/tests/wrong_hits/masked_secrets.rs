@@ -55,7 +55,7 @@ fn a_cached_step_that_prints_it_and_keeps_it_in_other_spellings() {
 #[test]
 fn a_cached_step_that_masks_what_it_was_given_as_the_last_it_does() {
     let mask = "printf '::add-mask::%s' \"$(cat token)\"";
-    // A step that writes to the home directory is executed again without caching.
+    // The second script writes to the home directory, so the agent runs it again without caching.
     for script in [mask.to_owned(), format!("touch ~/left; {mask}")] {
         let Some(machine) = Machine::new(STEAD, &[]) else { return };
         machine.sh(&format!("echo x > src/in.txt; echo {TOKEN} > /srv/token"));

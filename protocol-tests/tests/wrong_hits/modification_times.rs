@@ -100,8 +100,8 @@ fn outputs_keep_the_dates_that_a_step_gave_them() {
     });
 }
 
-/// Reproducible archives, `SOURCE_DATE_EPOCH` and `touch -r` all produce identical timestamps. The
-/// two contents also have the same size.
+/// Two versions of an output have the same size and modification time but different contents.
+/// Reproducible archives, `SOURCE_DATE_EPOCH` and `touch -r` all cause this.
 #[test]
 fn an_output_of_the_date_that_another_had_before() {
     let tar = "mkdir -p src/lib; for it in 1 2; do

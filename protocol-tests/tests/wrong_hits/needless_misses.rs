@@ -85,8 +85,8 @@ fn a_tool_that_the_job_put_into_its_folder_for_temporary_files() {
     );
 }
 
-/// A step whose script contains the run number writes two input files with different modification
-/// times.
+/// An earlier step writes the cached step's two inputs at different times. That step's script
+/// contains the run number, which must not cause a miss.
 #[test]
 fn the_runs_number_in_an_earlier_script() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
@@ -103,8 +103,9 @@ fn the_runs_number_in_an_earlier_script() {
     });
 }
 
-/// A single generated input has no modification order relative to other generated files, so the
-/// script that wrote it is irrelevant.
+/// An earlier step writes one input, and its script contains the current time. With only one
+/// generated input, the order of writes cannot matter, so the changing script must not cause a
+/// miss.
 #[test]
 fn the_time_in_the_script_that_made_an_input() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };

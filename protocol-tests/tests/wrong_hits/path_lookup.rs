@@ -13,8 +13,8 @@ for it in /srv/mine /usr/bin; do
 done
 ";
 
-/// A job that mentions `docker` sees the host's real paths, because it may pass them to the
-/// container engine.
+/// A path that a cached step records must be valid in later jobs. This includes a job that mentions
+/// `docker`, which runs at its real host path instead of the usual virtual path.
 #[test]
 fn a_path_that_a_cached_step_writes_down_leads_there_in_every_job() {
     for more in ["", "; echo docker > /dev/null"] {
@@ -66,7 +66,7 @@ fn a_folder_of_path_below_one_that_is_empty_for_the_step() {
     );
 }
 
-/// As in a shell, such an entry is resolved relative to the workspace.
+/// A relative or empty PATH entry is resolved against the workspace, as a shell would resolve it.
 #[test]
 fn an_entry_of_path_that_is_relative_or_empty() {
     for path in [".:$PATH", "$PATH:"] {

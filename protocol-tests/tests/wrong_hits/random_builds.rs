@@ -236,8 +236,9 @@ fn build(dice: &mut Dice) -> Step {
     Step { script, cache }
 }
 
-/// Gives each edit of a Python file a modification time in a distinct second. Even without a cache,
-/// Python reuses bytecode if the source's size and second are unchanged.
+/// Gives each edit of a Python file a modification time in a different second. Otherwise Python
+/// would reuse stale bytecode after an edit that keeps the file's size, even without the step
+/// cache.
 fn of_another_second(edit: String, index: u64) -> String {
     let edited = PYTHON.iter().filter(|file| edit.contains(*file));
     let touched =

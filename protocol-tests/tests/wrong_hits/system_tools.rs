@@ -231,7 +231,8 @@ fn what_is_mounted_over_a_tool() {
     }
 }
 
-/// Steps do not inherit the fake kernel version that `setarch` gives the agent.
+/// `setarch` gives the agent a fake kernel version. Steps do not inherit that version, so the step
+/// is still a cache hit.
 #[test]
 fn the_kernel_that_an_agent_believes_to_have() {
     check("true", "uname -r > out.txt", "echo 'AS=\"setarch --uname-2.6\"' > start", Then::Hit);

@@ -68,16 +68,16 @@ pub(super) enum GitError {
     /// A permanent failure that a retry would not fix.
     #[error("{0}")]
     Permanent(String),
-    /// A permanent failure that another `--actions` source would not fix either, such as a missing
-    /// tag.
+    /// A permanent failure, such as a missing tag, that fetching from another location
+    /// (`--actions`) would not fix either.
     #[error("{0}")]
     Unusable(String),
     #[error("{0}")]
     Transient(String),
 }
 
-/// The location of a repository. Credentials are split off the URL, so that they appear neither in
-/// messages, which jobs see, nor on command lines, which other users of the host see.
+/// The location of a repository. Credentials are kept separate from the URL, because jobs can read
+/// error messages and other users of the host can read command lines.
 #[derive(Clone)]
 pub(super) struct Remote {
     url: String,
@@ -206,9 +206,9 @@ fn safe_tags(tags: &str) -> String {
     lines.collect()
 }
 
-/// Writes the files with `git archive`, so that they match the forge archive that GitHub's runner
-/// downloads. For example, `psf/black` reads its version from the `git describe` output substituted
-/// into a file.
+/// Writes the files with `git archive`, so that they match the archive that GitHub's runner
+/// downloads. For example, `psf/black` reads its version from a file in which `git archive`
+/// substitutes the output of `git describe`.
 async fn export(commit: &str, scratch: &Path, files: &Path) -> Result<(), GitError> {
     let (archive, files) = (scratch.join("files.tar"), files.to_owned());
     let output = format!("--output={}", archive.display());

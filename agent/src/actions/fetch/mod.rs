@@ -2,13 +2,13 @@
 //!
 //! # Design
 //!
-//! - The agent fetches one commit into a scratch repository with `git`. The files become a tree in
-//!   the CAS, and each job gets a copy.
+//! - The agent fetches one commit into a scratch repository with `git`. The files become a
+//!   directory tree in the content-addressed store, and each job gets a copy.
 //! - The coordinator never runs Git. It only records the commit that the run's first job resolved,
 //!   so all jobs and attempts use that commit even if the tag moves.
-//! - If an action's server is unreachable, `stead run` warns and uses the commit that the tag last
-//!   resolved to. A farm agent has no such fallback, because its warnings go unread and the tag may
-//!   have moved for a good reason.
+//! - If an action's server is unreachable, a local run (`stead run`) warns and uses the commit that
+//!   the tag last resolved to. An agent in a farm has no such fallback, because nobody reads its
+//!   warnings and the tag may have moved for a good reason.
 
 mod git;
 mod host_tools;
@@ -44,8 +44,8 @@ pub use sources::ActionSource;
 /// Number of attempts for a Git operation that fails with a transient error.
 const TRIES: usize = 3;
 
-/// Extra delay between attempts on a farm agent. With it, a job's six attempts survive a forge
-/// outage of half a minute.
+/// Extra delay between fetch attempts on an agent in a farm. It spreads a job's six attempts far
+/// enough to outlast a 30-second outage of the Git server.
 const FARM_RETRY_DELAY: Duration = Duration::from_millis(2_500);
 
 /// How long a local run waits to resolve a tag or branch before using the last known commit.
@@ -61,16 +61,16 @@ const FETCHES_MAX: usize = 16;
 /// An agent's settings for third-party actions. See [`crate::Config`].
 #[derive(Clone, Debug, Default)]
 pub struct ActionSettings {
-    /// Action sources, in order of precedence. An action that matches no source cannot run on this
-    /// agent.
+    /// The locations to fetch actions from, in order of precedence. An action that matches none
+    /// cannot run on this agent.
     pub sources: Vec<ActionSource>,
     /// The Node.js binary for JavaScript actions. If `None`, the first sufficiently new one on PATH
     /// is used.
     pub node: Option<PathBuf>,
-    /// True if a job that uses actions is expected, so that Node.js is located in advance.
+    /// Whether to look for Node.js in advance, because a job that uses actions is expected.
     pub expected: bool,
-    /// Wait longer for an unreachable forge. Set on farm agents, where no user is waiting for a
-    /// quick error.
+    /// Whether to wait longer for an unreachable Git server. Set on agents in a farm, where no user
+    /// is waiting for a quick error.
     pub patient: bool,
 }
 
@@ -93,8 +93,8 @@ pub struct ActionLibrary {
     /// Locks striped by repository, so that two jobs never fetch the same repository at once and
     /// rarely wait for an unrelated one.
     fetching: [Mutex<()>; FETCHES_MAX],
-    /// Sources that have timed out during a local run. The process lasts for one run, and does not
-    /// wait for them again.
+    /// Action sources that have timed out during a local run. Later fetches in the run do not wait
+    /// for them again.
     timed_out_sources: parking_lot::Mutex<BTreeSet<ActionSource>>,
     node: OnceCell<PathBuf>,
 }
@@ -105,7 +105,7 @@ pub(crate) struct FetchedAction {
     pub(crate) commit: String,
     /// True if the commit was just downloaded, and false if it was cached.
     pub(crate) fetched: bool,
-    /// If the ref could not be resolved and the last known commit was used, the reason.
+    /// Why the ref could not be resolved. Set only if its last known commit was used instead.
     pub(crate) unconfirmed: Option<String>,
     /// The commit's files. They stay in the store while this value exists.
     pub(crate) tree: FetchedTree,
@@ -194,8 +194,8 @@ impl ActionLibrary {
         pins: &RunPins,
     ) -> Result<FetchedAction, PrepareError> {
         let name = action.locked_name();
-        // Treat a locked action as if it were referenced by commit, regardless of what its tag
-        // resolves to elsewhere in the run.
+        // If the lock file lists the action, use the locked commit, even if the tag resolves to
+        // another commit elsewhere in the run.
         let locked = match locked.filter(|_| !action.is_pinned()).map(|locked| locked.get(&name)) {
             Some(Some(commit)) => {
                 Some(RemoteAction { reference: commit.clone(), ..action.clone() })
@@ -237,8 +237,8 @@ impl ActionLibrary {
                 tree,
             });
         }
-        // A missing source directory is this agent's problem and not the workflow's, so let another
-        // agent retry.
+        // If the configured source directory is missing, this agent is at fault and not the
+        // workflow, so let another agent retry the job.
         let or_missing_source =
             |error| match source.missing_directory().filter(|_| self.settings.patient) {
                 Some(folder) => PrepareError::transient(format!(
@@ -288,8 +288,8 @@ impl ActionLibrary {
         match tokio::time::timeout(RESOLVE_TIMEOUT, asked).await {
             Ok(Ok(commit)) => Ok((commit, None)),
             Ok(Err(error)) if error.class == FailureClass::Config => {
-                // Forget a ref that the repository has removed, so that it does not reappear during
-                // the next outage.
+                // The ref no longer exists. Forget its last known commit, so that the next outage
+                // does not fall back to that commit.
                 let _ = fs::remove_file(note);
                 Err(error)
             }
@@ -317,8 +317,8 @@ impl ActionLibrary {
         (id, reference): (String, &str),
         blobs: &Blobs,
     ) -> Result<(Commit, bool), PrepareError> {
-        // The number is a format version. Change it when the way that a commit's files are produced
-        // changes.
+        // The `3` is a format version. Change it whenever the files of a commit are exported
+        // differently.
         let note = self.cache_entry_path(place, &format!("{id} 3"));
         // Files with `export-subst` depend on the repository's tags, so they are also keyed by the
         // requested ref.
@@ -379,8 +379,8 @@ impl ActionLibrary {
             if depends_on_tags { &of_release } else { &note },
             &tree.to_string(),
         );
-        // Also cache the tree under the commit. Pinning or locking an action that has already run
-        // here then needs no network, and gets the most recently fetched files.
+        // Also cache the tree under the commit ID. If the workflow later refers to this commit
+        // directly, or through its lock file, it gets these files without a fetch.
         if depends_on_tags && !is_by_commit {
             self.write_cache_entry(&as_named(&id), &tree.to_string());
         }
@@ -411,7 +411,7 @@ impl ActionLibrary {
 async fn known(note: &Path, blobs: &Blobs) -> Option<Digest> {
     let tree = fs::read_to_string(note).ok()?.parse().ok()?;
     let _held = blobs.fetch_tree(&tree).await.ok()?;
-    // Upload the tree again, because the farm may have garbage-collected it.
+    // Upload the tree again, because the coordinators may have garbage-collected it.
     blobs.upload_tree(&tree).await.is_ok().then_some(tree)
 }
 

@@ -50,7 +50,8 @@ impl RunPins {
         Ok(self.call(request).await?.unwrap_or(found))
     }
 
-    /// Returns the tree that is pinned under `name` in this run. Pins `found` if there is none yet.
+    /// Returns the directory tree that this run has pinned under `name`. If no tree is pinned yet,
+    /// pins `found`.
     pub(crate) async fn tree(
         &self,
         name: &str,

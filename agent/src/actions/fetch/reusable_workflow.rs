@@ -1,5 +1,5 @@
-//! Fetches reusable workflows from other repositories, for clients that submit a workflow that
-//! calls them.
+//! Fetches reusable workflows from other repositories. A client needs them when it submits the
+//! calling workflow.
 
 use std::collections::BTreeMap;
 

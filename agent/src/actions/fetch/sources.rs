@@ -112,8 +112,8 @@ impl FromStr for ActionSource {
         if !place.starts_with('/') && !place.contains(':') {
             return Err(ParseActionSourceError::Place);
         }
-        // Jobs see the location in messages, and a password is hidden only in a well-formed HTTP(S)
-        // URL. Reject anything else that may contain one.
+        // Reject a location that may contain a password, unless it is a well-formed HTTP(S) URL.
+        // Jobs see the location in messages, and passwords can be hidden only in such URLs.
         let (scheme, rest) = place.split_once("://").unwrap_or(("", place));
         let shows_password = match scheme {
             "https" | "http" => {

@@ -2,8 +2,8 @@
 //!
 //! Clients upload and download zip archives. The farm stores each artifact as a directory tree, so
 //! third-party actions and the built-in artifact actions see the same artifacts. Each download
-//! builds a new zip archive, so the API reports no archive digest. A deleted artifact stays as an
-//! artifact without files, which listings omit.
+//! builds a new zip archive, so the API reports no archive digest. Deleting an artifact replaces it
+//! with an empty one, and listings omit empty artifacts.
 
 use std::sync::Arc;
 

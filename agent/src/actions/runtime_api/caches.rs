@@ -69,8 +69,8 @@ impl RuntimeApi {
                     let path = format!("blobs/{}", job.register_download(digest, pin));
                     return Ok(Some(FoundEntry { key: entry.key, path }));
                 }
-                // Report the missing archive. The coordinator then drops the entry, so the loop
-                // terminates.
+                // Report the missing archive in the next lookup. The coordinator then deletes that
+                // cache entry, so the loop terminates.
                 Err(BlobsError::Missing(_)) => ask.gone_digest = entry.archive_digest,
                 Err(error) => return Err(ApiError::unavailable(error)),
             }

@@ -1,8 +1,9 @@
-//! Proxies artifact requests for jobs that belong to a forge's own CI system.
+//! Forwards artifact requests to the Git forge (GitHub, Forgejo or Gitea) whose CI system
+//! dispatched the job.
 //!
 //! Such a job keeps its caches on the farm and its artifacts on the forge, but its actions use one
-//! URL and one token for both. The runtime API therefore also accepts the forge's token for the
-//! job, and forwards artifact calls to the forge.
+//! URL and one token for both. The runtime API therefore also accepts the token that the forge
+//! issued for the job.
 
 use axum::extract::Request;
 use axum::http::StatusCode;
@@ -17,8 +18,8 @@ use super::http_helpers::{ApiError, read_body};
 /// define a secret with this name.
 pub(crate) const FORGE_TOKEN: &str = "steading.artifacts";
 
-/// Maximum number of concurrently forwarded calls per job. This and the response size are limited
-/// because the job chooses the upstream server.
+/// Maximum number of concurrently forwarded calls per job. Calls and response sizes are limited
+/// because an untrusted job chooses the upstream server.
 pub(super) const CALLS_MAX: usize = 4;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
@@ -31,9 +32,9 @@ pub(super) struct Forge {
 }
 
 impl RuntimeApiAccess {
-    /// Makes this server a proxy for the results service at `results`, for actions that received
-    /// `token` from GitHub's runner. Returns the environment variables to override for those
-    /// actions.
+    /// Forwards the job's artifact calls to GitHub's results service at the URL `results`. `token`
+    /// is the runtime token that GitHub's runner gave to the job's actions. Returns the environment
+    /// variables that point those actions to this server.
     ///
     /// Both arguments come from the job and are untrusted, so only the origin of the URL is used.
     pub(crate) fn proxy_for_github(&self, token: &str, results: &str) -> Vec<(String, String)> {
@@ -44,8 +45,8 @@ impl RuntimeApiAccess {
         else {
             return Vec::new();
         };
-        // A process started by an action may repeat this call with this server's own URL. Do not
-        // proxy to that.
+        // Never forward to this server itself. A child process of an action may repeat this call
+        // with the overridden URL.
         if origin != format!("http://{}", self.address) {
             self.set_upstream(token, origin);
         }

@@ -63,8 +63,8 @@ impl ApiError {
         Self::new(StatusCode::FORBIDDEN, "permission_denied", message)
     }
 
-    /// A conflict with an existing entry. Any other status would make some clients stop for the
-    /// rest of the build.
+    /// A conflict with an existing entry. With any status other than 409, some clients would stop
+    /// using the cache for the rest of the build.
     pub(super) fn already_exists(message: &str) -> Self {
         Self::new(StatusCode::CONFLICT, "already_exists", message)
     }

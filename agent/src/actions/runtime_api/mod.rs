@@ -114,7 +114,8 @@ struct RegisteredJob {
     secret: String,
     /// Set if the job may request OIDC tokens.
     oidc: OnceLock<oidc_token::OidcAccess>,
-    /// Set if the job belongs to a forge's own CI system, which stores the job's artifacts.
+    /// Set if the job was dispatched by a Git forge's CI system, such as Forgejo Actions. The forge
+    /// then stores the job's artifacts.
     forge: Mutex<Option<forge_proxy::Forge>>,
     forward_permits: tokio::sync::Semaphore,
     next_id: AtomicU64,
@@ -251,7 +252,7 @@ impl RuntimeApi {
         self.0.jobs.lock().iter().find(|job| predicate(job)).cloned()
     }
 
-    /// Finds the job that owns this runtime token or forge token.
+    /// Finds a job by its runtime token, or by the token that its Git forge issued for it.
     fn by_token(&self, token: &str) -> Option<Arc<RegisteredJob>> {
         let hash = blake3::hash(token.as_bytes());
         let by_forge =
@@ -393,8 +394,9 @@ impl RegisteredJob {
     }
 }
 
-/// At the connection limit, closes the oldest connection of the job that has the most.
-/// Unauthenticated connections count as one job. No job can therefore lock out the others.
+/// Closes a connection if the limit is reached: the oldest connection of the job with the most
+/// connections. One job therefore cannot lock out the others. All unauthenticated connections count
+/// as one job.
 fn enforce_connection_limit(open: &mut Vec<Connection>) {
     open.retain(|connection| !connection.task.is_finished());
     if open.len() < CONNECTIONS_MAX {

@@ -29,8 +29,8 @@ const MASKED_BYTES: usize = 31;
 /// A job's permission to request OIDC tokens.
 #[derive(Debug)]
 pub(super) struct OidcAccess {
-    /// Hash of the bearer token for OIDC requests. It differs from the cache token, which build
-    /// tools pass on to the code that they build.
+    /// Hash of the bearer token for OIDC requests. The cache token is not reused for this, because
+    /// build tools expose it to the code that they build.
     token: blake3::Hash,
     masks: Secrets,
     issued_count: AtomicU64,

@@ -67,8 +67,8 @@ pub(crate) async fn remove(
     for image in built {
         let tags = image.repo_tags.into_iter().filter(|tag| tag != UNTAGGED);
         let (own, others): (Vec<_>, Vec<_>) = tags.partition(|tag| tag.contains(project));
-        // Tags outside the project were added explicitly and may be used again. Keep those tags,
-        // subject to eviction.
+        // Keep tags that Compose did not generate, because a step added them explicitly and they
+        // may be used again. Track them for eviction instead.
         others.iter().for_each(|name| images.record_use(name, true));
         let names = if others.is_empty() { vec![image.id] } else { own };
         for name in names {
@@ -80,8 +80,8 @@ pub(crate) async fn remove(
     is_gone
 }
 
-/// Removes the Compose projects of finished jobs from the data directory with ID `folder`. Returns
-/// false if some resources may remain.
+/// Removes the Compose projects of this agent's finished jobs. `folder` is the ID of the agent's
+/// data directory. Returns false if some resources may remain.
 pub(crate) async fn sweep(
     engine: &Docker,
     socket: &Path,

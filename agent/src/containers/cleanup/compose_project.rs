@@ -1,8 +1,8 @@
-//! Gives each job a unique name, which labels its resources in the engine and is also its
+//! Gives each job a unique name, which labels its resources in the container engine and is also its
 //! `docker compose` project name.
 //!
 //! Resources whose name belongs to no running job are leftovers. An agent in a farm removes
-//! leftovers immediately. Otherwise the next job that needs a container removes them.
+//! leftovers immediately. In a local run, the next job that needs a container removes them.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -81,7 +81,8 @@ impl Drop for ComposeProject {
     }
 }
 
-/// Returns the common prefix of the project names of the data directory with ID `folder`.
+/// Returns the prefix of all project names of one agent. `folder` is the ID of the agent's data
+/// directory.
 pub(crate) fn name_prefix(folder: &str) -> String {
     format!("job-{folder}-")
 }

@@ -1,8 +1,8 @@
 //! Removes the services and networks that killed agents left in the container engine.
 //!
-//! Each resource is labeled with its job and its agent's data directory. An agent removes resources
-//! with its own data directory if their job is no longer running. It also removes resources with
-//! any other data directory on this machine if no agent holds that directory's lock.
+//! Each resource is labeled with its job and its agent's data directory. An agent removes its own
+//! resources once their job has ended. It also removes the resources of dead agents on this
+//! machine. An agent counts as dead if its data directory is not locked.
 
 use std::collections::HashMap;
 use std::fs::{self, File};
@@ -47,8 +47,9 @@ pub(crate) fn data_dir_id(data_dir: &Path) -> io::Result<String> {
 impl Containers {
     /// Waits until a job fails to reach the machine's engine, and returns the error.
     ///
-    /// While waiting, this function also removes leftovers. A leftover service would otherwise keep
-    /// its port from jobs that use no containers.
+    /// In the meantime, removes the containers that finished jobs left behind. Jobs without
+    /// containers trigger no cleanup, so a leftover service could otherwise occupy a port that they
+    /// need.
     pub(crate) async fn wait_for_outage(&self) -> String {
         let Some(machine) = &self.0.host_engine else { return std::future::pending().await };
         loop {

@@ -38,8 +38,8 @@ pub(crate) const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Size of the header that the engine puts before each chunk of container output.
 const CHUNK_HEADER_BYTES: usize = 8;
 
-/// The API version that bollard is configured with. With a later version, bollard would trust the
-/// content type sent by old engines, which label multiplexed output as raw.
+/// The API version that bollard is configured with. Old engines label multiplexed output as raw,
+/// and with a later API version bollard would trust that label.
 pub(crate) const API_VERSION: ClientVersion = ClientVersion { major_version: 1, minor_version: 41 };
 
 /// Timeout for an ordinary response.

@@ -27,7 +27,8 @@ const NO_INSPECT_OPTIONS: Option<bollard::query_parameters::InspectImageOptions>
 /// Label with the path of the data directory of the agent that owns a container or network.
 pub(crate) const DATA_DIR_LABEL: &str = "steading.agent";
 
-/// Label that identifies the machine and mount namespace in which that path is valid.
+/// Label that identifies the machine and mount namespace in which the path in [`DATA_DIR_LABEL`] is
+/// valid.
 pub(crate) const HOST_LABEL: &str = "steading.place";
 
 /// Label with the data directory's random ID, which is independent of the directory's path.
@@ -51,7 +52,7 @@ const DENIED: [&str; 3] = ["denied", "no basic auth", "unauthorized"];
 /// Delay between attempts to pull an image.
 const PULL_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// The component by which Podman identifies itself.
+/// The component name that Podman reports in its version information.
 const PODMAN: &str = "Podman Engine";
 
 /// Prefix of an image digest.
@@ -74,8 +75,8 @@ pub(crate) struct PullContext<'a> {
     pub(crate) log: LogCallback<'a>,
     /// Whether pulls may use the `docker login` credentials of the agent's user.
     pub(crate) has_logins: bool,
-    /// A failed pull is an error even if an earlier pull left a copy. This is off in `stead run`,
-    /// which must work offline.
+    /// Whether a failed pull is an error even if an earlier pull left a local copy. False in
+    /// `stead run`, which must work offline.
     pub(crate) refuses_stale: bool,
 }
 
@@ -166,7 +167,8 @@ pub(crate) async fn pull(
     match inspect_or_pull(engine, &pinned, platform, login).await {
         Ok(brought) => Ok(about(pinned, brought)),
         Err(error) if error.class == FailureClass::AgentLost => Err(error),
-        // If each job builds the image itself, no registry has the first job's digest.
+        // Fall back to the local image. If each job builds the image itself, the digest that the
+        // first job pinned exists in no registry.
         Err(error) => match engine.engine.inspect_image(&image, NO_INSPECT_OPTIONS).await {
             Ok(local) if may_fall_back(engine, &image, &local).await => {
                 (engine.log)(&format!(
@@ -180,8 +182,8 @@ pub(crate) async fn pull(
     }
 }
 
-/// Whether a job may use this local image when the registry does not provide the image. On a farm,
-/// it may only if the image can have been built on this machine.
+/// Whether a job may use this local image if the pull fails. On a farm, that is allowed only for an
+/// image that may have been built on this machine.
 async fn may_fall_back(shelf: PullContext<'_>, image: &str, local: &ImageInspect) -> bool {
     if !shelf.refuses_stale || digest_of(local, split_tag(image).0).is_none() {
         return true;
@@ -213,7 +215,8 @@ fn digest_of(about: &ImageInspect, name: &str) -> Option<String> {
     is_one.then(|| digest.to_owned())
 }
 
-/// Updates the local copy of a tag, if there is one that may have come from a registry.
+/// Pulls a tag again to update its local copy. Does nothing if there is no local copy, or if the
+/// copy has no registry digest.
 ///
 /// # Errors
 ///
@@ -240,7 +243,8 @@ async fn refresh(
             prepare_retry(shelf, image, &error, tried).await?;
             continue;
         }
-        // A pull with credentials was expected to work. Without them, the image may be a local build.
+        // Warn only if the pull had credentials, because it was then expected to work. Otherwise
+        // the image may simply be a local build.
         let kind = if login.is_some() { "##[warning]" } else { "" };
         say(&format!(
             "{kind}Using the local copy of {image} because the pull failed: {}",
@@ -310,11 +314,12 @@ async fn inspect_or_pull(
     unreachable!("the last try returns")
 }
 
-/// Frees disk space or waits after the failure of pull number `tried`.
+/// Prepares to retry a failed pull, by freeing disk space or by waiting. `tried` is the number of
+/// attempts so far.
 ///
 /// # Errors
 ///
-/// Another pull would not help, or this was the last one.
+/// A retry would not help, or no attempts are left.
 async fn prepare_retry(
     shelf: PullContext<'_>,
     image: &str,

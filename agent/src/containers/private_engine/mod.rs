@@ -50,8 +50,8 @@ use crate::process::{Command, OutputSink, Stream};
 use health_checks::run_health_checks;
 use rootless_podman::SOCKET;
 
-/// Where the engine's directory is mounted in the engine's view. The path must be short: if
-/// Podman's runtime directory exceeds 50 characters, waiting for a container takes an extra 20
+/// Where the engine's directory is mounted in the engine's mount namespace. The path must be short:
+/// if Podman's runtime directory exceeds 50 characters, waiting for a container takes an extra 20
 /// seconds.
 pub(crate) const ENGINE_MOUNT_POINT: &str = "/runner/engine";
 
@@ -59,7 +59,7 @@ pub(crate) const ENGINE_MOUNT_POINT: &str = "/runner/engine";
 const INHERITED_VARIABLES: [&str; 3] = ["PATH", "SSL_CERT_DIR", "SSL_CERT_FILE"];
 
 /// The variable that names the registry configuration file. The engine gets a copy of the file,
-/// because the original path may be hidden in the job's mount view.
+/// because the original may be hidden in the job's mount namespace.
 const REGISTRIES: &str = "CONTAINERS_REGISTRIES_CONF";
 const OWN_REGISTRIES: &str = "registries.conf";
 
@@ -87,7 +87,7 @@ pub(crate) struct PrivateEngineSpec {
     pub(crate) confinement: Confinement,
     /// Maximum number of processes and threads.
     pub(crate) processes: Option<u32>,
-    /// The job's mount view, plus the mounts that the engine needs.
+    /// The job's mounts, plus the mounts that the engine needs.
     pub(crate) view: View,
     /// The job's lease. `None` when the agent only tests whether an engine can start.
     pub(crate) lease: Option<LeaseHandle>,

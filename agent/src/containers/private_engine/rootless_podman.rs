@@ -92,8 +92,9 @@ fn start(folder: &Path, user: u32, processes: Option<u64>) -> io::Result<ExitCod
     ours.read_exact(&mut [0])?;
     let first = subordinate(user)
         .ok_or_else(|| io::Error::other("the job's user has no subordinate user IDs"))?;
-    // Map the job's numeric UID to a spare ID, so that files can be assigned to that UID in the
-    // namespace. The job's real user is already mapped to root and cannot be mapped twice.
+    // Inside the namespace, also define a UID with the same number as the job's user, so that
+    // `chown` to that number works. It maps to a spare host ID, because the job's host user is
+    // already mapped to root.
     let (others, spare) = (SUBORDINATES - 1, first + SUBORDINATES - 1);
     let map = format!("0 {user} 1\n1 {first} {others}\n{user} {spare} 1\n");
     for name in ["uid_map", "gid_map"] {
@@ -109,9 +110,9 @@ fn start(folder: &Path, user: u32, processes: Option<u64>) -> io::Result<ExitCod
 }
 
 fn become_engine(user: u32) -> io::Result<ExitCode> {
-    // Drop root here instead of in the parent. The kernel forbids tracing a process that changed
-    // its user until the process calls `exec`. A job that could trace this process could make it
-    // execute a privileged program outside the namespace.
+    // Drop root here instead of in the parent, so that no `exec` comes between the user change and
+    // `unshare`. Until an `exec`, the kernel keeps the job from tracing this process. A tracer
+    // could make the process execute a privileged program outside the namespace.
     become_user(user)?;
     set_dumpable(false)?;
     unshare(CloneFlags::CLONE_NEWUSER | CloneFlags::CLONE_NEWNS)?;
@@ -138,7 +139,8 @@ fn become_engine(user: u32) -> io::Result<ExitCode> {
         .env("TMPDIR", home.join("tmp"))
         .env("LISTEN_FDS", "1")
         .env("LISTEN_PID", id().to_string())
-        // Podman sets these variables for itself after it has created a user namespace.
+        // Tell Podman that the user namespace already exists, with the variables that Podman sets
+        // when it creates one itself.
         .env("_CONTAINERS_USERNS_CONFIGURED", "done")
         .env("_CONTAINERS_ROOTLESS_UID", host_uid()?)
         .env("_CONTAINERS_ROOTLESS_GID", host_uid()?)

@@ -59,7 +59,8 @@ pub(crate) fn to_step_path(workspace: &Workspace, path: &Path) -> PathBuf {
     if let Some(inside) = temps.into_iter().find_map(in_home) {
         return workspace.docker_action_home().join(inside);
     }
-    // The agent may itself run in such a container, so leave the job's real paths unchanged.
+    // Leave the job's real paths unchanged. They can look like container paths if the agent itself
+    // runs in a job container.
     if path.starts_with(workspace.root()) {
         return path.to_owned();
     }

@@ -244,17 +244,20 @@ fn name_and_value(word: &str) -> Option<(&str, Option<String>)> {
     let (_, name) = SHORT.iter().find(|(short, _)| *short == letter)?;
     let rest = letters.as_str();
     if SWITCHES.contains(name) {
-        // Ignore any further letters, as in `-it`. Those two flags have no effect here.
+        // Ignore any further letters, such as the `t` in `-it`. Neither `-i` nor `-t` has an effect
+        // here.
         return Some((name, None));
     }
     let value = rest.strip_prefix('=').unwrap_or(rest);
     Some((name, (!rest.is_empty()).then(|| value.to_owned())))
 }
 
-/// Splits a command line into words by the rules of .NET (checked with 3.1.23). GitHub's runner
-/// uses these rules instead of shell rules. Blanks separate words, double quotes keep them
-/// together, and a backslash is special only before a double quote. .NET treats a newline as part
-/// of a word. This function does so only if `kept` is set.
+/// Splits a command line into words by the rules of .NET (checked with 3.1.23), which GitHub's
+/// runner uses instead of shell rules.
+///
+/// Blanks separate words, double quotes keep them together, and a backslash is special only before
+/// a double quote. If `kept` is set, a newline is part of a word, as in .NET. Otherwise it
+/// separates words.
 pub(crate) fn split(line: &str, kept: bool) -> Vec<String> {
     let (mut words, mut word, mut quoted) = (Vec::new(), None::<String>, false);
     let mut letters = line.chars().peekable();

@@ -124,8 +124,8 @@ impl PortReservations {
         who: &str,
         mut wait: impl FnMut(u16, &str),
     ) -> PortReservation {
-        // A port can appear twice, for TCP and UDP or for two addresses. The second lock would then
-        // wait for the first.
+        // Remove duplicates, because locking a port twice would deadlock. A port can appear twice,
+        // for TCP and UDP or for two addresses.
         ports.sort_unstable();
         ports.dedup();
         let mut told = false;

@@ -30,7 +30,8 @@ pub(crate) const GROUP_FLAG: &str = "--group=";
 /// not be unique, because agents in different containers can have the same ID.
 const PREFIX: &str = "steading-";
 
-/// Maximum number of attempts to create a cgroup and lock it before another agent does.
+/// Maximum number of attempts to create and lock a cgroup. An attempt fails if another agent
+/// removes the still unlocked cgroup as abandoned.
 const MAKE_TRIES_MAX: u32 = 8;
 
 /// Timeout and poll interval for killing the processes of a dead agent, in milliseconds.
@@ -213,9 +214,9 @@ impl SlotCgroup {
             Hierarchy::Separate(folders) => {
                 if let Some(folder) = folders.get("memory") {
                     let bytes = if bytes == 0 { "-1".to_owned() } else { bytes.to_string() };
-                    // The memory-plus-swap limit must never be below the memory limit. Writing it
-                    // both before and after handles increases and decreases. Some kernels lack the
-                    // file.
+                    // Write the memory-plus-swap limit both before and after the memory limit. It
+                    // must never be below the memory limit, so only one order works for an increase
+                    // and the other for a decrease. Some kernels lack the file.
                     let with_swap = folder.join("memory.memsw.limit_in_bytes");
                     let _ = fs::write(&with_swap, &bytes);
                     fs::write(folder.join("memory.limit_in_bytes"), &bytes)?;

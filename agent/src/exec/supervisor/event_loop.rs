@@ -38,8 +38,8 @@ const BACKLOG_BYTES_MAX: usize = 1 << 20;
 /// pipe can hold. A background process could otherwise keep writing forever.
 const FINAL_READ_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum poll timeout while a timer is pending, in milliseconds. Deadlines advance during
-/// suspend, but poll's clock does not.
+/// Maximum poll timeout while a timer is pending, in milliseconds. Deadlines use a clock that keeps
+/// running during system suspend and `poll` does not, so a long poll could overshoot them.
 const DEADLINE_POLL_MS_MAX: u64 = 500;
 
 /// The `oom_score_adj` of job processes. It makes the kernel kill them before the supervisor, which
@@ -211,8 +211,8 @@ impl EventLoop {
             }
         }
         while let Some(order) = self.inbox.next_request()? {
-            // Check the deadline first, so that no command starts after an expired deadline in the
-            // same batch.
+            // Run the timers before each request. An earlier request in this batch may have set an
+            // already expired deadline, and no command may start then.
             self.run_timers();
             self.handle_request(order)?;
         }

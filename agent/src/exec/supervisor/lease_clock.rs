@@ -4,7 +4,7 @@ use parking_lot::Mutex;
 
 use crate::util::clock::boottime_ms;
 
-/// Accumulates the time during which the lease was expired, and the process tree therefore frozen.
+/// Accumulates the time for which the job's processes were frozen because the lease had expired.
 #[derive(Debug, Default)]
 pub(super) struct LeaseClock {
     /// The lease deadline on [`boottime_ms`], if there is a lease, and the frozen time accumulated
@@ -19,7 +19,8 @@ impl LeaseClock {
         let mut state = self.state.lock();
         // Like the supervisor, never move the deadline earlier.
         let until = (at_ms > 0).then(|| state.0.map_or(at_ms, |old| old.max(at_ms)));
-        // Ignore a deadline that has already passed, because the frozen time is still accumulating.
+        // Ignore a new deadline that has already passed. The job stays frozen, so its frozen time
+        // must keep accumulating from the old deadline.
         if state.0.is_none() || until.is_none_or(|until| until > boottime_ms()) {
             *state = (until, lost_ms);
         }

@@ -158,8 +158,8 @@ impl LeaseHandle {
     }
 }
 
-/// The containers that receive lease updates. Each has its own task, because a job can stop its
-/// container from reading.
+/// The containers that receive lease updates. Each has its own forwarding task, so that a container
+/// that stops reading cannot block the others.
 #[derive(Debug, Default)]
 struct AttachedContainers {
     subscribers: Vec<Subscriber>,
@@ -193,7 +193,8 @@ async fn forward_updates(container: LeaseHandle, mut news: watch::Receiver<Lease
             (now.fence && !heard.fence).then_some(Request::Fence),
         ];
         for order in orders.iter().flatten() {
-            // The code that runs commands in the container reports its loss.
+            // Only log the error. The code that runs commands in the container reports that the
+            // container is gone.
             if let Err(error) = container.send(order).await {
                 return tracing::debug!(%error, "cannot send a lease update to a container");
             }

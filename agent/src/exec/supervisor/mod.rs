@@ -52,8 +52,8 @@ const OPEN_LINE_WAIT: Duration = Duration::from_millis(250);
 /// Supervisor flag that names the UID dedicated to the supervisor's jobs.
 const USER_FLAG: &str = "--user=";
 
-/// Supervisor flag that takes a [`View`] as JSON. The process only tests whether the view can be
-/// set up, and exits.
+/// Supervisor flag that takes a [`View`] as JSON. The process only tests whether it can create a
+/// mount namespace with those mounts, and exits.
 const TRY_FLAG: &str = "--try=";
 
 /// Timeout for the supervisor to end a job or to exit, in milliseconds. It exceeds the supervisor's
@@ -61,8 +61,9 @@ const TRY_FLAG: &str = "--try=";
 /// probably been suspended.
 const END_MS_MAX: u64 = 60_000;
 
-/// How long to wait for a container's supervisor to report a process that should have exited. A
-/// hung engine forwards no messages. The value exceeds the process's grace period.
+/// How long to wait for a container's supervisor to report the exit of a process that was told to
+/// stop. The timeout is needed because a hung container engine forwards no messages. It exceeds the
+/// process's grace period.
 const SILENCE_MAX: Duration = Duration::from_secs(25);
 
 /// Entry point of the supervisor's hidden subcommand.
@@ -84,8 +85,8 @@ pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
     event_loop::main(&options)
 }
 
-/// Tests whether `view` can be set up on this machine, by trying it in a child process. This
-/// function blocks.
+/// Tests in a child process whether this machine can create a mount namespace with the mounts in
+/// `view`. This function blocks.
 ///
 /// # Errors
 ///
@@ -122,7 +123,8 @@ pub struct Supervisor {
     reports: ReportReceiver,
     /// Whether a process has been started since the last job ended.
     ran: bool,
-    /// The mount view of the job's processes. `None` shows the machine as it is.
+    /// The mounts for the job's mount namespace. With `None`, the job uses the machine's file
+    /// system unchanged.
     view: Option<View>,
     /// Whether a process of the job had access to the job's directories.
     accessed_workspace: bool,
@@ -233,7 +235,8 @@ impl Supervisor {
         self.bound |= self.view.is_some() && !geteuid().is_root();
     }
 
-    /// Returns the encoded request that sets the mount view, if this is the job's first command.
+    /// Returns the encoded request that configures the job's mount namespace, if this is the job's
+    /// first command.
     fn view_request(&mut self) -> Vec<u8> {
         let is_first = !std::mem::replace(&mut self.ran, true);
         let view = self.view.as_ref().filter(|_| is_first);
@@ -246,8 +249,8 @@ impl Supervisor {
         self.end_job().await.map(drop)
     }
 
-    /// Sets up `view` in an empty job, so that the next job with the same view can reuse the
-    /// mounts.
+    /// Creates the mounts in `view` ahead of time, so that the next job with the same mounts can
+    /// reuse them.
     ///
     /// # Errors
     ///
@@ -270,8 +273,8 @@ impl Supervisor {
         self.id
     }
 
-    /// Sets the mount view of the next job. `None` shows the machine as it is. The mounts are
-    /// created with the job's first process.
+    /// Sets the mounts for the next job's mount namespace. They are created when the job starts its
+    /// first process. With `None`, the job uses the machine's file system unchanged.
     pub fn set_view(&mut self, view: Option<View>) {
         self.view = view;
     }
@@ -283,7 +286,8 @@ impl Supervisor {
     }
 
     /// Whether the supervisor has entered a user namespace, which it cannot leave. Set-uid binaries
-    /// do not work there, so a job without a view needs a new supervisor.
+    /// do not work there, so a job that runs in the machine's own namespaces needs a new
+    /// supervisor.
     pub fn is_bound(&self) -> bool {
         self.bound
     }
@@ -347,7 +351,8 @@ impl Supervisor {
                     continue;
                 }
                 () = sleep_until(silent_at) => {
-                    // Time spent frozen does not count against the timeout.
+                    // Time that the job spent frozen by an expired lease does not count against the
+                    // timeout.
                     let more = self.lease.frozen().saturating_sub(frozen);
                     if told || more.is_zero() {
                         return Err(io::Error::from(io::ErrorKind::TimedOut).into());
@@ -372,8 +377,8 @@ impl Supervisor {
                 Report::NothingLeft(_) => self.is_empty = true,
                 Report::Exited(_, exit) => {
                     output.flush();
-                    // If other commands ran concurrently, an OOM kill may have hit one of those
-                    // instead.
+                    // If other commands ran concurrently, the OOM killer may have killed one of
+                    // their processes instead of this command's.
                     let is_alone = was_alone && ear.is_alone();
                     let is_killed = is_alone || exit.signal == Some(9) || exit.code == Some(137);
                     let group = self.group.as_ref().filter(|_| is_killed);

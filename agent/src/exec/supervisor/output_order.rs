@@ -16,8 +16,8 @@ use crate::process::{OUTPUT_READS_MAX, Stream};
 
 /// The output read from both streams in one round.
 pub(super) struct OutputBatch {
-    /// The chunks, with stdout first. Its masks are then known before stderr is shown, and an error
-    /// message comes last.
+    /// The chunks, with stdout first. Masks registered on stdout then apply to stderr, and an error
+    /// message appears last.
     pieces: Vec<(Stream, Vec<u8>)>,
     /// True if one of the streams was drained. Otherwise the output must not be shown until more
     /// has been read.
@@ -29,7 +29,7 @@ pub(super) struct OutputBatch {
 pub(super) enum PendingFlush {
     Nothing,
     OwnOutput,
-    /// The other commands' output, which has been read by this command's next turn.
+    /// The output of the other running commands. It will have been read by the next polling round.
     OtherCommands,
 }
 

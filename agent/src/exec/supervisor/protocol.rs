@@ -1,8 +1,8 @@
 //! The protocol between the agent and a supervisor, over two pipes. Each frame has a four-byte
-//! little-endian length, a kind byte and a payload.
+//! little-endian length, a byte for the message type, and a payload.
 //!
 //! The two sides may be of different versions, because an upgrade can replace the binary while the
-//! agent is running. The encoding of an existing kind must therefore never change.
+//! agent is running. The encoding of an existing message type must therefore never change.
 
 use std::io;
 
@@ -33,9 +33,9 @@ pub(crate) enum Request {
     /// Sets the lease deadline, in milliseconds on `CLOCK_BOOTTIME`. Zero means that there is no
     /// lease.
     Deadline(u64),
-    /// Sets the job's mount view. It must precede the job's first command.
+    /// Sets the mounts for the job's mount namespace. It must precede the job's first command.
     SetView(View),
-    /// Sets up the mount view immediately instead of with the first command.
+    /// Creates the job's mount namespace immediately instead of with the first command.
     EnterView,
     /// Kills the job's remaining processes.
     EndJob,
@@ -52,7 +52,8 @@ pub(crate) enum Request {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Report {
     Output(CommandId, Stream, Vec<u8>),
-    /// All output that both streams held at one moment has been sent.
+    /// All earlier output from the command's stdout and stderr has been sent, so the agent may
+    /// write it to the log.
     Flush(CommandId),
     /// Sent before a command's exit status if the job has no other processes, so that ending the
     /// job would have nothing to kill or report.

@@ -45,8 +45,8 @@ impl Reaper {
         self.user.is_none() && has_no_child()
     }
 
-    /// Kills all descendants and waits for them to exit. Returns the leftovers other than the
-    /// processes in `own`, and the exit statuses of `own`.
+    /// Kills all descendants and waits for them to exit. `own` lists the processes of the running
+    /// commands. Returns the other processes as leftovers, and the exit statuses of `own`.
     pub(super) fn kill_descendants(&mut self, own: &[Pid]) -> (Leftovers, Vec<Reaped>) {
         let give_up_at_ms = boottime_ms() + KILL_WAIT_MS_MAX;
         let mut left = Leftovers::default();

@@ -48,8 +48,8 @@ pub(super) struct RunningCommand {
     descendants_at_stop: Vec<Pid>,
     timeout_at_ms: Option<u64>,
     stop: Option<Stop>,
-    /// Set when the process exits. Until this time, the supervisor waits for its output and its
-    /// descendants.
+    /// Set when the process exits: the deadline for its remaining output to arrive and for its
+    /// descendants to exit.
     wait_until_ms: Option<u64>,
 }
 
@@ -127,8 +127,8 @@ impl RunningCommand {
         match &self.stop {
             None if self.wait_until_ms.is_some() => self.wait_until_ms = Some(now),
             None if !hurry => {
-                // Signal the process group. A sandboxed command stays in that group, but is not a
-                // direct child.
+                // Signal the whole process group. That also reaches a command inside a sandbox,
+                // which is in the group but is not the supervisor's direct child.
                 let _ = killpg(self.pid, Signal::SIGINT);
                 let at_ms = now + INTERRUPT_GRACE_MS;
                 self.stop = Some(Stop { next: Signal::SIGTERM, at_ms });

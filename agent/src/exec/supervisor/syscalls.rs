@@ -49,8 +49,8 @@ pub(super) fn read_some(pipe: &mut PipeReader, bytes: &mut [u8]) -> PipeRead {
 
 /// Spawns `command`, and returns its process ID and output pipes.
 ///
-/// The limit `processes` applies only if the command runs as a dedicated user. A sandbox runs its
-/// processes as another user that all jobs share.
+/// The process limit `processes` applies only if the command runs as a dedicated user. It does not
+/// apply to sandboxes, whose processes run as a different user.
 pub(super) fn spawn(
     command: &Command,
     processes: Option<u64>,
@@ -115,8 +115,8 @@ pub(super) fn spawn(
     };
     let child = child.map_err(|error| match command.user {
         None => explain_not_found(error, &missed, &command.cwd),
-        // Do not inspect the file for another user. The supervisor can read more than that user,
-        // and the job could make the read block.
+        // Do not inspect the program file if the command runs as another user. The supervisor could
+        // reveal a file that this user cannot read, and the job could make the read block.
         Some(_) => error,
     })?;
     Ok((Pid::from_raw(child.id() as i32), vec![(Stream::Out, out), (Stream::Err, err)]))
@@ -201,8 +201,8 @@ fn with_processes<T>(max: u64, start: impl FnOnce() -> io::Result<T>) -> io::Res
     let (soft, hard) = getrlimit(Resource::RLIMIT_NPROC)?;
     setrlimit(Resource::RLIMIT_NPROC, soft.min(max), hard.min(max))?;
     let started = start();
-    // Only root can start another user's process, and root can normally raise the limit again. If
-    // that fails, the limit also applies to cached steps.
+    // Restore the limit. This code runs only as root, which can normally raise limits. If that
+    // fails, the lower limit also applies to later sandboxed steps.
     let _ = setrlimit(Resource::RLIMIT_NPROC, soft, hard);
     started
 }

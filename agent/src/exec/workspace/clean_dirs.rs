@@ -15,8 +15,8 @@ use steading_cas::{Dir, file_system_fingerprint};
 
 use crate::util::clock::{RACY_NS, nanoseconds};
 
-/// A directory's device, inode and change time. A process cannot set the change time, which
-/// reflects changes to the entries, mode, owner and attributes.
+/// A directory's device, inode and change time. Any change to its entries, mode, owner or
+/// attributes updates the change time, which a process cannot forge.
 type Stamp = (u64, u64, i64);
 
 /// The stamps of a slot's clean directories.

@@ -57,7 +57,8 @@ pub struct Workspace {
     mounts: Vec<(PathBuf, PathBuf)>,
     /// Number of steps that have had command files. It makes each step's file names unique.
     steps: Arc<AtomicU32>,
-    /// Number of scripts preserved for processes that their steps left running.
+    /// Number of script files that must not be overwritten, because a step left a process running
+    /// that may still read its script.
     scripts: Arc<AtomicU32>,
     /// Command files of an earlier step that no process has open. The next step reuses them under
     /// new names.
@@ -101,8 +102,8 @@ impl StaleFiles {
     }
 }
 
-/// Subdirectories of the job's directory. The steps also own the workspace's parent, so that they
-/// can delete and recreate the workspace.
+/// Subdirectories of the job's directory. The steps' user also owns the workspace's parent, so that
+/// steps can delete and recreate the workspace.
 const WORKSPACE_PARENT: &str = "w";
 const NAME: &str = "w";
 const DIR: &str = "w/w";
@@ -121,9 +122,11 @@ const PRIVATE: [(&str, &str); 2] = [("tmp", "/tmp"), ("vartmp", "/var/tmp")];
 
 const PROGRAMS: [&str; 2] = [".local/bin", ".cargo/bin"];
 
-/// The constant paths, which are the same for every job on every machine.
+/// Fixed paths at which steps see the job's directories. They are the same for every job on every
+/// machine.
 const CONSTANT_WORKSPACE: &str = sandbox::WORKSPACE;
-/// The workspace's parent is the mount point, because a mount point cannot be deleted.
+/// Mount the workspace's parent instead of the workspace, because steps may delete the workspace
+/// and a mount point cannot be deleted.
 pub(crate) const CONSTANT_WORKSPACE_PARENT: &str = "/runner/work";
 pub(crate) const CONSTANT_TEMP: &str = "/runner/temp";
 const CONSTANT_HOME: &str = sandbox::HOME;
@@ -259,10 +262,12 @@ impl Workspace {
         own.chain(PRIVATE.iter().flat_map(|(folder, at)| self.private(folder, at)))
     }
 
-    /// Lists the private directory that replaces the machine's directory `at`.
+    /// Returns the [`Self::writable_dirs`] entries for the private directory that replaces the
+    /// machine's directory `at`, such as `/tmp`.
     ///
-    /// If the job's directory lies under `at`, the path to its mount point is listed too. That path
-    /// must survive cleanup, so that the next job can reuse the mounts.
+    /// If the job's directory lies under `at`, it is mounted inside the private directory. The
+    /// directories leading to that mount point are then listed too, so that cleanup keeps them and
+    /// the next job can reuse the mounts.
     fn private(&self, folder: &str, at: &str) -> Vec<(PathBuf, u32, &str)> {
         let way = self.root.strip_prefix(at).ok().and_then(Path::to_str);
         let way = way.filter(|_| self.user.is_none()).into_iter().flat_map(|way| way.split('/'));
@@ -274,8 +279,8 @@ impl Workspace {
         all
     }
 
-    /// Returns the entry in the job's private `/tmp` that leads to the job's directory, provided
-    /// that the entry contains nothing else.
+    /// If the job's directory lies under `/tmp`, returns the name of the entry in the job's private
+    /// `/tmp` that leads to its mount point. Returns `None` if the entry contains anything else.
     pub(crate) fn mount_path_in_tmp(&self) -> Option<&str> {
         let (folder, at) = PRIVATE[0];
         let way = self.root.strip_prefix(at).ok()?;
@@ -320,8 +325,9 @@ impl Workspace {
         self.user.is_none() && is_same && !has_attributes(path) && !is_locked(path)
     }
 
-    /// Adds the mounts for the steps' view. With `constant`, the directories appear at the constant
-    /// paths. A job with its own `HOME` also gets a private `/tmp` and `/var/tmp`.
+    /// Adds the mounts for the steps' mount namespace. With `constant`, the directories appear at
+    /// the same fixed paths on every machine. A job with its own `HOME` also gets a private `/tmp`
+    /// and `/var/tmp`.
     #[must_use]
     pub fn with_mounts(mut self, constant: bool) -> Self {
         let mut shown = Vec::new();
@@ -366,7 +372,8 @@ impl Workspace {
         self
     }
 
-    /// Returns the steps' mount view, or `None` if they see the machine as it is.
+    /// Returns the mounts for the steps' mount namespace, or `None` if steps use the machine's file
+    /// system unchanged.
     pub fn view(&self) -> Option<View> {
         let (job, folders, memory) = (self.root.clone(), self.mounts.clone(), self.user.is_some());
         let home =

@@ -3,15 +3,16 @@
 //!
 //! # Design
 //!
-//! - Steps may remove or replace command files. If steps run as a separate user, those files are
-//!   therefore in a subdirectory that this user owns. In that subdirectory, the agent follows no
-//!   symlink and removes no tree while the job runs. Scripts, the event payload and sockets stay in
-//!   the agent's directory above it.
+//! - Steps may remove or replace command files. If steps run as a dedicated user, those files are
+//!   therefore in a subdirectory that this user owns. While the job runs, the agent follows no
+//!   symlink there and deletes nothing recursively. Scripts, the event payload and sockets stay in
+//!   the parent directory, which the agent owns.
 //! - Command files have new names in every step. The previous step's empty files are renamed and
-//!   reused only if no process of the job is left. They are never reused if steps run as a separate
-//!   user or see the machine's own paths, because another process could then have them open.
-//! - A script reuses the previous script's file only if no process is left, because a shell reads
-//!   its script while it runs.
+//!   reused only if the job has no running process. They are never reused if steps run as a
+//!   dedicated user or see the files at their host paths, because a process outside the job could
+//!   then have them open.
+//! - A script overwrites the previous script's file only if the job has no running process, because
+//!   a shell keeps reading its script during execution.
 
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::{self, Read, Write};
@@ -104,9 +105,9 @@ impl Workspace {
         names.clone().try_for_each(make).inspect_err(|_| self.end_step(names))
     }
 
-    /// Renames an unmodified spare file, which is much cheaper than creating a file. Extended
-    /// attributes are not checked, because they have no effect with this mode and are removed with
-    /// the job.
+    /// Reuses an earlier step's unmodified command file by renaming it, which is much cheaper than
+    /// creating a file. Extended attributes are not checked, because they have no effect on a file
+    /// with mode 0600 and are removed with the job.
     fn reuse_file(&self, old: &str, name: &str) -> bool {
         let [from, to] = [old, name].map(|name| self.root.join(FILES).join(name));
         let is_as_made = |it: fs::Metadata| {
@@ -119,9 +120,8 @@ impl Workspace {
             && (old == name || fs::rename(from, to).is_ok())
     }
 
-    /// Keeps the step's empty command files for the next step, if reuse is allowed, and returns
-    /// whether it is. Call this only if the job has no remaining process that could have a file
-    /// open.
+    /// Keeps the step's empty command files for the next step. Returns false if reuse is not
+    /// allowed. Call this only if the job has no running process that could have a file open.
     pub(crate) fn spare(&self, names: impl Iterator<Item = &'static str>) -> bool {
         if self.may_spare() {
             *self.spare.lock() = names.map(|name| self.step_file(name)).collect();
@@ -129,8 +129,13 @@ impl Workspace {
         self.may_spare()
     }
 
-    /// Whether only the job's own processes can reach the files. A container engine cannot resolve
-    /// the constant path. A dedicated user may have passed the files on; see [`Workspace::create`].
+    /// Whether command files may be reused, because no process outside the job can have them open.
+    /// That requires two conditions:
+    ///
+    /// - Steps see the files at the fixed path, which exists only in the job's mount namespace, so
+    ///   a container engine cannot open them.
+    /// - Steps do not run as a dedicated user, whose processes may have passed open descriptors on
+    ///   (see [`Workspace::create`]).
     fn may_spare(&self) -> bool {
         self.user.is_none() && self.step_paths.files == Path::new(CONSTANT_FILES)
     }
@@ -201,8 +206,8 @@ impl Workspace {
         let mut file = match open.open(&path) {
             // A step may have put something else at this path, so delete it and retry.
             Err(_) if fs::symlink_metadata(&path).is_ok() => {
-                // Never delete a tree in the steps' subdirectory. An untrusted job could make that
-                // block this thread indefinitely.
+                // Never delete recursively in the steps' subdirectory. An untrusted job could keep
+                // the deletion running, and block this thread, indefinitely.
                 if of_steps.is_some() { fs::remove_file(&path) } else { remove_tree(&path) }?;
                 open.open(&path)?
             }

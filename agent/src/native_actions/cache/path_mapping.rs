@@ -91,11 +91,11 @@ impl PathMapping {
         found.unwrap_or_else(|| format!("{not}{path}"))
     }
 
-    /// Returns pairs of a directory path in the job that saved an archive and the same directory in
-    /// this job. `others` is the saving job's mapping.
+    /// Returns how paths change when this job restores another job's archive, as pairs of the
+    /// saving job's directory and this job's directory. `others` is the saving job's mapping.
     ///
     /// Within the home directory, only `folder` is mapped. The saving job may have used a real
-    /// user's home, and tools installed there keep their paths.
+    /// user's home, and tools installed there are still at their original paths.
     pub(crate) fn relocations(
         &self,
         others: &[(PathBuf, PathBuf)],

@@ -30,7 +30,8 @@ pub(crate) fn selected_paths(
         let first = rows.len();
         rows.push(glob.pattern());
         if glob.is_recursive() {
-            // The pattern above matches only the directory itself, so add one for its entries.
+            // Add a pattern for the directory's entries, because `dir/**` as added above selects
+            // only the directory itself.
             rows.push(glob.pattern() + "/*");
         }
         if !glob.directories_only {

@@ -2,7 +2,7 @@
 //!
 //! A virtual environment contains the paths of the job that created it. In a job with other paths,
 //! the environment would either fail to start or import modules from another job's workspace.
-//! Giving each slot its own cache version would not work, because jobs in different slots could
+//! Including the paths in the cache version would not work, because jobs with different paths could
 //! then not pass files to each other through the cache.
 //!
 //! A cache archive therefore begins with the directory paths of the job that saved it, unless that

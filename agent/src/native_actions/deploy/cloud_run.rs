@@ -1,4 +1,5 @@
-//! Implements `shift: steading/cloud-run` with the Cloud Run Admin API v2.
+//! Shifts a rollout's traffic on Cloud Run (`shift: steading/cloud-run`), with the Cloud Run Admin
+//! API v2.
 //!
 //! Each release gets one revision, and traffic is shifted through the service's `traffic` field.
 //! Every update carries the `etag` that was read and the shift's sequence number, which guard
@@ -96,8 +97,8 @@ impl Service<'_> {
         };
         for _ in 0..POLLS_MAX {
             let service = self.get("").await?;
-            // A failed revision remains the service's terminal condition, and `observedGeneration`
-            // never reaches its generation.
+            // Also stop waiting on a failure. After a revision fails, the service stays in
+            // `CONDITION_FAILED` and `observedGeneration` never catches up.
             let is_failed = service["terminalCondition"]["state"] == "CONDITION_FAILED";
             if service["reconciling"] != true
                 && (is_failed || number(&service["observedGeneration"]) >= generation)

@@ -1,5 +1,5 @@
-//! Implements `shift: steading/kubernetes`. It calls the job's `kubectl`, which supports every
-//! authentication method.
+//! Shifts a rollout's traffic on Kubernetes (`shift: steading/kubernetes`). It calls the job's
+//! `kubectl`, which supports every authentication method.
 //!
 //! Each release gets its own Deployment and Service, named `SERVICE-DIGITS` after the service and
 //! the first digits of the release digest. Traffic is shifted by changing the main Service's
@@ -52,8 +52,8 @@ fn shift(it: &Shift) -> anyhow::Result<String> {
         })
     };
     if !it.is_rollback {
-        // Pin the selector first. Otherwise the new pods would receive traffic as soon as they
-        // start.
+        // First restrict the Service's selector to the current release. Otherwise the new pods
+        // would receive traffic as soon as they start.
         select(None)?;
         start(it)?;
     }
@@ -107,8 +107,8 @@ fn start(it: &Shift) -> anyhow::Result<()> {
         );
     }
     deployment["metadata"]["name"] = name.as_str().into();
-    // A retired Deployment has zero replicas, so set a count even if the manifest leaves scaling to
-    // an autoscaler.
+    // Set a replica count even if the manifest leaves scaling to an autoscaler. An earlier rollout
+    // may have scaled this Deployment to zero.
     if deployment["spec"]["replicas"].is_null() {
         let all = versions(it)?;
         deployment["spec"]["replicas"] = items(&all)
@@ -234,7 +234,7 @@ fn observe(it: &Shift) -> anyhow::Result<BTreeMap<String, f64>> {
 /// Scales the release that no longer serves traffic to zero, and deletes older releases.
 fn finish(it: &Shift) -> anyhow::Result<String> {
     let (serves, other) = if it.weight == 100 { (&it.new, &it.old) } else { (&it.old, &it.new) };
-    // If this process was suspended, a later rollout may have started in the meantime.
+    // Fail if a later rollout has started, which can happen if this process was suspended.
     it.fence(&mut get(&["service", &it.service])?["metadata"]["annotations"])?;
     for name in items(&versions(it)?)
         .iter()

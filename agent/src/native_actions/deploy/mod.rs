@@ -1,5 +1,5 @@
-//! Subcommands through which releases and rollouts access container registries and deployment
-//! platforms.
+//! Subcommands that the built-in actions `steading/release` and `steading/rollout` run to access
+//! container registries and deployment platforms.
 //!
 //! Like a script, each subcommand reads its settings from environment variables. It can also be run
 //! by hand, for example as `stead action-kubernetes shift`.
@@ -18,7 +18,7 @@ pub(crate) const REGISTRY: &str = "action-registry";
 pub(crate) const KUBERNETES: &str = "action-kubernetes";
 pub(crate) const CLOUD_RUN: &str = "action-cloud-run";
 
-/// The inputs of `steading/rollout` that are passed on to the built-in traffic shifters.
+/// The inputs of `steading/rollout` that are passed on to the Kubernetes and Cloud Run subcommands.
 pub(crate) const INPUTS: [&str; 6] =
     ["manifest", "namespace", "project", "region", "route", "service"];
 
@@ -26,7 +26,8 @@ pub(crate) const INPUTS: [&str; 6] =
 /// latest traffic shift.
 const NUMBER_ANNOTATION: &str = "steading.dev/number";
 
-/// Parameters of one traffic shift, read from environment variables.
+/// Parameters of one traffic shift, which moves a share of a service's traffic to a release. They
+/// are read from environment variables.
 struct Shift {
     service: String,
     new: String,

@@ -152,7 +152,8 @@ async fn begin(mut work: StepContext<'_, '_, '_>, uses: &str, with: &With) -> Do
                 "Unexpected input(s) '{unknown}' for `{name}`, valid inputs are ['{}']",
                 known.join("', '")
             );
-            // Fail on an unknown input, because a misspelled `check` would let any release go live.
+            // Fail a rollout on an unknown input. With a misspelled `check` input, every release
+            // would go live unchecked.
             if name == "steading/rollout" {
                 return Err(StepEnd::failure(why));
             }
@@ -232,7 +233,7 @@ fn check_in_container(state: &JobState<'_>, with: &With) -> Result<(), StepEnd> 
 }
 
 /// Runs the part of an action that needs external processes, after [`begin`] has succeeded. On a
-/// cancellation or timeout, this part is signalled and left to finish by itself.
+/// cancellation or timeout, the processes are signalled and this future still runs to completion.
 async fn run_programs(
     mut work: StepContext<'_, '_, '_>,
     uses: &str,

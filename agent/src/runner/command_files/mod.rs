@@ -86,8 +86,8 @@ pub(super) struct Effects {
     pub(super) ignored: Vec<String>,
 }
 
-/// Returns the directories to prepend to a step's PATH: the `GITHUB_PATH` entries, then the home
-/// directory's binary directories. The latter are omitted if `env` sets PATH.
+/// Returns the directories to prepend to a step's PATH: the `GITHUB_PATH` entries, then the `bin`
+/// directories in the job's home. The home's directories are omitted if `env` sets PATH.
 pub(super) fn path_before(
     path: &[String],
     workspace: &Workspace,

@@ -2,13 +2,13 @@
 //!
 //! As on GitHub, a background step's effects and failure apply when the job waits for the step, in
 //! the order of the waits. Until then, the effects stay in a separate copy of the job's state. A
-//! step that is skipped, or whose `env` or `if` cannot be evaluated, never starts, and its outcome
+//! step never starts if it is skipped or if its `env` or `if` cannot be evaluated. Its outcome then
 //! applies at once.
 //!
 //! Concurrent steps are never cached, because one step may write the files that another reads. The
-//! agent cannot tell which of the concurrent steps wrote a file. A later step therefore gets a
-//! cache hit only if, for each file, the same steps were running during the write as in the run
-//! that stored the result.
+//! agent cannot tell which of the concurrent steps wrote a file, so it attributes the file to all
+//! of them. A later cached step gets a hit only if each file is attributed to the same steps as in
+//! the run that stored the result.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -122,7 +122,8 @@ impl<'a> Background<'a> {
             job.count_step(step, &turn.end);
             return job.record_step(index, &step.id, turn, started_ms);
         }
-        // Evaluate the step again in the forked state, because it has its own command files there.
+        // Evaluate the step again in its own copy of the job's state, where the paths of its
+        // command files differ.
         drop(decided);
         if matches!(step.kind, StepKind::Uses { .. })
             && let Err(why) = self.poll_alongside(job.runtime_api_variables(host)).await
@@ -282,7 +283,8 @@ impl<'a> Background<'a> {
     async fn finish(&mut self, job: &mut Job<'a>) {
         let all: Vec<u32> = self.pending.keys().copied().collect();
         if job.end.lost {
-            // The steps that would have cancelled these will never run.
+            // The job is lost, so no later `cancel` step will stop the background steps. Cancel
+            // them here.
             self.pending.values().for_each(CancellationToken::cancel);
         }
         if self.ended.len() < all.len() {

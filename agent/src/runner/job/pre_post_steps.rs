@@ -23,7 +23,8 @@ use crate::runner::{Host, JOB_ANNOTATIONS_MAX, JOB_SUMMARY_BYTES_MAX, Job};
 /// Bookkeeping for a job's pre and post steps.
 #[derive(Debug, Default)]
 pub(crate) struct Stages {
-    /// The state that each action has saved for its later stages, by step path.
+    /// The state that each action has saved for its later stages, keyed by the step's
+    /// [`StepPosition::path`].
     state: BTreeMap<Vec<usize>, BTreeMap<String, String>>,
     /// Pending post steps in registration order. They run in reverse order.
     posts: Vec<Post>,
@@ -91,8 +92,8 @@ impl Stages {
         }
         let scope = scope.composite.is_some().then(|| scope.clone());
         if !self.registered.insert(place.path.clone()) {
-            // The pre step has already registered it. The post step must see the scope of the main
-            // step.
+            // The action's pre step has already registered this post step. Only update the scope,
+            // because the post step must see the scope of the main step.
             let noted = self.posts.iter_mut().find(|post| post.path == place.path);
             noted.into_iter().for_each(|post| post.scope = scope.clone());
             return;

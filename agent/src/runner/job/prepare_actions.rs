@@ -83,7 +83,7 @@ impl Job<'_> {
             }
             level = below;
         }
-        // Actions that are nested too deeply are reported when they run.
+        // The loop above ignores actions that are nested too deeply. They fail when they run.
         self.find_actions_with_pre();
         Ok(())
     }
@@ -242,8 +242,8 @@ impl Job<'_> {
     ) -> Result<Repository, PrepareError> {
         let RemoteAction { owner, repo, reference, .. } = action;
         let files = self.fetch_repository_tree(action, host).await?;
-        // Keep the commit out of the path. If the directory is added to PATH, the commit would end
-        // up in step cache keys.
+        // Keep the commit hash out of the path. If a step adds this directory to PATH, the hash
+        // would become part of step cache keys.
         let inside = match action.is_in_run_source() {
             true => PathBuf::from("_source"),
             false => Path::new(owner).join(repo).join(reference),
@@ -278,8 +278,8 @@ impl Job<'_> {
         Ok(Repository { action: action.clone(), tree: Arc::new(files), folder })
     }
 
-    /// Fetches the tree of the action's repository. For the run's own repository this is the
-    /// submitted source, regardless of what steps have checked out.
+    /// Fetches the files of the action's repository. For the run's own repository, these come from
+    /// the run's source snapshot, regardless of what steps have checked out.
     async fn fetch_repository_tree(
         &mut self,
         action: &RemoteAction,

@@ -103,8 +103,9 @@ impl Job<'_> {
         self.apply_decision(place, step, decided, host).await
     }
 
-    /// Evaluates the step's `env`, `if` and timeout. If `was_to_run` is true, `if` has already
-    /// passed and is evaluated again only if the job has been cancelled.
+    /// Evaluates the step's `env`, `if` and timeout. `was_to_run` means that the step's condition
+    /// has already passed. The condition is then evaluated again only if the job has been
+    /// cancelled.
     pub(crate) async fn decide<'s>(
         &mut self,
         step: &'s StepSpec,
@@ -244,7 +245,8 @@ impl Job<'_> {
             return result_of_exit(Exit { cancelled: true, ..Exit::default() }, None);
         }
         let output = self.output(place.index);
-        // Evaluate this in advance, because the running step borrows the state.
+        // Decide in advance whether the step survives a cancellation, because the running step
+        // borrows the state.
         let survives = |state: &JobState<'_>| {
             state.condition(condition, Status::Cancelled, &resolved.contexts).unwrap_or(false)
         };

@@ -66,8 +66,9 @@ impl MergedLog {
         }
     }
 
-    /// Ensures that the stream's next output starts a new line. A command that was removed may have
-    /// followed a carriage return.
+    /// Ensures that the stream's next output starts a new line. This is needed after a workflow
+    /// command is removed from the output, because the preceding text may end with only a carriage
+    /// return.
     pub(crate) fn begin_line(&mut self, stream: Stream) {
         if !self.buffers[stream as usize].at_line_start {
             self.text(stream, "\n");

@@ -91,7 +91,8 @@ pub(super) struct JobState<'a> {
     pub(super) path: Vec<String>,
     /// Which steps wrote to the workspace, and when they started.
     pub(super) history: History,
-    /// Directory of the most recent checkout of the run's source, relative to the workspace.
+    /// Directory of the most recent checkout of the run's source snapshot, relative to the
+    /// workspace.
     pub(super) source_dir: PathBuf,
     /// Root digests of the artifacts that the job has downloaded.
     pub(super) downloaded: Vec<steading_model::Digest>,
@@ -441,7 +442,7 @@ impl<'a> JobState<'a> {
         path_text(&self.workspace.shared_file(&self.workspace.step_file(name)))
     }
 
-    /// Rewrites an absolute file path in an annotation to be relative to the run's source.
+    /// Rewrites an absolute file path in an annotation to be relative to the repository's checkout.
     pub(super) fn relativize_annotation(&self, Annotation { file, .. }: &mut Annotation) {
         let workspace = &self.workspace.step_paths().workspace;
         let tops = [&workspace.join(&self.source_dir), workspace];

@@ -14,9 +14,9 @@ pub(crate) const RUN_SPECIFIC_MEMBERS: [&str; 3] = ["run_id", "run_number", "run
 /// Minimum length of an abbreviated commit hash.
 const SHORT_COMMIT_CHARS: usize = 7;
 
-/// Returns the names of the step's environment variables that are specific to this run. These are
-/// variables whose expression refers to the run, and variables whose value is the commit hash,
-/// since many commits share the same inputs.
+/// Returns the names of the step's environment variables that are specific to this run: variables
+/// whose expression refers to the run, and variables whose value is the commit hash. The hash
+/// counts because many commits give a step identical input files.
 pub(crate) fn run_specific_variables(state: &JobState<'_>, step: &StepSpec) -> BTreeSet<String> {
     let layers = state.spec.env.iter().chain([&step.env]);
     let refers_to_run = |text: &Text| {
@@ -31,8 +31,8 @@ pub(crate) fn run_specific_variables(state: &JobState<'_>, step: &StepSpec) -> B
     };
     let found = layers.flatten().filter(|(_, text)| refers_to_run(text));
     let found = found.map(|(name, _)| name.clone());
-    // The value must be only the hash. A variable such as `CFLAGS` that merely contains the hash
-    // also affects the build in other ways.
+    // Match only a value that is just the commit hash. A variable such as `CFLAGS` may contain the
+    // hash along with settings that affect the build.
     let is_commit_hash = |value: &str| {
         value.len() >= SHORT_COMMIT_CHARS && commit(state).is_some_and(|it| it.starts_with(value))
     };

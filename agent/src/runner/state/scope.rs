@@ -40,8 +40,8 @@ pub(crate) struct CompositeAction {
     pub(crate) inputs: Value,
     /// The action's directory, as seen by steps.
     pub(crate) directory: String,
-    /// The repository that `$/` refers to. `None` for a local action, where `$/` means the same as
-    /// in top-level steps.
+    /// The repository in which `uses: $/PATH` looks up actions. `None` for a local action, where
+    /// `$/` means the same as in top-level steps.
     pub(crate) repository: Option<RemoteAction>,
     /// The job's status when the action started.
     pub(crate) job_status: Status,

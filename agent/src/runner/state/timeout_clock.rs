@@ -1,5 +1,5 @@
 //! Tracks a job's timeout and its grace period after a cancellation. The clock pauses while the
-//! job's processes are frozen.
+//! job's processes are frozen because their lease has expired.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Identifies the workflow file that defines a job, for the `job` context and for `$/` action
-//! references.
+//! Identifies the workflow file that defines a job. The `job` context needs this, and so does
+//! `uses: $/PATH`, which refers to an action in the workflow's own repository.
 //!
 //! The `github` context cannot be used for this, because in a reusable workflow it describes the
 //! caller.
@@ -33,7 +33,8 @@ pub(crate) fn with_workflow_identity(mut job: Object, spec: &JobSpec, lease: v1:
 }
 
 /// Returns the repository that `$/` refers to in the job's top-level steps. Returns `None` for a
-/// job from a forge's CI, which has no source, so `$/` refers to the workspace.
+/// job dispatched by Forgejo or Gitea. Such a job has no source snapshot, so `$/` refers to the
+/// workspace.
 pub(crate) fn repository(spec: &JobSpec) -> Option<RemoteAction> {
     match external_workflow(spec) {
         _ if spec.kind().is_bridged() => None,
@@ -50,8 +51,9 @@ pub(crate) fn resolve_reference(
     within: Option<&RemoteAction>,
 ) -> Option<RemoteAction> {
     match reference {
-        // An explicit reference to the workflow's own repository uses the locked commit, while `$/`
-        // does not. Substitute the commit to keep the two names distinct.
+        // If the reference names the workflow's own repository, replace its ref with the commit
+        // from the lock file. The lock file does not apply to `$/`, so the two forms could
+        // otherwise have the same name but different commits.
         ActionReference::Remote(it) => {
             let commit = spec
                 .locked

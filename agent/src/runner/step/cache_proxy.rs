@@ -1,4 +1,5 @@
-//! Decides when a job's cache proxy starts, and which steps may write to it.
+//! Decides when to start a job's cache proxy, the local server through which build tools use the
+//! farm's cache, and which steps may write to it.
 
 use std::io;
 
@@ -13,7 +14,8 @@ use crate::runner::step_context::{StepContext, environment};
 pub(crate) async fn start_cache_proxy_if_needed(
     StepContext { state, host, resolved, output, .. }: StepContext<'_, '_, '_>,
 ) {
-    // In a job container, port forwarding set up by a concurrent step would end with that step.
+    // Do not start the proxy in a job container while steps run concurrently. The port forwarding
+    // into the container would end with the step that set it up.
     let is_temporary = host.has_concurrent_steps && host.executor().is_isolated();
     let Some(door) = host.cache.cache_proxy.clone().filter(|_| !is_temporary) else { return };
     let own = match &resolved.step.kind {
@@ -48,7 +50,8 @@ pub(crate) async fn start_cache_proxy_if_needed(
     }
 }
 
-/// Makes the cache proxy read-only if the step's environment or `script` contains the forge token.
+/// Makes the cache proxy read-only if the step's environment or `script` contains the job's
+/// `GITHUB_TOKEN`.
 pub(crate) fn stop_writes_for_token(work: &StepContext<'_, '_, '_>, script: &str) {
     let Some(door) = &work.host.cache.cache_proxy else { return };
     // Build the environment lazily, because it is needed only if the job has a token.

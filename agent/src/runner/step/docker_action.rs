@@ -32,8 +32,8 @@ const BUILDERS: [&str; 2] = ["docker", "podman"];
 const ID_FILE: &str = ".image-";
 const ID_BYTES_MAX: u64 = 1 << 10;
 
-/// User ID of GitHub's runner, which owns all job files there. Here root owns them, so an image
-/// that uses this ID runs as root.
+/// The UID of GitHub's runner, which owns all job files on GitHub. Here root owns those files, so
+/// an image whose user has this UID runs as root instead.
 const GITHUB_RUNNER_UID: u32 = 1001;
 
 /// Paths of the event file and the workspace inside an action's container.
@@ -198,7 +198,8 @@ async fn build(
 }
 
 fn failed(PrepareError { message, class, .. }: PrepareError) -> StepEnd {
-    // Do not report a retryable failure, because a retry would repeat the job's earlier steps.
+    // Report a failed image pull as a configuration error. The job is then not retried, which would
+    // repeat its earlier steps.
     let class = if class == FailureClass::ImagePull { FailureClass::Config } else { class };
     StepEnd::failed(class, message)
 }

@@ -143,12 +143,12 @@ async fn begin_processes(state: &mut JobState<'_>, fingerprint: Option<[u8; 32]>
     }
 }
 
-/// Computes a fingerprint that identifies this step in the workspace's write history. See
-/// [`crate::cached::History`].
+/// Computes a fingerprint that identifies this step in the record of which steps wrote to the
+/// workspace ([`crate::cached::History`]).
 ///
 /// Secret and run-specific values contribute only their names, including where they appear in
-/// `parts`. Returns `None` if the job has no cached step, because only the step cache uses the
-/// history.
+/// `parts`. Returns `None` if the job has no cached step, because only the step cache uses that
+/// record.
 fn step_fingerprint<'a>(
     state: &JobState<'_>,
     resolved: &ResolvedStep<'_>,

@@ -18,7 +18,8 @@ pub(crate) async fn run_process(
     let cwd = state.workspace.step_paths().workspace.join(working_directory);
     let command = Command { argv, env, cwd, timeout: resolved.timeout, ..Command::default() };
     let done = run_with_command_files(state, host.executor_mut(), command, output, cancel).await;
-    // The step may have installed software, so the platform fingerprint must be checked again.
+    // The step may have installed software, so the fingerprint of the machine's tools, which step
+    // cache keys include, must be checked again.
     host.cache.platform.distrust();
     done
 }

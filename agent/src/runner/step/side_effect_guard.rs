@@ -1,8 +1,10 @@
-//! Records a job's side effects with the coordinator before they can happen.
+//! Notifies the coordinator before a job can have side effects, such as a deployment, so that the
+//! job is not retried afterwards.
 //!
 //! A step counts as having side effects if the workflow gives it a credential (see
 //! `steading_workflow::credentials`). The first such step starts only after the coordinator has
-//! committed the record, so a job that the coordinator retries has never started one.
+//! committed the notification. A job that the coordinator retries has therefore never started such
+//! a step.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +26,8 @@ use crate::runner::step_context::StepContext;
 pub struct SideEffectGuard {
     /// IDs of the top-level steps that receive a secret or an OIDC token.
     steps: BTreeSet<String>,
-    /// The forge token, if it has write permission. Steps are matched by this value, because an
-    /// action can receive the token as the default of an input.
+    /// The job's `GITHUB_TOKEN`, if it has write permission. Steps are searched for this value,
+    /// because an action can receive the token as the default of an input.
     write_token: Option<String>,
     signals: Signals,
     /// Cancelling this token returns the job to the coordinator.
@@ -34,8 +36,8 @@ pub struct SideEffectGuard {
 }
 
 impl SideEffectGuard {
-    /// Creates the guard for a job. `repeatable` names the secrets that do not count as side
-    /// effects.
+    /// Creates the guard for a job. A step that receives only secrets named in `repeatable` does
+    /// not count as having side effects.
     pub(crate) fn new(
         spec: &JobSpec,
         secrets: &BTreeMap<String, String>,
@@ -87,8 +89,8 @@ impl SideEffectGuard {
     }
 }
 
-/// If the step has side effects, waits until the coordinator has recorded that. `texts` holds the
-/// step's evaluated script or inputs.
+/// If the step has side effects, waits until the coordinator has recorded that the job must not be
+/// retried. `texts` holds the step's evaluated script or inputs.
 pub(crate) async fn wait_for_record<'a>(
     work: &mut StepContext<'_, '_, '_>,
     mut texts: impl Iterator<Item = &'a String>,

@@ -29,8 +29,8 @@ use crate::sandbox::Support;
 #[derive(Clone, Debug)]
 pub struct CacheHost<'a> {
     pub actions: &'a Actions,
-    /// Coordinates jobs that miss on the same key. If `None`, every job that misses executes the
-    /// step.
+    /// Lets one job execute a step while other jobs that missed on the same cache key wait for its
+    /// result. If `None`, every job that misses executes the step.
     pub claims: Option<Claims>,
     pub platform: &'a Arc<Platform>,
     /// Command line that starts the agent's binary again, without a subcommand.
@@ -112,7 +112,8 @@ async fn run_cached(
     });
     let mut env: BTreeMap<_, _> =
         tools.map(|(name, value)| (name.clone(), value.clone())).collect();
-    // A password in a URL would be stored in the cache.
+    // Refuse to cache the step if a variable has a URL with a password, which would otherwise be
+    // stored in the cache.
     let has_password = |it: &str| it.split("://").skip(1).any(|rest| rest.contains('@'));
     if let Some((name, _)) = env.iter().find(|it| steers_builds(it.0) && has_password(it.1)) {
         return Err(CachedError::Unfit(format!(
@@ -248,8 +249,8 @@ fn log_notes(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
     }
 }
 
-/// Whether the step failed without naming a file outside its inputs, as `make` does when it finds
-/// no makefile.
+/// Whether the step failed and its output names no undeclared input that would explain the failure.
+/// For example, `make` names no path when it finds no makefile.
 fn is_unexplained(ran: &Ran) -> bool {
     ran.exit.code.is_some_and(|code| code != 0) && ran.undeclared.is_empty()
 }

@@ -98,7 +98,8 @@ impl<'s, 'h> StepContext<'_, 's, 'h> {
 }
 
 impl ActionCall {
-    /// The strings that distinguish this invocation from others in the workspace's write history.
+    /// The strings that identify this invocation in the step cache's record of which steps wrote to
+    /// the workspace.
     pub(super) fn parts(&self) -> impl Iterator<Item = &String> {
         let program: Vec<&String> = match &self.program {
             Program::Node { file, .. } => vec![file],

@@ -14,21 +14,23 @@ use crate::logs::JobLogs;
 use crate::session::job::Job;
 use crate::session::leases::HeldLease;
 
-/// The tokens that a runner bridge's forge issues for one job. They expire with the job.
+/// Secrets that hold the per-job token when GitHub, Gitea or Forgejo dispatched the job. These
+/// tokens expire with the job.
 const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"];
 
 /// The background cache services of one job. Dropping this value stops them.
 pub(crate) struct CacheServices {
     /// Uploads step results in the background. `None` if the coordinator runs in this process.
     pub(crate) write_behind: Option<Arc<Behind>>,
-    /// The cache proxy. `None` for a run that predates projects.
+    /// The cache proxy. `None` for a run that was created before Steading had projects.
     pub(crate) cache_proxy: Option<Arc<JobCacheProxy>>,
 }
 
 impl CacheServices {
     pub(crate) fn new(job: &Job, held: &HeldLease, actions: &Actions) -> Self {
         let is_remote = matches!(actions, Actions::Remote(_));
-        // A remote coordinator derives the job's cache scopes from this name.
+        // The REAPI instance name for the job's build tools. A remote coordinator derives from it
+        // which parts of the cache the job may access.
         let scope = job.space.project().map(|_| match is_remote {
             true => format!("{}/job-{}", job.space, held.lease.job_id),
             false => format!("{}/trusted", job.space),
@@ -38,7 +40,8 @@ impl CacheServices {
             Last::new(scope, &name, &cache_refs(refs), (job.blobs.clone(), actions.clone()))
         };
         let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));
-        // Build tools store their logs unmasked, and forks can read the entries.
+        // Make the cache read-only by default for a job with lasting credentials. Build tools store
+        // their logs in the cache unmasked, and runs from forks can read them.
         let expires = |name: &str| job.spec.kind().is_bridged() && FORGE_TOKENS.contains(&name);
         let lasting = || job.secrets.iter().filter(|(name, _)| !expires(name));
         let has_credentials =

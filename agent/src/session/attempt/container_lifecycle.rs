@@ -53,8 +53,8 @@ const CANCEL_GRACE: Duration = Duration::from_secs(10);
 /// Timeout for collecting the service logs of a job that did not fail.
 const SERVICE_LOGS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An engine outage is blamed only for a step that failed within this many milliseconds. An older
-/// failure may have preceded the outage.
+/// An engine outage is blamed for a step's failure only if the step failed at most this many
+/// milliseconds ago. An older failure may have preceded the outage.
 const OUTAGE_BLAME_WINDOW_MS: u64 = 15_000;
 
 /// Retry intervals for reconnecting to the machine's engine and for testing private engines.
@@ -87,8 +87,8 @@ pub(crate) async fn containers(
         .await
 }
 
-/// Returns the job's mount view. If the job has a private engine, its socket is also mounted at the
-/// standard Docker socket path.
+/// Returns the mounts for the job's mount namespace. If the job has a private engine, its socket is
+/// also mounted at the standard Docker socket path.
 pub(crate) fn view_of(agent: &Agent, workspace: &Workspace) -> Option<View> {
     let view = workspace.view();
     let has_own =
@@ -118,7 +118,8 @@ async fn private_engine_spec(
     // parents.
     view.folders
         .extend([(folder.clone(), ENGINE_MOUNT_POINT.into()), (programs.clone(), programs)]);
-    // The engine runs as root in its namespace, so the job's home entry does not apply.
+    // The engine runs as root in its namespace, so it needs no `/etc/passwd` entry for the job's
+    // home directory.
     view.home = None;
     Ok(PrivateEngineSpec {
         dir: folder,
@@ -322,8 +323,8 @@ pub(crate) async fn blame_engine(containers: &mut JobContainers, end: &mut JobEn
 
 /// Appends the end of each service's log to the job's log, as GitHub does.
 ///
-/// A successful job waits only briefly, because it could be rerun if the agent is lost before the
-/// report.
+/// For a successful job, the wait for the logs is short. Until the job is reported, losing the
+/// agent would make it run again.
 pub(crate) async fn append_service_logs(
     held: &HeldLease,
     containers: &JobContainers,

@@ -66,10 +66,10 @@ const RELEASE_LOG_WAIT_MS: u64 = 1_500;
 /// Runs the offered job and reports its result.
 ///
 /// If the lease is revoked, the attempt ends without a report. A job that had already finished is
-/// still reported, for the record.
+/// still reported, but its result is only recorded.
 ///
 /// A panic affects only this attempt. Its processes are killed, its slot is replaced, and the job
-/// is returned with the class `AgentLost`.
+/// is returned to the coordinator with the failure class `AgentLost`.
 pub(super) async fn attempt(agent: Arc<Agent>, held: Arc<HeldLease>, offer: v1::Offer) {
     let mut work = Box::pin(work(&agent, &held, offer));
     let ended = poll_fn(|context| {
@@ -111,8 +111,8 @@ async fn work(agent: &Arc<Agent>, held: &Arc<HeldLease>, offer: v1::Offer) {
         return release_lease(agent, held, FailureClass::AgentLost).await;
     };
     if offer.repetition() == v1::Repetition::Never {
-        // A shutdown must also wait for a deployment that is still pulling its images, because the
-        // deployment's steps would start and then be cut off.
+        // This job is never retried, so make a shutdown wait for it from now on, even while it is
+        // only pulling images. Otherwise its steps could start and then be interrupted.
         held.signals.unrepeatable.cancel();
     }
     if !held.claim_for_start() {
@@ -161,8 +161,8 @@ async fn work(agent: &Arc<Agent>, held: &Arc<HeldLease>, offer: v1::Offer) {
     let (mut place, has_log) = (Some(place), !logs.lengths().is_empty());
     let went_well = end.conclusion == Conclusion::Success;
     let clear = async {
-        // After a success, release the slot without waiting for the report. The report of a failure
-        // may cancel the next job.
+        // After a success, release the slot without waiting for the report. After a failure, keep
+        // the slot until then, because the report may cancel the next job.
         if went_well {
             *held.slot.lock() = None;
             release_slot(agent, &mut place).await;
@@ -321,7 +321,7 @@ async fn execute_job(
         // did.
         place.untouched = false;
     }
-    // On a full disk, the files must be deleted to make room for the job's result.
+    // Do not preserve a failed job's files on a full disk, because its result needs the space.
     let may_keep = agent.config.keeps_failed && !agent.is_low_on_space();
     if may_keep && end.conclusion == Conclusion::Failure && !end.lost {
         let left = (workspace.step_paths().clone(), std::mem::take(&mut end.variables));
@@ -492,7 +492,7 @@ impl Agent {
     }
 }
 
-/// Creates the job's directories if necessary, and chooses their paths in the steps' mount view.
+/// Creates the job's directories if necessary, and chooses the paths at which steps see them.
 async fn workspace(
     agent: &Agent,
     place: &mut SlotGuard<'_>,
@@ -505,7 +505,7 @@ async fn workspace(
     };
     let made = made.unwrap_or_else(|panicked| Err(io::Error::other(panicked)));
     let workspace = made.map_err(|error| {
-        // Retire this slot. Another slot may work.
+        // Take this slot out of service. Another slot may work.
         place.retire();
         let message = format!("cannot create the workspace: {error}");
         JobEnd::lost(message)

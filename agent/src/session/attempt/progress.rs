@@ -24,8 +24,8 @@ impl Agent {
         let _ = self.progress.try_send((held.lease, step));
     }
 
-    /// Reports when the current step starts or stops waiting. Only cached steps wait, and no other
-    /// step runs concurrently with a cached step.
+    /// Reports when the current step starts or stops waiting. The step is unambiguous, because only
+    /// cached steps wait and they never run concurrently with other steps.
     pub(crate) async fn report_waits(
         &self,
         held: &HeldLease,

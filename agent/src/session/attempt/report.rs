@@ -1,15 +1,16 @@
-//! Reports the end of an attempt: stores its result, and completes or returns its lease.
+//! Reports the end of a job attempt: stores its result, and completes or releases its lease.
 //!
 //! # Design
 //!
-//! - While the coordinators cannot accept a result, the agent keeps retrying, because returning the
-//!   job could repeat its deployments. The retries have a time limit if the job was cancelled or
-//!   the agent is shutting down. If the coordinator's store is full, the upload of a log is retried
-//!   for only a minute, because the log may never fit.
+//! - As long as the coordinators cannot accept a result, the agent keeps retrying, because
+//!   returning the job for another attempt could repeat its deployments. The retries have a time
+//!   limit if the job was cancelled or the agent is shutting down. If the coordinator's store is
+//!   full, the upload of a log is retried for only a minute, because the log may never fit.
 //! - Results and logs are uploaded without a local copy, so a job can finish on a full disk.
-//! - Short logs are uploaded concurrently with the result, and never as a pack (one object in the
-//!   object store that combines several small blobs). Packs are not merged, and a new coordinator
-//!   reads the index of every pack.
+//! - Short logs are uploaded concurrently with the result, as separate blobs. They are not combined
+//!   into a pack (one object in the object store that holds several small blobs). One pack per job
+//!   would slow the start of a coordinator, which reads the index of every pack, and packs are
+//!   never merged.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,8 +38,8 @@ const RELEASE_WAIT_MS: u64 = 5_000;
 /// How long to retry storing a result after a non-transient error, in seconds.
 const STORE_S_MAX: u64 = 30;
 
-/// How long to retry uploading a log to a full store, in seconds. After that, only the
-/// coordinator's live copy remains. An unreachable store is retried indefinitely.
+/// How long to retry uploading a log to a full store, in seconds. After that, only the copy that
+/// was streamed to the coordinator remains. An unreachable store is retried indefinitely.
 const LOG_S_MAX: u64 = 60;
 
 /// Maximum total size of the logs that are uploaded together with the result, in bytes. Batching
@@ -57,8 +58,8 @@ const LATE_MS_MAX: u64 = 10_000;
 /// returned, which must also fit into the shutdown window.
 const SHUTDOWN_MS_MAX: u64 = 1_500;
 
-/// Additional time to report a result at a drain's deadline, in milliseconds. The machine is not
-/// going away, so the agent can wait out an election.
+/// Additional time to report a result when an agent's drain deadline has passed, in milliseconds.
+/// The machine is not shutting down, so the agent can wait for a leader election.
 const DRAINED_MS_MAX: u64 = 60_000;
 
 /// Returns the job to the coordinator by releasing its lease. The job's processes must already be
@@ -137,7 +138,8 @@ pub(crate) async fn report(
     };
     let work = async {
         match store_and_report(true).await {
-            // Deleting another run removed an identical log after this agent had uploaded it.
+            // Upload again, because a log blob has disappeared since its upload. That happens if
+            // another run with an identical log is deleted.
             Err(status) if status.code() == Code::DataLoss => store_and_report(false).await,
             reported => reported,
         }
@@ -267,8 +269,8 @@ async fn put_batch(
     blobs.put_loose(off_thread(gather).await?).await.ok()?.pop()
 }
 
-/// Uploads these streams and returns their digests. A stream that cannot be uploaded is returned
-/// too: its digest tells readers that the coordinator's live copy is not the whole log.
+/// Uploads these log streams and returns their digests. The digest of a failed upload is returned
+/// too, so that readers can tell that the copy streamed to the coordinator is incomplete.
 async fn put_logs(
     blobs: &Blobs,
     logs: &JobLogs,

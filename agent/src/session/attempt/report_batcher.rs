@@ -1,11 +1,11 @@
 //! Reports short jobs in batches, so that their results share a disk sync and a Raft log entry.
 //!
-//! A report is delayed only while enough leased jobs wait on this agent to keep every slot busy. An
-//! agent that leases no jobs in advance (`--leases-ahead`) reports at once. The last jobs of a run
+//! A report is delayed only if enough jobs are queued on this agent to keep every slot busy. An
+//! agent that accepts no jobs in advance (`--leases-ahead`) reports at once. The last jobs of a run
 //! are also reported at once.
 //!
-//! Batching with a delay in the coordinator's dispatcher would not work. Such a delay would save
-//! disk syncs for the Raft log but not for the results, and slots would be idle during the delay.
+//! Batching on the coordinator would not work as well. It would save disk syncs for the Raft log
+//! but not for the results, and slots would be idle during the delay.
 
 use std::time::Duration;
 

@@ -1,5 +1,6 @@
-//! Collects the words in a job's scripts and in the source files that those scripts reference. The
-//! files are read from the CAS, so this works before the workspace is populated.
+//! Collects the words in a job's scripts and in the repository files that those scripts reference,
+//! to detect the use of programs such as `sudo`. The files are read from the run's source snapshot,
+//! so this works before the checkout.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,7 +101,7 @@ fn recipes_of(text: &str) -> Vec<Recipe> {
     recipes
 }
 
-/// A source tree that is read from the CAS on demand.
+/// The run's source snapshot, read from the content-addressed store on demand.
 struct Source<'a> {
     blobs: &'a Blobs,
     root: Option<Digest>,
@@ -130,8 +131,8 @@ impl Source<'_> {
         None
     }
 
-    /// Fetches a blob. After an error, the tree is not read again, so that an unreachable farm does
-    /// not delay every word.
+    /// Fetches a blob. After an error, no further files are read, so that an unreachable store
+    /// causes only one delay.
     async fn get(&mut self, digest: &Digest) -> Option<bytes::Bytes> {
         self.blobs.get(digest).await.inspect_err(|_| self.root = None).ok()?
     }

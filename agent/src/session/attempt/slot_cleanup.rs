@@ -1,7 +1,7 @@
 //! Prepares a slot for the next job.
 //!
-//! Between short jobs, a slot waits for as few other threads and processes as possible, because
-//! each of them may have to wait for a CPU core behind another slot's step:
+//! Between short jobs, the cleanup avoids waiting for other threads and processes, because each of
+//! them may itself have to wait for a busy CPU core:
 //!
 //! - The next job starts before a successful job is reported. Logs are therefore kept outside the
 //!   slot's directory.

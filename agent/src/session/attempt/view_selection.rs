@@ -1,5 +1,10 @@
-//! Chooses the mount view for a job: constant paths, only a private `/tmp`, or the machine as it
-//! is. The choice depends on the job's steps and on what the kernel allows.
+//! Chooses how a job sees the file system (its *view*). The choice depends on the job's steps and
+//! on what the kernel allows:
+//!
+//! - *Constant paths*: a mount namespace in which the job's directories have the same paths on
+//!   every machine.
+//! - A mount namespace with only a private `/tmp`.
+//! - The machine's file system, unchanged.
 
 use steading_base::blocking;
 use steading_cas::Blobs;
@@ -57,10 +62,10 @@ impl ViewSupport {
     /// files by path. Other jobs get constant paths only if they have a cached step, whose outputs
     /// may contain paths that must be valid in other steps.
     ///
-    /// A job that mentions a program in `NEEDS_HOST_VIEW` sees the machine's real paths. A mention
-    /// counts in a `run:` script (even in a comment), in a source file that such a script
-    /// references, and in an action's name. The exception is a job with cached steps and a
-    /// dedicated user, which always needs constant paths.
+    /// A job that mentions a program in `NEEDS_HOST_VIEW` sees the machine's real paths instead,
+    /// unless it has both cached steps and a dedicated user. The agent looks for such mentions in
+    /// `run:` scripts (even in comments), in repository files that the scripts reference, and in
+    /// action names.
     pub(crate) async fn choose_view(
         &self,
         agent: &Agent,
@@ -84,7 +89,8 @@ impl ViewSupport {
         }
         let (has_home, is_other) = (workspace.has_home(), workspace.user().is_some());
         let wants = cached || has_home;
-        // The steps of a forge's official runner are unknown in advance.
+        // If the job runs the official runner of GitHub, Gitea or Forgejo, its steps are unknown.
+        // Assume that they use containers if this agent supports them.
         let is_runner = matches!(spec.kind(), JobKind::EphemeralRunner(_));
         let may_need = is_runner && agent.config.containers != ContainersSetting::None;
         let needs =

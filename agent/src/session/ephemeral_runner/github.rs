@@ -99,8 +99,8 @@ pub(super) async fn run(
         Err(error) => return not_prepared(&error),
     };
     variables.push(("ACTIONS_RUNNER_INPUT_JITCONFIG".to_owned(), registration.config.clone()));
-    // The job's steps are unknown, so build tools get only the cache proxy's address. The job also
-    // works without the proxy.
+    // The job's steps are unknown, so start the cache proxy now and give steps only its address.
+    // Errors are ignored, because the job also works without the proxy.
     let door =
         async { place.cache_proxy?.open(|_, _| std::future::ready(Ok(()))).await.ok() }.await;
     variables.extend(door.iter().flat_map(|door| door.variables()));
@@ -119,7 +119,8 @@ pub(super) async fn run(
     let (lease, tree) = (supervisor.lease(), supervisor.id().map(|id| Pid::from_raw(id as i32)));
     let (has_job, result) = (AtomicBool::new(false), watch::Sender::new(None));
     let mut said = RunnerOutput::new(hired.logs, &registration.config, |line: &str| {
-        // Both status lines contain the job's name, which could imitate the completion message.
+        // A job's name could imitate the completion message. Skip the start line, which contains
+        // the name, and parse the completion line from its end.
         if line.contains("Z: Running job: ") && !has_job.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -131,7 +132,8 @@ pub(super) async fn run(
     let ending = async {
         let is_at_work =
             || hooks.job_started.load(Ordering::Relaxed) || !find(tree, WORKER).is_empty();
-        // A runner that does not exit after its job could occupy the slot for days.
+        // Stop a runner that does not exit after its job, because it could occupy the slot for
+        // days.
         let lingers = async {
             let result = wait_for_value(&result).await;
             tokio::time::sleep(Duration::from_millis(hired.spec.idle_ms.unwrap_or_default())).await;

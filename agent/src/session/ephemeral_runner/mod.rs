@@ -1,5 +1,5 @@
-//! Runs the jobs that a bridge provisions, in which the agent acts as an ephemeral runner for a
-//! forge's CI.
+//! Runs jobs on behalf of a forge's own CI system (GitHub, Gitea or Forgejo). A *bridge* on the
+//! coordinator provisions one single-use runner for each job that the forge has queued.
 //!
 //! The agent either starts the forge's official runner (`github`, `gitea`), or runs the forge's job
 //! itself and reports progress to the forge (`task_reporter`). In both cases, the agent first gets
@@ -83,7 +83,8 @@ pub(super) async fn run_runner(
         ..v1::StepProgress::default()
     };
     agent.report_step(held, running.clone());
-    // Run both concurrently, because one waits for the disk and the other for the forge.
+    // Install and register the runner concurrently, because one waits for the disk and the other
+    // for the forge.
     let ready =
         async { tokio::try_join!(install_runner(job, place.workspace), hired.register_runner()) };
     let mut end = match (hired.unless_cancelled(ready).await, spec.forge.parse()) {
@@ -110,7 +111,8 @@ pub(super) async fn run_runner(
 }
 
 /// Installs the runner's files in the workspace. They take hundreds of megabytes, so a job with a
-/// dedicated user gets hard links. That user owns neither the files nor their directories.
+/// dedicated user gets hard links instead of copies. The job cannot modify them, because its user
+/// owns neither the files nor their directories.
 async fn install_runner(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
     let lacks = |why: String| {
         Box::new(JobEnd::failed(
@@ -156,7 +158,8 @@ impl RunnerAttempt<'_> {
         let (agents, held) = (&self.agent.agents, self.held);
         let request = v1::BeginJobRequest { lease: Some(held.lease), ..request };
         held.mark_started();
-        // A job has arrived, so a later failure must not be attributed to deregistration.
+        // The runner has received a job, so a later failure must not be blamed on its
+        // deregistration for being idle.
         held.dismissed.store(false, Ordering::Relaxed);
         let begun = agents.call_for(OUTAGE_TIMEOUT, &request, async |_, request| {
             BridgesClient::new(agents.cluster().clone()).begin_job(request).await
@@ -281,7 +284,8 @@ fn cancelled(message: String) -> JobEnd {
 }
 
 /// Converts the runner's exit status to the job's outcome. `last` is the runner's last line of
-/// output. If a runner fails without a job, provisioning for its label backs off.
+/// output. If a runner fails before it gets a job, the coordinator delays provisioning more runners
+/// for its label.
 fn outcome_of_exit(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
     let class = if has_job { FailureClass::User } else { FailureClass::Config };
     match exit {

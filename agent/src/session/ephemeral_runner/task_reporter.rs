@@ -1,4 +1,5 @@
-//! Reports to Gitea or Forgejo on a forge job whose steps the agent runs itself.
+//! Reports a job's progress to Gitea or Forgejo (the forge) when the agent runs the forge's job
+//! itself, without the forge's runner.
 //!
 //! Logs and step states are sent while the job runs. The result goes to the forge before it goes to
 //! the coordinator.
@@ -25,8 +26,8 @@ use crate::session::job::Job;
 /// job.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// How long to retry sending a result to an unreachable forge, which has abandoned the job by then.
-/// The second limit applies during a shutdown.
+/// How long to retry sending a result to an unreachable forge. After this time, the forge has
+/// abandoned the job. `SHUTDOWN_TIMEOUT` applies instead during a shutdown.
 const RESULT_RETRY_TIMEOUT: Duration = Duration::from_secs(3 * 3_600);
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -38,8 +39,8 @@ pub(in crate::session) struct TaskReporter<'a> {
     runner: Runner,
     task: i64,
     rows: LogRows,
-    /// All outputs that the job declares, with empty values. For a matrix, Gitea keeps only the
-    /// output names that the last job reports.
+    /// All outputs that the job declares, with empty values. They are always reported, because for
+    /// a matrix Gitea keeps only the output names that the last job reports.
     outputs: BTreeMap<String, String>,
 }
 
@@ -147,7 +148,8 @@ impl<'a> TaskReporter<'a> {
 
     /// Sends log rows and step states. Returns false if more rows remain.
     async fn send_progress(&mut self, is_over: bool) -> Result<bool, ForgeError> {
-        // Wait for a valid lease, because another attempt may otherwise be writing the same log.
+        // Wait until the lease is valid. Without a valid lease, another attempt may be writing the
+        // same log.
         self.hired.held.wait_until_valid().await;
         let is_all = self.rows.gather(self.hired.held.take_steps(), is_over);
         // Send the state even if sending the rows failed, because it serves as the job's heartbeat.
@@ -176,7 +178,8 @@ impl<'a> TaskReporter<'a> {
             () if is_cancelled => {
                 (Some(Conclusion::Cancelled), "Job cancelled in Steading".to_owned())
             }
-            // Leave the task open. The next attempt continues it, or the leader ends it.
+            // Leave the forge's task open. The next attempt continues it, or the leading
+            // coordinator ends it.
             () if is_lost && spec.spot => (None, format!("Job interrupted: {why}")),
             () => (Some(Conclusion::Failure), format!("Job failed: {why}")),
         };

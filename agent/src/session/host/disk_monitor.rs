@@ -1,14 +1,14 @@
 //! Monitors free space on the agent's disk.
 //!
-//! When the disk is nearly full, the agent first empties its own store. If that is not enough, the
+//! When the disk is nearly full, the agent first empties its blob store. If that is not enough, the
 //! agent declines jobs and reports the reason. The agent of `stead run` keeps accepting jobs,
 //! because no other agent could run them.
 //!
-//! The agent records when the disk was full and which job filled it. The agent blames the job that
-//! uses the most of the exhausted resource (bytes or inodes), provided that removing the job's
-//! files would free enough. If that job fails, its failure message says that the disk was full.
-//! Other jobs that failed in a step while the disk was full are retried. A job that keeps the disk
-//! full is stopped if other jobs are running or waiting.
+//! The agent records when the disk was full and which job filled it, the *culprit*. The culprit is
+//! the job that uses the most of the exhausted resource (bytes or inodes), provided that deleting
+//! its files would end the shortage. If the culprit fails, its failure message says that the disk
+//! was full. Other jobs that failed in a step while the disk was full are retried. A job that keeps
+//! the disk full is stopped if other jobs are running or waiting.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -342,8 +342,8 @@ impl Agent {
             return JobEnd { class: Some(FailureClass::AgentLost), lost: true, message, ..end };
         }
         if let Some(look) = self.check_disk(false).await.filter(DiskSpace::is_full) {
-            // Record the culprit now. Other failing jobs need it too, and may end after this job's
-            // files are gone.
+            // Record which job filled the disk now. Other failing jobs need that information too,
+            // and may end after this job's files are gone.
             self.find_disk_culprit(look).await;
         }
         let failed = |step: &&StepResult| step.conclusion == Conclusion::Failure.as_str();

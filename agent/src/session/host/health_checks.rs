@@ -1,5 +1,5 @@
-//! Checks whether this machine can run jobs at all. A broken agent would fail each job at once, and
-//! so would be offered the whole queue.
+//! Checks whether this machine can run jobs at all. A broken agent would fail each job at once, ask
+//! for the next, and so fail the whole queue.
 //!
 //! An agent without node or bash still accepts jobs. It announces the missing program with a label,
 //! and the coordinator prefers other agents. Excluding the agent would block jobs that need neither
@@ -19,8 +19,8 @@ use crate::session::Agent;
 /// Approximate number of file descriptors that starting a job requires.
 const DESCRIPTORS_NEEDED: usize = 8;
 
-/// How long the disk may hang before the agent stops accepting jobs, and before the agent exits. A
-/// hung agent would hold its jobs forever without enforcing their timeouts.
+/// How long the disk may hang before the agent stops accepting jobs. After `HUNG`, the agent exits,
+/// because it would otherwise hold its jobs forever without enforcing their timeouts.
 const SLOW: Duration = Duration::from_secs(30);
 const HUNG: Duration = Duration::from_secs(300);
 

@@ -16,8 +16,8 @@ use crate::exec::{supervisor, uids};
 /// GitHub's runner uses the same name for the same purpose.
 pub(crate) const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
 
-/// A second marker variable for jobs under GitHub's runner, which overwrites the first one for its
-/// steps.
+/// A second marker variable for jobs under GitHub's runner, which overwrites [`TRACKING_VARIABLE`]
+/// for its steps.
 pub(crate) const STEADING_TRACKING_VARIABLE: &str = "STEADING_TRACKING_ID";
 
 /// Interval in milliseconds and maximum number of polls while waiting for orphaned processes to
@@ -37,8 +37,8 @@ pub(crate) struct ProcessMatcher {
 
 impl ProcessMatcher {
     /// Kills the matching processes and waits for them to exit. Supervisors are killed last,
-    /// because unmarked processes can be found only as their descendants. Returns the surviving
-    /// processes as the error.
+    /// because a process without the marker variable can be found only as a supervisor's
+    /// descendant. Returns the surviving processes as the error.
     pub(crate) async fn kill_all(&self) -> Result<(), Vec<Pid>> {
         let mut ticks = tokio::time::interval(Duration::from_millis(POLL_MS));
         for _ in 0..POLLS_MAX {

@@ -1,4 +1,5 @@
-//! Runs `git` for a source fetch job, with that job's user, resource limits and lease.
+//! Runs `git` for a job that fetches a commit's source snapshot, with that job's user, resource
+//! limits and lease.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;

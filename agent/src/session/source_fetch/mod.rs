@@ -1,12 +1,13 @@
-//! The source fetch job, which brings an event's commit from the forge into the CAS. No hook,
-//! submodule, filter or step of the repository runs.
+//! The source fetch job, which fetches the commit of a push or pull request from the Git server and
+//! stores it as a source snapshot. No hook, submodule, filter or step of the repository runs.
 //!
 //! # Design
 //!
 //! - The job checks the commit out and takes the same snapshot as `stead submit`, so both produce
-//!   the same cache keys. The checkout runs as the slot's user, after a check of the tree's size.
-//! - Commits from forks are also fetched on ordinary agents, because agents for untrusted runs must
-//!   never see the forge's token.
+//!   the same cache keys. The checkout runs as the slot's user, after a check of the commit's total
+//!   file size.
+//! - Commits from forks are also fetched on trusted agents, because agents for untrusted runs must
+//!   never see the Git server's token.
 //! - Every job makes a fresh shallow fetch, over HTTP(S) only. The repository is not kept between
 //!   jobs, because a later job in the same slot could modify it.
 
@@ -256,7 +257,7 @@ impl SourceFetch<'_> {
     }
 
     /// Uploads the snapshot and records it as artifacts. The artifacts protect it from garbage
-    /// collection until the event's runs refer to it.
+    /// collection until the runs that the event triggers refer to it.
     async fn store(&self, imported: &mut Imported, depths: Vec<Depth>) -> Result<(), FetchError> {
         let (blobs, folder) = (self.job.blobs.pinning(), self.workspace.dir());
         let store =

@@ -1,5 +1,5 @@
-//! Reads the workflows of a checked-out commit, together with the overlay and the reusable
-//! workflows that they call.
+//! Reads the workflows of a checked-out commit, the reusable workflows that they call, and
+//! `.steading/overlay.yml`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};

@@ -4,9 +4,10 @@
 //! Redeeming a token is idempotent per key. A repeated request gets the same response and consumes
 //! no further use, so a joiner can safely retry.
 //!
-//! A name belongs to the key that joined with it for as long as that key's certificate can be valid
-//! or its owner may return. During that time, only a token that is bound to the name can reassign
-//! it. A name that has a grant never becomes free.
+//! A member's name is reserved for its key until the key's certificate expires, plus a renewal
+//! grace period for members other than agents. During that time, only a join token that was created
+//! for that name can reassign it. A name that has been granted project permissions never becomes
+//! free.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -163,23 +164,24 @@ impl State {
             return Err(Rejection::Denied);
         }
         let known = self.member(role, &name);
-        // Users and their tools keep their names for a grace period after the certificate expires.
-        // Agents get no grace period, because new agents reuse old names.
+        // Users and their tools keep their names for a grace period after their certificate
+        // expires. Agents get no grace period, because new agents reuse old names.
         let away = role != Role::Agent && self.is_at(LEVEL_SECOND);
         let away_ms = if away { RENEWAL_GRACE_MS } else { 0 };
         let taken =
             known.is_some_and(|known| known.key != key && known.until.plus_ms(away_ms) > ctx.now);
         let is_own = known.is_some_and(|known| known.key == key);
         if self.is_granted(&subject(role, &name)) && !is_own && !taken {
-            // A name with grants requires a bound token, and a previous owner cannot regain the
-            // name by replaying its request.
+            // A name with project permissions can be taken only with a join token that was created
+            // for that name. A previous owner cannot regain the name by replaying its request.
             if !bound || token.redeemed.contains_key(&key) {
                 return Err(Rejection::NameGranted);
             }
         }
         match token.redeemed.get(&key) {
             Some(before) if *before != name => return Err(Rejection::TokenName),
-            // Another key has since taken the name with a bound token.
+            // Another key has since taken the name, with a join token that was created for that
+            // name.
             Some(_) if taken => return Err(Rejection::MemberDiffers),
             Some(_) => (),
             None if token.uses_left() == 0 => return Err(Rejection::TokenUsedUp),
@@ -219,7 +221,8 @@ impl State {
         if known.is_some_and(|known| known.key != key) {
             return Err(Rejection::MemberDiffers);
         }
-        // The member's key was evicted before the name got a grant, so the name's owner is unknown.
+        // The name has project permissions, but its member row was evicted before they were
+        // granted. The key that owns the name is therefore unknown.
         if known.is_none() && self.is_granted(&who) {
             return Err(Rejection::NameGranted);
         }
@@ -228,8 +231,8 @@ impl State {
         self.put_member(ctx, who, EnrolledMember { key, until, pool })
     }
 
-    /// Whether the member (`ROLE/ID`) is a client that a grant, an OIDC issuer or a person refers
-    /// to.
+    /// Whether the member (`ROLE/ID`) is a client that is named in a permission grant, an OIDC
+    /// issuer or a [`Person`](crate::deploy::rows::Person) record.
     pub(crate) fn is_granted(&self, who: &str) -> bool {
         who.strip_prefix(&subject(Role::Client, "")).is_some_and(|name| {
             self.has_grant(name)
@@ -238,8 +241,8 @@ impl State {
         })
     }
 
-    /// Stores a member. If the table is full, evicts the member without grants whose certificate
-    /// expired first.
+    /// Stores a member. If the table is full, evicts the member with the earliest certificate
+    /// expiry. Members with permission grants are never evicted.
     fn put_member(
         &mut self,
         ctx: &ApplyContext,

@@ -39,7 +39,8 @@ impl State {
 
     /// The key that signs at `now`.
     pub fn signing_key(&self, now: Timestamp) -> Option<&SigningKey> {
-        // If the clock has gone backwards, still find a key that a proposal has already activated.
+        // Use the state's time if it is later, so that a clock that went backwards cannot hide a
+        // key that is already active.
         let now = now.max(self.now());
         self.signing_keys(now).into_iter().rfind(|key| key.from <= now)
     }
@@ -103,8 +104,8 @@ impl State {
 
     /// Replaces the keys of all issuers with this URL, at an admin's request.
     ///
-    /// Keys without an expiry do not get one. An issuer from release 0.2.0 may be unreachable for
-    /// the coordinators, so nothing would renew its keys.
+    /// If the old keys had no expiry, the new keys have none either. The coordinators may be unable
+    /// to reach an issuer that was added in release 0.2.0, and could then never refresh its keys.
     pub(crate) fn set_issuer_keys(
         &mut self,
         ctx: &ApplyContext,
@@ -115,7 +116,8 @@ impl State {
         self.replace_issuer_keys(keys, |it| it.url == url, |it| it.refreshed.map(|_| ctx.now))
     }
 
-    /// Replaces the keys of the issuers with this URL that are not pinned.
+    /// Stores freshly fetched keys for the issuers with this URL. Skips issuers whose keys an admin
+    /// has pinned.
     pub(crate) fn refresh_issuer_keys(
         &mut self,
         ctx: &ApplyContext,

@@ -60,8 +60,9 @@ pub struct Issuer {
     pub by: Principal,
     /// An admin supplied the keys in a file, so they are not refreshed and do not expire.
     pub pinned: bool,
-    /// When the keys were last known to be current. Absent if they are pinned, or if the issuer was
-    /// added below feature level 14 and no leader has reached it since. Such keys do not expire.
+    /// When the keys were last known to be current. `None` means that the keys do not expire:
+    /// either they are pinned, or the issuer was added below feature level 14 and its keys have
+    /// never been fetched.
     pub refreshed: Option<Timestamp>,
 }
 

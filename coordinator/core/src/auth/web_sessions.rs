@@ -83,8 +83,8 @@ impl State {
         Ok(())
     }
 
-    /// Ends the sessions of a denied subject. Sessions do not record their certificate, so denying
-    /// a certificate serial ends all sessions.
+    /// Ends the web sessions of a member or certificate that was put on the deny list. Sessions do
+    /// not record their certificate, so denying any certificate serial ends all sessions.
     pub(crate) fn end_web_sessions_of(&mut self, denied: &str) {
         let is_serial = denied.starts_with(&serial_subject(""));
         self.end_web_sessions(|it| is_serial || subject(it.role, &it.name) == denied);

@@ -19,14 +19,14 @@ use crate::machine::proposal::{NewRun, Promotion, Proposal};
 pub(crate) const LEVEL_FIRST: u32 = 1;
 
 /// The first level after release 0.1.0. Adds artifact ownership, per-client quotas, fair ordering
-/// between runs, stored results for earlier attempts, and slot time accounting. Also changes how
-/// preemptions, timeouts and priorities are handled.
+/// between runs, stored results for earlier attempts, and accounting of agent time. Also changes
+/// how preemptions, timeouts and priorities are handled.
 pub const LEVEL_SECOND: u32 = 2;
 
 /// Adds projects, with their grants, secrets and limits, and the trust levels of runs.
 pub const LEVEL_THIRD: u32 = 3;
 
-/// Adds runner bridges.
+/// Adds runner bridges, which provide self-hosted runners to a forge's own CI system.
 pub const LEVEL_FOURTH: u32 = 4;
 
 /// Adds runs that are started by forge events, and sessions for the web UI.
@@ -50,8 +50,8 @@ pub(crate) const LEVEL_EIGHTH: u32 = 8;
 /// Records the run attempt in which each job was queued.
 pub(crate) const LEVEL_NINTH: u32 = 9;
 
-/// Allows partial runs, for which an older leader would plan the whole workflow. Does not change
-/// `apply`.
+/// Allows partial runs (`--job`, `--matrix`). An older leader would run the whole workflow instead.
+/// Does not change `apply`.
 pub const LEVEL_TENTH: u32 = 10;
 
 /// Changes retries and the ordering of deployments:
@@ -60,14 +60,15 @@ pub const LEVEL_TENTH: u32 = 10;
 ///   names of the jobs that it repeats.
 /// - Deployments keep the order of their matrix jobs, promotions and concurrency groups.
 /// - A rollback overtakes deployments that have not started.
-/// - A stuck rollback remembers the release that it was leaving.
+/// - A stuck rollback remembers the release that it was rolling back from.
 pub const LEVEL_ELEVENTH: u32 = 11;
 
 /// A retried run does not deploy over a deployment that was requested after the retry. With
 /// `queue: max`, a run does not overtake an earlier run that is waiting for another environment.
 pub(crate) const LEVEL_TWELFTH: u32 = 12;
 
-/// Lets the leader revoke an environment's freeze-free period before that period ends.
+/// Lets the leader start a deployment freeze during a period that it had already recorded as free
+/// of freezes.
 pub const LEVEL_THIRTEENTH: u32 = 13;
 
 /// Switches the messages that are stored in rows to their current wording. See `StoredMessages`.

@@ -45,9 +45,9 @@ impl State {
         Some((known, self.meta.upgraded?))
     }
 
-    /// Whether all replicas compute the hash chain in the same way, from the viewpoint of
-    /// `replica`, whose version supports `level`. False while the replica's own row still shows its
-    /// previous version.
+    /// Whether all replicas compute the hash chain (the running hash of applied proposals) in the
+    /// same way. `replica` is the caller, and `level` is the feature level that its version
+    /// supports. False if the caller's row still shows the level of its previous version.
     pub fn is_chain_comparable(&self, replica: u64, level: u32) -> bool {
         let told = self.replica(replica).is_none_or(|row| row.level == level);
         told && self.all_replicas_at_level()
@@ -147,8 +147,9 @@ impl State {
         Ok(())
     }
 
-    /// Updates the address and level of the replica with this ID. Creates the row for a cluster's
-    /// founder, or for a coordinator that continues a cluster alone.
+    /// Updates the address and feature level of the replica with this ID. Creates the row if it is
+    /// missing, as it is for a cluster's first coordinator and for a coordinator that continues a
+    /// cluster alone.
     pub(crate) fn update_replica(
         &mut self,
         ctx: &ApplyContext,
@@ -170,8 +171,8 @@ impl State {
                 let row = Replica { endpoint, level, version: ctx.version, ..known.clone() };
                 self.set_replica(ctx, row);
             }
-            // Reject an ID that was never issued, so that a caller cannot choose the counter's
-            // value.
+            // Reject a replica ID that was never issued, so that a caller cannot make the ID
+            // counter jump to a value of its choice.
             None if id == 0 || id > self.meta.counters.replica.max(FOUNDER) => {
                 return Err(Rejection::ReplicaUnknown);
             }
@@ -212,8 +213,8 @@ impl State {
             let is_upgrade = knew.is_some() && knows > Some(self.feature_level());
             self.meta.upgraded = is_upgrade.then_some(ctx.now);
         }
-        // Restart the chain once the last replica of another version is gone. Hashes that it
-        // computed or sent to others are not comparable.
+        // Restart the hash chain once all replicas support the same feature level again. Hashes
+        // from another version are not comparable, and it may have sent them to other replicas.
         if !was_of_one_version && self.all_replicas_at_level() {
             self.restart_chain();
         }

@@ -25,20 +25,20 @@ use crate::machine::rows::{Agent, Job};
 use crate::machine::state::{ApplyContext, State};
 use crate::machine::table::{Row, Table};
 
-/// The minimum jump of run IDs, agent IDs and incarnations in a restore. It exceeds what any
-/// cluster issues between a backup and its restore.
+/// The minimum amount by which a restore advances the counters for run IDs, agent IDs and agent
+/// incarnations. It exceeds the number that any cluster issues between a backup and its restore.
 pub const RUNS_GAP: u64 = 10_000_000;
 
-/// The minimum jump of epochs, versions and job IDs in a restore. It covers ten days at 10,000
-/// assignments per second.
+/// The minimum amount by which a restore advances the counters for lease epochs, row versions and
+/// job IDs. It covers ten days at 10,000 job assignments per second.
 pub const EPOCHS_GAP: u64 = 10_000_000_000;
 
-/// The extra jump of epochs per millisecond of the state's age, which is 10,000 per second.
+/// How much [`EPOCHS_GAP`] grows per millisecond of the backup's age, which is 10,000 per second.
 /// [`RUNS_GAP`] grows at a thousandth of this rate.
 const EPOCHS_PER_MS: u64 = 10;
 
-/// The cap on the state's age: ten years. Even with a badly wrong clock, IDs stay in the range that
-/// JSON and shells represent exactly.
+/// The maximum backup age, ten years, that is used to advance the ID counters. Even with a badly
+/// wrong clock, IDs stay in the range that JSON and shells represent exactly.
 const AGE_MS_MAX: u64 = 3_650 * 86_400_000;
 
 impl State {
@@ -54,8 +54,8 @@ impl State {
         held: bool,
         age_ms: u64,
     ) -> Result<(), Rejection> {
-        // Do not pause below level 3. An older version would ignore the pause, and such a farm has
-        // no project secrets to protect.
+        // Do not pause below feature level 3. An older version would ignore the pause, and such a
+        // farm has no project secrets to protect.
         self.meta.paused |= held && self.is_at(LEVEL_THIRD);
         let more = age_ms.min(AGE_MS_MAX) * EPOCHS_PER_MS;
         let (epochs, runs) = (EPOCHS_GAP + more, RUNS_GAP + more / (EPOCHS_GAP / RUNS_GAP));
@@ -63,8 +63,9 @@ impl State {
         let counters = &mut self.meta.counters;
         counters.run = RunId::from_counter(counters.run.counter() + runs);
         counters.agent = AgentId::from_counter(counters.agent.counter() + runs);
-        // Derive the jump of project IDs from the cluster ID. Both the old cluster and a test
-        // restore of the same backup may have stored blobs under later project IDs.
+        // Advance the project ID counter by an amount derived from the new cluster's ID. The old
+        // cluster, or a test restore of the same backup, may already have stored blobs under the
+        // next project IDs.
         let [a, b, c, ..] = *blake3::hash(cluster.as_bytes()).as_bytes();
         counters.project += RUNS_GAP * (1 + u64::from_be_bytes([0, 0, 0, 0, 0, a, b, c]));
         counters.job = JobId::from_counter(counters.job.counter() + epochs);
@@ -90,11 +91,12 @@ impl State {
         clear(&mut self.authorities);
         clear(&mut self.tokens);
         clear(&mut self.web_sessions);
-        // An issuer may have been removed or denied since the backup.
+        // Remove all OIDC issuers, because an admin may have removed or denied any of them since
+        // the backup.
         clear(&mut self.issuers);
         self.reset_members();
-        // Denied names stay denied under any CA. This proposal is never replayed from a log, so the
-        // behavior needs no feature level.
+        // Keep denied member names on the deny list, because a name is independent of the CA. This
+        // proposal is never replayed from a log, so the behavior needs no feature level.
         let is_name = |who: &str| {
             [Role::Agent, Role::Client, Role::Admin]
                 .iter()
@@ -102,8 +104,8 @@ impl State {
         };
         let denied = self.denied.iter().map(|(who, _)| who.clone());
         self.denied.remove_all(denied.filter(|who| !is_name(who)).collect());
-        // Give open runs and their jobs the new version, because watchers of the old cluster may
-        // have seen a later state.
+        // Give unfinished runs and their jobs the new state version. Clients that watched the old
+        // cluster may have seen versions newer than the backup.
         let open: Vec<RunId> = self.open_runs().map(|run| run.id).collect();
         for run in open {
             self.edit_run(ctx, run, |_| ());
@@ -129,8 +131,8 @@ impl State {
         Ok(())
     }
 
-    /// Removes all members except those whose names have grants. The original key of such a member
-    /// can reclaim its name with any join token.
+    /// Removes all members except those with project permissions. A member that is kept can reclaim
+    /// its name by presenting its original key with any join token.
     fn reset_members(&mut self) {
         let members =
             self.members.iter().map(|(who, row)| (who.clone(), EnrolledMember::clone(row)));

@@ -1,8 +1,8 @@
 //! The audit trail.
 //!
-//! The proposal that makes a change also writes the audit record. The leader then moves records
-//! into signed segments. Each segment refers to the previous segment, and the state keeps the name
-//! of the latest segment.
+//! The proposal that makes a change also writes the audit record. The leader then moves batches of
+//! records out of the state into signed segments. Each segment refers to the previous segment, and
+//! the state keeps the name of the latest segment.
 
 use std::sync::Arc;
 
@@ -18,15 +18,16 @@ use crate::machine::state::{ApplyContext, State};
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Maximum number of records that are not in a segment yet. Beyond this limit, new requests and
-/// releases are rejected. Revocations and deployments in progress continue.
+/// Maximum number of audit records that have not been moved to a signed segment yet. Beyond this
+/// limit, new deployment requests and releases are rejected. Revocations and deployments in
+/// progress continue.
 const UNSEALED_MAX: usize = 50_000;
 
 /// Maximum length of a record's field, in bytes. The limit is large because a field can hold a
 /// whole policy.
 const FIELD_BYTES_MAX: usize = 8 << 10;
 
-/// Maximum number of refusal counters. There is one counter per user and hour.
+/// Maximum number of counters of refused requests. There is one counter per user and hour.
 const REFUSED_MAX: usize = 1_000;
 
 /// The webhook topic for an audit action, or `None` if webhooks cannot subscribe to the action.
@@ -54,15 +55,15 @@ impl State {
         self.records.iter().map(|(number, row)| (*number, row.as_ref()))
     }
 
-    /// The refusal counters that have not become audit records yet, each with the start of its hour
-    /// and its user.
+    /// The hourly counts of refused requests that have not become audit records yet, each with the
+    /// start of its hour and its user.
     pub fn refusals(&self) -> impl Iterator<Item = (Timestamp, &str, &Refusals)> {
         self.refusals
             .iter()
             .map(|((hour, who), row)| (Timestamp::from_ms(*hour), who.as_str(), row.as_ref()))
     }
 
-    /// Whether the hour of any refusal counter has ended.
+    /// Whether any hourly count of refused requests belongs to an hour that has ended.
     pub(super) fn has_refusals_to_flush(&self, now: Timestamp) -> bool {
         self.refusals().next().is_some_and(|it| now.since_ms(it.0) >= HOUR_MS)
     }
@@ -223,7 +224,7 @@ impl State {
         at_most("number of identities refused in one hour", self.refusals.len(), REFUSED_MAX)
     }
 
-    /// Converts the refusal counters of past hours into audit records.
+    /// Converts the counts of refused requests from past hours into audit records.
     pub(super) fn flush_refusals(&mut self, ctx: &ApplyContext) {
         let over = self.refusals().take_while(|it| ctx.now.since_ms(it.0) >= HOUR_MS);
         for (hour, who, it) in

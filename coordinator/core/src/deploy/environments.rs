@@ -132,8 +132,8 @@ impl State {
             (what, by, Some(project)),
             &[("environment", name), ("policy", &policy.to_string()), ("approved_by", approved)],
         );
-        // New approvers have a waiting period only if the old policy required approvals. Otherwise
-        // there is no approver to bypass.
+        // New approvers must wait before they may vote, so that adding one cannot bypass the
+        // existing approvers. No wait is needed if the old policy required no approvals.
         let guarded = before.as_ref().filter(|it| it.policy.approvals > 0);
         let from = |person: &String| match guarded? {
             old if old.policy.approvers.contains(person) => {

@@ -10,20 +10,20 @@
 //! | The record of what happened | `audit`, `signing_keys` |
 //!
 //! A job with an environment opens a deployment request, and enters the queue only when that
-//! request is *cleared*. All rules are evaluated again in the proposal that grants the job's first
-//! lease.
+//! request is *cleared*: it meets the environment's rules, and no other deployment blocks it. All
+//! rules are evaluated again in the proposal that grants the job's first lease.
 //!
 //! # Failure cases
 //!
 //! - Late or duplicate proposal: a vote includes its request's number, which is never reused. A
 //!   policy change includes the revision that it is based on. A rollout report includes its lease
 //!   and a sequence number.
-//! - Old leader: the leader records the time until which no freeze is in effect, so a stale
-//!   proposal cannot lift a later freeze.
+//! - Old leader: a proposal that reports no deployment freeze includes the time until which that
+//!   holds, so a stale proposal cannot lift a later freeze.
 //! - Malicious project manager: changing an environment's rules requires its approvers' approval,
 //!   and cancels all waiting requests.
-//! - Malicious admin: a new alias cannot approve for a day, and its creation is reported
-//!   immediately.
+//! - Malicious admin: a login or certificate that is newly linked to an approver cannot approve for
+//!   a day, and the new link is reported immediately.
 
 mod audit;
 mod environments;

@@ -9,9 +9,8 @@
 //!   deployments in order. This module restores that order by cancelling a request once a newer
 //!   request has overtaken it. The manual's page on environments lists the exceptions.
 //! - With `queue: max`, a request waits for earlier runs instead of overtaking them. It waits even
-//!   if an earlier run is held at a gate, such as another environment's approval, that the
-//!   request's own run does not have. A request never waits for a later run, so waits cannot form a
-//!   cycle.
+//!   if the earlier run is blocked by something unrelated, such as the approval for another
+//!   environment. A request never waits for a later run, so waits cannot form a cycle.
 //! - These rules can cancel a single job while the rest of its run continues, which GitHub rarely
 //!   does. The planner runs the dependents of such a job only if they would also run in a cancelled
 //!   run.
@@ -30,9 +29,9 @@ use crate::machine::rows::{GroupKey, Job, Member, Run};
 use crate::machine::state::{ApplyContext, State};
 
 impl State {
-    /// The reason to cancel the request if a newer release or a rollback has superseded it. A
-    /// request for another run's release is superseded only by a deployment that was requested
-    /// later.
+    /// Returns the reason to cancel the request, if a newer release or a rollback has superseded
+    /// it. If the request deploys a release that another run built, only a deployment that was
+    /// requested later supersedes it.
     pub(super) fn superseded_reason(
         &self,
         project: ProjectId,
@@ -40,7 +39,8 @@ impl State {
     ) -> Option<String> {
         let release = self.release(project, request.release).filter(|_| !request.is_rollback())?;
         let is_own = self.job(request.job).is_some_and(|it| it.run == release.run);
-        // Compare by run first, because a slow build of an older commit creates its release later.
+        // Order releases by their runs first, and only then by release number. A slow build of an
+        // older commit gets a higher release number.
         let is_later = |other: u64| {
             self.release(project, other).is_some_and(|it| {
                 (it.run, other) > (release.run, request.release)
@@ -51,8 +51,8 @@ impl State {
         let history = target.map_or(&[][..], |it| &it.history);
         // The release may have been rolled back while the request's run was in progress.
         let begun = self.run_of(request.job);
-        // A job that already deployed the release is repeated only because of its `needs`, so its
-        // retry is not a new request to deploy.
+        // A retry repeats a job that already deployed the release only because one of its `needs`
+        // is repeated. That does not count as a new request to deploy.
         let had_deployed = self.earlier_attempts(request.job).any(|it| it.1.has_succeeded());
         // Match by run too, because a rebuilt release may have a different digest.
         let is_of_run = |it: &HistoryEntry| {
@@ -69,8 +69,8 @@ impl State {
             return Some(self.messages().rolled_back_since_run_started(verb));
         }
         let live = history.last();
-        // Also compare the times of the runs, because earlier jobs of the run may have delayed this
-        // request.
+        // Compare when the runs were requested, as well as the deployment requests. Earlier jobs in
+        // this run may have delayed the opening of this request.
         let came_after = |it: &HistoryEntry| {
             it.since > request.ballot.opened
                 || it.request > request.ballot.number
@@ -88,8 +88,9 @@ impl State {
         Some(self.messages().superseded_by_newer_release(newer.ballot.number))
     }
 
-    /// The reason to cancel a request without a release if a later run deployed while this run had
-    /// released its concurrency group. On GitHub, the later run could not have overtaken it.
+    /// Returns the reason to cancel a request that names no release, if a later run has overtaken
+    /// it. That can happen when this run gives up its concurrency group to wait for approval. On
+    /// GitHub, the run would have kept the group.
     ///
     /// Does not apply with `queue: max` or to promotions and rollbacks, where each run may deploy
     /// something different.
@@ -108,7 +109,8 @@ impl State {
         let own = own.filter(|_| goes_there(job))?;
         let (key, _) = group(own.id)?;
         let later = self.runs_newest_first().take_while(|it| it.id > own.id);
-        // A retry deliberately overrides every run that was created or retried before it.
+        // If this run was retried, ignore the runs that were created or last retried before that. A
+        // retry deliberately deploys over them.
         let later = later.filter(|it| it.retried.or(Some(it.created)) > own.retried);
         let run = later.filter(|it| it.definition.file == own.definition.file).find(|run| {
             self.legs_of(run.id, &job.definition.key).any(|it| it.attempts > 0 && goes_there(it))
@@ -119,12 +121,13 @@ impl State {
 
     /// With `queue: max`, describes the earlier request that this request must wait for, if any.
     ///
-    /// An earlier request counts even while it holds no group, because it awaits approval or has
-    /// rejoined the queue. There are three exceptions:
+    /// An earlier request counts even if it has given up its concurrency group to await approval,
+    /// or is queued to get the group back. There are three exceptions:
     ///
     /// - A request does not count if its release does not meet the environment's rules.
     /// - A rollback waits only for other rollbacks.
-    /// - A run that holds a workflow lock never waits, because it cannot yield its group.
+    /// - A run never waits if one of its called workflows holds a concurrency group, because the
+    ///   run cannot give up its own group then.
     pub(super) fn ahead_in_queue(
         &self,
         now: Timestamp,
@@ -141,8 +144,8 @@ impl State {
         let goes_back = |job| self.is_rollback(Member::Job { job });
         let is_passed = |it: &DeployRequest| goes_back(job.id) && !goes_back(it.job);
         let (file, is_by_runs) = (&self.run(job.run)?.definition.file, self.is_at(LEVEL_TWELFTH));
-        // A run that waits for another environment may still deploy to this environment. The result
-        // is cached per run.
+        // Whether a run that now waits for another environment may later deploy to this request's
+        // environment. The result is cached per run.
         let mut coming = BTreeMap::new();
         let mut may_come = |run: &Run| {
             let goes_here = |it: &Job| {
@@ -158,8 +161,9 @@ impl State {
         self.deploy_requests(project).find_map(|(number, it)| {
             let is_there = it.environment == request.environment;
             let matters = match is_by_runs {
-                // A promotion or rollback deploys only to its own environment, so it will not reach
-                // this one.
+                // A request for another environment matters only if its run may deploy to this
+                // environment later. A promotion or rollback never does, because it has only one
+                // environment.
                 true => is_there || of_run.is_some() && it.order.is_none(),
                 false => is_there && number < request.ballot.number,
             };
@@ -231,8 +235,8 @@ impl State {
         }
     }
 
-    /// After the rollback with this request number, cancels earlier requests for any of the
-    /// rolled-back digests in `left`. Those requests would undo the rollback.
+    /// Cancels the deployment requests that would undo a rollback. These are the requests that are
+    /// older than the rollback and deploy one of the rolled-back digests in `left`.
     pub(super) fn cancel_rolled_back_requests(
         &mut self,
         ctx: &mut ApplyContext,
@@ -253,7 +257,8 @@ impl State {
         }
     }
 
-    /// The other requests for the same target. A job without a release has no target, as on GitHub.
+    /// The other requests for the same environment and release name. A job without a release
+    /// competes with no request, as on GitHub.
     pub(super) fn competing_requests<'a>(
         &'a self,
         project: ProjectId,
@@ -272,8 +277,8 @@ impl State {
     }
 
     /// Rejects a second job of one matrix that rolls out the same release to the same environment.
-    /// The farm tracks one live release per target, so the second job would find its release
-    /// already live and could not roll back.
+    /// The farm tracks one live release per environment and release name, so the second job would
+    /// find its release already live and could not roll back.
     pub(super) fn check_single_rollout_in_matrix(
         &self,
         id: JobId,
@@ -294,11 +299,12 @@ impl State {
         }
     }
 
-    /// When a request meets its rules, cancels requests of older runs in the same concurrency group
-    /// that still await rules or have rejoined the queue behind it.
+    /// Cancels the requests of older runs that `request` has overtaken in its concurrency group.
+    /// Called when `request` meets its environment's rules. An older request is overtaken if it
+    /// does not meet its rules yet, or if it is now queued behind `request`.
     ///
-    /// On GitHub, those runs would have held the group first or been cancelled. Here they held no
-    /// group, and must not deploy after the newer run.
+    /// On GitHub, the older runs would have held the group first or been cancelled. Here they gave
+    /// up the group to wait, and must not deploy after the newer run.
     pub(super) fn cancel_overtaken_in_group(
         &mut self,
         ctx: &mut ApplyContext,
@@ -317,8 +323,8 @@ impl State {
             return;
         };
         let is_started = |it: &DeployRequest| self.run_of(it.job).is_some_and(Run::is_started);
-        // Spare an older request that waits only for an earlier matrix job, if its run holds the
-        // group or is ahead in the group's queue.
+        // Do not cancel an older request that waits only for an earlier job of its matrix, provided
+        // that its run holds the concurrency group or is ahead in the group's queue.
         let is_ahead = |it: &DeployRequest| {
             let is_before =
                 |run| is_started(it) || !is_started(request) && self.is_started_deploy_run(run);

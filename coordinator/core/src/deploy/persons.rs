@@ -40,8 +40,8 @@ impl State {
         self.person_with_alias(&alias_of(by))
     }
 
-    /// The actor name that workflows see for a principal. This is the person's forge login, as in
-    /// events, or else the certificate's name.
+    /// The `github.actor` value for a principal. This is the forge login of the user who owns the
+    /// certificate, or else the certificate's name.
     pub fn actor_of<'a>(&'a self, by: &'a Principal) -> &'a str {
         let person = self.person_of(by).and_then(|name| self.persons.get(&name.to_owned()));
         let login =
@@ -122,8 +122,9 @@ impl State {
         Ok(())
     }
 
-    /// Records that a different key has, or may get, this name. For approvals the name counts as a
-    /// new alias, so its votes are removed and its waiting period restarts.
+    /// Records that a certificate name has moved, or may move, to a different key. The new key may
+    /// belong to someone else, so the name's votes are removed and it must wait again before it may
+    /// approve.
     pub(crate) fn record_new_key(&mut self, ctx: &ApplyContext, role: Role, name: &str) {
         let alias = if role == Role::Client {
             format!("cert:{name}")
@@ -173,7 +174,8 @@ impl State {
         }
     }
 
-    /// Removes one person, if there is any, that has had no alias for `FORMER_MS`.
+    /// Removes one person record, if any, whose last linked identity was removed at least
+    /// `FORMER_MS` ago.
     fn evict_stale_person(&mut self, now: Timestamp) {
         let is_gone = |it: &Person| {
             it.aliases.is_empty() && it.former.values().all(|at| now.since_ms(*at) >= FORMER_MS)

@@ -231,8 +231,9 @@ impl State {
         }
     }
 
-    /// Marks the releases of jobs that a retry plans again as replaced. Those releases were built
-    /// from the failed attempt, so new job results must not count for them.
+    /// Marks the releases that these jobs built as replaced, because a retry is about to recreate
+    /// the jobs. The releases come from the failed attempt, so the retry's job results must not
+    /// count for them.
     pub(crate) fn replace_releases_of(&mut self, run: RunId, jobs: &[JobId]) {
         let Some((project, its)) = self.releases_of(run) else { return };
         let jobs = BTreeSet::from_iter(jobs);
@@ -249,9 +250,9 @@ impl State {
         Some((project, its.collect()))
     }
 
-    /// Removes old releases before a new one is added. Releases that are in a target's history, a
-    /// rollout or an open request are kept. If an unexpired release must be removed, the least
-    /// trusted is chosen.
+    /// Removes old releases before a new one is added. Releases that a deployment history, a
+    /// rollout or an open request refers to are kept. If an unexpired release must be removed, the
+    /// least trusted is chosen.
     fn evict_old_releases(
         &mut self,
         ctx: &ApplyContext,

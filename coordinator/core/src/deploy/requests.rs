@@ -1,7 +1,9 @@
-//! Moves deployment requests through their stages: awaiting rules, rules met, cleared and started.
+//! Moves deployment requests through their stages: awaiting rules, rules met, cleared (queued for
+//! an agent) and started.
 //!
-//! Resources are always acquired in the same order: the run's concurrency group, the job's group,
-//! the target, and a slot. A request that no longer meets its rules releases all of them.
+//! Resources are always acquired in the same order: the run's concurrency group, the job's
+//! concurrency group, the target (an environment together with a release name), and a slot on an
+//! agent. A request that no longer meets its environment's rules releases all of them.
 
 use std::sync::Arc;
 
@@ -84,7 +86,8 @@ impl State {
         self.has_refusals_to_flush(now) || open.any(|(key, it)| is_stale(key.0, it))
     }
 
-    /// The other request that holds this request's target, if any.
+    /// The other request, if any, that holds the lock on this request's environment and release
+    /// name.
     pub fn holder_of_target(
         &self,
         project: ProjectId,
@@ -142,7 +145,7 @@ impl State {
         )
         .and_then(|()| check_capacity("open requests", self.deploy_requests.len(), REQUESTS_MAX))
         .and_then(|()| self.check_audit_capacity());
-        // A retry does not inherit the original promotion or rollback order.
+        // A retry of a `stead promote` or `stead rollback` run counts as an ordinary deployment.
         let order = deploy.order.clone().filter(|_| run.retries == 0);
         let is_return = order.as_ref().is_some_and(|it| it.is_rollback);
         room.or_else(|why| if is_return { Ok(()) } else { Err(self.messages().rejection(&why)) })?;
@@ -154,8 +157,9 @@ impl State {
             release.filter(|_| !is_return && deploy.order.as_ref().is_some_and(|it| it.is_rollback))
         {
             let NewRelease { name: of, digest, .. } = &*it.definition;
-            // A retried rollback would run as a promotion, which would leave the bad release
-            // available as a rollback target.
+            // Refuse to retry a rollback that has not taken effect. The retry would be an ordinary
+            // deployment, which does not mark the bad release as rolled back, so a later rollback
+            // could return to that release.
             let is_done = |it: &DeployTarget| {
                 it.history.last().is_some_and(|it| it.digest == *digest) && it.stuck().is_none()
             };
@@ -317,8 +321,9 @@ impl State {
         })
     }
 
-    /// Whether the run has a deployment job and has already started some job. Such a run may be
-    /// waiting for its concurrency group a second time.
+    /// Whether the run has a deployment job and has already started some job. Such a run may have
+    /// given up its concurrency group to await approval, and may now be waiting to get the group
+    /// back.
     pub(crate) fn is_started_deploy_run(&self, id: RunId) -> bool {
         self.job_ids(id).any(|job| self.deploy(job).is_some())
             && self.jobs_of(id).any(|it| it.attempts > 0)
@@ -440,8 +445,8 @@ impl State {
                 && it.stage == RequestStage::Cleared
         };
         if let Some(holder) = self.holder_of_target(project, &request).filter(is_passed).cloned() {
-            // Let the rollback take the target, because its holder might wait for an agent
-            // indefinitely.
+            // Give the deployment lock to the rollback. The request that holds the lock is still
+            // queued, and might wait for an agent indefinitely.
             self.put_request(
                 ctx,
                 project,
@@ -459,7 +464,8 @@ impl State {
                 );
             }
             None if is_ready => {
-                // The job's queue time starts when its request is cleared.
+                // Measure the job's queue time from now, excluding the wait for approvals and
+                // locks.
                 self.edit_job(ctx, id, |job| job.queued = ctx.now);
                 self.put_request(
                     ctx,

@@ -8,9 +8,9 @@
 //!   together with a release name. Many services can share one `production` environment without
 //!   blocking each other. A job without a release takes no lock, as on GitHub.
 //! - The success of a job that accompanies a rollout, such as a migration, must not make the
-//!   release live. The planner marks such jobs with `deployment: false`. If it could not know the
-//!   rollout's environment yet, the release goes live too early, and stops being live when the
-//!   rollout is requested.
+//!   release live. The planner marks such jobs with `deployment: false`. If the planner did not
+//!   know the rollout's environment yet, the release is recorded as live too early. That record is
+//!   removed when the rollout is requested.
 
 use std::sync::Arc;
 
@@ -31,18 +31,20 @@ use crate::machine::rows::Job;
 use crate::machine::state::{ApplyContext, State};
 use crate::projects::rows::ProjectKey;
 
-/// Maximum number of history entries per target. The releases of these entries are retained.
+/// Maximum number of deployment history entries per environment and release name. The releases of
+/// these entries are retained.
 const HISTORY_MAX: usize = if cfg!(test) { 4 } else { 20 };
 
-/// Maximum number of targets per environment. Beyond this limit, the target that was deployed least
-/// recently is removed.
+/// Maximum number of release names that are tracked per environment. Beyond this limit, the name
+/// that was deployed least recently is removed.
 const TARGETS_MAX: usize = 500;
 
 /// Maximum encoded size of a rollout's status, in bytes.
 const STATUS_BYTES_MAX: usize = 4 << 10;
 
 impl State {
-    /// The environment's targets, sorted by release name.
+    /// The environment's deployment history and latest rollout for each release name, sorted by
+    /// name.
     pub fn targets<'a>(
         &'a self,
         project: ProjectId,
@@ -128,7 +130,7 @@ impl State {
         Ok(())
     }
 
-    /// Updates the target after a deployment job has finished.
+    /// Updates the deployment history after a deployment job has finished.
     ///
     /// A successful job without a rollout makes its release live, unless the job has
     /// `deployment: false` or another job of the run rolls out that release.
@@ -215,7 +217,8 @@ impl State {
         let plain = || {
             self.deploys_of_same_release(project, request).filter(|it| !it.1.definition.rolls_out)
         };
-        // Keep an entry that was already live before those jobs finished.
+        // Remove the entry only if one of those jobs created it. Keep it if the release was already
+        // live before they ran.
         let is_early = |entry: &mut HistoryEntry| {
             plain().any(|it| it.1.request == entry.request)
                 && plain().any(|it| it.0.finished == entry.since)
@@ -306,9 +309,9 @@ impl State {
         Ok(())
     }
 
-    /// Builds a rollout's initial state. The old release is the live release. If a rollout is
-    /// stuck, the old release is that rollout's release instead, unless the new rollout deploys
-    /// that same release.
+    /// Builds a rollout's initial state. Traffic normally shifts away from the live release. If an
+    /// earlier rollout of a different release is stuck, traffic shifts away from that release
+    /// instead.
     fn new_rollout(
         &self,
         ctx: &ApplyContext,
@@ -343,8 +346,10 @@ impl State {
         Rollout { job, new, last_report: (lease.epoch, 0), status, at: ctx.now, is_rollback }
     }
 
-    /// The digest and handle of the release that may be serving alongside `digest` because of a
-    /// stuck rollout. A repeated rollback still starts from the same release as the stuck rollback.
+    /// The release that a stuck rollout may have left serving, as its digest and the identifier
+    /// that its `shift` command returned. This is normally the release that the stuck rollout was
+    /// deploying. If that rollout was a rollback to `digest`, it is the release that was being
+    /// rolled back.
     fn other_serving_release(&self, stuck: &Rollout, digest: &str) -> (String, String) {
         match stuck.is_rollback && stuck.new.digest == digest && self.is_at(LEVEL_ELEVENTH) {
             true => (stuck.status.old.clone(), stuck.status.old_handle.clone()),
@@ -481,8 +486,8 @@ impl DeployTarget {
     /// live release itself if a rollout is stuck or a deployment without a rollout has failed.
     pub fn rollback_target(&self) -> Option<&HistoryEntry> {
         let live = self.history.last()?;
-        // The default epoch marks a failed deployment without a rollout, for which no agent sent a
-        // report.
+        // A report with epoch zero is a placeholder. It marks a failed deployment job that had no
+        // rollout, so no agent reported progress.
         let is_unsure =
             |it: &&Rollout| it.status.phase == Phase::Stuck || it.last_report.0 == Epoch::default();
         let stuck = self.rollout.as_ref().filter(is_unsure);
@@ -493,8 +498,8 @@ impl DeployTarget {
     /// Appends a history entry. Redeploying the live release updates its existing entry, so that
     /// repeated deployments do not push the rollback target out of the history.
     fn push(&mut self, mut entry: HistoryEntry) {
-        // A trusted deployment of a release that was live as untrusted gets a new entry, so that
-        // its time as a trusted deployment starts now.
+        // If an untrusted run made the release live and a trusted run now redeploys it, add a new
+        // entry. The release's time as a trusted deployment starts now.
         let is_same = |it: &mut HistoryEntry| {
             it.digest == entry.digest && !it.rolled_back && it.trusted >= entry.trusted
         };
@@ -512,7 +517,8 @@ impl DeployTarget {
     }
 
     /// Records that the release from which a rollout started is serving again. That release may be
-    /// an adopted one, the release of a stuck rollout, or an earlier live release.
+    /// one that the farm never deployed (`adopt: true`), the release of a stuck rollout, or an
+    /// earlier live release.
     fn return_to(&mut self, old: &str, since: Timestamp) {
         if !old.is_empty() && self.history.last().is_none_or(|it| it.digest != old) {
             let known = self.history.iter().rfind(|it| it.digest == old && !it.rolled_back);

@@ -25,11 +25,11 @@ pub struct DeployCounters {
     pub requests: u64,
     pub releases: u64,
     pub records: u64,
-    /// The name of the newest audit trail segment, which ends in the segment's SHA-256. Empty
-    /// before the first segment.
+    /// The name of the newest signed segment of the audit trail. The name ends in the segment's
+    /// SHA-256. Empty before the first segment.
     pub segment: String,
-    /// The end of the setup period, one day after the first person was created. Until then, new
-    /// aliases and approvers can approve immediately.
+    /// The end of the setup period, one day after the first [`Person`] was created. Until then, new
+    /// approvers and their identities can approve without the usual waiting period.
     pub setup_until: Timestamp,
 }
 
@@ -94,7 +94,8 @@ record! { Environment { policy, revision, approver_active_from, open_until, chan
 pub struct Ballot {
     pub number: u64,
     pub opened: Timestamp,
-    /// The aliases of everyone involved in the request. Their votes do not count.
+    /// The identities (see [`Person`]) of everyone involved in the request. Their votes do not
+    /// count.
     pub parties: BTreeSet<String>,
     /// The persons that `parties` belonged to when the request was opened.
     pub persons: BTreeSet<String>,
@@ -120,9 +121,9 @@ pub struct CommitSource {
     pub commit: String,
     /// The first line of the commit message.
     pub title: String,
-    /// Aliases of the users who submitted, requested or pushed the run.
+    /// The identities (see [`Person`]) of the users who submitted, requested or pushed the run.
     pub parties: BTreeSet<String>,
-    /// The alias of the commit's author, or empty if unknown.
+    /// The identity (see [`Person`]) of the commit's author, or empty if unknown.
     pub author: String,
 }
 
@@ -149,7 +150,7 @@ pub struct NewDeploy {
     pub source: CommitSource,
     /// Whether the job has a rollout, which a later attempt can resume.
     pub rolls_out: bool,
-    /// Whether the rollout has `returns: false`.
+    /// Whether the rollout has `returns: false`, which disables rollback.
     pub irreversible: bool,
     /// Whether to create the environment, without rules, if it does not exist. Set for runs on a
     /// user's own machine.
@@ -194,11 +195,13 @@ record! { DeployRequest { job, environment, release, ballot, emergency, order, s
 /// The progress of a deployment request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RequestStage {
-    /// At least one rule is not met. The job holds no concurrency group, target or slot.
+    /// At least one of the environment's rules is not met. The job holds no concurrency group,
+    /// deployment lock or agent slot.
     AwaitingRules,
-    /// All rules are met. The job waits for its concurrency group and then for its target.
+    /// All rules are met. The job waits for its concurrency group, and then for the lock on its
+    /// environment and release name.
     RulesMet,
-    /// The job holds its group and its target, and is queued.
+    /// The job holds its concurrency group and its deployment lock, and is queued for an agent.
     Cleared,
     /// The job has been leased, which uses up the approvals.
     Started,
@@ -237,8 +240,8 @@ pub struct Release {
     pub at: Timestamp,
     /// Keys of the jobs that had succeeded when the run last ended.
     pub passed: BTreeSet<String>,
-    /// Whether the run has since created another release with this name, or planned the release's
-    /// job again. The run's job results then do not count for this release.
+    /// Whether the run has since created another release with this name, or a retry has recreated
+    /// the job that built this release. The run's job results then do not count for this release.
     pub replaced: bool,
     /// The submitter of the release's run.
     pub by: Principal,
@@ -257,7 +260,7 @@ pub struct DeployTarget {
 
 record! { DeployTarget { history, rollout } }
 
-/// An entry in a target's history: a release that is live until the next entry starts.
+/// An entry in a deployment history: a release that is live until the next entry starts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryEntry {
     pub release: u64,
@@ -315,8 +318,8 @@ pub struct RolloutStatus {
 
 record! { RolloutStatus { phase, step, weight, old, old_handle, new_handle, why, manual_command } }
 
-/// The phase of a rollout. Each phase is recorded before the agent acts on it, except that a
-/// rollback is recorded while it runs.
+/// The phase of a rollout. The agent records each phase before it acts on that phase. The exception
+/// is a rollback, which starts without waiting for the record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// No traffic has been shifted yet.
@@ -359,7 +362,8 @@ pub struct ReleaseKey {
     pub stolen_since: Option<Timestamp>,
     /// The project whose releases the key signs. Absent for the farm's shared key.
     pub project: Option<ProjectId>,
-    /// Whether a project's key signs the releases of trusted runs, or its other releases.
+    /// For a project's key: true if it signs the releases of trusted runs, and false if it signs
+    /// the project's other releases.
     pub trusted: bool,
 }
 

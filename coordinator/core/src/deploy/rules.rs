@@ -100,8 +100,9 @@ impl State {
         if unmet.is_empty() { Ok(()) } else { Err(Unmet::NotYet(unmet)) }
     }
 
-    /// The number of approvals that the request needs. If a commit author is not linked to a
-    /// person, one extra approval is needed, and that author's alias is returned too.
+    /// The number of approvals that the request needs. A commit author who is not linked to a known
+    /// user could be one of the approvers. In that case one extra approval is needed, and the
+    /// author's identity is returned too.
     pub fn votes_needed(&self, project: ProjectId, request: &DeployRequest) -> (u32, Option<&str>) {
         let Some(case) =
             self.request_context(project, request).filter(|it| it.row.policy.approvals > 0)
@@ -199,8 +200,8 @@ impl State {
             .map_or(Ok(()), |it| it.policy.check_source(self.messages(), environment, source))
     }
 
-    /// Checks that the submitter of a verified release still has the `vouch` permission. Rollbacks
-    /// skip this check.
+    /// If a client vouched for the release's ref and commit, checks that the client still has the
+    /// `vouch` permission. Rollbacks skip this check.
     ///
     /// # Errors
     ///

@@ -1,11 +1,10 @@
 //! The keys that sign release provenance and the audit trail.
 //!
-//! The shared key signs the audit trail. From feature level 14, each project has one key for the
-//! releases of trusted runs and another for its other releases. Below that level, the shared key
-//! signs all releases too.
+//! A farm-wide *shared key* signs the audit trail. From feature level 14, each project has one key
+//! for the releases of trusted runs and another for its other releases. Below that level, the
+//! shared key signs all releases too.
 //!
-//! A project's keys are created on first use, and belong to the shared key before them in the table.
-//! Rotating the shared key retires them with it.
+//! A project's keys are created on first use. Rotating the shared key retires all project keys too.
 
 use steading_model::{Principal, ProjectId, Timestamp};
 
@@ -34,7 +33,8 @@ impl State {
         self.keys_of(Some(project)).map(|(_, key)| key)
     }
 
-    /// The key that signs the project's releases of this kind, if the key has been created.
+    /// The key that signs the releases of the project's trusted runs, or of its other runs if
+    /// `trusted` is false. `None` if the key has not been created yet.
     pub fn active_project_key(&self, project: ProjectId, trusted: bool) -> Option<&ReleaseKey> {
         self.project_keys(project).rfind(|it| it.trusted == trusted && !it.sealed.is_empty())
     }
@@ -68,7 +68,8 @@ impl State {
         Ok(())
     }
 
-    /// Adds a project's key, unless the project already has an active key of this kind.
+    /// Adds a project's signing key, unless the project already has an active key for the same
+    /// trust level.
     pub(super) fn add_project_key(
         &mut self,
         project: &ProjectKey,

@@ -1,4 +1,5 @@
-//! Row types for runner bridges and the ephemeral runners that they provision.
+//! Row types for runner bridges, which provide ephemeral self-hosted runners to a forge's CI
+//! system, and for those runners.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -61,7 +62,8 @@ pub struct Bridge {
     pub definition: Arc<NewBridge>,
     pub runner: Option<ForgeRunner>,
     /// The total number of runners ever provisioned. A proposal to provision runners must include
-    /// this number, so that two leaders cannot provision for the same demand.
+    /// this number, so that an old and a new leader cannot both provision runners for the same
+    /// jobs.
     pub provisioned: u64,
     /// The leader's encrypted session with the forge, per label. A new leader takes over these
     /// sessions.
@@ -73,17 +75,17 @@ pub struct Bridge {
 
 record! { Bridge { definition, runner, provisioned, sessions, removed } }
 
-/// Marks a run as a runner for a forge. The row outlives the run until the runner has been removed
-/// from the forge and its result has been reported.
+/// Marks a run as an ephemeral self-hosted runner for a forge. The row is kept after the run ends,
+/// until the runner has been removed from the forge and its result has been reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EphemeralRunner {
     pub bridge: String,
     pub label: String,
     /// The label's `spot` setting when the runner was provisioned.
     pub spot: bool,
-    /// If the farm executes the forge's job itself, the encrypted credentials that every attempt
-    /// reports with. Empty for the forge's own runner software, which registers separately for each
-    /// attempt.
+    /// The encrypted credentials with which every attempt reports to the forge, if the farm
+    /// executes the forge's job itself. Empty if the job runs in the forge's own runner software,
+    /// which registers separately for each attempt.
     pub registration: Vec<u8>,
     /// The forge job that the runner executes, if the forge has reported it.
     pub job: Option<ForgeJob>,

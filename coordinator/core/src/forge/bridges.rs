@@ -70,9 +70,9 @@ impl State {
             && !self.is_cancelling(lease)
     }
 
-    /// Whether the job may get another attempt. After a forge job has started, that requires a
-    /// `spot` label and a job that the farm executes itself, because the forge's own runner cannot
-    /// resume a job.
+    /// Whether an ephemeral runner's job may get another attempt. Once the forge's job has started,
+    /// two conditions apply. Its label must allow spot machines. The farm must also execute the job
+    /// itself, because the forge's own runner software cannot resume a job.
     pub(crate) fn may_restart_runner_job(&self, job: JobId) -> bool {
         let hire = self.job(job).and_then(|job| self.ephemeral_runner(job.run));
         hire.is_none_or(|hire| !hire.begun || (hire.spot && !hire.registration.is_empty()))

@@ -47,8 +47,8 @@ record! { NewRepository { project, forge, id, sealed, poll_ms, has_webhook } }
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Repository {
     pub definition: Arc<NewRepository>,
-    /// Whether the initial scan of heads is complete. After that, any difference from the stored
-    /// heads is an event.
+    /// Whether the initial scan of branches, tags and pull requests is complete. From then on, any
+    /// difference from the stored commits is an event.
     pub heads_scanned: bool,
     /// The number of the event that the stored [`Workflow`]s came from, or 0 if there is none yet.
     pub workflows_event: u64,
@@ -69,7 +69,8 @@ pub(crate) struct Head {
 
 record! { Head { commit; base } }
 
-/// A change to a head. An empty commit means that the head does not exist.
+/// A change to a branch, a tag or a pull request. An empty commit means that the ref does not
+/// exist.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HeadUpdate {
     /// A full ref. A pull request's ref is `refs/pull/N/head`.
@@ -84,10 +85,11 @@ pub struct HeadUpdate {
 record! { HeadUpdate { head, before, after; base } }
 
 impl HeadUpdate {
-    /// The head that holds the time from which polls look for a repository's releases.
+    /// A pseudo-ref that stores a time. Polls ignore the repository's releases from before that
+    /// time.
     pub const RELEASES_SINCE: &str = "releases";
 
-    /// The head that exists from a restore until the end of the repository's next poll.
+    /// A pseudo-ref that marks a restore from a backup. The repository's next poll removes it.
     pub const RESTORED: &str = "restored";
 
     pub fn new(head: &str, before: &str, after: &str) -> Self {
@@ -161,9 +163,10 @@ pub struct NewEvent {
     pub activity: String,
     /// `github.ref`. Events for the same ref are processed in order.
     pub git_ref: String,
-    /// The commit that receives the statuses. If empty, the ref's commit at import time is used.
+    /// The commit that receives the statuses. If empty, the ref's commit at the time of the fetch
+    /// is used.
     pub commit: String,
-    /// The head update that the event causes. Its `head` is empty if the event changes no head.
+    /// The ref update that the event causes. Its `head` is empty if the event moves no ref.
     pub head_update: HeadUpdate,
     /// The pull request number, or 0.
     pub pull: u64,
@@ -226,7 +229,7 @@ pub struct Event {
     pub since: Timestamp,
     /// The principal that approved the untrusted commit.
     pub approved: Option<Principal>,
-    /// The number of import attempts since the event was last queued.
+    /// The number of attempts to fetch the commit since the event was last queued.
     pub imports: u32,
     /// The commit that receives the statuses. Empty until it is known.
     pub commit: String,
@@ -255,7 +258,7 @@ pub struct EventEnd {
     pub notes: Vec<String>,
     /// Why some runs could not be started. Empty on success.
     pub failure: String,
-    /// All workflows of the default branch, if the event imported that branch.
+    /// All workflows of the default branch, if that branch was fetched for the event.
     pub workflows: Option<Vec<Workflow>>,
     /// Whether to keep the statuses that earlier runs gave the commit.
     pub keeps_statuses: bool,

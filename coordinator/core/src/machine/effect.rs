@@ -1,8 +1,8 @@
 //! The results of applying a proposal: effects on success, or a rejection.
 //!
-//! Effects are hints to the coordinator. They are idempotent and delivered at least once, and
-//! `State::outstanding` derives them again for a new leader. Some effects also carry the response
-//! that the proposer is waiting for.
+//! An effect is a follow-up action for the coordinator, such as offering a job to an agent. They
+//! are idempotent and delivered at least once, and `State::outstanding` derives them again for a
+//! new leader. Some effects also carry the response that the proposer is waiting for.
 
 use steading_model::{AgentId, Digest, Incarnation, JobId, ProjectName, Role, RunId};
 
@@ -64,7 +64,8 @@ pub enum Effect {
         agent: AgentId,
         incarnation: Incarnation,
     },
-    /// Plan the run again and propose `ExtendRun` with this revision.
+    /// Run the planner to find the run's next jobs, and propose them in `ExtendRun` with this
+    /// revision.
     PlanRun {
         run: RunId,
         revision: u32,
@@ -76,8 +77,8 @@ pub enum Effect {
     RunFinished {
         run: RunId,
     },
-    /// The lease holds the claim and should execute the action. Sent in response to `ClaimAction`,
-    /// or later when the previous holder abandons the claim.
+    /// This lease's job has the exclusive right to execute the cacheable action, and should do so.
+    /// Sent in response to `ClaimAction`, or later when the previous holder abandons its claim.
     ClaimGranted {
         scope: ProjectName,
         action: Digest,
@@ -91,7 +92,8 @@ pub enum Effect {
         lease: Lease,
         holder: Lease,
     },
-    /// Notify `waiters` of how the claim ended.
+    /// Notify the `waiters` for a cacheable action that its execution has ended, and with what
+    /// result.
     ClaimResolved {
         scope: ProjectName,
         action: Digest,

@@ -1,8 +1,8 @@
 //! Secondary indexes over the rows.
 //!
 //! Indexes are never stored. Each index depends only on the rows, and is updated from the old and
-//! new value of every row written. Undoing a write and loading an image can therefore use the same
-//! update code.
+//! new value of every row written. Undoing a write and loading the state from disk can therefore
+//! use the same update code.
 
 use imbl::{OrdMap, OrdSet};
 use steading_model::limits::PRIORITY_STEP_MS;
@@ -17,7 +17,8 @@ use crate::machine::rows::{
 };
 use crate::projects::rows::{Limits, Project};
 
-/// The cap on a job's fairness penalty, in jobs. At one minute per job, this is one day.
+/// The cap on a job's fairness penalty, which delays the job in the queue by one minute for each
+/// job ahead of it in the same run. The cap is in jobs, and equals one day.
 const AHEAD_MAX: u32 = 1_440;
 
 /// One client's use of the tables that all clients share.
@@ -56,8 +57,8 @@ pub struct Load {
     pub finished: u32,
     /// The jobs and artifacts of the finished runs.
     pub finished_rows: u32,
-    /// Jobs that wait for an agent or a concurrency group. Index 0 counts trusted and regular runs,
-    /// and index 1 counts untrusted runs.
+    /// Jobs that wait for an agent or a concurrency group. Index 1 counts the jobs of untrusted
+    /// runs, and index 0 counts all other jobs.
     pub queued: [u32; 2],
     /// Leased jobs, indexed like `queued`.
     pub leased: [u32; 2],
@@ -77,7 +78,7 @@ impl Load {
     }
 
     fn replace(&mut self, old: Self, new: Self) {
-        // Use wrapping arithmetic, because a corrupt image can contain any values.
+        // Use wrapping arithmetic, because a corrupt on-disk state can contain any values.
         let sum = |all: u32, old, new| all.wrapping_add(new).wrapping_sub(old);
         self.runs = sum(self.runs, old.runs, new.runs);
         self.finished = sum(self.finished, old.finished, new.finished);
@@ -105,8 +106,8 @@ pub(crate) struct Lane {
     pub(crate) resources: Resources,
     /// The required machine type (spot or on-demand), or `None` if either is acceptable.
     pub(crate) provisioning: Option<Provisioning>,
-    /// The run and job key of a matrix with `max-parallel`. Each such matrix has its own lane,
-    /// which is blocked while the limit is reached.
+    /// The run and job key of a matrix with `max-parallel`. The jobs of each such matrix form their
+    /// own lane, so that reaching the limit blocks no other jobs.
     pub(crate) bounded: Option<(RunId, String)>,
 }
 
@@ -131,9 +132,9 @@ impl Lane {
 /// rate, so aging needs no updates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct QueuePosition {
-    /// The job's effective queue time, in milliseconds. Each priority step makes it
-    /// [`PRIORITY_STEP_MS`] earlier, and each unfinished job ahead in the same run makes it that
-    /// much later. A small run is thus interleaved with a large run, and no job starves.
+    /// The job's effective queue time, in milliseconds. Each priority step moves this time
+    /// [`PRIORITY_STEP_MS`] earlier. Each unfinished job ahead in the same run moves it later by
+    /// the same amount. A small run is thus interleaved with a large run, and no job starves.
     pub(crate) effective_ms: i64,
     pub(crate) job: JobId,
 }
@@ -151,8 +152,8 @@ impl QueuePosition {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Usage {
     pub(crate) slots: u32,
-    /// The sums use 64 bits because a corrupt image may exceed the agent's capacity, which is
-    /// otherwise checked before each lease is granted.
+    /// The sums use 64 bits so that they cannot overflow. Leases normally fit the agent's capacity,
+    /// but a corrupt on-disk state may exceed it.
     pub(crate) cpu_milli: u64,
     pub(crate) memory_mib: u64,
 }
@@ -173,7 +174,7 @@ impl Usage {
     }
 }
 
-/// A lease's role in a claim.
+/// Whether a lease executes a cacheable action or waits for another lease to execute it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ClaimRole {
     Holds,
@@ -201,8 +202,9 @@ impl RunPhase {
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Index {
-    /// The jobs that may be placed: their runs are sealed and they wait for no concurrency group.
-    /// Each lane is split by project, because projects take turns.
+    /// The jobs that are ready for an agent: their runs are fully submitted, and they wait for no
+    /// concurrency group. Jobs are grouped by placement requirements and then by project, because
+    /// projects take turns.
     pub(crate) queue: OrdMap<Lane, OrdMap<ProjectName, OrdSet<QueuePosition>>>,
     pub(crate) queue_len: usize,
     /// Queued jobs that wait, or will wait, for a concurrency group or an environment.
@@ -221,7 +223,7 @@ pub(crate) struct Index {
     pub(crate) shared: ClientUsage,
     /// Runs in progress.
     pub(crate) open: OrdSet<RunId>,
-    /// Runs in progress that are not sealed yet, oldest first.
+    /// Runs whose submission is not complete yet, oldest first.
     pub(crate) unsealed: OrdSet<(Timestamp, RunId)>,
     /// Finished runs, sorted by finish time.
     pub(crate) finished: OrdSet<(Timestamp, RunId)>,

@@ -17,7 +17,7 @@ impl State {
     ///
     /// # Errors
     ///
-    /// Describes the first violation. Any error indicates a bug or a corrupt image.
+    /// Describes the first violation. Any error indicates a bug or a corrupt on-disk state.
     pub fn check_invariants(&self) -> Result<(), String> {
         let again = Self::from_rows(self.rows()).map_err(|error| error.to_string())?;
         ensure(again == *self, || "rows or indices differ from what they are built from".into())?;
@@ -42,7 +42,8 @@ impl State {
         }
         for ((run, name), artifact) in self.artifacts.iter() {
             ensure(self.run(*run).is_some(), || format!("artifact `{name}` of {run} has no run"))?;
-            // The artifact's job may be missing, because a retry may have planned it again.
+            // The artifact's job may be missing, because a retry may have replaced it with a new
+            // job.
             let job = self.job(artifact.job).is_none_or(|job| job.run == *run);
             ensure(job, || format!("artifact `{name}` of {run} is another run's job's"))?;
         }
@@ -222,8 +223,9 @@ impl State {
         ensure(members.is_empty(), || format!("{members:?} left a group"))
     }
 
-    /// Checks that a deployment job has a request until it ends, is leased only after that request
-    /// has started, and holds its target exclusively.
+    /// Checks three invariants of each deployment job. The job has a deployment request until it
+    /// ends. It is leased only after that request has started. No other job holds the lock on the
+    /// same environment and release name.
     fn check_deploys(&self) -> Result<(), String> {
         for (id, _) in self.deploys.iter() {
             let job = self.job(*id).ok_or_else(|| format!("{id} is gone, but deploys"))?;

@@ -5,8 +5,8 @@ use steading_model::limits;
 
 use crate::machine::effect::Rejection;
 
-/// Maximum number of expired request IDs that are removed each time a request is remembered. It
-/// exceeds one so that the table can shrink faster than it grows.
+/// Maximum number of expired request IDs that are removed each time a new ID is stored. It exceeds
+/// one so that the table can shrink faster than it grows.
 pub(crate) const REQUESTS_FORGOTTEN_MAX: usize = if cfg!(test) { 2 } else { 64 };
 
 pub(crate) const REQUEST_IDS_MAX: usize = if cfg!(test) { 16 } else { limits::REQUEST_IDS_MAX };
@@ -24,8 +24,8 @@ pub(crate) const ROWS_KEPT_MAX: usize = JOBS_MAX / 4 * 3;
 pub(crate) const ROWS_NEW_MAX: usize = JOBS_MAX / 20 * 17;
 pub(crate) const RUN_NEW_MS: u64 = 60_000;
 
-/// One proposal stops removing runs after this many job, attempt and artifact rows. The last run's
-/// jobs may exceed the limit. Each row blocks the replica for about 3 microseconds.
+/// A proposal that deletes runs stops after this many job, attempt and artifact rows. The last
+/// run's jobs may exceed the limit. Deleting one row blocks the replica for about 3 microseconds.
 pub(crate) const ROWS_PER_RETIREMENT_MAX: usize = if cfg!(test) { 5 } else { 10_000 };
 
 pub(crate) const JOBS_MAX: usize = if cfg!(test) { 120 } else { limits::JOBS_MAX };

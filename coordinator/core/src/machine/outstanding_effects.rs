@@ -6,8 +6,9 @@ use crate::machine::state::State;
 use crate::scheduling::cache_claims::{claim_granted, claim_waits};
 
 impl State {
-    /// The effects that a new leader must act on, assuming that it saw no earlier effect: lease
-    /// offers and cancellations, due plans, claims, and a dispatch if jobs are queued.
+    /// The effects that a new leader must act on, assuming that it saw no earlier effect. They
+    /// cover lease offers and cancellations, runs that need planning, claims on cacheable actions,
+    /// and dispatching queued jobs.
     pub fn outstanding(&self) -> Vec<Effect> {
         let mut effects = Vec::new();
         for job in self.leased() {

@@ -119,12 +119,14 @@ impl State {
         self.index.legs.get(&(run, key.to_owned(), leg)).and_then(|job| self.job(*job))
     }
 
-    /// The number of jobs that wait for an agent. Jobs of unsealed runs are not counted.
+    /// The number of jobs that wait for an agent. Jobs of runs that are still being submitted are
+    /// not counted.
     pub fn queue_len(&self) -> usize {
         self.index.queue_len
     }
 
-    /// The queued jobs, sorted by effective age. Jobs of the same project are placed in this order.
+    /// The queued jobs, sorted by queue time after adjustments for priority and fairness. Jobs of
+    /// the same project are placed in this order.
     pub fn queued(&self) -> Vec<&Job> {
         let projects = self.index.queue.values().flat_map(|projects| projects.values());
         let mut places: Vec<_> = projects.flatten().collect();
@@ -190,7 +192,7 @@ impl State {
         self.claims.get(&(scope.clone(), *action)).map(Arc::as_ref)
     }
 
-    /// The leases that wait for the claim, in arrival order.
+    /// The leases that wait for another lease to execute this action, in arrival order.
     pub fn waiters(&self, scope: &ProjectName, action: &Digest) -> impl Iterator<Item = Lease> {
         let key = (scope.clone(), *action);
         let range = (key.clone(), 0)..=(key, u64::MAX);
@@ -200,7 +202,7 @@ impl State {
     /// Up to `max` runs that [`crate::Proposal::RetireRuns`] may remove now.
     ///
     /// These are the finished runs beyond `keep`, a project's limit or the row limit, and the
-    /// unsealed runs whose submitter can no longer complete them.
+    /// partly submitted runs whose submission can no longer be resumed.
     pub fn runs_to_retire(&self, keep: usize, max: usize) -> Vec<RunId> {
         self.runs_to_retire_ended_by(keep, max, Timestamp::from_ms(u64::MAX))
     }
@@ -220,8 +222,8 @@ impl State {
         finished.chain(abandoned).take(max).collect()
     }
 
-    /// Whether the run was never sealed and its request ID has expired, so that the submitter
-    /// cannot resume the submission.
+    /// Whether the run's submission was never completed and its request ID has expired, so that the
+    /// submitter cannot resume it.
     pub(crate) fn is_abandoned(&self, now: Timestamp, run: RunId) -> bool {
         self.run(run).is_some_and(|run| {
             !run.sealed && !run.has_ended() && now.since_ms(run.created) >= REQUEST_ID_TTL_MS

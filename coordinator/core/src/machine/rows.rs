@@ -19,7 +19,8 @@ use crate::machine::proposal::{Lease, NewAgent, NewJob, NewRun, Outcome};
 pub struct Run {
     pub id: RunId,
     pub definition: Arc<NewRun>,
-    /// Whether all jobs of the first plan have been added. No job starts before then.
+    /// Whether the submission is complete, with all of the run's initial jobs added. No job starts
+    /// before then.
     pub sealed: bool,
     /// Whether every job of the workflow has been planned, so that no further plan is due.
     pub complete: bool,
@@ -43,12 +44,13 @@ pub struct Run {
     pub finished: Timestamp,
     /// State version of the last change of the run, its jobs or its artifacts.
     pub version: u64,
-    /// Whether a plan that was computed after all jobs had finished neither added a job nor marked
-    /// the run as complete.
+    /// Whether planning is stuck: all jobs had finished, yet the planner neither added a job nor
+    /// marked the run as complete.
     pub stalled: bool,
     /// Whether the run waits for its concurrency group. None of its jobs starts meanwhile.
     pub waits: bool,
-    /// Whether a plan is due because the run was retried, even if no further job has finished.
+    /// Whether the planner must run because the run was retried, even if no further job has
+    /// finished.
     pub replan: bool,
     /// The number of times that the run was retried.
     pub retries: u32,
@@ -71,9 +73,9 @@ record! { Run {
 impl Run {
     /// Whether the planner must run.
     ///
-    /// That is the case after a retry, when needed jobs have finished since the last plan, or when
-    /// no unfinished job is left to trigger a plan. The last case arises if the first plan was
-    /// empty, or if a leader died between the batches of a large plan.
+    /// That is the case after a retry, when jobs with dependents have finished since the last plan,
+    /// or when no unfinished job is left to trigger a plan. The last case arises if the first plan
+    /// was empty, or if a leader died between the batches of a large plan.
     pub const fn is_plan_due(&self) -> bool {
         let unplanned_end = self.needed_ended > self.needed_planned;
         let nothing_to_wait_for = self.counts.unfinished() == 0 && !self.stalled;
@@ -166,8 +168,8 @@ impl JobCounts {
 pub struct Job {
     pub id: JobId,
     pub run: RunId,
-    /// The planner's definition. Its `decided` field is moved to `status`, and its `deploy` field
-    /// to a separate row.
+    /// The job as defined by the planner. When the job is stored, `decided` is moved to `status`,
+    /// and `deploy` is moved to a separate row.
     pub definition: Arc<NewJob>,
     /// The effective priority, which defaults to the run's. Stored here so that the queue index
     /// needs only the job's row.
@@ -196,8 +198,8 @@ pub struct Job {
     pub avoid_pool: Option<String>,
     /// Whether the job waits for its concurrency group or its environment.
     pub waits: bool,
-    /// The fairness penalty: the number of the run's unfinished jobs when this job was added or
-    /// retried. The penalty lets runs take turns, and is cleared once the job is leased.
+    /// The number of unfinished jobs in the run when this job was added or retried. Each delays
+    /// this job in the queue, so that runs take turns. Cleared once the job is leased.
     pub fairness_penalty: u32,
     /// The attempt of the run, from 1, in which the job was added or last retried. Not recorded
     /// below feature level 9.
@@ -284,7 +286,7 @@ record! { Matrix { failed, leased } }
 pub struct Agent {
     pub id: AgentId,
     pub definition: Arc<NewAgent>,
-    /// The current incarnation, which increases each time the agent registers.
+    /// Identifies the agent's current registration, and increases each time the agent registers.
     pub incarnation: Incarnation,
     /// Whether the agent has left deliberately. It gets no more jobs until it registers again.
     pub retired: bool,
@@ -300,10 +302,12 @@ pub struct Agent {
     pub shutdown_at: Timestamp,
     /// Whether the agent was removed permanently.
     pub removed: bool,
-    /// The start IDs of recent earlier incarnations, oldest first.
+    /// The random IDs (`NewAgent::start`) of the agent's recent earlier registrations, oldest
+    /// first.
     pub earlier_starts: Vec<u64>,
-    /// The only project that a restricted agent serves, set by its first job. `None` for any other
-    /// agent, and below feature level 14. See [`NewAgent::is_restricted`].
+    /// For an agent that cannot isolate jobs, the project of its first job. The agent serves only
+    /// that project. `None` for any other agent, and below feature level 14. See
+    /// [`NewAgent::is_restricted`].
     pub project: Option<ProjectName>,
 }
 
@@ -339,7 +343,8 @@ record! { Drain { request, since, deadline } }
 /// Identifies a claim by cache scope and action digest.
 pub type ClaimKey = (ProjectName, Digest);
 
-/// The right to execute one action.
+/// The exclusive right to execute one cacheable action. Other jobs that need the action wait for
+/// the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claim {
     pub holder: Lease,
@@ -447,12 +452,13 @@ record! { EndedAttempt { agent, class, message, started, ended, result } }
 /// Identifies a superseded job by its run, its key and its former ID.
 pub(crate) type SupersededKey = (RunId, String, JobId);
 
-/// The remains of a job that a retry plans again.
+/// The name and attempts of a job that a retry removed, kept until the planner recreates the job.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SupersededJob {
     /// `None` if the job had no specification.
     pub(crate) name: Option<String>,
-    /// By attempt number, always including the last attempt. Empty if the job failed without one.
+    /// The job's attempts by number, always including the last attempt. Empty if the job failed
+    /// before its first attempt.
     pub(crate) attempts: BTreeMap<u64, EndedAttempt>,
 }
 

@@ -1,4 +1,5 @@
-//! Converts the state to and from encoded rows, for the on-disk image and for Raft snapshots.
+//! Converts the state to and from encoded rows, for the image (the on-disk copy of the state) and
+//! for Raft snapshots.
 
 use std::collections::BTreeMap;
 

@@ -1,8 +1,9 @@
 //! The replicated state: its tables, `apply` and the hash chain.
 //!
-//! Coordinators compare the hash chain to detect that their states have diverged. A rejected
-//! proposal changes no row, but it is still hashed into the chain. Coordinators must agree on which
-//! proposals they rejected as well as on the rows that they wrote.
+//! The hash chain is a running hash of all proposals and their writes. Coordinators compare it to
+//! detect that their states have diverged. A rejected proposal changes no row, but it is still
+//! hashed into the chain. Coordinators must agree on which proposals they rejected as well as on
+//! the rows that they wrote.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -71,7 +72,7 @@ macro_rules! tables {
                 [$(Box::new(self.$name.encoded()) as Box<dyn Iterator<Item = _> + Send>),*].into_iter().flatten()
             }
 
-            /// Loads one row from an image. Returns `None` if no table has this number.
+            /// Loads one stored row. Returns `None` if no table has this number.
             pub(crate) fn load_row(
                 &mut self,
                 table: u8,
@@ -427,8 +428,9 @@ impl State {
         }
     }
 
-    /// Processes the consequences of an accepted proposal until none remain: concurrency groups,
-    /// deployment requests, locks and finished runs.
+    /// Processes the consequences of an accepted proposal until none remain. They affect
+    /// concurrency groups (including those that called workflows hold), deployment requests and
+    /// finished runs.
     fn settle(&mut self, ctx: &mut ApplyContext) {
         loop {
             self.settle_groups(ctx);

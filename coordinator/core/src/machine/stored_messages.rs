@@ -45,7 +45,7 @@ macro_rules! notes {
     };
 }
 
-// Sentences that first appeared at level 14.
+// Messages that first appeared at feature level 14.
 #[allow(clippy::unused_self, reason = "a later level may reword them")]
 impl StoredMessages {
     pub(crate) fn no_agent_for_imports(self) -> String {

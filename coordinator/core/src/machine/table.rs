@@ -16,8 +16,8 @@ use crate::projects::rows::ValueKind;
 /// One write: the encoded key, and the encoded row or `None` for a deletion.
 pub type Write = (Vec<u8>, Option<Vec<u8>>);
 
-/// A table key. Numeric keys are encoded as fixed-length big-endian bytes, so that the image keeps
-/// IDs in order.
+/// A table key. Numeric keys are encoded as fixed-length big-endian bytes, so that IDs stay in
+/// order on disk.
 pub(crate) trait Key: Ord + Clone {
     fn encode_key(&self, out: &mut Vec<u8>);
     fn decode_key(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
@@ -27,12 +27,12 @@ pub(crate) trait Key: Ord + Clone {
 pub(crate) trait Row: Encode + Decode + Clone {
     type Key: Key;
 
-    /// The table's number, which is the first byte of each of its keys in the image. Numbers are
-    /// never reused.
+    /// The table's number, which is the first byte of each of its keys on disk. Numbers are never
+    /// reused.
     const TABLE: u8;
 }
 
-/// The encoded key of a row in the image.
+/// The encoded key under which a row is stored on disk.
 pub(crate) fn image_key<R: Row>(key: &R::Key) -> Vec<u8> {
     let mut bytes = vec![R::TABLE];
     key.encode_key(&mut bytes);
@@ -43,8 +43,8 @@ pub(crate) fn image_key<R: Row>(key: &R::Key) -> Vec<u8> {
 #[derive(Clone, Debug)]
 pub(crate) struct Table<R: Row> {
     rows: OrdMap<R::Key, Arc<R>>,
-    /// Sorted by key. A vector suffices because a proposal writes few rows, and a tree per table
-    /// would add about 10% to this crate's compiled code.
+    /// Sorted by key. A vector suffices because a proposal writes few rows. Instantiating a tree
+    /// map for each table would add about 10% to this crate's compiled code.
     journal: Vec<(R::Key, Option<Arc<R>>)>,
 }
 
@@ -150,7 +150,7 @@ impl<R: Row> Table<R> {
         self.rows.iter().map(|(key, row)| (image_key::<R>(key), row.to_bytes()))
     }
 
-    /// Loads one row from an image. `key` excludes the leading table number.
+    /// Loads one stored row. `key` excludes the leading table number.
     pub(crate) fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), DecodeError> {
         let mut reader = Reader::new(key);
         let key = R::Key::decode_key(&mut reader)?;

@@ -63,8 +63,8 @@ impl<'a> Pass<'a> {
             && on_demand::is_awaited(self.state, job, self.now, self.connected)
     }
 
-    /// Whether an agent with these labels is missing no more tools for the lane's jobs than any
-    /// other agent.
+    /// Whether an agent with these labels is among the best equipped for the lane's jobs: no other
+    /// agent is missing fewer of the tools that they need (bash and node).
     pub(super) fn is_equipped(
         &self,
         lane: &Lane,
@@ -111,7 +111,8 @@ impl<'a> Pass<'a> {
                 }
             }
         }
-        // A restricted agent may still have room for the same kind of job of another project.
+        // Cache the failure only if no agent is restricted to one project. Such an agent may still
+        // have capacity for an identical job from another project.
         if best.is_none() && self.restricted.is_empty() {
             self.full.insert((kind(lane), needs));
         }

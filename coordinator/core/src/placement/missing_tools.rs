@@ -3,9 +3,9 @@
 //! Workflows never ask for these two programs, because every GitHub-hosted runner has them. An
 //! agent announces a missing program with a label.
 //!
-//! Excluding agents that are missing a program from all placement would block jobs that need
-//! neither program. Retrying a failed job on another agent would repeat the job's earlier steps on
-//! every attempt, and the job would still fail if no agent has the program.
+//! Two simpler designs fail. Never using such agents would block jobs that need neither program.
+//! Retrying a failed job on another agent would repeat the job's earlier steps on every attempt,
+//! and the job would still fail if no agent has the program.
 
 use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL};
 use steading_model::{ProjectName, plain_label};
@@ -31,11 +31,12 @@ pub(super) fn is_missing_any(labels: &[String]) -> bool {
     has(labels, NO_NODE_LABEL) || has(labels, NO_BASH_LABEL)
 }
 
-/// The fewest tools that any agent is missing, among the agents that could run the project's jobs
-/// of this lane. The jobs are never assigned to an agent that is missing more.
+/// The smallest number of missing tools among the agents that could run these jobs. The jobs are
+/// never assigned to an agent that is missing more.
 ///
-/// Busy, cordoned and disconnected agents count, because a change of leader would otherwise fail
-/// jobs. Agents that have left do not count.
+/// Busy, cordoned and disconnected agents count. Otherwise, when agents reconnect after a change of
+/// leader, jobs could be sent to an agent without the tools and fail. Agents that have left do not
+/// count.
 pub(crate) fn fewest_missing(state: &State, lane: &Lane, project: &ProjectName) -> u8 {
     let there = state.agents().filter(|it| !it.removed && !it.retired);
     let able = there.filter(|it| it.serves(project) && could_run(it, lane));

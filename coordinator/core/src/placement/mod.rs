@@ -3,6 +3,9 @@
 //! This policy runs outside `apply`, which checks each decision again. It can therefore change
 //! without a new feature level.
 //!
+//! A *pass* is one call of [`place`]. A *lane* is a group of queued jobs with identical placement
+//! requirements. An *agent class* is a group of agents with the same labels, machine type and pool.
+//!
 //! # Order of jobs
 //!
 //! Projects take turns, so that no project waits behind another project's backlog. The next job
@@ -59,22 +62,25 @@ use crate::machine::state::State;
 /// How long smaller jobs may overtake a job that fits on no agent, in milliseconds.
 pub(crate) const RESERVE_AFTER_MS: u64 = 120_000;
 
-/// Maximum number of lanes per queue that are searched for a more urgent job.
+/// Maximum number of lanes (groups of jobs with identical requirements) per project queue that are
+/// searched for a more urgent job.
 const LANES_MAX: usize = 16;
 
-/// Once this many jobs of a run are waiting for agents other than the free ones, the run's further
-/// jobs are skipped too, because they would probably be lost on the same agents. The run itself may
-/// be the cause, so other runs are still tried, up to this many runs.
+/// Limits the search among jobs that refuse the free agents, for example because they lost attempts
+/// there. Once this many jobs of a run have been skipped, its remaining jobs are skipped too,
+/// because they would probably fail on the same agents. The run itself may be the cause, so other
+/// runs are still tried, up to this many runs.
 const SKIPPED_PER_RUN_MAX: usize = 16;
 
-/// Maximum number of jobs per queue that one pass skips because they are waiting for other agents.
+/// Maximum number of jobs per project queue that one placement pass skips because they refuse the
+/// free agents.
 const SKIPPED_PER_QUEUE_MAX: usize = 1_024;
 
 /// Assigns up to `max` queued jobs to `connected` agents.
 ///
-/// The cost grows with the number of lanes, connected agents and assignments, but hardly with the
-/// length of the queue. `now` must come from the leader's clock, because the state's time advances
-/// only when a proposal is applied.
+/// The cost grows with the number of distinct job requirements, connected agents and assignments,
+/// but hardly with the length of the queue. `now` must come from the leader's clock, because the
+/// state's time advances only when a proposal is applied.
 pub fn place(
     state: &State,
     now: Timestamp,
@@ -128,7 +134,8 @@ fn kind(lane: &Lane) -> Kind<'_> {
     (&lane.labels, lane.provisioning)
 }
 
-/// Whether the agent is one for jobs of this lane, when it runs nothing else.
+/// Whether the agent, if idle, would meet the lane's requirements for labels, machine type and
+/// resources.
 pub(crate) fn could_run(agent: &Agent, lane: &Lane) -> bool {
     let NewAgent { labels, provisioning, resources, .. } = &*agent.definition;
     admits(lane, labels, *provisioning) && lane.resources.fits(*resources)
@@ -139,7 +146,7 @@ pub(crate) fn admits(lane: &Lane, labels: &[String], provisioning: Provisioning)
         && lane.labels.iter().all(|label| labels.contains(label))
 }
 
-/// The next job of a lane.
+/// A lane (a group of jobs with identical requirements) and the queue position of its next job.
 type Next<'a> = (QueuePosition, &'a Lane);
 
 /// The sort key that determines which project queue is served next. The lowest key goes first.
@@ -156,8 +163,8 @@ struct ProjectQueue<'a> {
     project: &'a ProjectName,
     /// The sorted indexes of the agent classes that match these jobs.
     admitted: Rc<[usize]>,
-    /// The number of jobs that the project runs on the matching agents, and the project's last turn
-    /// on those agents.
+    /// The number of jobs that the project runs on the matching agents, and the sequence number of
+    /// its last turn to get one of those agents.
     served: (u32, u64),
     /// The number of the project's jobs that have a reservation on the matching agents.
     reserved: u32,
@@ -165,8 +172,8 @@ struct ProjectQueue<'a> {
     skipped: BTreeMap<(RunId, Resources), usize>,
     /// The next job of each lane.
     next: BTreeSet<Next<'a>>,
-    /// Jobs that fit on no agent and need a reservation. Later jobs in their lanes would not fit
-    /// either, but they do not block the project's other lanes.
+    /// Jobs that fit on no agent and need a reservation. Later jobs with the same requirements
+    /// would not fit either, but the project's other jobs can still be placed.
     needing_reservation: BTreeSet<Next<'a>>,
 }
 
@@ -187,27 +194,28 @@ struct Pass<'a> {
     queues: Vec<ProjectQueue<'a>>,
     /// Maps each project to its indexes in `queues`.
     queues_of: BTreeMap<&'a ProjectName, Vec<usize>>,
-    /// The number of turns taken before this pass.
+    /// The number of turns that projects took in earlier placement passes.
     turns: u64,
     /// Caches the sorted indexes of the agent classes that match each kind of job.
     admitted: BTreeMap<Kind<'a>, Rc<[usize]>>,
     /// Caches [`missing_tools::fewest_missing`]. Empty if no agent is missing a tool.
     fewest_missing: BTreeMap<(&'a Lane, &'a ProjectName), u8>,
-    /// The connected agents that serve only one project, each with that project once it has had a
-    /// job. Includes the assignments of this pass.
+    /// The connected agents that can serve only one project. Each maps to the project of its first
+    /// job, or `None` before that job. Includes the assignments of this pass.
     restricted: BTreeMap<AgentId, Option<ProjectName>>,
     /// The kinds and sizes of jobs that fit on no agent.
     full: BTreeSet<(Kind<'a>, Resources)>,
-    /// The kinds and sizes of jobs for which no agent can be reserved. Such a job may still follow
-    /// a running job of at least its size.
+    /// The job requirements for which no agent can be reserved. Such a job may still wait to take
+    /// the place of a running job of at least its size.
     follow: BTreeSet<(Kind<'a>, Resources)>,
-    /// The kinds and sizes of jobs that can neither get a reservation nor follow a running job.
+    /// The job requirements for which no agent can be reserved and no running job will free enough
+    /// capacity.
     unreservable: BTreeSet<(Kind<'a>, Resources)>,
-    /// The number of jobs that will follow a running job.
+    /// The number of jobs that wait to take the place of a running job.
     followers: usize,
     /// Jobs that already had a reservation when the pass began.
     reserved_jobs: BTreeSet<JobId>,
-    /// Agents that are reserved, or on which a job will follow a running job.
+    /// Agents that are reserved, or on which a queued job waits to take the place of a running job.
     claimed: BTreeSet<AgentId>,
     /// The number of leading entries in `assignments` that are for jobs with a reservation.
     reserved_assignments: usize,
@@ -370,7 +378,8 @@ impl<'a> Pass<'a> {
             (0..self.queues.len()).filter_map(|at| when(self, at)).collect();
         while self.assignments.len() < self.max && self.free > 0 {
             let Some(Reverse((turn, at))) = turns.pop() else { break };
-            // The key is stale if the project was served through another queue in the meantime.
+            // The sort key is stale if the project has since had a job placed from another of its
+            // queues.
             if self.turn(at) == Some(turn) {
                 self.take_turn(at, turn, reservations);
             }
@@ -384,7 +393,7 @@ impl<'a> Pass<'a> {
             if turn.needs_reservation { &mut line.needing_reservation } else { &mut line.next };
         let (Some((place, lane)), project) = (next.pop_first(), line.project) else { return };
         let Some(job) = self.state.job(place.job).filter(|job| self.may_start(job, lane)) else {
-            // The later jobs of this lane may not start either.
+            // Later jobs with the same requirements are blocked too, so skip the whole lane.
             return;
         };
         let alike = (job.run, lane.resources);
@@ -393,7 +402,7 @@ impl<'a> Pass<'a> {
             // The job was already assigned through its reservation.
         } else if turn.needs_reservation {
             if !self.try_reserve(job, lane, reservations) {
-                // The later jobs of this lane do not fit either.
+                // Later jobs with the same requirements do not fit either, so skip the whole lane.
                 return;
             }
         } else if !is_passed && let Some(best) = self.best_agent(job, lane) {
@@ -458,8 +467,8 @@ impl<'a> Pass<'a> {
         let ((place, lane), other) = found.min()?;
         let job = self.state.job(place.job)?;
         let best = self.best_agent(job, lane)?;
-        // The job must use an agent that counts toward this queue. Otherwise this queue would get
-        // the next turn too.
+        // The more urgent job must use one of this queue's agents. Otherwise this queue's count of
+        // running jobs would not rise, and it would get the next turn too.
         self.queues[at].admits(best.0).then_some((other, (place, lane), best))
     }
 

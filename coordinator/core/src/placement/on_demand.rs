@@ -1,7 +1,8 @@
-//! Keeps jobs with side effects off spot machines where that costs little.
+//! Keeps jobs with side effects off spot machines if that delays them only briefly.
 //!
 //! A preemption fails such a job instead of restarting it. The job therefore takes an on-demand
-//! agent if one is free, and waits briefly for a busy one. An explicit `spot` setting overrides this.
+//! agent if one is free, and waits briefly for a busy one. An explicit `spot` setting overrides
+//! this.
 
 use std::collections::BTreeSet;
 

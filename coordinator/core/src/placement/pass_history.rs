@@ -19,7 +19,7 @@ pub struct Memory {
     /// pass.
     pub avoided: BTreeSet<AgentId>,
     pub(super) reservations: Reservations,
-    /// The total number of turns taken.
+    /// The total number of turns that projects have taken to get an agent. Used as a logical clock.
     pub(super) turns: u64,
     /// Each project's last turn on each class of agents.
     pub(super) last: BTreeMap<ProjectName, BTreeMap<ClassKey, u64>>,

@@ -2,15 +2,15 @@
 //!
 //! # Design
 //!
-//! - Job durations are unknown. A reservation therefore waits only for the running jobs that cannot
-//!   share the agent with the large job, and assumes that all other jobs may run for days. A new
-//!   job may start on the agent only if it fits beside both the large job and those other jobs, so
-//!   it never delays the large job.
+//! - Job durations are unknown. A reservation therefore waits only for running jobs that are too
+//!   large to share the agent with the large job. It assumes that all other jobs may run for days.
+//!   A new job may start on the agent only if it fits beside both the large job and those other
+//!   jobs, so it never delays the large job.
 //! - A reservation may never succeed. It therefore lasts half as long as the job has been waiting,
 //!   and the agent is then open to all jobs for the same length of time.
-//! - An agent is not reserved if a job at least as large must finish there first and another agent
-//!   can be reserved instead. The end of that job frees enough capacity, and the normal turn order
-//!   decides which job follows it.
+//! - An agent that runs a job at least as large needs no reservation, because the end of that job
+//!   frees enough capacity. Another agent is reserved instead if possible. The normal turn order
+//!   decides which queued job *follows* the running job, that is, takes its place.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,8 +27,8 @@ use crate::machine::rows::{Agent, Job, JobStatus};
 const RESERVED_AGENTS_MIN: usize = 2;
 const RESERVED_AGENTS_MAX: usize = 16;
 
-/// Per pass, the maximum number of jobs that wait to follow a running job, and the maximum number
-/// of agents examined for each of them.
+/// Per placement pass, the maximum number of jobs that wait to take the place of a running job, and
+/// the maximum number of agents examined for each of them.
 const FOLLOWERS_MAX: usize = 16;
 const FOLLOWED_MAX: usize = 64;
 
@@ -48,7 +48,7 @@ const OFFERED_MS: u64 = 60_000;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Reservations {
     reserved: BTreeMap<AgentId, Reservation>,
-    /// When each job started to be overtaken.
+    /// When smaller jobs first overtook each job.
     skipped_since: BTreeMap<JobId, Timestamp>,
 }
 
@@ -109,8 +109,9 @@ impl<'a> Pass<'a> {
         for (id, reserved) in reserved.iter_mut().filter(|(_, reserved)| !reserved.is_in_force(now))
         {
             if self.leased_since(reserved, *id).is_some() {
-                // Restart the open period, so that the agent is open to all jobs for a full period
-                // after this job ends.
+                // The reservation's job is running. Keep the reservation marked as just expired, so
+                // that the agent accepts all jobs for a full reservation period after this job
+                // ends.
                 reserved.since = Timestamp::from_ms(now.as_ms().saturating_sub(reserved.for_ms));
             }
         }
@@ -126,7 +127,8 @@ impl<'a> Pass<'a> {
             if now.since_ms(reserved.seen) >= DISCONNECT_GRACE_MS
                 || !(waits || self.state.job(reserved.job).is_some_and(|job| self.is_offered(job)))
             {
-                // End the reservation now. An open period of the same length begins.
+                // End the reservation now. The agent then accepts all jobs for as long as it was
+                // reserved.
                 reserved.for_ms = now.since_ms(reserved.since).max(1);
             }
         }
@@ -156,8 +158,8 @@ impl<'a> Pass<'a> {
         self.reserved_assignments = self.assignments.len();
     }
 
-    /// Reserves an agent for a job that has been overtaken for long enough, or lets the job follow
-    /// a running job. Returns false if neither is possible.
+    /// Reserves an agent for a job that has been overtaken for long enough, or lets the job wait to
+    /// take the place of a running job. Returns false if neither is possible.
     pub(super) fn try_reserve(
         &mut self,
         job: &Job,
@@ -166,8 +168,9 @@ impl<'a> Pass<'a> {
     ) -> bool {
         let (now, alike) = (self.now, (kind(lane), lane.resources));
         let NewJob { concurrency, max_parallel, .. } = &*job.definition;
-        // The queue time is the start of the wait only if the job waited for nothing but an agent.
-        // Otherwise the wait is measured from when the leader first skipped the job.
+        // Measure the wait from the queue time if the job waited only for an agent. If it may have
+        // waited for something else, such as a concurrency group, measure from when the leader
+        // first skipped it.
         let in_group = self.state.run(job.run).is_none_or(|it| it.definition.concurrency.is_some());
         let is_alone = concurrency.is_none() && !in_group && *max_parallel == 0;
         let is_known = is_alone && job.attempts == 0;
@@ -193,14 +196,16 @@ impl<'a> Pass<'a> {
             return true;
         }
         let other = nearest(self.followers < FOLLOWERS_MAX, true);
-        // With restricted agents, the same kind of job of another project may fare better.
+        // Cache the result only if no agent is restricted to one project. Such an agent may be
+        // available to an identical job from another project.
         let alike = self.restricted.is_empty().then_some(alike);
         self.follow.extend(alike);
         let Some((_, free)) = other else {
             self.unreservable.extend(alike);
             return false;
         };
-        // Claim the agent, so that no other job in this pass follows the same running job.
+        // Mark the agent as taken, so that no other job in this pass waits for the same running job
+        // to end.
         self.followers += 1;
         self.claim(job, free.agent.0);
         true
@@ -275,8 +280,8 @@ impl<'a> Pass<'a> {
         self.claim(job, agent);
     }
 
-    /// Marks the agent as claimed, and counts the claim like a running job in the project's turn
-    /// order.
+    /// Marks the agent as taken by the queued job for this pass. The job counts as running when the
+    /// next project to be served is chosen.
     fn claim(&mut self, job: &Job, agent: AgentId) {
         self.claimed.insert(agent);
         let at = self.state.agent(agent).and_then(|agent| self.class_of(agent));
@@ -288,8 +293,8 @@ impl<'a> Pass<'a> {
     }
 
     /// The agent with the most free capacity that could be reserved, and the index of its class. If
-    /// `follows` is true, looks instead for an agent on which the job could follow a job of at
-    /// least its size.
+    /// `follows` is true, looks instead for an agent where the job could take the place of a
+    /// running job of at least its size.
     fn reservation_candidate(
         &self,
         lane: &'a Lane,
@@ -302,8 +307,9 @@ impl<'a> Pass<'a> {
             let agent = free.agent.0;
             !self.claimed.contains(&agent)
                 && reserved.get(&agent).is_none_or(|reserved| {
-                    // The agent must have been open to all jobs for a full period. Time spent
-                    // running the reservation's job counts.
+                    // After a reservation, the agent must accept all jobs for a full reservation
+                    // period before it is reserved again. Time spent running the reservation's job
+                    // counts toward that period.
                     let runs = self.leased_since(reserved, agent);
                     reserved.periods_elapsed(now) > 1
                         || runs.is_some_and(|since| now.since_ms(since) > reserved.for_ms)
@@ -319,8 +325,8 @@ impl<'a> Pass<'a> {
         found.max().map(|(free, at)| (at, free))
     }
 
-    /// Whether the agent runs, or is about to run, a job that is at least as large as `needs` and
-    /// that must end before a job of that size can start.
+    /// Whether a job that requires `needs` would have to wait for the end of an equal or larger job
+    /// on this agent. Includes the jobs that are about to start there.
     fn follows_equal(&self, agent: AgentId, needs: Resources) -> bool {
         let Some(row) = self.state.agent(agent) else { return false };
         let beside = FreeAgent::all_of(row).after_adding(needs);

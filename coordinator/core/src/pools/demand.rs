@@ -14,8 +14,8 @@ use crate::machine::rows::Agent;
 use crate::machine::state::State;
 use crate::placement::missing_tools;
 
-/// Maximum number of kinds of jobs that one plan considers. Later plans consider the remaining
-/// kinds.
+/// Maximum number of distinct job requirements that one scaling pass considers. Later passes
+/// consider the rest.
 const KINDS_MAX: usize = 1_000;
 
 #[derive(Debug, Default)]
@@ -57,7 +57,8 @@ pub(super) fn of<'a>(
     for (home, needs, jobs) in homed.take(KINDS_MAX).collect::<Vec<_>>() {
         let left = fill(&mut existing_capacity, &needs, jobs, &mut demand.used);
         pools[home].wanted.queued += jobs;
-        // The preferred pool keeps requesting machines while its fallback grows.
+        // Grow the preferred pool even if its fallback pool grows too, so that it keeps requesting
+        // machines.
         pools[home].grow(&needs, left, &mut demand.used);
         let mut grown = vec![home];
         while let Some(&last) = grown.last().filter(|last| pools[**last].is_stalled && left > 0) {
@@ -199,8 +200,8 @@ fn fill(
 /// The free capacity of existing machines, in packing order: agents outside any pool, busy agents,
 /// idle agents, and starting pods.
 ///
-/// Late pods are excluded. Otherwise a pool with a broken image would keep all other pools from
-/// growing.
+/// Pods whose agents are overdue to register are excluded. Otherwise a pool with a broken image
+/// would keep all other pools from growing.
 fn existing_capacity<'a>(
     input: PlanInput<'a>,
     members: &[PoolPod<'a>],
@@ -233,7 +234,8 @@ fn existing_capacity<'a>(
     rooms
 }
 
-/// A pool that may grow, with the capacity of its unscheduled and late pods.
+/// A pool that may grow, with the capacity of its pods that are unscheduled or whose agents are
+/// overdue to register.
 #[derive(Debug)]
 struct PoolGrowth<'a> {
     pool: &'a Pool,
@@ -262,8 +264,8 @@ impl<'a> PoolGrowth<'a> {
         let works = own.clone().any(|(_, it)| it.history.status == PodStatus::Ready);
         let is_unscheduled = |it: &PoolPod<'_>| it.history.status == PodStatus::Unscheduled;
         let pending = own.filter(|(_, it)| is_unscheduled(it) || it.is_late(input.now));
-        // If the pool has working agents, one late pod does not mean that the next pod will be late
-        // too.
+        // A pod whose agent is overdue to register indicates a stalled pool only if the pool has no
+        // working agents.
         let in_vain = pending.clone().filter(|(_, it)| is_unscheduled(it) || !works);
         Self {
             pool,

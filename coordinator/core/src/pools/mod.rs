@@ -1,4 +1,5 @@
-//! Decides how many pods each pool should have and which pods to delete.
+//! Autoscales agent pools on Kubernetes: decides how many pods each pool should have and which pods
+//! to delete.
 //!
 //! Like job placement, this policy runs outside the state machine (`apply`). Its inputs are a
 //! snapshot of the state and a list of pods. The leader scales pools itself because HPA and KEDA
@@ -42,7 +43,7 @@ pub const DRAIN_REQUEST: &str = "pool";
 pub const SUFFIX_DIGITS: usize = 10;
 
 /// How long an agent may be unavailable before its pod is replaced, in milliseconds. Also the time
-/// after which a scheduled pod without an agent counts as late.
+/// after which a scheduled pod counts as late if its agent has not registered.
 pub const AWAY_MS: u64 = 120_000;
 
 /// How long a scheduled pod may run without an agent before it is replaced, in milliseconds.
@@ -166,7 +167,7 @@ pub struct Memory {
 struct PodHistory {
     status: PodStatus,
     since: Timestamp,
-    /// When the pod last ran a job or had a queued job packed into it.
+    /// When the pod last ran a job or was expected to run a queued job.
     needed: Timestamp,
 }
 
@@ -224,7 +225,8 @@ pub fn plan(input: PlanInput<'_>, memory: &mut Memory) -> Plan {
     plan
 }
 
-/// Whether the pod runs no job and cannot get one, according to this snapshot of the state.
+/// Whether the pod runs no job and cannot be assigned a new job, according to this snapshot of the
+/// state.
 pub fn is_empty(state: &State, pod: &Pod) -> bool {
     let is_empty = |agent: &Agent| !agent.takes_work() && state.leases_of(agent.id).count() == 0;
     pod.phase == Phase::Ended || state.agent_by_name(&pod.name).is_none_or(is_empty)
@@ -397,8 +399,8 @@ fn size(pool: &Pool, wanted: Wanted, members: &[&mut PoolPod<'_>], tally: &mut P
     (tally.queued, tally.falls_back) = (wanted.queued, wanted.falls_back);
 }
 
-/// Returns the number of serving agents of older templates, and the number of serving or starting
-/// pods of the current template.
+/// Counts the pods that accept jobs or soon will. Returns the number with an older template and a
+/// registered agent, and the number with the current template.
 fn by_template(members: &[&mut PoolPod<'_>]) -> (usize, usize) {
     let serving = || members.iter().filter(|it| it.serves());
     let outdated = serving().filter(|it| it.is_outdated && it.agent.is_some());
@@ -417,8 +419,8 @@ fn is_growth_stalled<'a>(
     tried.any(|since| input.now.since_ms(since) >= pool.fallback_ms)
 }
 
-/// Removes surplus pods and some pods of older templates, least busy first. Returns the name of the
-/// pod, if any, that is removed to make space for a template that has not produced an agent yet.
+/// Removes surplus pods and some pods of older templates, least busy first. If an old pod is
+/// removed to make space for testing a new template, returns that pod's name.
 fn shrink(
     input: PlanInput<'_>,
     (pool, has_made_way): (&Pool, bool),
@@ -439,8 +441,8 @@ fn shrink(
         let is_silent = |it: &PoolPod<'_>| it.serves() && !it.is_outdated && it.agent.is_some();
         let silent = members.iter().filter(|it| is_silent(it)).count() as u32;
         (ready, missing) = (ready - silent, missing + silent);
-        // The desired size drops with each busy agent that is removed, so comparing against it
-        // alone would never stop the removals.
+        // Remove at most one old pod to make space for the new template. The desired size drops
+        // with each busy agent that is removed, so that size alone would never stop the removals.
         let has_one_to_spare = !has_made_way && ready > 1 && ready >= tally.wanted;
         let trials = members.iter().map(|it| &**it);
         let trials = trials.filter(|it| it.history.status == PodStatus::Unscheduled && it.serves());
@@ -451,11 +453,13 @@ fn shrink(
         if member.history.status == PodStatus::Starting && !member.is_late(now) {
             continue;
         }
-        // Keep the only pod of a new template, because the next plan would create it again.
+        // Keep the only pod of a new template. If it were removed, the next scaling pass would
+        // create it again.
         let is_trial = !member.is_outdated && outdated > 0 && current == 1;
         let is_idle =
             !member.is_used && !is_trial && now.since_ms(member.history.needed) >= pool.idle_ms;
-        // Never remove a working agent in favor of a pod that may never get an agent.
+        // Count only registered agents when deciding whether a working agent is surplus, because a
+        // starting pod may never get an agent.
         let there = if member.agent.is_some() { ready } else { serving };
         let is_surplus = there > pool.max || (there > tally.wanted && is_idle);
         if is_surplus || (member.is_outdated && missing < missing_max) {

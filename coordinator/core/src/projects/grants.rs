@@ -44,9 +44,10 @@ impl State {
         self.rights(ANY, PROJECT_DEFAULT).is_some_and(|it| it.right >= Right::Run)
     }
 
-    /// Whether a new farm's grant for the project `default` is still as the farm created it.
-    /// Setting or removing the grant for all clients in all projects replaces that grant too, so
-    /// that one command restricts both a new farm and an upgraded farm.
+    /// Whether the farm's initial grant, which lets every client use the project `default`, is
+    /// unchanged. If so, setting or removing the wildcard grant (all clients in all projects)
+    /// replaces the initial grant too. One command thus restricts both a new farm and an upgraded
+    /// farm.
     pub fn has_initial_default_grant(&self) -> bool {
         self.is_at(LEVEL_FOURTEENTH)
             && self.grant_of(ANY, PROJECT_DEFAULT).is_some_and(|it| it.by == Principal::farm())
@@ -101,14 +102,14 @@ impl State {
         right: Right,
         vouch: bool,
     ) -> Result<(), Rejection> {
-        // The event principal acts for the forge and needs no grant.
+        // The built-in principal for repository events acts for the forge and needs no grant.
         if *by == Principal::event() {
             return Ok(());
         }
         let has = self.rights(by.as_str(), project);
         let may = !by.is_client() || has.is_some_and(|it| it.right >= right);
-        // Admins have every permission except `vouch`. The `local` principal needs a grant to
-        // vouch, like a client.
+        // Admins have every permission except `vouch`, the permission to attest to a run's ref and
+        // commit. Even the `local` principal needs a grant for that.
         match may && (!vouch || has.is_some_and(|it| it.vouch)) {
             true => Ok(()),
             false => Err(Rejection::RightLost),

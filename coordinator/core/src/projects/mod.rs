@@ -45,8 +45,9 @@ impl State {
         self.projects.iter().map(|(_, project)| project.as_ref())
     }
 
-    /// Whether this regular run writes the results of its hermetic steps (no network, no secrets)
-    /// to the trusted cache scope.
+    /// Whether this run writes the results of its hermetic steps (no network, no secrets) to the
+    /// cache that trusted runs read. Applies only to regular runs, which are neither trusted nor
+    /// from a fork.
     pub fn shares_hermetic(&self, run: &NewRun) -> bool {
         let is_own = run.tenancy.as_ref().is_some_and(|tenancy| tenancy.trust == Trust::Own);
         is_own
@@ -55,7 +56,8 @@ impl State {
                 .is_some_and(|project| !project.isolates_regular_runs)
     }
 
-    /// Creates a project for each name that a recent run has used, and adds the initial grant.
+    /// Creates a project for each project name that a recent run has used, and adds the grant that
+    /// lets every client run workflows.
     pub(crate) fn migrate_to_projects(&mut self, ctx: &ApplyContext) {
         let mut names: BTreeSet<ProjectName> = self.index.loads.keys().cloned().collect();
         for ((_, name, _), _) in self.usage.iter().rev() {
@@ -69,11 +71,11 @@ impl State {
         self.add_initial_grant(ctx);
     }
 
-    /// Moves the projects that nobody has configured to `--own-results apart`, the default from
-    /// level 14 on.
+    /// Applies `--own-results apart`, the default from feature level 14, to the projects that
+    /// nobody has configured. Trusted runs then no longer read the cache entries of other runs.
     ///
-    /// A row does not record whether `shared` was chosen, so a configured project keeps that setting.
-    /// `stead status` lists such projects.
+    /// A configured project keeps `shared`, because its row does not record whether that setting
+    /// was chosen deliberately. `stead status` lists such projects.
     pub(crate) fn stop_sharing_results(&mut self) {
         let untouched = self.projects().filter(|it| !it.isolates_regular_runs && !it.configured);
         for project in Vec::from_iter(untouched.cloned()) {
@@ -226,8 +228,8 @@ impl State {
     ) -> Result<(), Rejection> {
         let name = &run.request.project;
         let Some(tenancy) = &run.tenancy else {
-            // A run without a tenancy was proposed before feature level 3, but may be applied after
-            // the level was raised.
+            // A run without a project ID was proposed below feature level 3, but may be applied
+            // after the level was raised.
             let is_late = self.is_at(LEVEL_THIRD);
             return if is_late { self.open_project(ctx, name.clone()) } else { Ok(()) };
         };

@@ -72,11 +72,11 @@ impl State {
         Err(Rejection::ProjectFull { what, has, max, remedy })
     }
 
-    /// Checks that the project may have one more remembered request ID. `shrinks` is true if this
-    /// proposal makes the table smaller.
+    /// Checks that the project may store one more request ID for deduplication. `shrinks` is true
+    /// if this proposal makes the table of IDs smaller.
     ///
-    /// A project may use up to three times the table's remaining capacity. That is more than a
-    /// single client may use, so one client cannot lock out the project's other clients.
+    /// A project may hold up to three times as many IDs as the table has free entries. That is more
+    /// than a single client may hold, so one client cannot lock out the project's other clients.
     pub(crate) fn check_requests_of(
         &self,
         now: Timestamp,
@@ -103,9 +103,9 @@ impl State {
     /// Selects up to `max` finished runs to delete.
     ///
     /// Runs of removed projects and runs beyond a project's limit come first. If there are none,
-    /// runs are selected while more than `keep` remain or the row limit is exceeded. Each is the
-    /// oldest run of the project that has the most, so a busy project does not evict the history of
-    /// other projects.
+    /// runs are selected while more than `keep` remain or the row limit is exceeded. Each selected
+    /// run is the oldest run of the project that retains the most runs or rows, so a busy project
+    /// does not evict the history of other projects.
     ///
     /// A run that ended after `ended_by` is exempt from the limits on the number of runs.
     pub(crate) fn runs_beyond_retention(

@@ -1,10 +1,11 @@
 //! Row types for projects, and the project data that proposals carry.
 //!
 //! A scope is the part of a project's cache that a run writes to. In the project with ID 7, trusted
-//! runs write to the scope `@7`. Any other run's scope is named after the run's trust level and a
-//! hash of its ref: `@7/own-HASH` for a regular run, or `@7/foreign-HASH` for an untrusted run. A
-//! name without the trust level, such as `@7/REF`, would be unsafe, because the submitter chooses
-//! the ref. A fork's branch `topic` must not reach the cache of the project's branch `topic`.
+//! runs write to the scope `@7`. A run is otherwise untrusted (such as a fork's pull request) or
+//! regular. Its scope is then named after the run's trust level and a hash of its ref:
+//! `@7/own-HASH` for a regular run, or `@7/foreign-HASH` for an untrusted run. A name without the
+//! trust level, such as `@7/REF`, would be unsafe, because the submitter chooses the ref. A fork's
+//! branch `topic` must not reach the cache of the project's branch `topic`.
 //!
 //! Untrusted runs get one scope per pull request number rather than per branch, because many forks
 //! use the same branch names.
@@ -34,7 +35,8 @@ pub struct Project {
     /// Whether the project is being removed. Its grants are gone, and its row is deleted with its
     /// last run.
     pub removed: bool,
-    /// If true, regular runs write no cache entries that trusted runs read.
+    /// If true, trusted runs never read cache entries from regular runs (runs that are neither
+    /// trusted nor from a fork).
     pub isolates_regular_runs: bool,
 }
 

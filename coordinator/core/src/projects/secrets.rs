@@ -54,7 +54,7 @@ impl State {
             .map(|((.., name), value)| (name.as_str(), value.as_ref()))
     }
 
-    /// The encrypted secrets of the environment that the job has started deploying to. Each item
+    /// The encrypted secrets of the job's environment, once its deployment has started. Each item
     /// holds the project, the secret's name, the full name that it was encrypted under, and the
     /// ciphertext.
     pub fn secrets_of_deploy(&self, job: JobId) -> Vec<(ProjectId, &str, String, &[u8])> {

@@ -23,7 +23,8 @@ use crate::machine::state::{ApplyContext, State};
 /// many rows. It is not a valid project name.
 const OTHERS: &str = "*";
 
-/// The project name of the rows that count available slot time, whether used or not.
+/// The placeholder project name for the rows that count a pool's total available slot time, whether
+/// used or not.
 const OFFERED: &str = "";
 
 /// The minimum number of months that are retained, including the current month. When the table is

@@ -4,9 +4,9 @@
 //! Another job can replace it only with `overwrite`, or after a retry of the run has queued the
 //! owning job again.
 //!
-//! When a retry plans a job again, each artifact of the old job stays until a new artifact with the
-//! same name is recorded. The artifacts are not deleted earlier because the job may need to read an
-//! artifact that it overwrote in its previous attempt.
+//! When a retry replaces a job with a newly planned job, each artifact of the old job stays until a
+//! new artifact with the same name is recorded. The artifacts are not deleted earlier because the
+//! job may need to read an artifact that it overwrote in its previous attempt.
 
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{FailureClass, JobId};
@@ -33,8 +33,8 @@ impl State {
         let key = (run, name);
         let owned = self.is_at(LEVEL_SECOND);
         if let Some(existing) = self.artifacts.get(&key) {
-            // An artifact has no owner if its job was planned again, or if it was recorded before a
-            // retry of the run queued its job again.
+            // Any job may replace the artifact if a retry of the run has since removed or requeued
+            // the job that recorded it.
             let retried = self.run(run).and_then(|it| it.retried);
             let is_left = |owner: &Job| {
                 self.is_at(LEVEL_ELEVENTH)
@@ -60,8 +60,8 @@ impl State {
         Ok(())
     }
 
-    /// After a job succeeds, removes artifacts that only its lost attempts recorded. Otherwise a
-    /// job that merges all artifacts would count this job twice.
+    /// After a job succeeds, removes the artifacts that were recorded only by its earlier attempts
+    /// that were lost. Otherwise a job that merges all artifacts would count this job twice.
     ///
     /// Nothing is removed if the job has replaced or removed another job's artifact, because its
     /// own artifacts may be the only remaining copy of that data.

@@ -16,8 +16,8 @@ use crate::machine::state::{ApplyContext, State};
 /// Maximum length of an attempt's stored message, in bytes. Longer messages are truncated.
 const MESSAGE_BYTES_MAX: usize = 120;
 
-/// The message of a successful attempt. Such an attempt has a successor only if a retry planned its
-/// job again.
+/// The message that is stored for a successful attempt. Such an attempt is followed by another only
+/// if a retry of the run recreated its job.
 const SUCCEEDED: &str = "succeeded";
 
 impl EndedAttempt {
@@ -132,7 +132,7 @@ impl State {
 
     /// Removes the job and every row that belongs to it.
     pub(crate) fn remove_job(&mut self, ctx: &ApplyContext, id: JobId) {
-        // A job of an unsealed run can still have an open deployment request.
+        // A job of a partly submitted run can still have an open deployment request.
         if let Some(key) = self.request_of(id).map(|(project, it)| (project, it.ballot.number)) {
             self.deploy_requests.set(&key, None);
         }

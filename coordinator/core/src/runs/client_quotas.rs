@@ -1,7 +1,7 @@
 //! Limits each client's use of the tables that all clients share.
 //!
-//! A client may never hold more entries than remain free. A new client therefore always finds free
-//! capacity, and a single client can use half of a table.
+//! A client may add an entry to a table only if it holds fewer entries than the table has free. A
+//! new client therefore always finds free capacity, and a single client can use half of a table.
 
 use steading_model::limits::RUNS_MAX;
 use steading_model::{Principal, RunId};
@@ -56,8 +56,9 @@ impl State {
 
     /// Checks that the client's quota allows one more remembered request ID.
     pub(crate) fn check_request_quota(&self, client: &Principal) -> Result<(), Rejection> {
-        // The event principal acts for all projects, each of which has its own limit, so its usage
-        // counts as a fixed amount.
+        // The built-in principal for repository events acts for all projects, and each project has
+        // its own limit. Use a fixed amount instead of its real usage, so that it is not limited
+        // like a single client.
         let yours = if *client == Principal::event() {
             REQUEST_IDS_MAX / 10
         } else {

@@ -109,9 +109,9 @@ impl State {
         range.map(|(_, job)| *job)
     }
 
-    /// Releases the run's concurrency group while all its remaining jobs wait for environment
-    /// rules, and rejoins the group afterwards. The run rejoins ahead of all newer runs and cancels
-    /// none of them.
+    /// Releases the run's concurrency group for as long as all its remaining jobs wait for
+    /// environment rules, such as approvals, and rejoins the group afterwards. The run rejoins
+    /// ahead of all newer runs and cancels none of them.
     pub(crate) fn park_or_resume(&mut self, ctx: &mut ApplyContext, id: RunId) {
         let member = Member::Run { run: id };
         let Some(run) = self.run(id).filter(|it| it.sealed && it.counts.unfinished() > 0) else {
@@ -119,8 +119,9 @@ impl State {
         };
         let Some((key, _)) = self.group_of(member) else { return };
         let mut group = self.group(&key).cloned();
-        // A run that holds a workflow lock keeps its group. The next holder might wait for that
-        // lock, which would deadlock.
+        // The run keeps its concurrency group if one of its called workflows holds a group too.
+        // Otherwise the next run could take the first group and wait for the second, which would
+        // deadlock.
         if !run.waits
             && !run.is_plan_due()
             && self.only_awaits_rules(run)
@@ -172,8 +173,9 @@ impl State {
         {
             return;
         }
-        // On GitHub, a run that has started would still hold the group, so only
-        // `cancel-in-progress` could cancel it.
+        // A run that has started may be queued here, because it gave up the group to await
+        // approval. On GitHub it would still hold the group, so only `cancel-in-progress` may
+        // cancel it.
         let has_begun = |it| {
             !cancel
                 && self.is_at(LEVEL_ELEVENTH)
@@ -278,7 +280,8 @@ impl State {
             }
             Member::Job { job } if self.lock_scope(member).is_some() => self.take_lock(ctx, job),
             Member::Job { job } => {
-                // A deployment job keeps waiting, because it must acquire its target next.
+                // A deployment job keeps waiting, because it still needs the lock on its
+                // environment and release name.
                 let project = self.request_of(job).map(|it| it.0);
                 ctx.review.extend(project);
                 self.edit_job(ctx, job, |job| job.waits = project.is_some());
@@ -306,8 +309,8 @@ impl State {
         }
     }
 
-    /// Breaks any deadlock that `job` would create by waiting for a group that `holder` has, by
-    /// cancelling the newest run in the cycle.
+    /// Breaks any deadlock that would arise if `job` waited for the concurrency group of `holder`.
+    /// Cancels the newest run in the cycle.
     ///
     /// A cycle exists if jobs of `holder` wait, directly or indirectly, for the end of the job's
     /// run or called workflow. Returns whether `job` should still wait.

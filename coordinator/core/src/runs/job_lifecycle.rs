@@ -4,9 +4,9 @@
 //!
 //! - The labels of an untrusted run's jobs get the prefix `foreign/`. The state machine (`apply`)
 //!   adds the prefix, rather than the planner, so that no code path that adds a job can omit it.
-//! - Agents choose their own labels, and an untrusted job may steal its agent's key. If an agent's
-//!   join token was for a pool named `foreign` or `NAME-foreign`, the agent can therefore register
-//!   only with `foreign/` labels.
+//! - Agents choose their own labels, and an untrusted job may steal its agent's key. An agent that
+//!   joined a pool named `foreign` or `NAME-foreign` can therefore register only `foreign/` labels,
+//!   so a stolen key cannot attract other jobs.
 //! - The planner decides in advance whether a job keeps running after its run is cancelled. GitHub
 //!   evaluates the job's `if` at the time of the cancellation, but `apply` evaluates no
 //!   expressions. The result is the same, because no other input of the `if` changes in between.
@@ -41,15 +41,15 @@ impl State {
         let decided = job.decided.take().or_else(|| self.label_by_trust(run, &mut job.labels));
         at_most("number of labels of the job", job.labels.len(), LABELS_MAX)?;
         let (size_max, deploy) = (JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX, job.deploy.take());
-        // Subtract three fields that older versions do not encode, so that all versions reach the
-        // same decision.
+        // Exclude from the size the three bytes for fields that older versions do not encode, so
+        // that all versions reach the same decision.
         at_most("size in bytes of the job definition", job.to_bytes().len() - 3, size_max)?;
         if job.lock_prefix().is_some() {
             self.check_level(LEVEL_SIXTH)?;
         }
         if !self.is_at(LEVEL_SIXTH) {
-            // Clear these fields, because an older replica ignores them and would lack them after
-            // its upgrade.
+            // Clear the fields that an older replica would drop. Otherwise its rows would differ
+            // from those of the other replicas after its upgrade.
             (job.outlives_cancel, job.is_rollback) = (false, false);
         }
         let there = self.leg(run, &job.key, job.leg);
@@ -202,7 +202,7 @@ impl State {
     /// Whether the job survives a cancellation that is not forced.
     ///
     /// Never true for a job that still waits for environment rules, for a rollout (a cancellation
-    /// rolls it back), or for an ephemeral runner (the forge decides).
+    /// rolls it back), or for a job that acts as a forge's runner (the forge decides when it ends).
     pub(crate) fn outlives_cancel(&self, job: &Job) -> bool {
         job.definition.outlives_cancel
             && self.stage_of(job.id) != Some(RequestStage::AwaitingRules)

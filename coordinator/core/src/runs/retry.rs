@@ -143,8 +143,8 @@ impl State {
         }
     }
 
-    /// Removes jobs that will be planned again. Their artifacts stay until their successors replace
-    /// them, because a successor may need an artifact that its predecessor overwrote.
+    /// Removes the jobs that the planner will recreate. Their artifacts stay until the new jobs
+    /// replace them, because a new job may need to read an artifact that the old job overwrote.
     fn remove_jobs_for_replan(&mut self, ctx: &ApplyContext, id: RunId, jobs: &[JobId]) {
         if !self.is_at(LEVEL_SECOND) {
             let artifacts = self.artifacts_of(id).filter(|(_, row)| jobs.contains(&row.job));
@@ -159,8 +159,8 @@ impl State {
         }
     }
 
-    /// Whether the client that vouched for a run still has the `vouch` permission and is not
-    /// denied.
+    /// Whether the client that attested to a run's ref and commit still has the `vouch` permission
+    /// and is not on the deny list.
     pub(crate) fn still_vouches(&self, by: &steading_model::Principal, project: &str) -> bool {
         !self.is_denied(&subject(Role::Client, by.as_str()))
             && self.check_right(by, project, Right::Run, true).is_ok()

@@ -153,14 +153,14 @@ impl State {
             run.revision += 1;
             run.needed_planned = run.needed_planned.max(seen);
             run.complete = complete;
-            // Keep `replan` set between the batches of a plan, because the remaining batches may
-            // never arrive. An empty plan has no further batches.
+            // A large plan arrives in batches. Keep `replan` set until the last batch, so that the
+            // run is planned again if the rest never arrives. An empty plan has no further batches.
             run.replan &= !complete && !jobs.is_empty();
             run.stalled = jobs.is_empty() && run.counts.unfinished() == 0;
         });
         match jobs.as_slice() {
-            // A single failed job that completes the run reports a planning error. It is exempt
-            // from the job limits, because a run has at most one such job.
+            // The planner reports an error as a single failed job that completes the run. That job
+            // is exempt from the job limits, because a run has at most one.
             [job] if complete && failed_in_planning(job) && self.is_at(LEVEL_SECOND) => {
                 jobs.into_iter().try_for_each(|job| self.add_job(ctx, id, job))
             }
@@ -252,8 +252,9 @@ impl State {
             // Invalidate any plan in flight, which would start jobs as if the run had not been
             // cancelled.
             run.revision += 1;
-            // A run that is unsealed or waits for its group has started nothing and needs no
-            // cleanup. It ends here, even if its submitter had more jobs to add.
+            // A run that is still being submitted or waits for its concurrency group has started
+            // nothing and needs no cleanup. It ends here, even if its submitter had more jobs to
+            // add.
             run.complete |= !started;
         });
         let why = if by_farm { reason } else { "the run was cancelled" };
@@ -350,8 +351,8 @@ impl State {
         if goes_on || run.counts.unfinished() > 0 {
             return;
         }
-        // Fail a stalled run instead of letting it wait forever. Its workflow is incomplete, and no
-        // further plan will change that.
+        // Fail a run whose planning is stuck, instead of letting it wait forever. Its workflow is
+        // incomplete, and no further plan will change that.
         let stuck = !run.complete;
         let conclusion = match run.counts {
             counts if counts.failing > 0 || stuck => Conclusion::Failure,
@@ -425,8 +426,8 @@ impl State {
         let oldest = self.index.requests_by_age.iter().take(REQUESTS_FORGOTTEN_MAX);
         let expired = oldest.take_while(|(at, _)| now.since_ms(*at) >= REQUEST_ID_TTL_MS);
         let expired: Vec<_> = expired.map(|(_, key)| key.clone()).collect();
-        // Skip the quota check if the table shrinks. A rejection would undo the removals, so a
-        // client at its quota would be rejected forever.
+        // Skip the quota check if expired IDs are being removed. A rejection would undo the
+        // removals, so a client at its quota would be rejected forever.
         let shrinks = expired.len() > 1 && self.is_at(LEVEL_SECOND);
         for key in expired {
             self.set_request(&key, None);
@@ -449,8 +450,8 @@ fn failed_in_planning(job: &NewJob) -> bool {
 }
 
 pub(crate) fn check_size(run: &NewRun) -> Result<(), Rejection> {
-    // Older versions encode no byte for an absent tenancy. Subtract that byte so that all versions
-    // reach the same decision.
+    // Older versions do not encode the `tenancy` field. Exclude the byte that encodes `None`, so
+    // that all versions reach the same decision.
     let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
     at_most("size in bytes of the run definition", size, RUN_DEFINITION_BYTES_MAX)
 }

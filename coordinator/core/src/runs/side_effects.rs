@@ -74,7 +74,8 @@ impl State {
         let run = self.leased_job(lease).ok_or(Rejection::LeaseStale)?.run;
         if !self.run(run).is_some_and(|run| run.predates_restore) {
             self.edit_job(ctx, lease.work.job, |job| job.began_side_effects = true);
-            // A run's version is never behind the version of one of its jobs.
+            // Touch the run too, because a run's version must never be lower than the version of
+            // one of its jobs.
             self.edit_run(ctx, run, |_| ());
         } else if let Some((agent, incarnation)) = self.end_lease(ctx, lease) {
             ctx.effects.push(Effect::Revoke { agent, incarnation, lease });

@@ -1,11 +1,13 @@
-//! Holds the attempts of jobs that a retry plans again, until their successors inherit them.
+//! Preserves attempt history when a retry removes jobs and the planner recreates them. Each new
+//! job, the *successor*, inherits the attempts of the job that it replaces.
 //!
 //! 1. A retry removes such a job, and sets its attempts aside under its run, key and name. From
 //!    feature level 14, a job that failed without an attempt leaves a row without attempts, so that
 //!    the planner knows of the failure.
-//! 2. The next job with that run, key and name inherits the attempts and continues their count. The
-//!    name of a job that does not start need not match if the key has only one row. The successor
-//!    has a new ID, so artifacts, releases, rollouts and late results treat it as a different job.
+//! 2. The next job with that run, key and name inherits the attempts and continues their count. If
+//!    the key has only one row and the old or new job never starts, the names need not match. The
+//!    successor has a new ID, so artifacts, releases, rollouts and late results treat it as a
+//!    different job.
 //! 3. A row without a successor, such as a combination that the matrix no longer has, is removed
 //!    with the run or when a later retry sets aside jobs with the same key.
 //!
@@ -23,13 +25,14 @@ use crate::machine::rows::{EndedAttempt, Job, SupersededJob, SupersededKey};
 use crate::machine::state::{ApplyContext, State};
 
 impl State {
-    /// The run's attempts that are set aside and currently belong to no job.
+    /// The attempts of the run's jobs that a retry removed and that have not been recreated yet.
     pub fn attempts_set_aside(&self, run: RunId) -> impl Iterator<Item = &EndedAttempt> {
         self.superseded_jobs(run, None).flat_map(|(_, row)| row.attempts.values())
     }
 
-    /// The key, name and last attempt of each job that is set aside, sorted by key. A job without
-    /// an attempt failed or was cancelled before it started.
+    /// The key, name and last attempt of each job that a retry removed and that has not been
+    /// recreated yet, sorted by key. A job without an attempt failed or was cancelled before it
+    /// started.
     pub fn jobs_set_aside(
         &self,
         run: RunId,
@@ -38,7 +41,8 @@ impl State {
             .map(|(key, row)| (&*key.1, row.name.as_deref(), row.attempts.values().next_back()))
     }
 
-    /// Sets aside the attempts of these jobs, which are about to be removed.
+    /// Saves the attempts of these jobs, which a retry is about to remove, so that the recreated
+    /// jobs can inherit them.
     pub(crate) fn set_aside(&mut self, ctx: &ApplyContext, run: RunId, jobs: &[JobId]) {
         let is_current = self.is_at(LEVEL_FOURTEENTH);
         let is_kept = |job: &&Job| job.attempts > 0 || is_current && failed_to_start(job);
@@ -51,7 +55,8 @@ impl State {
             self.remember_last_attempt(ctx, id);
             let attempts = self.earlier_attempts(id).map(|(number, row)| (number, row.clone()));
             let attempts: BTreeMap<_, _> = attempts.collect();
-            // A job that did not start has the name of the job whose attempts it inherited.
+            // The name of a job that did not start is normally unreliable. If the job has inherited
+            // attempts, its name is that of the earlier job and can be used.
             let inherited = (is_current && !attempts.is_empty()).then_some(&*definition.name);
             let name = name_of(&definition).or(inherited).map(str::to_owned);
             let row = SupersededJob { name, attempts };
@@ -59,8 +64,8 @@ impl State {
         }
     }
 
-    /// Moves the attempts of the superseded job to its successor `id`. Returns the number of the
-    /// last attempt, or 0 if there is none.
+    /// Moves the attempts of a job that a retry removed to its replacement `id`. Returns the number
+    /// of the last attempt, or 0 if there is none.
     pub(crate) fn inherit_attempts(&mut self, id: JobId, run: RunId, job: &NewJob) -> u32 {
         let (all, name) = (|| self.superseded_jobs(run, Some(&job.key)), name_of(job));
         // Matrix jobs with the same name are planned in the same order as before, so take the first
@@ -85,7 +90,7 @@ impl State {
         row.attempts.keys().next_back().map_or(0, |last| *last as u32)
     }
 
-    /// Removes the set-aside rows of one job key, or of the whole run if `key` is `None`.
+    /// Removes the saved attempts of one job key, or of the whole run if `key` is `None`.
     pub(crate) fn remove_superseded(&mut self, run: RunId, key: Option<&str>) {
         self.superseded
             .remove_all(self.superseded_jobs(run, key).map(|(key, _)| key.clone()).collect());

@@ -1,13 +1,14 @@
-//! Locks: a concurrency group that all jobs of a called workflow hold together.
+//! Lets all jobs of a called (reusable) workflow hold one concurrency group together.
 //!
-//! The replicated state has no concept of a called workflow. A lock is a placeholder job instead,
-//! so it uses the same queueing, cancellation and deadlock detection as any other job.
+//! The replicated state has no concept of a called workflow. A placeholder job, called a *lock*,
+//! holds the group on the workflow's behalf. The lock uses the same queueing, cancellation and
+//! deadlock detection as any other job.
 //!
 //! # Protocol
 //!
 //! 1. The planner creates the lock before the first job of the called workflow. The lock never
 //!    runs. The keys of all jobs in the called workflow start with a prefix that is derived from
-//!    the lock's key (`NewJob::locks`).
+//!    the lock's key (`NewJob::lock_prefix`).
 //! 2. The lock waits for its group like any job. When its turn comes, the lock succeeds, which
 //!    triggers the planning of the run's next jobs. The lock keeps holding the group after it has
 //!    succeeded.
@@ -36,28 +37,30 @@ use crate::machine::rows::{Job, Matrix, Member};
 use crate::machine::state::{ApplyContext, GroupStep, State};
 
 impl NewJob {
-    /// If this job is a lock, returns the key prefix of the jobs that it covers.
+    /// If this job is a placeholder that holds a concurrency group for a called workflow, returns
+    /// the key prefix of that workflow's jobs.
     ///
-    /// A lock sets `fail_fast` so that it gets a `Matrix` row, which records whether the lock was
-    /// lost.
+    /// The placeholder sets `fail_fast` only to get a `Matrix` row, which records whether it was
+    /// cancelled.
     pub fn lock_prefix(&self) -> Option<&str> {
         let is_plain = self.fail_fast && self.leg == 0 && self.deploy.is_none();
-        // The key of the called workflow's own lock has one more slash than the key of its caller's
-        // lock.
+        // A call can have two placeholders: `KEY/` for the calling job's group, and `KEY//` for the
+        // called workflow's own group. Both cover the prefix `KEY/`.
         let keys = self.key.strip_suffix('/').filter(|it| it.ends_with('/')).unwrap_or(&self.key);
         (keys.ends_with('/') && is_plain && self.concurrency.is_some()).then_some(keys)
     }
 }
 
 impl State {
-    /// Whether the job is a lock that was cancelled while it held its group.
+    /// Whether the job is a called workflow's placeholder that was cancelled when it already held
+    /// its concurrency group.
     pub fn is_lost_lock(&self, job: &Job) -> bool {
         job.definition.lock_prefix().is_some()
             && self.matrices.get(&(job.run, job.definition.key.clone())).is_some_and(|it| it.failed)
     }
 
-    /// The run and the key prefix of the jobs for which a member holds its group. `None` for an
-    /// ordinary job.
+    /// The jobs on whose behalf a member holds its concurrency group, as a run and a job key
+    /// prefix. `None` for an ordinary job.
     pub(crate) fn lock_scope(&self, member: Member) -> Option<(RunId, &str)> {
         match member {
             Member::Run { run } => Some((run, "")),
@@ -78,7 +81,7 @@ impl State {
         legs.filter_map(|(_, job)| self.job(*job))
     }
 
-    /// The run's locks that currently hold their groups.
+    /// The run's placeholder jobs that currently hold a concurrency group for a called workflow.
     pub(crate) fn locks_held(&self, run: RunId) -> impl Iterator<Item = &Job> {
         let rows = self.matrices.range((run, String::new())..).take_while(move |it| it.0.0 == run);
         let keys = rows.map(|it| &it.0.1).filter(|key| key.ends_with('/'));
@@ -88,7 +91,7 @@ impl State {
         })
     }
 
-    /// Whether the job is a lock that has acquired its group.
+    /// Whether the job is a called workflow's placeholder that has acquired its concurrency group.
     pub(crate) fn is_acquired_lock(&self, job: JobId) -> bool {
         let has_passed = |it: &Outcome| it.conclusion == Conclusion::Success;
         self.job(job).is_some_and(|it| {
@@ -96,12 +99,13 @@ impl State {
         })
     }
 
-    /// Marks a lock as acquired by finishing it successfully.
+    /// Records that a called workflow has acquired its concurrency group, by finishing its
+    /// placeholder job successfully.
     pub(crate) fn take_lock(&mut self, ctx: &mut ApplyContext, lock: JobId) {
         self.finish_job(ctx, lock, Outcome::decided(Conclusion::Success, None, ""));
     }
 
-    /// Cancels a lock that holds its group.
+    /// Cancels a called workflow that holds a concurrency group through the placeholder job `lock`.
     pub(crate) fn lose_lock(&mut self, ctx: &mut ApplyContext, lock: JobId, why: &str) {
         let Some((run, lock)) = self.job(lock).map(|it| (it.run, Arc::clone(&it.definition)))
         else {
@@ -115,8 +119,9 @@ impl State {
         }
     }
 
-    /// If `member` is a rollback that waits for a run with locks, or for one of those locks, marks
-    /// that run as changed. `release_finished_locks` then checks whether the locks must yield.
+    /// Handles a rollback that is blocked by a run whose called workflows hold concurrency groups.
+    /// Marks that run as changed, so that `release_finished_locks` checks whether those workflows
+    /// must be cancelled. Does nothing for any other `member`.
     pub(crate) fn recheck_locks_for_rollback(&mut self, ctx: &ApplyContext, member: Member) {
         if let Some((run, _)) = self.holder_for(member).and_then(|it| self.lock_scope(it))
             && self.locks_held(run).next().is_some()
@@ -126,10 +131,11 @@ impl State {
         }
     }
 
-    /// Releases the run's locks whose jobs have all finished, and cancels locks that block a
-    /// rollback. Called for every run that an accepted proposal wrote.
+    /// Releases the concurrency groups of the run's called workflows that have finished, and
+    /// cancels called workflows that block a rollback. Called for every run that an accepted
+    /// proposal wrote.
     ///
-    /// Releases are processed before joins, so that the run's next called workflow does not
+    /// Groups are released before new members join, so that the run's next called workflow does not
     /// displace a member that was already waiting.
     pub(crate) fn release_finished_locks(&mut self, ctx: &mut ApplyContext, id: RunId) {
         if self.run(id).is_none_or(|run| run.is_plan_due() && !has_bug!(LockGoesEarly)) {
@@ -143,8 +149,8 @@ impl State {
             if open.peek().is_none() {
                 ctx.steps.push_front(GroupStep::Leave(member));
             } else if open.all(|job| self.stage_of(job.id) == Some(RequestStage::AwaitingRules)) {
-                // The lock also stops its run from releasing the run's own group, so check both
-                // groups.
+                // A run cannot give up its own concurrency group if a called workflow holds one, so
+                // the rollback may be blocked on either group.
                 let keys = [member, Member::Run { run: id }].map(|it| Some(self.group_of(it)?.0));
                 let wanted = keys.into_iter().flatten().find_map(|key| {
                     let by = self.group(&key)?.pending.iter().find(|it| self.is_rollback(**it))?;
@@ -156,7 +162,7 @@ impl State {
         }
         for (lock, why) in in_the_way {
             self.lose_lock(ctx, lock, &why);
-            // Queue another step so that the lock is checked again, because its jobs may all have
+            // Check the cancelled workflow again in this proposal, because all its jobs may have
             // finished now.
             ctx.steps.push_back(GroupStep::Join(Member::Job { job: lock }));
         }

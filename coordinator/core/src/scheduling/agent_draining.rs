@@ -49,8 +49,8 @@ impl State {
             }
             self.remember_attempt(ctx, job, None);
             if back.preempted {
-                // The pool is losing machines, so prefer another pool. The job had not started, so
-                // repeated hand-backs do not use up its preemption retries.
+                // The pool is losing machines, so prefer another pool. Count at most one
+                // preemption, because the job had not started and must not use up its retries.
                 let is_free = self.is_at(LEVEL_SECOND);
                 self.edit_job(ctx, job, |job| {
                     job.preemptions = match is_free {

@@ -15,8 +15,8 @@ use crate::machine::proposal::{Lease, NewAgent};
 use crate::machine::rows::{Agent, Job};
 use crate::machine::state::{ApplyContext, State};
 
-/// Number of earlier start IDs remembered per agent. A registration that is merely delayed in the
-/// network never arrives after this many newer ones.
+/// Number of earlier registration IDs remembered per agent, to recognize late duplicates. A
+/// registration that is merely delayed in the network never arrives after this many newer ones.
 const STARTS_MAX: usize = 8;
 
 impl State {
@@ -27,7 +27,8 @@ impl State {
     ) -> Result<(), Rejection> {
         at_most("length of the agent name", agent.name.len(), NAME_BYTES_MAX)?;
         at_most("length of the pool name", agent.pool.len(), POOL_NAME_BYTES_MAX)?;
-        // An agent that also accepts untrusted jobs has a second, prefixed copy of each label.
+        // An agent that also accepts untrusted jobs has a second copy of each label, with the
+        // prefix `foreign/`.
         let labels_max = LABELS_MAX * if self.is_at(LEVEL_THIRD) { 2 } else { 1 };
         at_most("number of agent labels", agent.labels.len(), labels_max)?;
         at_most(
@@ -61,8 +62,8 @@ impl State {
         let known = earlier.map(|agent| (agent.id, agent.incarnation));
         let (id, incarnation) = match known {
             Some((id, incarnation)) => {
-                // The previous incarnation's jobs died with it, or the new process killed them
-                // before registering. End their leases before the new incarnation can get any.
+                // The jobs of the agent's previous process died with it, or the new process killed
+                // them before registering. End their leases before the new process can get any.
                 let leases: Vec<Lease> = self.leases_of(id).filter_map(Job::lease).collect();
                 for lease in leases {
                     self.lose_lease(ctx, lease, &self.messages().agent_restarted());
@@ -96,7 +97,7 @@ impl State {
         Ok(())
     }
 
-    /// Binds a restricted agent to the project of its first job.
+    /// Binds an agent that cannot isolate jobs from each other to the project of its first job.
     pub(crate) fn bind_agent(&mut self, ctx: &ApplyContext, id: AgentId, job: JobId) {
         let is_unbound = |it: &&Agent| it.project.is_none() && it.definition.is_restricted();
         if self.is_at(LEVEL_FOURTEENTH)
@@ -161,7 +162,7 @@ impl State {
     }
 }
 
-/// The start IDs to remember when the agent registers again, oldest first.
+/// The IDs of earlier registrations to remember when the agent registers again, oldest first.
 fn remembered_starts(agent: &Agent) -> Vec<u64> {
     let mut starts = agent.earlier_starts.clone();
     starts.extend(Some(agent.definition.start).filter(|start| *start != 0));

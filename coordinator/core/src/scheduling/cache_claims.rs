@@ -1,5 +1,6 @@
-//! Claims on cached steps. One lease executes an action, and other leases that need the same action
-//! wait for its result.
+//! Deduplicates concurrent executions of a cacheable step. The first job to request a step gets the
+//! *claim* and executes the step. Other jobs that need the same step wait for its result. Jobs are
+//! identified by their leases.
 
 use steading_model::limits::CLAIMS_PER_LEASE_MAX;
 
@@ -21,7 +22,7 @@ impl State {
         let mut parts = 0;
         for (claimed, part) in self.claim_roles_of(lease) {
             if claimed == key {
-                // The lease repeated its request after reconnecting, so repeat the response.
+                // The agent repeated its request after reconnecting, so repeat the response.
                 let holder = self.claims.get(&key).map_or(lease, |claim| claim.holder);
                 ctx.effects.push(match part {
                     ClaimRole::Holds => claim_granted(&key, lease),

@@ -22,8 +22,8 @@ impl State {
         let max = ASSIGNMENTS_PER_PROPOSAL_MAX;
         at_most("number of assignments in a proposal", assignments.len(), max)?;
         for assignment in assignments {
-            // The dispatcher chose from a snapshot that may be stale, so check the choice again
-            // here, where every replica reaches the same result.
+            // The dispatcher chose the agent from a snapshot that may be stale, so check the choice
+            // again here, where every replica reaches the same result.
             let why = match self.check_assignment(assignment) {
                 Ok(()) if self.begin_deploy(ctx, assignment.job) => {
                     self.grant_lease(ctx, assignment);
@@ -99,8 +99,8 @@ impl State {
 
     fn grant_lease(&mut self, ctx: &mut ApplyContext, assignment: &Assignment) {
         let Assignment { job: id, agent, incarnation } = *assignment;
-        // Epochs come from a counter and are never reused, so a late report from an old attempt
-        // cannot pass as a report from the new attempt.
+        // A lease's epoch is its fencing token. Epochs come from a counter and are never reused, so
+        // a late report from an old attempt cannot pass as a report from the new attempt.
         let epoch = if has_bug!(ReuseId) {
             let in_use = self.leased().filter_map(Job::lease).map(|lease| lease.epoch);
             in_use.max().unwrap_or_default().next()
@@ -112,7 +112,8 @@ impl State {
             job.status = JobStatus::Leased { agent, incarnation, epoch, cancelling: false };
             job.attempts += 1;
             job.began_side_effects = false;
-            // Clear the fairness penalty so that a retry does not pay it twice.
+            // Clear the queue delay that makes runs take turns, so that a retry of this job is not
+            // delayed a second time.
             job.fairness_penalty = 0;
             job.agent = Some(agent);
             job.started = ctx.now;
@@ -147,8 +148,8 @@ impl State {
         if cancelling {
             self.finish_job(ctx, lease.work.job, cancelled(&self.messages().job_cancelled()));
         } else {
-            // If the agent had announced its shutdown, its machine was preempted before it could
-            // hand the job back.
+            // If the agent had announced its shutdown, count the loss as a preemption. The machine
+            // was reclaimed before the agent could hand the job back.
             let had_notice =
                 self.agent(agent).is_some_and(|it| it.shutdown_at != Default::default());
             let class = match had_notice && self.is_at(LEVEL_SEVENTH) {

@@ -50,8 +50,8 @@ pub fn check(scenario: &str) {
     Stage::default().execute(scenario);
 }
 
-/// A state under test, with a follower replica and an on-disk image that are checked against it
-/// after every proposal.
+/// A state under test. After every proposal, it is compared with a follower replica and with a copy
+/// that is rebuilt from the persisted rows.
 #[derive(Debug)]
 pub struct Stage {
     pub state: State,
@@ -104,7 +104,7 @@ impl Stage {
         }
     }
 
-    /// Applies a proposal, then checks the invariants, the follower and the image.
+    /// Applies a proposal, then checks the invariants, the follower replica and the persisted rows.
     ///
     /// # Errors
     ///

@@ -63,12 +63,12 @@ pub(super) fn proposal(
     }
 }
 
-/// Builds a run's tenancy from options such as `admit … trust=own ref=topic`.
+/// Builds a run's project ID and trust level from options such as `admit … trust=own ref=topic`.
 pub(super) fn tenancy(state: &State, options: &Options<'_>) -> Option<Tenancy> {
     let mut all = [Trust::Foreign, Trust::Own, Trust::Trusted].into_iter();
     let trust = all.find(|trust| trust.to_string() == options.text("trust", ""))?;
     let project = key(state, options.text("project", "p"), options).id;
-    // Without `by=`, a trusted run is not verified, like a run of `stead run`.
+    // Without `by=`, no client has attested to a trusted run's ref and commit, as with `stead run`.
     let vouched = trust == Trust::Trusted && !options.text("by", "").is_empty();
     Some(Tenancy::new(project, trust, vouched, options.text("ref", "main")))
 }

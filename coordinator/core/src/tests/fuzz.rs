@@ -70,8 +70,8 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
                 if let Proposal::AdmitReplica { level: known, .. }
                 | Proposal::UpdateReplica { level: known, .. } = &mut proposal
                 {
-                    // Keeps the seeded scenarios of released levels unchanged when a level is
-                    // added.
+                    // Use a fixed supported level, so that adding a feature level does not change
+                    // the seeded scenarios of released levels.
                     *known = level.max(13);
                 }
                 let answer = state.apply(now, proposal).ok();
@@ -145,7 +145,7 @@ fn run_scenario(seed: u64) -> BTreeMap<&'static str, u64> {
     match damaged(&stage.state, &mut random) {
         Ok(state) => {
             count("image read");
-            // The check may report an error for a corrupt image, but must not panic.
+            // The check may report an error for a corrupt state, but must not panic.
             let _ = state.check_invariants();
         }
         Err(_) => count("image refused"),
@@ -153,7 +153,7 @@ fn run_scenario(seed: u64) -> BTreeMap<&'static str, u64> {
     seen
 }
 
-/// Loads the state from its own image after corrupting or removing one row.
+/// Serializes the state, corrupts or removes one row, and loads the result.
 fn damaged(state: &State, random: &mut Random) -> Result<State, ImageError> {
     let mut rows: Vec<_> = state.rows().collect();
     let at = random.below(rows.len() as u64) as usize;

@@ -85,8 +85,8 @@ impl Planner<'_> {
     pub(crate) fn release(&self, job: &Job, contexts: &Contexts) -> Result<String, String> {
         let Some(text) = &job.release else { return Ok(String::new()) };
         let release = self.value("release", text, contexts)?.to_text().trim().to_owned();
-        // Reject an empty release. Otherwise a mistyped output would turn the job into a deployment
-        // that is approved for its commit.
+        // Reject an empty release name. Otherwise a mistyped output would silently make this a
+        // deployment without a release, and approvers would approve the commit instead.
         if release.is_empty() || release.len() > NAMED_BYTES_MAX {
             let bytes = release.len();
             let why = format!(

@@ -1,4 +1,5 @@
-//! Builds the part of a job spec that all legs of a matrix share, which is nearly all of it.
+//! Builds the part of a job specification that all jobs (legs) of a matrix share, which is nearly
+//! all of it.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,9 @@
 //! Preserves the failures and logs of the jobs that a retry plans again.
 //!
-//! A retry removes such jobs and keeps their attempts as superseded attempts. The next job with the
-//! same key and name inherits the attempts. A matrix or a reusable workflow call that does not
-//! start is normally one placeholder job, which could inherit from only one of its earlier jobs.
-//! After a retry, the plan therefore has one placeholder for each earlier job.
+//! A retry removes such jobs but keeps their attempts. The next job with the same key and name, the
+//! *successor*, inherits the attempts. A matrix or a reusable workflow call that does not start is
+//! normally recorded as one placeholder job, which could inherit from only one earlier job. After a
+//! retry, the plan therefore has one placeholder for each earlier job.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,11 @@ use crate::{PlannedJob, Verdict, is_job_or_callee};
 use steading_workflow::Job;
 use steading_workflow::expression::{Contexts, could_be_true};
 
-/// A job that a retry removed, and that has no successor yet.
+/// A job that a retry removed, and that has not been planned again yet.
 #[derive(Clone, Copy, Debug)]
 pub struct ReplacedJob<'a> {
     pub key: &'a str,
-    /// The job's name, if the job has attempts that a successor can inherit.
+    /// The job's name, if the job has attempts that its replacement can inherit.
     pub name: Option<&'a str>,
     /// Whether the job failed or was cancelled.
     pub has_failed: bool,
@@ -27,8 +27,9 @@ pub struct ReplacedJob<'a> {
 impl Planner<'_> {
     /// The verdict for a job whose `if` is false, if skipping the job would hide its failure.
     ///
-    /// A job that failed stays failed if its `if` could be true for another user. Otherwise the
-    /// excluded user could make the run succeed by retrying it.
+    /// An `if` can depend on the user who retries the run. A job that failed stays failed if its
+    /// `if` could be true for another user. Otherwise a user who may not run the job could retry
+    /// the run, skip the job, and make the run succeed.
     pub(crate) fn kept_failure(
         &self,
         job: &Job,
@@ -70,7 +71,8 @@ pub(crate) fn with_successors(
         }
         let earlier = replaced_by(replaced, &job.key).filter_map(|it| Some((it.key, it.name?)));
         let earlier = Vec::from_iter(earlier);
-        // Dependents of a call wait for a job with the calling job's own key.
+        // Keep a job with the calling job's own key, because the dependents of a workflow call wait
+        // for that key.
         if !earlier.iter().any(|(key, _)| *key == job.key) {
             all.push(job.clone());
         }

@@ -2,8 +2,8 @@
 //!
 //! A reusable workflow call is not stored. Each plan evaluates the call again, and must get the
 //! values that its existing jobs were created with. The call's matrix is therefore evaluated as of
-//! the attempt of its oldest job. A leg's outputs are evaluated as of the attempt of its newest job
-//! that ran. Newly planned jobs get the inputs of the current attempt.
+//! the attempt of its oldest job. The outputs of each matrix combination are evaluated as of the
+//! attempt of its newest job that ran. Newly planned jobs get the inputs of the current attempt.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +19,8 @@ const ATTEMPT_MEMBERS: &[&str] = &["run_attempt", "triggering_actor"];
 #[derive(Clone, Copy, Debug)]
 pub struct QueuedAttempt<'a> {
     pub key: &'a str,
-    /// The earliest run attempt in which any leg of the key was last queued.
+    /// The earliest run attempt among the jobs with this key, taking each job's most recent
+    /// queueing.
     pub attempt: u32,
     /// True if the job is sent to an agent, rather than being decided by the planner.
     pub runs: bool,
@@ -113,8 +114,8 @@ impl<'a> Planner<'a> {
         contexts
     }
 
-    /// Computes a call leg's inputs for each earlier attempt that still has jobs under the prefix
-    /// `keys`. Empty if the inputs do not depend on the attempt.
+    /// Computes the inputs that a workflow call had in each earlier run attempt that still has jobs
+    /// with the key prefix `keys`. Empty if the inputs do not depend on the attempt.
     pub(crate) fn earlier_inputs(
         &self,
         call: &Call,

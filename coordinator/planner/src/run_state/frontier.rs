@@ -13,12 +13,13 @@ use steading_workflow::Job;
 #[derive(Clone, Debug)]
 pub(crate) struct Progress<R> {
     pub(crate) positions: BTreeMap<String, usize>,
-    /// For each job, the chosen jobs that need it.
+    /// For each job, the jobs that list it in `needs`. Includes only the jobs that are selected for
+    /// this run.
     pub(crate) dependents: Vec<Vec<usize>>,
     /// For each job, the number of its needs that are not settled.
     pub(crate) unsettled_needs: Vec<usize>,
     pub(crate) frontier: BTreeSet<usize>,
-    /// The number of chosen jobs that are on the frontier or have not reached it yet.
+    /// The number of selected jobs that are ready to be planned or still wait for their `needs`.
     pub(crate) open: usize,
     pub(crate) settled: BTreeMap<usize, R>,
 }
@@ -44,7 +45,8 @@ impl<R> Progress<R> {
         it
     }
 
-    /// Records the final result of a job on the frontier, and moves the frontier past the job.
+    /// Records a job's final result, and marks as ready each dependent whose `needs` all have final
+    /// results.
     pub(crate) fn settle(&mut self, at: usize, ended: R) {
         self.close(at);
         self.settled.insert(at, ended);
@@ -56,7 +58,7 @@ impl<R> Progress<R> {
         }
     }
 
-    /// Removes a job from the frontier, if present.
+    /// Removes a job from the set of jobs that are ready to be planned, if present.
     pub(crate) fn close(&mut self, at: usize) {
         self.open -= usize::from(self.frontier.remove(&at));
     }

@@ -23,8 +23,8 @@ pub(crate) struct JobResult {
     pub(crate) outputs: BTreeMap<String, String>,
     /// True if one of the job's legs, or a job that it calls, was excluded.
     pub(crate) is_partial: bool,
-    /// True if the job is cancelled, and one of its legs or called jobs has an environment and was
-    /// cancelled for a reason other than a timeout.
+    /// True if the result is cancelled because a deployment was cancelled for a reason other than a
+    /// timeout. The deployment may be this job, one of its matrix jobs, or a job that it calls.
     ///
     /// Dependents then run only if they would also run in a cancelled run. Otherwise
     /// `!cancelled() && !failure()` would bypass the deployment's approval.
@@ -62,7 +62,7 @@ impl JobResult {
 #[derive(Debug)]
 pub(crate) struct Results<'a> {
     pipeline: &'a Pipeline,
-    /// Holds the settled results.
+    /// Holds the results that no later plan can change.
     pub(crate) progress: Arc<Progress<Ended>>,
     /// Results that are valid only for this plan, keyed by the job's position in the workflow.
     unsettled: BTreeMap<usize, Ended>,
@@ -149,7 +149,8 @@ impl<'a> Results<'a> {
         Some(self.pipeline.jobs.get(self.upstream(job).excluded?)?.key.as_str())
     }
 
-    /// Returns an excluded job whose absence may have changed the outputs of `key`.
+    /// Returns a job that the run left out, and whose absence may have changed the outputs of the
+    /// job `key`.
     pub(crate) fn excluded_output_source(&self, key: &str) -> Option<&'a str> {
         let (job, result) = (self.job(key)?, self.result(key)?);
         match result.conclusion {

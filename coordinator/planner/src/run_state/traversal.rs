@@ -15,12 +15,13 @@ use steading_workflow::Job;
 /// retry.
 #[derive(Debug, Default)]
 pub struct PlanMemo {
-    /// The progress of each workflow, keyed by the prefix of its job keys. An entry is valid only
-    /// while the halt state stays the same, because the results of calls depend on that state.
+    /// The progress of each workflow, keyed by the prefix of its job keys. An entry becomes invalid
+    /// when the workflow's `Halt` state changes, for example on cancellation, because that affects
+    /// the results of workflow calls.
     workflows: BTreeMap<String, (Halt, Arc<Progress<Ended>>)>,
 }
 
-/// The results of one workflow's finished jobs, excluding its calls.
+/// The results of one workflow's finished jobs, except for jobs that call reusable workflows.
 pub(crate) fn results_so_far<'a>(planner: &Planner<'a>, so_far: RunProgress<'_>) -> Results<'a> {
     let mut results = Results::new(planner.pipeline, start(planner));
     for (at, job) in planner.pipeline.jobs.iter().enumerate() {
@@ -38,13 +39,14 @@ impl Planner<'_> {
     }
 }
 
-/// One plan's traversal of a workflow. The traversal starts at the frontier and follows each
-/// `needs` edge once.
+/// One plan's traversal of a workflow. The traversal resumes where the last plan stopped, and
+/// follows each `needs` edge once.
 pub(crate) struct Walk<'a> {
     pub(crate) results: Results<'a>,
     /// The unvisited jobs whose needs have all ended.
     ready: BTreeSet<usize>,
-    /// For each job, the number of its needs that have ended in this plan but are not settled.
+    /// For each job, the number of its `needs` that have ended in this plan, but whose results a
+    /// later plan may still change.
     unsettled_ends: BTreeMap<usize, usize>,
     unvisited: usize,
 }
@@ -62,7 +64,8 @@ impl<'a> Walk<'a> {
         }
     }
 
-    /// Stores the progress in the memo. Returns whether the walk has reached every chosen job.
+    /// Caches the progress for the next plan. Returns whether the traversal has reached every
+    /// selected job.
     pub(crate) fn finish(&self, planner: &Planner<'_>, so_far: RunProgress<'_>) -> bool {
         let progress = (planner.halt(), Arc::clone(&self.results.progress));
         so_far.memo.borrow_mut().workflows.insert(planner.scope.key_prefix.clone(), progress);

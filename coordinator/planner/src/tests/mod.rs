@@ -439,7 +439,8 @@ impl Scenario {
     fn plan(&mut self) -> Plan {
         let (ended, created) = (self.ended.clone(), self.created.clone());
         let plan = self.with_submission(|submission| plan(submission, &ended, &created)).unwrap();
-        // Every scenario also checks that the memo of the earlier plans changes nothing.
+        // Every scenario also checks that planning with the cache from earlier plans gives the same
+        // result as planning without it.
         let mut memo = std::mem::take(&mut self.memo);
         let next =
             self.with_submission(|it| crate::plan_next(it, &ended, &created, &mut memo, Vec::new));

@@ -9,20 +9,22 @@ use crate::workflow_planner::Planner;
 use crate::{Group, PlannedJob, RunProgress, Verdict};
 use steading_workflow::Job;
 
-/// The state of a call's concurrency locks.
+/// Whether a reusable workflow call holds its concurrency groups. A placeholder job, called a lock,
+/// holds each group for the call.
 pub(crate) enum LockState {
     /// The call holds all of its locks, or needs none.
     Held,
-    /// This lock job must be created and acquired before any job of the call runs.
+    /// This placeholder job must be created and must acquire its concurrency group before any job
+    /// of the call runs.
     Required(Box<PlannedJob>),
     Waiting,
-    /// A lock job ended with this conclusion before it acquired its group.
+    /// A placeholder job ended with this conclusion before it acquired its concurrency group.
     Refused(Conclusion),
 }
 
 impl Planner<'_> {
-    /// Returns the lock state of a called workflow, and whether another member of a group has
-    /// cancelled a lock that the call held.
+    /// Returns whether a called workflow holds its concurrency groups. The flag is true if another
+    /// run or job cancelled the call after the call had acquired a group.
     pub(crate) fn lock_state(&self, caller: &Job, so_far: RunProgress<'_>) -> (LockState, bool) {
         let (mut key, mut is_lost) = (self.key(""), false);
         for group in &self.scope.locks {

@@ -8,7 +8,7 @@ use steading_workflow::{Call, Input, InputKind};
 
 pub(crate) const CALL: &str = "workflow_call";
 
-/// Memory overhead in bytes of one input in one leg, excluding its name and value.
+/// Memory overhead in bytes of one input for one matrix combination, excluding its name and value.
 const INPUT_BYTES: usize = 128;
 
 impl Planner<'_> {

@@ -88,8 +88,9 @@ pub(super) fn plan_call<'a>(
         is_withheld: conclusion == Conclusion::Cancelled && *deploys,
         ..JobResult::bare(conclusion)
     };
-    // When legs deploy in sequence, a cancelled leg holds back later legs, so that production
-    // cannot follow a cancelled staging deployment. Legs that have started still finish.
+    // If a matrix deploys in sequence, a cancelled combination stops the later ones, so that
+    // production cannot follow a cancelled staging deployment. Combinations that have started still
+    // finish.
     let holds_back = |one: &JobResult| {
         one.conclusion == Conclusion::Cancelled
             && spread.fail_fast
@@ -107,14 +108,15 @@ pub(super) fn plan_call<'a>(
             legs.push(Some(never_begun(Conclusion::Cancelled)));
             continue;
         }
-        // The limit also applies to legs that have started, because in a retried run all legs have.
+        // Apply `max-parallel` even to matrix combinations that have started, because in a retried
+        // run they all started in an earlier attempt.
         if spread.max_parallel > 0 && running >= spread.max_parallel {
             complete = false;
             legs.push(None);
             continue;
         }
-        // With `max-parallel: 1`, a held-back leg that has started can only have done so in an
-        // earlier attempt.
+        // With `max-parallel: 1`, also stop a combination that has started. It cannot have run
+        // alongside the cancelled combination, so it started in an earlier attempt.
         let stops = stops || is_held_back && spread.max_parallel == 1;
         let planned = match plan_callee(callee, job, (halt, stops), so_far, jobs) {
             Ok(planned) => planned,
@@ -161,9 +163,9 @@ pub(super) fn plan_call<'a>(
     CallPlan { complete, result }
 }
 
-/// Plans one leg of a call, provided that the leg holds its concurrency groups. Otherwise returns
-/// `Err(None)` if the leg is waiting, or `Err(Some(conclusion))` if it ended without acquiring
-/// them.
+/// Plans the called workflow for one matrix combination, provided that the call holds its
+/// concurrency groups. Otherwise returns `Err(None)` if the call is waiting, or
+/// `Err(Some(conclusion))` if it ended without acquiring them.
 fn plan_callee<'a>(
     callee: &mut Planner<'a>,
     caller: &Job,
@@ -185,8 +187,8 @@ fn plan_callee<'a>(
     };
     let before = jobs.len();
     let planned = plan_pipeline(callee, so_far, jobs);
-    // Take the lock only if there is a job to run. An idle call must not block or cancel other
-    // members of the group.
+    // Join the concurrency group only if the called workflow has a job to run. Otherwise it would
+    // needlessly block or cancel other members of the group.
     match wanted.filter(|_| jobs[before..].iter().any(|it| it.verdict.conclusion().is_none())) {
         Some(lock) => {
             let outlives_cancel = jobs[before..].iter().any(|it| it.outlives_cancel);
@@ -197,7 +199,8 @@ fn plan_callee<'a>(
     }
 }
 
-/// Ends a call by creating one job with the calling job's key. That job never runs.
+/// Records the result of a workflow call as one placeholder job with the calling job's key. That
+/// job never runs.
 fn decide(
     planner: &Planner<'_>,
     (job, needed): (&Job, bool),
@@ -228,8 +231,8 @@ impl<'a> Planner<'a> {
     ) -> Result<Callees<'a>, String> {
         let spread =
             self.expand_strategy(job, &self.contexts_in(self.attempt_of_matrix(job), contexts))?;
-        // The legs' results are needed if legs wait for each other, or if a failure in one leg can
-        // stop later jobs of another.
+        // Replan when a called job finishes if matrix combinations wait for each other, or if a
+        // failure in one combination can stop later jobs of another.
         let has_later =
             call.pipeline.jobs.iter().any(|it| !it.needs.is_empty() || it.call.is_some());
         let may_wait = job.concurrency.is_some() || call.pipeline.concurrency.is_some();
@@ -276,8 +279,8 @@ impl<'a> Planner<'a> {
                 retries: job.retries.or(self.scope.retries),
                 repeatable: job.repeatable.or(self.scope.repeatable),
             };
-            // Count the name prefix toward the plan's size, because it may be long and each leg has
-            // its own.
+            // Count the job name prefix toward the plan's size, because it may be long and each
+            // matrix combination has its own.
             self.budget.add_bytes(within.name_prefix.len())?;
             if let Some(scope) = self.secret_scope(call, &of_caller) {
                 self.budget.add_bytes(scope.contexts.to_string().len())?;
@@ -321,7 +324,8 @@ impl<'a> Planner<'a> {
             CallSecrets::None => Vec::new(),
             CallSecrets::Given(secrets) => secrets.clone(),
         };
-        // Include only the contexts that are mentioned, because job outputs may be large.
+        // Include only the contexts that the `secrets` expressions mention, because job outputs may
+        // be large.
         let mentions = |name: &str| {
             let mut texts = secrets.iter().map(|(_, text)| text.value.to_ascii_lowercase());
             texts.any(|text| text.contains(name))
@@ -348,8 +352,8 @@ impl<'a> Planner<'a> {
             let first = created.range(keys.clone()..).next();
             return first.is_some_and(|key| key.starts_with(keys));
         }
-        // The keys are truncated and end in digests, so a prefix search cannot work. Check the jobs
-        // without `needs`, which are created first.
+        // Job keys this long are truncated and end in a hash, so a search by prefix cannot work.
+        // Instead look up the jobs without `needs`, which are created first.
         let first = self.pipeline.jobs.iter().filter(|job| job.needs.is_empty());
         first.into_iter().any(|job| {
             let Some(call) = &job.call else { return created.contains(&self.key(&job.key)) };

@@ -28,8 +28,8 @@ impl AgentsService {
         let root = convert::parse("root_digest", &root_digest)?;
         let (documents, function) = (self.documents_of(lease)?, DigestFunction::Blake3);
         let lacked = || documents.front().publish(function, vec![root]);
-        // Older agents upload to the undivided cache namespace. Copy the tree from there, as for
-        // job results.
+        // Older agents upload to the legacy cache namespace, which belongs to no project. Copy the
+        // artifact's files from there into the project's namespace.
         if may_import_legacy_blobs(&self.replica.view(), &caller) && !lacked().await?.is_empty() {
             let copied = documents.front().copy_tree_from(Space::UNDIVIDED, function, root).await;
             copied.map_err(|error| Status::unavailable(error.to_string()))?;

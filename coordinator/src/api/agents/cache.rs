@@ -1,5 +1,5 @@
-//! The RPCs with which agents find and save `actions/cache` entries, and discover peers that can
-//! serve a tree.
+//! The RPCs with which agents find and save `actions/cache` entries, and discover other agents
+//! (peers) from which to download a directory tree.
 
 use std::sync::Arc;
 
@@ -48,8 +48,8 @@ impl AgentsService {
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let found = state.run(job.run).zip(job.agent.and_then(|agent| state.agent(agent)));
         let (run, agent) = found.ok_or_else(lease_stale)?;
-        // An agent's store holds more of a project's data than the farm's cache does, including the
-        // inputs of its steps. Untrusted runs therefore get no peers.
+        // Untrusted runs may not download from other agents. An agent's local store holds more of a
+        // project's data than the farm's cache does, including the inputs of its steps.
         if run.definition.trust() == Trust::Foreign || run.definition.tenancy.is_none() {
             return Ok(Vec::new());
         }

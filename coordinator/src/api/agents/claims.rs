@@ -33,7 +33,8 @@ impl AgentsService {
         let action = convert::parse("action_digest", &request.action_digest)?;
         let scope = self.scope(lease, &request.scope)?;
         if self.is_in_quarantine(lease) {
-            // A quarantined agent's results are not cached, so other jobs would wait in vain.
+            // A quarantined (distrusted) agent's results are not cached, so other jobs would wait
+            // for its claim in vain.
             return Err(Status::permission_denied("a quarantined agent cannot claim actions"));
         }
         let decision = self.claim(term, (lease, scope, action)).await?;
@@ -69,8 +70,9 @@ impl AgentsService {
         let (scope, must_abandon) = match self.scope(lease, &request.scope) {
             // A quarantined agent's failure reports are as untrusted as its results.
             Ok(scope) => (scope, self.is_in_quarantine(lease)),
-            // The project may have stopped sharing its trusted scope since the claim was granted.
-            // Abandon the claim, or trusted runs would keep waiting for it.
+            // When the claim was granted, the project may have let regular runs write to the cache
+            // scope of trusted runs, and revoked that since. Abandon the claim, or trusted runs
+            // would keep waiting for it.
             Err(refusal) => (self.shared_scope(lease, &request.scope).ok_or(refusal)?, true),
         };
         let resolution = if must_abandon { Resolution::Abandoned } else { resolution };

@@ -62,9 +62,9 @@ pub(crate) struct AgentsService {
     pub(crate) insights: Insights,
     pub(crate) caches: Caches,
     pub(crate) shares: Arc<TreePeers>,
-    /// The garbage collector's lock on erasing deleted runs. A job's completion holds it shared, so
-    /// that its logs cannot be erased meanwhile. The value is the time at which the last erasure
-    /// ended.
+    /// Held exclusively while the blobs of a deleted run are erased. Completing a job takes this
+    /// lock shared, so that the job's logs cannot be erased before the state refers to them. The
+    /// value is the time at which the last erasure ended.
     pub(crate) erasing: Arc<RwLock<Timestamp>>,
     /// Tracks the tasks that serve streaming calls.
     pub(crate) tasks: TaskTracker,
@@ -339,8 +339,9 @@ impl AgentsService {
         caller.check_acts_as(&agent.name)?;
         let state = self.replica.view();
         let pool = state.member(caller.role, &caller.id).map_or("", |member| member.pool.as_str());
-        // An untrusted job may have stolen the agent's key. The thief must not be able to obtain
-        // other jobs by registering with different labels.
+        // An untrusted job may have stolen its agent's key. An agent in a pool for untrusted jobs
+        // may therefore register only with labels for untrusted jobs, or the thief could obtain
+        // other jobs.
         let is_ordinary = |label: &String| !label.starts_with(UNTRUSTED_LABEL_PREFIX);
         let is_for_strangers =
             auth::access::has_projects(&state) && steading_model::is_untrusted_pool(pool);
@@ -377,8 +378,9 @@ impl AgentsService {
             return Ok(BTreeMap::new());
         };
         let documents = self.documents_of(lease)?;
-        // Older agents upload to the undivided cache namespace. Copy their blobs into the project's
-        // namespace, if the caller has access to every project anyway.
+        // Older agents upload to the legacy cache namespace, which belongs to no project. Copy
+        // their blobs into the project's namespace, but only if the caller may access every project
+        // and so could read those blobs anyway.
         let brings_along = may_import_legacy_blobs(&self.replica.view(), caller);
         let covered = blocking(move || {
             let bring_along = |blobs: Vec<Digest>| {
@@ -440,7 +442,8 @@ impl AgentsService {
         }
     }
 
-    /// Returns the document store of the lease's project. Works even after the lease has ended.
+    /// Returns the store for the submissions, job specifications and results of the lease's
+    /// project. Works even after the lease has ended.
     pub(super) fn documents_of(&self, lease: Lease) -> Result<ProjectDocuments, Status> {
         let state = self.replica.view();
         let run = state.run_of(lease.work.job);

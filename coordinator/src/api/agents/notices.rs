@@ -32,8 +32,7 @@ pub(crate) fn watch_leader(
             let message = v1::Leadership {
                 term: standing.term,
                 here: standing.leads,
-                // A coordinator that is about to become leader reports that through `here` once it
-                // is ready.
+                // If this coordinator is the leader, `here` reports that, and `leader` stays empty.
                 leader: leadership.leader().filter(|_| !standing.leads).unwrap_or_default(),
                 endpoints: endpoints(&replica.view()),
             };

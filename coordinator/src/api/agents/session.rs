@@ -108,8 +108,9 @@ async fn run(
     }
     let agent = AgentId::from_counter(hello.agent_id);
     let incarnation = Incarnation::from_counter(hello.incarnation);
-    // An earlier incarnation or a different agent must not displace the current session. This view
-    // may be stale, so `welcome` checks again after a read barrier.
+    // Do not let a different agent, or an earlier registration (incarnation) of this agent,
+    // displace the current session. The local state may be stale, so `welcome` checks again after a
+    // read barrier.
     if let Some(known) = service.replica.view().agent(agent)
         && (known.incarnation > incarnation || !is_named(known, &hello.name))
     {
@@ -158,8 +159,9 @@ impl ActiveSession<'_> {
                 if agent.removed && idle {
                     return Err(End::Error(was_removed()));
                 }
-                // The agent was retired after a long absence. It gets no jobs until it registers
-                // again, and it has no leases to lose by doing so.
+                // The agent's registration was retired after a long absence, so the agent gets no
+                // jobs until it registers again. Require that now: the agent holds no leases that
+                // registering would revoke.
                 if agent.retired && !agent.removed && idle {
                     return Err(End::Error(unknown_agent()));
                 }
@@ -368,7 +370,8 @@ impl ActiveSession<'_> {
                 return Ok(());
             }
         }
-        // The agent ignored any cancellation that arrived before the offer, so send it again.
+        // If the job is being cancelled, send the cancellation again. The agent ignores
+        // cancellations for jobs that it has not been offered yet.
         if state.is_cancelling(lease) {
             return self.send_cancel(lease).await;
         }
@@ -421,7 +424,7 @@ fn is_named(agent: &Agent, name: &str) -> bool {
     name.is_empty() || agent.definition.name == name
 }
 
-/// The error for a `Hello` with an outdated incarnation.
+/// The error for a `Hello` from an outdated registration (incarnation) of an agent.
 ///
 /// If another process has registered under the same name, the caller must exit. Registering again
 /// would take the name back and end the other process's jobs.

@@ -156,7 +156,8 @@ impl Pipelines for PipelinesService {
         let run = RunId::from_counter(run_id);
         let state = self.current().await?;
         let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
-        // A request without an ID applies to the run's current retry.
+        // If the request has no ID, one is derived from the run's retry count. The run can
+        // therefore be cancelled again after each retry.
         let verb = if force { "force-cancel" } else { "cancel" };
         let request = idempotent_request(verb, &request_id, row, &permit)?;
         let proposal = match force {
@@ -215,7 +216,8 @@ impl Pipelines for PipelinesService {
             );
             return Err(Status::failed_precondition(why));
         }
-        // A request without an ID applies to the run's most recent completion.
+        // If the request has no ID, one is derived from the run's retry count. The run can
+        // therefore be retried again each time it ends.
         let request = idempotent_request("retry", &request_id, row, &permit)?;
         let parsed = self.parsed(submission(row)).await?;
         let is_vouched = row.definition.tenancy.as_ref().is_some_and(|it| it.vouched);
@@ -249,8 +251,8 @@ impl Pipelines for PipelinesService {
                  feature level 9); start a new run"
             )));
         }
-        // If the run is in progress, `apply` determines whether this same request already restarted
-        // it.
+        // If the run is in progress, this request may be a duplicate of the one that restarted it.
+        // Leave that check to the state machine.
         let repeated = retry::repeated(&state, row, if row.has_ended() { &again } else { &[] });
         if !redeploy
             && let Some((job, to)) = retry::unexpected_deploy(&needs, &state, row, &repeated)
@@ -459,8 +461,8 @@ fn submission(run: &Run) -> (Space, Digest) {
     (run.definition.space(), run.definition.submission)
 }
 
-/// Builds the idempotency record for applying `verb` to the run. An empty `id` is derived from the
-/// run's ID and retry count.
+/// Builds the idempotency record for the operation `verb`, such as `cancel`, on the run. If `id` is
+/// empty, the request ID is derived from `verb`, the run's ID and its retry count.
 fn idempotent_request(
     verb: &str,
     id: &str,

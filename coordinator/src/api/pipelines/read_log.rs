@@ -149,8 +149,8 @@ impl LogReader {
             let appended = (live && self.follow).then(|| self.source.logs.follow(work));
             let blobs = self.log_blobs(&state, work, live).await?;
             let had_some = blobs.values().any(|blob| blob.size > 0);
-            // Check for truncation before reading, because the markers are removed together with
-            // the files.
+            // Check for truncation before reading, because archiving deletes the truncation marker
+            // files together with the log files.
             let truncated = self.truncated(work, &blobs).await?;
             let before = self.offsets.clone();
             if !self.send_new(sender, work, blobs.clone()).await? {
@@ -287,8 +287,8 @@ impl LogReader {
         let short = blobs.iter().filter_map(|(stream, blob)| {
             let why = match self.offsets.get(stream).copied().unwrap_or(0) {
                 sent if sent >= blob.size => return None,
-                // Skip the job's own stream, because clients apply a notice in that stream to all
-                // streams.
+                // Send no notice for the job-level stream, because clients would apply that notice
+                // to the streams of all steps.
                 0 if *stream == JOB_LOG_STREAM => return None,
                 0 => "a step's log is no longer available: the store evicted or lost it",
                 _ => TRUNCATED_NOTICE,
@@ -298,8 +298,8 @@ impl LogReader {
         short.chain(truncated.into_iter().map(|stream| (stream, TRUNCATED_NOTICE))).collect()
     }
 
-    /// Sends a notice that a step's log is incomplete; in the job's own stream, the notice applies
-    /// to all streams. Returns false if the client is gone.
+    /// Sends a notice that a step's log is incomplete. A notice for the job-level stream applies to
+    /// all streams. Returns false if the client has disconnected.
     async fn send_notice(&mut self, sender: &Sender<v1::LogChunk>, stream: u32, why: &str) -> bool {
         let attempt = self.attempt.unwrap_or_default();
         self.notice_sent |= why != PAUSED_NOTICE;

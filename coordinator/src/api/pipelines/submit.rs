@@ -49,8 +49,8 @@ impl PipelinesService {
     }
 }
 
-/// Determines the run's project and trust level, with an optional notice for the submitter. The
-/// tenancy is `None` if the feature level does not support projects.
+/// Determines the run's project and trust level (its tenancy), with an optional notice for the
+/// submitter. The tenancy is `None` if the farm's feature level does not support projects.
 fn tenancy(
     documents: &Documents,
     permit: &Permit,

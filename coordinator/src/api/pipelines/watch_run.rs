@@ -70,8 +70,8 @@ pub(crate) struct Watcher {
 }
 
 impl Watcher {
-    /// Starts the watch. It ends with a redirect when `alone` completes, because a coordinator that
-    /// is cut off from the cluster may have stale state.
+    /// Starts the watch. When `alone` completes, this coordinator is cut off from the cluster and
+    /// its state may be stale, so the watch ends by redirecting the client.
     pub(crate) fn stream(
         self,
         tasks: &TaskTracker,
@@ -141,8 +141,9 @@ impl Watcher {
         let run = convert::run(state, row, &self.facts);
         if !is_whole {
             self.last_sent = chunk.last().map(|job| (job.version, job.id));
-            // Hold the token back by one version, so that a resuming client does not miss the
-            // remaining jobs of that version. Only the last event carries the run's conclusion.
+            // More jobs with the same state version may follow in the next event. Send the previous
+            // version as the resume token, so that a resuming client does not miss them. Only the
+            // last event carries the run's conclusion.
             let run = v1::Run { conclusion: v1::Conclusion::Unspecified.into(), ..run };
             let token = last.saturating_sub(1).max(self.token);
             return (Some(v1::WatchRunEvent { token, run: Some(run), jobs }), false);

@@ -74,8 +74,9 @@ impl Access for CacheAccess {
     ) -> Result<Vec<Space>, Status> {
         let caller = caller(sender)?;
         if instance.is_empty() && caller.agent().is_some() && has_projects(&self.0.view()) {
-            // Catch up with the leader first. Without an instance name, this replica cannot detect
-            // that it has not yet applied the agent's newest lease.
+            // Without an instance name, the namespaces come from the agent's leases. A lagging
+            // replica would miss the newest lease without noticing, so catch up with the leader
+            // first.
             return spaces(&*self.current().await?, caller, instance, wish);
         }
         self.decide(|state| spaces(state, caller, instance, wish)).await
@@ -124,7 +125,8 @@ impl Access for CacheAccess {
         let written = Timestamp::from_ms(entry.written_ms);
         let agent = entry.writer.strip_prefix("agent/");
         let state = self.0.view();
-        // A hit replays the step's log, so the results of a deleted run are misses.
+        // Treat entries written by a deleted run as cache misses, because a hit would replay that
+        // run's log.
         agent.is_none_or(|agent| !state.is_quarantined(agent, written))
             && entry.run.is_none_or(|run| state.deletion(run).is_none())
     }
@@ -251,12 +253,13 @@ fn reads(state: &State, caller: &Caller, instance: &str) -> Result<Scope, Status
             let mut scopes = run.tenancy.iter().map(|it| it.trusted_scope()).chain([run.scope()]);
             scopes.any(|scope| scope.as_str() == instance)
         };
-        // Taking the maximum prefers a project's namespace to that of a legacy run with the same
-        // scope name.
+        // A legacy run, from before projects existed, may use the same scope name as a project.
+        // `max` prefers the project's namespace, because the legacy namespace has ID 0.
         let space = leased(state, caller).filter(reads).map(NewRun::space).max();
         return space.map(scope).ok_or_else(not_found);
     }
-    // An agent on this machine has no identity of its own and calls as the local admin.
+    // An agent on the coordinator's machine has no certificate and calls as the local admin. Let
+    // the local admin use the legacy namespace for leased runs from before projects existed.
     let is_old = |run: &NewRun| run.tenancy.is_none() && run.request.project.as_str() == instance;
     let is_undivided = !has_projects(state)
         || caller.is_local() && leased(state, caller).any(is_old)

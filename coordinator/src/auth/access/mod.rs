@@ -70,8 +70,8 @@ impl Permit {
 pub(crate) fn rights(state: &State, caller: &Caller, project: &str) -> Option<Rights> {
     match caller.role {
         Role::Client => state.rights(&caller.id, project),
-        // Admins do not get the `vouch` permission automatically. Only the `local` admin can
-        // receive it, through a grant.
+        // Admins do not automatically get the `vouch` permission, which lets a caller assert a
+        // run's ref and commit. Only the `local` admin can receive it, through a grant.
         Role::Admin => {
             let granted = caller.is_local().then(|| state.rights(&caller.id, project)).flatten();
             Some(Rights { right: Right::Manage, vouch: granted.is_some_and(|it| it.vouch) })

@@ -1,8 +1,8 @@
 //! Cache scopes for the action results of build tools.
 //!
 //! Each tool has its own scopes, nested below the scopes of runs, and cached steps never read them.
-//! The farm cannot verify what a tool executed. An entry is therefore served only to readers whose
-//! code the entry's writer could have changed anyway.
+//! The farm cannot verify what a tool executed. An entry is therefore served to a run only if the
+//! entry's writer could have changed that run's code anyway.
 //!
 //! | Instance name | Caller | Writes to | Also reads |
 //! | --- | --- | --- | --- |
@@ -96,8 +96,9 @@ impl<'a> JobInstance<'a> {
     }
 }
 
-/// Returns the scopes for a forge job on an ephemeral runner. A bridge may serve many repositories,
-/// and only the project's own repositories use the project's trusted scope.
+/// Returns the cache scopes for a job from a forge's own CI system, which runs on an ephemeral
+/// runner. A bridge may serve many repositories, but only the repositories listed in the project
+/// use the project's trusted scope.
 fn forge_job_scopes(
     state: &State,
     run: &Tenancy,
@@ -106,8 +107,9 @@ fn forge_job_scopes(
     let ForgeJob { repository, trust, refs, .. } = hire.job.as_ref()?;
     let bridge = &state.bridge(&hire.bridge)?.definition;
     let repositories = &state.project(&bridge.project.name)?.repositories;
-    // A repository name does not identify the forge. If the bridge serves a whole server, anyone
-    // could have registered this name there, so the bridge's URL must name the owner.
+    // `OWNER/NAME` does not identify the forge. If the bridge serves a whole server, anyone could
+    // have created a repository with that name there. The repository therefore counts as the
+    // project's only if the bridge's URL includes its owner.
     let owners = bridge.url.split('/').nth(3).zip(repository.split('/').next());
     let is_the_projects = owners.is_some_and(|(served, its)| served.eq_ignore_ascii_case(its))
         && repositories.iter().any(|it| it.eq_ignore_ascii_case(repository));

@@ -151,12 +151,8 @@ impl Ca {
         Ok(self.with_chain(leaf.der()))
     }
 
-    /// Issues a guest certificate that is valid for `life`. A guest is a client whose key does not
-    /// own its name.
-    ///
-    /// # Errors
-    ///
-    /// See [`Ca::sign`].
+    /// Issues a guest certificate that is valid for `life`. A guest is a client that authenticated
+    /// with an OIDC token. Unlike a member's name, a guest's name is not bound to one key.
     pub(crate) fn sign_guest(
         &self,
         signing_request: &SigningRequest,

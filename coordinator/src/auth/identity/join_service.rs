@@ -295,9 +295,9 @@ impl Join for JoinService {
         const NOT_ACCEPTED: &str = "the identity token was not accepted: an admin can find the reason \
              in the coordinator's log";
         let (address, credentials) = (address_of(&request), self.secured.required()?);
-        // Signatures cannot be guessed, and many repositories share one runner's address. A
-        // rate-limited address can therefore still use a valid token. Its invalid tokens are
-        // rejected locally, without a read barrier or a log message.
+        // Accept a valid token even from a rate-limited address, because many repositories share
+        // one runner's address and signatures cannot be guessed. Reject invalid tokens from such an
+        // address cheaply, without a read barrier or a log message.
         if !self.refused.may_try(address)
             && self.admit_guest(credentials, request.get_ref()).is_err()
         {
@@ -329,8 +329,8 @@ impl Join for JoinService {
         let (role, name) = (caller.role, caller.id.as_str());
         let key = asked.key.0;
         self.leadership.term()?;
-        // Check again, because the middleware skips this check if the replica was not yet the
-        // leader.
+        // Check that an expired certificate may be renewed. The middleware checks this only on the
+        // leader, and this replica may have become the leader since.
         let now = Timestamp::from_ms(now_ms());
         if shown.not_after <= now && !auth::may_renew_expired(&self.replica.view(), shown, now) {
             return Err(expired_status(role, name));

@@ -59,18 +59,18 @@ impl Credentials {
     }
 }
 
-/// Returns the time against which a token redeemed now would be checked. This is the later of the
-/// wall clock and the state's clock, which stops on an idle farm and stays ahead after a leader's
-/// clock was too fast.
+/// Returns the time that the state machine would use to check a token's expiry now: the later of
+/// the wall clock and the state's clock. The state's clock lags on an idle farm, and is ahead if an
+/// earlier leader's clock was too fast.
 pub(crate) fn token_time(state: &State) -> Timestamp {
     state.now().max(Timestamp::from_ms(now_ms()))
 }
 
 /// Token deadlines on the leader's monotonic clock.
 ///
-/// After a leader's clock was ahead, the state's clock stands still until real time catches up, so
-/// tokens would not expire. Each token therefore gets the lifetime that it had left when this
-/// leader first saw it.
+/// If an earlier leader's clock was ahead, the state's clock stands still until real time catches
+/// up, and the state machine expires no tokens. This leader therefore measures each token's
+/// remaining lifetime itself, starting when it first sees the token.
 #[derive(Debug, Default)]
 pub(super) struct TokenDeadlines(BTreeMap<String, Instant>);
 
@@ -94,8 +94,8 @@ impl TokenDeadlines {
         }
     }
 
-    /// Returns the IDs of the tokens that are past their deadline but still valid at the state's
-    /// time `log`.
+    /// Returns the IDs of the tokens that are past their monotonic deadline, but that the state
+    /// machine still considers valid. `log` is the state's current time.
     fn expired(&mut self, state: &State, log: Timestamp, now: Instant) -> Vec<String> {
         let live = state.tokens().filter(|token| token.expires > log).map(|token| {
             let left = Duration::from_millis(token.expires.since_ms(log));

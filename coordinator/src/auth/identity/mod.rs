@@ -158,9 +158,9 @@ impl Controller for CertificateController {
             credentials.announce(replica).await;
         }
         if known.is_none() {
-            // This CA is a new root, or the state has not been replicated here yet. A joining
-            // coordinator must keep the trust bundle from its join response, or it could never
-            // receive the state.
+            // The state does not list this coordinator's CA: either the CA is a new root, or the
+            // state has not been replicated here yet. Keep the current trust bundle. A joining
+            // coordinator needs the bundle from its join response to receive the state at all.
             return Ok(Next::After(PERIOD));
         }
         // A failed step does not prevent the later steps.

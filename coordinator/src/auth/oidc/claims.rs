@@ -110,21 +110,24 @@ impl Subject<'_> {
 
     fn verified_claims(&self) -> [(&'static str, Option<String>); 11] {
         let Submission { event_name, actor, sha, git_ref, file, .. } = self.submission;
-        // A pull request's branch can have any name, so only a `refs/pull/` ref is included.
+        // A pull request's author can give its branch any name, such as `main`. For a pull request,
+        // the token therefore includes the ref only if it is under `refs/pull/`.
         let is_named = !self.submission.is_pull_request() || git_ref.starts_with("refs/pull/");
         let git_ref = is_named.then_some(git_ref);
         let ref_type =
             git_ref.map(|it| if it.starts_with("refs/tags/") { "tag" } else { "branch" });
         let repository = self.repository();
-        // Escape `@`, because anyone who can push controls the file names.
+        // Escape `@` in the file name. The claim has the form `REPO/FILE@REF`, and anyone who can
+        // push could otherwise fake the ref part through a file name.
         let own =
             |file: &str| Some(format!("{}/{}@{}", repository?, file.replace('@', "%40"), git_ref?));
         // A remote workflow has the form `OWNER/REPO/PATH@REF`. A name that ends in a YAML
         // extension is a local file, even if it contains `@`.
         let called = &self.spec.file;
         let is_own = called == file || steading_workflow::is_yaml(called);
-        // An overlay, extra variables or a lock file can change what a remote workflow does, so the
-        // token then omits that workflow's name.
+        // An overlay file (`.steading/overlay.yml`), extra variables or a lock file can change what
+        // a reusable workflow from another repository does. In that case the token omits the
+        // reusable workflow's name.
         let Submission { overlay, called: files, env, .. } = self.submission;
         let is_as_written = overlay.is_none() && env.is_empty() && !files.contains_key(LOCK_FILE);
         [
@@ -152,8 +155,8 @@ impl Subject<'_> {
         listed.find(|listed| listed.eq_ignore_ascii_case(&self.submission.repository))
     }
 
-    /// Returns the environment only for trusted runs, because an environment without rules accepts
-    /// any branch.
+    /// Returns the job's environment, but only for trusted runs. Any branch can use an environment
+    /// that has no protection rules, so the name would prove nothing for other runs.
     fn environment(&self) -> Option<&str> {
         let environment = self.spec.environment.as_ref();
         environment.filter(|_| self.tenancy.trust == Trust::Trusted).map(|it| it.name.as_str())

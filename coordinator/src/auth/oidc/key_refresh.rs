@@ -60,7 +60,8 @@ pub(crate) async fn keep_keys_current(replica: Replica) -> anyhow::Result<()> {
             return std::future::pending().await;
         }
         let pause = if refresh_all(&replica).await { PERIOD } else { RETRY };
-        // A replica that loses the lead refreshes as soon as it is elected again.
+        // Stop sleeping if leadership is lost, so that the keys are refreshed as soon as this
+        // replica is elected again.
         let _ = tokio::time::timeout(pause, standing.wait_for(|it| !it.leads)).await;
     }
 }

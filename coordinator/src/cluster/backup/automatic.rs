@@ -46,7 +46,8 @@ pub(crate) struct AutomaticBackups {
     is_object_store: bool,
     period_ms: u64,
     shared_origin: bool,
-    /// The key that encrypts secrets, itself encrypted with the recovery key.
+    /// The key that encrypts the farm's secrets, itself encrypted with the operator's RSA recovery
+    /// key.
     keys: Option<Bytes>,
     started: Instant,
     known: Arc<Mutex<BackupProgress>>,

@@ -31,8 +31,8 @@ const PING_PERIOD: Duration = Duration::from_millis(500);
 /// Ping timeout. It detects a suspended process, whose connections stay open.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Interval between connection attempts. It is short, so that a returning peer does not miss the
-/// election that its absence caused.
+/// Interval between connection attempts. It is short, so that a restarting peer reconnects in time
+/// for the election that its restart caused.
 const ATTEMPT_PERIOD: Duration = Duration::from_millis(50);
 
 /// Interval between connection attempts while the peer is reachable but rejects this replica.
@@ -48,10 +48,10 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A longer timeout that one attempt at a time gets, in case the peer is distant or busy.
 const SLOW_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Number of "duplicate replica" rejections after which this process concludes that it is a
-/// duplicate. It exceeds the attempts that fit into the time a peer needs to notice that the
-/// previous process is gone. Attempts are counted instead of time, because the peer's clock may
-/// have been suspended.
+/// Number of "duplicate replica" rejections after which this process concludes that another process
+/// runs under its ID. After an ordinary restart, a peer also rejects this process until it notices
+/// that the previous process is gone, so the limit exceeds the attempts that fit into that time.
+/// Attempts are counted instead of time, because the peer's clock may have been suspended.
 const DUPLICATE_REJECTIONS_MAX: u128 =
     (4 * PING_PERIOD.as_millis() + PING_TIMEOUT.as_millis()) / ATTEMPT_PERIOD.as_millis();
 
@@ -79,7 +79,7 @@ pub(crate) struct Link {
     disk: Mutex<Option<v1::Disk>>,
     pub(super) store_error: Mutex<String>,
     pub(super) last_ping: Mutex<PingIdentity>,
-    /// The peer's incarnation and endpoint while the connection is up.
+    /// While the connection is up: the peer's random process ID (incarnation) and endpoint.
     reached: Mutex<Option<(u64, String)>>,
     /// When the peer last reported that another process runs as this replica.
     duplicate_reported_at: Mutex<Option<Instant>>,
@@ -191,9 +191,9 @@ impl Link {
         (fresh && ahead != CLOCK_UNKNOWN).then_some(ahead)
     }
 
-    /// Maintains the connection until the link is stopped or its finished outbox has been
-    /// delivered. If the peer reports this process as a duplicate, the message is sent to
-    /// `duplicate_error`.
+    /// Maintains the connection until the link is stopped, or until the outbox is closed and all
+    /// its messages are delivered. If the peer reports that another process runs as this replica,
+    /// the error is sent to `duplicate_error`.
     pub(crate) async fn run(
         self: Arc<Self>,
         me: Arc<LocalReplica>,
@@ -349,8 +349,9 @@ impl Link {
             due.set_missed_tick_behavior(MissedTickBehavior::Delay);
             loop {
                 due.tick().await;
-                // Reconnect when the address changes. A restarted replica would know only the new
-                // address, so a wrong address should fail now.
+                // Reconnect when the peer's address changes, although the old address still works.
+                // After a restart this replica would know only the new address, so a wrong address
+                // should be noticed now.
                 if self.candidates().iter().all(|it| it.endpoint != place.endpoint) {
                     return Status::unavailable("the peer's address changed");
                 }

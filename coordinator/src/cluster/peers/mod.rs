@@ -111,15 +111,17 @@ pub(crate) struct Peers {
     stop: CancellationToken,
     /// Set once this replica has announced to its peers that it is stopping permanently.
     is_stopping_permanently: AtomicBool,
-    /// A peer's error message, once the peer reports that another process runs as this replica.
+    /// Set to a peer's error message once that peer reports another process running with this
+    /// replica's ID.
     duplicate_error: watch::Sender<Option<String>>,
     /// The object store error that this replica reports to its peers. Empty if the store is usable.
     pub(crate) own_store_error: Mutex<String>,
-    /// The value of the last probe that this replica wrote to the object store, or 0 before the
-    /// first probe.
+    /// The number of the last probe (test object) that this replica wrote to the object store, or 0
+    /// before the first. See `store_probes`.
     pub(crate) own_probe: AtomicU64,
     pub(crate) store_mismatch: Mutex<Option<StoreMismatch>>,
-    /// The peers whose probes are missing from this replica's object store.
+    /// The peers whose probes (test objects) are missing from this replica's object store, which
+    /// shows that they use a different store.
     pub(crate) on_other_store: Mutex<BTreeSet<u64>>,
 }
 
@@ -197,9 +199,9 @@ impl Peers {
         Ok(())
     }
 
-    /// Flushes the notices of a replica that is stopping permanently, before the process exits.
-    /// This checks a flag instead of the channel, which may close slightly later than the rest of
-    /// the shutdown.
+    /// Before the process exits, delivers the messages that announce that this replica is stopping
+    /// permanently. A flag signals that case, because `outbound` may close slightly later than the
+    /// rest of the shutdown.
     async fn flush_stop_notices(&self, outbound: &mut mpsc::Receiver<Vec<Message>>) {
         let left = std::iter::from_fn(|| outbound.try_recv().ok()).flatten().collect::<Vec<_>>();
         left.into_iter().for_each(|message| self.send(message));
@@ -251,8 +253,8 @@ impl Peers {
         self.map_responsive(|link| Some(link.store_error.lock().clone()))
     }
 
-    /// Returns each responsive peer's storage ID and its latest object store probe, or 0 if it has
-    /// written none.
+    /// Returns each responsive peer's storage ID and the number of the last probe (test object)
+    /// that the peer wrote to the object store, or 0 if it has written none.
     pub(crate) fn probes(&self) -> BTreeMap<u64, (String, u64)> {
         self.map_responsive(|link| {
             let PingIdentity { storage_id, sign, .. } = link.last_ping.lock().clone();
@@ -274,8 +276,8 @@ impl Peers {
         apart.as_ref().filter(|it| it.is_outvoted).map_or(Ok(()), |it| Err(it.why.clone()))
     }
 
-    /// Returns a combination of all known incarnations. The value changes whenever any coordinator
-    /// restarts.
+    /// Combines the random process IDs (incarnations) of all known coordinators into one number,
+    /// which changes whenever any coordinator restarts.
     pub(crate) fn incarnations(&self) -> u64 {
         let links = self.links.lock();
         links.values().fold(self.me.incarnation, |all, it| all ^ it.last_ping.lock().incarnation)
@@ -297,7 +299,8 @@ impl Peers {
     ///
     /// # Errors
     ///
-    /// ALREADY_EXISTS if a different incarnation is running.
+    /// ALREADY_EXISTS if a process with a different `incarnation` (random process ID) is running as
+    /// that replica.
     pub(crate) fn check_not_duplicate(&self, replica: u64, incarnation: u64) -> Result<(), Status> {
         let known = match replica == self.me.id {
             true => Some((self.me.incarnation, self.me.endpoint.clone())),

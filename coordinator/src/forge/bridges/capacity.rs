@@ -73,8 +73,8 @@ impl Link {
     /// How many more jobs with this label could start soon: the free slots, plus the slots of pods
     /// that pools can still create.
     ///
-    /// Any matching agent counts as at least one slot, because a farm whose own queue is never
-    /// empty would otherwise starve the bridge.
+    /// The result counts at least one slot if any agent matches, even a busy one. Otherwise a farm
+    /// whose own queue is never empty would never accept a job from the forge.
     pub(super) fn capacity(&self, state: &State, label: &str) -> u32 {
         let NewBridge { labels, foreign, .. } = &*self.definition;
         let Some((mut needs, spot)) = labels.get(label).map(agent_requirements) else { return 0 };
@@ -108,8 +108,9 @@ impl Link {
             )
         });
         self.set_problem(&format!("room {label}"), problem);
-        // A queued job that no agent can run, such as an untrusted job on a farm without agents for
-        // it, blocks no other job. Only the project's queue limit applies to such jobs.
+        // Do not count queued jobs that no agent can run, such as untrusted jobs on a farm without
+        // agents for them. They would otherwise block other jobs. Only the project's queue limit
+        // applies to them.
         let (mut queued, mut excluded, mut known) = (0, 0, BTreeMap::new());
         for (_, hire, job) in state.ephemeral_runners_of(&self.name) {
             let Some(job) = job.filter(|job| job.is_queued()) else { continue };

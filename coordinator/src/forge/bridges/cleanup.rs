@@ -38,8 +38,8 @@ const RETRY_BACKOFF_MAX: Duration = Duration::from_secs(120);
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 const REMOVED_CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long the removal of a label is retried while the forge is unreachable. A label that is still
-/// stored blocks the next bridge from using it.
+/// How long the removal of a label is retried while the forge is unreachable. The retries must end,
+/// because no other bridge can use the label until it is removed from the state.
 const UNREACHABLE_FORGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Runs cleanup passes forever.
@@ -202,8 +202,9 @@ impl Cleaner<'_> {
         let is_of_it =
             |hire: &EphemeralRunner| hire.job.as_ref().is_some_and(|it| it.run == job.run);
         let its = || state.ephemeral_runners_of(&link.name).filter(|row| is_of_it(row.1));
-        // Wait for all of the workflow run's jobs here. GitHub may notice a loss before the lease
-        // expires, and until then the job can still have side effects.
+        // Re-run only after all of the workflow run's jobs on this farm have ended. GitHub may
+        // report a job as lost before its lease expires, and until then the job can still have side
+        // effects.
         let answer = match its().any(|(.., job)| job.is_some_and(|it| it.outcome().is_none())) {
             true => Ok(Rerun::Later),
             false => {
@@ -297,8 +298,8 @@ impl Cleaner<'_> {
     }
 }
 
-/// Whether the farm lost a job that may run twice and that only the forge can restart. Only first
-/// attempts qualify, so a job is re-run at most once.
+/// Whether the farm lost this job and must ask the forge to re-run it. The job must be safe to run
+/// twice. Only first attempts qualify, so a job is re-run at most once.
 fn needs_rerun((_, hire, job): Row<'_>) -> bool {
     let class = job.and_then(Job::outcome).and_then(|outcome| outcome.class);
     hire.spot

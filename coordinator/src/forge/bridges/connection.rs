@@ -49,8 +49,8 @@ pub(crate) struct Link {
     /// job yet.
     pub(super) started: Mutex<BTreeSet<RunId>>,
     pub(super) labels: Mutex<BTreeMap<String, LabelState>>,
-    /// For each kind of request made for agents whose last try failed: the error, and until when it
-    /// is returned without contacting the forge.
+    /// The last error of each kind of request made for agents, with the end of its backoff. During
+    /// the backoff, the error is returned without contacting the forge.
     agent_call_failures: Mutex<BTreeMap<&'static str, (Instant, ForgeError)>>,
 }
 
@@ -188,8 +188,8 @@ impl Link {
 
     pub(super) fn problems(&self) -> Vec<String> {
         let mut all: BTreeSet<String> = self.problems.lock().values().cloned().collect();
-        // These failures expire by age, because the next request that could clear them may be days
-        // away.
+        // Stop listing a failed request after `AGENT_PROBLEM_TTL`. The next request of its kind,
+        // whose success would clear the problem, may be days away.
         let rests = self.agent_call_failures.lock();
         all.extend(
             rests

@@ -1,5 +1,5 @@
-//! Runner bridges. The leader supplies self-hosted runners to a forge's own CI system, and admits
-//! one run for each forge job.
+//! Runner bridges. A bridge supplies self-hosted runners to the CI system of a forge (GitHub, Gitea
+//! or Forgejo). The leader admits one run on the farm for each forge job.
 //!
 //! | Mode | The leader | The agent |
 //! | --- | --- | --- |
@@ -59,8 +59,8 @@ pub(crate) struct Farm {
     pub(crate) documents: Arc<Documents>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) pools: pools::PoolsStatus,
-    /// Overdue leases of unresponsive agents. Each is expired only if the forge reports that its
-    /// job has ended.
+    /// Overdue leases of unresponsive agents that run forge jobs. Such a job can continue without a
+    /// coordinator, so its lease is expired only once the forge reports that the job has ended.
     pub(crate) overdue_leases: Arc<Mutex<BTreeSet<Lease>>>,
 }
 
@@ -194,8 +194,8 @@ impl Bridges {
                     stop.cancel();
                 }
             }
-            // A restored farm stays paused, so that a restore drill does not take over the live
-            // farm's session.
+            // Start no bridges while the farm is paused after a restore. Otherwise a restore drill
+            // would take over the production farm's sessions with the forge.
             for (name, bridge) in state.bridges().filter(|_| !state.is_paused()) {
                 if !running.contains_key(name)
                     && let Ok(link) = self.link(name, bridge)

@@ -106,7 +106,8 @@ fn runners_needed(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 
         return 0;
     }
     let may = match link.api {
-        // Without the session, the scale set and its jobs may belong to another controller.
+        // Provision nothing unless this leader holds the scale set's session. Another controller
+        // may hold it and serve the same jobs.
         Api::GitHub(_) if !listens => 0,
         // GitHub has already assigned these jobs to the scale set, based on the capacity that was
         // reported to it.
@@ -122,9 +123,9 @@ fn runners_needed(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 
 /// waiting on the forge.
 async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
     let replica = &link.farm.replica;
-    // Count spare runners before querying the forge. A runner that gets a job in between is then
-    // wrongly counted as spare, which the next round corrects. The opposite order would provision a
-    // duplicate.
+    // Count the runners without a job before querying the forge for waiting jobs. A runner that
+    // gets a job in between is then wrongly counted as idle, which the next round corrects. The
+    // opposite order would provision a second runner for that job.
     let (state, spare) = (replica.view(), spare(link, label));
     let waiting = match &link.api {
         Api::GitHub(github) => github.waiting(label).await?,

@@ -43,8 +43,8 @@ use crate::runs::intake::trust::{ForgeJobSource, of_forge};
 /// Interval between checks for waiting jobs.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a job without labels is left for other runners, which can call reusable workflows. Jobs
-/// queued behind it wait as well.
+/// How long to leave a job without labels to other runners. Such a job calls a reusable workflow,
+/// which other runners can execute. Jobs queued behind it wait as well.
 const UNLABELED_JOB_DELAY: Duration = Duration::from_secs(10);
 
 /// Time limit for admitting a task that the forge has handed out. Well below the time after which
@@ -80,7 +80,8 @@ struct TaskFetcher<'a> {
     link: &'a Link,
     gitea: &'a Gitea,
     label: &'a str,
-    /// The label's session: a registered runner that has no task yet.
+    /// The runner that is registered for this label and has no task yet. It is stored as the
+    /// label's session.
     runner: Option<Runner>,
     /// Whether the forge may have assigned the runner a task whose response was lost.
     may_have_lost_task: bool,
@@ -146,8 +147,8 @@ impl TaskFetcher<'_> {
         if !has_room || fitting().all(|job| job.has_no_labels()) {
             return Ok(false);
         }
-        // The list is slightly stale and earlier jobs may be gone, so a job without labels causes a
-        // wait wherever it is in the queue.
+        // Wait if any job without labels is queued, whatever its position. The list is slightly
+        // stale, so the jobs ahead of it may be gone and the forge could hand it out next.
         let Some(unlabeled) = fitting().rfind(|job| job.has_no_labels()) else { return Ok(true) };
         let known = self.unlabeled.filter(|(id, _)| *id == unlabeled.id);
         let (_, since) = *self.unlabeled.insert(known.unwrap_or((unlabeled.id, Instant::now())));
@@ -220,8 +221,8 @@ impl TaskFetcher<'_> {
         );
         let (spec, mut planned) = (link.hired_spec(label).await?, Arc::clone(task));
         if trust == Trust::Foreign && !it.foreign {
-            // The forge gives `pull_request_target` jobs all secrets, but this job will run on an
-            // agent for untrusted jobs.
+            // Keep only the job's own token. The forge gives `pull_request_target` jobs all
+            // secrets, but this job will run on an agent for untrusted jobs.
             Arc::make_mut(&mut planned).secrets.retain(|name, _| TOKENS.contains(&name.as_str()));
         }
         let page = format!("{}/{repository}/actions/runs/{}", spec.server, text("/run_number"));
@@ -347,8 +348,8 @@ fn plan(
         }
         job => job?,
     };
-    // Gitea 1.25.5 drops a matrix that an expression computes, and sends one job without a matrix.
-    // The only trace is that the job reads the `matrix` context.
+    // Gitea 1.25.5 does not expand a matrix that an expression computes, and sends a single job
+    // without a matrix. The only sign of this is that the job still reads the `matrix` context.
     let is_skipped = !made.condition_reads_matrix
         && job.decided.as_ref().is_some_and(|it| it.conclusion == Conclusion::Skipped);
     if made.lacks_matrix && !is_skipped && spec.forge == Forge::Gitea.as_str() {

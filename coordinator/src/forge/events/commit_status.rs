@@ -42,7 +42,8 @@ const DESCRIPTION_BYTES_MAX: usize = 140;
 /// How long a failure status waits for the failed job's log to be prefetched.
 const LOG_PREFETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Tracks which of the state's reports this leader has delivered to the forge.
+/// Tracks which of the state's pending commit statuses (reports) this leader has delivered to the
+/// forge.
 #[derive(Debug, Default)]
 pub(super) struct StatusTracker(BTreeMap<CheckKey, DeliveryState>);
 
@@ -57,8 +58,8 @@ struct DeliveryState {
 }
 
 impl StatusTracker {
-    /// The initial state for a new leader, which must assume that its predecessor has a request in
-    /// flight for every report.
+    /// The initial tracker for a new leader. It assumes that the previous leader may still have a
+    /// request in flight for every pending status.
     pub(super) fn for_new_leader(state: &State, in_doubt: Duration) -> Self {
         let known =
             DeliveryState { in_doubt: Some(Instant::now() + in_doubt), ..DeliveryState::default() };
@@ -70,7 +71,7 @@ impl StatusTracker {
         self.0.retain(|key, _| state.report(key).is_some());
     }
 
-    /// The repository's reports that should be sent now.
+    /// The repository's pending statuses that should be sent now.
     pub(super) fn due<'a>(
         &'a self,
         state: &'a State,
@@ -89,8 +90,8 @@ impl StatusTracker {
         state.reports(repository).filter(is_due).map(|(key, _)| key)
     }
 
-    /// Selects the due reports for one round. Previously rejected reports go last, so that they do
-    /// not block others.
+    /// Selects the statuses to send in one round. Statuses that the forge rejected before go last,
+    /// so that they do not block others.
     fn round(&self, state: &State, repository: &str) -> Vec<CheckKey> {
         let mut due: Vec<&CheckKey> = self.due(state, repository).collect();
         due.sort_by_cached_key(|key| {
@@ -230,7 +231,7 @@ fn required_as(context: &str) -> String {
     of_queue.map_or_else(|| context.to_owned(), |name| format!("{name}(pull_request)"))
 }
 
-/// When the report became final, in Unix milliseconds. `None` while its run is in progress.
+/// When the status became final, in Unix milliseconds. `None` while its run is in progress.
 fn final_since(state: &State, report: &PendingStatus) -> Option<u64> {
     match report.about {
         About::Run { run } => {

@@ -216,8 +216,9 @@ impl EventController {
             }
             (Ok(()), EventTask::ReportStatuses(name)) => memory.statuses.lock().refusal(name),
             (Ok(()), EventTask::Poll(name)) => {
-                // Move the next poll far out, unless a webhook has requested one in the meantime.
-                // `start_due_tasks` then caps the time at the poll interval.
+                // Schedule the next poll, unless a webhook has requested one in the meantime. The
+                // distant time is a placeholder, which `start_due_tasks` lowers to the repository's
+                // poll interval.
                 let now = Instant::now();
                 if let Some(next) = memory.polls.lock().get_mut(name).filter(|next| **next <= now) {
                     *next = now + 24 * RETRY_AFTER_MAX;

@@ -1,4 +1,5 @@
-//! Fetches an event's commit with a source fetch job.
+//! Fetches an event's commit from the forge. An agent does this in a dedicated job, called the
+//! source fetch.
 //!
 //! The job is the only job of a separate run, so it has the usual leases, logs and cancellation.
 //!
@@ -9,10 +10,9 @@
 //!   API is down.
 //! - If GitHub has no merge commit for a pull request, the leader asks the API for the reason. That
 //!   request also makes GitHub start computing the merge.
-//! - The job compares the merge commit's first parent with the pull request's base only if the pull
-//!   request was retargeted to another branch since its commit was last tested. For other pull
-//!   requests the comparison would be unreliable, because the payload's `base.sha` is often older
-//!   than the merge.
+//! - If a pull request's base branch has changed since its commit was last tested, the job checks
+//!   that the merge commit's first parent is the new base. For other pull requests the comparison
+//!   would be unreliable, because the payload's `base.sha` is often older than the merge.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -90,8 +90,8 @@ impl Events {
         let Some(event) = state.event(key).filter(|it| is_ready(&state, it)) else { return Ok(()) };
         let after = if let Progress::Imports { run } = event.progress { Some(run) } else { None };
         let of = (key, &*event.definition);
-        // A retargeted pull request is recorded as `reopened`. This is the only evidence if the
-        // payload is lost.
+        // If the payload is lost, the activity is the only sign that the pull request's base branch
+        // changed: such a change is recorded as `reopened`.
         let mut is_moved = of.1.activity == "reopened";
         let stepped = async {
             let payload = match self.payload_of(key.0, event).await? {
@@ -134,8 +134,9 @@ impl Events {
         })
     }
 
-    /// The base branch of a pull request event. An event from before level 14 has the base only in
-    /// its payload, so the result is `None` once the garbage collector has deleted that payload.
+    /// The base branch of a pull request event. An event recorded before feature level 14 has the
+    /// base only in its payload, so the result is `None` once the garbage collector has deleted
+    /// that payload.
     pub(super) async fn base_of(
         &self,
         project: ProjectId,
@@ -148,9 +149,9 @@ impl Events {
         Ok(self.payload_of(project, event).await?.ok().map(|it| text(&it, BASE).to_owned()))
     }
 
-    /// Whether a pull request's base differs from the base that its commit was last tested with.
-    /// This also detects a change whose own event failed or was lost. An unknown base counts as
-    /// different.
+    /// Whether a pull request's base branch has changed since its commit was last tested. This
+    /// works even if the event that reported the change failed or was lost. An unknown base counts
+    /// as changed.
     async fn base_has_changed(
         &self,
         state: &State,
@@ -168,7 +169,7 @@ impl Events {
         Ok(self.base_of(project, tested).await?.as_deref() != Some(text(payload, BASE)))
     }
 
-    /// Returns how the event ends, or `None` if a source fetch was started.
+    /// Returns the event's final outcome, or `None` if a job was started to fetch its commit.
     async fn step(
         &self,
         state: &State,
@@ -219,8 +220,8 @@ impl Events {
         let (found, event) =
             (self.repository_info(link, REPOSITORY_CACHE_TTL).await?, &row.definition);
         let pull = link.api.pull(&found, event.pull).await?;
-        // If a pending status was already posted, fail the event. Any other ending would turn that
-        // status green.
+        // If a pending commit status was already posted, fail the event. Ending the event without a
+        // failure would turn that status into a success.
         let note = |why: &str| match row.has_status {
             true => failure(why.to_owned()),
             false => EventEnd { notes: vec![why.to_owned()], ..EventEnd::default() },
@@ -261,8 +262,8 @@ impl Events {
                 && it.progress == Progress::Failed
         };
         if event.kind == "push" && self.replica.view().events_of(key.0).any(has_failed_before) {
-            // The previous push's changes were never tested, so path filters must not skip any
-            // workflow.
+            // The previous push failed before its workflows ran, so its changes were never tested.
+            // Treat the changed files as unknown, so that path filters skip no workflow.
             wanted.changed = DiffBase::Unknown;
         }
         if is_moved && is_merge(event) {
@@ -274,7 +275,8 @@ impl Events {
             let Some(commit) = link.api.refs(&found).await?.remove(&event.git_ref) else {
                 return Ok(Some(failure(format!("{} has no ref `{}`", found.name, event.git_ref))));
             };
-            // Later pushes run after this event, so this event must not include their commits.
+            // The ref may already include later pushes, whose events are still queued. Those events
+            // run after this one, so use the commit from before the first of them.
             let state = self.replica.view();
             let mut later = state
                 .events_of(key.0)
@@ -371,11 +373,11 @@ fn workflow_files_run<'a>(state: &'a State, event: &'a Event) -> impl Iterator<I
     runs.filter(|run| event_of(run).is_some_and(|(_, is_import)| !is_import)).map(|run| &run.file)
 }
 
-/// Adds failing statuses after a retargeted pull request could not be tested, to replace statuses
-/// from the previous base.
+/// Adds failing statuses for a pull request that could not be tested against its new base branch.
+/// They replace the statuses from the previous base.
 ///
-/// The earlier runs may have been deleted, so this also covers the default branch's pull request
-/// workflows.
+/// The runs that posted those statuses may have been deleted, so this also covers every pull
+/// request workflow on the default branch.
 fn fail_stale_statuses(state: &State, of: (EventKey, &NewEvent), end: &mut EventEnd) {
     let mut later = events_of_same_commit(state, of).filter(|it| it.0 > of.0.1);
     if later.any(|it| workflow_files_run(state, it.1).next().is_some()) {
@@ -389,7 +391,8 @@ fn fail_stale_statuses(state: &State, of: (EventKey, &NewEvent), end: &mut Event
         if listens.iter().any(|it| again.contains(&it.as_str())) {
             files.insert(file);
         } else if listens.iter().any(|it| it.starts_with("pull_request:")) {
-            // Retargeting never triggers this workflow, so a failing status would never be cleared.
+            // A change of base branch never triggers this workflow, so nothing would clear a
+            // failing status.
             files.remove(file);
         }
     }
@@ -411,13 +414,14 @@ fn first_pushed(payload: &Value) -> Option<String> {
     Some(text(first, "/id").to_owned()).filter(|it| is_commit(it))
 }
 
-/// Describes what to fetch and how to find the changed files. A pull request is tested as its forge
-/// would: the merge commit on GitHub, and the head commit elsewhere.
+/// Describes which commit to fetch and how to find the changed files. A pull request uses the same
+/// commit as its forge's own CI: the merge commit on GitHub, and the head commit elsewhere.
 fn wanted(event: &NewEvent, payload: &Value, found: &RepositoryInfo) -> ImportSpec {
     let NewEvent { git_ref, commit, .. } = event;
     let is_merge = is_merge(event);
     let before = Some(text(payload, "/before")).filter(|it| is_commit(it) && !is_null_commit(it));
-    // Prefer `merge_base`, because on Gitea `base` already includes the merge.
+    // Prefer `merge_base`, because on Gitea the `base` of a merged pull request already includes
+    // the merge.
     let bases = ["/pull_request/merge_base", "/pull_request/base/sha"].map(|it| text(payload, it));
     let base = bases.into_iter().find(|it| is_commit(it) && it != commit);
     let head = text(payload, "/pull_request/head/sha");

@@ -1,5 +1,9 @@
 //! Starts runs for repository events and reports their results to the forge.
 //!
+//! A *head* is the farm's record of the last known commit of a branch, tag or pull request.
+//! Comparing against the heads reveals missed and duplicate events. Some heads hold other markers,
+//! such as the release activities already seen.
+//!
 //! A webhook, poll, schedule or user creates an event. An agent then fetches the event's commit,
 //! and the leader admits a run for each workflow that the event triggers.
 //!
@@ -49,8 +53,8 @@ use forge_client::{Api, RepositoryInfo, Secrets};
 pub(crate) use notify::Notifier;
 pub(crate) use start_runs::DispatchInput;
 
-/// How long cached repository details stay valid for uses that do not fetch code by the
-/// repository's name.
+/// How long cached repository details stay valid. Fetching code bypasses the cache, because another
+/// repository may have taken over the name.
 const REPOSITORY_CACHE_TTL: Duration = Duration::from_secs(60);
 
 /// Shared context for all event processing. Cheap to clone.
@@ -79,7 +83,7 @@ pub(crate) struct LeaderState {
     repositories: Mutex<BTreeMap<String, (Arc<RepositoryInfo>, Instant)>>,
     /// The repository and last error of each failing task.
     problems: Mutex<BTreeMap<EventTask, (String, String)>>,
-    /// For each repository and head, when its webhooks were last seen to arrive out of order.
+    /// For each repository and ref (head): when its webhooks were last seen to arrive out of order.
     out_of_order: Mutex<BTreeMap<(String, String), Instant>>,
     /// The time of each repository's next poll.
     polls: Mutex<BTreeMap<String, Instant>>,
@@ -200,16 +204,17 @@ impl Events {
     }
 }
 
-/// Returns the number of the event that started the run, and whether the run is the event's source
-/// fetch.
+/// Returns the number of the event that started the run, and whether the run only fetches the
+/// event's commit.
 pub(crate) fn event_of(run: &NewRun) -> Option<(u64, bool)> {
     let id = (run.request.principal == Principal::event()).then_some(run.request.id.as_str())?;
     let (number, what) = id.strip_prefix("event-")?.split_once('-')?;
     Some((number.parse().ok()?, what == import::KEY))
 }
 
-/// Whether the run's result counts as the status of its ref. In a project with a connected
-/// repository, an unverified run from a user's checkout of `main` does not count.
+/// Whether the run's result counts as the current status of its ref. If the project has a connected
+/// repository, a run that a user submits from a local checkout of `main` does not count unless its
+/// ref and commit are verified.
 pub(crate) fn represents_its_ref(state: &State, run: &steading_core::Run) -> bool {
     let (it, is_own) = (&run.definition, |it: &steading_core::Tenancy| {
         state.repositories_of(it.project).next().is_none()

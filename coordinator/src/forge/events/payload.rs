@@ -20,8 +20,9 @@ const DRAFT_PREFIXES: [&str; 2] = ["WIP:", "[WIP]"];
 const TITLE_BYTES_MAX: usize = 200;
 const WORD_BYTES_MAX: usize = 60;
 
-/// The prefix of the head that records the `merge_group` event of a merge queue's branch. The
-/// branch's own head records its `push` event.
+/// The prefix of the head (the farm's record of a ref's last known commit) that deduplicates
+/// `merge_group` events. A merge queue's branch also causes a `push` event, which uses the head
+/// without this prefix.
 pub(super) const QUEUED: &str = "merge_group/";
 
 /// The activities that publishing a release can cause.
@@ -37,8 +38,8 @@ pub(super) enum PayloadOutcome {
     Event(Box<NewEvent>),
     /// A ref was deleted or a pull request was closed, and no workflow runs.
     Gone(HeadUpdate),
-    /// No workflow is triggered by this activity. `moved` is the head update that records it as
-    /// seen.
+    /// This activity triggers no workflow. `moved` updates the ref's recorded commit (its head), so
+    /// that the activity counts as seen.
     Unwanted { moved: HeadUpdate, why: String },
 }
 
@@ -160,8 +161,9 @@ impl PayloadContext<'_> {
                     "no workflow on the default branch is triggered by the `{}` activity of `{kind}`",
                     event.activity
                 );
-                // Do not record an edit that starts no run, or a later `published` activity would
-                // be rejected as a duplicate.
+                // Do not record an `edited` activity that starts no run. For a Gitea release it
+                // shares its record with `published`, so a later `published` activity would be
+                // rejected as a duplicate.
                 let moved = if event.activity == "edited" {
                     HeadUpdate::default()
                 } else {
@@ -172,8 +174,8 @@ impl PayloadContext<'_> {
         }
     }
 
-    /// Whether to process the event. An event that brings a new commit always is. Other activities
-    /// require a matching trigger on the default branch.
+    /// Whether to process the event. An event with a new commit is always processed. Other
+    /// activities need a matching trigger in a workflow on the default branch.
     fn is_wanted(&self, NewEvent { kind, activity, .. }: &NewEvent, payload: &Value) -> bool {
         let named = format!("{kind}:{activity}");
         let mut listens = self.state.workflows(self.repository).flat_map(|it| &it.triggers);
@@ -282,7 +284,7 @@ impl PayloadContext<'_> {
         })))
     }
 
-    /// The head update that records a release's activity. The state machine uses it to reject
+    /// The update that marks a release's activity as seen. The state machine uses it to reject
     /// duplicate events.
     fn release_move(&self, release: &Value, activity: &str) -> HeadUpdate {
         // Gitea reports a draft that is published for an existing tag as `edited`.
@@ -331,7 +333,7 @@ impl PayloadContext<'_> {
     }
 }
 
-/// The name of the head that records that the farm has seen an activity of a release.
+/// The key (head name) under which the state records that an activity of a release has been seen.
 pub(super) fn release_head(release: &Value, activity: &str) -> String {
     format!("release/{}/{activity}", release["id"].as_u64().unwrap_or_default())
 }

@@ -159,7 +159,8 @@ impl Events {
             let name = path.rsplit('/').next().unwrap_or_default().to_owned();
             let failed = |why: String| (Some(Conclusion::Failure), why);
             let (conclusion, why) = match read {
-                // Report a failure, because the triggers of an invalid workflow are unknown.
+                // An invalid workflow's triggers cannot be read, so report a failure whether or not
+                // this event would have triggered it.
                 Err(why) => failed(why),
                 Ok((pipeline, called)) => match start.matches(&pipeline) {
                     Ok(activity) => match self.admit(&start, (&path, activity), called).await {
@@ -170,8 +171,9 @@ impl Events {
                         Err(status) if status.code() == Code::InvalidArgument => {
                             failed(status.message().to_owned())
                         }
-                        // Retry, but not for long if some runs have started, because they get no
-                        // status until the event ends.
+                        // Retry a transient error. If other runs of the event have already started,
+                        // retry only briefly, because those runs get no commit status until the
+                        // event has been processed.
                         Err(status)
                             if is_transient(&status)
                                 && (is_young
@@ -306,8 +308,8 @@ impl EventContext<'_> {
                 "the commit has no workflow files, for example in .github/workflows".to_owned()
             }
             _ if kind.is_empty() => format!("workflows found: {}", files.len()),
-            // Ignore the bot account's own events. A poll can identify the author of a release, but
-            // not of a push.
+            // Ignore events that the farm's bot account caused. For an event found by polling, this
+            // works only for releases, because a poll cannot see who pushed.
             _ if (*cause == Cause::Webhook || kind == "release")
                 && !actor.is_empty()
                 && !self.is_moved

@@ -1,7 +1,7 @@
 //! Turns a forge's webhook into an event, after the web server has verified its signature.
 //!
-//! Webhooks can be lost, reordered or replayed. A push that does not follow from the known head is
-//! therefore confirmed with the forge, or left to the next poll.
+//! Webhooks can be lost, reordered or replayed. If a push does not start from the ref's last known
+//! commit (its head), the push is therefore confirmed with the forge, or left to the next poll.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use crate::replica::ProposeError;
 /// response.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long every webhook for a head is confirmed with the forge after one arrived out of order.
+/// After a ref's webhooks have arrived out of order, how long each further webhook for that ref is
+/// confirmed with the forge.
 const OUT_OF_ORDER_TTL: Duration = Duration::from_secs(3_600);
 const OUT_OF_ORDER_HEADS_MAX: usize = 1_000;
 
@@ -73,9 +74,11 @@ impl Events {
         };
         let known = state.head(name, &event.head_update.head);
         let HeadUpdate { head, before, after, .. } = &event.head_update;
-        // Only GitHub's push webhooks carry the time of the push. In Gitea 1.25.5,
-        // `repository.updated_at` is the time of the previous push. Also, only GitHub's pull
-        // request webhooks name the previous head.
+        // Decide whether the webhook can be accepted without asking the forge. For a ref with no
+        // known commit, only GitHub's can, because only its push webhooks carry the time of the
+        // push. (In Gitea 1.25.5, `repository.updated_at` is the time of the previous push.) For a
+        // known ref, the webhook must name the known commit as `before`, which only GitHub does for
+        // pull requests.
         let is_github = link.api.forge == Forge::GitHub;
         let follows = match known {
             "" => is_github,
@@ -128,8 +131,8 @@ impl Events {
         }
     }
 
-    /// Checks with the forge that the head currently points to the event's commit. A push that does
-    /// not follow from the known head could be a replay of an old webhook.
+    /// Checks with the forge that the ref currently points to the event's commit. A push that does
+    /// not start from the ref's last known commit could be a replay of an old webhook.
     async fn confirm_head(
         &self,
         link: &RepositoryLink,
@@ -150,9 +153,9 @@ impl Events {
             .is_ok_and(|it| it.is_ok_and(|it| it.as_ref() == Some(&moved.after)))
     }
 
-    /// Whether a webhook older than the known head may still be in flight. `now` is true if the
-    /// current webhook shows reordering: it reports the known commit, coming from an unknown
-    /// commit.
+    /// Whether an older webhook for this ref may still be in flight. Pass `now` as true if the
+    /// current webhook shows reordering: its new commit is already known, but its previous commit
+    /// is not the known one.
     fn may_be_out_of_order(&self, repository: &str, head: &str, now: bool) -> bool {
         let (mut all, key) =
             (self.memory.out_of_order.lock(), (repository.to_owned(), head.to_owned()));

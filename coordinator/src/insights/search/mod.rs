@@ -65,8 +65,8 @@ impl Insights {
                     .is_some_and(|it| it.definition.name.to_lowercase().contains(&job))
         };
         let lost = Cell::new(false);
-        // A run's ref can be lost along with its logs, so an empty ref does not count as a
-        // different ref.
+        // A run's ref is empty if its submission was lost, possibly along with its logs. Such a run
+        // may still belong to the requested ref.
         let is_other =
             |of_run: &str| !git_ref.is_empty() && !["", git_ref.as_str()].contains(&of_run);
         let stop =

@@ -1,4 +1,8 @@
-//! Decides when the checkpointer writes a checkpoint or snapshot, and handles the results.
+//! Decides when the background storage thread (the checkpointer) writes a checkpoint or a snapshot,
+//! and handles the results.
+//!
+//! A checkpoint writes recent changes into the state image, an on-disk database that shortens
+//! startup. A snapshot is a file with the whole state, which lets the log be truncated.
 
 use std::path::PathBuf;
 
@@ -33,8 +37,8 @@ pub(super) struct CheckpointSchedule {
     /// them.
     pub(super) entries: u64,
     since_ms: Option<u64>,
-    /// True if the next checkpoint must write the whole state. Without an image, true until a
-    /// snapshot has replaced the first checkpoint.
+    /// True if the next checkpoint must write the whole state. If the replica keeps no state image,
+    /// true until it has written the one snapshot that takes the place of checkpoints.
     whole: bool,
     /// True if a received snapshot replaced the state during the current job, which makes the job's
     /// result obsolete.
@@ -64,12 +68,13 @@ impl Node {
         self.checkpoints.keeps_image = keeps_image;
     }
 
-    /// Whether the log should be sealed when the replica is next idle.
+    /// Whether the log needs a seal when the replica is next idle. A seal is an extra frame that
+    /// proves that the last write was synced.
     pub(crate) fn wants_seal(&self) -> bool {
         self.raw.store().wants_seal()
     }
 
-    /// Seals the log.
+    /// Seals the log by appending a frame that proves that the last write was synced.
     ///
     /// # Errors
     ///
@@ -117,8 +122,9 @@ impl Node {
                     Job::Checkpoint { meta, writes: Writes::Changes(changes), remembered }
                 }
                 (false, true) if may_try => Job::Snapshot { header: meta, state: state() },
-                // Without an image, a snapshot per checkpoint would cost a long run more time than
-                // it saves at the next start.
+                // Without a state image, write nothing after the first snapshot. In a long-lived
+                // process, a snapshot at every checkpoint would cost more time than it saves at the
+                // next start.
                 (false, _) => return None,
             }
         } else {
@@ -134,8 +140,8 @@ impl Node {
         (!self.checkpoints.busy).then(|| due.saturating_sub(clock_ms))
     }
 
-    /// Saves the records about peers directly. The checkpointer must not be writing them at the
-    /// same time.
+    /// Saves the last known term and log index of each peer, without going through the
+    /// checkpointer. The checkpointer must not be saving them at the same time.
     pub(crate) fn save_peer_records(&self) {
         if let Some(remembered) = self.startup_check.records_to_save() {
             remembered.save();

@@ -19,17 +19,20 @@ use raft::{INVALID_ID, StateRole};
 use super::leadership_bars::Candidacy;
 use super::{ELECTION_TICKS, HEARTBEAT_TICKS, Node, TICK_MS};
 
-/// Multipliers for the election timeout, indexed by the number of recent false timeouts. The
-/// minimum timeout thus ranges from 0.25 to 4 seconds. The first entries are 1, because the real
-/// failure of one or two leaders causes that many timeouts.
+/// Multipliers for the election timeout, indexed by the number of recent false timeouts (timeouts
+/// although the other replicas were alive). The minimum timeout thus ranges from 0.25 to 4 seconds.
+/// The first entries are 1, because the real failure of one or two leaders also causes a few
+/// timeouts.
 const STRETCHES: [u64; 8] = [1, 1, 1, 1, 2, 4, 8, 16];
 
-/// While the timeout is not stretched, one false timeout is forgotten after this long with a
-/// leader. It is short, so that occasional real leader failures do not accumulate.
+/// While the election timeout has its normal length, the count of false timeouts drops by one after
+/// this long with a leader. The period is short, so that occasional real leader failures do not
+/// accumulate.
 const FORGOTTEN_SOON_TICKS: u64 = 5_000 / TICK_MS;
 
-/// While the timeout is stretched, one false timeout is forgotten after this long with a leader. It
-/// is long, because the stretched timeout may be the only reason for the stability.
+/// While the election timeout is lengthened, the count of false timeouts drops by one after this
+/// long with a leader. The period is long, because the longer timeout may be the only reason that
+/// the leader lasts.
 const FORGOTTEN_LATE_TICKS: u64 = 30_000 / TICK_MS;
 
 /// Delay before the first candidate campaigns after the leader's process exits, so that the other
@@ -43,7 +46,8 @@ const OFFER_TICKS_MAX: u64 = 1_000 / TICK_MS;
 /// The state of the adaptive election timeout.
 #[derive(Debug, Default)]
 pub(super) struct ElectionBackoff {
-    /// The number of recent false timeouts.
+    /// The number of recent false timeouts: election timeouts that expired although other replicas
+    /// were reachable.
     false_timeouts: usize,
     /// The tick of the last timeout.
     last: u64,
@@ -99,8 +103,8 @@ impl Node {
         let stand = self.bars.candidacy(leaderless);
         match if self.startup_check.is_pending() { Candidacy::HoldBack } else { stand } {
             Candidacy::HoldBack if raft.state != StateRole::Leader => {
-                // Hold the timer above the minimum election timeout but below this replica's own.
-                // The replica then grants votes but does not campaign.
+                // Keep the election timer above the minimum timeout, so that this replica grants
+                // votes, but below its own randomized timeout, so that it does not campaign.
                 raft.set_randomized_election_timeout(2 * ELECTION_TICKS - 1);
                 raft.election_elapsed = raft.election_elapsed.min(ELECTION_TICKS + 1);
             }

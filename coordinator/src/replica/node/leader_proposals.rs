@@ -1,7 +1,9 @@
-//! Proposals that the leader makes on its own: periodic hash chain comparisons, which detect
-//! diverged replicas, and the feature level of a cluster that is new or has no address.
+//! Proposals that the leader makes on its own:
 //!
-//! Other feature level increases wait for the coordinator's `upgrade` module.
+//! - Periodic comparisons of the hash chain, a running hash of all applied proposals, to detect
+//!   replicas that have diverged.
+//! - Raising the feature level of a new cluster, or of a single coordinator without a network
+//!   address. The `upgrade` module handles all other increases.
 
 use std::collections::VecDeque;
 
@@ -52,8 +54,8 @@ impl Node {
         let (index, level) = (self.applied.index, self.state.feature_level());
         let known = || match self.state.supported_feature_level() {
             Some(level) => level.min(self.known_level),
-            // A lone replica that has not recorded its supported level uses the level of its
-            // binary.
+            // A single coordinator without a network address has no replica record in the state, so
+            // use the feature level that its binary supports.
             None if self.is_alone() => self.known_level,
             None => level,
         };

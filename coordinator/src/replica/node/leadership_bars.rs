@@ -40,7 +40,7 @@ pub(super) enum Candidacy {
     Staggered,
 }
 
-/// The bars that are currently set, and the related timers.
+/// The conditions that currently bar this replica from leading, and the related timers.
 #[derive(Debug, Default)]
 pub(super) struct LeadershipBars {
     clock: bool,

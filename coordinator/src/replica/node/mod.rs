@@ -178,7 +178,8 @@ pub(crate) struct Node {
     election_backoff: ElectionBackoff,
     /// The highest feature level that this binary supports.
     known_level: u32,
-    /// The value of `hashed_by` (see [`Header`]) for the applied state.
+    /// The feature level of the binaries that computed the state's hash chain. See
+    /// [`Header::hashed_by`].
     hashed_by: u32,
     /// A fatal error that was detected between rounds. The next round returns it.
     failed: Option<ReplicaError>,
@@ -242,7 +243,8 @@ impl Node {
             checkpoints: CheckpointSchedule::new(cadence, image_is_current),
             startup_check: memory,
         };
-        // The image may show a single voter although later committed entries added members.
+        // The loaded state may show a single voter although committed entries that are not applied
+        // yet add members.
         let single = single && node.knows_members();
         if !node.startup_check.begin(start, single) && single {
             node.raw.campaign()?;
@@ -406,8 +408,9 @@ impl Node {
         let mut outcomes: Vec<Result<Vec<Effect>, Rejection>> = Vec::new();
         for proposal in proposals {
             self.compare(&proposal)?;
-            // Do not stop for a level that `apply` will reject because a replica has been
-            // downgraded in the meantime.
+            // Stop the replica if the cluster is moving to a feature level that this binary does
+            // not support. Skip the check if the state machine will reject the new level anyway,
+            // because some replica has been downgraded since the proposal.
             if let Proposal::SetFeatureLevel { level } = proposal
                 && self.state.supported_feature_level().is_none_or(|known| known >= level)
             {
@@ -435,7 +438,8 @@ impl Node {
         Ok(())
     }
 
-    /// Runs `apply` on the state, and tracks which version computed the state's hash chain.
+    /// Runs `apply` on the state, and records which feature level computed the resulting hash
+    /// chain. Replicas compare this hash of all applied proposals to detect divergence.
     fn with_chain_tracking<T>(&mut self, apply: impl FnOnce(&mut State) -> T) -> T {
         let (is_empty, from) = (self.state.chain() == [0; 32], self.state.chain_from());
         let applied = apply(&mut self.state);

@@ -75,7 +75,8 @@ pub struct ClusterView {
     pub progress: BTreeMap<u64, Progress>,
 }
 
-/// A received snapshot that has been verified and stored under its staged name.
+/// A received snapshot that has been verified and stored under a provisional (staged) name until
+/// Raft accepts it.
 #[derive(Debug)]
 pub(crate) struct StagedSnapshot {
     pub(crate) header: Header,
@@ -428,8 +429,9 @@ impl Node {
         }
     }
 
-    /// Completes the membership change that was proposed at `index`, if any. Raft replaces a change
-    /// with an empty entry if another change is in progress.
+    /// Responds to the caller that proposed the membership change at `index`, if any. `changed` is
+    /// false if the change had no effect, as when Raft replaced it with an empty entry because
+    /// another change was in progress.
     pub(super) fn change_ended(
         &mut self,
         index: u64,

@@ -67,7 +67,8 @@ pub(crate) fn is_stop_notice(message: &Message) -> bool {
     message.get_msg_type() == STARTUP_QUERY && message.reject && message.commit_term == 0
 }
 
-/// This replica's records about its peers, and the progress of its startup check.
+/// The progress of this replica's startup check for a reverted disk, and the last known term and
+/// log index of each peer.
 #[derive(Debug, Default)]
 pub(crate) struct StartupCheck {
     /// `None` for a replica that never has peers.
@@ -152,7 +153,8 @@ impl StartupCheck {
         }
     }
 
-    /// Returns the records to save, or `None` until the check has finished.
+    /// Returns the last known term and log index of each peer for saving, or `None` until the
+    /// startup check has finished.
     pub(super) fn records_to_save(&self) -> Option<UnsavedRecords> {
         if self.is_pending() {
             return None;
@@ -184,7 +186,9 @@ impl Node {
         }
         let given_up = returning.ticks > PEER_TIMEOUT_TICKS && !self.startup_check.copied;
         if self.end_of_log() >= best || given_up {
-            // Save at once, so that a restart does not treat later entries as missing from a copy.
+            // The restored directory is now confirmed as complete. Save that at once. Otherwise a
+            // restart would still treat the directory as a copy, and would count any newer entries
+            // as lost.
             if std::mem::take(&mut self.startup_check.copied) {
                 self.save_peer_records();
             }
@@ -233,8 +237,8 @@ impl Node {
         let term = raft.term.max(heard) + skipped;
         if term > raft.term {
             raft.become_follower(term, INVALID_ID);
-            // Derive the timeout from the process ID instead of a random number, so that
-            // simulations are reproducible.
+            // Derive the election timeout from this process's ID instead of drawing a new random
+            // number, so that simulations are reproducible.
             let drawn = returning.start % ELECTION_TICKS as u64;
             raft.set_randomized_election_timeout(ELECTION_TICKS + drawn as usize);
         }
@@ -311,9 +315,9 @@ impl Node {
         self.send_stop_notices(from);
     }
 
-    /// Periodically repeats the stop notices to the leader and to the stopped replicas themselves.
-    /// A notice may have come from a copy while the original was suspended, and the original may
-    /// still be running. Call this once per tick.
+    /// Periodically re-sends the notices that a replica has stopped permanently, both to the leader
+    /// and to that replica. The first notice may have come from a copy of the replica while the
+    /// original was suspended, so the original may still be running. Call this once per tick.
     pub(super) fn remind(&mut self) {
         if !self.ticks.is_multiple_of(REMIND_TICKS) {
             return;

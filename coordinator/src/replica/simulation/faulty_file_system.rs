@@ -261,7 +261,8 @@ impl SimFs {
         })))
     }
 
-    /// Simulates restoring every file with `cp`, which changes the files' creation stamps.
+    /// Simulates restoring every file with `cp`, which changes each file's inode number and
+    /// creation time.
     pub fn simulate_restore(&self) {
         self.disk().copies += 1;
     }

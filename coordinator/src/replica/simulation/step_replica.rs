@@ -90,7 +90,8 @@ impl StepReplica {
         Ok(answers.iter_mut().map(|answer| answer.try_recv().unwrap_or_else(unknown)).collect())
     }
 
-    /// Seals the log, as the event loop does when idle.
+    /// Appends the frame that proves that the last write was synced (a seal), as the event loop
+    /// does when idle.
     ///
     /// # Errors
     ///

@@ -155,8 +155,8 @@ pub(crate) fn open(
     Ok(Opened { node, keeper: Checkpointer { vfs: Arc::clone(vfs), snapshots, image }, identity })
 }
 
-/// Loads the records about peers and rewrites their file, so that any earlier copy of the directory
-/// becomes detectable.
+/// Loads the last known term and log index of each peer, and rewrites their file. The file's new
+/// creation time makes any earlier copy of the directory detectable.
 fn load_startup_check(recall: PeerRecordStore) -> StartupCheck {
     let (others, copied) = recall.load();
     if copied {
@@ -279,8 +279,8 @@ pub(crate) fn read_snapshot(
         }
     }
     let membership = match recovered.base {
-        // Only the first replica's log starts at `GENESIS`. Any other replica would become a second
-        // cluster with the same ID.
+        // Start from an empty state at `GENESIS` only on the replica that created the cluster. Any
+        // other replica that did so would form a second cluster with the same ID.
         GENESIS if identity.replica_id == FIRST_REPLICA => Membership::single(FIRST_REPLICA),
         NOTHING => Membership::default(),
         base => return Err(StartError::NothingToStartFrom { base: base.index }),

@@ -18,7 +18,7 @@ pub(crate) enum Job {
     Checkpoint {
         meta: Header,
         writes: Writes,
-        /// This replica's records about its peers, which are saved with the checkpoint.
+        /// The last known term and log index of each peer, which are saved with the checkpoint.
         remembered: Option<UnsavedRecords>,
     },
     Snapshot {
@@ -26,7 +26,8 @@ pub(crate) enum Job {
         state: Box<State>,
     },
     Remove(Vec<PathBuf>),
-    /// Activates a staged snapshot, now that the log starts at its position.
+    /// Turns a snapshot received from another replica into a regular snapshot, now that the log
+    /// starts at its position.
     Adopt(Position),
 }
 

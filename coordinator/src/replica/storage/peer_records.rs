@@ -45,7 +45,8 @@ pub(crate) struct PeerRecord {
 /// The content of `recall.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct RecordsFile {
-    /// The file's own creation stamp, or `None` if the file system does not provide one.
+    /// This file's own inode number and creation time, or `None` if the file system does not
+    /// provide them. A mismatch shows that the file is a copy.
     born: Option<(u64, u64)>,
     /// True if the directory was restored from a copy and has not been confirmed as complete.
     copied: bool,
@@ -135,7 +136,7 @@ impl PeerRecordStore {
     }
 }
 
-/// A copy of the records about peers, ready to be saved.
+/// A copy of the last known term and log index of each peer, ready to be saved.
 #[derive(Clone, Debug)]
 pub(crate) struct UnsavedRecords {
     pub(crate) recall: PeerRecordStore,

@@ -150,14 +150,14 @@ impl RaftStorage {
         self.wal.append(&[Record::SavedHardState(self.written)], true)
     }
 
-    /// Whether the last write is unsealed, so that corruption in it would be mistaken for a torn
-    /// write.
+    /// Whether no later frame proves yet that the last write was synced. Until such a frame (a
+    /// seal) exists, corruption of that write would be mistaken for a torn write.
     pub(crate) const fn wants_seal(&self) -> bool {
         self.wal.wants_seal()
     }
 
-    /// Seals the last write and records the current commit index. Call this when the replica is
-    /// idle.
+    /// Appends a frame that proves that the last write was synced (a seal), and records the current
+    /// commit index. Call this when the replica is idle.
     ///
     /// # Errors
     ///

@@ -51,8 +51,9 @@ pub(crate) struct Header {
     pub at: Position,
     pub membership: Membership,
     pub chain: [u8; 32],
-    /// The highest feature level supported by the versions that computed `chain`, or 0 if those
-    /// versions differed. Versions with different levels may hash different bytes.
+    /// The highest feature level that the binaries that computed `chain` supported, or 0 if they
+    /// supported different levels. Binaries with different levels may hash different bytes, so
+    /// their chains cannot be compared.
     pub hashed_by: u32,
 }
 
@@ -92,8 +93,9 @@ pub(crate) fn write(
     Ok(path)
 }
 
-/// Reads a snapshot and builds its state. The data may come from the page cache, which is safe
-/// because loading never causes another copy to be deleted.
+/// Reads a snapshot and builds its state. The data may come from the page cache, which could hide
+/// corruption on the disk. That is safe here, because no log segment or older snapshot is deleted
+/// on the strength of this read.
 ///
 /// # Errors
 ///
@@ -164,8 +166,9 @@ pub(crate) fn adopt(vfs: &dyn Vfs, dir: &Path, at: Position) -> Result<(), Snaps
     Ok(vfs.sync_dir(dir).map_err(io_error("sync", dir))?)
 }
 
-/// Cleans up at startup. Adopts the staged snapshot at which the log starts, and removes all other
-/// staged or partly received snapshots.
+/// Cleans up snapshots received from other replicas, at startup. If the log starts at the position
+/// of a staged (verified but not yet active) snapshot, that one becomes a regular snapshot. All
+/// other staged or partly received snapshots are removed.
 ///
 /// # Errors
 ///

@@ -135,7 +135,7 @@ async fn image_snapshots_and_segments_follow_the_log() {
 fn a_replica_that_differs_from_the_leader_stops() {
     let mut replica = on_a_simulated_disk();
     let state = replica.state().clone();
-    // A chain comparison for the leader's first entry.
+    // A hash chain comparison, which detects diverged replicas, for the leader's first entry.
     let right = Proposal::CompareChain { index: 2, chain: state.chain() };
     replica.propose(&[vec![right]]).unwrap()[0].as_ref().unwrap();
     let wrong = Proposal::CompareChain { index: 2, chain: [1; 32] };
@@ -188,8 +188,8 @@ async fn rolled_back_version_does_not_cause_false_divergence() {
     changes.wait_for(|_| replica.view().feature_level() == FEATURE_LEVEL).await.unwrap();
     stop(&replica, thread).await;
 
-    // The newer version stops before recording its level, but its image includes the entries that
-    // it applied.
+    // The newer version stops before it records its feature level in the state, but it has already
+    // checkpointed the entries that it applied.
     let now = options(dir.path());
     let cadence = CheckpointPolicy { checkpoint_entries: 1, ..now.cadence };
     let StartedReplica { replica, thread, .. } =

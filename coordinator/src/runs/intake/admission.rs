@@ -27,8 +27,7 @@ struct Prepared {
     run: NewRun,
     planned: Planned,
     warnings: Vec<String>,
-    /// Protects the blobs of the source and its Git repository from eviction until the state refers
-    /// to them.
+    /// Protects the source snapshot and its Git data from eviction until the state refers to them.
     _held: [Option<Pin>; 2],
 }
 
@@ -153,8 +152,8 @@ fn prepare(
 pub(crate) struct Sources {
     /// This process stored the complete trees itself, so they need no check.
     pub(crate) are_local: bool,
-    /// The trees may be in the undivided cache namespace. Older clients upload there, as do clients
-    /// that started before the farm had projects.
+    /// The source trees may be in the legacy cache namespace, which belongs to no project. Older
+    /// clients upload there, as do clients that started before the farm had projects.
     pub(crate) may_be_undivided: bool,
 }
 
@@ -211,8 +210,8 @@ pub(crate) fn check_source(front: &TieredStore, root: &Digest) -> Result<Option<
 /// previous try stopped.
 async fn propose(replica: &Replica, run: NewRun, planned: Planned) -> Result<RunId, Status> {
     let complete = planned.complete;
-    // Never split a matrix across chunks. The run may be cancelled between chunks, and a retry
-    // plans only the keys that have no job yet.
+    // Never split a matrix across chunks. If the run is cancelled between chunks, a retry plans
+    // only the workflow jobs that have no jobs yet, so the rest of the matrix would never run.
     let mut chunks = chunk_by_key(planned.jobs, JOBS_PER_PROPOSAL_MAX).into_iter().peekable();
     let jobs = chunks.next().unwrap_or_default();
     let sealed = chunks.peek().is_none();

@@ -1,5 +1,5 @@
 //! Extracts what a deployment request needs from a submission: the people involved, the options
-//! that the run was given, and any promotion or rollback order.
+//! that the run was given, and whether `stead promote` or `stead rollback` started the run.
 
 use std::sync::Arc;
 
@@ -27,8 +27,8 @@ impl Submission {
         PlannedDeployment { environment, release, rolls_out, one_way, deployment }: PlannedDeployment,
         opens: bool,
     ) -> Arc<NewDeploy> {
-        // An order applies only to the job that deploys its release to its environment. Other jobs
-        // make ordinary requests.
+        // A promotion or rollback (`order`) applies only to the job that deploys the same release
+        // to the same environment. Other jobs make ordinary deployment requests.
         let order = self
             .order
             .as_ref()
@@ -88,10 +88,11 @@ impl Submission {
         (all, left_out)
     }
 
-    /// Describes the run's commit and the people involved, who may be barred from approving it.
+    /// Describes the run's commit and the people involved, who may be barred from approving its
+    /// deployment.
     ///
-    /// Listing too many people costs at most a vote, so the actor is listed both as a forge account
-    /// and as a certificate name.
+    /// The actor is listed both as a forge account and as a certificate name. At worst, that bars
+    /// an unrelated approver with the same name.
     pub(crate) fn source_of(&self, submitter: Option<&Principal>) -> CommitSource {
         let text =
             |pointer: &str| self.event.pointer(pointer).and_then(Value::as_str).unwrap_or_default();

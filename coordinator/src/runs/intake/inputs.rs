@@ -30,8 +30,9 @@ impl Submission {
         let (all, mut context) = (self.given_inputs(), serde_json::Map::new());
         for input in declared {
             let given = all.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name));
-            // A payload includes a form's empty fields, so ignore them where an empty value is
-            // invalid. An empty `--input` value is always used.
+            // An event payload includes the form fields that the user left empty. Treat those as
+            // not given, unless the empty string is valid for the input. An empty `--input` value
+            // is always used.
             let may_be_empty =
                 input.kind == InputKind::String || input.options.iter().any(String::is_empty);
             let given = given

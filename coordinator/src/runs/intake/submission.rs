@@ -60,7 +60,8 @@ pub(crate) struct Submission {
     /// Whether the project had secrets at admission and the run may use them.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) has_secrets: bool,
-    /// Whether this is a verified run on a trusted ref.
+    /// Whether the run is on one of the project's trusted refs, and the farm has verified its ref
+    /// and commit.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_protected: bool,
     /// Set for a job that a bridge took from a forge's own CI system.
@@ -97,7 +98,7 @@ pub(crate) struct Server {
     pub(crate) api_url: String,
 }
 
-/// The order given by `stead promote` or `stead rollback`.
+/// The promotion or rollback that `stead promote` or `stead rollback` requested.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ordered {
     pub(crate) by: String,
@@ -127,7 +128,7 @@ pub(crate) struct ValidatedRequest {
     pub(crate) project: ProjectName,
     pub(crate) request_id: RequestId,
     pub(crate) source: Digest,
-    /// Digest of the source's Git repository, if one was uploaded.
+    /// Digest of the Git data that accompanies the source snapshot, if any was uploaded.
     pub(crate) git: Option<Digest>,
     pub(crate) submission: Submission,
     pub(crate) secrets: BTreeMap<String, String>,

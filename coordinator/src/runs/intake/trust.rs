@@ -1,7 +1,8 @@
 //! Decides the trust level of a run.
 //!
 //! The contents of a submission can lower the trust level but never raise it. A submitted ref and
-//! commit are trusted only if the submitter has the `vouch` permission.
+//! commit are trusted only if the submitter has the `vouch` permission, which exists for that
+//! purpose.
 //!
 //! # Design
 //!
@@ -20,7 +21,8 @@ use tonic::Status;
 
 use crate::runs::intake::submission::{Submission, ValidatedRequest};
 
-/// Events that pass untrusted input, even if only a user name, to code from a trusted ref.
+/// Events that run code from a trusted ref with untrusted input, even if that input is only a user
+/// name.
 pub(crate) const UNTRUSTED_INPUT_EVENTS: [&str; 8] = [
     "pull_request_target",
     "issue_comment",
@@ -123,8 +125,8 @@ pub(crate) struct ForgeJobSource<'a> {
     pub(crate) bases: [&'a str; 2],
 }
 
-/// Determines a bridged job's trust level and the cache scopes that it may read. The job writes to
-/// the first scope.
+/// Determines the trust level and the readable cache scopes of a job from a forge's own CI system.
+/// The job writes to the first scope.
 ///
 /// `is_foreign` means that the job runs on an agent for untrusted jobs, which makes it untrusted
 /// regardless of its source.
@@ -142,8 +144,8 @@ pub(crate) fn of_forge(
         () => Trust::Own,
     };
     let name = |git_ref: &str| format!("{} {git_ref}", job.repository.to_ascii_lowercase());
-    // Some events use the default branch as their ref, whoever triggered them. Such jobs write to a
-    // separate scope.
+    // Some events, such as `issue_comment`, run on the default branch no matter who triggered them.
+    // Their jobs write to a separate cache scope, so that they cannot poison that branch's cache.
     let apart = match trust {
         Trust::Foreign => Some(format!("of {}", job.head.unwrap_or_default().to_ascii_lowercase())),
         Trust::Own if UNTRUSTED_INPUT_EVENTS.contains(&job.event) => {
@@ -160,8 +162,8 @@ pub(crate) fn of_forge(
     (trust, refs)
 }
 
-/// Returns the reason if a verified submission would no longer get the same trust level under the
-/// project's current settings.
+/// Returns the reason if a submission that was verified earlier would no longer get the same trust
+/// level under the project's current settings.
 pub(crate) fn revocation_reason(
     state: &State,
     project: &Project,
@@ -182,7 +184,8 @@ pub(crate) fn trusts(project: &Project, git_ref: &str) -> bool {
     project.trusted_refs.iter().any(|pattern| matches(pattern, git_ref))
 }
 
-/// Returns the reason if the submitted source cannot be verified as the content of its ref.
+/// Returns the reason if the farm cannot verify that the submitted source snapshot is the content
+/// of its ref.
 fn unverified_reason(project: &Project, received: &ValidatedRequest) -> Option<String> {
     let submission = &received.submission;
     if submission.dirty {

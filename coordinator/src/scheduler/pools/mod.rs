@@ -192,8 +192,8 @@ impl PoolController {
         let Pools { replica, sessions, .. } = &*self.pools;
         let (mut answering, state) = (sessions.connected(), replica.view());
         let (declined, unfit) = (sessions.declined(), sessions.unfit());
-        // An unhealthy agent with a lease still counts, because its own job may be using the
-        // resources that the agent lacks.
+        // An unhealthy agent still counts as available capacity while it runs a job, because that
+        // job may be using up the resource that the agent reports as lacking.
         let is_useless =
             |agent| unfit.contains_key(&agent) && state.leases_of(agent).next().is_none();
         answering.retain(|(agent, _)| !declined.contains_key(agent) && !is_useless(*agent));
@@ -214,7 +214,7 @@ impl PoolController {
                 true
             }
             Some(tally) if refused.has_ended && tally.ready == 0 => tally.wanted > 0,
-            // Keep reporting the failure until the next attempt.
+            // Keep reporting the failure for as long as the pool still needs to create a pod.
             Some(tally) => tally.create > 0,
             None => false,
         });

@@ -75,8 +75,8 @@ impl Scope {
             // so they cannot evict other runs' entries.
             let apart = if of == Trust::Foreign { "+foreign" } else { "" };
             let folder = format!("{cluster}+{}{apart}", tenancy.project.counter());
-            // Verified runs use separate entries, so a run with an unverified ref cannot poison
-            // their cache.
+            // Regular runs with a verified ref use separate entries, so that a run that merely
+            // claims the same ref cannot poison their cache.
             let mark = if of == Trust::Own && tenancy.vouched { "+vouched" } else { "" };
             Branch { folder, name: format!("{of}{mark} {name}"), may_remove: of == tenancy.trust }
         };

@@ -57,8 +57,9 @@ impl UserRequest {
         })
     }
 
-    /// Submits a decision on a deployment request. The form's `subject` ties the decision to what
-    /// the user saw. Only a POST can vote, so following a link never does.
+    /// Submits an approval or rejection of a deployment request. The form's `subject`, the release
+    /// digest or commit that the page showed, ensures that the vote applies only to that version.
+    /// Only a POST can vote, so following a link never does.
     pub(super) async fn vote(
         self,
         Params((project, request)): Params<(String, NonZeroU64)>,

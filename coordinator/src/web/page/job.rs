@@ -74,8 +74,8 @@ impl UserRequest {
             .filter(|job| StatusIcon::of_job(job) == StatusIcon::Failed)
             // Prefer jobs that started, because the others have no log.
             .min_by_key(|job| (job.attempt == 0, job.finished_ms));
-        // Skip a job that a retry failed without starting it. Its log belongs to the previous
-        // attempt.
+        // Skip a job that failed before starting in the latest retry. Its log belongs to the
+        // previous attempt.
         let Some(job) = failed.filter(|it| it.started_ms > 0 || it.attempt == 0) else {
             return see_other(&format!("/runs/{run_id}"));
         };

@@ -273,8 +273,8 @@ impl<'a> JobView<'a> {
                 .map(|it| if is_before { *it } else { (it.1, it.0) })
                 .filter(|it| from.contains(&it.1));
             let near = BTreeSet::from_iter(next.map(|it| it.0).filter(|key| !seen.contains(key)));
-            // A job that is also reachable through another job in this column belongs in a later
-            // column.
+            // Place each job at its greatest distance from the selected job. If another job in this
+            // column also leads to it, move it to a later column.
             let beyond = edges
                 .iter()
                 .map(|it| if is_before { *it } else { (it.1, it.0) })

@@ -79,8 +79,8 @@ impl UserRequest {
         let form = html! {
             form id=(verb) method="post" action={ "/runs/" (run.run_id) "/" (verb) } { button name="retries" value=(run.retries) { (text) } }
         };
-        // Require confirmation if this button replaces one that was just clicked, so that a double
-        // click cannot trigger both.
+        // Require confirmation if this button may have just replaced the one that the user clicked,
+        // such as "Force cancel" after "Cancel run". A double click would otherwise trigger both.
         let first = match sign(run) {
             StatusIcon::Running if run.cancelling => Some("Force cancel…"),
             StatusIcon::Running if run.retries > 0 => Some("Cancel run…"),

@@ -14,9 +14,9 @@ use crate::ui::exit::Failure;
 use crate::ui::output::eprintln_wrapped;
 use crate::ui::text::{clean, duration};
 
-/// How long a client with an active run waits for an unreachable farm. Agents keep jobs frozen for
-/// the same time (`FROZEN_MS_MAX`), so a shorter timeout would abandon a run that the farm can
-/// still finish.
+/// How long a client with an active run waits for an unreachable farm. During an outage, agents
+/// keep their jobs paused for the same time (`FROZEN_MS_MAX`). A shorter timeout would abandon a
+/// run that the farm can still finish.
 pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long a client waits for an unreachable `stead run` process. The timeout is short because
@@ -27,13 +27,13 @@ pub const LOCAL_OUTAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// restart, but still reports a mistyped address soon.
 pub const FIRST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Retries print no message for this long, plus one backoff delay. A leader election takes less
-/// time.
+/// How long retries continue before the "still trying" message is printed. A leader election takes
+/// less time, so it prints no message.
 const QUIET_RETRY_PERIOD: Duration = Duration::from_secs(2);
 
-/// The longest retry timeout that a "still trying" message has announced, in milliseconds, or 0 if
-/// a request has succeeded since. The value is global because each followed log retries
-/// independently.
+/// The longest timeout shown in a "still trying" message, in milliseconds. A successful request
+/// resets it to 0. The value is global, so that log streams that retry independently do not each
+/// print the message.
 static ANNOUNCED_TIMEOUT_MS: AtomicU64 = AtomicU64::new(0);
 
 /// A stream must last longer than this to count as a success. A replica without a leader keeps each
@@ -105,7 +105,8 @@ pub fn rpc_failure(what: &str, status: Status) -> Failure {
             "cannot {what}: the coordinator does not support this request; it runs an older \
              version, or belongs to a local `stead run` instead of a farm"
         )),
-        // The client has already tried the leader that the replica named.
+        // The replica redirected the client to a leader, and the client could not reach that
+        // leader.
         Code::Unavailable if leader_of(&status).is_some() => Failure::Farm(anyhow::anyhow!(
             "cannot {what}: the leader `{}` is not responding, and no new leader has been \
              elected\n  \
@@ -181,10 +182,10 @@ impl Retries {
         self.0.reset();
     }
 
-    /// Resets the backoff if a stream stayed open for long enough.
+    /// Resets the backoff if a stream stayed open for longer than `HEALTHY_STREAM_MIN`.
     ///
-    /// A short-lived stream never ends an outage, regardless of how the stream ended, because the
-    /// rejection of another request can close the shared connection.
+    /// Only the duration counts. How a stream ended says nothing about the farm's health, because
+    /// the client closes the shared connection when any other request is rejected.
     pub fn record_stream_duration(&mut self, served: Duration) {
         if served > HEALTHY_STREAM_MIN {
             self.reset();

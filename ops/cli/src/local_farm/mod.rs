@@ -47,8 +47,8 @@ const AGENT_DIR: &str = "agent";
 /// The lock file of the state directory.
 pub const LOCK_FILE_NAME: &str = "LOCK";
 
-/// How long to wait for the lock if the process that holds it does not serve the state directory's
-/// socket.
+/// How long to wait for the state directory's lock when its holder cannot be reached through the
+/// Unix socket.
 pub const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of in-memory connections that wait to be accepted.
@@ -65,9 +65,9 @@ const FINISHED_RUNS_KEPT: usize = 100;
 /// Size limit of the local blob store.
 const STORE_BYTES_MAX: u64 = 10 << 30;
 
-/// Number of leases that the agent holds in advance for each slot, and the number of extra leases
-/// while jobs are short. Leasing ahead lets the coordinator commit the starts and results of many
-/// jobs in one batch.
+/// Number of jobs per slot that the agent leases before it can start them, and the number of extra
+/// leases when jobs finish quickly. Leasing ahead lets the coordinator commit the starts and
+/// results of many jobs in one batch.
 const LEASES_AHEAD_PER_SLOT: u32 = 3;
 const LEASES_FOR_SHORT_JOBS: u32 = 24;
 
@@ -139,8 +139,8 @@ pub struct LocalFarm {
     agent: JoinSet<anyhow::Result<()>>,
     stop_agent: CancellationToken,
     health: Health,
-    /// The agent's connection blocks until this token is cancelled. The agent initializes itself in
-    /// the meantime.
+    /// Cancelling this token lets the agent connect to the coordinator. Until then, the agent only
+    /// initializes itself.
     agent_gate: CancellationToken,
     socket_clients: SocketClients,
     connect: InMemoryPort,

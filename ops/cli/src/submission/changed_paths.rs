@@ -59,9 +59,10 @@ fn git_files(folder: &Path) -> BTreeSet<String> {
     files.unwrap_or_default().split_terminator('\0').map(str::to_owned).collect()
 }
 
-/// Resolves `line` against the working directory, the repository root or the source directory.
+/// Resolves the path `line` against the working directory, the repository root or the source
+/// directory.
 ///
-/// `is_known` returns whether Git lists a file with that name in the source directory.
+/// `is_known` returns whether Git lists that path in the source directory.
 fn locate(line: &str, (source, here): (&Path, &Path), is_known: &dyn Fn() -> bool) -> PathBuf {
     let (there, from_here) = (source.join(line), here.join(line));
     let is_dotted = matches!(line.split('/').next(), Some("." | ".."));

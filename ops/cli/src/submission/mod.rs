@@ -103,8 +103,9 @@ pub fn prepare(
     };
     workflow_files::add_overlay_warnings(parsed.as_mut().ok(), &found.source, overlay.as_deref());
     let remote = remote(&found.source);
-    // Show the GitHub compatibility warning only for repositories on GitHub, because other users
-    // would see it on every run. `stead lint` always shows the warning.
+    // GitHub rejects workflows that contain `x-steading`. Warn about that only if the remote is on
+    // GitHub, so that other users do not see the warning on every run. `stead lint` always shows
+    // it.
     if let Ok(parsed) = &mut parsed
         && !remote.as_ref().is_some_and(|it| it.to_ascii_lowercase().contains("github"))
     {
@@ -192,8 +193,8 @@ fn fetch(sources: &[ActionSource], name: &str, commits: &Commits) -> Result<Stri
 
 /// If no ref was given, takes the ref from the event payload or from a checked-out tag.
 ///
-/// Such a ref does not count as verified. The exception is a pull request's ref, which is never a
-/// trusted ref.
+/// An inferred ref leaves `ref_is_known` false, so that it cannot make the run trusted. A pull
+/// request's ref sets the flag, which is safe because such a ref is never trusted.
 fn infer_ref(request: &mut v1::SubmitRequest, source: &Path) {
     request.ref_is_known = !request.r#ref.is_empty();
     if request.r#ref.is_empty() {

@@ -35,8 +35,8 @@ pub(crate) fn select_workflow(jobs: &[String], event: &Event) -> Result<Option<P
         let folder = it.file.parent().map(ToOwned::to_owned);
         *folders.entry(name).or_insert_with(|| folder.clone()) == folder
     });
-    // Use the default workflow unless it is known not to match. An invalid default workflow may
-    // contain the jobs, and its errors should be reported.
+    // Fall back to the default workflow unless it parsed and did not match. If it is invalid, it
+    // may still contain the jobs, and the user should see its errors.
     let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
     let are_apart = !jobs.is_empty()
         && jobs.iter().all(|key| lack.iter().any(|(_, it)| has(it, key)))
@@ -59,8 +59,8 @@ pub(crate) fn select_workflow(jobs: &[String], event: &Event) -> Result<Option<P
             "the selected jobs belong to different workflows\n  \
              hint: start a separate run for each workflow",
         )),
-        // Report an unknown job here. Otherwise the user would be asked to choose among workflows
-        // that all lack the job, or only the default workflow would be searched.
+        // Report a job that no workflow defines. Otherwise the user would be asked to choose a
+        // workflow, or would get an error about only the default workflow.
         [] if lack.len() > 1
             || workflow_files::pipeline(None, None, &here).is_err() && !lack.is_empty() =>
         {

@@ -1,8 +1,8 @@
 //! Buffers a command's output ahead of a slow reader, such as a pager.
 //!
-//! A pager stays open for as long as the user reads. Without the buffer, the command would keep the
-//! state directory of `stead run` locked for that time. If a `stead run` process is serving the
-//! output instead, that process could exit before the output is read.
+//! A pager stays open for as long as the user reads. Without the buffer, a command that reads local
+//! runs would keep their state directory locked for that time. A command that reads from a
+//! `stead run` in progress would lose output when that process exits.
 //!
 //! The buffer works by redirecting the file descriptors, so that stderr keeps its order relative to
 //! stdout if both go to the same pipe.
@@ -64,8 +64,7 @@ impl Drop for PagerBuffer {
     fn drop(&mut self) {
         if let Some((end, thread)) = self.thread.take() {
             drop(end);
-            // Ignore the thread's error, which can only lose output for a reader that has already
-            // exited.
+            // Ignore the thread's error, which means that the reader has already exited.
             let _ = thread.join();
         }
         let _ = self.redirect_to(&self.reader);

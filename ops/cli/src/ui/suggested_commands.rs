@@ -94,8 +94,9 @@ impl Invocation {
             all.find_subcommand_mut(first).into_iter().for_each(Command::build);
         }
         let takes = |name| has_option(&all, words, name);
-        // Only subcommands that contact a farm accept `--context`. `stead login` is excluded,
-        // because the user has no context yet and its hints are commands for other people.
+        // Add options only if both the current and the suggested command contact a farm, which
+        // shows in their `--context` option. Exclude `stead login`, whose hints are commands for
+        // other people.
         let asks = has_option(&all, &self.subcommand, "context") && self.subcommand != "login ";
         for group in SELECTOR_OPTIONS.iter().filter(|_| asks && takes("context")) {
             if group.iter().any(|name| around.contains(&format!("--{name}"))) {

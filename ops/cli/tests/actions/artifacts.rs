@@ -169,8 +169,8 @@ fn upload_outputs_the_artifact_id_and_url() {
     assert!(id.parse::<u32>().is_ok() && url.ends_with(&format!("/artifacts/{id}")), "{line}");
 }
 
-/// In each matrix job, a cached step masks values from source and artifact files that the other
-/// jobs also use.
+/// A cached step masks values that it reads from a source file and an artifact. Both files must
+/// stay intact for the other matrix jobs.
 #[test]
 fn what_a_cached_step_masks_stays_in_artifacts_and_in_the_source() {
     let place = TestDir::empty();

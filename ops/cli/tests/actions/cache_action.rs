@@ -143,8 +143,8 @@ fn read_only_cache_mode_saves_nothing() {
 #[test]
 fn restored_virtualenv_is_relocated_to_the_current_job() {
     let Some(forge) = Forge::new() else { return };
-    // A job whose script mentions `sudo` sees the host's real paths, so the saving and restoring
-    // jobs have different paths.
+    // Jobs normally run at a fixed virtual path, but a job that mentions `sudo` runs at its real
+    // path on the host. This gives the saving and restoring jobs different paths.
     let run = |key: &str, word: &str| {
         forge.run(&format!(
             r#"      - {{uses: actions/cache@v5, with: {{path: ".venv\n~/venv", key: {key}}}}}

@@ -49,8 +49,7 @@ fn the_toolkit_finds_a_runner_as_it_knows_it() {
     let Some(forge) = Forge::new() else { return };
     let metadata = "name: x\ninputs: {full name: {required: true}, flag: {default: true}, lines: {}}\n\
                     runs: {using: node24, main: main.mjs, post: post.mjs}\n";
-    // The repository is called `setup-node`, so the runner offers the machine's Node.js in the tool
-    // cache.
+    // For an action named `setup-node`, the runner adds the machine's Node.js to the tool cache.
     let files = [("action.yml", metadata), ("main.mjs", MAIN), ("post.mjs", POST)];
     forge.publish("me/setup-node", "v1", &files);
     let said = forge.run(&format!(

@@ -110,8 +110,8 @@ fn export_subst_gives_an_action_its_release_tag() {
     git(&forge.place, &["-C", "forge/me/lint", "tag", "--delete", "later"]);
     let said = forge.run_job(&format!("steps: [uses: me/lint@26.5.1, uses: me/lint@{later}]"));
     check_order(&said.assert_exit(0), &["| of 26.5.1.\n", "| of 26.5.1-1-g"]);
-    // Tag a commit that has already run. Then add a second tag, `26,7`, whose name is unsafe to
-    // substitute into an action's files.
+    // Tag a commit that an earlier job has already fetched. Later, add the tag `26,7`, whose name
+    // is unsafe to substitute into an action's files.
     let tag = |name| git(&forge.place, &["-C", "forge/me/lint", "tag", name]);
     tag("26.6.0");
     forge.run_job("steps: [uses: me/lint@26.6.0]").assert_exit(0).assert_contains("| of 26.6.0.\n");
@@ -120,7 +120,7 @@ fn export_subst_gives_an_action_its_release_tag() {
         .assert_exit(0)
         .assert_contains("| of 26.6.0.\n");
     let _ = ["26,7", "26.7.0"].map(tag);
-    // Git picks the first tag by name, which would be the unsafe tag.
+    // Git would describe the commit by the tag that sorts first, which is the unsafe `26,7`.
     forge
         .run_job("steps: [uses: me/lint@26.7.0]")
         .assert_exit(0)
@@ -236,8 +236,7 @@ fn remote_workflow_uses_its_own_lock_file() {
         &said,
         &["| I am the locked tool\n", "| I am the locked library\n", "| I am the moved library\n"],
     );
-    // Git returns the target path as the content of a symlink, so this simulates a symlinked lock
-    // file.
+    // The lock file's text is a path, which is what Git returns when the file is a symlink.
     run("../../elsewhere.lock").assert_exit(2).assert_contains("the lock file must be a mapping");
 }
 

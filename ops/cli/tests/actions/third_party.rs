@@ -369,7 +369,8 @@ fn offline_run_uses_the_last_known_commit_and_warns() {
         .assert_exit(0)
         .assert_contains("it has run")
         .assert_contains(&format!("using the last known commit {commit}"));
-    // A commit that could not be fetched does not become the offline fallback.
+    // Move the tag to a commit that cannot be fetched. An offline run must still use the previous
+    // commit.
     let tag = there.join("me/tool/.git/refs/tags/v1");
     forge.publish("me/tool", "v1", &[("more", "")]);
     let tree = forge.commit_of("me/tool", "v1^{tree}");
@@ -377,7 +378,7 @@ fn offline_run_uses_the_last_known_commit_and_warns() {
         .unwrap();
     run(there.to_str().unwrap()).assert_contains("cannot fetch `https://forge.example/me/tool`");
     run(&away).assert_exit(0).assert_contains(&commit);
-    // A tag that was deleted from the forge loses its offline fallback.
+    // Once the tag is deleted from the forge, offline runs no longer use its last known commit.
     std::fs::remove_file(tag).unwrap();
     run(there.to_str().unwrap()).assert_exit(1).assert_contains("no tag or branch");
     run(&away).assert_exit(3);

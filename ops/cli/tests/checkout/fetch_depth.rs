@@ -94,8 +94,8 @@ fn what_a_shallow_clone_lacks_is_fetched_or_warned_of() {
         .assert_contains("has less history or fewer tags than requested");
     let is_enough = |said: CommandOutput| assert!(!said.out.contains("less history"), "{said}");
     is_enough(with(2).assert_contains("commits=2"));
-    // Make the clone shallow only at the root commit and on an unrelated branch, so the history of
-    // `HEAD` is complete.
+    // Git now marks the clone as shallow, but only at the root commit and on an unrelated branch.
+    // The history of `HEAD` is complete.
     git(&place, &["fetch", "-q", "--depth=4", &url]);
     git(&origin, &["checkout", "-q", "--orphan", "other"]);
     for subject in ["apart", "more"] {

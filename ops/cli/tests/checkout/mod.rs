@@ -52,8 +52,8 @@ fn cached_step_that_runs_git_indirectly_sees_the_repository() {
             .assert_contains("looks at tools/lint")
     };
     run().assert_contains("the step uses Git, but");
-    // The step still sees the repository after the sources change, without another attempt to cache
-    // it.
+    // The step is now known to use Git. After a new commit it still sees the repository, and the
+    // agent does not try to cache it again.
     place.write("b", "");
     commit(&place, "another file");
     run().assert_contains("looks at b");
@@ -238,8 +238,8 @@ fn checkout_uses_the_requested_branch_and_omits_nested_worktrees() {
     place.write("ci.yml", pipeline(steps).replace("on: push", "on: pull_request"));
     let run = ["run", "ci.yml", "-v", "--event", "pull_request", "--event-payload", "pr.json"];
     place.run(&run).assert_exit(0).assert_contains("on [topic]");
-    // The event's head is a different commit, so the source stands for the pull request's merge
-    // commit and `HEAD` is detached.
+    // The payload names a different head commit. The local commit is then treated as the pull
+    // request's merge commit, so `HEAD` is detached.
     place.replace("pr.json", r#""topic""#, &format!(r#""topic", "sha": "{}""#, "1".repeat(40)));
     place.run(&run).assert_exit(0).assert_contains("on []");
 }
@@ -366,8 +366,8 @@ fn a_step_can_fetch_submodules_for_itself() {
             .assert_exit(0)
     };
     assert!(!run().out.contains("warning"));
-    // An action that a step creates at run time is not scanned when the source snapshot is made, so
-    // the snapshot lacks the submodule.
+    // This action does not exist until a step creates it. The source snapshot is therefore made
+    // without the submodule that the action checks out.
     let step = "{uses: actions/checkout@v6, with: {submodules: true}}";
     place.write("later.yml", format!("runs: {{using: composite, steps: [{step}]}}"));
     let steps = "- uses: actions/checkout@v6\n- run: mv later.yml action.yml\n- uses: ./\n- run: test -f lib/a";
@@ -534,7 +534,7 @@ pub(crate) fn git(place: &TestDir, words: &[&str]) -> String {
     let output = Command::new("git")
         .current_dir(path)
         .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
-        // Otherwise, recent Git versions keep writing to the repository after the command exits.
+        // Disable background maintenance, which keeps writing to the repository after Git exits.
         .args(["-c", "maintenance.auto=false"])
         .args(words)
         .output()

@@ -140,7 +140,7 @@ fn admin_commands_report_their_changes_as_json() {
     run("deny serial:ab --force --reason left");
     let denied = run("deny --list --json").json();
     assert_documented_fields(&denied, "`deny --list`");
-    // A cluster without TLS has no name, so the subject is reported without a cluster prefix.
+    // A cluster without TLS has no name, so `client/ada` is printed without a cluster prefix.
     let check = |words: &str, name: &str, done: &str| {
         let said = run(&format!("{words} --json")).json();
         assert_documented_fields(&said, "Simple commands");

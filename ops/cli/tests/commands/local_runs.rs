@@ -229,7 +229,8 @@ fn the_second_run_of_the_c_program_executes_no_cacheable_step() {
     let second = place.run(&["run", "--json", "--artifacts", "out"]).assert_exit(0);
     let summary = second.json();
     assert_eq!(summary["cacheable"], serde_json::json!({"hit": 9, "executed": 0}), "{second}");
-    // The step whose `if` reads a cached step's outputs ran in both.
+    // Both runs executed the same uncached steps, including the step whose `if` reads a cached
+    // step's outputs.
     assert_eq!(first["steps"]["executed"].as_u64().unwrap() - 9, summary["steps"]["executed"]);
     assert!(place.path().join("out/dist/ini.tar.gz").is_file());
     place.write("got/program/older", "");
@@ -252,7 +253,8 @@ fn a_change_executes_what_depends_on_it_and_nothing_else() {
         let said = place.run(&["run", "--json"]).assert_exit(0);
         said.json()["cacheable"]["executed"].as_u64().unwrap()
     };
-    // Adding a comment changes the input of one object file but not the object file itself.
+    // A new comment recompiles one object file. The result is identical, so all later steps are
+    // cache hits.
     place.replace("src/main.c", "int main", "/* begins here */\nint main");
     assert_eq!(executed(&place), 1);
     // The version affects `commands.o`, the program, its test and the package.
@@ -362,8 +364,8 @@ fn what_a_killed_run_left_does_not_run_again() {
         let is_told = |line: &str| line.starts_with(killed) && line.contains("cancelled");
         assert!(runs.out.lines().any(is_told), "{killed}: {runs}");
     }
-    // `stead runs` would also cancel the killed runs, so use timestamps to check that the next run
-    // cancelled them first.
+    // Check the timestamps to prove that each killed run was cancelled before the next run began.
+    // The state alone proves nothing, because `stead runs` also cancels killed runs.
     let runs = place.run(&["runs", "--json"]).assert_exit(0);
     let all = runs.out.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
     for pair in Vec::from_iter(all).chunks(2) {

@@ -194,7 +194,8 @@ fn partial_run_on_a_farm_can_exclude_windows_jobs() {
     ask("retry 2").assert_exit(0);
     assert_eq!(ask("watch 2 --json").assert_exit(0).json()["jobs"]["total"], 2);
 
-    // The mismatch is found only after `build` has finished, and then fails the run.
+    // The matrix value is known only after `build` has finished, so `v=2` is accepted at first and
+    // fails the run later.
     let late = "needs: build\n    strategy: {matrix: {v: ['${{ needs.build.result }}']}}";
     place.replace(".github/workflows/all.yml", "needs: build", late);
     ask("submit --job test --matrix os=ubuntu-latest --matrix v=2").assert_exit(0);
@@ -299,8 +300,8 @@ fn typo_against_a_computed_matrix_blocks_deployment() {
     check(&place, "--matrix os=typo", 1, "", "available: `os=a`, `os=b`");
     check(&place, "--matrix os=a --matrix os=typo", 1, "build0", "no matrix job has `os=typo`");
     check(&place, "--job test --matrix so=a", 1, "build0 build1", "no matrix has the key `so`");
-    // The key is rejected up front, because the job whose computed matrix might have it could be
-    // planned too late or never.
+    // The unknown key is rejected before the run starts. Only a matrix computed from an expression
+    // could have the key, and that matrix might be expanded too late or never.
     for words in ["--matrix so=a", "--job ship --matrix so=a"] {
         check(&place, words, 2, "", "select only that job with `--job`");
     }
@@ -346,8 +347,8 @@ fn run_fails_if_a_requested_job_has_excluded_dependencies() {
         "depends on `call`, which was fully or partly excluded",
     );
     check(&place, "--job call --matrix os=w", 0, "lint0 win0", "");
-    // The ordering that `max-parallel` adds between calls does not count as a dependency on their
-    // jobs.
+    // `max-parallel` makes the second call of the reusable workflow wait for the first. That wait
+    // is not a `needs` dependency on the first call's excluded jobs.
     write(
         "ci",
         format!("call: {}", with("strategy: {max-parallel: 1, matrix: {v: [1, 2]}}", call)),
@@ -425,7 +426,8 @@ fn only_jobs_that_would_have_run_count_as_missing() {
     write(format!("win: {}", with("needs: linux, if: github.event_name == 'release'", &win)));
     check(&place, "--matrix os=w", 0, "", "");
 
-    // If a dependency fails, the check of the requested jobs is deferred until the retry.
+    // An extra job, "Check requested jobs", fails the run if a requested job was excluded. If a
+    // dependency fails, that check runs only in the retry.
     let gate = place.path().join("gate");
     let first = format!("{{runs-on: host, steps: [run: test -e {}]}}", gate.display());
     write(format!("first: {first}, win: {}", with("needs: [linux, first]", &win)));

@@ -250,7 +250,8 @@ fn changes_outside_the_source_directory_trigger_nothing() {
         ("", "README", true),
         ("web", "../api", false),
         ("web", "lib/gone", true),
-        // A deleted path that cannot be attributed to a directory counts as a change to the source.
+        // A deleted path could be relative to any directory, so it counts as a change in the source
+        // directory.
         ("web", "gone", true),
     ] {
         let source = place.path().join("web");

@@ -154,7 +154,8 @@ jobs:
     place.run(&["run", "p.yml"]).assert_exit(1).assert_contains(why);
     place.run(&["explain", "2"]).assert_exit(0).assert_contains(why);
     assert_eq!(place.run(&["explain", "2", "--json"]).json()["executed_again"][0], why);
-    // The miss reason compares with the previous run, even if the step was a cache hit in that run.
+    // A cache miss is explained by comparing with the previous run, even if the step was a cache
+    // hit in that run.
     place.write("src/a.c", "one");
     place.run(&["run", "p.yml"]).assert_exit(1);
     place.run(&["logs"]).assert_contains("--- step 2 Copy (cached)");

@@ -61,7 +61,7 @@ fn job_survives_a_killed_coordinator() {
 #[test]
 fn a_farm_does_not_use_a_stale_image_when_the_registry_refuses() {
     let Some(engine) = engine() else { return };
-    // The machine has a pulled copy of a tag that the registry does not serve.
+    // Create a local image with the tag `stale`, which the registry does not have.
     let name = format!("{}/it", registry::serve(root().path()));
     let (served, stale) = (format!("{name}:1"), format!("{name}:stale"));
     said(&engine, &["pull", &served]);

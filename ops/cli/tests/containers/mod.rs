@@ -297,7 +297,8 @@ fn a_service_that_ends_fails_its_job_and_shows_why() {
     assert!(!said.out.contains("a | it never runs"), "{said}");
 }
 
-/// GitHub allows this too, and some workflows rely on it to configure a database.
+/// Steps can control a service's container with `docker`, as on GitHub. Some workflows rely on this
+/// to configure a database.
 #[test]
 fn steps_may_do_with_a_service_what_they_like() {
     let Some(engine) = engine() else { return };
@@ -434,8 +435,8 @@ fn next_agent_cleans_up_after_a_killed_agent() {
     kill_when_begun(engine.run(&place, steps));
     let networks = || engine.listed(&place, &["network", "ls", "-q"]);
     assert_ne!(networks(), "", "nobody was there to remove it");
-    // The next agent removes the leftover network. Check an agent with the same data directory and
-    // no container job, then an agent with a different directory.
+    // The next agent removes the leftover network. First check an agent that reuses the data
+    // directory and runs no container job. Then check an agent with a different data directory.
     let label = place.path().join("data/agent").canonicalize().unwrap();
     let wait = format!(
         "- run: while docker network ls -q --filter label=steading.agent={} | grep .; do :; done",

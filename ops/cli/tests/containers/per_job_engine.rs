@@ -1,5 +1,5 @@
-//! Tests shared agents, which give each job a private container engine so that jobs cannot control
-//! the host.
+//! Tests agents with `--containers shared`, which give each job a private container engine so that
+//! jobs cannot control the host.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -37,8 +37,8 @@ impl Farm {
         // Jobs run as other users and need access to their directories under this path.
         fs::set_permissions(place.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let stead = place.stead(&["agent", "--coordinator", &endpoint, "--data-dir", "agent"]);
-        // Start the agent with file descriptor 3 open, which is the descriptor where the engine
-        // expects its socket.
+        // Start the agent with file descriptor 3 already in use. The agent must still pass the
+        // engine its socket on that descriptor.
         let mut agent = Command::new("sh");
         agent.args(["-c", "exec \"$@\" 3</dev/null", "sh"]).arg(with_podman);
         agent.arg(stead.get_program()).args(stead.get_args()).current_dir(place.path());

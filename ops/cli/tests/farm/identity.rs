@@ -108,8 +108,8 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .assert_contains("admin:eve")
         .assert_contains("admin:root");
     place.run(&["cancel", "run-2"]).assert_exit(0);
-    // A different endpoint may belong to a farm with other runs of the same numbers, so the CLI
-    // notes where the latest run went.
+    // Submit through a different endpoint. The CLI cannot tell that it is the same farm, so
+    // `stead runs` notes where the latest run was submitted.
     place.run(&["submit", "work/ci.yml", "--wait", "--coordinator", &farm.socket]).assert_exit(0);
     let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
     CommandOutput::of(runs).assert_exit(0).assert_contains("the latest run was submitted to unix:");
@@ -526,8 +526,8 @@ fn discovery_forms_one_cluster_and_readmits_a_wiped_coordinator() {
         let until = Instant::now() + Duration::from_secs(120);
         loop {
             let status = place.run(&["cluster", "status", "--coordinator", &at]);
-            // Wait for the membership change to finish. Until then, the cluster needs both the old
-            // and the new majority, and the old majority is the founder alone.
+            // Wait for the membership change to finish. Until then, Raft also needs a majority of
+            // the old members, and the only old member is the first coordinator.
             if is_whole(&status.out) && !status.out.contains("being changed") {
                 return;
             }

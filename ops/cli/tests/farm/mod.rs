@@ -81,8 +81,8 @@ fn a_repository_goes_along_with_its_source() {
         said.assert_exit(0).assert_contains("a | v1-1-g").assert_contains("a | 2");
         git("add new");
     }
-    // Clean the checkout between submissions, as a CI server does. The second commit is sent as an
-    // additional pack next to the first.
+    // Clean the checkout between submissions, as a CI server does. With `--cache-dir`, the second
+    // submission reuses the first Git pack and adds one for the new commit.
     let kept = TestDir::empty();
     place.replace(
         "p.yml",
@@ -218,7 +218,8 @@ fn object_store_outage_is_not_reported_as_data_loss() {
     );
     let at = ["--coordinator", &farm.endpoint.clone()];
     place.run(&[&["submit", "p.yml", "--wait"], &at[..]].concat()).assert_exit(0);
-    // Delete the local copies to simulate a different coordinator.
+    // Delete the coordinator's local blobs and logs, so that it must read from the object store as
+    // another coordinator would.
     farm.kill_coordinator();
     let dir = farm.place.path().to_owned();
     for copies in ["coordinator/cas", "coordinator/logs"] {

@@ -31,7 +31,8 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     farm.commit("web", SECRETS);
     let submit = "submit web/ci.yml --project web --wait";
 
-    // A single team does not need to manage projects until it sets a secret.
+    // With a wildcard grant, a team can submit runs without setting up a project. Only secrets
+    // require that setup.
     farm.admin("grant add * run --project *").assert_exit(0);
     farm.run_as("ada", submit).assert_exit(0).assert_contains("on plain npm=0 deploy=0 in ,");
     farm.0.place.write("npm", "hunter22");
@@ -102,7 +103,8 @@ fn a_farm_of_one_team_becomes_one_of_several() {
         .assert_exit(2)
         .assert_contains("--requests");
 
-    // Passing `--ref main` does not make a run trusted. The submitter needs the `vouch` permission.
+    // Passing `--ref main` does not make a run trusted. The farm trusts a stated ref only if the
+    // submitter has the `vouch` permission.
     farm.run_as("ada", &format!("{submit} --ref main"))
         .assert_exit(0)
         .assert_contains("npm=8 deploy=0 in eu, *** Actions false");
@@ -449,7 +451,8 @@ fn trusted_run_does_not_reuse_what_a_branch_cached() {
 fn deleted_run_leaves_its_output_in_no_store_of_the_farm() {
     let farm = Teams::start(&["ada", "bo"]);
     let _agent = farm.agent("plain", &[]);
-    // Only the steps' output contains the text in capitals.
+    // The step prints this word in capitals. A search for `HUNTER22` therefore finds the step's
+    // output but not the source file.
     farm.0.place.write("web/word", "hunter22\n");
     farm.commit("web", CACHED);
     let holders = || {
@@ -491,7 +494,8 @@ fn deleting_a_run_keeps_the_identical_log_of_a_job_that_finishes_meanwhile() {
     let _agent = farm.agent("plain", &[]);
     farm.commit("web", PRINTS);
     farm.admin("submit web/ci.yml --wait").assert_exit(0);
-    // Only some of the deletions fall between the next job's upload and its report.
+    // Repeat 30 times to hit a race: a run is deleted after the next job has uploaded the same
+    // blobs, but before that job reports its result.
     for run in 1..=30 {
         farm.admin("submit web/ci.yml").assert_exit(0);
         farm.admin(&format!("delete run-{run} --yes")).assert_exit(0);

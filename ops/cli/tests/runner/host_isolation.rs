@@ -58,8 +58,8 @@ fn a_step_that_a_real_time_signal_ends_has_failed() {
     let place = TestDir::empty();
     write(&place, "kill -35 $$");
     place.run(&["run", "p.yml"]).assert_exit(1).assert_contains("killed by signal 35");
-    // The sandbox reports a signal as a shell does (128 + signal). A signal that kills an orphaned
-    // process is ignored.
+    // A sandboxed step that is killed by a signal may report exit code 128 + signal, as in a shell.
+    // A signal that kills only an orphaned child does not affect the step's result.
     let script = "(sh -c 'kill -35 $$' &) | cat; kill -35 $$";
     write(&place, &format!("{script}\n        x-steading: {{cache: {{inputs: [p.yml]}}}}"));
     let said = place.run(&["run", "p.yml"]).assert_exit(1);
@@ -199,7 +199,8 @@ fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before
 fn a_cache_is_restored_where_the_job_has_its_home() {
     let place = TestDir::empty();
     let mut jobs = String::new();
-    // A job whose script mentions `sudo` sees the host's real paths.
+    // Jobs normally run at a fixed virtual path, but a job that mentions `sudo` runs at its real
+    // path on the host. Restore the cache in both directions.
     for (job, saver, other) in
         [("a", "", ""), ("b", "a", "sudo true"), ("c", "", "sudo true"), ("d", "c", "")]
     {
@@ -293,7 +294,8 @@ jobs:
 #[test]
 fn the_tools_are_read_while_the_steps_before_a_cached_one_run() {
     let place = TestDir::empty();
-    // The job fails before it reaches the cached step.
+    // The first step waits until the tool scan has begun and then fails, so the cached step cannot
+    // have started the scan.
     let pipeline = r#"on: push
 jobs:
   a:

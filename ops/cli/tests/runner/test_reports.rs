@@ -126,7 +126,8 @@ fn every_group_of_shards_runs_each_test_once() {
     let by_caller = split_job(", matrix: {db: [called]}", "index: '${{ inputs.os }}', total: 2");
     let (head, _) = CALLED.split_once("runs-on").unwrap();
     place.write(".github/workflows/lib.yml", format!("{head}{by_caller}"));
-    // The list differs between the groups, and `include` adds a variable to existing jobs.
+    // `include` adds variables to existing matrix jobs. `more` gives the `db: y` jobs a different
+    // list of tests.
     let matrix = ", matrix: {db: [x, y], shard: [0, 1], include: [{db: y, more: 2}, {shard: 0, lint: true}]}";
     place.write(
         ".github/workflows/ci.yml",

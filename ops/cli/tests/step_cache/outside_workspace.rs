@@ -429,8 +429,8 @@ jobs:
     place.run(&["run", "ci.yml"]).assert_exit(0).assert_contains("1 cached");
 }
 
-/// Tools such as mypy and `cmake --install` would treat two versions written within one second as
-/// the same file.
+/// Two steps write the same file more than a second apart. Cache hits must preserve that gap,
+/// because mypy and `cmake --install` compare modification times in whole seconds.
 #[test]
 fn cache_hit_keeps_a_one_second_gap_between_rewrites() {
     let place = TestDir::empty();

@@ -10,8 +10,8 @@ use steading_capabilities::skip;
 
 use crate::support::{CommandOutput, TestDir, wait_for};
 
-/// Each execution of the first three steps prints `works`. An uncacheable step is tried in the
-/// sandbox only once, and not again when the sources change.
+/// The first three steps are uncacheable, and print `works` each time they execute. Each is tried
+/// in the sandbox only in the first run, even if the sources change later.
 #[test]
 fn what_a_step_leaves_outside_of_the_workspace_later_steps_find() {
     let place = TestDir::empty();
@@ -327,7 +327,7 @@ fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
         ("lin''ter", "true", 3, true),
         // Listing the directory under `tools`, as the warning suggests, takes effect immediately.
         ("lin''ter", &tools, 3, false),
-        // The system has another program called `uniq`.
+        // A second `uniq` exists later on `PATH`, in the system directories.
         ("un''iq", "true", 3, true),
         ("bo''th", "true", 3, false),
         ("t''s''c", "true", 3, true),
@@ -384,8 +384,8 @@ fn a_step_finds_which_yarn_was_chosen() {
     run_where_nothing_else_serves(&place).unwrap().assert_exit(0).assert_contains("1 cached");
 }
 
-/// Network effects cannot be undone, so the step receives every path that it names up front and is
-/// never run a second time.
+/// A step with network access is never run twice, because network effects cannot be undone. Its
+/// first sandbox must therefore contain every path that its script names.
 #[test]
 fn a_step_with_the_network_runs_once() {
     let place = TestDir::empty();
@@ -487,8 +487,8 @@ fn masked_result_shared_with_an_artifact_is_not_kept() {
 fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
     let place = TestDir::empty();
     let first = "- {name: first, run: echo made, x-steading: {cache: true}}";
-    // Use a long mask. `it` is `6974` in hex, which appears in the timestamp of one result in a
-    // thousand.
+    // Mask a long word. A short value can match the stored result by chance: `it` is `6974` in hex,
+    // which occurs in one timestamp in a thousand.
     let masks = "- run: echo ::add-mask::something; echo begun; sleep 1000";
     write(&place, &format!("{first}\n      {masks}"));
     let child = command(&place).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

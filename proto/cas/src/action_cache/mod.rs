@@ -1,4 +1,5 @@
-//! The on-disk action cache, which maps a scope and an action digest to an `ActionResult`.
+//! The on-disk action cache, which maps a scope and an action digest to an `ActionResult`. A scope
+//! is a partition of the cache whose results are trusted by the same set of runs.
 //!
 //! Each entry is one small file under `actions/`, next to the blobs. An entry is valid only while
 //! the store has every blob that the entry references. A lookup deletes an invalid entry and
@@ -232,7 +233,8 @@ impl ActionCache {
         function: DigestFunction,
         result: &reapi::ActionResult,
     ) -> Result<(), ActionCacheError> {
-        // An existence check must not count as a use, which would make provisional blobs permanent.
+        // Check through a provisional handle. A regular handle would count the check as a use, and
+        // a blob that has been used can no longer be rolled back.
         let store = self.store.provisional();
         let named = referenced_blobs(&store, function, result)?;
         let missing = store.missing(function, &named);

@@ -43,8 +43,8 @@ impl ActionEntry {
         ))
     }
 
-    /// Builds a response that carries the provenance in gRPC metadata, because the writer controls
-    /// the content of the result itself.
+    /// Builds a response with the entry's writer, write time and run in gRPC metadata. These values
+    /// stay out of the result itself, where the writer could forge them.
     pub(crate) fn into_response(self) -> tonic::Response<reapi::ActionResult> {
         let mut answer = tonic::Response::new(self.result);
         let run = self.run.map(|run| (RUN, run.to_string()));

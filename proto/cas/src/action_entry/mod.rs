@@ -19,8 +19,8 @@ pub struct ActionEntry {
     pub writer: String,
     /// Time of the write, in milliseconds since the Unix epoch.
     pub written_ms: u64,
-    /// The run whose job held the claim on the action. This field and `isolation` are stored only
-    /// in project namespaces.
+    /// The run whose job was assigned to execute the action. This field and `isolation` are not
+    /// stored in the default cache namespace.
     pub run: Option<RunId>,
     /// The action's `isolation` property. Empty if the action has no such property or was not
     /// available when the entry was written.

@@ -1,8 +1,8 @@
 //! A connection wrapper that coalesces small writes, like `TCP_CORK`.
 //!
-//! The HTTP/2 server writes each frame with a separate system call, and build tools accept frames
-//! of 16 KiB. Without coalescing, the kernel accounted for a third of the cache proxy's cost of a
-//! read. This wrapper flushes only when the server is idle or the buffer is full.
+//! The HTTP/2 server writes each frame with a separate system call, and build tools limit frames to
+//! 16 KiB. Without coalescing, a third of the cost of serving a read was in the kernel. This
+//! wrapper flushes only when the server is idle or the buffer is full.
 
 use std::future::poll_fn;
 use std::io;

@@ -152,7 +152,8 @@ impl CacheProxy {
         let Ok(digest) = wire_digest(digest) else { return Ok(None) };
         let mut answer = Response::new(Body::empty());
         if is_head {
-            // A HEAD request does not count as a hit. The download that follows does.
+            // Undo the hit that the lookup counted. Only the download that follows a HEAD request
+            // counts as a hit.
             self.farm.iter().for_each(|farm| farm.retract_hit(false));
         } else {
             let opened = self.open(digest).await;

@@ -65,8 +65,8 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a failed `accept`, for example when the process has run out of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// The scope suffix shared by all REAPI clients. Their action digests already distinguish the
-/// tools.
+/// The tool name under which the entries of all REAPI clients are stored. The clients need no
+/// separate sections of the cache, because their action digests already differ.
 const REAPI: &str = "reapi";
 
 /// The tokens and permissions of a cache proxy.
@@ -77,14 +77,15 @@ pub struct ProxyOptions {
     /// A file of additional whitespace-separated tokens. Changes to the file take effect
     /// immediately.
     pub tokens_file: Option<PathBuf>,
-    /// A REAPI instance name. The proxy appends `/TOOL` for each tool.
+    /// The part of the cache that the proxy uses, as a REAPI instance name. The proxy appends
+    /// `/TOOL` for each build tool.
     pub scope: String,
     pub reads: bool,
     /// Maximum number of bytes that the proxy may upload to the farm. Zero makes the proxy
     /// read-only.
     pub writes: u64,
-    /// Writes are paused while this token has more than one strong reference. A caller pauses
-    /// writes by holding a clone.
+    /// The proxy's writes are paused as long as this `Arc` has more than one strong reference. A
+    /// caller pauses writes by holding a clone of the `Arc`.
     pub pauses: Weak<()>,
 }
 
@@ -237,7 +238,8 @@ impl CacheProxy {
             true => routes.oneshot(request).await?,
             false => self.handle_http_cache(request).await,
         };
-        // Attach the reference with `map_err`, because `map_frame` would discard the body's known
+        // Make the body own `used`, so that the connection counts as busy until the body is
+        // dropped. Capture it in `map_err`, because `map_frame` would discard the body's known
         // length.
         let hold = move |error| {
             let _used = &used;

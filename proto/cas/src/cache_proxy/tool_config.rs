@@ -223,7 +223,8 @@ impl Tool {
     pub fn config_text(&self, address: SocketAddr, token: &str) -> String {
         let exports = self.variables(address, token).into_iter();
         let exports = exports.map(|(name, value)| format!("export {name}='{value}'\n"));
-        // These tools use HTTP, and would send loopback requests through a configured HTTP proxy.
+        // Add the cache proxy's address to `no_proxy`. The HTTP-based tools would otherwise send
+        // their loopback requests through the user's `http_proxy`.
         let direct =
             ["no_proxy", "NO_PROXY"].into_iter().filter(|_| !self.override_variables.is_empty());
         let direct = direct.map(|name| {

@@ -71,7 +71,7 @@ impl Actions {
     }
 
     /// Returns a handle for the cache namespace `space`. A remote handle is unchanged, because the
-    /// server derives the namespace from each request's scope.
+    /// server derives the namespace from each request's instance name.
     pub fn for_space(&self, space: Space) -> Self {
         match self {
             Self::Local(cache) => Self::Local(cache.for_space(space)),

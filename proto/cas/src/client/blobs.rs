@@ -100,8 +100,8 @@ impl Blobs {
         }
     }
 
-    /// Like [`Blobs::pinning`], but without a server, large files are not synced to disk. See
-    /// [`Store::pinning_unsynced`].
+    /// Like [`Blobs::pinning`], but a handle that has no server also skips the disk sync for large
+    /// files. See [`Store::pinning_unsynced`].
     pub fn pinning_unsynced(&self) -> Self {
         match self {
             Self::Local(store) => Self::Local(store.pinning_unsynced()),

@@ -40,7 +40,8 @@ pub enum BlobsError {
     NoStore,
 }
 
-/// Describes the origin of an error status. A status received from the server has no source error.
+/// Returns a message that blames either the connection or the server. Only a connection failure has
+/// a source error.
 fn error_context(status: &tonic::Status) -> &'static str {
     match std::error::Error::source(status) {
         Some(_) => "the connection to the coordinator failed",

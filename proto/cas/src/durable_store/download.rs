@@ -18,15 +18,15 @@ use super::{DurableStore, DurableStoreError, TRANSFERS_MAX};
 use crate::hash::{Hasher, digest_of};
 use crate::store::{Store, StoreError};
 
-/// If a request needs at least this many blobs from one pack, the whole pack is fetched, because
-/// the other blobs are likely to be needed next.
+/// If a request needs at least this many blobs from one pack (an object that holds many small
+/// blobs), the whole pack is fetched. Its other blobs are likely to be needed next.
 const WHOLE_PACK_THRESHOLD: usize = 4;
 
-/// Maximum number of attempts to read a blob that keeps moving between packs.
+/// Maximum number of attempts to read a blob whose pack is rewritten during each attempt.
 const MOVES_MAX: usize = 4;
 
-/// After a blob is found missing, action results in its namespace are checked for completeness for
-/// this long.
+/// How long after the loss of a blob each action cache hit in the same namespace is checked for
+/// missing blobs.
 const RECHECK_PERIOD: Duration = Duration::from_secs(600);
 
 /// The time at which a blob was last found missing, for each cache namespace.
@@ -165,8 +165,8 @@ impl DurableStore {
         let path = self.blob_path(function, digest);
         match self.read_with_mtime(&path, digest.size).await? {
             Some((bytes, _)) if digest_of(function, &bytes) == *digest => return Ok(Some(bytes)),
-            // `None` can also mean that the object is larger than its digest allows, which is
-            // corruption.
+            // The read returns `None` for a missing object and for an object larger than
+            // `digest.size`. Only the second case is corruption.
             None if self.size(&path).await?.is_none_or(|(size, _)| size == digest.size) => (),
             Some(_) | None => self.discard(function, digest).await?,
         }
@@ -210,7 +210,8 @@ impl DurableStore {
         stream::iter((0..digest.size).step_by(PART_BYTES)).map(part).buffered(PARTS_MAX)
     }
 
-    /// Verifies a loose blob against its digest, and deletes the blob if it is corrupt.
+    /// Verifies a blob that is stored as its own object, outside any pack. Deletes the blob if it
+    /// does not match its digest.
     pub(super) async fn verify_or_discard(
         &self,
         function: DigestFunction,
@@ -222,7 +223,8 @@ impl DurableStore {
         if self.matches_digest(function, digest).await? {
             return Ok(true);
         }
-        // `read_parts` records a missing object and deletes an object of the wrong size.
+        // `read_parts` itself handles an object that is missing or has the wrong size. Any other
+        // object has the wrong content, so discard it.
         if self.read_parts(function, *digest).await?.is_some() {
             self.discard(function, digest).await?;
         }

@@ -16,8 +16,8 @@ impl DurableStore {
     ) -> Result<(), DurableStoreError> {
         let paths = Vec::from_iter(digests.iter().map(|it| self.blob_path(function, it)));
         self.remove_all(paths).await?;
-        // A blob can be in several packs. The index reveals the next pack only after the first is
-        // gone, so repeat until none is found.
+        // A blob can be in several packs, but a lookup returns only one of them. Repeat until no
+        // pack has any of the blobs.
         let mut visited = BTreeSet::new();
         loop {
             self.live_packs(function).await?;

@@ -125,8 +125,8 @@ struct CurrentList {
 }
 
 impl DurableStore {
-    /// Rescues any deletion candidates among `digests`. Every given blob that exists on return is
-    /// kept for a day.
+    /// Cancels the pending deletion of any blobs in `digests`. Each of these blobs that exists when
+    /// the call returns is kept for a day.
     pub(super) async fn rescue(
         &self,
         function: DigestFunction,
@@ -188,8 +188,8 @@ impl DurableStore {
         &self,
         matters: impl Fn(&str, &[u8]) -> bool,
     ) -> Result<Vec<String>, DurableStoreError> {
-        // One listing is enough. A pass that writes an intent later will see the rescue record or
-        // the new list.
+        // One listing is enough. A GC pass that writes an intent after this listing will see this
+        // coordinator's rescue record, or the new candidate list, before it deletes anything.
         let listed = self.list_objects(&[GC_DIR, INTENTS_DIR]).await?;
         let intents: Vec<(String, Instant)> = {
             let mut seen = self.0.gc_state.intents.lock();

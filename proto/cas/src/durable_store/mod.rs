@@ -63,7 +63,8 @@ const TRANSFERS_MAX: usize = 32;
 /// index.
 const ENTRY_BYTES_MAX: u64 = 4 << 20;
 
-/// Maximum length of a scope that appears verbatim in a path.
+/// Maximum length of a scope name (a partition of the action cache) that appears verbatim in an
+/// object path. Longer names are hashed.
 const PLAIN_SCOPE_BYTES_MAX: usize = 100;
 
 /// In a directory store, an object younger than this may be visible before its writer has synced it
@@ -127,9 +128,9 @@ struct Inner {
     /// Held for reading while an object is written into a directory, and for writing while an empty
     /// directory is removed.
     directory_lock: RwLock<()>,
-    /// Path of the cluster's marker in a directory store. If the marker disappears, the path now
-    /// leads to a different directory, whose misses are meaningless and which must not be written
-    /// to.
+    /// For a store in a directory, the path of the marker object `clusters/ID`. If the marker
+    /// disappears, the directory has been unmounted or replaced. The store must then neither report
+    /// misses nor accept writes.
     cluster_marker: OnceLock<ObjectPath>,
     presence: PresenceCache,
     epoch: presence_cache::Epoch,
@@ -258,13 +259,15 @@ impl DurableStore {
     /// Makes later operations on a directory store require this cluster marker.
     fn require_marker(&self, mark: ObjectPath) {
         if self.0.dir.is_some() {
-            // Keep the first marker. A cluster that succeeds another cluster has both markers.
+            // Keep the first marker. If this cluster replaced an earlier cluster, the directory has
+            // the markers of both.
             let _ = self.0.cluster_marker.set(mark);
         }
     }
 
-    /// Checks that the directory still has the cluster's marker. This runs after every write and
-    /// every miss, so that no outcome comes from the wrong directory.
+    /// Checks that the directory still has the cluster's marker, and so is still mounted. This
+    /// check follows every write and every miss, so that neither is reported for the wrong
+    /// directory.
     async fn check_mounted(&self) -> Result<(), DurableStoreError> {
         let Some(mark) = self.0.cluster_marker.get() else { return Ok(()) };
         let gone = || DurableStoreError::NotMounted { place: self.0.location.clone() };
@@ -415,8 +418,8 @@ impl DurableStore {
         self.check_mounted().await
     }
 
-    /// Deletes an object without [`retry_transient`]. The garbage collector must see the error,
-    /// because a failed deletion may still be in progress.
+    /// Deletes an object, without [`retry_transient`]. A deletion that returned an error may still
+    /// take effect later, so the garbage collector must see that error.
     async fn remove(&self, path: &ObjectPath) -> Result<(), DurableStoreError> {
         match self.0.objects.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
@@ -434,7 +437,8 @@ impl DurableStore {
         Ok(Some((meta.size, self.0.dir.is_some() && age < UNSYNCED_AGE_MAX)))
     }
 
-    /// Returns `None` if the object does not exist or the directory is not mounted.
+    /// Returns an object's metadata, or `None` if the object is not found. An unmounted directory
+    /// also yields `None`.
     async fn head(&self, path: &ObjectPath) -> Result<Option<ObjectMeta>, DurableStoreError> {
         match retry_transient(|| self.0.objects.head(path)).await {
             Ok(meta) => Ok(Some(meta)),

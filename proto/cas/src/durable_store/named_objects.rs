@@ -13,8 +13,8 @@ use super::upload::PART_BYTES;
 use super::{DurableStore, DurableStoreError, TRANSFERS_MAX, object_error};
 use crate::action_entry::decode_any;
 
-/// How long a failed request is reported. A caller that is waiting to write retries within this
-/// time.
+/// How long health reports keep showing a failed request. A blocked writer retries within this
+/// time, so a lasting failure stays visible.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
 
 /// A request of a few MiB is reported as stalled after this long.
@@ -30,8 +30,8 @@ pub struct ListedObject {
 
 impl DurableStore {
     /// Describes the last failed or stalled write, if the failure is recent and the write has not
-    /// succeeded since. A probe cannot replace this, because a nearly full disk still accepts small
-    /// files.
+    /// succeeded since. A small test write would not be a substitute, because a nearly full disk
+    /// still accepts small files.
     pub fn write_failure(&self) -> Option<String> {
         let refused = self.0.last_failed_write.lock().clone().map(|(_, at, why)| (at, why));
         let hangs = self.0.last_hung_write.lock().clone();

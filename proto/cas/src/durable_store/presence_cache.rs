@@ -1,12 +1,11 @@
 //! The presence cache, which remembers recently seen blobs to avoid repeated existence checks
-//! against the object store. For a directory store, an epoch marker invalidates the caches of all
-//! coordinators.
+//! against the object store. Entries are kept in two generations, and the older generation is
+//! dropped periodically.
 //!
-//! Invalidates every coordinator's presence cache for a directory store.
-//!
-//! A coordinator checks the marker object `known/since` before relying on its presence cache. The
-//! marker changes when any coordinator finds a blob missing, when the directory is rolled back to
-//! an earlier state, and every few minutes.
+//! If the object store is a directory, a coordinator checks the *epoch marker* `known/since` before
+//! relying on its presence cache, and clears the cache if the marker has changed. The marker
+//! changes when any coordinator finds a blob missing, when the directory is rolled back to an
+//! earlier state, and every few minutes.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -20,7 +19,8 @@ use super::{DurableStore, DurableStoreError};
 /// Maximum number of blobs in each of the two generations. An entry takes about 70 bytes.
 const GENERATION_MAX: usize = 200_000;
 
-/// Lifetime of a generation. Entries expire because objects can be deleted from outside.
+/// Lifetime of a generation of entries. Entries expire because other programs can delete objects
+/// from the store.
 pub(super) const GENERATION_AGE: Duration = Duration::from_secs(300);
 
 pub(super) type BlobKey = (Space, DigestFunction, Digest);
@@ -87,11 +87,8 @@ impl Generations {
     }
 }
 
-/// The ETag that the epoch marker `known/since` had at the last check.
-///
-/// With a directory store, a coordinator checks the marker before relying on its presence cache.
-/// The marker changes when any coordinator finds a blob missing, when the directory is rolled back
-/// to an earlier state, and every few minutes.
+/// The ETag that the marker object `known/since` had at the last check. A different ETag
+/// invalidates the presence cache.
 #[derive(Debug, Default)]
 pub(super) struct Epoch(Mutex<Option<String>>);
 

@@ -29,7 +29,8 @@ pub(super) const PART_BYTES: usize = 8 << 20;
 /// Maximum number of parts of one blob that are transferred concurrently.
 pub(super) const PARTS_MAX: usize = 4;
 
-/// If a request has more small blobs than this, only the pack indexes are searched for them.
+/// If a request has more small blobs than this, they are looked up only in the pack indexes, and
+/// not as individual objects.
 const LOOSE_CHECKS_MAX: usize = TRANSFERS_MAX;
 
 impl DurableStore {
@@ -110,8 +111,8 @@ impl DurableStore {
             }
         };
         let (mut found, ()): (Vec<_>, ()) = tokio::try_join!(looks(loose), news)?;
-        // The refreshed pack log may show that a blob's pack was deleted. The blob may have been
-        // uploaded separately since then.
+        // The refreshed pack log may show that a blob's pack was deleted. Such a blob may have been
+        // uploaded again as its own object, so check for that object.
         packed.retain(|digest| !is_packed(digest));
         found.extend(looks(packed).await?);
         let found: HashMap<Digest, bool> = found.into_iter().flatten().collect();
@@ -202,8 +203,8 @@ impl DurableStore {
             .await
     }
 
-    /// Uploads the blobs that the object store lacks from `store`. Returns the digests that `store`
-    /// lacks as well.
+    /// Uploads blobs from `store`, skipping those that the object store already has. Returns the
+    /// digests that neither store has.
     ///
     /// # Errors
     ///

@@ -41,7 +41,8 @@ pub struct Dir {
 }
 
 impl Dir {
-    /// Opens the directory at `path`, which no untrusted process may be able to modify.
+    /// Opens the directory at `path`. The path must be trusted: an untrusted process must not be
+    /// able to redirect it.
     ///
     /// # Errors
     ///
@@ -258,9 +259,9 @@ pub struct Usage {
     pub files: u64,
 }
 
-/// Measures the disk usage of the tree at `path`, which no untrusted process may be able to
-/// replace. Entries that are deleted or become unreadable during the walk are skipped. This
-/// function blocks.
+/// Measures the disk usage of the directory tree at `path`. An untrusted process must not be able
+/// to replace `path` itself. Entries that are deleted or become unreadable during the walk are
+/// skipped. This function blocks.
 ///
 /// # Errors
 ///
@@ -369,7 +370,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("tree");
         fs::create_dir(&root).unwrap();
-        // A job can create a tree of unlimited depth in this way, one level at a time.
+        // Create each directory relative to its parent's descriptor. A job can do the same to nest
+        // directories to any depth.
         let mut at = syscalls::open_root(&root).unwrap();
         for depth in 0..3_000 {
             nix::sys::stat::mkdirat(&at, "d", Mode::S_IRWXU).unwrap();
@@ -418,7 +420,7 @@ mod tests {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
         assert!(kept.join("file").exists());
 
-        // A second checkout sees this state after `chmod -R a-w .`.
+        // Simulate a workspace in which a step ran `chmod -R a-w .` before a second checkout.
         fs::set_permissions(&kept, fs::Permissions::from_mode(0o555)).unwrap();
         Dir::open(&kept).unwrap().clear().unwrap();
         File::create_new(kept.join("file")).unwrap();

@@ -82,8 +82,9 @@ impl HashCache {
         (*known == self.fingerprinted(stamp)?).then_some(*digest)
     }
 
-    /// Mixes the device's fingerprint into the stamp, to distinguish file systems that have the
-    /// same device number.
+    /// Mixes the file system's fingerprint into the device number in `stamp`, because different
+    /// file systems can reuse a device number. Returns `None` if the file system's timestamps
+    /// cannot be trusted.
     fn fingerprinted(&self, stamp: &FileStamp) -> Option<FileStamp> {
         let mark = self.fingerprints.get(&stamp.dev).copied().flatten()?;
         Some(FileStamp { dev: stamp.dev ^ mark, ..*stamp })

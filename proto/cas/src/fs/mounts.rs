@@ -152,7 +152,8 @@ mod tests {
             let removals: [&dyn Fn() -> io::Result<()>; 3] = [
                 &|| remove_tree(&tree),
                 &|| Dir::open(&tree)?.clear(),
-                // A job's own directories are emptied in this way and then kept.
+                // This case empties a directory and keeps the directory itself, as an agent does
+                // with a job's directories.
                 &|| detach_below(&tree).and_then(|()| Dir::open(&tree.join("cache"))?.clear()),
             ];
             for remove in removals {

@@ -1,4 +1,5 @@
-//! Converts file names between raw bytes on disk and UTF-8 strings in a tree.
+//! Converts file names between raw bytes on disk and the UTF-8 strings in REAPI `Directory`
+//! messages.
 //!
 //! Each byte that is not valid UTF-8 is escaped as one of the last 128 Unicode code points, one for
 //! each byte from 0x80 to 0xff. The conversion is therefore lossless.
@@ -13,7 +14,7 @@ const ESCAPE_BASE: u32 = 0x10_ff00;
 /// The first UTF-8 byte of every escape character. Few other characters start with this byte.
 const ESCAPE_LEAD_BYTE: u8 = 0xf4;
 
-/// Converts a file name or path from its on-disk bytes to the string used in a tree.
+/// Converts a file name or path from its on-disk bytes to the string used in a `Directory` message.
 pub fn to_tree_name(name: &[u8]) -> Cow<'_, str> {
     match std::str::from_utf8(name) {
         Ok(text) if !text.chars().any(|c| byte_of(c).is_some()) => Cow::Borrowed(text),
@@ -35,7 +36,7 @@ pub fn to_tree_name(name: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// Converts a name or path from a tree back to its on-disk bytes.
+/// Converts a name or path from a `Directory` message back to its on-disk bytes.
 pub fn to_os_name(text: &str) -> Cow<'_, OsStr> {
     if !text.as_bytes().contains(&ESCAPE_LEAD_BYTE) {
         return Cow::Borrowed(OsStr::new(text));

@@ -54,7 +54,7 @@ pub fn file_system_fingerprint(file: impl AsFd) -> Option<u64> {
             return None;
         }
         // Older kernels reuse mount IDs, so fall back to the `mountinfo` line, which includes the
-        // layers' paths.
+        // paths of the overlay's layers.
         return mount_fingerprint(file).or_else(|| Some(hash_with_boot_id(mount.as_bytes())));
     }
     if IMAGES.contains(&kind) { mount_fingerprint(file) } else { None }

@@ -37,7 +37,8 @@ const TIME_PER_BYTE: Duration = Duration::from_micros(1);
 pub enum PeerError {
     TimedOut,
     Busy,
-    /// The ticket has expired, or was issued before the peer restarted.
+    /// The peer rejected the access ticket, which has expired or was issued before the peer
+    /// restarted.
     Denied,
     Unreachable,
     WrongBytes,

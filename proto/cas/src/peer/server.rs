@@ -1,5 +1,5 @@
 //! The server side of the peer protocol. It serves blobs from the local store to agents that
-//! present a valid ticket.
+//! present a valid ticket (a short-lived access token from the leader).
 
 use std::error::Error;
 use std::io;
@@ -33,8 +33,8 @@ use crate::store::Store;
 /// client tries another source.
 pub(super) const READS_MAX: usize = 8;
 
-/// Limits on incoming connections. The limits for non-agents are small, because only agents are
-/// served.
+/// Limits on incoming connections. Only agents are served, so the limits for other clients are
+/// small.
 const ACCEPT_LIMITS: ConnectionLimits =
     ConnectionLimits { handshakes: 256, anonymous: 4, clients: 4 };
 

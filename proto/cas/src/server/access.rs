@@ -71,8 +71,9 @@ pub struct WritePermit {
     pub run: Option<RunId>,
     /// Allows the write only if the action declares the enforced sandbox and no network access.
     pub hermetic_only: bool,
-    /// Whether the result belongs to a cached step, whose action digest refers to an `Action`
-    /// message. The server never parses the action of a build tool's entry.
+    /// Whether the result belongs to a cached workflow step, whose action digest refers to a valid
+    /// `Action` message. If false, the result is a build tool's cache entry, and the server does
+    /// not parse the action.
     pub is_cached_step: bool,
 }
 

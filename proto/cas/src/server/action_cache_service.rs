@@ -131,8 +131,9 @@ impl Results for ActionCacheService {
     }
 }
 
-/// The platform properties in the action's `Action` message. Empty if that message is missing or
-/// invalid, because the build tool moon 2.5.5 stores other data under an action's digest.
+/// Returns the platform properties in the action's `Action` message. A missing or invalid message
+/// yields no properties instead of an error, because the build tool moon 2.5.5 stores other data
+/// under an action's digest.
 async fn platform_of(
     front: &TieredStore,
     function: DigestFunction,

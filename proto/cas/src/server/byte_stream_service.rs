@@ -32,15 +32,16 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// The zstd compression level. A low level keeps compression from becoming the bottleneck.
 const ZSTD_LEVEL: i32 = 1;
 
-/// Size limit of an upload that bypasses the local store, in bytes. The largest log of a step fits,
-/// however small the coordinator's disk is.
+/// Size limit, in bytes, of an upload that goes straight to the object store because it is too
+/// large for the local store. The limit lets the largest step log through, however small the
+/// coordinator's disk is.
 const BYPASS_BYTES_MAX: u64 = 2 * steading_model::limits::STEP_LOG_BYTES_MAX;
 
 /// Limit on concurrent uploads that bypass the local store. Each buffers up to 40 MiB.
 const BYPASSES_MAX: usize = 4;
 
-/// Holds an upload while its call waits for the next message, so that a new call can take the
-/// upload over.
+/// Holds an upload while its `Write` call waits for the next message. If the client reconnects, its
+/// new call can take the upload from this slot and continue it.
 struct UploadSlot {
     upload: Mutex<Option<Upload>>,
     key: String,
@@ -69,8 +70,8 @@ type UploadSlots = Vec<(String, Weak<UploadSlot>)>;
 pub struct ByteStreamService {
     guarded: GuardedStore,
     partial: PartialUploads,
-    /// Lets a resumed call take over a running call's upload. A client may reconnect long before
-    /// the server notices the broken connection.
+    /// The uploads of running calls, so that a reconnected client can continue its upload in a new
+    /// call. A client may reconnect long before the server notices the broken connection.
     slots: Arc<Mutex<UploadSlots>>,
     bypasses: Arc<Semaphore>,
 }
@@ -298,8 +299,8 @@ impl ByteStreamService {
         offset: i64,
     ) -> Result<Upload, Status> {
         let (function, digest) = (resource.function, resource.digest);
-        // An upload that starts at offset zero never takes over another call, because some clients
-        // use the same resource name for all of their uploads.
+        // A call that starts at offset zero never continues another call's upload, because some
+        // clients use the same resource name for all of their uploads.
         if offset > 0
             && let Some(slot) = self.slot(name, resource)
             && let Some(upload) = slot.upload.lock().take_if(|it| it.received == offset as u64)

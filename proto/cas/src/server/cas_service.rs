@@ -100,8 +100,8 @@ impl ContentAddressableStorage for CasService {
         let mut responses =
             Vec::from_iter(at_once.map(|(it, bytes)| read_response(it, Ok(Some(bytes)))));
         responses.extend(read(&stores, function, digests[responses.len()..].to_vec()).await);
-        // Fetch from the backing tier after the local read, because only reading reveals which
-        // local copies are corrupt.
+        // Read the local store first, and only then fetch the remaining blobs from the object store
+        // or farm. Only a read reveals which local copies are corrupt.
         let (lacked, places): (Vec<_>, Vec<_>) = (digests.into_iter().zip(&mut responses))
             .filter(|(_, it)| it.status.as_ref().is_some_and(|it| it.code == Code::NotFound as i32))
             .unzip();

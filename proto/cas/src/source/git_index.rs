@@ -24,8 +24,9 @@ const STAT_BYTES: usize = 40;
 /// Offset of the mode within the stat data.
 const MODE_AT: usize = 24;
 
-/// Offset of a marker byte within the stat data. The byte is 1 for a [`Filtered::Lfs`] file until
-/// the stat data is filled in. An older agent simply overwrites it.
+/// Offset of a stat data byte that is borrowed as a marker. In a snapshot's index, the byte is 1
+/// for a [`Filtered::Lfs`] file. Filling in the stat data overwrites the marker, so older agents
+/// are unaffected.
 const LFS_MARKER_AT: usize = 0;
 
 /// The "assume unchanged" flag.
@@ -58,8 +59,8 @@ pub(super) enum Filtered {
     /// The file was written by Git LFS. A job's Git treats the file as unchanged until its stat
     /// data changes.
     Lfs,
-    /// The file was written by another filter. A job's Git never examines the file, because Git
-    /// would otherwise commit content that the filter should have encrypted.
+    /// The file was written by a filter other than LFS, such as git-crypt. A job's Git treats the
+    /// file as always unchanged, so that it cannot commit decrypted content.
     Other,
 }
 

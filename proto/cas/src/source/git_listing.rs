@@ -75,7 +75,7 @@ fn list_into(
     depth: usize,
 ) -> Result<GitState, SourceError> {
     let git = Git::at(dir, top)?;
-    // Run the commands concurrently, because two of them process every file.
+    // Run the Git commands concurrently, because two of them are slow: they examine every file.
     let status = git.start(
         "status",
         &[

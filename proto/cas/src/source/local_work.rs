@@ -23,7 +23,7 @@ use std::fmt::Write as _;
 use super::git_dir_writer::quoted;
 use super::git_index::Filtered;
 
-/// Name of the file in the repository's tree that holds the encoded [`LocalWork`].
+/// Name of the file that holds the encoded [`LocalWork`] in the snapshot's stored repository.
 pub(super) const LOCAL_WORK_FILE: &str = "local";
 
 /// The Git hook that keeps `origin/BRANCH` at an unpushed commit. The hook reads its settings from
@@ -31,8 +31,8 @@ pub(super) const LOCAL_WORK_FILE: &str = "local";
 pub(super) const PIN_HOOK: &str = include_str!("keep-unpushed.sh");
 pub(super) const PIN_SECTION: &str = "[steading]";
 
-/// Start of the Git configuration section that blocks pushes. Git's error message quotes the
-/// section's URL.
+/// Start of the Git configuration section that blocks pushes by rewriting their URL. The URL spells
+/// out the reason, because Git prints the URL in its error message.
 pub(super) const REFUSAL_SECTION: &str = "[url \"/push-refused-because-the-checkout-has-";
 
 /// Content of [`LOCAL_WORK_FILE`] for a commit that was fetched from the forge.

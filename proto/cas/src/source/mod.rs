@@ -70,10 +70,11 @@ pub struct Source {
     pub head: Option<String>,
     /// The checked-out branch, as `refs/heads/NAME`.
     pub git_ref: Option<String>,
-    /// The tree from which [`write_git_dir`] builds a `.git` directory. `None` if no history was
-    /// requested or the source is not a repository.
+    /// Root digest of the stored Git objects, refs and index, from which [`write_git_dir`] builds a
+    /// `.git` directory. `None` if no history was requested or the source directory is not a Git
+    /// repository.
     pub repository: Option<Digest>,
-    /// The reason why `repository` is `None` even though the source is a repository.
+    /// Why `repository` is `None` even though the source directory is a Git repository.
     pub no_history_reason: Option<String>,
     /// Number of tracked files that the snapshot lacks because the user's checkout is sparse.
     pub sparse_omitted: usize,
@@ -263,8 +264,8 @@ fn stat_listing(
     let (mut folder, mut wanted) = (Directory::default(), Vec::with_capacity(listing.len()));
     let mut parents = Parents::default();
     for (path, listed) in listing {
-        // Skip paths below a parent that has been replaced by a symbolic link, because they no
-        // longer exist in the source.
+        // Skip a path whose parent directory has been replaced by a symbolic link. The listed file
+        // no longer exists in the source directory.
         if !parents.are_directories(&root, path).map_err(|source| io_error(path, source))? {
             continue;
         }

@@ -1,5 +1,5 @@
-//! A cache of the Git packs and repository trees that earlier snapshots produced. It is stored in
-//! one text file next to the blob store.
+//! A cache of the Git packs and stored repositories (objects, refs and index) that earlier source
+//! snapshots produced. It is kept in one text file next to the blob store.
 //!
 //! The cache is only an optimization. If its file is missing or truncated, everything is packed
 //! again.
@@ -15,7 +15,8 @@ const HEADER: &str = "steading repository 1";
 /// A cache file larger than this is ignored.
 const BYTES_MAX: u64 = 64 << 20;
 
-/// Maximum number of cached repository trees. A user typically switches between only a few states.
+/// Maximum number of cached repositories. A user typically switches between only a few commits and
+/// sets of changes.
 const REPOSITORIES_MAX: usize = 32;
 
 /// A Git pack whose files are in the store.
@@ -25,7 +26,8 @@ pub(super) struct Pack {
     pub(super) name: String,
     pub(super) objects: Digest,
     pub(super) index: Digest,
-    /// A hash of the history request that this pack satisfies, together with the packs before it.
+    /// A hash of the requested history. This pack and the packs before it together contain that
+    /// history.
     pub(super) request_hash: String,
     /// Commits that this pack and its predecessors cover completely, so that later packs can
     /// exclude them.
@@ -34,7 +36,8 @@ pub(super) struct Pack {
 
 #[derive(Debug, Default)]
 pub(super) struct PackCache {
-    /// Repository trees keyed by a hash of their inputs, with the most recent last.
+    /// The root digests of stored repositories, keyed by a hash of their inputs, with the most
+    /// recent last.
     repositories: Vec<(String, Digest)>,
     /// The chain of incremental packs for shallow histories.
     commits: Vec<Pack>,

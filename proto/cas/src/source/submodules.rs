@@ -1,15 +1,16 @@
-//! Submodules that are checked out in a source.
+//! Git submodules in a source snapshot.
 //!
-//! The files of submodules are always part of the source, because all jobs of a run share one
-//! source. A checkout that requests submodules turns their directories into repositories. Any other
-//! checkout empties those directories, as in a fresh clone. The repositories of submodules are
-//! included only if a workflow sets `submodules`.
+//! All jobs of a run share one snapshot, so the snapshot always includes the files of checked-out
+//! submodules. A checkout step that requests submodules adds a `.git` to each submodule directory.
+//! Any other checkout step empties those directories, as in a fresh clone. The submodules' Git
+//! history is included only if a workflow sets `submodules`.
 //!
 //! # Format
 //!
-//! The tree of the source's repository has a file that lists the submodules, parents first. Each
-//! entry is `COMMIT LEVEL PATH` followed by a NUL. If the repository of submodule number N is
-//! included, it is the subtree `submodule-N`, in the same format as the parent repository's tree.
+//! The snapshot's Git repository is stored as a directory tree (see the `checkout` module). One
+//! file in that tree lists the submodules, parents first. Each entry is `COMMIT LEVEL PATH`
+//! followed by a NUL. If the repository of submodule number N is included, it is the subtree
+//! `submodule-N`, in the same format as the parent repository.
 //!
 //! # Failure cases
 //!
@@ -44,9 +45,9 @@ fn name_of(number: usize) -> String {
     format!("submodule-{number}")
 }
 
-/// Adds the submodule list and the submodules' repositories to a repository tree. `files` is the
-/// content of the source snapshot, and `memory` is the pack cache's path, as for
-/// [`history::capture`].
+/// Adds the submodule list and the submodules' repositories to the stored Git repository
+/// `repository`. `files` is the content of the source snapshot, and `memory` is the pack cache's
+/// path, as for [`history::capture`].
 pub(super) fn add(
     store: &Store,
     (repository, files): (Digest, &Directory),
@@ -86,8 +87,9 @@ pub(super) fn add(
                     &format!("{name}/{DEFAULT_BRANCH_REF}"),
                     file(&format!("ref: {branch}\n"))?,
                 )?;
-                // A shallow history has no branches, so add the default branch if it is at this
-                // commit. Otherwise the ref stays dangling until it is fetched.
+                // A shallow history includes no branches, so add the default branch if it points at
+                // the submodule's commit. Otherwise `origin/HEAD` stays dangling until the branch
+                // is fetched.
                 if depth.commits > 0 && tip.trim_ascii() == commit.as_bytes() {
                     own.insert(&format!("{name}/{branch}"), file(&format!("{commit}\n"))?)?;
                 }
@@ -173,8 +175,8 @@ pub fn write_submodule_git_dirs(
                 };
                 write_git_dir(store, &own, &folder, &head, owner)?;
             }
-            // Keep a repository from an earlier checkout, which still exists only if this checkout
-            // does not clean.
+            // Keep the submodule's `.git` from an earlier checkout. It is still there only if this
+            // checkout has `clean: false`.
             None if folder.kind(".git".as_ref()).map_err(failed)?.is_some() => (),
             None => {
                 folder.clear().map_err(failed)?;

@@ -157,7 +157,7 @@ fn repositories_with_non_utf8_paths_are_included() {
     source.run(&["commit", "-q", "-m", "first"]);
     fs::write(inner.join("tracked"), "changed").unwrap();
     fs::write(inner.join("new"), "n").unwrap();
-    // Snapshot a subdirectory of the repository as a source of its own.
+    // Snapshot only a subdirectory of the repository.
     let memo = source.dir.path().join("memo");
     let part = source.describe(snapshot(&source.store, &inner, &memo).unwrap());
     assert_eq!(part.paths, ["new", "tracked"]);
@@ -368,7 +368,8 @@ impl Tree {
             .arg("-C")
             .arg(self.path("."))
             .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
-            // Otherwise a recent Git keeps writing in the background after the command exits.
+            // Disable automatic maintenance, or a recent Git keeps writing in the background after
+            // the command exits.
             .args(["-c", "maintenance.auto=false"])
             .args(arguments)
             .env("GIT_CONFIG_GLOBAL", "/dev/null")

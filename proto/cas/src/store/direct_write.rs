@@ -151,7 +151,8 @@ mod tests {
                 }
             });
             while !writer.is_finished() {
-                // Simulate a reader whose lookup found the blob a moment ago.
+                // Simulate a reader that found the blob in the index a moment ago and opens the
+                // file only now.
                 let file = store.open_file(Blake3, &digest, Presence::Present).unwrap();
                 let read = file.map(|mut it| it.read_to_end(&mut Vec::new()).unwrap());
                 assert!(read.is_none_or(|it| it == bytes.len()), "{read:?} bytes");

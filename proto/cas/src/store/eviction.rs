@@ -16,11 +16,13 @@ use super::index::{BlobMeta, Key};
 use super::{EVICT_BACKOFF, EVICT_TO_PERCENT, Shared, Store};
 
 /// In a store with GC roots, this percentage of the size limit is kept for the newest unreferenced
-/// blobs, however large the roots are. Uploads in progress are unreferenced and have no other copy.
+/// blobs, even if the roots alone fill the store. The blobs of an upload in progress need this
+/// space, because nothing references them yet and they have no other copy.
 const UNREFERENCED_PERCENT: u64 = 25;
 
-/// How long a coordinator's own durable store delays its startup scan. The delay leaves the CPU to
-/// the startup of `stead run`, and very short runs add too little data to need eviction.
+/// Delay before the startup scan of a store that holds the only copy of its blobs, as under
+/// `stead run`. The delay leaves the CPU free for starting the run. A run that ends sooner adds too
+/// little data to need the scan or eviction.
 const SCAN_DELAY: Duration = Duration::from_millis(100);
 
 /// Indexes all blobs, one shard at a time. The file names contain everything that the index needs,
@@ -69,8 +71,8 @@ fn open(shared: &Shared, path: &str) -> Option<Dir> {
 
 fn scan_shard(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) -> Key) {
     let Some(mut folder) = open(shared, path) else { return };
-    // Lock the shard exclusively. Otherwise a blob that is being written or rolled back could be
-    // indexed as a preexisting blob, which is never provisional.
+    // Lock the shard exclusively. Otherwise the scan could index a provisional blob that is being
+    // written or rolled back, and scanned blobs count as permanent.
     let place = shared.lock_shard_exclusive(prefix);
     let (mut found, mut twins) = (Vec::new(), Vec::new());
     for entry in folder.iter().flatten() {
@@ -123,8 +125,8 @@ pub(super) fn evict(shared: &Shared) {
     let Some(mut futile_until) = shared.evicting.try_lock() else { return };
     let bytes_max = shared.bytes_max();
     let paused = futile_until.is_some_and(|until| Instant::now() < until);
-    // Back off only if there are GC roots, which are expensive to list. Released pins are cheap to
-    // detect.
+    // Honour the backoff only in a store with GC roots, because listing the roots is expensive.
+    // Without roots, checking again for unpinned blobs is cheap.
     if paused && shared.size_limit.get().is_some() {
         return;
     }
@@ -136,12 +138,13 @@ pub(super) fn evict(shared: &Shared) {
         index.unpinned()
     };
     let mut keep = bytes_max / 100 * EVICT_TO_PERCENT;
-    // List the roots after the candidates. A blob that becomes a root later has been pinned or used
-    // since then, so it is spared.
+    // List the GC roots only after choosing the candidates. If a candidate becomes a root after
+    // this point, it must have been pinned or used since it was chosen, and eviction skips such
+    // blobs.
     if let Some(bound) = shared.size_limit.get() {
         let Some(named) = (bound.gc_roots)() else {
-            // Back off, because the next write would fail the same way. Listing the roots can read
-            // a lot before it fails.
+            // The roots could not be listed. Back off, because the next write would repeat the
+            // expensive attempt and fail in the same way.
             *futile_until = Some(Instant::now() + EVICT_BACKOFF);
             return;
         };

@@ -38,8 +38,9 @@ impl Store {
         blobs: Vec<(Digest, Bytes)>,
     ) -> Result<(), StoreError> {
         if self.2 == super::AccessMode::Provisional {
-            // Provisional writes are not grouped, because the group's other blobs must not become
-            // provisional.
+            // A provisional write (one that can be rolled back) stays out of the group. The group
+            // is written through one handle, which would make the other callers' blobs provisional
+            // too.
             let store = self.clone();
             return off_thread(move || store.put_hashed(function, &blobs)).await;
         }

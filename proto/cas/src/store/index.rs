@@ -63,10 +63,11 @@ pub(super) struct BlobMeta {
     /// The CRC-32C of the verified content, if computed. It detects bit rot more cheaply than the
     /// digest.
     pub(super) crc: Option<NonZeroU32>,
-    /// Whether the blob has been accessed only through provisional handles.
+    /// Whether the blob's write can still be rolled back, because only provisional handles have
+    /// accessed the blob. See `Store::provisional`.
     pub(super) is_provisional: bool,
-    /// Whether the blob was rolled back. If it is still provisional, it is removed once it is
-    /// unpinned.
+    /// Whether a rollback was requested. The blob is then removed once it is unpinned, unless a
+    /// regular handle has used it in the meantime.
     pub(super) is_rolled_back: bool,
 }
 

@@ -56,8 +56,9 @@ const EVICT_TO_PERCENT: u64 = 90;
 /// time orders eviction after a restart, for which a resolution of one day is enough.
 const ATIME_UPDATE_INTERVAL_S: i64 = 24 * 3600;
 
-/// Delay before eviction is retried after it failed to free enough space. The delay applies to
-/// stores with GC roots, which are expensive to list. It also rate-limits the warning.
+/// Delay before eviction is retried after it failed to free enough space. The delay applies only to
+/// stores with GC roots, because listing the roots is expensive. It also rate-limits the warning
+/// that the store is over its limit.
 const EVICT_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Lists the blobs that must not be evicted. It is called for each eviction. Returning `None` means
@@ -314,8 +315,8 @@ impl Store {
         )
     }
 
-    /// Returns a handle whose writes are provisional. [`Store::roll_back`] can remove a provisional
-    /// blob, unless the blob has been used through a regular handle.
+    /// Returns a handle whose writes are provisional, which means that [`Store::roll_back`] can
+    /// undo them. A provisional blob becomes permanent once it is used through a regular handle.
     pub fn provisional(&self) -> Self {
         Self(Arc::clone(&self.0), self.1.clone(), AccessMode::Provisional, self.3)
     }
@@ -324,8 +325,8 @@ impl Store {
         Self(Arc::clone(&self.0), None, AccessMode::Untracked, self.3)
     }
 
-    /// Records a write or lookup of a blob: makes a provisional blob permanent, or pins the blob,
-    /// depending on the kind of handle.
+    /// Records a write or lookup of a blob. A regular handle makes a provisional blob permanent,
+    /// and a pinning handle pins the blob.
     fn record_access(&self, key: Key, index: &mut Index) {
         if self.2 == AccessMode::Regular {
             index.set_permanent(&key);
@@ -342,18 +343,18 @@ impl Store {
     /// store is opened without a limit, because the roots are not yet known at that time. Call this
     /// at most once.
     ///
-    /// Until a blob appears in `gc_roots`, the caller must keep it pinned, or must have written or
-    /// looked it up after pinning. Eviction spares every blob that was used after the eviction
-    /// began.
+    /// A new blob is at risk until `gc_roots` lists it. The caller must either keep the blob pinned
+    /// until then, or pin it and then write it or look it up. The second way works because eviction
+    /// spares every blob that was used after the eviction began.
     pub fn set_size_limit(&self, bytes_max: u64, gc_roots: GcRootsFn) {
         let first = self.0.shared.size_limit.set(SizeLimit { bytes_max, gc_roots });
         assert!(first.is_ok(), "a store is bounded once");
         self.evict();
     }
 
-    /// Treats the disk as full if a write would leave less than `bytes` free. Large blobs must
-    /// leave twice as much, so that results can still be stored. This is for processes that also
-    /// write other data to the disk.
+    /// Treats the disk as full if a write would leave less than `bytes` free. A large blob must
+    /// leave twice as much, so that small blobs such as job results still fit. This is for
+    /// processes that also write other data to the disk.
     pub fn reserve_free_space(&self, bytes: u64) {
         self.0.shared.reserved_free.store(bytes, Ordering::Relaxed);
     }

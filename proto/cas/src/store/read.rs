@@ -59,7 +59,8 @@ impl Store {
         let known = self.lookup(function, digest);
         let Some(file) = self.open_file(function, digest, known)? else { return Ok(None) };
         let mut bytes = Vec::new();
-        // Peers request the same blobs repeatedly, so verify those reads with the cheaper CRC.
+        // An untracked handle serves other machines, which request the same blobs repeatedly.
+        // Verify those reads with a CRC, which is cheaper than the digest.
         let is_lent = self.2 == AccessMode::Untracked && known == Presence::Present;
         let is_right = read_whole(&file, digest.size as usize, &mut bytes).map(|()| {
             (is_lent && self.is_intact(function, digest, &bytes))
@@ -274,8 +275,8 @@ impl Store {
 
     /// Whether the index records the blob as present and verified. This does not check the disk.
     pub(crate) fn is_listed(&self, function: DigestFunction, digest: &Digest) -> bool {
-        // Pass time zero so that an old verification still counts, because a download can take
-        // hours.
+        // Pass zero as the current time, so that a blob's verification does not expire. A download
+        // can take hours, and the blobs that arrived first must still count as present.
         let (key, mut index) = (self.key(function, digest), self.0.shared.index());
         self.record_access(key, &mut index);
         index.lookup(&key, digest.size, 0) == Presence::Present

@@ -104,8 +104,8 @@ impl Store {
                 tmp.write_at(bytes, 0)?;
                 Ok::<_, StoreError>(tmp)
             })?;
-            // Keep only the first few files open for their syncs, because a batch may exceed the
-            // limit on open files.
+            // Only a small batch syncs each file through its open descriptor. Close any further
+            // files, because a large batch could exceed the limit on open files.
             if !self.is_durable() || staged.len() >= SYNCFS_PATHS_MIN {
                 tmp.close()?;
             }

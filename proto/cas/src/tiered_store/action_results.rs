@@ -40,8 +40,9 @@ impl TieredStore {
         };
         let key = (self.space(), scope.to_owned(), function, *action);
         let is_in_doubt = origin.has_recent_loss();
-        // After a blob loss, bypass the in-memory copy. Another coordinator may have replaced the
-        // entry, and a failed check of the stale copy would delete the replacement.
+        // If a blob was recently lost, bypass the in-memory copy of the entry. That copy may be
+        // stale, because another coordinator may have replaced the entry. If the stale copy
+        // referenced the lost blob, this lookup would delete the valid replacement.
         if let Some(entry) = entries.get(&key).filter(|_| !is_in_doubt) {
             return Ok(Some(entry));
         }

@@ -55,8 +55,8 @@ const BLOBS_MAX: usize = 500_000;
 const RESULT_BYTES_MAX: usize = 64 << 20;
 const RESULT_BYTES_MIN: usize = 512;
 
-/// Maximum number of uploaded digests to remember, which takes about 8 MiB. A forgotten blob is
-/// charged to the upload limit again.
+/// Maximum number of uploaded digests to remember, which takes about 8 MiB. A blob whose digest was
+/// forgotten counts toward the upload limit again if it is queued again.
 const CHARGED_BLOBS_MAX: usize = 100_000;
 
 /// Blobs above this size are uploaded individually. The next two constants limit the concurrent
@@ -104,8 +104,8 @@ pub(crate) struct Upstream {
 #[derive(Debug, Default)]
 struct Queue {
     waiting: UploadBatch,
-    /// The results of the batch that is being uploaded. The upload loop holds the batch's blobs and
-    /// pins.
+    /// The action results in the batch that is being uploaded. The batch's blobs and pins are held
+    /// by the upload loop.
     sent: Arc<HashMap<Key, ActionEntry>>,
     bytes_sent: u64,
     /// Bytes remaining of the proxy's upload limit.
@@ -228,8 +228,8 @@ impl Upstream {
             match self.blobs.with_digest_function(function).fetch(&self.store, &lacked, None).await
             {
                 Err(BlobsError::Missing(_)) => {
-                    // The farm has now noticed the lost blob and will stop returning results that
-                    // reference it, so forget the cached hits.
+                    // The farm has lost a blob. It now stops returning the results that reference
+                    // the blob, so forget the cached hits, which may include those results.
                     self.hits.clear();
                     Ok(Ok(()))
                 }
@@ -359,8 +359,8 @@ impl Upstream {
                 self.count(|it| if is_kept { &mut it.stored } else { &mut it.lost });
             };
             stream::iter(keys).for_each_concurrent(RESULTS_AT_ONCE, send).await;
-            // The farm's rejection mentions only a missing blob, so report why the blob was
-            // dropped.
+            // If the queue dropped a blob, the farm rejects the results that reference it, and its
+            // error mentions only a missing blob. Report why the blob was dropped instead.
             let is_refused = self.stats.borrow().lost > lost && !self.is_backing_off();
             let dropped = self.queue.lock().dropped.take_if(|_| is_refused);
             if let Some(why) = dropped {

@@ -9,8 +9,8 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 
 use Field::{List, One};
 
-/// The size charged for each entry. An entry that contains a digest is already larger than this on
-/// the wire.
+/// The memory charged for each entry, in bytes. An entry that contains a digest is already larger
+/// than this on the wire, so the limit affects only messages full of near-empty entries.
 const ENTRY_BYTES: usize = 64;
 
 /// The fields of a message that are repeated or that contain repeated fields.
@@ -166,7 +166,8 @@ mod tests {
                 })
             };
             let decoded = |inner: &[u8]| M::decode(&around(inner)[..]).ok();
-            // Skip fields that are not messages. Only a message ignores an unknown field.
+            // Skip fields that are not nested messages. The test is to put an unknown field inside:
+            // only a nested message decodes to the same value as before.
             if decoded(&[]).is_none() || decoded(&[0xf8, 0x7f, 0]) != decoded(&[]) {
                 continue;
             }

@@ -1,4 +1,5 @@
-//! Applies a step's output layer to a workspace, touching only the paths that the step changed.
+//! Applies a cached step's outputs to a workspace, touching only the paths that the step changed.
+//! The outputs are stored as a directory tree, called a *layer*.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -22,10 +23,10 @@ use crate::store::Store;
 pub struct Change<'a> {
     /// The step's input tree.
     pub given: &'a Directory,
-    /// The patterns that selected `given`. If they do not select a directory itself, the step saw
-    /// only part of that directory.
+    /// The step's input patterns, which selected `given`. If they match files in a directory but
+    /// not the directory itself, the step saw only part of that directory.
     pub chosen: &'a Patterns,
-    /// The layer: the paths that `replaced` selects after the step has run.
+    /// The step's outputs: the paths that matched `replaced` after the step ran.
     pub made: &'a Directory,
     /// The step's output patterns.
     pub replaced: &'a Patterns,
@@ -72,9 +73,9 @@ impl Change<'_> {
     }
 }
 
-/// Applies the layer whose root digest is `root`. This removes the paths that the step removed, and
-/// writes only the paths that have a time in `options`. Those times must cover every path for which
-/// [`Change::is_new`] is true.
+/// Applies the step outputs whose root digest is `root`. This removes the paths that the step
+/// removed, and writes only the paths that `options.mtime` lists. That list must include every path
+/// for which [`Change::is_new`] is true.
 ///
 /// # Errors
 ///
@@ -104,8 +105,8 @@ fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
     let removed = |parent: &OwnedFd| {
         let is_folder =
             syscalls::kind(&syscalls::stat_at(parent, name.as_c_str())?) == SFlag::S_IFDIR;
-        // Remove a fully visible directory recursively, including special files that a tree cannot
-        // represent.
+        // If the step saw the whole directory, remove the directory recursively. This also removes
+        // special files, such as sockets, which the step's input tree cannot list.
         let whole = change.given.get(path).is_some_and(Entry::is_directory)
             && change.chosen.matches(path)
             && !has_protected_entries(parent, &name, path, change.replaced);
@@ -116,8 +117,8 @@ fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
     };
     let removed = syscalls::open_directory(dest.fd(), &to_os_name(parent)).and_then(|parent| {
         match removed(&parent) {
-            // The step must have made the parent writable, and may have restored its mode
-            // afterwards.
+            // The parent is read-only. The original step must have made it writable for the
+            // removal, so do the same and then restore the mode.
             Err(Errno::EACCES) => {
                 let mode = Mode::from_bits_truncate(fstat(&parent)?.st_mode);
                 fchmod(&parent, mode | Mode::S_IRWXU)?;

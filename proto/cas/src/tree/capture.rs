@@ -133,9 +133,11 @@ pub fn capture_in(
     capture_with(store, dir, options, None)
 }
 
-/// The implementation of [`capture_in`]. With `following`, the result also keeps symbolic links
-/// that may lead to selected paths, and skips special files. The `Directory` messages are then not
-/// stored, because the caller still has to resolve the links.
+/// The implementation of [`capture_in`].
+///
+/// If `following` is set, the result also keeps symbolic links that may lead to selected paths, and
+/// skips special files. The `Directory` messages are then not stored, because the caller still has
+/// to resolve the links.
 pub(super) fn capture_with(
     store: &Store,
     dir: &Dir,
@@ -175,7 +177,8 @@ pub(super) fn capture_with(
         inspect: &|_, _| Ok(()),
         refuse: options.refuse,
     };
-    // Links are followed for uploads, which often include the log of a running server.
+    // Only uploads such as artifacts follow links. They often include the log of a running server,
+    // so tolerate files that are being appended to.
     let appends = if following.is_some() { Appends::Ignored } else { Appends::Refused };
     let stored = hashing.store_with(memo.as_mut(), appends)?;
     if let (Some(memo), Some(path)) = (memo, options.hash_cache) {

@@ -17,11 +17,13 @@ use crate::fs::name_encoding::to_os_name;
 use crate::store::Store;
 use crate::transport::repeated_fields;
 
-/// A message larger than this is scanned for excessive empty nodes before it is decoded.
+/// A `Directory` message larger than this is checked before it is decoded, because many empty
+/// entries would take far more memory than their encoding.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
-/// A message counts as at least one tree entry per this many bytes. A file node with the longest
-/// allowed name is smaller.
+/// Toward the limit on a tree's entries, a `Directory` message counts as at least one entry per
+/// this many bytes. This bounds messages that have few but huge entries. A file entry with the
+/// longest allowed name is smaller than this.
 const ENTRY_BYTES_MAX: usize = 512;
 
 /// Encodes one directory as a canonical message, with names in byte order and subdirectories

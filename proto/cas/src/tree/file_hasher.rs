@@ -146,8 +146,8 @@ impl FileHasher<'_> {
                 match self.read(&self.wanted[at], round.appends)? {
                     Content::Small(digest, bytes) => {
                         stored.push((at, digest));
-                        // Check content that is already stored too, because it may have become
-                        // secret since.
+                        // Apply the reject filter even if the store already has this content. The
+                        // content may have been registered as a secret since it was stored.
                         self.check_allowed(&self.wanted[at].path, Some(&digest), &mut &bytes[..])?;
                         if !self.store.contains(DigestFunction::Blake3, &digest) {
                             round.add(digest);

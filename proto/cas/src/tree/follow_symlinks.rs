@@ -77,14 +77,16 @@ struct SymlinkWalk<'a> {
     store: &'a Store,
     view: &'a dyn UserView,
     stopped: CancelCheck<'a>,
-    /// For each link followed to get here: the root of the search that found the link, and the
-    /// directory that contains the link.
+    /// The directories on the current path, for cycle detection. Each pair belongs to one followed
+    /// link: the directory where that part of the walk began, and the directory that contains the
+    /// link.
     above: Vec<(PathBuf, PathBuf)>,
-    /// Directories already known to contain nothing selected. This avoids repeated searches,
-    /// because the packages of a workspace all link to the same few directories.
+    /// Directories already known to contain no selected path. This avoids repeated searches,
+    /// because the packages in a pnpm workspace all link to the same few directories.
     empty_searches: HashSet<(PathBuf, Progress)>,
-    /// Number of cycles detected. A directory that was cut short by a cycle may still yield files
-    /// through another path.
+    /// Number of link cycles detected. A search that hit a cycle is not recorded in
+    /// `empty_searches`, because the same directory may yield files when reached through another
+    /// path.
     cycles: Cell<usize>,
     entries: usize,
     followed: usize,

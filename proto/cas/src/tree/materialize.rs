@@ -72,8 +72,10 @@ pub fn materialize_in(
     write(store, root, dest, options, None)
 }
 
-/// The implementation of [`materialize_in`]. If `over` holds a step's input tree, only the paths
-/// that have a time in `options` are written. All other paths are left unchanged, including the
+/// The implementation of [`materialize_in`].
+///
+/// When a cached step's outputs are applied, `over` is the step's input tree, and only the paths
+/// that `options.mtime` lists are written. All other paths are left unchanged, including the
 /// timestamps of directories.
 pub(super) fn write(
     store: &Store,
@@ -239,8 +241,8 @@ impl Materializer<'_> {
         let written = self.writes(&path);
         let time = match written {
             true => self.time(&path, ""),
-            // Record the current time before writing into the directory, so that it can be
-            // restored.
+            // Record the directory's modification time before writing into the directory, so that
+            // the time can be restored.
             false => {
                 nix::sys::stat::fstat(&fd).ok().map(|stat| time_of(FileStamp::new(&stat).mtime_ns))
             }

@@ -56,7 +56,8 @@ impl Materialize<'_> {
         }
     }
 
-    /// Whether a layer's path is to be written, which is the case if the path has a time.
+    /// Whether `path` is to be written when a cached step's outputs are applied. Only paths with a
+    /// listed modification time are written.
     pub(super) fn lists(&self, path: &str) -> bool {
         match self.mtime {
             Mtime::Each(times) => times.contains_key(path),

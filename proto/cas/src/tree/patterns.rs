@@ -67,8 +67,10 @@ pub enum PatternError {
 ///
 /// Every pattern is anchored at the root: `*.c` selects C files in the root, and `**/*.c` selects
 /// them everywhere. `*` and `?` do not match `/`, but `**` does. A pattern that matches a directory
-/// selects everything below it. A leading `!` excludes. The last pattern that matches a path or one
-/// of its ancestors decides whether the path is selected.
+/// selects everything below it. A leading `!` excludes.
+///
+/// A path's *deciding pattern* is the last pattern that matches the path or one of its ancestors.
+/// That pattern determines whether the path is selected.
 #[derive(Clone, Debug)]
 pub struct Patterns {
     rows: Vec<Row>,
@@ -78,8 +80,8 @@ pub struct Patterns {
     directory_prefixes: Arc<OnceLock<DirectoryPrefixes>>,
     /// The prefixes of all globs, built on demand for [`Patterns::progress`].
     begins: Arc<OnceLock<Option<GlobSet>>>,
-    /// The directory that paths are relative to (empty or ending in `/`), and the index of the
-    /// pattern that decides that directory.
+    /// The base directory that paths are relative to (empty or ending in `/`), and the index of the
+    /// last pattern that matches that directory or one of its ancestors.
     base: String,
     above: Option<usize>,
 }
@@ -110,8 +112,8 @@ pub struct Progress {
     begins: Vec<usize>,
 }
 
-/// Globs for the directories that may contain selected paths, each with the index of the last
-/// pattern that it is a prefix of.
+/// Globs for the directories that may contain selected paths: the pattern `a/*/c` yields `a` and
+/// `a/*`. `rows` holds, for each glob, the index of the last pattern that starts with that glob.
 #[derive(Clone, Debug, Default)]
 struct DirectoryPrefixes {
     /// `None` if the glob set is too large to build. Every directory must then be searched.
@@ -130,8 +132,8 @@ impl DirectoryPrefixes {
                 // any directory.
                 let way = if glob_of(begin).is_ok() { begin } else { "**" };
                 ways.insert(way.to_owned(), at);
-                // Longer prefixes are redundant only after a `**` that is a whole component. Within
-                // a name, `**` acts like `*`.
+                // Stop at a `**` component, which already matches every deeper directory. A `**`
+                // within a name acts like `*`, so it does not end the loop.
                 if way == "**" || way.ends_with("/**") {
                     break;
                 }
@@ -265,7 +267,8 @@ impl Patterns {
         ends.fold(self.above, |above, end| self.deciding_below(above, &path[..end]))
     }
 
-    /// Returns the index of the pattern that decides the base directory.
+    /// Returns the index of the last pattern that matches the base directory or one of its
+    /// ancestors.
     pub fn above(&self) -> Option<usize> {
         self.above
     }
@@ -293,17 +296,20 @@ impl Patterns {
         rows.into_iter().rfind(|row| !(is_file && self.rows[*row].is_directory_only)).max(above)
     }
 
-    /// Whether a path whose deciding pattern is `deciding` is selected.
+    /// Whether a path is selected, given the index of its last matching pattern from
+    /// [`Patterns::deciding`].
     pub fn is_selected(&self, deciding: Option<usize>) -> bool {
         deciding.is_some_and(|row| !self.rows[row].exclude)
     }
 
-    /// Whether any path can be selected below a directory whose deciding pattern is `deciding`.
+    /// Whether any path below `folder` can be selected. `deciding` is the result of
+    /// [`Patterns::deciding`] for `folder`.
     pub fn may_select_below(&self, folder: &str, deciding: Option<usize>) -> bool {
         if self.is_selected(deciding) {
             return true;
         }
-        // Only a later pattern can override an exclusion.
+        // The directory itself is not selected. A path below it can be selected only by a pattern
+        // that comes after `deciding`.
         let ways = self.directory_prefixes.get_or_init(|| DirectoryPrefixes::of(&self.rows));
         let Some(globs) = &ways.globs else { return true };
         let found = globs.matches(&*self.full_path(folder));

@@ -148,14 +148,14 @@ async fn coordinators_stay_trusted_after_the_founding_ca_is_retired() {
     let mut agent = second.files(second.leaf("spiffe://c0ffee/agent/a", DAY));
     agent.retired = farm.ca.pem();
     handshake(&stored(&server), &stored(&agent)).await.unwrap();
-    // The retired founding CA does not block a coordinator that joined after all CAs that the agent
-    // knows.
+    // A newer coordinator has a CA that the agent does not know. The agent accepts it through a
+    // trusted CA, even though the chain continues to the retired first CA.
     let later = second.second_ca();
     let mut new = later.files(later.leaf("spiffe://c0ffee/coordinator/4", DAY));
     new.certificates += &[&later, &second, &farm].map(|it| it.ca.pem()).concat();
     new.bundle = second.ca.pem();
     handshake(&stored(&new), &stored(&agent)).await.unwrap();
-    // A new CA that only the retired founding key has signed is rejected.
+    // A new CA that was signed only by the retired first CA is rejected.
     let third = farm.second_ca();
     let mut stranger = third.files(third.leaf("spiffe://c0ffee/coordinator/3", DAY));
     stranger.certificates += &third.ca.pem();
@@ -332,7 +332,8 @@ impl Farm {
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
         params.subject_alt_names.push(SanType::DnsName(SERVER_NAME.try_into().unwrap()));
-        // rcgen derives the default serial number from the key, which a renewed certificate reuses.
+        // Use a random serial number. rcgen's default is derived from the key, so a renewed
+        // certificate would get the same serial number.
         let serial = SpkiHash::of_key(KeyPair::generate().unwrap().public_key_raw());
         params.serial_number = Some(SerialNumber::from_slice(&serial.0[..16]));
         params.extended_key_usages =
@@ -378,8 +379,8 @@ fn ca_params() -> CertificateParams {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    // Give each CA a unique name. Otherwise the verifier would try one CA for the other's
-    // certificates.
+    // Give each CA a unique name. Otherwise the verifier would check a certificate against the
+    // wrong CA.
     let name = KeyPair::generate().unwrap();
     params
         .distinguished_name

@@ -27,8 +27,8 @@ impl Evaluator<'_> {
         })
     }
 
-    /// Evaluates `tree` without copying cached `fromJSON` results, which other evaluations may
-    /// share. Use this only for a value that is about to be indexed or filtered.
+    /// Evaluates the syntax tree without copying cached `fromJSON` results, which other evaluations
+    /// may share. Use this only for a value that is about to be indexed or filtered.
     fn evaluate_shared(&self, tree: &Expr) -> Result<Value, ExpressionError> {
         let before = self.memory.live.get();
         let value = self.node(tree)?;
@@ -168,7 +168,8 @@ fn compare(comparison: Comparison, left: &Value, right: &Value) -> bool {
 /// Approximate size of a value in bytes. The contents of nested values are not counted, because
 /// they are shared with the contexts.
 fn size(value: &Value) -> usize {
-    /// Overhead of a .NET object, in bytes.
+    /// Overhead of a .NET object, in bytes. Sizes follow GitHub's .NET runner, so that the memory
+    /// limit behaves the same.
     const OBJECT_OVERHEAD: usize = 24;
     match value {
         Value::Null | Value::Bool(_) | Value::Number(_) => OBJECT_OVERHEAD,

@@ -53,7 +53,8 @@ fn strict(text: &str) -> String {
                     _ if is_key && strict.trim_end().ends_with(['{', ',']) => {
                         write!(strict, "\"{word}\"")
                     }
-                    // Reject text such as `fatal: …` or `12:30`, which does not start with a value.
+                    // Stop at text such as `fatal: …` or `12:30`. The word before the colon must
+                    // not be read as a complete JSON value.
                     _ if is_key => return strict,
                     Some(number) if number.abs() < 1e15 && number.fract() == 0.0 => {
                         write!(strict, "{number}")

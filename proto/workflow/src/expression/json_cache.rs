@@ -1,5 +1,5 @@
-//! Caches `fromJSON` results for the duration of one plan. Without the cache, every job of a matrix
-//! would parse the same large document to read its own part.
+//! Caches `fromJSON` results for one round of job planning. Without the cache, every job of a
+//! matrix would parse the same large document to read its own part.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -23,7 +23,7 @@ type Document = (Arc<str>, Value);
 
 impl JsonCache {
     /// Parses `text`, or returns the cached value. All callers share the same arrays and objects,
-    /// so use `Value::deep_copy` wherever identity is observable.
+    /// and `==` compares those by identity. Use `Value::deep_copy` if the result may be compared.
     pub(super) fn read(&self, text: &Arc<str>) -> Result<Value, ExpressionError> {
         if !CACHED_SIZE_RANGE.contains(&text.len()) {
             return from_json(text);

@@ -26,7 +26,7 @@ pub struct SecretNames {
 /// The planner's estimate of the credentials that a job's steps may receive.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// True if the job may have side effects regardless of which secrets exist.
+    /// True if the job may have side effects regardless of which secrets its project has.
     pub always: bool,
     /// Lowercase secret names. The job may have side effects if any of these secrets exists.
     pub secrets: BTreeSet<String>,

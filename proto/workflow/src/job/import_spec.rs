@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 pub const WORKFLOW_DIRECTORIES: [&str; 4] =
     [".steading/pipelines", ".forgejo/workflows", ".gitea/workflows", ".github/workflows"];
 
-/// Path of the overlay file, relative to the repository root.
+/// Path of the overlay file, which adds Steading's settings to workflows without editing them.
+/// Relative to the repository root.
 pub const OVERLAY_FILE: &str = ".steading/overlay.yml";
 
 /// Name of the import job's only secret, a token with read access to the repository.
@@ -28,9 +29,9 @@ pub struct ImportSpec {
     pub wanted: String,
     /// If not empty, the fetched commit must be a merge of this commit into another.
     pub merges: String,
-    /// Set if the pull request's base branch has just been changed, and holds the commit of the new
-    /// base. The merge must then be into this commit or into the tip of the branch in `changed`.
-    /// Any other merge is a stale merge with the previous base.
+    /// The commit of a pull request's new base branch, if the base has just been changed. The
+    /// fetched commit must then be a merge into this commit, or into the tip of the branch in
+    /// `changed`. Any other merge commit is stale, and still merges into the previous base.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub moved_onto: String,
     /// The ref that the resulting runs belong to.
@@ -40,14 +41,14 @@ pub struct ImportSpec {
     /// parent. This overrides `changed`, which remains for older agents.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub first: String,
-    /// For a merged pull request, its last commit. Changed paths are those that this commit changed
-    /// since it diverged from the commit in `changed`.
+    /// For a merged pull request, its last commit. The changed paths are the difference between
+    /// this commit and its merge base with the commit in `changed`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub merged: String,
 }
 
-/// Prefix of the error message of an import that could not find the merge commit. The leader reacts
-/// by querying the forge for the reason.
+/// Prefix of the error message when an import job cannot find a pull request's merge commit. The
+/// leading coordinator then queries the forge for the reason.
 pub const NO_MERGE: &str = "the forge has no merge of this commit";
 
 /// The baseline for computing changed paths, which the `paths` filters of `on:` are matched

@@ -14,7 +14,7 @@ pub struct JobResult {
     pub annotations: Vec<Annotation>,
     /// The text that the steps wrote to `GITHUB_STEP_SUMMARY`, in step order.
     pub summary: String,
-    /// The digest (`HASH/SIZE`) of each stream's complete log.
+    /// The digest (`HASH/SIZE`) of each complete log, keyed by log stream number.
     pub logs: BTreeMap<u32, String>,
     /// The reason why the job waited for an agent. Empty if the job did not wait.
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -145,7 +145,8 @@ pub struct CacheHitInfo {
     /// How long the original execution took, or 0 if unknown.
     #[serde(default)]
     pub took_ms: u64,
-    /// True if this step waited for the other run to finish executing the same step.
+    /// True if another run was executing the same step at the time, and this step waited for its
+    /// result.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub shared: bool,
 }

@@ -72,8 +72,8 @@ pub const PARTS_LABEL: &str = "steading.parts";
 /// Label of agents that support background steps.
 pub const BACKGROUND_LABEL: &str = "steading.background";
 
-/// Label of agents that can act as ephemeral runners for a forge. Jobs created by a bridge require
-/// this label.
+/// Label of agents that can act as ephemeral self-hosted runners for a forge's own CI system. The
+/// jobs that provide such runners require this label.
 pub const EPHEMERAL_RUNNER_LABEL: &str = "steading.hired";
 
 /// Label of agents that can run import jobs, which fetch an event's commit.
@@ -120,7 +120,8 @@ pub struct Callers {
     pub legs: String,
 }
 
-/// A job's place in one matrix. `steading/split` uses it to find the jobs that share a suite.
+/// A job's position in one matrix. The `steading/split` action uses it to find the jobs among which
+/// it divides a test suite.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MatrixPosition {
     /// The job's `strategy.job-index`.
@@ -158,7 +159,7 @@ pub struct JobSpec {
     /// Matrices with a single combination are omitted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub matrices: Vec<MatrixPosition>,
-    /// Digest (`HASH/SIZE`) of the source's root `Directory` in the CAS.
+    /// Digest (`HASH/SIZE`) of the source snapshot's root `Directory` in the CAS.
     pub source: String,
     /// Digest (`HASH/SIZE`) of the data from which a checkout builds `.git`. Empty if there is no
     /// such data.
@@ -209,8 +210,8 @@ pub struct JobSpec {
     /// `None` if the workflow does not set `permissions`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub permissions: Option<BTreeMap<String, String>>,
-    /// `x-steading.repeatable`: whether the job is safe to run again after its agent is lost. `None`
-    /// leaves the decision to the credentials that its steps are given.
+    /// `x-steading.repeatable`: whether the job is safe to run again after its agent is lost. If
+    /// `None`, the job is repeated only if no step with credentials has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub repeatable: Option<bool>,
     /// The job's access to the `actions/cache` store. `None` uses the default for the run's event.
@@ -280,7 +281,7 @@ impl<'a> JobKind<'a> {
     }
 }
 
-/// Settings for an ephemeral runner job that a bridge provisioned for a forge.
+/// Settings for a job that acts as an ephemeral self-hosted runner for a forge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EphemeralRunnerSpec {
     /// The kind of forge, in the format that [`steading_model::Forge`] parses.
@@ -288,10 +289,10 @@ pub struct EphemeralRunnerSpec {
     /// The forge's base URL, without an organization.
     pub server: String,
     pub label: String,
-    /// True if the job may be restarted on another agent. The job is therefore frozen if its lease
-    /// lapses.
+    /// True if the job may be restarted on another agent. Its processes are therefore paused if its
+    /// lease expires, so that two copies never run at once.
     pub spot: bool,
-    /// If set, the job's source is the forge's own runner binary, which waits this many
+    /// If set, the job's source snapshot holds the forge's own runner binary, which waits this many
     /// milliseconds for work. If `None`, the agent runs the forge's steps itself and the repository
     /// is fetched from the forge.
     pub idle_ms: Option<u64>,
@@ -488,8 +489,8 @@ pub struct CacheSpec {
 pub struct EndedJob {
     pub leg: u32,
     pub conclusion: Conclusion,
-    /// The cause of the failure. On a successful job, this indicates that the job's lock has since
-    /// been lost.
+    /// The cause of the failure. It is also set on a successful placeholder job that held a called
+    /// workflow's concurrency group, if that workflow has since been cancelled.
     pub class: Option<FailureClass>,
     pub continue_on_error: bool,
     pub outputs: BTreeMap<String, String>,

@@ -42,8 +42,8 @@ pub enum SharedValue {
 }
 
 impl SharedValue {
-    /// Sets `github.job` in an inline `github` context. A blob is shared by all jobs, so its reader
-    /// sets `github.job` instead.
+    /// Sets `github.job` if the `github` context is inline. A separately stored context is shared
+    /// by all jobs, so there `github.job` is set when the spec is read.
     pub fn with_job_key(self, key: &str) -> serde_json::Result<Self> {
         let Self::Inline(json) = &self else { return Ok(self) };
         let mut github = serde_json::from_slice(json)?;

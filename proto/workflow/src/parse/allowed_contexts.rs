@@ -1,5 +1,5 @@
-//! The contexts and functions that expressions may use under each workflow key, as of the pinned
-//! dialect.
+//! The contexts and functions that expressions may use under each workflow key, in the language
+//! version that this release implements (`DIALECT`).
 
 use crate::expression::function::{Functions, StatusFunctions};
 

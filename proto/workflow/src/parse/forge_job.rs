@@ -116,8 +116,8 @@ pub fn convert_forge_job(
     rename_contexts(&mut pipeline, false);
     let (text, name) =
         (format!("{pipeline:#}\n"), root["name"].as_str().filter(|it| !it.is_empty()));
-    // The author has never seen the generated file, so quote the offending line instead of giving
-    // its number.
+    // The workflow's author has never seen the generated file, so quote the offending line instead
+    // of giving its number.
     super::parse(file, text.as_bytes(), None).map_err(|all| {
         let told = all.iter().filter(|it| !it.warning).map(|it| {
             let line = text.lines().nth((it.line as usize).saturating_sub(1)).unwrap_or_default();

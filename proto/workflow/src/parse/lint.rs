@@ -105,8 +105,9 @@ pub(super) fn unpinned(reader: &mut Reader<'_>, place: SourcePosition, action: &
     }
 }
 
-/// Warns if a built-in action is referenced by a ref that probably does not exist upstream.
-/// Steading never resolves the ref, so the mistake would only surface on GitHub.
+/// Warns if an action that the agent has built in is referenced by a tag or branch that probably
+/// does not exist on GitHub. Steading never resolves that ref, so the mistake would only surface
+/// when the workflow runs on GitHub.
 pub(super) fn unreleased_ref(
     reader: &mut Reader<'_>,
     place: SourcePosition,

@@ -173,11 +173,11 @@ fn read_file(
     }
 }
 
-/// Checks the overlay on its own, and warns about sections for unknown files. The contents of each
-/// section are checked when its workflow is parsed.
+/// Checks the overlay file (`.steading/overlay.yml`) on its own, and warns about sections for
+/// unknown files. The contents of each section are checked when its workflow is parsed.
 ///
-/// `files` lists the known workflows. `exists` tests for any other file in the source, because a
-/// workflow may be in any directory.
+/// `files` lists the known workflows. `exists` tests for any other file in the repository, because
+/// a workflow may be in any directory.
 ///
 /// # Errors
 ///

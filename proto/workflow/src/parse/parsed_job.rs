@@ -1,4 +1,5 @@
-//! Intermediate forms of jobs and steps, used until the overlay has been applied.
+//! Intermediate forms of jobs and steps, used until the settings from `.steading/overlay.yml` (the
+//! overlay) have been applied.
 
 use std::collections::BTreeSet;
 

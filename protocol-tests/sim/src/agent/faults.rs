@@ -11,7 +11,8 @@ use crate::rpc_calls::Purpose;
 use crate::world::{AgentEvent, Event, Packet, World};
 
 impl World {
-    /// Models `kill -9` of the agent process. Its supervisors detect the exit and kill their jobs.
+    /// Models `kill -9` of the agent process. Each job's supervisor process detects the exit and
+    /// kills its job.
     pub(crate) fn kill_agent(&mut self, agent: usize, down: Us) {
         if !self.agents[agent].up {
             return;

@@ -108,7 +108,8 @@ impl World {
         let (cancel, stop) = (held.cancel, held.stop);
         self.mark_not_running(agent, lease);
         if self.agents[agent].is_paused(self.now) {
-            // Deliver the event when the agent resumes. The job's processes have already exited.
+            // The job has exited, but the paused agent cannot notice yet. Queue the event until the
+            // agent resumes.
             let life = self.agents[agent].life;
             let what = AgentEvent::JobEnd { lease, turn };
             self.agents[agent].inbox.push(Event::Agent { agent, life, what });

@@ -1,10 +1,12 @@
-//! A model of the agent's side of the lease protocol.
+//! A model of the agent's side of the lease protocol. A lease is an agent's time-limited right to
+//! run a job.
 //!
-//! - An agent accepts an offer, and starts the job only after the acknowledgement.
-//! - It renews its leases, and freezes a job at the lease deadline. The deadline is measured from
-//!   the time the renewal was sent.
-//! - It kills a job whose lease is refused.
-//! - It registers again only after all jobs of its previous process are gone.
+//! - An agent accepts a job offer, and starts the job only after the coordinator's acknowledgement.
+//! - The agent renews its leases. At a lease's deadline, the job's supervisor process freezes
+//!   (suspends) the job. The deadline is measured from the time the last acknowledged renewal was
+//!   sent.
+//! - The agent kills a job if the coordinator refuses to renew its lease.
+//! - A restarted agent registers only after all jobs of its previous process are gone.
 
 mod faults;
 mod job_lifecycle;
@@ -38,8 +40,8 @@ const HAND_BACK_TIMEOUT: Us = 10 * S;
 /// so that simulations reach the limit.
 const FROZEN_MAX: Us = 60 * S;
 
-/// Maximum delay between a lease deadline and the supervisor freezing the job. The protocol allows
-/// one second.
+/// Maximum delay between a lease's deadline and the suspension of its job. The protocol allows one
+/// second.
 const FENCE_MAX: Us = 900 * MS;
 
 /// Number of consecutive renewal periods with unanswered pings that an agent tolerates before it
@@ -179,8 +181,8 @@ impl World {
         if this.life != life {
             return;
         }
-        // The supervisor keeps running while the agent process is paused, but not while the whole
-        // machine is paused.
+        // Jobs have their own supervisor processes. Their events still happen if only the agent
+        // process is paused, but not if the whole machine is paused.
         let supervisors = matches!(
             what,
             AgentEvent::Supervise(_)
@@ -423,8 +425,8 @@ impl World {
                 self.agents[agent].identity = registered;
                 self.connect_agent(agent);
             }
-            // A delayed registration from an earlier process arrived after this process's first
-            // attempt.
+            // This process had already registered, but a delayed registration from an earlier
+            // process then replaced its registration.
             (Purpose::Register, Err(Rejection::IncarnationStale)) => {
                 self.restart_stale_agent(agent)
             }

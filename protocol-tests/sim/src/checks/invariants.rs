@@ -26,8 +26,9 @@ pub(crate) struct Audit {
     /// The run that each request ID created.
     admitted: BTreeMap<String, RunId>,
     acknowledged: BTreeMap<String, (RunId, u64)>,
-    /// Jobs whose success was acknowledged to the agent. Each value holds the job's run, unless
-    /// already removed, and the last applied log index at that time.
+    /// Jobs whose success the coordinator acknowledged to the agent. Each value holds the job's run
+    /// (`None` if the run was already deleted) and the last applied log index at the time of the
+    /// acknowledgement.
     reported: BTreeMap<JobId, (Option<RunId>, u64)>,
     completed: BTreeSet<Work>,
     succeeded: BTreeSet<JobId>,
@@ -363,8 +364,9 @@ impl Audit {
             JobStatus::Leased { epoch, .. } => {
                 self.tally.record(Seen::Assigned);
                 self.tally.record_many(Seen::BehindLock, job.definition.key.contains('/').into());
-                // Within one proposal, epochs follow the order of the assignments, so compare with
-                // the last epoch before the proposal.
+                // A lease epoch must be unused, and higher than every epoch of earlier proposals.
+                // Do not compare it with the other epochs of this proposal, which may be checked in
+                // a different order than they were assigned.
                 let new = epoch.counter() > self.epoch && self.epochs.insert(epoch.counter());
                 ensure(new, || format!("{epoch} was granted before"))?;
                 let attempts = before.map_or(0, |job| job.attempts);

@@ -48,8 +48,8 @@ impl CoordinatorModel {
             && let DeadlineCheck::Overdue { term, leases } =
                 self.lease_tracker.check(view.time(), ASSIGNMENTS_PER_PROPOSAL_MAX)
         {
-            // Expire leases only in the term that found them overdue, because another leader may
-            // have renewed them since.
+            // Expire leases only in the Raft term in which they were found overdue. In a later
+            // term, another leader may have renewed them in between.
             if leads == Some(term) {
                 self.expiring = true;
                 let overdue = leases.clone();

@@ -52,7 +52,7 @@ pub(crate) enum CoordinatorMessage {
 pub(crate) enum End {
     Broken,
     NotLeader,
-    /// The session belongs to an outdated incarnation of the agent.
+    /// The session belongs to an earlier start (incarnation) of the agent process.
     Stale,
 }
 
@@ -391,8 +391,8 @@ impl CoordinatorModel {
         leads.is_some()
     }
 
-    /// Recovers from dropped effects by deriving them from the state again. Does nothing on a
-    /// follower.
+    /// Recomputes the leader's pending work from the state, because some effects (notifications
+    /// from applied proposals) were dropped. Does nothing on a follower.
     pub(crate) fn resync(&mut self, view: View<'_>, out: &mut Vec<Out>) {
         if self.leader_term.is_some() {
             let leases = view.state.leased().filter_map(|job| job.lease()).collect();

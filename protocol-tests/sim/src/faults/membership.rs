@@ -2,9 +2,9 @@
 //! removed and replaced replicas. The leader reconciles the Raft membership using the production
 //! code.
 //!
-//! A voter's acknowledgements count towards the quorum until the voter has left the group. A disk
-//! is therefore never destroyed while the group still depends on another lost disk. See
-//! [`World::may_lose`].
+//! A voter that has lost its disk still counts towards the quorum until it has left the group.
+//! Losing a second disk in that period could lose committed entries, so the simulator never does
+//! that. See [`World::may_lose`].
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -125,9 +125,10 @@ impl World {
 
     /// Rolls a disk back to an earlier copy.
     ///
-    /// A rollback that leaves no trace in the file system is undetectable while the only replicas
-    /// with the lost entries are down. That kind is therefore injected only when all other replicas
-    /// have every entry.
+    /// A replica can detect some rollbacks from traces in its file system. A rollback without
+    /// traces (`copy.whole`) can be detected only by comparing logs, which fails if every replica
+    /// with the lost entries is down. Such a rollback is therefore injected only when all other
+    /// replicas are up and have every entry.
     pub(crate) fn roll_back_disk(&mut self, copy: DiskCopy) {
         let Some(replica) = self.hosts.iter().position(|host| host.id == copy.id) else { return };
         let last = self.audit.last;
@@ -158,8 +159,8 @@ impl World {
         }
     }
 
-    /// Clears the rollback marker once the replica has recovered all entries that the rollback may
-    /// have lost.
+    /// Clears `may_lack_through` once the replica has recovered all entries that a disk rollback
+    /// may have lost.
     pub(crate) fn check_rollback_recovery(&mut self, replica: usize) {
         let host = &mut self.hosts[replica];
         let (Some(lacks), Some(member)) = (host.may_lack_through, &mut host.member) else { return };
@@ -186,7 +187,8 @@ impl World {
         }
         let host = &mut self.hosts[replica];
         let Some(member) = &mut host.member else { return };
-        // Seal the log first. Otherwise a corrupted last frame would look like an incomplete write.
+        // First append the frame that marks the log's last write as synced. Otherwise corruption in
+        // that write would look like a write that a crash interrupted.
         if host.fs.is_off() || host.busy_until > self.now || member.seal().is_err() {
             return;
         }

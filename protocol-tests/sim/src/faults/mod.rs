@@ -100,7 +100,8 @@ impl World {
                         others.iter().flat_map(move |there| [(of, *there), (*there, of)]).collect()
                     };
                     self.cut(around(here), lasts + 15 * S);
-                    // Also partition the old leader, so that it learns of the new leader late.
+                    // Also partition the paused leader from the other replicas, so that it still
+                    // considers itself the leader when it resumes.
                     self.cut(around(Peer::Replica(leader)), lasts + 3 * S);
                 }
             }
@@ -234,8 +235,9 @@ impl World {
             }
             Heal::PowerOff { replica, life, down } => {
                 let host = &self.hosts[replica];
-                // The write that the power cut was meant to interrupt never happened, so cut the
-                // power now. Skip this if the process has restarted since the fault was scheduled.
+                // The power cut was scheduled to interrupt a disk write, but no write has happened,
+                // so cut the power now. Skip this if the process has restarted since the fault was
+                // scheduled.
                 if self.injecting_faults && host.member.is_some() && host.life == life {
                     self.count_event(Seen::PowerAtRest);
                     self.hosts[replica].fs.power_cycle(&mut self.dice);

@@ -35,7 +35,8 @@ pub enum Focus {
     LateAgents,
     /// Disks are rolled back to an earlier state while other replicas are unavailable.
     OldDisks,
-    /// A rolling upgrade from the version that predates projects, with the usual mix of faults.
+    /// A rolling upgrade from the last version without multi-project support, with the usual mix of
+    /// faults.
     Upgrade,
     /// Voting on deployment requests, with the usual mix of faults.
     Promotion,
@@ -56,7 +57,8 @@ impl Options {
         }
     }
 
-    /// The highest feature level that the founding replicas support.
+    /// The highest feature level (cluster-wide version) that the cluster's initial replicas
+    /// support.
     pub(crate) fn first_level(&self) -> u32 {
         if self.focus == Some(Focus::Upgrade) { LEVEL_SECOND } else { FEATURE_LEVEL }
     }
@@ -124,8 +126,9 @@ pub(crate) enum Fault {
         both: bool,
         lasts: Us,
     },
-    /// Pauses the leader and partitions the agent from all other replicas. The partition outlasts
-    /// the pause, so the agent receives only the old leader's late responses.
+    /// Strands an agent with a deposed leader. The leader is paused, and the agent is partitioned
+    /// from all other replicas. When the old leader resumes, the agent receives only that replica's
+    /// stale responses.
     Strand {
         agent: usize,
         lasts: Us,
@@ -186,8 +189,10 @@ pub(crate) enum Fault {
     },
     /// Copies the disk now, and rolls the disk back to the copy once `after` has elapsed.
     ///
-    /// With `whole`, the rollback leaves no trace in the file system. With `swap`, another follower
-    /// is down until the rollback, and the leader goes down at the rollback.
+    /// - With `whole`, the rollback leaves no trace in the file system by which the replica could
+    ///   detect it.
+    /// - With `swap`, another follower is down until the rollback, and the leader goes down at the
+    ///   rollback.
     PutBack {
         replica: usize,
         after: Us,
@@ -234,17 +239,21 @@ pub(crate) enum Fault {
 /// size, so that all replicas are equally likely.
 const PICKS: u64 = 60;
 
-/// Number of fault kinds. Each seed enables a random subset, so that faults are also tested in
-/// small combinations.
+/// Number of kinds of fault. The schedule picks a kind by its index in `0..KINDS`, and
+/// `Plan::fault` builds the [`Fault`] for that index. Each seed enables a random subset of the
+/// kinds, so that faults are also tested in small combinations.
 const KINDS: u64 = 30;
 
-/// The kind number of [`Fault::Strand`].
+/// The index at which `Plan::fault` generates [`Fault::Strand`], which leaves an agent connected
+/// only to a deposed leader.
 const STRANDED: u64 = 22;
 
-/// The kind numbers of [`Fault::PutBack`] and of the faults that make a rollback dangerous.
+/// The `Plan::fault` indexes for disk rollback scenarios: [`Fault::PutBack`] (twice, for double
+/// weight), [`Fault::Kill`], [`Fault::KillLeader`] and [`Fault::Isolate`]. The last three take
+/// other replicas away, which makes a rollback dangerous.
 const OLD_DISKS: [u64; 5] = [29, 29, 0, 7, 11];
 
-/// The kind numbers of [`Fault::AgentPause`] and [`Fault::AgentAlone`].
+/// The indexes at which `Plan::fault` generates [`Fault::AgentPause`] and [`Fault::AgentAlone`].
 const LATE_AGENTS: [u64; 2] = [19, 20];
 
 impl Fault {

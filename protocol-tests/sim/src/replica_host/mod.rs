@@ -33,8 +33,8 @@ const GROUP_TICKS: u32 = 4;
 /// Ticks between checks for low disk space.
 const DISK_TICKS: u32 = 20;
 
-/// Upper bounds for the duration of a checkpointer task, in ticks. One bound is chosen at random
-/// per task.
+/// Upper bounds for the duration of a background checkpoint task, in ticks. One bound is chosen at
+/// random per task.
 const CHECKPOINT_TASK_TICKS: [u64; 3] = [1, 20, 600];
 
 /// Maximum number of missed ticks replayed after a pause. Mirrors the limit in the real replica
@@ -73,8 +73,8 @@ pub(crate) struct Host {
     pub(crate) rejoins: bool,
     /// Whether the replica is to be removed as soon as a replacement is ready.
     pub(crate) leaves: bool,
-    /// The last log index before a bit flip was injected. Cleared once a restart has encountered
-    /// the flip.
+    /// The last log index before a bit flip was injected into the replica's files. Cleared once a
+    /// restart has read the corrupted data.
     pub(crate) flipped: Option<u64>,
     /// The snapshot file with a flipped bit. The corruption may go undetected for a long time if
     /// nothing reads the file.
@@ -239,8 +239,8 @@ impl World {
             let down = host.down_us;
             return self.crash(replica, down);
         }
-        // If the last round failed, these messages come from earlier rounds, which would already
-        // have sent them.
+        // Send the messages even if the last processing round failed. They come from earlier,
+        // successful rounds, so a real replica would already have sent them.
         let delay = self.disk_delay(replica);
         for letter in letters {
             self.send_raft_message(replica, letter, delay);
@@ -401,8 +401,8 @@ impl World {
         for (number, passed) in happened.reads {
             shell.read_done(view, number, passed, out);
         }
-        // Occasionally drop the effects, as a full queue would. The coordinator must then derive
-        // them again from the state.
+        // Occasionally drop the effects (notifications from applied proposals), as a full queue
+        // would. The coordinator must then recompute them from the state.
         let missed = !happened.effects.is_empty() && self.dice.chance(1, 300);
         let begun = shell.update_leadership(view, leads, out);
         if missed {

@@ -30,8 +30,8 @@ const ENVIRONMENT: &str = "production";
 const APPROVERS: [&str; 4] = ["a", "b", "c", "d"];
 
 impl World {
-    /// Sends random requests for the promotion scenario. Returns false if the simulation has a
-    /// different focus.
+    /// Sends random requests for the deployment approval scenario. Returns false if the simulation
+    /// is not running that scenario.
     pub(crate) fn promote(&mut self) -> bool {
         if self.options.focus != Some(Focus::Promotion) {
             return false;

@@ -1,11 +1,12 @@
-//! Simulates a rolling upgrade from the version that predates projects.
+//! Simulates a rolling upgrade from the last version without multi-project support.
 //!
-//! The operator upgrades one replica at a time, rolls some replicas back, and tries to raise the
-//! feature level too early. Users submit untrusted runs as soon as the farm accepts them.
+//! The operator upgrades one replica at a time and rolls some replicas back. The operator also
+//! tries too early to raise the feature level, the cluster-wide version that enables new behaviour.
+//! Users submit untrusted runs as soon as the farm accepts them.
 //!
-//! The old version would treat an untrusted run as a regular run and grant it the same access. The
-//! simulator runs the same code for both versions, so it checks that the state of an old replica
-//! never contains a run with a trust level.
+//! The old version has no trust levels, so it would give an untrusted run the access of a regular
+//! run. The simulator cannot observe that directly, because it runs the same code for both
+//! versions. It checks instead that an old replica's state never contains a run with a trust level.
 
 use steading_core::{
     Effect, LEVEL_SECOND, LEVEL_THIRD, NewRun, NewValue, PROJECT_DEFAULT, Proposal, State, Tenancy,

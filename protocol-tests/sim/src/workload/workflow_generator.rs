@@ -37,7 +37,9 @@ struct JobDefinition {
     always: bool,
     continue_on_error: bool,
     concurrency: Option<Concurrency>,
-    /// The lock job that holds the concurrency group of the enclosing reusable workflow call.
+    /// Set if this job belongs to a reusable workflow call. The value is a placeholder job that
+    /// acquires the call's concurrency group. The call's real jobs are planned only after the
+    /// placeholder succeeds.
     lock: Option<NewJob>,
 }
 
@@ -48,7 +50,7 @@ pub(crate) struct Planned {
     pub(crate) complete: bool,
 }
 
-/// Generates the workflow's job definitions, using the size of `submission` as the seed.
+/// Generates the workflow's job definitions. The digest's `size` field is used as the random seed.
 fn keys(submission: &Digest) -> Vec<JobDefinition> {
     let mut dice = Dice::new(submission.size);
     let count = 1 + dice.below(KEYS_MAX);

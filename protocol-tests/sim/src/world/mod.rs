@@ -97,7 +97,7 @@ pub(crate) enum AgentEvent {
     Renew {
         conn: u64,
     },
-    /// The supervisor checks a lease's deadline.
+    /// A job's supervisor process checks whether the job's lease has expired.
     Supervise(Lease),
     /// A job's processes have exited.
     JobEnd {
@@ -122,8 +122,8 @@ pub(crate) enum Heal {
     Disk(usize),
     Room(Vec<usize>),
     PutBack(Box<DiskCopy>),
-    /// Completes a power cut that no disk operation has triggered. `life` is the process generation
-    /// when the fault was injected.
+    /// Cuts the power if a scheduled power cut is still waiting for a disk operation to interrupt.
+    /// `life` identifies the start of the process for which the power cut was scheduled.
     PowerOff {
         replica: usize,
         life: u32,

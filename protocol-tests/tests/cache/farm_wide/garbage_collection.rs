@@ -86,8 +86,8 @@ fn only_blobs_referenced_by_runs_and_caches_survive_collection() {
             garbage.exists(),
         ));
     }
-    // Four more blobs are deleted with the garbage blob: the cached step's script, input root,
-    // command and action. They are read only when the step's result is stored.
+    // Five blobs are deleted: the garbage blob, and the cached step's script, input root, command
+    // and action. Those four are needed only to store the step's result, not to reuse it.
     assert_eq!(deleted, [(0, true), (0, true), (5, true), (5, false), (0, false)]);
     assert_eq!(files(&origin.join("cas")).len(), needed.len() - 4);
     assert!(cluster.stead(&["logs", &lost]).contains("said-42"));

@@ -45,9 +45,9 @@ fn new_agents_fetch_from_peers_and_tolerate_peer_and_leader_failures() {
     );
     let all = FILES * FILE_BYTES;
 
-    // Returns the only agent that holds the blobs, after that agent has served a peer. On a busy
-    // machine a peer may respond too late, or a newly elected leader may have no record of peers,
-    // so this tries up to 20 times.
+    // Starts an agent that fetches the blobs, checks that it serves them to a peer, and returns it.
+    // This takes up to 20 tries, because a peer may respond too late on a busy machine, and a new
+    // leader may not know any peers yet.
     let only_holder = |cluster: &Cluster, name: &str| {
         let served = (0..20).map(|number| format!("{name}{number}")).find_map(|name| {
             let (holder, from_peers) = fetch(cluster, &project, &name, &[]);
@@ -79,8 +79,8 @@ fn new_agents_fetch_from_peers_and_tolerate_peer_and_leader_failures() {
     }
     assert!(fetch(&cluster, &project, "beside-a-poor-one", &[]).1 < all / 2);
 
-    // Kill this peer first, because the next leader may have led before and still have a record of
-    // it.
+    // Kill the peer before the leader. The next leader may remember the peer from an earlier term,
+    // and would direct agents to it.
     first.kill_9();
     let leader = cluster.leader();
     cluster.kill_9(leader);
@@ -106,8 +106,8 @@ fn agent_advertises_existing_blobs_once_a_job_uses_them() {
     {
         let project = cluster.farm().project(&format!("of-{name}"), &pipeline, files);
         let run = || submit(&cluster, &project, &["--var", &format!("AGENT={name}")]);
-        // This agent does not serve peers yet, so the leader has no record of its blobs, as after
-        // an election.
+        // Fill the agent's store while it runs without `--cache-listen`. As after an election, the
+        // leader then has no record of the agent's blobs.
         let quiet = cluster.start_agent(name, 1, &["--labels", name]);
         run();
         quiet.terminate();

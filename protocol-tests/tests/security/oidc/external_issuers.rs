@@ -106,7 +106,7 @@ fn a_key_that_the_issuer_withdraws_is_rejected_without_a_manual_refresh() {
     assert!(accepts(&farm, "7"));
 
     system.is_withdrawn.store(true, Ordering::Relaxed);
-    // A new leader refreshes the keys without waiting for the hour to pass.
+    // A new leader refreshes the issuer's keys immediately, without waiting for the hourly refresh.
     farm.restart_with(&[]);
     wait_for("the refresh", || {
         farm.stead(&["issuer", "list", "--json"]).contains(r#""key_ids":[]"#)

@@ -42,8 +42,8 @@ fn only_verified_runs_get_tokens_with_repository_and_ref_claims() {
     let source = source(&farm);
     let ask = |more: &[&str]| ask(&farm, &source, more);
 
-    // An unverified run gets no ref or repository claims, because any submitter can choose `--ref`
-    // and the remote's name.
+    // The token has no ref or repository claims unless the farm has verified them, because any
+    // submitter can choose `--ref` and the remote's name.
     let (answer, log) = ask(&["--ref", "main"]);
     expect_success(&farm.output(&["project", "set", "default", "--repository", "acme/web"]));
     for answer in [&answer, &ask(&["--ref", "main"]).0] {
@@ -90,8 +90,8 @@ fn only_verified_runs_get_tokens_with_repository_and_ref_claims() {
     let (_, claims) = verified(&farm, &vouched(&["--ref", "topic"]));
     assert_eq!(claims["sub"], "repo:acme/web:ref:refs/heads/topic");
 
-    // A fork's run gets no token, even if the run is verified. Remove the environment first,
-    // because it would keep the job from starting.
+    // A fork's run gets no token, even if its ref and commit are verified. Remove the job's
+    // `environment` first, because it would keep the job from starting.
     let file = source.join(".steading/pipelines/main.yml");
     let text = std::fs::read_to_string(&file).unwrap();
     std::fs::write(file, text.replace("    environment: live\n", "")).unwrap();
@@ -114,8 +114,8 @@ fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore(
     let signer = |farm: &Cluster, source: &Path| verified(farm, &ask(farm, source, &[]).0).0;
     let first = signer(&farm, &source);
 
-    // A new key is published one day before it starts signing. Coordinators that joined after the
-    // first key was created can also sign with the first key.
+    // A new key is published one day before it starts signing, so the first key still signs. Stop
+    // coordinator 0 to check that the coordinators that joined later also have that key.
     let rotated = farm.stead(&["keys", "rotate", "site", "--json"]);
     assert_eq!(rotated, farm.stead(&["keys", "list", "--json"]));
     assert_eq!(published(&farm).len(), 2);

@@ -1,16 +1,18 @@
-//! Offers the machine's own tools to setup actions in `RUNNER_TOOL_CACHE`.
+//! Adds the machine's installed tools to `RUNNER_TOOL_CACHE`, so that actions such as `setup-node`
+//! need not download them.
 //!
 //! The tool cache has the same layout as on GitHub's runner: a directory `TOOL/VERSION/ARCH`, with
 //! an empty file `ARCH.complete` beside it.
 //!
 //! # Design
 //!
-//! - Node and npm are copies. The npm of Node.js 24.19.0 resolves a symlink to node, so with
-//!   symlinks `npm install --global` would write to the machine's directories.
-//! - Python is a virtual environment that appears as a full installation only to uv and Poetry. In
-//!   an installation made of symlinks, coverage.py would also measure the standard library.
-//! - Go consists of symlinks, so a step that writes through them changes the machine's Go.
-//! - JDKs are not offered, because `keytool` would write through the symlinks to the machine's JDK.
+//! - Node.js and npm are copied. With a symlink to `node`, the npm of Node.js 24.19.0 would follow
+//!   the link, and `npm install --global` would write to the machine's directories.
+//! - Python is a virtual environment, because in an installation made of symlinks coverage.py would
+//!   also measure the standard library. Startup hooks make uv and Poetry treat the environment as a
+//!   full installation.
+//! - Go is symlinked, so a step that writes through the links changes the machine's Go.
+//! - JDKs are not added, because `keytool` would write through the symlinks to the machine's JDK.
 //! - If jobs run as separate users, each job has a fresh tool cache. Otherwise one project could
 //!   install programs that another project runs.
 
@@ -63,11 +65,12 @@ const UV_HOOK: &str = "import os, sys; sys.flags.isolated and os.path.exists('/p
     vars(sys).update(base_prefix=sys.prefix, base_exec_prefix=sys.prefix, _base_executable=os.path.realpath(sys.executable)), \
     setattr(__import__('sysconfig'), 'get_preferred_scheme', lambda key: 'posix_' + key))\n";
 
-/// A `.pth` startup hook that makes Poetry and its probes see the virtual environment as its own
-/// base installation.
+/// A `.pth` startup hook that makes Poetry treat the virtual environment as a full Python
+/// installation.
 ///
-/// Without an environment of its own, Poetry installs into and removes from the base installation.
-/// The hook does not affect virtualenv in the same process, which must find the standard library.
+/// If Poetry has no environment of its own, it installs and removes packages in the base
+/// installation, which would be the host's Python. The hook does not affect virtualenv in the same
+/// process, because virtualenv must find the standard library.
 const POETRY_HOOK: &str = "import sys; sys.__getattr__ = lambda name, sys=sys: sys.prefix if name == 'real_prefix' \
     and (sys._getframe(1).f_globals.get('__name__', '').startswith('poetry.') \
     or sys.flags.isolated and '__file__' not in sys._getframe(1).f_globals) else object.__getattribute__(sys, name)\n";
@@ -76,8 +79,8 @@ const POETRY_HOOK: &str = "import sys; sys.__getattr__ = lambda name, sys=sys: s
 /// metadata is included, because setuptools cannot find its commands without it.
 const SETUPTOOLS: [&str; 4] = ["setuptools", "pkg_resources", "_distutils_hack", "distutils"];
 
-/// Suffix of the marker file for a tool cache entry that the agent created, and recreates for each
-/// job.
+/// Suffix of the marker file that identifies a tool cache entry as created by the agent. Such
+/// entries are recreated for each job.
 const MARKER_SUFFIX: &str = "steading";
 
 /// A tool installation found on the host.
@@ -88,8 +91,8 @@ pub(super) struct Tool {
     content: Content,
 }
 
-/// How a tool is placed in the tool cache. Anything that the tool installs next to itself must go
-/// into the job's directory and not the host's.
+/// How a tool is placed in the tool cache. Packages that the tool installs must end up in the job's
+/// directory, not in the host's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Content {
     /// A self-contained directory with a `bin` subdirectory.
@@ -133,7 +136,8 @@ pub(super) fn find(action: &str, earlier: &[String], at: &ToolSearchPaths) -> Ve
     if wants("go") {
         found.extend(folders.iter().filter_map(|folder| go(folder)));
     }
-    // Keep the first installation of each version, which is the one that the user would get.
+    // If a version is installed twice, keep the first installation found, which is the one that the
+    // user would run.
     let mut known = BTreeSet::new();
     found.retain(|tool: &Tool| known.insert((tool.name, tool.version.clone())));
     found.truncate(FOUND_MAX);
@@ -149,8 +153,8 @@ pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
         other => other,
     };
     let mut failed = Ok(());
-    // Remove entries for versions that the host no longer has, or an action could select one. Jobs
-    // with separate users start with an empty tool cache.
+    // Remove entries for versions that the host no longer has, so that no action selects a broken
+    // entry. Jobs with a dedicated user need no cleanup, because their tool cache starts empty.
     for name in
         BTreeSet::from_iter(tools.iter().map(|it| it.name).filter(|_| workspace.user().is_none()))
     {
@@ -207,8 +211,8 @@ fn put(
     fs::write(folder.path().join(complete), "")
 }
 
-/// Adds a tool as individual symlinks, so that a cached step sees the host's binaries and needs no
-/// copy.
+/// Adds a tool as individual symlinks. A cacheable step's sandbox can then use the host's binaries
+/// without copying them.
 fn put_directory(place: &Path, at: &Path) -> io::Result<()> {
     link_each(&place.join("bin"), &at.join("bin"), |_| true)?;
     link_each(place, at, |name| name != "bin")
@@ -243,8 +247,8 @@ fn put_node(place: &Path, at: &Path) -> io::Result<()> {
     }
     for name in NODE_COMPANIONS {
         let Ok(mut to) = place.join(name).canonicalize() else { continue };
-        // Copy the package. npm replaces only symlinks that point into its own `node_modules`, and
-        // it modifies the packages there.
+        // Copy the package instead of linking to the host's. An upgrade by npm modifies the package
+        // in place, and replaces only `bin` symlinks that point into npm's own `node_modules`.
         if let Some(all) = to.ancestors().find(|it| it.ends_with("node_modules"))
             && let Ok(within) = to.strip_prefix(all)
             && let Some(package) = within.iter().next()
@@ -307,8 +311,9 @@ fn put_python(
     }
     fs::write(own.join("steading-uv.pth"), UV_HOOK)?;
     fs::write(own.join("steading-poetry.pth"), POETRY_HOOK)?;
-    // Without these files, CMake and pkg-config silently use another Python on the host. Headers
-    // are not linked, because uv would write through the links.
+    // Link the pkg-config files and `python-config`. Without them, CMake and pkg-config silently
+    // use another Python on the host. Headers are not linked, because uv would write through the
+    // links.
     let (base, python) = (prefix(program)?, format!("python3.{minor}"));
     link_each(&base.join("lib/pkgconfig"), &at.join("lib/pkgconfig"), |name| {
         name.starts_with("python")
@@ -395,8 +400,8 @@ fn pythons(folder: &Path) -> Vec<Tool> {
     if folder.ends_with("shims") {
         return Vec::new();
     }
-    // Print the real executable to detect shims. The Python behind a shim is found in its own
-    // directory.
+    // Print the path of the real executable, to detect and skip shims. The Python behind a shim is
+    // found when its own directory is searched.
     const ASK: &str = "import os, platform, sys; print(platform.python_version())
 print(os.path.realpath(sys.executable))
 try: import pip; print(os.path.dirname(os.path.dirname(pip.__file__)))

@@ -1,5 +1,5 @@
-//! Stores the artifacts of Forgejo and Gitea jobs on the forge. Each job of such a workflow is a
-//! separate run on the farm, so only the forge can share artifacts between them.
+//! Stores the artifacts of Forgejo and Gitea jobs on their Git server, the forge. Each job of such
+//! a workflow is a separate run on the farm, so only the forge can share artifacts between them.
 //!
 //! This client speaks version 4 of GitHub's artifact protocol. GitHub's own actions cannot be used,
 //! because they refuse to run against any server but GitHub's.
@@ -76,7 +76,7 @@ impl ForgeArtifacts {
     }
 
     /// Uploads an artifact. If `replaces` is true, first deletes an existing artifact with the same
-    /// name. An empty tree is not uploaded, so it only deletes.
+    /// name. An artifact without files is not uploaded, but the deletion still happens.
     pub(super) async fn put(
         &self,
         blobs: &Blobs,
@@ -120,7 +120,8 @@ impl ForgeArtifacts {
             };
             let block;
             (archive, hash, block) = blocking(read).await??;
-            // Base64 of digits with a length divisible by three needs no URL escaping.
+            // The ID has 30 digits, so its base64 form has no padding or other characters that need
+            // URL escaping.
             let id = BASE64_STANDARD.encode(format!("{own:021}{number:09}"));
             upload(&format!("{url}&comp=block&blockid={id}"), block).await?;
             list += &format!("<Latest>{id}</Latest>");

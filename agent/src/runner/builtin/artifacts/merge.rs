@@ -18,8 +18,9 @@ pub(in crate::runner::builtin) async fn merge(work: StepContext<'_, '_, '_>, wit
     let hidden = strict_flag(with, "include-hidden-files", false)?;
     let removes = strict_flag(with, "delete-merged", false)?;
     let mut found = matching(state, text, list(state, host).await?).await?;
-    // Include an earlier attempt's merged artifact only if its inputs may have been deleted. Sort
-    // it first, so that the newer artifacts override it.
+    // An earlier attempt may have produced the merged artifact already. Merge it again only if that
+    // attempt may have deleted the original artifacts. Sort it first, so that the other artifacts
+    // override its files.
     found.sort_by_key(|artifact| artifact.name != name);
     if !removes && found.len() > 1 {
         found.retain(|artifact| artifact.name != name);

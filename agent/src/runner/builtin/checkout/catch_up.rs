@@ -1,13 +1,14 @@
-//! Brings a checkout of the run's source up to date with `origin`.
+//! Updates a checkout of the run's source snapshot from `origin`.
 //!
-//! On GitHub, a checkout with `ref`, `fetch-depth: 0` or `fetch-tags` gets the remote's state at the
-//! time of the step, including what an earlier job pushed. The run's source is older than that, and
-//! may have local work that the remote lacks.
+//! On GitHub, a checkout with `ref`, `fetch-depth: 0` or `fetch-tags` gets the remote's state at
+//! the time of the step, including what an earlier job pushed. The snapshot was taken when the run
+//! was submitted, and may have local work that the remote lacks.
 //!
 //! # Design
 //!
-//! - A checkout leaves the run's commit only if the branch has moved since the snapshot's clone last
-//!   saw it. It never drops local work: it carries uncommitted changes over, or fails.
+//! - A checkout moves away from the run's commit only if the remote branch has moved since the
+//!   submitter last fetched it. Local work is never dropped: the checkout keeps uncommitted
+//!   changes, or fails.
 //! - A checkout without credentials continues if `origin` cannot be read. Local runs must work
 //!   offline, and for private repositories without a token.
 
@@ -42,11 +43,13 @@ const HISTORY_HINT: &str = "to include the history in the run's source, set the 
 /// The part of the remote's history that a checkout may lack.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Missing {
-    /// Only branches, because the remote has no tags. A shallow fetch fails if it matches no ref.
+    /// Only branches. Used if the remote has no tags, because a shallow fetch of tags would then
+    /// match no ref and fail.
     Branches,
     /// Branches and tags.
     Refs,
-    /// Also ancestors of the run's commit. Git cannot fetch them if that commit is not pushed.
+    /// Branches, tags and the ancestors of the run's commit. Git cannot fetch the ancestors if that
+    /// commit was never pushed.
     Ancestors,
 }
 
@@ -188,7 +191,8 @@ impl Git<'_, '_> {
         Ok(())
     }
 
-    /// Checks out the remote's ref `name`, which is at `tip`, if it has moved. Returns the new commit.
+    /// Checks out the remote's ref `name` if it has moved, and returns the new commit. `tip` is the
+    /// ref's current commit on the remote.
     async fn follow(
         &mut self,
         name: &str,

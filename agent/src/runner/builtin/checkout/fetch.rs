@@ -73,9 +73,9 @@ pub(super) async fn run(
         (git.in_container, git.env) = (true, env);
     }
     let includes = token::persist(state, checkout)?;
-    // During the checkout, Git gets the token only from the environment. If the token were also in
-    // its config file, git-lfs 3.7.1 would send two headers, because it ignores the empty
-    // `http.extraHeader` that resets earlier values.
+    // Empty the token file, so that Git gets the token only from the environment during the
+    // checkout. With the token in both places, git-lfs 3.7.1 would send two authorization headers,
+    // because it ignores the empty `http.extraHeader` that should reset the first.
     token::write(state, checkout, "")?;
     ssh::write(state, checkout)?;
     let ssh = ssh::command(state, checkout).filter(|_| checkout.persist_credentials);
@@ -311,8 +311,8 @@ impl Git<'_, '_> {
         self.run(&arguments).await
     }
 
-    /// Whether the contents of all LFS files are already present. A pull then only fills `.git`,
-    /// and fails for files that were never pushed.
+    /// Whether the contents of all LFS files are already present. `git lfs pull` is then pointless:
+    /// it would only fill `.git`, and would fail for files that were never pushed.
     async fn has_all_lfs_files(&mut self) -> bool {
         let is_whole = |line: &str| line.split(' ').nth(1) == Some("*");
         self.capture(&["lfs", "ls-files"]).await.is_ok_and(|all| all.lines().all(is_whole))
@@ -343,8 +343,8 @@ impl Git<'_, '_> {
             Submodules::Yes => &[],
             Submodules::Recursive => &["--recursive"],
         };
-        // Configure the remotes of submodules that came with the source, parents before nested
-        // ones.
+        // Configure the remotes of submodules that came with the source snapshot, parents before
+        // nested ones.
         const NAME: &str = "test ! -e .gitmodules || { git submodule --quiet init && git submodule --quiet sync; }";
         self.run(&["submodule", "init"]).await?;
         self.run(&["submodule", "sync"]).await?;
@@ -362,8 +362,8 @@ impl Git<'_, '_> {
         self.run(&["submodule", "--quiet", "absorbgitdirs"]).await?;
         let depth = format!("--depth={}", self.checkout.depth.commits);
         let mut update = vec!["-c", "protocol.version=2", "submodule", "update", "--init"];
-        // Do not force the update for the run's own source, so that local changes in submodules are
-        // kept.
+        // Force the update only after a fetch. A checkout of the run's source snapshot must keep
+        // local changes in submodules.
         update.extend(fetched.then_some("--force"));
         if self.checkout.depth.commits > 0 {
             update.push(&depth);

@@ -14,17 +14,17 @@ use crate::runner::state::JobState;
 pub(super) struct Checkout {
     /// The repository, as `owner/name`.
     pub(super) repository: String,
-    /// The ref or commit that Git must fetch, if the checkout is not of the run's source. An empty
-    /// string means the default branch.
+    /// The ref or commit that Git must fetch. `None` if the checkout uses the run's source
+    /// snapshot. An empty string means the default branch.
     pub(super) remote_ref: Option<String>,
     /// The commit that `remote_ref` pointed to when the run started.
     pub(super) pinned_commit: Option<String>,
-    /// The ref under which the run's source is checked out.
+    /// The ref under which the run's source snapshot is checked out.
     pub(super) source_ref: String,
     /// The run's own branch or tag, if `ref` names it. The checkout follows it to its newest commit.
     pub(super) follows: Option<String>,
-    /// The head branch of a synthetic pull request. It stays at the run's commit regardless of
-    /// `origin`.
+    /// The head branch, if the run only simulates a pull request event. The branch stays at the
+    /// run's commit regardless of `origin`.
     pub(super) synthetic_pr_branch: Option<String>,
     /// The head commit of the run's pull request.
     pub(super) pull_head: Option<String>,
@@ -36,7 +36,7 @@ pub(super) struct Checkout {
     pub(super) depth: Depth,
     /// The URL of the `origin` remote.
     pub(super) url: String,
-    /// True if the source has no remote, so `url` is a placeholder.
+    /// True if the snapshot's repository has no remote, so `url` is a placeholder.
     pub(super) has_no_remote: bool,
     /// The HTTP origin that receives the token. It is also set when an SSH key is used, because
     /// submodules may need the token.
@@ -98,7 +98,8 @@ impl Checkout {
         let ours = match server.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(&forge)) {
             true => source_ref_names(state, !token.is_empty() || ssh.is_some())
                 .any(|known| known == git_ref),
-            // On another server, a branch with the same name may point to any commit.
+            // For another server, use the run's snapshot only if `ref` is its commit ID. A branch
+            // with the same name there may point to any commit.
             false => state.github_member("sha").is_some_and(|it| it == git_ref),
         };
         let own = repository.eq_ignore_ascii_case(&own);
@@ -113,7 +114,8 @@ impl Checkout {
             )));
         }
         let is_the_runs = own && (ours || git_ref.is_empty());
-        // A job from a forge's CI has no source snapshot, so Git must fetch the commit.
+        // A job dispatched by Forgejo or Gitea has no source snapshot, so Git must fetch the
+        // commit.
         let at_forge = is_the_runs && state.spec.kind().is_bridged();
         let at = state.github_member("sha").filter(|_| at_forge && git_ref.is_empty());
         let elsewhere = match at {
@@ -133,8 +135,9 @@ impl Checkout {
             true => Some(format!("refs/heads/{git_ref}")),
             false => state.github_member("ref").filter(|_| !is_commit(git_ref)),
         };
-        // A pull request's ref may have gained commits that nobody approved. A promotion or
-        // rollback deploys the commit that built the release.
+        // Do not follow the ref to its newest commit in two cases. A pull request's ref may have
+        // gained commits that nobody approved. A run that promotes or rolls back a release must use
+        // the commit that built the release.
         let is_promotion =
             github["event_name"] == "workflow_dispatch" && !github["event"]["release"].is_null();
         let follows = follows.filter(|name| {
@@ -143,20 +146,23 @@ impl Checkout {
                 && !name.starts_with("refs/pull/")
                 && !is_promotion
         });
-        // A synthetic pull request has no merge commit and no head repository. A real one may come
-        // from a fork, whose branch can have the same name as any branch of `origin`.
+        // Detect a simulated pull request event, which has no merge commit and no head repository.
+        // Only then is the head branch safe to use: a real pull request may come from a fork, whose
+        // branch can have the same name as any branch of `origin`.
         let is_simulated =
             github["event"]["pull_request"]["head"].get("repo").is_none() && *head == github["sha"];
-        // Never move the base branch, or the pull request would have no diff against it.
+        // Skip a head branch that is also the base branch. Pointing it at the run's commit would
+        // leave the pull request with an empty diff.
         let pulled = state
             .github_member("head_ref")
             .filter(|name| is_simulated && github["base_ref"] != **name);
         let pull_head = head.as_str().filter(|_| is_head).map(str::to_owned);
-        // For the run's own repository, use the URL that its source came from.
+        // For the run's own repository, use the remote URL recorded with its source snapshot.
         let known = state
             .github_member("repositoryUrl")
             .filter(|url| own && server.is_none() && !url.starts_with("git://"));
-        // A `local/` repository name is a placeholder, and could belong to anyone on the forge.
+        // A repository name that starts with `local/` is a placeholder. Anyone could own that name
+        // on the Git server.
         let is_nowhere =
             own && repository.starts_with("local/") && known.is_none() && server.is_none();
         if is_nowhere && !is_the_runs {
@@ -248,7 +254,7 @@ fn ssh_url(url: &str, server: &str, user: &str) -> Option<String> {
     Some(format!("{user}@{}:{path}.git", host.map_or(place, |(host, _)| host)))
 }
 
-/// Returns the `ref` values for which a checkout uses the run's source.
+/// Returns the `ref` values for which a checkout uses the run's source snapshot.
 fn source_ref_names(state: &JobState<'_>, may_push: bool) -> impl Iterator<Item = String> {
     let github = &state.spec.contexts["github"];
     let (event, pull) = (&github["event"], &github["event"]["pull_request"]);
@@ -257,8 +263,8 @@ fn source_ref_names(state: &JobState<'_>, may_push: bool) -> impl Iterator<Item 
     let is_fork = [&event["repository"]["id"], &pull["base"]["repo"]["id"]]
         .iter()
         .any(|own| !own.is_null() && *own != from && !pull.is_null());
-    // A job with credentials that checks out a real pull request by branch name usually pushes to
-    // it, so it needs the branch itself.
+    // If a job with credentials checks out a real pull request by branch name, it usually pushes to
+    // that branch. It then needs the remote branch instead of the snapshot.
     let pushes = may_push && !from.is_null() && !state.spec.kind().is_bridged();
     let by_head = !pushes && !is_fork && github["event_name"] != "pull_request_target";
     let names = ["ref", "ref_name", "sha"].into_iter().chain(by_head.then_some("head_ref"));

@@ -1,20 +1,19 @@
-//! Implements `actions/checkout`: writes the run's source tree and a `.git` directory into the
-//! workspace.
+//! Implements `actions/checkout`. It writes the run's *source*, the snapshot of the repository that
+//! was submitted with the run, and a `.git` directory into the workspace.
 //!
 //! # Design
 //!
-//! - The agent writes the source that came with the run, without running Git.
+//! - The agent writes the source snapshot without running Git.
 //! - Git fetches anything else, as a process of the job and with the step's token. The agent never
 //!   runs Git itself in a directory that a job can write to, because Git's configuration can name
 //!   programs to run.
 //! - A job in a container uses the host's Git, because many images have none. The container's Git
 //!   is used only if the host's Git cannot run as the image's user.
-//! - A checkout that GitHub would take from the remote's current state also starts from the run's
-//!   source, and [`catch_up`] then brings it up to date. Every checkout therefore includes local
-//!   changes.
-//! - Later steps get Git settings from files, never from `GIT_CONFIG_COUNT`. simple-git 3.36.0,
-//!   which actions use, refuses to run if an action passes it an environment that sets Git
-//!   configuration through such variables.
+//! - On GitHub, some checkouts get the remote's current state. Here they start from the snapshot,
+//!   and [`catch_up`] then updates them from the remote. Every checkout therefore includes the
+//!   submitter's local changes.
+//! - Later steps get Git settings from files, never from `GIT_CONFIG_COUNT`. Actions use
+//!   simple-git, and simple-git 3.36.0 refuses to run with Git configuration in such variables.
 
 mod catch_up;
 mod fetch;
@@ -39,7 +38,7 @@ use inputs::{Checkout, Submodules, config_failure, outside_workspace_failure};
 
 /// The state of the checkout that [`run`] passes to [`run_programs`].
 struct CheckoutProgress {
-    /// The source has less history than the checkout requests.
+    /// The source snapshot has less history than the checkout requests.
     lacks_history: bool,
     upstream: Upstream,
 }
@@ -74,8 +73,8 @@ impl CheckoutProgress {
     }
 }
 
-/// Runs the in-process phase of a checkout. Writes the run's source, or only prepares the directory
-/// if Git must fetch the content.
+/// Runs the in-process phase of a checkout. Writes the run's source snapshot, or only prepares the
+/// directory if Git must fetch the content.
 pub(super) async fn run(work: StepContext<'_, '_, '_>, with: &With) -> Done {
     let StepContext { state, host, output, .. } = work;
     let checkout = Checkout::read(state, with)?;
@@ -85,7 +84,8 @@ pub(super) async fn run(work: StepContext<'_, '_, '_>, with: &With) -> Done {
         let (inside, clean, url) = (checkout.path.clone(), checkout.clean, checkout.url.clone());
         let make = move || {
             let dest = workspace.open()?.make_beneath(&inside, owner)?;
-            // Without `clean`, Git needs the earlier index to update the files.
+            // Without `clean`, keep the earlier checkout intact. Git needs its index to update the
+            // files.
             if !clean && source::is_checkout_of(&dest, &url) {
                 return Ok(());
             }
@@ -100,13 +100,13 @@ pub(super) async fn run(work: StepContext<'_, '_, '_>, with: &With) -> Done {
         return Ok(end);
     }
     let written = match write_source(state, host, &checkout, output).await {
-        // Retry once, which fetches again any blob that was deleted from the local store
-        // externally.
+        // Retry once. A blob may have been deleted from the local store by another program, and the
+        // retry fetches it again.
         Err(end) if end.class == Some(FailureClass::Cache) => {
             if let Ok(source) = state.spec.source.parse::<Digest>()
                 && host.blobs.fetch_tree(&source).await.is_err_and(|it| it.is_transient())
             {
-                // The fetch has already been retried for a transient outage, so give up.
+                // Give up on a transient error, because `fetch_tree` has already retried it.
                 return Err(end);
             }
             write_source(state, host, &checkout, output).await?
@@ -136,7 +136,7 @@ pub(super) async fn run_programs(
     Ok(end)
 }
 
-/// Writes the run's source and its `.git` directory into the workspace.
+/// Writes the run's source snapshot and its `.git` directory into the workspace.
 async fn write_source(
     state: &JobState<'_>,
     host: &Host<'_>,
@@ -181,8 +181,8 @@ async fn write_source(
         settings += &format!("[core]\n\tsshCommand = {}\n", source::quoted(&command));
     }
     if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.has_no_remote) {
-        // The placeholder URL could belong to anyone on the forge, so redirect it to a reserved
-        // `.invalid` host (RFC 2606).
+        // The snapshot has no remote, so its URL is a placeholder that anyone could register on the
+        // Git server. Redirect that URL to a reserved `.invalid` host (RFC 2606).
         let made_up = source::quoted(&format!("{owner}/"));
         settings += &format!(
             "[url \"https://the-source-has-no-remote.invalid/\"]\n\tinsteadOf = {made_up}\n"

@@ -63,8 +63,8 @@ pub(super) fn remove_unpersisted_keys(
     removed.map_err(|error| StepEnd::failure(format!("cannot remove the `ssh-key` files: {error}")))
 }
 
-/// Returns the base name of the key's files. It depends on the key, because a step may have moved
-/// an earlier checkout with another key out of this directory.
+/// Returns the base name of the key's files. The name includes a hash of the key, because an
+/// earlier checkout of the same path may have been moved elsewhere and still need its own key.
 fn name(checkout: &Checkout, ssh: &Ssh) -> String {
     let what = blake3::hash(format!("{}\0{}", ssh.key, ssh.known_hosts).as_bytes()).to_hex();
     format!("{}-{what:.8}", stem(checkout))

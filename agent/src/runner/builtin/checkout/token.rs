@@ -1,11 +1,12 @@
 //! Persists a checkout's token for Git in later steps.
 //!
-//! As in v6 of the original action, the repository's configuration has an `includeIf` for a file
+//! As in v6 of `actions/checkout`, the repository's configuration has an `includeIf` for a file
 //! `git-credentials-*.config` in `RUNNER_TEMP`. Actions that use their own token remove the include
 //! or the file, because GitHub rejects a request with two tokens.
 //!
-//! Here that file only includes a second file, which holds the token. Cached steps never see the
-//! second file, and an artifact contains it only if the artifact names it explicitly.
+//! Unlike on GitHub, that file does not hold the token. It includes a second file that does. Cached
+//! steps never see the second file, and an artifact contains it only if its path is listed
+//! explicitly.
 
 use std::path::{Path, PathBuf};
 

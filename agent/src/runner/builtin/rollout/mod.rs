@@ -1,10 +1,11 @@
-//! `steading/rollout`: observes the deployed release, shifts traffic in steps with checks, and then
-//! watches the new release. When in doubt, it rolls back.
+//! The `steading/rollout` action. It finds out which release is live, shifts traffic to the new
+//! release in stages, and runs health checks (*probes*) during and after the shifts. When in doubt,
+//! it rolls back.
 //!
-//! The coordinators record each phase under the job's lease before the agent executes the phase.
-//! The job's next attempt repeats the last recorded phase. The `shift` script sets all traffic
-//! weights, so it can safely run twice. Only an automatic rollback starts before its phase is
-//! recorded.
+//! The coordinators record each phase of the rollout under the job's lease before the agent
+//! executes the phase. The job's next attempt repeats the last recorded phase. The `shift` script
+//! sets all traffic weights, so it can safely run twice. Only an automatic rollback starts before
+//! its phase is recorded.
 //!
 //! # Failures
 //!
@@ -12,8 +13,8 @@
 //! - If the leader is lost, the agent repeats its request to record the phase.
 //! - If the cluster loses its quorum, the job's processes are frozen and no phase begins. Checks
 //!   count probes instead of time, so a job cannot pass a check while frozen.
-//! - The `NUMBER` variable grows with each shift and each attempt, so the deployment platform can
-//!   reject a delayed call from an earlier attempt.
+//! - The script's `NUMBER` variable grows with each shift and each attempt, so the deployment
+//!   platform can reject a delayed call from an earlier attempt.
 //! - If the job finishes in the middle of the rollout, the rollout is stuck, because the farm does
 //!   not know which release serves traffic.
 //! - Each try of a rollback has the same timeout as a shift, because a slow platform is slow in
@@ -65,8 +66,8 @@ struct Rollout<'p, 's, 'h> {
     records_sent: u32,
     shifts: u64,
     probes: Probes,
-    /// Cancels the current operation. It follows the step's cancellation until a rollback starts,
-    /// and only the agent's stop signal after that.
+    /// Cancels the current operation. Before a rollback, cancelling the step triggers it. Once a
+    /// rollback has started, only the agent's stop signal does.
     cancel: CancellationToken,
 }
 
@@ -189,7 +190,8 @@ impl Rollout<'_, '_, '_> {
                      or set `returns: false`"
                 )));
             }
-            // Only warn, because the platform may have registry credentials that the job lacks.
+            // Only warn if the job cannot query the registry. The deployment platform may have
+            // registry credentials that the job lacks.
             Err(Halt::Failed(_)) if !self.cancel.is_cancelled() => {
                 self.work.output.warning(&format!(
                     "cannot verify that the rollback image `{image}` is still in the registry"
@@ -408,7 +410,8 @@ impl Rollout<'_, '_, '_> {
     async fn observe(&mut self) -> Result<Option<Weights>, Halt> {
         let Some(script) = self.plan.observe.clone() else { return Ok(None) };
         let response = self.script("observe", &script, OBSERVE_TIMEOUT, true).await?;
-        // Do not mask digests, in which a short secret can occur by chance.
+        // Leave digests unmasked. A short secret can occur in a digest by chance, and masking would
+        // corrupt the digest.
         let is_digest = |it: &str| {
             it.strip_prefix("sha256:")
                 .is_some_and(|it| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit()))
@@ -482,7 +485,7 @@ impl Rollout<'_, '_, '_> {
     }
 }
 
-/// The halt for an agent that is shutting down or has lost the lease.
+/// Returns the [`Halt`] for an agent that is shutting down or has lost the lease.
 fn agent_stopped() -> Halt {
     let class = Some(FailureClass::AgentLost);
     Halt::Aborted(Box::new(StepEnd {

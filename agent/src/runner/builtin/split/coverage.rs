@@ -1,13 +1,14 @@
-//! Checks that the shards of `steading/split` add up to the whole suite.
+//! Checks that the shards of `steading/split` add up to the whole test suite.
 //!
-//! One matrix variable, the *shard axis*, numbers the shards. Jobs that differ only in that variable
-//! form a group, and each group must run the whole suite. It does if the group has `total` jobs,
-//! all with the same list of tests and each with a different `index`.
+//! One matrix variable, the *shard axis*, numbers the shards. Jobs that differ only in that
+//! variable form a group, and each group must run the whole suite. It does if the group has `total`
+//! jobs, all with the same list of tests and each with a different `index`.
 //!
 //! `index` can come from any expression, so the shard axis is unknown and every variable is a
-//! candidate. Each job records its index and list in the run's pins, and rules out the axes for which
-//! it finds a conflict. A job fails if no axis is left. Jobs write before they read, so at least one
-//! job sees that all axes are ruled out, in whatever order the jobs run.
+//! candidate. Each job records its index and test list with the coordinator, compares them with
+//! other jobs' records, and rules out the axes for which they conflict. A job fails if no axis is
+//! left. Jobs write before they read, so at least one job sees that all axes are ruled out, in
+//! whatever order the jobs run.
 
 use steading_workflow::job::{JobSpec, MatrixAxis, MatrixPosition};
 use tonic::Status;

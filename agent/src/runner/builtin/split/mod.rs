@@ -253,7 +253,8 @@ fn times(cases: &[TestCase]) -> HashMap<String, u64> {
         all.sort_unstable();
         (case, all[(all.len() - 1) / 2])
     }));
-    // A Go test's duration includes its subtests unless they run in parallel, so subtract them.
+    // Subtract the durations of Go subtests from their parent test, whose duration includes them
+    // unless they run in parallel.
     let mut own = medians.clone();
     for ((suite, name, file), us) in &medians {
         let above = name.rmatch_indices('/').map(|(at, _)| (*suite, &name[..at], *file));

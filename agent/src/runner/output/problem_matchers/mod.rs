@@ -30,8 +30,8 @@ const BACKTRACKS_MAX: usize = 100_000;
 const STRIKES_MAX: u32 = 3;
 
 /// Number of leading characters of a line that are matched. Long lines such as compiler commands
-/// are common, so `TRUNCATED_LINES_PER_STRIKE` truncated lines that exceed the backtracking limit
-/// count as only one strike.
+/// are common, so they are penalized less: it takes `TRUNCATED_LINES_PER_STRIKE` of them exceeding
+/// the backtracking limit to count once towards `STRIKES_MAX`.
 const LINE_CHARS_MAX: usize = 2 << 10;
 const TRUNCATED_LINES_PER_STRIKE: u32 = 1_000;
 
@@ -46,7 +46,8 @@ pub(crate) struct Matcher {
     /// The default `fromPath`, used if no pattern captures one.
     from_path: Option<String>,
     patterns: Vec<Pattern>,
-    /// Penalty for exceeding the backtracking limit, in units of truncated lines.
+    /// Penalty for exceeding the backtracking limit. A truncated line adds 1, and any other line
+    /// adds `TRUNCATED_LINES_PER_STRIKE`.
     strikes: u32,
 }
 
@@ -87,7 +88,8 @@ struct Groups {
     severity: Option<usize>,
     code: Option<usize>,
     message: Option<usize>,
-    /// Group that captures a file whose directory `file` is relative to.
+    /// The group that captures `fromPath`, a file path. A relative `file` is resolved against that
+    /// file's directory.
     #[serde(rename = "frompath")]
     from_path: Option<usize>,
     #[serde(default, rename = "loop")]
@@ -105,8 +107,8 @@ struct CapturedFields {
     from_path: Option<String>,
 }
 
-/// Progress of multi-line matchers, by owner: the fields that each pattern except the last captured
-/// from earlier lines.
+/// Progress of multi-line matchers, keyed by the matcher's `owner`. Each value holds the fields
+/// captured so far by each pattern except the last.
 type PartialMatches = BTreeMap<String, Vec<Option<CapturedFields>>>;
 
 impl Matchers {

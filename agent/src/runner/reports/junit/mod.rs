@@ -136,8 +136,8 @@ fn find(
             Ok(length) => left -= length as u64,
             Err(error) => note(error.to_string()),
         }
-        // Skip reports that came with the source (samples) or from an artifact (another job's
-        // results), and count identical copies once.
+        // Skip reports that this job did not produce: samples in the source snapshot, and other
+        // jobs' results in downloaded artifacts. Count identical copies once.
         if !known_digests
             .get_or_insert_with(|| files_of(store.as_ref(), &trees))
             .insert(digest_of(DigestFunction::Blake3, &bytes))
@@ -250,9 +250,9 @@ struct Cases {
 impl Cases {
     /// Adds a test case, merging it with any earlier case of the same name.
     ///
-    /// Different tests can share a name, so a pass overrides an earlier failure only if no step
-    /// failed and both are in one suite whose names are unique. The pass is then a retry, such as
-    /// `gotestsum` performs.
+    /// A pass overrides an earlier failure only if it must be a retry, such as `gotestsum`
+    /// performs, and not a different test with the same name. That requires that no step failed,
+    /// that both cases are in the same suite, and that test names in that suite are unique.
     fn add(&mut self, mut case: TestCase, around: SuiteInfo, secrets: &Secrets) {
         if around.is_first_of_suite {
             self.failed_here = HashSet::new();

@@ -11,8 +11,8 @@ use steading_workflow::job::TestCase;
 /// test failed.
 const STOPPED_BY_MESON: &str = "Test was interrupted by user.";
 
-/// Skip messages that CTest writes for tests that could not run. CTest counts these tests as failed
-/// although it reports them as skipped.
+/// Messages that CTest gives for tests that could not run. CTest reports these tests as skipped,
+/// but counts them as failed.
 const NOT_RUN: [&str; 7] = [
     "Unable to find executable",
     "Required Files Missing",
@@ -59,8 +59,9 @@ pub(super) fn read(
             (Event::End(_), Some(case)) => {
                 case.end();
                 if let Some(test) = open.take_if(|it| it.depth == 0).and_then(Case::finish) {
-                    // A name that ends in `()` is a JUnit 5 or Swift method. Parameterized tests of
-                    // different methods can share a name.
+                    // Trust names to be unique only for gotestsum, and for JUnit 5 or Swift
+                    // methods, whose names end in `()`. Elsewhere, parameterized tests of different
+                    // methods can share a name.
                     let is_unique = suites.is_of_gotestsum || test.name.ends_with("()");
                     let is_first_of_suite = !std::mem::replace(&mut suites.has_tests, true);
                     found(test, SuiteInfo { is_first_of_suite, is_unique });
@@ -165,9 +166,9 @@ struct Case {
     /// Number of open elements.
     depth: usize,
     is_skipped: bool,
-    /// Whether Vitest reported `time="0"`. Vitest 5.1.2 reports the tests that `--bail` left out as
-    /// passes, and only the zero duration identifies them. A failed test is counted even if its
-    /// duration is zero.
+    /// Whether Vitest reported `time="0"`. Vitest 5.1.2 reports tests that `--bail` prevented from
+    /// running as passed, and only the zero duration identifies them. A failed test is counted even
+    /// if its duration is zero.
     is_left_out: bool,
     /// True if the test ran to completion. In googletest, a skip may end only part of a test.
     has_run: bool,
@@ -207,7 +208,8 @@ impl Case {
             "error" => (self.test.failed, self.is_skipped) = (true, false),
             "failure" => self.test.failed = true,
             "flakyFailure" | "flakyError" => self.test.rerun = true,
-            // The case's `status` attribute has already marked it as not run.
+            // CTest could not run this test, which counts as a failure. The case's `status`
+            // attribute has already set `is_skipped`.
             "skipped" if self.is_skipped && NOT_RUN.contains(&&*attribute(tag, "message")) => {
                 (self.test.failed, self.is_skipped) = (true, false);
                 return;

@@ -66,7 +66,8 @@ impl State {
         }
     }
 
-    /// Prepares for the run's removal by converting its pending status to fixed text.
+    /// Prepares for the run's deletion. If the run's commit status has not been sent yet, stores
+    /// the status as fixed text that no longer refers to the run.
     pub(crate) fn remove_check(&mut self, ctx: &ApplyContext, run: RunId) {
         let Some(check) = self.check_of(run).cloned() else { return };
         self.checks.set(&run, None);

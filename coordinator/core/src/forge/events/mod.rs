@@ -1,5 +1,5 @@
 //! Tracks forge accounts and connected repositories, with each repository's known refs and
-//! workflows.
+//! workflows. A *head* is a branch, a tag or an open pull request.
 //!
 //! The `queue` submodule processes repository events, and `commit_statuses` tracks the statuses
 //! that must be sent to forges.
@@ -23,8 +23,8 @@ use crate::machine::table::{Row, Table};
 const FORGES_MAX: usize = 100;
 const REPOSITORIES_MAX: usize = 2_000;
 
-/// Maximum number of tracked heads across all repositories. Beyond this limit, webhooks still
-/// deliver events.
+/// Maximum number of tracked branches, tags and pull requests across all repositories. Beyond this
+/// limit, webhooks still deliver events.
 const HEADS_MAX: usize = if cfg!(test) { 8 } else { 1_000_000 };
 
 /// Maximum encoded size of a forge account or a repository, in bytes.
@@ -53,12 +53,12 @@ impl State {
         self.repositories.get(&name.to_owned()).map(Arc::as_ref)
     }
 
-    /// The repository's known heads with their commits, sorted by name.
+    /// The repository's known branches, tags and pull requests with their commits, sorted by name.
     pub fn heads<'a>(&'a self, repository: &'a str) -> impl Iterator<Item = (&'a str, &'a str)> {
         repository_rows(&self.heads, repository).map(|(name, row)| (name, row.commit.as_str()))
     }
 
-    /// The last known commit of a head, or an empty string.
+    /// The last known commit of a branch, tag or pull request, or an empty string.
     pub fn head(&self, repository: &str, head: &str) -> &str {
         self.heads.get(&(repository.to_owned(), head.to_owned())).map_or("", |row| &row.commit)
     }
@@ -141,8 +141,8 @@ impl State {
         at_most("number of repositories with a forge", self.repositories.len(), REPOSITORIES_MAX)
     }
 
-    /// Updates heads without creating events. Skips an update whose `before` commit differs from
-    /// the stored commit.
+    /// Updates the stored commits of branches, tags and pull requests without creating events.
+    /// Skips an update whose `before` commit differs from the stored commit.
     pub(crate) fn update_heads(
         &mut self,
         ctx: &ApplyContext,

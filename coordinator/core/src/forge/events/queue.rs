@@ -1,14 +1,15 @@
-//! Deduplicates, approves, imports and finishes repository events.
+//! Deduplicates, approves, imports and finishes repository events. To *import* an event is to fetch
+//! its commit, which a separate run does.
 //!
-//! Webhooks and polls report the same changes. The last known commit of each head determines which
-//! report is new.
+//! Webhooks and polls report the same changes. The last known commit of each *head* (branch, tag or
+//! pull request) determines which report is new.
 //!
 //! # Failure cases
 //!
 //! - Duplicate webhook: its body is remembered for a day, and an event is ignored if its head is
 //!   already at the new commit.
-//! - Late webhook: a push starts no runs if a later push from its commit was already received,
-//!   because it would deploy older code.
+//! - Late webhook: a push starts no runs if the following push was already received, because those
+//!   runs would deploy older code.
 //! - Lost webhook: the next poll finds that the head has moved.
 //! - Old leader or slow poll: each proposal includes the value that it expects to replace, which is
 //!   the head's previous commit, the schedule's last firing time, or the previous import.
@@ -58,7 +59,7 @@ impl State {
         self.index.open_events.iter().filter_map(|key| Some((*key, self.event(*key)?)))
     }
 
-    /// Whether the event's head has since moved to another commit.
+    /// Whether the event's branch, tag or pull request has since moved to another commit.
     pub fn is_event_superseded(
         &self,
         NewEvent { repository, head_update: moved, .. }: &NewEvent,
@@ -83,7 +84,8 @@ impl State {
             if request.project != project.name {
                 return Err(Rejection::RepositoryUnknown);
             }
-            // For an event, the remembered request stores the event number in place of a run ID.
+            // The table of request IDs normally maps a request to its run. For an event, it holds
+            // the event number instead.
             if let Some(known) = self.duplicate_request(ctx.now, request)? {
                 ctx.effects.push(Effect::Noted { event: known.counter(), repeated: true });
                 return Ok(());
@@ -203,7 +205,7 @@ impl State {
         Ok(())
     }
 
-    /// Admits the run that imports the event's commit. `after` is the previous import run, which
+    /// Creates the run that fetches the event's commit. `after` is the previous such run, which
     /// failed and is removed.
     pub(crate) fn import_event(
         &mut self,
@@ -221,7 +223,8 @@ impl State {
         Ok(())
     }
 
-    /// Finishes an event and queues its commit statuses. A successful import run is removed.
+    /// Finishes an event and queues its commit statuses. The run that fetched the event's commit is
+    /// removed if it succeeded.
     pub(crate) fn end_event(
         &mut self,
         ctx: &ApplyContext,
@@ -277,10 +280,11 @@ impl State {
         Ok(())
     }
 
-    /// Takes over a commit status from the runs of earlier events, so that retrying those runs no
+    /// Detaches a commit status from the runs of earlier events, so that retrying those runs no
     /// longer updates the status.
     ///
-    /// If `yields` is true and such a run exists, changes nothing and returns false.
+    /// If `yields` is true, earlier runs keep the status, and the function returns false if there
+    /// is such a run.
     fn take_over_check(
         &mut self,
         (project, number): EventKey,
@@ -384,8 +388,8 @@ impl State {
         }
     }
 
-    /// Updates the head or the schedule that the event refers to. Returns a reason if the event
-    /// must not start any runs.
+    /// Updates the stored commit of the event's ref, or the last firing time of its schedule.
+    /// Returns a reason if the event must not start any runs.
     fn advance_head_or_schedule(
         &mut self,
         ctx: &ApplyContext,
@@ -420,8 +424,8 @@ impl State {
             return Ok(Some(self.messages().later_push_came_first()));
         }
         match self.move_head(&new.repository, moved) {
-            // Accept the webhook even though its head cannot be stored, because no poll would find
-            // the event again.
+            // The ref's new commit cannot be stored. Accept the webhook anyway, because no later
+            // poll would find this event.
             Err(_) if new.cause == Cause::Webhook => {
                 self.heads.set(&(new.repository.clone(), moved.head.clone()), None);
                 Ok(None)
@@ -441,7 +445,7 @@ impl State {
         same.find_map(|(_, it)| it.approved.clone()).or_else(|| is_merged.then(Principal::event))
     }
 
-    /// Closes events that await approval for an older commit of the head that moved.
+    /// Closes the events that await approval for an older commit of the ref that moved.
     pub(super) fn close_outdated_events(
         &mut self,
         ctx: &ApplyContext,
@@ -534,8 +538,9 @@ impl State {
         }
     }
 
-    /// Returns the event if it is ready for its next step: either it is waiting and `after` is
-    /// `None`, or `after` is its import run and has ended.
+    /// Returns the event if it is ready for its next step. With `after` set, that run must be the
+    /// one that fetches the event's commit, and must have ended. Otherwise the event must be
+    /// waiting to be fetched.
     fn event_after(&self, key: EventKey, after: Option<RunId>) -> Result<Event, Rejection> {
         let event = self.known_event(key)?;
         let want = after.map_or(Progress::Waits, |run| Progress::Imports { run });

@@ -13,7 +13,8 @@ use crate::projects::rows::ProjectKey;
 /// A proposal that concerns deployments. Requires feature level 6 unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Promotion {
-    /// Replaces a person's aliases. A person without aliases cannot approve anything.
+    /// Replaces the certificates, forge logins and email addresses that are linked to a user. A
+    /// user without any cannot approve anything.
     SetPerson { name: String, aliases: BTreeSet<String>, by: Principal },
     /// Creates or changes an environment, or removes it if `policy` is `None`. If the environment
     /// has approvers, this requests their approval instead. `revision` must equal the environment's
@@ -39,7 +40,7 @@ pub enum Promotion {
     RecordPhase { lease: Lease, count: u32, one_way: bool, standing: RolloutStatus },
     /// An operator resolves the request's stuck rollout by stating which release is serving.
     SettleRollout { project: ProjectKey, request: u64, serves_new: bool, by: Principal },
-    /// Adds a shared signing key, which replaces the key with the number `after`.
+    /// Adds a farm-wide signing key, which replaces the key with the number `after`.
     AddKey {
         after: u64,
         public: Vec<u8>,
@@ -47,7 +48,7 @@ pub enum Promotion {
         stolen_since: Option<Timestamp>,
         by: Principal,
     },
-    /// Adds a project's signing key, while the shared key with the number `after` is active. Needs
+    /// Adds a project's signing key. `after` must be the number of the active farm-wide key. Needs
     /// feature level 14.
     AddProjectKey {
         after: u64,

@@ -31,24 +31,24 @@ pub use payloads::{
 /// A change to the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Proposal {
-    /// Admits a run with its first jobs. If `sealed` is false, more jobs follow in
-    /// [`Proposal::AppendJobs`]. No job starts before the run is sealed.
+    /// Creates a run with its first jobs. `sealed` marks the submission as complete. If it is
+    /// false, more jobs follow in [`Proposal::AppendJobs`], and no job starts until then.
     AdmitRun { run: NewRun, jobs: Vec<NewJob>, sealed: bool, complete: bool },
-    /// Adds the next batch of jobs to an unsealed run. `offset` must equal the number of jobs
-    /// admitted so far, so a duplicate batch is rejected.
+    /// Adds the next batch of jobs to a run that is still being submitted. `offset` must equal the
+    /// number of jobs admitted so far, so a duplicate batch is rejected.
     AppendJobs { run: RunId, offset: u32, jobs: Vec<NewJob>, sealed: bool },
     /// Adds the jobs that the planner derived from the results so far.
     ///
     /// `revision` must equal the run's revision, which counts accepted plans and cancellations.
-    /// `seen` is the number of needed jobs that had finished in the planner's snapshot. If more
-    /// have finished since, another plan is due.
+    /// `seen` is the number of jobs with dependents that had finished in the planner's snapshot. If
+    /// more have finished since, another plan is due.
     ///
-    /// A large plan is split into batches of whole job keys. Every batch except the last has the
-    /// previous `seen` value and is not `complete`.
+    /// A large plan is split into batches, but a matrix is never split. Every batch except the last
+    /// has the previous `seen` value and is not `complete`.
     ExtendRun { run: RunId, revision: u32, seen: u32, jobs: Vec<NewJob>, complete: bool },
     /// Cancels a run. Queued jobs end immediately, and the agents of leased jobs are signalled. The
-    /// planner runs again, so that `always()` jobs still run. An unsealed run ends immediately. A
-    /// second cancellation ends only the jobs that wait for environment rules.
+    /// planner runs again, so that `always()` jobs still run. A run that is still being submitted
+    /// ends immediately. A second cancellation ends only the jobs that wait for environment rules.
     CancelRun { run: RunId, request: Request, reason: String },
     /// Cancels a run, including its `always()` jobs, like GitHub's `force-cancel`. Also applies to
     /// a run that was already cancelled.
@@ -59,17 +59,19 @@ pub enum Proposal {
     RegisterAgent { agent: NewAgent },
     /// The agent has left deliberately and accepts no more jobs.
     RetireAgent { agent: AgentId, incarnation: Incarnation },
-    /// Grants leases for the dispatcher's decisions. Each assignment is checked separately, and an
-    /// invalid assignment is dropped with [`crate::Effect::NotAssigned`].
+    /// Leases jobs to the agents that the dispatcher chose. Each assignment is checked separately,
+    /// and an invalid assignment is dropped with [`crate::Effect::NotAssigned`].
     Assign { assignments: Vec<Assignment> },
     /// Ends leases that have expired according to the leader's timers. Leases that have already
     /// ended are skipped.
     ExpireLeases { leases: Vec<Lease> },
     /// The agent releases a lease whose processes have exited or never started.
     ///
-    /// After an infrastructure failure the job is retried, and the attempt counts only if the job
-    /// had `started`. After any other failure, a started job ends. A job that had not started is
-    /// retried, because another agent may be able to run it, and the attempt counts.
+    /// - After an infrastructure failure, the job is retried. The attempt counts toward the retry
+    ///   limit only if the job had `started`.
+    /// - After any other failure, a job that had started ends. A job that had not started is
+    ///   retried, because another agent may be able to run it. That attempt counts toward the retry
+    ///   limit.
     ReleaseLease { lease: Lease, class: FailureClass, started: bool },
     /// The lease's attempt is about to start a step with side effects. Idempotent.
     BeginSideEffects { lease: Lease },
@@ -77,7 +79,8 @@ pub enum Proposal {
     CompleteAttempt { lease: Lease, outcome: Outcome },
     /// Requests the right to execute an action that is not in the cache.
     ClaimAction { scope: ProjectName, action: Digest, lease: Lease },
-    /// Ends the claim that the lease holds on an action.
+    /// Gives up the lease's exclusive right to execute an action, and reports how the execution
+    /// ended.
     ResolveClaim { scope: ProjectName, action: Digest, lease: Lease, resolution: Resolution },
     /// Records an artifact of the run. The artifact belongs to the job that recorded it. Later
     /// attempts of that job can replace it, but other jobs need `overwrite`. Below feature level 2,
@@ -90,8 +93,8 @@ pub enum Proposal {
         bytes: u64,
         overwrite: bool,
     },
-    /// Removes finished runs and runs that were abandoned before they were sealed. Other runs in
-    /// the list are skipped. See `State::runs_to_retire`.
+    /// Removes finished runs, and runs whose submission was abandoned. Other runs in the list are
+    /// skipped. See `State::runs_to_retire`.
     RetireRuns { runs: Vec<RunId> },
     /// Deletes a finished run at a project manager's request. `manifest` is a blob that lists what
     /// the coordinators must remove from their stores.
@@ -146,8 +149,8 @@ pub enum Proposal {
     /// Raises the cluster's feature level, which all replicas must support. See the `feature_level`
     /// module.
     SetFeatureLevel { level: u32 },
-    /// Carries the leader's hash chain after log entry `index`, and changes no row. A replica whose
-    /// chain differs stops.
+    /// Carries the leader's running hash of all writes up to log entry `index`, and changes no row.
+    /// A replica that computed a different hash has diverged, and stops.
     CompareChain { index: u64, chain: [u8; 32] },
     /// A no-op for upgrade tests. It requires the feature level after the newest one, which no real
     /// version supports.
@@ -210,15 +213,17 @@ pub enum Proposal {
     Quarantine { agent: String, since: Timestamp, by: Principal },
     /// Ends an agent's quarantine, so that its cache entries count as hits again.
     LiftQuarantine { agent: String },
-    /// Creates or updates a bridge. A field that is `None` keeps its current value.
+    /// Creates or updates a runner bridge, which provides self-hosted runners to a forge. A field
+    /// that is `None` keeps its current value.
     SetBridge { name: String, bridge: Option<NewBridge>, runner: Option<ForgeRunner> },
     /// Stops a bridge from provisioning runners. The bridge's row is deleted with its last runner
     /// and session.
     RemoveBridge { name: String },
     /// Stores the leader's forge session for a label, or removes it if `session` is `None`.
     SetBridgeSession { bridge: String, label: String, session: Option<Vec<u8>> },
-    /// Admits `count` copies of a run that has one runner job. `hired` must equal
-    /// `Bridge::provisioned`. A runner that has a registration takes over the label's session.
+    /// Creates `count` ephemeral runners for a forge, each as a run with one job. `hired` must
+    /// equal `Bridge::provisioned`. If the runner already has forge credentials (`registration`),
+    /// it takes over the leader's forge session for its label.
     ProvisionRunners {
         hire: Arc<EphemeralRunner>,
         hired: u64,
@@ -237,18 +242,18 @@ pub enum Proposal {
     /// Connects a repository to a project, so that its events start runs. `name` is `OWNER/NAME` in
     /// lower case.
     SetRepository { name: String, repository: NewRepository },
-    /// Updates a repository's heads without starting runs. `is_all` is true if this completes the
-    /// initial scan of the heads.
+    /// Updates the stored commits of a repository's branches, tags and pull requests without
+    /// starting runs. `is_all` is true if this completes the repository's initial scan.
     UpdateHeads { repository: String, moves: Vec<HeadUpdate>, is_all: bool },
     /// Records a repository event. See `events::queue`.
     AddEvent { event: Arc<NewEvent>, request: Option<Request> },
     /// Approves an untrusted commit, or retries a failed event.
     ApproveEvent { event: EventKey, by: Principal },
-    /// Admits a run with one job that fetches the event's commit. `after` is the event's previous
-    /// import run, if any.
+    /// Creates a run with one job that fetches the event's commit. `after` is the event's previous
+    /// such run, if any.
     ImportEvent { event: EventKey, after: Option<RunId>, run: Arc<NewRun>, job: Arc<NewJob> },
-    /// Finishes an event after all its runs have been admitted. `after` is the event's import run,
-    /// if any.
+    /// Finishes an event after all its runs have been created. `after` is the run that fetched the
+    /// event's commit, if any.
     EndEvent { event: EventKey, after: Option<RunId>, end: Arc<EventEnd> },
     /// Removes pending commit statuses whose final state was delivered or given up. Each entry
     /// includes the version that was sent.

@@ -35,8 +35,8 @@ pub struct NewRun {
     pub name: String,
     /// The workflow's file name, for display.
     pub file: String,
-    /// The digest of the submission: workflow, event, inputs, ref, commit, source and encrypted
-    /// secrets. The planner reads the submission for every plan.
+    /// The digest of the submission: workflow, event, inputs, ref, commit, source snapshot and
+    /// encrypted secrets. The planner reads the submission for every plan.
     pub submission: Digest,
     /// The dialect that the run was planned with.
     pub dialect: String,
@@ -44,9 +44,9 @@ pub struct NewRun {
     pub priority: i32,
     /// The concurrency group that the run holds from its start to its end.
     pub concurrency: Option<Concurrency>,
-    /// `None` for a run that was admitted below feature level 3. Such a run uses the shared cache
-    /// namespace, has the project's name as its cache scope, and gets no project secrets or
-    /// variables.
+    /// The run's project ID and trust level. `None` for a run that was admitted below feature
+    /// level 3. Such a run uses the shared cache namespace, has the project's name as its cache
+    /// scope, and gets no project secrets or variables.
     pub tenancy: Option<Tenancy>,
 }
 
@@ -63,14 +63,14 @@ impl NewRun {
         self.tenancy.as_ref().map_or_else(|| self.request.project.clone(), Tenancy::scope)
     }
 
-    /// Whether a bridge provisioned this run. Such a run executes a forge's job, and has access to
-    /// nothing in the project except caches.
+    /// Whether this run acts as a self-hosted runner for a forge. Such a run executes the forge's
+    /// job, and has access to nothing in the project except caches.
     pub fn is_ephemeral_runner(&self) -> bool {
         self.request.principal == Principal::bridge()
     }
 
-    /// The run's tenancy, if the run may create and download releases. Untrusted runs and ephemeral
-    /// runners may not.
+    /// The run's project ID and trust level, if the run may create and download releases. Untrusted
+    /// runs and ephemeral runners for a forge may not.
     pub fn tenancy_for_releases(&self) -> Option<&Tenancy> {
         self.tenancy.as_ref().filter(|it| it.trust != Trust::Foreign && !self.is_ephemeral_runner())
     }
@@ -124,7 +124,7 @@ pub struct NewJob {
     pub decided: Option<Outcome>,
     /// `None` means the run's priority.
     pub priority: Option<i32>,
-    /// The job's spot policy, or `None` for no preference.
+    /// Whether the job may run on spot machines, or `None` for no preference.
     pub spot: Option<Spot>,
     /// The time by which the job should have finished, in milliseconds after it was queued, or 0
     /// for no deadline.
@@ -140,8 +140,8 @@ pub struct NewJob {
     /// Whether the job's `if` is also true in a cancelled run, so that only a forced cancellation
     /// ends the job. Ignored below feature level 6.
     pub outlives_cancel: bool,
-    /// Whether the job belongs to a rollback run, which newer members of its concurrency group
-    /// cannot displace. Ignored below feature level 6.
+    /// Whether the job belongs to a rollback run. Newer members of its concurrency group cannot
+    /// displace such a job. Ignored below feature level 6.
     pub is_rollback: bool,
     /// `None` if the job cannot have side effects, or was planned by release 0.2.0.
     pub credentials: Option<Arc<Credentials>>,
@@ -153,13 +153,13 @@ record! { NewJob {
     outlives_cancel, is_rollback; credentials,
 } }
 
-/// The credentials that a job's steps may be given. Placement uses this estimate, and `apply` does
-/// not.
+/// An estimate of the credentials that a job's steps receive, which indicates whether the job has
+/// side effects. Only the choice of agent uses this estimate, and `apply` does not.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credentials {
-    /// The job may have side effects whichever secrets its project has.
+    /// True if the job may have side effects regardless of its project's secrets.
     pub always: bool,
-    /// Otherwise it may have side effects if its run receives one of these project secrets.
+    /// The job may also have side effects if its run receives one of these project secrets.
     pub secrets: Vec<String>,
 }
 
@@ -261,7 +261,8 @@ pub struct Assignment {
 
 record! { Assignment { job, agent, incarnation } }
 
-/// Identifies a lease by the job attempt and the epoch in which the lease was granted.
+/// Identifies a lease: an agent's right to run one job attempt. The epoch is a fencing token that
+/// is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease {
     pub work: Work,
@@ -270,7 +271,7 @@ pub struct Lease {
 
 record! { Lease { work, epoch } }
 
-/// How a claim ended.
+/// How a claim, the exclusive right to execute a cacheable action, ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution {
     /// The result is in the action cache.

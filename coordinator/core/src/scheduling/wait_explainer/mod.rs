@@ -43,7 +43,8 @@ pub struct Explainer<'a> {
     connected: &'a BTreeSet<(AgentId, Incarnation)>,
     /// Agents that temporarily get no offers, each with its reason for declining.
     declined: Option<&'a BTreeMap<AgentId, String>>,
-    /// The number of slots per agent that do not count as free.
+    /// The number of slots per agent that are set aside for short jobs, and so do not count as
+    /// free.
     reserved_slots: u32,
     lanes: BTreeMap<(Lane, ProjectName), Wait>,
 }
@@ -65,7 +66,7 @@ impl<'a> Explainer<'a> {
         Self { declined: Some(declined), ..self }
     }
 
-    /// Sets the number of slots per agent that the dispatcher fills only occasionally.
+    /// Sets the number of slots per agent that are set aside for short jobs.
     #[must_use]
     pub fn reserved_slots(self, kept_back: u32) -> Self {
         Self { reserved_slots: kept_back, ..self }
@@ -125,8 +126,8 @@ impl<'a> Explainer<'a> {
 }
 
 impl State {
-    /// Up to `max` queued jobs that no known agent could ever run, grouped by lane, with the reason
-    /// for each lane.
+    /// Up to `max` queued jobs that no known agent could ever run, grouped by their requirements,
+    /// with the reason for each group.
     pub fn unplaceable(&self, max: usize) -> Vec<(Wait, Vec<JobId>)> {
         let mut found = Vec::new();
         let mut left = if self.is_paused() { 0 } else { max };
@@ -215,8 +216,8 @@ impl State {
         Some(Wait::Group { who, group: key.1, holder: group.holder, of, ahead })
     }
 
-    /// Why no known agent, connected or not, could ever run the lane's jobs. `None` if some agent
-    /// could.
+    /// Why no known agent, connected or not, could ever run jobs with these requirements. `None` if
+    /// some agent could.
     fn unplaceable_reason(&self, lane: &Lane) -> Option<Wait> {
         if self.known_agents().any(|agent| could_run(agent, lane)) {
             return None;
@@ -230,7 +231,8 @@ impl State {
             let is_foreign =
                 |label: &str| self.is_at(LEVEL_THIRD) && label.starts_with(UNTRUSTED_LABEL_PREFIX);
             let alike = known.into_iter().filter(|other| is_foreign(other) == is_foreign(label));
-            // Take extra labels, because the list includes internal labels that the message omits.
+            // Collect more labels than the message shows, because internal labels are filtered out
+            // later.
             let known = alike.take(4 * LISTED_MAX).cloned().collect();
             return Some(Wait::NoLabel { label: label.clone(), known });
         }
@@ -249,7 +251,8 @@ impl State {
         }
     }
 
-    /// The state of the agents that could run the project's jobs of this lane.
+    /// The wait reason for the project's jobs with these requirements, based on the state of the
+    /// agents that could run them.
     fn capacity_wait(
         &self,
         lane: &Lane,

@@ -7,8 +7,8 @@ use steading_model::{JobId, Provisioning, Resources, RunId, UNTRUSTED_LABEL_PREF
 use crate::machine::rows::Member;
 use crate::machine::stored_messages::StoredMessages;
 
-/// Maximum number of labels listed in a message. The message is stored in rows, so this value
-/// affects the hash chain.
+/// Maximum number of labels listed in a message. The message is stored in the replicated state, so
+/// changing this value would make replicas of different versions diverge.
 const LABELS_LISTED_MAX: usize = 10;
 
 /// The reason why a job waits. `Display` formats the reason as a sentence for users. The alternate

@@ -80,7 +80,7 @@ fn only_a_bound_token_reassigns_a_name_in_use() {
         // Each role has its own set of names.
         (3, "token c client uses=9 ttl=900000000", "ok"),
         (4, "redeem c s k2 a", "client/a"),
-        // A token that is bound to the name can reassign it.
+        // A join token that was created for this name can reassign it.
         (5, "token b agent uses=1 ttl=900000 name=a", "ok"),
         (6, "redeem b s k3 z", "! the join token was created for a different name"),
         (7, "redeem b s k3 -", "agent/a"),
@@ -150,7 +150,7 @@ fn ca_of_a_removed_coordinator_stays_trusted_temporarily_unless_denied() {
     let mut stage = Stage::default();
     let (one, two) = ("1".repeat(32), "2".repeat(32));
     for (replica, storage_id) in [(1, &one), (2, &two)] {
-        // The founder registers itself, and then admits the second coordinator.
+        // The first coordinator registers itself, and then admits the second coordinator.
         let proposal = if replica == 1 { update(1, storage_id) } else { admit(storage_id) };
         play(&mut stage, 0, proposal);
         let certificate = vec![replica as u8];

@@ -25,7 +25,7 @@ fn the_level_is_raised_once_all_replicas_know_it_and_never_lowered() {
     for level in [0, 1, 2, 3] {
         assert_eq!(stage.apply(NOW, Proposal::SetFeatureLevel { level }), refused(level));
     }
-    // An older version could not read the log.
+    // A replica of an older version is refused, because it could not read the log.
     assert_eq!(stage.apply(NOW, admit("c", 1)), refused(1));
 }
 

@@ -2,8 +2,8 @@
 
 use crate::testkit::Stage;
 
-/// A farm in which `ci` submits verified runs, `dev` writes the commits, `boss` manages the
-/// project, and every client may read.
+/// A farm in which `ci` submits runs and attests to their commits, `dev` writes the commits, `boss`
+/// manages the project, and every client may read.
 pub(crate) fn farm() -> Stage {
     let mut stage = Stage::default();
     stage.execute(

@@ -215,8 +215,8 @@ impl Simulation {
             let may_be_lost = match run.trigger {
                 Trigger::Push => !jobs_stay || !keeps(group_of_run) && !is_last,
                 Trigger::Promote(_) => true,
-                // A rollback may be cancelled if its target was itself rolled back, or if one of
-                // its ordinary jobs was overtaken.
+                // A rollback may be cancelled if the release that it returns to was itself rolled
+                // back, or if a newer deployment overtook one of its ordinary jobs.
                 Trigger::Rollback(_) => [
                     "was rolled back",
                     "in the same concurrency group",
@@ -296,7 +296,7 @@ impl Simulation {
     }
 
     /// Retries a failed or cancelled run. Skips rollbacks, which the API refuses to retry, and runs
-    /// with a workflow lock, which need the real planner.
+    /// whose called workflow holds a concurrency group, which need the real planner.
     fn retry(&mut self, which: usize) -> bool {
         let state = &self.stage.state;
         let retries: u32 = state.runs_newest_first().map(|it| it.retries).sum();
@@ -434,8 +434,9 @@ impl Simulation {
             }
             // A later run has already started the same job for this environment.
             let has_deployed = request.release > 0 && has_succeeded(other_job);
-            // A promotion or rollback does not hold a queue position for its later jobs. Neither a
-            // rollback nor a called workflow waits for a gate that it does not have.
+            // A promotion or rollback does not hold a queue position for its later jobs. A rollback
+            // or called workflow does not wait for an earlier run that is blocked on an unrelated
+            // approval.
             let is_alike = self.runs[it.run].file == self.runs[other.run].file;
             let queues = group_of_run == QUEUES && is_alike;
             // A job that makes no release live is not cancelled for being overtaken.

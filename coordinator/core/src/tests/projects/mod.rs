@@ -380,7 +380,8 @@ fn unused_projects_are_evicted_and_ids_are_never_reused() {
 /// Scenario lines that are interleaved with the random proposals.
 ///
 /// Their jobs avoid the keys `b` and `h`. The random proposals add jobs with `max-parallel` under
-/// those keys, and no planner sets `max-parallel` on only some jobs of a matrix.
+/// those keys. Sharing a key would create a matrix in which only some jobs have `max-parallel`,
+/// which the planner never produces.
 const LINES: [&str; 14] = [
     "project p",
     "project p",

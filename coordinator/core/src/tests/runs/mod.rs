@@ -135,7 +135,8 @@ fn run_at_its_job_limit_can_still_report_a_planning_error() {
         )
     };
     check(&scenario("2s  extend run-1 r=0 seen=1 plan/256(failed)  -> run-1 is failure"));
-    // At feature level 1, the job that reports the error is not exempt from the limit.
+    // At feature level 1, the job that reports a planning error is not exempt from the limit on
+    // jobs.
     let end = format!(
         "2s  extend run-1 r=0 seen=1 plan/256(failed)  -> {refused}
          3s  extend run-1 r=0 seen=1 more              -> run-1 is failure"

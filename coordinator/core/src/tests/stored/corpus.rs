@@ -1,16 +1,17 @@
 //! Checks that bytes that were once stored always decode to the same value.
 //!
-//! A corpus is a text file with lines of the form `AGE NAME HEX`. Lines are only ever appended.
-//! Adding a field to an encoded type starts a new age. Generate the new field with [`Fill::since`],
-//! so that older lines expect it to be absent. The failing test then prints the lines to append.
+//! A corpus is a text file with lines of the form `AGE NAME HEX`. Lines are only ever appended. The
+//! *age* is a format generation number, which increases when a field is added to an encoded type.
+//! Generate the new field with [`Fill::since`], so that older lines expect it to be absent. The
+//! failing test then prints the lines to append.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Write as _};
 
 use steading_model::codec::{Decode, DecodeError, Encode};
 
-/// The number of variations of each value, each with different flags. Three variations make any two
-/// of seven flags differ at least once.
+/// The number of variations of each test value, each with different boolean fields. With three
+/// variations, any two of up to seven boolean fields differ in at least one variation.
 const SHAPES: u32 = 3;
 
 /// The upper bound of the search for variant numbers, which covers all numbers that encode in one
@@ -48,8 +49,8 @@ impl Fill {
         std::array::from_fn(|place| (place + 1) >> self.shape & 1 == 1)
     }
 
-    /// Generates a field that was added at `age`. Older lines get the field's value for missing
-    /// data.
+    /// Generates a field that was added in format generation `age`. For older corpus lines, returns
+    /// the value that a missing field decodes to.
     pub(crate) fn since<T: Decode>(&mut self, age: u32, value: impl FnOnce(&mut Self) -> T) -> T {
         if self.age >= age {
             return value(self);

@@ -222,8 +222,8 @@ impl GitHub {
             None => {
                 let body = json!({
                     "name": label, "runnerGroupId": group, "labels": [{"name": label, "type": "System"}],
-                    // Every job gets a fresh copy of the runner, so each job would download the
-                    // update again.
+                    // Disable the runner's self-update. Every job gets a fresh copy of the runner,
+                    // so each job would download the update again.
                     "RunnerSetting": {"disableUpdate": true},
                 });
                 self.call::<Named>(Method::POST, SETS, &[], Some(&body)).await?.id

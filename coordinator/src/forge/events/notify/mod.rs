@@ -343,7 +343,7 @@ fn message(
         (&run.definition, &*facts);
     let is_wanted_ref = webhook.refs.is_empty()
         || webhook.refs.iter().any(|it| steading_core::matches(it, git_ref));
-    // A partial run may have left out the job that fails.
+    // Do not notify about a run of only selected jobs, because it may have left out a failing job.
     if !part.is_empty() || !is_wanted_ref {
         return Ok(None);
     }
@@ -387,10 +387,10 @@ fn message(
     }})))
 }
 
-/// Whether a successful run ends a failure of its workflow and ref. Blocks.
+/// Whether this successful run follows a failed run of the same workflow and ref. Blocks.
 ///
-/// Only a run's submission has its ref. Each search therefore stops at its first match, and is
-/// otherwise bounded by the project's retained runs.
+/// Finding a run's ref requires reading its submission. Each search therefore stops at its first
+/// match, and at worst reads all of the project's retained runs.
 fn is_recovery(
     state: &State,
     documents: &ProjectDocuments,
@@ -413,7 +413,8 @@ fn is_recovery(
     let first_of_ref = |runs: &[&Run]| {
         for other in runs.iter().filter(|it| represents_its_ref(state, it)) {
             let its = facts_of(documents, other)?;
-            // Each of a workflow's schedules usually runs different jobs.
+            // Compare scheduled runs only if they have the same schedule, because a workflow's
+            // schedules usually run different jobs.
             let is_same_schedule = its.schedule == facts.schedule
                 || its.schedule.is_empty()
                 || facts.schedule.is_empty();

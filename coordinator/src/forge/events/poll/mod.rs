@@ -1,7 +1,8 @@
 //! Finds the events that no webhook reported. Forges do not repeat a failed delivery.
 //!
-//! A poll compares the forge's refs and open pull requests with the stored heads. Merge queue
-//! entries are branches, so finding them takes no extra request. See `releases` for releases.
+//! A poll compares the forge's refs and open pull requests with their last known commits, which the
+//! state stores as *heads*. Merge queue entries are branches, so finding them takes no extra
+//! request. See `releases` for releases.
 
 mod old_tags;
 mod releases;
@@ -30,7 +31,7 @@ pub(super) const NO_COMMIT: &str = "0000000000000000000000000000000000000000";
 
 impl Events {
     /// Creates events for all changes since the last poll. The first poll of a repository only
-    /// records the heads.
+    /// records the current commit of each ref.
     pub(super) async fn poll(&self, name: &str) -> anyhow::Result<()> {
         let link = self.link(name)?;
         let seen = self.compare_heads(&link, None).await?;
@@ -41,7 +42,8 @@ impl Events {
         self.poll_releases(&link).await
     }
 
-    /// Stores changes to heads without creating events. Skips moves that name no head.
+    /// Updates the last known commits of refs (their heads) without creating events. Skips updates
+    /// with an empty head name.
     pub(super) async fn record_heads(
         &self,
         name: &str,
@@ -57,9 +59,11 @@ impl Events {
         Ok(())
     }
 
-    /// Compares the heads once. For a repository with a webhook, the first call only returns the
-    /// changed heads. The second call gets them as `seen`, and creates events for the heads that no
-    /// webhook has reported in the meantime.
+    /// Compares the forge's refs and pull requests with their last known commits (heads).
+    ///
+    /// A repository with a webhook takes two calls. The first only returns the changed heads. The
+    /// second receives them as `seen`, and creates events for those that no webhook has reported in
+    /// the meantime.
     async fn compare_heads(
         &self,
         link: &RepositoryLink,
@@ -120,7 +124,8 @@ impl Events {
             silent.append(&mut news);
         }
         if let Some(cleared) = moved(HeadUpdate::RESTORED, "") {
-            // The old farm may already have published the tags that the backup lacks.
+            // This is the first poll after a restore. Start no runs for tags that the backup lacks,
+            // because the original farm may already have run their release workflows.
             for tag in news.extract_if(.., |it| is_tag(it)) {
                 tracing::warn!(
                     repository = name,
@@ -161,10 +166,11 @@ impl Events {
         Ok(Vec::new())
     }
 
-    /// Whether a pull request's base has changed while its commit stayed the same.
+    /// Whether a pull request's base branch has changed although its commit is the same.
     ///
-    /// A head from before level 14 has no base, so the pull request's last event supplies it. If
-    /// that event's payload is gone too, any later update to the pull request counts as a change.
+    /// Before feature level 14, the state did not record the base, so it is taken from the pull
+    /// request's last event. If that event's payload is gone too, any later update to the pull
+    /// request counts as a change.
     async fn is_retargeted(
         &self,
         link: &RepositoryLink,
@@ -201,7 +207,8 @@ impl Events {
         self.add(link, look, &json!({}), None).await.map(drop)
     }
 
-    /// Creates the event for a changed head, with as much of the webhook's payload as is known.
+    /// Creates the event for a changed ref or pull request, with a payload that imitates the
+    /// webhook as far as the details are known.
     async fn add_head_event(
         &self,
         link: &RepositoryLink,
@@ -288,8 +295,8 @@ fn queue_entry(git_ref: &str) -> Option<(&str, &str)> {
     Some((base, entry.split_once('-')?.1)).filter(|it| is_commit(it.1))
 }
 
-/// Whether the default branch has changed since the workflows were last listed, with no event yet
-/// to list them again.
+/// Whether the stored list of workflows needs refreshing: the default branch has changed since it
+/// was read, and no pending event will read it again.
 fn default_branch_changed(state: &State, link: &RepositoryLink, found: &RepositoryInfo) -> bool {
     let listed = state.repository(&link.name).map_or(0, |it| it.workflows_event);
     let mut since = state.events_of(link.row.project.id).filter(|it| it.0 >= listed);

@@ -2,8 +2,9 @@
 //!
 //! `git push --tags` to a new or moved repository adds a tag for every past version, and a release
 //! workflow must not publish those versions again. GitHub prevents that by sending no webhook for
-//! more than three tags, which also drops the tags of a monorepo's release. Such tags share a commit
-//! or have recent commits, so a poll ignores only the old commits among many.
+//! more than three tags, which also drops the tags of a monorepo's release. A monorepo's tags share
+//! a commit or point to recent commits. A poll therefore ignores a tag only if many commits were
+//! tagged at once and the tag's commit is old.
 
 use std::collections::BTreeSet;
 

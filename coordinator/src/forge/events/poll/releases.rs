@@ -2,11 +2,13 @@
 //!
 //! A release workflow publishes things, so it must never start twice or for an old release:
 //!
-//! - A head named `release/ID/ACTIVITY` records each activity that the farm has seen, whether or
-//!   not a workflow ran for it. The state machine rejects a second event for the same head.
+//! - A head (a named marker in the repository's state) called `release/ID/ACTIVITY` records each
+//!   activity that the farm has seen, whether or not a workflow ran for it. The state machine
+//!   rejects a second event for the same head.
 //! - The head [`Move::RELEASES_SINCE`] holds the time when the farm began to look for releases.
 //!   Polls ignore earlier releases. A restore from a backup removes this head.
-//! - Both apply from level 14, because earlier leaders do not record the webhooks that they handle.
+//! - Both apply from feature level 14, because earlier leaders do not record the webhooks that they
+//!   handle.
 //!
 //! A poll makes one extra request, and only if a workflow has the `release` trigger.
 
@@ -66,8 +68,8 @@ impl Events {
         Ok(())
     }
 
-    /// Excludes the releases from before the farm began to look, and returns the new value of
-    /// [`Move::RELEASES_SINCE`] in Unix seconds.
+    /// Sets the time from which polls look for releases, so that earlier releases start no runs.
+    /// Returns that time in Unix seconds.
     async fn begin_releases(
         &self,
         state: &State,
@@ -75,14 +77,16 @@ impl Events {
         releases: &[Value],
     ) -> anyhow::Result<u64> {
         let known = state.head(&link.name, HeadUpdate::RELEASES_SINCE);
-        // If the trigger is new, begin at the event that last read the default branch's workflows.
+        // If a workflow has only just gained the `release` trigger, start from the time of the
+        // event that found the trigger on the default branch.
         let listed = state.repository(&link.name).filter(|_| known == UNUSED);
         let listed = listed.and_then(|it| state.event((link.row.project.id, it.workflows_event)));
         let begin_s = listed.map_or_else(now_ms, |it| it.at.as_ms()) / 1_000;
         let (mut since_s, mut moves) = (begin_s, Vec::new());
         if link.api.forge != Forge::GitHub {
-            // Gitea dates and sorts a release by its tag, which can be much older. The listed
-            // releases are therefore excluded one by one, and only the others by their date.
+            // Gitea dates and sorts a release by its tag, which can be much older than the release.
+            // Mark each existing release in the list as seen, and use the cutoff time only for
+            // releases older than those listed.
             since_s = releases.iter().map(|it| begin_s.min(published_s(it) + 1)).min().unwrap_or(0);
             let old = releases.iter().filter(|it| published_s(it) < begin_s);
             moves.extend(old.map(|it| HeadUpdate::new(&release_head(it, "published"), "", SEEN)));
@@ -96,8 +100,9 @@ impl Events {
 /// The activities of a published release that the farm has not seen.
 ///
 /// GitHub sends no `created` or `prereleased` for a release that was a draft, and its API does not
-/// show whether a release was one. These two count as missed only together with `published`, which
-/// therefore comes last.
+/// show whether a release was one. Those two activities therefore count as missed only if
+/// `published` was missed too. `published` is returned last, so that it is not recorded before
+/// them.
 fn missed(state: &State, link: &RepositoryLink, release: &Value) -> Vec<&'static str> {
     let is_unseen =
         |activity: &str| state.head(&link.name, &release_head(release, activity)).is_empty();

@@ -335,7 +335,8 @@ impl Member {
         letters
     }
 
-    /// Seals the log, as the event loop does when idle.
+    /// Appends the frame that proves that the last write was synced (a seal), as the event loop
+    /// does when idle.
     ///
     /// # Errors
     ///

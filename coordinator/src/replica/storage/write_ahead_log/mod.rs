@@ -214,8 +214,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Whether the last write is unsealed, so that corruption in it would be mistaken for a torn
-    /// tail.
+    /// Whether no later frame proves yet that the last write was synced. Until such a frame (a
+    /// seal) exists, corruption of that write would be mistaken for a torn write.
     pub const fn wants_seal(&self) -> bool {
         !self.sealed
     }

@@ -43,7 +43,8 @@ async fn complete_copy_rejoins_and_stale_copy_stops_permanently() {
     let refused = Replica::start(with_startup_check(&dir(2))).unwrap_err();
     assert!(matches!(refused, StartError::Condemned { .. }), "{refused}");
 
-    // The first replica's image dates from when it was alone, but it still queries its peers.
+    // Replica 1's last checkpoint dates from when it was the only member, but it must still query
+    // its peers at startup.
     group.stop(1).await;
     std::fs::remove_file(dir(1).join("recall.json")).unwrap();
     group.start_with(1, with_startup_check(&dir(1)));

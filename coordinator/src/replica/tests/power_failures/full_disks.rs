@@ -5,7 +5,8 @@ use raft::eraftpb::ConfChangeType;
 use super::{Scenario, changes};
 use crate::replica::LeadershipBar;
 
-/// Long enough for the disk bar's wait and one or two elections.
+/// Long enough for the time that replicas with full disks stay out of elections, plus one or two
+/// elections.
 const TICKS_MAX: u32 = 120;
 
 /// All members lose their leader in the same tick and wait equally long. They must neither wait

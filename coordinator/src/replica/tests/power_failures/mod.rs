@@ -408,7 +408,8 @@ impl Scenario {
             member.waiting.clear();
             return None;
         }
-        // A disk error that the member survived must not excuse a later failure.
+        // Mark the disk errors so far as handled, so that the test does not accept them as the
+        // cause of a later failure.
         member.failures = member.fs.failures();
         for (waiter, answer) in output.answers {
             let _ = waiter.send(answer);

@@ -186,7 +186,7 @@ pub(crate) struct SubmissionSummary {
 pub(crate) struct SubmissionBlobs {
     pub(crate) source: Digest,
     pub(crate) secrets: Option<Digest>,
-    /// The source's Git repository.
+    /// The Git data that accompanies the source snapshot.
     pub(crate) git: Option<Digest>,
 }
 
@@ -212,8 +212,9 @@ pub(crate) struct Documents {
     /// times from revealing other projects' workflows.
     pipelines: WeightedLru<(Space, Digest), ParsedWorkflow>,
     specs: WeightedLru<Digest, Bytes>,
-    /// Keyed by cache namespace too, because an agent could name another project's digest. The
-    /// other caches' digests come from the state.
+    /// Keyed by cache namespace as well as digest, because agents supply these digests and could
+    /// name another project's result. The other caches need no namespace if their digests come from
+    /// the state.
     results: WeightedLru<(Space, Digest), Arc<ResultFacts>>,
     facts: WeightedLru<Digest, Arc<SubmissionSummary>>,
 }

@@ -54,11 +54,11 @@ impl Histories {
 pub(super) struct History {
     version: u64,
     retries: u32,
-    /// The jobs of each key. A matrix has several.
+    /// The jobs created for each workflow job ID (key). A matrix has several.
     legs: BTreeMap<String, BTreeSet<JobId>>,
     skipped: BTreeSet<JobId>,
-    /// The keys of jobs that hold a call's concurrency group. Such a job can lose the group without
-    /// a change to its row.
+    /// The keys of the placeholder jobs that hold the concurrency group of a reusable workflow
+    /// call. Such a job can lose the group without any change to its own row.
     locks: BTreeSet<String>,
     output_bytes: usize,
     results: Results,

@@ -1,5 +1,8 @@
 //! Plans the next jobs of a run from its submission and the job results so far.
 //!
+//! Planning expands a workflow's jobs into runnable jobs, as the results that they depend on become
+//! available. A *key* is a job's ID in the workflow, which all jobs of a matrix share.
+//!
 //! The state machine decides when a plan is due, and accepts only a plan for the run's current
 //! revision. The planner must answer every due run: if planning fails, it fails the run.
 
@@ -44,7 +47,7 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// fails.
 const STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 const STORE_OUTAGE_MAX: Duration = Duration::from_secs(600);
-/// The key of the job that reports a planning failure.
+/// The key (workflow job ID) of the synthetic job that reports a planning failure.
 const PLAN_FAILURE_KEY: &str = "plan";
 
 /// The result of one plan: the new jobs, and whether the run is now completely planned.
@@ -257,8 +260,9 @@ impl Planner {
         })
     }
 
-    /// Proposes a plan, in chunks of whole keys if it is large. Only the last chunk advances
-    /// `seen`, so the plan stays due if the leader crashes in between.
+    /// Proposes a plan. A large plan is split into chunks, without splitting a matrix. Only the
+    /// last chunk records `seen`, which marks the plan as done, so planning is repeated if the
+    /// leader crashes between chunks.
     async fn extend(
         &self,
         run: RunId,
@@ -347,8 +351,8 @@ pub(crate) fn first_plan(
 #[derive(Clone, Copy)]
 pub(super) enum Deploying<'a> {
     RequestsApproval(&'a ParsedSubmission),
-    /// A bridged job. The forge enforces its own environment rules and secrets, and the farm
-    /// applies none.
+    /// A job that a runner bridge took from a forge's own CI system. The forge enforces its own
+    /// environment rules and secrets, and the farm applies none.
     HandledByForge,
     NotYet,
 }
@@ -414,8 +418,9 @@ fn plan_with(
         if let (Some(credentials), Deploying::RequestsApproval(parsed)) =
             (&mut job.credentials, deploys)
         {
-            // Placement can inspect only the project's secrets, so assume that every job uses
-            // credentials if the submission has its own secrets.
+            // A job that uses credentials may have side effects. The scheduler can check only the
+            // project's secrets, so if the submission brings its own, assume that every job uses
+            // credentials.
             credentials.always |= !parsed.submission.secrets.is_empty();
         }
         let deploy = match (job.deploys.take(), deploys) {
@@ -495,7 +500,8 @@ fn failed_plan(why: &str) -> Planned {
     Planned { jobs: vec![job], complete: true }
 }
 
-/// Splits jobs into chunks of at most `max`, never separating jobs with the same key.
+/// Splits jobs into chunks of at most `max`, keeping the jobs of one matrix (the same key)
+/// together.
 pub(crate) fn chunk_by_key(jobs: Vec<NewJob>, max: usize) -> Vec<Vec<NewJob>> {
     let mut chunks: Vec<Vec<NewJob>> = Vec::new();
     let mut rest = jobs.into_iter().peekable();

@@ -14,7 +14,8 @@ use steading_planner::{Group, PlannedJob, Verdict};
 
 /// Maximum length of a job's name, in bytes. Longer names are truncated to fit the row.
 const JOB_NAME_BYTES_MAX: usize = 100;
-/// When a name is truncated, a prefix of calling jobs up to this many bytes is kept whole.
+/// A job in a reusable workflow is named `CALLER / JOB`. When such a name is truncated, a caller
+/// part of up to this many bytes is kept whole.
 const CALLERS_BYTES_MAX: usize = 85;
 
 pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
@@ -88,8 +89,8 @@ fn credentials(planned: steading_workflow::job::credentials::Credentials) -> Arc
     Arc::new(Credentials { always, secrets })
 }
 
-/// Truncates a job's name. A long prefix of calling jobs loses its middle, because the names of
-/// matrix jobs differ at both ends.
+/// Truncates a job's name. In a name of the form `CALLER / JOB`, a long caller part loses its
+/// middle, because the names of matrix jobs differ at both ends.
 fn name(whole: &str) -> String {
     let (callers, own) = whole.rsplit_once(" / ").unwrap_or_default();
     if whole.len() <= JOB_NAME_BYTES_MAX || callers.len() <= CALLERS_BYTES_MAX {

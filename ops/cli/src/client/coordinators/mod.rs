@@ -51,8 +51,8 @@ use closable_stream::{ClosableStream, close_on_cancel};
 /// never responds.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// On a slow network, the connect timeout grows to twice the duration of the previous attempt, up
-/// to this limit. A handshake passes through a congested link's queue three times.
+/// Upper limit of the connect timeout. On a slow network, the timeout grows to twice the duration
+/// of the previous attempt, because a handshake needs three round trips that may each be delayed.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 /// How long the client waits for one endpoint before it also tries the next endpoint.
@@ -275,8 +275,8 @@ impl Coordinators {
                 Ok(response) => return Ok(response.into_inner()),
                 Err(status) => {
                     self.report_error(connection, &status);
-                    // Report exhausted resources early, because an operator may have to free up
-                    // space.
+                    // Use a shorter timeout for `ResourceExhausted`, because the error may last
+                    // until an operator frees space.
                     let timeout = match status.code() {
                         Code::ResourceExhausted => timeout.min(FIRST_RESPONSE_TIMEOUT),
                         _ => timeout,
@@ -373,8 +373,9 @@ impl Connector {
                 Some(ended) = attempts.join_next() => ended.map_err(io::Error::other)?,
                 () = alone, if candidates.len() > 0 => continue,
             };
-            // Estimate the network latency from the first attempt that finishes. An endpoint that
-            // refused the connection may be back shortly, so the next timeout should stay short.
+            // Estimate the network latency from the first attempt that finishes. A hanging endpoint
+            // would otherwise lengthen the next timeout, and delay reconnecting to an endpoint that
+            // is only restarting.
             self.state.lock().last_connect_duration =
                 *first_ended.get_or_insert_with(|| began.elapsed());
             match ended {
@@ -385,8 +386,8 @@ impl Connector {
                     // temporary.
                     let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
                     are_forbidden &= is_denied && matches!(endpoint, Endpoint::Unix(_));
-                    // Keep an error about another farm's certificate, because it is more
-                    // informative than an unreachable endpoint.
+                    // Once an endpoint has presented another farm's certificate, keep that error.
+                    // It is more informative than a later error about an unreachable endpoint.
                     if !tls::is_unknown_issuer(&failed) {
                         let kind = if is_denied && !are_forbidden {
                             io::ErrorKind::Other
@@ -421,7 +422,8 @@ impl Connector {
                     discovery::save_endpoints(path, &discovery::members(&farm()).await);
                 }
             }
-            // Print nothing, because the farm returns the same error for the actual request.
+            // Print nothing, because the command's own request is about to fail with the same
+            // expiry error.
             Ok(Err(why)) if why.is_expired() => (),
             Ok(Err(why)) if tls::has_expired(identity) => {
                 eprintln_wrapped!(
@@ -465,7 +467,7 @@ impl Connector {
         state.current = Some(endpoint);
         state.connection += 1;
         state.no_leader_errors = 0;
-        // Close the upload connection too, so that uploads move to the new coordinator.
+        // Also close the separate transfer connection, so that uploads move to the new coordinator.
         std::mem::take(&mut state.close).cancel();
         close_on_cancel(stream, state.close.clone())
     }
@@ -480,7 +482,8 @@ impl Connector {
         let hint = leader.and_then(|text| text.parse().ok());
         let hint =
             hint.filter(|hint| self.is_safe_endpoint(hint) && Some(hint) != state.current.as_ref());
-        // Tolerate one failure, which any replica can return just after its leader has died.
+        // Do not fail over on the first error. Just after the leader dies, any replica can return
+        // one.
         state.no_leader_errors += 1;
         let is_lost = state.no_leader_errors >= NO_LEADER_ERRORS_MAX
             && self.endpoints.len() + state.learned.len() > 1;

@@ -72,9 +72,9 @@ impl Coordinators {
 impl Connector {
     /// Whether the farm is reached over the network.
     ///
-    /// Local clients use a single connection, because local connections queue for a limited number
-    /// of slots. If every client held one connection and waited for a second, the clients could
-    /// deadlock.
+    /// Local clients open no transfer connection, because a coordinator limits its local
+    /// connections and queues the excess. Clients that each held one connection and waited for a
+    /// second could deadlock.
     fn is_remote(&self) -> bool {
         self.endpoints.iter().any(|it| matches!(it, Endpoint::Tls(_)))
     }

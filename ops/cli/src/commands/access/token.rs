@@ -28,8 +28,8 @@ pub(crate) async fn run(args: args::Token) -> Result<(), Failure> {
         TokenCommand::Create(args) => create(args).await,
         TokenCommand::List(args) => list(args).await,
         TokenCommand::Revoke(mut args) => {
-            // Accept a whole token, which is what a user who finds a leaked token has. Strip the
-            // secret, so that only the ID is sent and printed.
+            // Accept a whole token as well as an ID, so that a user can paste a leaked token. Strip
+            // the secret, so that only the ID is sent and printed.
             args.id.truncate(args.id.find('.').unwrap_or(args.id.len()));
             let request = v1::RevokeTokenRequest { id: args.id.clone() };
             let (farm, what) = (connect_to_farm(&args.farm)?, "revoke the token");
@@ -67,8 +67,8 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
         uses: args.uses,
         ttl_ms: duration_ms(&args.ttl, 1, "15m, 12h or 7d")?,
     };
-    // Retrying is safe. If a response is lost, nobody has the secret of the token that it
-    // contained.
+    // Retrying is safe. A lost response leaves an extra token, but nobody knows that token's
+    // secret.
     let farm = connect_to_farm(&args.farm)?;
     let made = farm.request("create a token", &request, IdentitiesClient::create_token).await?;
     if !args.json {
@@ -93,8 +93,8 @@ async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
         return output::line(object);
     }
     if args.for_cache.is_some() {
-        // Print the build tool settings first, because they would push the instructions off the
-        // screen.
+        // Print the long build tool settings before the instructions, so that the instructions stay
+        // on the screen.
         eprintln!("{}", door::tool_settings(&made.token));
     }
     eprintln!(

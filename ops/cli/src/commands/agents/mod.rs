@@ -151,8 +151,8 @@ async fn drain(args: args::Drain) -> Result<(), Failure> {
 /// Prints the number of jobs left on a draining agent, until no jobs remain or the drain is
 /// cancelled.
 async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<(), Failure> {
-    // `had_jobs` holds the agent's incarnation from when the agent was first seen with jobs, to
-    // detect a restart.
+    // `had_jobs` holds the agent's registration ID (`incarnation`) from the first poll that found
+    // jobs. A different ID later means that the agent restarted.
     let (mut printed_count, mut had_jobs) = (None, None);
     loop {
         let request =

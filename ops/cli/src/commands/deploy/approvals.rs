@@ -130,7 +130,7 @@ pub(crate) async fn vote(
     Ok(())
 }
 
-/// Lists persons, or adds or removes a person's linked identities.
+/// Lists the approvers, or adds or removes the identities that are linked to one approver.
 pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result<(), Failure> {
     let farm = FarmHandle::farm(&coordinated).await?;
     let set = async |person: v1::Person| {

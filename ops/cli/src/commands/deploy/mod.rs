@@ -120,7 +120,8 @@ async fn list_environments(
 }
 
 /// Returns one line for each environment with a stuck rollout, in all projects that the caller may
-/// read. After a stuck rollout, the farm cannot determine which release is serving traffic.
+/// read. A stuck rollout needs an operator, because the serving release is unknown or a rollback is
+/// not allowed.
 pub(crate) async fn problems(farm: &FarmHandle) -> Result<Vec<String>, Failure> {
     let mut lines = Vec::new();
     for project in crate::commands::setup::projects::all(farm).await? {

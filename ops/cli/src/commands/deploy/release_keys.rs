@@ -18,7 +18,8 @@ use crate::ui::text::date;
 pub(crate) async fn export_keys(farm: &Farm, args: &ExportKeys, json: bool) -> Result<(), Failure> {
     let project = if args.shared { "" } else { &args.project };
     let mut all = keys(&FarmHandle::from(context::require(farm)?), project).await?;
-    // A project has no keys of its own until the farm's upgrade to feature level 14 is committed.
+    // If the project has its own keys, export only its key for trusted runs, or its other key with
+    // `--untrusted`. Below feature level 14, only the farm's shared keys exist.
     if all.iter().any(|key| key.trusted.is_some()) {
         all.retain(|key| key.trusted.is_some_and(|trusted| trusted != args.untrusted));
     }

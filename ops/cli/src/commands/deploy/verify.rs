@@ -131,8 +131,8 @@ fn check_statement(
         "the release was not built by a trusted run, so anyone with the `run` permission in its \
          project could have built it; pass `--untrusted` to accept it"
     );
-    // Check the project explicitly, because the farm's shared key has signed releases of all
-    // projects.
+    // Check the project explicitly. A valid signature does not identify the project, because the
+    // farm's shared key has signed releases of all projects.
     let project = definition["internalParameters"]["project"].as_str().unwrap_or("(unknown)");
     ensure!(
         args.project.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(project)),

@@ -184,7 +184,7 @@ fn evicted_message(name: &str) -> String {
 }
 
 /// Creates the download directory. A new directory inside a Git checkout gets a `.gitignore`, so
-/// that the artifacts do not become part of the next run's source.
+/// that the next run's source snapshot does not include the artifacts.
 fn create_download_dir(dir: &Path) -> std::io::Result<()> {
     let dir = &PathBuf::from_iter(dir.components());
     dir.parent().map_or(Ok(()), std::fs::create_dir_all)?;
@@ -261,8 +261,8 @@ pub(crate) async fn download_tree(
         Blobs::Remote(remote) => {
             let folder = StagingDir(tempfile::tempdir_in(staging_location(artifact.bytes, &dest))?);
             let options = StoreOptions { bytes_max: STAGING_BYTES_MAX, durable: false };
-            // Use a subdirectory, because a store re-creates its own directory if that directory is
-            // deleted.
+            // Put the store in a subdirectory. A store re-creates its own directory when that is
+            // missing, so a late write could otherwise bring back the deleted temporary directory.
             let local = Store::open(&folder.0.path().join("cas"), options)?;
             let tiered = Blobs::Tiered { local: local.clone(), remote: remote.resuming() };
             retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || tiered.fetch_tree(&root)).await?;

@@ -19,7 +19,8 @@ use crate::ui::exit::Failure;
 use crate::ui::output;
 use crate::ui::text::{clean, columns, count, date, duration, wrap_lines};
 
-/// A running job is reported as stalled if no step has run for this many milliseconds.
+/// A running job is reported as stalled once this many milliseconds have passed since its last step
+/// finished.
 const BETWEEN_STEPS_MS_MAX: u64 = 5_000;
 
 /// Prints each job's state, its earlier attempts, its cached steps and the reasons for its cache

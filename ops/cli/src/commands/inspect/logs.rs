@@ -62,8 +62,8 @@ async fn print_run(
         let is_in_progress = run.conclusion() == v1::Conclusion::Unspecified;
         let may_grow = args.follow && is_in_progress;
         let wanted = match jobs(&run, named) {
-            // The job was expected earlier, but its calling job has been planned since. Keep
-            // waiting.
+            // An earlier poll reported the job as not planned yet. The job that calls its reusable
+            // workflow has since been planned, so keep waiting for the job to appear.
             Err(_) if may_grow && !printed_notes.is_empty() => Vec::new(),
             Err(error) if is_in_progress => {
                 let to_come = explain::jobs(farm, id, named.unwrap_or_default().to_owned()).await;
@@ -156,8 +156,8 @@ async fn print_run(
                 "note: {what} because no step has run; see `stead explain{arguments} {id}`\n"
             ));
         } else if !may_grow && !output::has_written_stdout() && !lost.get() {
-            // A new leader has only the log output that it received itself. The rest becomes
-            // available when the job finishes.
+            // The output may also be missing because the leader changed. A new leader can serve a
+            // running job's earlier output only after the job finishes.
             output::eprint_wrapped(match new.iter().all(|job| args.follow || is_done(job)) {
                 true => "note: the log is empty\n",
                 false => "note: no log output is available yet; pass `--follow` to wait for it\n",
@@ -243,8 +243,8 @@ async fn print_job(
     Ok(log.print(farm, of, &mut position).await? && log.end_line()?)
 }
 
-/// Fetches the result of a specific attempt, which the job's row does not reference. Without a
-/// result, headings show only step numbers.
+/// Fetches the result of a specific attempt, because `v1::Job` refers only to the latest result.
+/// Without a result, headings show only step numbers.
 async fn attempt_result(farm: &FarmHandle, of: LogSelector) -> Option<JobResult> {
     let request = v1::GetAttemptRequest { run_id: of.run, job_id: of.job, attempt: of.attempt };
     let attempt = farm.request("read the attempt", &request, Pipelines::get_attempt).await.ok()?;
@@ -361,7 +361,8 @@ fn heading(stream: u32, names: &HashMap<u32, String>) -> String {
     if stream == JOB_LOG_STREAM {
         return "--- job\n".to_owned();
     }
-    // An attempt that the agent returned unfinished has no result, so its step names are unknown.
+    // If the agent gave up the attempt before finishing, there is no result from which to take the
+    // step names.
     let name = names.get(&stream).filter(|it| !it.is_empty()).map_or_else(
         || match stream {
             ..STAGES_FROM => "",

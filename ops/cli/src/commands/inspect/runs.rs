@@ -127,7 +127,8 @@ fn trust(run: &v1::Run) -> Option<String> {
     run.trust().to_model().map(|trust| trust.to_string())
 }
 
-/// For a run that came from a bridge, the URL of the job on the forge.
+/// If the farm ran this job as a self-hosted runner for a forge such as GitHub, the job's URL on
+/// that forge.
 fn link(run: &v1::Run) -> Option<&str> {
     (run.principal == Principal::bridge().as_str()).then_some(&run.file)
 }

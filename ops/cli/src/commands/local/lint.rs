@@ -23,8 +23,8 @@ const ACTION_FILE_NAMES: [&str; 2] = ["action.yml", "action.yaml"];
 const LOCAL_ACTIONS_DIR: &str = ".github/actions";
 
 /// The diagnostics that have been reported, as (file, line, column, message). The set removes
-/// duplicates, because the overlay and reusable workflows are checked once for each workflow that
-/// uses them.
+/// duplicates, because reusable workflows and `.steading/overlay.yml` are checked once for each
+/// workflow that uses them.
 type ReportedDiagnostics = BTreeSet<(PathBuf, u32, u32, String)>;
 
 /// Checks the given files and directories, or all workflows of the current project, and prints the
@@ -85,8 +85,8 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
     for path in named {
         match here.join(path).is_dir() {
             true => files.extend(files_to_check_in(path)?),
-            // For an overlay file, also check all workflows, because the overlay's settings are
-            // validated against each workflow.
+            // `.steading/overlay.yml` adds settings to workflows and is validated against each of
+            // them, so check all workflows too.
             false => match source_of_overlay(&here.join(path)) {
                 Some(source) => {
                     files.extend([workflow_files::all(source)?, vec![path.clone()]].concat())
@@ -155,11 +155,11 @@ fn is_action(file: &Path) -> bool {
         && !file.parent().is_some_and(workflow_files::is_workflow_dir)
 }
 
-/// Lists the workflows, actions and overlay in a directory.
+/// Lists the workflows, the actions and `.steading/overlay.yml` in `folder`.
 ///
-/// If the standard workflow directories are empty, this function tries `workflows/` and then the
-/// directory itself. Outside a standard directory, a YAML file in the directory itself counts only
-/// if it has a `jobs:` key.
+/// Workflows come from the first of these places that has any: the standard workflow directories,
+/// `workflows/`, and `folder` itself. A YAML file directly in `folder` needs a `jobs:` key, unless
+/// `folder` is a standard workflow directory.
 fn files_to_check_in(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     let mut files = workflow_files::all(folder)?;
     if files.is_empty() {
@@ -245,7 +245,8 @@ fn with_checked_file<T>(
             called,
         }));
     }
-    // Parse the workflow under its source-relative name, which the overlay uses to refer to it.
+    // Name the workflow by its path relative to the source directory, because
+    // `.steading/overlay.yml` refers to workflows by that path.
     let (overlay, called) = (
         workflow_files::overlay(&found.source)?,
         &workflow_files::called(&found, text, &|_| None)?,

@@ -38,8 +38,8 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 /// File in the state directory with the last run's number, its [`args::Host`] options and its
 /// `--artifacts` directory, for `stead retry`.
 ///
-/// Older versions stored the job selection of a partial run in this file instead of the submission.
-/// Their files are not read, because a retry would run the whole workflow.
+/// Files from older versions are ignored. Those versions kept the `--job` selection only in this
+/// file, so a retry by this version would run the whole workflow.
 const LAST_RUN_FILE: &str = "last-run.json";
 
 const TAG_HINT: &str = "  hint: pass `--ref refs/tags/NAME`, or check out a tag";
@@ -214,8 +214,8 @@ fn agent(
     Ok(AgentOptions { slots, labels, images, actions, user, keeps_failed })
 }
 
-/// Stops the in-process farm. `outcome` contains the run's outcome and whether the run was
-/// abandoned.
+/// Stops the in-process farm. `outcome` holds the run's outcome, and whether the command stopped
+/// following the run before it finished.
 async fn stop(
     farm: LocalFarm,
     outcome: Result<(Outcome, bool), Failure>,
@@ -249,8 +249,8 @@ fn over(
     }
 }
 
-/// Submits the run and follows it until it finishes. Returns the outcome and whether the run was
-/// abandoned.
+/// Submits the run and follows it. Returns the outcome, and whether following stopped before the
+/// run finished.
 async fn submit_and_follow(
     farm: &mut LocalFarm,
     args: &args::Run,
@@ -406,7 +406,8 @@ fn heading(id: RunId, request: &v1::SubmitRequest, source: &Path) -> String {
 fn run_args(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
     let here = std::env::current_dir().unwrap_or_else(|_| PathBuf::from("/"));
     let found = candidate_state_dirs(&here).find(|dir| dir.is_dir());
-    // Omit `--data-dir` only if no farm is configured, because a farm uses the same run IDs.
+    // Omit `--data-dir` only if no farm is configured. Otherwise the run ID could select a
+    // different run on that farm.
     if given.is_none()
         && found.is_some_and(|found| found == data_dir)
         && !context::has_default_farm()

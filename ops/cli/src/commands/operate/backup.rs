@@ -171,7 +171,7 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
     let _fetched = match args.backup_store.as_deref().map(ObjectStore::from_text) {
         Some(store) => {
             let wanted = args.backup.as_deref().map(Path::to_string_lossy);
-            // Download to the disk that will store the state and the key anyway.
+            // Download into the data directory, so that the backup and its key touch no other disk.
             let dir = private_dir_in(&restore.data_dir)?;
             let private_key_file = args.private_key_file.as_deref();
             let backup::FetchedBackup { name, file, keys, later } =

@@ -255,11 +255,12 @@ pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, F
     Ok(tokens)
 }
 
-/// Returns the token for a `--trusted` proxy, which is derived from a separate secret that is never
-/// printed.
+/// Returns the token for a `--trusted` proxy. The token is derived from a separate secret that is
+/// never printed.
 ///
-/// A pull request build may find a trusted proxy on the port that it normally uses. The build's own
-/// token must not give access to that proxy or reveal the trusted token.
+/// A pull request build could connect to a trusted proxy that listens on the usual port. The
+/// regular token, which that build has, must neither be accepted there nor reveal the trusted
+/// token.
 ///
 /// The secret is created atomically, because the proxy and `stead door --lines` may start at the
 /// same time.
@@ -308,8 +309,8 @@ async fn access_description(
     let mut client = ProjectsClient::new(coordinators.channel());
     let ask = async {
         match client.list_projects(request).await {
-            // Create the default project. On a farm that is used only as a cache, no run would
-            // create it.
+            // Create the default project. The first run normally creates it, but a farm that is
+            // used only as a cache has no runs.
             Err(status) if status.code() == tonic::Code::NotFound && args.project == "default" => {
                 let request = v1::OpenProjectRequest { name: args.project.clone() };
                 client.open_project(request).await.map(tonic::Response::into_inner)

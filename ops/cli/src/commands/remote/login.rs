@@ -63,7 +63,8 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
         )));
     }
     let identity = identity_dir(&path);
-    // The context files `farm` and `farm.json` would share the same certificate directory.
+    // The context files `farm` and `farm.json` both map to the certificate directory
+    // `farm.identity`. Do not overwrite the other file's certificate.
     let twins = ["", "json"].map(|ending| identity.with_extension(ending));
     if !path.exists() && twins.iter().any(|it| it.is_file()) && tls::IdentityFiles::exist(&identity)
     {
@@ -74,8 +75,8 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
         )));
     }
     let before = tls::Identity::load(&identity).ok().map(|it| it.current().certified.id.clone());
-    // Do not replace an admin login by accident. The farm's only admin may just be testing a token
-    // for a CI server.
+    // Do not replace an admin login by accident. The farm's only admin may just be trying out a CI
+    // server's token, and would lose admin access.
     if let Some(admin) =
         before.as_ref().filter(|it| !is_named && it.role() == Role::Admin && it.id() != name)
     {
@@ -105,8 +106,8 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     let id = joined.identity.current().certified.id.to_string();
     let mut others =
         discover_endpoints(&Coordinators::new(named, Some(joined.identity)), true).await;
-    // Count the endpoints that the farm reported, because the user may have specified a coordinator
-    // under another name.
+    // Count only the endpoints that the farm reported. The user's endpoint may be an alias of one
+    // of them, and would be counted twice.
     let known = if others.is_empty() { endpoints.len() } else { others.len() };
     let known = count(known as u64, "coordinator");
     others.retain(|other| !endpoints.contains(other));
@@ -148,10 +149,11 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The certificate directory for a context file.
+/// The certificate directory for a context file: `farm.identity` for `farm.json`, and
+/// `farm.ci.identity` for `farm.ci`.
 ///
-/// The path depends only on the file's name, because the `identity` field of a copied file would
-/// still point to the original's directory. `farm.admin` and `farm.ci` get separate directories.
+/// The file's `identity` field is ignored, because in a copied file it still points to the
+/// original's directory.
 fn identity_dir(context: &Path) -> PathBuf {
     let mut longer = context.as_os_str().to_owned();
     longer.push(".identity");

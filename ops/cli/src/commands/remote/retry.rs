@@ -18,8 +18,8 @@ pub(crate) async fn run(args: args::Retry) -> Result<Outcome, Failure> {
     let id = args.run.as_deref().map(run_id).transpose()?;
     let farm = FarmHandle::new_unambiguous(&args.coordinated).await?;
     if farm.coordinators.is_local_run() {
-        // The agent of the active run would give the retried jobs that run's privileges: its
-        // environments, `sudo` and the user's home directory.
+        // The retried jobs would run on the active run's agent and inherit that run's privileges:
+        // its deployment environments, `sudo` and the user's home directory.
         return Err(Failure::usage(
             "cannot retry while a `stead run` is in progress here\n  \
              hint: wait for it to finish; only the latest local run can be retried, so use \

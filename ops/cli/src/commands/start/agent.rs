@@ -102,7 +102,8 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
     };
     let root = nix::unistd::Uid::effective().is_root();
     let slots = args.slots.unwrap_or_else(cores);
-    // The range of user IDs stays reserved for as long as jobs can run.
+    // Reserve one user ID per slot. The reservation lasts until `uids` is dropped, so it covers all
+    // jobs.
     let uids = match args.user.unwrap_or(if root { JobUser::PerSlot } else { JobUser::SelfUser }) {
         JobUser::SelfUser => None,
         JobUser::PerSlot if root => Some(Uids::take(Path::new(uids::LOCKS), None, slots)?),
@@ -163,7 +164,8 @@ pub(crate) async fn run(args: args::Agent) -> Result<Outcome, Failure> {
         None => steading_agent::RunAs::SelfUser,
     };
     let mut labels = labels(&args.labels);
-    // With an explicit `--user self`, the operator has accepted that jobs are not isolated.
+    // An agent that is not root cannot isolate jobs, so restrict it to one project. An explicit
+    // `--user self` means that the operator accepts the risk.
     if args.user.is_none() && !root {
         labels.push(ONE_PROJECT_LABEL.to_owned());
         eprintln_wrapped!(

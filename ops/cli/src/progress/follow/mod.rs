@@ -454,7 +454,8 @@ impl Follower<'_> {
         if let Some(line) = cached_line(&result).filter(|_| self.screen.is_live()) {
             self.screen.prose(&format!("  {line}"));
         }
-        // Show a wait for another job, because the wait is included in this job's duration.
+        // If the job had to wait for another job, show that wait, because it counts towards this
+        // job's duration.
         let is_wait =
             |it: &&StepResult| it.index >= STAGES_FROM && self.view.has_waited(id, it.index);
         if let Some(step) = result.steps.iter().find(is_wait).filter(|_| self.screen.is_live()) {

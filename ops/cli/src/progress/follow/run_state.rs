@@ -48,8 +48,8 @@ pub enum Change {
     Step { job: u64, step: v1::StepProgress },
     /// A step is waiting for another job.
     StepWaits { job: u64, step: v1::StepProgress },
-    /// A cached step is scanning the machine's installed tools. Repeated for each event until the
-    /// scan finishes.
+    /// A cached step is scanning the machine's installed tools to compute its cache key. Every
+    /// watch event produces this change until the scan finishes.
     ScanningTools,
     /// A running job was updated. Only the job's progress line shows this change.
     Progressed { job: u64 },
@@ -161,7 +161,7 @@ impl RunState {
 fn has_started_steps(job: &v1::Job) -> bool {
     match job.status() {
         v1::job::Status::Running => !job.steps.is_empty(),
-        // After a retry, a job can finish without having started.
+        // A job that was requeued can finish without having started its steps.
         v1::job::Status::Done => job.started_ms > 0,
         v1::job::Status::Queued | v1::job::Status::Unspecified => false,
     }
@@ -195,7 +195,7 @@ impl TrackedJob {
         }
         // If an agent is free, the next attempt can start before any event shows the job as queued.
         let is_over = status == v1::job::Status::Queued || job.attempt > self.started_attempt;
-        // If several attempts end without starting, report only the first retry.
+        // A job can be requeued several times before it first starts. Report only the first time.
         let is_first =
             self.started_attempt == 0 && self.job.requeued.is_empty() && !job.requeued.is_empty();
         if is_over && self.started_attempt > self.retried_attempt
@@ -227,8 +227,8 @@ impl TrackedJob {
                 changes.push(Change::ScanningTools);
             }
         }
-        // When a concurrency group's queue advances, report the change only for the first job in
-        // the queue.
+        // When a concurrency group's queue advances, every waiting job gets a new reason. Print the
+        // shared summary only once.
         let queue = job.wait.as_ref().filter(|it| it.kind() == v1::wait::Kind::ConcurrencyGroup);
         let line = queue.map_or(&*job.waiting, |queue| &queue.summary);
         let is_news = self.job.waiting.is_empty() || line != waiting;

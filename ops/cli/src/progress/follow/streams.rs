@@ -53,8 +53,8 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
         let passed = async {
             let mut stream = coordinators.pipelines().watch_run(request).await?.into_inner();
             while let Some(event) = stream.message().await? {
-                // Every stream starts with an event, even if nothing has changed, so only a newer
-                // token counts as progress.
+                // Only a newer resume token counts as progress. Every new stream starts with an
+                // event, even if nothing has changed.
                 first_event_at.get_or_insert_with(Instant::now);
                 if event.token > token {
                     backoff.reset();

@@ -3,13 +3,12 @@
 //!
 //! # Design
 //!
-//! A synthetic pull request has the number 0 in its ref and no number in its payload. If it used
-//! the branch's ref instead, the run would include jobs that deploy. If it used any other number,
-//! an action that has a token could write to a real pull request.
+//! A synthetic pull request has the ref `refs/pull/0/merge` and no number in its payload. With the
+//! branch's ref, the run would include the branch's deployment jobs. With a real number, an action
+//! that has a token could write to a real pull request.
 //!
 //! If a workflow does not run on `push`, `stead run` simulates another event from `on:`.
-//! `stead submit` does not choose another event in this way, because the event affects the run's
-//! trust level.
+//! `stead submit` does not, because the event affects the run's trust level.
 
 #[cfg(test)]
 pub mod tests;
@@ -144,7 +143,7 @@ pub struct GitInfo {
     remote: String,
     default_branch: Option<String>,
     /// The checked-out branch, used as a fallback for the default branch. Set only if the
-    /// repository has no remotes, because a partial fetch does not reveal the default branch.
+    /// repository has no remotes, because a clone may have fetched only a feature branch.
     branch: Option<String>,
     /// The checked-out branch, if any.
     checked_out: Option<String>,
@@ -156,8 +155,7 @@ pub struct GitInfo {
     base_branch: Option<String>,
     /// The commit of the base branch. The remote's branch is preferred over the local branch.
     base_commit: Option<String>,
-    /// The ref of the checked-out branch, and the older commit to which that branch points on the
-    /// remote.
+    /// If the checked-out branch has unpushed commits, its ref and its last pushed commit.
     pushed: Option<(String, String)>,
     /// The unpushed commits, oldest first.
     commits: Vec<Value>,

@@ -53,7 +53,8 @@ pub use fetch::{PeerFault, Peers, SourcePeer};
 /// Maximum number of digests in one `FindMissingBlobs` request. A digest takes about 80 bytes.
 const FIND_DIGESTS_MAX: usize = 20_000;
 
-/// Minimum size that a blob counts for in a batch, which limits a batch to about 4,000 blobs.
+/// Each blob counts as at least this many bytes toward a batch's size limit, so a batch holds at
+/// most about 4,000 blobs.
 const BLOB_BYTES_MIN: u64 = 768;
 
 /// Encoding overhead of each blob in a batch.
@@ -69,7 +70,7 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1))
     .with_early_max(Duration::from_millis(200), ELECTION_TIMEOUT);
 
-/// How long to retry after [`RemoteBlobs::outlasting_outages`].
+/// How long a client from [`RemoteBlobs::outlasting_outages`] keeps retrying.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A type-erased gRPC transport: a channel, or a service that selects among several channels.
@@ -259,8 +260,9 @@ impl RemoteBlobs {
         Ok(())
     }
 
-    /// Uploads blobs concurrently, in requests that are too small to be packed. Otherwise every job
-    /// would create a pack, and every coordinator keeps the index of every pack.
+    /// Uploads blobs concurrently, in requests so small that the server stores each blob as its own
+    /// object. A larger request would be stored as a pack (one object with many blobs). One pack
+    /// per job would be costly, because every coordinator keeps the index of every pack.
     pub(crate) async fn put_loose(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
         let (digests, blobs) = hashed(self.function, blobs);
         let requests = Vec::from_iter(blobs.chunks(PACKED_BLOBS_MIN - 1).map(<[_]>::to_vec));
@@ -287,7 +289,8 @@ impl RemoteBlobs {
         Ok(digest)
     }
 
-    /// Uploads the blobs that the server lacks from `store`. See [`RemoteBlobs::fetch`] for `root`.
+    /// Uploads blobs from `store`, skipping those that the server already has. See
+    /// [`RemoteBlobs::fetch`] for `root`.
     pub(crate) async fn upload(
         &self,
         store: &Store,

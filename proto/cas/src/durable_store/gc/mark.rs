@@ -20,7 +20,8 @@ use crate::tree::{child_digests, wire_digest};
 /// Maximum number of action results or directories that are read in one batch.
 const BATCH_MAX: usize = 256;
 
-/// Maximum number of reachable but unlisted blobs that are tracked and checked again.
+/// Maximum number of referenced blobs that are tracked because the store's listing lacked them.
+/// These blobs are checked again before they are reported as missing.
 const ABSENT_MAX: usize = 100_000;
 
 /// Flags that record how a blob was reached: as a plain blob, as a `Directory` message, or as a
@@ -120,7 +121,7 @@ impl Marks {
             let mut batch = stream::iter(batch).map(read).buffer_unordered(TRANSFERS_MAX);
             while let Some((digest, mut bytes, how)) = batch.try_next().await? {
                 if bytes.is_none() {
-                    // If the blob was in the listing, this read has just found it corrupt.
+                    // The blob is missing, or this read has just found it corrupt and deleted it.
                     self.absent.insert((digest, how));
                     if let Some(copies) = &self.copies {
                         bytes = copies.get_async(function, digest).await.unwrap_or_default();

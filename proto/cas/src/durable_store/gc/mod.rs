@@ -38,8 +38,8 @@ use super::gc_protocol::{
 use super::{DurableStore, DurableStoreError, object_error, packs};
 use crate::store::Store;
 
-/// The minimum age of a blob before it becomes a deletion candidate, and of a candidate list before
-/// its blobs are deleted.
+/// The waiting time that applies twice before a deletion. A blob must be this old to enter the list
+/// of deletion candidates, and that list must be this old before its blobs are deleted.
 const GRACE_PERIOD: Duration = Duration::from_secs(24 * 3_600);
 
 /// Maximum number of blobs in a candidate list. Every coordinator keeps 8 bytes per candidate in
@@ -208,8 +208,9 @@ impl GcPass {
         self.projects = Some(projects);
     }
 
-    /// Uses `copies` to recover blobs that the object store has lost. The files of a lost directory
-    /// then stay reachable, and a collecting pass uploads the lost blobs again.
+    /// Uses the local store `copies` to recover blobs that the object store has lost. A lost
+    /// `Directory` message is read from there, so that its files stay reachable. In
+    /// [`GcMode::Collect`], the pass also uploads the lost blobs again.
     pub fn repair_from(&mut self, copies: &Store) {
         self.copies = Some(copies.clone());
     }
@@ -250,12 +251,14 @@ impl GcPass {
 
     async fn replace_list(&self, next: CandidateList) -> Result<(), DurableStoreError> {
         let origin = &self.durable;
-        // Remove abandoned delete intents, or every coordinator would wait for them to expire.
+        // Remove the delete intents (announcements of pending deletions) that interrupted passes
+        // left behind. Otherwise every coordinator would wait for them to expire.
         for name in origin.wait_for_intents(|_, _| true).await? {
             origin.remove_object(&[GC_DIR, INTENTS_DIR, &name]).await?;
         }
-        // List the rescue records before checking the list. If the list is still current
-        // afterwards, the records belong to this list or an earlier one.
+        // List the rescue records, which exempt candidates from deletion, before checking the
+        // candidate list. If that list is still current, none of these records belongs to a newer
+        // list, so all of them can be removed.
         let pardons = origin.list_objects(&[GC_DIR, RESCUES_DIR]).await?;
         self.check_list().await?;
         origin.put_object(&[GC_DIR, CANDIDATE_LIST], next.into_bytes()).await?;

@@ -67,7 +67,7 @@ async fn paused_push_keeps_its_blobs_or_finds_them_missing() {
         sleep(DAY).await;
         assert_eq!(collect(&origin).await.unreachable.blobs, blobs.len() as u64, "condemned");
         sleep(HOUR * 20).await;
-        // The push starts and finds that every blob already exists.
+        // An upload starts and finds that every blob already exists.
         assert_eq!(origin.missing(Blake3, &digests(0)).await.unwrap(), []);
         for _ in 0..passes {
             sleep(pause).await;

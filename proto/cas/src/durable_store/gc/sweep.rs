@@ -1,5 +1,9 @@
 //! The sweep phase of garbage collection. It deletes unreachable blobs whose grace period has
-//! ended, and adds other unreachable blobs to the next candidate list.
+//! ended, and adds other unreachable blobs to the next list of deletion candidates.
+//!
+//! The sweep announces each deletion in a *delete intent*. It then spares every candidate that has
+//! a *rescue record*, which shows that a client has used the blob again. The `gc_protocol` module
+//! describes the protocol.
 
 use std::collections::{HashMap, HashSet};
 use std::time::SystemTime;
@@ -19,15 +23,15 @@ use crate::durable_store::{DurableStore, DurableStoreError};
 pub(super) const CONCURRENT_GC: &str =
     "another coordinator ran garbage collection at the same time";
 
-/// Maximum number of loose blobs, and of packs, that are deleted under one delete intent. The
-/// limits keep each deletion to a few seconds.
+/// Maximum number of unpacked blobs, and of packs, that one delete intent covers. The limits keep
+/// each deletion to a few seconds.
 const BLOBS_AT_ONCE: usize = 1_000;
 const PACKS_AT_ONCE: usize = 32;
 
 /// Maximum number of concurrent reads when verifying blobs or compacting packs.
 const READS_AT_ONCE: usize = 8;
 
-/// The rescue records of the expired candidate list that have been read so far.
+/// The rescue records read so far. They name the deletion candidates that clients have used again.
 #[derive(Debug, Default)]
 pub(super) struct Rescues {
     read: HashSet<String>,
@@ -85,7 +89,8 @@ impl GcPass {
         marks: &Marks,
         tally: &mut GcStats,
     ) -> Result<(), DurableStoreError> {
-        // A pack that is a day old and is not in this set will never become live.
+        // A pack becomes live when the pack log records it. A pack that is still not live after a
+        // day never will be, so it can be deleted.
         let live_packs = origin.live_packs(function).await?;
         let folder = origin.path_in_space(packs::PACKS_DIR, [function.as_str()]);
         let (mut listed, mut thin) = (origin.list_with_mtimes(folder.clone()), Vec::new());

@@ -1,12 +1,13 @@
-//! The pack log, which defines the set of live packs. Any coordinator can append a record at
-//! `packs/@7/FUNCTION/news/NUMBER`.
+//! The pack log, which lists the packs (objects that hold many small blobs) that are in use, or
+//! *live*. Any coordinator can append a record at `packs/@PROJECT/FUNCTION/news/NUMBER`.
 //!
 //! 1. A record has a line `+PACK` for each added pack and a line `-PACK` for each removed pack.
 //! 2. A coordinator appends a record with a create-only write, after reading all earlier records.
 //! 3. Every thousandth record is a snapshot that lists all packs, so readers can skip earlier
 //!    records. Those earlier records are deleted once they are a day old.
-//! 4. A record number can therefore become unused again, but only after a day. A coordinator that
-//!    has not read the log for an hour lists the records instead of probing the next number.
+//! 4. A reader normally requests the next record by number, and a miss means that the reader is up
+//!    to date. After a day, a miss could also mean that the record was deleted. A coordinator that
+//!    has not read the log for an hour therefore lists the records instead.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -184,7 +185,8 @@ impl DurableStore {
         let look = (catalog.refreshes.fetch_add(1, Ordering::SeqCst), Instant::now());
         for _ in 0..TRIES_MAX {
             let Some(records) = self.read_new_records(function, log).await? else { break };
-            // If a pack is missing, it may have been rewritten since, so read further records.
+            // A pack named in these records may be missing because it has been rewritten. A later
+            // record then names its replacement, so read the log again.
             if self.apply_records(function, catalog, log, records).await? {
                 break;
             }

@@ -1,9 +1,10 @@
 //! The Git repository that accompanies a source snapshot, and how an agent turns that repository
 //! into a job's `.git`.
 //!
-//! The repository is a tree in the CAS. It contains `objects`, the `index`, and one directory for
-//! each requested `Depth`, with the shallow boundary and the refs for that depth. The user's
-//! settings, hooks, links and other repository files are not included.
+//! The repository is stored as a directory tree in the CAS, the *repository tree*. It contains
+//! `objects`, the `index`, and one directory for each requested fetch depth (`Depth`), with the
+//! refs and the `shallow` file for that depth. The user's settings, hooks, links and other
+//! repository files are not included.
 //!
 //! # Design
 //!
@@ -13,12 +14,12 @@
 //!   uses an action that might check out the repository, the submission includes one commit, and
 //!   Git fetches any other history that the action needs.
 //! - Uncommitted changes are in the index, so `git diff` shows only what the job changed.
-//! - A job has no `.git` if the source is only a part of a repository, or if the repository has no
-//!   commit.
+//! - A job has no `.git` if the snapshot covers only a subdirectory of a repository, or if the
+//!   repository has no commit.
 //!
 //! # Filtered files
 //!
-//! If the source has Git LFS files, the checkout waits until the clock reaches the next second
+//! If the snapshot has Git LFS files, the checkout waits until the clock reaches the next second
 //! before it writes the index. Git then trusts the timestamps of those files and does not need the
 //! LFS filter. The alternatives do not work:
 //!
@@ -48,15 +49,16 @@ use crate::tree::{Materialize, TreeError, TreeReader, io_error, materialize_in, 
 pub(super) const OBJECTS: &str = "objects";
 pub(super) const INDEX: &str = "index";
 
-/// Suffix of a depth's name, for the empty marker file indicating that the user's clone is
-/// shallower than that depth.
+/// Suffix of the empty marker file `DEPTH.cut`, which shows that the user's clone has less history
+/// than that fetch depth requests.
 pub(super) const TRUNCATED_SUFFIX: &str = ".cut";
 
-/// Suffix of a depth's name, for the file that lists the commits whose parents the depth includes.
+/// Suffix of the file `DEPTH.inner`. It lists the commits that are included together with their
+/// parents at that fetch depth.
 pub(super) const INNER_SUFFIX: &str = ".inner";
 
-/// How long after the start of a second new files are guaranteed to get a timestamp in the next
-/// second. The file timestamp clock lags by up to one tick.
+/// One second, plus a margin because the kernel's clock for file timestamps lags by up to one tick.
+/// A file written this long after the start of a second is stamped with a later second.
 const NEXT_SECOND: Duration = Duration::from_millis(1_020);
 
 /// The amount of history that a checkout receives.
@@ -75,7 +77,7 @@ impl Depth {
     /// The full history with all branches and tags.
     pub const ALL: Self = Self { commits: 0, tags: true };
 
-    /// The name of this depth's directory in the repository's tree.
+    /// The name of this depth's directory in the stored repository.
     pub(super) fn name(self) -> String {
         let tags = if self.tags && self.commits > 0 { "-tags" } else { "" };
         format!("depth-{}{tags}", self.commits)
@@ -116,8 +118,8 @@ pub struct CheckoutSpec<'a> {
     pub commit: &'a str,
     /// The value of `github.ref`.
     pub git_ref: &'a str,
-    /// For a pull request, the branch whose remote-tracking ref is set to this commit regardless of
-    /// the remote's state. Otherwise empty.
+    /// For a pull request, the name of its branch, and otherwise empty. The checkout points
+    /// `origin/BRANCH` at `commit`, even if the remote has the branch elsewhere.
     pub pull_request_branch: &'a str,
     pub depth: Depth,
     /// Number of submodule levels to check out.
@@ -133,10 +135,10 @@ pub struct CheckoutSpec<'a> {
     pub is_reused: bool,
 }
 
-/// Creates `.git` in a directory to which the source has just been written. Unless
-/// [`CheckoutSpec::is_reused`] is set, only the `modules` of an existing `.git` are kept.
+/// Creates `.git` in a directory to which the source snapshot has just been written. An existing
+/// `.git` is emptied except for `modules`, unless [`CheckoutSpec::is_reused`] is set.
 ///
-/// This function runs no external program. It blocks, and sleeps for up to a second if the source
+/// This function runs no external program. It blocks, and sleeps for up to a second if the snapshot
 /// has Git LFS files. All blobs must be in the store.
 ///
 /// # Errors
@@ -174,7 +176,8 @@ pub fn write_git_dir(
     let local = LocalWork::decode(&text_of(LOCAL_WORK_FILE)?.unwrap_or_default());
 
     let is_folder = dest.kind(".git".as_ref()).map_err(failed("stat"))? == Some(Kind::Directory);
-    // Refs in a reftable cannot be written without Git.
+    // Do not reuse a `.git` in the reftable format, because only Git itself can write refs in that
+    // format.
     let is_reused =
         head.is_reused && is_folder && dest.beneath(Path::new(".git/reftable")).is_err();
     match is_folder {
@@ -235,8 +238,9 @@ pub fn write_git_dir(
     let mut index = store.get(function, &index)?.ok_or(TreeError::Missing(index))?.to_vec();
     let filtered_s = git_index::refresh_stat_data(dest.fd(), &mut index, head.commit.len() / 2)
         .ok_or_else(|| malformed("the Git index is invalid"))?;
-    // Write the index in a later second than the LFS files. Otherwise Git would compare their
-    // content, using a filter that the job may lack.
+    // Wait, so that the index gets a later timestamp than the LFS files, in whole seconds.
+    // Otherwise Git would distrust their timestamps and compare their content, which needs an LFS
+    // filter that the job may lack.
     let later = UNIX_EPOCH + Duration::from_secs(filtered_s.min(u32::MAX.into())) + NEXT_SECOND;
     if let Ok(wait) = later.duration_since(SystemTime::now()) {
         #[expect(clippy::disallowed_methods, reason = "the clock itself is waited for")]
@@ -264,8 +268,10 @@ impl ReusedFiles {
         Ok(Self { config, packed_refs, shallow })
     }
 
-    /// Adds the earlier refs and shallow boundary to the snapshot's. `inner` lists the commits
-    /// whose parents the snapshot has; `None` means all commits.
+    /// Merges the earlier checkout's `packed-refs` and `shallow` files into the new ones.
+    ///
+    /// `inner` lists the commits whose parents are now present, so these commits are no longer
+    /// shallow. `None` means that the history is complete.
     fn merge_into(
         &self,
         git: &Dir,

@@ -32,8 +32,8 @@ use uncommitted_changes::Index;
 /// each object.
 const PACKS_MAX: usize = 12;
 
-/// Maximum number of refs that are recorded as already packed. A higher limit would only make later
-/// packs smaller.
+/// Maximum number of ref tips that are recorded for a pack, so that later packs can omit their
+/// objects. Exceeding the limit only makes later packs larger.
 const TIPS_MAX: usize = 1_000;
 
 /// Maximum number of unpushed commits that a shallow checkout includes beyond its depth.
@@ -128,7 +128,7 @@ pub(super) fn capture(
     Ok(Some(repository))
 }
 
-/// Stores `bytes` and returns a file entry for the repository's tree.
+/// Stores `bytes` as a blob and returns a file entry that refers to the blob.
 pub(super) fn file(store: &Store, bytes: &[u8]) -> Result<Entry, tree::TreeError> {
     Ok(Entry::File(FileEntry::with_mode(store.put(FUNCTION, bytes)?, 0o644)))
 }
@@ -159,8 +159,9 @@ struct Boundary {
 }
 
 impl Boundary {
-    /// Moves the boundary below the `unpushed` commits. Git can deepen a history only from commits
-    /// that the remote has. `cut` is the boundary of the clone itself.
+    /// Extends the shallow history to include the `unpushed` commits and their parents, because Git
+    /// can deepen a history only from commits that the remote has. `cut` holds the shallow commits
+    /// of the user's clone, whose parents are unavailable.
     fn include(&mut self, unpushed: &[String], cut: &BTreeSet<String>) {
         for line in unpushed {
             self.shallow.extend(line.split(' ').map(str::to_owned));
@@ -221,7 +222,8 @@ impl HistoryCapture<'_> {
                 folder.insert(&format!("{name}/shallow"), file(self.store, text.as_bytes())?)?;
             }
         }
-        // All depths share the packs, so one depth's boundary must not cut off a deeper one.
+        // All fetch depths share the same packs. A commit is therefore shallow in the packs only if
+        // no depth needs its parents.
         shallow.retain(|commit| !inner.contains(commit));
         if self.wanted.wants_all() {
             shallow = cut;
@@ -258,9 +260,11 @@ impl HistoryCapture<'_> {
         rows.filter(|(name, _)| name != "HEAD").collect()
     }
 
-    /// Lists the run's commit and its ancestors that are on no remote branch, each followed by its
-    /// parents. The list has at most [`UNPUSHED_MAX`] + 1 entries, and is empty if the clone tracks
-    /// no remote branch.
+    /// Lists the unpushed commits: those reachable from the run's commit but from no remote branch.
+    /// Each entry is a line of `git rev-list --parents`.
+    ///
+    /// The list has at most [`UNPUSHED_MAX`] + 1 entries, and is empty if the clone tracks no
+    /// remote branch.
     fn unpushed(&self, tracked: &BTreeMap<String, String>) -> Result<Vec<String>, SourceError> {
         let is_pushed = self.wanted.is_from_forge || tracked.values().any(|it| it == self.commit);
         if is_pushed || tracked.is_empty() {
@@ -314,8 +318,8 @@ impl HistoryCapture<'_> {
         cut: &BTreeSet<String>,
     ) -> Result<Boundary, SourceError> {
         if depth.commits == 0 {
-            // The `shallow` file may concern only unrelated commits, so check whether these refs'
-            // history is truncated.
+            // The clone's `shallow` file may list only commits that these refs do not reach, so
+            // check whether their history is really truncated.
             let is_cut = !cut.is_empty() && {
                 let tips = self.input(refs.values().map(String::as_str).chain([self.commit]))?;
                 let first = self.git.run_with("rev-list", &["--stdin", "--max-parents=0"], tips)?;
@@ -370,8 +374,8 @@ impl HistoryCapture<'_> {
         Ok(Boundary { refs, shallow, is_truncated: is_cut, inner: inner.collect() })
     }
 
-    /// Whether any of these commits has a parent. A shallow clone whose boundary is the root commit
-    /// is complete.
+    /// Whether any of these commits has a parent. If none of a shallow clone's oldest commits has a
+    /// parent, the clone has the full history.
     fn have_parents<'c>(
         &self,
         commits: impl Iterator<Item = &'c str>,
@@ -410,12 +414,12 @@ impl HistoryCapture<'_> {
         }
         roots.iter().for_each(|root| input.extend([root, "\n"]));
         let mut more = None;
-        // A full history can be packed incrementally only if no pack was shallow, because older
-        // commits may have been fetched since.
+        // Extend the earlier packs of a full history only if the clone was never shallow. A shallow
+        // clone may have been deepened since, and an incremental pack would omit the older commits.
         let whole = !all || (shallow.is_empty() && packs.iter().all(|pack| !pack.tips.is_empty()));
         if held && whole && !packs.is_empty() && packs.len() < PACKS_MAX {
-            // In a full history, a packed commit excludes all of its ancestors. In a shallow
-            // history, it excludes only its own tree.
+            // Exclude what the earlier packs already hold. For a full history, that is each packed
+            // tip with all of its ancestors. For a shallow history, it is only each tip's tree.
             let files = if all { "" } else { "^{tree}" };
             let mut input = input.clone();
             for tip in packs.iter().flat_map(|pack| &pack.tips) {

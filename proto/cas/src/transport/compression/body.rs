@@ -23,8 +23,8 @@ const LEVEL: i32 = 1;
 /// transfer of a binary at 1 Gbit/s, and more than halved the time at 100 Mbit/s.
 const FAST_BYTES_PER_S: f64 = 50e6;
 
-/// Number and size of the samples that are compressed to test a long message first. Archives and
-/// container image layers do not compress.
+/// Number and size of the samples that are compressed first, to test whether a long message is
+/// worth compressing. Archives and container image layers are not.
 const SAMPLES: usize = 16;
 const SAMPLE_BYTES: usize = 2 << 10;
 
@@ -32,8 +32,8 @@ const SAMPLE_BYTES: usize = 2 << 10;
 /// kilobytes each could exhaust memory. The sender pads a message that compresses better.
 pub(super) const RATIO_MAX: usize = 16;
 
-// h2 closes a connection that has thousands of unread frames smaller than 256 bytes. An empty disk
-// image would compress to such frames.
+// Keep compressed messages at 256 bytes or more, because h2 closes a connection that has thousands
+// of smaller unread frames. Without padding, an empty disk image would compress to such frames.
 const _: () = assert!(PLAIN_BYTES_MIN / RATIO_MAX >= 256);
 
 /// Magic number of a skippable zstd frame (RFC 8878, section 3.1.2), which is used for padding.
@@ -49,7 +49,8 @@ pub(super) enum Transform {
 }
 
 pub(super) fn transformed(body: Body, change: Transform) -> Body {
-    // Leave an empty body unwrapped, because the headers of an error response must end the stream.
+    // Return an empty body as it is. A gRPC error response has only headers, which must end the
+    // stream, and a wrapped body would not be recognized as empty.
     if body.is_end_stream() {
         return body;
     }

@@ -142,7 +142,8 @@ impl Middleware for CompressionMiddleware {
         let is_wanted = COMPRESSED_RESPONSES.contains(&method) && accepts(request.headers());
         let (mut head, body) = request.into_parts();
         let pace = head.extensions.get::<Peer>().map(|it| it.pace.clone()).unwrap_or_default();
-        // Remove the header, or the leader would compress the response to a forwarded call as well.
+        // Remove `grpc-accept-encoding`. If this call is forwarded to the leader, the leader would
+        // otherwise compress its response too.
         head.headers.remove(ACCEPTED);
         let body = decompressed(&mut head.headers, body);
         let answer = next.call(Request::from_parts(head, body));

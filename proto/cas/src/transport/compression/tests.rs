@@ -83,8 +83,9 @@ async fn tonic_reads_ours_and_we_read_tonics() {
         (None, Transform::Compress(ThroughputMeter::default()), zstd),
         (zstd, Transform::Decompress, None),
     ] {
-        // tonic does not pad highly compressible messages, so skip the last message when tonic is
-        // the sender.
+        // The last message is highly compressible. Our receiver rejects a message that expands too
+        // much, and tonic does not pad such a message as our sender does. Skip that message when
+        // tonic is the sender.
         let said = said[..said.len() - usize::from(writes.is_some())].to_vec();
         let messages = tokio_stream::iter(said.clone().into_iter().map(Ok));
         let body = EncodeBody::new_client(ProstEncoder::default(), messages, writes, None);

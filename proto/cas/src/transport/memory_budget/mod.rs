@@ -55,8 +55,9 @@ const BUSY: &str = "steading-busy";
 /// Memory charged for a call before any message: its task, headers and initial buffers.
 const CALL_BYTES: u64 = 32 << 10;
 
-/// A blob transfer up to this weight is charged as an ordinary call, so documents and short logs do
-/// not wait behind container image layers.
+/// A blob transfer that needs at most this much memory is charged as an ordinary call, outside the
+/// budget for blob transfers. Small documents and short logs then do not wait behind container
+/// image layers.
 const LIGHT_BYTES_MAX: u64 = 256 << 10;
 
 /// A blob transfer is admitted only if at least this much memory is available. Otherwise smaller
@@ -193,8 +194,8 @@ struct Reservation {
 impl Reservation {
     /// Grows the reservation to fit a message of `message` bytes. The reservation never shrinks.
     fn grow_to_fit(&self, message: u64) -> Result<(), Status> {
-        // Cap the charge for a message that could never fit, so that the gRPC method rejects the
-        // message as too large and the client does not retry.
+        // Cap the charge, so that a message that could never fit is not rejected as busy, which the
+        // client would retry. The gRPC method then rejects the message as too large.
         let bytes = (COPIES * message).min(self.payer.bytes_max() / 2);
         let mut held = self.held.lock();
         let total = match self.is_blob_transfer && bytes > LIGHT_BYTES_MAX {

@@ -73,8 +73,8 @@ fn only_links_that_may_lead_to_a_match_are_followed() {
     }
 }
 
-/// This is pnpm's workspace layout, in which billions of paths lead from the last package to the
-/// first.
+/// Uses pnpm's workspace layout, in which packages link to each other so that billions of paths
+/// lead from the last package to the first.
 #[test]
 fn directory_without_matches_is_searched_only_once() {
     let fixture = Fixture::new();

@@ -226,7 +226,8 @@ fn rejected_content_of_any_size_is_never_stored() {
         assert!(refused("deep/password"), "{length}");
         store.roll_back(BLAKE3, &[digest]);
         assert!(!store.contains(BLAKE3, &digest), "{length}");
-        // A rollback defers to a pin, and never removes a blob that a regular handle has written.
+        // A rollback removes a pinned blob only once the pin is dropped. It never removes a blob
+        // that was also written non-provisionally.
         let other = fixture.store.pinning().provisional();
         other.put(BLAKE3, content.as_bytes()).unwrap();
         store.roll_back(BLAKE3, &[digest]);

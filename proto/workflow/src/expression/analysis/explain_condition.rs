@@ -51,8 +51,8 @@ pub fn explain_false(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ValueTest {
     IsEmpty,
-    /// The value is compared with a literal in the workflow, which suggests that it is one of a
-    /// fixed set of choices.
+    /// The value is compared with a literal in the workflow. It is therefore probably one of a
+    /// fixed set of choices, and safe to reveal.
     EqualsLiteral,
     /// Any other test. The string is revealed only if it comes from the forge or is a job's result.
     Other,

@@ -414,7 +414,8 @@ pub(crate) fn apply_overlay(
     }
 }
 
-/// Warns about overlay sections whose file is not in `files` and does not exist in the source.
+/// Warns about sections of `.steading/overlay.yml` whose workflow file is not in `files` and does
+/// not exist in the repository.
 pub(crate) fn check_sections(
     reader: &mut Reader<'_>,
     overlay: &Node,

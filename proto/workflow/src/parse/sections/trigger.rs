@@ -90,8 +90,8 @@ const DISCUSSION: &[&str] = &[
 ];
 const CHANGES: &[&str] = &["created", "edited", "deleted"];
 
-/// All events in the pinned dialect. `schedule`, `workflow_dispatch` and `workflow_call` have their
-/// own keys, which are parsed separately.
+/// All events in the supported version of the workflow language. `schedule`, `workflow_dispatch`
+/// and `workflow_call` have their own keys, which are parsed separately.
 const EVENTS: &[EventSchema] = &[
     event("branch_protection_rule", CHANGES, &[]),
     event("check_run", &["completed", "created", "rerequested", "requested_action"], &[]),
@@ -242,8 +242,8 @@ fn filters(reader: &mut Reader<'_>, event: &EventSchema, config: &Node, trigger:
     let Some(fields) = lenient_fields(reader, config, &what, &known) else { return };
     for name in known {
         let Some(node) = fields.get(name) else { continue };
-        // An empty filter is ignored. The exception is `tags` without `branches`, because a
-        // workflow meant only for tags must not start on branches.
+        // An empty filter is ignored. The exception is an empty `tags` without `branches`: ignoring
+        // it would start a workflow that is meant for tags on every branch push.
         if node.is_null() && (name != "tags" || fields.get("branches").is_some()) {
             let place = fields.key_place(name).unwrap_or(node.place);
             reader.warning(place, format!("`{name}` is empty and has no effect"), "remove the key");

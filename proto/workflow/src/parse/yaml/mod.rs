@@ -26,8 +26,8 @@ const INDENTATION_ERROR: &str = "invalid indentation";
 /// Part of the YAML library's error message for a comment without a preceding space.
 const COMMENT_SPACING_ERROR: &str = "comments must be separated";
 
-/// Maximum number of lines per file that are repaired to work around these errors. An
-/// under-indented line is shifted right by `MOVED_BY` columns.
+/// Maximum number of lines per file that are rewritten so that the YAML library accepts their
+/// indentation or comment spacing. An under-indented line is shifted right by `MOVED_BY` columns.
 const REPAIRS_MAX: usize = 100;
 const MOVED_BY: u32 = 100;
 
@@ -190,14 +190,15 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
                     return Err(first.unwrap_or(error));
                 }
             }
-            // This error is unrelated to the repairs, because all earlier brackets and quotes were
-            // closed.
+            // The earlier line repairs cannot have caused this error, because all earlier brackets
+            // and quotes were closed. Report it as it is.
             Err(error)
                 if is_independent_error(&error) && moved.last() < Some(&error.place.line) =>
             {
                 return Err(error);
             }
-            // Prefer the original error, because an unnecessary repair may have caused this one.
+            // Report the original error, because an unnecessary line repair may have caused the
+            // current error.
             Err(error) => return Err(first.unwrap_or(error)),
             Ok(mut root) => {
                 if let Some(root) = root.as_mut().filter(|_| !moved.is_empty()) {

@@ -56,7 +56,8 @@ fn a_pool_whose_pods_are_refused_falls_back() {
 
 #[test]
 fn jobs_do_not_wait_for_pods_from_before_a_restore() {
-    // To the restored farm, the old pods have another revision, and their agents never register.
+    // After a restore from a backup, the existing pods have an outdated template revision, and
+    // their agents never register.
     check(
         "0s   pool p
          0s   pod p-1 scheduled

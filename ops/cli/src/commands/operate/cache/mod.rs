@@ -251,7 +251,8 @@ fn project_table<const N: usize>(
     table(&Vec::from_iter([row(heads)].into_iter().chain(rows)))
 }
 
-/// Formats the survey as JSON. Values that this kind of survey does not measure are null.
+/// Formats the result of a cache scan as JSON. Values that a scan for `purpose` does not measure
+/// are null.
 fn as_json(found: &v1::SurveyResponse, purpose: Purpose) -> Value {
     let amount =
         |it: Option<v1::Amount>| it.map(|it| json!({"blobs": it.blobs, "bytes": it.bytes}));

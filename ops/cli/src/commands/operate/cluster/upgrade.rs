@@ -10,7 +10,8 @@ use crate::ui::exit::Failure;
 use crate::ui::output;
 use crate::ui::text::date;
 
-/// Raises the feature level to the highest level that all coordinators support.
+/// Enables the new version's features by raising the cluster's feature level to the highest that
+/// all coordinators support.
 ///
 /// # Errors
 ///

@@ -30,8 +30,8 @@ use stuck_jobs::{CHECK_TIMEOUT, stuck, stuck_jobs_problem};
 /// Maximum tolerated clock skew between coordinators, in milliseconds.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
 
-/// How far the time in the Raft log may be ahead of the leader's clock, in milliseconds. A previous
-/// leader's clock may have been faster.
+/// How far timestamps in the Raft log may be ahead of the leader's clock, in milliseconds. They can
+/// be ahead if a previous leader's clock was fast.
 const LOG_AHEAD_MS_MAX: u64 = 60_000;
 
 /// How long connections must be refused before the farm is reported as down.
@@ -279,8 +279,7 @@ fn problems(
     if all > 2 && there == all / 2 + 1 {
         found.push("the farm will lose quorum if one more coordinator fails".to_owned());
     }
-    // Warn about two coordinators, because an operator who adds a second one expects fault
-    // tolerance.
+    // A cluster of two coordinators tolerates no failure, which an operator may not expect.
     if members().filter(|member| !member.removed).count() == 2 {
         found.push(
             "a cluster of two coordinators cannot tolerate a failure; run `stead cluster add` to \

@@ -1,8 +1,8 @@
 //! Finds queued jobs that no agent can take, for `stead status`.
 //!
-//! If only agents that have left could run a job, this module reports the job, but the farm never
-//! fails the job as unplaceable. The state machine decides which jobs are unplaceable, so changing
-//! that rule would need a new feature level.
+//! This includes jobs whose only suitable agents have left the farm. The farm keeps those jobs
+//! queued instead of failing them. That rule is part of the replicated state machine, so changing
+//! it would need a cluster upgrade to a new feature level.
 
 use std::time::{Duration, Instant};
 

@@ -88,8 +88,9 @@ pub(super) fn untrusted_reason(trust: Option<Trust>) -> Option<String> {
 
 /// Compares two IDs, `OWNER/NAME` pairs or URLs.
 fn is_same_repository(one: &str, other: &str) -> bool {
-    // GitLab nests groups, so `eve/team/app` can be a fork of `team/app`. Only `OWNER/NAME` can be
-    // compared between different forms, because a server's SSH and HTTPS paths may differ.
+    // Compare two web URLs in full, because GitLab nests groups and `eve/team/app` can be a fork of
+    // `team/app`. In all other cases compare only `OWNER/NAME`, because a server's SSH and HTTPS
+    // paths may differ.
     let are_web_urls = [one, other].iter().all(|it| it.starts_with("http") && it.contains("://"));
     let [one, other] = [one, other].map(|it| match are_web_urls {
         true => clone_url(it).trim_end_matches('/').trim_end_matches(".git").to_owned(),

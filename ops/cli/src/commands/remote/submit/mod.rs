@@ -81,8 +81,9 @@ pub(crate) async fn run(mut args: args::Submit) -> Result<Outcome, Failure> {
         tree = upload(&mut prepared, coordinators, &args) => prepared.with_source(&tree?),
         () = signals.next() => return Ok(Outcome::Interrupted),
     };
-    // Submitting from any branch is normal. Warn only about a wrong event or a missing tag, because
-    // steps would then lack data that they read.
+    // A branch that does not match the workflow's filters is normal and gets no warning, unless
+    // `--event` was passed. A wrong event or a missing tag gets a warning, because steps would lack
+    // data that they read.
     if let Some(why) = synthetic_event::trigger_mismatch(&request, &given, &triggers, None)
         && (args.event.is_some() || matches!(why, NoMatch::Event(_) | NoMatch::NoTag(_)))
     {
@@ -195,8 +196,8 @@ async fn upload(
     );
     let space = with_slow_notice(coordinators, SLOW_FARM_NOTICE, opened).await?;
     let dir = &prepared.found.source;
-    // Use a subdirectory of `--cache-dir`, because the state directory gets a `.gitignore` and
-    // `--cache-dir` may contain other files.
+    // Use a subdirectory of `--cache-dir`. The cache gets a `.gitignore` that ignores everything,
+    // which must not hide the user's other files.
     let named = args.cache_dir.as_ref().map(|dir| dir.join(STATE_DIR));
     if let Some(named) = &named {
         let made = crate::local_farm::create_state_dir(named);
@@ -211,8 +212,8 @@ async fn upload(
         prepared.snapshot_source(store.clone(), cache.path()),
     )
     .await?;
-    // The local store has no namespaces. It belongs to this user and is shared by all farms and
-    // projects.
+    // Only the remote store is scoped to the project. The local store belongs to this user and is
+    // shared by all farms and projects.
     let remote = coordinators.uploads(space.to_string()).resuming();
     let blobs = Blobs::Tiered { local: store, remote };
     for root in [Some(taken.root), taken.repository].into_iter().flatten() {

@@ -1,4 +1,5 @@
-//! `stead bridge`: configures the farm to provide self-hosted runners to GitHub, Forgejo and Gitea.
+//! `stead bridge`: manages bridges. A bridge lets the farm provide self-hosted runners to GitHub,
+//! Forgejo or Gitea.
 
 mod runner_upload;
 
@@ -209,8 +210,8 @@ async fn all(farm: &FarmHandle) -> Result<Vec<v1::BridgeInfo>, Failure> {
 
 /// Lists the bridges, or returns an empty list if the farm's version predates bridges.
 ///
-/// Such a farm denies permission for unknown methods. The caller must therefore have checked its
-/// credentials with an earlier request.
+/// Such a farm responds with "permission denied", as it does for invalid credentials. The caller
+/// must therefore have checked its credentials with an earlier request.
 ///
 /// # Errors
 ///

@@ -216,8 +216,8 @@ fn state_text(event: &v1::Event) -> &'static str {
 
 fn as_json(it: &v1::Event, project: &str) -> Value {
     let mut runs: Vec<String> = it.run_ids.iter().map(|run| format!("run-{run}")).collect();
-    // While the commit is being fetched, the last run is the import run. List that run separately,
-    // because its result is not the result of a workflow.
+    // In the `Imports` state, the event's last run is the internal run that fetches the commit.
+    // List that run separately from the workflow runs.
     let import = runs.pop_if(|_| it.state() == State::Imports);
     let look = matches!(it.state(), State::Waits | State::Imports)
         .then(|| format!("stead events --project {project}"));

@@ -148,7 +148,8 @@ async fn projects(
     farm.request("list projects", request, ProjectsClient::list_projects).await
 }
 
-/// A warning for `stead status` if branch runs write to the trusted cache of some project.
+/// A warning for `stead status` if any project lets runs on ordinary branches write to the cache
+/// that trusted runs read.
 pub(crate) async fn sharing_warning(farm: &FarmHandle) -> Option<String> {
     let projects = all(farm).await.ok()?;
     let sharing = projects.iter().filter(|it| !it.own_apart);

@@ -50,8 +50,9 @@ pub(crate) async fn open(
             return Err(Failure::usage(PARTIAL_RUNS_UNSUPPORTED));
         }
         Ok(project) => {
-            // Warn that the name may be a typo. Skip the warning for `stead run`, because the
-            // suggested command would apply to a different farm.
+            // A project without runs or settings may have been created by a typo. Do not warn for
+            // `stead run`, because the command that the warning suggests applies only to a real
+            // farm.
             if project.runs == 0 && !project.configured && required.is_some() {
                 warn_possible_typo(name);
             }

@@ -264,7 +264,8 @@ impl TrialFarm {
         }
         let chooses_user = |it: &String| it.split('=').next() == Some("--user");
         if !nix::unistd::geteuid().is_root() && !self.args.of_agents.iter().any(chooses_user) {
-            // A trial farm has one user, so its agents may serve every project.
+            // Without `--user self`, an agent that is not root serves only one project. A trial
+            // farm has a single user and needs no such restriction.
             arguments.extend(owned_strings(["--user", "self"]));
         }
         let identity = self.dir.join(&name).join("identity");

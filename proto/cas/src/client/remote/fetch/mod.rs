@@ -31,8 +31,8 @@ use crate::store::Store;
 /// Downloads up to this total size skip the search for peers.
 const SHARED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 20 };
 
-/// How long other batches wait for a peer's first response before they skip that peer. This is
-/// several times the duration of a handshake within a zone.
+/// How long batches wait for a peer to answer its first request, before they skip that peer. This
+/// is several times the duration of a handshake within an availability zone.
 const FIRST_RESPONSE_WAIT: Duration = Duration::from_millis(50);
 
 /// Backoff after a peer times out, which doubles with each consecutive timeout. After
@@ -50,8 +50,8 @@ pub(super) type ActiveDownloads = Mutex<HashMap<(Space, Digest), watch::Receiver
 /// they cannot.
 #[tonic::async_trait]
 pub trait Peers: fmt::Debug + Send + Sync {
-    /// Registers this machine as a current or future source of the tree or blob `root`. Returns the
-    /// peers that registered earlier.
+    /// Registers this machine as a peer that has, or will soon have, the tree or blob `root`.
+    /// Returns the peers that registered earlier.
     async fn share(&self, root: Digest) -> Vec<SourcePeer>;
 
     /// Like `share`, but does not wait for a response. The registration may be lost.
@@ -177,8 +177,9 @@ impl RemoteBlobs {
         let mut wanted = store.missing_async(self.function, digests.to_vec()).await;
         let root = root.or(sole_digest(digests));
         if !is_worth_sharing(&wanted) {
-            // Register as a source without looking for peers. An agent that already has nearly
-            // everything, as after a small commit, is the best source.
+            // Too little is missing to look for peers, but still offer the blobs to other agents.
+            // An agent that already has nearly everything, as after a small commit, is the best
+            // peer to download from.
             self.announce(digests, root);
         }
         let holders = self.share(&wanted, root).await;
@@ -188,8 +189,8 @@ impl RemoteBlobs {
             }
             let (claim, others) = self.claim_downloads(store.space(), &wanted);
             let fetched = self.fetch_claimed(store, claim.digests.clone(), &holders).await;
-            // Release these downloads before waiting for other callers, which may be waiting for
-            // them.
+            // Release the claim before waiting for other callers, because those callers may be
+            // waiting for the claimed blobs.
             drop(claim);
             self.report_faults(&holders).await;
             fetched?;
@@ -203,7 +204,7 @@ impl RemoteBlobs {
         if wanted.is_empty() { Ok(()) } else { Err(BlobsError::Missing(wanted)) }
     }
 
-    /// Registers this machine as a source of `root` if the blobs are large enough to share. Returns
+    /// Offers the blobs of `root` to other agents, if the blobs are large enough to share. Returns
     /// the other peers that have them.
     pub(super) async fn share(&self, digests: &[Digest], root: Option<Digest>) -> Vec<SourcePeer> {
         match (&self.peers, root) {
@@ -286,8 +287,8 @@ impl RemoteBlobs {
             for turn in 0..holders.len() {
                 let holder = &holders[(number + turn) % holders.len()];
                 let Some(first) = wanted.first() else { break };
-                // Only small batches skip an unconfirmed peer. A large blob is worth the full
-                // timeout.
+                // A batch of small blobs skips a peer that has not answered any request yet. A
+                // large blob is worth waiting for the peer's full timeout.
                 if (is_small(first) && holder.is_unconfirmed().await) || !holder.is_available() {
                     continue;
                 }

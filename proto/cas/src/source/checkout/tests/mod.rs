@@ -1,4 +1,5 @@
-//! Tests the path from a user's repository to a job's `.git`, using the real `git` on both sides.
+//! Tests snapshotting a user's repository and recreating it as a job's `.git`, using the real `git`
+//! on both sides.
 
 mod filters;
 
@@ -159,7 +160,8 @@ fn unchanged_repository_is_not_packed_again() {
     fs::write(user.path("b"), "new").unwrap();
     let history = History { depths: vec![Depth::COMMIT], ..History::default() };
     let first = user.snapshot(&history);
-    // Hide the pack directory, so that any attempt to pack would fail.
+    // Hide the pack directory. Packing would now fail, so the snapshot must reuse its cached
+    // result.
     fs::rename(user.path(".git/objects/pack"), user.path(".git/objects/away")).unwrap();
     assert_eq!(user.snapshot(&history).repository, first.repository);
     fs::write(user.dir.path().join("memo-git"), "torn").unwrap();
@@ -349,7 +351,7 @@ fn bytes_that_are_no_repository_are_refused() {
     user.commit("a", "1");
     let history = History { depths: vec![Depth::COMMIT], ..History::default() };
     let source = user.snapshot(&history);
-    // A source tree is a valid tree, but not a repository tree.
+    // The digest of the source files is a valid tree, but it does not hold a Git repository.
     let head = user.head("refs/heads/main", Depth::COMMIT);
     let dest = TempDir::new().unwrap();
     let dest = Dir::open(dest.path()).unwrap();
@@ -480,7 +482,8 @@ fn git(dir: &Path, arguments: &[&str]) -> Output {
     Command::new("git")
         .current_dir(dir)
         .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
-        // Otherwise a recent Git keeps writing in the background after the command exits.
+        // Disable automatic maintenance, or a recent Git keeps writing in the background after the
+        // command exits.
         .args(["-c", "maintenance.auto=false"])
         .args(arguments)
         .envs([("GIT_CONFIG_GLOBAL", "/dev/null"), ("GIT_CONFIG_SYSTEM", "/dev/null")])
