@@ -35,7 +35,7 @@ pub use cluster::peers::PeerSettings;
 pub use cluster::{AnyCoordinator, Cluster};
 pub use config::{BlobsSetting, Config, ContainersSetting, LEAVE_WINDOW_MS_DEFAULT, RunAs};
 pub use containers::JobContainers;
-pub use exec::mount_view::View;
+pub use exec::mount_namespace::View;
 pub use exec::workspace::{StepPaths, Workspace};
 pub use hidden_subcommands::hidden_main;
 pub use native_actions::deploy::registry::attach;

@@ -3,7 +3,7 @@
 
 pub(crate) mod job_file_access;
 pub mod limits;
-pub(crate) mod mount_view;
+pub(crate) mod mount_namespace;
 pub mod supervisor;
 pub mod uids;
 pub(crate) mod workspace;

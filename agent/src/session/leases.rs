@@ -11,7 +11,7 @@ use steading_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::job::Job;
+use super::offered_job::Job;
 use crate::exec::supervisor::{LeaseHandle, boottime_ms};
 use crate::logs::JobLogs;
 use crate::runner::{JobEnd, SideEffectGuard, Signals};

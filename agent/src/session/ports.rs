@@ -20,8 +20,8 @@ use steading_proto::v1::step_progress::Status;
 use steading_workflow::job::{Annotation, JobSpec, StepKind};
 
 use super::Agent;
-use super::job::Job;
 use super::leases::HeldLease;
+use super::offered_job::Job;
 use crate::containers::PortReservation;
 use crate::exec::supervisor::descendants;
 use crate::logs::JobLogs;

@@ -20,9 +20,9 @@
 use steading_model::limits::OUTCOME_MESSAGE_BYTES_MAX;
 
 use super::Verdict;
-use super::job_disposition::DEPENDS_ON;
-use super::run_state::job_results::{Ancestors, Results};
-use super::workflow_planner::{Halt, Planner};
+use crate::excluded_jobs::DEPENDS_ON;
+use crate::run_state::job_results::{Ancestors, Results};
+use crate::workflow_planner::{Halt, Planner};
 use steading_workflow::Job;
 use steading_workflow::expression::{self, Contexts, ExpressionHost as _, Members};
 use steading_workflow::job::Text;

@@ -6,8 +6,8 @@
 //! `--matrix`.
 
 mod dependency_graph;
+mod excluded_jobs;
 mod job_condition;
-mod job_disposition;
 mod job_settings;
 mod local_run;
 mod partial_run;
@@ -29,11 +29,11 @@ use std::sync::Arc;
 use steading_model::{Conclusion, Digest, Resources, Spot};
 
 pub use dependency_graph::dependencies;
-use job_condition::{condition_verdict, outlives_cancel};
-pub use job_disposition::{
+pub use excluded_jobs::{
     JobDisposition, is_job_or_callee, matches_selector, select_jobs, top_level_job_id,
     without_leg_numbers,
 };
+use job_condition::{condition_verdict, outlives_cancel};
 pub use partial_run::JobSelection;
 use plan_budget::PlanBudget;
 pub use retry::replaced_jobs::ReplacedJob;

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use super::job_disposition::{DEPLOYS_TO, RUNS_ON};
-use super::partial_run::literal_values;
-use super::run_state::job_results::Results;
-use super::workflow_planner::Planner;
 use super::{ExecutionSite, Verdict};
+use crate::excluded_jobs::{DEPLOYS_TO, RUNS_ON};
+use crate::partial_run::literal_values;
+use crate::run_state::job_results::Results;
+use crate::workflow_planner::Planner;
 use steading_workflow::Job;
 use steading_workflow::expression::fold_case;
 use steading_workflow::job::CAPABILITY_LABELS;

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use steading_model::limits::truncate_utf8;
 
 use super::Verdict;
-use super::job_disposition::NO_LEG;
+use crate::excluded_jobs::NO_LEG;
 use steading_workflow::expression::Value;
 use steading_workflow::expression::has_expression;
 use steading_workflow::matrix::Combination;

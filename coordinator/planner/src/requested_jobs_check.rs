@@ -18,13 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
 use std::rc::Rc;
 
-use super::job_condition::condition_verdict;
-use super::job_disposition::{JobDisposition, is_job_or_callee, top_level_job_id};
-use super::partial_run::with_called_jobs;
-use super::plan_budget::PlanBudget;
-use super::run_state::job_results::Results;
-use super::workflow_planner::Planner;
 use super::{PlannedJob, RunProgress, Verdict, plan_pipeline};
+use crate::excluded_jobs::{JobDisposition, is_job_or_callee, top_level_job_id};
+use crate::job_condition::condition_verdict;
+use crate::partial_run::with_called_jobs;
+use crate::plan_budget::PlanBudget;
+use crate::run_state::job_results::Results;
+use crate::workflow_planner::Planner;
 use steading_workflow::{Job, Pipeline};
 
 /// Key of the extra job that fails when a requested job was excluded. No job in a workflow can have

@@ -12,11 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use super::job_settings::environment::rollout_steps;
-use super::plan_budget::PlanBudget;
-use super::run_state::job_results::Results;
-use super::workflow_planner::{CallScope, Planner};
 use super::{PlannedJob, RunProgress, Submission, results_so_far};
+use crate::job_settings::environment::rollout_steps;
+use crate::plan_budget::PlanBudget;
+use crate::run_state::job_results::Results;
+use crate::workflow_planner::{CallScope, Planner};
 use steading_workflow::Job;
 use steading_workflow::expression::Value;
 use steading_workflow::matrix::Combination;

@@ -8,9 +8,9 @@ use std::rc::Rc;
 use steading_model::limits::{NAME_BYTES_MAX, truncate_utf8};
 use steading_model::{Resources, Spot};
 
-use super::partial_run::LegFilter;
-use super::plan_budget::PlanBudget;
 use super::{ExecutionSite, Group, LocalMachine, PlannedJob, Submission, Verdict};
+use crate::partial_run::LegFilter;
+use crate::plan_budget::PlanBudget;
 use steading_workflow::expression::has_expression;
 use steading_workflow::expression::{Contexts, NullHost, Object, Value, interpolate};
 use steading_workflow::job::{Callers, MatrixPosition, SecretScope, Text};

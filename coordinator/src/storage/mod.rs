@@ -4,8 +4,8 @@
 pub(crate) mod blob_packing;
 pub(crate) mod garbage_collector;
 pub(crate) mod local_eviction;
+pub(crate) mod peer_tracker;
 pub(crate) mod run_deletion;
 pub(crate) mod run_retention;
 pub(crate) mod temp_file_cleanup;
-pub(crate) mod tree_peers;
 pub(crate) mod workflow_cache;

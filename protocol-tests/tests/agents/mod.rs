@@ -1,7 +1,6 @@
 //! Tests of agents: crashes, spot preemption, job retries, resource limits and isolation between
 //! jobs.
 
-mod broken_machines;
 mod resource_limits;
 mod side_effect_retries;
 mod slot_isolation;

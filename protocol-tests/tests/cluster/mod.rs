@@ -1,6 +1,7 @@
 //! Tests of the coordinators as a cluster: crashes, network partitions, membership changes,
 //! upgrades and disaster recovery.
 
+mod broken_machines;
 mod coordinator_failures;
 mod disaster_recovery;
 mod maintenance;

@@ -15,12 +15,7 @@ mod notifications;
 mod path_filters;
 mod polling;
 mod test_reports;
-mod web_approvals;
-mod web_performance;
-mod web_run_views;
-mod web_server;
 mod web_ui;
-mod web_xss;
 
 use std::sync::Arc;
 

@@ -43,7 +43,7 @@ use super::engine_api::unix_socket::{serve, short_socket_path};
 use super::image::eviction::TrackedImages;
 use crate::actions::fetch::PrepareError;
 use crate::exec::limits::{Confinement, SlotCgroup};
-use crate::exec::mount_view::View;
+use crate::exec::mount_namespace::View;
 use crate::exec::supervisor::{LeaseHandle, Supervisor};
 use crate::exec::uids;
 use crate::process::{Command, OutputSink, Stream};

@@ -26,7 +26,7 @@ use super::protocol::{
 use super::reaper::Reaper;
 use super::running_command::RunningCommand;
 use super::syscalls::{PipeRead, Reaped, read_some, reap_one, set_nonblocking, spawn};
-use crate::exec::mount_view::Namespaces;
+use crate::exec::mount_namespace::Namespaces;
 use crate::process::{Command, Exit, Leftovers};
 use crate::util::clock::boottime_ms;
 

@@ -36,7 +36,7 @@ use report_router::ReportReceiver;
 
 pub use crate::exec::limits::SUB_COMMAND;
 use crate::exec::limits::{Confinement, GROUP_FLAG, SlotCgroup};
-use crate::exec::mount_view::{self, View};
+use crate::exec::mount_namespace::{self, View};
 use crate::process::{Command, Exit, Leftovers, OutputSink, SupervisorError};
 use crate::util::clock::sleep_until;
 
@@ -79,7 +79,7 @@ pub(crate) fn main(arguments: &[std::ffi::OsString]) -> ExitCode {
         } else if let Some(number) = argument.strip_prefix(USER_FLAG) {
             options.user = number.parse().ok();
         } else if let Some(json) = argument.strip_prefix(TRY_FLAG) {
-            return mount_view::probe(json);
+            return mount_namespace::probe(json);
         }
     }
     event_loop::main(&options)

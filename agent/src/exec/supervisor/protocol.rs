@@ -8,7 +8,7 @@ use std::io;
 
 use serde::{Deserialize, Serialize};
 
-use crate::exec::mount_view::View;
+use crate::exec::mount_namespace::View;
 use crate::process::{Command, Exit, Leftovers, Stream};
 
 /// Maximum frame size, in bytes. It covers the kernel's 2 MiB limit on arguments and environment,

@@ -29,7 +29,7 @@ pub(crate) use developer_state::RUSTUP_SETTINGS;
 
 pub(crate) use container_dirs::DOCKER_ACTION_HOME;
 
-use crate::exec::mount_view::{Home, View};
+use crate::exec::mount_namespace::{Home, View};
 use crate::sandbox;
 
 /// Name of the shared file that holds the run's event payload.

@@ -11,8 +11,8 @@ use steading_workflow::{CacheMode, cache_refs};
 use crate::cache_proxy::JobCacheProxy;
 use crate::cached::{Behind, Last, name_of_job};
 use crate::logs::JobLogs;
-use crate::session::job::Job;
 use crate::session::leases::HeldLease;
+use crate::session::offered_job::Job;
 
 /// Secrets that hold the per-job token when GitHub, Gitea or Forgejo dispatched the job. These
 /// tokens expire with the job.

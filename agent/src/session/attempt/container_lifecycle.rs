@@ -22,7 +22,7 @@ use crate::containers::{
     PrivateEngineSpec, probe_private_engine,
 };
 use crate::exec::limits::{Confinement, JobLimits};
-use crate::exec::mount_view::View;
+use crate::exec::mount_namespace::View;
 use crate::exec::supervisor::LeaseHandle;
 use crate::exec::uids::SUBORDINATE_SLOTS;
 use crate::exec::workspace::Workspace;
@@ -30,8 +30,8 @@ use crate::logs::JobLogs;
 use crate::runner::{JobEnd, Secrets, evaluate_containers};
 use crate::session::Agent;
 use crate::session::host::orphans::TRACKING_VARIABLE;
-use crate::session::job::Job;
 use crate::session::leases::HeldLease;
+use crate::session::offered_job::Job;
 
 /// File name of the private engine's socket in the job's shared directory.
 const SOCKET: &str = "docker.sock";

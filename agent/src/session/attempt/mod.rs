@@ -4,12 +4,12 @@
 mod cache_services;
 mod container_lifecycle;
 pub(crate) mod failed_workspaces;
+pub(crate) mod mount_selection;
 mod progress;
 mod report;
 pub(crate) mod report_batcher;
 mod script_words;
 mod slot_cleanup;
-pub(crate) mod view_selection;
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -32,8 +32,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::Agent;
 use super::ephemeral_runner::{RunnerAttempt, RunnerEnvironment, TaskReporter, run_runner};
 use super::host::orphans::TRACKING_VARIABLE;
-use super::job::{Job, load};
 use super::leases::HeldLease;
+use super::offered_job::{Job, load};
 use super::ports::{take_turn, warn_of_servers};
 use super::slots::SlotGuard;
 use super::source_fetch::SourceFetch;

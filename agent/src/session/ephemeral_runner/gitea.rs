@@ -21,7 +21,7 @@ use super::{
     wait_for_value,
 };
 use crate::runner::JobEnd;
-use crate::session::job::Job;
+use crate::session::offered_job::Job;
 
 /// The file name under which `stead bridge runner` stores the runner's binary.
 const PROGRAM: &str = "runner";

@@ -39,7 +39,7 @@ use crate::github_runner_hooks::{
 };
 use crate::process::Exit;
 use crate::runner::JobEnd;
-use crate::session::job::Job;
+use crate::session::offered_job::Job;
 
 /// The runner's binaries. The listener is started directly, because `run.sh` hides its exit code.
 const LISTENER: &str = "bin/Runner.Listener";

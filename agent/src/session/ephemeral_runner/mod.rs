@@ -28,8 +28,8 @@ use tonic::{Code, Status};
 
 use super::Agent;
 use super::host::orphans::{STEADING_TRACKING_VARIABLE, TRACKING_VARIABLE};
-use super::job::Job;
 use super::leases::HeldLease;
+use super::offered_job::Job;
 use crate::cache_proxy::JobCacheProxy;
 use crate::cluster::connect::is_transient;
 use crate::containers::JobContainers;

@@ -20,7 +20,7 @@ use super::log_rows::LogRows;
 use super::{OUTAGE_TIMEOUT, RunnerAttempt, cancelled, request_failed};
 use crate::actions::runtime_api::FORGE_TOKEN;
 use crate::runner::JobEnd;
-use crate::session::job::Job;
+use crate::session::offered_job::Job;
 
 /// Interval between progress reports. The responses also reveal when the forge has cancelled the
 /// job.

@@ -28,8 +28,8 @@ use steading_workflow::job::import_spec::{
 };
 
 use super::Agent;
-use super::job::Job;
 use super::leases::HeldLease;
+use super::offered_job::Job;
 use crate::exec::supervisor::Supervisor;
 use crate::exec::workspace::Workspace;
 use crate::logs::JobLogs;

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use steading_model::codec::Encode as _;
 use steading_model::{Principal, ProjectId, Right, Timestamp, counted, format_duration_ms};
 
-use super::persons::alias_of;
 use super::rules::REQUEST_MS;
+use super::user_identities::alias_of;
 use super::{check_name, quoted_list, refused};
 use crate::cluster::feature_level::LEVEL_THIRTEENTH;
 use crate::deploy::rows::{Environment, EnvironmentKey, Policy, RequestStage};

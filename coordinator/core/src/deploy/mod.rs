@@ -28,20 +28,20 @@
 mod audit;
 mod environments;
 mod ordering;
-mod persons;
 mod releases;
 mod requests;
 mod rollouts;
 pub(crate) mod rows;
 mod rules;
 mod signing_keys;
+mod user_identities;
 mod votes;
 
 use steading_model::ProjectId;
 
 pub use audit::topic_of;
-pub use persons::alias_of;
 pub use rules::{Unmet, matches};
+pub use user_identities::alias_of;
 
 use crate::cluster::feature_level::LEVEL_SIXTH;
 use crate::machine::effect::Rejection;

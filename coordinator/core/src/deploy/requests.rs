@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use steading_model::{Conclusion, FailureClass, JobId, Principal, ProjectId, RunId, Timestamp};
 
-use super::persons::alias_of;
 use super::rules::Unmet;
+use super::user_identities::alias_of;
 use super::{numbered, quoted_list};
 use crate::cluster::feature_level::LEVEL_ELEVENTH;
 use crate::deploy::rows::{

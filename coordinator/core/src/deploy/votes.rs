@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
 use steading_model::{Principal, Right, Role, Timestamp};
 
-use super::persons::alias_of;
+use super::user_identities::alias_of;
 use super::{quoted_list, refused};
 use crate::auth::membership::subject;
 use crate::deploy::rows::{

@@ -3,6 +3,7 @@
 
 mod artifacts;
 mod attempts;
+mod called_workflow_concurrency;
 mod client_quotas;
 mod concurrency_groups;
 mod deletion;
@@ -11,4 +12,3 @@ mod retry;
 mod run_lifecycle;
 pub(crate) mod side_effects;
 mod superseded_attempts;
-mod workflow_locks;

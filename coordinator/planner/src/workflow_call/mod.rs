@@ -22,10 +22,10 @@ use std::rc::Rc;
 
 use steading_model::Conclusion;
 
-use super::job_condition::condition_verdict;
-use super::run_state::job_results::{self, JobResult, Results};
-use super::workflow_planner::{CallScope, Halt, Planner};
 use super::{PlannedJob, RunProgress, Verdict, WorkflowPlan, plan_pipeline};
+use crate::job_condition::condition_verdict;
+use crate::run_state::job_results::{self, JobResult, Results};
+use crate::workflow_planner::{CallScope, Halt, Planner};
 use concurrency_lock::LockState;
 use inputs::CALL;
 use steading_workflow::expression::{Contexts, Object, Value};

@@ -14,7 +14,7 @@ use super::AgentsService;
 use crate::api::RpcResult;
 use crate::api::errors::lease_stale;
 use crate::auth::access::cache::check_quarantine;
-use crate::storage::tree_peers::Requester;
+use crate::storage::peer_tracker::Requester;
 use crate::storage::workflow_cache::Scope;
 use crate::util::blocking::blocking;
 use crate::util::rpc::invalid;

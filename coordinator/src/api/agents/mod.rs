@@ -4,7 +4,7 @@ mod append_log;
 mod artifacts;
 mod cache;
 mod claims;
-mod notices;
+mod leader_updates;
 mod session;
 
 use std::collections::BTreeMap;
@@ -38,7 +38,7 @@ use crate::scheduler::offers::Offers;
 use crate::scheduler::progress::Progress;
 use crate::scheduler::progress::run_watch::RunWatch;
 use crate::scheduler::sessions::Sessions;
-use crate::storage::tree_peers::TreePeers;
+use crate::storage::peer_tracker::TreePeers;
 use crate::storage::workflow_cache::Caches;
 use crate::util::blocking::blocking;
 use crate::util::leadership::Leadership;
@@ -209,7 +209,8 @@ impl Agents for AgentsService {
         _: Request<v1::WatchLeaderRequest>,
     ) -> RpcResult<Self::WatchLeaderStream> {
         let (replica, leadership) = (self.replica.clone(), self.leadership.clone());
-        let updates = notices::watch_leader(replica, leadership, &self.tasks, self.stop.clone());
+        let updates =
+            leader_updates::watch_leader(replica, leadership, &self.tasks, self.stop.clone());
         Ok(Response::new(updates))
     }
 

@@ -20,7 +20,7 @@ use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
 
 use super::AgentsService;
-use crate::api::agents::notices;
+use crate::api::agents::leader_updates;
 use crate::api::errors::displaced;
 use crate::api::{ResponseStream, convert, stream};
 use crate::auth::Caller;
@@ -175,8 +175,10 @@ impl ActiveSession<'_> {
         let welcome = v1::Welcome {
             leases: leases().map(convert::wire_lease).collect(),
             cancelling: cancelling.map(convert::wire_lease).collect(),
-            endpoints: notices::endpoints(&state),
-            empty: state.agent(self.agent).and_then(|agent| notices::drain_request(&state, agent)),
+            endpoints: leader_updates::endpoints(&state),
+            empty: state
+                .agent(self.agent)
+                .and_then(|agent| leader_updates::drain_request(&state, agent)),
         };
         let leases: Vec<Lease> = leases().collect();
         let forced = held.iter().filter(|job| state.is_forced(job)).filter_map(|job| job.lease());
@@ -330,7 +332,7 @@ impl ActiveSession<'_> {
                 {
                     return Err(End::Error(was_removed()));
                 }
-                let empty = agent.and_then(|agent| notices::drain_request(&state, agent));
+                let empty = agent.and_then(|agent| leader_updates::drain_request(&state, agent));
                 self.send(ToAgent::Empty(empty.unwrap_or_default())).await
             }
         }

@@ -7,7 +7,7 @@ use steading_core::{Agent, BridgeLabel, EphemeralRunner, NewBridge, State};
 use steading_model::{Principal, Provisioning, RunId, Spot, Trust, UNTRUSTED_LABEL_PREFIX};
 use steading_workflow::job::EPHEMERAL_RUNNER_LABEL;
 
-use super::connection::Link;
+use super::bridge_state::Link;
 
 /// A bridge's unfinished runs, by state.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -17,7 +17,7 @@ use steading_proto::forge::ForgeError;
 use steading_proto::forge::runner_v1::Runner;
 use tokio::time::Instant;
 
-use super::connection::{Api, Link, retry_after};
+use super::bridge_state::{Api, Link, retry_after};
 use super::github::{Rerun, SessionName};
 use super::provision::RUNNER_LIFETIME_MS_MAX;
 use super::tasks::TakenTask;

@@ -5,7 +5,7 @@ use steading_model::Trust;
 use steading_proto::forge::ForgeError;
 use steading_proto::v1;
 
-use super::connection::{Api, Link};
+use super::bridge_state::{Api, Link};
 use crate::runs::intake::trust::{ForgeJobSource, of_forge};
 
 /// The identity of the job that a runner has received.

@@ -10,9 +10,9 @@
 //! or late message does no harm. The `cleanup` module removes what ended runs leave behind on the
 //! forge.
 
+mod bridge_state;
 mod capacity;
 mod cleanup;
-mod connection;
 mod gitea;
 mod github;
 mod job_identity;
@@ -38,9 +38,9 @@ use crate::runs::root_source::{GcRoot, RootSource};
 use crate::scheduler::pools;
 use crate::scheduler::sessions::Sessions;
 use crate::util::leadership::Leadership;
+use bridge_state::Api;
+pub(crate) use bridge_state::Link;
 use capacity::Counts;
-use connection::Api;
-pub(crate) use connection::Link;
 pub(crate) use github::check_key;
 pub(crate) use job_identity::JobIdentity;
 pub(crate) use tasks::TakenTask;

@@ -24,8 +24,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::CHECK_INTERVAL;
+use super::bridge_state::{Api, FORGE_BACKOFF, LabelState, Link};
 use super::capacity::{Counts, agent_requirements};
-use super::connection::{Api, FORGE_BACKOFF, LabelState, Link};
 use crate::replica::ProposeError;
 use crate::runs::intake::submission::Submission;
 

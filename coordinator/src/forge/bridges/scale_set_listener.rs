@@ -11,8 +11,8 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::bridge_state::{FORGE_BACKOFF, Link};
 use super::capacity::Counts;
-use super::connection::{FORGE_BACKOFF, Link};
 use super::github::{GitHub, SETS, SessionName, Statistics, address, service_request};
 
 /// Timeout for a long poll. GitHub responds within about 50 seconds.

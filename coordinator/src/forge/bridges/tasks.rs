@@ -30,8 +30,8 @@ use steading_workflow::job::{EndedJob, EphemeralRunnerSpec};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::bridge_state::{FORGE_BACKOFF, Link};
 use super::capacity::agent_requirements;
-use super::connection::{FORGE_BACKOFF, Link};
 use super::gitea::Gitea;
 use crate::replica::ProposeError;
 use crate::runs::intake::documents::{ParsedSubmission, ProjectDocuments};

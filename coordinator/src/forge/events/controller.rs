@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::commit_status::StatusTracker;
 use super::schedule::MINUTE_MS;
-use super::{Events, import};
+use super::{Events, fetch_commit};
 use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// Minimum interval between scans while the state keeps changing. `SCAN_INTERVAL_MAX` applies if
@@ -134,7 +134,7 @@ impl EventController {
         let mut refs = BTreeSet::new();
         for (key, event) in state.open_events().filter(|(_, it)| it.progress != Progress::Asks) {
             let it = &event.definition;
-            if refs.insert((&it.repository, &it.git_ref)) && import::is_ready(state, event) {
+            if refs.insert((&it.repository, &it.git_ref)) && fetch_commit::is_ready(state, event) {
                 self.begin(state, EventTask::Event(key), &it.repository);
             }
         }

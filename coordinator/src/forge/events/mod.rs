@@ -19,9 +19,9 @@
 
 mod commit_status;
 mod controller;
+mod fetch_commit;
 pub(crate) mod forge_client;
 pub(crate) mod gc_roots;
-mod import;
 mod notify;
 mod payload;
 mod poll;
@@ -209,7 +209,7 @@ impl Events {
 pub(crate) fn event_of(run: &NewRun) -> Option<(u64, bool)> {
     let id = (run.request.principal == Principal::event()).then_some(run.request.id.as_str())?;
     let (number, what) = id.strip_prefix("event-")?.split_once('-')?;
-    Some((number.parse().ok()?, what == import::KEY))
+    Some((number.parse().ok()?, what == fetch_commit::KEY))
 }
 
 /// Whether the run's result counts as the current status of its ref. If the project has a connected

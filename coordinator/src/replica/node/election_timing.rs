@@ -16,7 +16,7 @@
 use raft::eraftpb::Message;
 use raft::{INVALID_ID, StateRole};
 
-use super::leadership_bars::Candidacy;
+use super::leader_eligibility::Candidacy;
 use super::{ELECTION_TICKS, HEARTBEAT_TICKS, Node, TICK_MS};
 
 /// Multipliers for the election timeout, indexed by the number of recent false timeouts (timeouts

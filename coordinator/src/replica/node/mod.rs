@@ -9,11 +9,11 @@
 //! 4. Committed entries are applied.
 
 mod checkpoint_schedule;
+mod disk_rollback_check;
 mod election_timing;
+mod leader_eligibility;
 mod leader_proposals;
-mod leadership_bars;
 mod peer_messages;
-mod startup_check;
 
 use std::collections::BTreeMap;
 
@@ -33,13 +33,13 @@ use super::{ProposeError, slog_bridge};
 
 pub use checkpoint_schedule::CheckpointPolicy;
 use checkpoint_schedule::CheckpointSchedule;
+pub(crate) use disk_rollback_check::{StartupCheck, is_stop_notice};
 use election_timing::ElectionBackoff;
+pub use leader_eligibility::LeadershipBar;
+use leader_eligibility::LeadershipBars;
 use leader_proposals::RecentChains;
-pub use leadership_bars::LeadershipBar;
-use leadership_bars::LeadershipBars;
 pub(crate) use peer_messages::{ChangeWaiter, StagedSnapshot};
 pub use peer_messages::{ClusterView, Progress, RaftStatus};
-pub(crate) use startup_check::{StartupCheck, is_stop_notice};
 
 /// Duration of one Raft tick.
 pub(crate) const TICK_MS: u64 = 25;

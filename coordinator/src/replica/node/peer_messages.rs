@@ -13,7 +13,7 @@ use steading_core::State;
 use steading_model::codec::DecodeError;
 use tokio::sync::oneshot;
 
-use super::startup_check::{STARTUP_QUERY, STARTUP_RESPONSE};
+use super::disk_rollback_check::{STARTUP_QUERY, STARTUP_RESPONSE};
 use super::{
     ELECTION_TICKS, HEARTBEAT_TICKS, LeadershipBar, Node, Output, RecentChains, ReplicaError,
 };

@@ -25,7 +25,7 @@
 pub(crate) mod gc_roots;
 mod key_path;
 mod scope;
-pub(crate) mod sweep;
+mod sweep;
 #[cfg(test)]
 mod tests;
 

@@ -7,11 +7,11 @@ pub mod access;
 pub(crate) mod agents;
 pub(crate) mod completions_and_man;
 pub(crate) mod deploy;
-#[cfg(test)]
-mod deployment_tests;
 mod help;
 pub(crate) mod inspect;
 pub(crate) mod local;
+#[cfg(test)]
+mod manifest_tests;
 pub(crate) mod operate;
 pub(crate) mod remote;
 pub(crate) mod setup;

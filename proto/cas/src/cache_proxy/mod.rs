@@ -18,7 +18,7 @@
 //! blobs. The proxy does not sync action cache entries. If a power failure leaves an entry partly
 //! written, the entry fails its checksum and counts as a miss.
 
-mod coalesced_writes;
+mod buffered_socket;
 mod http_cache;
 #[cfg(test)]
 mod tests;
@@ -218,7 +218,7 @@ impl CacheProxy {
             });
             let connection = connections.spawn(async move {
                 let serve = |stream| server.serve_connection(TokioIo::new(stream), answer);
-                if let Err(error) = coalesced_writes::serve_coalesced(stream, serve).await {
+                if let Err(error) = buffered_socket::serve_coalesced(stream, serve).await {
                     tracing::debug!(%error, "connection from a build tool failed");
                 }
             });

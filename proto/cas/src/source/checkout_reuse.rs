@@ -9,7 +9,7 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use super::git_dir_writer::{put, quoted};
-use super::local_work::{PIN_SECTION, REFUSAL_SECTION};
+use super::unpushed_changes::{PIN_SECTION, REFUSAL_SECTION};
 use crate::fs::dir_handle::Dir;
 
 /// Maximum number of bytes that are read from a file in a job's `.git`.

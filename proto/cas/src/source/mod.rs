@@ -15,12 +15,12 @@ mod git_dir_writer;
 mod git_index;
 mod git_listing;
 mod history;
-mod local_work;
 mod pack_cache;
 mod plain_listing;
 mod submodules;
 #[cfg(test)]
 mod tests;
+mod unpushed_changes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -45,8 +45,8 @@ pub use checkout_reuse::{is_checkout_of, reuse};
 pub use git_dir_writer::quoted;
 pub use git_listing::GitDirs;
 pub use history::History;
-pub use local_work::{PushRefusal, Upstream};
 pub use submodules::write_submodule_git_dirs;
+pub use unpushed_changes::{PushRefusal, Upstream};
 
 /// Steading's local state directory, which is always excluded from a snapshot, and its parent.
 const STATE_DIR: &str = ".steading/state";

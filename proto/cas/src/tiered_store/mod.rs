@@ -14,8 +14,8 @@ mod action_results;
 mod blob_file;
 mod bulk_copy;
 mod erase;
+mod proxy_upstream;
 mod recent_results;
-mod upstream;
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -32,9 +32,9 @@ use crate::hash::hashed;
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, TreeError};
 pub use blob_file::BlobFile;
+pub use proxy_upstream::ProxyStats;
+pub(crate) use proxy_upstream::Upstream;
 use recent_results::RecentResults;
-pub use upstream::ProxyStats;
-pub(crate) use upstream::Upstream;
 
 /// A local store, optionally backed by the shared object store or by a farm. Clones share the same
 /// storage.

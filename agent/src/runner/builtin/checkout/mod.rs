@@ -15,12 +15,12 @@
 //! - Later steps get Git settings from files, never from `GIT_CONFIG_COUNT`. Actions use
 //!   simple-git, and simple-git 3.36.0 refuses to run with Git configuration in such variables.
 
-mod catch_up;
 mod fetch;
 mod git;
 mod inputs;
 mod ssh;
 mod token;
+mod update_from_origin;
 
 use steading_cas::Dir;
 use steading_cas::source::{self, CheckoutSpec, Depth, Upstream};

@@ -5,7 +5,7 @@
 //! split is therefore pinned for the run, and all jobs and retries with the same list of tests
 //! reuse it. The `coverage` module fails the step if the jobs together would leave tests out.
 
-mod coverage;
+mod shard_check;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -16,7 +16,6 @@ use steading_model::{Digest, FailureClass};
 use steading_proto::v1;
 use steading_workflow::job::TestCase;
 
-use self::coverage::{Shard, find_gap, strategy};
 use super::{Done, With, input};
 use crate::actions::fetch::RunPins;
 use crate::actions::runtime_api::single_file_tree;
@@ -25,6 +24,7 @@ use crate::runner::outcome::StepEnd;
 use crate::runner::output::StepOutput;
 use crate::runner::state::JobState;
 use crate::runner::step_context::StepContext;
+use shard_check::{Shard, find_gap, strategy};
 
 /// Maximum number of tests to split. `ENTRIES_MAX` limits the directory entries visited while
 /// searching for test files.
@@ -42,7 +42,7 @@ pub(super) async fn run(work: StepContext<'_, '_, '_>, with: &With) -> Done {
              the same Steading run",
         ));
     }
-    let matrices = coverage::matrices(state.spec);
+    let matrices = shard_check::matrices(state.spec);
     let own_matrix = matrices.last().filter(|_| strategy(state.spec, "job-total", 1) > 1);
     if let Some([one, other, ..]) = own_matrix.map(|it| &it.axes[..])
         && (input(with, "index").is_none() || input(with, "total").is_none())

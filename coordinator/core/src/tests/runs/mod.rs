@@ -1,11 +1,11 @@
 //! Tests of the lifecycle of runs: admission, planning, `fail-fast`, cancellation and removal.
 
 mod artifacts;
+mod called_workflow_concurrency;
 mod client_quotas;
 mod concurrency_groups;
 mod retry;
 mod side_effects;
-mod workflow_locks;
 
 use crate::machine::limits::JOBS_PER_RUN_MAX;
 use crate::testkit::{Stage, check};

@@ -39,7 +39,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use steading_model::{Digest, DigestFunction};
 
 use super::git_dir_writer::{put, put_with_mode, quoted};
-use super::local_work::{LOCAL_WORK_FILE, LocalWork, PIN_HOOK, PushRefusal, Upstream};
+use super::unpushed_changes::{LOCAL_WORK_FILE, LocalWork, PIN_HOOK, PushRefusal, Upstream};
 use super::{checkout_reuse, git_index};
 use crate::fs::dir_handle::{Dir, Kind};
 use crate::fs::recursive_remove::remove_at;

@@ -18,8 +18,8 @@ use tempfile::TempDir;
 
 use super::checkout::{Depth, INDEX, INNER_SUFFIX, OBJECTS, TRUNCATED_SUFFIX, is_ref};
 use super::git_command::Git;
-use super::local_work::{LOCAL_WORK_FILE, LocalWork};
 use super::pack_cache::{Pack, PackCache};
+use super::unpushed_changes::{LOCAL_WORK_FILE, LocalWork};
 use super::{GitDirs, GitState, SourceError};
 use crate::client::blobs::pin_local_tree;
 use crate::fs::name_encoding::to_os_name;

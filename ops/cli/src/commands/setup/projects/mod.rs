@@ -2,8 +2,8 @@
 //! which several teams share a farm.
 
 mod args;
+mod get_or_create;
 mod grants;
-mod open;
 mod secrets_and_variables;
 
 use serde_json::{Value, json};
@@ -13,8 +13,8 @@ use steading_proto::v1::projects_client::ProjectsClient;
 
 use args::{Forks, OwnResults, ProjectCommand, Settings};
 pub use args::{Grant, Project, Secret, Variable};
+pub(crate) use get_or_create::{RequiredFeatures, open, warn_possible_typo};
 pub(crate) use grants::{grant, wildcard_warning};
-pub(crate) use open::{RequiredFeatures, open, warn_possible_typo};
 pub(crate) use secrets_and_variables::{secret, variable};
 
 use crate::args::FarmOrLocalArgs;

@@ -156,7 +156,7 @@ async fn set(of: &ProjectArgs, request: v1::SetValueRequest) -> Result<(), Failu
         let v1::SetValueResponse { existed, open_to_all, trusted_only, project_is_new } =
             set.await?;
         if project_is_new {
-            super::open::warn_possible_typo(project);
+            super::get_or_create::warn_possible_typo(project);
         }
         let done = match (request.value.is_some(), existed) {
             (true, false) => "set",

@@ -6,10 +6,10 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use steading_protocol_tests::browser::Browser;
 
-use super::fake_github::FakeGitHub;
-use super::load_balancer::fetch;
-use super::web_ui::{check_page, sign_in};
-use super::{Site, workflow};
+use super::{check_page, sign_in};
+use crate::events::fake_github::FakeGitHub;
+use crate::events::load_balancer::fetch;
+use crate::events::{Site, workflow};
 
 const CI: &str = r#"
 name: CI

@@ -10,9 +10,9 @@ use serde_json::json;
 use steading_protocol_tests::browser::Browser;
 use steading_protocol_tests::test_farm::wait_until_idle;
 
-use super::web_ui::sign_in;
-use super::{Site, size};
+use super::sign_in;
 use crate::bridges::objects;
+use crate::events::{Site, size};
 
 /// A workflow that prints many distinct lines with some words common to all runs. The last line is
 /// unique to the run.

@@ -3,9 +3,9 @@
 use serde_json::json;
 use steading_protocol_tests::browser::Browser;
 
-use super::Site;
-use super::fake_github::FakeGitHub;
-use super::web_ui::{check_page, sign_in};
+use super::{check_page, sign_in};
+use crate::events::Site;
+use crate::events::fake_github::FakeGitHub;
 
 const SHIP: &str = "
 name: Ship

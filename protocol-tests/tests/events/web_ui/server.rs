@@ -5,9 +5,9 @@ use hyper::Response;
 
 use steading_capabilities::skip;
 
-use super::fake_github::FakeGitHub;
-use super::load_balancer::fetch;
-use super::{Site, workflow};
+use crate::events::fake_github::FakeGitHub;
+use crate::events::load_balancer::fetch;
+use crate::events::{Site, workflow};
 
 #[test]
 fn web_session_enforces_grants_same_origin_and_revocation() {

@@ -2,6 +2,12 @@
 //! `STEADING_LOG_MB=100` makes the test log 100 MB long, and requires the failing line to appear
 //! within 200 ms of the click. Use that setting only on an idle machine.
 
+mod approvals;
+mod performance;
+mod run_views;
+mod server;
+mod xss;
+
 use std::path::Path;
 
 use serde_json::json;

@@ -7,10 +7,10 @@ use serde_json::{Value, json};
 use steading_protocol_tests::browser::Browser;
 use steading_protocol_tests::test_farm::poll_until;
 
-use super::Site;
-use super::fake_github::FakeGitHub;
-use super::load_balancer::LoadBalancer;
-use super::web_ui::sign_in;
+use super::sign_in;
+use crate::events::Site;
+use crate::events::fake_github::FakeGitHub;
+use crate::events::load_balancer::LoadBalancer;
 
 /// HTML snippets that each request the URL `M` if a browser interprets them as markup.
 const XSS_SNIPPETS: [&str; 10] = [

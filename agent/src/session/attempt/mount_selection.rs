@@ -13,7 +13,7 @@ use tokio::sync::OnceCell;
 
 use super::script_words::words;
 use crate::config::{ContainersSetting, RunAs};
-use crate::exec::mount_view::View;
+use crate::exec::mount_namespace::View;
 use crate::exec::supervisor::probe_view;
 use crate::exec::workspace::Workspace;
 use crate::session::Agent;
