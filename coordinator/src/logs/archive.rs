@@ -192,7 +192,8 @@ impl Controller for LogArchiver {
                     BTreeSet::new()
                 });
                 *pending = Some(found);
-                return Ok(Next::After(PERIOD));
+                // `stead run` may exit within one period.
+                return Ok(Next::After(Duration::ZERO));
             }
         };
         pending.extend(logs.take_written());

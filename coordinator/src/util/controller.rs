@@ -162,6 +162,10 @@ impl Driver {
                 },
                 None => controller.woken().await,
             }
+            // A pass that an election interrupts counts as a failed pass.
+            if C::SCOPE == Scope::LeaderMaintenance {
+                *due = Some(Instant::now() + controller.backoff().delay(0));
+            }
             let result = controller.reconcile().await;
             let failures = self.record(C::NAME, result.as_ref().err());
             let delay = match result {
@@ -175,13 +179,14 @@ impl Driver {
     }
 
     /// Records the result of a pass and returns the number of consecutive failures. An error is
-    /// logged as a warning unless it repeats the previous one or is normal during an election.
+    /// logged as a warning unless it is normal during an election. The same error is logged again
+    /// each time the number of failures doubles.
     fn record(&self, controller: &'static str, error: Option<&anyhow::Error>) -> u32 {
         let mut results = self.results.lock();
         let last = results.entry(controller).or_default();
         let failures = error.map_or(0, |_| last.failures.saturating_add(1));
         let text = error.map(|it| format!("{it:#}")).unwrap_or_default();
-        let is_repeated = text == last.error;
+        let is_repeated = text == last.error && !failures.is_power_of_two();
         *last = LastResult { ended: Some(Instant::now()), failures, error: text.clone() };
         drop(results);
         match error {

@@ -164,12 +164,11 @@ impl Controller for CertificateController {
             return Ok(Next::After(PERIOD));
         }
         // A failed step does not prevent the later steps.
-        let mut result = Ok(());
+        let mut steps = Vec::new();
         // Only the leader can propose the renewed CA certificate.
         if replica.raft_status().borrow().leads {
-            result = credentials
-                .renew_authority(SystemTime::now())
-                .context("cannot renew the coordinator's CA");
+            let renewed = credentials.renew_authority(SystemTime::now());
+            steps.push(renewed.context("cannot renew the coordinator's CA"));
         }
         let bundle = credentials.bundle(&state);
         if self.installed.as_ref() != Some(&bundle) {
@@ -177,10 +176,12 @@ impl Controller for CertificateController {
             if installed.is_ok() {
                 self.installed = Some(bundle);
             }
-            result = result.and(installed.context("cannot update the trusted CA certificates"));
+            steps.push(installed.context("cannot update the trusted CA certificates"));
         }
-        result
-            .and(credentials.renew_own().context("cannot renew the coordinator's certificate"))?;
+        steps.push(credentials.renew_own().context("cannot renew the coordinator's certificate"));
+        let errors = steps.into_iter().filter_map(Result::err).map(|error| format!("{error:#}"));
+        let errors = Vec::from_iter(errors);
+        anyhow::ensure!(errors.is_empty(), errors.join("; "));
         Ok(Next::After(PERIOD))
     }
 

@@ -43,7 +43,9 @@ impl LeaseExpiry {
 
 impl Controller for LeaseExpiry {
     const NAME: &'static str = "lease-expiry";
-    const SCOPE: Scope = Scope::Leader;
+    /// A pass must outlive the term. If it were dropped, its leases would stay marked as expiring,
+    /// and would get no deadline in this coordinator's next term.
+    const SCOPE: Scope = Scope::EveryReplica;
 
     async fn reconcile(&mut self) -> anyhow::Result<Next> {
         let Self { replica, leases, sessions, waiting, due } = self;

@@ -14,8 +14,10 @@ use crate::ui::exit::Failure;
 use crate::ui::output;
 use crate::ui::text::clean;
 
-/// The characters that are percent-encoded in a link's `to` parameter.
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
+/// The characters that are percent-encoded in a link's `to` parameter. A fragment is left for
+/// the browser, which keeps it across the redirect.
+const ESCAPED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'#');
 
 #[derive(Args, Debug)]
 pub struct Web {
@@ -111,6 +113,6 @@ mod tests {
     #[test]
     fn path_is_percent_encoded_except_for_slashes() {
         assert_eq!(redirect_query("/projects/my-web_1.0"), "?to=/projects/my-web_1.0");
-        assert_eq!(redirect_query("/a b?c=d&e#f%"), "?to=/a%20b%3Fc%3Dd%26e%23f%25");
+        assert_eq!(redirect_query("/a b?c=d&e#f%"), "?to=/a%20b%3Fc%3Dd%26e#f%25");
     }
 }
