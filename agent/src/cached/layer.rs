@@ -57,7 +57,7 @@ pub(super) struct Copied {
     /// files in them.
     folders: HashMap<String, u64>,
     /// Whether what is untouched can be taken out: times tell what was written (see
-    /// [`steading_cas::change_mark`]), and nobody else gets in who could lead this agent elsewhere.
+    /// [`steading_cas::file_system_fingerprint`]), and nobody else gets in who could lead this agent elsewhere.
     may_part: bool,
 }
 

@@ -37,8 +37,8 @@ pub mod testkit;
 #[cfg(test)]
 mod tests;
 
-pub use auth::membership::{REMOVED, serial_subject, subject};
-pub use auth::membership_rows::{Authority, Denial, EnrolledMember, Replica, Token};
+pub use auth::enrollment::{REMOVED, serial_subject, subject};
+pub use auth::enrollment_rows::{Authority, Denial, EnrolledMember, Replica, Token};
 pub use auth::oidc_rows::{Issuer, PublicKey, Rotation, SigningKey};
 pub use auth::web_sessions::SESSION_MS;
 pub use cluster::feature_level::{

@@ -168,7 +168,8 @@ impl<'a> PlanBudget<'a> {
         Ok(shared)
     }
 
-    /// Serializes a computed value for use in `copies` specs, either inline or as a separate blob.
+    /// Serializes a computed value, either inline or as a separate blob. `copies` is the number of
+    /// job specifications that contain the value.
     pub(super) fn share_computed<T: Serialize>(
         &self,
         value: &T,

@@ -73,7 +73,7 @@ pub(super) struct CallScope {
     pub(super) repeatable: Option<bool>,
 }
 
-/// The reason, if any, why a workflow starts no more ordinary jobs.
+/// Why a workflow is stopping, if it is. Only jobs whose `if` allows it can then start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Halt {
     No,

@@ -183,7 +183,7 @@ pub(crate) fn expect(data_dir: &Path, cluster: &str) -> anyhow::Result<()> {
 ///
 /// # Errors
 ///
-/// [`OriginError::NotShared`].
+/// [`DurableStoreError::NotShared`].
 pub(crate) async fn check(origin: &DurableStore, cluster: &str) -> Result<(), DurableStoreError> {
     match origin.is_adopted(cluster).await? {
         true => Ok(()),

@@ -43,7 +43,7 @@ const EXIT: Duration = Duration::from_secs(2);
 ///
 /// # Errors
 ///
-/// [`OriginError`]. The call can be repeated.
+/// [`DurableStoreError`]. The call can be repeated.
 pub(crate) async fn take_over(
     origin: &DurableStore,
     old: &str,
@@ -58,7 +58,7 @@ pub(crate) async fn take_over(
 ///
 /// # Errors
 ///
-/// [`OriginError`].
+/// [`DurableStoreError`].
 pub(crate) async fn rivals(
     origin: &DurableStore,
     own: &str,
@@ -79,7 +79,7 @@ pub(crate) async fn rivals(
 ///
 /// # Errors
 ///
-/// [`OriginError`]. The call can be repeated.
+/// [`DurableStoreError`]. The call can be repeated.
 pub(crate) async fn stop(
     origin: &DurableStore,
     rivals: &[String],

@@ -7,8 +7,8 @@ use steading_cas::Root;
 use steading_core::State;
 use steading_model::Space;
 
+use crate::runs::gc_root_source::{GcRoot, RootSource};
 use crate::runs::intake::documents::{DocumentError, Documents, unless_gone};
-use crate::runs::root_source::{GcRoot, RootSource};
 
 /// Each release's files, its provenance, and the sources needed to promote it.
 #[derive(Debug)]

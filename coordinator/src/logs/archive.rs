@@ -37,8 +37,8 @@ use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
 
 use crate::logs::live::Logs;
 use crate::replica::Replica;
+use crate::runs::gc_root_source::{RootScan, RootSource, RootsFuture};
 use crate::runs::intake::documents::Documents;
-use crate::runs::root_source::{RootScan, RootSource, RootsFuture};
 use crate::runs::run_objects::{LOGS, lineage, run_directory};
 use crate::util::blocking::blocking;
 use crate::util::controller::{Controller, Next, Scope};

@@ -14,7 +14,7 @@ use steading_proto::v1;
 use tokio::sync::OnceCell;
 use tonic::Status;
 
-use crate::runs::root_source::{RootScan, RootSource, RootsFuture};
+use crate::runs::gc_root_source::{RootScan, RootSource, RootsFuture};
 use crate::runs::run_objects::{PINS, lineage, run_directory};
 use crate::util::rpc::internal;
 

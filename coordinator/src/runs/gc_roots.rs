@@ -9,8 +9,8 @@ use steading_core::{Run, State};
 use steading_model::{Digest, RunId, plain_label};
 use steading_workflow::job::PARTS_LABEL;
 
+use crate::runs::gc_root_source::{GcRoot, READS_AT_ONCE, RootScan, RootSource, RootsFuture};
 use crate::runs::intake::documents::{DocumentError, Documents, ProjectDocuments, unless_gone};
-use crate::runs::root_source::{GcRoot, READS_AT_ONCE, RootScan, RootSource, RootsFuture};
 use crate::util::blocking::blocking;
 
 /// The blobs of all retained runs. Those of runs in progress are essential.

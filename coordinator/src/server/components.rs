@@ -34,10 +34,10 @@ use crate::replica::{
     Notice, Options, Replica, ReplicaIds, ReplicaThread, StartedReplica, is_member,
 };
 use crate::runs::action_pins::{ActionPins, PinnedActionRoots};
+use crate::runs::gc_root_source::RootSource;
 use crate::runs::gc_roots::RunRoots;
 use crate::runs::intake::documents::Documents;
 use crate::runs::intake::secrets::Sealer;
-use crate::runs::root_source::RootSource;
 use crate::scheduler::claim_waiters::ClaimWaiters;
 use crate::scheduler::leases::Leases;
 use crate::scheduler::pools::PoolsStatus;

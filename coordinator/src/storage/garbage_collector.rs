@@ -21,8 +21,8 @@ use tonic::{Request, Response, Status};
 
 use crate::cluster::restore_takeover;
 use crate::replica::Replica;
+use crate::runs::gc_root_source::{RootScan, RootSource, RootsBySpace};
 use crate::runs::intake::documents::Documents;
-use crate::runs::root_source::{RootScan, RootSource, RootsBySpace};
 use crate::storage::local_eviction;
 use crate::storage::workflow_cache::Caches;
 use crate::storage::workflow_cache::gc_roots::live_spaces;
@@ -330,7 +330,7 @@ mod tests {
     use steading_cas::{ActionCache, Root, Store, StoreOptions};
 
     use super::*;
-    use crate::runs::root_source::GcRoot;
+    use crate::runs::gc_root_source::GcRoot;
 
     #[test]
     fn root_is_looked_up_in_its_own_digest_function() {

@@ -19,9 +19,9 @@ use steading_core::{Run, State};
 use steading_model::{Digest, DigestFunction, Space};
 
 use crate::replica::Replica;
+use crate::runs::gc_root_source::{RootSource, RootsBySpace};
 use crate::runs::gc_roots::run_roots;
 use crate::runs::intake::documents::Documents;
-use crate::runs::root_source::{RootSource, RootsBySpace};
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 

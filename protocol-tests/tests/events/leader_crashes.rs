@@ -12,8 +12,8 @@ use super::{Site, size, workflow};
 enum KillPoint {
     /// A random time after the webhook is sent, without waiting for the response.
     Hook,
-    /// While the forge blocks the request that contains this text. The flag is true to block after
-    /// handling the request, and false to block before.
+    /// Kill the leader while the forge blocks the request that contains this text. The flag is true
+    /// to block after handling the request, and false to block before.
     Call(&'static str, bool),
     /// A random time after the farm has fetched the commit, while it is creating the event's runs
     /// one by one.

@@ -26,7 +26,7 @@ pub struct LeaseHandle {
     /// True while the supervisor has no job. The deadline is then sent with the next request, which
     /// avoids waking the supervisor.
     is_idle: Arc<AtomicBool>,
-    /// The job's containers, which receive the same updates.
+    /// The job's containers, which receive each lease update that the supervisor receives.
     containers: Arc<Mutex<AttachedContainers>>,
     /// True if the supervisor runs a service for the job, such as its container engine. Such a
     /// supervisor ends last, and is not sent shutdown notices.

@@ -5,7 +5,7 @@
 
 use steading_model::Timestamp;
 
-use crate::auth::membership::{serial_subject, subject};
+use crate::auth::enrollment::{serial_subject, subject};
 use crate::cluster::feature_level::LEVEL_FIFTH;
 use crate::forge::rows::WebSession;
 use crate::machine::effect::Rejection;

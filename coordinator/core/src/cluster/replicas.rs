@@ -7,7 +7,7 @@ use std::sync::Arc;
 use steading_model::Timestamp;
 use steading_model::limits::NAME_BYTES_MAX;
 
-use crate::auth::membership_rows::Replica;
+use crate::auth::enrollment_rows::Replica;
 use crate::cluster::feature_level::{LEVEL_FIRST, LEVEL_FOURTEENTH, LEVEL_THIRD};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{REPLICAS_MAX, at_most, check_capacity};

@@ -16,8 +16,8 @@ use std::sync::Arc;
 
 use steading_model::{AgentId, Epoch, Incarnation, JobId, Role, RunId, Timestamp};
 
-use crate::auth::membership::subject;
-use crate::auth::membership_rows::EnrolledMember;
+use crate::auth::enrollment::subject;
+use crate::auth::enrollment_rows::EnrolledMember;
 use crate::cluster::feature_level::LEVEL_THIRD;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::proposal::Lease;

@@ -8,7 +8,7 @@ use steading_model::{Principal, Right, Role, Timestamp};
 
 use super::user_identities::alias_of;
 use super::{quoted_list, refused};
-use crate::auth::membership::subject;
+use crate::auth::enrollment::subject;
 use crate::deploy::rows::{
     Ballot, DeployRequest, Emergency, Environment, EnvironmentKey, RequestStage,
 };

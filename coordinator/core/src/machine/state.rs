@@ -14,7 +14,7 @@ use steading_model::{
     AgentId, Digest, Epoch, Incarnation, JobId, ProjectId, ProjectName, RunId, Timestamp,
 };
 
-use crate::auth::membership_rows::{Authority, Denial, EnrolledMember, Replica, Token};
+use crate::auth::enrollment_rows::{Authority, Denial, EnrolledMember, Replica, Token};
 use crate::auth::oidc_rows::{Issuer, SigningKey};
 use crate::cluster::feature_level::FEATURE_LEVEL;
 use crate::deploy::rows::{

@@ -14,9 +14,9 @@
 //!    succeeded.
 //! 3. The lock releases the group once all jobs of the called workflow have finished and the run is
 //!    not waiting for the planner. No further job can be created at that point.
-//! 4. Cancelling the lock cancels its jobs and marks the lock as lost. A plan that was computed
-//!    before the lock was marked is rejected. The next plan starts only the jobs that may run after
-//!    a cancellation. The group is released when those jobs have finished too.
+//! 4. Cancelling the lock cancels its jobs and records the cancellation; the lock is then *lost*.
+//!    A plan that was computed before the cancellation is rejected. The next plan starts only the
+//!    jobs that may run after a cancellation. The group is released when those jobs finish.
 //! 5. The lock keeps the group while its jobs wait for approvals or timers, so that no other
 //!    deployment starts in the middle of this one. Rollbacks are the exception: a rollback cancels
 //!    such a lock if the rollback is waiting for the lock's group or for the group of the lock's
@@ -24,8 +24,8 @@
 //!
 //! No proposal announces the end of a called workflow. Instead, every proposal that changes the run
 //! checks the run's rows to see whether the called workflow has ended. Late or duplicate proposals
-//! from an old leader are therefore harmless. A retry discards the run's locks, and plans again
-//! every job that needs a lock to run.
+//! from an old leader are therefore harmless. A retry discards the run's locks, so each job that
+//! needs a lock is planned again.
 
 use std::sync::Arc;
 

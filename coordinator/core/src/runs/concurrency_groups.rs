@@ -12,7 +12,7 @@
 //!   protects is therefore not released before the job's processes are gone or its lease has
 //!   expired.
 //! - Resources are always acquired in the same order: the run's group, then the job's group, then a
-//!   slot on an agent. Only a run in progress or one of its called workflows (see `workflow_locks`)
+//!   slot on an agent. Only a run in progress or one of its called workflows (see `called_workflow_concurrency`)
 //!   can hold one group while it waits for another. A deadlock can therefore arise only when a job
 //!   starts to wait, and each such wait is checked for a cycle at that moment.
 //! - Joins and departures are processed one at a time at the end of a proposal (`State::settle`).

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use steading_model::limits::{JOBS_PER_RUN_MAX, PRIORITY_MAX};
 use steading_model::{Conclusion, JobId, Right, Role, RunId, StepCounts, Timestamp, Trust};
 
-use crate::auth::membership::subject;
+use crate::auth::enrollment::subject;
 use crate::cluster::feature_level::{LEVEL_ELEVENTH, LEVEL_NINTH, LEVEL_SECOND, LEVEL_SIXTH};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::at_most;

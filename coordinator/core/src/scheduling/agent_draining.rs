@@ -3,7 +3,7 @@
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_model::{AgentId, Incarnation, RequestId, Role};
 
-use crate::auth::membership::{REMOVED, subject};
+use crate::auth::enrollment::{REMOVED, subject};
 use crate::cluster::feature_level::LEVEL_SECOND;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::{DENIED_MAX, at_most, check_capacity};

@@ -33,8 +33,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::replica::Replica;
+use crate::runs::gc_root_source::{GcRoot, RootSource};
 use crate::runs::intake::documents::{DocumentError, Documents};
-use crate::runs::root_source::{GcRoot, RootSource};
 use crate::scheduler::pools;
 use crate::scheduler::sessions::Sessions;
 use crate::util::leadership::Leadership;

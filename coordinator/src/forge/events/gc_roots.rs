@@ -6,8 +6,8 @@ use std::sync::Arc;
 use steading_cas::Root;
 use steading_core::{Progress, State};
 
+use crate::runs::gc_root_source::{GcRoot, RootSource};
 use crate::runs::intake::documents::{DocumentError, Documents};
-use crate::runs::root_source::{GcRoot, RootSource};
 
 /// The payloads of events that may still start a run.
 #[derive(Debug)]

@@ -12,7 +12,7 @@
 //!
 //! `recall.json` records its own creation time. If the file was restored from a copy, the file
 //! system reports a later creation time, which reveals the copy. A disk that reverts as a whole, as
-//! with a machine snapshot, is not detected this way. See the node's `startup_check` module.
+//! with a machine snapshot, is not detected this way. See the node's `disk_rollback_check` module.
 
 use std::collections::BTreeMap;
 use std::io;

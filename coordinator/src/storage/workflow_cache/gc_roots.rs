@@ -10,7 +10,7 @@ use steading_model::Space;
 use super::key_path::ENTRY_SUFFIX;
 use super::scope::space_of;
 use super::{CACHES_DIR, StoredEntry, parts};
-use crate::runs::root_source::{GcRoot, RootScan, RootSource, RootsFuture};
+use crate::runs::gc_root_source::{GcRoot, RootScan, RootSource, RootsFuture};
 
 /// Maximum number of entries that are read concurrently.
 const READS_AT_ONCE: usize = 32;

@@ -300,8 +300,8 @@ fn typo_against_a_computed_matrix_blocks_deployment() {
     check(&place, "--matrix os=typo", 1, "", "available: `os=a`, `os=b`");
     check(&place, "--matrix os=a --matrix os=typo", 1, "build0", "no matrix job has `os=typo`");
     check(&place, "--job test --matrix so=a", 1, "build0 build1", "no matrix has the key `so`");
-    // The unknown key is rejected before the run starts. Only a matrix computed from an expression
-    // could have the key, and that matrix might be expanded too late or never.
+    // No literal matrix has the key `so`. A computed matrix could have it, but other jobs would run
+    // before that is known, so the option is rejected before the run starts.
     for words in ["--matrix so=a", "--job ship --matrix so=a"] {
         check(&place, words, 2, "", "select only that job with `--job`");
     }

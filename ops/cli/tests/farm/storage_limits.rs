@@ -47,7 +47,7 @@ fn a_log_larger_than_the_local_store_is_kept_whole_in_the_object_store() {
     place.write("p.yml", workflow(&format!("{{run: '{print}'}}")));
     stead(&farm, &place, "submit p.yml").assert_exit(0);
     until(|| stead(&farm, &place, "runs"), |it| it.out.contains("success"));
-    // Delete the coordinator's files of in-progress logs, which another coordinator would not have.
+    // Simulate a failover: another coordinator would not have the files of in-progress logs.
     farm.kill_coordinator();
     std::fs::remove_dir_all(farm.place.path().join("coordinator/logs")).unwrap();
     let config = place.path().join("config.json");

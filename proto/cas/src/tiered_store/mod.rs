@@ -8,7 +8,7 @@
 //! A blob that is larger than the whole local store bypasses it; see `TieredStore::bypass_for`.
 //!
 //! The cache proxy uses the same type, with the machine's store in front of the farm. See the
-//! `upstream` module. In both uses, the tier behind the local store is called the *backing tier*.
+//! `proxy_upstream` module. In both uses, the tier behind the local store is called the *backing tier*.
 
 mod action_results;
 mod blob_file;

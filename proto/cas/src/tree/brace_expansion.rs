@@ -39,8 +39,8 @@ fn expand_first(text: &str) -> Option<Vec<String>> {
     )
 }
 
-/// Expands a range such as `1..3`, `01..10` or `a..c`. A long range stops one past the limit, so
-/// that the caller rejects it.
+/// Expands a range such as `1..3`, `01..10` or `a..c`. A long range yields only one item more
+/// than a pattern may expand to, which is enough for the caller to reject it.
 fn range(text: &str) -> Option<Vec<String>> {
     let (from, to) = text.split_once("..")?;
     if let (Ok(one), Ok(other)) = (from.parse::<u64>(), to.parse::<u64>()) {

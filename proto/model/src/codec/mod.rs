@@ -139,8 +139,8 @@ pub fn encode_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Appends a length-prefixed record whose fields `body` writes. Used by [`record!`] and for enum
-/// variants.
+/// Appends a length-prefixed record. The closure `body` writes the record's fields. Used by
+/// [`record!`] and for enum variants.
 pub fn encode_record(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = Vec::new();
     body(&mut bytes);

@@ -3,7 +3,7 @@
 //!
 //! Jobs start at different times, and the recorded durations can change in between. The first job's
 //! split is therefore pinned for the run, and all jobs and retries with the same list of tests
-//! reuse it. The `coverage` module fails the step if the jobs together would leave tests out.
+//! reuse it. The `shard_check` module fails the step if the jobs together would leave tests out.
 
 mod shard_check;
 

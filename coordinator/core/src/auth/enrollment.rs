@@ -19,7 +19,7 @@ use steading_model::limits::{
 };
 use steading_model::{Principal, Role, SpiffeId, Timestamp};
 
-use crate::auth::membership_rows::{Authority, Denial, EnrolledMember, Token};
+use crate::auth::enrollment_rows::{Authority, Denial, EnrolledMember, Token};
 use crate::cluster::feature_level::LEVEL_SECOND;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::{
