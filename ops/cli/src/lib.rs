@@ -22,6 +22,7 @@ macro_rules! eprintln {
 mod args;
 mod client;
 mod commands;
+mod env;
 mod farm_handle;
 mod host;
 mod local_farm;

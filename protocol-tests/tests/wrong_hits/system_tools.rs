@@ -164,17 +164,30 @@ fn a_file_that_is_written_through_a_memory_mapping() {
     });
 }
 
-/// Builds two SquashFS images with different contents in `data` and identical timestamps.
-const IMAGES: &str = "for it in one two; do
-  mkdir $it; echo $it > $it/data; touch -d @1000000000 $it $it/data
-  mksquashfs $it $it.img -no-progress -quiet -mkfs-time 1000000000 -all-time 1000000000
-done";
+/// Returns a script that writes `one.img` and `two.img`, two SquashFS images with different contents
+/// in `data` and identical timestamps. The images are built here, because the isolated machine has
+/// only a few programs.
+fn images_script() -> Option<String> {
+    const BUILD: &str = r#"for it in one two; do
+      mkdir $it; echo $it > $it/data; touch -d @1000000000 $it $it/data
+      "$0" $it $it.img -no-progress -quiet -mkfs-time 1000000000 -all-time 1000000000 >&2
+      printf 'echo %s | base64 -d > %s.img; ' "$(base64 -w0 $it.img)" $it
+    done; echo true"#;
+    let mksquashfs = steading_capabilities::tool("STEADING_MKSQUASHFS", "squashfs")?;
+    let dir = tempfile::tempdir().expect("create a directory");
+    let mut build = std::process::Command::new("sh");
+    let built =
+        build.args(["-ec", BUILD]).arg(mksquashfs).current_dir(&dir).output().expect("run sh");
+    assert!(built.status.success(), "{built:?}");
+    Some(String::from_utf8(built.stdout).expect("the script is ASCII").trim_end().to_owned())
+}
 
 #[test]
 fn an_image_of_tools_in_the_place_of_another() {
-    let Some(machine) = Machine::new(STEAD, &["mksquashfs"]) else { return };
+    let Some(images) = images_script() else { return };
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.run_scenario(&CacheScenario {
-        before: &format!("{IMAGES}; mkdir /opt/story; mount one.img /opt/story"),
+        before: &format!("{images}; mkdir /opt/story; mount one.img /opt/story"),
         steps: &cached("cat /opt/story/data > out.txt"),
         between: "umount /opt/story; mount two.img /opt/story",
         then: Then::Right,
@@ -183,8 +196,9 @@ fn an_image_of_tools_in_the_place_of_another() {
 
 #[test]
 fn an_image_of_the_source_in_the_place_of_another() {
-    let Some(machine) = Machine::new(STEAD, &["mksquashfs"]) else { return };
-    machine.sh(IMAGES);
+    let Some(images) = images_script() else { return };
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.sh(&images);
     for it in ["one", "two"] {
         machine.sh(&format!("mount {it}.img src"));
         let ran = machine.run("cached", &pipeline("- run: sed 's/^/= /' data"));

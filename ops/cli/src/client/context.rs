@@ -12,7 +12,8 @@ use steading_proto::tls::Identity;
 
 use crate::args;
 use crate::client::coordinators::Coordinators;
-use crate::client::oidc_login::{OidcLogin, PIN_VAR, non_empty_env_var};
+use crate::client::oidc_login::{OidcLogin, PIN_VAR};
+use crate::env::non_empty_env_var;
 use crate::ui::exit::Failure;
 use crate::ui::text::quoted_path;
 

@@ -9,7 +9,7 @@ use reqwest::redirect::Policy;
 use reqwest::{Body, Certificate, Client, StatusCode, Url};
 use steading_model::limits::truncate_utf8;
 
-use crate::client::oidc_login::non_empty_env_var;
+use crate::env::non_empty_env_var;
 use crate::ui::text::clean;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);

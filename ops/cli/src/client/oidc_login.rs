@@ -14,6 +14,7 @@ use tokio::sync::Mutex;
 
 use crate::client::errors_and_retries::{FIRST_RESPONSE_TIMEOUT, rpc_failure};
 use crate::client::http;
+use crate::env::non_empty_env_var;
 use crate::ui::exit::Failure;
 use crate::ui::output::eprintln_wrapped;
 
@@ -116,9 +117,4 @@ async fn token(pin: SpkiHash) -> anyhow::Result<String> {
     let answer = http::get(&format!("{url}&audience={audience}"), &bearer).await?;
     let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
     Ok(answer["value"].as_str().context("the CI system's response contains no token")?.to_owned())
-}
-
-/// Returns the value of an environment variable, or `None` if the variable is unset or empty.
-pub fn non_empty_env_var(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }

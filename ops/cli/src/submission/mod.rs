@@ -251,7 +251,7 @@ impl PreparedSubmission {
     pub fn use_ci_actor(&mut self) {
         if let Some(actor) = ["GITHUB_ACTOR", "GITLAB_USER_LOGIN"]
             .into_iter()
-            .find_map(crate::client::oidc_login::non_empty_env_var)
+            .find_map(crate::env::non_empty_env_var)
         {
             self.request.actor = actor;
         }

@@ -200,7 +200,9 @@ impl FakeIssuer {
             "/keys" if self.is_withdrawn.load(Ordering::Relaxed) => json!({"keys": []}),
             "/keys" => self.jwks(),
             path => {
-                assert!(head.contains(&"Authorization: Bearer for-this-job".to_owned()));
+                let mut headers = head.iter().filter_map(|line| line.split_once(": "));
+                let found = headers.find(|(name, _)| name.eq_ignore_ascii_case("authorization"));
+                assert_eq!(found.map(|(_, value)| value), Some("Bearer for-this-job"));
                 let audience = path.strip_prefix("/token?api-version=2.0&audience=").unwrap();
                 let audience = percent_encoding::percent_decode_str(audience).decode_utf8_lossy();
                 self.given.fetch_add(1, Ordering::Relaxed);

@@ -4,8 +4,8 @@ use steading_model::{Principal, RunId};
 use steading_proto::v1;
 
 use crate::args;
-use crate::client::oidc_login::non_empty_env_var;
 use crate::client::services::Pipelines;
+use crate::env::non_empty_env_var;
 use crate::farm_handle::FarmHandle;
 use crate::ui::exit::Failure;
 use crate::ui::output;

@@ -10,7 +10,7 @@ use steading_proto::tls::{self, EnrollError, JoinToken};
 use crate::args;
 use crate::client::context::{self, CONTEXT_VAR, Context};
 use crate::client::coordinators::{Coordinators, discover_endpoints};
-use crate::client::oidc_login::non_empty_env_var;
+use crate::env::non_empty_env_var;
 use crate::ui::exit::Failure;
 use crate::ui::output;
 use crate::ui::output::eprintln_wrapped;

@@ -18,10 +18,10 @@ use steading_proto::tls::{EnrollError, Identity};
 
 use crate::args::{self, Containers, Foreign, JobUser};
 use crate::client::errors_and_retries::is_transient;
-use crate::client::oidc_login::non_empty_env_var;
 use crate::commands::local::doctor::check_podman;
 use crate::commands::start::coordinator::{check_token, raise_open_file_limit};
 use crate::commands::start::metrics_server::{MetricsServer, Monitored};
+use crate::env::non_empty_env_var;
 use crate::host::{cores, images, labels, program, resources};
 use crate::local_farm;
 use crate::signals::Signals;

@@ -7,7 +7,7 @@ use serde_json::Value;
 use steading_workflow::event::is_untrusted;
 
 use crate::args::Trust;
-use crate::client::oidc_login::non_empty_env_var;
+use crate::env::non_empty_env_var;
 use crate::submission::{clone_url, owner_and_name};
 
 /// Environment variables that are set only for a pull request from a fork.
