@@ -37,7 +37,7 @@ pub fn hidden_main(arguments: impl IntoIterator<Item = OsString>) -> Option<Exit
     })
 }
 
-/// Closes file descriptors inherited from the agent's parent, such as those of `flock` or a shell's
+/// Closes file descriptors inherited from the agent's parent, for example from `flock` or a shell's
 /// `<(…)`, so that jobs cannot access them. The agent's own process keeps them. Call this only
 /// before the process opens any file.
 fn close_inherited() {

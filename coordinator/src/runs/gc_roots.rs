@@ -13,7 +13,8 @@ use crate::runs::gc_root_source::{GcRoot, READS_AT_ONCE, RootScan, RootSource, R
 use crate::runs::intake::documents::{DocumentError, Documents, ProjectDocuments, unless_gone};
 use crate::util::blocking::blocking;
 
-/// The blobs of all retained runs. Those of runs in progress are essential.
+/// Declares the blobs of all retained runs as GC roots. The blobs of a run in progress are marked
+/// as essential.
 #[derive(Debug)]
 pub(crate) struct RunRoots;
 

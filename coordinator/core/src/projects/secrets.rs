@@ -42,8 +42,8 @@ impl State {
         })
     }
 
-    /// All of the project's secrets or variables, including those of environments, with their full
-    /// names as stored in the table.
+    /// Returns the secrets or variables of the project and of all its environments. Each has its
+    /// full name, as stored in the table.
     pub fn all_values(
         &self,
         project: ProjectId,

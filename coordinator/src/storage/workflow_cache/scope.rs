@@ -6,7 +6,7 @@
 //! | --- | --- | --- |
 //! | Trusted | The entries of trusted runs for each branch | Its own branch |
 //! | Regular | For each branch, the entries of regular runs and then of trusted runs | The regular entries of its own branch |
-//! | Untrusted | The entries of its pull request, then those of trusted runs for each branch | Its pull request |
+//! | Untrusted | The entries of its pull request, then each branch's entries from trusted runs | Its pull request |
 //!
 //! Legacy runs without a project keep the old layout, which is keyed by project name.
 

@@ -123,7 +123,7 @@ pub(crate) enum Heal {
     Room(Vec<usize>),
     PutBack(Box<DiskCopy>),
     /// Cuts the power if a scheduled power cut is still waiting for a disk operation to interrupt.
-    /// `life` identifies the start of the process for which the power cut was scheduled.
+    /// `life` identifies which run of the replica's process the power cut was scheduled for.
     PowerOff {
         replica: usize,
         life: u32,

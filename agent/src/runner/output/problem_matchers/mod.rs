@@ -397,7 +397,7 @@ mod tests {
         );
     }
 
-    /// The expected behaviour is that of GitHub's runner 2.324.0.
+    /// The expected results match GitHub's runner 2.324.0.
     #[test]
     fn matcher_file_allows_comments_and_dotnet_syntax() {
         let file = r#"{"problemMatcher": [ // two

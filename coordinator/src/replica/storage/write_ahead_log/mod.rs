@@ -122,8 +122,9 @@ pub struct Wal {
     size: u64,
     /// The offset of the next frame in the active segment.
     at: u64,
-    /// The sequence number of the last frame. `synced` is that of the last synced frame.
+    /// The sequence number of the last frame.
     seq: u64,
+    /// The sequence number of the last frame that was synced to disk.
     synced: u64,
     /// True if a later frame records that the last write was synced.
     sealed: bool,

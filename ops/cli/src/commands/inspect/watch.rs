@@ -77,7 +77,7 @@ pub(crate) async fn run(args: args::Watch) -> Result<Outcome, Failure> {
 ///
 /// # Errors
 ///
-/// [`Failure`] if the download fails, or as for [`print_summary`].
+/// Fails if the download fails or if [`print_summary`] fails.
 pub(crate) async fn download_and_print_summary(
     (coordinators, blobs): (&Coordinators, &Blobs),
     dir: Option<&Path>,

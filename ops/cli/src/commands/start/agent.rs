@@ -30,8 +30,8 @@ use crate::ui::output;
 use crate::ui::output::eprintln_wrapped;
 use crate::ui::text::count;
 
-/// Open file limit that the agent requests. Jobs inherit the limit, which matches that of
-/// GitHub-hosted runners.
+/// Open file limit that the agent requests. Jobs inherit the limit. GitHub-hosted runners have the
+/// same limit.
 const OPEN_FILES: u64 = 1 << 16;
 
 /// Maximum length of the data directory's path with `--containers shared`, in bytes. Each job's

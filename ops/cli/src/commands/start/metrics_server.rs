@@ -47,7 +47,7 @@ const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// Histogram buckets for disk syncs, in seconds. A sync of 0.5 seconds or more is considered slow.
 const SYNC_BUCKETS: [f64; 9] = [0.0005, 0.002, 0.008, 0.03, 0.1, 0.25, 0.5, 1.0, 2.0];
 
-/// Histogram buckets for all other durations, such as those of jobs, in seconds.
+/// Default histogram buckets for durations, in seconds. They suit job run times.
 const JOB_BUCKETS: [f64; 9] = [1.0, 5.0, 15.0, 60.0, 300.0, 900.0, 3_600.0, 10_800.0, 21_600.0];
 
 /// A coordinator or agent that provides metrics and a readiness status.
