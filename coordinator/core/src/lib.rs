@@ -42,8 +42,8 @@ pub use auth::enrollment_rows::{Authority, Denial, EnrolledMember, Replica, Toke
 pub use auth::oidc_rows::{Issuer, PublicKey, Rotation, SigningKey};
 pub use auth::web_sessions::SESSION_MS;
 pub use cluster::feature_level::{
-    FEATURE_LEVEL, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTEENTH, LEVEL_FOURTH, LEVEL_SECOND,
-    LEVEL_SIXTH, LEVEL_TENTH, LEVEL_THIRD, LEVEL_THIRTEENTH,
+    FEATURE_LEVEL, LEVEL_0_2, LEVEL_0_3, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND,
+    LEVEL_SIXTH, LEVEL_TENTH, LEVEL_THIRD,
 };
 pub use cluster::replicas::FOUNDER;
 pub use cluster::restore::{EPOCHS_GAP, RUNS_GAP};

@@ -248,7 +248,7 @@ fn issuer_of(
     let audience = if audience.is_empty() { default_audience(pin) } else { audience };
     // Set `pinned` and `refreshed` only from feature level 14, because older coordinators would
     // drop both fields.
-    let refreshes = state.feature_level() >= steading_core::LEVEL_FOURTEENTH;
+    let refreshes = state.feature_level() >= steading_core::LEVEL_0_3;
     let (pinned, refreshed) =
         (refreshes && keys_pinned, (refreshes && !keys_pinned).then(|| token_time(state)));
     Ok(Issuer { url, audience, claims, keys, client, ttl_ms, by, pinned, refreshed })

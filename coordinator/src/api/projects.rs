@@ -273,7 +273,7 @@ impl Projects for ProjectsService {
                  automatically only if they use `steading/rollout`",
             ));
         }
-        if repeatable && state.feature_level() < steading_core::LEVEL_FOURTEENTH {
+        if repeatable && state.feature_level() < steading_core::LEVEL_0_3 {
             return Err(Status::failed_precondition(
                 "the farm does not support repeatable secrets yet: upgrade all coordinators, then \
                  run `stead cluster commit-upgrade`",

@@ -24,7 +24,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use steading_base::{Backoff, now_ms};
 use steading_cas::DurableStore;
-use steading_core::{Environment, LEVEL_THIRTEENTH, Promotion, State};
+use steading_core::{Environment, LEVEL_0_2, Promotion, State};
 use steading_model::Timestamp;
 use tokio::sync::Semaphore;
 
@@ -117,7 +117,7 @@ fn review(state: &State, clock: Timestamp) -> Option<Promotion> {
             freezes::open_until(&row.policy.freezes, now).filter(|it| *it > row.open_until)?;
         Some(((key, row.revision), until))
     }));
-    if clock < now && state.feature_level() >= LEVEL_THIRTEENTH {
+    if clock < now && state.feature_level() >= LEVEL_0_2 {
         let closed = state.windows_open(now).filter(|it| is_closed(it.1));
         open.extend(closed.map(|(key, row)| ((key, row.revision), Timestamp::default())));
     }

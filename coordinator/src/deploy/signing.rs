@@ -24,7 +24,7 @@ use rustls::pki_types::SubjectPublicKeyInfoDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde::Deserialize;
 use serde_json::json;
-use steading_core::{LEVEL_FOURTEENTH, Promotion, Rejection, ReleaseKey, State};
+use steading_core::{LEVEL_0_3, Promotion, Rejection, ReleaseKey, State};
 use steading_model::{Principal, ProjectId, Timestamp};
 use tonic::Status;
 
@@ -173,7 +173,7 @@ impl Promoter {
         // project's keys, which are then re-created below.
         let shared = self.signer().await?;
         let state = self.replica.view();
-        if state.feature_level() < LEVEL_FOURTEENTH {
+        if state.feature_level() < LEVEL_0_3 {
             return Ok(shared);
         }
         if state.active_project_key(project, trusted).is_none() {

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_core::{Job, LEVEL_FOURTEENTH, Run, State};
+use steading_core::{Job, LEVEL_0_3, Run, State};
 use steading_model::Conclusion;
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_planner::{QueuedAttempt, ReplacedJob};
@@ -133,7 +133,7 @@ pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<QueuedAttempt<'a>> 
 /// below feature level 14, where a new job that does not start cannot inherit the attempts of a
 /// removed job with the same name.
 pub(crate) fn replaced<'a>(state: &'a State, run: &Run) -> Vec<ReplacedJob<'a>> {
-    if state.feature_level() < LEVEL_FOURTEENTH {
+    if state.feature_level() < LEVEL_0_3 {
         return Vec::new();
     }
     let jobs = state.jobs_set_aside(run.id).map(|(key, name, last)| ReplacedJob {

@@ -23,7 +23,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use steading_base::Backoff;
 use steading_cas::{Root, TieredStore};
-use steading_core::{Deletion, LEVEL_FOURTEENTH, Proposal, Run, State};
+use steading_core::{Deletion, LEVEL_0_3, Proposal, Run, State};
 use steading_model::{Digest, DigestFunction, Right, RunId, Space, Timestamp};
 use steading_workflow::job::JobResult;
 use tokio::sync::watch;
@@ -73,7 +73,7 @@ impl Deleter {
     /// Deletes a finished run, or completes an earlier deletion of it. Requires `manage`.
     pub(crate) async fn delete(&self, caller: &Caller, id: RunId) -> Result<(), Status> {
         let replica = &self.collector.replica;
-        let state = access::current_at(replica, LEVEL_FOURTEENTH, "cannot delete runs").await?;
+        let state = access::current_at(replica, LEVEL_0_3, "cannot delete runs").await?;
         if let Some(earlier) = state.deletion(id)
             && access::may_read(&state, caller, earlier.project.as_str())
         {

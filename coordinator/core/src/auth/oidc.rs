@@ -7,7 +7,7 @@ use steading_model::codec::Encode as _;
 use steading_model::{Role, SpiffeId, Timestamp};
 
 use crate::auth::oidc_rows::{Issuer, PublicKey, Rotation, SigningKey};
-use crate::cluster::feature_level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_THIRD};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{at_most, check_permanent_capacity};
 use crate::machine::state::{ApplyContext, State};
@@ -124,7 +124,7 @@ impl State {
         url: &str,
         keys: &[PublicKey],
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FOURTEENTH)?;
+        self.check_level(LEVEL_0_3)?;
         self.replace_issuer_keys(keys, |it| it.url == url && !it.pinned, |_| Some(ctx.now))
     }
 

@@ -16,7 +16,7 @@
 use crate::machine::proposal::{NewRun, Promotion, Proposal};
 
 /// The initial feature level of a new cluster.
-pub(crate) const LEVEL_FIRST: u32 = 1;
+pub(crate) const LEVEL_0_1: u32 = 1;
 
 /// The first level after release 0.1.0. Adds artifact ownership, per-client quotas, fair ordering
 /// between runs, stored results for earlier attempts, and accounting of agent time. Also changes
@@ -69,14 +69,14 @@ pub(crate) const LEVEL_TWELFTH: u32 = 12;
 
 /// Lets the leader start a deployment freeze during a period that it had already recorded as free
 /// of freezes.
-pub const LEVEL_THIRTEENTH: u32 = 13;
+pub const LEVEL_0_2: u32 = 13;
 
 /// Switches the messages that are stored in rows to their current wording. See `StoredMessages`.
-pub const LEVEL_FOURTEENTH: u32 = 14;
+pub const LEVEL_0_3: u32 = 14;
 
 /// The newest feature level that this version supports. Replicas and coordinators receive the level
 /// as a constructor argument, so that upgrade tests can simulate the next version.
-pub const FEATURE_LEVEL: u32 = LEVEL_FOURTEENTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_0_3;
 
 impl Proposal {
     /// The lowest feature level at which this proposal may be submitted.
@@ -86,12 +86,12 @@ impl Proposal {
     pub fn feature_level(&self) -> u32 {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
-            Self::BeginSideEffects { .. } => LEVEL_FOURTEENTH,
+            Self::BeginSideEffects { .. } => LEVEL_0_3,
             Self::Promotion { change } if matches!(**change, Promotion::AddProjectKey { .. }) => {
-                LEVEL_FOURTEENTH
+                LEVEL_0_3
             }
-            Self::RefreshIssuerKeys { .. } => LEVEL_FOURTEENTH,
-            Self::DeleteRun { .. } => LEVEL_FOURTEENTH,
+            Self::RefreshIssuerKeys { .. } => LEVEL_0_3,
+            Self::DeleteRun { .. } => LEVEL_0_3,
             Self::RetryRun { concurrency: Some(_), .. } => LEVEL_ELEVENTH,
             Self::Promotion { .. } | Self::ForceCancel { .. } => LEVEL_SIXTH,
             Self::RecordSlots { .. } => LEVEL_SECOND,
@@ -161,7 +161,7 @@ impl Proposal {
             | Self::CordonAgent { .. }
             | Self::DrainAgent { .. }
             | Self::RemoveAgent { .. }
-            | Self::RestoreCluster { held: false, .. } => LEVEL_FIRST,
+            | Self::RestoreCluster { held: false, .. } => LEVEL_0_1,
         }
     }
 }

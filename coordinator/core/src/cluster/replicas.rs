@@ -8,7 +8,7 @@ use steading_model::Timestamp;
 use steading_model::limits::NAME_BYTES_MAX;
 
 use crate::auth::enrollment_rows::Replica;
-use crate::cluster::feature_level::{LEVEL_FIRST, LEVEL_FOURTEENTH, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_1, LEVEL_0_3, LEVEL_THIRD};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{REPLICAS_MAX, at_most, check_capacity};
 use crate::machine::state::{ApplyContext, State};
@@ -23,7 +23,7 @@ const STORAGE_ID_LEN: usize = 32;
 impl State {
     /// The cluster's current feature level.
     pub fn feature_level(&self) -> u32 {
-        self.meta.level.max(LEVEL_FIRST)
+        self.meta.level.max(LEVEL_0_1)
     }
 
     /// Whether the cluster has reached this feature level.
@@ -85,7 +85,7 @@ impl State {
         if newly_reached.contains(&LEVEL_THIRD) {
             self.migrate_to_projects(ctx);
         }
-        if newly_reached.contains(&LEVEL_FOURTEENTH) {
+        if newly_reached.contains(&LEVEL_0_3) {
             self.stop_sharing_results();
         }
         self.meta.upgraded.take_if(|_| level == known);
@@ -105,7 +105,7 @@ impl State {
     /// read the log.
     pub(crate) fn check_replica_level(&self, level: u32) -> Result<(), Rejection> {
         match self.feature_level() {
-            current if current > LEVEL_FIRST && level < current => {
+            current if current > LEVEL_0_1 && level < current => {
                 Err(Rejection::FeatureLevel { level, current })
             }
             _ => Ok(()),

@@ -11,7 +11,7 @@ use steading_model::{Principal, ProjectId, Right, Timestamp, counted, format_dur
 use super::rules::REQUEST_MS;
 use super::user_identities::alias_of;
 use super::{check_name, quoted_list, refused};
-use crate::cluster::feature_level::LEVEL_THIRTEENTH;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::deploy::rows::{Environment, EnvironmentKey, Policy, RequestStage};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{at_most, check_permanent_capacity};
@@ -158,7 +158,7 @@ impl State {
 
     pub(super) fn open_windows(&mut self, open: Vec<((EnvironmentKey, u64), Timestamp)>) {
         for ((key, revision), open_until) in open {
-            let closes = open_until == Timestamp::default() && self.is_at(LEVEL_THIRTEENTH);
+            let closes = open_until == Timestamp::default() && self.is_at(LEVEL_0_2);
             if let Some(row) = self
                 .environments
                 .get(&key)

@@ -8,7 +8,7 @@
 
 use std::fmt::Display;
 
-use crate::cluster::feature_level::LEVEL_FOURTEENTH;
+use crate::cluster::feature_level::LEVEL_0_3;
 use crate::machine::effect::Rejection;
 use crate::machine::state::State;
 
@@ -22,11 +22,7 @@ pub(crate) enum StoredMessages {
 
 impl State {
     pub(crate) fn messages(&self) -> StoredMessages {
-        if self.is_at(LEVEL_FOURTEENTH) {
-            StoredMessages::Current
-        } else {
-            StoredMessages::UpToLevel13
-        }
+        if self.is_at(LEVEL_0_3) { StoredMessages::Current } else { StoredMessages::UpToLevel13 }
     }
 }
 

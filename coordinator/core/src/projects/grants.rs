@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use steading_model::{Principal, ProjectName, Right, Role, RunId, SpiffeId};
 
-use crate::cluster::feature_level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_THIRD};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, check_permanent_capacity};
 use crate::machine::state::{ApplyContext, State};
@@ -49,7 +49,7 @@ impl State {
     /// replaces the initial grant too. One command thus restricts both a new farm and an upgraded
     /// farm.
     pub fn has_initial_default_grant(&self) -> bool {
-        self.is_at(LEVEL_FOURTEENTH)
+        self.is_at(LEVEL_0_3)
             && self.grant_of(ANY, PROJECT_DEFAULT).is_some_and(|it| it.by == Principal::farm())
     }
 
@@ -121,7 +121,7 @@ impl State {
     /// upgrade removes no permission.
     pub(super) fn add_initial_grant(&mut self, ctx: &ApplyContext) {
         let is_new = self.meta.upgraded.is_none() && self.meta.counters.run == RunId::default();
-        let project = if is_new && self.is_at(LEVEL_FOURTEENTH) { PROJECT_DEFAULT } else { ANY };
+        let project = if is_new && self.is_at(LEVEL_0_3) { PROJECT_DEFAULT } else { ANY };
         let rights = Rights { right: Right::Run, vouch: false };
         let grant = Grant { rights, by: Principal::farm(), at: ctx.now };
         self.grants.put(&(ANY.to_owned(), project.to_owned()), grant);

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use steading_model::limits::{NAME_BYTES_MAX, PROJECT_NAME_BYTES_MAX, PROJECT_PATTERNS_MAX};
 use steading_model::{Principal, ProjectId, ProjectName, Right, RunId, Timestamp, Trust};
 
-use crate::cluster::feature_level::{LEVEL_FOURTEENTH, LEVEL_SIXTH, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_SIXTH, LEVEL_THIRD};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{PROJECTS_MAX, at_most, check_permanent_capacity};
 use crate::machine::proposal::NewRun;
@@ -261,7 +261,7 @@ impl State {
     fn make_project(&mut self, ApplyContext { now, .. }: &ApplyContext, name: ProjectName) {
         self.meta.counters.project += 1;
         let row = new_project(ProjectId::from_counter(self.meta.counters.project), &name, *now);
-        let own_apart = self.is_at(LEVEL_FOURTEENTH);
+        let own_apart = self.is_at(LEVEL_0_3);
         self.set_project(&name, Some(Project { isolates_regular_runs: own_apart, ..row }));
     }
 

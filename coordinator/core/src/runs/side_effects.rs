@@ -9,7 +9,7 @@
 
 use steading_model::{JobId, Trust};
 
-use crate::cluster::feature_level::LEVEL_FOURTEENTH;
+use crate::cluster::feature_level::LEVEL_0_3;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::proposal::Lease;
 use crate::machine::rows::{Job, Run};
@@ -33,9 +33,7 @@ impl State {
         let is_ephemeral_runner = self.ephemeral_runner(job.run).is_some();
         match self.deploy(job.id) {
             Some(_) if !self.may_deploy_again(job.id) => Repetition::Never,
-            None if !is_ephemeral_runner && self.is_at(LEVEL_FOURTEENTH) => {
-                Repetition::UntilSideEffects
-            }
+            None if !is_ephemeral_runner && self.is_at(LEVEL_0_3) => Repetition::UntilSideEffects,
             _ => Repetition::Unrecorded,
         }
     }
@@ -70,7 +68,7 @@ impl State {
         ctx: &mut ApplyContext,
         lease: Lease,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FOURTEENTH)?;
+        self.check_level(LEVEL_0_3)?;
         let run = self.leased_job(lease).ok_or(Rejection::LeaseStale)?.run;
         if !self.run(run).is_some_and(|run| run.predates_restore) {
             self.edit_job(ctx, lease.work.job, |job| job.began_side_effects = true);

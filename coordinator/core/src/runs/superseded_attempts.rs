@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use steading_model::{Conclusion, JobId, RunId};
 
-use crate::cluster::feature_level::LEVEL_FOURTEENTH;
+use crate::cluster::feature_level::LEVEL_0_3;
 use crate::machine::proposal::NewJob;
 use crate::machine::rows::{EndedAttempt, Job, SupersededJob, SupersededKey};
 use crate::machine::state::{ApplyContext, State};
@@ -44,7 +44,7 @@ impl State {
     /// Saves the attempts of these jobs, which a retry is about to remove, so that the recreated
     /// jobs can inherit them.
     pub(crate) fn set_aside(&mut self, ctx: &ApplyContext, run: RunId, jobs: &[JobId]) {
-        let is_current = self.is_at(LEVEL_FOURTEENTH);
+        let is_current = self.is_at(LEVEL_0_3);
         let is_kept = |job: &&Job| job.attempts > 0 || is_current && failed_to_start(job);
         let tried = jobs.iter().filter_map(|id| self.job(*id)).filter(is_kept);
         let tried = Vec::from_iter(tried.map(|job| (job.id, Arc::clone(&job.definition))));
@@ -72,7 +72,7 @@ impl State {
         // match.
         let with_name = |name| all().find(|(_, row)| row.name.as_deref() == name);
         let named = with_name(Some(&*job.name))
-            .filter(|_| self.is_at(LEVEL_FOURTEENTH))
+            .filter(|_| self.is_at(LEVEL_0_3))
             .or_else(|| with_name(name));
         let only = || {
             all().next().filter(|(_, row)| {

@@ -8,7 +8,7 @@ use steading_model::limits::{
 };
 use steading_model::{AgentId, Incarnation, JobId, Resources, Timestamp};
 
-use crate::cluster::feature_level::{LEVEL_FOURTEENTH, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_THIRD};
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::{AGENTS_MAX, at_most, check_capacity};
 use crate::machine::proposal::{Lease, NewAgent};
@@ -100,7 +100,7 @@ impl State {
     /// Binds an agent that cannot isolate jobs from each other to the project of its first job.
     pub(crate) fn bind_agent(&mut self, ctx: &ApplyContext, id: AgentId, job: JobId) {
         let is_unbound = |it: &&Agent| it.project.is_none() && it.definition.is_restricted();
-        if self.is_at(LEVEL_FOURTEENTH)
+        if self.is_at(LEVEL_0_3)
             && let Some(agent) = self.agent(id).filter(is_unbound)
             && let Some(run) = self.job(job).and_then(|job| self.run(job.run))
         {

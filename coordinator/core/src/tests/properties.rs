@@ -240,9 +240,7 @@ pub(super) fn proposal(state: &State, [kind, _, a, b, c, d]: Step) -> Proposal {
         12 => Proposal::CancelRun { run, request: request(b, c % 2), reason: "é".repeat(150) },
         13 | 14 => Proposal::CompleteAttempt { lease, outcome: an_outcome(b) },
         15 => Proposal::ReleaseLease { lease, class: class(b), started: c % 2 == 0 },
-        16 if d % 3 == 0 && state.is_at(crate::LEVEL_FOURTEENTH) => {
-            Proposal::BeginSideEffects { lease }
-        }
+        16 if d % 3 == 0 && state.is_at(crate::LEVEL_0_3) => Proposal::BeginSideEffects { lease },
         16 => Proposal::ExpireLeases { leases: vec![lease] },
         17..=20 => Proposal::ClaimAction { scope, action, lease },
         21 => {

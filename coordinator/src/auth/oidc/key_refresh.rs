@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures_util::{StreamExt as _, stream};
 use serde_json::Value;
-use steading_core::{LEVEL_FOURTEENTH, Proposal};
+use steading_core::{LEVEL_0_3, Proposal};
 use steading_proto::forge::{self, Method, Url};
 
 use super::jwt::usable_keys;
@@ -69,7 +69,7 @@ pub(crate) async fn keep_keys_current(replica: Replica) -> anyhow::Result<()> {
 /// Returns whether the keys of every issuer were refreshed.
 async fn refresh_all(replica: &Replica) -> bool {
     let Ok(state) = replica.view_after_barrier().await else { return false };
-    if state.feature_level() < LEVEL_FOURTEENTH {
+    if state.feature_level() < LEVEL_0_3 {
         return false;
     }
     let urls = state.issuers().filter(|(_, it)| !it.pinned).map(|(_, it)| it.url.clone());

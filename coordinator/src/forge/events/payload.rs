@@ -2,7 +2,7 @@
 //! signed, so the signed body is checked against that type.
 
 use serde_json::Value;
-use steading_core::{Cause, HeadUpdate, LEVEL_FOURTEENTH, NewEvent, State};
+use steading_core::{Cause, HeadUpdate, LEVEL_0_3, NewEvent, State};
 use steading_model::limits::{REF_BYTES_MAX, truncate_utf8};
 use steading_model::{Digest, Forge};
 use steading_workflow::event::DEFAULT_PULL_REQUEST_TYPES;
@@ -290,8 +290,7 @@ impl PayloadContext<'_> {
         // Gitea reports a draft that is published for an existing tag as `edited`.
         let is_edit = self.forge != Forge::GitHub && activity == "edited";
         let recorded = if is_edit { "published" } else { activity };
-        if self.state.feature_level() < LEVEL_FOURTEENTH || !RELEASE_ACTIVITIES.contains(&recorded)
-        {
+        if self.state.feature_level() < LEVEL_0_3 || !RELEASE_ACTIVITIES.contains(&recorded) {
             return HeadUpdate::default();
         }
         let head = release_head(release, recorded);
@@ -318,7 +317,7 @@ impl PayloadContext<'_> {
         let git_ref = Some(text(it, "/head_ref")).filter(|it| is_ref(it))?.to_owned();
         let commit = Some(text(it, "/head_sha")).filter(|it| is_commit(it))?.to_owned();
         let head = format!("{QUEUED}{git_ref}");
-        let moved = match self.state.feature_level() >= LEVEL_FOURTEENTH {
+        let moved = match self.state.feature_level() >= LEVEL_0_3 {
             true => HeadUpdate::new(&head, self.state.head(self.repository, &head), &commit),
             false => HeadUpdate::default(),
         };

@@ -13,7 +13,7 @@ use steading_model::codec::Encode as _;
 use steading_model::limits::{HEADS_PER_PROPOSAL_MAX, PROJECT_PATTERNS_MAX, REF_BYTES_MAX};
 use steading_model::{ProjectId, Role, SpiffeId};
 
-use crate::cluster::feature_level::{LEVEL_FIFTH, LEVEL_FOURTEENTH};
+use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_FIFTH};
 use crate::forge::rows::{ForgeAccount, Head, HeadUpdate, NewRepository, Repository, Workflow};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{at_most, check_permanent_capacity};
@@ -196,7 +196,7 @@ impl State {
             head.len() + after.len(),
             2 * REF_BYTES_MAX,
         )?;
-        let base = if self.is_at(LEVEL_FOURTEENTH) { base.clone() } else { String::new() };
+        let base = if self.is_at(LEVEL_0_3) { base.clone() } else { String::new() };
         at_most("size in bytes of the base branch", base.len(), REF_BYTES_MAX)?;
         let row = (!after.is_empty()).then(|| Arc::new(Head { commit: after.clone(), base }));
         self.heads.set(&(repository.to_owned(), head.clone()), row);

@@ -22,7 +22,7 @@ use steading_model::codec::Encode as _;
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, WORKFLOWS_MAX, truncate_utf8};
 use steading_model::{Conclusion, Principal, ProjectId, Right, RunId};
 
-use crate::cluster::feature_level::{LEVEL_FIFTH, LEVEL_FOURTEENTH};
+use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_FIFTH};
 use crate::forge::rows::{
     About, Cause, CheckKey, Event, EventEnd, EventKey, Head, HeadUpdate, NewEvent, Progress,
     Workflow,
@@ -74,7 +74,7 @@ impl State {
         mut new: Arc<NewEvent>,
         request: Option<&Request>,
     ) -> Result<(), Rejection> {
-        if !self.is_at(LEVEL_FOURTEENTH) {
+        if !self.is_at(LEVEL_0_3) {
             Arc::make_mut(&mut new).head_update.base.clear();
         }
         let project = self.known_repository(&new.repository)?.definition.project.clone();
@@ -331,7 +331,7 @@ impl State {
     /// deployed. For the same reason, polls then ignore the releases and tags from before the
     /// restore.
     pub(crate) fn stop_events_after_restore(&mut self, ctx: &ApplyContext) {
-        if self.is_at(LEVEL_FOURTEENTH) {
+        if self.is_at(LEVEL_0_3) {
             for name in Vec::from_iter(self.repositories().map(|it| it.0.to_owned())) {
                 self.heads.set(&(name.clone(), HeadUpdate::RELEASES_SINCE.to_owned()), None);
                 let head = Head { commit: HeadUpdate::RESTORED.to_owned(), base: String::new() };

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use steading_base::now_ms;
-use steading_core::{Cause, HeadUpdate, LEVEL_FOURTEENTH, NewEvent, Proposal, State};
+use steading_core::{Cause, HeadUpdate, LEVEL_0_3, NewEvent, Proposal, State};
 use steading_model::Forge;
 use steading_model::limits::HEADS_PER_PROPOSAL_MAX;
 
@@ -82,7 +82,7 @@ impl Events {
         let pulls =
             pulls.filter_map(|it| Some((format!("refs/pull/{}/head", it["number"].as_u64()?), it)));
         let pulls: BTreeMap<String, Value> = pulls.collect();
-        if link.api.forge == Forge::GitHub && state.feature_level() >= LEVEL_FOURTEENTH {
+        if link.api.forge == Forge::GitHub && state.feature_level() >= LEVEL_0_3 {
             let queued = heads.iter().filter(|it| queue_entry(it.0).is_some());
             let queued = queued.map(|(head, commit)| (format!("{QUEUED}{head}"), commit.clone()));
             heads.extend(Vec::from_iter(queued));
@@ -116,7 +116,7 @@ impl Events {
                 HeadUpdate { base: base.to_owned(), ..HeadUpdate::new(head, commit, commit) };
             if self.is_retargeted(link, &state, head, pull).await? {
                 news.push(moved);
-            } else if state.feature_level() >= LEVEL_FOURTEENTH {
+            } else if state.feature_level() >= LEVEL_0_3 {
                 silent.push(moved);
             }
         }

@@ -14,7 +14,7 @@
 
 use serde_json::{Value, json};
 use steading_base::now_ms;
-use steading_core::{HeadUpdate, LEVEL_FOURTEENTH, State};
+use steading_core::{HeadUpdate, LEVEL_0_3, State};
 use steading_model::Forge;
 
 use super::wait_for_hooks;
@@ -30,7 +30,7 @@ impl Events {
         link: &RepositoryLink,
     ) -> anyhow::Result<()> {
         let state = self.replica.view();
-        if state.feature_level() < LEVEL_FOURTEENTH {
+        if state.feature_level() < LEVEL_0_3 {
             return Ok(());
         }
         let known = state.head(&link.name, HeadUpdate::RELEASES_SINCE);
