@@ -29,7 +29,7 @@ const SAVE: &str = "action-cache-save";
 const RESTORE_ONLY: &str = "action-cache-restore-only";
 const SAVE_ONLY: &str = "action-cache-save-only";
 
-/// Returns the `action.yml` of a built-in action, which mirrors that of the original action.
+/// Returns the `action.yml` of a built-in action, which mirrors the original action's file.
 /// Returns `None` for actions that run inside the agent process.
 pub(crate) const fn metadata(action: NativeAction) -> Option<&'static str> {
     match action {

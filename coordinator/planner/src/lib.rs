@@ -230,7 +230,7 @@ pub enum Verdict {
 
 /// Computes the next jobs of a run. The result is deterministic.
 ///
-/// `created` holds the keys whose jobs already exist. `ended` holds those of them for which *all*
+/// `created` holds the keys whose jobs already exist. `ended` holds the subset for which *all*
 /// legs have finished. A job that is skipped or cannot start finishes immediately, so its
 /// dependents are included in the same plan.
 ///

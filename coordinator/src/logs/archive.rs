@@ -331,7 +331,7 @@ fn has_all(blobs: &BTreeMap<u32, Digest>, stream: u32, len: u64) -> bool {
     blobs.get(&stream).is_some_and(|blob| blob.size >= len)
 }
 
-/// Returns only those of `blobs` that are durably stored.
+/// Returns only the blobs that are durably stored.
 async fn stored(
     front: &TieredStore,
     mut blobs: BTreeMap<u32, Digest>,

@@ -29,7 +29,7 @@ pub struct CacheScenario<'a> {
 
 impl Machine {
     /// Runs the scenario's workflow before and after its `between` script. Asserts that each run's
-    /// output and exit code match those of an uncached run.
+    /// output and exit code are the same as in an uncached run.
     pub fn run_scenario(&self, story: &CacheScenario<'_>) {
         self.sh("echo x > src/in.txt");
         self.sh(story.before);

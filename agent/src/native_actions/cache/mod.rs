@@ -1,6 +1,6 @@
 //! Implements `actions/cache`, `actions/cache/restore` and `actions/cache/save`.
 //!
-//! Keys, versions and archives match those of the original actions, so each implementation can
+//! The original actions use the same keys, versions and archives, so each implementation can
 //! restore entries that the other saved.
 
 mod client;

@@ -245,8 +245,8 @@ impl<'a> JobState<'a> {
         layers.try_fold(BTreeMap::new(), |env, layer| self.with_layer(env, layer, ""))
     }
 
-    /// Evaluates a step's environment: the job's variables, then those of enclosing composite
-    /// steps, then the step's own `layer`.
+    /// Evaluates a step's environment: the job's variables, then the variables of enclosing
+    /// composite steps, then the step's own `layer`.
     pub(super) fn step_env(
         &self,
         layer: &EnvLayer,

@@ -49,7 +49,7 @@ impl State {
         }
         if !self.is_at(LEVEL_SIXTH) {
             // Clear the fields that an older replica would drop. Otherwise its rows would differ
-            // from those of the other replicas after its upgrade.
+            // from the other replicas' rows after its upgrade.
             (job.outlives_cancel, job.is_rollback) = (false, false);
         }
         let there = self.leg(run, &job.key, job.leg);

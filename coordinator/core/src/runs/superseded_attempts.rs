@@ -56,7 +56,7 @@ impl State {
             let attempts = self.earlier_attempts(id).map(|(number, row)| (number, row.clone()));
             let attempts: BTreeMap<_, _> = attempts.collect();
             // The name of a job that did not start is normally unreliable. If the job has inherited
-            // attempts, its name is that of the earlier job and can be used.
+            // attempts, it has the earlier job's name, which can be used.
             let inherited = (is_current && !attempts.is_empty()).then_some(&*definition.name);
             let name = name_of(&definition).or(inherited).map(str::to_owned);
             let row = SupersededJob { name, attempts };

@@ -36,7 +36,7 @@ const FAILED_PAUSE: Duration = Duration::from_secs(10);
 
 pub(crate) const ADDRESSES_DIR: &str = "addresses";
 
-/// Publishes this replica's address and looks up those of its peers.
+/// Publishes this replica's address and looks up its peers' addresses.
 #[derive(Debug)]
 pub(crate) struct AddressExchange {
     peers: Arc<Peers>,

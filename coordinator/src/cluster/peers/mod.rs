@@ -125,7 +125,7 @@ pub(crate) struct Peers {
     pub(crate) on_other_store: Mutex<BTreeSet<u64>>,
 }
 
-/// Describes a mismatch between this coordinator's object store and that of other coordinators.
+/// Describes a mismatch between the object stores of this coordinator and other coordinators.
 #[derive(Debug)]
 pub(crate) struct StoreMismatch {
     /// A description of the mismatch, for the coordinator's status.

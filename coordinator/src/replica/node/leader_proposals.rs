@@ -73,7 +73,7 @@ impl Node {
         Some(Proposal::CompareChain { index, chain: self.state.chain() })
     }
 
-    /// Whether this replica's hash chain is comparable with those of the others. A chain is not
+    /// Whether this replica's hash chain is comparable with its peers' chains. A chain is not
     /// comparable if a different version computed part of it, either locally or in a received
     /// snapshot.
     fn chain_is_common(&self) -> bool {

@@ -254,7 +254,7 @@ const fn high(sum: u128) -> u64 {
 }
 
 /// Returns an unused path for moving `dir` aside, such as `image.bad.3`. Its number is higher than
-/// that of every existing copy, so the numbers order the copies by age.
+/// every existing copy's number, so the numbers order the copies by age.
 pub(crate) fn quarantine_path(dir: &Path) -> PathBuf {
     let mut number = quarantined_copies(dir).last_key_value().map_or(1, |it| u64::from(*it.0) + 1);
     loop {

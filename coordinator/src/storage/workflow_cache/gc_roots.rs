@@ -15,7 +15,7 @@ use crate::runs::gc_root_source::{GcRoot, RootScan, RootSource, RootsFuture};
 /// Maximum number of entries that are read concurrently.
 const READS_AT_ONCE: usize = 32;
 
-/// The content of all entries, except those of removed projects.
+/// The content of all entries, except the entries of removed projects.
 #[derive(Debug)]
 pub(crate) struct CacheEntryRoots;
 

@@ -61,7 +61,7 @@ impl Scope {
     }
 
     /// Returns the scope of a job that comes from a forge's own CI. The branch names are prefixed
-    /// with the forge and the repository, so they cannot collide with those of other jobs.
+    /// with the forge and the repository, so they cannot collide with other jobs' branch names.
     pub(crate) fn of_forge(cluster: &str, project: ProjectId, url: &str, job: &ForgeJob) -> Self {
         let server = url.split('/').nth(2).unwrap_or(url);
         let refs: Vec<String> = job.refs.iter().map(|name| format!("{server} {name}")).collect();

@@ -459,7 +459,7 @@ fn a_cancelled_job_has_the_time_that_it_asks_for() {
     assert!(cancelled.elapsed().as_secs() < 120, "{:?}", cancelled.elapsed());
 }
 
-/// The expected results match those of GitHub's runner 2.324.0.
+/// GitHub's runner 2.324.0 produces the same results.
 #[test]
 fn a_path_a_quoted_condition_a_shell_with_braces_and_earlier_summaries_are_as_on_github() {
     let place = TestDir::empty();

@@ -1,5 +1,5 @@
 //! The parts of a checkout that need Git: fetching, sparse checkout, LFS and submodules. The
-//! commands follow those of `actions/checkout`.
+//! Git commands are modelled on `actions/checkout`.
 
 use std::collections::BTreeMap;
 

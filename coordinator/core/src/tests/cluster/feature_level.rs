@@ -77,7 +77,7 @@ fn chain_restarts_when_the_last_newer_replica_is_gone() {
     stage.apply(NOW, update(1, 1)).unwrap();
     stage.apply(NOW, admit("b", 1)).unwrap();
     assert_eq!(stage.state.chain_from(), 0);
-    // From here on, the upgraded replica's hashes may differ from those of the other replicas.
+    // From here on, the upgraded replica's hashes may differ from the other replicas' hashes.
     stage.apply(NOW, admit("b", 2)).unwrap();
     assert_eq!(stage.state.chain_from(), 0, "nothing is compared yet");
     stage.apply(NOW, admit("b", 1)).unwrap();

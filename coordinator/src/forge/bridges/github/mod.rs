@@ -1,6 +1,6 @@
 //! Client for GitHub's runner scale sets. A bridge has one scale set per label.
 //!
-//! The requests match those of GitHub's own client, `actions/scaleset` 0.4, with API version
+//! It sends the same requests as GitHub's own client, `actions/scaleset` 0.4, with API version
 //! 6.0-preview.
 
 mod credentials;

@@ -67,7 +67,7 @@ pub enum Record {
     SavedHardState(SavedHardState),
     /// Discards the entries after this position, because they conflict with a new leader's log.
     Cut(Position),
-    /// Discards all earlier entries. The log continues after this position, which is that of a
+    /// Discards all earlier entries. The log continues after this position, the last entry of a
     /// snapshot.
     Restart(Position),
 }

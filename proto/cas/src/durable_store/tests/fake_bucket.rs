@@ -87,7 +87,7 @@ impl FakeBucket {
         }
     }
 
-    /// Returns an object store handle with empty caches, like that of a newly started coordinator.
+    /// Returns an object store handle with empty caches, as a newly started coordinator has.
     pub(crate) fn durable_store(&self, faults: NetworkFaults) -> DurableStore {
         let origin = DurableStore::with_backend(Arc::new(Self { faults, ..self.clone() }), "farm");
         origin.begin_packing();
