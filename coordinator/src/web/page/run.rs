@@ -1,8 +1,8 @@
-//! The page for one run: its jobs, the selected job's details, and test results, annotations and
-//! artifacts.
+//! The page for one run: its jobs, the selected job's details, test results, annotations and
+//! artifacts, and the buttons that cancel or re-run the run.
 
 use axum::body::Body;
-use axum::extract::Query;
+use axum::extract::{Form, Query};
 use axum::http::StatusCode;
 use axum::http::header::{self, HeaderValue};
 use axum::response::{IntoResponse as _, Response};
@@ -11,7 +11,7 @@ use maud::{Html, html};
 use steading_model::counted;
 use steading_model::{Digest, format_duration_ms};
 use steading_proto::v1;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::components::{
     StatusIcon, ago, annotations, cache_source, either, kind_label, message, query_of, tests, took,
@@ -22,7 +22,7 @@ use super::job_views::{JOB_VIEWS, JobView, Row};
 use super::run_list::{facts, sign};
 use super::{ACTIVE_REFRESH_MS, IDLE_REFRESH_MS, Page, PageError, UserRequest};
 use crate::insights::span_class;
-use crate::web::{Fields, call, with_body};
+use crate::web::{Fields, call, see_other, with_body};
 
 /// Maximum number of failed tests and summaries shown for a run, and of spans and cached steps for
 /// a job.
@@ -104,6 +104,68 @@ impl UserRequest {
             next,
             ..Page::new(&title, body)
         })
+    }
+
+    pub(super) async fn get_run(&self, run_id: u64) -> Result<v1::Run, Status> {
+        Ok(self.pipelines().get_run(self.request(v1::GetRunRequest { run_id })).await?.into_inner())
+    }
+
+    /// Renders the button that applies to the run's state, if the user may use it.
+    pub(super) async fn buttons(&self, run: &v1::Run) -> Html {
+        let (verb, text) = match sign(run) {
+            StatusIcon::Running if !run.cancelling => ("cancel", "Cancel run"),
+            StatusIcon::Running => ("force", "Force cancel, including always() jobs"),
+            StatusIcon::Failed | StatusIcon::Cancelled if run.event_name != "import" => {
+                ("retry", "Re-run failed jobs")
+            }
+            _ => return html! {},
+        };
+        let form = html! {
+            form id=(verb) method="post" action={ "/runs/" (run.run_id) "/" (verb) } { button name="retries" value=(run.retries) { (text) } }
+        };
+        // Require confirmation if this button may have just replaced the one that the user clicked,
+        // such as "Force cancel" after "Cancel run". A double click would otherwise trigger both.
+        let first = match sign(run) {
+            StatusIcon::Running if run.cancelling => Some("Force cancel…"),
+            StatusIcon::Running if run.retries > 0 => Some("Cancel run…"),
+            StatusIcon::Cancelled => Some("Re-run…"),
+            _ => None,
+        };
+        html! {
+            @if self.may_run(&run.project).await {
+                @if let Some(first) = first { details id={ "ask-" (verb) } { summary { (first) } (form) } } @else { (form) }
+            }
+        }
+    }
+
+    pub(super) async fn cancel(
+        self,
+        Params(RunId(run_id)): Params<RunId>,
+        force: bool,
+    ) -> Result<Response, PageError> {
+        let request = v1::CancelRunRequest {
+            run_id,
+            reason: "requested in the web UI".to_owned(),
+            force,
+            ..Default::default()
+        };
+        match self.pipelines().cancel_run(self.request(request)).await {
+            // `FAILED_PRECONDITION` means that the run has already ended, which its page will show.
+            Err(status) if status.code() != Code::FailedPrecondition => Err(status.into()),
+            Ok(_) | Err(_) => see_other(&format!("/runs/{run_id}")),
+        }
+    }
+
+    /// Re-runs the run's failed jobs. The request ID makes a double click idempotent.
+    pub(super) async fn retry(
+        self,
+        Params(RunId(run_id)): Params<RunId>,
+        Form(form): Form<Fields>,
+    ) -> Result<Response, PageError> {
+        let request_id = format!("retry-{run_id}-{}", form.number::<u32>("retries"));
+        let request = v1::RetryRunRequest { run_id, request_id, redeploy: false };
+        self.pipelines().retry_run(self.request(request)).await?;
+        see_other(&format!("/runs/{run_id}"))
     }
 
     /// Renders the run's test results, annotations and links to summaries.
