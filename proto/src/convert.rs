@@ -2,7 +2,7 @@
 //! can be trusted.
 
 use steading_model::{
-    Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Right, Role, Trust, Work,
+    Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Right, Role, Space, Trust, Work,
 };
 
 use crate::{reapi, v1};
@@ -121,6 +121,13 @@ impl v1::Run {
     /// The time from which the run's duration is measured: its creation, or its latest retry.
     pub fn began_ms(&self) -> u64 {
         self.created_ms.max(self.retried_ms)
+    }
+}
+
+impl v1::Project {
+    /// The cache namespace of the project's blobs.
+    pub fn space(&self) -> Space {
+        Space::from_number(self.number)
     }
 }
 

@@ -96,13 +96,6 @@ pub struct Submission {
     pub json: bool,
 }
 
-impl Submission {
-    /// Whether `--job` or `--matrix` selects only part of the workflow.
-    pub fn is_partial_run(&self) -> bool {
-        !self.jobs.is_empty() || !self.matrix.is_empty()
-    }
-}
-
 #[derive(Args, Debug)]
 pub struct Run {
     #[command(flatten)]

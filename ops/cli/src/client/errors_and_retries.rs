@@ -101,9 +101,15 @@ pub fn rpc_failure(what: &str, status: Status) -> Failure {
         Code::Unauthenticated | Code::PermissionDenied => {
             Failure::usage(format!("cannot {what}: {message}"))
         }
+        // A coordinator names a method that it does not know. The message is empty if it knows the
+        // method but does not run the service, as in `stead run`.
         Code::Unimplemented if message.is_empty() => Failure::Farm(anyhow::anyhow!(
-            "cannot {what}: the coordinator does not support this request; it runs an older \
-             version, or belongs to a local `stead run` instead of a farm"
+            "cannot {what}: the coordinator does not provide this service; it may belong to a \
+             local `stead run` instead of a farm"
+        )),
+        Code::Unimplemented => Failure::Farm(anyhow::anyhow!(
+            "cannot {what}: the farm is too old for this command\n  \
+             hint: upgrade the coordinators"
         )),
         // The replica redirected the client to a leader, and the client could not reach that
         // leader.
@@ -226,6 +232,17 @@ mod tests {
     fn error_from_coordinator_is_not_reported_as_unreachable() {
         let reported = rpc_failure("submit", Status::unavailable("the origin is not there"));
         assert_eq!(reported.to_string(), "cannot submit: the origin is not there");
+    }
+
+    #[test]
+    fn unknown_method_is_reported_as_an_outdated_farm() {
+        let status = Status::unimplemented("there is no method `/steading.v1.Pipelines/DeleteRun`");
+        let reported = rpc_failure("delete the run", status).as_json(3);
+        assert_eq!(
+            reported["error"],
+            "cannot delete the run: the farm is too old for this command"
+        );
+        assert_eq!(reported["hint"], "upgrade the coordinators");
     }
 
     #[test]

@@ -4,9 +4,9 @@
 use steading_proto::v1;
 use steading_proto::v1::pipelines_client::PipelinesClient;
 use steading_proto::v1::promotion_client::PromotionClient;
+use tonic::Status;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
-use tonic::{Code, Status};
 
 use crate::client::errors_and_retries::{precondition_failure, rpc_failure};
 use crate::ui::exit::Failure;
@@ -36,33 +36,29 @@ impl Service for Pipelines {
     }
 }
 
-/// Implements [`Service`] for clients with default settings, each with the given error conversion.
+/// Implements [`Service`] for clients with default settings.
 macro_rules! services {
-    ($($client:ty => $failure:ident,)*) => {$(
+    ($($client:ty,)*) => {$(
         impl Service for $client {
             fn over(channel: Channel) -> Self {
                 Self::new(channel)
-            }
-
-            fn failure(what: &str, status: Status) -> Failure {
-                $failure(what, status)
             }
         }
     )*};
 }
 
 services! {
-    v1::bridges_client::BridgesClient<Channel> => rpc_failure,
-    v1::cache_client::CacheClient<Channel> => rpc_failure,
-    v1::cluster_client::ClusterClient<Channel> => rpc_failure,
-    v1::costs_client::CostsClient<Channel> => rpc_failure,
-    v1::events_client::EventsClient<Channel> => newer_service_failure,
-    v1::fleet_client::FleetClient<Channel> => rpc_failure,
-    v1::identities_client::IdentitiesClient<Channel> => rpc_failure,
-    v1::insights_client::InsightsClient<Channel> => newer_service_failure,
-    v1::oidc_client::OidcClient<Channel> => newer_service_failure,
-    v1::projects_client::ProjectsClient<Channel> => projects_failure,
-    v1::visits_client::VisitsClient<Channel> => newer_service_failure,
+    v1::bridges_client::BridgesClient<Channel>,
+    v1::cache_client::CacheClient<Channel>,
+    v1::cluster_client::ClusterClient<Channel>,
+    v1::costs_client::CostsClient<Channel>,
+    v1::events_client::EventsClient<Channel>,
+    v1::fleet_client::FleetClient<Channel>,
+    v1::identities_client::IdentitiesClient<Channel>,
+    v1::insights_client::InsightsClient<Channel>,
+    v1::oidc_client::OidcClient<Channel>,
+    v1::projects_client::ProjectsClient<Channel>,
+    v1::visits_client::VisitsClient<Channel>,
 }
 
 impl Service for PromotionClient<Channel> {
@@ -71,29 +67,6 @@ impl Service for PromotionClient<Channel> {
     }
 
     fn failure(what: &str, status: Status) -> Failure {
-        match status.code() {
-            Code::Unimplemented => newer_service_failure(what, status),
-            _ => precondition_failure(what, status),
-        }
-    }
-}
-
-/// Like [`rpc_failure`], but suggests an upgrade if the farm does not implement the method.
-fn newer_service_failure(what: &str, status: Status) -> Failure {
-    match status.code() {
-        Code::Unimplemented => {
-            Failure::Farm(anyhow::anyhow!("cannot {what}: upgrade all coordinators first"))
-        }
-        _ => rpc_failure(what, status),
-    }
-}
-
-/// Like [`rpc_failure`], but suggests an upgrade if the farm predates projects.
-fn projects_failure(what: &str, status: Status) -> Failure {
-    match status.code() {
-        Code::Unimplemented => Failure::Farm(anyhow::anyhow!(
-            "cannot {what}: the farm does not support projects yet; upgrade all coordinators first"
-        )),
-        _ => rpc_failure(what, status),
+        precondition_failure(what, status)
     }
 }

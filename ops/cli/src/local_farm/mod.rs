@@ -252,12 +252,11 @@ impl LocalFarm {
     pub async fn cancel_orphaned_runs(&self) -> Result<(), Failure> {
         let at = Coordinators::in_process(self.channel());
         for run in self.coordinator.open_runs() {
-            let cancel =
-                |force| follow::cancel(&at, run, "the `stead run` process was killed", force);
-            // Forced cancellation fails if the run has just finished, or if the state comes from an
-            // older version that does not support it.
-            if cancel(true).await.is_err() && self.coordinator.open_runs().contains(&run) {
-                cancel(false).await?;
+            let cancelled =
+                follow::cancel(&at, run, "the `stead run` process was killed", true).await;
+            // Cancellation fails if the run has just finished.
+            if self.coordinator.open_runs().contains(&run) {
+                cancelled?;
             }
         }
         Ok(self.coordinator.expire_leases().await?)

@@ -25,6 +25,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use steading_cas::{Blobs, BlobsError, OutageCounter, RemoteBlobs};
+use steading_model::Space;
 use steading_proto::channel::{self, Stream};
 use steading_proto::endpoint::{Endpoint, placeholder_endpoint};
 use steading_proto::tls::{self, Identity};
@@ -203,9 +204,10 @@ impl Coordinators {
         Pipelines::over(self.channel())
     }
 
-    /// A client for the farm's blob store.
+    /// A client for the farm's blob store, in the namespace `@0`. [`Blobs::for_space`] selects a
+    /// project's namespace.
     pub fn blobs(&self) -> Blobs {
-        Blobs::Remote(RemoteBlobs::new(self.channel(), String::new()))
+        Blobs::Remote(RemoteBlobs::new(self.channel(), Space::UNDIVIDED.to_string()))
     }
 
     /// The sequence number of the current connection. Pass it to [`Coordinators::report_error`] if

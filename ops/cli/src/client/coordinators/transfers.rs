@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use steading_cas::{Blobs, RemoteBlobs};
+use steading_model::Space;
 use steading_proto::endpoint::{Endpoint, placeholder_endpoint};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
@@ -38,12 +39,15 @@ impl Coordinators {
         }
     }
 
-    /// A blob client with its own connection, for large downloads. `None` if the farm is on this
-    /// machine, in which case the main connection is sufficient.
+    /// Like [`Self::blobs`], but with its own connection, for large downloads. `None` if the farm
+    /// is on this machine, in which case the main connection is sufficient.
     pub fn downloads(&self) -> Option<Blobs> {
-        self.route
-            .is_remote()
-            .then(|| Blobs::Remote(RemoteBlobs::new(self.transfer_channel(true), String::new())))
+        self.route.is_remote().then(|| {
+            Blobs::Remote(RemoteBlobs::new(
+                self.transfer_channel(true),
+                Space::UNDIVIDED.to_string(),
+            ))
+        })
     }
 
     fn transfer_channel(&self, is_standalone: bool) -> Channel {

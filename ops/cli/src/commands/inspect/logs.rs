@@ -17,9 +17,7 @@ use crate::client::errors_and_retries::rpc_failure;
 use crate::client::services::Pipelines;
 use crate::commands::inspect::explain;
 use crate::farm_handle::{FarmHandle, jobs, parse_run_and_job};
-use crate::progress::follow::streams::{
-    INPUTS_MAX, LogPosition, LogSelector, read_log, stream_sizes,
-};
+use crate::progress::follow::streams::{INPUTS_MAX, LogPosition, LogSelector, read_log};
 use crate::progress::screen::TerminalFilter;
 use crate::progress::screen::render::{cache_suffix, step_title};
 use crate::ui::exit::{Failure, Outcome};
@@ -222,25 +220,7 @@ async fn print_job(
         let steps = count(steps as u64, "step");
         output::eprint_wrapped(format!("note: step {step} not found; `{}` has {steps}\n", log.job));
     }
-    let mut position = LogPosition::default();
-    if of.stream.is_none() {
-        // Print the pre-steps of actions first. Older agents and coordinators send those logs after
-        // the logs of all other steps.
-        let first = result.steps.iter().map(|step| step.index);
-        let first: Vec<u32> = first.take_while(|index| *index >= STAGES_FROM).collect();
-        if !first.is_empty() {
-            position = LogPosition {
-                attempt: args.attempt.unwrap_or(job.attempt),
-                offsets: stream_sizes(&result),
-            };
-            position.offsets.retain(|stream, _| !first.contains(stream));
-            if !log.print(farm, LogSelector { follow: false, ..of }, &mut position).await? {
-                return Ok(false);
-            }
-            position.offsets.retain(|stream, _| first.contains(stream));
-        }
-    }
-    Ok(log.print(farm, of, &mut position).await? && log.end_line()?)
+    Ok(log.print(farm, of).await? && log.end_line()?)
 }
 
 /// Fetches the result of a specific attempt, because `v1::Job` refers only to the latest result.
@@ -271,13 +251,8 @@ struct LogPrinter<'a> {
 }
 
 impl LogPrinter<'_> {
-    /// Prints the log from `position` onwards. Returns `false` if stdout has been closed.
-    async fn print(
-        &mut self,
-        farm: &FarmHandle,
-        of: LogSelector,
-        position: &mut LogPosition,
-    ) -> Result<bool, Failure> {
+    /// Prints the log. Returns `false` if stdout has been closed.
+    async fn print(&mut self, farm: &FarmHandle, of: LogSelector) -> Result<bool, Failure> {
         let (to, mut chunks) = mpsc::channel::<v1::LogChunk>(INPUTS_MAX);
         let print = async {
             while let Some(chunk) = chunks.recv().await {
@@ -294,8 +269,9 @@ impl LogPrinter<'_> {
         // Stop reading as soon as printing stops. Otherwise the reader could block on a full
         // channel, or on a job that prints nothing.
         let mut print = std::pin::pin!(print);
+        let mut position = LogPosition::default();
         let read = tokio::select! {
-            read = read_log(farm.coordinators.clone(), of, position, to) => read,
+            read = read_log(farm.coordinators.clone(), of, &mut position, to) => read,
             printed = &mut print => return printed,
             () = output::stdout_closed() => return Ok(false),
         };

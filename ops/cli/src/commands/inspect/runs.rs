@@ -122,7 +122,7 @@ fn state(run: &v1::Run) -> &'static str {
     }
 }
 
-/// The run's trust level. `None` for runs that predate projects.
+/// The run's trust level. `None` for a run of 0.1.0.
 fn trust(run: &v1::Run) -> Option<String> {
     run.trust().to_model().map(|trust| trust.to_string())
 }

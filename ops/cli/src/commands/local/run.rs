@@ -37,9 +37,6 @@ const ABANDON_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// File in the state directory with the last run's number, its [`args::Host`] options and its
 /// `--artifacts` directory, for `stead retry`.
-///
-/// Files from older versions are ignored. Those versions kept the `--job` selection only in this
-/// file, so a retry by this version would run the whole workflow.
 const LAST_RUN_FILE: &str = "last-run.json";
 
 const TAG_HINT: &str = "  hint: pass `--ref refs/tags/NAME`, or check out a tag";
@@ -84,8 +81,7 @@ pub(crate) async fn retry_locally(
     let last = serde_json::from_slice::<(u64, args::Host, Option<PathBuf>)>(&last).ok();
     let Some((_, host, artifacts)) = last.filter(|(last, ..)| *last == id.counter()) else {
         return Err(Failure::usage(format!(
-            "cannot retry {id}: it is not the latest local run, or an older version of `stead` \
-             started it\n  \
+            "cannot retry {id}: it is not the latest local run\n  \
              hint: start a new run with `stead run`, which reuses cached steps"
         )));
     };
@@ -262,9 +258,9 @@ async fn submit_and_follow(
     let coordinators = Coordinators::in_process(farm.channel());
     farm.cancel_orphaned_runs().await?;
     farm.open();
-    let space =
-        crate::commands::setup::projects::open(&coordinators, &args.submission.project, None)
-            .await?;
+    let space = crate::commands::setup::projects::open(&coordinators, &args.submission.project)
+        .await?
+        .space();
 
     let tree = tokio::select! {
         tree = prepared.snapshot_source(farm.store().for_space(space), data_dir) => tree?,

@@ -100,7 +100,11 @@ pub struct Door {
 /// # Errors
 ///
 /// [`Failure`] if the address cannot be bound or the project does not exist.
-pub(crate) async fn run(args: Door) -> Result<Outcome, Failure> {
+pub(crate) async fn run(mut args: Door) -> Result<Outcome, Failure> {
+    // As in `stead submit`, an empty name selects the default project.
+    if args.project.is_empty() {
+        args.project = "default".to_owned();
+    }
     if !args.listen.ip().is_loopback() {
         return Err(Failure::usage(format!(
             "{} is not a loopback address, and build tools connect without TLS\n  \

@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use steading_proto::v1;
 use steading_proto::v1::cache_client::CacheClient;
 use steading_proto::v1::survey_request::Purpose;
-use tonic::Code;
 
 use crate::args::Farm;
 use crate::args::examples::examples;
@@ -133,12 +132,7 @@ pub(crate) async fn run(Cache { verb }: Cache) -> Result<(), Failure> {
     let coordinators = context::require(&args.farm)?.coordinators;
     let request = v1::SurveyRequest { purpose: purpose.into() };
     let found = coordinators.call(FIRST_RESPONSE_TIMEOUT, &request, CacheClient::survey);
-    let found = found.await.map_err(|it| match it.code() {
-        Code::Unimplemented => Failure::usage(
-            "the farm's version does not support this command; upgrade all coordinators first",
-        ),
-        _ => precondition_failure("inspect the cache", it),
-    })?;
+    let found = found.await.map_err(|it| precondition_failure("inspect the cache", it))?;
     match verb {
         _ if args.json => output::line(as_json(&found, purpose))?,
         CacheCommand::Gc { delete, .. } => output::prose(gc_report(&found, delete).trim_end())?,

@@ -202,7 +202,7 @@ async fn affected_reason(
     };
     match result.steps.iter().find(is_its) {
         Some(step) => Some(format!("step `{}` used a result cached by this agent", step.name)),
-        // Older agents do not record which agent wrote a cache entry.
+        // A job result from 0.1.0 does not record which agent wrote a cache entry.
         None if result.steps.iter().any(|step| step.cached && step.hit.is_none()) => unknown(),
         None => None,
     }

@@ -85,14 +85,12 @@ pub(crate) async fn run(args: Status) -> Result<Outcome, Failure> {
             let mut others = crate::commands::setup::events::problems(farm).await;
             match tokio::time::timeout(CHECK_TIMEOUT, crate::commands::deploy::problems(farm)).await
             {
-                // Ignore errors, because an older farm does not support rollouts.
-                Ok(rollouts) => others.extend(rollouts.unwrap_or_default()),
-                Err(_) => eprintln_wrapped!(
-                    "warning: timed out reading the environments, so stuck rollouts are not \
-                     reported"
+                Ok(Ok(rollouts)) => others.extend(rollouts),
+                Ok(Err(_)) | Err(_) => eprintln_wrapped!(
+                    "warning: cannot read the environments, so stuck rollouts are not reported"
                 ),
             }
-            let bridges = bridge::list_if_supported(&farm.coordinators).await?;
+            let bridges = bridge::all(farm).await?;
             // A warning does not change the exit code, so it does not alert a monitor.
             let mut warnings =
                 Vec::from_iter(crate::commands::setup::projects::wildcard_warning(farm).await);
@@ -209,8 +207,8 @@ fn overview(cluster_status: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> St
     )
 }
 
-/// Counts the leader's controllers and names those whose last pass failed. Returns `None` for an
-/// older coordinator, which reports no controllers.
+/// Counts the leader's controllers and names those whose last pass failed. Returns `None` for a
+/// 0.2.0 coordinator, which reports no controllers.
 ///
 /// A failing controller is not a problem by itself, because it retries, and its last error can
 /// outlast the cause until then.

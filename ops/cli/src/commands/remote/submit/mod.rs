@@ -21,7 +21,7 @@ use crate::client::errors_and_retries::{
     FIRST_RESPONSE_TIMEOUT, OUTAGE_TIMEOUT, is_permanent_connect_error, rpc_failure,
 };
 use crate::commands::inspect::watch::download_and_print_summary;
-use crate::commands::setup::projects::RequiredFeatures;
+use crate::commands::setup::projects;
 use crate::local_farm::state_dir::STATE_DIR;
 use crate::progress::follow::{self, FollowOptions};
 use crate::progress::screen::{Screen, Stream};
@@ -186,15 +186,12 @@ async fn upload(
     coordinators: &Coordinators,
     args: &args::Submit,
 ) -> Result<Source, Failure> {
-    let is_foreign = matches!(args.trust, Some(args::Trust::Foreign));
-    let wanted =
-        RequiredFeatures { is_untrusted: is_foreign, is_partial: args.submission.is_partial_run() };
-    let opened = crate::commands::setup::projects::open(
-        coordinators,
-        &args.submission.project,
-        Some(wanted),
-    );
-    let space = with_slow_notice(coordinators, SLOW_FARM_NOTICE, opened).await?;
+    let opened = projects::open(coordinators, &args.submission.project);
+    let project = with_slow_notice(coordinators, SLOW_FARM_NOTICE, opened).await?;
+    // A project without runs or settings may have been created by a typo.
+    if project.runs == 0 && !project.configured {
+        projects::warn_possible_typo(&project.name);
+    }
     let dir = &prepared.found.source;
     // Use a subdirectory of `--cache-dir`. The cache gets a `.gitignore` that ignores everything,
     // which must not hide the user's other files.
@@ -214,7 +211,7 @@ async fn upload(
     .await?;
     // Only the remote store is scoped to the project. The local store belongs to this user and is
     // shared by all farms and projects.
-    let remote = coordinators.uploads(space.to_string()).resuming();
+    let remote = coordinators.uploads(project.space().to_string()).resuming();
     let blobs = Blobs::Tiered { local: store, remote };
     for root in [Some(taken.root), taken.repository].into_iter().flatten() {
         let uploaded = retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || blobs.upload_tree(&root));

@@ -12,13 +12,10 @@ use serde_json::{Value, json};
 use steading_model::Forge;
 use steading_proto::v1;
 use steading_proto::v1::bridges_client::BridgesClient;
-use tonic::Code;
 
 use crate::args::FarmOrLocalArgs;
 use crate::args::examples::examples;
 use crate::args::values::duration_ms;
-use crate::client::coordinators::Coordinators;
-use crate::client::errors_and_retries::{FIRST_RESPONSE_TIMEOUT, rpc_failure};
 use crate::farm_handle::FarmHandle;
 use crate::ui::exit::Failure;
 use crate::ui::output;
@@ -203,30 +200,9 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
 }
 
 /// Lists the bridges that are visible to the caller.
-async fn all(farm: &FarmHandle) -> Result<Vec<v1::BridgeInfo>, Failure> {
+pub(crate) async fn all(farm: &FarmHandle) -> Result<Vec<v1::BridgeInfo>, Failure> {
     let request = v1::ListBridgesRequest {};
     Ok(farm.request("list the bridges", &request, BridgesClient::list_bridges).await?.bridges)
-}
-
-/// Lists the bridges, or returns an empty list if the farm's version predates bridges.
-///
-/// Such a farm responds with "permission denied", as it does for invalid credentials. The caller
-/// must therefore have checked its credentials with an earlier request.
-///
-/// # Errors
-///
-/// [`Failure`] if the farm is unreachable.
-pub(crate) async fn list_if_supported(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
-    match farm
-        .call(FIRST_RESPONSE_TIMEOUT, &v1::ListBridgesRequest {}, BridgesClient::list_bridges)
-        .await
-    {
-        Ok(all) => Ok(all.bridges),
-        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
-            Ok(Vec::new())
-        }
-        Err(status) => Err(rpc_failure("list the bridges", status)),
-    }
 }
 
 /// Returns one line for each problem that the bridges report.

@@ -38,7 +38,7 @@ pub(super) async fn upload(
     let (local, root) = taken
         .with_context(|| format!("cannot use `{}` as a runner", file.display()))
         .map_err(Failure::Usage)?;
-    let space = crate::commands::setup::projects::open(farm, project, None).await?;
+    let space = crate::commands::setup::projects::open(farm, project).await?.space();
     let blobs = Blobs::Tiered { local, remote: farm.uploads(space.to_string()).resuming() };
     retry_blob_operation(FIRST_RESPONSE_TIMEOUT, || blobs.upload_tree(&root))
         .await

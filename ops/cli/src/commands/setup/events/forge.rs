@@ -77,7 +77,7 @@ pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<()
 }
 
 /// Returns one line for each persistent forge problem. The list is empty if the caller is not an
-/// admin or the farm's version predates forges.
+/// admin.
 pub(crate) async fn problems(farm: &FarmHandle) -> Vec<String> {
     let request = v1::ListForgesRequest {};
     let all = farm.coordinators.call(FIRST_RESPONSE_TIMEOUT, &request, EventsClient::list_forges);

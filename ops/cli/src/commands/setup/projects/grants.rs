@@ -45,7 +45,7 @@ pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<()
 
 /// A warning for `stead status` if every client can run workflows in every project.
 pub(crate) async fn wildcard_warning(farm: &FarmHandle) -> Option<String> {
-    // Ignore errors, because a farm that predates projects cannot list grants.
+    // The warning is advisory, so an error must not fail `stead status`.
     let grants = all(farm, ANY.to_owned()).await.ok()?;
     let is_wildcard =
         |it: &v1::Grant| it.client == ANY && it.project == ANY && it.right() >= v1::Right::Run;

@@ -13,7 +13,7 @@ use steading_proto::v1::projects_client::ProjectsClient;
 
 use args::{Forks, OwnResults, ProjectCommand, Settings};
 pub use args::{Grant, Project, Secret, Variable};
-pub(crate) use get_or_create::{RequiredFeatures, open, warn_possible_typo};
+pub(crate) use get_or_create::{open, warn_possible_typo};
 pub(crate) use grants::{grant, wildcard_warning};
 pub(crate) use secrets_and_variables::{secret, variable};
 
