@@ -1,8 +1,7 @@
 //! The path patterns of `@actions/glob`, for `hashFiles`, artifacts and `actions/cache`.
 //!
 //! This module parses the patterns, finds the paths at which a search starts, and translates each
-//! pattern for the matcher, `steading_cas::tree::Patterns`. Each caller walks the directories
-//! itself, because the callers have different access rights and rules for symlinks.
+//! pattern for the matcher, `steading_cas::tree::Patterns`. `glob_walk` searches the directories.
 
 use std::collections::HashSet;
 use std::path::{Component, Path, PathBuf};

@@ -4,6 +4,7 @@
 pub(crate) mod backoff;
 pub(crate) mod clock;
 pub(crate) mod disk_space;
+pub(crate) mod glob_walk;
 pub(crate) mod globs;
 pub(crate) mod probe_cache;
 pub(crate) mod traversable_dirs;

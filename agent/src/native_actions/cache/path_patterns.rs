@@ -3,13 +3,12 @@
 //! A matching directory is selected with all of its contents, even if another pattern excludes some
 //! of them.
 
-use std::collections::HashSet;
 use std::fs;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use steading_cas::tree::{ENTRIES_MAX, Patterns, Progress};
+use steading_cas::tree::ENTRIES_MAX;
 
+use crate::util::glob_walk::{Options, Walk};
 use crate::util::globs::{self, Glob};
 
 /// Maximum number of paths visited through symlinks. Directories that link to each other can
@@ -25,37 +24,24 @@ pub(crate) fn selected_paths(
     home: Option<&Path>,
 ) -> Result<Vec<PathBuf>, String> {
     let globs = globs::parse(&lines.join("\n"), workspace, home)?;
-    let (mut rows, mut for_files, mut deep) = (Vec::new(), Vec::new(), Vec::new());
-    for glob in &globs {
-        let first = rows.len();
-        rows.push(glob.pattern());
-        if glob.is_recursive() {
-            // Add a pattern for the directory's entries, because `dir/**` as added above selects
-            // only the directory itself.
-            rows.push(glob.pattern() + "/*");
-        }
-        if !glob.directories_only {
-            for_files.extend_from_slice(&rows[first..]);
-            deep.extend((first..rows.len()).filter(|_| glob.is_recursive() && glob.excludes));
-        }
-    }
-    let parse = |rows: &[String]| Patterns::parse(rows).map_err(|error| error.to_string());
-    let (patterns, for_files) = (parse(&rows)?, parse(&for_files)?);
-    let mut begins = globs::search_roots(&globs);
-    begins.sort();
-    let (above, barren, found) = Default::default();
-    let mut search = Search {
-        patterns,
-        for_files,
-        deep,
-        ancestors: above,
-        dead_ends: barren,
-        cycles: 0,
-        linked: 0,
-        found,
+    let options = Options {
+        confined_to: None,
+        follow_symlinks: true,
+        implicit_descendants: false,
+        depth_max: usize::MAX,
+        linked_max: Some(LINKED_MAX),
     };
-    begins.iter().try_for_each(|begin| search.visit(begin, Reached::Directly))?;
-    let mut found = std::mem::take(&mut search.found);
+    let mut walk = Walk::new(&globs, options).map_err(|error| error.to_string())?;
+    let mut search = |path: &Path, through_symlink, found: &mut Vec<PathBuf>| {
+        let searched = walk.search(path, through_symlink, &mut |entry| {
+            found.push(Path::new("/").join(entry.path));
+            Ok(())
+        });
+        searched.map_err(|error| error.to_string())
+    };
+    let (mut roots, mut found) = (globs::search_roots(&globs), Vec::new());
+    roots.sort();
+    roots.iter().try_for_each(|root| search(root, false, &mut found))?;
     // `link/**` also selects the contents of the link's target. Each entry there is matched or
     // excluded individually.
     let entered = globs.iter().filter(|glob| !glob.excludes).filter_map(Glob::recursive_directory);
@@ -66,94 +52,15 @@ pub(crate) fn selected_paths(
         if fs::read_dir(&link).is_ok_and(|mut names| names.next().is_none()) {
             found.push(target.clone());
         }
+        let mut behind = Vec::new();
         for path in fs::read_dir(&link).into_iter().flatten().flatten().map(|it| it.path()) {
-            search.visit(path.strip_prefix("/").unwrap_or(&path), Reached::BehindLink)?;
+            search(path.strip_prefix("/").unwrap_or(&path), true, &mut behind)?;
         }
-        let behind = search.found.drain(..);
-        found.extend(behind.flat_map(|it| it.strip_prefix(&link).map(|it| target.join(it))));
+        found.extend(behind.iter().flat_map(|it| it.strip_prefix(&link).map(|it| target.join(it))));
     }
     found.sort();
     found.dedup_by(|later, earlier| later.starts_with(earlier));
     Ok(found)
-}
-
-struct Search {
-    patterns: Patterns,
-    /// The subset of `patterns` that can also match non-directories.
-    for_files: Patterns,
-    /// Indexes of the patterns that also exclude everything below a match.
-    deep: Vec<usize>,
-    /// Device and inode of each ancestor directory, used to detect symlink cycles.
-    ancestors: Vec<(u64, u64)>,
-    /// Symlink targets under which nothing matched, with the pattern state at that point. This
-    /// avoids repeated searches when all packages of a monorepo link to the same few directories.
-    dead_ends: HashSet<((u64, u64), Progress)>,
-    /// Number of symlink cycles encountered. A search that a cycle cut short is not cached, because
-    /// the skipped paths may match when reached another way.
-    cycles: usize,
-    /// Number of path visits through symlinks, counting repeat visits.
-    linked: usize,
-    found: Vec<PathBuf>,
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Reached {
-    Directly,
-    BehindLink,
-    AsLink,
-}
-
-impl Search {
-    /// Matches `path` and its descendants against the patterns. `path` is absolute but has no
-    /// leading `/`.
-    fn visit(&mut self, path: &Path, reached: Reached) -> Result<(), String> {
-        let (name, place) = (path.to_string_lossy(), Path::new("/").join(path));
-        self.linked += usize::from(reached != Reached::Directly);
-        if self.linked > LINKED_MAX {
-            return Err(format!(
-                "followed symlinks to more than {LINKED_MAX} paths, most recently at \
-                 `/{name}`; exclude directories that link to each other, for example with \
-                 `!**/node_modules/**`"
-            ));
-        }
-        // Follow symlinks, and skip dangling ones.
-        let Ok(metadata) = fs::metadata(&place) else { return Ok(()) };
-        let patterns = if metadata.is_dir() { &self.patterns } else { &self.for_files };
-        let row = patterns.deciding_below(None, &name);
-        if patterns.is_selected(row) {
-            self.found.push(place);
-            return Ok(());
-        }
-        let closed_by = row.filter(|row| self.deep.contains(row));
-        if !metadata.is_dir() || !self.patterns.may_select_below(&name, closed_by) {
-            return Ok(());
-        }
-        let itself = (metadata.dev(), metadata.ino());
-        if self.ancestors.contains(&itself) {
-            self.cycles += 1;
-            return Ok(());
-        }
-        let progress = (reached == Reached::AsLink).then(|| self.patterns.progress(&name));
-        let search = progress.flatten().map(|progress| (itself, progress));
-        if search.as_ref().is_some_and(|search| self.dead_ends.contains(search)) {
-            return Ok(());
-        }
-        let named = |entry: fs::DirEntry| match entry.file_type() {
-            Ok(kind) if kind.is_symlink() => (entry.file_name(), Reached::AsLink),
-            _ => (entry.file_name(), reached.min(Reached::BehindLink)),
-        };
-        let mut names =
-            Vec::from_iter(fs::read_dir(&place).into_iter().flatten().flatten().map(named));
-        names.sort();
-        let before = (self.found.len(), self.cycles);
-        self.ancestors.push(itself);
-        names.iter().try_for_each(|(name, reached)| self.visit(&path.join(name), *reached))?;
-        self.ancestors.pop();
-        if before == (self.found.len(), self.cycles) {
-            self.dead_ends.extend(search);
-        }
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -1,19 +1,14 @@
 //! Implements the `hashFiles(PATTERN…)` expression function.
 
-use std::ffi::OsStr;
-use std::fs::File;
 use std::io;
-use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
 use sha2::{Digest as _, Sha256};
-use steading_cas::fs::name_encoding::{to_os_name, to_tree_name};
-use steading_cas::tree::Patterns;
 use steading_cas::{Dir, Kind};
 use steading_model::DigestFunction;
 
-use crate::util::globs::{self, Glob};
+use crate::util::glob_walk::{Entry, Options, Walk};
+use crate::util::globs;
 
 /// Maximum number of files that one call hashes.
 const FILES_MAX: usize = 100_000;
@@ -50,122 +45,80 @@ pub(crate) fn hash_files(
         _ => (false, patterns),
     };
     let globs = globs::parse_in_workspace(&patterns.join("\n"), seen);
-    let lines = Vec::from_iter(globs.iter().map(Glob::file_pattern));
-    let patterns = Patterns::parse(&lines).map_err(|error| format!("hashFiles: {error}"))?;
-    let mut search = Search {
-        patterns: &patterns,
-        top: workspace,
-        follows,
-        ancestors: Vec::new(),
-        total: Sha256::new(),
-        files: 0,
+    let options = Options {
+        confined_to: Some(workspace),
+        follow_symlinks: follows,
+        implicit_descendants: true,
+        depth_max: DEPTH_MAX,
+        linked_max: None,
+    };
+    let mut walk = Walk::new(&globs, options).map_err(|error| format!("hashFiles: {error}"))?;
+    let (mut total, mut files) = (Sha256::new(), 0);
+    let mut add = |entry: Entry<'_>| {
+        let mut file = match (entry.kind, entry.parent.zip(entry.path.file_name())) {
+            (Kind::File, Some((parent, name))) => {
+                parent.file(Path::new(name)).map_err(|error| entry.named(error))?
+            }
+            (Kind::Symlink, _) if let Ok(file) = workspace.linked_file(entry.path) => file,
+            _ => return Ok(()),
+        };
+        if files >= FILES_MAX {
+            return Err(io::Error::other(format!("more than {FILES_MAX} files match")));
+        }
+        total.update(steading_cas::hash_reader(DigestFunction::Sha256, &mut file)?.hash);
+        files += 1;
+        Ok(())
     };
     for root in globs::search_roots(&globs) {
-        search.place(&root).map_err(|error| unreadable(&error))?;
+        walk.search(&root, false, &mut add).map_err(|error| unreadable(&error))?;
     }
-    let total = (search.files > 0).then(|| search.total.finalize());
-    Ok(total.map(hex::encode).unwrap_or_default())
+    Ok(if files > 0 { hex::encode(total.finalize()) } else { String::new() })
 }
 
 pub(crate) fn unreadable(error: &io::Error) -> String {
     format!("hashFiles: cannot read the workspace: {error}")
 }
 
-/// Walks the workspace through open directory handles. The agent can read more than the job, and a
-/// job process could swap paths during the walk.
-struct Search<'a> {
-    patterns: &'a Patterns,
-    /// The workspace root.
-    top: &'a Dir,
-    follows: bool,
-    /// Device and inode of each ancestor directory, used to detect symlink cycles.
-    ancestors: Vec<(u64, u64)>,
-    total: Sha256,
-    files: usize,
-}
-
-impl Search<'_> {
-    /// Searches `place`, the literal prefix of a pattern.
-    fn place(&mut self, place: &Path) -> io::Result<()> {
-        let Some(name) = place.file_name() else { return self.folder(self.top, "", 0) };
-        let above = place.parent().filter(|above| *above != Path::new(""));
-        let Ok(above) = self.top.beneath(above.unwrap_or(Path::new("."))) else { return Ok(()) };
-        match above.kind(name)? {
-            Some(kind) => {
-                self.entry(&above, (name, kind), &to_tree_name(place.as_os_str().as_bytes()), 0)
-            }
-            None => Ok(()),
-        }
-    }
-
-    fn folder(&mut self, folder: &Dir, relative: &str, depth: usize) -> io::Result<()> {
-        if depth > DEPTH_MAX {
-            return Err(io::Error::other(format!("directory `{relative}` is nested too deeply")));
-        }
-        if self.follows {
-            let metadata = std::fs::metadata(folder.fd_path())?;
-            let number = (metadata.dev(), metadata.ino());
-            if self.ancestors.contains(&number) {
-                return Ok(());
-            }
-            self.ancestors.push(number);
-        }
-        for (name, kind) in folder.entries()? {
-            let text = to_tree_name(name.as_bytes());
-            let inner =
-                if relative.is_empty() { text.into_owned() } else { format!("{relative}/{text}") };
-            self.entry(folder, (&name, kind), &inner, depth + 1)?;
-        }
-        self.ancestors.pop();
-        Ok(())
-    }
-
-    fn entry(
-        &mut self,
-        folder: &Dir,
-        (name, kind): (&OsStr, Kind),
-        path: &str,
-        depth: usize,
-    ) -> io::Result<()> {
-        let named = |error: io::Error| io::Error::new(error.kind(), format!("`{path}`: {error}"));
-        match kind {
-            Kind::Directory if self.patterns.may_descend(path) => {
-                self.folder(&folder.beneath(Path::new(name)).map_err(named)?, path, depth)
-            }
-            Kind::File if self.patterns.matches(path) => {
-                self.file(folder.file(Path::new(name)).map_err(named)?)
-            }
-            Kind::Symlink => {
-                let inside = to_os_name(path);
-                let behind = self.top.beneath(Path::new(&inside)).ok().filter(|_| self.follows);
-                if let Some(behind) = behind {
-                    return self.folder(&behind, path, depth);
-                }
-                let linked = || self.top.linked_file(Path::new(&inside)).ok();
-                match self.patterns.matches(path).then(linked).flatten() {
-                    Some(file) => self.file(file),
-                    None => Ok(()),
-                }
-            }
-            Kind::Directory | Kind::File | Kind::Other => Ok(()),
-        }
-    }
-
-    fn file(&mut self, mut file: File) -> io::Result<()> {
-        if self.files >= FILES_MAX {
-            return Err(io::Error::other(format!("more than {FILES_MAX} files match")));
-        }
-        self.total.update(steading_cas::hash_reader(DigestFunction::Sha256, &mut file)?.hash);
-        self.files += 1;
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsStr;
     use std::fs;
+    use std::os::unix::ffi::OsStrExt as _;
+    use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn followed_symlinks_stay_in_the_workspace_and_do_not_loop() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        fs::create_dir_all(at("w/a")).unwrap();
+        fs::write(at("w/a/file"), "inside").unwrap();
+        fs::write(at("file"), "outside").unwrap();
+        symlink("..", at("w/a/cycle")).unwrap();
+        symlink("..", at("w/relative")).unwrap();
+        symlink(dir.path(), at("w/absolute")).unwrap();
+        symlink("../file", at("w/file")).unwrap();
+        let workspace = Dir::open(&at("w")).unwrap();
+        let hash = |patterns: &str| {
+            let arguments = [FOLLOW_SYMLINKS_OPTION, patterns].map(str::to_owned);
+            hash_files(&workspace, Path::new("/seen"), &arguments).unwrap()
+        };
+        assert_eq!(hash("**"), hex::encode(Sha256::digest(Sha256::digest("inside"))));
+        assert_eq!(hash("relative/file\nabsolute/*\nfile"), "");
+    }
+
+    #[test]
+    fn search_fails_beyond_the_depth_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let workspace = Dir::open(dir.path()).unwrap();
+        let hash_at_depth = |depth| {
+            fs::create_dir_all(dir.path().join("d/".repeat(depth))).unwrap();
+            hash_files(&workspace, Path::new("/seen"), &["**".to_owned()])
+        };
+        assert_eq!(hash_at_depth(DEPTH_MAX).unwrap(), "");
+        assert!(hash_at_depth(DEPTH_MAX + 1).unwrap_err().ends_with("is nested too deeply"));
+    }
 
     #[test]
     fn files_are_hashed_by_content_in_the_order_of_their_paths() {
@@ -192,7 +145,7 @@ mod tests {
         assert_eq!(hash(&["*/"]), hash(&["!!a"]));
         assert_eq!(hash(&[".", "!*/", "a["]), hash(&["b.txt"]));
         let link = |to: &str, name: &str| {
-            std::os::unix::fs::symlink(to, dir.path().join("a").join(name)).unwrap();
+            symlink(to, dir.path().join("a").join(name)).unwrap();
         };
         link("../b.txt", "link");
         assert_eq!(hash(&["a/link"]), hash(&["b.txt"]));
