@@ -1,12 +1,17 @@
 //! Client for the agent's Actions cache API. It uses the same protocol as GitHub's clients.
+//!
+//! The client blocks, because `tar` and zstd read and write synchronously. Its runtime runs only
+//! during a call.
 
 use std::env;
 use std::io::{self, Read, Write};
 use std::time::Duration;
 
+use bytes::{Buf as _, Bytes, BytesMut};
+use reqwest::{Client, RequestBuilder, Response, StatusCode};
 use serde_json::{Value, json};
-use ureq::Agent;
-use ureq::http::Response;
+use steading_base::format_error_chain;
+use tokio::runtime::{self, Runtime};
 
 /// Size of one upload block, in bytes.
 const BLOCK_BYTES: usize = 32 << 20;
@@ -23,7 +28,8 @@ const ALREADY_EXISTS: &str = "the cache entry already exists";
 /// A cache API client that authenticates with the job's runtime token.
 #[derive(Debug)]
 pub(crate) struct CacheClient {
-    agent: Agent,
+    client: Client,
+    runtime: Runtime,
     /// Base URL of the API, with a trailing `/`.
     base_url: String,
     token: String,
@@ -32,15 +38,22 @@ pub(crate) struct CacheClient {
 impl CacheClient {
     pub(crate) fn new() -> Result<Self, String> {
         let variable = |name: &str| env::var(name).map_err(|_| format!("{name} is not set"));
-        let agent = Agent::config_builder()
-            .http_status_as_error(false)
-            // The API server is on this host, so bypass any proxy.
-            .proxy(None)
-            .timeout_recv_response(Some(RESPONSE_TIMEOUT))
-            .build();
-        let (origin, token) =
+        let (base_url, token) =
             (variable("ACTIONS_RESULTS_URL")?, variable("ACTIONS_RUNTIME_TOKEN")?);
-        Ok(Self { agent: agent.into(), base_url: origin, token })
+        let client = Client::builder()
+            // The API server is on this host and uses plain HTTP, so bypass any proxy and do not
+            // load the system's CA certificates.
+            .no_proxy()
+            .tls_certs_only([])
+            // Between calls, the runtime cannot notice that the server closed an idle connection.
+            .pool_max_idle_per_host(0)
+            // A server with a slow disk may stop reading an upload for a long time.
+            .tcp_user_timeout(None)
+            .build()
+            .map_err(describe)?;
+        let runtime = runtime::Builder::new_current_thread().enable_all().build();
+        let runtime = runtime.map_err(|error| format!("cannot start the HTTP client: {error}"))?;
+        Ok(Self { client, runtime, base_url, token })
     }
 
     /// Looks up a cache entry. Returns the matched key and the download URL of its archive.
@@ -57,12 +70,10 @@ impl CacheClient {
         Ok(text("matched_key").zip(text("signed_download_url")))
     }
 
-    pub(crate) fn read(&self, url: &str) -> Result<impl Read + use<>, String> {
-        let response = self.agent.get(url).call().map_err(|error| error.to_string())?;
-        match response.status().is_success() {
-            true => Ok(response.into_body().into_reader()),
-            false => Err(error_message(response)),
-        }
+    /// Starts to download an archive.
+    pub(crate) fn read(&self, url: &str) -> Result<impl Read + use<'_>, String> {
+        let response = self.require_success(self.send(self.client.get(url))?)?;
+        Ok(Download { runtime: &self.runtime, response, chunk: Bytes::new() })
     }
 
     /// Reserves a cache entry and returns a writer for its archive.
@@ -80,7 +91,7 @@ impl CacheClient {
         Ok(Upload {
             service: self,
             url: url.to_owned(),
-            block: Vec::new(),
+            block: BytesMut::new(),
             sent: Vec::new(),
             bytes: 0,
         })
@@ -95,26 +106,31 @@ impl CacheClient {
     /// Calls a Twirp method. Returns `None` on a conflict, which means that another job owns the
     /// entry.
     fn call_method(&self, method: &str, payload: &Value) -> Result<Option<Value>, String> {
-        let request = self.agent.post(format!("{}{CACHES}/{method}", self.base_url));
-        let request = request
-            .header("authorization", format!("Bearer {}", self.token))
-            .header("content-type", "application/json");
-        let mut response = request.send(payload.to_string()).map_err(|error| error.to_string())?;
-        if response.status() == 409 {
+        let request = self.client.post(format!("{}{CACHES}/{method}", self.base_url));
+        let response = self.send(request.bearer_auth(&self.token).json(payload))?;
+        if response.status() == StatusCode::CONFLICT {
             return Ok(None);
         }
-        if !response.status().is_success() {
-            return Err(error_message(response));
-        }
-        let text = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
-        serde_json::from_str(&text).map(Some).map_err(|error| error.to_string())
+        self.runtime.block_on(self.require_success(response)?.json()).map(Some).map_err(describe)
     }
-}
 
-fn error_message(mut response: Response<ureq::Body>) -> String {
-    let text = response.body_mut().read_to_string().unwrap_or_default();
-    let body: Value = serde_json::from_str(&text).unwrap_or_default();
-    body["msg"].as_str().map_or_else(|| response.status().to_string(), str::to_owned)
+    /// Sends a request and waits for the response's headers.
+    fn send(&self, request: RequestBuilder) -> Result<Response, String> {
+        let sent = async { tokio::time::timeout(RESPONSE_TIMEOUT, request.send()).await };
+        let seconds = RESPONSE_TIMEOUT.as_secs();
+        let timed_out = |_| format!("the cache service did not respond within {seconds}s");
+        self.runtime.block_on(sent).map_err(timed_out)?.map_err(describe)
+    }
+
+    /// Converts an error response into the server's message.
+    fn require_success(&self, response: Response) -> Result<Response, String> {
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let body: Value = self.runtime.block_on(response.json()).unwrap_or_default();
+        Err(body["msg"].as_str().map_or_else(|| status.to_string(), str::to_owned))
+    }
 }
 
 /// Uploads written data in blocks. `flush` commits the block list.
@@ -122,27 +138,23 @@ fn error_message(mut response: Response<ureq::Body>) -> String {
 pub(crate) struct Upload<'a> {
     service: &'a CacheClient,
     url: String,
-    block: Vec<u8>,
+    block: BytesMut,
     sent: Vec<String>,
     /// Total number of bytes written.
     pub(crate) bytes: u64,
 }
 
 impl Upload<'_> {
-    fn put(&self, query: &str, body: &[u8]) -> io::Result<()> {
-        let url = format!("{}&comp={query}", self.url);
-        let response = self.service.agent.put(url).send(body).map_err(io::Error::other)?;
-        if response.status().is_success() {
-            Ok(())
-        } else {
-            Err(io::Error::other(error_message(response)))
-        }
+    fn put(&self, query: &str, body: Bytes) -> io::Result<()> {
+        let request = self.service.client.put(format!("{}&comp={query}", self.url)).body(body);
+        let response = self.service.send(request).and_then(|it| self.service.require_success(it));
+        response.map(drop).map_err(io::Error::other)
     }
 
     fn send(&mut self) -> io::Result<()> {
         let id = format!("{:08}", self.sent.len());
-        self.put(&format!("block&blockid={id}"), &self.block)?;
-        self.block.clear();
+        let block = self.block.split().freeze();
+        self.put(&format!("block&blockid={id}"), block)?;
         self.sent.push(id);
         Ok(())
     }
@@ -165,6 +177,32 @@ impl Write for Upload<'_> {
         }
         let ids = self.sent.iter().map(|id| format!("<Latest>{id}</Latest>"));
         let list = format!("<BlockList>{}</BlockList>", ids.collect::<String>());
-        self.put("blocklist", list.as_bytes())
+        self.put("blocklist", list.into())
     }
+}
+
+/// Streams the body of a response.
+struct Download<'a> {
+    runtime: &'a Runtime,
+    response: Response,
+    /// The unread part of the latest chunk.
+    chunk: Bytes,
+}
+
+impl Read for Download<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            let next = self.runtime.block_on(self.response.chunk());
+            let Some(next) = next.map_err(describe).map_err(io::Error::other)? else {
+                return Ok(0);
+            };
+            self.chunk = next;
+        }
+        (&mut self.chunk).reader().read(buffer)
+    }
+}
+
+/// Formats an error without its URL, because a signed URL contains a secret.
+fn describe(error: reqwest::Error) -> String {
+    format_error_chain(&error.without_url())
 }
