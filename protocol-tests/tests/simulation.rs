@@ -55,7 +55,7 @@ fn no_seed_breaks_a_promise() {
     tally.add(&focused(
         SEEDS / 4,
         Focus::Upgrade,
-        &[Seen::Upgraded, Seen::WentBack, Seen::ForeignOffered, Seen::SecretsGiven],
+        &[Seen::Upgraded, Seen::WentBack, Seen::Deleted, Seen::ForeignOffered, Seen::SecretsGiven],
     ));
     let refused = [
         Seen::Deployed,

@@ -42,8 +42,7 @@ pub use auth::enrollment_rows::{Authority, Denial, EnrolledMember, Replica, Toke
 pub use auth::oidc_rows::{Issuer, PublicKey, Rotation, SigningKey};
 pub use auth::web_sessions::SESSION_MS;
 pub use cluster::feature_level::{
-    FEATURE_LEVEL, LEVEL_0_2, LEVEL_0_3, LEVEL_ELEVENTH, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND,
-    LEVEL_SIXTH, LEVEL_TENTH, LEVEL_THIRD,
+    FEATURE_LEVEL, LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, UnsupportedLevel, check_level_supported,
 };
 pub use cluster::replicas::FOUNDER;
 pub use cluster::restore::{EPOCHS_GAP, RUNS_GAP};

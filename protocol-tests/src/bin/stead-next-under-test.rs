@@ -1,27 +1,19 @@
-//! A `stead` binary that imitates other versions for upgrade tests.
+//! A `stead` binary that imitates the next version for upgrade tests.
 //!
-//! By default it acts as the next version, with one more feature level and one new kind of
-//! proposal. A test triggers that proposal by connecting to the [`PROBE_SOCKET`] socket in the
-//! coordinator's data directory, and reads the result from the connection.
-//!
-//! When invoked as `stead-before-projects` it supports only feature level 2, and as
-//! `stead-before-parts` only level 9.
+//! It has one more feature level and one new kind of proposal. A test triggers that proposal by
+//! connecting to the [`PROBE_SOCKET`] socket in the coordinator's data directory, and reads the
+//! result from the connection.
 
 use std::io::Write as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use steading_coordinator::Coordinator;
-use steading_core::{FEATURE_LEVEL, LEVEL_SECOND, LEVEL_TENTH, Proposal};
+use steading_core::{FEATURE_LEVEL, Proposal};
 use steading_protocol_tests::test_cluster::PROBE_SOCKET;
 
 fn main() -> std::process::ExitCode {
-    let feature_level = match std::env::args().next().unwrap_or_default() {
-        name if name.ends_with("stead-before-projects") => LEVEL_SECOND,
-        name if name.ends_with("stead-before-parts") => LEVEL_TENTH - 1,
-        _ => FEATURE_LEVEL + 1,
-    };
-    stead::main_with_edition(stead::Edition { feature_level, started })
+    stead::main_with_edition(stead::Edition { feature_level: FEATURE_LEVEL + 1, started })
 }
 
 /// Serves the probe socket on a thread that runs until the process exits.

@@ -28,6 +28,29 @@ const NEARLY_FULL_BYTES: u64 = 30 << 20;
 const LEVEL: u32 = steading_core::FEATURE_LEVEL;
 const NEXT_LEVEL: u32 = LEVEL + 1;
 
+/// A workflow whose first job waits for the file `GATE`. The second job is planned only then, and
+/// downloads the first job's artifact.
+const GATED_WORKFLOW: &str = r#"on: push
+jobs:
+  first:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - run: tr a-z A-Z < source.txt > made.txt
+      - uses: actions/upload-artifact@v4
+        with: {name: made, path: made.txt}
+      - run: touch GATE.reached || true; until [ -e GATE ]; do sleep 0.05; done
+  second:
+    needs: first
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with: {name: made}
+      - run: echo "$(cat source.txt) $(cat made.txt) own=${#OWN}"
+        env: {OWN: "${{ secrets.OWN }}"}
+"#;
+
 #[test]
 fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     let (mut farm, jobs, load) = begin();
@@ -84,6 +107,29 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     let done = load.finish(&farm);
     assert!(done.refused.is_empty(), "{:?}", done.refused);
     jobs.finish(&farm);
+}
+
+#[test]
+fn run_from_before_an_upgrade_plans_later_jobs_with_its_source_artifact_and_secret() {
+    let mut farm = Cluster::start(STEAD, 1, 1, 1);
+    wait_for("the first feature level", || farm.status()["feature_level"] == LEVEL);
+    let gate = farm.farm().dir().join("gate");
+    let workflow = GATED_WORKFLOW.replace("GATE", gate.to_str().unwrap());
+    farm.farm().project("web", &workflow, &[("source.txt", "hay")]);
+    let submitted = farm.output(&["submit", "web", "--secret", "OWN=1234"]);
+    assert!(submitted.status.success(), "{submitted:?}");
+    wait_for("the first job", || gate.with_extension("reached").exists());
+
+    upgrade(&mut farm, 0);
+    wait_for("the upgrade to be pending", || !farm.status()["upgrade"].is_null());
+    farm.stead(&["cluster", "commit-upgrade"]);
+    assert_eq!(farm.status()["feature_level"], NEXT_LEVEL);
+
+    std::fs::write(&gate, "").unwrap();
+    let watched = farm.output(&["watch", "run-1"]);
+    assert!(watched.status.success(), "{watched:?}\n{}", farm.logs());
+    let log = farm.stead(&["logs", "run-1", "second"]);
+    assert!(log.contains("hay HAY own=4"), "{log}");
 }
 
 #[test]

@@ -10,5 +10,4 @@ mod network_partitions;
 mod restored_disks;
 mod single_coordinator;
 mod stateful_set;
-mod upgrade_to_projects;
 mod version_skew;

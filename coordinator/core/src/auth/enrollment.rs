@@ -20,7 +20,7 @@ use steading_model::limits::{
 use steading_model::{Principal, Role, SpiffeId, Timestamp};
 
 use crate::auth::enrollment_rows::{Authority, Denial, EnrolledMember, Token};
-use crate::cluster::feature_level::LEVEL_SECOND;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::{
     AUTHORITIES_MAX, DENIED_MAX, MEMBERS_MAX, TOKENS_MAX, at_most, check_capacity,
@@ -117,7 +117,7 @@ impl State {
         }
         // Keep expired tokens for a while, so that a late joiner gets "expired" instead of "not
         // found".
-        let may_stay = self.is_at(LEVEL_SECOND) && self.tokens.len() < TOKENS_MAX;
+        let may_stay = self.is_at(LEVEL_0_2) && self.tokens.len() < TOKENS_MAX;
         let stays_ms = if may_stay { TOKEN_MS_MAX } else { 0 };
         let over = self.tokens().filter(|known| known.expires.plus_ms(stays_ms) <= ctx.now);
         self.tokens.remove_all(over.map(|known| known.definition.id.clone()).collect());
@@ -166,7 +166,7 @@ impl State {
         let known = self.member(role, &name);
         // Users and their tools keep their names for a grace period after their certificate
         // expires. Agents get no grace period, because new agents reuse old names.
-        let away = role != Role::Agent && self.is_at(LEVEL_SECOND);
+        let away = role != Role::Agent && self.is_at(LEVEL_0_2);
         let away_ms = if away { RENEWAL_GRACE_MS } else { 0 };
         let taken =
             known.is_some_and(|known| known.key != key && known.until.plus_ms(away_ms) > ctx.now);

@@ -7,7 +7,6 @@ use steading_model::codec::Encode as _;
 use steading_model::{Role, SpiffeId, Timestamp};
 
 use crate::auth::oidc_rows::{Issuer, PublicKey, Rotation, SigningKey};
-use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_THIRD};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{at_most, check_permanent_capacity};
 use crate::machine::state::{ApplyContext, State};
@@ -62,7 +61,6 @@ impl State {
         (public, sealed): (PublicKey, Vec<u8>),
         rotation: Rotation,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         let published = self.signing_keys(ctx.now);
         let (from, stay) = match (rotation, published.last()) {
             (Rotation::Now, _) | (_, None) => (ctx.now, Vec::new()),
@@ -86,7 +84,6 @@ impl State {
         name: String,
         issuer: Option<Issuer>,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         self.issuers.set(&name, None);
         let Some(issuer) = issuer else { return Ok(()) };
         for name in [&name, &issuer.client] {
@@ -112,7 +109,6 @@ impl State {
         url: &str,
         keys: &[PublicKey],
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         self.replace_issuer_keys(keys, |it| it.url == url, |it| it.refreshed.map(|_| ctx.now))
     }
 
@@ -124,7 +120,6 @@ impl State {
         url: &str,
         keys: &[PublicKey],
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_0_3)?;
         self.replace_issuer_keys(keys, |it| it.url == url && !it.pinned, |_| Some(ctx.now))
     }
 

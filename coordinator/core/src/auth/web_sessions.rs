@@ -6,7 +6,6 @@
 use steading_model::Timestamp;
 
 use crate::auth::enrollment::{serial_subject, subject};
-use crate::cluster::feature_level::LEVEL_FIFTH;
 use crate::forge::rows::WebSession;
 use crate::machine::effect::Rejection;
 use crate::machine::limits::check_capacity;
@@ -38,7 +37,6 @@ impl State {
         hash: &String,
         web_session: WebSession,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         if self.is_denied(&subject(web_session.role, &web_session.name)) {
             return Err(Rejection::Denied);
         }
@@ -67,7 +65,6 @@ impl State {
         hash: &String,
         session: Option<&String>,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         if let Some(session) = session.filter(|it| self.web_sessions.get(it).is_none()) {
             let link = self
                 .web_session(hash, ctx.now)

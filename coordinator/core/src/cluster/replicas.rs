@@ -8,7 +8,7 @@ use steading_model::Timestamp;
 use steading_model::limits::NAME_BYTES_MAX;
 
 use crate::auth::enrollment_rows::Replica;
-use crate::cluster::feature_level::{LEVEL_0_1, LEVEL_0_3, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_1, LEVEL_0_2, LEVEL_0_3};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{REPLICAS_MAX, at_most, check_capacity};
 use crate::machine::state::{ApplyContext, State};
@@ -82,7 +82,7 @@ impl State {
         }
         let newly_reached = self.feature_level() + 1..=level;
         self.meta.level = level;
-        if newly_reached.contains(&LEVEL_THIRD) {
+        if newly_reached.contains(&LEVEL_0_2) {
             self.migrate_to_projects(ctx);
         }
         if newly_reached.contains(&LEVEL_0_3) {

@@ -18,7 +18,7 @@ use steading_model::{AgentId, Epoch, Incarnation, JobId, Role, RunId, Timestamp}
 
 use crate::auth::enrollment::subject;
 use crate::auth::enrollment_rows::EnrolledMember;
-use crate::cluster::feature_level::LEVEL_THIRD;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::proposal::Lease;
 use crate::machine::rows::{Agent, Job};
@@ -54,9 +54,9 @@ impl State {
         held: bool,
         age_ms: u64,
     ) -> Result<(), Rejection> {
-        // Do not pause below feature level 3. An older version would ignore the pause, and such a
-        // farm has no project secrets to protect.
-        self.meta.paused |= held && self.is_at(LEVEL_THIRD);
+        // Do not pause a farm that is restored from release 0.1.0. It has no project secrets
+        // to protect.
+        self.meta.paused |= held && self.is_at(LEVEL_0_2);
         let more = age_ms.min(AGE_MS_MAX) * EPOCHS_PER_MS;
         let (epochs, runs) = (EPOCHS_GAP + more, RUNS_GAP + more / (EPOCHS_GAP / RUNS_GAP));
         ctx.version += epochs;
@@ -126,7 +126,6 @@ impl State {
     }
 
     pub(crate) fn resume(&mut self, ctx: &mut ApplyContext) -> Result<(), Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         (self.meta.paused, ctx.dispatch) = (false, true);
         Ok(())
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use steading_model::limits::{NAME_BYTES_MAX, OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
 use steading_model::{Principal, ProjectId, Role, Timestamp};
 
-use crate::cluster::feature_level::LEVEL_SIXTH;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::deploy::rows::{AuditRecord, Refusals};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{at_most, check_capacity};
@@ -99,7 +99,7 @@ impl State {
     /// Writes the audit record for a proposal that affects permissions or secrets. Called before
     /// the proposal is applied, so a rejection undoes the record too.
     pub(crate) fn audit_proposal(&mut self, ctx: &ApplyContext, proposal: &Proposal) {
-        if !self.is_at(LEVEL_SIXTH) {
+        if !self.is_at(LEVEL_0_2) {
             return;
         }
         let done =

@@ -43,7 +43,7 @@ pub use audit::topic_of;
 pub use rules::{Unmet, matches};
 pub use user_identities::alias_of;
 
-use crate::cluster::feature_level::LEVEL_SIXTH;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::Rejection;
 use crate::machine::proposal::Promotion;
 use crate::machine::state::{ApplyContext, State};
@@ -66,7 +66,6 @@ impl State {
         ctx: &mut ApplyContext,
         change: Promotion,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_SIXTH)?;
         match change {
             Promotion::SetPerson { name, aliases, by } => self.set_person(ctx, name, &aliases, &by),
             Promotion::SetEnvironment { project, name, revision, policy, by } => {
@@ -117,7 +116,7 @@ impl State {
     /// rollout in progress becomes stuck. Request and release numbers skip `gap`, because users may
     /// still refer to numbers issued after the backup.
     pub(crate) fn stop_deploys_after_restore(&mut self, ctx: &mut ApplyContext, gap: u64) {
-        if !self.is_at(LEVEL_SIXTH) {
+        if !self.is_at(LEVEL_0_2) {
             return;
         }
         let ledger = self.deploy_counters();

@@ -23,7 +23,6 @@ use std::collections::BTreeMap;
 
 use steading_model::{JobId, ProjectId, Timestamp};
 
-use crate::cluster::feature_level::{LEVEL_ELEVENTH, LEVEL_TWELFTH};
 use crate::deploy::rows::{DeployRequest, HistoryEntry, NewDeploy, RequestStage, TargetKey};
 use crate::machine::rows::{GroupKey, Job, Member, Run};
 use crate::machine::state::{ApplyContext, State};
@@ -95,7 +94,7 @@ impl State {
     /// Does not apply with `queue: max` or to promotions and rollbacks, where each run may deploy
     /// something different.
     pub(super) fn overtaken_by_later_run(&self, request: &DeployRequest) -> Option<String> {
-        let job = self.job(request.job).filter(|_| self.is_at(LEVEL_ELEVENTH))?;
+        let job = self.job(request.job)?;
         let goes_there = |job: &Job| {
             self.deploy(job.id).map(|it| &it.definition).is_some_and(|it| {
                 it.environment == request.environment
@@ -105,8 +104,7 @@ impl State {
             })
         };
         let group = |run| self.group_of(Member::Run { run }).filter(|it| !it.1.queue_all);
-        let own = self.run(job.run).filter(|it| it.retries == 0 || self.is_at(LEVEL_TWELFTH));
-        let own = own.filter(|_| goes_there(job))?;
+        let own = self.run(job.run).filter(|_| goes_there(job))?;
         let (key, _) = group(own.id)?;
         let later = self.runs_newest_first().take_while(|it| it.id > own.id);
         // If this run was retried, ignore the runs that were created or last retried before that. A
@@ -134,7 +132,7 @@ impl State {
         project: ProjectId,
         request: &DeployRequest,
     ) -> Option<String> {
-        let job = self.job(request.job).filter(|_| self.is_at(LEVEL_ELEVENTH))?;
+        let job = self.job(request.job)?;
         let queue = |member| self.group_of(member).filter(|it| it.1.queue_all).map(|it| it.0);
         let (of_job, of_run) =
             (queue(Member::Job { job: job.id }), queue(Member::Run { run: job.run }));
@@ -143,7 +141,7 @@ impl State {
         }
         let goes_back = |job| self.is_rollback(Member::Job { job });
         let is_passed = |it: &DeployRequest| goes_back(job.id) && !goes_back(it.job);
-        let (file, is_by_runs) = (&self.run(job.run)?.definition.file, self.is_at(LEVEL_TWELFTH));
+        let file = &self.run(job.run)?.definition.file;
         // Whether a run that now waits for another environment may later deploy to this request's
         // environment. The result is cached per run.
         let mut coming = BTreeMap::new();
@@ -160,17 +158,13 @@ impl State {
         };
         self.deploy_requests(project).find_map(|(number, it)| {
             let is_there = it.environment == request.environment;
-            let matters = match is_by_runs {
-                // A request for another environment matters only if its run may deploy to this
-                // environment later. A promotion or rollback never does, because it has only one
-                // environment.
-                true => is_there || of_run.is_some() && it.order.is_none(),
-                false => is_there && number < request.ballot.number,
-            };
-            // A request waits only for earlier runs (below level 12, for earlier requests), so
-            // waits cannot form a cycle.
+            // A request for another environment matters only if its run may deploy to this
+            // environment later. A promotion or rollback never does, because it has only one
+            // environment.
+            let matters = is_there || of_run.is_some() && it.order.is_none();
             let run = matters.then(|| self.job(it.job))??.run;
-            let run = (run < job.run || run > job.run && !is_by_runs).then(|| self.run(run))??;
+            // A request waits only for earlier runs, so waits cannot form a cycle.
+            let run = (run < job.run).then(|| self.run(run))??;
             if !is_there && !may_come(run) {
                 return None;
             }
@@ -181,9 +175,7 @@ impl State {
                 .as_ref()
                 .filter(|key| is_there && asks && is_in(Member::Job { job: it.job }, key));
             let (_, group) = by_job.or(of_run.as_ref().filter(|key| {
-                run.id < job.run
-                    && (asks || !run.is_started())
-                    && is_in(Member::Run { run: run.id }, key)
+                (asks || !run.is_started()) && is_in(Member::Run { run: run.id }, key)
             }))?;
             (!is_passed(it) && self.release_meets_rules(now, project, it))
                 .then(|| format!("request-{number} is ahead in concurrency group `{group}`"))
@@ -197,11 +189,7 @@ impl State {
         let has_failed =
             self.matrices.get(&(*run, definition.key.clone())).is_some_and(|it| it.failed);
         let goes_on = !has_failed && self.run(*run).is_some_and(|it| it.cancel.is_none());
-        if !(self.is_at(LEVEL_ELEVENTH)
-            && goes_on
-            && definition.fail_fast
-            && definition.max_parallel > 0)
-        {
+        if !(goes_on && definition.fail_fast && definition.max_parallel > 0) {
             return;
         }
         let why = self.messages().earlier_matrix_job_cancelled(&definition.name);

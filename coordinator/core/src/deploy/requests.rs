@@ -12,7 +12,6 @@ use steading_model::{Conclusion, FailureClass, JobId, Principal, ProjectId, RunI
 use super::rules::Unmet;
 use super::user_identities::alias_of;
 use super::{numbered, quoted_list};
-use crate::cluster::feature_level::LEVEL_ELEVENTH;
 use crate::deploy::rows::{
     Deploy, DeployRequest, DeployTarget, Environment, EnvironmentKey, NewDeploy, NewRelease,
     Policy, RequestStage,
@@ -435,10 +434,8 @@ impl State {
             return self.cancel_job(ctx, id, &why);
         }
         let supersedes = request.order.as_ref().is_some_and(|it| it.supersede);
-        let is_new = self.is_at(LEVEL_ELEVENTH);
         let is_passed = |it: &&DeployRequest| {
-            is_new
-                && is_ready
+            is_ready
                 && request.is_rollback()
                 && !supersedes
                 && !it.is_rollback()
@@ -453,8 +450,7 @@ impl State {
                 DeployRequest { stage: RequestStage::RulesMet, ..holder },
             );
         }
-        let is_own =
-            |it: &DeployRequest| is_new && self.job(it.job).is_some_and(|it| it.run == run);
+        let is_own = |it: &DeployRequest| self.job(it.job).is_some_and(|it| it.run == run);
         match self.holder_of_target(project, &request) {
             Some(holder) if supersedes && !holder.is_rollback() && !is_own(holder) => {
                 self.cancel_job(

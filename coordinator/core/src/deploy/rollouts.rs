@@ -19,7 +19,6 @@ use steading_model::{Conclusion, Epoch, JobId, Principal, ProjectId, Timestamp, 
 
 use super::refused;
 use super::requests::URGENT;
-use crate::cluster::feature_level::LEVEL_ELEVENTH;
 use crate::deploy::rows::{
     Deploy, DeployRequest, DeployTarget, HistoryEntry, NewRelease, Phase, Rollout, RolloutStatus,
     TargetKey,
@@ -156,7 +155,7 @@ impl State {
                     self.targets.get(&key).map(|it| DeployTarget::clone(it)).unwrap_or_default();
                 let stuck = target.rollout.take().filter(|it| it.status.phase == Phase::Stuck);
                 let entry = self.history_entry_for(project, request);
-                let from = stuck.map(|it| self.other_serving_release(&it, &entry.digest).0);
+                let from = stuck.map(|it| Self::other_serving_release(&it, &entry.digest).0);
                 self.go_live(ctx, (&key, request), target, (from, entry));
                 self.audit_request(ctx, ("rollout.live", "", project), request, &[]);
             }
@@ -282,21 +281,19 @@ impl State {
         (rollout.status.phase, rollout.at) =
             (if serves_new { Phase::Live } else { Phase::Returned }, ctx.now);
         let (digest, serves) = (rollout.new.digest.clone(), if serves_new { "new" } else { "old" });
-        let (is_new, mut left) = (self.is_at(LEVEL_ELEVENTH), Vec::new());
+        let mut left = Vec::new();
         if serves_new {
             if rollout.is_rollback {
                 left = target.roll_back_to(&digest);
                 left.extend(Some(rollout.status.old.clone()).filter(|it| *it != digest));
             }
             target.push(HistoryEntry { since: ctx.now, ..rollout.new.clone() });
-        } else if is_new {
+        } else {
             target.return_to(&rollout.status.old, ctx.now);
         }
         target.rollout = Some(rollout);
         self.targets.put(&key, target);
-        if is_new {
-            self.cancel_rolled_back_requests(ctx, (&key, number), &left);
-        }
+        self.cancel_rolled_back_requests(ctx, (&key, number), &left);
         let fields = [
             ("environment", &*key.1),
             ("request", &number.to_string()),
@@ -327,7 +324,7 @@ impl State {
             .map(|it| it.handle.clone())
             .unwrap_or_default();
         let stuck =
-            target.and_then(|it| it.stuck()).map(|it| self.other_serving_release(it, &new.digest));
+            target.and_then(|it| it.stuck()).map(|it| Self::other_serving_release(it, &new.digest));
         let live = || Some((history.last()?.digest.clone(), history.last()?.handle.clone()));
         let (old, old_handle) =
             stuck.filter(|it| it.0 != new.digest).or_else(live).unwrap_or_default();
@@ -350,8 +347,8 @@ impl State {
     /// that its `shift` command returned. This is normally the release that the stuck rollout was
     /// deploying. If that rollout was a rollback to `digest`, it is the release that was being
     /// rolled back.
-    fn other_serving_release(&self, stuck: &Rollout, digest: &str) -> (String, String) {
-        match stuck.is_rollback && stuck.new.digest == digest && self.is_at(LEVEL_ELEVENTH) {
+    fn other_serving_release(stuck: &Rollout, digest: &str) -> (String, String) {
+        match stuck.is_rollback && stuck.new.digest == digest {
             true => (stuck.status.old.clone(), stuck.status.old_handle.clone()),
             false => (stuck.new.digest.clone(), stuck.new.handle.clone()),
         }
@@ -447,13 +444,12 @@ impl State {
 
     fn history_entry_for(&self, project: ProjectId, request: &DeployRequest) -> HistoryEntry {
         let run = self.run_of(request.job);
-        let asked = run.filter(|_| self.is_at(LEVEL_ELEVENTH));
         HistoryEntry {
             release: request.release,
             digest: self.subject_of(project, request).to_owned(),
             request: request.ballot.number,
             trusted: run.is_some_and(|it| it.definition.trust() == Trust::Trusted),
-            requested_at: asked.map(|it| it.retried.unwrap_or(it.created)),
+            requested_at: run.map(|it| it.retried.unwrap_or(it.created)),
             // A rollback is never irreversible, because it changes no schema.
             irreversible: !request.is_rollback()
                 && self.deploy(request.job).is_some_and(|it| it.definition.irreversible),

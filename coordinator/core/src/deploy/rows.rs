@@ -277,7 +277,8 @@ pub struct HistoryEntry {
     pub rolled_back: bool,
     /// Whether the deploying job ran at the release's own commit.
     pub deployed_from_own_commit: bool,
-    /// When the deploying run was created or last retried. `None` below feature level 11.
+    /// When the deploying run was created or last retried. `None` if an unreleased build wrote
+    /// the entry.
     pub requested_at: Option<Timestamp>,
 }
 

@@ -15,7 +15,6 @@ use std::collections::BTreeSet;
 use steading_model::{JobId, ProjectId, ProjectName, Right, Timestamp, Trust, format_duration_ms};
 
 use super::{DAY_MS, quoted_list};
-use crate::cluster::feature_level::LEVEL_ELEVENTH;
 use crate::deploy::rows::{
     CommitSource, DeployOrder, DeployRequest, DeployTarget, Environment, NewDeploy, Phase, Policy,
     Release, RequestStage,
@@ -233,7 +232,7 @@ impl State {
         project: ProjectId,
         request: &DeployRequest,
     ) -> bool {
-        let case = self.request_context(project, request).filter(|_| self.is_at(LEVEL_ELEVENTH));
+        let case = self.request_context(project, request);
         let (Some(turn), Some(job)) =
             (case.and_then(|it| self.unmet_matrix_order(&it)), self.job(request.job))
         else {
@@ -353,10 +352,8 @@ impl State {
                 && it.definition.key == job.definition.key
                 && it.definition.leg < job.definition.leg
         };
-        let others = self.deploy_requests(*project).filter(|it| {
-            (it.1.stage == RequestStage::AwaitingRules || self.is_at(LEVEL_ELEVENTH))
-                && it.1.environment != request.environment
-        });
+        let others =
+            self.deploy_requests(*project).filter(|it| it.1.environment != request.environment);
         let before = others
             .filter_map(|it| self.job(it.1.job))
             .filter(is_before)

@@ -8,7 +8,6 @@
 
 use steading_model::{Principal, ProjectId, Timestamp};
 
-use crate::cluster::feature_level::LEVEL_0_3;
 use crate::deploy::rows::ReleaseKey;
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{at_most, check_capacity};
@@ -75,7 +74,6 @@ impl State {
         project: &ProjectKey,
         (after, key): (u64, ReleaseKey),
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_0_3)?;
         self.check_new_key(after, &key)?;
         if self.project(&project.name).is_none_or(|it| it.id != project.id) {
             return Err(Rejection::ProjectUnknown);

@@ -14,7 +14,6 @@ use steading_model::limits::{
 };
 use steading_model::{JobId, ProjectName, Role, RunId, SpiffeId};
 
-use crate::cluster::feature_level::LEVEL_FOURTH;
 use crate::forge::bridge_rows::{
     Bridge, EphemeralRunner, ForgeJob, ForgeRunner, NewBridge, RunnerTitle,
 };
@@ -98,7 +97,6 @@ impl State {
         bridge: Option<NewBridge>,
         runner: Option<ForgeRunner>,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FOURTH)?;
         SpiffeId::new("cluster", Role::Client, name).map_err(|_| Rejection::MemberName)?;
         let mut row = match (self.bridge(name).cloned(), bridge) {
             (None, None) => return Err(Rejection::BridgeUnknown),
@@ -248,7 +246,6 @@ impl State {
     /// Removes ephemeral runners that have been cleaned up on the forge. Skips runners whose runs
     /// are still in progress.
     pub(crate) fn settle_runners(&mut self, runs: &[RunId]) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FOURTH)?;
         at_most("number of runner jobs to report", runs.len(), JOBS_PER_PROPOSAL_MAX)?;
         for run in runs {
             let is_over = self.run(*run).is_none_or(|run| run.has_ended());
@@ -264,7 +261,6 @@ impl State {
     }
 
     fn known_bridge(&self, name: &str) -> Result<&Bridge, Rejection> {
-        self.check_level(LEVEL_FOURTH)?;
         self.bridge(name).ok_or(Rejection::BridgeUnknown)
     }
 

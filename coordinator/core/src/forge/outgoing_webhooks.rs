@@ -9,7 +9,6 @@ use steading_model::codec::Encode as _;
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
 use steading_model::{Conclusion, Principal, ProjectId, Right, Role, RunId, SpiffeId, Trust};
 
-use crate::cluster::feature_level::LEVEL_FIFTH;
 use crate::deploy::rows::AuditRecord;
 use crate::forge::rows::{Delivery, DeliveryKey, DeliveryResult, Webhook};
 use crate::machine::effect::Rejection;
@@ -60,7 +59,6 @@ impl State {
         webhook: Option<Webhook>,
         by: &Principal,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         self.mark_configured(project)?;
         self.check_right(by, project.name.as_str(), Right::Manage, false)?;
         SpiffeId::new("cluster", Role::Client, &name).map_err(|_| Rejection::MemberName)?;
@@ -155,7 +153,6 @@ impl State {
         (project, name): &(ProjectId, String),
         settled: Vec<((u64, RunId), Option<DeliveryResult>)>,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         at_most("number of deliveries", settled.len(), WAITING_MAX as usize)?;
         for ((number, run), result) in settled {
             let key = (*project, name.clone(), number);

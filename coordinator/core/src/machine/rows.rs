@@ -54,13 +54,13 @@ pub struct Run {
     pub replan: bool,
     /// The number of times that the run was retried.
     pub retries: u32,
-    /// When the run was last retried. Not recorded below feature level 6.
+    /// When the run was last retried. Not recorded by release 0.1.0.
     pub retried: Option<Timestamp>,
     /// Whether the run was in progress when the farm was restored, and has not been retried since.
     /// The old cluster may have finished this run and later runs.
     pub predates_restore: bool,
-    /// The user who last retried the run, if different from the submitter. Not recorded below
-    /// feature level 11.
+    /// The user who last retried the run, if different from the submitter. Not recorded by
+    /// release 0.1.0.
     pub retried_by: Option<Principal>,
 }
 
@@ -111,7 +111,7 @@ pub struct Cancel {
     /// Whether the farm cancelled the run itself, for example because a newer run superseded it or
     /// to break a deadlock.
     pub by_farm: bool,
-    /// Whether `always()` steps are stopped too. Not recorded below feature level 7.
+    /// Whether `always()` steps are stopped too. Not recorded by release 0.1.0.
     pub forced: bool,
 }
 
@@ -202,7 +202,7 @@ pub struct Job {
     /// this job in the queue, so that runs take turns. Cleared once the job is leased.
     pub fairness_penalty: u32,
     /// The attempt of the run, from 1, in which the job was added or last retried. Not recorded
-    /// below feature level 9.
+    /// by release 0.1.0.
     pub run_attempt: Option<u32>,
     /// Whether the latest attempt has started a step with side effects.
     pub began_side_effects: bool,
@@ -391,9 +391,9 @@ pub struct Artifact {
     /// The job that recorded it.
     pub job: JobId,
     pub at: Timestamp,
-    /// The job attempt that recorded the artifact, or 0 below feature level 2.
+    /// The job attempt that recorded the artifact, or 0 if release 0.1.0 recorded it.
     pub attempt: u32,
-    /// Whether the artifact replaced another job's artifact. Not recorded below feature level 7.
+    /// Whether the artifact replaced another job's artifact. Not recorded by release 0.1.0.
     pub replaces: bool,
 }
 
@@ -442,8 +442,7 @@ pub struct EndedAttempt {
     pub message: String,
     pub started: Timestamp,
     pub ended: Timestamp,
-    /// The digest of the result that the agent reported, if any. Always `None` below feature level
-    /// 2.
+    /// The digest of the result that the agent reported, if any. Not recorded by release 0.1.0.
     pub result: Option<Digest>,
 }
 

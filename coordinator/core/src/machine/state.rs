@@ -16,7 +16,6 @@ use steading_model::{
 
 use crate::auth::enrollment_rows::{Authority, Denial, EnrolledMember, Replica, Token};
 use crate::auth::oidc_rows::{Issuer, SigningKey};
-use crate::cluster::feature_level::FEATURE_LEVEL;
 use crate::deploy::rows::{
     AuditRecord, Deploy, DeployCounters, DeployRequest, DeployTarget, Environment, EnvironmentKey,
     NumberedKey, Person, Refusals, Release, ReleaseKey, TargetKey,
@@ -174,7 +173,7 @@ pub(crate) struct Meta {
     pub(crate) level: u32,
     /// See [`State::chain_from`].
     pub(crate) chain_from: u64,
-    /// See [`State::pending_upgrade`]. Also `None` if an older version wrote this row.
+    /// See [`State::pending_upgrade`]. Also `None` if release 0.1.0 wrote this row.
     pub(crate) upgraded: Option<Timestamp>,
     /// See [`State::is_paused`].
     pub(crate) paused: bool,
@@ -282,6 +281,10 @@ impl State {
         ctx: &mut ApplyContext,
         proposal: Proposal,
     ) -> Result<(), Rejection> {
+        // Release 0.2.0 applies a forced cancellation at any level, and released behavior is fixed.
+        if !matches!(proposal, Proposal::ForceCancel { .. }) {
+            self.check_level(proposal.feature_level())?;
+        }
         match proposal {
             Proposal::AdmitRun { run, jobs, sealed, complete } => {
                 self.admit_run(ctx, run, jobs, sealed, complete)
@@ -357,8 +360,7 @@ impl State {
             Proposal::Allow { subject } => self.allow(&subject),
             Proposal::SetFeatureLevel { level } => self.set_feature_level(ctx, level),
             Proposal::RecordSlots { slot_ms_by_pool } => self.record_slots(ctx, slot_ms_by_pool),
-            Proposal::CompareChain { .. } => Ok(()),
-            Proposal::Probe { .. } => self.check_level(FEATURE_LEVEL + 1),
+            Proposal::CompareChain { .. } | Proposal::Probe { .. } => Ok(()),
             Proposal::RestoreCluster { cluster_id, held, age_ms } => {
                 self.restore_cluster(ctx, &cluster_id, held, age_ms)
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use steading_model::{Principal, ProjectName, Right, Role, RunId, SpiffeId};
 
-use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_2, LEVEL_0_3};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, check_permanent_capacity};
 use crate::machine::state::{ApplyContext, State};
@@ -18,7 +18,7 @@ impl State {
     /// Pass [`ANY`] as `client` for the permissions of every client, or as `project` for the
     /// permissions in every project.
     pub fn rights(&self, client: &str, project: &str) -> Option<Rights> {
-        if !self.is_at(LEVEL_THIRD) {
+        if !self.is_at(LEVEL_0_2) {
             return Some(Rights { right: Right::Run, vouch: false });
         }
         let keys = [(client, project), (client, ANY), (ANY, project), (ANY, ANY)];
@@ -69,7 +69,6 @@ impl State {
         rights: Option<Rights>,
         by: Principal,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         if client != ANY && SpiffeId::new("cluster", Role::Client, &client).is_err() {
             return Err(Rejection::MemberName);
         }

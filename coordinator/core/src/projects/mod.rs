@@ -1,9 +1,8 @@
 //! Creates, changes and removes projects. Submodules handle permissions (`grants`), secrets and
 //! variables (`secrets`), and limits (`quotas`).
 //!
-//! Projects exist from feature level 3. Below that level, a project is only a name on a run, and
-//! every client may run everything. An upgraded farm keeps that permission until an admin removes
-//! it.
+//! In release 0.1.0, a project is only a name on a run, and every client may run everything. A farm
+//! that was upgraded from that release keeps the permission until an admin removes it.
 
 mod grants;
 mod quotas;
@@ -17,7 +16,7 @@ use std::sync::Arc;
 use steading_model::limits::{NAME_BYTES_MAX, PROJECT_NAME_BYTES_MAX, PROJECT_PATTERNS_MAX};
 use steading_model::{Principal, ProjectId, ProjectName, Right, RunId, Timestamp, Trust};
 
-use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_SIXTH, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_2, LEVEL_0_3};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{PROJECTS_MAX, at_most, check_permanent_capacity};
 use crate::machine::proposal::NewRun;
@@ -92,7 +91,6 @@ impl State {
         ctx: &ApplyContext,
         name: ProjectName,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         match self.projects.get(&name) {
             Some(project) if project.removed => return Err(Rejection::ProjectRemoved),
             Some(_) => return Ok(()),
@@ -186,9 +184,7 @@ impl State {
         for run in runs {
             self.cancel_automatically(ctx, run, &self.messages().project_removed());
             // Also stop the jobs that survive a cancellation, and prevent further planning.
-            if self.is_at(LEVEL_SIXTH) {
-                self.edit_run(ctx, run, |it| (it.complete, it.revision) = (true, it.revision + 1));
-            }
+            self.edit_run(ctx, run, |it| (it.complete, it.revision) = (true, it.revision + 1));
             let left = self.jobs_of(run).filter(|job| self.outlives_cancel(job));
             for job in Vec::from_iter(left.map(|job| job.id)) {
                 self.cancel_job(ctx, job, &self.messages().project_removed());
@@ -228,9 +224,9 @@ impl State {
     ) -> Result<(), Rejection> {
         let name = &run.request.project;
         let Some(tenancy) = &run.tenancy else {
-            // A run without a project ID was proposed below feature level 3, but may be applied
-            // after the level was raised.
-            let is_late = self.is_at(LEVEL_THIRD);
+            // A run without a project ID was proposed at the level of release 0.1.0, but may be
+            // applied after the level was raised.
+            let is_late = self.is_at(LEVEL_0_2);
             return if is_late { self.open_project(ctx, name.clone()) } else { Ok(()) };
         };
         let project =
@@ -247,7 +243,6 @@ impl State {
     }
 
     fn known_project(&self, key: &ProjectKey) -> Result<&Project, Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         self.project(&key.name).filter(|it| it.id == key.id).ok_or(Rejection::ProjectUnknown)
     }
 

@@ -6,7 +6,7 @@ use std::collections::BinaryHeap;
 use steading_model::limits::REQUEST_ID_TTL_MS;
 use steading_model::{ProjectName, RunId, Timestamp, Trust};
 
-use crate::cluster::feature_level::LEVEL_THIRD;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::Rejection;
 use crate::machine::index::{Load, trust_index};
 use crate::machine::limits::{REQUEST_IDS_MAX, ROWS_KEPT_MAX, ROWS_NEW_MAX, RUN_NEW_MS};
@@ -63,7 +63,7 @@ impl State {
     pub fn check_queue_limit(&self, project: &ProjectName, trust: Trust) -> Result<(), Rejection> {
         let (has, max) =
             (self.load(project).queued[trust_index(trust)], self.limits(project).queued_max());
-        if !self.is_at(LEVEL_THIRD) || has < max {
+        if !self.is_at(LEVEL_0_2) || has < max {
             return Ok(());
         }
         let what = ["queued jobs", "queued jobs of untrusted runs"][trust_index(trust)];
@@ -91,7 +91,7 @@ impl State {
             let over = oldest.take_while(|(at, _)| now.since_ms(*at) >= REQUEST_ID_TTL_MS);
             over.filter(|(_, key)| key.0 == *project).take((has - set) as usize + 1).count() as u32
         };
-        let max = match self.is_at(LEVEL_THIRD) {
+        let max = match self.is_at(LEVEL_0_2) {
             true if set > 0 && has >= set && has - over() >= set => set,
             true if has >= share && !shrinks => share,
             true | false => return Ok(()),

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use steading_model::limits::POOL_NAME_BYTES_MAX;
 use steading_model::{JobId, Timestamp};
 
-use crate::cluster::feature_level::LEVEL_SECOND;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{USAGE_PER_MONTH_MAX, at_most};
 use crate::machine::rows::Usage;
@@ -67,9 +67,8 @@ impl State {
     pub(crate) fn record_attempt_usage(&mut self, ctx: &ApplyContext, job: JobId) {
         let Some(job) = self.job(job) else { return };
         let agent = job.agent.and_then(|agent| self.agent(agent));
-        // Versions below feature level 2 do not have the usage table.
-        if let (Some(run), Some(agent), true) = (self.run(job.run), agent, self.is_at(LEVEL_SECOND))
-        {
+        // Release 0.1.0 does not have the usage table.
+        if let (Some(run), Some(agent), true) = (self.run(job.run), agent, self.is_at(LEVEL_0_2)) {
             let (project, pool) =
                 (run.definition.request.project.to_string(), &agent.definition.pool);
             self.add_usage(ctx, project, pool.clone(), ctx.now.since_ms(job.started));
@@ -81,7 +80,6 @@ impl State {
         ctx: &ApplyContext,
         slot_ms_by_pool: BTreeMap<String, u64>,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_SECOND)?;
         at_most("number of pools", slot_ms_by_pool.len(), USAGE_PER_MONTH_MAX)?;
         for (pool, slot_ms) in slot_ms_by_pool {
             at_most("length of the pool name", pool.len(), POOL_NAME_BYTES_MAX)?;

@@ -11,7 +11,7 @@
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{FailureClass, JobId};
 
-use crate::cluster::feature_level::{LEVEL_ELEVENTH, LEVEL_SECOND, LEVEL_SEVENTH};
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{ARTIFACTS_PER_RUN_MAX, at_most};
 use crate::machine::proposal::Lease;
@@ -31,15 +31,13 @@ impl State {
         let (run, job) = (job.run, job.id);
         at_most("length of the artifact name", name.len(), NAME_BYTES_MAX)?;
         let key = (run, name);
-        let owned = self.is_at(LEVEL_SECOND);
+        let owned = self.is_at(LEVEL_0_2);
         if let Some(existing) = self.artifacts.get(&key) {
             // Any job may replace the artifact if a retry of the run has since removed or requeued
             // the job that recorded it.
             let retried = self.run(run).and_then(|it| it.retried);
-            let is_left = |owner: &Job| {
-                self.is_at(LEVEL_ELEVENTH)
-                    && retried.is_some_and(|it| existing.at < it.min(owner.queued))
-            };
+            let is_left =
+                |owner: &Job| retried.is_some_and(|it| existing.at < it.min(owner.queued));
             let owner = self.job(existing.job).filter(|it| owned && !overwrite && !is_left(it));
             if let Some(owner) = owner.filter(|_| !may_replace(existing, lease, tree)) {
                 let job = owner.definition.name.clone();
@@ -53,7 +51,7 @@ impl State {
         }
         let ArtifactTree { root, files, bytes } = tree;
         let attempt = if owned { lease.work.attempt } else { 0 };
-        let replaces = self.is_at(LEVEL_SEVENTH)
+        let replaces = self.is_at(LEVEL_0_2)
             && self.artifacts.get(&key).is_some_and(|it| it.job != job || it.replaces);
         let row = Artifact { root, files, bytes, job, at: ctx.now, attempt, replaces };
         self.artifacts.put(&key, row);
@@ -66,7 +64,7 @@ impl State {
     /// Nothing is removed if the job has replaced or removed another job's artifact, because its
     /// own artifacts may be the only remaining copy of that data.
     pub(crate) fn drop_lost_artifacts(&mut self, ctx: &ApplyContext, job: JobId) {
-        let was_repeated = self.job(job).filter(|it| it.attempts > 1 && self.is_at(LEVEL_SEVENTH));
+        let was_repeated = self.job(job).filter(|it| it.attempts > 1 && self.is_at(LEVEL_0_2));
         let Some(run) = was_repeated.map(|it| it.run) else { return };
         if self.artifacts_of(run).any(|(_, row)| row.job == job && row.replaces) {
             return;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use steading_model::limits::truncate_utf8;
 use steading_model::{Conclusion, Digest, JobId, Work};
 
-use crate::cluster::feature_level::{LEVEL_SECOND, LEVEL_SIXTH};
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::Rejection;
 use crate::machine::limits::ATTEMPTS_KEPT_MAX;
 use crate::machine::proposal::{Lease, Outcome};
@@ -73,7 +73,7 @@ impl State {
     ) {
         let Some(job) = self.job(id) else { return };
         let number = u64::from(job.attempts);
-        let is_retried = job.outcome().is_some() && self.is_at(LEVEL_SIXTH);
+        let is_retried = job.outcome().is_some() && self.is_at(LEVEL_0_2);
         let message = outcome.map_or("", |it| match it.conclusion {
             Conclusion::Success => SUCCEEDED,
             _ => truncate_utf8(&it.message, MESSAGE_BYTES_MAX),
@@ -84,7 +84,7 @@ impl State {
             message: message.to_owned(),
             started: job.started,
             ended: if is_retried { job.finished } else { ctx.now },
-            result: outcome.and_then(|outcome| outcome.result).filter(|_| self.is_at(LEVEL_SECOND)),
+            result: outcome.and_then(|outcome| outcome.result).filter(|_| self.is_at(LEVEL_0_2)),
         };
         self.attempts.put(&(id, number), row);
         if let Some(oldest) = number.checked_sub(ATTEMPTS_KEPT_MAX) {
@@ -99,7 +99,7 @@ impl State {
     /// ended in the queue without a new attempt.
     pub(crate) fn remember_last_attempt(&mut self, ctx: &ApplyContext, id: JobId) {
         let Some(job) = self.job(id).filter(|job| job.attempts > 0) else { return };
-        if !self.is_at(LEVEL_SIXTH) || self.attempts.get(&(id, job.attempts.into())).is_none() {
+        if !self.is_at(LEVEL_0_2) || self.attempts.get(&(id, job.attempts.into())).is_none() {
             let outcome = job.outcome().cloned();
             self.remember_attempt(ctx, id, outcome.as_ref());
         }

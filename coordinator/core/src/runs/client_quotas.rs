@@ -6,7 +6,7 @@
 use steading_model::limits::RUNS_MAX;
 use steading_model::{Principal, RunId};
 
-use crate::cluster::feature_level::LEVEL_SECOND;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::Rejection;
 use crate::machine::index::ClientUsage;
 use crate::machine::limits::{JOBS_MAX, REQUEST_IDS_MAX, ROWS_ADMITTED_MAX};
@@ -31,7 +31,7 @@ impl State {
     pub fn check_run_quota(&self, client: &Principal) -> Result<(), Rejection> {
         let share = self.client_usage(client);
         check("runs", (share.runs, self.runs.len(), RUNS_MAX), RUNS_END)?;
-        if !self.is_at(LEVEL_SECOND) {
+        if !self.is_at(LEVEL_0_2) {
             return Ok(());
         }
         // Rows of finished runs normally do not count, because retention removes them. They count
@@ -68,7 +68,7 @@ impl State {
     }
 
     fn client_usage(&self, client: &Principal) -> ClientUsage {
-        let share = self.index.shares.get(client).filter(|_| self.is_at(LEVEL_SECOND));
+        let share = self.index.shares.get(client).filter(|_| self.is_at(LEVEL_0_2));
         share.copied().unwrap_or_default()
     }
 }

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use steading_model::{JobId, RunId, Trust};
 
-use crate::cluster::feature_level::LEVEL_ELEVENTH;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::deploy::rows::RequestStage;
 use crate::machine::limits::GROUP_PENDING_MAX;
 use crate::machine::proposal::Concurrency;
@@ -136,7 +136,7 @@ impl State {
             let row = group.get_or_insert_with(|| Group { holder: member, pending: Vec::new() });
             let is_free = row.holder == member;
             let is_ahead = |it: &&Member| {
-                matches!(it, Member::Run { run } if *run < id) || self.jumps_queue(**it)
+                matches!(it, Member::Run { run } if *run < id) || self.is_rollback(**it)
             };
             let place = row.pending.iter().take_while(is_ahead).count();
             row.pending.splice(place..place, (!is_free).then_some(member));
@@ -176,11 +176,8 @@ impl State {
         // A run that has started may be queued here, because it gave up the group to await
         // approval. On GitHub it would still hold the group, so only `cancel-in-progress` may
         // cancel it.
-        let has_begun = |it| {
-            !cancel
-                && self.is_at(LEVEL_ELEVENTH)
-                && matches!(it, Member::Run { run } if self.is_started_deploy_run(run))
-        };
+        let has_begun =
+            |it| !cancel && matches!(it, Member::Run { run } if self.is_started_deploy_run(run));
         let stays = |it| {
             queue_all
                 || self.is_exempt_from_cancel(it)
@@ -193,9 +190,10 @@ impl State {
             self.cancel_member(ctx, member, &why);
             return;
         }
-        let goes_first = self.jumps_queue(member);
+        // A rollback goes to the front of the queue, and waits only behind other rollbacks.
+        let goes_first = self.is_rollback(member);
         let ahead =
-            row.pending.iter().take_while(|it| !goes_first || self.jumps_queue(**it)).count();
+            row.pending.iter().take_while(|it| !goes_first || self.is_rollback(**it)).count();
         row.pending.insert(ahead, member);
         let holder = row.holder;
         self.groups.put(&key, row);
@@ -231,13 +229,7 @@ impl State {
             }
             Member::Run { .. } => None,
         };
-        self.is_at(LEVEL_ELEVENTH) && matrix(one).is_some_and(|it| Some(it) == matrix(other))
-    }
-
-    /// Whether the member goes to the front of the queue. A rollback waits only behind other
-    /// rollbacks.
-    fn jumps_queue(&self, member: Member) -> bool {
-        self.is_at(LEVEL_ELEVENTH) && self.is_rollback(member)
+        self.is_at(LEVEL_0_2) && matrix(one).is_some_and(|it| Some(it) == matrix(other))
     }
 
     /// Whether the member belongs to a rollback.

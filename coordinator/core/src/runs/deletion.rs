@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use steading_model::{Digest, Principal, Right, RunId};
 
-use crate::cluster::feature_level::LEVEL_0_3;
 use crate::machine::effect::Rejection;
 use crate::machine::rows::Deletion;
 use crate::machine::state::{ApplyContext, State};
@@ -33,7 +32,6 @@ impl State {
         manifest: Digest,
         by: &Principal,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_0_3)?;
         let run = self.run(id).ok_or(Rejection::RunUnknown)?;
         let project = run.definition.request.project.clone();
         self.check_right(by, project.as_str(), Right::Manage, false)?;

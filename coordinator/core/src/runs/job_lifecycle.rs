@@ -22,7 +22,7 @@ use steading_model::{
     Conclusion, FailureClass, JobId, RunId, Timestamp, Trust, UNTRUSTED_LABEL_PREFIX,
 };
 
-use crate::cluster::feature_level::{LEVEL_SECOND, LEVEL_SIXTH};
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::deploy::rows::{Deploy, RequestStage};
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::{DEPLOY_BYTES_MAX, at_most};
@@ -41,15 +41,14 @@ impl State {
         let decided = job.decided.take().or_else(|| self.label_by_trust(run, &mut job.labels));
         at_most("number of labels of the job", job.labels.len(), LABELS_MAX)?;
         let (size_max, deploy) = (JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX, job.deploy.take());
-        // Exclude from the size the three bytes for fields that older versions do not encode, so
+        // Exclude from the size the three bytes for fields that release 0.1.0 does not encode, so
         // that all versions reach the same decision.
         at_most("size in bytes of the job definition", job.to_bytes().len() - 3, size_max)?;
         if job.lock_prefix().is_some() {
-            self.check_level(LEVEL_SIXTH)?;
+            self.check_level(LEVEL_0_2)?;
         }
-        if !self.is_at(LEVEL_SIXTH) {
-            // Clear the fields that an older replica would drop. Otherwise its rows would differ
-            // from the other replicas' rows after its upgrade.
+        if !self.is_at(LEVEL_0_2) {
+            // Release 0.1.0 does not store these fields.
             (job.outlives_cancel, job.is_rollback) = (false, false);
         }
         let there = self.leg(run, &job.key, job.leg);
@@ -66,7 +65,7 @@ impl State {
         let waits = job.concurrency.is_some() || deploy.is_some();
         let run_priority = self.run(run).map_or(0, |run| run.definition.priority);
         let priority = job.priority.unwrap_or(run_priority);
-        let bounded = self.is_at(LEVEL_SECOND);
+        let bounded = self.is_at(LEVEL_0_2);
         let ahead = self.run(run).map_or(0, |run| run.counts.unfinished());
         let attempts = self.inherit_attempts(id, run, &job);
         let row = Job {
@@ -101,7 +100,7 @@ impl State {
         // Store the deployment even if the job ends immediately, so that a retry cannot bypass the
         // environment's rules.
         if let Some(definition) = deploy.clone() {
-            self.check_level(LEVEL_SIXTH)?;
+            self.check_level(LEVEL_0_2)?;
             at_most(
                 "size in bytes of the job's deployment settings",
                 definition.to_bytes().len(),

@@ -15,7 +15,7 @@ use steading_model::limits::{JOBS_PER_RUN_MAX, PRIORITY_MAX};
 use steading_model::{Conclusion, JobId, Right, Role, RunId, StepCounts, Timestamp, Trust};
 
 use crate::auth::enrollment::subject;
-use crate::cluster::feature_level::{LEVEL_ELEVENTH, LEVEL_NINTH, LEVEL_SECOND, LEVEL_SIXTH};
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::Rejection;
 use crate::machine::limits::at_most;
 use crate::machine::proposal::{Concurrency, NewRun, Request};
@@ -88,7 +88,7 @@ impl State {
             check_size(&definition)?;
         }
         let retried_by =
-            Some(request.principal.clone()).filter(|it| it != by && self.is_at(LEVEL_ELEVENTH));
+            Some(request.principal.clone()).filter(|it| it != by && self.is_at(LEVEL_0_2));
         self.remember_request(ctx.now, request, id)?;
         // A finished run is in no concurrency group, so its group can safely be changed here.
         self.edit_run(ctx, id, |run| (run.definition, run.retried_by) = (definition, retried_by));
@@ -96,7 +96,7 @@ impl State {
         self.requeue_run_status(ctx, id);
         self.remove_jobs_for_replan(ctx, id, &replanned);
         // Recompute the fairness penalties, because only the retried jobs are queued now.
-        let takes_turns = self.is_at(LEVEL_SECOND);
+        let takes_turns = self.is_at(LEVEL_0_2);
         for (ahead, job) in (0..).zip(&queued) {
             self.queue_again(ctx, *job, if takes_turns { ahead } else { 0 });
         }
@@ -121,7 +121,7 @@ impl State {
     }
 
     fn reopen(&mut self, ctx: &ApplyContext, id: RunId) {
-        let retried = self.is_at(LEVEL_SIXTH).then_some(ctx.now);
+        let retried = self.is_at(LEVEL_0_2).then_some(ctx.now);
         self.edit_run(ctx, id, |run| {
             (run.retried, run.predates_restore) = (retried, false);
             run.conclusion = None;
@@ -146,11 +146,11 @@ impl State {
     /// Removes the jobs that the planner will recreate. Their artifacts stay until the new jobs
     /// replace them, because a new job may need to read an artifact that the old job overwrote.
     fn remove_jobs_for_replan(&mut self, ctx: &ApplyContext, id: RunId, jobs: &[JobId]) {
-        if !self.is_at(LEVEL_SECOND) {
+        if !self.is_at(LEVEL_0_2) {
             let artifacts = self.artifacts_of(id).filter(|(_, row)| jobs.contains(&row.job));
             self.artifacts.remove_all(artifacts.map(|(name, _)| (id, name.to_owned())).collect());
         }
-        if self.is_at(LEVEL_SIXTH) {
+        if self.is_at(LEVEL_0_2) {
             self.set_aside(ctx, id, jobs);
             self.replace_releases_of(id, jobs);
         }
@@ -168,7 +168,7 @@ impl State {
 
     /// The value for [`Job::run_attempt`] of a job that is queued now.
     pub(crate) fn run_attempt(&self, id: RunId) -> Option<u32> {
-        self.run(id).filter(|_| self.is_at(LEVEL_NINTH)).map(|run| run.retries + 1)
+        self.run(id).filter(|_| self.is_at(LEVEL_0_2)).map(|run| run.retries + 1)
     }
 
     fn queue_again(&mut self, ctx: &ApplyContext, id: JobId, ahead: u32) {

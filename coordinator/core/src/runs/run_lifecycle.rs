@@ -10,7 +10,7 @@ use steading_model::limits::{
 };
 use steading_model::{Conclusion, JobId, Principal, RunId, StepCounts, Timestamp};
 
-use crate::cluster::feature_level::{LEVEL_EIGHTH, LEVEL_SECOND, LEVEL_SEVENTH};
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::{
     JOBS_PER_RUN_MAX, REQUESTS_FORGOTTEN_MAX, ROWS_PER_RETIREMENT_MAX, at_most,
@@ -33,7 +33,7 @@ impl State {
             return Ok(());
         }
         let id = self.meta.counters.run.next();
-        if self.is_at(LEVEL_EIGHTH) && jobs.iter().any(|job| job.is_rollback) {
+        if self.is_at(LEVEL_0_2) && jobs.iter().any(|job| job.is_rollback) {
             // Exempt rollbacks from the project's limits. Any submitter can exhaust those limits,
             // and only an admin can raise them.
             self.check_run_except_project_limits(ctx, &run)?;
@@ -161,7 +161,7 @@ impl State {
         match jobs.as_slice() {
             // The planner reports an error as a single failed job that completes the run. That job
             // is exempt from the job limits, because a run has at most one.
-            [job] if complete && failed_in_planning(job) && self.is_at(LEVEL_SECOND) => {
+            [job] if complete && failed_in_planning(job) && self.is_at(LEVEL_0_2) => {
                 jobs.into_iter().try_for_each(|job| self.add_job(ctx, id, job))
             }
             _ => self.add_jobs(ctx, id, jobs),
@@ -188,7 +188,7 @@ impl State {
         let remembered = self.remember_request(ctx.now, request, id);
         // Allow the cancellation even if the request ID cannot be stored, so that a client at its
         // quota can still free capacity.
-        if !self.is_at(LEVEL_SECOND) {
+        if !self.is_at(LEVEL_0_2) {
             remembered?;
         }
         if first {
@@ -198,7 +198,7 @@ impl State {
             self.cancel_jobs_awaiting_rules(ctx, id);
         }
         if force {
-            let forced = self.is_at(LEVEL_SEVENTH);
+            let forced = self.is_at(LEVEL_0_2);
             self.edit_run(ctx, id, |run| {
                 run.complete = true;
                 run.revision += 1;
@@ -273,7 +273,7 @@ impl State {
         runs: &[RunId],
     ) -> Result<(), Rejection> {
         at_most("number of runs to delete", runs.len(), RUNS_PER_RETIREMENT_MAX)?;
-        let bounded = self.is_at(LEVEL_SECOND);
+        let bounded = self.is_at(LEVEL_0_2);
         let mut left = if bounded { ROWS_PER_RETIREMENT_MAX } else { usize::MAX };
         for &id in runs {
             // Skip runs that are in progress, and runs that another leader has already removed.
@@ -428,7 +428,7 @@ impl State {
         let expired: Vec<_> = expired.map(|(_, key)| key.clone()).collect();
         // Skip the quota check if expired IDs are being removed. A rejection would undo the
         // removals, so a client at its quota would be rejected forever.
-        let shrinks = expired.len() > 1 && self.is_at(LEVEL_SECOND);
+        let shrinks = expired.len() > 1 && self.is_at(LEVEL_0_2);
         for key in expired {
             self.set_request(&key, None);
         }
@@ -450,7 +450,7 @@ fn failed_in_planning(job: &NewJob) -> bool {
 }
 
 pub(crate) fn check_size(run: &NewRun) -> Result<(), Rejection> {
-    // Older versions do not encode the `tenancy` field. Exclude the byte that encodes `None`, so
+    // Release 0.1.0 does not encode the `tenancy` field. Exclude the byte that encodes `None`, so
     // that all versions reach the same decision.
     let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
     at_most("size in bytes of the run definition", size, RUN_DEFINITION_BYTES_MAX)

@@ -68,7 +68,6 @@ impl State {
         ctx: &mut ApplyContext,
         lease: Lease,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_0_3)?;
         let run = self.leased_job(lease).ok_or(Rejection::LeaseStale)?.run;
         if !self.run(run).is_some_and(|run| run.predates_restore) {
             self.edit_job(ctx, lease.work.job, |job| job.began_side_effects = true);

@@ -4,7 +4,7 @@ use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_model::{AgentId, Incarnation, RequestId, Role};
 
 use crate::auth::enrollment::{REMOVED, subject};
-use crate::cluster::feature_level::LEVEL_SECOND;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::{DENIED_MAX, at_most, check_capacity};
 use crate::machine::proposal::Lease;
@@ -51,7 +51,7 @@ impl State {
             if back.preempted {
                 // The pool is losing machines, so prefer another pool. Count at most one
                 // preemption, because the job had not started and must not use up its retries.
-                let is_free = self.is_at(LEVEL_SECOND);
+                let is_free = self.is_at(LEVEL_0_2);
                 self.edit_job(ctx, job, |job| {
                     job.preemptions = match is_free {
                         true => job.preemptions.max(1),

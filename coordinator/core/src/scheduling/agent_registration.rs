@@ -8,7 +8,7 @@ use steading_model::limits::{
 };
 use steading_model::{AgentId, Incarnation, JobId, Resources, Timestamp};
 
-use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_THIRD};
+use crate::cluster::feature_level::{LEVEL_0_2, LEVEL_0_3};
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::{AGENTS_MAX, at_most, check_capacity};
 use crate::machine::proposal::{Lease, NewAgent};
@@ -29,7 +29,7 @@ impl State {
         at_most("length of the pool name", agent.pool.len(), POOL_NAME_BYTES_MAX)?;
         // An agent that also accepts untrusted jobs has a second copy of each label, with the
         // prefix `foreign/`.
-        let labels_max = LABELS_MAX * if self.is_at(LEVEL_THIRD) { 2 } else { 1 };
+        let labels_max = LABELS_MAX * if self.is_at(LEVEL_0_2) { 2 } else { 1 };
         at_most("number of agent labels", agent.labels.len(), labels_max)?;
         at_most(
             "size in bytes of the agent's properties",

@@ -5,7 +5,7 @@ use steading_model::limits::{
 };
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, Work};
 
-use crate::cluster::feature_level::{LEVEL_SECOND, LEVEL_SEVENTH};
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::machine::effect::{Effect, Rejection};
 use crate::machine::limits::at_most;
 use crate::machine::proposal::{Assignment, Lease, Outcome};
@@ -152,7 +152,7 @@ impl State {
             // was reclaimed before the agent could hand the job back.
             let had_notice =
                 self.agent(agent).is_some_and(|it| it.shutdown_at != Default::default());
-            let class = match had_notice && self.is_at(LEVEL_SEVENTH) {
+            let class = match had_notice && self.is_at(LEVEL_0_2) {
                 true => FailureClass::Preempted,
                 false => FailureClass::AgentLost,
             };
@@ -235,7 +235,7 @@ impl State {
             failed && outcome.class.is_some_and(FailureClass::is_infrastructure);
         // A job that timed out concludes as cancelled, but the timeout is the job's own failure and
         // is eligible for its retries.
-        let timed_out = outcome.class == Some(FailureClass::Timeout) && self.is_at(LEVEL_SECOND);
+        let timed_out = outcome.class == Some(FailureClass::Timeout) && self.is_at(LEVEL_0_2);
         if outcome.conclusion == Conclusion::Success {
             self.drop_lost_artifacts(ctx, lease.work.job);
         }
@@ -296,7 +296,7 @@ impl State {
         let Some(job) = self.job(work.job) else { return };
         let preempted = outcome.class == Some(FailureClass::Preempted);
         // Preemptions have their own limit, because they are routine on spot machines.
-        let counted_separately = preempted && self.is_at(LEVEL_SECOND);
+        let counted_separately = preempted && self.is_at(LEVEL_0_2);
         let left = match counted_separately {
             true => job.preemptions < PREEMPTIONS_MAX,
             false => job.infrastructure_retries < INFRASTRUCTURE_RETRIES_MAX,

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{Principal, Timestamp};
 
-use crate::cluster::feature_level::LEVEL_THIRD;
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{QUARANTINES_MAX, at_most, check_capacity};
 use crate::machine::state::{ApplyContext, State};
@@ -37,7 +36,6 @@ impl State {
         since: Timestamp,
         by: Principal,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         at_most("length of the agent name", agent.len(), NAME_BYTES_MAX)?;
         // A quarantine that starts in the future would let the agent write valid entries until
         // then.
@@ -52,7 +50,6 @@ impl State {
     }
 
     pub(crate) fn lift_quarantine(&mut self, agent: &String) -> Result<(), Rejection> {
-        self.check_level(LEVEL_THIRD)?;
         self.quarantines.set(agent, None);
         Ok(())
     }

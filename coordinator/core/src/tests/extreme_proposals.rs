@@ -19,6 +19,9 @@ use crate::{
     Request, Resolution, State,
 };
 
+/// The feature levels that replicas announce. Level 0 is invalid.
+const LEVELS: [u32; 3] = [0, crate::LEVEL_0_1, crate::LEVEL_0_2];
+
 /// The number of choices from which a proposal's kind is drawn.
 const KINDS: u64 = 32;
 
@@ -365,13 +368,13 @@ pub(super) fn extreme_proposal(state: &State, dice: &mut Dice) -> Proposal {
         23 => Proposal::AdmitReplica {
             storage_id: dice.storage_id(),
             endpoint: dice.text(),
-            level: dice.below(3) as u32,
+            level: LEVELS[dice.below(3) as usize],
         },
         24 => Proposal::UpdateReplica {
             replica: dice.number(),
             storage_id: dice.storage_id(),
             endpoint: dice.text(),
-            level: dice.below(3) as u32,
+            level: LEVELS[dice.below(3) as usize],
         },
         25 => Proposal::RemoveReplica { replica: dice.number(), force: dice.flag() },
         26 => match dice.flag() {

@@ -11,7 +11,9 @@ use crate::placement::{Memory, place};
 use crate::testkit::Stage;
 use crate::tests::extreme_proposals::{Dice, check_bounds, extreme_proposal};
 use crate::tests::properties::{KINDS, Step, all_agents, elapsed_ms, proposal};
-use crate::{Assignment, FEATURE_LEVEL, ImageError, Proposal, State};
+use crate::{
+    Assignment, FEATURE_LEVEL, ImageError, LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, Proposal, State,
+};
 
 /// The default number of scenarios, which is small enough to run in every build.
 const SCENARIOS: u64 = 40;
@@ -72,7 +74,7 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
                 {
                     // Use a fixed supported level, so that adding a feature level does not change
                     // the seeded scenarios of released levels.
-                    *known = level.max(13);
+                    *known = level.max(LEVEL_0_2);
                 }
                 let answer = state.apply(now, proposal).ok();
                 answers.update(format!("{answer:?}").as_bytes());
@@ -81,18 +83,15 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
         }
         [answers, chains].map(|it| it.finalize().to_hex()[..8].to_owned())
     };
-    let (answers, chains): (Vec<_>, Vec<_>) =
-        (1..=FEATURE_LEVEL).map(|it| played(it).into()).unzip();
-    let unless = "unless only these stories have changed, or how an effect is printed";
-    let before = [
-        "050481e4", "a63dfb3a", "a63dfb3a", "a63dfb3a", "a63dfb3a", "f9478474", "7cc82486",
-        "7cc82486", "7cc82486", "7cc82486", "10ef16a3", "10ef16a3", "10ef16a3",
-    ];
-    assert_eq!(answers[..13], before, "a released level behaves differently; {unless}");
-    assert_eq!(chains[12], "e1bf423e", "the rows of release 0.2.0 (level 13) changed; {unless}");
+    let unless = "unless only these scenarios have changed, or how an effect is printed";
+    let [answers, _] = played(LEVEL_0_1);
+    assert_eq!(answers, "050481e4", "release 0.1.0 behaves differently; {unless}");
+    let [answers, chains] = played(LEVEL_0_2);
+    assert_eq!(answers, "10ef16a3", "release 0.2.0 behaves differently; {unless}");
+    assert_eq!(chains, "e1bf423e", "the rows of release 0.2.0 changed; {unless}");
     assert_eq!(
-        (FEATURE_LEVEL, &*answers[answers.len() - 1], &*chains[chains.len() - 1]),
-        (14, "c769bd99", "86d330c4"),
+        (FEATURE_LEVEL, played(FEATURE_LEVEL)),
+        (LEVEL_0_3, ["c769bd99", "86d330c4"].map(str::to_owned)),
         "update these hashes only if this level is not released yet"
     );
 }
@@ -101,7 +100,7 @@ fn run_scenario(seed: u64) -> BTreeMap<&'static str, u64> {
     let mut random = Random(seed);
     let mut seen = BTreeMap::new();
     let mut count = |what| *seen.entry(what).or_insert(0) += 1;
-    let level = if random.below(4) == 0 { 1 } else { FEATURE_LEVEL };
+    let level = if random.below(4) == 0 { LEVEL_0_1 } else { FEATURE_LEVEL };
     let mut stage = Stage::at_level(level);
     for turn in 0..PROPOSALS_PER_SCENARIO {
         let mut step: Step = random.bytes(6).try_into().expect("six bytes");

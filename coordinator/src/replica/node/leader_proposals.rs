@@ -2,12 +2,13 @@
 //!
 //! - Periodic comparisons of the hash chain, a running hash of all applied proposals, to detect
 //!   replicas that have diverged.
-//! - Raising the feature level of a new cluster, or of a single coordinator without a network
-//!   address. The `upgrade` module handles all other increases.
+//! - Raising the feature level of a new cluster, of a cluster at the level of release 0.1.0, or of
+//!   a single coordinator without a network address. All other increases wait for a grace period,
+//!   which the coordinator's `upgrade` module handles.
 
 use std::collections::VecDeque;
 
-use steading_core::Proposal;
+use steading_core::{LEVEL_0_2, Proposal, check_level_supported};
 
 use super::{Node, ReplicaError};
 
@@ -51,17 +52,10 @@ impl Node {
         if self.leads == 0 {
             return None;
         }
-        let (index, level) = (self.applied.index, self.state.feature_level());
-        let known = || match self.state.supported_feature_level() {
-            Some(level) => level.min(self.known_level),
-            // A single coordinator without a network address has no replica record in the state, so
-            // use the feature level that its binary supports.
-            None if self.is_alone() => self.known_level,
-            None => level,
-        };
-        let waits = || self.state.pending_upgrade().is_some();
-        if self.known_level > level && index > self.chains.raised && known() > level && !waits() {
-            let level = known();
+        let index = self.applied.index;
+        if index > self.chains.raised
+            && let Some(level) = self.level_to_raise_now()
+        {
             self.chains.raised = index;
             return Some(Proposal::SetFeatureLevel { level });
         }
@@ -71,6 +65,25 @@ impl Node {
         }
         self.chains.compared = index;
         Some(Proposal::CompareChain { index, chain: self.state.chain() })
+    }
+
+    /// The higher feature level that every replica supports, unless the upgrade has a grace period.
+    fn level_to_raise_now(&self) -> Option<u32> {
+        let current = self.state.feature_level();
+        // An upgrade from release 0.1.0 has no grace period, because coordinators serve neither
+        // clients nor agents at that level.
+        let waits = || current >= LEVEL_0_2 && self.state.pending_upgrade().is_some();
+        if self.known_level <= current || waits() {
+            return None;
+        }
+        let level = match self.state.supported_feature_level() {
+            Some(level) => level.min(self.known_level),
+            // A single coordinator without a network address has no replica record in the state, so
+            // use the feature level that its binary supports.
+            None if self.is_alone() => self.known_level,
+            None => return None,
+        };
+        (level > current && check_level_supported(level, self.known_level).is_ok()).then_some(level)
     }
 
     /// Whether this replica's hash chain is comparable with its peers' chains. A chain is not

@@ -19,7 +19,9 @@ use std::collections::BTreeMap;
 
 use raft::eraftpb::{Entry, EntryType, Message};
 use raft::{RawNode, StateRole};
-use steading_core::{Effect, FEATURE_LEVEL, Proposal, Rejection, State};
+use steading_core::{
+    Effect, FEATURE_LEVEL, Proposal, Rejection, State, UnsupportedLevel, check_level_supported,
+};
 use steading_model::Timestamp;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader};
 use tokio::sync::{mpsc, oneshot};
@@ -101,11 +103,8 @@ pub enum ReplicaError {
          empty data directory. If most of them have stopped, see ops/runbooks/lost-quorum.md"
     )]
     Diverged { index: u64 },
-    #[error(
-        "the cluster is at feature level {level}, but this version supports only level {known}: \
-         start the version that ran here before, or a later one"
-    )]
-    Level { level: u32, known: u32 },
+    #[error(transparent)]
+    Level(#[from] UnsupportedLevel),
     #[error("Raft requires snapshot {index}, which was not received")]
     NotReceived { index: u64 },
 }
@@ -260,7 +259,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// [`ReplicaError::Level`] if the cluster is already at a higher level.
+    /// [`ReplicaError::Level`] if this replica cannot work at the cluster's level.
     pub(crate) fn set_known_level(&mut self, known: u32) -> Result<(), ReplicaError> {
         self.known_level = known;
         self.check_known(self.state.feature_level())
@@ -410,8 +409,9 @@ impl Node {
             self.compare(&proposal)?;
             // Stop the replica if the cluster is moving to a feature level that this binary does
             // not support. Skip the check if the state machine will reject the new level anyway,
-            // because some replica has been downgraded since the proposal.
+            // because it is no increase or some replica has been downgraded since the proposal.
             if let Proposal::SetFeatureLevel { level } = proposal
+                && level > self.state.feature_level()
                 && self.state.supported_feature_level().is_none_or(|known| known >= level)
             {
                 self.check_known(level)?;
@@ -451,11 +451,10 @@ impl Node {
         applied
     }
 
-    /// Fails if `level` is higher than this binary supports, because the replica could not
-    /// interpret later entries.
+    /// Fails if this binary does not support `level`, because the replica could not interpret later
+    /// entries.
     fn check_known(&self, level: u32) -> Result<(), ReplicaError> {
-        let known = self.known_level;
-        if level > known { Err(ReplicaError::Level { level, known }) } else { Ok(()) }
+        Ok(check_level_supported(level, self.known_level)?)
     }
 
     fn request_read_index(&mut self, output: &mut Output) {

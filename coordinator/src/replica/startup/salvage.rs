@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use steading_base::io_error;
-use steading_core::{FEATURE_LEVEL, State};
+use steading_core::{FEATURE_LEVEL, State, check_level_supported};
 
 use super::open::{OpenParams, StartError, open_log, read_image, read_snapshot};
 use crate::replica::node::{CheckpointPolicy, ReplicaError, decode_batch};
@@ -61,6 +61,12 @@ pub(crate) fn salvage(dir: &Path, segment_bytes: u64) -> Result<Salvaged, StartE
         Some(found) => found,
         None => read_snapshot(&*vfs, &dir.join("snapshots"), &recovered, &identity)?,
     };
+    // Check every level that the log passes through, because an entry that is applied under the
+    // rules of another level yields a wrong state.
+    let check_level = |state: &State| {
+        check_level_supported(state.feature_level(), FEATURE_LEVEL).map_err(ReplicaError::Level)
+    };
+    check_level(&state)?;
     let mut last = meta.at;
     for record in recovered.entries {
         let Record::Entry { at, kind, data, .. } = record else { continue };
@@ -76,6 +82,7 @@ pub(crate) fn salvage(dir: &Path, segment_bytes: u64) -> Result<Salvaged, StartE
         for proposal in proposals {
             // A rejected proposal leaves the state unchanged.
             let _ = state.apply(now, proposal);
+            check_level(&state)?;
         }
     }
     drop(state.take_writes());

@@ -12,7 +12,9 @@ mod stored;
 use std::path::Path;
 use std::sync::Arc;
 
-use steading_core::{Effect, FEATURE_LEVEL, NewAgent, Proposal};
+use steading_core::{
+    Effect, FEATURE_LEVEL, LEVEL_0_1, LEVEL_0_2, LEVEL_0_3, NewAgent, Proposal, UnsupportedLevel,
+};
 use steading_model::AgentId;
 
 use super::simulation::faulty_file_system::SimFs;
@@ -170,18 +172,55 @@ async fn older_version_refuses_a_higher_feature_level() {
     assert!(why.contains(&format!("the cluster is at feature level {NEXT_LEVEL}")), "{why}");
 }
 
+#[tokio::test]
+async fn log_that_reaches_the_level_of_an_unreleased_build_is_refused() {
+    const UNRELEASED: u32 = 7;
+    let is_refusal = |error: &ReplicaError| {
+        matches!(error, ReplicaError::Level(UnsupportedLevel::Unreleased { level: UNRELEASED }))
+    };
+    let dir = tempfile::tempdir().unwrap();
+    let (replica, thread) = start_as(dir.path(), UNRELEASED);
+    // The replica stops when it applies this entry, which stays in the log.
+    replica.propose(Proposal::SetFeatureLevel { level: UNRELEASED }).await.unwrap_err();
+    tokio::task::spawn_blocking(|| thread.join()).await.unwrap().unwrap_err();
+
+    let error = match Replica::start(options(dir.path())) {
+        Ok(StartedReplica { thread, .. }) => {
+            tokio::task::spawn_blocking(|| thread.join()).await.unwrap().unwrap_err().into()
+        }
+        Err(error) => error,
+    };
+    assert!(matches!(&error, StartError::Replica(error) if is_refusal(error)), "{error}");
+    let error = super::salvage(dir.path(), options(dir.path()).segment_bytes).unwrap_err();
+    assert!(matches!(&error, StartError::Replica(error) if is_refusal(error)), "{error}");
+}
+
+#[tokio::test]
+async fn only_the_upgrade_from_release_0_1_skips_the_grace_period() {
+    let dir = tempfile::tempdir().unwrap();
+    let (replica, thread) = start_as(dir.path(), LEVEL_0_1);
+    replica.propose(announced(&replica, LEVEL_0_1)).await.unwrap();
+    stop(&replica, thread).await;
+
+    let (replica, thread) = start_as(dir.path(), LEVEL_0_2);
+    assert_eq!(settled_level(&replica).await, LEVEL_0_1, "the replica's row still shows 0.1.0");
+    replica.propose(announced(&replica, LEVEL_0_2)).await.unwrap();
+    assert_eq!(settled_level(&replica).await, LEVEL_0_2);
+    stop(&replica, thread).await;
+
+    let (replica, thread) = start_as(dir.path(), LEVEL_0_3);
+    replica.propose(announced(&replica, LEVEL_0_3)).await.unwrap();
+    assert_eq!(settled_level(&replica).await, LEVEL_0_2);
+    assert_eq!(replica.view().pending_upgrade().map(|(level, _)| level), Some(LEVEL_0_3));
+    stop(&replica, thread).await;
+}
+
 /// A newer version that was rolled back may have hashed different bytes. Chain comparisons are
 /// therefore skipped until the chain restarts.
 #[tokio::test]
 async fn rolled_back_version_does_not_cause_false_divergence() {
     let dir = tempfile::tempdir().unwrap();
     let wrong = |at: u64| Proposal::CompareChain { index: at, chain: [1; 32] };
-    let announced = |replica: &Replica, level| Proposal::UpdateReplica {
-        replica: replica.id(),
-        storage_id: replica.storage_id().to_owned(),
-        endpoint: "https://a:1".into(),
-        level,
-    };
     let (replica, thread, _notices) = start(dir.path());
     replica.propose(announced(&replica, FEATURE_LEVEL)).await.unwrap();
     let mut changes = replica.changes();
@@ -209,6 +248,24 @@ async fn rolled_back_version_does_not_cause_false_divergence() {
     assert!(matches!(refused, Err(ProposeError::Stopped | ProposeError::Unknown)), "{refused:?}");
     let ended = tokio::task::spawn_blocking(|| thread.join()).await.unwrap();
     assert!(matches!(ended, Err(ReplicaError::Diverged { .. })), "{ended:?}");
+}
+
+/// The proposal with which a replica records the feature level that it supports.
+fn announced(replica: &Replica, level: u32) -> Proposal {
+    Proposal::UpdateReplica {
+        replica: replica.id(),
+        storage_id: replica.storage_id().to_owned(),
+        endpoint: "https://a:1".into(),
+        level,
+    }
+}
+
+/// The feature level after two more log entries. The leader makes its own proposals between
+/// entries, so an increase that was due has been applied by then.
+async fn settled_level(replica: &Replica) -> u32 {
+    register(replica, "one").await;
+    register(replica, "two").await;
+    replica.view().feature_level()
 }
 
 fn on_a_simulated_disk() -> StepReplica {
@@ -261,6 +318,12 @@ fn options(dir: &Path) -> Options {
 fn start(dir: &Path) -> (Replica, ReplicaThread, tokio::sync::mpsc::Receiver<Notice>) {
     let StartedReplica { replica, thread, notices, .. } = Replica::start(options(dir)).unwrap();
     (replica, thread, notices)
+}
+
+/// Starts a replica as a version whose newest feature level is `feature_level`.
+fn start_as(dir: &Path, feature_level: u32) -> (Replica, ReplicaThread) {
+    let started = Replica::start(Options { feature_level, ..options(dir) }).unwrap();
+    (started.replica, started.thread)
 }
 
 async fn stop(replica: &Replica, thread: ReplicaThread) {

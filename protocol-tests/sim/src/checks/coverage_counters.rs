@@ -91,6 +91,7 @@ seen! {
     Left = "members stopped once they were out",
     Upgraded = "replicas upgraded",
     WentBack = "replicas that went back to the version before",
+    Deleted = "runs deleted after an upgrade",
     ForeignOffered = "jobs of foreign runs offered",
     SecretsGiven = "jobs offered with secrets of the project",
     Deployed = "jobs that began with their approvals",

@@ -38,7 +38,7 @@ pub(crate) struct Audit {
     /// Every lease epoch granted so far.
     epochs: BTreeSet<u64>,
     epoch: u64,
-    /// Runs removed by the retention limit.
+    /// Runs removed by the retention limit or deleted on request.
     retired: BTreeSet<RunId>,
     run: u64,
     job: u64,
@@ -198,6 +198,12 @@ impl Audit {
                 let before = self.retired.len();
                 self.retired.extend(gone);
                 self.tally.record_many(Seen::Retired, (self.retired.len() - before) as u64);
+            }
+            Proposal::DeleteRun { run, .. } => {
+                self.tally.record(Seen::Deleted);
+                let had_ended = before.run(*run).is_some_and(|run| run.has_ended());
+                ensure(had_ended, || format!("{run} was deleted before it ended"))?;
+                self.retired.insert(*run);
             }
             _ => (),
         }

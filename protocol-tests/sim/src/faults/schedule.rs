@@ -5,7 +5,7 @@
 
 use steading_coordinator::replica::CheckpointPolicy;
 use steading_coordinator::replica::simulation::faulty_file_system::Dice;
-use steading_core::{FEATURE_LEVEL, LEVEL_SECOND};
+use steading_core::{FEATURE_LEVEL, LEVEL_0_2};
 
 use crate::event_queue::{MS, S, Us};
 use crate::network::{NetworkConditions, Peer};
@@ -35,8 +35,7 @@ pub enum Focus {
     LateAgents,
     /// Disks are rolled back to an earlier state while other replicas are unavailable.
     OldDisks,
-    /// A rolling upgrade from the last version without multi-project support, with the usual mix of
-    /// faults.
+    /// A rolling upgrade from release 0.2.0, with the usual mix of faults.
     Upgrade,
     /// Voting on deployment requests, with the usual mix of faults.
     Promotion,
@@ -60,7 +59,7 @@ impl Options {
     /// The highest feature level (cluster-wide version) that the cluster's initial replicas
     /// support.
     pub(crate) fn first_level(&self) -> u32 {
-        if self.focus == Some(Focus::Upgrade) { LEVEL_SECOND } else { FEATURE_LEVEL }
+        if self.focus == Some(Focus::Upgrade) { LEVEL_0_2 } else { FEATURE_LEVEL }
     }
 }
 

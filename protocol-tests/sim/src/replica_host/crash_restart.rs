@@ -15,7 +15,7 @@ impl World {
     /// round that the replica survived. An unsupported feature level and a detected disk rollback
     /// are also acceptable. Any other error is a violation.
     pub(super) fn stopped(&mut self, replica: usize, error: &ReplicaError) {
-        if matches!(error, ReplicaError::Level { .. }) {
+        if matches!(error, ReplicaError::Level(_)) {
             return self.upgrade_outdated_replica(replica);
         }
         let host = &self.hosts[replica];

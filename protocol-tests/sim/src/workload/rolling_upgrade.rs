@@ -1,18 +1,19 @@
-//! Simulates a rolling upgrade from the last version without multi-project support.
+//! Simulates a rolling upgrade from release 0.2.0.
 //!
 //! The operator upgrades one replica at a time and rolls some replicas back. The operator also
 //! tries too early to raise the feature level, the cluster-wide version that enables new behaviour.
-//! Users submit untrusted runs as soon as the farm accepts them.
+//! Once the level is raised, the operator deletes finished runs, which release 0.2.0 cannot do.
+//! Users submit runs of every trust level throughout.
 //!
-//! The old version has no trust levels, so it would give an untrusted run the access of a regular
-//! run. The simulator cannot observe that directly, because it runs the same code for both
-//! versions. It checks instead that an old replica's state never contains a run with a trust level.
+//! The simulator runs the same code for both versions, so it cannot observe how the old version
+//! would misread the new level's rows. It checks instead that an old replica's state never reaches
+//! that level, and that the level's migration takes effect exactly when the level is raised.
 
 use steading_core::{
-    Effect, LEVEL_SECOND, LEVEL_THIRD, NewRun, NewValue, PROJECT_DEFAULT, Proposal, State, Tenancy,
+    Effect, LEVEL_0_2, LEVEL_0_3, NewRun, NewValue, PROJECT_DEFAULT, Proposal, State, Tenancy,
     ValueKind,
 };
-use steading_model::{Trust, UNTRUSTED_LABEL_PREFIX};
+use steading_model::{Digest, Principal, Trust, UNTRUSTED_LABEL_PREFIX};
 
 use super::workflow_generator;
 use crate::checks::coverage_counters::{Seen, Tally};
@@ -27,21 +28,27 @@ impl World {
         if self.options.focus != Some(Focus::Upgrade) {
             return;
         }
-        if self.audit.state.feature_level() >= LEVEL_THIRD {
-            return self.set_up_project();
+        match self.audit.state.feature_level() {
+            // The first leader has yet to raise the new cluster to the level of the old version.
+            ..LEVEL_0_2 => return,
+            LEVEL_0_2 => (),
+            _ => {
+                self.set_up_project();
+                return self.delete_finished_run();
+            }
         }
         let replica = self.dice.below(self.hosts.len() as u64) as usize;
         let goes_back = self.dice.chance(1, 8);
         let host = &mut self.hosts[replica];
-        if host.supported_level < LEVEL_THIRD {
+        if host.supported_level < LEVEL_0_3 {
             self.start_new_version(replica);
         } else if goes_back && !host.is_empty {
-            (host.supported_level, host.downgraded) = (LEVEL_SECOND, true);
+            (host.supported_level, host.downgraded) = (LEVEL_0_2, true);
             self.count_event(Seen::WentBack);
             self.crash(replica, 200 * MS);
         }
         if self.clients[0].calls.len() < 2 {
-            self.operate(Proposal::SetFeatureLevel { level: LEVEL_THIRD });
+            self.operate(Proposal::SetFeatureLevel { level: LEVEL_0_3 });
         }
     }
 
@@ -55,8 +62,8 @@ impl World {
         self.start_new_version(replica);
     }
 
-    /// Assigns a new run to the project with a random trust level, once the upgrade scenario has
-    /// created the project.
+    /// Assigns a new run to the project with a random trust level, in the upgrade scenario and once
+    /// the project exists.
     pub(crate) fn with_random_trust(&mut self, run: NewRun) -> NewRun {
         let project =
             self.audit.state.project(&workflow_generator::project()).map(|project| project.id);
@@ -69,7 +76,7 @@ impl World {
 
     fn start_new_version(&mut self, replica: usize) {
         self.count_event(Seen::Upgraded);
-        self.hosts[replica].supported_level = LEVEL_THIRD;
+        self.hosts[replica].supported_level = LEVEL_0_3;
         let down = 50 * MS + self.dice.below(S);
         self.crash(replica, down);
     }
@@ -85,24 +92,40 @@ impl World {
                 kind: ValueKind::Secret,
                 name: "TOKEN".to_owned(),
                 value: Some(NewValue { bytes: vec![7], trusted_only: false, repeatable: false }),
-                by: steading_model::Principal::farm(),
+                by: Principal::farm(),
             },
         };
         self.operate(proposal);
     }
+
+    /// Sometimes deletes the oldest finished run, with a proposal that needs the new level.
+    fn delete_finished_run(&mut self) {
+        let finished = self.audit.state.runs_newest_first().filter(|run| run.has_ended());
+        let Some(run) = finished.last().map(|run| run.id) else { return };
+        if self.clients[0].calls.len() < 2 && self.dice.chance(1, 2) {
+            let manifest = Digest { hash: [4; 32], size: run.counter() };
+            self.operate(Proposal::DeleteRun { run, manifest, by: Principal::farm() });
+        }
+    }
 }
 
-/// Checks the trust invariants on one replica's state and effects. `knows` is the highest feature
-/// level that the replica supports.
+/// Checks the upgrade and trust invariants on one replica's state and effects. `knows` is the
+/// highest feature level that the replica supports.
 pub(crate) fn check(
     (state, knows): (&State, u32),
     effects: &[Effect],
     tally: &mut Tally,
 ) -> Result<(), String> {
-    let would_skip = || state.runs_newest_first().any(|run| run.definition.tenancy.is_some());
-    ensure(knows >= LEVEL_THIRD || !would_skip(), || {
-        "a replica of the version before has a run whose trust it cannot read".to_owned()
+    let level = state.feature_level();
+    ensure(level <= knows, || {
+        format!("a replica that supports level {knows} is at level {level}")
     })?;
+    // The migration to level 14 isolates the cached results of every unconfigured project.
+    for project in state.projects().filter(|project| !project.configured) {
+        ensure(project.isolates_regular_runs == (level >= LEVEL_0_3), || {
+            format!("project `{}` does not share results as level {level} requires", project.name)
+        })?;
+    }
     for effect in effects {
         let Effect::Offer { agent, lease, .. } = effect else { continue };
         let Some(run) = state.leased_job(*lease).and_then(|job| state.run(job.run)) else {
@@ -119,8 +142,5 @@ pub(crate) fn check(
         let may = run.definition.tenancy.as_ref().is_some_and(|it| it.trust != Trust::Foreign);
         ensure(may || !has_secrets, || format!("{id} is handed a secret of the project"))?;
     }
-    let level = state.feature_level();
-    ensure(level < LEVEL_THIRD || state.rights("u", PROJECT_DEFAULT).is_some(), || {
-        "a right was lost".to_owned()
-    })
+    ensure(state.rights("u", PROJECT_DEFAULT).is_some(), || "a right was lost".to_owned())
 }

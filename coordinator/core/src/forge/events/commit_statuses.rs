@@ -8,7 +8,6 @@ use std::sync::Arc;
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, REPORTS_PER_PROPOSAL_MAX, truncate_utf8};
 use steading_model::{Conclusion, RunId};
 
-use crate::cluster::feature_level::LEVEL_FIFTH;
 use crate::forge::rows::{About, Check, CheckKey, PendingStatus};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::at_most;
@@ -40,7 +39,6 @@ impl State {
     /// Removes pending statuses that were delivered or given up. Skips a status whose version has
     /// changed or whose run is still in progress.
     pub(crate) fn settle_reports(&mut self, reports: &[(Check, u64)]) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         at_most("number of reports", reports.len(), REPORTS_PER_PROPOSAL_MAX)?;
         for (check, version) in reports {
             let Some(report) = self.report(&check.key()).filter(|it| it.version == *version) else {

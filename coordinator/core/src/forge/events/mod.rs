@@ -13,7 +13,7 @@ use steading_model::codec::Encode as _;
 use steading_model::limits::{HEADS_PER_PROPOSAL_MAX, PROJECT_PATTERNS_MAX, REF_BYTES_MAX};
 use steading_model::{ProjectId, Role, SpiffeId};
 
-use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_FIFTH};
+use crate::cluster::feature_level::LEVEL_0_3;
 use crate::forge::rows::{ForgeAccount, Head, HeadUpdate, NewRepository, Repository, Workflow};
 use crate::machine::effect::Rejection;
 use crate::machine::limits::{at_most, check_permanent_capacity};
@@ -79,7 +79,6 @@ impl State {
         name: String,
         account: Option<ForgeAccount>,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         SpiffeId::new("cluster", Role::Client, &name).map_err(|_| Rejection::MemberName)?;
         let known = self.account(&name).map(|it| (it.forge, &it.url));
         // An account that is in use cannot move to another server, where the same repository IDs
@@ -105,7 +104,6 @@ impl State {
         name: String,
         new: NewRepository,
     ) -> Result<(), Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         self.account(&new.forge).ok_or(Rejection::ForgeUnknown)?;
         at_most("size in bytes of the repository's secrets", new.to_bytes().len(), ROW_BYTES_MAX)?;
         let is_it =
@@ -182,7 +180,6 @@ impl State {
     }
 
     fn known_repository(&self, name: &str) -> Result<&Repository, Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         self.repository(name).ok_or(Rejection::RepositoryUnknown)
     }
 

@@ -22,7 +22,7 @@ use steading_model::codec::Encode as _;
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, WORKFLOWS_MAX, truncate_utf8};
 use steading_model::{Conclusion, Principal, ProjectId, Right, RunId};
 
-use crate::cluster::feature_level::{LEVEL_0_3, LEVEL_FIFTH};
+use crate::cluster::feature_level::LEVEL_0_3;
 use crate::forge::rows::{
     About, Cause, CheckKey, Event, EventEnd, EventKey, Head, HeadUpdate, NewEvent, Progress,
     Workflow,
@@ -553,7 +553,6 @@ impl State {
     }
 
     fn known_event(&self, key: EventKey) -> Result<&Event, Rejection> {
-        self.check_level(LEVEL_FIFTH)?;
         self.event(key).ok_or(Rejection::EventUnknown)
     }
 

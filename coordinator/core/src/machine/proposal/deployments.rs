@@ -10,7 +10,7 @@ use super::Lease;
 use crate::deploy::rows::{EnvironmentKey, NewRelease, Policy, RolloutStatus};
 use crate::projects::rows::ProjectKey;
 
-/// A proposal that concerns deployments. Requires feature level 6 unless stated otherwise.
+/// A proposal that concerns deployments. Requires feature level 13 unless stated otherwise.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Promotion {
     /// Replaces the certificates, forge logins and email addresses that are linked to a user. A

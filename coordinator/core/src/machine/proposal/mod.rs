@@ -83,7 +83,7 @@ pub enum Proposal {
     /// ended.
     ResolveClaim { scope: ProjectName, action: Digest, lease: Lease, resolution: Resolution },
     /// Records an artifact of the run. The artifact belongs to the job that recorded it. Later
-    /// attempts of that job can replace it, but other jobs need `overwrite`. Below feature level 2,
+    /// attempts of that job can replace it, but other jobs need `overwrite`. At feature level 1,
     /// the last upload of a name wins.
     RecordArtifact {
         lease: Lease,

@@ -44,9 +44,9 @@ pub struct NewRun {
     pub priority: i32,
     /// The concurrency group that the run holds from its start to its end.
     pub concurrency: Option<Concurrency>,
-    /// The run's project ID and trust level. `None` for a run that was admitted below feature
-    /// level 3. Such a run uses the shared cache namespace, has the project's name as its cache
-    /// scope, and gets no project secrets or variables.
+    /// The run's project ID and trust level. `None` for a run that release 0.1.0 admitted.
+    /// Such a run uses the shared cache namespace, has the project's name as its cache scope, and
+    /// gets no project secrets or variables.
     pub tenancy: Option<Tenancy>,
 }
 
@@ -134,14 +134,14 @@ pub struct NewJob {
     /// The concurrency group that the job holds from when it may start until it finishes, across
     /// all attempts.
     pub concurrency: Option<Concurrency>,
-    /// The deployment settings of a job with an environment. Not allowed below feature level 6,
-    /// because an older replica would run the job without checking any rules.
+    /// The deployment settings of a job with an environment. Not allowed at feature level 1,
+    /// because release 0.1.0 would run the job without checking any rules.
     pub deploy: Option<Arc<NewDeploy>>,
     /// Whether the job's `if` is also true in a cancelled run, so that only a forced cancellation
-    /// ends the job. Ignored below feature level 6.
+    /// ends the job. Ignored at feature level 1.
     pub outlives_cancel: bool,
     /// Whether the job belongs to a rollback run. Newer members of its concurrency group cannot
-    /// displace such a job. Ignored below feature level 6.
+    /// displace such a job. Ignored at feature level 1.
     pub is_rollback: bool,
     /// `None` if the job cannot have side effects, or was planned by release 0.2.0.
     pub credentials: Option<Arc<Credentials>>,

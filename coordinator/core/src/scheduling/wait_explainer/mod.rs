@@ -18,7 +18,7 @@ use steading_model::{
 
 pub use wait_reason::Wait;
 
-use crate::cluster::feature_level::LEVEL_THIRD;
+use crate::cluster::feature_level::LEVEL_0_2;
 use crate::deploy::Unmet;
 use crate::deploy::rows::RequestStage;
 use crate::machine::effect::Rejection;
@@ -229,7 +229,7 @@ impl State {
             self.known_agents().flat_map(|agent| &agent.definition.labels).collect();
         if let Some(label) = lane.labels.iter().find(|label| !known.contains(label)) {
             let is_foreign =
-                |label: &str| self.is_at(LEVEL_THIRD) && label.starts_with(UNTRUSTED_LABEL_PREFIX);
+                |label: &str| self.is_at(LEVEL_0_2) && label.starts_with(UNTRUSTED_LABEL_PREFIX);
             let alike = known.into_iter().filter(|other| is_foreign(other) == is_foreign(label));
             // Collect more labels than the message shows, because internal labels are filtered out
             // later.

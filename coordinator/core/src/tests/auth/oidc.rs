@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 use steading_model::{Principal, Role, Timestamp};
 
 use crate::testkit::Stage;
-use crate::{Issuer, NewToken, Proposal, PublicKey, Rejection, Rotation};
+use crate::{Issuer, LEVEL_0_2, LEVEL_0_3, NewToken, Proposal, PublicKey, Rejection, Rotation};
 
 const HOUR_MS: u64 = 3_600_000;
 
 #[test]
 fn a_key_is_published_a_day_before_it_signs_and_for_as_long_as_its_tokens_last() {
-    let mut stage = Stage::at_level(3);
+    let mut stage = Stage::at_level(LEVEL_0_2);
     for (hour, added, published, signs) in [
         (1, Some(("b", Rotation::First)), "b", "b"),
         (1, Some(("late", Rotation::First)), "b", "b"),
@@ -38,7 +38,7 @@ fn a_key_is_published_a_day_before_it_signs_and_for_as_long_as_its_tokens_last()
 
 #[test]
 fn issuer_reserves_its_client_name_and_a_restore_removes_issuers() {
-    let (mut stage, now) = (Stage::at_level(3), Timestamp::from_ms(HOUR_MS));
+    let (mut stage, now) = (Stage::at_level(LEVEL_0_2), Timestamp::from_ms(HOUR_MS));
     for (name, url) in [("one", "https://a"), ("other", "https://b")] {
         let issuer = Some(issuer(url));
         stage.apply(now, Proposal::SetIssuer { name: name.into(), issuer }).unwrap();
@@ -72,7 +72,7 @@ fn issuer_reserves_its_client_name_and_a_restore_removes_issuers() {
 
 #[test]
 fn a_refresh_renews_keys_for_a_day_and_leaves_pinned_keys_alone() {
-    let (mut stage, now) = (Stage::at_level(14), Timestamp::from_ms(HOUR_MS));
+    let (mut stage, now) = (Stage::at_level(LEVEL_0_3), Timestamp::from_ms(HOUR_MS));
     for (name, pinned) in [("fetched", false), ("pinned", true)] {
         let issuer = Some(Issuer { pinned, ..issuer("https://a") });
         stage.apply(now, Proposal::SetIssuer { name: name.into(), issuer }).unwrap();
@@ -89,7 +89,7 @@ fn a_refresh_renews_keys_for_a_day_and_leaves_pinned_keys_alone() {
 
 #[test]
 fn a_manual_refresh_extends_an_expiry_but_does_not_create_one() {
-    let (mut stage, now) = (Stage::at_level(14), Timestamp::from_ms(HOUR_MS));
+    let (mut stage, now) = (Stage::at_level(LEVEL_0_3), Timestamp::from_ms(HOUR_MS));
     for (name, refreshed) in [("expiring", Some(now)), ("upgraded", None)] {
         let issuer = Some(Issuer { refreshed, ..issuer("https://a") });
         stage.apply(now, Proposal::SetIssuer { name: name.into(), issuer }).unwrap();

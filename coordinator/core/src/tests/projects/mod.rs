@@ -9,17 +9,17 @@ use steading_model::{Trust, UNTRUSTED_LABEL_PREFIX};
 use super::properties::{all_agents, elapsed_ms, proposal, some_cases, step};
 use crate::placement::{Memory, place};
 use crate::testkit::{Stage, check};
-use crate::{Effect, LEVEL_SECOND, LEVEL_THIRD, Proposal, RUNS_GAP};
+use crate::{Effect, LEVEL_0_1, LEVEL_0_2, Proposal, RUNS_GAP};
 
 #[test]
 fn upgrade_keeps_permissions_and_gives_old_runs_no_secrets() {
-    Stage::at_level(LEVEL_SECOND).execute(
+    Stage::at_level(LEVEL_0_1).execute(
         "0s admit R1 a project=Acme/Web
          0s admit R2 a project=@1
          0s show rights ada Acme/Web  -> run
-         0s project web               -> ! feature level 3 is not available; the cluster is at level 2
-         0s admit R3 a trust=foreign  -> ! feature level 3 is not available; the cluster is at level 2
-         1s level 3
+         0s project web               -> ! feature level 13 is not available; the cluster is at level 1
+         0s admit R3 a trust=foreign  -> ! feature level 13 is not available; the cluster is at level 1
+         1s level 13
          1s show projects             -> Acme/Web@1
          1s show rights ada Acme/Web  -> run
          1s show rights ada to-come   -> run
@@ -29,7 +29,7 @@ fn upgrade_keeps_permissions_and_gives_old_runs_no_secrets() {
          3s show secrets run-3        -> TOKEN
          4s project Other             -> ! a project name may contain only lower-case letters, digits, `.`, `_` and `-`, and at most 64 characters
          5s grant * * none
-         5s level 4
+         5s level 14
          5s show rights ada Acme/Web  -> none",
     );
 }
@@ -90,14 +90,17 @@ fn restricted_agent_serves_only_the_project_of_its_first_job() {
 }
 
 #[test]
-fn run_with_a_tenancy_requires_feature_level_three() {
+fn run_with_a_tenancy_requires_the_level_of_release_0_2() {
     let mut stage = Stage::default();
     stage.execute("0s project p \n 0s admit R1 a trust=foreign \n 0s admit R2 a");
     let level = |run: &crate::Run| {
         let run = crate::NewRun::clone(&run.definition);
         Proposal::AdmitRun { run, jobs: Vec::new(), sealed: true, complete: true }.feature_level()
     };
-    assert_eq!(stage.state.runs_newest_first().map(level).collect::<Vec<_>>(), [1, LEVEL_THIRD]);
+    assert_eq!(
+        stage.state.runs_newest_first().map(level).collect::<Vec<_>>(),
+        [LEVEL_0_1, LEVEL_0_2]
+    );
 }
 
 #[test]

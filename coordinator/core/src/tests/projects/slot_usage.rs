@@ -38,7 +38,7 @@ fn no_usage_is_recorded_at_level_one() {
     let mut stage = Stage::at_level(1);
     stage.execute(TWO_ATTEMPTS);
     let refused = stage.apply(stage.state.now(), slots(&["spot"]));
-    assert_eq!(refused, Err(Rejection::FeatureLevel { level: 2, current: 1 }));
+    assert_eq!(refused, Err(Rejection::FeatureLevel { level: 13, current: 1 }));
     assert_eq!(stage.state.usage.len(), 0);
 }
 
