@@ -38,7 +38,7 @@ use crate::containers::JobContainers;
 use crate::exec::workspace::{EVENT_FILE, Workspace};
 use crate::logs::JobLogs;
 pub use crate::mask::Secrets;
-use command_files::written;
+use command_files::json_escaped_len;
 use executor::Executor;
 pub use executor::MachineExecutor;
 use job::pre_post_steps::Stages;
@@ -349,7 +349,8 @@ impl Job<'_> {
     ) {
         let JobResult { summary: all, annotations: known, .. } = &mut self.end.result;
         if summary.is_empty()
-            || written(all) + written("\n") + written(summary) <= JOB_SUMMARY_BYTES_MAX
+            || json_escaped_len(all) + json_escaped_len("\n") + json_escaped_len(summary)
+                <= JOB_SUMMARY_BYTES_MAX
         {
             reports::step_summary::add(all, summary);
         } else {
@@ -533,7 +534,7 @@ impl Job<'_> {
         let mut bytes = 0;
         // As on GitHub, an empty output is omitted.
         for (name, value) in values.into_iter().filter(|(_, value)| !value.is_empty()) {
-            bytes += written(&value);
+            bytes += json_escaped_len(&value);
             let why = if self.state.secrets.occur_in(&value) {
                 "it may contain a secret".to_owned()
             } else if value.len() > OUTPUT_BYTES_MAX {

@@ -153,7 +153,7 @@ fn is_blocked_variable((name, _): &(String, String)) -> bool {
 
 /// Returns the size in bytes of `text` when escaped as a JSON string. Coordinators reject documents
 /// above a size limit.
-pub(super) fn written(text: &str) -> usize {
+pub(super) fn json_escaped_len(text: &str) -> usize {
     let bytes = text.bytes().map(|byte| match byte {
         b'"' | b'\\' | b'\n' | b'\r' | b'\t' => 2,
         0..0x20 => 6,
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn size_matches_the_json_encoding() {
         for text in ["", "plain é", "\"a\\b\"\n\t\r", "\u{0}\u{1b}[0m\u{7f}"] {
-            assert_eq!(written(text) + 2, serde_json::to_string(text).unwrap().len());
+            assert_eq!(json_escaped_len(text) + 2, serde_json::to_string(text).unwrap().len());
         }
     }
 }

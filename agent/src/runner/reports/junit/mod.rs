@@ -20,7 +20,7 @@ use steading_workflow::job::{StepResult, TestCase, TestSummary};
 use crate::cached::listed;
 use crate::logs::JobLogs;
 use crate::mask::Secrets;
-use crate::runner::command_files::written;
+use crate::runner::command_files::json_escaped_len;
 use crate::runner::state::JobState;
 use parser::{NAME_BYTES_MAX, SuiteInfo, read};
 
@@ -166,7 +166,7 @@ fn find(
     cases.retain(|it| {
         bytes += 40
             + [&it.suite, &it.name, &it.file, &it.message]
-                .map(|it| written(it))
+                .map(|it| json_escaped_len(it))
                 .iter()
                 .sum::<usize>();
         bytes <= LIST_BYTES_MAX
