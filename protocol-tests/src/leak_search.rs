@@ -13,12 +13,10 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde_json::Value;
 use steading_cas::hash::digest_of;
-use steading_coordinator::replica::simulation::step_replica::{ImageStore as _, SledStore};
-use steading_coordinator::replica::storage::file_system::RealFs;
-use steading_coordinator::replica::storage::write_ahead_log::{
-    FRAME_BYTES, LogId, Record, Wal, WalOptions,
-};
 use steading_model::DigestFunction;
+use steading_raft::simulation::step_replica::{ImageStore as _, SledStore};
+use steading_raft::storage::file_system::RealFs;
+use steading_raft::storage::write_ahead_log::{FRAME_BYTES, LogId, Record, Wal, WalOptions};
 
 /// The magic number that starts a zstd frame.
 const ZSTD: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];

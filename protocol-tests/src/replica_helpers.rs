@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use steading_coordinator::replica::CheckpointPolicy;
-use steading_coordinator::replica::simulation::faulty_file_system::SimFs;
-use steading_coordinator::replica::simulation::step_replica::Layout;
 use steading_core::{Effect, NewAgent, Proposal, State};
 use steading_model::{AgentId, Provisioning, Resources};
+use steading_raft::CheckpointPolicy;
+use steading_raft::simulation::faulty_file_system::SimFs;
+use steading_raft::simulation::step_replica::Layout;
 
 /// Builds a proposal that creates an agent row called `name`, padded with `bytes` bytes.
 pub fn register(name: &str, bytes: usize) -> Proposal {

@@ -13,12 +13,12 @@ use raft::eraftpb::{
     ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, Message, MessageType,
 };
 use serde_json::json;
-use steading_coordinator::replica::{
-    Options, ProposeError, Replica, ReplicaIds, ReplicaThread, SnapshotOutcome, StartedReplica,
-};
 use steading_core::{Effect, Proposal, placement};
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_model::{AgentId, Incarnation};
+use steading_raft::{
+    Options, ProposeError, Replica, ReplicaIds, ReplicaThread, SnapshotOutcome, StartedReplica,
+};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 

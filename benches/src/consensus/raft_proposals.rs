@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
-use steading_coordinator::replica::{Options, Replica, StartedReplica};
 use steading_core::{NewAgent, Proposal};
 use steading_model::{Provisioning, Resources};
+use steading_raft::{Options, Replica, StartedReplica};
 use tokio::sync::oneshot;
 
 use crate::disk_baseline::{Probe, SAMPLES};

@@ -9,6 +9,8 @@ use steading_proto::endpoint::Endpoint;
 use steading_proto::v1;
 use steading_proto::v1::cluster_member::Role;
 use steading_proto::v1::cluster_server::Cluster;
+use steading_raft::membership_policy::may_leave;
+use steading_raft::{ProposeError, Replica};
 use tonic::{Request, Response, Status};
 
 use super::RpcResult;
@@ -18,8 +20,6 @@ use crate::cluster::backup::AutomaticBackups;
 use crate::cluster::membership_controller::Declined;
 use crate::cluster::peers::Peers;
 use crate::cluster::{membership_controller, object_store_health, upgrade};
-use crate::replica::membership_policy::may_leave;
-use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::Documents;
 use crate::storage::garbage_collector::GarbageCollector;
 use crate::util::controller::Driver;

@@ -9,13 +9,13 @@ use steading_model::{Provisioning, Timestamp};
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State as Standing;
 use steading_proto::v1::fleet_server::Fleet;
+use steading_raft::{ProposeError, Replica};
 use tonic::{Request, Response, Status};
 
 use super::{RpcResult, convert};
 use crate::auth;
 use crate::auth::access;
 use crate::cluster::restore_takeover;
-use crate::replica::{ProposeError, Replica};
 use crate::scheduler::pools::PoolsStatus;
 use crate::scheduler::sessions::Sessions;
 

@@ -10,13 +10,13 @@ use steading_model::{Role, Timestamp};
 use steading_proto::Reason;
 use steading_proto::middleware::{Middleware, Next, ResponseFuture};
 use steading_proto::tls::{CertificateInfo, Peer, expired_status};
+use steading_raft::Replica;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 
 use super::method_roles::{ADMINS, allowed_callers, is_web_server_method};
 use super::{Caller, Connections, ON_BEHALF_OF};
-use crate::replica::Replica;
 
 /// How a listener authenticates its callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

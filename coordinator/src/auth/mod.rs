@@ -20,9 +20,8 @@ use std::sync::Arc;
 use steading_core::{Lease, Rejection, State};
 use steading_model::{AgentId, Principal, Role};
 use steading_proto::tls::CertificateInfo;
+use steading_raft::ProposeError;
 use tonic::{Request, Status};
-
-use crate::replica::ProposeError;
 
 pub(crate) use connections::{Connections, Redirect};
 pub use method_roles::methods;

@@ -30,12 +30,12 @@ use steading_cas::DurableStore;
 use steading_core::State;
 use steading_model::Role;
 use steading_proto::tls::JoinToken;
+use steading_raft::Replica;
 use tokio::time::Instant;
 
 use crate::auth::identity::{SharedCredentials, TokenRequest, token_time};
 use crate::cluster::join::storage_id;
 use crate::cluster::restore_takeover;
-use crate::replica::Replica;
 use crate::util::controller::{Controller, Next, Scope};
 
 const FOUNDER: [&str; 2] = ["discovery", "founder"];

@@ -17,12 +17,12 @@ use steading_base::if_exists;
 use steading_cas::DurableStore;
 use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::{leader_hint, v1};
+use steading_raft::ReplicaIds;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::cluster::peers::Dialler;
 use crate::config::Config;
-use crate::replica::ReplicaIds;
 use crate::runs::intake::secrets::store_key;
 
 /// How long to keep requesting admission before startup fails. It allows for an election in

@@ -12,13 +12,13 @@ use steading_base::Backoff;
 use steading_core::{Proposal, Rejection, State};
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
+use steading_raft::membership_policy::{Change, LeaderView, build_view, next_change, to_raft};
+use steading_raft::{LeadershipBar, Membership, ProposeError, Replica};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
 
 use crate::cluster::peers::{LocalReplica, Peers};
-use crate::replica::membership_policy::{Change, LeaderView, build_view, next_change, to_raft};
-use crate::replica::{LeadershipBar, Membership, ProposeError, Replica};
 use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// How often the leader checks the membership. Polling avoids waking up for every proposal, since

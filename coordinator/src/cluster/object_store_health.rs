@@ -20,13 +20,13 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use steading_base::Backoff;
 use steading_cas::{DurableStore, DurableStoreError, TieredStore};
+use steading_raft::{FIRST_REPLICA, LeadershipBar, Membership, Replica};
 
 use crate::auth::{Connections, Redirect};
 use crate::cluster::peers::Peers;
 use crate::cluster::restore_takeover;
 use crate::cluster::store_probes::StoreProbes;
 use crate::config::Config;
-use crate::replica::{FIRST_REPLICA, LeadershipBar, Membership, Replica};
 use crate::runs::action_pins::OWN_OBJECTS;
 use crate::runs::run_objects;
 use crate::util::blocking::blocking;

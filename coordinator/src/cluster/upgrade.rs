@@ -11,8 +11,8 @@ use anyhow::Context as _;
 use steading_base::{Backoff, now_ms};
 use steading_core::{Proposal, State};
 use steading_proto::v1;
+use steading_raft::Replica;
 
-use crate::replica::Replica;
 use crate::util::controller::{Controller, Next, Scope};
 
 /// Bounds for the interval between checks. A leader whose clock has jumped loses leadership in less

@@ -9,8 +9,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use steading_raft::Replica;
+
 use crate::cluster::peers::Peers;
-use crate::replica::Replica;
 use crate::util::controller::{Controller, Next, Scope};
 
 /// Interval between progress checks.

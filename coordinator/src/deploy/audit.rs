@@ -17,11 +17,11 @@ use serde_json::{Value, json};
 use steading_core::{AuditRecord, Promotion, Rejection, State};
 use steading_model::{ProjectId, Timestamp};
 use steading_proto::v1;
+use steading_raft::ProposeError;
 use tonic::Status;
 
 use super::signing::sha256;
 use super::{Promoter, now};
-use crate::replica::ProposeError;
 use crate::util::controller::{Controller, Next, Scope};
 use crate::util::rpc::into_error;
 

@@ -16,12 +16,12 @@ use steading_core::{Job, Lease, NewRelease, Promotion, Rejection, Release, Run, 
 use steading_model::{Digest, DigestFunction, ProjectId, Role, Trust};
 use steading_planner::ExecutionSite;
 use steading_proto::v1;
+use steading_raft::ProposeError;
 use tonic::Status;
 
 use super::Promoter;
 use super::audit::rfc_3339;
 use super::signing::{IN_TOTO, PROVENANCE, STATEMENT, sha256};
-use crate::replica::ProposeError;
 use crate::runs::action_pins;
 use crate::runs::intake::admission::check_source;
 use crate::runs::intake::documents::{DocumentError, ParsedSubmission};

@@ -26,10 +26,10 @@ use serde::Deserialize;
 use serde_json::json;
 use steading_core::{LEVEL_0_3, Promotion, Rejection, ReleaseKey, State};
 use steading_model::{Principal, ProjectId, Timestamp};
+use steading_raft::ProposeError;
 use tonic::Status;
 
 use super::{Promoter, now};
-use crate::replica::ProposeError;
 
 /// The DSSE payload type of an in-toto statement. The next two constants are the statement type and
 /// the predicate type.

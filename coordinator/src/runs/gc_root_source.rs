@@ -13,9 +13,9 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use steading_cas::{DurableStore, Root};
 use steading_core::State;
 use steading_model::{DigestFunction, RunId, Space};
+use steading_raft::Replica;
 use tonic::Status;
 
-use crate::replica::Replica;
 use crate::runs::intake::documents::{DocumentError, Documents};
 use crate::util::blocking::blocking;
 

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use steading_core::{Agent, Proposal, State};
 use steading_model::{AgentId, Incarnation, Timestamp};
+use steading_raft::Replica;
 use tokio::time::Instant;
 
-use crate::replica::Replica;
 use crate::scheduler::sessions::Sessions;
 use crate::util::controller::{Controller, Next, Scope};
 

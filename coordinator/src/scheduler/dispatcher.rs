@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use steading_core::{Effect, Proposal, placement};
+use steading_raft::{Clock, ProposeError, Replica};
 use tokio::sync::Notify;
 
-use crate::replica::{Clock, ProposeError, Replica};
 use crate::scheduler::sessions::Sessions;
 use crate::util::controller::{Controller, Next, Scope};
 

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use steading_core::{Effect, Lease, Resolution, State};
+use steading_raft::{Notice, RaftStatus, Replica};
 use tokio::sync::{Notify, mpsc};
 
 use crate::logs::live::Logs;
-use crate::replica::{Notice, RaftStatus, Replica};
 use crate::runs::intake::planner::Planner;
 use crate::scheduler::claim_waiters::{ClaimWaiters, Decision};
 use crate::scheduler::leases::Leases;

@@ -9,10 +9,10 @@ use steading_base::blocking;
 use steading_core::{Job, Lease, Outcome, Proposal, Repetition, State};
 use steading_model::{Digest, FailureClass, Space};
 use steading_proto::v1;
+use steading_raft::Replica;
 use steading_workflow::job::credentials::TOKEN;
 use tokio::time::Instant;
 
-use crate::replica::Replica;
 use crate::runs::intake::documents::{DocumentError, Documents, SPEC, unreadable};
 use crate::scheduler::wait_reasons::WaitReasonSampler;
 

@@ -11,9 +11,9 @@ use anyhow::Context as _;
 use steading_core::Proposal;
 use steading_model::JobId;
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
+use steading_raft::Replica;
 use tokio::time::Instant;
 
-use crate::replica::Replica;
 use crate::util::controller::{Controller, Next, Scope};
 
 /// Interval between scans of the queue.

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use steading_core::{Explainer, Job, State, Wait};
 use steading_model::JobId;
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_utf8};
+use steading_raft::Replica;
 
-use crate::replica::Replica;
 use crate::scheduler::sessions::Sessions;
 use crate::util::controller::{Controller, Next, Scope};
 

@@ -10,6 +10,9 @@ use steading_base::blocking;
 use steading_cas::transport::memory_budget::Budget;
 use steading_cas::{ActionCache, DurableStore, Store, StoreOptions, TieredStore};
 use steading_proto::tls::{IdentityFiles, JoinToken};
+use steading_raft::{
+    Notice, Options, Replica, ReplicaIds, ReplicaThread, StartedReplica, is_member,
+};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::api::reader_limits::Readers;
@@ -30,9 +33,6 @@ use crate::insights::cost::CostsService;
 use crate::logs::archive::ArchivedLogRoots;
 use crate::logs::line_reader::LineReader;
 use crate::logs::live::Logs;
-use crate::replica::{
-    Notice, Options, Replica, ReplicaIds, ReplicaThread, StartedReplica, is_member,
-};
 use crate::runs::action_pins::{ActionPins, PinnedActionRoots};
 use crate::runs::gc_root_source::RootSource;
 use crate::runs::gc_roots::RunRoots;

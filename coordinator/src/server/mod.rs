@@ -27,6 +27,7 @@ use steading_model::RunId;
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_proto::channel::AsyncReadWrite;
 use steading_proto::tls;
+use steading_raft::{DirLock, ReplicaThread};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio_stream::Stream;
@@ -39,7 +40,6 @@ use crate::auth::Trust;
 use crate::cluster::peers::duplicate_marker;
 use crate::cluster::{membership_controller, object_store_health};
 use crate::config::Config;
-use crate::replica::{DirLock, ReplicaThread};
 
 use components::{Components, Opened};
 use task_failure::Failure;
@@ -186,7 +186,7 @@ impl Coordinator {
 
     /// The Raft replica, for tests that make proposals that no client could.
     #[cfg(feature = "testkit")]
-    pub fn replica(&self) -> crate::replica::Replica {
+    pub fn replica(&self) -> steading_raft::Replica {
         self.parts.replica.clone()
     }
 

@@ -17,8 +17,8 @@ use steading_cas::tree::TreeError;
 use steading_cas::{Root, Store, TieredStore};
 use steading_core::{Run, State};
 use steading_model::{Digest, DigestFunction, Space};
+use steading_raft::Replica;
 
-use crate::replica::Replica;
 use crate::runs::gc_root_source::{RootSource, RootsBySpace};
 use crate::runs::gc_roots::run_roots;
 use crate::runs::intake::documents::Documents;

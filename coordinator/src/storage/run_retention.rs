@@ -11,10 +11,10 @@ use steading_cas::DurableStore;
 use steading_core::Proposal;
 use steading_model::limits::RUNS_PER_RETIREMENT_MAX;
 use steading_model::{RunId, Timestamp};
+use steading_raft::Replica;
 use tokio::sync::watch;
 
 use crate::logs::live::Logs;
-use crate::replica::Replica;
 use crate::runs::run_objects;
 use crate::util::controller::{Controller, Next, Scope, changed};
 

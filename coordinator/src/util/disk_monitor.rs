@@ -17,10 +17,10 @@ use nix::fcntl::posix_fallocate;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use parking_lot::Mutex;
 use steading_proto::v1;
+use steading_raft::{LeadershipBar, Replica};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::replica::{LeadershipBar, Replica};
 use crate::util::blocking::blocking;
 use crate::util::controller::{Controller, Next, Scope};
 

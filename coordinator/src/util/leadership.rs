@@ -9,10 +9,9 @@ use std::time::Duration;
 
 use steading_model::Timestamp;
 use steading_proto::leader_hint::{leaderless, not_leader};
+use steading_raft::{RaftStatus, Replica};
 use tokio::sync::watch;
 use tonic::Status;
-
-use crate::replica::{RaftStatus, Replica};
 
 /// How long a request waits for a leader: the time of two elections.
 pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(1);

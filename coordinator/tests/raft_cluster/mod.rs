@@ -185,7 +185,7 @@ async fn coordinator_with_a_wiped_disk_joins_as_a_new_member() {
     let run = a.submit("one").await;
     c.kill().await;
     until("the directory", async || {
-        steading_coordinator::replica::DirLock::take(&place.data("c").join("replica")).ok()
+        steading_raft::DirLock::take(&place.data("c").join("replica")).ok()
     })
     .await;
     std::fs::remove_dir_all(place.data("c")).unwrap();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use steading_coordinator::replica::simulation::faulty_file_system::Dice;
+use steading_raft::simulation::faulty_file_system::Dice;
 
 use crate::event_queue::{MS, Us};
 

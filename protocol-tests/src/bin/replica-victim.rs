@@ -5,8 +5,8 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, ensure};
-use steading_coordinator::replica::{Options, Replica, StartedReplica};
 use steading_protocol_tests::replica_helpers::{register, registered};
+use steading_raft::{Options, Replica, StartedReplica};
 use tokio::task::JoinSet;
 
 /// Number of clients that propose concurrently.

@@ -3,9 +3,9 @@
 //!
 //! The simulated disk loses, keeps or mixes the sectors that were not synced.
 
-use steading_coordinator::replica::simulation::faulty_file_system::{Dice, Faults, SimFs};
-use steading_coordinator::replica::simulation::step_replica::{MemStore, StepReplica};
 use steading_protocol_tests::replica_helpers::{Acknowledged, register, registered, small_layout};
+use steading_raft::simulation::faulty_file_system::{Dice, Faults, SimFs};
+use steading_raft::simulation::step_replica::{MemStore, StepReplica};
 
 /// Total number of power cuts, unless `STEADING_POWER_CUTS` overrides it.
 const CUTS: u64 = 1_000;

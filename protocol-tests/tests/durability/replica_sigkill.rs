@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-use steading_coordinator::replica::simulation::faulty_file_system::Dice;
+use steading_raft::simulation::faulty_file_system::Dice;
 
 /// Total number of kills.
 const KILLS: u64 = 200;

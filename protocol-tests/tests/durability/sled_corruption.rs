@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use nix::fcntl::{Flock, FlockArg};
-use steading_coordinator::replica::CheckpointPolicy;
-use steading_coordinator::replica::StartError;
-use steading_coordinator::replica::simulation::step_replica::{Layout, SledStore, StepReplica};
-use steading_coordinator::replica::storage::file_system::RealFs;
 use steading_protocol_tests::replica_helpers::register;
+use steading_raft::CheckpointPolicy;
+use steading_raft::StartError;
+use steading_raft::simulation::step_replica::{Layout, SledStore, StepReplica};
+use steading_raft::storage::file_system::RealFs;
 
 #[test]
 fn intact_image_is_used_at_startup() {

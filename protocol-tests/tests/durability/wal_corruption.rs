@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use steading_coordinator::replica::simulation::faulty_file_system::SimFs;
-use steading_coordinator::replica::storage::write_ahead_log::{
+use steading_raft::simulation::faulty_file_system::SimFs;
+use steading_raft::storage::write_ahead_log::{
     LogId, Position, Record, Recovered, SavedHardState, Wal, WalError, WalOptions,
 };
 

@@ -16,11 +16,12 @@ use crate::repository::workspace_rules::{read, root, sources};
 ///
 /// `coordinator/core` starts one level down, because its top-level modules form a cycle by design:
 /// `State` contains every feature's data, and every feature adds methods to `State`.
-const ACYCLIC_CRATES: [(&str, usize); 10] = [
+const ACYCLIC_CRATES: [(&str, usize); 11] = [
     ("agent", 0),
     ("coordinator", 0),
     ("coordinator/core", 1),
     ("coordinator/planner", 0),
+    ("coordinator/raft", 0),
     ("ops/cli", 0),
     ("proto", 0),
     ("proto/base", 0),

@@ -11,6 +11,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
     ("steading-capabilities", &[]),
     ("steading-model", &[]),
     ("steading-core", &["steading-model"]),
+    ("steading-raft", &["steading-core", "steading-proto", "steading-model", "steading-base"]),
     ("steading-workflow", &["steading-model"]),
     ("steading-planner", &["steading-model", "steading-workflow"]),
     ("steading-proto", &["steading-model", "steading-base"]),
@@ -20,6 +21,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         &[
             "steading-core",
             "steading-planner",
+            "steading-raft",
             "steading-workflow",
             "steading-cas",
             "steading-proto",
@@ -32,7 +34,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         &["steading-workflow", "steading-cas", "steading-proto", "steading-model", "steading-base"],
     ),
     ("stead", ANY),
-    ("steading-sim", &["steading-coordinator", "steading-core", "steading-model"]),
+    ("steading-sim", &["steading-coordinator", "steading-raft", "steading-core", "steading-model"]),
     ("steading-protocol-tests", ANY),
     ("steading-benches", ANY),
 ];

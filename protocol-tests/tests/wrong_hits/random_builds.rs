@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use steading_coordinator::replica::simulation::faulty_file_system::Dice;
 use steading_protocol_tests::isolated_machine::{Machine, RunResult, pipeline, without_cache};
 use steading_protocol_tests::job_workloads::number;
+use steading_raft::simulation::faulty_file_system::Dice;
 
 use crate::STEAD;
 

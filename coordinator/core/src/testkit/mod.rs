@@ -34,6 +34,7 @@ use crate::{
 };
 
 mod agent_commands;
+pub mod corpus;
 mod deploy_commands;
 mod options;
 mod project_commands;

@@ -8,6 +8,7 @@ use steading_proto::v1::claim_action_response::{
     Build, Decision as WireDecision, Failed, Published,
 };
 use steading_proto::v1::resolve_claim_request::Resolution as WireResolution;
+use steading_raft::ProposeError;
 use tonic::{Request, Response, Status};
 
 use super::AgentsService;
@@ -15,7 +16,6 @@ use crate::api::errors::lease_stale;
 use crate::api::{RpcResult, convert};
 use crate::auth;
 use crate::auth::access::cache::claim_scope;
-use crate::replica::ProposeError;
 use crate::scheduler::claim_waiters::{ClaimWaiters, Decision, Wait};
 use crate::util::leadership::Term;
 use crate::util::rpc::shutting_down;

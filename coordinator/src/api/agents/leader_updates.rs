@@ -5,13 +5,13 @@ use steading_base::now_ms;
 use steading_core::{Agent, State};
 use steading_model::Timestamp;
 use steading_proto::v1;
+use steading_raft::Replica;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::api::ResponseStream;
-use crate::replica::Replica;
 use crate::util::leadership::Leadership;
 
 /// Maximum number of leadership changes buffered per watcher. A watcher that falls further behind

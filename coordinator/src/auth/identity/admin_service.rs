@@ -5,11 +5,11 @@ use steading_model::limits::{TOKEN_MS_MAX, TOKEN_USES_MAX};
 use steading_model::{Role, SpiffeId};
 use steading_proto::v1;
 use steading_proto::v1::identities_server::Identities;
+use steading_raft::{ProposeError, Replica};
 use tonic::{Request, Response, Status};
 
 use super::{SharedCredentials, TokenRequest, token_time};
 use crate::auth;
-use crate::replica::{ProposeError, Replica};
 use crate::util::rpc::{RpcResult, invalid, refused};
 
 /// Prefix of a subject that identifies a certificate by its serial number.

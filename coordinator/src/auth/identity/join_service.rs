@@ -24,12 +24,12 @@ use steading_model::{DigestFunction, Role, Timestamp};
 use steading_proto::tls::{Peer, expired_status};
 use steading_proto::v1;
 use steading_proto::v1::join_server::Join;
+use steading_raft::{ProposeError, Replica};
 use tonic::{Request, Response, Status};
 
 use super::rate_limiter::FailureLimiter;
 use super::{Credentials, SharedCredentials, SigningRequest, add_authority};
 use crate::auth::{self, oidc};
-use crate::replica::{ProposeError, Replica};
 use crate::util::leadership::Leadership;
 use crate::util::rpc::{RpcResult, invalid, refused};
 

@@ -7,11 +7,11 @@ use steading_base::now_ms;
 use steading_core::{NewToken, Proposal, State};
 use steading_model::{Principal, Role, Timestamp};
 use steading_proto::tls::JoinToken;
+use steading_raft::Replica;
 use tonic::Status;
 
 use super::Credentials;
 use super::join_service::{hash, internal};
-use crate::replica::Replica;
 
 /// Number of random bytes in a token ID.
 const ID_BYTES: usize = 6;

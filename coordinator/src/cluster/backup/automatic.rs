@@ -17,6 +17,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use steading_base::Backoff;
 use steading_proto::v1;
+use steading_raft::{RaftStatus, Replica};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -25,7 +26,6 @@ use super::retention::BackupTime;
 use super::store::{BACKUP_TIMEOUT, CLOCK_SKEW_MAX, Store};
 use super::{Manifest, pack, recovery_key};
 use crate::config::{Config, ObjectStore};
-use crate::replica::{RaftStatus, Replica};
 use crate::util::blocking::at_low_priority;
 use crate::util::controller::{Controller, Next, Scope, changed};
 

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use steading_core::State;
 use steading_proto::v1;
 use steading_proto::v1::backups_server::Backups;
+use steading_raft::Replica;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::{Manifest, pack};
-use crate::replica::Replica;
 use crate::util::blocking::blocking;
 use crate::util::rpc::{RpcResult, internal};
 

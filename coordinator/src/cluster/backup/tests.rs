@@ -1,6 +1,8 @@
 //! Tests the backup file format: round trips, corruption, cancellation and newer feature levels.
 
+use steading_core::testkit::corpus::{Corpus, fixed_state};
 use steading_core::{NewAgent, Proposal};
+use steading_model::codec::{Decode, Encode};
 use steading_model::{Provisioning, Resources, Timestamp};
 
 use super::*;
@@ -63,6 +65,40 @@ fn backup_from_newer_feature_level_is_rejected() {
         let refused = read(&path).unwrap_err().to_string();
         assert!(refused.contains(&format!("feature level {newer}")), "{refused}");
         assert!(refused.contains("use a newer version"), "{refused}");
+    }
+}
+
+#[test]
+fn backups_of_earlier_versions_decode_to_their_original_values() {
+    let mut corpus = Corpus::new(include_str!("corpus.txt"));
+    corpus.check("Backup", |fill| {
+        let ([shared_origin], state) = (fill.flags(), fixed_state());
+        BackupFile(Manifest::of(&state, fill.text(), fill.n(), shared_origin), state)
+    });
+    corpus.verdict().unwrap_or_else(|what| panic!("{what}"));
+}
+
+/// Adapts the backup file format to the `Encode` and `Decode` traits.
+#[derive(Debug, PartialEq)]
+struct BackupFile(Manifest, State);
+
+impl Encode for BackupFile {
+    fn encode(&self, out: &mut Vec<u8>) {
+        out.extend(packed(&self.0, &self.1));
+    }
+}
+
+impl Decode for BackupFile {
+    fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let mut bytes = Vec::new();
+        while !reader.is_empty() {
+            bytes.extend(reader.array::<1>()?);
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        std::fs::write(&path, bytes).unwrap();
+        let (manifest, state) = read(&path).map_err(|_| DecodeError::Invalid("backup"))?;
+        Ok(Self(manifest, state))
     }
 }
 

@@ -15,6 +15,7 @@ use steading_base::causes;
 use steading_base::now_ms;
 use steading_proto::v1;
 use steading_proto::v1::replication_client::ReplicationClient;
+use steading_raft::Replica;
 use tokio::sync::{Notify, watch};
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -23,7 +24,6 @@ use tonic::{Code, Status};
 
 use super::outbox::Outbox;
 use super::{LocalReplica, MESSAGE_BYTES_MAX, clock_skew};
-use crate::replica::Replica;
 
 /// Interval between pings.
 const PING_PERIOD: Duration = Duration::from_millis(500);

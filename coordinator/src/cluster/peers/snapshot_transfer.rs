@@ -19,6 +19,7 @@ use raft::eraftpb::{Message, MessageType};
 use steading_proto::v1;
 use steading_proto::v1::replication_client::ReplicationClient;
 use steading_proto::v1::snapshot_part::Part;
+use steading_raft::{Replica, SnapshotOutcome};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -27,7 +28,6 @@ use tonic::{Code, Status, Streaming};
 
 use super::link::Link;
 use super::{LocalReplica, Peers};
-use crate::replica::{Replica, SnapshotOutcome};
 use crate::util::blocking::blocking;
 use crate::util::rpc::internal;
 

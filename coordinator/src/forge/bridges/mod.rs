@@ -29,10 +29,10 @@ use parking_lot::Mutex;
 use steading_cas::Root;
 use steading_core::{Bridge, Lease, NewBridge, State};
 use steading_proto::v1;
+use steading_raft::Replica;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::replica::Replica;
 use crate::runs::gc_root_source::{GcRoot, RootSource};
 use crate::runs::intake::documents::{DocumentError, Documents};
 use crate::scheduler::pools;

@@ -18,6 +18,7 @@ use steading_core::{
 };
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{Conclusion, Digest, FailureClass, Principal, RunId, Spot, Trust};
+use steading_raft::ProposeError;
 use steading_workflow::job::{DIALECT, EphemeralRunnerSpec, JobSpec};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -26,7 +27,6 @@ use tokio_util::sync::CancellationToken;
 use super::CHECK_INTERVAL;
 use super::bridge_state::{Api, FORGE_BACKOFF, LabelState, Link};
 use super::capacity::{Counts, agent_requirements};
-use crate::replica::ProposeError;
 use crate::runs::intake::submission::Submission;
 
 /// Interval between queries for waiting jobs on GitHub, which also pushes changes. Other forges

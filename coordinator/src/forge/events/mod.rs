@@ -41,10 +41,10 @@ use serde_json::Value;
 use steading_base::blocking;
 use steading_core::{Effect, NewEvent, NewRepository, NewRun, Proposal, Rejection, Request, State};
 use steading_model::Principal;
+use steading_raft::{ProposeError, Replica};
 use tokio::time::Instant;
 
 use crate::logs::line_reader::LineReader;
-use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::Documents;
 use crate::runs::prices::Prices;
 pub(crate) use controller::EventController;

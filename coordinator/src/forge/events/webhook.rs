@@ -9,12 +9,12 @@ use serde_json::Value;
 use steading_base::now_ms;
 use steading_core::{Cause, HeadUpdate, NewEvent, Rejection, Request};
 use steading_model::{Digest, Forge, Principal};
+use steading_raft::ProposeError;
 use tokio::time::Instant;
 
 use super::payload::{PayloadContext, PayloadOutcome};
 use super::poll::NO_COMMIT;
 use super::{Events, REPOSITORY_CACHE_TTL, RepositoryLink};
-use crate::replica::ProposeError;
 
 /// Timeout for confirming a push with the forge. Gitea waits only five seconds for a webhook's
 /// response.

@@ -26,11 +26,11 @@ use steading_base::blocking;
 use steading_core::{Run, State};
 use steading_model::codec::{Decode as _, Encode as _, record};
 use steading_model::{Digest, DigestFunction, RunId};
+use steading_raft::Replica;
 use tonic::Status;
 
 use super::words::{self, BLOCK_BYTES, Query};
 use crate::insights::Insights;
-use crate::replica::Replica;
 use crate::util::blocking::at_low_priority;
 use crate::util::controller::{Controller, Next, Scope};
 use crate::util::rpc::into_error;

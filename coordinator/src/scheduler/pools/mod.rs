@@ -26,13 +26,13 @@ use steading_core::pools::{
 };
 use steading_model::Timestamp;
 use steading_proto::v1;
+use steading_raft::Replica;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::codegen::http::StatusCode;
 
 use crate::auth::identity::SharedCredentials;
 use crate::config::PoolsSetting;
-use crate::replica::Replica;
 use crate::scheduler::sessions::Sessions;
 use crate::util::controller::{Controller, Driver, Next, Scope};
 use kubernetes::ApiError;

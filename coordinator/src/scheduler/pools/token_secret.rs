@@ -12,10 +12,10 @@ use steading_core::{State, Token};
 use steading_model::limits::TOKEN_USES_MAX;
 use steading_model::{Role, Timestamp};
 use steading_proto::tls::JoinToken;
+use steading_raft::Replica;
 
 use super::kubernetes::Kubernetes;
 use crate::auth::identity::{Credentials, TokenRequest, token_time};
-use crate::replica::Replica;
 
 const SECRET: &str = "agent-token";
 

@@ -23,13 +23,13 @@ use steading_model::limits::JOBS_PER_RUN_MAX;
 use steading_model::{JobId, RunId};
 use steading_proto::v1;
 use steading_proto::v1::pipelines_client::PipelinesClient;
+use steading_raft::Replica;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 use crate::cluster::forward::{HOP, LeaderForwarder};
-use crate::replica::Replica;
 use crate::scheduler::progress::STEPS_MAX;
 use crate::scheduler::progress::run_watch::RunWatch;
 use crate::util::leadership::{Leader, Leadership};

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use steading_model::RunId;
+use steading_raft::Replica;
 use tokio::sync::watch;
 
-use crate::replica::Replica;
 use crate::util::leadership::Leadership;
 
 /// Minimum interval between notifications on a follower.

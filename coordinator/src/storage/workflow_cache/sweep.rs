@@ -10,11 +10,11 @@ use parking_lot::Mutex;
 use steading_base::Backoff;
 use steading_cas::{DurableStoreError, ListedObject};
 use steading_model::Space;
+use steading_raft::Replica;
 
 use super::key_path::{ENTRY_SUFFIX, READ_SUFFIX};
 use super::scope::space_of;
 use super::{CACHES_DIR, Caches, READ_MARK_INTERVAL, StoredEntry, parts};
-use crate::replica::Replica;
 use crate::util::controller::{Controller, Next, Scope};
 
 /// Maximum total size of a project's entries, the same as on GitHub.

@@ -13,10 +13,10 @@ mod job_lifecycle;
 
 use std::collections::BTreeMap;
 
-use steading_coordinator::replica::simulation::faulty_file_system::Dice;
 use steading_core::{Effect, Lease, NewAgent, Proposal, Rejection};
 use steading_model::limits::{LEASE_AGENT_MS, RENEW_PERIOD_MS};
 use steading_model::{AgentId, Incarnation, Provisioning, Resources};
+use steading_raft::simulation::faulty_file_system::Dice;
 
 use crate::checks::coverage_counters::Seen;
 use crate::coordinator_model::{AgentMessage, CoordinatorMessage, End};

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use steading_coordinator::replica::simulation::faulty_file_system::Losses;
+use steading_raft::simulation::faulty_file_system::Losses;
 
 macro_rules! seen {
     ($($name:ident = $text:literal,)*) => {

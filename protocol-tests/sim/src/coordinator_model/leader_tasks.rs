@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 
 use steading_coordinator::DeadlineCheck;
-use steading_coordinator::replica::ProposeError;
-use steading_coordinator::replica::simulation::faulty_file_system::Dice;
-use steading_coordinator::replica::simulation::step_replica::Answer;
 use steading_core::{Proposal, Rejection, placement};
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_model::{AgentId, Incarnation, RunId};
+use steading_raft::ProposeError;
+use steading_raft::simulation::faulty_file_system::Dice;
+use steading_raft::simulation::step_replica::Answer;
 
 use super::{CoordinatorModel, FINISHED_KEPT, PLANS_MAX, Pending, Session, View};
 use crate::event_queue::MS;

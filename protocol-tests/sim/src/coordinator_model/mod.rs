@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use steading_coordinator::LeaseDeadlines;
-use steading_coordinator::replica::ProposeError;
-use steading_coordinator::replica::simulation::step_replica::Answer;
 use steading_core::{Effect, JobStatus, Lease, Proposal, Rejection, State};
 use steading_model::{AgentId, FailureClass, Incarnation, RunId};
+use steading_raft::ProposeError;
+use steading_raft::simulation::step_replica::Answer;
 
 use crate::event_queue::{S, Us};
 use crate::network::Peer;

@@ -9,9 +9,9 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use steading_coordinator::replica::simulation::faulty_file_system::SimFs;
-use steading_coordinator::replica::simulation::member::Member;
 use steading_core::{Proposal, Rejection};
+use steading_raft::simulation::faulty_file_system::SimFs;
+use steading_raft::simulation::member::Member;
 
 use crate::checks::coverage_counters::Seen;
 use crate::event_queue::{MS, S, Us};

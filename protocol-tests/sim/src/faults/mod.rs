@@ -3,7 +3,7 @@
 pub(crate) mod membership;
 pub(crate) mod schedule;
 
-use steading_coordinator::replica::simulation::faulty_file_system::Faults;
+use steading_raft::simulation::faulty_file_system::Faults;
 
 use crate::checks::coverage_counters::Seen;
 use crate::event_queue::{MS, S, Us};

@@ -3,9 +3,9 @@
 //! Faults are scheduled in advance, so that the schedule can be printed and shrunk independently of
 //! the rest of the simulation.
 
-use steading_coordinator::replica::CheckpointPolicy;
-use steading_coordinator::replica::simulation::faulty_file_system::Dice;
 use steading_core::{FEATURE_LEVEL, LEVEL_0_2};
+use steading_raft::CheckpointPolicy;
+use steading_raft::simulation::faulty_file_system::Dice;
 
 use crate::event_queue::{MS, S, Us};
 use crate::network::{NetworkConditions, Peer};

@@ -1,7 +1,7 @@
 //! Crashes a simulated replica's process, and restarts it from the contents of its disk.
 
-use steading_coordinator::replica::simulation::member::Member;
-use steading_coordinator::replica::{ReplicaError, StartError};
+use steading_raft::simulation::member::Member;
+use steading_raft::{ReplicaError, StartError};
 
 use crate::coordinator_model::CoordinatorModel;
 use crate::event_queue::{MS, S, Us};

@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use steading_coordinator::replica::simulation::faulty_file_system::SimFs;
-use steading_coordinator::replica::simulation::member::{
-    Member, MembershipAction, ReplicaIds, RoundResult, SimMessage,
-};
-use steading_coordinator::replica::simulation::step_replica::{Layout, MemStore};
-use steading_coordinator::replica::{CheckpointPolicy, ReplicaError};
 use steading_core::{FEATURE_LEVEL, Proposal};
 use steading_model::Timestamp;
+use steading_raft::simulation::faulty_file_system::SimFs;
+use steading_raft::simulation::member::{
+    Member, MembershipAction, ReplicaIds, RoundResult, SimMessage,
+};
+use steading_raft::simulation::step_replica::{Layout, MemStore};
+use steading_raft::{CheckpointPolicy, ReplicaError};
 
 use crate::checks::coverage_counters::Seen;
 use crate::coordinator_model::{AgentMessage, CoordinatorModel, Out, View};

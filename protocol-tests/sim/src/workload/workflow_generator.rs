@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use steading_coordinator::replica::simulation::faulty_file_system::Dice;
 use steading_core::{Concurrency, Job, NewJob, NewRun, Outcome, Request, Run, State};
 use steading_model::{
     Conclusion, Digest, FailureClass, Principal, ProjectName, RequestId, Resources, StepCounts,
 };
+use steading_raft::simulation::faulty_file_system::Dice;
 
 /// Number of distinct concurrency groups.
 const GROUPS: u64 = 3;

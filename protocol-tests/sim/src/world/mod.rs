@@ -6,10 +6,10 @@ mod connections;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use steading_coordinator::replica::simulation::faulty_file_system::Dice;
-use steading_coordinator::replica::simulation::member::{Member, SimMessage};
 use steading_core::{Lease, Proposal};
 use steading_model::JobId;
+use steading_raft::simulation::faulty_file_system::Dice;
+use steading_raft::simulation::member::{Member, SimMessage};
 
 use super::{Report, Violation};
 use crate::agent::Agent;

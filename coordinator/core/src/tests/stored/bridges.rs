@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use steading_model::{Forge, Trust};
 
-use super::corpus::{Corpus, Fill};
 use super::proposals::{new_job, new_run, project_key};
 use super::{check_row, digest, lease, principal, run as run_id, time};
+use crate::testkit::corpus::{Corpus, Fill};
 use crate::{
     Bridge, BridgeLabel, EphemeralRunner, ForgeJob, ForgeRunner, NewBridge, Proposal, RunnerTitle,
 };

@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use steading_model::{Conclusion, Forge, ProjectId, Role};
 
-use super::corpus::{Corpus, Fill};
 use super::proposals::{new_job, new_run, project_key};
 use super::{check_row, digest, principal, run, time};
 use crate::forge::rows::Head;
+use crate::testkit::corpus::{Corpus, Fill};
 use crate::{
     About, Cause, Check, Delivery, DeliveryResult, Event, EventEnd, EventKey, ForgeAccount,
     HeadUpdate, NewEvent, NewRepository, PendingStatus, Progress, Proposal, Repository, Schedule,

@@ -2,7 +2,6 @@
 //! every table's rows.
 
 mod bridges;
-mod corpus;
 mod events;
 mod oidc;
 mod promotion;
@@ -18,8 +17,8 @@ use steading_model::{
 };
 
 use crate::machine::table::{Row, image_key};
+use crate::testkit::corpus::{Corpus, Fill};
 use crate::{ImageError, Lease, Member, Resolution, State, ValueKind};
-use corpus::{Corpus, Fill};
 
 #[test]
 fn stored_bytes_decode_to_their_original_values() {

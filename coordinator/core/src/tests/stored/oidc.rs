@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::corpus::{Corpus, Fill};
 use super::{check_row, principal, time};
+use crate::testkit::corpus::{Corpus, Fill};
 use crate::{Issuer, Proposal, PublicKey, Rotation, SigningKey};
 
 pub(super) const PROPOSALS: &[fn(&mut Fill) -> Proposal] = &[

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use steading_model::{ProjectId, Trust};
 
-use super::corpus::{Corpus, Fill};
 use super::proposals::project_key;
 use super::{check_row, digest, epoch, job, lease, principal, run, time};
 use crate::deploy::rows::{
@@ -12,6 +11,7 @@ use crate::deploy::rows::{
     DeployTarget, Emergency, Environment, HistoryEntry, NewDeploy, NewRelease, Person, Phase,
     Policy, Refusals, Release, ReleaseKey, RequestStage, Rollout, RolloutStatus,
 };
+use crate::testkit::corpus::{Corpus, Fill};
 use crate::{Promotion, Proposal, Tenancy, Word};
 
 pub(super) const PROPOSALS: &[fn(&mut Fill) -> Proposal] =

@@ -7,8 +7,8 @@ use steading_model::{
     Trust,
 };
 
-use super::corpus::{Corpus, Fill};
 use super::{agent, digest, incarnation, job, lease, principal, project, request, run};
+use crate::testkit::corpus::{Corpus, Fill};
 use crate::{
     Assignment, Concurrency, NewAgent, NewJob, NewRun, NewToken, NewValue, Outcome, ProjectChange,
     ProjectKey, Proposal, Request, Resolution, Rights, Tenancy, ValueKind,

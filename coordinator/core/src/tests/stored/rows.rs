@@ -5,7 +5,6 @@ use std::sync::Arc;
 
 use steading_model::{Conclusion, FailureClass, ProjectId, Right};
 
-use super::corpus::{Corpus, Fill};
 use super::proposals::{counts, new_agent, new_job, new_run, new_token, new_value, outcome};
 use super::{
     agent, check_row, digest, epoch, incarnation, job, lease, principal, project, request, run,
@@ -13,6 +12,7 @@ use super::{
 };
 use crate::machine::rows::{AppliedRequest, SupersededJob, Usage};
 use crate::machine::state::{Counters, Meta};
+use crate::testkit::corpus::{Corpus, Fill};
 use crate::{
     Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, EnrolledMember, Grant,
     Group, Job, JobCounts, JobStatus, Limits, Matrix, Member, Project, Quarantine, Replica, Rights,

@@ -9,11 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use steading_coordinator::replica::is_member;
 use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken};
 use steading_proto::v1;
 use steading_proto::v1::identities_client::IdentitiesClient;
+use steading_raft::is_member;
 
 use crate::client::coordinators::Coordinators;
 

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::fcntl::Flock;
-use steading_coordinator::replica::is_member;
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::v1::cluster_member::Role;
+use steading_raft::is_member;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
