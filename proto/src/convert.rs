@@ -2,7 +2,7 @@
 //! can be trusted.
 
 use steading_model::{
-    Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Right, Role, Space, Trust, Work,
+    Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Right, Role, Trust, Work,
 };
 
 use crate::{reapi, v1};
@@ -116,20 +116,6 @@ same_variants! {
 same_variants! { Right { Read, Run, Manage } }
 same_variants! { Role { Coordinator, Agent, Client, Admin } }
 same_variants! { Trust { Foreign, Own, Trusted } }
-
-impl v1::Run {
-    /// The time from which the run's duration is measured: its creation, or its latest retry.
-    pub fn began_ms(&self) -> u64 {
-        self.created_ms.max(self.retried_ms)
-    }
-}
-
-impl v1::Project {
-    /// The cache namespace of the project's blobs.
-    pub fn space(&self) -> Space {
-        Space::from_number(self.number)
-    }
-}
 
 impl v1::Lease {
     /// Creates the protobuf lease for this work and epoch.

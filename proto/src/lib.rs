@@ -1,12 +1,14 @@
 //! The wire layer: generated gRPC types, mTLS channels and forge clients. All conversions between
 //! Steading's protobuf types, Remote Execution API (REAPI) types and model types are in this crate.
 
+mod accessors;
 pub mod channel;
 mod convert;
 pub mod endpoint;
 mod error_reason;
 mod fair_slots;
 pub mod forge;
+pub mod json;
 pub mod leader_hint;
 pub mod middleware;
 pub mod tls;

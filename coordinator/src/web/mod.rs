@@ -44,7 +44,6 @@ use crate::auth::ON_BEHALF_OF;
 use crate::forge::events::Events;
 pub use listener::HttpCertificate;
 use page::PageError;
-pub use page::json_of;
 
 /// The content security policy, which allows only this server's own scripts and images. The hash of
 /// [`STYLE`] is appended at startup.

@@ -1,27 +1,23 @@
-//! The JSON form of a page: the gRPC responses that the page was built from, in protobuf's JSON
-//! mapping with the field names of the `.proto` files.
+//! The JSON form of a page: the gRPC responses that the page was built from, converted by
+//! [`steading_proto::json`].
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 
 use parking_lot::Mutex;
-use prost::Message;
-use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
+use prost::Name;
 use serde_json::{Map, Value};
-
-static TYPES: LazyLock<DescriptorPool> = LazyLock::new(|| {
-    DescriptorPool::decode(steading_proto::FILE_DESCRIPTOR_SET).expect("it was compiled with them")
-});
+use steading_proto::json::json_of;
 
 /// Collects a page's JSON members. Holds `None` if the client requested HTML.
 #[derive(Clone)]
 pub(super) struct Json(pub(super) Option<Arc<Mutex<Map<String, Value>>>>);
 
 impl Json {
-    pub(super) fn note(&self, name: &str, message: &impl Message) {
+    pub(super) fn note(&self, name: &str, message: &impl Name) {
         self.put(name, || json_of(message));
     }
 
-    pub(super) fn note_all(&self, name: &str, messages: &[impl Message]) {
+    pub(super) fn note_all(&self, name: &str, messages: &[impl Name]) {
         self.put(name, || messages.iter().map(json_of).collect());
     }
 
@@ -30,26 +26,4 @@ impl Json {
             all.lock().insert(name.to_owned(), value());
         }
     }
-}
-
-/// Converts a `steading.v1` message to JSON, as used by the web UI and the CLI's `--json`.
-pub fn json_of<T: Message>(message: &T) -> Value {
-    // Generated Rust types have the same names as their protobuf messages.
-    of_bytes(
-        std::any::type_name::<T>().rsplit("::").next().unwrap_or_default(),
-        &message.encode_to_vec(),
-    )
-}
-
-fn of_bytes(name: &str, bytes: &[u8]) -> Value {
-    let options = SerializeOptions::new()
-        .use_proto_field_name(true)
-        .stringify_64_bit_integers(false)
-        .skip_default_fields(false);
-    let message = TYPES
-        .get_message_by_name(&format!("steading.v1.{name}"))
-        .and_then(|it| DynamicMessage::decode(it, bytes).ok());
-    message
-        .and_then(|it| it.serialize_with_options(serde_json::value::Serializer, &options).ok())
-        .unwrap_or_default()
 }

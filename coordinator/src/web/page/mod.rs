@@ -48,7 +48,6 @@ use tonic::{Code, Status};
 use super::{Fields, STYLE, WebServer, call, with_body};
 use extract::{Params, RunId};
 use json::Json;
-pub use json::json_of;
 
 /// Maximum size of a gRPC response, in bytes. Large enough for a run with all its jobs, or a job's
 /// result.

@@ -196,13 +196,13 @@ impl Summary {
                 Some(Conclusion::Cancelled) => summary.jobs.cancelled += 1,
                 None => summary.jobs.unfinished += 1,
             }
-            if has_failed(job) {
+            if job.has_failed() {
                 summary.failures.push(FailedJob {
                     job: JobId::from_counter(job.job_id).to_string(),
                     name: job.name.clone(),
-                    class: class(job),
+                    class: job.failure_class_name().to_owned(),
                     message: job.message.clone(),
-                    allowed: is_allowed(job),
+                    allowed: job.is_allowed_failure(),
                     steps: Vec::new(),
                     has_begun: job.started_ms > 0 || job.attempt > 0,
                 });
@@ -305,24 +305,6 @@ impl Summary {
         text.extend(self.cancel_reason.iter().map(|why| format!("\n  cancelled: {}", clean(why))));
         text + "\n"
     }
-}
-
-/// Whether the job failed. A timeout counts as a failure, although its conclusion is `cancelled`,
-/// as on GitHub.
-pub fn has_failed(job: &v1::Job) -> bool {
-    let is_over = job.failure_class() == v1::FailureClass::Timeout;
-    job.conclusion() == v1::Conclusion::Failure
-        || job.conclusion() == v1::Conclusion::Cancelled && is_over
-}
-
-/// Whether the job failed with `continue-on-error`, so that the failure does not fail the run.
-pub fn is_allowed(job: &v1::Job) -> bool {
-    job.continue_on_error && job.conclusion() == v1::Conclusion::Failure
-}
-
-/// The job's failure class in lowercase, such as `user` or `timeout`.
-pub fn class(job: &v1::Job) -> String {
-    job.failure_class().as_str_name().trim_start_matches("FAILURE_CLASS_").to_lowercase()
 }
 
 /// The steps that were running when the job timed out or was cancelled. Background steps can make

@@ -3,6 +3,7 @@
 //! within 200 ms of the click. Use that setting only on an idle machine.
 
 mod approvals;
+mod json_schema;
 mod performance;
 mod run_views;
 mod server;

@@ -6,6 +6,7 @@ pub(crate) mod pools;
 use std::time::Duration;
 
 use steading_model::labels::{ACTIONS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL, ONE_PROJECT_LABEL};
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::fleet_client::FleetClient;
@@ -48,7 +49,7 @@ pub(crate) async fn list(args: args::Agents) -> Result<(), Failure> {
     let (mut agents, pools) = all(&coordinators).await?;
     if args.json {
         for agent in &agents {
-            output::line(as_json(agent))?;
+            output::line(json_of(agent))?;
         }
     } else if let Some(pools) = pools {
         // Hide the departed agents of autoscaled pools, because there can be thousands of them.
@@ -198,19 +199,6 @@ fn duration_ms(text: &str) -> Option<u64> {
     steading_model::parse_duration_s(text)?.checked_mul(1_000)
 }
 
-fn state_name(state: State) -> &'static str {
-    match state {
-        State::Unspecified => "unknown",
-        State::Ready => "ready",
-        State::Cordoned => "cordoned",
-        State::Draining => "draining",
-        State::Drained => "drained",
-        State::Leaving => "leaving",
-        State::Gone => "gone",
-        State::Removed => "removed",
-    }
-}
-
 fn as_table(agents: &[v1::AgentInfo]) -> String {
     let mut rows = vec![row([
         "AGENT",
@@ -249,7 +237,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         let state = match agent.state() {
             State::Ready if !agent.connected => "offline",
             State::Ready if !agent.declines.is_empty() => "unhealthy",
-            state => state_name(state),
+            _ => agent.state_name(),
         };
         rows.push(row([
             &agent.name,
@@ -257,7 +245,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             if agent.connected { "yes" } else { "no" },
             &format!("{}/{}", agent.slots_used, agent.slots),
             &agent.pool,
-            kind(agent),
+            agent.provisioning_name(),
             &[lacks, own, no_actions, ubuntu, usual].concat().join(","),
             &date(agent.registered_ms),
         ]));
@@ -270,30 +258,6 @@ pub(crate) fn agent_problem(agent: &v1::AgentInfo) -> Option<String> {
     let all = [("is not accepting jobs", &agent.declines), ("keeps losing jobs", &agent.loses)];
     let (what, why) = all.into_iter().find(|(_, why)| !why.is_empty())?;
     Some(format!("`{}` {what}: {}", clean(&agent.name), clean(why)))
-}
-
-fn kind(agent: &v1::AgentInfo) -> &'static str {
-    if agent.spot { "spot" } else { "on-demand" }
-}
-
-fn as_json(agent: &v1::AgentInfo) -> String {
-    serde_json::json!({
-        "name": agent.name,
-        "state": state_name(agent.state()),
-        "connected": agent.connected,
-        "slots": agent.slots,
-        "slots_used": agent.slots_used,
-        "pool": agent.pool,
-        "provisioning": kind(agent),
-        "labels": agent.labels,
-        "incarnation": agent.incarnation,
-        "registered_ms": agent.registered_ms,
-        "drain_deadline_ms": agent.drain_deadline_ms,
-        "properties": agent.properties,
-        "declines": agent.declines,
-        "loses": agent.loses,
-    })
-    .to_string()
 }
 
 #[cfg(test)]
@@ -328,7 +292,7 @@ mod tests {
         );
         let dead = v1::AgentInfo { state: State::Ready.into(), connected: false, ..agent.clone() };
         assert!(as_table(&[dead]).contains("offline  no"));
-        let json: serde_json::Value = serde_json::from_str(&as_json(&agent)).unwrap();
+        let json = json_of(&agent);
         assert_eq!((&json["state"], &json["slots_used"]), (&"draining".into(), &1.into()));
     }
 

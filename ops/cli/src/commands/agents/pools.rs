@@ -54,22 +54,6 @@ pub fn problems(pools: &v1::Pools) -> Vec<String> {
     found
 }
 
-/// Formats one pool for `--json` output.
-pub fn as_json(pool: &v1::PoolInfo) -> serde_json::Value {
-    serde_json::json!({
-        "name": pool.name,
-        "spot": pool.spot,
-        "min": pool.min,
-        "max": pool.max,
-        "wanted": pool.wanted,
-        "beyond_max": pool.beyond_max,
-        "ready": pool.ready,
-        "starting": pool.starting,
-        "draining": pool.draining,
-        "queued": pool.queued,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,7 +4,7 @@
 use std::io::{self, IsTerminal as _};
 
 use steading_base::now_ms;
-use steading_coordinator::json_of;
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::vote_request::Word as Wire;

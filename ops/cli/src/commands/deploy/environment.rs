@@ -5,8 +5,8 @@ use std::path::Path;
 
 use serde::Deserialize;
 use serde_json::Value;
-use steading_coordinator::json_of;
 use steading_model::parse_duration_s;
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::rollout::Phase;

@@ -9,7 +9,7 @@ mod release;
 mod release_keys;
 mod verify;
 
-use steading_coordinator::json_of;
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 

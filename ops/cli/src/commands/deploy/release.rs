@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use steading_coordinator::json_of;
 use steading_model::Space;
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 

@@ -8,6 +8,7 @@ use steading_base::blocking;
 use steading_cas::tree::{self, Entry, Materialize};
 use steading_cas::{Blobs, Store, StoreOptions};
 use steading_model::{Digest, RunId, Space};
+use steading_proto::json::json_with;
 use steading_proto::v1;
 
 use crate::args;
@@ -52,9 +53,7 @@ pub(crate) async fn list(args: args::ArtifactsList) -> Result<(), Failure> {
             if args.json {
                 let (at, name) = (&farm.farm_options, quoted(&it.name));
                 let next = [format!("stead artifacts get{at} {id} --dir artifacts -- {name}")];
-                output::line(
-                    json!({"run": id.to_string(), "name": it.name, "files": it.files, "bytes": it.bytes, "next": next}),
-                )?;
+                output::line(json_with(&it, json!({"run": id.to_string(), "next": next})))?;
             }
             rows.push(row([&it.name, &it.files.to_string(), &bytes(it.bytes)]));
         }

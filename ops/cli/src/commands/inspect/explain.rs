@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use steading_base::now_ms;
-use steading_model::{Conclusion, FailureClass, JobId, RunId};
+use steading_model::{FailureClass, JobId, RunId};
+use steading_proto::json::json_with;
 use steading_proto::v1;
 
 use crate::args;
@@ -11,7 +12,6 @@ use crate::client::errors_and_retries::{FIRST_RESPONSE_TIMEOUT, rpc_failure};
 use crate::client::services::Pipelines;
 use crate::farm_handle::{FarmHandle, parse_run_and_job};
 use crate::host::AGENT_NAME;
-use crate::progress::run_summary;
 use crate::progress::screen::render::{
     cache_miss_lines, cached_line, current_step, step_title, wait_reason,
 };
@@ -106,7 +106,7 @@ fn activity_suffix(row: &v1::Job, now_ms: u64) -> String {
         return format!(": {}{why}, {since} elapsed", step_title(step.index, &step.name));
     }
     if row.status() != v1::job::Status::Running {
-        let allowed = run_summary::is_allowed(row).then_some(" (allowed by `continue-on-error`)");
+        let allowed = row.is_allowed_failure().then_some(" (allowed by `continue-on-error`)");
         return allowed.unwrap_or_default().to_owned();
     }
     match row.steps.iter().map(|step| now_ms.saturating_sub(step.finished_ms)).min() {
@@ -163,51 +163,22 @@ fn attempt_outcome(ended: &v1::EndedAttempt) -> String {
     }
 }
 
-/// Formats one job for `--json` output. `at` is [`FarmHandle::farm_options`]. `row` is `None` if
-/// the job has not been planned yet.
+/// Formats a job and its explanation as one object for `--json` output. `at` is
+/// [`FarmHandle::farm_options`]. `row` is `None` if the job has not been planned yet.
 fn json(
     (run, at): (RunId, &str),
     (job, row): (&v1::JobExplanation, Option<&v1::Job>),
     again: &[String],
 ) -> serde_json::Value {
-    let id = (job.job_id > 0).then(|| JobId::from_counter(job.job_id).to_string());
-    let result = row.and_then(|row| row.conclusion().to_model());
-    let (begun, ended) = (row.filter(|row| row.started_ms > 0), row.filter(|_| result.is_some()));
-    let has_log = begun.is_some() || !job.attempts.is_empty();
-    let logs = id.iter().filter(|_| has_log).map(|id| format!("stead logs{at} {run} {id}"));
-    let attempts = job.attempts.iter().map(|ended| {
-        serde_json::json!({
-            "attempt": ended.attempt,
-            "agent": ended.agent,
-            "failure_class": ended.failure_class().to_model().map(|class| class.as_str()),
-            "message": ended.message,
-            "started_ms": ended.started_ms,
-            "ended_ms": ended.ended_ms,
-        })
-    });
-    serde_json::json!({
+    let row = v1::Job { job_id: job.job_id, ..row.cloned().unwrap_or_default() };
+    let has_log = job.job_id > 0 && (row.started_ms > 0 || !job.attempts.is_empty());
+    let logs = has_log.then(|| format!("stead logs{at} {run} {}", JobId::from_counter(job.job_id)));
+    let context = serde_json::json!({
         "run": run.to_string(),
-        "job": id,
-        "job_id": job.job_id,
-        "key": job.key,
-        "name": job.name,
-        "state": job.state,
-        "result": result.map(Conclusion::as_str),
-        "class": row.filter(|row| run_summary::has_failed(row)).map(run_summary::class),
-        "allowed": row.is_some_and(run_summary::is_allowed),
-        "message": ended.map(|row| &row.message),
-        "agent": begun.map(|row| &row.agent),
-        "started_ms": begun.map(|row| row.started_ms),
-        "finished_ms": ended.map(|row| row.finished_ms),
-        "hopeless": job.hopeless,
-        "attempts": attempts.collect::<Vec<_>>(),
         "executed_again": again,
-        "stale_results": job.stale_results,
-        "stale_attempt": job.stale_attempt,
-        "stale_ms": job.stale_ms,
-        "cancel_reason": job.cancel_reason,
         "next": Vec::from_iter(logs),
-    })
+    });
+    json_with(&row, json_with(job, context))
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! `stead runs`: lists runs, newest first.
 
-use steading_model::{Principal, RunId};
+use serde_json::{Value, json};
+use steading_model::RunId;
+use steading_proto::json::json_with;
 use steading_proto::v1;
 
 use crate::args;
@@ -114,25 +116,6 @@ fn project_from_environment(farm: &FarmHandle) -> String {
     non_empty_env_var("STEADING_PROJECT").filter(|_| !farm.is_local()).unwrap_or_default()
 }
 
-fn state(run: &v1::Run) -> &'static str {
-    match run.conclusion().to_model() {
-        Some(conclusion) => conclusion.as_str(),
-        None if run.cancelling => "cancelling",
-        None => "running",
-    }
-}
-
-/// The run's trust level. `None` for a run of 0.1.0.
-fn trust(run: &v1::Run) -> Option<String> {
-    run.trust().to_model().map(|trust| trust.to_string())
-}
-
-/// If the farm ran this job as a self-hosted runner for a forge such as GitHub, the job's URL on
-/// that forge.
-fn link(run: &v1::Run) -> Option<&str> {
-    (run.principal == Principal::bridge().as_str()).then_some(&run.file)
-}
-
 fn as_table(runs: &[v1::Run]) -> String {
     let mut rows = vec![row([
         "RUN",
@@ -155,16 +138,16 @@ fn as_table(runs: &[v1::Run]) -> String {
         let name = if run.name == run.file { file } else { &run.name };
         rows.push(row([
             &RunId::from_counter(run.run_id).to_string(),
-            if run.waiting { "waiting" } else { state(run) },
+            if run.waiting { "waiting" } else { run.state_name() },
             if has_projects { &run.project } else { "" },
             &if run.part.is_empty() { name.to_owned() } else { format!("{name} (partial)") },
             &run.event_name,
             run.r#ref.strip_prefix("refs/heads/").unwrap_or(&run.r#ref),
             &run.principal,
-            &trust(run).filter(|_| run.trust() != v1::Trust::Own).unwrap_or_default(),
+            &run.trust_name().filter(|_| run.trust() != v1::Trust::Own).unwrap_or_default(),
             &date(run.created_ms),
             &took_ms.map_or("-".to_owned(), duration),
-            link(run).unwrap_or_default(),
+            run.link().unwrap_or_default(),
             &run.title,
         ]));
     }
@@ -190,34 +173,15 @@ fn as_table(runs: &[v1::Run]) -> String {
 }
 
 /// Formats one run for `--json` output. `arguments` is [`FarmHandle::farm_options`].
-fn as_json(run: &v1::Run, arguments: &str, can_retry: bool) -> String {
+fn as_json(run: &v1::Run, arguments: &str, can_retry: bool) -> Value {
     let verbs = match run.conclusion() {
         v1::Conclusion::Unspecified if run.cancelling => ["watch", "cancel --force"],
         v1::Conclusion::Unspecified => ["watch", "cancel"],
         v1::Conclusion::Failure | v1::Conclusion::Cancelled if can_retry => ["watch", "retry"],
         _ => ["logs", "explain"],
     };
-    serde_json::json!({
-        "run": RunId::from_counter(run.run_id).to_string(),
-        "state": state(run),
-        "waiting": run.waiting,
-        "project": run.project,
-        "submitted_by": run.principal,
-        "trust": trust(run),
-        "name": run.name,
-        "title": run.title,
-        "file": run.file,
-        "part": (!run.part.is_empty()).then_some(&run.part),
-        "link": link(run),
-        "event": run.event_name,
-        "ref": run.r#ref,
-        "sha": run.sha,
-        "created_ms": run.created_ms,
-        "began_ms": run.began_ms(),
-        "finished_ms": run.finished_ms,
-        "next": Vec::from_iter(verbs.iter().map(|verb| format!("stead {verb}{arguments} run-{}", run.run_id))),
-    })
-    .to_string()
+    let next = verbs.map(|verb| format!("stead {verb}{arguments} run-{}", run.run_id));
+    json_with(run, json!({"next": next}))
 }
 
 #[cfg(test)]
@@ -245,7 +209,7 @@ mod tests {
              run-8  running  ci        push   main  2000-02-29 00:00:00  -\n\
              run-7  failure  ci        push   main  2000-02-29 00:00:00  1.5s\n"
         );
-        let json: serde_json::Value = serde_json::from_str(&as_json(&run, "", true)).unwrap();
+        let json = as_json(&run, "", true);
         assert_eq!(json["run"], "run-7");
         assert_eq!((&json["state"], &json["trust"]), (&"failure".into(), &"own".into()));
         let untrusted = v1::Run {

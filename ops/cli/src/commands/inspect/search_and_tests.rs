@@ -3,6 +3,7 @@
 use clap::Args;
 use serde_json::{Value, json};
 use steading_base::now_ms;
+use steading_proto::json::json_with;
 use steading_proto::v1;
 use steading_proto::v1::insights_client::InsightsClient;
 
@@ -101,9 +102,7 @@ pub(crate) async fn search(
                 let next =
                     [format!("stead logs{at} run-{run_id} job-{job_id} --attempt {attempt}{step}")];
                 match of.json {
-                    true => output::line(
-                        json!({"run": format!("run-{run_id}"), "job": it.job, "step": it.step, "ref": it.r#ref, "line": it.line, "text": it.text, "next": next}),
-                    )?,
+                    true => output::line(json_with(it, json!({"next": next})))?,
                     false => output::line(format_args!(
                         "run-{run_id}  {}{}  {}:{}  {}",
                         clean(&it.job),
@@ -163,9 +162,10 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
     if of.json {
         let [failed, flaky, slowest] = [&it.failed, &it.flaky, &it.slowest]
             .map(|all| Value::from_iter(all.iter().map(|it| as_json(it, &at))));
-        return output::line(
-            json!({"ref": it.r#ref, "runs": it.runs, "last_run": last, "passed": it.passed, "failures": it.failures, "failed": failed, "flaky": flaky, "slowest": slowest}),
-        );
+        return output::line(json_with(
+            &it,
+            json!({"failed": failed, "flaky": flaky, "slowest": slowest}),
+        ));
     } else if it.runs == 0 {
         let apart = format!(
             "\n  hint: for a cancelled run, or a run with --job or --matrix, use `stead tests{at} RUN`"
@@ -224,10 +224,7 @@ fn as_json(it: &v1::Test, at: &str) -> Value {
     let next = it.failure.map(|of| {
         format!("stead logs{at} run-{} job-{} --attempt {}", of.run_id, of.job_id, of.attempt)
     });
-    json!({
-        "suite": it.suite, "name": it.name, "job": it.job, "us": it.us, "history": it.history, "flaky": it.flaky, "message": it.message,
-        "since": (it.since_run_id > 0).then(|| format!("run-{}", it.since_run_id)), "next": Vec::from_iter(next),
-    })
+    json_with(it, json!({"next": Vec::from_iter(next)}))
 }
 
 #[cfg(test)]

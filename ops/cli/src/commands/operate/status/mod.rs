@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::cluster_client::ClusterClient;
@@ -107,7 +108,7 @@ pub(crate) async fn run(args: Status) -> Result<Outcome, Failure> {
         .extend(bridge::problems(&bridges).map(|it| format!("{it}; see ops/runbooks/bridge.md")));
     problems.extend(others);
     if args.json {
-        let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
+        let pools: Vec<_> = pools.iter().map(json_of).collect();
         let (coordinators, (used, slots)) = (members(&cluster_status), slots(&agents));
         output::line(json!({
             "well": problems.is_empty(),

@@ -7,7 +7,8 @@ mod notify;
 
 use std::time::Duration;
 
-use serde_json::{Value, json};
+use serde_json::Value;
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::event::State;
 use steading_proto::v1::events_client::EventsClient;
@@ -194,41 +195,27 @@ async fn events(
     Ok(farm.request("list events", request, EventsClient::list_events).await?.events)
 }
 
-fn state(event: &v1::Event) -> &'static str {
-    match event.state() {
-        State::Asks => "asks",
-        State::Waits | State::Unspecified => "waits",
-        State::Imports => "imports",
-        State::Done => "done",
-        State::Failed => "failed",
-    }
-}
-
-/// The event's state as shown in the table. [`state`] returns the value for JSON output.
+/// The event's state as shown in the table.
 fn state_text(event: &v1::Event) -> &'static str {
     match event.state() {
         State::Asks => "needs approval",
         State::Waits | State::Unspecified => "waiting",
         State::Imports => "fetching",
-        State::Done | State::Failed => state(event),
+        State::Done => "done",
+        State::Failed => "failed",
     }
 }
 
 fn as_json(it: &v1::Event, project: &str) -> Value {
-    let mut runs: Vec<String> = it.run_ids.iter().map(|run| format!("run-{run}")).collect();
-    // In the `Imports` state, the event's last run is the internal run that fetches the commit.
-    // List that run separately from the workflow runs.
-    let import = runs.pop_if(|_| it.state() == State::Imports);
+    let mut json = json_of(it);
     let look = matches!(it.state(), State::Waits | State::Imports)
         .then(|| format!("stead events --project {project}"));
     let approve = matches!(it.state(), State::Asks | State::Failed)
         .then(|| format!("stead approve {} --project {project}", it.number));
-    let watch = runs.iter().map(|run| format!("stead watch {run}"));
+    let runs = json["runs"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    let watch = runs.map(|run| format!("stead watch {run}"));
     let next = approve.into_iter().chain(look).chain(watch);
     let next = Vec::from_iter(next.map(|it| suggested_commands::command(&it)));
-    json!({
-        "number": it.number, "state": state(it), "repository": it.repository, "kind": it.kind, "activity": it.activity,
-        "cause": it.cause, "ref": it.r#ref, "commit": it.commit, "pull": it.pull, "actor": it.actor, "title": it.title,
-        "foreign": it.foreign, "approved_by": it.approved_by, "at_ms": it.at_ms, "runs": runs, "import": import, "notes": it.notes, "link": it.link, "next": next,
-    })
+    json["next"] = next.into();
+    json
 }

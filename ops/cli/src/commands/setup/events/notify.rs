@@ -1,6 +1,7 @@
 //! `stead notify`: manages the outgoing webhooks that report a project's runs.
 
 use serde_json::json;
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
 
@@ -69,11 +70,8 @@ async fn list(farm: &FarmHandle, project: String, as_json: bool) -> Result<(), F
             &waiting.to_string(),
             &last.unwrap_or_default(),
         ]));
-        let deliveries = it.deliveries.iter().map(|it| json!({"run": run(it.run_id), "at_ms": it.at_ms, "state": it.state, "answer": it.answer}));
         if as_json {
-            output::line(
-                json!({"name": it.name, "host": it.host, "on": it.on, "refs": it.refs, "problem": it.problem, "deliveries": Vec::from_iter(deliveries)}),
-            )?;
+            output::line(json_of(it))?;
         }
     }
     if !as_json {

@@ -6,7 +6,8 @@ mod get_or_create;
 mod grants;
 mod secrets_and_variables;
 
-use serde_json::{Value, json};
+use serde_json::json;
+use steading_proto::json::json_of;
 use steading_proto::v1;
 use steading_proto::v1::change_project_request::List;
 use steading_proto::v1::projects_client::ProjectsClient;
@@ -101,7 +102,7 @@ async fn list(farm: &FarmHandle, json: bool) -> Result<(), Failure> {
         vec![row(["PROJECT", "PERMISSIONS", "RUNNING", "QUEUED", "RUNS", "REPOSITORIES"])];
     for it in all(farm).await? {
         if json {
-            output::line(as_json(&it))?;
+            output::line(json_of(&it))?;
         }
         let slots = it.limits.and_then(|limits| limits.slots).filter(|slots| *slots > 0);
         let of = slots.map(|slots| format!(" of {slots}")).unwrap_or_default();
@@ -206,7 +207,7 @@ async fn remove(farm: &FarmHandle, name: String, yes: bool, json: bool) -> Resul
 
 fn show(it: &v1::Project, json: bool) -> Result<(), Failure> {
     if json {
-        return output::line(as_json(it));
+        return output::line(json_of(it));
     }
     let limits = it.limits.unwrap_or_default();
     let limit = |max: Option<u32>| match max {
@@ -220,8 +221,8 @@ fn show(it: &v1::Project, json: bool) -> Result<(), Failure> {
         row(["your permissions", &rights(it.right(), it.vouch)]),
         row(["repositories", &list(&it.repositories)]),
         row(["trusted refs", &list(&it.trusted_refs)]),
-        row(["forks", if it.forks_off { "off" } else { "ask" }]),
-        row(["own results", if it.own_apart { "apart" } else { "shared" }]),
+        row(["forks", it.forks_name()]),
+        row(["own results", it.own_results_name()]),
         row(["jobs running", &format!("{}{}", it.jobs_running, limit(limits.slots))]),
         row(["jobs queued", &format!("{}{}", it.jobs_queued, limit(limits.queued))]),
         row(["runs", &it.runs.to_string()]),
@@ -230,22 +231,6 @@ fn show(it: &v1::Project, json: bool) -> Result<(), Failure> {
         rows.extend(max.filter(|max| *max > 0).map(|max| row([what, &format!("at most {max}")])));
     }
     output::print(table(&rows))
-}
-
-fn as_json(it: &v1::Project) -> Value {
-    let limits = it.limits.unwrap_or_default();
-    let [slots, queued, requests, kept] =
-        [limits.slots, limits.queued, limits.requests, limits.kept]
-            .map(|max| max.filter(|max| *max > 0));
-    json!({
-        "name": it.name, "number": it.number, "created_ms": it.created_ms, "removed": it.removed,
-        "right": right(it.right()), "vouch": it.vouch,
-        "repositories": it.repositories, "trusted_refs": it.trusted_refs,
-        "forks": if it.forks_off { "off" } else { "ask" },
-        "own_results": if it.own_apart { "apart" } else { "shared" },
-        "limits": { "slots": slots, "queued": queued, "requests": requests, "kept": kept },
-        "jobs_running": it.jobs_running, "jobs_queued": it.jobs_queued, "runs": it.runs,
-    })
 }
 
 /// Runs the closure on the selected farm, or on the state of `stead run` if `--data-dir` was
