@@ -1,5 +1,8 @@
-//! Buffers for gRPC messages that keep the received HTTP/2 frames instead of copying them into one
-//! allocation.
+//! Buffers for the middleware that handles whole gRPC messages before tonic decodes them: the limit
+//! on repeated fields, and compression.
+//!
+//! The buffers keep the received HTTP/2 frames instead of copying them into one allocation. The
+//! memory budget charges for two copies of a message, so the middleware must not add a third.
 
 use std::collections::VecDeque;
 

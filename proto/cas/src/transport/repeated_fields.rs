@@ -1,5 +1,6 @@
 //! Counts the entries in a protobuf message's repeated fields before decoding, to bound memory use.
-//! An empty entry takes two bytes on the wire but up to 200 bytes when decoded.
+//! An empty entry takes two bytes on the wire but up to 200 bytes when decoded, and prost has no
+//! limit on the number of entries.
 //!
 //! The field numbers come from REAPI's `remote_execution.proto` and `remote_asset.proto`. Repeated
 //! numeric fields are not counted, because decoding grows them by at most a factor of four.

@@ -10,19 +10,21 @@
 //! - A sender skips compression while its link is fast, because compression slows a transfer down
 //!   on a fast link. The TLS layer measures the link's speed.
 //! - REAPI's `compressed-blobs` is not used, because such uploads could not be resumed here.
-//! - tonic's own compression is not used, because it compresses every message, at level 3, on the
-//!   threads that also serve heartbeats.
+//! - This module frames messages itself for the sake of two bounds that tonic's compression lacks.
+//!   A message may expand only by a fixed ratio, so that the memory budget can charge for it before
+//!   decompressing it. Compression runs on a limited number of blocking threads, whereas tonic
+//!   compresses every message on the threads that also serve heartbeats.
 //! - Blobs are uncompressed at rest, where they are hard-linked and copied. They are also
 //!   uncompressed between the agents of a zone.
 //! - A log crosses the network twice: live to the leader, and as a blob to any coordinator. The
 //!   second copy is worth its cost, because logs then become durable in the same way as all other
 //!   data.
 //!
-//! # Compatibility and security
+//! # Failures and security
 //!
-//! - An older client does not request compression, and an older server does not offer it.
-//! - If an older server has just replaced a newer server, it may receive a compressed request. It
-//!   rejects the request without reading it. The caller then gets a retryable error.
+//! - A coordinator offers compression over TLS, but not on its Unix socket. A client that fails
+//!   over from one to the other may send a compressed request, which the server rejects without
+//!   reading it. The caller gets a retryable error, and the retry is uncompressed.
 //! - If a stream breaks, the incomplete message is not passed on.
 //! - A hostile message can expand only by a bounded factor, and the next message is not
 //!   decompressed until the reader requests it.
@@ -33,12 +35,11 @@ mod body;
 mod tests;
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
-use parking_lot::Mutex;
 use steading_proto::middleware::{Middleware, Next, ResponseFuture};
 use steading_proto::tls::{Peer, ThroughputMeter};
-use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
@@ -64,20 +65,13 @@ const SUPPORTED_PATHS: [&str; 4] = [
 const COMPRESSED_REQUESTS: [&str; 3] = ["BatchUpdateBlobs", "Write", "AppendLog"];
 const COMPRESSED_RESPONSES: [&str; 3] = ["BatchReadBlobs", "Read", "ReadLog"];
 
-/// How long a client stops compressing after a server rejects a compressed request. A load balancer
-/// may have both old and new servers behind it.
-const REFUSED_PAUSE: Duration = Duration::from_secs(600);
-
 /// The client side of compression, which tracks whether the server accepts zstd. Clones share this
 /// state.
 #[derive(Clone, Debug, Default)]
-pub struct Client(Arc<Mutex<ServerSupport>>, ThroughputMeter);
-
-#[derive(Debug, Default)]
-struct ServerSupport {
+pub struct Client {
     /// Whether the last successful response advertised zstd.
-    is_offered: bool,
-    refused_at: Option<Instant>,
+    is_offered: Arc<AtomicBool>,
+    throughput: ThroughputMeter,
 }
 
 impl Client {
@@ -92,31 +86,23 @@ impl Client {
         F: Future<Output = Result<Response<Body>, E>> + Send + 'static,
     {
         let Some(method) = supported_method(&request) else { return Box::pin(send(request)) };
-        let is_compressed = COMPRESSED_REQUESTS.contains(&method) && self.may_compress();
+        let is_compressed = COMPRESSED_REQUESTS.contains(&method) && self.is_offered.load(Relaxed);
         let (mut head, mut body) = request.into_parts();
         head.headers.insert(ACCEPTED, ZSTD);
         if is_compressed {
-            body = compressed(&mut head.headers, body, self.1.clone());
+            body = compressed(&mut head.headers, body, self.throughput.clone());
         }
         let (answer, this) = (send(Request::from_parts(head, body)), self.clone());
         Box::pin(async move { Ok(this.handle_response(answer.await?, is_compressed)) })
     }
 
-    fn may_compress(&self) -> bool {
-        let heard = self.0.lock();
-        heard.is_offered && heard.refused_at.is_none_or(|at| at.elapsed() >= REFUSED_PAUSE)
-    }
-
     fn handle_response(&self, answer: Response<Body>, was_compressed: bool) -> Response<Body> {
         let (mut head, body) = answer.into_parts();
         match Status::from_header_map(&head.headers).map(|it| it.code()) {
-            None => self.0.lock().is_offered = accepts(&head.headers),
+            None => self.is_offered.store(accepts(&head.headers), Relaxed),
             Some(Code::Unimplemented) if was_compressed => {
-                tracing::info!(
-                    "a coordinator does not support zstd; temporarily sending uploads uncompressed"
-                );
-                self.0.lock().refused_at = Some(Instant::now());
-                return Status::unavailable("this coordinator does not support zstd; try again")
+                self.is_offered.store(false, Relaxed);
+                return Status::unavailable("this endpoint does not accept zstd; try again")
                     .into_http();
             }
             Some(_) => (),

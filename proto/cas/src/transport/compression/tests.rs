@@ -1,7 +1,8 @@
-//! Tests the client and server sides of compression against each other, against older versions, and
-//! against tonic's built-in compression.
+//! Tests the client and server sides of compression against each other and against tonic's
+//! built-in compression.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, StreamBody};
@@ -117,24 +118,25 @@ async fn truncated_oversized_or_invalid_message_is_rejected() {
     assert_eq!(passed.to_bytes(), "");
 }
 
-#[tokio::test(start_paused = true)]
-async fn client_compresses_after_offer_and_survives_coordinator_rollback() {
-    let (client, new, old) = (Client::default(), true, false);
-    assert_eq!(shrinks(&client, WRITE, new).await, Ok([false, false]));
-    assert_eq!(shrinks(&client, WRITE, new).await, Ok([true, false]));
-    assert_eq!(shrinks(&client, READ, new).await, Ok([false, true]));
-    assert_eq!(shrinks(&client, "/steading.v1.Agents/Session", new).await, Ok([false, false]));
-    assert_eq!(shrinks(&client, READ, old).await, Ok([false, false]));
-    assert_eq!(shrinks(&client, WRITE, old).await, Ok([false, false]));
+#[tokio::test]
+async fn client_compresses_only_while_the_endpoint_offers_zstd() {
+    let (client, tls, socket) = (Client::default(), true, false);
+    assert_eq!(shrinks(&client, WRITE, tls).await, Ok([false, false]));
+    assert_eq!(shrinks(&client, WRITE, tls).await, Ok([true, false]));
+    assert_eq!(shrinks(&client, READ, tls).await, Ok([false, true]));
+    assert_eq!(shrinks(&client, "/steading.v1.Agents/Session", tls).await, Ok([false, false]));
+    assert_eq!(shrinks(&client, READ, socket).await, Ok([false, false]));
+    assert_eq!(shrinks(&client, WRITE, socket).await, Ok([false, false]));
+}
 
-    // Behind a load balancer, a new server advertises zstd and an old server receives the upload.
-    for sent in [Err(Code::Unavailable), Ok([false, false])] {
-        shrinks(&client, READ, new).await.unwrap();
-        assert_eq!(shrinks(&client, WRITE, old).await, sent);
-    }
-    tokio::time::advance(REFUSED_PAUSE).await;
-    shrinks(&client, READ, new).await.unwrap();
-    assert_eq!(shrinks(&client, WRITE, new).await, Ok([true, false]));
+#[tokio::test]
+async fn upload_can_be_retried_after_failover_to_an_endpoint_without_zstd() {
+    let (client, tls, socket) = (Client::default(), true, false);
+    shrinks(&client, READ, tls).await.unwrap();
+    assert_eq!(shrinks(&client, WRITE, socket).await, Err(Code::Unavailable));
+    assert_eq!(shrinks(&client, WRITE, socket).await, Ok([false, false]));
+    shrinks(&client, READ, tls).await.unwrap();
+    assert_eq!(shrinks(&client, WRITE, tls).await, Ok([true, false]));
 }
 
 #[tokio::test]
@@ -154,13 +156,13 @@ async fn zstd_is_used_only_on_request_and_on_authenticated_methods() {
 }
 
 /// Returns whether the request and the response were compressed.
-async fn shrinks(client: &Client, path: &str, is_made: bool) -> Result<[bool; 2], Code> {
+async fn shrinks(client: &Client, path: &str, is_enabled: bool) -> Result<[bool; 2], Code> {
     let plain = framed(0, &text(9_000));
     let line = |request: Request<Body>| async move {
         let (head, body) = request.into_parts();
         let up = all(body).await?;
         let request = Request::from_parts(head, cut(up.clone(), &[]));
-        let Ok(answer) = MiddlewareLayer(CompressionMiddleware { is_enabled: is_made })
+        let Ok(answer) = MiddlewareLayer(CompressionMiddleware { is_enabled })
             .layer(service_fn(echo))
             .oneshot(request)
             .await;

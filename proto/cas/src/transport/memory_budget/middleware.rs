@@ -1,5 +1,8 @@
 //! Server middleware that charges incoming calls to the memory budget. It must run before any layer
 //! that buffers a message.
+//!
+//! The middleware reads gRPC's length prefixes itself, because tonic allocates a message's buffer
+//! before any service or interceptor learns the message's size.
 
 use std::sync::Arc;
 

@@ -15,10 +15,10 @@
 //! not blob transfers count against a separate limit for each caller.
 //!
 //! A request that does not fit is rejected with an `UNAVAILABLE` status that `is_busy` recognizes,
-//! and our clients retry it. Older and third-party clients retry as they do after any other
-//! `UNAVAILABLE` status. Queueing the request would not work, because its bytes would wait in the
-//! HTTP/2 window of the connection. That window also uses memory, and a full window would block the
-//! admitted calls on the same connection.
+//! and our clients retry it. Third-party clients retry as they do after any other `UNAVAILABLE`
+//! status. Queueing the request would not work, because its bytes would wait in the HTTP/2 window
+//! of the connection. That window also uses memory, and a full window would block the admitted
+//! calls on the same connection.
 //!
 //! # Limits
 //!
