@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# 1,000 jobs of `true` by `stead run`, from its start to its end, beside 1,000 tasks of `/bin/true` on a
-# HyperQueue that runs already: medians of runs in turn, as one JSON line. Fetches HyperQueue by name.
+# Compares a whole `stead run` of 1,000 `true` jobs with 1,000 `/bin/true` tasks on a HyperQueue server
+# that is already running. The two alternate, and the script prints their median times as one JSON line.
+# It installs HyperQueue from PyPI into a temporary directory.
 #
 #   benches/hyperqueue.sh target/release/stead
 set -euo pipefail
@@ -12,7 +13,7 @@ python3 -m pip install --quiet --disable-pip-version-check --root-user-action ig
 mkdir project
 {
   printf 'on: push\njobs:\n'
-  # A matrix has 256 legs at most.
+  # A matrix is limited to 256 jobs.
   for job in a b c d; do
     echo "  $job: {runs-on: ubuntu-latest, strategy: {matrix: {leg: [$(seq -s, 250)]}}, steps: [{run: 'true'}]}"
   done
@@ -34,7 +35,7 @@ with LocalCluster() as cluster:
         ours.append(time.time() - began)
         job = Job()
         tasks = [job.program(["/bin/true"]) for _ in range(1000)]
-        # Its client hears of an end up to a second late, so a last task tells the time.
+        # HyperQueue's client reports completion up to a second late, so a final task records the time.
         job.program(["touch", os.path.abspath("ended")], deps=tasks)
         began = time.time()
         client.wait_for_jobs([client.submit(job)])

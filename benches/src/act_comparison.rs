@@ -88,6 +88,8 @@ impl ActComparison<'_> {
         stead.arg("run").current_dir(&dir);
         let platform = format!("ubuntu-latest={}", image.unwrap_or("-self-hosted"));
         act.args(["push", "-P", &platform, "--pull=false"]).current_dir(&dir);
+        // Keep act off the network, so that its time does not depend on a request for updates.
+        act.args(["--cache-server-addr", "127.0.0.1"]).env("ACT_DISABLE_VERSION_CHECK", "1");
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for _ in 0..=SAMPLES {
             if image.is_some() {
@@ -119,7 +121,10 @@ fn wait_for_network_removal() -> anyhow::Result<()> {
     let until = Instant::now() + NETWORK_REMOVAL_TIMEOUT;
     let list = ["network", "ls", "--quiet", "--filter", "label=steading.agent"];
     while !Command::new("docker").args(list).output().context("run docker")?.stdout.is_empty() {
-        anyhow::ensure!(Instant::now() < until, "a job's network stays, or another run has one");
+        anyhow::ensure!(
+            Instant::now() < until,
+            "a job's network was not removed; is another run active?"
+        );
     }
     Ok(())
 }

@@ -168,10 +168,11 @@ pub(crate) fn bare_loop(count: usize) -> anyhow::Result<Duration> {
     let start = Instant::now();
     std::thread::scope(|scope| {
         let threads: Vec<_> = (0..cores)
-            .map(|_| {
-                scope.spawn(|| -> anyhow::Result<()> {
-                    for _ in 0..count / cores {
-                        let status = Command::new("bash").arg("-e").arg(script.path()).status()?;
+            .map(|core| {
+                let script = script.path();
+                scope.spawn(move || -> anyhow::Result<()> {
+                    for _ in (core..count).step_by(cores) {
+                        let status = Command::new("bash").arg("-e").arg(script).status()?;
                         anyhow::ensure!(status.success(), "`bash -e` failed");
                     }
                     Ok(())

@@ -10,6 +10,7 @@ use serde_json::json;
 use steading_cas::client::actions::Actions;
 use steading_cas::hash::digest_of;
 use steading_cas::{Blobs, RemoteBlobs, source};
+use steading_model::Digest;
 use steading_model::DigestFunction::Blake3;
 use steading_proto::{reapi, reapi_digest};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -24,6 +25,8 @@ const FILES: usize = 20_000;
 const FILE_BYTES: usize = 5_000;
 const ROUNDS: usize = 5;
 const LATENCY: Duration = Duration::from_millis(30);
+/// Timeout for a restarted coordinator to answer a lookup from the bucket.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const PROJECT: &str = "default";
 const SCOPE: &str = "default/own/bench";
 
@@ -79,12 +82,13 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::
     std::fs::remove_dir_all(scratch.join("in-bucket/cas"))?;
     let _running = coordinator()?;
     let actions = Actions::remote(connect(socket).await?);
-    while actions.get_action_result(SCOPE, &action(ROUNDS)).await.is_err() {
-        tokio::time::sleep(LATENCY).await;
-    }
+    wait_until_ready(&actions, &action(ROUNDS)).await?;
     for round in 0..ROUNDS {
         let began = Instant::now();
-        actions.get_action_result(SCOPE, &action(round)).await?.context("it is no hit")?;
+        actions
+            .get_action_result(SCOPE, &action(round))
+            .await?
+            .context("the stored result is not a cache hit")?;
         hits.push(began.elapsed());
     }
     report::print(
@@ -100,6 +104,21 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::
         }),
     );
     Ok(())
+}
+
+/// Looks up `action` until the coordinator answers, for at most `READY_TIMEOUT`.
+async fn wait_until_ready(actions: &Actions, action: &Digest) -> anyhow::Result<()> {
+    let mut last_error = anyhow::anyhow!("the lookup got no response");
+    let poll = async {
+        while let Err(error) = actions.get_action_result(SCOPE, action).await {
+            last_error = error.into();
+            tokio::time::sleep(LATENCY).await;
+        }
+    };
+    let ready = tokio::time::timeout(READY_TIMEOUT, Box::pin(poll)).await;
+    ready.map_err(|_| last_error).with_context(|| {
+        format!("the coordinator is not ready after {READY_TIMEOUT:?}; check the S3 server")
+    })
 }
 
 /// Proxies TCP connections to `server` and delays each HTTP response by `LATENCY`.
