@@ -24,29 +24,32 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use clap::Parser;
 
-/// Measures the farm, and prints one JSON line a figure.
+/// Runs Steading's benchmarks and prints one JSON line per measurement.
 #[derive(Parser, Debug)]
 struct Arguments {
-    /// The `stead` to measure; the one beside this program unless said.
+    /// The `stead` binary to measure [default: the one in this binary's directory]
     #[arg(long)]
     stead: Option<PathBuf>,
-    /// Where the data goes; its disk is what is measured.
+    /// Directory for temporary data, which selects the disk to measure
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Which measures: proposals, group, placement, latency, trivial, thousand, busy, tree,
-    /// failover, restored, whole, artifact, scrape, turns, peers, lookups, steps, bucket, crowd, once, containers.
-    /// All unless said, but the last four.
+    /// Benchmarks to run
+    ///
+    /// The default is all of: proposals, group, placement, latency, trivial, thousand, busy, tree,
+    /// failover, restored, whole, artifact, scrape, turns, peers, lookups, steps, framing.
+    ///
+    /// These run only when named: bucket, crowd, once, containers.
     measures: Vec<String>,
-    /// What `containers` runs. It has `sh`, and is on the engine.
+    /// Image for `containers`; it must contain `sh` and be available locally
     #[arg(long, default_value = "busybox")]
     image: String,
-    /// `act`, to compare `trivial` and `containers` with.
+    /// The `act` binary to compare `trivial` and `containers` with
     #[arg(long)]
     act: Option<PathBuf>,
-    /// For `bucket`: `http://HOST:PORT/BUCKET` of an S3 server.
+    /// S3 bucket for `bucket`, as `http://HOST:PORT/BUCKET`
     #[arg(long, default_value = "http://127.0.0.1:9000/bench")]
     bucket: String,
-    /// Other REAPI caches to compare `lookups` with, each `NAME=http://HOST:PORT`.
+    /// Another REAPI cache to compare `lookups` with, as `NAME=http://HOST:PORT` (repeatable)
     #[arg(long)]
     reapi: Vec<String>,
 }
@@ -56,15 +59,17 @@ fn main() -> anyhow::Result<()> {
     let stead = match arguments.stead {
         Some(path) => path,
         None => std::env::current_exe()
-            .context("find this program")?
+            .context("cannot find this binary")?
             .parent()
-            .context("find this program's folder")?
+            .context("cannot find this binary's directory")?
             .join("stead"),
     };
     let scratch = tempfile::Builder::new()
         .prefix(".steading-bench-")
         .tempdir_in(&arguments.dir)
-        .with_context(|| format!("make a scratch folder in `{}`", arguments.dir.display()))?;
+        .with_context(|| {
+            format!("cannot create a temporary directory in `{}`", arguments.dir.display())
+        })?;
     let wants = |name: &str| {
         arguments.measures.is_empty() || arguments.measures.iter().any(|measure| measure == name)
     };
@@ -98,6 +103,7 @@ fn main() -> anyhow::Result<()> {
         "peers",
         "lookups",
         "steps",
+        "framing",
         "bucket",
         "crowd",
         "once",
@@ -105,7 +111,7 @@ fn main() -> anyhow::Result<()> {
     if needs_stead.iter().any(|name| wants(name)) {
         anyhow::ensure!(
             stead.exists(),
-            "no `{}`: build it (`cargo build --release -p stead`) or name another with --stead",
+            "`{}` does not exist; run `cargo build --release -p stead` or pass --stead",
             stead.display()
         );
     }
@@ -162,6 +168,9 @@ fn main() -> anyhow::Result<()> {
         }
         if wants("steps") {
             cache::step_cache_hits::measure(&stead, &scratch).await?;
+        }
+        if wants("framing") {
+            cache::framing::measure(&stead, &scratch).await?;
         }
         if names("bucket") {
             cache::s3_bucket::measure(&stead, &scratch, &arguments.bucket).await?;

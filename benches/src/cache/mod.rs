@@ -1,6 +1,7 @@
-//! Cache benchmarks: object store latency, transfers between agents, REAPI lookups and step cache
-//! hits.
+//! Cache benchmarks: object store latency, transfers between agents, REAPI lookups, step cache hits
+//! and hand-written framing.
 
+pub(crate) mod framing;
 pub(crate) mod peer_transfers;
 pub(crate) mod reapi_lookups;
 pub(crate) mod s3_bucket;
@@ -20,18 +21,25 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates `files` distinct, incompressible files of `bytes` bytes each.
 fn make_tree(dir: &Path, files: usize, bytes: usize) -> anyhow::Result<()> {
-    let mut state = std::time::UNIX_EPOCH.elapsed()?.as_nanos() as u64;
-    let mut content = vec![0; bytes];
-    for file in 0..files {
-        for word in content.as_chunks_mut().0 {
-            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            *word = (state ^ (state >> 32)).to_le_bytes();
-        }
+    for (file, content) in random_blobs(bytes)?.take(files).enumerate() {
         let folder = dir.join(format!("{}", file / FILES_PER_DIRECTORY));
         std::fs::create_dir_all(&folder)?;
         std::fs::write(folder.join(file.to_string()), &content)?;
     }
     Ok(())
+}
+
+/// Returns an endless sequence of distinct, incompressible blobs of `bytes` bytes each.
+fn random_blobs(bytes: usize) -> anyhow::Result<impl Iterator<Item = Vec<u8>>> {
+    let mut state = std::time::UNIX_EPOCH.elapsed()?.as_nanos() as u64;
+    Ok(std::iter::repeat_with(move || {
+        let mut content = vec![0; bytes];
+        for word in content.as_chunks_mut().0 {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            *word = (state ^ (state >> 32)).to_le_bytes();
+        }
+        content
+    }))
 }
 
 /// Opens a blob store that, like an agent's store, does not sync its writes.
@@ -47,7 +55,7 @@ async fn printed_text(scratch: &Path, name: &str, words: &str) -> anyhow::Result
         if let Some((rest, _)) = log.split_once(words).and_then(|it| it.1.split_once('\n')) {
             return Ok(rest.to_owned());
         }
-        anyhow::ensure!(Instant::now() < until, "{name} does not say `{words}`:\n{log}");
+        anyhow::ensure!(Instant::now() < until, "{name} did not log `{words}`:\n{log}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

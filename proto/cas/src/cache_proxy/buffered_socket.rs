@@ -1,8 +1,9 @@
 //! A connection wrapper that coalesces small writes, like `TCP_CORK`.
 //!
 //! The HTTP/2 server writes each frame with a separate system call, and build tools limit frames to
-//! 16 KiB. Without coalescing, a third of the cost of serving a read was in the kernel. This
-//! wrapper flushes only when the server is idle or the buffer is full.
+//! 16 KiB. This wrapper flushes only when the server is idle or the buffer is full.
+//!
+//! This module exists only for speed. `steading-bench framing` compares it with a plain socket.
 
 use std::future::poll_fn;
 use std::io;
@@ -18,11 +19,15 @@ const WRITE_BUFFER_BYTES: usize = 256 << 10;
 
 /// The buffered stream that is passed to the server.
 #[derive(Debug)]
-pub(super) struct CoalescedStream<S>(Arc<Mutex<BufWriter<S>>>);
+pub struct CoalescedStream<S>(Arc<Mutex<BufWriter<S>>>);
 
 /// Runs `serve` on `stream` with coalesced writes. The server must use the stream only from the
 /// future that `serve` returns, and not from another task.
-pub(super) async fn serve_coalesced<S, E, F>(
+///
+/// # Errors
+///
+/// Returns the error of `serve`, or the error of a write to `stream`.
+pub async fn serve_coalesced<S, E, F>(
     stream: S,
     serve: impl FnOnce(CoalescedStream<S>) -> F,
 ) -> Result<(), E>

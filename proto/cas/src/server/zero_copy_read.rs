@@ -3,6 +3,8 @@
 //! The bytes on the wire are identical to tonic's. tonic would first encode the message into one
 //! buffer that grows by doubling. For a large tree, that copies every byte twice more, into newly
 //! allocated pages.
+//!
+//! This module exists only for speed. `steading-bench framing` compares it with tonic's path.
 
 use std::convert::Infallible;
 use std::task::{Context, Poll};
@@ -63,6 +65,7 @@ impl Service<Request<Body>> for CasServer {
     }
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
+        // tonic validates `grpc-encoding`. The benchmark sets that header to get tonic's path.
         if request.uri().path() != BATCH_READ_PATH
             || request.headers().contains_key("grpc-encoding")
         {

@@ -1,6 +1,8 @@
 //! A `BatchReadBlobs` client that decodes the response itself to avoid two copies. tonic would copy
 //! the response into one buffer, and the generated types would copy each blob out of that buffer.
 //! Here, a blob that arrives in a single frame is not copied.
+//!
+//! This module exists for speed. `steading-bench framing` compares it with the generated client.
 
 use std::collections::HashMap;
 
