@@ -9,11 +9,13 @@ use std::time::Duration;
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
 use raft::eraftpb::Message;
+use steading_raft::Notice;
 use tokio::sync::{Notify, mpsc};
 
 use super::Coordinator;
 use super::components::Components;
 use crate::auth::identity::CertificateController;
+use crate::auth::oidc::IssuerKeyRefresh;
 use crate::cluster::backup::BackupController;
 use crate::cluster::discovery::DiscoveryPublisher;
 use crate::cluster::membership_controller::{self, ClockCheck, MembershipController};
@@ -29,7 +31,6 @@ use crate::forge::events::{EventController, Notifier};
 use crate::insights::LogIndexer;
 use crate::insights::cost::SlotSampler;
 use crate::logs::archive::LogArchiver;
-use crate::replica::Notice;
 use crate::runs::intake::planner::{PlanQueue, Planner};
 use crate::scheduler::agent_retirement::AgentRetirement;
 use crate::scheduler::dispatcher::Dispatcher;
@@ -192,8 +193,7 @@ impl Coordinator {
     fn start_features(&self) {
         // Bridges must finish their work in progress after a term ends, but the driver would drop it.
         self.cancellable_task("bridges", self.parts.bridges.clone().run());
-        let refresh_keys = crate::auth::oidc::keep_keys_current(self.parts.replica.clone());
-        self.cancellable_task("issuer keys", refresh_keys);
+        self.controller(|it| IssuerKeyRefresh(it.replica.clone()));
         self.controller(|it| EventController::new(it.events.clone()));
         self.controller(|it| Notifier::new(it.events.clone()));
         self.controller(|it| DeploymentReview { replica: it.replica.clone() });

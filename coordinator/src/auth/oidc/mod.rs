@@ -14,6 +14,6 @@ mod signing_keys;
 pub(crate) use claims::Subject;
 pub(crate) use issuers::{check_claims, issuer_of};
 pub(crate) use jwt::{read_jwks, sign as sign_claims};
+pub(crate) use key_refresh::IssuerKeyRefresh;
 pub use key_refresh::fetch_jwks;
-pub(crate) use key_refresh::keep_keys_current;
 pub(crate) use signing_keys::{documents, new_key, sign};
