@@ -16,11 +16,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use steading_base::Backoff;
 use steading_proto::v1;
+use steading_raft::{ProposeError, RaftStatus};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
-
-use crate::replica::{ProposeError, RaftStatus};
 
 /// A background loop of the coordinator. Passes of one controller never overlap.
 pub(crate) trait Controller: Send + 'static {
@@ -306,6 +305,40 @@ mod tests {
         assert_eq!(passes::<0>().await, [(0, 1), (60, 2), (120, 3), (180, 4)]);
         assert_eq!(passes::<1>().await, [(10, 1), (70, 2), (80, 1)]);
         assert_eq!(passes::<2>().await, [(10, 1), (70, 2), (130, 1)]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn maintenance_pass_that_an_election_interrupts_waits_for_the_backoff() {
+        struct EndlessPass(Arc<Mutex<Vec<Instant>>>);
+
+        impl Controller for EndlessPass {
+            const NAME: &'static str = "endless";
+            const SCOPE: Scope = Scope::LeaderMaintenance;
+
+            async fn reconcile(&mut self) -> anyhow::Result<Next> {
+                self.0.lock().push(Instant::now());
+                pending().await
+            }
+
+            fn backoff(&self) -> Backoff {
+                Backoff::new(MINUTE, MINUTE)
+            }
+        }
+
+        let (status, receiver) = watch::channel(RaftStatus::default());
+        let (began, starts) = (Instant::now(), Arc::default());
+        let new = || EndlessPass(Arc::clone(&starts));
+        let elections = async {
+            for term in 1..=4 {
+                status.send_replace(RaftStatus { term, leads: true, ..RaftStatus::default() });
+                sleep(Duration::from_secs(25)).await;
+            }
+        };
+        tokio::select! {
+            ended = Driver::new(receiver).run(new, CancellationToken::new()) => panic!("{ended:?}"),
+            () = elections => (),
+        }
+        assert_eq!(*starts.lock(), [began, began + MINUTE]);
     }
 
     #[tokio::test(start_paused = true)]

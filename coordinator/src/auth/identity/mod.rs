@@ -28,11 +28,11 @@ use steading_core::{Authority, Proposal, State};
 use steading_model::Role;
 use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken, SpkiHash, create_csr, to_pem};
 use steading_proto::v1;
+use steading_raft::{Replica, node_file};
 use tokio::sync::watch;
 
 use crate::auth::Connections;
 use crate::config::GivenCa;
-use crate::replica::{Replica, node_file};
 use crate::util::controller::{Controller, Next, Scope, changed};
 use certificate_authority::{Ca, SigningRequest};
 
@@ -362,4 +362,43 @@ pub async fn join_cluster(
     }
     Ca::store(&ca_dir, &joined.authority)?;
     Ok(joined.identity)
+}
+
+#[cfg(test)]
+mod tests {
+    use rcgen::CertificateParams;
+
+    use super::*;
+    use steading_raft::{Options, StartedReplica};
+
+    #[tokio::test]
+    async fn pass_reports_the_error_of_every_failed_step() {
+        let dir = tempfile::tempdir().unwrap();
+        let StartedReplica { replica, thread, .. } =
+            Replica::start(Options::embedded(dir.path().join("replica"))).unwrap();
+        replica.raft_status().wait_for(|it| it.leads).await.unwrap();
+        let secured = SharedCredentials::default();
+        secured.open(dir.path(), None).unwrap();
+        let credentials = secured.get().unwrap();
+        // Replace the CA's certificate with one that is due for renewal.
+        let ca_dir = dir.path().join(CA_DIR);
+        let key = KeyPair::from_pem(&Ca::key(&ca_dir).unwrap()).unwrap();
+        let mut expiring = CertificateParams::default();
+        expiring.not_after = SystemTime::now().into();
+        Ca::store(&ca_dir, &[expiring.self_signed(&key).unwrap().der().to_vec()]).unwrap();
+        let ca = Ca::open(&ca_dir, replica.cluster_id(), replica.storage_id()).unwrap();
+        credentials.ca.store(Arc::new(ca));
+        credentials.announce(&replica).await;
+        // Neither the renewed CA certificate nor the trust bundle can be written.
+        std::fs::remove_dir_all(ca_dir).unwrap();
+        std::fs::remove_dir_all(dir.path().join(IDENTITY_DIR)).unwrap();
+
+        let mut controller = CertificateController::new(secured, replica.clone(), Arc::default());
+        let error = format!("{:#}", controller.reconcile().await.unwrap_err());
+
+        assert!(error.contains("cannot renew the coordinator's CA: "), "{error}");
+        assert!(error.contains("cannot update the trusted CA certificates: "), "{error}");
+        replica.stop();
+        thread.join().unwrap();
+    }
 }

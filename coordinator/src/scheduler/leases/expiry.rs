@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 use steading_core::{Lease, Proposal};
 use steading_model::AgentId;
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
+use steading_raft::{ProposeError, Replica};
 
-use crate::replica::{ProposeError, Replica};
 use crate::scheduler::leases::Leases;
 use crate::scheduler::sessions::Sessions;
 use crate::util::controller::{Controller, Next, Scope};
@@ -98,5 +98,56 @@ async fn await_proposal_outcome(replica: &Replica) {
             Ok(()) | Err(ProposeError::NotLeader | ProposeError::Stopped) => return,
             Err(_) => tokio::time::sleep(RETRY).await,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use steading_model::{Epoch, JobId, Work};
+    use tokio::sync::watch;
+    use tokio_util::sync::CancellationToken;
+
+    use super::*;
+    use crate::scheduler::leases::deadlines::LEASE;
+    use crate::util::controller::Driver;
+    use steading_raft::{Options, StartedReplica};
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_is_not_left_expiring_when_the_term_ends_during_a_pass() {
+        let dir = tempfile::tempdir().unwrap();
+        let StartedReplica { replica, thread, .. } =
+            Replica::start(Options::embedded(dir.path().join("replica"))).unwrap();
+        let leading = *replica.raft_status().wait_for(|it| it.leads).await.unwrap();
+        let work = Work { job: JobId::from_counter(1), attempt: 1 };
+        let lease = Lease { work, epoch: Epoch::from_counter(1) };
+        let leases = Arc::new(Leases::default());
+        leases.begin_term(leading.term, [lease]);
+        tokio::time::advance(LEASE).await;
+        // A sole voter never loses its term, so the driver gets a status that the test controls.
+        let (status, receiver) = watch::channel(leading);
+        let new =
+            || LeaseExpiry::new(replica.clone(), leases.clone(), Arc::default(), Arc::default());
+        let mut driver = pin!(Driver::new(receiver).run(new, CancellationToken::new()));
+
+        // The replica cannot answer a proposal while this channel is borrowed.
+        let changes = replica.changes();
+        let hold_answers = changes.borrow();
+        assert!(driver.as_mut().now_or_never().is_none());
+        drop(hold_answers);
+        assert_eq!(leases.renew(&[lease]), [], "the expiry is in flight");
+
+        leases.end_term();
+        leases.begin_term(leading.term + 1, [lease]);
+        status.send_modify(|it| it.term += 1);
+        // Proposals are answered in order, so the pass has its answer after this proposal.
+        replica.propose(Proposal::ExpireLeases { leases: Vec::new() }).await.unwrap();
+        assert!(driver.as_mut().now_or_never().is_none());
+
+        assert_eq!(leases.renew(&[lease]), [lease], "the lease is still marked as expiring");
+        replica.stop();
+        thread.join().unwrap();
     }
 }
