@@ -53,12 +53,7 @@ struct Run {
 
 impl Run {
     fn of(result: reapi::ActionResult) -> Option<Self> {
-        // An agent of an earlier version writes the steps alone.
-        let of_steps = || {
-            let steps = unpacked::<Steps>(&result.stdout_raw)?.into_iter();
-            Some(steps.map(|(name, (parts, _))| (name, parts.action)).collect())
-        };
-        let keys: Vec<(String, String)> = unpacked(&result.stderr_raw).or_else(of_steps)?;
+        let keys: Vec<(String, String)> = unpacked(&result.stderr_raw)?;
         let keys =
             keys.into_iter().filter_map(|(name, key)| Some((name, key.parse().ok()?))).collect();
         Some(Self { keys, packed: result.stdout_raw.into(), steps: OnceCell::new() })

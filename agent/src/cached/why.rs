@@ -39,14 +39,12 @@ pub(super) struct Parts {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub within: BTreeMap<String, BTreeMap<String, u16>>,
     /// Of what its script and the files that this names say, and of the variables that people set.
-    #[serde(default)]
     pub asks: String,
     /// Why no result of this action can be kept, if it was tried.
-    #[serde(default)]
     pub unfit: Option<String>,
     /// Since when, milliseconds since the epoch.
-    #[serde(default)]
     pub unfit_ms: u64,
+    /// Absent from records of release 0.2.0.
     #[serde(default)]
     pub(super) unfit_applies_to: AppliesTo,
 }
@@ -79,7 +77,8 @@ impl Parts {
         if last.action == self.action {
             return None;
         }
-        // Earlier versions did not write all down, and which variables count goes by script and inputs.
+        // Compare only names that both keys have. The script and the inputs determine which
+        // variables are part of a key, so a variable that comes or goes has not itself changed.
         let differs = |name: &str| {
             last.named.get(name).zip(self.named.get(name)).is_some_and(|(last, now)| last != now)
         };

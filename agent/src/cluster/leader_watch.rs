@@ -1,7 +1,6 @@
 //! Keeps a connection open to every coordinator and receives leadership announcements on it.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use steading_base::causes;
 use steading_proto::leader_hint::is_transport_error;
@@ -9,14 +8,10 @@ use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::{Cluster, Lane};
 use crate::util::backoff::BACKOFF;
-
-/// Delay before retrying a coordinator that does not implement `WatchLeader`. Such a coordinator
-/// runs an older version and may be upgraded.
-const OLD_VERSION_PAUSE: Duration = Duration::from_secs(60);
 
 impl Cluster {
     /// Watches all known coordinators for leadership announcements until `stop` is cancelled.
@@ -73,9 +68,7 @@ impl Cluster {
             });
             if let Some(status) = failed {
                 tracing::debug!(endpoint, %status, "standby connection to the coordinator failed");
-                if status.code() == Code::Unimplemented {
-                    tokio::time::sleep(OLD_VERSION_PAUSE).await;
-                } else if is_transport_error(&status) {
+                if is_transport_error(&status) {
                     self.close_bulk_connections(
                         &endpoint,
                         causes(&status).any(|it| it.is::<tonic::ConnectError>()),

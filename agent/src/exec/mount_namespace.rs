@@ -62,7 +62,6 @@ pub struct View {
     pub memory: bool,
     /// The home directory to put in `/etc/passwd`, for programs that ignore `HOME`, such as ssh and
     /// Java.
-    #[serde(default)]
     pub home: Option<Home>,
 }
 

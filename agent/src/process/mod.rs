@@ -21,21 +21,17 @@ pub struct Command {
     /// The UID and GID to run as. `None` keeps the supervisor's user.
     pub user: Option<(u32, u32)>,
     /// Supplementary group IDs.
-    #[serde(default)]
     pub groups: Vec<u32>,
     /// The process is cancelled after this time. Time spent frozen by an expired lease does not
     /// count.
     pub timeout: Option<Duration>,
     /// Runs the agent's own binary, regardless of `argv[0]`, outside the job's mount namespace.
     /// Used for processes that set up their own sandbox.
-    #[serde(default)]
     pub outside: bool,
     /// Whether the process inherits the supervisor's environment. Values in `env` take precedence.
-    #[serde(default)]
     pub inherits: bool,
     /// Whether standard input is `/dev/null`, as in a container, instead of the pipe from
     /// [`no_input`].
-    #[serde(default)]
     pub reads_null: bool,
 }
 
@@ -144,7 +140,6 @@ pub struct Exit {
     pub fenced: bool,
     /// Set if the OOM killer killed a process while the command ran. The value is the memory limit
     /// in MiB, or 0 if there is none.
-    #[serde(default)]
     pub out_of_memory_mib: Option<u64>,
     /// Set if a fork failed because of the process limit. The value is that limit.
     pub out_of_processes: Option<u64>,

@@ -22,10 +22,7 @@ use steading_base::blocking;
 use steading_cas::client::actions::Actions;
 use steading_cas::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions};
 use steading_proto::v1;
-use steading_workflow::job::{
-    ACTIONS_LABEL, BACKGROUND_LABEL, CONTAINERS_LABEL, EPHEMERAL_RUNNER_LABEL, IMPORT_LABEL,
-    NATIVES_LABEL, PARTS_LABEL,
-};
+use steading_workflow::job::{ACTIONS_LABEL, BASELINE_LABELS, CONTAINERS_LABEL, IMPORT_LABEL};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -269,6 +266,8 @@ impl Agent {
             }
             match ended.result {
                 Ok(()) => return Ok(()),
+                // A coordinator that considers this agent too old also takes this path. It then
+                // refuses the new registration, which ends the agent with the coordinator's reason.
                 Err(status) if status.code() == Code::FailedPrecondition => {
                     tracing::warn!(
                         %status,
@@ -344,8 +343,7 @@ impl Agent {
         // job while other agents are idle.
         let actions = config.actions.can_fetch().then_some(ACTIONS_LABEL);
         let architecture = architecture().to_ascii_lowercase();
-        let always =
-            ["self-hosted", "linux", &architecture, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL];
+        let always = ["self-hosted", "linux", &architecture];
         let containers = config.containers != ContainersSetting::None;
         let containers = containers.then_some(CONTAINERS_LABEL);
         // An agent that is restricted to one project must not run source fetch jobs. They carry the
@@ -357,7 +355,7 @@ impl Agent {
             .chain(actions)
             .chain(containers)
             .chain(self.missing_program_labels());
-        for own in always.into_iter().chain([EPHEMERAL_RUNNER_LABEL]).chain(some) {
+        for own in always.into_iter().chain(BASELINE_LABELS).chain(some) {
             if !labels.iter().any(|label| label.eq_ignore_ascii_case(own)) {
                 labels.push(own.to_owned());
             }

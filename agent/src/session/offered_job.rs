@@ -127,8 +127,7 @@ fn set_run_context(spec: &mut JobSpec, run_id: u64, run_attempt: u32, retried_by
         for name in ["run_id", "run_number"] {
             github.insert(name.to_owned(), run_id.to_string().into());
         }
-        // An older coordinator sends no attempt number.
-        github.insert("run_attempt".to_owned(), run_attempt.max(1).to_string().into());
+        github.insert("run_attempt".to_owned(), run_attempt.to_string().into());
         if !retried_by.is_empty() {
             github.insert("triggering_actor".to_owned(), retried_by.into());
         }

@@ -106,6 +106,7 @@ impl Peer {
         self.send(Say::Offer(v1::Offer {
             lease: Some(lease(1)),
             run_id: 1,
+            run_attempt: 1,
             project: "default".to_owned(),
             spec: spec.into(),
             ..v1::Offer::default()

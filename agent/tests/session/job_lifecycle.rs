@@ -117,6 +117,23 @@ async fn artifacts_go_from_job_to_job() {
 }
 
 #[tokio::test]
+async fn agent_exits_with_the_reason_when_an_upgraded_coordinator_refuses_it() {
+    let mut farm = Farm::start().await;
+    farm.hello(&[]).await;
+    {
+        let refusal = Status::failed_precondition("the agent is too old");
+        let mut state = farm.state.lock().unwrap();
+        state.refusal = Some(refusal.clone());
+        state.registration_refusal = Some(refusal);
+    }
+    farm.break_session();
+    let ended = tokio::time::timeout(TIMEOUT, farm.agent.join_next()).await;
+    let error = ended.expect("the agent exits").unwrap().unwrap().unwrap_err().to_string();
+    let name = &farm.config.name;
+    assert_eq!(error, format!("the coordinator rejected agent `{name}`: the agent is too old"));
+}
+
+#[tokio::test]
 async fn a_second_agent_on_the_same_folder_is_refused() {
     let farm = Farm::start().await;
     let second = steading_agent::run(farm.config.clone(), farm.cluster(), CancellationToken::new());

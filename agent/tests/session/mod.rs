@@ -57,6 +57,8 @@ struct CoordinatorState {
     leadership: watch::Sender<v1::Leadership>,
     /// If set, the error with which the coordinator rejects sessions.
     refusal: Option<Status>,
+    /// If set, the error with which the coordinator rejects registrations.
+    registration_refusal: Option<Status>,
     /// The tasks that serve the coordinator's streams.
     tasks: JoinSet<()>,
 }
@@ -71,6 +73,9 @@ type Reply<T> = Result<Response<T>, Status>;
 
 impl Agents for Coordinator {
     async fn register(&self, _: Request<v1::RegisterRequest>) -> Reply<v1::RegisterResponse> {
+        if let Some(refusal) = &self.state.lock().unwrap().registration_refusal {
+            return Err(refusal.clone());
+        }
         Ok(Response::new(v1::RegisterResponse { agent_id: 1, incarnation: 1 }))
     }
 
@@ -345,6 +350,7 @@ impl Farm {
         self.send(Say::Offer(v1::Offer {
             lease: Some(lease(job)),
             run_id: 1,
+            run_attempt: 1,
             project: "default".to_owned(),
             spec: spec.into(),
             ..v1::Offer::default()

@@ -12,11 +12,7 @@
 //! - When it plans the run's last jobs, the planner checks that the selected jobs have run (see
 //!   `Planner::check_requested_jobs_ran`).
 //!
-//! The selection is a field of the submission, both locally and on a farm. A coordinator that does
-//! not know the field would run the whole workflow, including its deployments. The CLI therefore
-//! checks the feature level before it submits a partial run. A farm admits partial runs only from
-//! level 10, because from that level on, every coordinator that can become the leader knows the
-//! field.
+//! The selection is a field of the submission, both locally and on a farm.
 //!
 //! A partial run gets no more trust than a run with uncommitted changes, because the excluded jobs
 //! might have failed.

@@ -21,7 +21,7 @@ use steading_workflow::expression::{JsonCache, Members};
 const PLAN_BYTES_MAX: usize = if cfg!(test) { 16 << 20 } else { 256 << 20 };
 
 /// A value shared by several specs is stored as a separate blob if its copies would total more
-/// bytes than this. Older agents cannot read such specs, so only large runs use them.
+/// bytes than this. Each such blob costs an agent another read, so only large runs use them.
 const COPIES_BYTES_MAX: usize = 1 << 20;
 
 /// Values smaller than this many bytes are always copied into each job spec, which is cheaper than

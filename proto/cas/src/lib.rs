@@ -9,8 +9,9 @@
 //! project needs no setup. On a coordinator, only the access check chooses a request's namespace,
 //! based on the request's REAPI instance name.
 //!
-//! The default namespace, `@0`, keeps the layout of versions that predate projects. No namespace is
-//! shared between projects, so each project fetches its own copy of a third-party action.
+//! The default namespace, `@0`, keeps the layout of release 0.1.0, which had no projects. No
+//! namespace is shared between projects, so each project fetches its own copy of a third-party
+//! action.
 //!
 //! Three features are not implemented:
 //!

@@ -1,7 +1,6 @@
 //! Agent labels that Steading assigns itself and that job placement treats specially.
 
-/// Label of agents that can run third-party actions. Jobs with such actions require this label,
-/// because an older agent would reject their steps.
+/// Label of agents that can run third-party actions. Jobs with such actions require this label.
 pub const ACTIONS_LABEL: &str = "steading.actions";
 
 /// Label of agents that can run containers. Jobs that use containers require this label.

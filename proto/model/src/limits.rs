@@ -175,8 +175,7 @@ pub const SUMMARY_BYTES_MAX: usize = 1 << 20;
 /// have lower indexes. An index is both a position in the job's result and a log stream number.
 pub const STAGES_FROM: u32 = STEPS_PER_JOB_MAX as u32;
 
-/// The first step index for pre stages, which run before the job's first step. Older agents number
-/// pre and post stages together.
+/// The first step index for pre stages, which run before the job's first step.
 pub const PRE_STAGES_FROM: u32 = 2 * STAGES_FROM;
 
 /// Maximum number of stages in a job: one pre and one post stage per step, plus one for the job's

@@ -98,8 +98,8 @@ impl fmt::Display for Trust {
 pub struct Space(u64);
 
 impl Space {
-    /// The namespace `@0`. It holds data from before the farm had projects, and a client's own
-    /// local data.
+    /// The namespace `@0`. It holds the data of release 0.1.0, which had no projects, and a
+    /// client's own local data.
     pub const UNDIVIDED: Self = Self(0);
 
     /// Converts the number used in protocol messages, where 0 means no project.

@@ -92,11 +92,6 @@ impl NativeAction {
         Self::Rollout,
     ];
 
-    /// Whether every agent implements this action, including agents of release 0.1.
-    pub const fn is_supported_by_all_agents(self) -> bool {
-        matches!(self, Self::Checkout | Self::UploadArtifact | Self::DownloadArtifact)
-    }
-
     /// The `OWNER/REPO[/PATH]` by which workflows refer to the action.
     pub const fn name(self) -> &'static str {
         match self {

@@ -4,12 +4,12 @@ use crate::STEAD;
 use std::path::Path;
 use std::sync::atomic::Ordering;
 
-use steading_cas::{Blobs, RemoteBlobs};
 use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
 use steading_protocol_tests::test_farm::{Farm, wait_for};
-use steading_protocol_tests::version_compatibility::{FirstVersionAgent, FutureCoordinator};
-use steading_workflow::job::JobResult;
+use steading_protocol_tests::version_compatibility::FutureCoordinator;
+use steading_workflow::job::BASELINE_LABELS;
+use tonic::Code;
 use tonic::transport::Channel;
 
 const ONE_JOB: &str = r#"on: push
@@ -21,43 +21,26 @@ jobs:
 "#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_agent_of_the_first_version_works_on() {
+async fn agent_without_the_baseline_labels_is_refused_as_too_old() {
     let farm = Farm::new(STEAD);
     let coordinator = farm.coordinator();
-    let channel = channel(&farm.endpoint());
-    let mut agent = FirstVersionAgent::connect(channel.clone(), "old", Vec::new()).await;
-    for last in [false, true] {
-        let run = submit(&farm);
-        let lease = agent.take_offer().await;
-        assert!(agent.renew(lease).await);
-        // The agent reconnects with its running lease and keeps the lease.
-        agent.open(vec![lease]).await;
-        assert!(agent.renew(lease).await);
-        if last {
-            // A released job is offered again.
-            let release = v1::ReleaseLeaseRequest {
-                lease: Some(lease),
-                failure_class: v1::FailureClass::Preempted.into(),
-                started: false,
-            };
-            AgentsClient::new(channel.clone()).release_lease(release).await.expect("released");
-            let again = agent.take_offer().await;
-            assert_eq!((again.job_id, again.epoch > lease.epoch), (lease.job_id, true));
-            assert!(!agent.renew(lease).await, "the former lease is over");
-            complete(&channel, again).await;
-        } else {
-            complete(&channel, lease).await;
-        }
-        wait_for("the run to end", || state(&farm, &run) == "success");
+    let mut agents = AgentsClient::new(channel(&farm.endpoint()));
+    let request = |labels: &[&str]| v1::RegisterRequest {
+        name: "a".into(),
+        pool: "default".into(),
+        labels: ["ubuntu-latest"].iter().chain(labels).map(|&label| label.into()).collect(),
+        slots: 1,
+        cpu_milli: 1000,
+        memory_mib: 1024,
+        ..v1::RegisterRequest::default()
+    };
+    // An agent of release 0.1.0 sends none of the labels.
+    for labels in [&[][..], &BASELINE_LABELS[1..]] {
+        let refusal = agents.register(request(labels)).await.expect_err("a refusal");
+        assert_eq!(refusal.code(), Code::FailedPrecondition, "{refusal}");
+        assert!(refusal.message().contains("too old"), "{refusal}");
     }
-    // After the agent restarts, its earlier lease is void and the job is offered again.
-    let run = submit(&farm);
-    let lost = agent.take_offer().await;
-    let mut agent = FirstVersionAgent::connect(channel.clone(), "old", Vec::new()).await;
-    let lease = agent.take_offer().await;
-    assert_eq!((lease.job_id, lease.epoch > lost.epoch), (lost.job_id, true));
-    complete(&channel, lease).await;
-    wait_for("the run to end", || state(&farm, &run) == "success");
+    agents.register(request(&BASELINE_LABELS)).await.expect("a registration");
     coordinator.terminate();
 }
 
@@ -86,20 +69,6 @@ async fn agent_ignores_unknown_messages_from_a_newer_coordinator() {
     assert_eq!(sessions.load(Ordering::Relaxed), 1, "{}", farm.log("a"));
     agent.terminate();
     coordinator.terminate();
-}
-
-async fn complete(channel: &Channel, lease: v1::Lease) {
-    let blobs = Blobs::Remote(RemoteBlobs::new(channel.clone(), String::new()));
-    let result = serde_json::to_vec(&JobResult::default()).expect("a result");
-    let result = blobs.put(result.into()).await.expect("stored");
-    let request = v1::CompleteAttemptRequest {
-        lease: Some(lease),
-        conclusion: v1::Conclusion::Success.into(),
-        result_digest: result.to_string(),
-        steps_executed: 1,
-        ..v1::CompleteAttemptRequest::default()
-    };
-    AgentsClient::new(channel.clone()).complete_attempt(request).await.expect("completed");
 }
 
 fn submit(farm: &Farm) -> String {

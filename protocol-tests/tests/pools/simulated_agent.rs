@@ -11,6 +11,7 @@ use steading_model::limits::RENEW_PERIOD_MS;
 use steading_proto::v1;
 use steading_proto::v1::agent_message::Message as FromAgent;
 use steading_proto::v1::coordinator_message::Message as ToAgent;
+use steading_workflow::job::BASELINE_LABELS;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
@@ -43,7 +44,7 @@ pub(super) async fn run(start: Start<'_>, work: &Work, jobs: &AtomicUsize) -> an
         name: told("--name=")?.into(),
         pool: told("--pool=")?.into(),
         spot: told("--spot").is_ok(),
-        labels: vec!["ubuntu-latest".into(), steading_workflow::job::PARTS_LABEL.into()],
+        labels: ["ubuntu-latest"].into_iter().chain(BASELINE_LABELS).map(str::to_owned).collect(),
         slots: told("--slots=")?.parse()?,
         cpu_milli: told("--cpu-milli=")?.parse()?,
         memory_mib: told("--memory-mib=")?.parse()?,

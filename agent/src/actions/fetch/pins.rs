@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use steading_model::Digest;
 use steading_proto::v1;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::PrepareError;
 use crate::cluster::client::CoordinatorClient;
@@ -107,15 +107,10 @@ impl RunPins {
     async fn call(&self, request: v1::PinActionRequest) -> Result<Option<Commit>, Status> {
         let request = v1::PinActionRequest { lease: Some(self.lease), ..request };
         let wait = Duration::from_secs(RETRY_PERIOD_S);
-        let call = self
+        let pinned = self
             .agents
-            .call_for(wait, &request, async |mut client, request| client.pin_action(request).await);
-        let pinned = match call.await {
-            Ok(pinned) => pinned,
-            // An older coordinator has no pins, so each job resolves names by itself.
-            Err(status) if status.code() == Code::Unimplemented => return Ok(None),
-            Err(status) => return Err(status),
-        };
+            .call_for(wait, &request, async |mut client, request| client.pin_action(request).await)
+            .await?;
         if pinned.commit.is_empty() {
             return Ok(None);
         }

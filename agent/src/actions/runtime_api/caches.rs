@@ -155,12 +155,7 @@ impl RuntimeApi {
             self.0.agents.call_for(COORDINATOR_RETRY_PERIOD, ask, async |mut client, ask| {
                 client.find_cache(ask).await
             });
-        match with_timeout(find).await {
-            Ok(found) => Ok(found.entry),
-            // An older coordinator has no cache API. Treat the lookup as a miss.
-            Err(status) if status.code() == Code::Unimplemented => Ok(None),
-            Err(status) => Err(to_api_error(status)),
-        }
+        Ok(with_timeout(find).await.map_err(to_api_error)?.entry)
     }
 }
 
@@ -179,9 +174,6 @@ pub(super) fn local(blobs: &Blobs) -> Result<&Store, ApiError> {
 fn to_api_error(status: Status) -> ApiError {
     match status.code() {
         Code::InvalidArgument => ApiError::invalid(status.message()),
-        // An older coordinator cannot store caches, so report an error that the client will not
-        // retry.
-        Code::Unimplemented => ApiError::denied(status.message()),
         _ => ApiError::unavailable(status.message()),
     }
 }

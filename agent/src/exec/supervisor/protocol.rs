@@ -253,11 +253,12 @@ mod tests {
     }
 
     #[test]
-    fn command_from_an_older_agent_is_decoded() {
-        let said = br#"{"argv":["true"],"env":[["A","b"]],"cwd":"/w","user":null,"timeout":null}"#;
+    fn command_from_an_agent_of_release_0_2_is_decoded() {
+        let sent = br#"{"argv":["true"],"env":[["A","b"]],"cwd":"/w","user":null,"groups":[],
+            "timeout":null,"outside":false,"inherits":false,"reads_null":false}"#;
         let (argv, env) = (vec!["true".into()], vec![("A".into(), "b".into())]);
         let command = Command { argv, env, cwd: "/w".into(), ..Command::default() };
-        assert_eq!(Request::decode(1, &of(2, said)).unwrap(), Request::Run(2, command));
+        assert_eq!(Request::decode(1, &of(2, sent)).unwrap(), Request::Run(2, command));
     }
 
     #[test]

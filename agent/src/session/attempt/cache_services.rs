@@ -22,7 +22,7 @@ const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"]
 pub(crate) struct CacheServices {
     /// Uploads step results in the background. `None` if the coordinator runs in this process.
     pub(crate) write_behind: Option<Arc<Behind>>,
-    /// The cache proxy. `None` for a run that was created before Steading had projects.
+    /// The cache proxy. `None` for a run from release 0.1.0, which had no projects.
     pub(crate) cache_proxy: Option<Arc<JobCacheProxy>>,
 }
 

@@ -8,18 +8,14 @@ use crate::{PlannedDeployment, PlannedJob};
 use steading_workflow::Job;
 use steading_workflow::action::{ActionReference, NativeAction};
 use steading_workflow::expression::{Contexts, Value};
-use steading_workflow::job::{EnvironmentSpec, NATIVES_LABEL, StepKind, Text};
+use steading_workflow::job::{EnvironmentSpec, StepKind, Text};
 
 /// Maximum length in bytes of an environment name or a release reference.
 const NAMED_BYTES_MAX: usize = 400;
 
 impl PlannedJob {
-    /// Marks the job as a deployment. It then never runs on a spot machine, or on an agent too old
-    /// to support environment `vars`.
-    pub(crate) fn with_deployment(mut self, deploys: PlannedDeployment) -> Self {
-        if !self.labels.iter().any(|it| it == NATIVES_LABEL) {
-            self.labels.push(NATIVES_LABEL.to_owned());
-        }
+    /// Marks the job as a deployment, which never runs on a spot machine.
+    pub(crate) fn with_deployment(self, deploys: PlannedDeployment) -> Self {
         Self { spot: Some(Spot::Never), deploys: Some(deploys), ..self }
     }
 }

@@ -6,7 +6,7 @@ use steading_model::limits::LABELS_MAX;
 
 use crate::workflow_planner::Planner;
 use steading_workflow::expression::{Contexts, Value};
-use steading_workflow::job::{BACKGROUND_LABEL, CAPABILITY_LABELS, StepSpec, Text};
+use steading_workflow::job::{CAPABILITY_LABELS, StepSpec, Text};
 use steading_workflow::{Job, RunsOn};
 
 /// Prefix of the label that represents a runner group.
@@ -45,9 +45,7 @@ impl Planner<'_> {
                 format!("`runs-on` has too many labels: {count}, the limit is {max}"),
             ));
         }
-        let mut own: BTreeSet<&str> =
-            job.steps.iter().filter_map(StepSpec::required_label).collect();
-        own.extend(job.steps.iter().any(StepSpec::is_concurrent).then_some(BACKGROUND_LABEL));
+        let own: BTreeSet<&str> = job.steps.iter().filter_map(StepSpec::required_label).collect();
         labels.extend(own.into_iter().map(str::to_owned));
         Ok(labels)
     }

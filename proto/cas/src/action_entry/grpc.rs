@@ -57,8 +57,8 @@ impl ActionEntry {
         answer
     }
 
-    /// Parses a response. An older server sends no provenance metadata, so those fields get default
-    /// values.
+    /// Parses a response. The provenance metadata is not part of REAPI, so a third-party server
+    /// omits it, and those fields get default values.
     pub(crate) fn from_response(answer: tonic::Response<reapi::ActionResult>) -> Self {
         let (metadata, result, _) = answer.into_parts();
         let told = |name| metadata.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();

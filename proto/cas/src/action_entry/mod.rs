@@ -40,8 +40,7 @@ pub(crate) fn encode(
     entry.writer.encode(&mut out);
     entry.written_ms.encode(&mut out);
     encode_bytes(&mut out, &prost::Message::encode_to_vec(&entry.result));
-    // Entries in the default namespace omit these fields, so that older versions can still read
-    // them.
+    // Entries in the default namespace keep the layout of release 0.1.0, which lacks these fields.
     if space != Space::UNDIVIDED {
         space.number().encode(&mut out);
         entry.run.encode(&mut out);

@@ -99,8 +99,7 @@ impl Actions {
     ///
     /// # Errors
     ///
-    /// [`ActionsError`], including from an older server that lacks this call. The caller should
-    /// then look up each action separately.
+    /// [`ActionsError`]. The caller should then look up each action separately.
     pub async fn find_results(
         &self,
         scope: &str,

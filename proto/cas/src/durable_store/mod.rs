@@ -11,7 +11,7 @@
 //! | `joining/NAME` | Proves that a joining coordinator sees this same store |
 //! | `known/since` | Changes when coordinators must forget which blobs exist |
 //!
-//! Paths without `@7` date from before the farm had projects. In a bucket, small blobs are grouped
+//! Paths without `@7` are in the layout of release 0.1.0. In a bucket, small blobs are grouped
 //! into [`packs`]. The [`gc`] module deletes unreachable data. Other components store objects under
 //! names of their own.
 //!

@@ -25,8 +25,7 @@ const STAT_BYTES: usize = 40;
 const MODE_AT: usize = 24;
 
 /// Offset of a stat data byte that is borrowed as a marker. In a snapshot's index, the byte is 1
-/// for a [`Filtered::Lfs`] file. Filling in the stat data overwrites the marker, so older agents
-/// are unaffected.
+/// for a [`Filtered::Lfs`] file. Filling in the stat data overwrites the marker.
 const LFS_MARKER_AT: usize = 0;
 
 /// The "assume unchanged" flag.

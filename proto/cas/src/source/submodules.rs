@@ -14,7 +14,6 @@
 //!
 //! # Failure cases
 //!
-//! - An older agent ignores the list and the subtrees, and leaves the submodules' files in place.
 //! - A malicious list is limited in size, and its paths cannot point outside the job's workspace.
 //! - A submodule whose repository was not included is emptied, so that Git can fetch it.
 

@@ -38,7 +38,7 @@ pub struct ImportSpec {
     pub git_ref: String,
     pub changed: DiffBase,
     /// For a new branch, the branch's first commit. Changed paths are computed from this commit's
-    /// parent. This overrides `changed`, which remains for older agents.
+    /// parent. This overrides `changed`.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub first: String,
     /// For a merged pull request, its last commit. The changed paths are the difference between

@@ -61,34 +61,27 @@ pub const DEFAULT_LABELS: [&str; 9] = [
 
 pub use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL};
 
-/// Label of agents that implement every [`NativeAction`], rather than only the built-in actions of
-/// release 0.1.
-pub const NATIVES_LABEL: &str = "steading.natives";
+/// Labels that every agent since release 0.2.0 announces. Coordinators refuse an agent that lacks
+/// one, which is how they recognize release 0.1.0.
+///
+/// Coordinators of release 0.2.0 add these labels to the requirements of some jobs, and stored jobs
+/// keep them. An agent without the labels would never receive those jobs.
+pub const BASELINE_LABELS: [&str; 4] =
+    ["steading.background", "steading.natives", PARTS_LABEL, "steading.hired"];
 
-/// Label of agents that can read multi-part specs (see [`crate::StoredSpec`]). Jobs with such a
-/// spec require this label, because an older agent would silently ignore the extra parts.
+/// Marks a job that has a multi-part spec (see [`crate::StoredSpec`]). The garbage collector looks
+/// for parts only in the specs of jobs with this label, so it would delete the parts of an unmarked
+/// job. Every agent has the label, so it does not restrict placement.
 pub const PARTS_LABEL: &str = "steading.parts";
-
-/// Label of agents that support background steps.
-pub const BACKGROUND_LABEL: &str = "steading.background";
-
-/// Label of agents that can act as ephemeral self-hosted runners for a forge's own CI system. The
-/// jobs that provide such runners require this label.
-pub const EPHEMERAL_RUNNER_LABEL: &str = "steading.hired";
 
 /// Label of agents that can run import jobs, which fetch an event's commit.
 pub const IMPORT_LABEL: &str = "steading.import";
 
-/// Labels that Steading adds to a job's requirements on top of `runs-on`.
-pub const CAPABILITY_LABELS: [&str; 7] = [
-    ACTIONS_LABEL,
-    BACKGROUND_LABEL,
-    NATIVES_LABEL,
-    PARTS_LABEL,
-    EPHEMERAL_RUNNER_LABEL,
-    IMPORT_LABEL,
-    CONTAINERS_LABEL,
-];
+/// Labels that a job may require on top of its `runs-on` labels.
+pub const CAPABILITY_LABELS: [&str; 7] = {
+    let [background, natives, parts, hired] = BASELINE_LABELS;
+    [ACTIONS_LABEL, background, natives, parts, hired, IMPORT_LABEL, CONTAINERS_LABEL]
+};
 
 /// Returns the lowercase `runs-on` labels that a host accepts. `architecture` uses Rust's naming,
 /// such as `x86_64`. Each item of `more` is `NAME` or `NAME=IMAGE`.
@@ -355,8 +348,8 @@ pub struct ContainerSpec {
 pub struct SecretScope {
     /// Path of the calling workflow, for error messages.
     pub file: String,
-    /// The caller's `inputs`, `needs`, `strategy` and `matrix` contexts, which differ from those of
-    /// the called job.
+    /// The caller's `inputs`, `needs`, `strategy` and `matrix` contexts, which differ from the
+    /// called job's contexts.
     pub contexts: serde_json::Value,
     pub secrets: Vec<(String, Text)>,
 }
@@ -423,9 +416,7 @@ impl StepSpec {
     pub fn required_label(&self) -> Option<&'static str> {
         let StepKind::Uses { action, .. } = &self.kind else { return None };
         match action.parse() {
-            Ok(ActionReference::Native { action, .. }) => {
-                (!action.is_supported_by_all_agents()).then_some(NATIVES_LABEL)
-            }
+            Ok(ActionReference::Native { .. }) => None,
             Ok(ActionReference::Docker { .. }) => Some(CONTAINERS_LABEL),
             _ => Some(ACTIONS_LABEL),
         }

@@ -40,8 +40,7 @@ enum Conflict {
 pub(super) fn matrices(spec: &JobSpec) -> Vec<MatrixPosition> {
     let (index, jobs) = (strategy(spec, "job-index", 0), strategy(spec, "job-total", 1));
     if spec.matrices.is_empty() && jobs > 1 {
-        // Handle a job specification stored by an older coordinator, which has no matrix
-        // description.
+        // A job specification that release 0.2.0 planned does not describe its matrices.
         let axes = vec![MatrixAxis { name: "*".to_owned(), first: 0, jobs }];
         return vec![MatrixPosition { index, axes }];
     }
