@@ -17,13 +17,13 @@ struct BlobsOnly;
 
 #[tonic::async_trait]
 impl Access for BlobsOnly {
-    async fn spaces(
+    async fn space(
         &self,
         _: &Extensions,
         instance: &str,
         _: BlobOperation,
-    ) -> Result<Vec<Space>, Status> {
-        Ok(Space::parse(instance).into_iter().collect())
+    ) -> Result<Space, Status> {
+        Space::parse(instance).ok_or_else(|| Status::not_found("unknown instance name"))
     }
 
     async fn read_scopes(&self, _: &Extensions, _: &str) -> Result<Vec<Scope>, Status> {

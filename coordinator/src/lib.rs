@@ -10,7 +10,6 @@ mod forge;
 mod insights;
 mod logs;
 pub mod recovery;
-pub mod replica;
 mod runs;
 mod scheduler;
 mod server;
@@ -27,7 +26,7 @@ pub use runs::retry::keys_to_plan_again;
 pub use scheduler::leases::{DeadlineCheck, LeaseDeadlines};
 pub use scheduler::pools::Kubernetes;
 pub use util::metric_definitions::{describe, observe_certificate, observe_start};
-pub use web::{HttpCertificate, json_of};
+pub use web::HttpCertificate;
 
 pub use runs::intake::secrets::SecretsError;
 pub use server::Coordinator;

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use steading_base::blocking;
-use steading_core::{FEATURE_LEVEL, State, ValueKind};
+use steading_core::{State, ValueKind};
+pub use steading_raft::NewCluster;
+use steading_raft::{DirLock, Position, create_from_state, quarantine_path, salvage};
 
 use crate::auth::identity::{CA_DIR, IDENTITY_DIR};
 use crate::cluster::backup::{self, Manifest};
 use crate::cluster::{discovery, object_store_health, restore_takeover};
 use crate::config::ObjectStore;
 use crate::deploy::signing::sha256;
-pub use crate::replica::NewCluster;
-use crate::replica::{DirLock, Position, create_from_state, quarantine_path, salvage};
 use crate::runs::intake::secrets::{self, Sealer, SecretsError};
 use crate::runs::run_objects;
 
@@ -176,13 +176,6 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<NewCluster> {
     let _lock = lock_existing(data_dir)?;
     let dir = data_dir.join("replica");
     let salvaged = salvage(&dir, SEGMENT_BYTES)?;
-    let level = salvaged.state.feature_level();
-    if level > FEATURE_LEVEL {
-        bail!(
-            "the cluster is at feature level {level}, but this version supports only level \
-             {FEATURE_LEVEL}: use a newer version"
-        );
-    }
     set_identity_aside(data_dir)?;
     Ok(create_from_state(&dir, SEGMENT_BYTES, salvaged.last, salvaged.state, false)?)
 }

@@ -22,6 +22,13 @@ pub(crate) struct Agent {
     sequence: u64,
 }
 
+/// Returns `own` and the labels that every current agent announces.
+pub(crate) fn labels(own: &str, is_untrusted: bool) -> Vec<String> {
+    let prefix = if is_untrusted { steading_model::UNTRUSTED_LABEL_PREFIX } else { "" };
+    let all = [own].into_iter().chain(steading_workflow::job::BASELINE_LABELS);
+    all.map(|label| format!("{prefix}{label}")).collect()
+}
+
 impl Agent {
     /// Registers an agent without opening a session. If `name` starts with `foreign`, the agent
     /// accepts untrusted jobs.
@@ -30,10 +37,7 @@ impl Agent {
         let request = v1::RegisterRequest {
             name: name.into(),
             pool: "test".into(),
-            labels: vec![
-                if name.starts_with("foreign") { "foreign/ubuntu-latest" } else { "ubuntu-latest" }
-                    .into(),
-            ],
+            labels: labels("ubuntu-latest", name.starts_with("foreign")),
             slots: 4,
             cpu_milli: 64_000,
             memory_mib: 64_000,

@@ -5,8 +5,9 @@
 //! therefore appears in both places without further code.
 //!
 //! Some messages also have derived fields, such as `"run": "run-7"`, wherever they are nested. A
-//! derived field replaces a protobuf field of the same name. Scripts depend on all of these fields,
-//! which `ops/docs/json.md` describes.
+//! few derived fields have the name of a protobuf field. The CLI documents the derived value under
+//! that name and the web UI the protobuf value, so [`json_of`] and [`web_json_of`] differ in those
+//! fields alone. Do not add another such field. `ops/docs/json.md` lists all of them.
 
 use std::sync::LazyLock;
 
@@ -21,12 +22,36 @@ static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     DescriptorPool::decode(crate::FILE_DESCRIPTOR_SET).expect("the build script encoded them")
 });
 
-/// Converts a message to a JSON object.
+/// Converts a message to a JSON object for the CLI.
 ///
 /// # Panics
 ///
 /// If the message is not in the package `steading.v1`.
 pub fn json_of<T: Name>(message: &T) -> Value {
+    convert(message, Keep::Derived)
+}
+
+/// Like [`json_of`], but every protobuf field keeps its value.
+pub fn web_json_of<T: Name>(message: &T) -> Value {
+    convert(message, Keep::Protobuf)
+}
+
+/// Like [`json_of`], but adds the members of the object `context`. Use it for values that are not
+/// in the message, such as suggested commands.
+pub fn json_with<T: Name>(message: &T, context: Value) -> Value {
+    let mut json = json_of(message);
+    merge(&mut json, context);
+    json
+}
+
+/// Which value to keep if a derived field has the name of a protobuf field.
+#[derive(Clone, Copy)]
+enum Keep {
+    Derived,
+    Protobuf,
+}
+
+fn convert<T: Name>(message: &T, keep: Keep) -> Value {
     let descriptor =
         DESCRIPTORS.get_message_by_name(&T::full_name()).expect("the message is in `steading.v1`");
     let message = DynamicMessage::decode(descriptor, &message.encode_to_vec()[..])
@@ -38,26 +63,20 @@ pub fn json_of<T: Name>(message: &T) -> Value {
     let mut json = message
         .serialize_with_options(serde_json::value::Serializer, &options)
         .expect("JSON can represent every message");
-    add_derived_fields(&message, &mut json);
-    json
-}
-
-/// Like [`json_of`], but adds the members of the object `context`. Use it for values that are not
-/// in the message, such as suggested commands.
-pub fn json_with<T: Name>(message: &T, context: Value) -> Value {
-    let mut json = json_of(message);
-    merge(&mut json, context);
+    add_derived_fields(&message, &mut json, keep);
     json
 }
 
 /// Adds the derived fields of `message`, and of every message in it, to its protobuf JSON.
-fn add_derived_fields(message: &DynamicMessage, json: &mut Value) {
+fn add_derived_fields(message: &DynamicMessage, json: &mut Value, keep: Keep) {
     for (field, value) in message.fields() {
         match (value, json.get_mut(field.name())) {
-            (prost_reflect::Value::Message(nested), Some(json)) => add_derived_fields(nested, json),
+            (prost_reflect::Value::Message(nested), Some(json)) => {
+                add_derived_fields(nested, json, keep);
+            }
             (prost_reflect::Value::List(items), Some(Value::Array(array))) => {
                 let items = items.iter().filter_map(prost_reflect::Value::as_message);
-                items.zip(array).for_each(|(item, json)| add_derived_fields(item, json));
+                items.zip(array).for_each(|(item, json)| add_derived_fields(item, json, keep));
             }
             _ => (),
         }
@@ -75,7 +94,13 @@ fn add_derived_fields(message: &DynamicMessage, json: &mut Value) {
         v1::TestReport::NAME => test_report(&typed(message)),
         _ => return,
     };
-    merge(json, derived);
+    match keep {
+        Keep::Derived => merge(json, derived),
+        Keep::Protobuf => {
+            let protobuf = std::mem::replace(json, derived);
+            merge(json, protobuf);
+        }
+    }
 }
 
 fn agent(agent: &v1::AgentInfo) -> Value {
@@ -201,6 +226,8 @@ mod tests {
             "event": "push", "event_number": 3,
         });
         assert_members(&json_of(&run), &want);
+        let want = json!({"run": "run-7", "trust": "TRUST_OWN", "part": "", "event": 3});
+        assert_members(&web_json_of(&run), &want);
     }
 
     #[test]

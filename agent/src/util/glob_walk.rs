@@ -25,9 +25,9 @@ pub(crate) struct Options<'a> {
     pub(crate) implicit_descendants: bool,
     /// Maximum directory depth below a search root.
     pub(crate) depth_max: usize,
-    /// Maximum number of paths visited through symlinks. A walk with this limit also remembers dead
-    /// ends, to stay within the limit.
-    pub(crate) linked_max: Option<usize>,
+    /// Maximum number of paths visited through symlinks. The walk remembers dead ends, to stay
+    /// within this limit.
+    pub(crate) linked_max: usize,
 }
 
 #[derive(Clone, Copy)]
@@ -112,7 +112,8 @@ impl<'a> Walk<'a> {
     fn visit(&mut self, entry: Entry<'_>, found: &mut Found<'_>) -> io::Result<()> {
         let name = to_tree_name(entry.path.as_os_str().as_bytes());
         self.linked += usize::from(entry.through_symlink);
-        if let Some(max) = self.options.linked_max.filter(|max| self.linked > *max) {
+        let max = self.options.linked_max;
+        if self.linked > max {
             return Err(io::Error::other(format!(
                 "followed symlinks to more than {max} paths, most recently at `/{name}`; exclude \
                  directories that link to each other, for example with `!**/node_modules/**`"
@@ -164,8 +165,7 @@ impl<'a> Walk<'a> {
             self.hits += 1;
             return Ok(());
         }
-        let remembers = is_symlink && self.options.linked_max.is_some();
-        let search = remembers.then(|| self.patterns.progress(name)).flatten().map(|it| (id, it));
+        let search = is_symlink.then(|| self.patterns.progress(name)).flatten().map(|it| (id, it));
         if search.as_ref().is_some_and(|search| self.dead_ends.contains(search)) {
             return Ok(());
         }

@@ -27,14 +27,14 @@ const FILES: usize = 20_000;
 const FILE_BYTES: usize = 100_000;
 const ROUNDS: usize = 9;
 const KEY: [u8; 32] = [7; 32];
-const CONNECTION_LIMITS: tls::ConnectionLimits =
+pub(super) const CONNECTION_LIMITS: tls::ConnectionLimits =
     tls::ConnectionLimits { handshakes: 64, anonymous: 64, clients: 64 };
 
 const AGENTS: usize = 20;
 const CHECKOUT_FILES: usize = 5_000;
 
 /// A coordinator process that serves TLS.
-struct Farm<'a> {
+pub(super) struct Farm<'a> {
     stead: &'a Path,
     scratch: &'a Path,
     endpoint: String,
@@ -42,7 +42,7 @@ struct Farm<'a> {
 }
 
 impl<'a> Farm<'a> {
-    async fn start(stead: &'a Path, scratch: &'a Path) -> anyhow::Result<Self> {
+    pub(super) async fn start(stead: &'a Path, scratch: &'a Path) -> anyhow::Result<Self> {
         tls::install_crypto_provider();
         let words = ["coordinator", "--listen", "https://127.0.0.1:0"];
         let coordinator = process(stead, &words, scratch, "c")?;
@@ -58,7 +58,7 @@ impl<'a> Farm<'a> {
         output(command.current_dir(self.scratch))
     }
 
-    async fn agent(&self, name: &str) -> anyhow::Result<Arc<Identity>> {
+    pub(super) async fn agent(&self, name: &str) -> anyhow::Result<Arc<Identity>> {
         let token = self.stead(&["token", "create", "--role", "agent"])?.parse()?;
         let (endpoints, dir) = ([self.endpoint.clone()], self.scratch.join(name));
         Ok(tls::join(&endpoints, &token, name, &dir, Vec::new()).await?.identity)
@@ -84,17 +84,17 @@ impl Peers for FixedPeers {
 
 /// An access policy that lets every connected client read blobs.
 #[derive(Debug)]
-struct OpenAccess;
+pub(super) struct OpenAccess;
 
 #[tonic::async_trait]
 impl server::Access for OpenAccess {
-    async fn spaces(
+    async fn space(
         &self,
         _: &Extensions,
         _: &str,
         _: server::BlobOperation,
-    ) -> Result<Vec<Space>, Status> {
-        Ok(vec![Space::UNDIVIDED])
+    ) -> Result<Space, Status> {
+        Ok(Space::UNDIVIDED)
     }
 
     async fn read_scopes(&self, _: &Extensions, _: &str) -> Result<Vec<server::Scope>, Status> {

@@ -5,8 +5,7 @@
 use std::sync::Arc;
 
 use steading_core::{
-    BridgeLabel, EphemeralRunner, ForgeRunner, LEVEL_FOURTH, Lease, NewBridge, Project, Proposal,
-    State,
+    BridgeLabel, EphemeralRunner, ForgeRunner, Lease, NewBridge, Project, Proposal, State,
 };
 use steading_model::limits::{BRIDGE_RUNS_MAX, truncate_utf8};
 use steading_model::{Forge, Principal, RunId, Timestamp, Trust, UNTRUSTED_LABEL_PREFIX};
@@ -47,7 +46,7 @@ impl v1::bridges_server::Bridges for BridgesService {
         let state = self.current().await?;
         let permit =
             access::open(&farm.replica, &caller, &wire.project.parse().map_err(invalid)?).await?;
-        let project = permit.project()?;
+        let project = permit.project();
         let mut bridge = bridge_of(wire, project, permit.principal()?)?;
         let key = key.trim();
         if state
@@ -233,10 +232,9 @@ struct LeasedRunner {
 }
 
 impl BridgesService {
-    /// Returns the state after a read barrier. Fails if the feature level does not support bridges.
+    /// Returns the state after a read barrier.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        access::current_at(&self.0.farm.replica, LEVEL_FOURTH, "does not support runner bridges")
-            .await
+        access::current(&self.0.farm.replica).await
     }
 
     async fn leased_runner<T: Sync>(

@@ -4,12 +4,12 @@
 use std::sync::Arc;
 
 use steading_core::{
-    Cause, Event, EventKey, ForgeAccount, LEVEL_FIFTH, Progress, Proposal, Rejection, State,
-    WebSession,
+    Cause, Event, EventKey, ForgeAccount, Progress, Proposal, Rejection, State, WebSession,
 };
 use steading_model::{Forge, Right, Role, Timestamp};
 use steading_proto::forge::Url;
 use steading_proto::v1;
+use steading_raft::ProposeError;
 use tonic::{Request, Response, Status};
 
 use super::{RpcResult, convert};
@@ -17,7 +17,6 @@ use crate::auth::access::{self, Permit};
 use crate::auth::{self, secret_hash};
 use crate::forge::events::forge_client::Api;
 use crate::forge::events::{DispatchInput, Events};
-use crate::replica::ProposeError;
 use crate::util::rpc::{internal, invalid};
 
 /// Events per page if the request gives no page size.
@@ -105,7 +104,7 @@ impl v1::events_server::Events for EventsService {
             access::open(&self.0.replica, &caller, &request.project.parse().map_err(invalid)?)
                 .await?;
         tracing::info!(%caller, request.project, request.name, "repository.add");
-        let added = Box::pin(self.0.connect(permit.project()?, permit.principal()?, request)).await;
+        let added = Box::pin(self.0.connect(permit.project(), permit.principal()?, request)).await;
         added.map(Response::new).map_err(status)
     }
 
@@ -115,7 +114,7 @@ impl v1::events_server::Events for EventsService {
     ) -> RpcResult<v1::CheckProjectResponse> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Manage).await?;
         Ok(Response::new(v1::CheckProjectResponse {
-            findings: self.0.check(permit.project()?).await,
+            findings: self.0.check(permit.project()).await,
         }))
     }
 
@@ -126,7 +125,7 @@ impl v1::events_server::Events for EventsService {
         let (state, permit) =
             self.permit(&request, &request.get_ref().project, Right::Read).await?;
         let (project, v1::ListEventsRequest { number, before, page_size, .. }) =
-            (permit.project()?.id, request.into_inner());
+            (permit.project().id, request.into_inner());
         let events = match number {
             0 => {
                 let older =
@@ -145,7 +144,7 @@ impl v1::events_server::Events for EventsService {
         request: Request<v1::ApproveEventRequest>,
     ) -> RpcResult<v1::Event> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Run).await?;
-        let (event, by) = ((permit.project()?.id, request.get_ref().number), permit.principal()?);
+        let (event, by) = ((permit.project().id, request.get_ref().number), permit.principal()?);
         let commit = self.event_by_key(event)?.commit;
         if !commit.starts_with(&request.get_ref().commit) {
             return Err(Status::failed_precondition(format!(
@@ -175,7 +174,7 @@ impl v1::events_server::Events for EventsService {
             v1::workflow::Input { name, description, required, default, options }
         };
         let all = state
-            .repositories_of(permit.project()?.id)
+            .repositories_of(permit.project().id)
             .flat_map(|(name, _)| state.workflows(name).map(move |it| (name, it)));
         let workflows = all.map(|(repository, it)| v1::Workflow {
             repository: repository.to_owned(),
@@ -199,7 +198,7 @@ impl v1::events_server::Events for EventsService {
 
     async fn dispatch(&self, request: Request<v1::DispatchRequest>) -> RpcResult<v1::Event> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Run).await?;
-        let project = permit.project()?;
+        let project = permit.project();
         let number = self
             .0
             .dispatch(project, permit.principal()?, request.into_inner())
@@ -237,7 +236,7 @@ impl v1::events_server::Events for EventsService {
         tracing::info!(project = wanted.project, name = wanted.name, by = %permit.principal()?, "webhook.set");
         let secret = self
             .0
-            .set_webhook(permit.project()?, permit.principal()?, (url, wanted))
+            .set_webhook(permit.project(), permit.principal()?, (url, wanted))
             .await
             .map_err(status)?;
         Ok(Response::new(v1::SetWebhookResponse { secret }))
@@ -249,7 +248,7 @@ impl v1::events_server::Events for EventsService {
     ) -> RpcResult<v1::Webhooks> {
         let (state, permit) =
             self.permit(&request, &request.get_ref().project, Right::Read).await?;
-        Ok(Response::new(self.0.webhooks(&state, permit.project()?.id)))
+        Ok(Response::new(self.0.webhooks(&state, permit.project().id)))
     }
 
     async fn deliver(
@@ -322,9 +321,9 @@ impl v1::visits_server::Visits for EventsService {
 }
 
 impl EventsService {
-    /// Returns the state after a read barrier. Fails if the feature level does not support forges.
+    /// Returns the state after a read barrier.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        access::current_at(&self.0.replica, LEVEL_FIFTH, "does not support forges").await
+        access::current(&self.0.replica).await
     }
 
     async fn permit<T: Sync>(

@@ -69,7 +69,7 @@ impl v1::insights_server::Insights for InsightsService {
             return self.answer(move |it| it.tests_of_run(&state, &run)).await;
         }
         let (state, permit) = self.project(&request, &project).await?;
-        self.answer(move |it| it.tests_of_ref(&state, permit.project()?, &name)).await
+        self.answer(move |it| it.tests_of_ref(&state, permit.project(), &name)).await
     }
 
     async fn list_cached(

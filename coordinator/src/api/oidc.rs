@@ -10,6 +10,7 @@ use steading_model::{Principal, Timestamp, Trust};
 use steading_proto::tls::{SpkiHash, default_audience};
 use steading_proto::v1;
 use steading_proto::v1::oidc_server::Oidc;
+use steading_raft::Replica;
 use tonic::{Request, Response, Status};
 
 use super::errors::lease_stale;
@@ -18,7 +19,6 @@ use crate::auth::identity::{SharedCredentials, token_time};
 use crate::auth::oidc::{self, Subject};
 use crate::auth::{self, access};
 use crate::config::check_issuer;
-use crate::replica::Replica;
 use crate::runs::intake::documents::Documents;
 use crate::util::blocking::blocking;
 use crate::util::rpc::invalid;
@@ -64,14 +64,11 @@ impl Oidc for OidcService {
             Some(_) => return Err(token_denied("the run is untrusted")),
             None => {
                 return Err(token_denied(
-                    "the run started before all coordinators supported projects",
+                    "the run was submitted to release 0.1.0; submit it again",
                 ));
             }
         };
-        // A job planned before the farm supported environments has no deployment request, so nobody
-        // approved it.
-        let is_unasked = state.feature_level() >= steading_core::LEVEL_SIXTH
-            && state.request_of(job.id).is_none();
+        let has_no_request = state.request_of(job.id).is_none();
         let project = state.project(&run.definition.request.project);
         let project = project.filter(|it| it.id == tenancy.project).cloned();
         let project = project.ok_or_else(|| token_denied("the project was removed"))?;
@@ -88,7 +85,8 @@ impl Oidc for OidcService {
                     "the job's `permissions` do not include `id-token: write`",
                 ));
             }
-            if is_unasked && spec.environment.is_some() {
+            // Without a deployment request, nobody approved the job for its environment.
+            if has_no_request && spec.environment.is_some() {
                 return Err(token_denied(
                     "the run started before the farm supported environments; submit it again",
                 ));

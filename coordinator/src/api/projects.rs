@@ -10,12 +10,12 @@ use steading_model::limits::VALUE_BYTES_MAX;
 use steading_model::{ProjectName, Right, Role};
 use steading_proto::v1;
 use steading_proto::v1::projects_server::Projects;
+use steading_raft::{ProposeError, Replica};
 use tonic::{Request, Response, Status};
 
 use super::RpcResult;
 use crate::auth::access::{self, Permit};
 use crate::auth::{self, Caller};
-use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::Documents;
 use crate::runs::intake::submission::is_entry_name;
 use crate::util::rpc::{internal, invalid};
@@ -38,7 +38,7 @@ impl Projects for ProjectsService {
     ) -> RpcResult<v1::Project> {
         let (caller, _) = self.current(&request).await?;
         let permit = access::open(&self.replica, &caller, &name(&request.get_ref().name)?).await?;
-        Ok(Response::new(project(&self.replica.view(), permit.project()?, permit.rights())))
+        Ok(Response::new(project(&self.replica.view(), permit.project(), permit.rights())))
     }
 
     async fn list_projects(
@@ -49,7 +49,7 @@ impl Projects for ProjectsService {
         let v1::ListProjectsRequest { name: one, page_token } = request.into_inner();
         if !one.is_empty() {
             let permit = access::permit(&state, &caller, &name(&one)?, Right::Read)?;
-            let projects = vec![project(&state, permit.project()?, permit.rights())];
+            let projects = vec![project(&state, permit.project(), permit.rights())];
             return Ok(Response::new(v1::ListProjectsResponse { projects, ..Default::default() }));
         }
         let rows = state.projects().filter(|it| it.name.as_str() > page_token.as_str());
@@ -90,12 +90,12 @@ impl Projects for ProjectsService {
             ));
         }
         tracing::info!(%caller, project = %permit.name(), ?change, "project.change");
-        let key = permit.project()?.key();
+        let key = permit.project().key();
         self.replica
             .propose(Proposal::ChangeProject { project: key, change, by: permit.principal()? })
             .await?;
         let state = self.replica.view();
-        let row = state.project(permit.name()).unwrap_or(permit.project()?);
+        let row = state.project(permit.name()).unwrap_or(permit.project());
         Ok(Response::new(project(&state, row, permit.rights())))
     }
 
@@ -107,7 +107,7 @@ impl Projects for ProjectsService {
         let permit =
             access::permit(&state, &caller, &name(&request.get_ref().name)?, Right::Manage)?;
         tracing::info!(%caller, project = %permit.name(), "project.remove");
-        self.replica.propose(Proposal::RemoveProject { project: permit.project()?.key() }).await?;
+        self.replica.propose(Proposal::RemoveProject { project: permit.project().key() }).await?;
         Ok(Response::new(v1::RemoveProjectResponse {}))
     }
 
@@ -163,7 +163,7 @@ impl Projects for ProjectsService {
                 ));
             }
             one => {
-                Some(access::permit(&state, &caller, &name(one)?, Right::Manage)?.project()?.key())
+                Some(access::permit(&state, &caller, &name(one)?, Right::Manage)?.project().key())
             }
         };
         let existed = state.grant_of(&client, &of).is_some()
@@ -205,10 +205,10 @@ impl Projects for ProjectsService {
         let permit = access::permit(&state, &caller, &name(&request.project)?, Right::Run)?;
         let kind = kind(request.kind())?;
         if !request.environment.is_empty() {
-            check_environment(&state, permit.project()?, &request.environment)?;
+            check_environment(&state, permit.project(), &request.environment)?;
         }
         let is_lost = self.documents.sealer().lost_values();
-        let values = state.values_of(permit.project()?.id, &request.environment, kind).map(
+        let values = state.values_of(permit.project().id, &request.environment, kind).map(
             |(name, value)| v1::ValueInfo {
                 name: name.to_owned(),
                 value: match kind {
@@ -223,7 +223,7 @@ impl Projects for ProjectsService {
             },
         );
         let environments = state
-            .all_values(permit.project()?.id, kind)
+            .all_values(permit.project().id, kind)
             .filter_map(|(name, _)| Some(name.rsplit_once('/')?.0.to_ascii_lowercase()))
             .filter(|it| !it.eq_ignore_ascii_case(&request.environment));
         let environments = Vec::from_iter(BTreeSet::from_iter(environments));
@@ -250,10 +250,10 @@ impl Projects for ProjectsService {
         }
         let state = self.replica.view();
         let permit = access::permit(&state, &caller, &of, Right::Manage)?;
-        let (project, name) = (permit.project()?.key(), request.name.to_ascii_uppercase());
+        let (project, name) = (permit.project().key(), request.name.to_ascii_uppercase());
         let (environment, own) = name.rsplit_once('/').unwrap_or(("", &name));
         if name != own {
-            check_environment(&state, permit.project()?, environment)?;
+            check_environment(&state, permit.project(), environment)?;
         }
         let rules = state.environment(project.id, &environment.to_ascii_lowercase());
         let open_to_all = state.rights(ANY, of.as_str()).is_some_and(|it| it.right >= Right::Run)
@@ -330,7 +330,7 @@ impl ProjectsService {
         let bytes = match kind {
             ValueKind::Variable => text.into_bytes(),
             ValueKind::Secret => {
-                let sealed = self.documents.sealer().seal_value(permit.project()?.id, name, &text);
+                let sealed = self.documents.sealer().seal_value(permit.project().id, name, &text);
                 sealed.map_err(internal)?
             }
         };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use steading_core::{LEVEL_SIXTH, Lease, Project, Promotion, Rejection, State, Word};
+use steading_core::{Lease, Project, Promotion, Rejection, State, Word};
 use steading_model::{Principal, ProjectId, Right, Role, Timestamp};
 use steading_proto::v1;
 use steading_proto::v1::vote_request::Word as Wire;
@@ -47,7 +47,7 @@ impl v1::promotion_server::Promotion for PromotionService {
         let by = caller.principal()?;
         let applied = async {
             let project = access::permit(&self.0.replica.view(), &caller, &of, Right::Manage)?
-                .project()?
+                .project()
                 .clone();
             self.propose(Promotion::SetEnvironment {
                 project: project.key(),
@@ -302,15 +302,9 @@ impl v1::promotion_server::Promotion for PromotionService {
 }
 
 impl PromotionService {
-    /// Returns the state after a read barrier. Fails if the feature level does not support
-    /// environments.
+    /// Returns the state after a read barrier.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        access::current_at(
-            &self.0.replica,
-            LEVEL_SIXTH,
-            "does not support environments and releases",
-        )
-        .await
+        access::current(&self.0.replica).await
     }
 
     async fn permit(
@@ -321,7 +315,7 @@ impl PromotionService {
     ) -> Result<(Arc<State>, Project, Principal), Status> {
         let state = self.current().await?;
         let permit = access::permit(&state, &caller, &project.parse().map_err(invalid)?, right)?;
-        Ok((state, permit.project()?.clone(), permit.principal()?))
+        Ok((state, permit.project().clone(), permit.principal()?))
     }
 
     async fn lease(

@@ -5,6 +5,7 @@ pub mod backup;
 pub(crate) mod discovery;
 pub(crate) mod forward;
 pub(crate) mod join;
+pub(crate) mod level_gate;
 pub(crate) mod membership_controller;
 pub(crate) mod object_store_health;
 pub(crate) mod peers;

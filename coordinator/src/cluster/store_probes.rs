@@ -17,8 +17,8 @@
 //!    because after a restart it has no probes from offline peers.
 //!
 //! Probes are never overwritten, so a mount's cache cannot serve a stale probe. The previous probe
-//! is kept for peers that learn of the new one late. An older version without probes reports 0, and
-//! soon counts for neither side. A copy that is synchronized in both directions is treated as the
+//! is kept for peers that learn of the new one late. A peer without a probe reports 0, and soon
+//! counts for neither side. A copy that is synchronized in both directions is treated as the
 //! same store.
 
 use std::collections::BTreeMap;
@@ -26,10 +26,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use steading_cas::{DurableStore, DurableStoreError};
+use steading_raft::Membership;
 use tokio::time::Instant;
 
 use crate::cluster::peers::{Peers, StoreMismatch};
-use crate::replica::Membership;
 
 /// Probes are stored as `signs/STORAGE_ID/NUMBER`.
 const PROBES_DIR: &str = "signs";

@@ -24,13 +24,13 @@ use std::time::Duration;
 use anyhow::Context as _;
 use steading_base::{Backoff, now_ms};
 use steading_cas::DurableStore;
-use steading_core::{Environment, LEVEL_0_2, Promotion, State};
+use steading_core::{Environment, Promotion, State};
 use steading_model::Timestamp;
+use steading_raft::Replica;
 use tokio::sync::Semaphore;
 
 pub(crate) use audit::{AuditArchiver, record_json, rfc_3339};
 
-use crate::replica::Replica;
 use crate::runs::intake::documents::Documents;
 use crate::runs::prices::Prices;
 use crate::util::controller::{Controller, Next, Scope};
@@ -117,7 +117,7 @@ fn review(state: &State, clock: Timestamp) -> Option<Promotion> {
             freezes::open_until(&row.policy.freezes, now).filter(|it| *it > row.open_until)?;
         Some(((key, row.revision), until))
     }));
-    if clock < now && state.feature_level() >= LEVEL_0_2 {
+    if clock < now {
         let closed = state.windows_open(now).filter(|it| is_closed(it.1));
         open.extend(closed.map(|(key, row)| ((key, row.revision), Timestamp::default())));
     }

@@ -113,7 +113,7 @@ impl Promoter {
         {
             return Ok((run, number));
         }
-        let asked = (Principal::event(), body, Some(release.tenancy.clone()));
+        let asked = (Principal::event(), body, release.tenancy.clone());
         Ok((
             admit(&self.replica, &self.documents, Sources::default(), asked, received).await?.0,
             number,

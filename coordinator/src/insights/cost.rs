@@ -11,17 +11,17 @@ use std::time::Duration;
 use jiff::civil::Date;
 use parking_lot::Mutex;
 use steading_base::now_ms;
-use steading_core::{LEVEL_SECOND, Proposal, month_of};
+use steading_core::{Proposal, month_of};
 use steading_model::Timestamp;
 use steading_proto::v1;
 use steading_proto::v1::costs_server::Costs;
+use steading_raft::Replica;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use crate::auth;
 use crate::auth::access;
 use crate::config::Config;
-use crate::replica::Replica;
 use crate::runs::prices::Prices;
 use crate::scheduler::sessions::Sessions;
 use crate::util::controller::{Controller, Next, Scope};
@@ -108,9 +108,6 @@ impl Controller for SlotSampler {
     async fn reconcile(&mut self) -> anyhow::Result<Next> {
         let elapsed = std::mem::replace(&mut self.sampled, Instant::now()).elapsed();
         let state = self.costs.replica.view();
-        if state.feature_level() < LEVEL_SECOND {
-            return Ok(Next::After(SAMPLE_PERIOD));
-        }
         for agent in self.sessions.connected().into_iter().filter_map(|(id, _)| state.agent(id)) {
             let slot_ms = u64::from(agent.definition.slots) * elapsed.as_millis() as u64;
             *self.costs.unrecorded.lock().entry(agent.definition.pool.clone()).or_default() +=

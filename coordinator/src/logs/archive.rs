@@ -28,15 +28,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use steading_base::Backoff;
 use steading_cas::{DurableStoreError, Root, TieredStore};
-use steading_core::{LEVEL_SECOND, State};
-use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
+use steading_core::State;
+use steading_model::{Conclusion, Digest, DigestFunction, RunId, Work};
+use steading_raft::Replica;
 
 use crate::logs::live::Logs;
-use crate::replica::Replica;
 use crate::runs::gc_root_source::{RootScan, RootSource, RootsFuture};
 use crate::runs::intake::documents::Documents;
 use crate::runs::run_objects::{LOGS, lineage, run_directory};
@@ -51,9 +50,6 @@ const PASS_MAX: usize = 256;
 
 /// Number of failures after which a pass leaves its remaining attempts to the next pass.
 const FAILURES_MAX: usize = 8;
-
-/// Number of results that `keep_results` reads and indexes concurrently.
-const CONCURRENT_RESULT_READS: usize = 32;
 
 /// Maximum number of pending attempts held in memory. Any others are found on disk at the next
 /// startup.
@@ -383,35 +379,6 @@ async fn archive_files(
     .await?)
 }
 
-/// Indexes the logs of a run's failed jobs before a retry. Needed only below feature level 2, where
-/// a retry discards their results.
-///
-/// # Errors
-///
-/// The object store cannot be written.
-pub(crate) async fn keep_results(
-    documents: &Arc<Documents>,
-    cluster: &str,
-    state: &State,
-    run: RunId,
-) -> Result<(), DurableStoreError> {
-    if documents.front().durable_store().is_none() || state.feature_level() >= LEVEL_SECOND {
-        return Ok(());
-    }
-    let failed = state.jobs_of(run).filter_map(|job| {
-        let failed = job.outcome().filter(|outcome| outcome.conclusion != Conclusion::Success)?;
-        Some((Work { job: job.id, attempt: job.attempts }, failed.result?))
-    });
-    let failed: Vec<_> = failed.collect();
-    let name = |(work, result)| async move {
-        let reading = documents.of(Space::UNDIVIDED);
-        // A lost result has no logs to index.
-        let Ok(Ok(facts)) = blocking(move || reading.result(&result)).await else { return Ok(()) };
-        put_index(documents.front(), cluster, run, work, &ArchiveIndex::of(&facts.logs)).await
-    };
-    stream::iter(failed).map(name).buffer_unordered(CONCURRENT_RESULT_READS).try_collect().await
-}
-
 /// Reads the index of an attempt's archived log, or returns `None` if it has none.
 ///
 /// # Errors
@@ -450,16 +417,19 @@ fn of(work: Work) -> String {
     format!("{}-{}", work.job.counter(), work.attempt)
 }
 
-#[cfg(all(test, feature = "testkit"))]
+#[cfg(test)]
+#[cfg(feature = "testkit")]
 mod tests {
+    use std::path::Path;
+
     use steading_cas::{ActionCache, Store, StoreOptions};
     use steading_core::testkit::{Stage, digest};
     use steading_model::JobId;
 
     use super::*;
-    use crate::replica::{Options, StartedReplica};
     use crate::runs::intake::secrets::Sealer;
     use crate::util::disk_monitor::Disk;
+    use steading_raft::{Options, ReplicaThread, StartedReplica};
 
     #[test]
     fn failed_attempts_files_are_deleted_when_space_is_short() {
@@ -483,19 +453,7 @@ mod tests {
     #[tokio::test]
     async fn passes_repeat_until_the_backlog_is_cleared() {
         let dir = tempfile::tempdir().unwrap();
-        let StartedReplica { replica, thread, .. } =
-            Replica::start(Options::embedded(dir.path().join("replica"))).unwrap();
-        replica.read_barrier().await.unwrap();
-        replica.propose(Stage::at_level(0).proposal_of("admit R1 a")).await.unwrap();
-        let store = Store::open(
-            &dir.path().join("cas"),
-            StoreOptions { bytes_max: 1 << 20, durable: false },
-        )
-        .unwrap();
-        let front = TieredStore::new(store.clone(), ActionCache::open(&store).unwrap(), None);
-        let documents =
-            Arc::new(Documents::new(front, Sealer::open(&dir.path().join("key")).unwrap(), None));
-        let logs = Arc::new(Logs::open(&dir.path().join("logs"), Disk::unwatched()).unwrap());
+        let (LogArchiver { replica, documents, logs, .. }, thread) = archiver(dir.path()).await;
         // These jobs do not exist in the run, so their logs are deleted.
         for job in 2..3 * PASS_MAX as u64 {
             let work = Work { job: JobId::from_counter(job), attempt: 1 };
@@ -508,5 +466,37 @@ mod tests {
         assert_eq!(logs.attempts().unwrap().len(), 0);
         replica.stop();
         thread.join().unwrap();
+    }
+
+    #[tokio::test]
+    async fn logs_found_at_startup_are_handled_without_waiting_for_a_period() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut archiver, thread) = archiver(dir.path()).await;
+        // This job does not exist in the run, so its log is deleted.
+        let work = Work { job: JobId::from_counter(2), attempt: 1 };
+        archiver.logs.append(RunId::from_counter(1), work, 0, 0, b"output", false).unwrap();
+        archiver.logs.close(work);
+
+        while let Next::After(Duration::ZERO) = archiver.reconcile().await.unwrap() {}
+
+        assert_eq!(archiver.logs.attempts().unwrap().len(), 0);
+        archiver.replica.stop();
+        thread.join().unwrap();
+    }
+
+    /// Creates an archiver for a farm that has one run with one job.
+    async fn archiver(dir: &Path) -> (LogArchiver, ReplicaThread) {
+        let StartedReplica { replica, thread, .. } =
+            Replica::start(Options::embedded(dir.join("replica"))).unwrap();
+        replica.read_barrier().await.unwrap();
+        replica.propose(Stage::at_level(0).proposal_of("admit R1 a")).await.unwrap();
+        let store =
+            Store::open(&dir.join("cas"), StoreOptions { bytes_max: 1 << 20, durable: false })
+                .unwrap();
+        let front = TieredStore::new(store.clone(), ActionCache::open(&store).unwrap(), None);
+        let documents =
+            Arc::new(Documents::new(front, Sealer::open(&dir.join("key")).unwrap(), None));
+        let logs = Arc::new(Logs::open(&dir.join("logs"), Disk::unwatched()).unwrap());
+        (LogArchiver::new(replica, documents, logs), thread)
     }
 }

@@ -114,7 +114,7 @@ pub(crate) fn keys_that_failed<'a>(state: &'a State, run: &Run) -> impl Iterator
 pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<QueuedAttempt<'a>> {
     let mut keys = BTreeMap::new();
     for job in state.jobs_of(run.id).take_while(|_| run.retries > 0) {
-        // Older versions did not record the run attempt, so infer it. The result is exact only if
+        // Release 0.1.0 did not record the run attempt, so infer it. The result is exact only if
         // the run has been retried at most once. See [`of_unknown_attempt`].
         let attempt = job.run_attempt.unwrap_or(if is_of_last_attempt(job, run) {
             run.retries + 1
@@ -191,13 +191,14 @@ fn has_failed(job: &&Job) -> bool {
 #[cfg(test)]
 mod tests {
     use steading_core::testkit::Stage;
+    use steading_core::{LEVEL_0_1, LEVEL_0_2};
     use steading_model::RunId;
 
     use super::*;
 
     #[test]
     fn retry_after_cancel_keeps_jobs_skipped_in_an_earlier_attempt() {
-        for (level, unknown) in [(8, &["c/old"][..]), (9, &[])] {
+        for (level, unknown) in [(LEVEL_0_1, &["c/old"][..]), (LEVEL_0_2, &[])] {
             let mut stage = Stage::at_level(level);
             stage.execute(
                 "0s agent A1

@@ -50,6 +50,7 @@ use crate::auth::identity::{IdentitiesService, JoinService};
 use crate::auth::{Caller, Gate, Trust};
 use crate::cluster::backup::BackupsService;
 use crate::cluster::forward::LeaderForwarder;
+use crate::cluster::level_gate::LevelGate;
 use crate::cluster::peers::{self, Dialler, ReplicationService};
 use crate::scheduler::offers::Offers;
 use crate::scheduler::progress::mirror::ProgressMirror;
@@ -73,7 +74,10 @@ const JOIN_BYTES_MAX: usize = 64 << 10;
 /// The middleware stack in front of the services, innermost layer first.
 type Layers = After<
     LeaderForwarder,
-    After<CompressionMiddleware, After<BudgetMiddleware, After<Readers, After<Gate, Identity>>>>,
+    After<
+        CompressionMiddleware,
+        After<BudgetMiddleware, After<Readers, After<LevelGate, After<Gate, Identity>>>>,
+    >,
 >;
 type After<M, Before> = Stack<MiddlewareLayer<M>, Before>;
 
@@ -221,6 +225,7 @@ impl Coordinator {
             .max_frame_size(FlowWindows::UPLOAD_FRAME_BYTES)
             // Authentication comes first, so that no other layer can be reached without it.
             .layer(MiddlewareLayer(gate))
+            .layer(MiddlewareLayer(LevelGate(parts.replica.clone())))
             .layer(MiddlewareLayer(parts.readers.clone()))
             .layer(MiddlewareLayer(BudgetMiddleware { budget: parts.budget.clone(), payer }))
             .layer(MiddlewareLayer(CompressionMiddleware {

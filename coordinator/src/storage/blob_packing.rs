@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::Context as _;
 use steading_base::Backoff;
 use steading_cas::DurableStore;
-use steading_core::LEVEL_FOURTH;
+use steading_core::LEVEL_0_2;
+use steading_raft::Replica;
 
-use crate::replica::Replica;
 use crate::util::controller::{Controller, Next, Scope, changed};
 
 /// Has no further work after its first successful pass.
@@ -22,8 +22,9 @@ impl Controller for BlobPacking {
     const SCOPE: Scope = Scope::EveryReplica;
 
     async fn reconcile(&mut self) -> anyhow::Result<Next> {
+        // A coordinator of release 0.1.0 cannot read packs.
         let mut changes = self.replica.changes();
-        while self.replica.view().feature_level() < LEVEL_FOURTH {
+        while self.replica.view().feature_level() < LEVEL_0_2 {
             changed(&mut changes).await;
         }
         let supported = self.origin.supports_conditional_writes().await;

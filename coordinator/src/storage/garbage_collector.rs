@@ -11,16 +11,16 @@ use std::time::Duration;
 use anyhow::Context as _;
 use steading_base::Backoff;
 use steading_cas::{BlobTotals, DurableStore, GcMode, GcStats, TieredStore};
-use steading_core::LEVEL_FOURTH;
+use steading_core::LEVEL_0_2;
 use steading_model::{Digest, DigestFunction, Space, Timestamp};
 use steading_proto::v1;
 use steading_proto::v1::forget_request::Entries;
 use steading_proto::v1::survey_request::Purpose as Wanted;
+use steading_raft::Replica;
 use tokio::sync::{Mutex, RwLock};
 use tonic::{Request, Response, Status};
 
 use crate::cluster::restore_takeover;
-use crate::replica::Replica;
 use crate::runs::gc_root_source::{RootScan, RootSource, RootsBySpace};
 use crate::runs::intake::documents::Documents;
 use crate::storage::local_eviction;
@@ -222,10 +222,9 @@ impl GarbageCollector {
     /// Fails if the feature level is too low for garbage collection, or if the farm is paused after
     /// a restore. Both conditions are temporary, and `stead status` already reports them.
     fn check_ready(&self) -> Result<(), Status> {
-        if self.replica.view().feature_level() < LEVEL_FOURTH {
+        if self.replica.view().feature_level() < LEVEL_0_2 {
             return Err(Status::failed_precondition(
-                "the farm does not support garbage collection yet: upgrade all coordinators, \
-                 then run `stead cluster commit-upgrade`",
+                "garbage collection is paused until every coordinator of release 0.1.0 is upgraded",
             ));
         }
         if self.replica.view().is_paused() {

@@ -345,7 +345,7 @@ async fn register(
         slots: 1,
         cpu_milli: 1_000,
         memory_mib: 1_000,
-        labels: vec!["self-hosted".into()],
+        labels: crate::fake_agent::labels("self-hosted", false),
         ..Default::default()
     };
     let response = AgentsClient::new(farm.channel(identity)).register(request).await;

@@ -22,7 +22,7 @@ pub(crate) use crate::in_memory_server::soon;
 
 pub(crate) struct Farm {
     pub(crate) dir: TempDir,
-    served: InMemoryServer,
+    pub(crate) served: InMemoryServer,
     pub(crate) endpoint: String,
 }
 

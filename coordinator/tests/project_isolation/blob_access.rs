@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use steading_core::{LEVEL_0_1, NewJob, NewRun, Proposal};
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
 use steading_proto::bytestream::{QueryWriteStatusRequest, ReadRequest, WriteRequest};
 use steading_proto::reapi::content_addressable_storage_client::ContentAddressableStorageClient;
@@ -84,66 +85,61 @@ async fn a_reader_puts_no_blob() {
 }
 
 #[tokio::test]
-async fn clients_that_name_no_project_keep_working_where_safe() {
-    let farm = Farm::start_group().await;
-    let ada = farm.client("ada").await;
-    // Simulate old clients on an upgraded farm. Such a farm grants every client `run` in every
-    // project.
-    farm.grant("*", "*", v1::Right::Run, false).await;
-    let root = blobs(&ada, "").put_many(vec![folder("file"), SECRET.into()]).await.unwrap()[0];
-    let source = v1::SubmitRequest { source_digest: root.to_string(), ..request("web") };
-    let mut worker = farm.start_job(&ada, source, "old").await;
-    // The old agent runs jobs from two projects, and its requests do not name a project.
-    let cordon = v1::CordonAgentRequest { name: "old".into(), cordoned: false };
-    v1::fleet_client::FleetClient::new(farm.local_channel()).cordon_agent(cordon).await.unwrap();
-    PipelinesClient::new(ada.clone()).submit(request("shop")).await.unwrap();
-    let second = worker.agent.offer().await;
-    let old = blobs(&worker.channel, "");
-    assert_eq!(old.get(&digest(SECRET)).await.unwrap().unwrap(), SECRET);
-    let file = farm.dir.path().join("log");
-    std::fs::write(&file, "its log").unwrap();
-    let logs = [(0, old.put_file(&file).await.unwrap().to_string())].into();
-    let result = serde_json::to_vec(&JobResult { logs, ..Default::default() }).unwrap();
-    let result = old.put(result.into()).await.unwrap();
-    for offer in [&worker.offer, &second] {
-        worker.agent.complete(offer.lease.unwrap(), result.to_string()).await.unwrap();
-        assert_eq!(log(&ada, offer).await, b"its log");
-    }
-
-    farm.grant("ada", "web", v1::Right::Run, false).await;
-    farm.remove_wildcard_grant().await;
-    assert!(blobs(&ada, "").get(&result).await.unwrap().is_some());
-    let refused = blobs(&ada, "").put("more".into()).await.unwrap_err();
-    assert!(refused.to_string().contains("upgrade `stead`"), "{refused}");
+async fn a_blob_request_that_names_no_project_is_refused() {
+    let farm = Farm::start().await;
+    let refused = blobs(&farm.local_channel(), "").put(SECRET.into()).await.unwrap_err();
+    assert!(refused.to_string().contains("too old for this farm"), "{refused}");
     farm.stop().await;
+}
+
+/// Starts a farm as release 0.1.0 would have left it, with one queued run in each of `projects`,
+/// and upgrades it.
+async fn upgraded_farm(projects: &[&str], source: Digest) -> Farm {
+    // Let another farm plan a run, to get a valid submission and job specification.
+    let planner = Farm::start().await;
+    let planned = blobs(&planner.local_channel(), "web");
+    planner.grant("ada", "web", v1::Right::Run, false).await;
+    let mut documents = vec![folder("file"), SECRET.into()];
+    planned.put_many(documents.clone()).await.unwrap();
+    let request = v1::SubmitRequest { source_digest: source.to_string(), ..request("web") };
+    PipelinesClient::new(planner.local_channel()).submit(request).await.unwrap();
+    let state = planner.served.coordinator.replica().view();
+    let run = state.runs_newest_first().next().unwrap();
+    let job = NewJob::clone(&state.jobs_of(run.id).next().unwrap().definition);
+    for document in [run.definition.submission, job.spec] {
+        documents.push(planned.get(&document).await.unwrap().unwrap());
+    }
+    planner.stop().await;
+
+    let farm = Farm::start_with(|config, _| config.feature_level = LEVEL_0_1).await;
+    for project in projects {
+        let mut run = NewRun { tenancy: None, ..NewRun::clone(&run.definition) };
+        run.request.project = project.parse().unwrap();
+        let jobs = vec![job.clone()];
+        let admit = Proposal::AdmitRun { run, jobs, sealed: true, complete: true };
+        farm.served.coordinator.replica().propose(admit).await.unwrap();
+    }
+    let farm = farm.restart_with(|_, _| ()).await;
+    blobs(&farm.local_channel(), "@0").put_many(documents).await.unwrap();
+    farm
 }
 
 #[tokio::test]
 async fn legacy_runs_keep_their_blobs_and_write_no_trusted_results() {
-    let farm = Farm::start_with(|config, _| config.feature_level = 2).await;
-    let (ada, eve) =
-        (farm.member(v1::Role::Client, "ada").await, farm.member(v1::Role::Client, "eve").await);
-    let before = farm.channel(&ada);
-    let root =
-        blobs(&before, "any").put_many(vec![folder("file"), SECRET.into()]).await.unwrap()[0];
+    let root = digest(&folder("file"));
     let source =
         |project| v1::SubmitRequest { source_digest: root.to_string(), ..request(project) };
-    let mut old = farm.start_job(&before, source("a/b"), "old").await;
-    let mut alike = farm.start_job(&before, source("@1"), "alike").await;
-    assert_eq!((old.offer.project.as_str(), old.offer.project_number), ("a/b", 0));
-    for worker in [&mut old, &mut alike] {
-        worker.agent.close();
-    }
-    let farm = farm.restart_with(|config, _| config.upgrade_grace_ms = 0).await;
-    let (mut projects, list) =
-        (ProjectsClient::new(farm.local_channel()), v1::OpenProjectRequest { name: "a/b".into() });
-    soon("the level", async { while projects.open_project(list.clone()).await.is_err() {} }).await;
-    for worker in [&mut old, &mut alike] {
-        let identity = steading_proto::tls::Identity::load(&farm.member_dir(&worker.agent.name));
-        worker.channel = farm.channel(&identity.unwrap());
-        worker.agent.connect(worker.channel.clone(), &[worker.lease]).await;
-    }
-    let (ada, eve) = (farm.channel(&ada), farm.channel(&eve));
+    let farm = upgraded_farm(&["a/b", "@1"], root).await;
+    let channel = farm.channel(&farm.member(v1::Role::Agent, "old").await);
+    let mut agent = Agent::join(channel.clone(), "old").await;
+    let mut offers = [agent.offer().await, agent.offer().await];
+    offers.sort_by_key(|offer| offer.project != "a/b");
+    let [offer, alike] = offers;
+    assert_eq!((offer.project.as_str(), offer.project_number), ("a/b", 0));
+    let leases = [agent.accept(&offer).await, agent.accept(&alike).await];
+    farm.cordon("old").await;
+    let mut old = Worker { agent, channel, offer, lease: leases[0] };
+    let (ada, eve) = (farm.client("ada").await, farm.client("eve").await);
     farm.grant("ada", "a/b", v1::Right::Run, true).await;
     farm.grant("eve", "shop", v1::Right::Run, false).await;
     farm.remove_wildcard_grant().await;
@@ -151,12 +147,13 @@ async fn legacy_runs_keep_their_blobs_and_write_no_trusted_results() {
     // `a/b` becomes project 1, so its trusted cache scope is `@1`. A run from before the upgrade
     // has a project that is literally named `@1`, and must not share that scope.
     let main = farm.start_job(&ada, request("a/b"), "new").await;
-    assert_eq!((main.offer.project.as_str(), alike.offer.project.as_str()), ("@1", "@1"));
+    assert_eq!((main.offer.project.as_str(), alike.project.as_str()), ("@1", "@1"));
     let action = digest(b"an action");
-    for worker in [&old, &alike] {
-        assert_eq!(worker.claim("", action).await.as_deref(), Ok(BUILD));
-        worker.write(&worker.offer.project, action).await.unwrap();
-        assert!(worker.read(&worker.offer.project, action).await.is_some());
+    for (lease, scope) in [(leases[1], "@1"), (leases[0], "a/b")] {
+        old.lease = lease;
+        assert_eq!(old.claim("", action).await.as_deref(), Ok(BUILD));
+        old.write(scope, action).await.unwrap();
+        assert!(old.read(scope, action).await.is_some());
     }
     assert_eq!(main.read("@1", action).await, None);
     assert_eq!(main.claim("", action).await.as_deref(), Ok(BUILD));

@@ -1,16 +1,19 @@
 //! Tests coordinators whose stored feature level differs from the level that the binary supports.
 
 use steading_coordinator::{Config, Coordinator};
-use steading_core::{FEATURE_LEVEL, LEVEL_TENTH};
+use steading_core::{FEATURE_LEVEL, LEVEL_0_1};
 
 use super::*;
 
 #[tokio::test]
-async fn partial_runs_are_rejected_below_their_feature_level() {
-    let farm = Farm::start_with(|config, _| config.feature_level = LEVEL_TENTH - 1).await;
-    let part = v1::SubmitRequest { jobs: vec!["a".into()], ..request("web") };
-    let refused = PipelinesClient::new(farm.local_channel()).submit(part).await.unwrap_err();
-    assert!(refused.message().contains("does not support partial runs yet"), "{refused}");
+async fn a_farm_at_the_level_of_the_first_release_admits_no_run() {
+    let farm = Farm::start_with(|config, _| config.feature_level = LEVEL_0_1).await;
+    let mut pipelines = PipelinesClient::new(farm.local_channel());
+    let refused = pipelines.submit(request("web")).await.unwrap_err();
+    assert_eq!(refused.code(), Code::Unavailable);
+    assert!(refused.message().contains("still runs release 0.1.0"), "{refused}");
+    let farm = farm.restart_with(|_, _| ()).await;
+    PipelinesClient::new(farm.local_channel()).submit(request("web")).await.unwrap();
     farm.stop().await;
 }
 

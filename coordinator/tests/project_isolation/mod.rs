@@ -58,12 +58,14 @@ impl Farm {
         PipelinesClient::new(by.clone()).submit(request).await.unwrap();
         let offer = agent.offer().await;
         let lease = agent.accept(&offer).await;
-        let cordon = v1::CordonAgentRequest { name: name.into(), cordoned: true };
-        v1::fleet_client::FleetClient::new(self.local_channel())
-            .cordon_agent(cordon)
-            .await
-            .unwrap();
+        self.cordon(name).await;
         Worker { agent, channel, offer, lease }
+    }
+
+    async fn cordon(&self, agent: &str) {
+        let cordon = v1::CordonAgentRequest { name: agent.into(), cordoned: true };
+        let mut fleet = v1::fleet_client::FleetClient::new(self.local_channel());
+        fleet.cordon_agent(cordon).await.unwrap();
     }
 }
 

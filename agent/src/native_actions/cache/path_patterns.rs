@@ -29,7 +29,7 @@ pub(crate) fn selected_paths(
         follow_symlinks: true,
         implicit_descendants: false,
         depth_max: usize::MAX,
-        linked_max: Some(LINKED_MAX),
+        linked_max: LINKED_MAX,
     };
     let mut walk = Walk::new(&globs, options).map_err(|error| error.to_string())?;
     let mut search = |path: &Path, through_symlink, found: &mut Vec<PathBuf>| {

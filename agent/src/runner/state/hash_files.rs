@@ -50,7 +50,7 @@ pub(crate) fn hash_files(
         follow_symlinks: follows,
         implicit_descendants: true,
         depth_max: DEPTH_MAX,
-        linked_max: None,
+        linked_max: steading_cas::tree::ENTRIES_MAX,
     };
     let mut walk = Walk::new(&globs, options).map_err(|error| format!("hashFiles: {error}"))?;
     let (mut total, mut files) = (Sha256::new(), 0);

@@ -2,7 +2,7 @@
 
 use steading_base::blocking;
 use steading_core::Proposal;
-use steading_model::{DigestFunction, Space};
+use steading_model::DigestFunction;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -10,7 +10,6 @@ use super::AgentsService;
 use crate::api::errors::lease_stale;
 use crate::api::{RpcResult, convert};
 use crate::auth;
-use crate::auth::access::cache::may_import_legacy_blobs;
 
 impl AgentsService {
     pub(super) async fn handle_record_artifact(
@@ -18,7 +17,7 @@ impl AgentsService {
         request: Request<v1::RecordArtifactRequest>,
     ) -> RpcResult<v1::RecordArtifactResponse> {
         let (_, lease) = self.check_lease(&request, request.get_ref().lease)?;
-        let (caller, request) = (auth::caller(&request)?, request.into_inner());
+        let request = request.into_inner();
         let v1::Artifact { name, root_digest, files, bytes } =
             request.artifact.ok_or_else(|| Status::invalid_argument("`artifact` is missing"))?;
         // Downloads use the artifact's name as a directory name.
@@ -27,14 +26,7 @@ impl AgentsService {
         }
         let root = convert::parse("root_digest", &root_digest)?;
         let (documents, function) = (self.documents_of(lease)?, DigestFunction::Blake3);
-        let lacked = || documents.front().publish(function, vec![root]);
-        // Older agents upload to the legacy cache namespace, which belongs to no project. Copy the
-        // artifact's files from there into the project's namespace.
-        if may_import_legacy_blobs(&self.replica.view(), &caller) && !lacked().await?.is_empty() {
-            let copied = documents.front().copy_tree_from(Space::UNDIVIDED, function, root).await;
-            copied.map_err(|error| Status::unavailable(error.to_string()))?;
-        }
-        if !lacked().await?.is_empty() {
+        if !documents.front().publish(function, vec![root]).await?.is_empty() {
             return Err(Status::not_found(format!(
                 "the artifact's `root_digest` `{root}` is not in the store: it was never \
                  uploaded, or was evicted because the coordinator's disk or `store_bytes_max` \

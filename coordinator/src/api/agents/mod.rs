@@ -14,10 +14,12 @@ use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, State
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_middle};
 use steading_model::{
     AgentId, Conclusion, Digest, DigestFunction, FailureClass, Incarnation, Provisioning,
-    Resources, RunId, Space, StepCounts, Timestamp, UNTRUSTED_LABEL_PREFIX,
+    Resources, RunId, StepCounts, Timestamp, UNTRUSTED_LABEL_PREFIX, plain_label,
 };
 use steading_proto::v1;
 use steading_proto::v1::agents_server::Agents;
+use steading_raft::{ProposeError, Replica};
+use steading_workflow::job::BASELINE_LABELS;
 use tokio::sync::RwLock;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -26,10 +28,8 @@ use tonic::{Request, Response, Status, Streaming};
 use super::errors::{displaced, lease_stale};
 use super::{ResponseStream, RpcResult, convert};
 use crate::auth;
-use crate::auth::access::cache::may_import_legacy_blobs;
 use crate::insights::Insights;
 use crate::logs::live::Logs;
-use crate::replica::{ProposeError, Replica};
 use crate::runs::action_pins::ActionPins;
 use crate::runs::intake::documents::{DocumentError, Documents, ProjectDocuments};
 use crate::scheduler::claim_waiters::ClaimWaiters;
@@ -85,6 +85,7 @@ impl Agents for AgentsService {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let agent = new_agent(request.into_inner())?;
+        check_version(&agent)?;
         self.check_registration(&caller, &agent)?;
         let (name, state) = (agent.name.clone(), self.replica.view());
         if let Some(known) = state.agent_by_name(&name) {
@@ -135,7 +136,7 @@ impl Agents for AgentsService {
         let started = self.replica.view().leased_job(lease).map(|job| job.started);
         let overlaps_erasure = started.is_some_and(|started| started <= *erased_at);
         let require_logs = can_upload_again && overlaps_erasure;
-        let covered = self.durable_logs(&caller, lease, &outcome, require_logs).await?;
+        let covered = self.durable_logs(lease, &outcome, require_logs).await?;
         let run = self.replica.view().leased_job(lease).map(|job| job.run);
         self.sessions.losses.note(&self.replica.view(), lease, outcome.class);
         if let Some(job) = self.replica.view().leased_job(lease) {
@@ -344,9 +345,7 @@ impl AgentsService {
         // may therefore register only with labels for untrusted jobs, or the thief could obtain
         // other jobs.
         let is_ordinary = |label: &String| !label.starts_with(UNTRUSTED_LABEL_PREFIX);
-        let is_for_strangers =
-            auth::access::has_projects(&state) && steading_model::is_untrusted_pool(pool);
-        if is_for_strangers && agent.labels.iter().any(is_ordinary) {
+        if steading_model::is_untrusted_pool(pool) && agent.labels.iter().any(is_ordinary) {
             return Err(Status::permission_denied(format!(
                 "agent `{}` joined pool `{pool}`, which is reserved for untrusted jobs: start \
                  the agent with `--foreign`",
@@ -370,7 +369,6 @@ impl AgentsService {
     /// With `require_logs`, every log is looked up in the store again, and a missing log is an error.
     async fn durable_logs(
         &self,
-        caller: &auth::Caller,
         lease: Lease,
         outcome: &Outcome,
         require_logs: bool,
@@ -379,25 +377,8 @@ impl AgentsService {
             return Ok(BTreeMap::new());
         };
         let documents = self.documents_of(lease)?;
-        // Older agents upload to the legacy cache namespace, which belongs to no project. Copy
-        // their blobs into the project's namespace, but only if the caller may access every project
-        // and so could read those blobs anyway.
-        let brings_along = may_import_legacy_blobs(&self.replica.view(), caller);
         let covered = blocking(move || {
-            let bring_along = |blobs: Vec<Digest>| {
-                let copy =
-                    documents.front().copy_from(Space::UNDIVIDED, DigestFunction::Blake3, blobs);
-                if brings_along { tokio::runtime::Handle::current().block_on(copy) } else { Ok(()) }
-            };
-            let result = match documents.result(&digest) {
-                Err(DocumentError::Missing { .. }) => {
-                    bring_along(vec![digest])?;
-                    let result = documents.result(&digest)?;
-                    bring_along(result.logs.values().copied().collect())?;
-                    result
-                }
-                result => result?,
-            };
+            let result = documents.result(&digest)?;
             let mut named: Vec<Digest> = result.logs.values().copied().collect();
             if require_logs {
                 documents.front().invalidate_presence(&named);
@@ -478,6 +459,18 @@ fn outcome(request: v1::CompleteAttemptRequest) -> Result<Outcome, Status> {
         false => request.message,
     };
     Ok(Outcome { conclusion, class, result, counts, message })
+}
+
+/// Refuses an agent that is too old for this coordinator, which shows in a missing baseline label.
+fn check_version(agent: &NewAgent) -> Result<(), Status> {
+    let has = |label: &&str| agent.labels.iter().any(|it| plain_label(it) == *label);
+    if BASELINE_LABELS.iter().all(has) {
+        return Ok(());
+    }
+    Err(Status::failed_precondition(format!(
+        "agent `{}` is too old for this farm: upgrade it to release 0.2.0 or later",
+        agent.name
+    )))
 }
 
 fn new_agent(request: v1::RegisterRequest) -> Result<NewAgent, Status> {

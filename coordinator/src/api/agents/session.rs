@@ -16,6 +16,7 @@ use steading_model::{AgentId, FailureClass, Incarnation};
 use steading_proto::v1;
 use steading_proto::v1::agent_message::Message as FromAgent;
 use steading_proto::v1::coordinator_message::Message as ToAgent;
+use steading_raft::ProposeError;
 use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
 
@@ -24,7 +25,6 @@ use crate::api::agents::leader_updates;
 use crate::api::errors::displaced;
 use crate::api::{ResponseStream, convert, stream};
 use crate::auth::Caller;
-use crate::replica::ProposeError;
 use crate::scheduler::offers::OfferOutcome;
 use crate::scheduler::sessions::{Notice, Session};
 use crate::util::leadership::Term;
@@ -155,6 +155,7 @@ impl ActiveSession<'_> {
         let state = self.service.replica.view();
         match state.agent(self.agent) {
             Some(agent) if agent.incarnation == incarnation && is_named(agent, name) => {
+                super::check_version(&agent.definition)?;
                 let idle = state.leases_of(self.agent).next().is_none();
                 if agent.removed && idle {
                     return Err(End::Error(was_removed()));

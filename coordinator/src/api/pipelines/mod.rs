@@ -9,24 +9,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
-use steading_core::{Job, LEVEL_ELEVENTH, Proposal, Rejection, Request as Identified, Run, State};
+use steading_core::{Job, Proposal, Rejection, Request as Identified, Run, State};
 use steading_model::{Digest, DigestFunction, JobId, Right, RunId, Space, Work};
 use steading_proto::v1;
 use steading_proto::v1::pipelines_server::Pipelines;
+use steading_raft::{ProposeError, Replica};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::explain::{self, WaitExplainer};
 use super::{ResponseStream, RpcResult, convert};
-use crate::auth::access::{self, Permit};
+use crate::auth::access::{self, RunPermit};
 use crate::auth::{self, Caller};
 use crate::cluster::forward::HOP;
 use crate::forge::events::event_of;
-use crate::logs::archive;
 use crate::logs::line_reader::LineReader;
 use crate::logs::live::Logs;
-use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::{Documents, ParsedSubmission, SubmissionSummary};
 use crate::runs::intake::{planner, trust};
 use crate::runs::prices::Prices;
@@ -221,7 +220,7 @@ impl Pipelines for PipelinesService {
         let request = idempotent_request("retry", &request_id, row, &permit)?;
         let parsed = self.parsed(submission(row)).await?;
         let is_vouched = row.definition.tenancy.as_ref().is_some_and(|it| it.vouched);
-        let vouched_in = permit.row().filter(|_| is_vouched);
+        let vouched_in = state.project(permit.name()).filter(|_| is_vouched);
         if let Some(why) =
             vouched_in.and_then(|it| trust::revocation_reason(&state, it, &parsed.submission))
         {
@@ -272,14 +271,10 @@ impl Pipelines for PipelinesService {
         let first = &row.definition.request;
         let by = Some(&request.principal).filter(|it| **it != first.principal);
         let next = (row.retries + 2, by.map(|it| state.actor_of(it)));
-        let concurrency = (state.feature_level() >= LEVEL_ELEVENTH)
-            .then(|| planner::run_concurrency(&parsed, &first.id, next))
-            .transpose()
-            .map_err(Status::failed_precondition)?
+        let concurrency = planner::run_concurrency(&parsed, &first.id, next);
+        let concurrency = Some(concurrency.map_err(Status::failed_precondition)?)
             .filter(|it| *it != row.definition.concurrency);
         let revision = row.revision;
-        let cluster = self.replica.cluster_id();
-        archive::keep_results(&self.documents, cluster, &state, run).await?;
         match self
             .replica
             .propose(Proposal::RetryRun { run, request, revision, again, concurrency })
@@ -467,7 +462,7 @@ fn idempotent_request(
     verb: &str,
     id: &str,
     run: &Run,
-    permit: &Permit,
+    permit: &RunPermit,
 ) -> Result<Identified, Status> {
     let unnamed = format!("{verb}-{}-{}", run.id.counter(), run.retries);
     let id = convert::parse("request_id", if id.is_empty() { &unnamed } else { id })?;

@@ -1,6 +1,6 @@
 //! The `Submit` RPC: authorizes a submission, determines its trust level and admits the run.
 
-use steading_core::{LEVEL_TENTH, Tenancy};
+use steading_core::Tenancy;
 use steading_model::{Digest, Trust};
 use steading_planner::ExecutionSite;
 use steading_proto::v1;
@@ -8,7 +8,6 @@ use tonic::Status;
 
 use super::PipelinesService;
 use crate::auth::Caller;
-use crate::auth::access::cache::may_import_legacy_blobs;
 use crate::auth::access::{self, Permit};
 use crate::runs::intake::admission::{Sources, admit, existing_run};
 use crate::runs::intake::documents::Documents;
@@ -31,16 +30,8 @@ impl PipelinesService {
         if let Some(run) = existing_run(replica, prices, &received, &principal, &body)? {
             return Ok(v1::SubmitResponse { run_id: run.counter(), ..Default::default() });
         }
-        // Skip the feature level check for `stead run`, where no older coordinator can become
-        // leader.
-        if !received.submission.part.is_whole() && matches!(documents.site(), ExecutionSite::Farm) {
-            access::current_at(replica, LEVEL_TENTH, "does not support partial runs").await?;
-        }
         let (tenancy, trust_notice) = tenancy(documents, &permit, &received)?;
-        let sources = Sources {
-            are_local: self.sources_are_local,
-            may_be_undivided: tenancy.is_some() && may_import_legacy_blobs(&replica.view(), caller),
-        };
+        let sources = Sources { are_local: self.sources_are_local };
         let cap_warning = prices.warning(&replica.view(), &received.project);
         let (run, warnings) =
             admit(replica, documents, sources, (principal, body, tenancy), received).await?;
@@ -50,22 +41,18 @@ impl PipelinesService {
 }
 
 /// Determines the run's project and trust level (its tenancy), with an optional notice for the
-/// submitter. The tenancy is `None` if the farm's feature level does not support projects.
+/// submitter.
 fn tenancy(
     documents: &Documents,
     permit: &Permit,
     received: &ValidatedRequest,
-) -> Result<(Option<Tenancy>, Option<String>), Status> {
-    let Some(project) = permit.row() else {
-        let is_foreign = received.trust_max == Trust::Foreign;
-        return if is_foreign { Err(access::projects_unsupported()) } else { Ok((None, None)) };
-    };
+) -> Result<(Tenancy, Option<String>), Status> {
+    let project = permit.project();
     // `stead run` is always trusted, because its only agent and cache belong to the user.
     if matches!(documents.site(), ExecutionSite::LocalMachine(_)) {
-        return Ok((Some(Tenancy::new(project.id, Trust::Trusted, false, "")), None));
+        return Ok((Tenancy::new(project.id, Trust::Trusted, false, ""), None));
     }
-    let (tenancy, trust_notice) = trust::tenancy(project, permit.rights().vouch, received)?;
-    Ok((Some(tenancy), trust_notice))
+    trust::tenancy(project, permit.rights().vouch, received)
 }
 
 /// Computes the digest that identifies a request's content. It covers the plaintext of secrets,

@@ -9,8 +9,7 @@
 //! | --- | --- | --- |
 //! | `web`, `@7` | The project's space | The project's trusted scope |
 //! | `web/SCOPE[/TOOL]`, `@7/SCOPE[/TOOL]` | The project's space | `SCOPE`, or its `TOOL` part |
-//! | `@0` | Blobs stored before the farm had projects | No scope that a run reads |
-//! | Empty | See `unnamed` | See `unnamed` |
+//! | `@0` | Blobs of runs that release 0.1.0 admitted | No scope that a run reads |
 //!
 //! Clients need the `read` permission to read, and `run` to upload blobs. An agent can access the
 //! data of the runs in which it holds a lease, using the instance names that came with its job
@@ -39,7 +38,7 @@
 //!   write only to the scopes of the runs in which it holds a lease.
 //! - Agents reuse an action result for at most ten seconds before they ask a coordinator again. A
 //!   quarantine of cache entries therefore takes effect without any agent being notified.
-//! - A project from an older version may be named `@7`. Its runs use the `@0` space and make their
+//! - A project from release 0.1.0 may be named `@7`. Its runs use the `@0` space and make their
 //!   claims in the scope `@0`, so they cannot be mistaken for runs of project 7.
 
 use std::sync::Arc;
@@ -48,17 +47,13 @@ use steading_cas::ActionEntry;
 use steading_cas::server::{Access, BlobOperation, Scope, WritePermit};
 use steading_core::{ANY, NewRun, State};
 use steading_model::{Digest, ProjectName, Right, Role, RunId, Space, Timestamp};
+use steading_raft::Replica;
 use tonic::{Extensions, Status};
 
 use super::tool_scopes::{self, JobInstance, OWN, TRUSTED};
-use super::{has_projects, may_read, permit, rights};
+use super::{may_read, permit, rights};
 use crate::auth::Caller;
-use crate::replica::Replica;
 use crate::runs::intake::documents::Documents;
-
-/// Maximum number of projects searched for a client that sends no instance name. The projects of
-/// the newest runs are chosen.
-const UNNAMED_SPACES_MAX: usize = 8;
 
 /// Authorizes cache requests against this replica's state.
 #[derive(Debug)]
@@ -66,20 +61,20 @@ pub(crate) struct CacheAccess(pub(crate) Replica, pub(crate) Arc<Documents>);
 
 #[tonic::async_trait]
 impl Access for CacheAccess {
-    async fn spaces(
+    async fn space(
         &self,
         sender: &Extensions,
         instance: &str,
-        wish: BlobOperation,
-    ) -> Result<Vec<Space>, Status> {
+        operation: BlobOperation,
+    ) -> Result<Space, Status> {
         let caller = caller(sender)?;
-        if instance.is_empty() && caller.agent().is_some() && has_projects(&self.0.view()) {
-            // Without an instance name, the namespaces come from the agent's leases. A lagging
-            // replica would miss the newest lease without noticing, so catch up with the leader
-            // first.
-            return spaces(&*self.current().await?, caller, instance, wish);
+        if instance.is_empty() {
+            return Err(Status::failed_precondition(
+                "the request names no project: if you use `stead` 0.1.0, it is too old for this \
+                 farm, so upgrade it; in other clients, set the instance name to the project",
+            ));
         }
-        self.decide(|state| spaces(state, caller, instance, wish)).await
+        self.decide(|state| space(state, caller, instance, operation)).await
     }
 
     async fn read_scopes(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
@@ -174,75 +169,26 @@ impl CacheAccess {
 pub(crate) fn claim_scope(state: &State, run: &NewRun, wanted: &str) -> Option<ProjectName> {
     let own = run.scope();
     if wanted.is_empty() || wanted == own.as_str() {
-        let is_alike = run.tenancy.is_none() && own.is_scope() && has_projects(state);
+        let is_alike = run.tenancy.is_none() && own.is_scope();
         return Some(if is_alike { undivided_scope() } else { own });
     }
     let trusted = run.tenancy.as_ref().filter(|_| state.shares_hermetic(run))?.trusted_scope();
     (wanted == trusted.as_str()).then_some(trusted)
 }
 
-/// Whether blobs that the caller refers to may be copied from the legacy shared namespace, where
-/// older clients upload them. This requires `run` in all projects, and such a caller can read every
-/// blob anyway.
-pub(crate) fn may_import_legacy_blobs(state: &State, caller: &Caller) -> bool {
-    rights(state, caller, ANY).is_some_and(|it| it.right >= Right::Run)
-}
-
-fn spaces(
+fn space(
     state: &State,
     caller: &Caller,
     instance: &str,
-    wish: BlobOperation,
-) -> Result<Vec<Space>, Status> {
-    let numbered_instance = numbered_instance(instance).map(|(space, _)| space);
-    if !has_projects(state) && numbered_instance.is_none_or(|space| space == Space::UNDIVIDED) {
-        return Ok(vec![Space::UNDIVIDED]);
-    }
-    if instance.is_empty() {
-        return unnamed(state, caller, wish);
-    }
+    operation: BlobOperation,
+) -> Result<Space, Status> {
     if caller.agent().is_some() {
-        let leased = |space: &Space| leased(state, caller).any(|run| run.space() == *space);
-        return numbered_instance.filter(leased).map(|space| vec![space]).ok_or_else(not_found);
+        let named = numbered_instance(instance).map(|(space, _)| space);
+        let is_leased = |space: &Space| leased(state, caller).any(|run| run.space() == *space);
+        return named.filter(is_leased).ok_or_else(not_found);
     }
-    let right = if wish == BlobOperation::Write { Right::Run } else { Right::Read };
-    Ok(vec![resolve_instance(state, caller, instance, right)?.space])
-}
-
-/// Chooses the cache namespaces for a request without an instance name, as sent by versions that
-/// predate projects.
-///
-/// An agent gets the namespaces of the runs in which it holds leases. A client writes to the legacy
-/// shared namespace, from which `Submit` copies the blobs. A client reads from that namespace and
-/// from the projects of the newest runs that the client may read.
-fn unnamed(state: &State, caller: &Caller, wish: BlobOperation) -> Result<Vec<Space>, Status> {
-    let mut spaces = Vec::new();
-    if caller.agent().is_some() {
-        spaces.extend(leased(state, caller).map(NewRun::space));
-        spaces.sort_unstable();
-        spaces.dedup();
-        return if spaces.is_empty() { Err(not_found()) } else { Ok(spaces) };
-    }
-    let right = if wish == BlobOperation::Read { Right::Read } else { Right::Run };
-    spaces.extend(may_use_legacy_space(state, caller, right).then_some(Space::UNDIVIDED));
-    if wish == BlobOperation::Read {
-        for run in state.runs_newest_first().map(|run| &run.definition) {
-            if spaces.len() > UNNAMED_SPACES_MAX {
-                break;
-            }
-            let project = run.request.project.as_str();
-            if !spaces.contains(&run.space()) && may_read(state, caller, project) {
-                spaces.push(run.space());
-            }
-        }
-    }
-    if spaces.is_empty() {
-        return Err(Status::failed_precondition(
-            "no project specified, but this farm stores blobs per project: upgrade `stead`, or \
-             in other clients set the instance name to the project",
-        ));
-    }
-    Ok(spaces)
+    let right = if operation == BlobOperation::Write { Right::Run } else { Right::Read };
+    Ok(resolve_instance(state, caller, instance, right)?.space)
 }
 
 fn reads(state: &State, caller: &Caller, instance: &str) -> Result<Scope, Status> {
@@ -261,10 +207,7 @@ fn reads(state: &State, caller: &Caller, instance: &str) -> Result<Scope, Status
     // An agent on the coordinator's machine has no certificate and calls as the local admin. Let
     // the local admin use the legacy namespace for leased runs from before projects existed.
     let is_old = |run: &NewRun| run.tenancy.is_none() && run.request.project.as_str() == instance;
-    let is_undivided = !has_projects(state)
-        || caller.is_local() && leased(state, caller).any(is_old)
-        || instance.is_empty() && may_use_legacy_space(state, caller, Right::Read);
-    if numbered_instance.is_none() && is_undivided {
+    if numbered_instance.is_none() && caller.is_local() && leased(state, caller).any(is_old) {
         return Ok(scope(Space::UNDIVIDED));
     }
     resolve_instance(state, caller, instance, Right::Read)
@@ -294,10 +237,6 @@ fn writes(
         });
     }
     match caller.role {
-        Role::Admin if !has_projects(state) => {
-            let scope = Scope { space: Space::UNDIVIDED, name: instance.to_owned() };
-            Ok(WritePermit::for_tool(scope, caller.to_string(), None))
-        }
         Role::Admin => writes_for_tool(state, caller, instance),
         Role::Agent | Role::Client | Role::Coordinator => Err(not_claimed()),
     }

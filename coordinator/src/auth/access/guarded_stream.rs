@@ -3,23 +3,23 @@
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt as _, stream};
+use steading_raft::Replica;
 use tonic::Status;
 
 use super::{Permit, may_read};
-use crate::replica::Replica;
 
 /// How often an idle stream rechecks the caller's permission. Polling is cheaper than waking every
 /// stream on each state change.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-impl Permit {
+impl<P> Permit<P> {
     /// Wraps a response stream so that the caller's read permission is checked before each item.
     /// The stream ends with PERMISSION_DENIED once the permission is revoked.
     pub(crate) fn guard_stream<T, S>(
         self,
         replica: Replica,
         responses: S,
-    ) -> impl Stream<Item = Result<T, Status>> + use<T, S>
+    ) -> impl Stream<Item = Result<T, Status>> + use<P, T, S>
     where
         S: Stream<Item = Result<T, Status>> + Unpin,
     {

@@ -10,46 +10,33 @@ mod guarded_stream;
 mod tool_scopes;
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use steading_core::{ANY, LEVEL_THIRD, Project, Proposal, Rights, Run, State};
+use steading_core::{ANY, Project, Proposal, Rights, Run, State};
 use steading_model::{Principal, ProjectName, Right, Role, RunId};
+use steading_raft::Replica;
 use tonic::Status;
 
 use crate::auth::Caller;
-use crate::replica::Replica;
-
-/// How long to wait for a newly founded farm to commit its feature level, which is its first
-/// proposal.
-const NEW_FARM_WAIT: Duration = Duration::from_secs(2);
-/// Error text for a farm whose feature level is below [`LEVEL_THIRD`].
-const NO_PROJECTS: &str = "does not support projects";
 
 /// Proof that a caller's permission in a project was checked against one version of the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Permit {
+pub(crate) struct Permit<P = Project> {
     caller: Caller,
     name: ProjectName,
-    /// `None` if the farm's feature level does not support projects.
-    project: Option<Project>,
+    project: P,
     rights: Rights,
 }
 
-impl Permit {
+/// A permit for a run. It has no project row, because a run can outlive its project.
+pub(crate) type RunPermit = Permit<()>;
+
+impl<P> Permit<P> {
     pub(crate) fn name(&self) -> &ProjectName {
         &self.name
     }
 
-    /// Returns the project, or `None` if the farm's feature level does not support projects.
-    pub(crate) fn row(&self) -> Option<&Project> {
-        self.project.as_ref()
-    }
-
-    /// # Errors
-    ///
-    /// FAILED_PRECONDITION if the farm's feature level does not support projects.
-    pub(crate) fn project(&self) -> Result<&Project, Status> {
-        self.row().ok_or_else(projects_unsupported)
+    pub(crate) fn project(&self) -> &P {
+        &self.project
     }
 
     pub(crate) fn rights(&self) -> Rights {
@@ -100,16 +87,17 @@ pub(crate) fn permit(
     project: &ProjectName,
     right: Right,
 ) -> Result<Permit, Status> {
-    let is_there = state.project(project).is_some() || !has_projects(state);
+    let row = state.project(project);
     // Admins can read all projects, so the specific error reveals nothing.
-    if !is_there && caller.role == Role::Admin {
+    if row.is_none() && caller.role == Role::Admin {
         return Err(Status::not_found(format!(
             "project `{project}` not found: select one from `stead project list` with --project, \
              or create it with `stead project add {project}`"
         )));
     }
-    let rights = rights(state, caller, project.as_str()).filter(|_| is_there);
-    check(state, caller, project, rights.ok_or_else(|| project_not_found(project))?, right)
+    let found = row.zip(rights(state, caller, project.as_str()));
+    let (row, rights) = found.ok_or_else(|| project_not_found(project))?;
+    check(row.clone(), caller, project, rights, right)
 }
 
 /// Returns a run after checking that the caller has `right` in the run's project.
@@ -122,7 +110,7 @@ pub(crate) fn run<'a>(
     caller: &Caller,
     run: RunId,
     right: Right,
-) -> Result<(&'a Run, Permit), Status> {
+) -> Result<(&'a Run, RunPermit), Status> {
     let row = state.run(run);
     // Look up the permissions even for a missing run, so that timing does not reveal whether the
     // run exists.
@@ -134,7 +122,7 @@ pub(crate) fn run<'a>(
              project that you cannot read"
         )));
     };
-    Ok((row, check(state, caller, &row.definition.request.project, rights, right)?))
+    Ok((row, check((), caller, &row.definition.request.project, rights, right)?))
 }
 
 /// Checks that the caller has the `run` permission in a project. If the project does not exist but
@@ -149,8 +137,8 @@ pub(crate) async fn open(
     caller: &Caller,
     project: &ProjectName,
 ) -> Result<Permit, Status> {
-    let state = wait_for_initial_level(replica).await;
-    if has_projects(&state) && state.project(project).is_none() {
+    let state = replica.view();
+    if state.project(project).is_none() {
         if rights(&state, caller, project.as_str()).is_some_and(|it| it.right >= Right::Run) {
             replica.propose(Proposal::OpenProject { name: project.clone() }).await?;
             return permit(&replica.view(), caller, project, Right::Run);
@@ -160,46 +148,21 @@ pub(crate) async fn open(
     permit(&state, caller, project, Right::Run)
 }
 
-/// Returns the state after a read barrier, so it includes every acknowledged write. Fails if the
-/// farm's feature level is below `level`; `missing_feature` then completes the error message "the
-/// farm …".
+/// Returns the state after a read barrier, so it includes every acknowledged write.
+pub(crate) async fn current(replica: &Replica) -> Result<Arc<State>, Status> {
+    replica.read_barrier().await?;
+    Ok(replica.view())
+}
+
+/// Like [`current`], but fails if the farm's feature level is below `level`. `missing_feature` then
+/// completes the error message "the farm …".
 pub(crate) async fn current_at(
     replica: &Replica,
     level: u32,
     missing_feature: &str,
 ) -> Result<Arc<State>, Status> {
-    replica.read_barrier().await?;
-    let state = wait_for_initial_level(replica).await;
+    let state = current(replica).await?;
     if state.feature_level() >= level { Ok(state) } else { Err(upgrade_required(missing_feature)) }
-}
-
-/// Returns the up-to-date state. Fails if the farm's feature level does not support projects.
-pub(crate) async fn current(replica: &Replica) -> Result<Arc<State>, Status> {
-    current_at(replica, LEVEL_THIRD, NO_PROJECTS).await
-}
-
-/// Returns the state, after waiting briefly for a newly founded farm to commit its feature level.
-/// Without the wait, the farm's first run would be stored as a legacy run without a project.
-async fn wait_for_initial_level(replica: &Replica) -> Arc<State> {
-    let is_about_to = |state: &State| {
-        let known = state.supported_feature_level().unwrap_or(LEVEL_THIRD);
-        !has_projects(state) && known >= LEVEL_THIRD && state.pending_upgrade().is_none()
-    };
-    if is_about_to(&replica.view()) {
-        let mut changes = replica.changes();
-        let raised = changes.wait_for(|_| !is_about_to(&replica.view()));
-        // On timeout, continue at the old feature level.
-        let _ = tokio::time::timeout(NEW_FARM_WAIT, raised).await;
-    }
-    replica.view()
-}
-
-pub(crate) fn has_projects(state: &State) -> bool {
-    state.feature_level() >= LEVEL_THIRD
-}
-
-pub(crate) fn projects_unsupported() -> Status {
-    upgrade_required(NO_PROJECTS)
 }
 
 fn upgrade_required(missing_feature: &str) -> Status {
@@ -208,13 +171,13 @@ fn upgrade_required(missing_feature: &str) -> Status {
     ))
 }
 
-fn check(
-    state: &State,
+fn check<P>(
+    row: P,
     caller: &Caller,
     project: &ProjectName,
     rights: Rights,
     wanted: Right,
-) -> Result<Permit, Status> {
+) -> Result<Permit<P>, Status> {
     if rights.right < wanted {
         let (who, has) = (&caller.id, rights.right);
         return Err(Status::permission_denied(format!(
@@ -223,7 +186,6 @@ fn check(
              {project}`"
         )));
     }
-    let row = state.project(project).cloned();
     Ok(Permit { caller: caller.clone(), name: project.clone(), project: row, rights })
 }
 

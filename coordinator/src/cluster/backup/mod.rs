@@ -19,7 +19,7 @@ use std::io::{self, BufReader, Read as _};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use steading_core::{FEATURE_LEVEL, State};
+use steading_core::{FEATURE_LEVEL, State, UnsupportedLevel, check_level_supported};
 use steading_model::codec::{DecodeError, Reader, encode_bytes};
 
 pub(crate) use automatic::{AutomaticBackups, BackupController};
@@ -50,11 +50,8 @@ pub enum BackupError {
     Damaged(&'static str),
     #[error("the backup has format {0}, but this version reads only format {FORMAT}")]
     Format(u32),
-    #[error(
-        "the backup is at feature level {level}, but this version supports only level {known}: \
-         use a newer version"
-    )]
-    Level { level: u32, known: u32 },
+    #[error("cannot read the backup: {0}")]
+    Level(UnsupportedLevel),
     #[error("cannot decode the backup")]
     Decode(#[from] DecodeError),
     #[error("the backup does not contain a valid state")]
@@ -153,7 +150,7 @@ pub fn read(path: &Path) -> Result<(Manifest, State), BackupError> {
     if manifest.format != FORMAT {
         return Err(BackupError::Format(manifest.format));
     }
-    check_level(manifest.feature_level)?;
+    check_level_supported(manifest.feature_level, FEATURE_LEVEL).map_err(BackupError::Level)?;
     let mut rows = Vec::new();
     while let Some(frame) = source.frame()? {
         let mut reader = Reader::new(&frame);
@@ -162,20 +159,11 @@ pub fn read(path: &Path) -> Result<(Manifest, State), BackupError> {
         }
     }
     let state = State::from_rows(rows)?;
-    check_level(state.feature_level())?;
+    check_level_supported(state.feature_level(), FEATURE_LEVEL).map_err(BackupError::Level)?;
     if Manifest::of(&state, String::new(), 0, false).chain != manifest.chain {
         return Err(BackupError::Damaged("the state does not match the checksum in the manifest"));
     }
     Ok((manifest, state))
-}
-
-/// Rejects a backup from a newer feature level, because this version would misread its rows and
-/// drop unknown data.
-fn check_level(level: u32) -> Result<(), BackupError> {
-    match level > FEATURE_LEVEL {
-        true => Err(BackupError::Level { level, known: FEATURE_LEVEL }),
-        false => Ok(()),
-    }
 }
 
 struct FrameReader {

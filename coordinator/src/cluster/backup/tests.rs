@@ -64,7 +64,7 @@ fn backup_from_newer_feature_level_is_rejected() {
         std::fs::write(&path, packed(&manifest, &state)).unwrap();
         let refused = read(&path).unwrap_err().to_string();
         assert!(refused.contains(&format!("feature level {newer}")), "{refused}");
-        assert!(refused.contains("use a newer version"), "{refused}");
+        assert!(refused.contains("use the version that wrote the data"), "{refused}");
     }
 }
 

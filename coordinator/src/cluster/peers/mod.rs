@@ -19,8 +19,7 @@
 //! 3. After a restart, the link to the previous process breaks within one ping timeout.
 //! 4. A process that is rejected for longer stops, and refuses to restart until an operator
 //!    intervenes (see `duplicate_marker`).
-//! 5. Older versions that send no incarnation are accepted. A peer without a link to the first
-//!    process also accepts the second.
+//! 5. A peer without a link to the first process accepts the second.
 
 pub(crate) mod address_exchange;
 mod clock_skew;
@@ -42,12 +41,12 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use steading_model::limits::REPLICAS_MAX;
 use steading_proto::v1;
+use steading_raft::{Replica, is_stop_notice};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
-use crate::replica::{Replica, is_stop_notice};
 pub(crate) use dialler::Dialler;
 use link::{Link, PeerAddress, PingIdentity};
 pub(crate) use service::ReplicationService;

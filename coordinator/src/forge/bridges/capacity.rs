@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 
 use steading_core::{Agent, BridgeLabel, EphemeralRunner, NewBridge, State};
 use steading_model::{Principal, Provisioning, RunId, Spot, Trust, UNTRUSTED_LABEL_PREFIX};
-use steading_workflow::job::EPHEMERAL_RUNNER_LABEL;
 
 use super::bridge_state::Link;
 
@@ -46,9 +45,7 @@ impl Counts {
 
 /// The agent labels and spot policy that every job with this bridge label requires.
 pub(super) fn agent_requirements(label: &BridgeLabel) -> (Vec<String>, Spot) {
-    let labels =
-        label.agent_labels.iter().cloned().chain([EPHEMERAL_RUNNER_LABEL.to_owned()]).collect();
-    (labels, if label.spot { Spot::Prefer } else { Spot::Never })
+    (label.agent_labels.clone(), if label.spot { Spot::Prefer } else { Spot::Never })
 }
 
 impl Link {

@@ -289,7 +289,7 @@ impl Events {
         let project = state.project(&received.project).filter(|it| it.id == link.row.project.id);
         let project =
             project.ok_or_else(|| Status::not_found(Rejection::ProjectUnknown.to_string()))?;
-        let asked = (Principal::event(), body, Some(trust::of_event(project, &received)));
+        let asked = (Principal::event(), body, trust::of_event(project, &received));
         Ok(admit(&self.replica, &self.documents, Sources::default(), asked, received).await?.0)
     }
 }

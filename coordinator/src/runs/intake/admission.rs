@@ -6,15 +6,13 @@ use std::sync::Arc;
 use steading_base::now_ms;
 use steading_cas::tree::{self, Entry, TreeError};
 use steading_cas::{BlobsError, Pin, TieredStore};
-use steading_core::{
-    Effect, LEVEL_SIXTH, NewRun, Proposal, Rejection, Request, State, Tenancy, ValueKind,
-};
+use steading_core::{Effect, NewRun, Proposal, Rejection, Request, State, Tenancy, ValueKind};
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use steading_model::{Digest, DigestFunction, Principal, RunId, Space, Timestamp, Trust};
+use steading_model::{Digest, DigestFunction, Principal, RunId, Timestamp, Trust};
+use steading_raft::{ProposeError, Replica};
 use steading_workflow::job::DIALECT;
 use tonic::Status;
 
-use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::{Documents, ProjectDocuments};
 use crate::runs::intake::planner::{self, Planned, chunk_by_key};
 use crate::runs::intake::submission::{Submission, ValidatedRequest};
@@ -37,29 +35,24 @@ pub(crate) async fn admit(
     replica: &Replica,
     documents: &Arc<Documents>,
     sources: Sources,
-    (principal, body, tenancy): (Principal, Digest, Option<Tenancy>),
+    (principal, body, tenancy): (Principal, Digest, Tenancy),
     mut received: ValidatedRequest,
 ) -> Result<(RunId, Vec<String>), Status> {
-    let trust = tenancy.as_ref().map_or(Trust::Own, |it| it.trust);
     if !received.submission.order.as_ref().is_some_and(|it| it.rollback) {
-        let room = replica.view().check_queue_limit(&received.project, trust);
+        let room = replica.view().check_queue_limit(&received.project, tenancy.trust);
         room.map_err(ProposeError::Rejected)?;
     }
-    add_project_variables(&replica.view(), tenancy.as_ref(), &mut received.submission);
-    let has_environments = replica.view().feature_level() >= LEVEL_SIXTH;
-    let documents = documents.of(tenancy.as_ref().map_or(Space::UNDIVIDED, |it| it.project.into()));
-    let prepared = blocking(move || {
-        prepare(&documents, (sources, has_environments), principal, body, received)
-    })
-    .await??;
+    add_project_variables(&replica.view(), &tenancy, &mut received.submission);
+    let documents = documents.of(tenancy.project.into());
+    let prepared =
+        blocking(move || prepare(&documents, sources, principal, body, received)).await??;
     let Prepared { run, planned, warnings, _held } = prepared;
-    Ok((propose(replica, NewRun { tenancy, ..run }, planned).await?, warnings))
+    Ok((propose(replica, NewRun { tenancy: Some(tenancy), ..run }, planned).await?, warnings))
 }
 
 /// Copies the project's variables into the submission, so that every plan of the run sees the same
 /// values. The submission's own variables take precedence.
-fn add_project_variables(state: &State, tenancy: Option<&Tenancy>, submission: &mut Submission) {
-    let Some(tenancy) = tenancy else { return };
+fn add_project_variables(state: &State, tenancy: &Tenancy, submission: &mut Submission) {
     submission.has_secrets = tenancy.trust != Trust::Foreign
         && state.values(tenancy.project, ValueKind::Secret).next().is_some();
     submission.is_protected = tenancy.trust == Trust::Trusted && tenancy.vouched;
@@ -105,7 +98,7 @@ pub(crate) fn existing_run(
 /// Parses and plans the submission and stores its documents. Blocks on I/O.
 fn prepare(
     documents: &ProjectDocuments,
-    (sources, has_environments): (Sources, bool),
+    sources: Sources,
     principal: Principal,
     body: Digest,
     received: ValidatedRequest,
@@ -124,7 +117,7 @@ fn prepare(
     parsed.cache_secrets(secrets);
     let repository = git.map(|git| sources.pin(documents.front(), &git)).transpose()?;
     let held = [sources.pin(documents.front(), &source)?, repository.flatten()];
-    let planned = planner::first_plan(documents, &parsed, has_environments)?;
+    let planned = planner::first_plan(documents, &parsed)?;
     let concurrency = planner::run_concurrency(&parsed, &request_id, (1, None))
         .map_err(Status::invalid_argument)?;
     let document = parsed.submission.to_bytes();
@@ -152,32 +145,15 @@ fn prepare(
 pub(crate) struct Sources {
     /// This process stored the complete trees itself, so they need no check.
     pub(crate) are_local: bool,
-    /// The source trees may be in the legacy cache namespace, which belongs to no project. Older
-    /// clients upload there, as do clients that started before the farm had projects.
-    pub(crate) may_be_undivided: bool,
 }
 
 impl Sources {
-    /// Like [`check_source`], but first copies the tree into the project's namespace if necessary.
-    /// Blocks on I/O.
+    /// Like [`check_source`], but skips the check for a local tree. Blocks on I/O.
     fn pin(self, front: &TieredStore, root: &Digest) -> Result<Option<Pin>, Status> {
-        let function = DigestFunction::Blake3;
-        if self.are_local && front.store().contains(function, root) {
+        if self.are_local && front.store().contains(DigestFunction::Blake3, root) {
             return Ok(None);
         }
-        match check_source(front, root) {
-            Err(lack)
-                if self.may_be_undivided && lack.code() == tonic::Code::FailedPrecondition =>
-            {
-                let copy = front.copy_tree_from(Space::UNDIVIDED, function, *root);
-                match tokio::runtime::Handle::current().block_on(copy) {
-                    Ok(()) => check_source(front, root),
-                    Err(BlobsError::DurableStore(error)) => Err(error.into()),
-                    Err(error) => Err(Status::internal(error.to_string())),
-                }
-            }
-            checked => checked,
-        }
+        check_source(front, root)
     }
 }
 

@@ -289,15 +289,9 @@ mod tests {
         assert_eq!(pod["metadata"]["labels"], labels);
         let has = |label: &str| template.pool.labels.iter().any(|it| it == label);
         assert!(
-            [
-                "ubuntu-latest",
-                "gpu",
-                "old",
-                CONTAINERS_LABEL,
-                steading_workflow::job::EPHEMERAL_RUNNER_LABEL
-            ]
-            .into_iter()
-            .all(has)
+            ["ubuntu-latest", "gpu", "old", CONTAINERS_LABEL, steading_workflow::job::PARTS_LABEL]
+                .into_iter()
+                .all(has)
         );
         assert!(!has(ACTIONS_LABEL));
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use prost::Name;
 use serde_json::{Map, Value};
-use steading_proto::json::json_of;
+use steading_proto::json::web_json_of;
 
 /// Collects a page's JSON members. Holds `None` if the client requested HTML.
 #[derive(Clone)]
@@ -14,11 +14,11 @@ pub(super) struct Json(pub(super) Option<Arc<Mutex<Map<String, Value>>>>);
 
 impl Json {
     pub(super) fn note(&self, name: &str, message: &impl Name) {
-        self.put(name, || json_of(message));
+        self.put(name, || web_json_of(message));
     }
 
     pub(super) fn note_all(&self, name: &str, messages: &[impl Name]) {
-        self.put(name, || messages.iter().map(json_of).collect());
+        self.put(name, || messages.iter().map(web_json_of).collect());
     }
 
     pub(super) fn put(&self, name: &str, value: impl FnOnce() -> Value) {

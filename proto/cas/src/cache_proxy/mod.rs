@@ -18,7 +18,7 @@
 //! blobs. The proxy does not sync action cache entries. If a power failure leaves an entry partly
 //! written, the entry fails its checksum and counts as a miss.
 
-mod buffered_socket;
+pub mod buffered_socket;
 mod http_cache;
 #[cfg(test)]
 mod tests;
@@ -287,13 +287,13 @@ impl ProxyAccess {
 
 #[tonic::async_trait]
 impl Access for ProxyAccess {
-    async fn spaces(
+    async fn space(
         &self,
         _: &Extensions,
         instance: &str,
         wish: BlobOperation,
-    ) -> Result<Vec<Space>, Status> {
-        self.check(instance, wish == BlobOperation::Write).map(|()| vec![self.space])
+    ) -> Result<Space, Status> {
+        self.check(instance, wish == BlobOperation::Write).map(|()| self.space)
     }
 
     async fn read_scopes(&self, _: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {

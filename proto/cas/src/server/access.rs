@@ -19,16 +19,13 @@ const INSTANCE_BYTES_MAX: usize = 1024;
 /// extensions, and an error is returned to the client.
 #[tonic::async_trait]
 pub trait Access: fmt::Debug + Send + Sync {
-    /// Returns the cache namespaces that a blob request applies to.
-    ///
-    /// There is normally one namespace. A request from an older client that names no namespace may
-    /// map to several. Writes then go to all of them, and reads search all of them.
-    async fn spaces(
+    /// Returns the cache namespace that a blob request applies to.
+    async fn space(
         &self,
         sender: &Extensions,
         instance: &str,
-        wish: BlobOperation,
-    ) -> Result<Vec<Space>, Status>;
+        operation: BlobOperation,
+    ) -> Result<Space, Status>;
 
     /// Returns the scopes to search for an action result, in order of precedence.
     async fn read_scopes(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status>;
@@ -49,9 +46,8 @@ pub trait Access: fmt::Debug + Send + Sync {
 /// The operation that a request performs on blobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BlobOperation {
+    /// Includes checking which blobs are missing.
     Read,
-    /// Checks which blobs are missing, before an upload.
-    FindMissing,
     Write,
 }
 
@@ -91,13 +87,6 @@ pub(super) struct GuardedStore {
     pub(super) access: Arc<dyn Access>,
 }
 
-/// The store handles for the namespaces that a request may access. There is always at least one.
-#[derive(Debug)]
-pub(super) struct AuthorizedStores {
-    pub(super) first: TieredStore,
-    pub(super) others: Vec<TieredStore>,
-}
-
 impl GuardedStore {
     pub(super) fn new(front: TieredStore, access: Arc<dyn Access>) -> Self {
         Self { tiered: front, access }
@@ -108,13 +97,9 @@ impl GuardedStore {
         sender: &Extensions,
         instance: &str,
         operation: BlobOperation,
-    ) -> Result<AuthorizedStores, Status> {
-        let spaces = self.access.spaces(sender, checked_instance(instance)?, operation).await?;
-        let mut fronts = spaces.into_iter().map(|space| self.tiered.for_space(space));
-        let first = fronts
-            .next()
-            .ok_or_else(|| Status::internal("the access check returned no cache namespace"))?;
-        Ok(AuthorizedStores { first, others: fronts.collect() })
+    ) -> Result<TieredStore, Status> {
+        let space = self.access.space(sender, checked_instance(instance)?, operation).await?;
+        Ok(self.tiered.for_space(space))
     }
 
     /// Looks up an action's result in the caller's readable scopes. Also returns the store handle
@@ -144,39 +129,6 @@ impl GuardedStore {
 
     pub(super) fn store_for_scope(&self, scope: &Scope) -> TieredStore {
         self.tiered.for_space(scope.space)
-    }
-}
-
-impl AuthorizedStores {
-    pub(super) fn all(&self) -> impl Iterator<Item = &TieredStore> {
-        [&self.first].into_iter().chain(&self.others)
-    }
-
-    /// Selects the namespace from which to read a blob.
-    pub(super) async fn store_with(
-        &self,
-        function: DigestFunction,
-        digest: Digest,
-    ) -> Result<&TieredStore, Status> {
-        for front in &self.others {
-            if front.missing(function, vec![digest]).await?.is_empty() {
-                return Ok(front);
-            }
-        }
-        Ok(&self.first)
-    }
-
-    /// Copies a blob from the first namespace to the others and publishes it. Returns whether the
-    /// blob is durable.
-    pub(super) async fn ensure_durable(
-        &self,
-        function: DigestFunction,
-        digest: Digest,
-    ) -> Result<bool, Status> {
-        for front in &self.others {
-            front.copy_from(self.first.space(), function, vec![digest]).await?;
-        }
-        Ok(self.first.publish(function, vec![digest]).await?.is_empty())
     }
 }
 

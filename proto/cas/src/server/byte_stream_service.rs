@@ -16,14 +16,14 @@ use tokio::sync::Semaphore;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::access::{AuthorizedStores, BlobOperation, GuardedStore};
+use super::access::{BlobOperation, GuardedStore};
 use super::not_found;
 use super::partial_uploads::{PARTIAL_UPLOAD_TIME, PartialUploads};
 use super::resource_name::Resource;
 use crate::durable_store::DurableStore;
 use crate::hash::Hasher;
 use crate::store::{BlobWriter, Store, StoreError};
-use crate::tiered_store::BlobFile;
+use crate::tiered_store::{BlobFile, TieredStore};
 use crate::transport::memory_budget::reserve_for_response;
 
 /// Payload size of each read response.
@@ -107,9 +107,14 @@ impl ByteStreamService {
     }
 }
 
+/// Makes the blob durable if the store has it, and returns whether the blob is durable.
+async fn ensure_durable(store: &TieredStore, blob: &Resource) -> Result<bool, Status> {
+    Ok(store.publish(blob.function, vec![blob.digest]).await?.is_empty())
+}
+
 /// Builds a key for an upload that is unique across cache namespaces.
-fn upload_key(opened: &AuthorizedStores, name: &str) -> String {
-    format!("{} {name}", opened.first.space())
+fn upload_key(opened: &TieredStore, name: &str) -> String {
+    format!("{} {name}", opened.space())
 }
 
 #[tonic::async_trait]
@@ -127,20 +132,19 @@ impl ByteStream for ByteStreamService {
             self.guarded.authorize_blobs(&sender, &resource.instance, BlobOperation::Read).await?;
         let span = ReadRange::of(&request, &resource)?;
         let (digest, function) = (resource.digest, resource.function);
-        let front = opened.store_with(function, digest).await?;
         // Reserve two chunks, because one chunk is read while another is being sent.
         reserve_for_response(&sender, digest.size.min(2 * CHUNK_BYTES as u64)).await?;
         // Fast path for small blobs. Bazel reads every small blob through ByteStream.
         if digest.size <= CHUNK_BYTES as u64 && !resource.zstd {
             let read = |store: Store| async move { store.get_async(function, digest).await };
-            let bytes = front.read_through(function, digest, read).await?;
+            let bytes = opened.read_through(function, digest, read).await?;
             let mut data = Vec::from(bytes.ok_or_else(|| not_found(&digest))?);
             data.truncate(span.until as usize);
             data.drain(..span.from as usize);
             let message = (!data.is_empty()).then_some(Ok(ReadResponse { data }));
             return Ok(Response::new(Box::pin(tokio_stream::iter(message))));
         }
-        let (store, file) = (front.store().clone(), front.open(function, digest).await?);
+        let (store, file) = (opened.store().clone(), opened.open(function, digest).await?);
         let file = file.ok_or_else(|| not_found(&digest))?;
         let whole = span.from == 0 && span.until == digest.size;
         let encoder = || zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL);
@@ -178,21 +182,20 @@ impl ByteStream for ByteStreamService {
         let resource = Resource::parse_write(&name)?;
         let opened =
             self.guarded.authorize_blobs(&sender, &resource.instance, BlobOperation::Write).await?;
-        if opened.ensure_durable(resource.function, resource.digest).await? {
+        if ensure_durable(&opened, &resource).await? {
             // The blob already exists, so end the upload early.
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
             return Ok(Response::new(WriteResponse { committed_size }));
         }
-        if let Some(origin) = opened.first.bypass_for(&resource.digest)
+        if let Some(origin) = opened.bypass_for(&resource.digest)
             && resource.digest.size <= BYPASS_BYTES_MAX
             && !resource.zstd
-            && opened.others.is_empty()
         {
             Box::pin(self.write_to_durable_store(origin, &resource, first, messages)).await?;
             let committed_size = resource.digest.size as i64;
             return Ok(Response::new(WriteResponse { committed_size }));
         }
-        let (store, key) = (opened.first.store().clone(), upload_key(&opened, &name));
+        let (store, key) = (opened.store().clone(), upload_key(&opened, &name));
         let max = store.bytes_max();
         if resource.digest.size > max {
             return Err(Status::invalid_argument(format!(
@@ -231,8 +234,7 @@ impl ByteStream for ByteStreamService {
         }
         let committed_size = message.write_offset + message.data.len() as i64;
         off_thread(move || upload.push(&message.data)?.commit()).await?;
-        let goes_further = opened.first.has_backing_tier() || !opened.others.is_empty();
-        if goes_further && !opened.ensure_durable(resource.function, resource.digest).await? {
+        if opened.has_backing_tier() && !ensure_durable(&opened, &resource).await? {
             return Err(Status::unavailable(
                 "the blob was removed before it was stored durably; upload it again",
             ));
@@ -248,7 +250,7 @@ impl ByteStream for ByteStreamService {
         let resource = Resource::parse_write(&name)?;
         let opened =
             self.guarded.authorize_blobs(&sender, &resource.instance, BlobOperation::Write).await?;
-        if opened.ensure_durable(resource.function, resource.digest).await? {
+        if ensure_durable(&opened, &resource).await? {
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
             return Ok(Response::new(QueryWriteStatusResponse { committed_size, complete: true }));
         }

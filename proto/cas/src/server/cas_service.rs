@@ -45,15 +45,13 @@ impl ContentAddressableStorage for CasService {
         let (_, sender, request) = request.into_parts();
         let opened = self
             .guarded
-            .authorize_blobs(&sender, &request.instance_name, BlobOperation::FindMissing)
+            .authorize_blobs(&sender, &request.instance_name, BlobOperation::Read)
             .await?;
         let function = digest_function(request.digest_function)?;
         let digests = digests_of("blob_digests", &request.blob_digests)?;
-        let (mut missing, mut seen) = (Vec::new(), std::collections::HashSet::new());
-        for front in opened.all() {
-            let lacked = front.missing(function, digests.clone()).await?;
-            missing.extend(lacked.into_iter().filter(|digest| seen.insert(*digest)));
-        }
+        let (mut missing, mut seen) =
+            (opened.missing(function, digests).await?, std::collections::HashSet::new());
+        missing.retain(|digest| seen.insert(*digest));
         let missing_blob_digests = missing.iter().map(reapi_digest).collect();
         Ok(Response::new(reapi::FindMissingBlobsResponse { missing_blob_digests }))
     }
@@ -73,9 +71,7 @@ impl ContentAddressableStorage for CasService {
         check_batch(bytes)?;
         let checked = off_thread(move || check_blobs(function, request.requests));
         let (responses, fine) = checked.await;
-        for front in opened.all() {
-            front.put_hashed(function, fine.clone()).await?;
-        }
+        opened.put_hashed(function, fine).await?;
         Ok(Response::new(reapi::BatchUpdateBlobsResponse { responses }))
     }
 
@@ -94,23 +90,19 @@ impl ContentAddressableStorage for CasService {
         let bytes = Digest::total_size(&digests);
         check_batch(bytes)?;
         reserve_for_response(&sender, bytes).await?;
-        let stores = Vec::from_iter(opened.all().map(|front| front.store().clone()));
-        let at_once =
-            digests.iter().zip(opened.first.store().get_many_nonblocking(function, &digests));
+        let store = opened.store();
+        let at_once = digests.iter().zip(store.get_many_nonblocking(function, &digests));
         let mut responses =
             Vec::from_iter(at_once.map(|(it, bytes)| read_response(it, Ok(Some(bytes)))));
-        responses.extend(read(&stores, function, digests[responses.len()..].to_vec()).await);
+        responses.extend(read(store, function, digests[responses.len()..].to_vec()).await);
         // Read the local store first, and only then fetch the remaining blobs from the object store
         // or farm. Only a read reveals which local copies are corrupt.
         let (lacked, places): (Vec<_>, Vec<_>) = (digests.into_iter().zip(&mut responses))
             .filter(|(_, it)| it.status.as_ref().is_some_and(|it| it.code == Code::NotFound as i32))
             .unzip();
-        if !lacked.is_empty() && opened.first.has_backing_tier() {
-            let mut pins = Vec::new();
-            for front in opened.all() {
-                pins.push(front.fetch(function, &lacked).await?);
-            }
-            for (place, brought) in places.into_iter().zip(read(&stores, function, lacked).await) {
+        if !lacked.is_empty() && opened.has_backing_tier() {
+            let _pins = opened.fetch(function, &lacked).await?;
+            for (place, brought) in places.into_iter().zip(read(store, function, lacked).await) {
                 *place = brought;
             }
         }
@@ -137,9 +129,8 @@ impl ContentAddressableStorage for CasService {
             Ok(size) => size.min(TREE_PAGE_DIRECTORIES),
             Err(_) => return Err(Status::invalid_argument("`page_size` is negative")),
         };
-        let front = opened.store_with(function, root).await?;
-        let _pins = front.fetch_directories(function, &root).await?;
-        let store = front.store().clone();
+        let _pins = opened.fetch_directories(function, &root).await?;
+        let store = opened.store().clone();
         let folders = off_thread(move || tree_directories(&store, function, &root)).await?;
         let pages = pages(folders, skip, page)?;
         Ok(Response::new(Box::pin(tokio_stream::iter(pages.into_iter().map(Ok)))))
@@ -234,17 +225,16 @@ fn check_blob(
 }
 
 async fn read(
-    stores: &[Store],
+    store: &Store,
     function: DigestFunction,
     digests: Vec<Digest>,
 ) -> Vec<reapi::batch_read_blobs_response::Response> {
     if digests.is_empty() {
         return Vec::new();
     }
-    let stores = stores.to_vec();
+    let store = store.clone();
     off_thread(move || {
-        let find = |digest| stores.iter().find_map(|store| store.get(function, digest).transpose());
-        digests.iter().map(|digest| read_response(digest, find(digest).transpose())).collect()
+        digests.iter().map(|digest| read_response(digest, store.get(function, digest))).collect()
     })
     .await
 }

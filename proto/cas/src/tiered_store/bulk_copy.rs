@@ -1,5 +1,4 @@
-//! Bulk copies of blobs and action results: to a newly configured object store, or between cache
-//! namespaces.
+//! Copies all local blobs and action results to a newly configured object store.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,19 +10,12 @@ use steading_model::{Digest, DigestFunction, Space};
 use super::TieredStore;
 use crate::action_cache::ActionCacheError;
 use crate::action_entry::KeyedEntry;
-use crate::client::error::BlobsError;
-use crate::durable_store::DurableStoreError;
-use crate::store::{Store, StoreError};
-use crate::tree::{self, TreeError};
 
-/// Maximum number of blobs that are uploaded or copied in one batch.
+/// Maximum number of blobs that are uploaded in one batch.
 const PUBLISH_MAX: usize = 1_000;
 
 /// Maximum number of concurrent action result uploads.
 const ENTRIES_MAX: usize = 8;
-
-/// Blobs up to this size are copied through memory and share one disk sync.
-const SMALL_BYTES_MAX: u64 = 64 << 10;
 
 impl TieredStore {
     /// Uploads the blobs and action results of all namespaces, to migrate a local store to an
@@ -70,73 +62,4 @@ impl TieredStore {
             Err(error) => Err(error),
         }
     }
-
-    /// Copies the given blobs from the namespace `from`, skipping blobs that this namespace already
-    /// has or that `from` lacks. The copies are durable on return.
-    ///
-    /// The caller must check that the client may read `from`.
-    ///
-    /// # Errors
-    ///
-    /// [`DurableStoreError`].
-    pub async fn copy_from(
-        &self,
-        from: Space,
-        function: DigestFunction,
-        digests: Vec<Digest>,
-    ) -> Result<(), DurableStoreError> {
-        let from = self.for_space(from);
-        for some in self.missing(function, digests).await?.chunks(PUBLISH_MAX) {
-            let _pins = (from.fetch(function, some).await?, self.store.pin(function, some));
-            let (from, to, wanted) = (from.store.clone(), self.store.clone(), some.to_vec());
-            off_thread(move || copy(&from, &to, function, &wanted)).await?;
-            self.publish(function, some.to_vec()).await?;
-        }
-        Ok(())
-    }
-
-    /// Copies a tree from the namespace `from`, if that namespace has all of the tree's
-    /// directories. The root is copied last, so an interrupted copy does not look complete.
-    ///
-    /// # Errors
-    ///
-    /// [`BlobsError`] if the local store or the object store fails.
-    pub async fn copy_tree_from(
-        &self,
-        from: Space,
-        function: DigestFunction,
-        root: Digest,
-    ) -> Result<(), BlobsError> {
-        let other = self.for_space(from);
-        let _pins = other.fetch_directories(function, &root).await?;
-        match off_thread(move || tree::blobs_below(&other.store, function, &root)).await {
-            Ok(mut blobs) => {
-                blobs.retain(|blob| *blob != root);
-                self.copy_from(from, function, blobs).await?;
-            }
-            Err(TreeError::Store(error)) => return Err(error.into()),
-            Err(TreeError::Missing(_)) => return Ok(()),
-            // Copy only the root of a malformed tree. The error is reported when the tree is read.
-            Err(_) => (),
-        }
-        Ok(self.copy_from(from, function, vec![root]).await?)
-    }
-}
-
-fn copy(
-    from: &Store,
-    to: &Store,
-    function: DigestFunction,
-    digests: &[Digest],
-) -> Result<(), StoreError> {
-    let mut small = Vec::new();
-    for digest in digests {
-        if digest.size <= SMALL_BYTES_MAX {
-            small.extend(from.get(function, digest)?.map(|bytes| (*digest, bytes)));
-        } else if let Some(mut file) = from.open_blob(function, digest)? {
-            let path = from.dir().join(digest.to_string());
-            to.put_open_file::<StoreError>(function, &mut file, &path, &|_| Ok(()))?;
-        }
-    }
-    to.put_hashed(function, &small)
 }

@@ -27,6 +27,15 @@ const EXPLANATION_FIELDS: &[&str] = &[
     "cancel_reason",
 ];
 
+/// The fields that the CLI and the web UI each document in a form of their own, by command.
+const DIFFERENT_FIELDS: &[(&str, &[&str])] = &[
+    ("runs", &["event", "trust", "part"]),
+    ("explain", &["agent", "started_ms", "message", "finished_ms"]),
+    ("agents", &["state"]),
+    ("project", &["right", "limits"]),
+    ("events", &["state"]),
+];
+
 /// Accepts every notification.
 struct Receiver {
     url: String,
@@ -70,10 +79,16 @@ fn cli_and_web_ui_print_the_same_objects() {
                 assert!(object.as_object_mut().unwrap().remove(*field).is_some(), "`{field}`");
             }
         }
-        let served = match web(path).pointer_mut(pointer).map(Value::take) {
+        let mut served = match web(path).pointer_mut(pointer).map(Value::take) {
             Some(Value::Array(list)) => list,
             single => Vec::from_iter(single),
         };
+        let different = DIFFERENT_FIELDS.iter().filter(|(name, _)| command.starts_with(name));
+        for field in different.flat_map(|(_, fields)| *fields) {
+            for object in printed.iter_mut().chain(&mut served) {
+                assert!(object.as_object_mut().unwrap().remove(*field).is_some(), "`{field}`");
+            }
+        }
         assert_eq!(printed, served, "`stead {command}` and {path}");
     }
 }

@@ -19,16 +19,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use steading_base::blocking;
-use steading_core::{Concurrency, LEVEL_SIXTH, NewJob, Proposal, Rejection, Run, State};
+use steading_core::{Concurrency, NewJob, Proposal, Rejection, Run, State};
 use steading_model::limits::{JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, truncate_utf8};
 use steading_model::{Conclusion, FailureClass, RequestId, RunId};
-use steading_planner::{ExecutionSite, RunInfo, Verdict};
+use steading_planner::{ExecutionSite, RunInfo};
+use steading_raft::{ProposeError, Replica};
 use steading_workflow::job::EndedJob;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::replica::{ProposeError, Replica};
 use crate::runs::intake::documents::{
     DocumentError, Documents, ParsedSubmission, ProjectDocuments,
 };
@@ -323,11 +323,7 @@ fn plan_run(
         documents,
         &submission,
         || history.plan(&submission, state, run.id),
-        if state.feature_level() >= LEVEL_SIXTH {
-            Deploying::RequestsApproval(&parsed)
-        } else {
-            Deploying::NotYet
-        },
+        Deploying::RequestsApproval(&parsed),
         identity,
     )
 }
@@ -336,13 +332,12 @@ fn plan_run(
 pub(crate) fn first_plan(
     documents: &ProjectDocuments,
     parsed: &ParsedSubmission,
-    has_environments: bool,
 ) -> Result<Planned, DocumentError> {
     plan(
         documents,
         &submission(parsed, documents.all().site()),
         &Results::default(),
-        if has_environments { Deploying::RequestsApproval(parsed) } else { Deploying::NotYet },
+        Deploying::RequestsApproval(parsed),
         identity,
     )
 }
@@ -354,7 +349,6 @@ pub(super) enum Deploying<'a> {
     /// A job that a runner bridge took from a forge's own CI system. The forge enforces its own
     /// environment rules and secrets, and the farm applies none.
     HandledByForge,
-    NotYet,
 }
 
 /// Plans from the given results. `finish` can modify each job specification before it is stored.
@@ -385,23 +379,6 @@ fn plan_with(
         // The workflow uses the run's ID, which exists only after admission. Defer the first plan
         // until then.
         return Ok(Planned { jobs: Vec::new(), complete: false });
-    }
-    for job in plan
-        .jobs
-        .iter_mut()
-        .filter(|_| matches!(deploys, Deploying::NotYet))
-        .filter(|it| it.deploys.is_some() || it.verdict == Verdict::Lock)
-    {
-        let what = if job.deploys.is_some() {
-            "environments"
-        } else {
-            "`concurrency` across several jobs"
-        };
-        let why = format!(
-            "the farm does not support {what} yet: upgrade all coordinators, then run `stead \
-             cluster commit-upgrade`"
-        );
-        (job.verdict, job.concurrency) = (Verdict::Fail(why), None);
     }
     // Store the parts before the specifications that refer to them.
     documents.put_many(plan.parts.values().map(|part| &**part))?;

@@ -181,8 +181,7 @@ impl RemoteBlobs {
         self.inner.busy_tracker.was_recently_busy()
     }
 
-    /// Returns a client for the cache namespace `space` on the same farm. A server that predates
-    /// projects serves the same blobs for every namespace.
+    /// Returns a client for the cache namespace `space` on the same farm.
     pub fn for_space(&self, space: Space) -> Self {
         Self { instance: space.to_string(), ..self.clone() }
     }
@@ -226,8 +225,7 @@ impl RemoteBlobs {
     /// [`BlobsError::Remote`], or [`BlobsError::Corrupt`] if the content does not match the digest.
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
         if is_small(digest) {
-            let answer = self.read_batch(&[*digest]).await?;
-            return Ok(answer.verified(self.function, &[*digest])?.pop().and_then(|it| it.1));
+            return Ok(self.get_batch(&[*digest]).await?.pop().and_then(|it| it.1));
         }
         let mut bytes = Vec::new();
         let Some(mut stream) = self.read_stream(digest, 0).await? else { return Ok(None) };
@@ -243,6 +241,20 @@ impl RemoteBlobs {
             false => Err(BlobsError::Corrupt(digest)),
         })
         .await
+    }
+
+    /// Downloads blobs into memory with one request and verifies their digests. Returns the blobs
+    /// in order, with `None` for each blob that the server does not have. Their total size must not
+    /// exceed [`BATCH_BYTES_MAX`].
+    ///
+    /// # Errors
+    ///
+    /// As for [`RemoteBlobs::get`].
+    pub async fn get_batch(
+        &self,
+        digests: &[Digest],
+    ) -> Result<Vec<(Digest, Option<Bytes>)>, BlobsError> {
+        self.read_batch(digests).await?.verified(self.function, digests)
     }
 
     /// Uploads the blobs that the server lacks. The caller must have computed each digest from

@@ -360,13 +360,8 @@ pub(crate) struct AllowAll;
 
 #[tonic::async_trait]
 impl Access for AllowAll {
-    async fn spaces(
-        &self,
-        _: &Extensions,
-        _: &str,
-        _: BlobOperation,
-    ) -> Result<Vec<Space>, Status> {
-        Ok(vec![Space::UNDIVIDED])
+    async fn space(&self, _: &Extensions, _: &str, _: BlobOperation) -> Result<Space, Status> {
+        Ok(Space::UNDIVIDED)
     }
 
     async fn read_scopes(&self, _: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
