@@ -11,6 +11,7 @@ mod durability;
 mod events;
 mod pools;
 mod promotion;
+mod released_data;
 mod repository;
 mod resources;
 mod security;
