@@ -15,9 +15,6 @@ const KEY: &str = "steading-reason";
 pub enum Reason {
     /// This coordinator cannot serve the call, but another one can.
     TryAnotherCoordinator,
-    /// The call needs a newer feature level (cluster-wide version) than the cluster has committed
-    /// to.
-    UpgradeNotCommitted,
 }
 
 impl Reason {
@@ -38,7 +35,6 @@ impl Reason {
     const fn on_the_wire(self) -> (Code, &'static str) {
         match self {
             Self::TryAnotherCoordinator => (Code::Unavailable, "try-another-coordinator"),
-            Self::UpgradeNotCommitted => (Code::FailedPrecondition, "upgrade-not-committed"),
         }
     }
 }
@@ -51,7 +47,6 @@ mod tests {
     fn a_reason_does_not_depend_on_the_message() {
         let status = Reason::TryAnotherCoordinator.status("any wording");
         assert!(Reason::TryAnotherCoordinator.explains(&status));
-        assert!(!Reason::UpgradeNotCommitted.explains(&status));
         assert!(!Reason::TryAnotherCoordinator.explains(&Status::unavailable("any wording")));
     }
 }

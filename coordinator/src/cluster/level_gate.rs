@@ -3,6 +3,7 @@
 //!
 //! The state is below that level for a moment in a new farm and on a coordinator that is catching
 //! up. In a farm of release 0.1.0, it stays there until every coordinator has been upgraded.
+//! Readiness must not depend on this gate, or a StatefulSet would never upgrade its second pod.
 
 use std::time::Duration;
 
@@ -17,9 +18,13 @@ use tower::ServiceExt as _;
 /// How long a call waits for the level to rise before it is refused.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// The services that work at every level, because coordinators need them to form a cluster.
-const CLUSTER_SERVICES: [&str; 3] =
-    ["/steading.v1.Replication/", "/steading.v1.Cluster/", "/steading.v1.Join/"];
+/// The services that work at every level. Coordinators need the first three to form a cluster.
+const ALWAYS_OPEN: [&str; 4] = [
+    "/steading.v1.Replication/",
+    "/steading.v1.Cluster/",
+    "/steading.v1.Join/",
+    "/steading.v1.Backups/",
+];
 
 #[derive(Clone, Debug)]
 pub(crate) struct LevelGate(pub(crate) Replica);
@@ -33,7 +38,7 @@ impl LevelGate {
 impl Middleware for LevelGate {
     fn call(&self, request: Request<Body>, next: &mut impl Next) -> ResponseFuture {
         let path = request.uri().path();
-        if self.is_open() || CLUSTER_SERVICES.iter().any(|service| path.starts_with(service)) {
+        if self.is_open() || ALWAYS_OPEN.iter().any(|service| path.starts_with(service)) {
             return Box::pin(next.call(request));
         }
         let (gate, next) = (self.clone(), next.clone());

@@ -30,7 +30,7 @@ fn concurrent_transfers_beyond_the_memory_budget_all_complete() {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let joined = tls::join(&endpoints, &token, "ci", &home, Vec::new()).await.unwrap();
         let channel = tls::channel(&endpoints[0], joined.identity).unwrap();
-        let blobs = Blobs::Remote(RemoteBlobs::new(channel, String::new()));
+        let blobs = Blobs::Remote(RemoteBlobs::new(channel, "@0".to_owned()));
         let both_ways = |number: u8| {
             // Alternate between a size that fits a batch request and a size that requires
             // streaming.

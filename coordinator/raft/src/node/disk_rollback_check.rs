@@ -23,7 +23,7 @@
 //!
 //! Each response echoes the random ID of the querying process, so a late response to an earlier
 //! process is ignored. The protocol reuses two message types that Raft uses only internally, so
-//! older versions drop the queries.
+//! release 0.1.0 drops the queries.
 //!
 //! One case is undetectable: a whole disk reverts while every peer that holds the lost data is
 //! offline.

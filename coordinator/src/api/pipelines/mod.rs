@@ -246,8 +246,8 @@ impl Pipelines for PipelinesService {
         if let Some(key) = of_unknown_attempt(&state, row).find(is_unsure) {
             return Err(Status::failed_precondition(format!(
                 "cannot retry: the reusable workflow call `{key}` uses `run_attempt`, but its \
-                 original value was not recorded (the job ids are too long, or the run predates \
-                 feature level 9); start a new run"
+                 original value was not recorded (the job ids are too long, or the run was \
+                 submitted to release 0.1.0); start a new run"
             )));
         }
         // If the run is in progress, this request may be a duplicate of the one that restarted it.

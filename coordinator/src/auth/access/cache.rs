@@ -68,17 +68,13 @@ impl Access for CacheAccess {
         operation: BlobOperation,
     ) -> Result<Space, Status> {
         let caller = caller(sender)?;
-        if instance.is_empty() {
-            return Err(Status::failed_precondition(
-                "the request names no project: if you use `stead` 0.1.0, it is too old for this \
-                 farm, so upgrade it; in other clients, set the instance name to the project",
-            ));
-        }
+        require_project(instance)?;
         self.decide(|state| space(state, caller, instance, operation)).await
     }
 
     async fn read_scopes(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
         let caller = caller(sender)?;
+        require_project(instance)?;
         if let Some(of) = JobInstance::parse(instance) {
             return Ok(self.job_tool_scopes(caller, of).await?.0);
         }
@@ -99,6 +95,7 @@ impl Access for CacheAccess {
         action: &Digest,
     ) -> Result<WritePermit, Status> {
         let caller = caller(sender)?;
+        require_project(instance)?;
         if let Some(of) = JobInstance::parse(instance) {
             let (scopes, agent, run) = self.job_tool_scopes(caller, of).await?;
             check_quarantine(&self.0.view(), &agent)?;
@@ -174,6 +171,17 @@ pub(crate) fn claim_scope(state: &State, run: &NewRun, wanted: &str) -> Option<P
     }
     let trusted = run.tenancy.as_ref().filter(|_| state.shares_hermetic(run))?.trusted_scope();
     (wanted == trusted.as_str()).then_some(trusted)
+}
+
+/// Refuses an empty instance name, which the clients of release 0.1.0 send.
+fn require_project(instance: &str) -> Result<(), Status> {
+    if instance.is_empty() {
+        return Err(Status::failed_precondition(
+            "the request names no project: if you use `stead` 0.1.0, it is too old for this farm, \
+             so upgrade it; in other clients, set the instance name to the project",
+        ));
+    }
+    Ok(())
 }
 
 fn space(

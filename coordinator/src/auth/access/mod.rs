@@ -166,7 +166,7 @@ pub(crate) async fn current_at(
 }
 
 fn upgrade_required(missing_feature: &str) -> Status {
-    steading_proto::Reason::UpgradeNotCommitted.status(format!(
+    Status::failed_precondition(format!(
         "the farm {missing_feature} yet: upgrade all coordinators, then run `stead cluster commit-upgrade`"
     ))
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use steading_core::{Agent, BridgeLabel, EphemeralRunner, NewBridge, State};
 use steading_model::{Principal, Provisioning, RunId, Spot, Trust, UNTRUSTED_LABEL_PREFIX};
+use steading_workflow::job::EPHEMERAL_RUNNER_LABEL;
 
 use super::bridge_state::Link;
 
@@ -45,7 +46,9 @@ impl Counts {
 
 /// The agent labels and spot policy that every job with this bridge label requires.
 pub(super) fn agent_requirements(label: &BridgeLabel) -> (Vec<String>, Spot) {
-    (label.agent_labels.clone(), if label.spot { Spot::Prefer } else { Spot::Never })
+    let labels =
+        label.agent_labels.iter().cloned().chain([EPHEMERAL_RUNNER_LABEL.to_owned()]).collect();
+    (labels, if label.spot { Spot::Prefer } else { Spot::Never })
 }
 
 impl Link {
@@ -122,5 +125,17 @@ impl Link {
             }
         }
         all.saturating_sub(queued).min(self.remaining_runs(state, excluded))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A job without labels would also match the agents for untrusted jobs.
+    #[test]
+    fn runner_job_requires_a_label_even_if_the_bridge_names_none() {
+        let label = BridgeLabel { spot: false, agent_labels: Vec::new() };
+        assert_eq!(agent_requirements(&label).0, [EPHEMERAL_RUNNER_LABEL]);
     }
 }

@@ -243,7 +243,11 @@ mod tests {
         assert_eq!(trust(true, |it| it.r#ref = "refs/tags/main".into()), "own vouched");
         assert_eq!(trust(true, |it| it.r#ref = "refs/tags/v1.2".into()), "trusted vouched");
         assert_eq!(trust(true, |it| it.dirty = true), "own, told");
-        assert_eq!(trust(true, |it| it.ref_is_known = false), "own, told", "as older clients say");
+        assert_eq!(
+            trust(true, |it| it.ref_is_known = false),
+            "own, told",
+            "the client does not know the ref"
+        );
         assert_eq!(trust(true, |it| it.jobs = vec!["deploy".into()]), "own, told");
         assert_eq!(trust(true, |it| it.matrix = vec!["os=a".into()]), "own, told");
         assert_eq!(trust(true, |it| it.sha.clear()), "own, told");

@@ -67,7 +67,11 @@ pub use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL};
 /// Coordinators of release 0.2.0 add these labels to the requirements of some jobs, and stored jobs
 /// keep them. An agent without the labels would never receive those jobs.
 pub const BASELINE_LABELS: [&str; 4] =
-    ["steading.background", "steading.natives", PARTS_LABEL, "steading.hired"];
+    ["steading.background", "steading.natives", PARTS_LABEL, EPHEMERAL_RUNNER_LABEL];
+
+/// Required by every job that provides a self-hosted runner. Labels separate trusted from untrusted
+/// work, so a job without any label would also match the agents for untrusted jobs.
+pub const EPHEMERAL_RUNNER_LABEL: &str = "steading.hired";
 
 /// Marks a job that has a multi-part spec (see [`crate::StoredSpec`]). The garbage collector looks
 /// for parts only in the specs of jobs with this label, so it would delete the parts of an unmarked
