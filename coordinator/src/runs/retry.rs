@@ -203,10 +203,13 @@ mod tests {
             stage.execute(
                 "0s agent A1
                  0s admit R1 c:old(skipped) c:new(on=gpu)
-                 1s give-up job-2
-                 2s retry run-1 Q1
-                 3s cancel run-1 Q2",
+                 1s give-up job-2",
             );
+            stage.execute(&format!(
+                "2s level {LEVEL_0_3}
+                 2s retry run-1 Q1
+                 3s cancel run-1 Q2"
+            ));
             let state = &stage.state;
             let run = state.run(RunId::from_counter(1)).unwrap();
             assert!(run.cancel.is_some() && keys_to_plan_again(&[], state, run).is_empty());

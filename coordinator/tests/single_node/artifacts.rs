@@ -13,7 +13,7 @@ async fn artifacts_are_listed_for_clients_and_for_the_runs_jobs() {
     let run = farm.submit("r1", ONE_JOB).await;
     let offer = agent.offer().await;
     let lease = Some(agent.accept(&offer).await);
-    let root = farm.coordinator.store().put(DigestFunction::Blake3, b"").unwrap();
+    let root = farm.store().put(DigestFunction::Blake3, b"").unwrap();
     let artifact =
         v1::Artifact { name: "binary".into(), root_digest: root.to_string(), files: 1, bytes: 7 };
     let record =
@@ -38,7 +38,7 @@ async fn artifact_with_a_missing_file_is_rejected() {
     let digest = Some(reapi::Digest { hash: "ab".repeat(32), size_bytes: 7 });
     let files = vec![reapi::FileNode { name: "gone".into(), digest, ..Default::default() }];
     let folder = prost::Message::encode_to_vec(&reapi::Directory { files, ..Default::default() });
-    let root = farm.coordinator.store().put(DigestFunction::Blake3, &folder).unwrap();
+    let root = farm.store().put(DigestFunction::Blake3, &folder).unwrap();
     let artifact =
         v1::Artifact { name: "binary".into(), root_digest: root.to_string(), files: 1, bytes: 7 };
     let record = v1::RecordArtifactRequest { lease, artifact: Some(artifact), overwrite: None };
@@ -48,7 +48,7 @@ async fn artifact_with_a_missing_file_is_rejected() {
 }
 
 #[tokio::test]
-async fn an_older_agent_replaces_artifacts_as_it_always_did() {
+async fn artifact_is_replaced_unless_overwrite_is_false() {
     let dir = tempfile::tempdir().unwrap();
     let farm = Farm::start(dir.path()).await;
     let mut agent = Agent::join(&farm, "a").await;
@@ -57,7 +57,7 @@ async fn an_older_agent_replaces_artifacts_as_it_always_did() {
     let mut record = async |lease, content: &[u8], overwrite| {
         // Recording an artifact with no files deletes the artifact.
         let files = content.len().min(1) as u32;
-        let root = farm.coordinator.store().put(DigestFunction::Blake3, content).unwrap();
+        let root = farm.store().put(DigestFunction::Blake3, content).unwrap();
         let name = "dist".into();
         let root_digest = root.to_string();
         let artifact = v1::Artifact { name, root_digest, files, ..Default::default() };

@@ -74,7 +74,7 @@ async fn eviction_without_an_object_store_keeps_open_runs_and_recent_results() {
     let mut config = config_with_object_store(dir.path(), None);
     config.store_bytes_max = 64 << 20;
     let farm = Farm::start_with(config).await;
-    let store = farm.coordinator.store().for_space(steading_model::Space::from_number(1));
+    let store = farm.store();
     store.wait_scanned();
     let source = tempfile::tempdir().unwrap();
     std::fs::write(source.path().join("main.c"), "int main(void) { return 0; }\n").unwrap();

@@ -22,7 +22,7 @@ async fn an_action_is_executed_once_and_everyone_gets_its_result() {
             Decision::Build(Default::default()),
         ),
     ] {
-        let action = farm.coordinator.store().put(DigestFunction::Blake3, name.as_bytes()).unwrap();
+        let action = farm.store().put(DigestFunction::Blake3, name.as_bytes()).unwrap();
         let action = action.to_string();
         let claim = |lease| v1::ClaimActionRequest {
             lease: Some(lease),

@@ -99,7 +99,7 @@ async fn planning_waits_for_an_unavailable_object_store() {
     let run = farm.submit("r1", TWO).await;
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
-    let store = farm.coordinator.store();
+    let store = farm.store();
     store.wait_scanned();
     let known = store.len();
     make_unavailable(&place);

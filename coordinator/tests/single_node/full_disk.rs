@@ -54,8 +54,8 @@ async fn blob_store_evicts_on_a_small_disk_and_keeps_a_reserve() {
     let dir = tempfile::tempdir().unwrap();
     let Some(disk) = SmallDisk::mount(dir.path()) else { return };
     let farm = Farm::start_with(Config { segment_bytes: 1 << 20, ..config(dir.path()) }).await;
-    let put = |byte: u8, bytes: usize| farm.coordinator.store().put(Blake3, &vec![byte; bytes]);
-    farm.coordinator.store().wait_scanned();
+    let put = |byte: u8, bytes: usize| farm.store().put(Blake3, &vec![byte; bytes]);
+    farm.store().wait_scanned();
     // Write more data than the disk can hold.
     for byte in 1..=25 {
         put(byte, 4 << 20).unwrap();

@@ -24,7 +24,7 @@ async fn finished_job_log_is_stored_only_once() {
         let offer = agent.offer().await;
         let lease = agent.accept(&offer).await;
         append(&mut agent, &[(lease, 0, "all of it")]).await;
-        farm.coordinator.store().put(DigestFunction::Blake3, b"all of it").unwrap();
+        farm.store().put(DigestFunction::Blake3, b"all of it").unwrap();
         complete(&farm, &mut agent, lease, Success, "all of it").await;
         wait_until_deleted(&dir.path().join("logs/1")).await;
         assert_eq!(read(&farm, lease).await, "all of it");
@@ -43,7 +43,7 @@ async fn a_retry_loses_nothing_of_what_the_failed_attempt_printed() {
         for lease in [first, second] {
             append(&mut agent, &[(lease, 0, "all of")]).await;
         }
-        farm.coordinator.store().put(DigestFunction::Blake3, b"all of it").unwrap();
+        farm.store().put(DigestFunction::Blake3, b"all of it").unwrap();
         complete(&farm, &mut agent, first, Failure, "all of it").await;
         complete(&farm, &mut agent, second, Success, "all of it").await;
         // Cleanup processes jobs in order, so waiting for the second job also covers the first.
@@ -63,7 +63,7 @@ async fn the_end_of_a_log_is_read_though_another_attempt_follows() {
     let offer = agent.offer().await;
     let lease = agent.accept(&offer).await;
     append(&mut agent, &[(lease, 0, "all of")]).await;
-    farm.coordinator.store().put(DigestFunction::Blake3, b"all of it").unwrap();
+    farm.store().put(DigestFunction::Blake3, b"all of it").unwrap();
     complete(&farm, &mut agent, lease, Failure, "all of it").await;
     wait_for_log_deletion(dir.path(), lease).await;
     assert_eq!(read(&farm, lease).await, "all of it");
@@ -113,7 +113,7 @@ async fn log_files_are_kept_if_the_log_blob_is_missing() {
     let [first, second] = agent.accept_two().await;
     append(&mut agent, &[(first, 0, "nowhere")]).await;
     append(&mut agent, &[(second, 0, "there")]).await;
-    farm.coordinator.store().put(DigestFunction::Blake3, b"there").unwrap();
+    farm.store().put(DigestFunction::Blake3, b"there").unwrap();
     complete(&farm, &mut agent, first, Success, "nowhere").await;
     complete(&farm, &mut agent, second, Success, "there").await;
     wait_for_log_deletion(dir.path(), second).await;
@@ -142,7 +142,7 @@ async fn slow_reader_gets_the_whole_log_despite_cleanup() {
             agent = Agent::join(&farm, "a").await;
         } else {
             let whole = text.repeat(usize::try_from(appends).unwrap());
-            farm.coordinator.store().put(DigestFunction::Blake3, whole.as_bytes()).unwrap();
+            farm.store().put(DigestFunction::Blake3, whole.as_bytes()).unwrap();
             complete(&farm, &mut agent, lease, Success, &whole).await;
         }
         wait_for_log_deletion(dir.path(), lease).await;
@@ -174,7 +174,7 @@ async fn complete(
     let log = digest_of(DigestFunction::Blake3, log.as_bytes()).to_string();
     let result = JobResult { logs: [(0, log)].into(), ..Default::default() };
     let result = serde_json::to_vec(&result).unwrap();
-    let result = farm.coordinator.store().put(DigestFunction::Blake3, &result).unwrap();
+    let result = farm.store().put(DigestFunction::Blake3, &result).unwrap();
     let mut request = v1::CompleteAttemptRequest {
         lease: Some(lease),
         conclusion: conclusion.into(),
@@ -228,7 +228,7 @@ async fn a_log_whose_upload_failed_is_reported_as_truncated() {
     append(&mut agent, &[(lease, 0, "head\n")]).await;
     let whole = digest_of(DigestFunction::Blake3, b"head\ntail\n");
     let result = serde_json::json!({"logs": {"0": whole.to_string()}}).to_string();
-    let result = farm.coordinator.store().put(DigestFunction::Blake3, result.as_bytes()).unwrap();
+    let result = farm.store().put(DigestFunction::Blake3, result.as_bytes()).unwrap();
     agent.complete(lease, result.to_string()).await.unwrap();
 
     let log = read(&farm, lease).await;

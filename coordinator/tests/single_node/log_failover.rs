@@ -40,9 +40,8 @@ async fn a_reader_sees_each_byte_once_though_a_new_leader_has_none_of_them() {
     reader.take(&mut following, &[(0, 8), (JOB_LOG_STREAM, 8)]).await;
 
     // Output that the agent never appended is read from the log blobs in the job's result.
-    let put = |text: &str| {
-        farm.coordinator.store().put(DigestFunction::Blake3, text.as_bytes()).unwrap().to_string()
-    };
+    let put =
+        |text: &str| farm.store().put(DigestFunction::Blake3, text.as_bytes()).unwrap().to_string();
     let logs = [(0, put("one two three")), (JOB_LOG_STREAM, put("job more end"))];
     let result = JobResult { logs: logs.into(), ..Default::default() };
     let digest = put(&serde_json::to_string(&result).unwrap());

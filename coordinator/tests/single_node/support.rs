@@ -58,13 +58,18 @@ impl Farm {
         self.served.stop().await;
     }
 
+    /// The blobs of the first project that a test uses.
+    pub(crate) fn store(&self) -> steading_cas::Store {
+        self.coordinator.store().for_space(steading_model::Space::from_number(1))
+    }
+
     pub(crate) fn pipelines(&self) -> PipelinesClient<Channel> {
         PipelinesClient::new(self.channel())
     }
 
     /// Builds a valid submission with an empty source tree.
     pub(crate) fn request(&self, id: &str, pipeline: &str) -> v1::SubmitRequest {
-        let source = self.coordinator.store().put(DigestFunction::Blake3, b"").unwrap();
+        let source = self.store().put(DigestFunction::Blake3, b"").unwrap();
         v1::SubmitRequest {
             request_id: id.into(),
             file: "ci.yml".into(),
@@ -101,7 +106,7 @@ impl Farm {
         let outputs = outputs.iter().map(|(name, value)| (name.to_string(), value.to_string()));
         let result = JobResult { outputs: outputs.collect(), ..Default::default() };
         let bytes = serde_json::to_vec(&result).unwrap();
-        self.coordinator.store().put(DigestFunction::Blake3, &bytes).unwrap().to_string()
+        self.store().put(DigestFunction::Blake3, &bytes).unwrap().to_string()
     }
 }
 
