@@ -50,7 +50,7 @@ impl Middleware for LevelGate {
             }
             let refusal = Reason::TryAnotherCoordinator.status(
                 "this coordinator is not ready: it has not caught up with a leader, or another \
-                 coordinator still runs release 0.1.0; see `stead cluster status`",
+                 coordinator still runs release 0.1.0; `stead cluster commit-upgrade` names it",
             );
             Ok(refusal.into_http())
         })

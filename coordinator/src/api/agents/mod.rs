@@ -467,6 +467,7 @@ fn check_version(agent: &NewAgent) -> Result<(), Status> {
     if BASELINE_LABELS.iter().all(has) {
         return Ok(());
     }
+    tracing::warn!(agent = agent.name, "refused an agent that is too old");
     Err(Status::failed_precondition(format!(
         "agent `{}` is too old for this farm: upgrade it to release 0.2.0 or later",
         agent.name

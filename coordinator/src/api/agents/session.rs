@@ -116,6 +116,13 @@ async fn run(
     {
         return End::Error(not_current(known, &hello.name));
     }
+    // Refuse an outdated agent before its session opens, or the dispatcher could assign it a job.
+    if let Some(known) = service.replica.view().agent(agent)
+        && known.incarnation == incarnation
+        && let Err(too_old) = super::check_version(&known.definition)
+    {
+        return End::Error(too_old);
+    }
     // Open the session before reading the state, so that every lease granted later arrives as a
     // notice.
     let session = service.sessions.open(agent, incarnation);
@@ -155,7 +162,6 @@ impl ActiveSession<'_> {
         let state = self.service.replica.view();
         match state.agent(self.agent) {
             Some(agent) if agent.incarnation == incarnation && is_named(agent, name) => {
-                super::check_version(&agent.definition)?;
                 let idle = state.leases_of(self.agent).next().is_none();
                 if agent.removed && idle {
                     return Err(End::Error(was_removed()));

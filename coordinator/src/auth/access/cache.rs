@@ -177,8 +177,8 @@ pub(crate) fn claim_scope(state: &State, run: &NewRun, wanted: &str) -> Option<P
 fn require_project(instance: &str) -> Result<(), Status> {
     if instance.is_empty() {
         return Err(Status::failed_precondition(
-            "the request names no project: if you use `stead` 0.1.0, it is too old for this farm, \
-             so upgrade it; in other clients, set the instance name to the project",
+            "`stead` 0.1.0 is too old for this farm, so upgrade it; other clients must set the \
+             instance name to a project",
         ));
     }
     Ok(())
