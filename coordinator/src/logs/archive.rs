@@ -417,8 +417,8 @@ fn of(work: Work) -> String {
     format!("{}-{}", work.job.counter(), work.attempt)
 }
 
-#[cfg(test)]
 #[cfg(feature = "testkit")]
+#[cfg(test)]
 mod tests {
     use std::path::Path;
 
