@@ -1,5 +1,5 @@
 //! Measures `BatchReadBlobs` as an agent calls it: over mTLS and through the compression
-//! middleware. Each comparison replaces one end with tonic's generated code.
+//! middleware. The comparison replaces the client with tonic's generated code.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use steading_proto::{blob_digest, reapi_batch_read};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tonic::body::Body;
-use tonic::codegen::http::{HeaderValue, Request, Response};
+use tonic::codegen::http::{Request, Response};
 use tonic::transport::{Channel, Server};
 use tower::util::BoxCloneSyncService;
 use tower::{Layer as _, ServiceExt as _};
@@ -44,18 +44,9 @@ pub(super) async fn measure(
     let server = Identity::load(&scratch.join("c/identity"))?;
     let mut servers = Servers { client, server, tasks: JoinSet::new() };
     let channel = servers.start(services.cas.clone()).await?;
-    // The product's server passes every request with this header to the generated server.
-    let generated = services.cas.clone().map_request(|mut request: Request<Body>| {
-        request.headers_mut().insert("grpc-encoding", HeaderValue::from_static("identity"));
-        request
-    });
-    let to_generated = servers.start(generated).await?;
     for (workload, count, bytes) in WORKLOADS {
         let digests = put_blobs(store, count, bytes)?;
         let private = ProductClient::new(&channel, &digests);
-        Comparison { piece: "zero_copy_read", workload, concurrency: CONCURRENCY }
-            .run(private.clone(), ProductClient::new(&to_generated, &digests))
-            .await?;
         Comparison { piece: "batch_read", workload, concurrency: CONCURRENCY }
             .run(private, GeneratedClient::new(&channel, &digests))
             .await?;

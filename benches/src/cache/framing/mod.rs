@@ -31,7 +31,7 @@ const SAMPLE_DURATION: Duration = Duration::from_millis(200);
 /// Timeout for the last requests of a sample.
 const SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Runs every comparison, which takes about 40 seconds.
+/// Runs every comparison, which takes about 24 seconds.
 pub(crate) async fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = tempfile::tempdir_in(scratch)?;
     let store = store(&scratch.path().join("store"))?;

@@ -16,7 +16,6 @@ mod repeated_field_limit;
 mod resource_name;
 #[cfg(test)]
 pub(crate) mod tests;
-mod zero_copy_read;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -30,6 +29,7 @@ use steading_model::Digest;
 use steading_proto::bytestream::byte_stream_server::ByteStreamServer;
 use steading_proto::reapi::action_cache_server::ActionCacheServer;
 use steading_proto::reapi::capabilities_server::CapabilitiesServer;
+use steading_proto::reapi::content_addressable_storage_server::ContentAddressableStorageServer;
 use steading_proto::v1::results_server::ResultsServer;
 use steading_proto::{blob_digest, reapi};
 use tonic::Status;
@@ -49,12 +49,11 @@ pub use byte_stream_service::ByteStreamService;
 pub use capabilities_service::CapabilitiesService;
 pub use cas_service::CasService;
 pub use repeated_field_limit::RepeatedFieldLimit;
-pub use zero_copy_read::CasServer;
 
 /// The cache's gRPC services, ready to be added to a router.
 #[derive(Clone, Debug)]
 pub struct Services {
-    pub cas: RepeatedFieldLimit<CasServer>,
+    pub cas: RepeatedFieldLimit<ContentAddressableStorageServer<CasService>>,
     pub streams: ByteStreamServer<ByteStreamService>,
     pub actions: RepeatedFieldLimit<ActionCacheServer<ActionCacheService>>,
     pub results: RepeatedFieldLimit<ResultsServer<ActionCacheService>>,
@@ -66,7 +65,9 @@ pub struct Services {
 /// Creates the cache services for a tiered store, with `access` as the authorization policy.
 pub fn services(front: TieredStore, access: Arc<dyn Access>) -> Services {
     let front = GuardedStore::new(front, access);
-    let cas = CasServer::new(CasService { guarded: front.clone() });
+    let cas = ContentAddressableStorageServer::new(CasService { guarded: front.clone() })
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let streams = ByteStreamServer::new(ByteStreamService::new(front.clone()));
     let assets = AssetService(front.clone());
     let results = ActionCacheService { guarded: front };

@@ -25,7 +25,7 @@ use crate::hash::digest_of;
 use crate::transport::memory_budget::retry_while_busy;
 use crate::transport::message_buffers::{BufferList, MESSAGE_BYTES_MAX};
 
-pub(crate) const BATCH_READ_PATH: &str =
+const BATCH_READ_PATH: &str =
     "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
 
 /// REAPI's `BatchReadBlobsResponse`.

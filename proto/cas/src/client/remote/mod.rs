@@ -46,7 +46,6 @@ use crate::transport::compression;
 use crate::transport::memory_budget::{BusyTracker, retry_while_busy};
 pub use crate::transport::message_buffers::MESSAGE_BYTES_MAX;
 use crate::util::batches::PACKED_BLOBS_MIN;
-pub(crate) use batch_read::BATCH_READ_PATH;
 use byte_stream::Source;
 pub use fetch::{PeerFault, Peers, SourcePeer};
 

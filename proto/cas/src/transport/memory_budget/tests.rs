@@ -17,11 +17,13 @@ use tower::util::BoxCloneSyncService;
 use tower::{Layer as _, ServiceExt as _};
 
 use super::*;
-use crate::client::remote::BATCH_READ_PATH;
 use crate::server::services;
 use crate::server::tests::AllowAll;
 use crate::transport::compression::CompressionMiddleware;
 use crate::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions, TieredStore};
+
+const BATCH_READ_PATH: &str =
+    "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
 
 const MIB: usize = 1 << 20;
 const WRITE: &str = "/google.bytestream.ByteStream/Write";
