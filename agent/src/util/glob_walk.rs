@@ -1,9 +1,10 @@
 //! The directory walk of `@actions/glob`: depth first, and sorted by name.
 //!
-//! `hashFiles` runs in the agent, which can read more than the job, while the job's processes may
-//! swap paths. Its walk is therefore confined by open directory handles. `actions/cache` runs as a
-//! process of the job and needs no confinement. Artifacts do not use this walk, but
-//! `steading_cas::tree::capture_followed`, which also stores the files.
+//! `hashFiles` runs in the agent, which has more permissions than the job. The job could replace a
+//! directory with a symlink during the walk, so that walk uses open directory handles and cannot
+//! leave the workspace. `actions/cache` runs as the job's user and needs no such protection.
+//!
+//! Artifact uploads use `steading_cas::tree::capture_followed` instead of this walk.
 
 use std::collections::HashSet;
 use std::os::unix::ffi::OsStrExt as _;
@@ -75,8 +76,8 @@ impl<'a> Walk<'a> {
             let first = rows.len();
             rows.push(if implicit { glob.file_pattern() } else { glob.pattern() });
             if glob.is_recursive() && !implicit {
-                // Add a pattern for the directory's entries, because `dir/**` as added above
-                // selects only the directory itself.
+                // Without implicit descendants, the pattern for `dir/**` matches only `dir`. Add a
+                // second pattern for the entries of `dir`.
                 rows.push(glob.pattern() + "/*");
             }
             if implicit || !glob.directories_only {

@@ -180,7 +180,7 @@ async fn log_that_reaches_the_level_of_an_unreleased_build_is_refused() {
     };
     let dir = tempfile::tempdir().unwrap();
     let (replica, thread) = start_as(dir.path(), UNRELEASED);
-    // The replica stops when it applies this entry, which stays in the log.
+    // The replica logs this entry, and then stops because it does not support the level.
     replica.propose(Proposal::SetFeatureLevel { level: UNRELEASED }).await.unwrap_err();
     tokio::task::spawn_blocking(|| thread.join()).await.unwrap().unwrap_err();
 

@@ -27,7 +27,8 @@ const EXPLANATION_FIELDS: &[&str] = &[
     "cancel_reason",
 ];
 
-/// The fields that the CLI and the web UI each document in a form of their own, by command.
+/// For each command, the fields whose values differ between the CLI and the web UI. For example,
+/// `trust` is `own` in the CLI and `TRUST_OWN` in the web UI.
 const DIFFERENT_FIELDS: &[(&str, &[&str])] = &[
     ("runs", &["event", "trust", "part"]),
     ("explain", &["agent", "started_ms", "message", "finished_ms"]),
