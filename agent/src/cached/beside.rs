@@ -192,13 +192,13 @@ mod tests {
 
     #[test]
     fn what_was_installed_is_missed_and_what_programs_keep_for_themselves_is_not() {
-        let shown = ["/home/runner/.cargo/bin", "/runner/temp/sdk/bin"].map(Path::new);
+        let shown = ["/home/runner/.cargo/bin", "/runner/_temp/sdk/bin"].map(Path::new);
         let seen = StepPaths {
-            workspace: "/runner/work/w".into(),
-            temp: "/runner/temp".into(),
+            workspace: "/runner/work/workspace/workspace".into(),
+            temp: "/runner/_temp".into(),
             home: HOME.into(),
             files: "/runner/files".into(),
-            tools: "/runner/tools".into(),
+            tools: "/runner/_tool".into(),
         };
         let words: BTreeSet<String> = [
             "tmp",

@@ -20,30 +20,30 @@ use super::beside::left_beside;
 use super::decoys::{Asked, Decoys};
 use super::hidden::Hidden;
 use super::history::{LAST_LOOK, clock_ns, tick_after};
+use super::job_root::{is_disposable, is_from_host, read_settings};
 use super::key::{Key, large};
 use super::lack::lack;
 use super::layer::{Copied, Made, Rest};
+use super::path::rebased;
 use super::result::replace_path;
 use super::secrets::{self, Place, open_left};
-use super::servers::working_in;
+use super::servers::{RunningJob, working_in};
 use super::tee::Tee;
 use super::{
     COMMAND_FILE_BYTES_MAX, COMMAND_FILES, CachedError, Context, Request, STEADING_DIR, SideEffects,
 };
-use crate::exec::workspace::{EVENT_FILE, StepPaths};
+use crate::exec::workspace::{CONSTANT_REAL_HOME, EVENT_FILE, StepPaths, Workspace};
 use crate::process::{Command, Exit, OutputSink};
-use crate::sandbox::{Bind, HOME, OUTER_ABOVE_JOB, OUTER_ID, Running, SUB_COMMAND, Spec, Support};
+use crate::sandbox::{
+    Bind, HOME, OUTER_ABOVE_JOB, OUTER_ID, Running, SUB_COMMAND, Spec, Support, Unseen,
+};
 
 /// Files of the host's `/etc` that a step with network needs. They say how to reach
 /// the network, not what is there, and are no part of the key.
-const NETWORK_FILES: [&str; 6] = [
-    "/etc/resolv.conf",
-    "/etc/hosts",
-    "/etc/ssl",
-    "/etc/ca-certificates",
-    "/etc/pki",
-    "/etc/gai.conf",
-];
+const NETWORK_FILES: [&str; 4] = ["/etc/ssl", "/etc/ca-certificates", "/etc/pki", "/etc/gai.conf"];
+
+/// Like [`NETWORK_FILES`], but the step gets the job's versions, which describe the job's network.
+const RESOLVER_FILES: [&str; 2] = ["/etc/hosts", "/etc/resolv.conf"];
 
 /// Variables of the agent's environment that a step with network gets, likewise.
 pub(crate) const NETWORK_ENV: [&str; 18] = [
@@ -97,6 +97,11 @@ pub(super) async fn execute(
     let store = context.blobs.local().cloned().ok_or(steading_cas::BlobsError::NoStore)?;
     let own = store.clone();
     let enforced = support.is_enforced();
+    if !enforced && !is_from_host(&request.workspace, context.scratch) {
+        // Without a sandbox, the command runs in the job's namespaces.
+        return Err(CachedError::Unseen("this machine cannot sandbox the step".to_owned()));
+    }
+    let job = RunningJob::new(context.supervisor.id(), request.workspace.namespaces());
     let owner = if enforced { outer_user(request) } else { request.workspace.user() };
     let desk = Desk { dir: context.scratch.to_owned(), owner, closed: enforced };
     let (at, from, what, given) = (desk.clone(), store.clone(), key.clone(), request.clone());
@@ -106,7 +111,7 @@ pub(super) async fn execute(
 
     let command = match support {
         Support::Enforced => {
-            desk.sandboxed(context.program, request, key, context.platform.env())?
+            desk.sandboxed(context.program, job, request, key, context.platform.env())?
         }
         Support::Missing(_) => desk.bare(request, key, context.platform.env()),
     };
@@ -121,16 +126,16 @@ pub(super) async fn execute(
     // By now it knows what the command masked.
     let search = request.secrets.search();
     let (at, what, support) = (desk.clone(), key.clone(), support.clone());
-    let (supervisor, whole) = (context.supervisor.id(), request.spec.whole);
+    let whole = request.spec.whole;
     let network = request.spec.network_max_age_s.is_some();
     let seen = request.workspace.step_paths().clone();
     let (results, given) = (own.clone(), request.history.given.clone());
     let left = off_thread(move || -> Result<_, CachedError> {
         given.take_back(&store, &search, exit.cancelled.then_some(LAST_LOOK));
         let running = match support.is_enforced() {
-            true => Running::read(&at.path("left")),
+            true => Running::read(&at.path("left"), job.network().unwrap_or_else(std::process::id)),
             false => {
-                let cut_short = working_in(supervisor, &at.dir);
+                let cut_short = working_in(job, &at.dir);
                 Running { cut_short, ..Running::default() }
             }
         };
@@ -269,11 +274,13 @@ impl Desk {
         // Folders that tools are shown in are the step's own, like all that it finds there.
         let home = self.path("home");
         let binds = key.tools.binds.iter().map(|bind| bind.target.as_path());
-        let shown: Vec<&Path> =
-            binds.chain(key.tools_of_job.iter().map(|tool| tool.seen.as_path())).collect();
+        let settings = key.tools.settings.iter().map(|(path, _)| path.as_path());
+        let of_job = key.tools_of_job.iter().map(|tool| tool.seen.as_path());
+        let shown: Vec<&Path> = binds.chain(settings).chain(of_job).collect();
         for target in &shown {
-            self.refuse_behind_link(target, request.workspace.step_paths())?;
-            let inside = target.strip_prefix(HOME).ok().and_then(Path::parent);
+            let target = mount_point(target);
+            self.refuse_behind_link(&target, request.workspace.step_paths())?;
+            let inside = target.strip_prefix(CONSTANT_REAL_HOME).ok().and_then(Path::parent);
             let Some(inside) = inside else { continue };
             Dir::open(&home)
                 .and_then(|home| home.make_beneath(inside, self.owner))
@@ -342,6 +349,7 @@ impl Desk {
     fn sandboxed(
         &self,
         program: &[String],
+        job: RunningJob,
         request: &Request,
         key: &Key,
         agent_env: &BTreeMap<String, String>,
@@ -361,7 +369,11 @@ impl Desk {
         binds.extend(key.git().map(|git| Bind::read_only(self.path("git"), git)));
         let tools = key.tools_of_job.iter().enumerate();
         binds.extend(tools.map(|(at, tool)| tool.bind(self.path(&format!("path-{at}")))));
+        let mut settings = key.tools.settings.clone();
         if network {
+            settings.extend(RESOLVER_FILES.iter().map(PathBuf::from).filter_map(|path| {
+                read_settings(&request.workspace, &path).map(|contents| (path, contents))
+            }));
             let files = NETWORK_FILES.iter().filter(|path| Path::new(path).exists());
             for file in files {
                 // What it shows besides the tools hides them.
@@ -374,21 +386,38 @@ impl Desk {
                 }
             }
         }
+        for (index, (target, contents)) in settings.into_iter().enumerate() {
+            let copy = self.path(&format!("settings-{index}"));
+            fs::write(&copy, contents)
+                .and_then(|()| fs::set_permissions(&copy, fs::Permissions::from_mode(0o644)))
+                .map_err(io_error("write", &copy))?;
+            binds.retain(|bind| bind.target != target);
+            binds.push(Bind::read_only(copy, target));
+        }
+        let mut covers = key.tools.covers.clone();
+        covers.iter_mut().for_each(|cover| cover.target = mount_point(&cover.target));
+        binds.iter_mut().for_each(|bind| bind.target = mount_point(&bind.target));
+        let mut links = key.tools.links.clone();
+        links.push((HOME.into(), CONSTANT_REAL_HOME.into()));
+        links.extend(legacy_links(&request.workspace));
+        let mut unseen = key.tools.unseen.clone();
+        unseen.extend(is_disposable(&request.workspace).then(sudo));
         binds.iter().try_for_each(|bind| self.refuse_behind_link(&bind.target, seen))?;
         // What is shown within something else is shown after it.
         binds.sort_by(|a, b| a.target.cmp(&b.target));
         let spec = Spec {
             root: self.path("root"),
-            workspace: Bind::writable(self.path("workspace"), &seen.workspace),
+            workspace: Bind::writable(self.path("workspace"), mount_point(&seen.workspace)),
             binds,
-            covers: key.tools.covers.clone(),
-            unseen: key.tools.unseen.clone(),
-            links: key.tools.links.clone(),
+            covers,
+            unseen,
+            links,
             files: Vec::new(),
             argv: arguments(&request.shell, &format!("{STEADING_DIR}/{}", key.script_name)),
             env: env.into_iter().collect(),
             cwd: seen.workspace.join(&request.working_directory),
             network,
+            network_of: job.network(),
             error_file: self.path("error"),
             left_file: self.path("left"),
             outer_id: self.owner.map(|(user, _)| user),
@@ -406,7 +435,7 @@ impl Desk {
     fn refuse_behind_link(&self, target: &Path, seen: &StepPaths) -> Result<(), CachedError> {
         let above = seen.workspace.parent().unwrap_or(&seen.workspace);
         let places = [
-            (Path::new(HOME), "home"),
+            (Path::new(CONSTANT_REAL_HOME), "home"),
             (seen.temp.as_path(), "temp"),
             (Path::new("/tmp"), "tmp"),
             (above, "above"),
@@ -492,6 +521,33 @@ impl Desk {
             state: read("state")?,
             summary: read("summary")?,
         })
+    }
+}
+
+/// Returns where to mount `path` in the sandbox. As in a job, `HOME` is a symlink.
+fn mount_point(path: &Path) -> PathBuf {
+    rebased(path, HOME, CONSTANT_REAL_HOME)
+}
+
+/// Returns the symlinks from the paths of release 0.2.0, which the job has too. Files from older
+/// entries of actions/cache, such as virtual environments, contain those paths.
+fn legacy_links(workspace: &Workspace) -> Vec<(PathBuf, PathBuf)> {
+    let StepPaths { workspace: dir, temp, tools, .. } = workspace.step_paths();
+    let links = [("/runner/work/w", dir), ("/runner/temp", temp), ("/runner/tools", tools)];
+    let is_free = |link: &str| workspace.has_constant_paths() && !dir.starts_with(link);
+    let free = links.into_iter().filter(|(link, _)| is_free(link));
+    free.map(|(link, target)| (link.into(), target.clone())).collect()
+}
+
+/// Describes the `sudo` of a disposable root, so that a step that looks for it runs uncached.
+fn sudo() -> Unseen {
+    Unseen {
+        tool: "sudo".to_owned(),
+        programs: vec!["sudo".to_owned()],
+        before: Vec::new(),
+        // The host's `sudo` may be in the sandbox, but it cannot gain privileges there.
+        is_linked: true,
+        barred: Some("does not work in cached steps".to_owned()),
     }
 }
 

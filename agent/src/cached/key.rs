@@ -40,7 +40,7 @@
 //! - The type and size that `lstat` reports for a large or secret entry of the home directory.
 //! - Later writes by an idle server that the step leaves running.
 //! - With `network`: responses from the network, until the result reaches its `max-age`, and the
-//!   machine's `/etc/hosts`, certificates and proxies.
+//!   job's `/etc/hosts`, the machine's certificates and proxies.
 //! - Hard links in the workspace (each name becomes a separate file), pipes and sockets (they are
 //!   discarded when the step ends), and the times of directories that swapped places.
 //! - The order of writes within one earlier step, times set with `touch -d` (only their order
@@ -78,6 +78,7 @@ use super::action::{command, digest, input_root, path_node, script_name};
 use super::around::{Around, TEMPORARY, around};
 use super::decoys::repositories;
 use super::fetched::{Fetched, fetched};
+use super::job_root::is_mounted_from_host;
 use super::left::Left;
 use super::outside::{check_declared, check_links, check_shared, leads_out};
 use super::path::JobPath;
@@ -91,7 +92,7 @@ use crate::sandbox::Support;
 
 /// Version of what a key means. Another one for another meaning: results of the
 /// earlier one are then not found.
-const KEY_VERSION: &str = "11";
+const KEY_VERSION: &str = "12";
 
 /// Names those that a step does not see, where it is cached as a whole.
 const REPOSITORIES: &str = "repositories";
@@ -358,7 +359,12 @@ impl Key {
 pub(super) fn shown<'a>(tools: &'a Toolset, of_job: &'a [Fetched]) -> Vec<&'a Path> {
     let binds = tools.binds.iter().map(|bind| bind.target.as_path());
     let links = tools.links.iter().map(|(link, _)| link.as_path());
-    binds.chain(links).chain(of_job.iter().map(|tool| tool.seen.as_path())).collect()
+    let settings = tools.settings.iter().map(|(path, _)| path.as_path());
+    binds
+        .chain(links)
+        .chain(settings)
+        .chain(of_job.iter().map(|tool| tool.seen.as_path()))
+        .collect()
 }
 
 fn tool_query<'a>(
@@ -399,6 +405,7 @@ fn job_path(request: &Request, platform: &Platform) -> JobPath {
         &request.working_directory,
         request.workspace.step_paths(),
         own,
+        |dir| is_mounted_from_host(&request.workspace, dir),
     );
     path.add_companions(&request.workspace);
     path.follow_links(&request.workspace);

@@ -20,6 +20,7 @@ mod hidden;
 mod history;
 mod home;
 pub(crate) mod isolation;
+mod job_root;
 mod key;
 mod lack;
 mod last;

@@ -15,7 +15,9 @@ use steading_cas::{Dir, Kind};
 
 use super::around::Around;
 use super::fetches::needs_network;
-use super::platform::{is_way_open, names_java, normal, shell_scripts};
+use super::job_root::{host_path, is_from_host, is_only_in_job, is_way_open};
+use super::path::with_home_link;
+use super::platform::{names_java, normal, shell_scripts};
 use super::variables::{Environment, steers_builds};
 use super::{COMMAND_FILES, CachedError, Request};
 
@@ -187,14 +189,17 @@ impl<'a> Job<'a> {
 
     /// `whole`: it does not do that something below it is shown, as `bin` of a `CMAKE_PREFIX_PATH`.
     fn is_unseen_of_machine(&self, path: &Path, whole: bool) -> bool {
+        let workspace = &self.request.workspace;
+        let path = &with_home_link(path, workspace.step_paths());
         let in_part = !whole || path.components().count() < 3;
         let is_seen = path.parent().is_none()
             || MADE.iter().any(|made| path.starts_with(made))
-            || path.starts_with(&self.request.workspace.step_paths().workspace)
+            || path.starts_with(&workspace.step_paths().workspace)
             || self.places.iter().any(|place| path.starts_with(place))
             || self.shown.iter().any(|it| path.starts_with(it) || in_part && it.starts_with(path));
-        let may_know = || self.request.workspace.user().is_none() || is_way_open(path);
-        !is_seen && may_know() && fs::symlink_metadata(path).is_ok()
+        let may_know = || workspace.user().is_none() || is_way_open(path);
+        let is_on_host = || fs::symlink_metadata(path).is_ok() && is_from_host(workspace, path);
+        !is_seen && (may_know() && is_on_host() || is_only_in_job(workspace, path))
     }
 
     /// A script with the names of the job's folders in place of the variables.
@@ -291,6 +296,7 @@ impl<'a> Job<'a> {
 
     /// Whether something is there that belongs to the job, and that a sandbox does not show.
     fn is_unseen(&self, path: &Path) -> bool {
+        let path = &with_home_link(path, self.request.workspace.step_paths());
         let is_shared = SHARED.iter().any(|place| path == Path::new(place));
         let is_own = !is_shared && self.places.iter().any(|place| path.starts_with(place));
         let seen = &self.request.workspace.step_paths().workspace;
@@ -299,7 +305,7 @@ impl<'a> Job<'a> {
         if !is_own || path.starts_with(seen) || is_shown {
             return false;
         }
-        let at = self.request.workspace.host_path(path);
+        let at = host_path(&self.request.workspace, path);
         match fs::read_dir(&at) {
             Ok(mut entries) => entries.next().is_some(),
             Err(_) => fs::symlink_metadata(&at).is_ok(),

@@ -6,7 +6,9 @@ use std::path::{Component, Path, PathBuf};
 
 use steading_cas::Kind;
 
-use crate::exec::workspace::{StepPaths, Workspace};
+use super::job_root::{host_path, is_mounted_from_host, is_only_in_job};
+use crate::exec::workspace::{CONSTANT_REAL_HOME, StepPaths, Workspace};
+use crate::sandbox::HOME;
 
 /// Most links that lead to one file: what Linux follows.
 const LINKS_MAX: usize = 40;
@@ -46,19 +48,20 @@ pub(super) struct JobPath {
 
 impl JobPath {
     /// `prefix` are the entries that steps added, last added first; `own`: the job's own folders
-    /// besides the workspace.
+    /// besides the workspace. `is_from_host` identifies the host's directories within those.
     pub(super) fn new(
         prefix: &[String],
         path: &str,
         working_directory: &str,
         seen: &StepPaths,
         own: Vec<PathBuf>,
+        is_from_host: impl Fn(&Path) -> bool,
     ) -> Self {
         let entries = || prefix.iter().map(String::as_str).chain(path.split(':'));
         let written = entries().collect::<Vec<_>>().join(":");
         let mut all = Self { own, written, ..Self::default() };
         for entry in entries() {
-            let place = match Path::new(entry) {
+            let place = match with_home_link(Path::new(entry), seen).as_path() {
                 written if written.is_relative() => {
                     let inside = Path::new(working_directory).join(written);
                     all.workspace_folder(&inside);
@@ -72,6 +75,7 @@ impl JobPath {
                         Place::Job(entry.to_owned())
                     }
                     Err(_) => match all.own.iter().find(|root| dir.starts_with(root)) {
+                        Some(_) if is_from_host(dir) => Place::Machine(dir.to_owned()),
                         Some(root) => {
                             all.add(with_what_it_needs(dir, root));
                             if dir.ends_with(".local/bin") {
@@ -155,7 +159,9 @@ impl JobPath {
             if let Ok(inside) = folder.strip_prefix(&workspace.step_paths().workspace) {
                 // At the top it is what `inputs` choose.
                 self.workspace_folder(inside);
-            } else if let Some(root) = self.own.iter().find(|root| target.starts_with(root)) {
+            } else if let Some(root) = self.own.iter().find(|root| target.starts_with(root))
+                && !is_mounted_from_host(workspace, &target)
+            {
                 let alone = folder == root;
                 let needed = with_what_it_needs(folder, root);
                 self.add(if alone { target } else { needed });
@@ -187,6 +193,23 @@ impl JobPath {
     }
 }
 
+/// Spells a path in the job's home as `HOME` does. Programs that resolve symlinks use the other
+/// spelling.
+pub(super) fn with_home_link(path: &Path, seen: &StepPaths) -> PathBuf {
+    match seen.home == Path::new(HOME) {
+        true => rebased(path, CONSTANT_REAL_HOME, HOME),
+        false => path.to_owned(),
+    }
+}
+
+/// Replaces the prefix `from` with `to`. Other paths are returned unchanged.
+pub(super) fn rebased(path: &Path, from: &str, to: &str) -> PathBuf {
+    match path.strip_prefix(from) {
+        Ok(inside) => Path::new(to).components().chain(inside.components()).collect(),
+        Err(_) => path.to_owned(),
+    }
+}
+
 /// What pyenv, nvm and their like installed a program in: it needs all of that.
 fn version_folder(program: &Path) -> Option<PathBuf> {
     let above = program.ancestors().skip(1).take_while(|dir| !dir.ends_with("versions"));
@@ -211,9 +234,16 @@ fn with_what_it_needs(dir: &Path, root: &Path) -> PathBuf {
 /// The file that a path leads to, as the job's steps see it; none where there is none. `roots`:
 /// the job's folders, whose own places are not looked at.
 fn target(workspace: &Workspace, roots: &[&PathBuf], path: &Path) -> Option<PathBuf> {
+    let seen = workspace.step_paths();
+    // Relative symlinks start from where the home really is.
+    let without_link = |path: &Path| match seen.home == Path::new(HOME) {
+        true => rebased(path, HOME, CONSTANT_REAL_HOME),
+        false => path.to_owned(),
+    };
     let begin = |path: &Path| -> (PathBuf, Vec<OsString>) {
-        let root = roots.iter().find(|root| path.starts_with(root));
-        let root = root.map_or_else(|| PathBuf::from("/"), |root| (*root).clone());
+        let path = &without_link(path);
+        let root = roots.iter().map(|root| without_link(root)).find(|root| path.starts_with(root));
+        let root = root.unwrap_or_else(|| PathBuf::from("/"));
         let parts = path.strip_prefix(&root).unwrap_or(path).components();
         let parts = parts.rev().map(|part| part.as_os_str().to_owned()).collect();
         (root, parts)
@@ -226,7 +256,7 @@ fn target(workspace: &Workspace, roots: &[&PathBuf], path: &Path) -> Option<Path
             continue;
         }
         let next = real.join(&part);
-        match fs::read_link(workspace.host_path(&next)) {
+        match fs::read_link(host_path(workspace, &next)) {
             Ok(_) if links == LINKS_MAX => return None,
             Ok(target) => {
                 links += 1;
@@ -239,8 +269,12 @@ fn target(workspace: &Workspace, roots: &[&PathBuf], path: &Path) -> Option<Path
             Err(_) => real = next,
         }
     }
-    let about = fs::symlink_metadata(workspace.host_path(&real)).ok()?;
-    about.is_file().then_some(real)
+    let on_host = host_path(workspace, &real);
+    let is_there = match fs::symlink_metadata(&on_host) {
+        Ok(about) => about.is_file(),
+        Err(_) => on_host == real && is_only_in_job(workspace, &real),
+    };
+    is_there.then(|| with_home_link(&real, seen))
 }
 
 /// Without `.` and `..`; none for what leads out.
@@ -273,25 +307,26 @@ mod tests {
             "job:/workspace job:/workspace/.venv/bin",
             "w:.venv",
         );
-        check("/runner/temp/x", "job:/runner/temp/x", "/runner/temp/x");
-        check("/runner/temp/bin", "job:/runner/temp/bin", "/runner/temp/bin");
-        check("/runner/tools/go/1/bin", "job:/runner/tools/go/1/bin", "/runner/tools/go/1");
+        check("/runner/_temp/x", "job:/runner/_temp/x", "/runner/_temp/x");
+        check("/runner/_temp/bin", "job:/runner/_temp/bin", "/runner/_temp/bin");
+        check("/runner/_tool/go/1/bin", "job:/runner/_tool/go/1/bin", "/runner/_tool/go/1");
         let local = "/home/runner/.local/bin /home/runner/.local/lib";
         check("/home/runner/.local/bin", "job:/home/runner/.local/bin", local);
         check("/home/runner/go/bin", "job:/home/runner/go/bin", "/home/runner/go/bin");
+        check("/runner/home/runner/bin", "job:/runner/home/runner/bin", "/home/runner/bin");
         check("../../../etc", "job:../../../etc", "");
     }
 
     fn check(path: &str, places: &str, folders: &str) {
         let seen = StepPaths {
             workspace: "/workspace".into(),
-            temp: "/runner/temp".into(),
+            temp: "/runner/_temp".into(),
             home: "/home/runner".into(),
             files: "/runner/files".into(),
-            tools: "/runner/tools".into(),
+            tools: "/runner/_tool".into(),
         };
         let own = [&seen.temp, &seen.tools, &seen.home].map(PathBuf::clone).to_vec();
-        let all = JobPath::new(&[], path, "sub", &seen, own);
+        let all = JobPath::new(&[], path, "sub", &seen, own, |_| false);
         let said = all.places.iter().map(|place| match place {
             Place::Machine(dir) => dir.display().to_string(),
             Place::Job(entry) => format!("job:{entry}"),

@@ -17,6 +17,7 @@ use steading_model::Digest;
 use steading_proto::{blob_digest, reapi, reapi_digest};
 
 use super::{CachedError, SideEffects, event_inside};
+use crate::exec::workspace::CONSTANT_REAL_HOME;
 use crate::process::Exit;
 use crate::sandbox::HOME;
 
@@ -179,7 +180,9 @@ impl SideEffects {
     #[must_use]
     pub(crate) fn in_job(self, home: Option<&String>, event: &str) -> Self {
         let inside = event_inside();
-        let places = [(HOME, home.map_or(HOME, String::as_str)), (inside.as_str(), event)];
+        let home = home.map_or(HOME, String::as_str);
+        let real_home = if home == HOME { CONSTANT_REAL_HOME } else { home };
+        let places = [(CONSTANT_REAL_HOME, real_home), (HOME, home), (inside.as_str(), event)];
         let moved = |bytes: Vec<u8>, (from, to)| replace_path(&bytes, from, to).unwrap_or(bytes);
         let here = |bytes| places.into_iter().fold(bytes, moved);
         let Self { output, env, path, state, summary } = self;

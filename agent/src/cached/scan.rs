@@ -168,7 +168,11 @@ mod tests {
         for (log, working_directory, told) in [
             ("src/a.c:1:10: fatal error: a.h: No such file", "src", vec!["src/a.h"]),
             ("cc: error: ./include/b.h: No such file or directory", "", vec!["include/b.h"]),
-            ("cannot open '/runner/work/w/include/b.h'.", "", vec!["include/b.h"]),
+            (
+                "cannot open '/runner/work/workspace/workspace/include/b.h'.",
+                "",
+                vec!["include/b.h"],
+            ),
             ("../include/b.h missing", "src", vec!["include/b.h"]),
             ("see README", "", vec!["README"]),
             ("/etc/passwd ../../etc/passwd nothing.h", "src", vec![]),

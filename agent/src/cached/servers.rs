@@ -2,10 +2,10 @@
 //! external servers stay valid for the step's `max-age` (a day by default), but a job's own server
 //! may respond differently in every run.
 //!
-//! A cached step with `network` shares the machine's network, because a separate network would need
-//! routes and NAT that an agent must not set up. The step's result is neither stored nor reused
-//! while the job runs a server. The same applies while a socket is listening that was opened after
-//! the job started, because a daemon such as Docker may have opened it for the job.
+//! A cached step with `network` runs in its job's network. The step's result is neither stored nor
+//! reused while the job or one of its containers runs a server there. If the job shares the host's
+//! network, the same applies to every socket that was opened after the job started, because a
+//! daemon such as Docker may have opened it for the job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,6 +13,7 @@ use std::path::Path;
 
 use nix::unistd::Pid;
 
+use crate::exec::isolation::Namespaces;
 use crate::exec::process_tree::descendants;
 use crate::sandbox::is_meant;
 use crate::sandbox::listening::{Listener, listeners, sockets_of};
@@ -24,7 +25,36 @@ pub(super) struct Before(BTreeSet<String>);
 impl Before {
     /// To be called before the job's first step.
     pub(super) fn now() -> Self {
-        Self(listeners().into_iter().map(|found| found.inode).collect())
+        Self(listeners(None).into_iter().map(|found| found.inode).collect())
+    }
+}
+
+/// The processes and the network of a running job.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RunningJob {
+    supervisor: Option<u32>,
+    /// The init process of the job's namespaces.
+    init: Option<u32>,
+    has_own_network: bool,
+}
+
+impl RunningJob {
+    pub(super) fn new(supervisor: Option<u32>, namespaces: Option<&Namespaces>) -> Self {
+        let has_own_network = namespaces.is_some_and(|it| it.network().is_some());
+        Self { supervisor, init: namespaces.map(Namespaces::init), has_own_network }
+    }
+
+    /// Returns a process in the job's network, or `None` if the job uses the host's network.
+    pub(super) fn network(self) -> Option<u32> {
+        self.init.filter(|_| self.has_own_network)
+    }
+
+    /// Lists the processes that the job's steps started.
+    fn processes(self) -> Vec<Pid> {
+        let pid = |id: Option<u32>| i32::try_from(id?).ok().map(Pid::from_raw);
+        let mut all = pid(self.supervisor).map(descendants).unwrap_or_default();
+        all.retain(|process| Some(*process) != pid(self.init));
+        all
     }
 }
 
@@ -37,9 +67,8 @@ pub(super) const ASKS_FOR_PROCESSES: [&str; 8] =
 
 /// Why a step that has no network is to run without a cache: below the supervisor somebody listens
 /// at a port that was chosen, or where one of these words says.
-pub(super) fn served(supervisor: Option<u32>, words: &BTreeSet<String>) -> Option<String> {
-    let supervisor = Pid::from_raw(i32::try_from(supervisor?).ok()?);
-    let left = descendants(supervisor);
+pub(super) fn served(job: RunningJob, words: &BTreeSet<String>) -> Option<String> {
+    let left = job.processes();
     if !left.is_empty()
         && let Some(asks) = ASKS_FOR_PROCESSES.iter().find(|program| words.contains(**program))
     {
@@ -53,7 +82,7 @@ pub(super) fn served(supervisor: Option<u32>, words: &BTreeSet<String>) -> Optio
     if own.is_empty() {
         return None;
     }
-    let open = listeners().into_iter().filter(|found| match found.port {
+    let open = listeners(job.network()).into_iter().filter(|found| match found.port {
         Some(port) => is_meant(port),
         None => is_said(&found.name, words),
     });
@@ -73,16 +102,25 @@ fn is_nul(text: &str) -> bool {
     matches!(text, "0" | "00" | "000" | "x00" | "u0000")
 }
 
-/// Whether the job takes requests, another one of this agent does where this job finds it, or
-/// somebody who did not `before` the job, if that is known: a daemon may have started it, as Docker
-/// does.
-pub(super) fn are_there(supervisor: Option<u32>, before: Option<&Before>) -> bool {
-    let below = |pid| descendants(pid).into_iter().flat_map(sockets_of).collect::<BTreeSet<_>>();
-    let (open, of_jobs) = (listeners(), below(Pid::this()));
-    let own = supervisor.and_then(|pid| i32::try_from(pid).ok()).map(Pid::from_raw).map(below);
-    let is_own = |inode: &String| own.as_ref().is_some_and(|own| own.contains(inode));
+/// Whether a step with `network` could reach a server that was started for a job. `before` lists
+/// the host's listeners at the start of this job, if they are known.
+pub(super) fn are_there(job: RunningJob, before: Option<&Before>) -> bool {
+    let open = listeners(job.network());
+    let own: BTreeSet<String> = job.processes().into_iter().flat_map(sockets_of).collect();
+    if open.iter().any(|found| own.contains(&found.inode)) {
+        return true;
+    }
+    if job.has_own_network {
+        // The agent forwards the host's ports from loopback addresses, and the ports of the job's
+        // containers from all addresses.
+        let of_agent = BTreeSet::from_iter(sockets_of(Pid::this()));
+        let leads_to_host =
+            |found: &Listener| !found.is_wildcard && of_agent.contains(&found.inode);
+        return open.iter().any(|found| found.is_public && !leads_to_host(found));
+    }
+    let of_jobs: BTreeSet<_> = descendants(Pid::this()).into_iter().flat_map(sockets_of).collect();
     let is_found = |found: &Listener| found.is_public && of_jobs.contains(&found.inode);
-    if open.iter().any(|found| is_own(&found.inode) || is_found(found)) {
+    if open.iter().any(is_found) {
         return true;
     }
     let Some(Before(before)) = before else { return false };
@@ -92,9 +130,8 @@ pub(super) fn are_there(supervisor: Option<u32>, before: Option<&Before>) -> boo
 }
 
 /// Names of the processes below a supervisor that are at work in this folder.
-pub(super) fn working_in(supervisor: Option<u32>, dir: &Path) -> Option<String> {
-    let supervisor = Pid::from_raw(i32::try_from(supervisor?).ok()?);
-    let working = descendants(supervisor).into_iter().filter(|pid| {
+pub(super) fn working_in(job: RunningJob, dir: &Path) -> Option<String> {
+    let working = job.processes().into_iter().filter(|pid| {
         fs::read_link(format!("/proc/{pid}/cwd")).is_ok_and(|folder| folder.starts_with(dir))
     });
     let names = working.filter_map(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).ok());
@@ -119,9 +156,10 @@ mod tests {
         let mut port = String::new();
         let mut said = server.stdout.take().unwrap();
         std::io::Read::read_to_string(&mut said, &mut port).unwrap();
-        let found = served(Some(std::process::id()), &BTreeSet::new());
+        let below = |supervisor| RunningJob::new(Some(supervisor), None);
+        let found = served(below(std::process::id()), &BTreeSet::new());
         // It has nobody below it.
-        let others = served(Some(server.id()), &BTreeSet::new());
+        let others = served(below(server.id()), &BTreeSet::new());
         server.kill().unwrap();
         server.wait().unwrap();
         assert_eq!(

@@ -23,7 +23,7 @@ use super::left::{Left, Running, sought};
 use super::outer::{Ended, Order, Report, map_user};
 use super::spec::HOST_NAME;
 use super::unseen::Links;
-use super::{Bind, OUTER_ID, SPEC_BYTES_MAX, SandboxError, Spec, USER_ID};
+use super::{Bind, HOME, OUTER_ID, SPEC_BYTES_MAX, SandboxError, Spec, USER_ID};
 use super::{failed, mounts};
 
 /// Most files that the command may have open: what build tools ask for at most.
@@ -107,8 +107,9 @@ fn build_root(spec: &Spec, outer_id: Option<u32>) -> Result<(), SandboxError> {
     mounts::root(root)?;
     // As where nobody is root: pipx trusts no home below a stranger's folder. Nothing of the machine is there yet, and
     // they are read-only in the end.
-    for folder in [root.clone(), mounts::folder(root, Path::new("/home"))?] {
-        let _ = std::os::unix::fs::lchown(folder, outer_id, outer_id);
+    let homes = spec.links.iter().filter(|(link, _)| link == Path::new(HOME)).map(|it| &*it.1);
+    for above in homes.chain([Path::new(HOME)]).flat_map(|home| home.ancestors().skip(1)) {
+        let _ = std::os::unix::fs::lchown(mounts::folder(root, above)?, outer_id, outer_id);
     }
     for (inside, content) in &spec.files {
         mounts::file(root, inside, content)?;
@@ -238,7 +239,7 @@ fn reap_until(command: Pid) -> Report {
                 if polls % IDLE_POLLS == 0 {
                     let left = Left::now();
                     if before.as_ref() == Some(&left) && left.only_serves() {
-                        let running = Running::served();
+                        let running = Running::served(&left);
                         return Report { ended: ended.unwrap_or_else(gone), running };
                     }
                     before = Some(left);

@@ -50,8 +50,9 @@ pub struct Running {
 }
 
 impl Running {
-    /// Nothing where no file tells of something. To be called outside of the sandbox.
-    pub fn read(file: &Path) -> Self {
+    /// Nothing where no file tells of something. To be called outside of the sandbox. `in_job_network`
+    /// is a process in the job's network.
+    pub fn read(file: &Path, in_job_network: u32) -> Self {
         let told = fs::read(file).unwrap_or_default();
         if told.is_empty() {
             return Self::default();
@@ -62,15 +63,18 @@ impl Running {
             .unwrap_or_else(|_| Self { cut_short: names(), ..Self::default() });
         // Without a sandbox it would have found who listens there.
         it.sought |= !it.refused.is_empty()
-            && listening_of(std::process::id().into())
+            && listening_of(in_job_network.into())
                 .is_none_or(|open| !open.is_disjoint(&it.refused));
         it
     }
 
-    /// Of servers that are done. Others than the command's are not to be seen, unless it shares the
-    /// network.
-    pub(super) fn served() -> Self {
-        let open = listeners();
+    /// Describes the idle servers among the processes `left`. With `network`, the sandbox also sees
+    /// the job's listeners, which are ignored.
+    pub(super) fn served(left: &Left) -> Self {
+        let own: BTreeSet<String> =
+            left.0.keys().flat_map(|pid| sockets_of(Pid::from_raw(*pid))).collect();
+        let mut open = listeners(None);
+        open.retain(|found| own.contains(&found.inode));
         let port = open.iter().find_map(|found| found.port.filter(|port| is_meant(*port)));
         let names = open.into_iter().filter(|found| found.port.is_none()).map(|found| found.name);
         Self { port, names: names.collect(), ..Self::default() }
@@ -100,7 +104,7 @@ impl Left {
     /// Whether these are servers that wait for requests, and what they started. Nobody can ask
     /// them any more, so they are done: Gradle's daemon, say, or a compiler's.
     pub(super) fn only_serves(&self) -> bool {
-        let open: BTreeSet<String> = listeners().into_iter().map(|found| found.inode).collect();
+        let open: BTreeSet<String> = listeners(None).into_iter().map(|found| found.inode).collect();
         let serves =
             |pid: i32| sockets_of(Pid::from_raw(pid)).iter().any(|socket| open.contains(socket));
         let servers: BTreeSet<i32> = self.0.keys().copied().filter(|pid| serves(*pid)).collect();

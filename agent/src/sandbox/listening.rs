@@ -29,17 +29,20 @@ pub(crate) struct Listener {
     pub inode: String,
     /// Who shares no folder with it finds it too, by a number or name that can be known.
     pub is_public: bool,
+    /// It is bound to all addresses of its network.
+    pub is_wildcard: bool,
     /// Its port, if somebody chose that.
     pub port: Option<u16>,
     /// What else who uses it says: a port that was perhaps given, or the name of a file.
     pub name: String,
 }
 
-/// All of the network that this process is in.
-pub(crate) fn listeners() -> BTreeSet<Listener> {
+/// Lists the listeners in the network of the process `pid`, or of this process.
+pub(crate) fn listeners(pid: Option<u32>) -> BTreeSet<Listener> {
+    let dir = pid.map_or_else(|| "/proc/net".to_owned(), |pid| format!("/proc/{pid}/net"));
     let mut found = BTreeSet::new();
     for (table, state, open, inode, address) in TABLES {
-        let text = fs::read_to_string(format!("/proc/net/{table}")).unwrap_or_default();
+        let text = fs::read_to_string(format!("{dir}/{table}")).unwrap_or_default();
         for line in text.lines().skip(1) {
             let fields: Vec<&str> = line.split_ascii_whitespace().collect();
             if fields.get(state) != Some(&open) {
@@ -61,7 +64,10 @@ pub(crate) fn listeners() -> BTreeSet<Listener> {
                 "udp" | "udp6" => port.is_some(),
                 _ => true,
             };
-            found.insert(Listener { inode: (*inode).to_owned(), is_public, port, name });
+            let host = address.split_once(':').filter(|_| table != "unix");
+            let is_wildcard = host.is_some_and(|(host, _)| host.bytes().all(|digit| digit == b'0'));
+            let inode = (*inode).to_owned();
+            found.insert(Listener { inode, is_public, is_wildcard, port, name });
         }
     }
     found
@@ -108,7 +114,7 @@ mod tests {
     #[test]
     fn who_listens_is_found_and_who_asks_is_not() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let before = listeners();
+        let before = listeners(None);
         let asking = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let own = sockets_of(Pid::this());
         assert!(own.len() >= 2, "{own:?}");

@@ -21,7 +21,7 @@ const LOOPBACK: i32 = 1;
 const HEADER_BYTES: usize = 16;
 
 /// Over netlink, because the older way is an ioctl.
-pub(super) fn up() -> Result<(), SandboxError> {
+pub(crate) fn up() -> Result<(), SandboxError> {
     let socket = socket(
         AddressFamily::Netlink,
         SockType::Raw,

@@ -14,7 +14,7 @@ mod inner;
 mod knocks;
 mod left;
 pub(crate) mod listening;
-mod loopback;
+pub(crate) mod loopback;
 pub(crate) mod mounts;
 mod outer;
 mod probe;

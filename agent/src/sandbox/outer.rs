@@ -6,10 +6,11 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitCode, Stdio};
 
-use nix::sched::{CloneFlags, unshare};
+use nix::errno::Errno;
+use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{SigSet, Signal, raise};
@@ -96,6 +97,11 @@ fn read_spec(file: &Path) -> Result<Spec, SandboxError> {
 }
 
 fn run(spec: Spec) -> Result<Report, SandboxError> {
+    // First, because a change of credentials may clear the parent-death signal.
+    let has_host_users = match spec.network_of.filter(|_| spec.network) {
+        Some(pid) => join_network(pid)?,
+        None => true,
+    };
     set_pdeathsig(Signal::SIGKILL)
         .map_err(failed("cannot set the parent-death signal of the outer process"))?;
     // A core of this process is of no use, and ending by a signal must not write one.
@@ -105,7 +111,7 @@ fn run(spec: Spec) -> Result<Report, SandboxError> {
     blocked.remove(Signal::SIGCHLD);
     blocked.thread_block().map_err(failed("cannot block signals"))?;
 
-    let privileged = enter_namespaces(spec.network)?;
+    let privileged = enter_namespaces(spec.network, has_host_users)?;
     if !spec.network {
         loopback::up()?;
     }
@@ -115,9 +121,26 @@ fn run(spec: Spec) -> Result<Report, SandboxError> {
     end_of(child, told)
 }
 
+/// Enters the network namespace of the process `pid`. Without privileges, this requires entering
+/// the process's user namespace first. Returns whether this process kept its own user namespace.
+fn join_network(pid: u32) -> Result<bool, SandboxError> {
+    let open = |kind: &str| {
+        let path = PathBuf::from(format!("/proc/{pid}/ns/{kind}"));
+        fs::File::open(&path).map_err(at("cannot open the job's namespace", &path))
+    };
+    let (network, refused) = (open("net")?, failed::<Errno>("cannot enter the job's network"));
+    match setns(&network, CloneFlags::CLONE_NEWNET) {
+        Err(Errno::EPERM) => {
+            setns(open("user")?, CloneFlags::CLONE_NEWUSER).map_err(&refused)?;
+            setns(&network, CloneFlags::CLONE_NEWNET).map(|()| false).map_err(&refused)
+        }
+        entered => entered.map(|()| true).map_err(&refused),
+    }
+}
+
 /// Makes all namespaces; as an ordinary user within a new user namespace, where
 /// this process is root. Returns whether it was done without one.
-fn enter_namespaces(network: bool) -> Result<bool, SandboxError> {
+fn enter_namespaces(network: bool, has_host_users: bool) -> Result<bool, SandboxError> {
     let mut flags = CloneFlags::CLONE_NEWNS
         | CloneFlags::CLONE_NEWPID
         | CloneFlags::CLONE_NEWIPC
@@ -127,7 +150,7 @@ fn enter_namespaces(network: bool) -> Result<bool, SandboxError> {
     }
     let (uid, gid) = (geteuid(), getegid());
     // Root of a container often may not; then it is treated like an ordinary user.
-    let privileged = uid.is_root() && unshare(flags).is_ok();
+    let privileged = has_host_users && uid.is_root() && unshare(flags).is_ok();
     if !privileged {
         unshare(flags | CloneFlags::CLONE_NEWUSER).map_err(failed("cannot create namespaces"))?;
         map_user(0, uid.as_raw(), 0, gid.as_raw())?;

@@ -12,8 +12,8 @@ pub const USER: &str = "runner";
 pub const USER_ID: u32 = 1000;
 /// Home folder inside.
 pub const HOME: &str = "/home/runner";
-/// The workspace inside: constant, so that no result depends on where it was made.
-pub const WORKSPACE: &str = "/runner/work/w";
+/// The workspace of a sandbox that belongs to no repository.
+pub const WORKSPACE: &str = "/runner/work/workspace/workspace";
 
 /// Who the sandboxed processes are outside, where the agent may choose: a number
 /// that no package and no `useradd` hands out, and that owns nothing but what the
@@ -30,7 +30,7 @@ pub const OUTER_ABOVE_JOB: u32 = 500;
 pub struct Spec {
     /// An empty folder outside: the new root is mounted over it.
     pub root: PathBuf,
-    /// A folder that the command may change, mostly seen at [`WORKSPACE`].
+    /// A folder that the command may change.
     pub workspace: Bind,
     /// What else of the outside is seen inside, in order.
     pub binds: Vec<Bind>,
@@ -51,6 +51,9 @@ pub struct Spec {
     pub cwd: PathBuf,
     /// Shares the network of the outside. Otherwise there is loopback and nothing else.
     pub network: bool,
+    /// With `network`, a process whose network to share instead of the agent's.
+    #[serde(default)]
+    pub network_of: Option<u32>,
     /// Where to say why the sandbox could not be made. Its existence tells such a
     /// failure from a failure of the command.
     pub error_file: PathBuf,

@@ -13,16 +13,19 @@ use steading_workflow::job::CacheSpec;
 use super::harness::{Farm, Step, open, tree};
 
 /// Paths that are generated for each sandbox and are identical in all sandboxes.
-const CONSTANT: [&str; 9] = [
+const CONSTANT: [&str; 12] = [
     "/dev/",
     "/etc/group",
     "/etc/hosts",
     "/etc/nsswitch.conf",
     "/etc/passwd",
-    "/home/runner/",
+    "/home/runner",
+    "/runner/home/runner/",
     "/steading/",
     "/tmp/",
-    "/runner/work/w/",
+    "/runner/temp",
+    "/runner/tools",
+    "/runner/work/w",
 ];
 
 #[tokio::test]

@@ -40,8 +40,8 @@ async fn second_run_is_a_hit_with_identical_results() {
     assert_eq!(second.ran.effects.output, b"k=v\n");
     assert_eq!(second.ran.effects.summary, first.ran.effects.summary);
     for farm_run in [&first, &second] {
-        assert_eq!(text(&farm_run.ran.effects.env), "X=/runner/work/w/x\n");
-        assert_eq!(text(&farm_run.ran.effects.path), "/runner/work/w/bin\n");
+        assert_eq!(text(&farm_run.ran.effects.env), "X=/runner/work/workspace/workspace/x\n");
+        assert_eq!(text(&farm_run.ran.effects.path), "/runner/work/workspace/workspace/bin\n");
     }
     assert_eq!(second.ran.isolation, Support::Enforced);
 }
@@ -146,7 +146,7 @@ async fn a_step_sees_its_inputs_and_nothing_else_of_the_workspace() {
     let step = Step::new("find . -type f | sort; stat -c '%U %a' a.txt; pwd; id -un; >out.txt")
         .with(|step| step.file("secret.md", "x"));
     let done = farm.run(&step).await;
-    assert_eq!(done.log, "./a.txt\nrunner 644\n/runner/work/w\nrunner\n");
+    assert_eq!(done.log, "./a.txt\nrunner 644\n/runner/work/workspace/workspace\nrunner\n");
 }
 
 #[tokio::test]
@@ -461,7 +461,7 @@ async fn without_namespaces_step_is_cached_only_on_request() {
         assert_eq!((done.ran.cached, done.log.as_str()), (cached, "a.txt\nout.txt\n"), "{done:?}");
         assert!(matches!(done.ran.isolation, Support::Missing(_)));
         assert_ne!(done.ran.action, enforced.ran.action);
-        assert_eq!(text(&done.ran.effects.env), "W=/runner/work/w\n");
+        assert_eq!(text(&done.ran.effects.env), "W=/runner/work/workspace/workspace\n");
         assert_eq!(tree(&done.workspace)["out.txt"].1, "a");
         assert_eq!(done.ran.dropped, if cached { vec![] } else { vec!["a.txt"] });
     }

@@ -76,7 +76,8 @@ fn tool(time: &str, when: &str, steps: &str) {
     assert_eq!(second.step_output, "one\n", "{}", second.log);
 }
 
-/// A background process from an earlier step writes to the workspace.
+/// A background process from an earlier step writes to the workspace. It needs `--host-env` to see
+/// the sandbox's processes.
 #[test]
 fn an_input_that_changes_while_the_step_runs() {
     for (test, cache) in [(3, "true"), (4, "{inputs: [in.txt], outputs: [out.txt]}")] {
@@ -92,9 +93,9 @@ fn an_input_that_changes_while_the_step_runs() {
 - run: sed 's/^/= /' out.txt"
         );
         let pipeline = pipeline(&steps.replace("TIME", &time(test)[1..]));
-        machine.start("WITH='--var CHANGE=yes'");
+        machine.start("WITH='--host-env --var CHANGE=yes'");
         machine.run("cached", &pipeline);
-        machine.start("WITH='--var CHANGE=no'");
+        machine.start("WITH='--host-env --var CHANGE=no'");
         let second = machine.run("cached", &pipeline);
         assert_eq!(second.step_output, "one\n", "cache: {cache}: {}", second.log);
     }
@@ -219,6 +220,7 @@ until [ -e up ]; do sleep 0.01; done; echo hi > out.txt"
 fn the_answer_of_a_service_that_a_daemon_started_for_the_job() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
+    machine.start("WITH='--network shared'");
     let listen = |port: u16| TcpListener::bind(("127.0.0.1", port)).expect("listen");
     let port = |listener: &TcpListener| listener.local_addr().expect("an address").port();
     let daemon = listen(0);

@@ -42,7 +42,7 @@ fn temporary_files_and_shared_memory_do_not_reach_the_next_job() {
         &format!(
             "- run: |
     for it in /tmp /var/tmp /dev/shm; do [ ! -e $it/{mine} ] || {{ echo \"= $it\"; rm $it/{mine}; }}; done
-    for it in /proc/[0-9]*; do [ -O $it/cmdline ] || [ ! -e $it/cmdline ] || echo \"= $it\"; done
+    for it in /proc/[0-9]*; do [ $it = /proc/1 ] || [ -O $it/cmdline ] || [ ! -e $it/cmdline ] || echo \"= $it\"; done
     ipcs -m -c | awk -v me=$(id -u) '$3 == me || $5 == me {{ print \"= memory\"; system(\"ipcrm -m \" $1) }}'
     echo '= that is all'"
         ),
@@ -72,15 +72,15 @@ fn a_process_of_an_earlier_step_that_writes_into_its_command_files() {
     assert_eq!(ran.step_output, "none none\n", "{}", ran.log);
 }
 
-/// A local job with a cached step must still be able to run a setuid program such as `sudo`. Here
-/// only a script in the source tree mentions the program.
+/// With `stead run --sudo`, a job with a cached step can run a setuid program.
 #[test]
 fn a_program_that_gains_rights_beside_a_cached_step() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     let Some(user) = as_a_user(&machine) else { return };
     machine.run_scenario(&CacheScenario {
         before: &format!(
-            "{user}; install -m 4755 /usr/bin/id /usr/local/bin/sudo; echo 'sudo -u' > src/install.sh"
+            "{user}; echo WITH=--sudo >> start
+             install -m 4755 /usr/bin/id /usr/local/bin/sudo; echo 'sudo -u' > src/install.sh"
         ),
         steps: &format!("- run: sh install.sh | sed 's/^/= /'\n{}", cached("cat in.txt > out.txt")),
         between: "true",

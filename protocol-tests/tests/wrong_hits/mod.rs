@@ -6,6 +6,7 @@ mod agent_environment;
 mod concurrent_changes;
 mod env_variables;
 mod job_leftovers;
+mod job_root_changes;
 mod masked_secrets;
 mod modification_times;
 mod needless_misses;

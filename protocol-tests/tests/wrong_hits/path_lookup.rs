@@ -2,7 +2,7 @@
 
 use steading_protocol_tests::isolated_machine::{CacheScenario, Machine, Then, cached};
 
-use super::check;
+use super::{DEFAULT_SCENARIO, check};
 use crate::STEAD;
 
 /// Installs a tool named `story` in both `/srv/mine` and `/usr/bin`. Each copy prints its own
@@ -13,25 +13,30 @@ for it in /srv/mine /usr/bin; do
 done
 ";
 
-/// A path that a cached step records must be valid in later jobs. This includes a job that mentions
-/// `docker`, which runs at its real host path instead of the usual virtual path.
+/// A path that a cached step records must be valid in later jobs.
 #[test]
 fn a_path_that_a_cached_step_writes_down_leads_there_in_every_job() {
-    for more in ["", "; echo docker > /dev/null"] {
-        let Some(machine) = Machine::new(STEAD, &[]) else { return };
-        let steps = format!(
-            "
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.run_scenario(&CacheScenario {
+        steps: "
 - run: pwd > out.txt
-  x-steading: {{cache: {{inputs: [in.txt], outputs: [out.txt]}}}}
-- run: 'cd $(cat out.txt) && sed \"s/^/= /\" in.txt{more}'"
-        );
-        machine.run_scenario(&CacheScenario {
-            before: "true",
-            steps: &steps,
-            between: "true",
-            then: Then::Hit,
-        });
-    }
+  x-steading: {cache: {inputs: [in.txt], outputs: [out.txt]}}
+- run: cd $(cat out.txt) && sed 's/^/= /' in.txt",
+        ..DEFAULT_SCENARIO
+    });
+}
+
+/// `HOME` is a symlink, which many installers resolve.
+#[test]
+fn tools_in_home_are_found_by_both_of_its_paths() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    let install = "- run: |
+    cd -P ~; mkdir -p sdk/bin .local/bin other
+    for it in sdk/bin/first other/tool; do echo echo $it > $it; chmod +x $it; done
+    ln -s $PWD/other/tool .local/bin/second; echo $PWD/sdk/bin >> $GITHUB_PATH";
+    let step = cached("(first; second; ~/sdk/bin/first; cd; pwd; pwd -P) > out.txt");
+    machine
+        .run_scenario(&CacheScenario { steps: &format!("{install}\n{step}"), ..DEFAULT_SCENARIO });
 }
 
 #[test]
@@ -153,14 +158,14 @@ fn a_link_on_the_way_to_a_folder_of_path_turns() {
   mkdir -p /srv/sdk/$it/bin; printf '#!/bin/sh\necho %s\n' $it > /srv/sdk/$it/bin/story
   chmod +x /srv/sdk/$it/bin/story
 done; ln -s v1 /srv/sdk/current
-echo 'ln -sfn v1 /srv/sdk/current; PATH=/srv/sdk/current/bin:$PATH' > start";
+echo 'ln -sfn v1 /srv/sdk/current; WITH=--host-env PATH=/srv/sdk/current/bin:$PATH' > start";
     twice(&machine, before, "story", "ln -sfn v2 /srv/sdk/current");
 }
 
 #[test]
 fn a_folder_of_path_is_made_meanwhile() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
-    let before = "echo 'rm -rf /srv/new; PATH=/srv/new:$PATH' > start";
+    let before = "echo 'rm -rf /srv/new; WITH=--host-env PATH=/srv/new:$PATH' > start";
     let make = "mkdir /srv/new; echo echo made > /srv/new/story; chmod +x /srv/new/story";
     twice(&machine, before, "story", make);
 }

@@ -98,7 +98,7 @@ fn a_folder_above_one_of_path_that_is_exchanged_meanwhile() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh(r#"for it in one two; do
   mkdir -p /srv/$it/bin; printf '#!/bin/sh\necho %s\n' $it > /srv/$it/bin/story
-done; chmod +x /srv/*/bin/story; mv /srv/one /srv/sdk; echo 'PATH=/srv/sdk/bin:$PATH' > start"#);
+done; chmod +x /srv/*/bin/story; mv /srv/one /srv/sdk; echo 'WITH=--host-env PATH=/srv/sdk/bin:$PATH' > start"#);
     let step = cached("story > out.txt");
     let change = "rm out.txt; mv /srv/sdk /srv/one; mv /srv/two /srv/sdk";
     let ran = machine.run("cached", &pipeline(&format!("{step}\n- run: {change}\n{step}")));

@@ -30,6 +30,7 @@ use super::platform::{OF_JOBS, Platform, asked_beside};
 use super::said::{self, Names, says_whole, whole_word};
 use super::why::{BESIDE_WORKSPACE, SEEN_IN};
 use super::{CachedError, Request, secrets};
+use crate::exec::workspace::CONSTANT_REAL_HOME;
 use crate::mask::SecretScanner;
 use crate::sandbox::HOME;
 
@@ -137,7 +138,8 @@ impl Around {
     /// Whether the step gets what stands at this path.
     pub(super) fn has(&self, path: &Path) -> bool {
         // Where a job sees the machine's own paths, its cached steps have their home elsewhere.
-        if self.place == "home" && self.seen != Path::new(HOME) {
+        if self.place == "home" && ![HOME, CONSTANT_REAL_HOME].map(Path::new).contains(&&*self.seen)
+        {
             return false;
         }
         path.strip_prefix(&self.seen).is_ok_and(|inside| {

@@ -14,9 +14,13 @@ use steading_cas::{Dir, Kind};
 use super::links::WATCHED;
 use super::words::{OF_OTHERS, UP};
 use super::{PlatformError, ToolQuery};
+use crate::cached::job_root::read_settings;
 use crate::cached::path::{HOLD_MORE, PROGRAMS, Place};
-use crate::exec::workspace::{CONSTANT_WORKSPACE_PARENT, RUSTUP_SETTINGS};
+use crate::exec::workspace::CONSTANT_WORK;
 use crate::sandbox::{Bind, HOME};
+
+/// The file in which rustup records the default toolchain and per-directory overrides.
+const RUSTUP_SETTINGS: &str = "settings.toml";
 
 /// Says which Python pyenv takes in its folder, and below.
 const VERSION_FILE: &str = ".python-version";
@@ -73,6 +77,8 @@ impl Manager {
 #[derive(Debug, Default)]
 pub(super) struct Opened {
     pub binds: Vec<Bind>,
+    /// Pairs of a path in the sandbox and the contents of the job's file.
+    pub settings: Vec<(PathBuf, Vec<u8>)>,
     /// In place of the home's entries of PATH.
     pub path: Vec<String>,
 }
@@ -140,6 +146,16 @@ impl Home {
         }
     }
 
+    /// Lists the host's files and directories that decide which versions [`Self::open`] selects.
+    pub(super) fn selectors(&self) -> Vec<PathBuf> {
+        let names: &[&str] = match self.manager {
+            Manager::Rustup => &["toolchains"],
+            Manager::Pyenv => &["version", "versions"],
+            Manager::Nvm | Manager::Folder => &[],
+        };
+        names.iter().map(|name| self.dir.join(name)).collect()
+    }
+
     pub(super) fn open(
         &self,
         query: &ToolQuery<'_>,
@@ -180,11 +196,12 @@ impl Home {
                     .push(Bind::read_only(config, Path::new(HOME).join(".cargo/config.toml")));
             }
         }
-        let settings = query.workspace.host_path(&self.dir.join(RUSTUP_SETTINGS));
-        if settings.is_file() {
-            opened.binds.push(Bind::read_only(&settings, inside.join(RUSTUP_SETTINGS)));
-        }
-        for name in self.toolchains(&settings, query.words, env) {
+        // The job may have run `rustup default`.
+        let settings = read_settings(query.workspace, &self.dir.join(RUSTUP_SETTINGS));
+        let text = String::from_utf8_lossy(settings.as_deref().unwrap_or_default()).into_owned();
+        let toolchains = self.toolchains(&text, query.words, env);
+        opened.settings.extend(settings.map(|contents| (inside.join(RUSTUP_SETTINGS), contents)));
+        for name in toolchains {
             let toolchain = self.dir.join("toolchains").join(&name);
             let at = inside.join("toolchains").join(&name);
             let real = fs::canonicalize(&toolchain).unwrap_or(toolchain);
@@ -202,16 +219,15 @@ impl Home {
     /// The default toolchain, those of the job's folders, and those that the step, its files or its environment name.
     fn toolchains(
         &self,
-        settings: &Path,
+        settings: &str,
         words: &BTreeSet<String>,
         env: &BTreeMap<String, String>,
     ) -> Vec<String> {
-        let settings = fs::read_to_string(settings).unwrap_or_default();
         let chosen = Vec::from_iter(settings.lines().filter_map(|line| {
             let (key, value) = line.split_once('=')?;
             // `rustup override set` names the folder.
             let key = key.trim().trim_matches('"');
-            (key == "default_toolchain" || key.starts_with(CONSTANT_WORKSPACE_PARENT))
+            (key == "default_toolchain" || key.starts_with(CONSTANT_WORK))
                 .then(|| value.trim().trim_matches('"'))
         }));
         let wanted = env.get("RUSTUP_TOOLCHAIN").cloned();
@@ -273,7 +289,7 @@ impl Home {
 
     fn open_folder(&self) -> Opened {
         let programs = self.programs.iter().filter_map(|dir| dir.to_str().map(str::to_owned));
-        Opened { binds: vec![Bind::same(&self.dir)], path: programs.collect() }
+        Opened { binds: vec![Bind::same(&self.dir)], path: programs.collect(), ..Opened::default() }
     }
 
     fn open_nvm(&self) -> Opened {

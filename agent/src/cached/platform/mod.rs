@@ -15,6 +15,7 @@
 mod asked;
 mod called;
 mod homes;
+mod job_changes;
 mod links;
 mod machine;
 mod memo;
@@ -48,7 +49,7 @@ pub use machine::machine_id;
 use memo::Hash;
 pub use memo::memo_dir;
 use plan::Plan;
-pub(crate) use plan::{is_way_open, jdk, names_java};
+pub(crate) use plan::{jdk, names_java};
 use walk::{Kind, Looked, Stat};
 use watch::Watch;
 pub(super) use watch::insist;
@@ -107,7 +108,8 @@ pub enum PlatformError {
     TooManyCovers { path: PathBuf },
     #[error(
         "the job's user cannot access `{0}` in `cache.tools`; make its parent directories \
-         accessible, or install the tool where all users can read it"
+         accessible to all users, and share it with `stead agent --mount` unless it is in a system \
+         directory"
     )]
     Hidden(String),
     #[error(
@@ -120,6 +122,10 @@ pub enum PlatformError {
     /// A program, and the rest of the sentence.
     #[error("`{0}` {1}")]
     Barred(String, String),
+    #[error("the job changed `{0}`, and cached steps see only the machine's original")]
+    ChangedByJob(PathBuf),
+    #[error("`{0}` exists only in this job's file system, which is hidden from cached steps")]
+    OnlyInJob(PathBuf),
     #[error("the step was cancelled while this machine's tools were being fingerprinted")]
     Cancelled,
 }
@@ -203,7 +209,11 @@ pub struct Toolset {
     pub properties: Vec<(String, String)>,
     /// All that the sandbox shows of the machine.
     pub binds: Vec<Bind>,
-    /// What of that is not shown.
+    /// Settings from the job's root, as pairs of the path in the sandbox and the contents.
+    pub settings: Vec<(PathBuf, Vec<u8>)>,
+    /// The host's files and directories that decided which versions of tools are in `binds`.
+    selectors: Vec<PathBuf>,
+    /// What of `binds` is not shown.
     pub covers: Vec<Cover>,
     pub links: Vec<(PathBuf, PathBuf)>,
     /// PATH inside.
@@ -306,9 +316,12 @@ impl Platform {
     ///
     /// # Errors
     ///
-    /// [`PlatformError`] names the tool that cannot be read.
+    /// [`PlatformError`] names the tool that cannot be read, or that the job has changed.
     pub fn tools(&self, query: &ToolQuery<'_>) -> Result<Arc<Toolset>, PlatformError> {
-        self.look(query, TRUST_UNWATCHED)
+        job_changes::check_query(query)?;
+        let tools = self.look(query, TRUST_UNWATCHED)?;
+        job_changes::check_tools(query.workspace, &tools)?;
+        Ok(tools)
     }
 
     /// Whether the step would see the same now. To be asked when its command has ended: what
@@ -401,10 +414,24 @@ impl Platform {
             let path = covers.swap_remove(0).target;
             return Err(PlatformError::TooManyCovers { path });
         }
+        properties.extend(plan.settings.iter().map(|(path, contents)| {
+            (format!("tool:{}", path.display()), blake3::hash(contents).to_hex().to_string())
+        }));
         properties.sort();
-        let Plan { binds, links, path, unseen, java, opened, listened_for } = plan;
-        let seen =
-            Arc::new(Toolset { properties, binds, covers, links, path, unseen, java, stamps });
+        let Plan { binds, settings, selectors, links, path, unseen, java, opened, listened_for } =
+            plan;
+        let seen = Arc::new(Toolset {
+            properties,
+            binds,
+            settings,
+            selectors,
+            covers,
+            links,
+            path,
+            unseen,
+            java,
+            stamps,
+        });
         // Which tools of a home a step has, its workspace may say.
         if query.tools.is_empty() && !opened && known.seen.len() < SEEN_MAX {
             known.seen.push((now, Asked::of(query, listened_for), Arc::clone(&seen)));

@@ -13,6 +13,7 @@ use std::path::{Component, Path, PathBuf};
 use super::homes::{Home, Manager, home_of, names, tool_of};
 use super::links::{Links, WATCHED, normal};
 use super::{PlatformError, ToolQuery};
+use crate::cached::job_root::{host_path, is_from_host, is_mounted_from_host, is_way_open};
 use crate::cached::path::Place;
 use crate::sandbox::{self, Bind, UNSEEN, Unseen};
 
@@ -56,6 +57,8 @@ const STORE_HASH_LETTERS: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub binds: Vec<Bind>,
+    pub settings: Vec<(PathBuf, Vec<u8>)>,
+    pub selectors: Vec<PathBuf>,
     pub links: Vec<(PathBuf, PathBuf)>,
     pub path: Vec<String>,
     pub unseen: Vec<Unseen>,
@@ -160,7 +163,7 @@ impl Plan {
             if !path.is_absolute() || climbs || path.components().count() < 2 {
                 return Err(PlatformError::Tool(tool.clone()));
             }
-            if query.workspace.host_path(path) != path {
+            if host_path(query.workspace, path) != path {
                 // The job has its own there, which is no tool of the machine.
                 continue;
             }
@@ -255,6 +258,8 @@ impl Plan {
         self.opened = true;
         let opened = home.open(query, env)?;
         self.binds.extend(opened.binds);
+        self.settings.extend(opened.settings);
+        self.selectors.extend(home.selectors());
         self.path.extend(opened.path);
         if home.manager == Manager::Folder {
             // The interpreter of a virtual environment.
@@ -275,7 +280,9 @@ impl Plan {
         let own = query.workspace.private_dirs().into_iter();
         let mut own =
             own.chain(query.workspace.step_paths().workspace.parent().map(Path::to_owned));
-        if own.any(|at| home.starts_with(&at) || real.starts_with(&at)) {
+        if own.any(|at| home.starts_with(&at) || real.starts_with(&at))
+            && !is_mounted_from_host(query.workspace, home)
+        {
             return;
         }
         let is_of_system = |path: &Path| WATCHED.iter().any(|it| path.starts_with(it));
@@ -416,13 +423,6 @@ pub(crate) fn names_java(words: &BTreeSet<String>) -> bool {
     RUN_JAVA.split(' ').any(|it| words.contains(it))
 }
 
-/// Whether a user who owns nothing of the machine may go through the folders that a path names. Else they must not
-/// learn from this agent what is there.
-pub(crate) fn is_way_open(path: &Path) -> bool {
-    let open = |folder: &Path| fs::metadata(folder).is_ok_and(|about| about.mode() & 0o1 != 0);
-    path.ancestors().skip(1).all(open)
-}
-
 /// Whether a step that says these words may run a link, or the program behind it: `python3.11` by `python3`.
 fn is_named((link, program): &(PathBuf, PathBuf), words: &BTreeSet<String>) -> bool {
     let program = name_of(program);
@@ -441,7 +441,8 @@ fn name_of(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// The path without links, if a user who owns nothing of the machine gets there.
+/// The path without links, if it is in the job's root and a user who owns nothing on the host can
+/// reach it.
 fn reachable(query: &ToolQuery<'_>, path: &Path, seen_at: &Path) -> Option<PathBuf> {
     let real = fs::canonicalize(path).ok()?;
     // The job has its own of these. A link of its making leads this agent into the machine's, or above them.
@@ -450,24 +451,6 @@ fn reachable(query: &ToolQuery<'_>, path: &Path, seen_at: &Path) -> Option<PathB
     if own.any(|at| real.starts_with(&at) || real != seen_at && at.starts_with(&real)) {
         return None;
     }
-    (is_way_open(path) && is_way_open(&real)).then_some(real)
-}
-
-#[cfg(test)]
-mod tests {
-    use std::os::unix::fs::PermissionsExt as _;
-
-    use super::*;
-
-    #[test]
-    fn a_way_through_a_closed_folder_is_none_though_it_ends_in_an_open_one() {
-        let dir = tempfile::tempdir_in("/tmp").unwrap();
-        for (folder, mode) in [("", 0o755), ("open", 0o755), ("closed", 0o700)] {
-            let folder = dir.path().join(folder);
-            fs::create_dir_all(&folder).unwrap();
-            fs::set_permissions(folder, fs::Permissions::from_mode(mode)).unwrap();
-        }
-        assert!(is_way_open(&dir.path().join("open/a")));
-        assert!(!is_way_open(&dir.path().join("closed/../open/a")));
-    }
+    let is_open = is_way_open(path) && is_way_open(&real);
+    (is_open && is_from_host(query.workspace, &real)).then_some(real)
 }

@@ -279,9 +279,15 @@ impl Walk<'_> {
 }
 
 /// Whether a folder of that name is what it seems.
-fn holds_bytecode(folder: &Path) -> bool {
+pub(super) fn holds_bytecode(folder: &Path) -> bool {
     let names = fs::read_dir(folder).into_iter().flatten().flatten();
     names.map(|entry| entry.file_name()).all(|name| name.as_bytes().ends_with(b".pyc"))
+}
+
+/// Whether a file is a socket, a pipe or a log. The sandbox hides those.
+pub(super) fn is_covered(name: &[u8], about: &Metadata) -> bool {
+    let kind = about.file_type();
+    kind.is_socket() || kind.is_fifo() || (kind.is_file() && name.ends_with(b".log"))
 }
 
 /// The user that a sandboxed command is outside: nobody's where the agent is root, the
@@ -323,11 +329,10 @@ impl Step {
     }
 
     fn file_kind(&self, path: &Path, name: &[u8], about: &Metadata) -> Kind {
-        let kind = about.file_type();
-        if kind.is_socket() || kind.is_fifo() || (kind.is_file() && name.ends_with(b".log")) {
+        if is_covered(name, about) {
             return Kind::Covered { folder: false };
         }
-        if !kind.is_file() {
+        if !about.is_file() {
             return Kind::Closed;
         }
         let gains = about.mode() & SET_ID != 0;

@@ -102,7 +102,7 @@ async fn run_in_scratch(
     let (store, platform, program) =
         (local.clone(), context.platform.clone(), context.program.to_vec());
     let (asked, scratch) = (request.clone(), context.scratch.to_owned());
-    let supervisor = context.supervisor.id();
+    let job = servers::RunningJob::new(context.supervisor.id(), request.workspace.namespaces());
     let here = match context.actions {
         Actions::Local(cache) => Some(cache.clone()),
         Actions::Remote(_) => None,
@@ -118,14 +118,13 @@ async fn run_in_scratch(
         let key = key(&asked, &platform, &store, &support, &ended);
         told.iter().for_each(|it| _ = it.send_replace(None));
         let key = key?;
-        let served = (asked.spec.whole && !has_network)
-            .then(|| servers::served(supervisor, &key.words))
-            .flatten();
+        let served =
+            (asked.spec.whole && !has_network).then(|| servers::served(job, &key.words)).flatten();
         if let Some(why) = served {
             return Err(CachedError::Unfit(why));
         }
         let before = platform.before_job(&asked.workspace.dir());
-        let serves = has_network && servers::are_there(supervisor, before.as_ref());
+        let serves = has_network && servers::are_there(job, before.as_ref());
         let is_local = here.is_some();
         let alone = not_to_be_kept((&asked, &key), &support, is_local, serves);
         // A result of this machine, or that an earlier step asked for, takes no other change of the thread.

@@ -6,8 +6,6 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use steading_capabilities::skip;
-
 use crate::support::{CommandOutput, TestDir, wait_for};
 
 /// The first three steps are uncacheable, and print `works` each time they execute. Each is tried
@@ -185,10 +183,12 @@ print ask($ARGV[0]) ? qq(found $ARGV[0]\n) : qq(skipped\n);";
     let database = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = database.local_addr().unwrap().port();
     write(&place, &format!("- {{run: perl serves.pl {port}, x-steading: {{cache: true}}}}"));
-    run(&place)
-        .assert_exit(0)
-        .assert_contains("the step tried to use the network, which `cache: true` does not allow")
-        .assert_contains(&format!("a | found {port}"));
+    CommandOutput::of(
+        command(&place).args(["--forward-port", &port.to_string()]).output().unwrap(),
+    )
+    .assert_exit(0)
+    .assert_contains("the step tried to use the network, which `cache: true` does not allow")
+    .assert_contains(&format!("a | found {port}"));
     // Make the step's own server use the same port as the listener outside the sandbox.
     place.write(
         "src/serves.pl",
@@ -365,9 +365,8 @@ fn unrelated_files_in_home_do_not_cause_cache_misses() {
       - run: cat out > other
         x-steading: {cache: {network: true}}",
     );
-    let Some(first) = run_where_nothing_else_serves(&place) else { return };
-    first.assert_exit(0).assert_contains(" executed\n");
-    run_where_nothing_else_serves(&place).unwrap().assert_exit(0).assert_contains("2 cached");
+    run(&place).assert_exit(0).assert_contains(" executed\n");
+    run(&place).assert_exit(0).assert_contains("2 cached");
 }
 
 #[test]
@@ -379,9 +378,8 @@ fn a_step_finds_which_yarn_was_chosen() {
       - run: echo yarn $(cd; cat .cache/*/*/*.json)
         x-steading: {cache: {network: true}}",
     );
-    let Some(first) = run_where_nothing_else_serves(&place) else { return };
-    first.assert_exit(0).assert_contains("yarn 4.5.0");
-    run_where_nothing_else_serves(&place).unwrap().assert_exit(0).assert_contains("1 cached");
+    run(&place).assert_exit(0).assert_contains("yarn 4.5.0");
+    run(&place).assert_exit(0).assert_contains("1 cached");
 }
 
 /// A step with network access is never run twice, because network effects cannot be undone. Its
@@ -514,20 +512,6 @@ fn write(place: &TestDir, steps: &str) {
 
 fn run(place: &TestDir) -> CommandOutput {
     CommandOutput::of(command(place).output().unwrap())
-}
-
-/// Runs the workflow in a private network namespace. A step with network access is not cached if a
-/// server starts while the step runs, and other tests start servers.
-fn run_where_nothing_else_serves(place: &TestDir) -> Option<CommandOutput> {
-    let ran = command(place);
-    let mut alone = Command::new("unshare");
-    alone.arg("--net").arg(ran.get_program()).args(ran.get_args()).current_dir(place.path());
-    let said = CommandOutput::of(alone.output().unwrap());
-    let is_refused = said.err.starts_with("unshare: ");
-    if is_refused {
-        skip("netns", said.err.trim_end());
-    }
-    (!is_refused).then_some(said)
 }
 
 fn command(place: &TestDir) -> Command {
