@@ -250,7 +250,7 @@ fn explain_job(
     let wait = explainer.explain(job);
     let text = match (&job.status, &wait) {
         (JobStatus::Queued, Some(wait @ Wait::Full { ahead: 0, .. }))
-            if job.definition.resources != Resources::default() =>
+            if job.resources() != Resources::default() =>
         {
             format!("waiting: {wait}, although smaller jobs may start first for a while")
         }

@@ -210,5 +210,8 @@ fn assemble(
         run_attempt: run.retries + 1,
         retried_by: run.retried_by.as_ref().map_or("", |it| state.actor_of(it)).to_owned(),
         waited: String::new(),
+        forge_owner_urls: (run.definition.tenancy.as_ref())
+            .map_or_else(Vec::new, |tenancy| state.forge_owner_urls(tenancy.project)),
+        reserved_memory_mib: job.reserved_mib,
     })
 }

@@ -118,6 +118,10 @@ pub const INFRASTRUCTURE_RETRIES_MAX: u32 = 5;
 /// longer than its spot machines ever last.
 pub const PREEMPTIONS_MAX: u32 = 30;
 
+/// Maximum number of times that a job is retried after it ran out of memory only because it shared
+/// an agent.
+pub const EVICTIONS_MAX: u32 = 3;
+
 /// How long the leader considers a lease valid after acknowledging its last renewal.
 pub const LEASE_MS: u64 = 15_000;
 

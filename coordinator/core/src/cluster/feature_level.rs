@@ -77,6 +77,7 @@ impl Proposal {
                 LEVEL_0_3
             }
             Self::BeginSideEffects { .. }
+            | Self::CompleteEvictedAttempt { .. }
             | Self::ExplainLostAttempt { .. }
             | Self::RefreshIssuerKeys { .. }
             | Self::DeleteRun { .. } => LEVEL_0_3,

@@ -117,7 +117,7 @@ impl Lane {
         let bounded = definition.max_parallel > 0;
         Self {
             labels: definition.labels.clone(),
-            resources: definition.resources,
+            resources: job.resources(),
             provisioning: match definition.spot {
                 Some(Spot::Only) => Some(Provisioning::Spot),
                 Some(Spot::Never) => Some(Provisioning::OnDemand),
@@ -160,14 +160,14 @@ pub(crate) struct Usage {
 
 impl Usage {
     fn add(&mut self, job: &Job) {
-        let taken = job.definition.resources;
+        let taken = job.resources();
         self.slots += 1;
         self.cpu_milli += u64::from(taken.cpu_milli);
         self.memory_mib += u64::from(taken.memory_mib);
     }
 
     fn remove(&mut self, job: &Job) {
-        let taken = job.definition.resources;
+        let taken = job.resources();
         self.slots -= 1;
         self.cpu_milli -= u64::from(taken.cpu_milli);
         self.memory_mib -= u64::from(taken.memory_mib);

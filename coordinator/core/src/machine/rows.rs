@@ -9,7 +9,7 @@ use std::sync::Arc;
 use steading_model::codec::{record, variants};
 use steading_model::{
     AgentId, Conclusion, Digest, Epoch, FailureClass, Incarnation, JobId, Principal, ProjectId,
-    ProjectName, RequestId, RunId, Space, StepCounts, Timestamp, Work,
+    ProjectName, RequestId, Resources, RunId, Space, StepCounts, Timestamp, Work,
 };
 
 use crate::machine::proposal::{Lease, NewAgent, NewJob, NewRun, Outcome};
@@ -206,15 +206,25 @@ pub struct Job {
     pub run_attempt: Option<u32>,
     /// Whether the latest attempt has started a step with side effects.
     pub began_side_effects: bool,
+    /// The number of attempts that were retried after an eviction for lack of memory.
+    pub evictions: u32,
+    /// The memory that is reserved for the job because of an eviction, in MiB, or 0.
+    pub reserved_mib: u32,
 }
 
 record! { Job {
     id, run, definition, priority, status, attempts, infrastructure_retries, agent, queued,
     started, finished, version, user_retries, preemptions, avoid_pool, waits, fairness_penalty, run_attempt;
-    began_side_effects,
+    began_side_effects, evictions, reserved_mib,
 } }
 
 impl Job {
+    /// The resources that the job occupies on an agent.
+    pub fn resources(&self) -> Resources {
+        let requested = self.definition.resources;
+        Resources { memory_mib: requested.memory_mib.max(self.reserved_mib), ..requested }
+    }
+
     /// The current lease.
     pub const fn lease(&self) -> Option<Lease> {
         match self.status {

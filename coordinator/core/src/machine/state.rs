@@ -317,6 +317,9 @@ impl State {
             Proposal::CompleteAttempt { lease, outcome } => {
                 self.complete_attempt(ctx, lease, outcome)
             }
+            Proposal::CompleteEvictedAttempt { lease, outcome, used_mib } => {
+                self.complete_evicted_attempt(ctx, lease, outcome, used_mib)
+            }
             Proposal::ClaimAction { scope, action, lease } => {
                 self.claim_action(ctx, (scope, action), lease)
             }

@@ -50,10 +50,38 @@ impl StoredMessages {
             .to_owned()
     }
 
+    /// Inserts the remedy into the reason why no agent has a job's labels. The list of known labels
+    /// stays last, because the stored message may be truncated.
+    pub(crate) fn with_label_remedy(self, reason: &str) -> String {
+        let (problem, known) = reason.split_at(reason.rfind("; ").unwrap_or(reason.len()));
+        format!("{problem}; change `runs-on`, or start an agent with matching `--labels`{known}")
+    }
+
     pub(crate) fn side_effects_not_repeated(self, cause: &str, run: impl Display) -> String {
         format!(
             "interrupted: {cause}; not retried, because a step that may have side effects had \
              started: check what the step did, then run `stead retry {run}`"
+        )
+    }
+
+    pub(crate) fn evicted_and_retried(self, used_mib: u32, reserved_mib: u32) -> String {
+        format!(
+            "out of memory at {used_mib} MiB while sharing the agent; retried with {reserved_mib} \
+             MiB reserved"
+        )
+    }
+
+    pub(crate) fn evicted_and_not_repeated(self, used_mib: u32) -> String {
+        format!(
+            "out of memory at {used_mib} MiB while sharing the agent; not retried, because it may \
+             have had side effects: reserve memory with `x-steading: {{resources: {{memory: …}}}}`"
+        )
+    }
+
+    pub(crate) fn evicted_too_often(self, used_mib: u32, retries: u32) -> String {
+        format!(
+            "out of memory at {used_mib} MiB, even after {retries} retries with reserved memory; \
+             use less memory or a larger agent"
         )
     }
 
@@ -101,15 +129,18 @@ notes! {
         was "no agent is known";
     no_agent_for_untrusted_run() => "the run is untrusted, and no agent was started with `--foreign`",
         was "its run is a stranger's, and no agent was started with `--foreign`";
-    no_agent_for_actions() => "the job uses actions, and no agent was started with `--actions`",
+    no_agent_for_actions() =>
+        "the job uses actions, and no agent can fetch them: start an agent of this version that \
+         has Git, without `--actions none`",
         was "it uses actions, and no agent was started with `--actions`";
     no_agent_for_nested_actions() =>
-        "the job uses third-party or local actions, and no agent was started with `--actions` \
-         (for example, `--actions '*=https://github.com'`)",
+        "the job uses third-party or local actions, and no agent can fetch them: start an agent \
+         of this version that has Git, without `--actions none`",
         was "it uses actions (a `./path` may use others), and no agent was started with \
              `--actions`, such as `--actions '*=https://github.com'`";
     no_agent_for_containers() =>
-        "the job uses containers, and no agent was started with `--containers`",
+        "the job uses containers, and no agent offers them: run `stead doctor` on an agent's \
+         machine to see why",
         was "it uses containers, and no agent was started with `--containers`";
     agents_too_old(label) => "every agent is too old for this job (missing `{label}`); upgrade an agent",
         was "every agent is too old for it, and lacks `{label}`: upgrade one";

@@ -265,7 +265,7 @@ impl<'a> Pass<'a> {
     fn reserve_capacity(&mut self, job: &Job, (at, free): (usize, FreeAgent)) {
         let agent = free.agent.0;
         let Some(row) = self.state.agent(agent) else { return };
-        let beside = FreeAgent::all_of(row).after_adding(job.definition.resources);
+        let beside = FreeAgent::all_of(row).after_adding(job.resources());
         let may_stay = self.running(agent).filter(|it| beside.has_room_for(*it));
         let left = may_stay.fold(beside, FreeAgent::after_adding);
         let room = Resources {
@@ -337,7 +337,7 @@ impl<'a> Pass<'a> {
     fn running(&self, agent: AgentId) -> impl Iterator<Item = Resources> {
         let new = self.assignments.iter().filter(move |it| it.agent == agent);
         let new = new.filter_map(|it| self.state.job(it.job));
-        self.state.leases_of(agent).chain(new).map(|job| job.definition.resources)
+        self.state.leases_of(agent).chain(new).map(Job::resources)
     }
 
     /// The agent's free capacity and class index, if it has a free slot and this pass has not used

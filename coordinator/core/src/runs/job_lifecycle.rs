@@ -88,6 +88,8 @@ impl State {
             fairness_penalty: if bounded { ahead } else { 0 },
             run_attempt: self.run_attempt(run),
             began_side_effects: false,
+            evictions: 0,
+            reserved_mib: 0,
         };
         self.set_job(ctx, id, Some(row));
         self.edit_run(ctx, run, |run| run.counts.total += 1);

@@ -7,6 +7,7 @@ mod called_workflow_concurrency;
 mod client_quotas;
 mod concurrency_groups;
 mod deletion;
+mod evictions;
 pub(crate) mod job_lifecycle;
 pub(crate) mod lost_attempts;
 mod retry;

@@ -184,6 +184,8 @@ impl State {
             job.infrastructure_retries = 0;
             job.user_retries = 0;
             job.preemptions = 0;
+            job.evictions = 0;
+            job.reserved_mib = 0;
             job.avoid_pool = None;
             job.fairness_penalty = ahead;
             job.run_attempt = run_attempt;

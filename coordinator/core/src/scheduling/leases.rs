@@ -71,8 +71,7 @@ impl State {
         if job.definition.spot.is_some_and(|spot| !spot.admits(provisioning)) {
             return Err(Rejection::SpotPolicy);
         }
-        if !job.definition.resources.fits(self.free_resources(agent)) || self.free_slots(agent) == 0
-        {
+        if !job.resources().fits(self.free_resources(agent)) || self.free_slots(agent) == 0 {
             return Err(Rejection::AgentFull);
         }
         if self.is_at_max_parallel(job) {

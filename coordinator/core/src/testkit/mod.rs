@@ -214,6 +214,11 @@ impl Stage {
                 lease: self.lease(words[0]),
                 outcome: outcome(words[1], words.get(2).copied()),
             },
+            "evict" => Proposal::CompleteEvictedAttempt {
+                lease: self.lease(words[0]),
+                outcome: outcome("failure", Some("oom")),
+                used_mib: words[1].parse().expect("a number of MiB"),
+            },
             "claim" => Proposal::ClaimAction {
                 scope: name("p"),
                 action: digest(words[1]),
@@ -272,6 +277,9 @@ impl Stage {
                 scheduling_commands::show(self, words)
             }
             "rights" | "secrets" | "projects" | "not-kept" => project_commands::show(self, words),
+            "reserved" => {
+                self.state.job(id(words[1])).expect("a job").resources().memory_mib.to_string()
+            }
             "live" | "trail" => deploy_commands::show(self, words),
             "outstanding" => self.render(&self.state.outstanding()),
             "place" => {

@@ -60,6 +60,7 @@ proptest! {
             );
             let ends = match &proposal {
                 Proposal::CompleteAttempt { lease, .. }
+                | Proposal::CompleteEvictedAttempt { lease, .. }
                 | Proposal::ReleaseLease { lease, .. } => Some(*lease),
                 _ => None,
             };
@@ -238,6 +239,10 @@ pub(super) fn proposal(state: &State, [kind, _, a, b, c, d]: Step) -> Proposal {
             Proposal::ForceCancel { run, request: request(b, c % 2), reason: String::new() }
         }
         12 => Proposal::CancelRun { run, request: request(b, c % 2), reason: "é".repeat(150) },
+        14 if d % 4 == 0 && state.is_at(crate::LEVEL_0_3) => {
+            let outcome = outcome("failure", Some("oom"));
+            Proposal::CompleteEvictedAttempt { lease, outcome, used_mib: u32::from(c) }
+        }
         13 | 14 => Proposal::CompleteAttempt { lease, outcome: an_outcome(b) },
         15 => Proposal::ReleaseLease { lease, class: class(b), started: c % 2 == 0 },
         16 if d % 3 == 0 && state.is_at(crate::LEVEL_0_3) => Proposal::BeginSideEffects { lease },

@@ -10,7 +10,7 @@ mod session;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, State};
+use steading_core::{Effect, LEVEL_0_3, Lease, NewAgent, Outcome, Proposal, Rejection, State};
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, truncate_middle};
 use steading_model::{
     AgentId, Conclusion, Digest, DigestFunction, FailureClass, Incarnation, Provisioning,
@@ -130,7 +130,7 @@ impl Agents for AgentsService {
         let lease = convert::lease(request.lease)?;
         caller.check_held_lease(&self.replica.view(), lease)?;
         tracing::Span::current().record("work", tracing::field::display(lease.work));
-        let can_upload_again = request.can_upload_again;
+        let (can_upload_again, evicted_at_mib) = (request.can_upload_again, request.evicted_at_mib);
         let outcome = outcome(request)?;
         let erased_at = self.erasing.read().await;
         let started = self.replica.view().leased_job(lease).map(|job| job.started);
@@ -145,7 +145,12 @@ impl Agents for AgentsService {
         let holder =
             self.replica.view().holder(lease).filter(|_| outcome.conclusion != Conclusion::Success);
         let synced = self.finish_logs(lease, covered);
-        let proposal = Proposal::CompleteAttempt { lease, outcome: outcome.clone() };
+        let proposal = match evicted_at_mib {
+            Some(used_mib) if self.replica.view().feature_level() >= LEVEL_0_3 => {
+                Proposal::CompleteEvictedAttempt { lease, outcome: outcome.clone(), used_mib }
+            }
+            _ => Proposal::CompleteAttempt { lease, outcome: outcome.clone() },
+        };
         let (synced, proposed) = tokio::join!(synced, self.replica.propose(proposal));
         match proposed {
             Ok(_) => self.lease_ended(run, lease),

@@ -77,6 +77,9 @@ pub enum Proposal {
     BeginSideEffects { lease: Lease },
     /// Completes an attempt. The attempt's result must already be durable.
     CompleteAttempt { lease: Lease, outcome: Outcome },
+    /// Completes an attempt that ran out of memory at `used_mib` only because it shared its agent.
+    /// The job is retried with a memory reservation if it may be repeated.
+    CompleteEvictedAttempt { lease: Lease, outcome: Outcome, used_mib: u32 },
     /// Requests the right to execute an action that is not in the cache.
     ClaimAction { scope: ProjectName, action: Digest, lease: Lease },
     /// Gives up the lease's exclusive right to execute an action, and reports how the execution
@@ -291,6 +294,7 @@ variants! { Proposal {
     9 = ReleaseLease { lease, class, started },
     120 = BeginSideEffects { lease },
     10 = CompleteAttempt { lease, outcome },
+    124 = CompleteEvictedAttempt { lease, outcome, used_mib },
     11 = ClaimAction { scope, action, lease },
     12 = ResolveClaim { scope, action, lease, resolution },
     13 = RecordArtifact { lease, name, root, files, bytes, overwrite },

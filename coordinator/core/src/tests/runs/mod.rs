@@ -4,6 +4,7 @@ mod artifacts;
 mod called_workflow_concurrency;
 mod client_quotas;
 mod concurrency_groups;
+mod evictions;
 mod lost_attempts;
 mod retry;
 mod side_effects;

@@ -79,6 +79,11 @@ const WORK: &[fn(&mut Fill) -> Proposal] = &[
         overwrite: f.since(2, |f| f.flags::<1>()[0]),
     },
     |f| Proposal::BeginSideEffects { lease: lease(f) },
+    |f| Proposal::CompleteEvictedAttempt {
+        lease: lease(f),
+        outcome: outcome(f),
+        used_mib: f.small(),
+    },
     |f| Proposal::ExplainLostAttempt { job: job(f), attempt: f.small(), cause: f.text() },
     |f| Proposal::RecordStale { lease: lease(f), outcome: outcome(f) },
 ];

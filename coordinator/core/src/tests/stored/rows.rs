@@ -259,6 +259,8 @@ fn a_job(f: &mut Fill) -> Job {
         fairness_penalty: f.since(4, Fill::small),
         run_attempt: f.since(16, |f| Some(f.small())),
         began_side_effects: f.since(18, |f| f.flags::<1>()[0]),
+        evictions: f.since(23, Fill::small),
+        reserved_mib: f.since(23, Fill::small),
     }
 }
 
