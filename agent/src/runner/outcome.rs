@@ -132,6 +132,8 @@ pub struct JobEnd {
     /// For a failed job, the environment of its steps, without secrets. PATH contains only the
     /// entries that steps added.
     pub variables: BTreeMap<String, String>,
+    /// The job's memory usage, if it failed only because it shared the agent's memory.
+    pub evicted_at_mib: Option<u32>,
 }
 
 impl JobEnd {
@@ -145,6 +147,7 @@ impl JobEnd {
             lost: false,
             is_settled: false,
             variables: BTreeMap::new(),
+            evicted_at_mib: None,
         }
     }
 

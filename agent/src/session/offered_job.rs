@@ -27,6 +27,8 @@ pub(super) struct Job {
     pub(super) repetition: v1::Repetition,
     /// The names of the secrets that a step may receive without making the job unsafe to retry.
     pub(super) repeatable_secrets: Vec<String>,
+    /// The memory that the farm has reserved because an earlier attempt was evicted, or 0.
+    pub(super) reserved_memory_mib: u32,
     /// Whether the job's container image was chosen by a `runs-on` label. The container then
     /// emulates a runner machine.
     pub(super) is_machine: bool,
@@ -96,6 +98,7 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
     if !spec.kind().is_bridged() {
         set_run_context(&mut spec, offer.run_id, offer.run_attempt, &offer.retried_by);
     }
+    spec.forge_owner_urls = offer.forge_owner_urls;
     let secrets = offer.secrets.into_iter().collect();
     Ok(Job {
         space,
@@ -105,6 +108,7 @@ pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (Failur
         secrets,
         repetition,
         repeatable_secrets: offer.repeatable_secrets,
+        reserved_memory_mib: offer.reserved_memory_mib,
         is_machine: false,
         before: ContainerSetup::default(),
     })

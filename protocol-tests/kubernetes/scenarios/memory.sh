@@ -13,14 +13,18 @@ prepare() {
 time_limit() { echo 30m; }
 
 scenario() {
-  local hog held pod cgroup
+  local hog held limited pod cgroup
   start_guest
   cache_agent_code
-  install_trial --values "$rig/values/guest.yaml"
+  install_trial --values "$rig/values/guest.yaml" --values "$rig/values/shared-volume.yaml"
   log_in_to_trial
-  hog=$(new_repository hog) held=$(new_repository held)
+  hog=$(new_repository hog) held=$(new_repository held) limited=$(new_repository limited)
   wait_for_guest
   find_agent
+
+  log "the guard enforces a job's resources"
+  explain_when_finished "$(submit "$limited")" | expect "a job that exceeded its own limit" \
+    '.class == "oom" and .attempts == [] and (.message | contains("its limit of 32 MiB"))'
 
   log "with the kubelet's default, the guard kills the job"
   expect_cgroup memory.oom.group 1
@@ -104,7 +108,7 @@ expect_hog_to_fail_alone() {
   explain_when_finished "$run" | expect "one attempt that failed with \`$1\`" \
     ".class == \"oom\" and .attempts == [] and .agent == \"$pod\" and (.message | contains(\"$1\"))"
 
-  agents exec "$pod" --container agent -- touch /usr/local/released
+  agents exec "$pod" --container agent -- touch /shared/released
   explain_when_finished "$neighbour" | expect "that the neighbour passed in one attempt" \
     ".result == \"success\" and .attempts == [] and .agent == \"$pod\""
   restart_counts | expect "no restart" ". == $restarts"

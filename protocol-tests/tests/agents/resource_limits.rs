@@ -1,4 +1,4 @@
-//! Tests jobs that exceed their memory or process limits.
+//! Tests the memory and process limits of jobs, and how jobs share an agent's memory.
 
 use crate::STEAD;
 use serde_json::Value;
@@ -53,6 +53,50 @@ jobs:
       - run: echo still here
 "#;
 
+/// The options of an agent for [`expect_memory_to_be_shared_fairly`].
+pub(super) const SMALL_AGENT: [&str; 4] = ["--slots", "4", "--memory-mib", "400"];
+
+/// Two jobs that do not fit into the agent together. `holder` is the larger, but stays within its
+/// request. `greedy` fits by itself, although it needs twice a slot's part of the agent's memory.
+const CROWDED: &str = r#"on: push
+jobs:
+  holder:
+    runs-on: ubuntu-latest
+    x-steading: {resources: {memory: 280MiB}}
+    steps:
+      - run: |
+          dd if=/dev/zero bs=220M count=1 iflag=fullblock | {
+            head -c 1 > /dev/null
+            echo > DIR/started
+            until test -s DIR/killed; do sleep 0.05; done
+          }
+  greedy:
+    runs-on: ubuntu-latest
+    x-steading: {repeatable: REPEATABLE}
+    steps:
+      - run: |
+          until test -s DIR/started; do sleep 0.05; done
+          dd if=/dev/zero bs=200M count=1 iflag=fullblock | {
+            head -c 1 > /dev/null
+            until test -s DIR/killed; do sleep 0.05; done
+          }
+      - if: always()
+        run: echo > DIR/killed
+"#;
+
+#[test]
+fn job_over_its_share_is_evicted_and_retried_with_a_reservation() {
+    if let Err(why) = Cgroups::create(&[STEAD.to_owned()]).map(|groups| groups.remove()) {
+        return skip("cgroup", why);
+    }
+    let farm = Farm::new(STEAD);
+    let (_coordinator, endpoint) = (farm.coordinator(), farm.endpoint());
+    let own = ["agent", "--coordinator", &endpoint, "--data-dir", "a1", "--name", "a1"];
+    let agent = farm.spawn("a1", &[&own[..], &SMALL_AGENT].concat(), false);
+    expect_memory_to_be_shared_fairly(&farm);
+    agent.terminate();
+}
+
 #[test]
 fn job_that_exceeds_its_memory_limit_fails_with_the_reason() {
     // CI requires this capability, so a bug in `Groups::take` cannot turn the test into a skip.
@@ -105,10 +149,42 @@ fn agent(farm: &Farm) -> Process {
     farm.spawn("a1", &[&own[..], &limits].concat(), false)
 }
 
+/// Submits the farm's first two runs, in each of which a [`SMALL_AGENT`] must evict a job.
+pub(super) fn expect_memory_to_be_shared_fairly(farm: &Farm) {
+    let submit = |repeatable: &str| {
+        for marker in ["started", "killed"] {
+            farm.shared_file(marker);
+            std::fs::write(farm.dir().join(marker), "").expect("reset a marker");
+        }
+        let workflow = CROWDED.replace("REPEATABLE", repeatable);
+        let workflow = workflow.replace("DIR", &farm.dir().display().to_string());
+        farm.submit(&farm.project(&format!("repeatable-{repeatable}"), &workflow, &[])).finish()
+    };
+    let (code, summary) = submit("true");
+    assert_eq!(code, Some(0), "{summary}\n{}", farm.log("a1"));
+    let (holder, greedy) = (state(farm, "holder"), explain(farm, "1", "greedy"));
+    assert!(holder.starts_with("success, attempt 1 on a1"), "{holder}");
+    assert_eq!(greedy["state"], "success, attempt 2 on a1", "{greedy}");
+    let evicted = greedy["attempts"][0]["message"].as_str().unwrap_or_default();
+    assert!(evicted.contains("while sharing the agent; retried with"), "{greedy}");
+    let log = farm.stead(&["logs", "1", "greedy", "--coordinator", &farm.endpoint()]);
+    let log = String::from_utf8_lossy(&log.stdout).into_owned();
+    assert!(log.contains("An earlier attempt ran out of memory while sharing its agent"), "{log}");
+
+    let (code, summary) = submit("false");
+    assert_eq!(code, Some(1), "{summary}");
+    assert_eq!(explain(farm, "2", "holder")["result"], "success");
+    let greedy = explain(farm, "2", "greedy")["state"].to_string();
+    assert!(greedy.contains("failure (oom), attempt 1 on a1"), "{greedy}");
+    assert!(greedy.contains("not retried, because it may have had side effects"), "{greedy}");
+}
+
 /// Returns the state that `stead explain` reports for a job of the first run.
 pub(super) fn state(farm: &Farm, job: &str) -> String {
-    let endpoint = farm.endpoint();
-    let told = farm.stead(&["explain", "1", job, "--json", "--coordinator", &endpoint]);
-    let told: Value = serde_json::from_slice(&told.stdout).expect("one job");
-    told["state"].as_str().expect("a sentence").to_owned()
+    explain(farm, "1", job)["state"].as_str().expect("a sentence").to_owned()
+}
+
+pub(super) fn explain(farm: &Farm, run: &str, job: &str) -> Value {
+    let output = farm.stead(&["explain", run, job, "--json", "--coordinator", &farm.endpoint()]);
+    serde_json::from_slice(&output.stdout).expect("one job")
 }

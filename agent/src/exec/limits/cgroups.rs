@@ -47,6 +47,9 @@ const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
 /// The period of the CPU quota, in microseconds.
 const CPU_PERIOD_US: u64 = 100_000;
 
+/// cgroup v1 reports "no limit" as a number of bytes just below 2^63.
+const UNLIMITED_BYTES_MIN: u64 = 1 << 62;
+
 /// The cgroups of one agent.
 #[derive(Debug)]
 pub struct Cgroups {
@@ -57,7 +60,7 @@ pub struct Cgroups {
     _locks: Vec<File>,
 }
 
-/// The cgroup of one slot.
+/// The cgroup of one slot, or the parent of all slots' cgroups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlotCgroup {
     kind: Hierarchy,
@@ -141,12 +144,17 @@ impl Cgroups {
         Some(missing).filter(|missing| !missing.is_empty())
     }
 
-    /// Whether the slots' cgroups can limit memory.
-    pub(super) fn limits_memory(&self) -> bool {
+    /// Whether the slots' cgroups have this controller.
+    pub(super) fn has(&self, controller: &str) -> bool {
         match &self.own {
-            Hierarchy::Separate(folders) => folders.contains_key("memory"),
+            Hierarchy::Separate(folders) => folders.contains_key(controller),
             Hierarchy::Unified(_) => true,
         }
+    }
+
+    /// Returns the parent of the slots' cgroups.
+    pub(super) fn all_slots(&self) -> SlotCgroup {
+        SlotCgroup { kind: self.own.clone() }
     }
 
     /// Removes the cgroups, except those that still contain processes.
@@ -267,7 +275,13 @@ impl SlotCgroup {
     /// Returns the memory limit in MiB, or 0 if there is none.
     pub fn memory_mib(&self) -> u64 {
         let text = self.read("memory", "memory.max", "memory.limit_in_bytes");
-        text.trim().parse::<u64>().map_or(0, |bytes| bytes >> 20)
+        parse_limit(&text).map_or(0, |bytes| bytes >> 20)
+    }
+
+    /// Returns the memory that the kernel cannot reclaim from this cgroup and its children.
+    pub(super) fn used_bytes(&self) -> u64 {
+        let stat = self.read("memory", "memory.stat", "memory.stat");
+        unreclaimable(&stat, matches!(self.kind, Hierarchy::Unified(_)))
     }
 
     /// Reads a controller's file, which is named `unified` in v2 and `separate` in v1. Returns an
@@ -287,6 +301,23 @@ impl SlotCgroup {
 pub(super) fn count(text: &str, begin: &str) -> u64 {
     let found = text.lines().find_map(|line| line.strip_prefix(begin));
     found.and_then(|count| count.trim().parse().ok()).unwrap_or(0)
+}
+
+/// Returns the bytes in `memory.stat` that the kernel cannot reclaim without swap.
+pub(super) fn unreclaimable(stat: &str, is_v2: bool) -> u64 {
+    let sum = |names: &[&str]| names.iter().map(|name| count(stat, name)).sum::<u64>();
+    if !is_v2 {
+        return sum(&["total_rss ", "total_shmem "]);
+    }
+    // Linux reports the total `kernel` since 5.18, and only its parts before.
+    let kernel = count(stat, "kernel ").saturating_sub(count(stat, "slab_reclaimable "));
+    let parts = sum(&["kernel_stack ", "pagetables ", "slab_unreclaimable "]);
+    sum(&["anon ", "shmem ", "sock "]) + kernel.max(parts)
+}
+
+/// Parses a memory limit in bytes. Returns `None` if there is no limit.
+pub(super) fn parse_limit(text: &str) -> Option<u64> {
+    text.trim().parse().ok().filter(|bytes| *bytes < UNLIMITED_BYTES_MIN)
 }
 
 fn or_max(number: u64) -> String {
@@ -467,6 +498,17 @@ fn cgroup_dir(root: &str, point: &str, group: &str) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn page_cache_and_reclaimable_slabs_do_not_count() {
+        let v1 = "cache 9000\nrss 1\ntotal_cache 9000\ntotal_rss 500\ntotal_rss_huge 400\n\
+                  total_shmem 30\n";
+        assert_eq!(unreclaimable(v1, false), 530);
+        let v2 = "anon 500\nfile 9000\nkernel_stack 1\npagetables 2\nsock 4\nshmem 30\n\
+                  anon_thp 400\nslab_reclaimable 700\nslab_unreclaimable 5\n";
+        assert_eq!(unreclaimable(v2, true), 542);
+        assert_eq!(unreclaimable(&format!("{v2}kernel 720\n"), true), 554);
+    }
 
     #[test]
     fn own_groups_are_found_where_they_are_mounted() {

@@ -1,9 +1,9 @@
 //! Resource limits of jobs, and their enforcement.
 //!
 //! Each slot has a cgroup if the machine lets the agent create one. The agent uses cgroup v2 if v2
-//! offers all required controllers, and cgroup v1 otherwise. Without cgroups, `RLIMIT_NPROC` limits
-//! the number of processes of the slot's user, and the `memory_guard` module keeps one job from
-//! exhausting the memory limit of the agent's own cgroup.
+//! offers all required controllers, and cgroup v1 otherwise. Without cgroups, as in a Kubernetes
+//! pod, `memory_guard` limits memory, `affinity` limits CPU, and `RLIMIT_NPROC` limits the number
+//! of processes of the slot's user.
 //!
 //! # Design
 //!
@@ -12,20 +12,25 @@
 //!   supervisor, so the kernel kills the supervisor last.
 //! - The agent writes the limits before each job. Requested CPU and memory are upper bounds.
 //! - A job that requests no CPU may use all idle CPU. Competing slots get equal shares.
-//! - A job that requests no memory is limited to the slot's share of the machine. Otherwise one
-//!   job's memory use could get another job killed.
+//! - A job that requests no memory may use all free memory. With or without cgroups,
+//!   `memory_guard` decides which job is killed when none is left.
 //! - The cgroup's OOM counter distinguishes an out-of-memory kill from other failures.
 
+mod affinity;
 mod cgroups;
+mod kill_detector;
 mod memory_guard;
 
 use steading_model::Resources;
 
+use crate::process::OutOfMemory;
+use affinity::{Cpus, Restriction};
 pub(crate) use cgroups::GROUP_FLAG;
 pub use cgroups::{Cgroups, SUB_COMMAND, SlotCgroup};
+pub(crate) use kill_detector::KillDetector;
 pub use memory_guard::GuardedSlot;
-use memory_guard::MemoryGuard;
 pub(crate) use memory_guard::Watch;
+use memory_guard::{MemoryGuard, Registration, Reservation};
 
 /// Default limit on the processes and threads of one job.
 pub const PROCESSES_DEFAULT: u32 = 4_096;
@@ -54,12 +59,13 @@ pub struct JobLimits {
 }
 
 impl JobLimits {
-    /// Computes the limits of a job that requests `asked`, on a machine whose resources are divided
-    /// among `slots` slots.
-    pub fn new(setting: Setting, asked: Resources, machine: Resources, slots: u32) -> Self {
-        let part = machine.memory_mib / slots.max(1);
+    /// Computes the limits of each container of a job that requests `asked`. Containers of the
+    /// host's engine are out of the memory guard's reach, so they always get a memory limit.
+    pub fn new(setting: Setting, asked: Resources, machine: Resources) -> Self {
+        let margin_mib = memory_guard::margin(bytes(machine.memory_mib)) >> 20;
+        let most = machine.memory_mib - margin_mib as u32;
         Self {
-            memory_mib: if asked.memory_mib > 0 { asked.memory_mib } else { part },
+            memory_mib: if asked.memory_mib > 0 { asked.memory_mib } else { most },
             cpu_milli: asked.cpu_milli,
             processes: setting.processes,
         }
@@ -73,7 +79,7 @@ pub struct Confinement {
     pub restrict: bool,
     /// The cgroup that the supervisor joins.
     pub group: Option<SlotCgroup>,
-    /// Set if the processes share the agent's memory limit.
+    /// Set if the memory guard watches the processes.
     pub guarded: Option<GuardedSlot>,
     /// The `RLIMIT_NPROC` of the job's user. Setting it also disables core dumps. With `None`, the
     /// agent's limits are inherited.
@@ -84,34 +90,66 @@ pub struct Confinement {
 }
 
 /// Applies resource limits to the slots of a running agent.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Limits {
     setting: Option<Setting>,
+    machine: Resources,
     groups: Option<Cgroups>,
-    /// Why some limits cannot be enforced.
-    unenforced: Option<String>,
+    /// Why cgroups cannot enforce all limits.
+    unavailable: Option<String>,
     memory_guard: Option<MemoryGuard>,
+    /// Set if cgroups cannot limit CPU.
+    cpus: Option<Cpus>,
+}
+
+/// The resources of one job. Dropping this value frees them for other jobs.
+#[derive(Debug, Default)]
+pub(crate) struct Allocation {
+    /// The limits of the job's containers, if the agent enforces any.
+    pub(crate) container_limits: Option<JobLimits>,
+    registration: Option<Registration>,
+    cpus: Option<Cpus>,
+    restriction: Option<Restriction>,
 }
 
 impl Limits {
-    /// Creates cgroups if possible, and otherwise starts the memory guard. This function blocks.
-    pub(crate) fn init(setting: Option<Setting>, program: &[String]) -> Self {
+    /// Creates cgroups if possible, and starts the memory guard. This function blocks.
+    pub(crate) fn init(setting: Option<Setting>, machine: Resources, program: &[String]) -> Self {
         if setting.is_none() {
-            return Self { setting, groups: None, unenforced: None, memory_guard: None };
+            return Self::default();
         }
         let groups = Cgroups::create(program);
-        let unenforced = match &groups {
+        let unavailable = match &groups {
             Ok(groups) => groups.missing().map(|it| format!("missing cgroup controllers: {it}")),
             Err(why) => Some(format!("cannot create cgroups: {why}")),
         };
-        let limits_memory = groups.as_ref().is_ok_and(Cgroups::limits_memory);
-        let memory_guard = if limits_memory { None } else { MemoryGuard::start() };
-        Self { setting, groups: groups.ok(), unenforced, memory_guard }
+        let groups = groups.ok();
+        let with = |controller| groups.as_ref().filter(|groups| groups.has(controller));
+        let (budget, all_jobs) =
+            (bytes(machine.memory_mib), with("memory").map(Cgroups::all_slots));
+        if let Some(all_jobs) = &all_jobs {
+            // The kernel enforces this limit if a job outruns the guard.
+            let memory_mib = u32::try_from((budget + memory_guard::margin(budget)) >> 20);
+            let backstop =
+                JobLimits { memory_mib: memory_mib.unwrap_or(0), ..JobLimits::default() };
+            if let Err(error) = all_jobs.set(backstop) {
+                tracing::warn!(%error, "cannot limit the memory of all jobs together");
+            }
+        }
+        // As everywhere, 0 means unlimited.
+        let budget = if budget == 0 { u64::MAX } else { budget };
+        let memory_guard = MemoryGuard::start(budget, all_jobs)
+            .inspect_err(|error| tracing::error!(%error, "cannot start the memory guard"))
+            .ok();
+        let cpus = with("cpu").is_none().then(Cpus::of_this_process).and_then(|cpus| {
+            cpus.inspect_err(|error| tracing::error!(%error, "cannot read the CPU affinity")).ok()
+        });
+        Self { setting, machine, groups, unavailable, memory_guard, cpus }
     }
 
-    /// Returns the reason if the configured limits cannot all be enforced.
+    /// Returns the reason if cgroups cannot enforce all configured limits.
     pub(crate) fn check_enforced(&self) -> Result<(), String> {
-        self.unenforced.clone().map_or(Ok(()), Err)
+        self.unavailable.clone().map_or(Ok(()), Err)
     }
 
     /// Returns the slot's access to the memory guard, if the guard runs.
@@ -138,21 +176,30 @@ impl Limits {
         }
     }
 
-    /// Applies the limits for the slot's next job, and returns them.
-    pub(crate) fn set(
-        &self,
-        slot: u32,
-        asked: Resources,
-        machine: Resources,
-        slots: u32,
-    ) -> Option<JobLimits> {
-        let share = JobLimits::new(self.setting?, asked, machine, slots);
-        if let Some(group) = self.group(slot)
-            && let Err(error) = group.set(share)
+    /// Applies the limits for the slot's next job. `reserved_mib` is the memory that the farm has
+    /// reserved for the job after an eviction, or 0.
+    pub(crate) fn allocate(&self, slot: u32, asked: Resources, reserved_mib: u32) -> Allocation {
+        let Some(setting) = self.setting else { return Allocation::default() };
+        let limits = JobLimits::new(setting, asked, self.machine);
+        let group = self.group(slot);
+        if let Some(group) = &group
+            && let Err(error) = group.set(JobLimits { memory_mib: asked.memory_mib, ..limits })
         {
             tracing::error!(%error, slot, "cannot set the job's resource limits");
         }
-        Some(share)
+        let reservation = match (asked.memory_mib, reserved_mib) {
+            (0, 0) => Reservation::None,
+            (0, mib) => Reservation::Estimated(bytes(mib)),
+            (mib, _) => Reservation::Requested(bytes(mib)),
+        };
+        let group = group.filter(|_| self.groups.as_ref().is_some_and(|all| all.has("memory")));
+        let guard = self.memory_guard.as_ref();
+        Allocation {
+            container_limits: Some(limits),
+            registration: guard.map(|guard| guard.register(slot, reservation, group)),
+            cpus: self.cpus.clone(),
+            restriction: None,
+        }
     }
 
     /// Removes the cgroups. Call this after all their processes have exited.
@@ -163,20 +210,51 @@ impl Limits {
     }
 }
 
+impl Allocation {
+    /// Applies the CPU limit to the job's supervisor, unless a cgroup enforces the limit.
+    pub(crate) fn restrict_cpus(&mut self, supervisor: Option<u32>) {
+        if let (Some(cpus), Some(supervisor), Some(limits)) =
+            (&self.cpus, supervisor, self.container_limits)
+        {
+            self.restriction = cpus.restrict(supervisor, limits.cpu_milli);
+        }
+    }
+
+    /// Whether the job's reservation leaves `share_mib` for each earlier job that has none.
+    pub(crate) fn fits_beside_earlier_jobs(&self, share_mib: u32) -> bool {
+        self.registration.as_ref().is_none_or(|job| job.leaves_earlier_jobs(bytes(share_mib)))
+    }
+
+    /// Waits until [`Self::fits_beside_earlier_jobs`] holds.
+    pub(crate) async fn wait_for_earlier_jobs(&self, share_mib: u32) {
+        if let Some(job) = &self.registration {
+            job.wait_for_earlier_jobs(bytes(share_mib)).await;
+        }
+    }
+
+    /// Describes the last kill of the job's processes, other than by the limit of its own cgroup.
+    pub(crate) fn last_kill(&self) -> Option<OutOfMemory> {
+        self.registration.as_ref()?.last_kill()
+    }
+}
+
+fn bytes(mib: u32) -> u64 {
+    u64::from(mib) << 20
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn job_gets_its_request_or_an_equal_share_of_memory() {
+    fn container_gets_its_jobs_request_or_most_of_the_machine() {
         let setting = Setting { processes: 7 };
         let machine = Resources { cpu_milli: 4_000, memory_mib: 8_000 };
-        let share = |cpu_milli, memory_mib| {
-            let share = JobLimits::new(setting, Resources { cpu_milli, memory_mib }, machine, 4);
-            (share.cpu_milli, share.memory_mib, share.processes)
+        let limits = |cpu_milli, memory_mib| {
+            let limits = JobLimits::new(setting, Resources { cpu_milli, memory_mib }, machine);
+            (limits.cpu_milli, limits.memory_mib, limits.processes)
         };
-        assert_eq!(share(0, 0), (0, 2_000, 7));
-        assert_eq!(share(500, 100), (500, 100, 7));
-        assert_eq!(share(0, 6_000), (0, 6_000, 7));
+        assert_eq!(limits(0, 0), (0, 7_488, 7));
+        assert_eq!(limits(500, 100), (500, 100, 7));
     }
 }

@@ -129,6 +129,7 @@ pub(crate) async fn report(
             cacheable_executed: end.counts.cacheable_executed,
             message: end.message.clone(),
             can_upload_again,
+            evicted_at_mib: end.evicted_at_mib,
         };
         agent
             .agents

@@ -6,16 +6,21 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use rustix::fs::makedev;
 
+use super::RunningJob;
 use super::measure::kib_field;
 use super::policy::Estimate;
 use super::tmpfs::JobTmpfs;
-use crate::exec::process_tree::{descendants, signal_all, stop_all, stop_running};
+use crate::exec::isolation::is_init;
+use crate::exec::limits::SlotCgroup;
+use crate::exec::process_tree::{descendants, parent_of, signal_all, stop_running};
 
 /// The descendants of a slot's supervisors, and their tmpfs mounts.
 #[derive(Debug)]
 pub(super) struct Job {
     supervisors: Vec<Pid>,
     tmpfs: JobTmpfs,
+    /// The job's own memory cgroup, which makes measurements both fast and exact.
+    cgroup: Option<SlotCgroup>,
 }
 
 /// Keeps a job's processes stopped until this value is dropped.
@@ -26,15 +31,17 @@ pub(super) struct Pause {
 }
 
 impl Job {
-    pub(super) fn new(supervisors: Vec<Pid>) -> Self {
-        // Include the supervisors, which hold the job's mounts between two steps.
-        let tmpfs = JobTmpfs::of(supervisors.iter().copied().chain(processes(&supervisors)));
-        Self { supervisors, tmpfs }
+    pub(super) fn new(job: &RunningJob) -> Self {
+        let tmpfs = JobTmpfs::of(processes(&job.supervisors));
+        Self { supervisors: job.supervisors.clone(), tmpfs, cgroup: job.cgroup.clone() }
     }
 
     /// Estimates the job's memory from the kernel's counters. This is fast, but the counters do not
     /// show which pages several processes share.
     pub(super) fn estimate(&self) -> Estimate {
+        if self.cgroup.is_some() {
+            return self.measure();
+        }
         let all = Vec::from_iter(processes(&self.supervisors).map(resident));
         let files = self.tmpfs.bytes();
         let largest = all.iter().map(|(anonymous, shared)| anonymous + files.max(*shared)).max();
@@ -42,9 +49,12 @@ impl Job {
         Estimate { min: largest.unwrap_or(files), max: sum + files }
     }
 
-    /// Measures the job's memory, counting each page once. This is slow, because the kernel walks
-    /// the page tables of every process.
+    /// Measures the job's memory, counting each page once. Without a cgroup this is slow, because
+    /// the kernel walks the page tables of every process.
     pub(super) fn measure(&self) -> Estimate {
+        if let Some(bytes) = self.cgroup.as_ref().map(SlotCgroup::used_bytes) {
+            return Estimate { min: bytes, max: bytes };
+        }
         let files = self.tmpfs.bytes();
         let of_process = |pid| {
             self.proportional_bytes(pid).unwrap_or_else(|| {
@@ -63,11 +73,12 @@ impl Job {
         Pause { supervisors: self.supervisors.clone(), stopped }
     }
 
-    /// Kills the processes and frees the files in the job's tmpfs mounts.
-    pub(super) fn kill(self) {
+    /// Kills the processes and frees the files in the job's tmpfs mounts. The job's init process
+    /// survives, so that later steps can run.
+    pub(super) fn kill(&self) {
         // Stop the processes first, so that none can fork or react to the death of another.
-        self.supervisors.iter().copied().for_each(stop_all);
-        signal_all(&Vec::from_iter(processes(&self.supervisors)), Signal::SIGKILL);
+        let _pause = self.pause();
+        signal_all(&Vec::from_iter(step_processes(&self.supervisors)), Signal::SIGKILL);
         self.tmpfs.release();
     }
 
@@ -90,6 +101,12 @@ impl Drop for Pause {
         // processes of such a job again.
         signal_all(&self.supervisors, Signal::SIGCHLD);
     }
+}
+
+/// Returns the descendants of the supervisors, except for their init processes.
+pub(super) fn step_processes(supervisors: &[Pid]) -> impl Iterator<Item = Pid> {
+    let is_child = |pid| parent_of(pid).is_some_and(|parent| supervisors.contains(&parent));
+    processes(supervisors).filter(move |pid| !(is_child(*pid) && is_init(*pid)))
 }
 
 fn processes(supervisors: &[Pid]) -> impl Iterator<Item = Pid> {
@@ -156,7 +173,8 @@ mod tests {
             std::thread::yield_now();
         }
 
-        let job = Job::new(vec![Pid::from_raw(shell.id().cast_signed())]);
+        let supervisors = vec![Pid::from_raw(shell.id().cast_signed())];
+        let job = Job { supervisors, tmpfs: JobTmpfs::default(), cgroup: None };
         let pause = job.pause();
         let (paused, estimate, exact) = (pause.stopped.len(), job.estimate(), job.measure().max);
         drop(pause);

@@ -1,45 +1,106 @@
-//! Measures the memory of the agent's own cgroup.
+//! Reads the kernel's counters of the memory that jobs share.
 
 use std::fs;
 use std::path::PathBuf;
 
 use super::policy::Usage;
-use crate::exec::limits::cgroups::{CgroupDirs, count};
+use crate::exec::limits::cgroups::{CgroupDirs, SlotCgroup, count, parse_limit, unreclaimable};
 
-/// cgroup v1 reports "no limit" as a number of bytes just below 2^63.
-const UNLIMITED_BYTES_MIN: u64 = 1 << 62;
-
-/// The memory cgroup that the agent runs in, such as its container's cgroup.
+/// The amounts of memory that bound an agent's jobs together.
 #[derive(Debug)]
-pub(super) struct AgentCgroup {
+pub(super) struct Gauges {
+    /// The agent's configured memory, in bytes.
+    budget: u64,
+    /// The cgroup that contains all jobs and nothing else.
+    all_jobs: Option<SlotCgroup>,
+    enclosing: Option<AgentCgroup>,
+    /// Whether the enclosing cgroup survives reaching its limit.
+    may_swap: bool,
+    /// Whether jobs can exhaust the budget before any other amount.
+    is_budget_smallest: bool,
+}
+
+/// A memory cgroup that the agent runs in, such as its container's cgroup.
+#[derive(Debug)]
+struct AgentCgroup {
     dir: PathBuf,
     is_v2: bool,
 }
 
+impl Gauges {
+    pub(super) fn new(budget: u64, all_jobs: Option<SlotCgroup>) -> Self {
+        let enclosing = AgentCgroup::with_limit();
+        let may_swap = enclosing.as_ref().is_some_and(AgentCgroup::may_swap);
+        let gauges = Self { budget, all_jobs, enclosing, may_swap, is_budget_smallest: false };
+        let is_budget_smallest = gauges.kernel_limits().all(|usage| budget < usage.threshold);
+        Self { is_budget_smallest, ..gauges }
+    }
+
+    pub(super) const fn budget(&self) -> u64 {
+        self.budget
+    }
+
+    /// Returns the budget if it matters and no counter shows its usage.
+    pub(super) fn unmeasured_budget(&self) -> Option<u64> {
+        (self.is_budget_smallest && self.all_jobs.is_none()).then_some(self.budget)
+    }
+
+    /// Returns the usage of the amount that has the least headroom.
+    pub(super) fn tightest(&self) -> Option<Usage> {
+        self.all().min_by_key(|usage| i128::from(usage.threshold) - i128::from(usage.used))
+    }
+
+    /// Returns the usage of the smallest amount.
+    pub(super) fn smallest(&self) -> Option<Usage> {
+        let even_with_swap = self.enclosing.as_ref().and_then(AgentCgroup::usage);
+        self.all().chain(even_with_swap).min_by_key(|usage| usage.threshold)
+    }
+
+    /// Returns the number of the kernel's OOM kills among the jobs, if they have no cgroups of
+    /// their own to count them.
+    pub(super) fn shared_kernel_kills(&self) -> u64 {
+        let shared = self.enclosing.as_ref().filter(|_| self.all_jobs.is_none());
+        shared.map_or(0, AgentCgroup::oom_kills)
+    }
+
+    fn all(&self) -> impl Iterator<Item = Usage> {
+        let jobs = self.all_jobs.as_ref().filter(|_| self.is_budget_smallest);
+        let budget = jobs.map(|jobs| Usage::of_budget(jobs.used_bytes(), self.budget));
+        self.kernel_limits().chain(budget)
+    }
+
+    fn kernel_limits(&self) -> impl Iterator<Item = Usage> + use<> {
+        let enclosing = self.enclosing.as_ref().filter(|_| !self.may_swap);
+        let host = host_usage(&fs::read_to_string("/proc/meminfo").unwrap_or_default());
+        enclosing.and_then(AgentCgroup::usage).into_iter().chain(host)
+    }
+}
+
 impl AgentCgroup {
-    /// Returns the agent's cgroup if it has a memory limit.
-    pub(super) fn with_limit() -> Option<Self> {
+    /// Returns the cgroup with the lowest memory limit among the agent's own and its ancestors.
+    fn with_limit() -> Option<Self> {
         let CgroupDirs { mut separate, unified } = CgroupDirs::of_this_process().ok()?;
-        let cgroup = match separate.remove("memory") {
-            Some(dir) => Self { dir, is_v2: false },
-            None => Self { dir: unified?, is_v2: true },
+        let (own, is_v2) = match separate.remove("memory") {
+            Some(dir) => (dir, false),
+            None => (unified?, true),
         };
-        cgroup.limit().map(|_| cgroup)
+        let all = own.ancestors().map(|dir| Self { dir: dir.to_owned(), is_v2 });
+        let limited = all.filter_map(|cgroup| Some((cgroup.limit()?, cgroup)));
+        limited.min_by_key(|(limit, _)| *limit).map(|(_, cgroup)| cgroup)
     }
 
     /// Returns the limit in bytes. Kubernetes can change it while the agent runs.
-    pub(super) fn limit(&self) -> Option<u64> {
-        let bytes = self.read("memory.max", "memory.limit_in_bytes").trim().parse().ok();
-        bytes.filter(|bytes| *bytes < UNLIMITED_BYTES_MIN)
+    fn limit(&self) -> Option<u64> {
+        parse_limit(&self.read("memory.max", "memory.limit_in_bytes"))
     }
 
-    pub(super) fn usage(&self) -> Option<Usage> {
+    fn usage(&self) -> Option<Usage> {
         let used = unreclaimable(&self.read("memory.stat", "memory.stat"), self.is_v2);
-        Some(Usage { used, limit: self.limit()? })
+        Some(Usage::below_kernel_limit(used, self.limit()?))
     }
 
     /// Whether the kernel can move the cgroup's memory to swap instead of killing a process.
-    pub(super) fn may_swap(&self) -> bool {
+    fn may_swap(&self) -> bool {
         let machine = fs::read_to_string("/proc/meminfo").unwrap_or_default();
         kib_field(&machine, "SwapTotal:").is_some_and(|bytes| bytes > 0) && self.allows_swap()
     }
@@ -55,7 +116,7 @@ impl AgentCgroup {
     }
 
     /// Returns how many processes the kernel's OOM killer has killed in the cgroup.
-    pub(super) fn oom_kills(&self) -> u64 {
+    fn oom_kills(&self) -> u64 {
         count(&self.read("memory.events", "memory.oom_control"), "oom_kill ")
     }
 
@@ -70,16 +131,11 @@ pub(super) fn kib_field(text: &str, name: &str) -> Option<u64> {
     Some(value.split_ascii_whitespace().next()?.parse::<u64>().ok()? << 10)
 }
 
-/// Returns the bytes in `memory.stat` that the kernel cannot reclaim without swap.
-fn unreclaimable(stat: &str, is_v2: bool) -> u64 {
-    let sum = |names: &[&str]| names.iter().map(|name| count(stat, name)).sum::<u64>();
-    if !is_v2 {
-        return sum(&["total_rss ", "total_shmem "]);
-    }
-    // Linux reports the total `kernel` since 5.18, and only its parts before.
-    let kernel = count(stat, "kernel ").saturating_sub(count(stat, "slab_reclaimable "));
-    let parts = sum(&["kernel_stack ", "pagetables ", "slab_unreclaimable "]);
-    sum(&["anon ", "shmem ", "sock "]) + kernel.max(parts)
+/// Parses `/proc/meminfo`. Swap is ignored, because a machine that swaps jobs stalls all of them.
+fn host_usage(meminfo: &str) -> Option<Usage> {
+    let total = kib_field(meminfo, "MemTotal:")?;
+    let used = total.saturating_sub(kib_field(meminfo, "MemAvailable:")?);
+    Some(Usage::below_kernel_limit(used, total))
 }
 
 #[cfg(test)]
@@ -87,14 +143,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn page_cache_and_reclaimable_slabs_do_not_count() {
-        let v1 = "cache 9000\nrss 1\ntotal_cache 9000\ntotal_rss 500\ntotal_rss_huge 400\n\
-                  total_shmem 30\n";
-        assert_eq!(unreclaimable(v1, false), 530);
-        let v2 = "anon 500\nfile 9000\nkernel_stack 1\npagetables 2\nsock 4\nshmem 30\n\
-                  anon_thp 400\nslab_reclaimable 700\nslab_unreclaimable 5\n";
-        assert_eq!(unreclaimable(v2, true), 542);
-        assert_eq!(unreclaimable(&format!("{v2}kernel 720\n"), true), 554);
+    fn memory_that_the_host_can_reclaim_counts_as_free() {
+        let usage = host_usage("MemTotal: 1048576 kB\nMemFree: 4 kB\nMemAvailable: 786432 kB\n");
+        assert_eq!(usage, Some(Usage::below_kernel_limit(256 << 20, 1 << 30)));
     }
 
     #[test]

@@ -1,46 +1,44 @@
-//! Keeps one job from exhausting a memory limit that it shares with the agent and other jobs.
+//! Shares an agent's memory among its jobs.
 //!
-//! In a Kubernetes pod the agent cannot create cgroups, so all jobs run in its container's cgroup.
-//! On cgroup v2 the kubelet sets `memory.oom.group`, so the kernel kills the whole container when
-//! that cgroup is full. The guard acts first: shortly before the limit, it kills the processes of
-//! the job that uses the most memory.
+//! A job may use whatever is free. Three amounts bound the jobs together: the agent's configured
+//! memory (the *budget*), the limit of the cgroup that the agent runs in, and the host's memory.
+//! When one of them is exhausted, the guard kills the job that `policy` chooses.
 //!
-//! Resident sizes usually identify that job. They count shared pages once per process, so if they
-//! leave any doubt, the guard pauses all jobs and measures their proportional sizes.
+//! # Design
 //!
-//! The guard polls, because the kernel's notifications need write access to the cgroup. It has its
-//! own thread, so that a busy runtime cannot delay it. The thread sleeps while no job runs.
+//! - The guard acts before the kernel. The kernel knows nothing of shares, and in a Kubernetes pod
+//!   on cgroup v2 it kills the whole container, including the agent.
+//! - The guard polls, because the kernel's notifications need write access to the cgroup. It has
+//!   its own threads, so that a busy runtime cannot delay it. They sleep while no job runs.
+//! - The `pressure` thread reads only a few counters of the kernel, and reads them less often the
+//!   more memory is free.
+//! - Without cgroups, no counter shows the memory of a job. The `meter` thread then adds up
+//!   processes, but only while a limit applies that no counter covers.
 
 mod job;
 mod measure;
+mod meter;
+mod oom_score;
 mod policy;
+mod pressure;
 mod tmpfs;
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use nix::unistd::Pid;
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::Notify;
 
+use super::SlotCgroup;
 use crate::process::OutOfMemory;
 use job::Job;
-use measure::AgentCgroup;
-use policy::{Estimate, INTERVAL_MIN, Usage, Verdict};
+use measure::Gauges;
+use policy::{Demand, Estimate, Usage, Verdict};
+pub(super) use policy::{Reservation, margin};
 
-/// How long the guard waits for a killed job's memory to be freed before it may kill another job.
-const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// How long the guard waits before it measures the jobs again, if none of them is the cause.
-const SPARE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The growth in usage that ends either wait early, in bytes.
-const GROWTH_BYTES_MAX: u64 = 8 << 20;
-
-/// The interval between attempts to read the limit.
-const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Owns the guard's thread, which ends when this value is dropped.
+/// Owns the guard's threads, which end when this value is dropped.
 #[derive(Debug)]
 pub(super) struct MemoryGuard(Arc<Shared>);
 
@@ -50,6 +48,10 @@ pub struct GuardedSlot {
     shared: Arc<Shared>,
     slot: u32,
 }
+
+/// Holds a job's reservation until this value is dropped.
+#[derive(Debug)]
+pub(super) struct Registration(GuardedSlot);
 
 /// Makes the guard watch a supervisor's descendants, until this value is dropped.
 #[derive(Debug)]
@@ -61,19 +63,23 @@ pub(crate) struct Watch {
 /// The numbers of kills up to some moment, from which later kills can be detected.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KillCounts {
-    by_guard: u64,
+    recorded: u64,
     by_kernel: u64,
 }
 
 #[derive(Debug)]
 struct Shared {
-    cgroup: AgentCgroup,
+    gauges: Gauges,
     state: Mutex<State>,
+    /// Wakes the threads.
     changed: Condvar,
+    job_ended: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
+    /// The job in each slot, in the order of their arrival.
+    registered: Vec<RegisteredJob>,
     /// The slot of each supervisor that runs a job's processes.
     watched: BTreeMap<Pid, u32>,
     /// The number of kills so far.
@@ -83,35 +89,108 @@ struct State {
     is_stopped: bool,
 }
 
+#[derive(Debug)]
+struct RegisteredJob {
+    slot: u32,
+    reservation: Reservation,
+    cgroup: Option<SlotCgroup>,
+}
+
+/// The description of a job that has processes, from which it can be measured without the lock.
+#[derive(Clone, Debug)]
+struct RunningJob {
+    slot: u32,
+    reservation: Reservation,
+    cgroup: Option<SlotCgroup>,
+    supervisors: Vec<Pid>,
+}
+
 impl MemoryGuard {
-    /// Starts the guard. Returns `None` if the agent's cgroup has no memory limit.
-    ///
-    /// A cgroup that may swap survives reaching its limit. The guard then kills nothing, and only
-    /// reports the kernel's kills.
-    pub(super) fn start() -> Option<Self> {
-        let cgroup = AgentCgroup::with_limit()?;
-        let shared = Arc::new(Shared { cgroup, state: Mutex::default(), changed: Condvar::new() });
-        let guard = Self(Arc::clone(&shared));
-        if shared.cgroup.may_swap() {
-            return Some(guard);
+    /// Starts the guard for jobs that share `budget` bytes. `all_jobs` is the memory cgroup that
+    /// contains the cgroups of the slots, if there is one.
+    pub(super) fn start(budget: u64, all_jobs: Option<SlotCgroup>) -> io::Result<Self> {
+        let needs_meter = all_jobs.is_none();
+        let guard = Self(Arc::new(Shared {
+            gauges: Gauges::new(budget, all_jobs),
+            state: Mutex::default(),
+            changed: Condvar::new(),
+            job_ended: Notify::new(),
+        }));
+        guard.spawn("memory-guard", pressure::run)?;
+        if needs_meter {
+            guard.spawn("memory-meter", meter::run)?;
         }
-        let thread = std::thread::Builder::new().name("memory-guard".to_owned());
-        let started = thread.spawn(move || shared.run());
-        started
-            .inspect_err(|error| tracing::error!(%error, "cannot start the memory guard"))
-            .ok()?;
-        Some(guard)
+        Ok(guard)
     }
 
     pub(super) fn slot(&self, slot: u32) -> GuardedSlot {
         GuardedSlot { shared: Arc::clone(&self.0), slot }
+    }
+
+    /// Records the slot's next job. `cgroup` is the memory cgroup of its processes, if any.
+    pub(super) fn register(
+        &self,
+        slot: u32,
+        reservation: Reservation,
+        cgroup: Option<SlotCgroup>,
+    ) -> Registration {
+        let mut state = self.0.state.lock();
+        state.last_kills.remove(&slot);
+        state.registered.push(RegisteredJob { slot, reservation, cgroup });
+        Registration(self.slot(slot))
+    }
+
+    fn spawn(&self, name: &str, run: fn(&Shared)) -> io::Result<()> {
+        let shared = Arc::clone(&self.0);
+        std::thread::Builder::new().name(name.to_owned()).spawn(move || run(&shared)).map(drop)
     }
 }
 
 impl Drop for MemoryGuard {
     fn drop(&mut self) {
         self.0.state.lock().is_stopped = true;
-        self.0.changed.notify_one();
+        self.0.changed.notify_all();
+    }
+}
+
+impl Registration {
+    /// Whether the job's reservation leaves `share` bytes for each earlier job that has none.
+    pub(super) fn leaves_earlier_jobs(&self, share: u64) -> bool {
+        let GuardedSlot { shared, slot } = &self.0;
+        let state = shared.state.lock();
+        let position = state.registered.iter().position(|job| job.slot == *slot);
+        let (mut total, mut has_unreserved) = (0, false);
+        for job in state.registered.iter().take(position.map_or(0, |index| index + 1)) {
+            has_unreserved |= job.reservation == Reservation::None;
+            total += match job.reservation {
+                Reservation::None => share,
+                Reservation::Requested(bytes) | Reservation::Estimated(bytes) => bytes,
+            };
+        }
+        !has_unreserved || total <= shared.gauges.budget()
+    }
+
+    /// Waits until [`Self::leaves_earlier_jobs`] holds.
+    pub(super) async fn wait_for_earlier_jobs(&self, share: u64) {
+        loop {
+            let job_ended = self.0.shared.job_ended.notified();
+            if self.leaves_earlier_jobs(share) {
+                return;
+            }
+            job_ended.await;
+        }
+    }
+
+    /// Describes the last time that the job's processes were killed.
+    pub(super) fn last_kill(&self) -> Option<OutOfMemory> {
+        self.0.shared.state.lock().last_kills.get(&self.0.slot).map(|(_, kill)| *kill)
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.0.shared.state.lock().registered.retain(|job| job.slot != self.0.slot);
+        self.0.shared.job_ended.notify_waiters();
     }
 }
 
@@ -120,26 +199,34 @@ impl GuardedSlot {
     pub(crate) fn watch(&self, supervisor: u32) -> Watch {
         let supervisor = Pid::from_raw(supervisor.cast_signed());
         self.shared.state.lock().watched.insert(supervisor, self.slot);
-        self.shared.changed.notify_one();
+        self.shared.changed.notify_all();
         Watch { shared: Arc::clone(&self.shared), supervisor }
     }
 
     pub(crate) fn kill_counts(&self) -> KillCounts {
-        let by_kernel = self.shared.cgroup.oom_kills();
-        KillCounts { by_guard: self.shared.state.lock().kills, by_kernel }
+        let by_kernel = self.shared.gauges.shared_kernel_kills();
+        KillCounts { recorded: self.shared.state.lock().kills, by_kernel }
     }
 
-    /// Describes the guard's last kill in this slot, if it happened after `before`.
-    pub(crate) fn guard_kill_since(&self, before: KillCounts) -> Option<OutOfMemory> {
+    /// Describes the last kill in this slot, if it happened after `before`.
+    pub(crate) fn kill_since(&self, before: KillCounts) -> Option<OutOfMemory> {
         let (number, kill) = *self.shared.state.lock().last_kills.get(&self.slot)?;
-        (number > before.by_guard).then_some(kill)
+        (number > before.recorded).then_some(kill)
     }
 
-    /// Describes a kill by the kernel after `before`. The killed process may belong to any slot.
-    pub(crate) fn kernel_kill_since(&self, before: KillCounts) -> Option<OutOfMemory> {
-        let cgroup = &self.shared.cgroup;
-        let limit = (cgroup.oom_kills() > before.by_kernel).then(|| cgroup.limit())??;
-        Some(OutOfMemory::AgentLimit { limit_mib: limit >> 20, used_mib: None })
+    /// Whether the kernel has killed a process after `before` in a cgroup that all slots share.
+    pub(crate) fn has_kernel_killed_since(&self, before: KillCounts) -> bool {
+        self.shared.gauges.shared_kernel_kills() > before.by_kernel
+    }
+
+    /// Records and describes a kill by the kernel in this slot that no limit of the job explains.
+    pub(crate) fn record_kernel_kill(&self) -> Option<OutOfMemory> {
+        let jobs = self.shared.state.lock().running_jobs();
+        let others = jobs.iter().filter(|job| job.slot != self.slot);
+        let others = others.map(|job| Job::new(job).measure().max).sum();
+        let kill = self.shared.gauges.smallest()?.kernel_kill(others);
+        self.shared.state.lock().record_kill(self.slot, kill);
+        Some(kill)
     }
 }
 
@@ -149,85 +236,79 @@ impl Drop for Watch {
     }
 }
 
-impl Shared {
-    fn run(&self) {
-        let mut state = self.state.lock();
-        while !state.is_stopped {
-            if state.watched.is_empty() {
-                self.changed.wait(&mut state);
-                continue;
-            }
-            let Some(usage) = MutexGuard::unlocked(&mut state, || self.cgroup.usage()) else {
-                self.changed.wait_for(&mut state, RETRY_INTERVAL);
-                continue;
-            };
-            if let Some(interval) = usage.safe_interval() {
-                self.changed.wait_for(&mut state, interval);
-                continue;
-            }
-            let grown = usage.used + GROWTH_BYTES_MAX;
-            match state.kill_largest_job(usage) {
-                // Memory that is still being freed must not get a second job killed.
-                Some(memory) => {
-                    let freed = usage.used.saturating_sub(memory.min / 2);
-                    self.wait_while(&mut state, RELEASE_TIMEOUT, |now| {
-                        (freed..grown).contains(&now.used)
-                    });
-                }
-                None => self.wait_while(&mut state, SPARE_TIMEOUT, |now| {
-                    now.safe_interval().is_none() && now.used < grown
-                }),
-            }
-        }
-    }
-
-    fn wait_while(
-        &self,
-        state: &mut MutexGuard<'_, State>,
-        timeout: Duration,
-        holds: impl Fn(Usage) -> bool,
-    ) {
-        let deadline = Instant::now() + timeout;
-        loop {
-            self.changed.wait_for(state, INTERVAL_MIN);
-            if state.is_stopped
-                || Instant::now() >= deadline
-                || !self.cgroup.usage().is_some_and(&holds)
-            {
-                return;
-            }
-        }
-    }
-}
-
 impl State {
-    /// Kills the job that uses the most memory if it is the cause, and returns its usage. The caller
-    /// holds the lock, so the slot cannot pass to another job in the meantime.
-    fn kill_largest_job(&mut self, usage: Usage) -> Option<Estimate> {
+    fn running_jobs(&self) -> Vec<RunningJob> {
         let mut supervisors = BTreeMap::<u32, Vec<Pid>>::new();
         for (supervisor, slot) in &self.watched {
             supervisors.entry(*slot).or_default().push(*supervisor);
         }
-        let jobs = supervisors.into_iter().map(|(slot, pids)| (slot, Job::new(pids)));
-        let mut jobs = BTreeMap::from_iter(jobs);
+        let describe = |(slot, supervisors)| {
+            let job = self.registered.iter().find(|job| job.slot == slot);
+            let reservation = job.map_or(Reservation::None, |job| job.reservation);
+            let cgroup = job.and_then(|job| job.cgroup.clone());
+            RunningJob { slot, reservation, cgroup, supervisors }
+        };
+        supervisors.into_iter().map(describe).collect()
+    }
+
+    /// Kills the job that is furthest over its share, and returns a lower bound on the bytes that
+    /// this frees. `usage` derives the state of the exhausted memory from the sum of the jobs. The
+    /// caller holds the lock, so no slot can pass to another job in the meantime.
+    fn relieve(&mut self, usage: impl Fn(u64) -> Usage) -> Option<u64> {
+        let running = self.running_jobs();
+        let jobs = Vec::from_iter(running.iter().map(Job::new));
         let judge = |size: fn(&Job) -> Estimate| {
-            usage.verdict(&Vec::from_iter(jobs.iter().map(|(slot, job)| (*slot, size(job)))))
+            let demands = Vec::from_iter(running.iter().zip(&jobs).map(|(running, job)| Demand {
+                slot: running.slot,
+                reservation: running.reservation,
+                memory: size(job),
+            }));
+            let at_least = usage(demands.iter().map(|job| job.memory.min).sum());
+            let at_most = usage(demands.iter().map(|job| job.memory.max).sum());
+            match (at_least.headroom(), at_most.headroom()) {
+                (None, _) => at_least.verdict(&demands),
+                (Some(_), None) => Verdict::Unclear,
+                (Some(_), Some(_)) => Verdict::Spare,
+            }
         };
         let (verdict, _pauses) = match judge(Job::estimate) {
             Verdict::Unclear => {
                 // Without the pause, a job could reach the limit during the slow measurement.
-                let pauses = Vec::from_iter(jobs.values().map(Job::pause));
+                let pauses = Vec::from_iter(jobs.iter().map(Job::pause));
                 (judge(Job::measure), pauses)
             }
             verdict => (verdict, Vec::new()),
         };
-        let Verdict::Kill { slot, memory } = verdict else { return None };
-        jobs.remove(&slot)?.kill();
-        let (limit_mib, used_mib) = (usage.limit >> 20, memory.max >> 20);
-        tracing::warn!(slot, used_mib, limit_mib, "out of memory; killed the largest job");
+        let Verdict::Kill { slot, freed, reason } = verdict else { return None };
+        jobs[running.iter().position(|job| job.slot == slot)?].kill();
+        self.record_kill(slot, reason);
+        Some(freed)
+    }
+
+    fn record_kill(&mut self, slot: u32, kill: OutOfMemory) {
+        tracing::warn!(slot, %kill, "a job's processes were killed");
         self.kills += 1;
-        let kill = OutOfMemory::AgentLimit { limit_mib, used_mib: Some(used_mib) };
         self.last_kills.insert(slot, (self.kills, kill));
-        Some(memory)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn reservation_waits_only_for_earlier_jobs_that_it_would_squeeze() {
+        let guard = MemoryGuard::start(1_000, None).unwrap();
+        let first = guard.register(0, Reservation::None, None);
+        let fitting = guard.register(1, Reservation::Estimated(300), None);
+        let large = guard.register(2, Reservation::Estimated(700), None);
+        let _later = guard.register(3, Reservation::None, None);
+        assert!(fitting.leaves_earlier_jobs(250));
+        let mut wait = Box::pin(large.wait_for_earlier_jobs(250));
+        assert!(wait.as_mut().now_or_never().is_none());
+        drop(first);
+        assert!(wait.now_or_never().is_some());
     }
 }

@@ -15,19 +15,13 @@ use rustix::fs::{
     Dir, FileType, Mode, OFlags, ResolveFlags, fstat, fstatvfs, makedev, open, openat2,
 };
 
-/// The mount points of the tmpfs that a supervisor creates and keeps until its job ends. Any other
-/// tmpfs of a job disappears with the job's processes.
-const KEPT_BY_SUPERVISOR: [&str; 2] = ["/", "/dev/shm"];
+/// A tmpfs that holds fewer bytes is not emptied. It cannot be the cause of a kill, and may hold
+/// parts of the job's root that later steps need.
+const RELEASE_BYTES_MIN: u64 = 4 << 20;
 
-/// A job's own tmpfs mounts, by device number.
+/// The root directories of a job's own tmpfs mounts, by device number.
 #[derive(Debug, Default)]
-pub(super) struct JobTmpfs(BTreeMap<u64, Tmpfs>);
-
-#[derive(Debug)]
-struct Tmpfs {
-    root: OwnedFd,
-    outlives_processes: bool,
-}
+pub(super) struct JobTmpfs(BTreeMap<u64, OwnedFd>);
 
 impl JobTmpfs {
     /// Finds the mounts in all mount namespaces of `processes`.
@@ -48,8 +42,7 @@ impl JobTmpfs {
                     && let Ok(root) = open(format!("/proc/{pid}/root{at}"), flags, Mode::empty())
                     && fstat(&root).is_ok_and(|stat| stat.st_dev == device)
                 {
-                    let outlives_processes = KEPT_BY_SUPERVISOR.contains(&at);
-                    found.0.insert(device, Tmpfs { root, outlives_processes });
+                    found.0.insert(device, root);
                 }
             }
         }
@@ -62,16 +55,18 @@ impl JobTmpfs {
 
     /// Returns the total size of the files.
     pub(super) fn bytes(&self) -> u64 {
-        let all = self.0.values().filter_map(|tmpfs| fstatvfs(&tmpfs.root).ok());
-        all.map(|it| it.f_blocks.saturating_sub(it.f_bfree) * it.f_frsize).sum()
+        self.0.values().map(used_bytes).sum()
     }
 
     /// Frees the memory that killing the job's processes does not free.
-    pub(super) fn release(self) {
-        for tmpfs in self.0.into_values().filter(|tmpfs| tmpfs.outlives_processes) {
-            truncate_files(&tmpfs.root);
-        }
+    pub(super) fn release(&self) {
+        let large = self.0.values().filter(|root| used_bytes(root) >= RELEASE_BYTES_MIN);
+        large.for_each(truncate_files);
     }
+}
+
+fn used_bytes(root: &OwnedFd) -> u64 {
+    fstatvfs(root).map_or(0, |stat| stat.f_blocks.saturating_sub(stat.f_bfree) * stat.f_frsize)
 }
 
 /// Returns the device number and mount point of each tmpfs in a `mountinfo` file. Mounts at or below
